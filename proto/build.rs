@@ -1,7 +1,8 @@
 //! Compiles the `.proto` files with `protox`, so that no `protoc` must be installed.
 
 /// Messages that hold a password or a token; `src/secrets.rs` prints them without it.
-const SECRETS: [&str; 5] = [
+const SECRETS: [&str; 6] = [
+    ".mechi.v1.JoinTokenResponse",
     ".authpb.User",
     ".etcdserverpb.AuthenticateRequest",
     ".etcdserverpb.AuthenticateResponse",

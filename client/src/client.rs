@@ -106,6 +106,7 @@ stubs! {
     lock: v3lockpb::lock_client::LockClient<Link>;
     election: v3electionpb::election_client::ElectionClient<Link>;
     audit: mechi::v1::audit_client::AuditClient<Link>;
+    membership: mechi::v1::membership_client::MembershipClient<Link>;
 }
 
 /// Defines a method for a call of a service: its kind, name and arguments, and the stub's request.

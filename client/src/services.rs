@@ -4,7 +4,7 @@
 use crate::client::{Client, calls};
 use crate::error::Error;
 use bytes::Bytes;
-use mechi_proto::mechi::v1::{HistoryRequest, HistoryResponse};
+use mechi_proto::mechi::v1::{HistoryRequest, HistoryResponse, JoinTokenRequest, JoinTokenResponse};
 use mechi_proto::{authpb, etcdserverpb as pb, v3electionpb as election, v3lockpb as lock};
 use tonic::Streaming;
 
@@ -75,6 +75,9 @@ calls! {
 calls! {
     /// Reads who changed a key, and when, as far as no compaction has removed it.
     Read history(key: Bytes) = audit.history(HistoryRequest { key }) -> HistoryResponse;
+
+    /// Creates a token with which `mechi join` adds one machine within `ttl` seconds.
+    Write join_token(ttl: i64) = membership.join_token(JoinTokenRequest { ttl }) -> JoinTokenResponse;
 }
 
 // Users, roles and permissions.

@@ -72,6 +72,12 @@ initial-cluster-state: new
 # Text that tells clusters with the same URLs apart.
 initial-cluster-token: etcd-cluster
 
+# Domain whose DNS SRV records name the members, instead of --initial-cluster.
+discovery-srv: ''
+
+# Suffix to the DNS SRV name.
+discovery-srv-name: ''
+
 # Refuse to remove a member if the others that run are no quorum.
 strict-reconfig-check: true
 
@@ -223,6 +229,9 @@ auto-compaction-revision-interval: 5m0s
 
 # Time between two records of how long each lease has left; after a restart a lease goes on from the last one.
 lease-checkpoint-interval: 5m0s
+
+# Key of the CA in --peer-trusted-ca-file: this member then signs the certificates of machines that join.
+ca-key-file: ''
 
 # Allow client URLs on any address without client certificates: every machine that reaches them can read and change all data.
 insecure-listen: false

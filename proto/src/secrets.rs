@@ -1,5 +1,6 @@
 //! Messages that hold a password or a token print `(hidden)` in its place.
 
+use crate::mechi::v1::JoinTokenResponse;
 use crate::{authpb, etcdserverpb as pb};
 use std::fmt::{Debug, Formatter, Result};
 
@@ -46,6 +47,16 @@ impl Debug for pb::AuthUserChangePasswordRequest {
     }
 }
 
+impl Debug for JoinTokenResponse {
+    fn fmt(&self, f: &mut Formatter<'_>) -> Result {
+        let mut out = f.debug_struct("JoinTokenResponse");
+        out.field("header", &self.header)
+            .field("token", &hidden(&self.token))
+            .field("peer_url", &self.peer_url)
+            .finish()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -55,6 +66,7 @@ mod tests {
     fn no_message_prints_its_secret() {
         let secret = || "hunter2".to_owned();
         let texts = [
+            format!("{:?}", JoinTokenResponse { token: secret(), ..Default::default() }),
             format!("{:?}", authpb::User { password: secret().into(), ..Default::default() }),
             format!("{:#?}", pb::AuthenticateRequest { name: "root".into(), password: secret() }),
             format!("{:?}", pb::AuthenticateResponse { header: None, token: secret() }),

@@ -219,3 +219,12 @@ pub const PEER_PART_TIMEOUT: Duration = Duration::from_secs(5);
 /// Bytes of the working store's own cache: values that fit into memory are there already, and a cache without a bound of
 /// its own would hold all of them a second time (300 bytes of a key with 256).
 pub const STORE_CACHE_BYTES_MAX: u64 = 64 << 20;
+
+/// How long a request to join may take, from its connection to its answer; then the connection is closed.
+pub const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Bytes of a request to join; a longer one is refused.
+pub const JOIN_REQUEST_BYTES_MAX: usize = 64 << 10;
+
+/// Seconds that a join token can be valid; more are refused.
+pub const JOIN_TOKEN_SECONDS_MAX: i64 = 24 * 60 * 60;

@@ -61,7 +61,8 @@ pub struct Server {
     pub advertised_peer_url: Option<String>,
     /// `--initial-cluster`, if it is not this server alone.
     pub initial_cluster: Option<String>,
-    client_port: Port,
+    /// The port for clients.
+    pub client_port: Port,
     /// The port for other members.
     pub peer_port: Port,
     starts: AtomicU32,
@@ -124,6 +125,14 @@ impl Server {
 
     fn child(&self) -> MutexGuard<'_, Option<Child>> {
         self.child.lock().expect("no panic while locked")
+    }
+
+    /// A line of the process's status in MiB, such as `VmRSS` or its peak `VmHWM`.
+    pub fn memory_mib(&self, line: &str) -> u64 {
+        let status =
+            std::fs::read_to_string(format!("/proc/{}/status", self.pid().expect("it runs"))).expect("a status");
+        let found = status.lines().find_map(|found| found.strip_prefix(line)).expect("the line is there");
+        found.trim_matches([':', ' ', '\t']).trim_end_matches(" kB").parse::<u64>().expect("a number") >> 10
     }
 
     /// Bytes of disk that all files of the data directory take.

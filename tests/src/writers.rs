@@ -111,6 +111,25 @@ pub fn longest_gap(all: &[Written], from: Instant) -> Option<(Duration, Instant)
     acks[first..].windows(2).map(|pair| (pair[1] - pair[0], pair[1])).max()
 }
 
+/// The 99th percentile of the latency of puts, until `done`.
+pub async fn p99(endpoint: &str, done: impl Future<Output = ()>) -> Duration {
+    let mut client = Client::connect(endpoint).await.expect("it answers");
+    let mut took = Vec::new();
+    tokio::pin!(done);
+    loop {
+        let began = Instant::now();
+        tokio::select! {
+            biased;
+            () = &mut done => break,
+            put = client.put("writer", vec![b'x'; 1_000]) => drop(put.expect("puts")),
+        }
+        took.push(began.elapsed());
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+    took.sort_unstable();
+    took[took.len() * 99 / 100]
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -134,6 +134,9 @@ pub fn check(request: &Request, limits: &RequestLimits) -> Result<(), Error> {
         | Request::MemberRemove(_)
         | Request::MemberUpdate(_)
         | Request::MemberPromote(_)
+        | Request::JoinToken(_)
+        | Request::Join(_)
+        | Request::JoinExpire(_)
         | Request::ClusterReset(_)
         | Request::FeatureLevel(_) => {}
     }
@@ -266,6 +269,9 @@ pub fn quota_cost(request: &Request) -> u64 {
         | Request::MemberRemove(_)
         | Request::MemberUpdate(_)
         | Request::MemberPromote(_)
+        | Request::JoinToken(_)
+        | Request::Join(_)
+        | Request::JoinExpire(_)
         | Request::ClusterReset(_)
         | Request::FeatureLevel(_) => 0,
     }

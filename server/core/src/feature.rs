@@ -7,7 +7,7 @@
 use mechi_proto::mechipb::command::Request;
 
 /// The level that this version supports.
-pub const LEVEL: u32 = 3;
+pub const LEVEL: u32 = 4;
 
 /// The least level at which changes are stamped with their author and time: members below it cannot read the stamps.
 pub const STAMPS: u32 = 2;
@@ -43,6 +43,7 @@ pub fn needed(request: &Request) -> u32 {
         | Request::MemberUpdate(_)
         | Request::MemberPromote(_)
         | Request::ClusterReset(_) => 3,
+        Request::JoinToken(_) | Request::Join(_) | Request::JoinExpire(_) => 4,
         Request::FeatureLevel(raise) => raise.level,
     }
 }

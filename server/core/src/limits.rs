@@ -278,3 +278,6 @@ pub const FAILOVER_RANK_MS: u64 = 50;
 
 /// Campaigns by rank after one lost leader; beyond, the election timeout decides.
 pub const FAILOVER_ROUNDS_MAX: u32 = 8;
+
+/// Join tokens that have not expired; more are refused.
+pub const JOIN_TOKENS_MAX: usize = 64;

@@ -4,7 +4,7 @@
 //! outcome, and equal on every member. After a timeout or a change of leadership the outcome is unknown. [`Fatal`]
 //! means that this member can no longer be trusted, and stops.
 
-use crate::limits::MEMBERS_MAX;
+use crate::limits::{JOIN_TOKENS_MAX, MEMBERS_MAX};
 use crate::types::Index;
 use mechi_proto::etcdserverpb as pb;
 use thiserror::Error as ThisError;
@@ -83,6 +83,12 @@ pub enum Error {
     /// etcd has no limit of its own.
     #[error("the cluster has {MEMBERS_MAX} members already, which is the limit")]
     TooManyMembers,
+    #[error("the join token is unknown, used or expired: `mechictl member token` creates a new one")]
+    InvalidJoinToken,
+    #[error("the cluster has {JOIN_TOKENS_MAX} join tokens already, which is the limit: wait until one expires")]
+    TooManyJoinTokens,
+    #[error("authentication is disabled, so this member serves only clients on its own machine")]
+    LocalClientsOnly,
     #[error("etcdserver: re-configuration failed due to not enough started members")]
     NotEnoughStartedMembers,
     /// A configuration change is open, or the leader is too new to know that none is.

@@ -2,8 +2,10 @@
 //!
 //! In reading order: [`database`] (a B+ tree in pages, as the library bbolt writes it), [`schema`] (what etcd keeps in it),
 //! [`snapshot`] (a database with a checksum behind it), [`log`] (requests that the database may lack).
+//! [`discovery`] reads the DNS records that name a cluster's members.
 
 pub mod database;
+pub mod discovery;
 pub mod log;
 pub mod schema;
 pub mod snapshot;

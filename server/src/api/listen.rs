@@ -6,6 +6,7 @@ mod certified;
 mod gathered;
 mod greet;
 mod greetings;
+mod header_blocks;
 mod library;
 mod places;
 mod preface;
@@ -19,6 +20,7 @@ pub use places::Places;
 use crate::config::limits::{ACCEPT_RETRY, BACKLOG, SHUTDOWN_GRACE, STREAMS_MAX, TCP_KEEPALIVE};
 use crate::config::urls::Url;
 use crate::config::{Config, Keepalive, SocketOptions};
+use crate::limits::JOIN_TIMEOUT;
 use crate::tls::Socket as Connection;
 use anyhow::{Context, bail};
 use axum::Router;
@@ -47,6 +49,7 @@ pub struct Listener {
     address: String,
     places: Places,
     security: Security,
+    joiners: Router,
     // Held only to be dropped with the listener.
     _file: Option<SocketFile>,
 }
@@ -98,7 +101,14 @@ impl Listener {
     }
 
     fn new(socket: Accept, address: String, file: Option<SocketFile>) -> Self {
-        Self { socket, address, places: Places::default(), security: Security::Plain, _file: file }
+        Self {
+            socket,
+            address,
+            places: Places::default(),
+            security: Security::Plain,
+            joiners: Router::new(),
+            _file: file,
+        }
     }
 
     /// Gives the listener's connections these places, which other listeners may share.
@@ -111,6 +121,12 @@ impl Listener {
     #[must_use]
     pub fn secured(self, security: Security) -> Self {
         Self { security, ..self }
+    }
+
+    /// Sets the routes for machines that have no certificate and ask to join.
+    #[must_use]
+    pub fn with_joiners(self, joiners: Router) -> Self {
+        Self { joiners, ..self }
     }
 
     /// What is spoken below HTTP.
@@ -215,6 +231,7 @@ async fn accept_loop<S: Http2>(
         limits,
         shutdown: shutdown.clone(),
         security: listener.security.clone(),
+        joiners: listener.joiners.clone(),
         address: listener.address.clone(),
         greetings: places.greetings.clone(),
         refusals: Refusals::default(),
@@ -280,6 +297,7 @@ struct Common<S> {
     limits: Limits,
     shutdown: watch::Receiver<bool>,
     security: Security,
+    joiners: Router,
     address: String,
     greetings: Greetings,
     refusals: Refusals,
@@ -290,14 +308,23 @@ impl<S: Http2> Common<S> {
     async fn serve(self: Arc<Self>, socket: Connection, address: Option<SocketAddr>, _held: (Place, Counted)) {
         // On the heap, since a handshake needs more room than the connection does afterwards.
         let has_spoken = Arc::<AtomicBool>::default();
-        let greeting = Box::pin(greet::greet(socket, address, &self.security, &has_spoken));
+        let greeting = Box::pin(self.greet(socket, address, &has_spoken));
         let mut shutdown = self.shutdown.clone();
         let greeted = tokio::select! {
             greeted = self.greetings.run(has_spoken.clone(), greeting) => greeted,
             () = stopped(&mut shutdown) => return,
         };
         let served = match greeted {
-            Ok((protocol, io, remote)) => self.answer(protocol, io, remote).await,
+            Ok(None) => Ok(()),
+            Ok(Some((protocol, io, remote))) => tokio::select! {
+                biased;
+                served = self.answer(protocol, io, remote.clone()) => served,
+                () = self.security.revoked(&remote) => {
+                    let error = io::Error::other("its certificate was revoked");
+                    self.refusals.log(&self.address, address, &error);
+                    Err(error.into())
+                }
+            },
             Err(error) => {
                 if error.kind() == io::ErrorKind::InvalidData {
                     self.refusals.log(&self.address, address, &error);
@@ -308,6 +335,23 @@ impl<S: Http2> Common<S> {
         if let Err(error) = served {
             tracing::debug!(%error, "connection ended");
         }
+    }
+
+    /// Greets a client. A machine that asks to join is answered here (`None`): it is not authenticated, so the bounds of
+    /// handshakes hold for its whole connection.
+    async fn greet(
+        &self,
+        socket: Connection,
+        address: Option<SocketAddr>,
+        has_spoken: &AtomicBool,
+    ) -> io::Result<Option<(Protocol, greet::Io, Remote)>> {
+        let (protocol, io, remote) = greet::greet(socket, address, &self.security, has_spoken).await?;
+        if !remote.is_joiner {
+            return Ok(Some((protocol, io, remote)));
+        }
+        let served = Box::pin(library::http1(io, remote, self.joiners.clone(), self.shutdown.clone()));
+        tokio::time::timeout(JOIN_TIMEOUT, served).await?.map_err(io::Error::other)?;
+        Ok(None)
     }
 
     async fn answer(&self, protocol: Protocol, io: greet::Io, remote: Remote) -> Result<(), Error> {

@@ -92,12 +92,13 @@ impl Listeners {
     }
 
     /// Serves other members and metrics. Other members are served first: without them this member cannot start.
-    pub fn serve_peers<S: Http2>(&mut self, shared: &Shared, grpc: S) {
+    pub fn serve_peers<S: Http2>(&mut self, shared: &Shared, join: &Router, grpc: S) {
         for listener in std::mem::take(&mut self.peers) {
             tracing::info!(address = listener.address(), "serving peer traffic {}", manner(&listener));
-            let handlers = Handlers { http: Some(peer_router(shared.clone())), http2: Some(grpc.clone()) };
+            let handlers =
+                Handlers { http: Some(peer_router(shared.clone()).merge(join.clone())), http2: Some(grpc.clone()) };
             let limits = Limits { max_concurrent_streams: PEER_STREAMS_MAX, ..self.limits };
-            self.inner.serve(listener, handlers, limits);
+            self.inner.serve(listener.with_joiners(join.clone()), handlers, limits);
         }
         for listener in std::mem::take(&mut self.metrics) {
             tracing::info!(address = listener.address(), "serving metrics");

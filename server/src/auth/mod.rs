@@ -151,7 +151,7 @@ impl Authenticator {
 }
 
 /// Letters that nobody can guess: 91 bits of randomness.
-fn random_letters() -> Result<String, Error> {
+pub(crate) fn random_letters() -> Result<String, Error> {
     const LETTERS: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
     let random = SystemRandom::new();
     let mut text = String::with_capacity(TOKEN_LETTERS);

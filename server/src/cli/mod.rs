@@ -6,3 +6,4 @@ pub mod dump;
 pub mod certs;
 pub mod import;
 pub mod recover;
+pub mod join;

@@ -1,6 +1,6 @@
 //! The `mechi` program but for its allocator: reads what it is told to be, opens the log, and starts.
 
-use crate::cli::{certs, dump, import, local, recover};
+use crate::cli::{certs, dump, import, join, local, recover};
 use crate::config::notice::Notice;
 use crate::config::{self, Action, Config, Log};
 use crate::member::run;
@@ -26,18 +26,20 @@ pub fn run() -> ExitCode {
     // What is not UTF-8 gets a replacement character, with which every value is refused.
     let args: Vec<String> = args.into_iter().map(text).collect();
     let env: Vec<(String, String)> = std::env::vars_os().map(|(name, value)| (text(name), text(value))).collect();
-    if let Some((first, args)) = args.split_first()
-        && first == "config"
-    {
-        return config::show::run(args, &env);
-    }
-    if let Some((first, args)) = args.split_first()
-        && first == "recover"
-    {
-        return recover::run(args, &env);
-    }
+    let action = match args.split_first() {
+        Some((first, args)) if first == "config" => return config::show::run(args, &env),
+        Some((first, args)) if first == "recover" => return recover::run(args, &env),
+        Some((first, args)) if first == "join" => match join::run(args, &env) {
+            Ok(action) => action,
+            Err(error) => {
+                eprintln!("mechi join: {error:#}");
+                return ExitCode::FAILURE;
+            }
+        },
+        _ => config::action(&args, &env),
+    };
     local::child::follow_parent();
-    match config::action(&args, &env) {
+    match action {
         // A reader that closed the pipe, as `head` does, has seen enough.
         Action::Print(text) => {
             let _ = std::io::stdout().write_all(text.as_bytes());

@@ -6,13 +6,19 @@ use super::urls::{self, Url};
 use mechi_core::limits::MEMBERS_MAX;
 use std::collections::{BTreeMap, BTreeSet};
 
+/// What to do if clients on other machines have TLS, but neither certificates nor passwords.
+pub const WITHOUT_CERTIFICATES: &str = "add --trusted-ca-file and --client-cert-auth; or first start on loopback and run \
+                                        `mechictl auth enable`; or let every machine in with --insecure-listen";
+
 /// Who connects to a listener, and so what it needs on an address that other machines reach.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reach {
-    /// Clients: certificates of theirs, unless `--insecure-listen` allows them without.
+    /// Clients: TLS with certificates of theirs, or with passwords.
     Clients {
-        /// Whether it does.
+        /// `--insecure-listen` allows clients without either.
         insecure: bool,
+        /// The cluster is not new, so authentication may be enabled. The member checks that once it has read its data.
+        may_have_users: bool,
     },
     /// Other members: certificates on both sides.
     Members,
@@ -48,17 +54,14 @@ pub fn listeners(flags: &Flags, flag: &str, reach: Reach, tls: Option<&Tls>) -> 
             continue;
         }
         let (why, hint) = match (reach, url.is_secure()) {
-            (Reach::Everyone | Reach::Clients { insecure: true }, _) => continue,
+            (Reach::Everyone | Reach::Clients { insecure: true, .. }, _) => continue,
+            (Reach::Clients { may_have_users: true, .. }, true) => continue,
             (Reach::Clients { .. }, false) => (
                 "without TLS",
                 "use https with --cert-file, --key-file, --trusted-ca-file and --client-cert-auth; --insecure-listen \
                  allows clients from other machines all the same",
             ),
-            (Reach::Clients { .. }, true) => (
-                "without client certificates",
-                "add --trusted-ca-file and --client-cert-auth; --insecure-listen allows clients from other machines all \
-                 the same, and authentication should then be on",
-            ),
+            (Reach::Clients { .. }, true) => ("without client certificates", WITHOUT_CERTIFICATES),
             (Reach::Members, _) => (
                 "without certificates of all members",
                 "use https with --peer-cert-file, --peer-key-file and --peer-trusted-ca-file",

@@ -8,10 +8,10 @@ use super::table::Effect;
 use super::tls::{self, Tls};
 use super::urls::{self, Url};
 use super::value::{self, parse_bool, parse_int, parse_uint};
-use super::{Allowed, AuthToken, AutoCompaction, Config, Keepalive, Quota, SocketOptions};
+use super::{Allowed, AuthToken, AutoCompaction, Config, Discovery, Keepalive, Quota, SocketOptions};
 use super::{file, gates, limits, logs, memory};
 use std::ops::RangeInclusive;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 /// etcd's bound below which `--raft-read-timeout` and `--raft-write-timeout` are raised.
@@ -35,19 +35,21 @@ const KEEPALIVE_INTERVAL_MIN: Duration = Duration::from_secs(1);
 pub fn config(flags: &Flags, findings: &mut Findings) -> Option<Config> {
     let mut read = Reader { flags, findings, is_tls_refused: false };
     read.effects();
-    let data_dir: PathBuf = match flags.get("data-dir") {
-        "" => format!("{}.etcd", flags.get("name")).into(),
-        path => path.into(),
-    };
+    let data_dir = flags.data_dir();
     let (client_tls, peer_tls) = read.tls(&data_dir);
     let insecure = read.boolean("insecure-listen");
     let listen_peer_urls = read.listeners("listen-peer-urls", Reach::Members, peer_tls.as_ref());
-    let clients = Reach::Clients { insecure };
+    let joins = flags.get("initial-cluster-state") == "existing";
+    let clients = Reach::Clients { insecure, may_have_users: joins || data_dir.join("member").exists() };
     let listen_client_urls = read.listeners("listen-client-urls", clients, client_tls.as_ref());
     let listen_client_http_urls = read.listeners("listen-client-http-urls", clients, client_tls.as_ref());
     let listen_metrics_urls = read.listeners("listen-metrics-urls", Reach::Everyone, client_tls.as_ref());
     let client_urls: Vec<_> = listen_client_urls.iter().chain(&listen_client_http_urls).collect();
-    read.open_listeners(&client_urls, client_tls.as_ref());
+    if insecure {
+        read.open_listeners(&client_urls, client_tls.as_ref());
+    }
+    let lacks_ca = client_tls.as_ref().is_none_or(|tls| tls.authorities.is_none());
+    let requires_authentication = !insecure && lacks_ca && client_urls.iter().any(|url| !url.is_local());
     let name = "initial-advertise-peer-urls";
     let advertise_peer_urls = read.take(&[name], addresses::advertised(flags, name, "\"host:port\""));
     let name = "advertise-client-urls";
@@ -68,7 +70,9 @@ pub fn config(flags: &Flags, findings: &mut Findings) -> Option<Config> {
     let name = flags.get("name").to_string();
     let config = Config {
         initial_cluster: addresses::initial_cluster(flags, &name, &advertise_peer_urls, peer_tls.as_ref()),
-        joins: flags.get("initial-cluster-state") == "existing",
+        discovery: read.discovery(),
+        requires_authentication,
+        joins,
         forces_new_cluster: read.boolean("force-new-cluster"),
         strict_changes: read.boolean("strict-reconfig-check"),
         learners_max: read.number("max-learners"),
@@ -296,6 +300,15 @@ impl Reader<'_> {
                 self.findings.notices.push(notice);
             }
         }
+    }
+
+    fn discovery(&mut self) -> Option<Discovery> {
+        let domain = Some(self.flags.get("discovery-srv")).filter(|domain| !domain.is_empty())?.to_owned();
+        if self.flags.changed().any(|(flag, _, value)| flag.name == "initial-cluster" && !value.is_empty()) {
+            let reason = "multiple discovery or bootstrap flags are set: choose --initial-cluster or --discovery-srv";
+            self.refuse(&["discovery-srv"], reason.into());
+        }
+        Some(Discovery { domain, suffix: self.flags.get("discovery-srv-name").into() })
     }
 
     fn auth_token(&mut self) -> AuthToken {

@@ -8,6 +8,7 @@ use super::table::{self, Effect, Flag};
 use super::text;
 use super::value::Kind;
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 
 /// Flags as they were set, each checked against its kind. An alias is kept under the name that it stands for.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -171,6 +172,14 @@ impl Flags {
         match self.values.get(name) {
             Some(typed) => &typed.value,
             None => table::find(name).expect("callers name flags of the table").default,
+        }
+    }
+
+    /// The data directory, which is named after the member by default.
+    pub fn data_dir(&self) -> PathBuf {
+        match self.get("data-dir") {
+            "" => format!("{}.etcd", self.get("name")).into(),
+            path => path.into(),
         }
     }
 

@@ -34,6 +34,9 @@ pub fn usage() -> String {
   mechi import SOURCE [--data-dir DIR]
     Make a data directory from a snapshot or from etcd's data directory; mechi import --help says more.
 
+  mechi join URL --token TOKEN [flags]
+    Add this machine to a running cluster, and start its member; mechi join --help says more.
+
   mechi recover [flags] [--new-cluster]
     Go on with one member after a majority is lost; mechi recover --help says more.
 

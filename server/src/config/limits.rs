@@ -108,3 +108,9 @@ pub const FILE_VALUES_MAX: usize = 10_000;
 
 /// Lines before a syntax error in which its cause is looked for.
 pub const CAUSE_LINES_MAX: usize = 10;
+
+/// Bytes of a header block from which on it counts as large.
+pub const LARGE_HEADER_BYTES: usize = 32 << 10;
+
+/// Connections of the process that receive a large header block at once; a further one is closed.
+pub const LARGE_HEADERS_MAX: usize = 8;

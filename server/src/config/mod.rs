@@ -63,6 +63,8 @@ pub struct Config {
     pub listen_metrics_urls: Vec<Url>,
     /// TLS of all listeners for clients, metrics and health.
     pub client_tls: Option<tls::Tls>,
+    /// Whether only passwords keep other machines out: authentication must be enabled then.
+    pub requires_authentication: bool,
     /// TLS between members.
     pub peer_tls: Option<tls::Tls>,
     /// This member's peer URLs; its id is made from them.
@@ -71,6 +73,8 @@ pub struct Config {
     pub advertise_client_urls: Vec<Url>,
     /// Members of a new cluster and their peer URLs, or what is wrong with them: they matter only at the first start.
     pub initial_cluster: Result<BTreeMap<String, Vec<Url>>, String>,
+    /// Where DNS has the members instead.
+    pub discovery: Option<Discovery>,
     /// Whether a member without data is to join a cluster that runs (`--initial-cluster-state=existing`).
     pub joins: bool,
     /// Whether a member with data begins a new cluster alone, unless the others run.
@@ -129,6 +133,15 @@ pub struct Config {
     pub snapshot_catchup_entries: u64,
     /// etcd's feature gates, every one of them; only shown in metrics.
     pub features: BTreeMap<&'static str, bool>,
+}
+
+/// The SRV records of a cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Discovery {
+    /// Their domain.
+    pub domain: String,
+    /// The end of their service's name; may be empty.
+    pub suffix: String,
 }
 
 /// The bound on live bytes.
@@ -263,7 +276,12 @@ pub enum Action {
 ///
 /// - Errors: none; what is wrong is an [`Action`] too, with the texts and the exit code that etcd has for it.
 pub fn action(args: &[String], env: &[(String, String)]) -> Action {
-    let reading = match reading::read(args, env) {
+    action_with(args, env, &reading::Defaults::new())
+}
+
+/// Like [`action`], with `defaults` for flags that are not set.
+pub fn action_with(args: &[String], env: &[(String, String)], defaults: &reading::Defaults) -> Action {
+    let reading = match reading::read_with(args, env, defaults) {
         Wish::Help => return Action::Print(help::help()),
         Wish::Version => return Action::Print(help::version()),
         Wish::Member(reading) => *reading,

@@ -1,10 +1,11 @@
 //! Reads the command line, then the variables or the config file, and gathers everything that is wrong with them.
 
 use super::findings::Findings;
-use super::flags::Flags;
+use super::flags::{Flags, Source};
 use super::notice::Notice;
 use super::value::parse_bool;
-use super::{Config, cross, env, file};
+use super::{Config, cross, env, file, table};
+use std::collections::BTreeMap;
 
 /// What the arguments ask for.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,6 +33,14 @@ pub struct Reading {
 ///
 /// - Errors: all of them are in the reading's findings.
 pub fn read(args: &[String], env: &[(String, String)]) -> Wish {
+    read_with(args, env, &Defaults::new())
+}
+
+/// Values by the name of their flag.
+pub type Defaults = BTreeMap<String, String>;
+
+/// Like [`read`], with `defaults` for flags that are not set.
+pub fn read_with(args: &[String], env: &[(String, String)], defaults: &Defaults) -> Wish {
     let mut findings = Findings::default();
     if let Some(name @ ("gateway" | "grpc-proxy")) = args.first().map(String::as_str) {
         findings.refused.push(format!(
@@ -57,6 +66,11 @@ pub fn read(args: &[String], env: &[(String, String)]) -> Wish {
             findings.notices.push(notice.with("path", path));
         }
         None => env::apply(&mut flags, env, &mut findings),
+    }
+    for (name, value) in defaults {
+        if let Some(flag) = table::find(name).filter(|flag| !flags.is_set(flag.name)) {
+            findings.refused.extend(flags.set(flag, value, Source::Flag).err());
+        }
     }
     let config = cross::config(&flags, &mut findings);
     Wish::Member(Box::new(Reading { flags, config, findings }))

@@ -70,7 +70,7 @@ pub enum Group {
     Hidden,
 }
 
-const NO_DISCOVERY: &str = "discovery is not served yet, and starting without it would make a different cluster";
+const NO_DISCOVERY: &str = "a discovery service is not supported: use --initial-cluster, --discovery-srv or mechi join";
 
 const fn flag(
     group: Group,
@@ -153,8 +153,8 @@ pub static FLAGS: &[Flag] = &[
     flag(Clustering, "discovery-user", Text, "", Refused(NO_DISCOVERY), "Discovery's user."),
     flag(Clustering, "discovery-password", Text, "", Refused(NO_DISCOVERY), "Discovery's password."),
     flag(Clustering, "discovery-fallback", Choice(&["exit", "proxy"]), "exit", Inert, "What to do when discovery fails."),
-    flag(Clustering, "discovery-srv", Text, "", Refused(NO_DISCOVERY), "DNS SRV domain for discovery."),
-    flag(Clustering, "discovery-srv-name", Text, "", Refused(NO_DISCOVERY), "Suffix to the DNS SRV name."),
+    flag(Clustering, "discovery-srv", Text, "", Acts, "Domain whose DNS SRV records name the members, instead of --initial-cluster."),
+    flag(Clustering, "discovery-srv-name", Text, "", Acts, "Suffix to the DNS SRV name."),
     flag(Clustering, "strict-reconfig-check", Bool, "true", Acts, "Refuse to remove a member if the others that run are no quorum."),
     flag(Clustering, "pre-vote", Bool, "true", Inert, "Poll before an election; Mechi always does."),
     flag(Clustering, "auto-compaction-retention", Text, "0", Acts, "History that automatic compaction keeps: a duration (a bare number means hours) or a number of revisions; 0 turns it off."),
@@ -225,6 +225,7 @@ pub static FLAGS: &[Flag] = &[
     flag(Mechi, "snapshot-log-bytes", Bytes, "64MiB", Acts, "Size of the log at which a snapshot replaces it; a member that lags by more is sent a snapshot."),
     flag(Mechi, "auto-compaction-revision-interval", Duration, "5m0s", Acts, "Time between two automatic compactions by revision."),
     flag(Mechi, "lease-checkpoint-interval", Duration, "5m0s", Acts, "Time between two records of how long each lease has left; after a restart a lease goes on from the last one."),
+    flag(Mechi, "ca-key-file", Text, "", Acts, "Key of the CA in --peer-trusted-ca-file: this member then signs the certificates of machines that join."),
     flag(Mechi, "insecure-listen", Bool, "false", Acts, "Allow client URLs on any address without client certificates: every machine that reaches them can read and change all data."),
 
     flag(Unsafe, "unsafe-no-fsync", Bool, "false", Acts, "Do not wait for the disk, for tests alone: a power cut may lose acknowledged writes."),

@@ -90,6 +90,7 @@ fn a_name_alone_moves_directory_and_cluster() {
     assert_eq!(texts(&config.initial_cluster.as_ref().unwrap()["n"]), ["http://localhost:1"]);
 }
 
+/// GHSA-pm3m-32r3-7mfh is among these: a negative retention made etcd compact without end.
 #[test]
 fn contradictions_and_dangers_end_the_start_with_a_sentence() {
     const LISTEN: &str = "--advertise-client-urls=http://localhost:1";

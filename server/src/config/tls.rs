@@ -35,6 +35,8 @@ pub struct Tls {
     pub generated: Option<Generated>,
     /// The CAs that a certificate of the other end must come from; without them no certificate is asked for.
     pub authorities: Option<File>,
+    /// The private key of one of the CAs, with which the member signs certificates of machines that join.
+    pub ca_key: Option<File>,
     /// The revoked certificates.
     pub revoked: Option<File>,
     /// Common names that the other end's certificate may have; any if empty.
@@ -157,7 +159,15 @@ pub fn clients(flags: &Flags, data_dir: &Path, urls: &[Url]) -> Result<Option<Tl
 ///
 /// - Errors: as of [`clients`].
 pub fn peers(flags: &Flags, data_dir: &Path, urls: &[Url]) -> Result<Option<Tls>, Fault> {
+    let ca_key = file(flags, "ca-key-file");
+    if ca_key.is_some() && file(flags, PEERS.authorities).is_none() {
+        return Err((
+            "ca-key-file",
+            "--ca-key-file needs --peer-trusted-ca-file with the certificate of that CA".into(),
+        ));
+    }
     let Some(mut tls) = read(flags, &PEERS, data_dir, urls)? else { return Ok(None) };
+    tls.ca_key = ca_key;
     match (&tls.generated, &tls.authorities) {
         (None, None) => {
             let reason =
@@ -213,6 +223,7 @@ fn read(flags: &Flags, names: &Names, data_dir: &Path, urls: &[Url]) -> Result<O
     Ok(Some(Tls {
         pair,
         dialling: None,
+        ca_key: None,
         generated,
         authorities,
         revoked: file(flags, names.revoked),

@@ -1,7 +1,8 @@
 //! The start of a cluster: the members' ids, the check whether this member is new, and the first entries.
 
-pub(super) mod ask;
+pub(crate) mod ask;
 mod claims;
+mod discovery;
 mod join;
 mod known;
 mod moved;
@@ -57,11 +58,12 @@ impl Bootstrap {
     /// - Errors: the data directory cannot be read; the peer URLs belong to another member; at a first start two members
     ///   have one id, or the cluster to join does not expect this member.
     pub async fn find(config: &Config, tls: Option<&Tls>) -> Result<Self> {
-        match recovery::owner(&config.data_dir)? {
-            Some(identity) => Self::again(config, identity),
-            None if config.joins => Self::join(config, tls).await,
-            None => Self::from_flags(config),
+        if let Some(identity) = recovery::owner(&config.data_dir)? {
+            return Self::again(config, identity);
         }
+        let config = config.clone();
+        let config = tokio::task::spawn_blocking(move || discovery::resolve(config)).await??;
+        if config.joins { Self::join(&config, tls).await } else { Self::from_flags(&config) }
     }
 
     /// Uses a data directory of this identity.

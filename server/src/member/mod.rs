@@ -6,6 +6,7 @@ pub mod identity;
 pub mod current;
 pub mod handle;
 pub mod cluster;
+pub mod join;
 pub mod recover;
 mod changes;
 mod users;
@@ -200,6 +201,9 @@ impl Member {
             Quota::FromDisk => quota::from_disk(total, free, disk.root()),
         };
         let (others, former) = (others(bootstrap, &state), removed(&state));
+        if let Some(tls) = &around.tls {
+            tls.set_members(others.iter().flat_map(|(_, urls)| urls));
+        }
         let own_urls = bootstrap.own_urls(config, &state);
         let last = tail.entries.last().map_or(tail.before.0, |entry| entry.index);
         let checked = bootstrap.refuse_outdated(
@@ -317,8 +321,13 @@ impl Member {
 
         // Apply, the log, and the driver, with which the member begins to take part in its cluster.
         let (connected, told, leaving) = (peers.clone(), driver.clone(), around.reopen.clone());
+        let tls = around.tls.clone();
         let members_changed = Box::new(move |state: &State| {
-            connected.set_members(known(own, state.members.values()), removed(state));
+            let others = known(own, state.members.values());
+            if let Some(tls) = &tls {
+                tls.set_members(others.iter().flat_map(|(_, urls)| urls));
+            }
+            connected.set_members(others, removed(state));
             told.feed(Input::Members(state.roster()));
             if state.left(MemberId(own)) {
                 let _ = leaving.try_send(Reopen::Removed);

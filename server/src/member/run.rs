@@ -7,6 +7,7 @@ use crate::api::grpc;
 use crate::api::http;
 use crate::api::listeners::Listeners;
 use crate::auth::jwt::Jwt;
+use crate::config::addresses::WITHOUT_CERTIFICATES;
 use crate::config::{AuthToken, AutoCompaction, Config};
 use crate::failpoint::failpoint;
 use crate::limits::{HAND_OVER_MAX, STORE_LOST_SOON};
@@ -15,6 +16,7 @@ use crate::member::compactor::{self, Retention};
 use crate::member::current::CurrentMember;
 use crate::member::divergence::Divergences;
 use crate::member::handle::MemberHandle;
+use crate::member::join::admit;
 use crate::member::recover;
 use crate::member::{Member, Reopen, Surroundings};
 use crate::pipeline::pending::Pending;
@@ -87,6 +89,7 @@ async fn run_member(config: &Config, mut signals: Signals) -> Result<()> {
     let mut background = JoinSet::new();
     let sides = [&tls.clients, &tls.peers].into_iter().flatten().cloned().collect();
     background.spawn(reload::run(sides, metrics.mechi.certificate_expiration_timestamp_seconds.clone()));
+    let join = admit::router(current.clone(), tls.clone());
     let mut run = Run {
         config,
         bootstrap,
@@ -98,13 +101,14 @@ async fn run_member(config: &Config, mut signals: Signals) -> Result<()> {
         signals,
         divergences: Divergences::default(),
         began: Instant::now(),
+        has_served: false,
     };
     // A single member has no others to ask.
     let is_blank = run.bootstrap.members.len() > 1 && recovery::is_blank(&config.data_dir)?;
     if is_blank {
         run.current.set_blank();
     }
-    run.listeners.serve_peers(&run.shared, run.current.peer_router());
+    run.listeners.serve_peers(&run.shared, &join, run.current.peer_router());
     if is_blank {
         tokio::select! {
             known = bootstrap::refuse_known(&run.bootstrap, run.around.tls.as_ref()) => known?,
@@ -139,6 +143,7 @@ struct Run<'a> {
     signals: Signals,
     divergences: Divergences,
     began: Instant,
+    has_served: bool,
 }
 
 /// The reason why an open member is stopped.
@@ -157,6 +162,7 @@ impl Run<'_> {
         let refresh = refresher(handle.clone(), self.around.metrics.clone(), member.pending.clone());
         self.current.set(handle.clone(), refresh.clone(), member.peer_service());
         let tasks = [
+            tokio::spawn(handle.clone().expire_join_tokens()).abort_handle(),
             tokio::spawn(compactor::run(handle.clone(), retention(self.config))).abort_handle(),
             tokio::spawn(look(member.space.clone(), handle.clone(), refresh)).abort_handle(),
         ];
@@ -170,6 +176,12 @@ impl Run<'_> {
         };
         let end = match settled {
             Some(end) => end,
+            None if self.config.requires_authentication && !self.has_served && !handle.enforces_permissions() => {
+                self.stop(member, &tasks, true).await?;
+                bail!(
+                    "other machines reach --listen-client-urls, and authentication is disabled: {WITHOUT_CERTIFICATES}"
+                );
+            }
             None => {
                 self.serve(&handle);
                 notify::tell(NotifyState::Ready).await;
@@ -204,10 +216,12 @@ impl Run<'_> {
         let options = grpc::Options {
             max_request_bytes: self.config.max_request_bytes,
             max_txn_ops: self.config.max_txn_ops,
+            requires_authentication: self.config.requires_authentication,
             lease_ttl_min: grpc::Options::lease_ttl_min(
                 u64::try_from(self.config.election_timeout.as_millis()).unwrap_or(u64::MAX),
             ),
         };
+        self.has_served = true;
         self.current.serve(grpc::Server { member: handle.clone(), options });
         let service = grpc::Service::new(self.current.clone(), self.around.metrics.grpc.clone());
         self.listeners.serve_clients(&self.shared, service);

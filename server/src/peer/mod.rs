@@ -19,7 +19,7 @@ mod queue;
 mod serve;
 mod shared;
 
-pub(crate) use dial::{Connection, dial};
+pub(crate) use dial::dial;
 pub use hello::Lane;
 pub use peers::{PeerStatus, Peers, PeersConfig};
 pub use pins::Pins;

@@ -1,12 +1,14 @@
 //! TLS for every listener and for the connections between members. All of them are made here, so that none lacks a check.
 //!
 //! In reading order: [`Tls`], `setup` (what handshakes use), `files`, `certificate`, `rules` (what is asked of a certificate
-//! besides its CA), `address`, `generated`, [`reload`].
+//! besides its CA), `address`, `generated`, [`reload`], [`join`], `issue`.
 
 mod address;
 mod certificate;
 mod files;
 mod generated;
+pub(crate) mod issue;
+pub mod join;
 pub mod reload;
 mod rules;
 mod setup;
@@ -17,6 +19,7 @@ use crate::config::Config;
 use crate::config::limits::FAREWELL_TIMEOUT;
 use crate::config::tls as settings;
 use crate::config::tls::Fault;
+use crate::config::urls::Url;
 use parking_lot::RwLock;
 use setup::Setup;
 use std::collections::BTreeMap;
@@ -25,9 +28,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixStream};
+use tokio::sync::watch;
 use tokio::time::timeout;
-use tokio_rustls::TlsConnector;
-use tokio_rustls::rustls::pki_types::ServerName;
+use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
+use tokio_rustls::rustls::server::Acceptor;
+use tokio_rustls::{LazyConfigAcceptor, TlsConnector};
 use tokio_rustls::{client, server};
 use tokio_util::either::Either;
 
@@ -39,8 +44,8 @@ pub type Socket = Either<TcpStream, UnixStream>;
 pub struct Tls {
     settings: settings::Tls,
     /// Host names of the cluster's members, for certificates with a wildcard.
-    members: Vec<String>,
-    current: RwLock<Arc<Setup>>,
+    members: RwLock<Vec<String>>,
+    current: watch::Sender<Arc<Setup>>,
 }
 
 /// The TLS of this member; `None` where there is none.
@@ -83,8 +88,8 @@ impl Tls {
         if let Some(generated) = &settings.generated {
             generated::ensure(&settings.pair, generated)?;
         }
-        let current = RwLock::new(Arc::new(Setup::read(settings, &[])?));
-        Ok(Arc::new(Self { settings: settings.clone(), members, current }))
+        let current = watch::Sender::new(Arc::new(Setup::read(settings, &[])?));
+        Ok(Arc::new(Self { settings: settings.clone(), members: RwLock::new(members), current }))
     }
 
     /// Answers a handshake.
@@ -94,8 +99,11 @@ impl Tls {
     where
         I: AsyncRead + AsyncWrite + Unpin,
     {
-        let acceptor = self.current.read().acceptor.clone();
-        let stream = match acceptor.accept(io).into_fallible().await {
+        let setup = self.current.borrow().clone();
+        let handshake = LazyConfigAcceptor::new(Acceptor::default(), io).await?;
+        let joins = handshake.client_hello().alpn().is_some_and(|names| names.eq([join::PROTOCOL]));
+        let config = setup.signer.as_ref().filter(|_| joins).map_or(&setup.accepting, |signer| &signer.accepting);
+        let stream = match handshake.into_stream(config.clone()).into_fallible().await {
             Ok(stream) => stream,
             Err((refusal, mut io)) => {
                 // Unread bytes would turn the end into a reset, which may overtake the alert with the reason.
@@ -112,6 +120,23 @@ impl Tls {
             Some(certificate) if certificate::has_expired(certificate) => Err(refusal("the certificate has expired")),
             _ => Ok(stream),
         }
+    }
+
+    /// Whether the other end lacks the certificate that this side requires. It may then only ask to join.
+    pub fn is_joiner<I>(&self, stream: &server::TlsStream<I>) -> bool {
+        self.settings.authorities.is_some() && stream.get_ref().1.peer_certificates().is_none()
+    }
+
+    /// Resolves once a certificate of this chain is revoked.
+    pub async fn revoked(&self, chain: &[CertificateDer<'static>]) {
+        let is_revoked =
+            |setup: &Arc<Setup>| !setup.rules.revoked.is_empty() && chain.iter().any(|one| setup.rules.is_revoked(one));
+        self.current.subscribe().wait_for(is_revoked).await.expect("`self` holds the sender");
+    }
+
+    /// Sets the peer URLs of the cluster's members.
+    pub fn set_members<'a>(&self, urls: impl IntoIterator<Item = &'a Url>) {
+        *self.members.write() = urls.into_iter().map(|url| url.host().to_owned()).collect();
     }
 
     /// The user that a client's certificate names: its common name, if the settings take that for a user.
@@ -132,7 +157,8 @@ impl Tls {
         let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
         match (certificate, from) {
             (Some(certificate), Some(from)) if self.settings.checks_address => {
-                address::check(certificate, from.ip(), &self.members).await
+                let members = self.members.read().clone();
+                address::check(certificate, from.ip(), &members).await
             }
             _ => Ok(()),
         }
@@ -145,7 +171,7 @@ impl Tls {
     where
         I: AsyncRead + AsyncWrite + Unpin,
     {
-        let dialling = self.current.read().dialling.clone();
+        let dialling = self.current.borrow().dialling.clone();
         let connector =
             TlsConnector::from(dialling.ok_or_else(|| refusal("these TLS settings are for listeners alone"))?);
         let name =
@@ -229,6 +255,7 @@ mod tests {
         assert_eq!(refusal("ca.pem", &other.key), "the file has a private key and no certificate");
     }
 
+    /// GHSA-5x4g-q5rc-36jp: etcd offered weak cipher suites.
     #[tokio::test]
     async fn versions_and_suites_are_what_the_settings_say() {
         let authority = Authority::new("ca");

@@ -66,7 +66,7 @@ impl Watched {
 
     fn reload(&mut self, now: Instant) {
         let mut former = self.former.clone();
-        let current = self.tls.current.read().clone();
+        let current = self.tls.current.borrow().clone();
         former.extend(current.authorities.iter().map(|authority| (now + FORMER_CA_TIME, authority.clone())));
         let accepted: Vec<_> = former.iter().map(|(_, authority)| authority.clone()).collect();
         match Setup::read(&self.tls.settings, &accepted) {
@@ -79,7 +79,7 @@ impl Watched {
                     "took new TLS files into use"
                 );
                 self.former = former;
-                *self.tls.current.write() = Arc::new(setup);
+                self.tls.current.send_replace(Arc::new(setup));
             }
             Err((_, error)) => tracing::warn!(error, "new TLS files cannot be used: the former ones stay in use"),
         }
@@ -89,7 +89,7 @@ impl Watched {
     fn renew(&self) {
         let Some(wanted) = &self.tls.settings.generated else { return };
         let soon = certificate::now().saturating_add_unsigned(CERTIFICATE_WARNING.as_secs());
-        if self.tls.current.read().certificates.iter().any(|one| one.end <= soon)
+        if self.tls.current.borrow().certificates.iter().any(|one| one.end <= soon)
             && let Err((_, error)) = generated::ensure(&self.tls.settings.pair, wanted)
         {
             tracing::warn!(error, "a new certificate cannot be made");
@@ -98,7 +98,7 @@ impl Watched {
 
     /// Shows when certificates expire, and warns of those that do soon.
     fn tell(&mut self, expiry: &IntGaugeVec) {
-        let current = self.tls.current.read().clone();
+        let current = self.tls.current.borrow().clone();
         let mut first = BTreeMap::new();
         for one in &current.certificates {
             let end = first.entry(one.file.flag).or_insert(one.end);
@@ -124,7 +124,7 @@ impl Tls {
         let pairs = std::iter::once(&settings.pair).chain(&settings.dialling);
         let files = pairs.flat_map(|pair| [&pair.certificate, &pair.key]);
         let mut sum = DefaultHasher::new();
-        for file in files.chain(&settings.authorities).chain(&settings.revoked) {
+        for file in files.chain(&settings.authorities).chain(&settings.revoked).chain(&settings.ca_key) {
             super::files::read(&file.path).hash(&mut sum);
         }
         sum.finish()
@@ -162,7 +162,7 @@ mod tests {
         look(&mut side);
         shake(&mine, &other).await.unwrap();
         let renewed = Ends::peer(&new).load();
-        assert!(mine.current.read().authorities.len() == 1 && side.former.len() == 1);
+        assert!(mine.current.borrow().authorities.len() == 1 && side.former.len() == 1);
 
         // A certificate without its key changes nothing.
         let made = new.issue(Wanted::default());

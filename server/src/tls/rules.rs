@@ -4,16 +4,19 @@
 
 use super::certificate;
 use super::files::Revoked;
+use super::join::{CaHash, ca_hash};
 use std::fmt;
 use std::sync::Arc;
 use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use tokio_rustls::rustls::client::{WebPkiServerVerifier, verify_server_name};
+use tokio_rustls::rustls::client::{
+    WebPkiServerVerifier, verify_server_cert_signed_by_trust_anchor, verify_server_name,
+};
 use tokio_rustls::rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::server::ParsedCertificate;
 use tokio_rustls::rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use tokio_rustls::rustls::{
-    CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, SignatureScheme,
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, RootCertStore, SignatureScheme,
 };
 
 /// The rules of one side.
@@ -49,7 +52,7 @@ impl Rules {
         Ok(())
     }
 
-    fn is_revoked(&self, certificate: &CertificateDer<'_>) -> bool {
+    pub(super) fn is_revoked(&self, certificate: &CertificateDer<'_>) -> bool {
         certificate::parse(certificate)
             .is_none_or(|parsed| self.revoked.contains(&(parsed.issuer().to_string(), parsed.raw_serial().to_vec())))
     }
@@ -119,10 +122,20 @@ impl ClientCertVerifier for Callers {
 /// Verifies certificates of members that this one connects to.
 #[derive(Debug)]
 pub(super) struct Called {
-    /// `None` accepts every certificate: with generated ones a connection is encrypted, and its other end unknown.
-    pub(super) authorities: Option<Arc<WebPkiServerVerifier>>,
+    pub(super) trusted: Trusted,
     pub(super) rules: Arc<Rules>,
     pub(super) algorithms: WebPkiSupportedAlgorithms,
+}
+
+/// The CAs that a called member's certificate may come from.
+#[derive(Debug)]
+pub(super) enum Trusted {
+    /// Any: with generated certificates a connection is encrypted, and its other end unknown.
+    Any,
+    /// Those of a file.
+    Authorities(Arc<WebPkiServerVerifier>),
+    /// Those in the member's own chain that have one of these hashes.
+    Hashes(Vec<CaHash>),
 }
 
 impl ServerCertVerifier for Called {
@@ -134,9 +147,18 @@ impl ServerCertVerifier for Called {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let verified = match &self.authorities {
-            Some(authorities) => authorities.verify_server_cert(owner, chain, name, ocsp, now)?,
-            None => ServerCertVerified::assertion(),
+        let verified = match &self.trusted {
+            Trusted::Any => ServerCertVerified::assertion(),
+            Trusted::Authorities(authorities) => authorities.verify_server_cert(owner, chain, name, ocsp, now)?,
+            Trusted::Hashes(hashes) => {
+                let known = chain.iter().filter(|ca| ca_hash(ca).is_some_and(|hash| hashes.contains(&hash)));
+                let mut roots = RootCertStore::empty();
+                roots.add_parsable_certificates(known.cloned());
+                let parsed = ParsedCertificate::try_from(owner)?;
+                verify_server_cert_signed_by_trust_anchor(&parsed, &roots, chain, now, self.algorithms.all)?;
+                verify_server_name(&parsed, name)?;
+                ServerCertVerified::assertion()
+            }
         };
         self.rules.check(owner, chain).map(|()| verified)
     }

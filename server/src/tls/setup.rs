@@ -2,11 +2,12 @@
 
 use super::certificate;
 use super::files::{self, fault};
-use super::rules::{Called, Callers, Rules};
+use super::join;
+use super::rules::{Called, Callers, Rules, Trusted};
 use crate::config::tls::{Fault, File, Pair, Protocol, Tls as Settings};
+use rcgen::{Issuer, KeyPair};
 use std::fmt;
 use std::sync::Arc;
-use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::client::WebPkiServerVerifier;
 use tokio_rustls::rustls::crypto::CryptoProvider;
 use tokio_rustls::rustls::crypto::ring::{Ticketer, default_provider};
@@ -24,13 +25,23 @@ const PROTOCOLS: [&[u8]; 2] = [b"http/1.1", b"h2"];
 
 /// What handshakes use at one moment.
 pub(super) struct Setup {
-    pub(super) acceptor: TlsAcceptor,
+    pub(super) accepting: Arc<ServerConfig>,
+    /// For machines that join, if this member has the CA's key.
+    pub(super) signer: Option<Signer>,
+    pub(super) rules: Arc<Rules>,
     /// For connections to others, if there are any.
     pub(super) dialling: Option<Arc<ClientConfig>>,
     /// The CAs of the other end, from their file.
     pub(super) authorities: Vec<CertificateDer<'static>>,
     /// All certificates in use.
     pub(super) certificates: Vec<Certificate>,
+}
+
+/// What a member needs to give certificates to machines that join.
+pub(super) struct Signer {
+    /// Asks for no certificate.
+    pub(super) accepting: Arc<ServerConfig>,
+    pub(super) issuer: Issuer<'static, KeyPair>,
 }
 
 /// A certificate in use.
@@ -82,8 +93,16 @@ impl Setup {
         let checks = Checks { provider, versions: versions(&settings.protocol), roots, rules };
         let unusable = |error: String| fault(&settings.pair.certificate, error);
         let dialling = dialling.map(|presented| checks.client(presented)).transpose().map_err(unusable)?;
-        let acceptor = TlsAcceptor::from(checks.server(presented).map_err(unusable)?);
-        Ok(Self { acceptor, dialling, authorities, certificates })
+        let signer = match &settings.ca_key {
+            None => None,
+            Some(file) => Some(Signer {
+                issuer: join::read_issuer(&file.path, &authorities)
+                    .map_err(|error| fault(file, format!("{error:#}")))?,
+                accepting: checks.join_server(presented.clone(), &authorities).map_err(unusable)?,
+            }),
+        };
+        let accepting = checks.server(presented).map_err(unusable)?;
+        Ok(Self { accepting, signer, rules: checks.rules, dialling, authorities, certificates })
     }
 }
 
@@ -106,16 +125,29 @@ impl Checks {
         Ok(Arc::new(config))
     }
 
+    fn join_server(
+        &self,
+        mut presented: CertifiedKey,
+        authorities: &[CertificateDer<'static>],
+    ) -> Result<Arc<ServerConfig>, String> {
+        presented.cert.extend_from_slice(authorities);
+        let config = ServerConfig::builder_with_provider(self.provider.clone());
+        let config = config.with_protocol_versions(&self.versions).map_err(|error| error.to_string())?;
+        let mut config = config.with_no_client_auth().with_cert_resolver(Arc::new(SingleCertAndKey::from(presented)));
+        config.alpn_protocols = vec![join::PROTOCOL.to_vec()];
+        Ok(Arc::new(config))
+    }
+
     fn client(&self, presented: CertifiedKey) -> Result<Arc<ClientConfig>, String> {
-        let authorities = match &self.roots {
-            None => None,
+        let trusted = match &self.roots {
+            None => Trusted::Any,
             Some(roots) => {
                 let verifier = WebPkiServerVerifier::builder_with_provider(roots.clone(), self.provider.clone());
-                Some(verifier.build().map_err(|error| error.to_string())?)
+                Trusted::Authorities(verifier.build().map_err(|error| error.to_string())?)
             }
         };
         let algorithms = self.provider.signature_verification_algorithms;
-        let verifier = Called { authorities, rules: self.rules.clone(), algorithms };
+        let verifier = Called { trusted, rules: self.rules.clone(), algorithms };
         let config = ClientConfig::builder_with_provider(self.provider.clone());
         let config = config.with_protocol_versions(&self.versions).map_err(|error| error.to_string())?;
         let config = config.dangerous().with_custom_certificate_verifier(Arc::new(verifier));

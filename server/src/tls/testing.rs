@@ -128,6 +128,7 @@ impl Ends {
             dialling: Some(pair.clone()),
             pair,
             generated: None,
+            ca_key: None,
             authorities: Some(file("peer-trusted-ca-file", "ca.pem")),
             revoked: None,
             common_names: Vec::new(),

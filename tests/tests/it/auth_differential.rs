@@ -1,19 +1,19 @@
-//! Several users with random roles on Mechi and on a real etcd 3.5.1, with equal answers.
-//!
-//! The only allowed differences are the published ways around etcd's permissions: there Mechi must refuse, and etcd is not
-//! asked, so that both keep the same history.
+//! Several users with random roles get the same answers from Mechi and from etcd 3.7.4. Older versions of etcd have published
+//! ways around their permissions.
 
 use bytes::Bytes;
 use mechi_proto::authpb::Permission;
 use mechi_proto::etcdserverpb as pb;
 use mechi_tests::client::Client;
-use mechi_tests::cluster::NO_ELECTIONS;
-use mechi_tests::process::{Kind, Server};
+use mechi_tests::cluster::Cluster;
+use mechi_tests::oracle;
+use mechi_tests::process::Kind;
 use mechi_tests::rng::Rng;
 use pb::auth_client::AuthClient;
 use pb::compare::TargetUnion;
 use pb::request_op::Request as Op;
 use std::collections::BTreeMap;
+use std::path::Path;
 use tonic::Request;
 use tonic::transport::Channel;
 
@@ -140,35 +140,13 @@ fn change(rng: &mut Rng) -> Ask {
     }
 }
 
-/// A range that is not empty. For an empty one, etcd's answer depends on the order in which it stores permissions, and etcd
-/// 3.5.1 takes permissions for it, which later versions refuse.
+/// A range that is not empty. For an empty one, etcd's answer depends on the order in which it stores permissions.
 fn range_of(rng: &mut Rng) -> (Bytes, Bytes) {
     loop {
         let (key, end) = (text(rng, &KEYS), text(rng, &ENDS));
         if end.is_empty() || end == "\0" || key < end {
             return (key, end);
         }
-    }
-}
-
-/// What a published way around the permissions is called, if the request takes one in etcd 3.5.1.
-fn bypass(ask: &Ask) -> Option<&'static str> {
-    match ask {
-        Ask::Txn(txn) => {
-            let all = || txn.success.iter().chain(&txn.failure).filter_map(|op| op.request.as_ref());
-            let nested = all().any(|op| matches!(op, Op::RequestTxn(_)));
-            let side = all().any(|op| matches!(op, Op::RequestPut(put) if put.prev_kv || put.lease != 0));
-            match (nested, side) {
-                (true, _) => Some("CVE-2026-33343: nested transactions"),
-                (_, true) => Some("CVE-2026-44283: puts in transactions"),
-                _ => None,
-            }
-        }
-        Ask::TimeToLive(_) => Some("CVE-2023-32082: keys of leases"),
-        Ask::Compact(_) | Ask::Leases | Ask::Grant(_) | Ask::Revoke(_) => {
-            Some("CVE-2026-33413: calls without a permission")
-        }
-        _ => None,
     }
 }
 
@@ -182,7 +160,7 @@ struct Side {
     client: Client,
     auth: AuthClient<Channel>,
     tokens: BTreeMap<String, String>,
-    _server: Server,
+    _server: Cluster,
 }
 
 type Answer = Result<String, (i32, String)>;
@@ -202,10 +180,9 @@ macro_rules! call {
 }
 
 impl Side {
-    async fn start(kind: Kind) -> Self {
-        let server =
-            Server::start(kind, &[NO_ELECTIONS[0], NO_ELECTIONS[1], "--bcrypt-cost=4"]).expect("a server starts");
-        let client = Client::connect(&server.endpoint()).await.expect("it answers");
+    async fn start(kind: Kind, program: Option<&Path>) -> Self {
+        let server = Cluster::direct(kind, program, 1, &["--bcrypt-cost=4"]).expect("a server starts");
+        let client = server.connect(0).await.expect("it answers");
         let auth = AuthClient::new(client.channel.clone());
         let mut side = Self { client, auth, tokens: BTreeMap::new(), _server: server };
         for user in ["root"].iter().chain(&USERS) {
@@ -312,9 +289,11 @@ impl Side {
 async fn users_have_the_permissions_that_etcd_gives_them() {
     let number = |name, default| std::env::var(name).ok().and_then(|n| n.parse().ok()).unwrap_or(default);
     let (first, seeds) = (number("MECHI_DIFF_FIRST", 1), number("MECHI_DIFF_SEEDS", SEEDS));
-    let (mut equal, mut denied, mut bypasses) = (0, 0, BTreeMap::<&str, usize>::new());
+    let Some(program) = oracle::etcd_3_7("etcd") else { return println!("skipped: no etcd 3.7.4") };
+    let (mut equal, mut denied) = (0, 0);
     for seed in first..first + seeds {
-        let (mut mechi, mut etcd) = (Side::start(Kind::Mechi).await, Side::start(Kind::Etcd).await);
+        let (mut mechi, mut etcd) =
+            (Side::start(Kind::Mechi, None).await, Side::start(Kind::Etcd, Some(&program)).await);
         let (mut rng, mut compacted) = (Rng::new(seed), 1);
         for n in 0..REQUESTS {
             let is_change = rng.chance(25);
@@ -324,10 +303,6 @@ async fn users_have_the_permissions_that_etcd_gives_them() {
             let ours = mechi.ask(user, &ask).await;
             let reasons = ["etcdserver: permission denied", "etcdserver: user name is empty", INVALID_TOKEN];
             let refused = matches!(&ours, Err((_, text)) if reasons.contains(&text.as_str()));
-            if refused && let Some(name) = bypass(&ask) {
-                *bypasses.entry(name).or_default() += 1;
-                continue;
-            }
             let theirs = etcd.ask(user, &ask).await;
             if is_refused_twice(&ours, &theirs) {
                 continue;
@@ -340,6 +315,5 @@ async fn users_have_the_permissions_that_etcd_gives_them() {
         }
     }
     println!("{seeds} seeds: {equal} equal answers, {denied} of them refusals");
-    bypasses.iter().for_each(|(name, times)| println!("{times} times refused by Mechi alone: {name}"));
     assert!(denied * 10 > equal && denied * 4 < equal * 3, "users may do a part of what they ask for");
 }

@@ -9,6 +9,7 @@ use mechi_tests::oracle;
 use mechi_tests::process::{Kind, Server};
 use mechi_tests::rng::Rng;
 use mechi_tests::run::run;
+use mechi_tests::writers::p99;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -232,32 +233,6 @@ async fn the_directory_of_a_killed_etcd_is_imported_with_every_acknowledged_writ
     assert!(behind > 0, "no log was needed");
 }
 
-/// The memory of a process in MiB: a line of its status, such as `VmRSS`.
-fn memory_mib(server: &Server, line: &str) -> u64 {
-    let status = fs::read_to_string(format!("/proc/{}/status", server.pid().expect("it runs"))).expect("a status");
-    let found = status.lines().find_map(|found| found.strip_prefix(line)).expect("the line is there");
-    found.trim_matches([':', ' ', '\t']).trim_end_matches(" kB").parse::<u64>().expect("a number") >> 10
-}
-
-/// The 99th percentile of the latency of puts, until `done`.
-async fn p99(endpoint: &str, done: impl Future<Output = ()>) -> Duration {
-    let mut client = Client::connect(endpoint).await.expect("it answers");
-    let mut took = Vec::new();
-    tokio::pin!(done);
-    loop {
-        let began = Instant::now();
-        tokio::select! {
-            biased;
-            () = &mut done => break,
-            put = client.put("writer", vec![b'x'; 1_000]) => drop(put.expect("puts")),
-        }
-        took.push(began.elapsed());
-        tokio::time::sleep(Duration::from_millis(1)).await;
-    }
-    took.sort_unstable();
-    took[took.len() * 99 / 100]
-}
-
 /// `MECHI_SAVE_MIB=1024` saves a GiB, and also shows what a real etcd needs for it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn saving_a_snapshot_needs_little_memory() {
@@ -274,7 +249,7 @@ async fn saving_a_snapshot_needs_little_memory() {
         let alone = p99(&server.endpoint(), tokio::time::sleep(Duration::from_secs(2))).await;
         // This makes the highest use so far the present one.
         fs::write(format!("/proc/{}/clear_refs", server.pid().expect("it runs")), "5").expect("own process");
-        let (before, began) = (memory_mib(&server, "VmRSS"), Instant::now());
+        let (before, began) = (server.memory_mib("VmRSS"), Instant::now());
         let path = files.path().join("saved.db");
         let saver =
             if kind == Kind::Etcd { oracle::etcd_3_7("etcdctl") } else { None }.unwrap_or_else(oracle::mechictl);
@@ -287,7 +262,7 @@ async fn saving_a_snapshot_needs_little_memory() {
             took = began.elapsed();
         })
         .await;
-        let more = memory_mib(&server, "VmHWM").saturating_sub(before);
+        let more = server.memory_mib("VmHWM").saturating_sub(before);
         println!(
             "backup: {kind:?} saved {mib} MiB in {took:.1?} with {more} MiB more memory; 99 of 100 puts took up to \
              {meanwhile:.1?}, and {alone:.1?} before"

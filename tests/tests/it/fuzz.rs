@@ -40,6 +40,7 @@ fn the_stored_corpus_is_current() {
     }
 }
 
+/// CVE-2020-15106, CVE-2020-15112: a malformed log made etcd panic.
 #[test]
 fn changed_inputs_cause_no_panic() {
     let (seed, rounds) = (setting("MECHI_FUZZ_SEED", 1), setting("MECHI_FUZZ_ROUNDS", ROUNDS));

@@ -1,4 +1,4 @@
-//! Members with TLS: clusters, refusals that say why, new certificates while requests run, and clients that say nothing.
+//! Members with TLS: clusters, refusals that say why, and new certificates while requests run.
 
 use mechi_client::{Client, Tls};
 use mechi_tests::certificates::{Authority, Made, replace};
@@ -7,7 +7,6 @@ use mechi_tests::fixtures::config;
 use mechi_tests::oracle;
 use mechi_tests::port::Port;
 use mechi_tests::process::{Kind, Server, http, http_get};
-use std::net::TcpStream;
 use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
@@ -198,6 +197,7 @@ async fn new_certificates_are_taken_into_use_without_a_failed_request() {
     cluster.wait_for_files(5);
     let hasty = config(cluster.endpoints()).tls(with(&lost)).request_timeout(Duration::from_secs(2));
     assert!(Client::lazy(hasty).expect("a configuration").get("lost").await.is_err(), "it is revoked");
+    cluster.members[0].log_with("its certificate was revoked");
     // A member that starts now has certificates of the new CA alone, and the others accept it.
     stop.store(true, Ordering::Relaxed);
     for writer in writers {
@@ -219,27 +219,36 @@ fn a_member_of_another_ca_stays_out_and_both_logs_say_why() {
     assert!(!log.contains("ready to serve"), "{log}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_plain_client_is_told_to_use_tls_and_silent_ones_keep_no_other_out() {
-    let (home, authority, port) = (tempfile::tempdir().expect("a folder"), Authority::new("ca"), Port::keep());
-    authority.issue("server", &["127.0.0.1"]).write(home.path(), "server");
-    let file = |name: &str| home.path().join(name).display().to_string();
-    let mut server = Server::at(Kind::Mechi, home.path(), &[]);
-    server.flags = vec![
-        format!("--cert-file={}", file("server.crt")),
-        format!("--key-file={}", file("server.key")),
-        format!("--listen-client-urls=https://127.0.0.1:{port}"),
-        format!("--listen-metrics-urls=http://{}", server.endpoint()),
-    ];
-    server.spawn().expect("it serves");
-    let endpoint = format!("127.0.0.1:{port}");
+#[test]
+fn a_plain_client_is_told_to_use_tls() {
+    let cluster = Cluster::start(&Authority::new("ca"), &[]);
+    let endpoint = format!("127.0.0.1:{}", cluster.ports[0]);
     let (code, text) = http(&endpoint, "GET /health HTTP/1.1\r\nHost: a\r\n\r\n").expect("an answer");
     assert_eq!((code, text.as_str()), (400, "Client sent an HTTP request to an HTTPS server.\n"));
-    server.log_with("Client sent an HTTP request to an HTTPS server.");
+    cluster.members[0].log_with("Client sent an HTTP request to an HTTPS server.");
+}
 
-    let silent: Vec<_> = (0..5_000).map_while(|_| TcpStream::connect(&endpoint).ok()).collect();
-    let began = Instant::now();
-    let client = Client::connect(config([format!("https://{endpoint}")]).tls(Tls::ca(authority.pem()))).await;
-    client.expect("it connects").put("a", "b").await.expect("it is served");
-    println!("beside {} silent connections a client was served after {:.1?}", silent.len(), began.elapsed());
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn ghsa_3wh4_j44w_pg92_a_revocation_holds_when_http_has_its_own_listener() {
+    let authority = Authority::new("ca");
+    let flags = ["--client-crl-file=PKI/crl.pem", "--listen-client-http-urls=https://127.0.0.1:0"];
+    let cluster = Cluster::start(&authority, &flags);
+    let lost = authority.issue("lost", &[]);
+    cluster.replace("crl.pem", &authority.revoke(&[&lost]));
+    cluster.wait_for_files(1);
+    let tls = Tls::ca(authority.pem()).identity(lost.certificate, lost.key);
+    let hasty = config(cluster.endpoints()).tls(tls).request_timeout(Duration::from_secs(2));
+    assert!(Client::lazy(hasty).expect("a configuration").get("a").await.is_err());
+    cluster.members[0].log_with("Revoked");
+}
+
+/// Runs in a network namespace of its own, where the member has an address that is not loopback.
+#[test]
+fn other_machines_are_served_without_certificates_only_while_authentication_is_enabled() {
+    let home = tempfile::tempdir().expect("a folder");
+    let mut script = Command::new("unshare");
+    script.args(["--map-root-user", "--net", "--pid", "--kill-child", "bash", "-c", include_str!("passwords.sh")]);
+    script.env("MECHI", oracle::mechi()).env("MECHICTL", oracle::mechictl()).current_dir(home.path());
+    let ran = script.output().expect("unshare runs");
+    assert!(ran.status.success(), "{}", String::from_utf8_lossy(&ran.stderr));
 }

@@ -3,7 +3,7 @@
 use crate::cli::environment;
 use crate::cli::find::Path;
 use crate::cli::flags::Flags;
-use crate::exit::{Exit, bad_args};
+use crate::exit::{ERROR, Exit, bad_args};
 use crate::printers::Printer;
 use crate::program::Program;
 use crate::style;
@@ -42,12 +42,29 @@ impl Call {
         text.map_err(|_| bad_args(format!("argument {} is not UTF-8", n + 1)))
     }
 
-    /// Sets flags that are not on the command line from the environment. Only the first call has an effect.
+    /// Sets flags that are not on the command line from the environment and DNS. Only the first call has an effect.
     pub(crate) fn read_environment(&mut self) -> Result<(), Exit> {
         if !std::mem::replace(&mut self.is_environment_read, true) {
             environment::apply(&self.program, &self.path, &mut self.flags, &self.variables)?;
+            self.discover_endpoints()?;
         }
         Ok(())
+    }
+
+    /// With `--discovery-srv`, takes the endpoints from SRV records.
+    fn discover_endpoints(&mut self) -> Result<(), Exit> {
+        let domain = self.flags.text("discovery-srv").to_owned();
+        if domain.is_empty() {
+            return Ok(());
+        }
+        if self.flags.changed("endpoints") {
+            return Err(bad_args("--discovery-srv and --endpoints exclude each other"));
+        }
+        let found = mechi_etcd::discovery::urls("etcd-client", self.flags.text("discovery-srv-name"), &domain);
+        let mut urls = found.map_err(|why| Exit::new(ERROR, why.to_string()))?;
+        urls.retain(|url| self.flags.on("insecure-discovery") || url.starts_with("https://"));
+        let set = self.flags.set("endpoints", urls.join(",").as_bytes());
+        set.map_err(|_| Exit::new(ERROR, format!("the SRV records of {domain} are malformed")))
     }
 
     /// The printer that the flags choose.

@@ -115,10 +115,6 @@ pub(crate) fn config(call: &Call) -> Result<Config, Exit> {
             complain(&format!("{}={}", environment::variable(flag.name), flags.printed(flag.name)));
         }
     }
-    if !flags.text("discovery-srv").is_empty() {
-        let why = "discovery by SRV records is not supported: name the endpoints with --endpoints";
-        return Err(Exit::new(ERROR, why));
-    }
     let endpoints: Vec<String> = flags.list("endpoints").iter().map(|word| word.trim().to_owned()).collect();
     let tls = tls(call)?;
     let credentials = credentials(call)?;

@@ -115,6 +115,7 @@ pub(super) fn reset(
     state.members_removed.extend(state.members.keys());
     state.members = [(reset.member_id, pb::Member { id: reset.member_id, is_learner: false, ..own })].into();
     state.members_removed.remove(&reset.member_id);
+    state.join_tokens.clear();
     state.conf = Configuration::founding([MemberId(reset.member_id)]);
     (state.cluster_id, state.begins_at) = (reset.cluster_id, index);
     if reset.bump_revision > 0 {

@@ -5,6 +5,7 @@ mod auth;
 mod check;
 mod compact;
 pub mod dedupe;
+mod join;
 pub mod kv;
 pub mod lease;
 mod member;
@@ -239,6 +240,9 @@ impl Context<'_> {
             Request::MemberUpdate(request) => member::update(state, request, out),
             Request::MemberPromote(request) => member::promote(state, request.id, out),
             Request::ClusterReset(reset) => member::reset(state, reset, self.entry.index, out),
+            Request::JoinToken(token) => join::create(state, token),
+            Request::Join(request) => join::join(state, request, out),
+            Request::JoinExpire(request) => join::expire(state, request, out),
             Request::FeatureLevel(raise) => member::raise_level(state, raise.level, out)?,
             Request::TokenGrant(grant) => auth::grant_token(state, grant, self.entry.index, out),
             Request::AuthEnable(_) => auth::changed(state, |auth| auth.enable()),
@@ -306,6 +310,9 @@ fn name(request: &Request) -> &'static str {
         Request::MemberUpdate(_) => "MemberUpdate",
         Request::MemberPromote(_) => "MemberPromote",
         Request::ClusterReset(_) => "ClusterReset",
+        Request::JoinToken(_) => "JoinToken",
+        Request::Join(_) => "Join",
+        Request::JoinExpire(_) => "JoinExpire",
     }
 }
 
@@ -340,6 +347,9 @@ fn refused_while_corrupt(request: &Request) -> bool {
         | Request::MemberRemove(_)
         | Request::MemberUpdate(_)
         | Request::MemberPromote(_)
+        | Request::JoinToken(_)
+        | Request::Join(_)
+        | Request::JoinExpire(_)
         | Request::ClusterReset(_) => false,
     }
 }
@@ -398,6 +408,8 @@ fn status_code(outcome: &Result<Response, Error>) -> u32 {
         Err(Error::PeerUrlsExist) => 57,
         Err(Error::TooManyLearners) => 58,
         Err(Error::TooManyMembers) => 59,
+        Err(Error::InvalidJoinToken) => 60,
+        Err(Error::TooManyJoinTokens) => 61,
         Err(_) => 255,
     }
 }

@@ -28,6 +28,8 @@ pub struct State {
     pub members: BTreeMap<u64, pb::Member>,
     /// Ids of removed members, which are never used again.
     pub members_removed: BTreeSet<u64>,
+    /// The join tokens, in the order of their creation.
+    pub join_tokens: Vec<mechipb::JoinToken>,
     /// The voters and learners, as of `applied_index`.
     pub conf: Configuration,
     /// The applied batches.
@@ -65,6 +67,7 @@ impl State {
             alarms: Alarms::default(),
             members: BTreeMap::new(),
             members_removed: BTreeSet::new(),
+            join_tokens: Vec::new(),
             conf: Configuration::default(),
             windows: Windows::default(),
             auth: Auth::default(),
@@ -129,6 +132,7 @@ impl State {
             auth: self.auth.to_meta(),
             authors: self.authors.to_meta(),
             begins_at: self.begins_at,
+            join_tokens: self.join_tokens.clone(),
         }
     }
 
@@ -158,6 +162,7 @@ impl State {
             authors: Authors::from_meta(meta.authors),
             cluster_id: meta.cluster_id,
             begins_at: meta.begins_at,
+            join_tokens: meta.join_tokens,
             applied_index: meta.applied_index,
             applied_term: meta.applied_term,
             chain_digest: meta.chain_digest,

@@ -3,7 +3,7 @@
 use crate::outcome::Error;
 use crate::types::{KeyRange, LeaseId};
 use mechi_proto::health::HealthCheckRequest;
-use mechi_proto::mechi::v1::HistoryRequest;
+use mechi_proto::mechi::v1::{HistoryRequest, JoinTokenRequest};
 use mechi_proto::mechipb::{self, command::Request};
 use mechi_proto::{etcdserverpb as pb, v3electionpb as election, v3lockpb as lock};
 use pb::alarm_request::AlarmAction;
@@ -76,17 +76,17 @@ declare! {
         election::LeaderRequest, election::ResignRequest;
     // Only members propose these.
     WithData, None => mechipb::TokenGrant, mechipb::LeaseExpire, mechipb::MemberPublish, mechipb::ClusterInit,
-        mechipb::FeatureLevel, mechipb::ClusterReset, pb::LeaseCheckpointRequest;
+        mechipb::FeatureLevel, mechipb::ClusterReset, mechipb::Join, mechipb::JoinExpire, pb::LeaseCheckpointRequest;
     OnArrival, Some(Access::User) => pb::StatusRequest, pb::MemberListRequest;
     WithData, Some(Access::User) => pb::LeaseGrantRequest;
     OnArrival, Some(Access::Admin) => pb::HashRequest, pb::HashKvRequest, pb::SnapshotRequest, pb::DefragmentRequest,
         pb::MoveLeaderRequest, pb::DowngradeRequest, pb::MemberAddRequest, pb::MemberRemoveRequest,
-        pb::MemberUpdateRequest, pb::MemberPromoteRequest;
+        pb::MemberUpdateRequest, pb::MemberPromoteRequest, JoinTokenRequest;
     WithData, Some(Access::Admin) => pb::CompactionRequest, pb::AuthEnableRequest, pb::AuthDisableRequest,
         pb::AuthUserAddRequest, pb::AuthUserChangePasswordRequest, pb::AuthUserDeleteRequest,
         pb::AuthUserGrantRoleRequest, pb::AuthUserRevokeRoleRequest, pb::AuthUserListRequest, pb::AuthRoleAddRequest,
         pb::AuthRoleDeleteRequest, pb::AuthRoleGrantPermissionRequest, pb::AuthRoleRevokePermissionRequest,
-        pb::AuthRoleListRequest, mechipb::MemberAdd;
+        pb::AuthRoleListRequest, mechipb::MemberAdd, mechipb::JoinToken;
 }
 
 /// Declares requests whose accesses depend on their content; all are checked with their data.
@@ -208,6 +208,9 @@ declare_by_content! {
             Request::MemberRemove(request) => request.accesses(check),
             Request::MemberUpdate(request) => request.accesses(check),
             Request::MemberPromote(request) => request.accesses(check),
+            Request::JoinToken(request) => request.accesses(check),
+            Request::Join(request) => request.accesses(check),
+            Request::JoinExpire(request) => request.accesses(check),
             Request::ClusterReset(request) => request.accesses(check),
         }
     }

@@ -148,6 +148,7 @@ impl Call {
         };
         let permitted = request.and_then(|(request, message)| {
             let caller = caller?;
+            self.server.admit(self.remote)?;
             member.check_arrival(&caller, &request)?;
             Ok((caller, request, message))
         });
@@ -155,8 +156,12 @@ impl Call {
             Ok((caller, request, message)) => {
                 let watched = Watched::begin(self.answer.method(), message, self.remote);
                 let deadline = metadata.deadline;
-                let session =
-                    Session { server: self.server.clone(), caller, credentials: credentials.unwrap_or_default() };
+                let session = Session {
+                    server: self.server.clone(),
+                    caller,
+                    credentials: credentials.unwrap_or_default(),
+                    remote: self.remote,
+                };
                 Some((session, request, Asked { server: self.server, deadline, answer: self.answer, watched }))
             }
             Err(status) => {
@@ -171,7 +176,7 @@ impl Call {
         H: FnOnce(Session, Messages) -> F,
         F: Future<Output = Result<Pieces, Status>>,
     {
-        let Self { server, headers, body, mut answer, certified, .. } = self;
+        let Self { server, headers, body, mut answer, certified, remote } = self;
         let method = answer.method().cloned();
         let started = async move {
             let metadata = Metadata::read(&headers, Instant::now)?;
@@ -180,7 +185,7 @@ impl Call {
             // A stream may live for days, and its metadata be megabytes.
             let credentials = Credentials::read(&headers, certified.as_ref());
             drop(headers);
-            let session = Session { server, caller: Caller::Anonymous, credentials };
+            let session = Session { server, caller: Caller::Anonymous, credentials, remote };
             let mut ended: Ended = Box::pin(ended(session.server.clone(), metadata));
             let pieces = tokio::select! {
                 biased;

@@ -1,9 +1,11 @@
 //! The Cluster service: lists, adds, removes and changes members.
 
-use crate::api::grpc::status::Status;
+use crate::api::grpc::status::{Code, Status};
 use crate::api::grpc::{Server, Session, header};
+use crate::limits::JOIN_TOKEN_SECONDS_MAX;
 use mechi_core::outcome::Error;
 use mechi_proto::etcdserverpb as pb;
+use mechi_proto::mechi::v1::{JoinTokenRequest, JoinTokenResponse};
 use mechi_proto::mechipb::command::Request;
 use std::sync::Arc;
 
@@ -63,6 +65,18 @@ pub async fn member_promote(
     session.propose(Request::MemberPromote(request)).await?;
     let (header, members) = answer(&session);
     Ok(pb::MemberPromoteResponse { header, members })
+}
+
+/// `Membership.JoinToken`.
+pub async fn join_token(
+    session: Session,
+    JoinTokenRequest { ttl }: JoinTokenRequest,
+) -> Result<JoinTokenResponse, Status> {
+    if !(1..=JOIN_TOKEN_SECONDS_MAX).contains(&ttl) {
+        let text = format!("a join token can be valid for 1 to {JOIN_TOKEN_SECONDS_MAX} seconds, not for {ttl}");
+        return Err(Status::new(Code::InvalidArgument, text));
+    }
+    Ok(session.server.member.create_join_token(&session.caller, ttl * 1000).await?)
 }
 
 /// What all answers hold: a header without a revision, and the members after the change.

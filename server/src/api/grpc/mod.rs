@@ -60,6 +60,8 @@ pub struct Options {
     pub max_txn_ops: usize,
     /// The shortest lease in seconds: election timeout × 1.5, rounded up.
     pub lease_ttl_min: i64,
+    /// Whether clients on other machines are refused while authentication is disabled.
+    pub requires_authentication: bool,
 }
 
 impl Options {
@@ -84,6 +86,7 @@ impl Default for Options {
         Self {
             max_request_bytes: REQUEST_BYTES_MAX,
             max_txn_ops: TXN_OPS_MAX,
+            requires_authentication: false,
             lease_ttl_min: Self::lease_ttl_min(1000),
         }
     }
@@ -97,6 +100,17 @@ pub struct Server {
     pub options: Options,
 }
 
+impl Server {
+    /// Refuses a client on another machine if only passwords keep such clients out, and authentication was disabled.
+    fn admit(&self, remote: Option<SocketAddr>) -> Result<(), Error> {
+        let is_unprotected = self.options.requires_authentication && !self.member.enforces_permissions();
+        match remote {
+            Some(remote) if is_unprotected && !remote.ip().to_canonical().is_loopback() => Err(Error::LocalClientsOnly),
+            _ => Ok(()),
+        }
+    }
+}
+
 /// One call of one client: what handlers work with that act for a user.
 pub struct Session {
     /// The server.
@@ -104,6 +118,7 @@ pub struct Session {
     /// The client's user, when the call came.
     pub caller: Caller,
     credentials: Credentials,
+    remote: Option<SocketAddr>,
 }
 
 impl Session {
@@ -111,6 +126,7 @@ impl Session {
     ///
     /// - Errors: `InvalidAuthToken`.
     pub async fn identify(&self) -> Result<Caller, Error> {
+        self.server.admit(self.remote)?;
         self.server.member.identify(&self.credentials).await
     }
 
@@ -155,7 +171,7 @@ impl Http2 for Service {
         limits: Limits,
         shutdown: tokio::sync::watch::Receiver<bool>,
     ) -> impl Future<Output = Result<(), listen::Error>> + Send {
-        let Remote { address, name } = remote;
+        let Remote { address, name, .. } = remote;
         let client = self.calls.client();
         let connection = Connection { current: self.current, client, remote: address, certified: name };
         streams::serve(io, connection, limits, shutdown)
@@ -233,6 +249,7 @@ impl Streams for Connection {
             "/etcdserverpb.Auth/RoleGrantPermission" => return apart(call.unary(auth::role_grant_permission)),
             "/etcdserverpb.Auth/RoleRevokePermission" => return apart(call.unary(auth::role_revoke_permission)),
             "/mechi.v1.Audit/History" => return apart(call.unary(history::history)),
+            "/mechi.v1.Membership/JoinToken" => return apart(call.unary(cluster::join_token)),
             "/grpc.health.v1.Health/Check" => return apart(call.unary(health::check)),
             "/grpc.health.v1.Health/Watch" => return apart(call.server_stream(health::watch)),
             path => {
@@ -253,7 +270,7 @@ fn apart(call: impl Future<Output = ()> + Send + 'static) -> Option<BoxFuture<'s
 }
 
 /// The services on the client port.
-const SERVICES: [&str; 10] = [
+const SERVICES: [&str; 11] = [
     "etcdserverpb.KV",
     "etcdserverpb.Watch",
     "etcdserverpb.Lease",
@@ -264,6 +281,7 @@ const SERVICES: [&str; 10] = [
     "v3electionpb.Election",
     "grpc.health.v1.Health",
     "mechi.v1.Audit",
+    "mechi.v1.Membership",
 ];
 
 /// The refusal of a path that is no method, as grpc-go words it.

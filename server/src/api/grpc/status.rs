@@ -19,7 +19,8 @@ pub struct Status {
 }
 
 impl Status {
-    fn new(code: Code, text: impl Into<String>) -> Self {
+    /// A status with any text.
+    pub fn new(code: Code, text: impl Into<String>) -> Self {
         Self { grpc: tonic::Status::new(code, text), http: StatusCode::OK }
     }
 
@@ -270,6 +271,9 @@ pub fn code(error: &Error) -> Code {
         | Error::LearnerNotReady
         | Error::TooManyLearners
         | Error::TooManyMembers
+        | Error::LocalClientsOnly
+        | Error::InvalidJoinToken
+        | Error::TooManyJoinTokens
         | Error::NotLeader
         | Error::BadLeaderTransferee
         | Error::NotCapable

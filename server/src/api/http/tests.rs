@@ -187,6 +187,7 @@ async fn metrics_urls_have_no_version_and_peer_urls_list_the_members() {
     assert_eq!((code, &body[..]), (503, "etcdserver: not leader\n"));
 }
 
+/// CVE-2018-1099: a web page reached a member on loopback by DNS rebinding.
 #[tokio::test]
 async fn host_names_and_origins_are_checked() {
     let args = &["--host-whitelist=good,localhost", "--cors=http://ok:1"][..];

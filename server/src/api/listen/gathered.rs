@@ -3,6 +3,7 @@
 //! The HTTP/2 library writes and flushes after every larger DATA frame, which is a system call for each answer. Here
 //! what it writes is gathered until the connection's loop has nothing more to say and asks for [`Gathering::flush`].
 
+use super::header_blocks::HeaderBlocks;
 use crate::config::limits::GATHERED_BYTES_MAX;
 use bytes::{Buf, BytesMut};
 use parking_lot::Mutex;
@@ -25,11 +26,17 @@ struct Inner<I> {
     /// Written by the library and not yet by the system.
     waiting: BytesMut,
     last_heard: Instant,
+    header_blocks: HeaderBlocks,
 }
 
 /// Splits a connection into what the library gets and what the loop keeps.
 pub(super) fn gather<I>(io: I) -> (Gathered<I>, Gathering<I>) {
-    let inner = Arc::new(Mutex::new(Inner { io, waiting: BytesMut::new(), last_heard: Instant::now() }));
+    let inner = Arc::new(Mutex::new(Inner {
+        io,
+        waiting: BytesMut::new(),
+        last_heard: Instant::now(),
+        header_blocks: HeaderBlocks::new(),
+    }));
     (Gathered(inner.clone()), Gathering(inner))
 }
 
@@ -83,6 +90,7 @@ impl<I: AsyncRead + Unpin> AsyncRead for Gathered<I> {
         ready!(Pin::new(&mut inner.io).poll_read(cx, buffer))?;
         if buffer.filled().len() > before {
             inner.last_heard = Instant::now();
+            inner.header_blocks.follow(&buffer.filled()[before..])?;
         }
         Poll::Ready(Ok(()))
     }

@@ -12,6 +12,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::time::timeout;
+use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
 
@@ -26,6 +27,16 @@ pub enum Security {
     Both(Arc<Tls>),
 }
 
+impl Security {
+    /// Resolves once the certificate of `remote` is revoked.
+    pub(super) async fn revoked(&self, remote: &Remote) {
+        match self {
+            Self::Tls(tls) | Self::Both(tls) => tls.revoked(&remote.chain).await,
+            Self::Plain => std::future::pending().await,
+        }
+    }
+}
+
 /// The other end of a connection, as far as it is known.
 #[derive(Clone, Debug, Default)]
 pub struct Remote {
@@ -33,6 +44,10 @@ pub struct Remote {
     pub address: Option<SocketAddr>,
     /// The name in its certificate.
     pub name: Option<CertifiedName>,
+    /// Its certificate with the chain; empty without one.
+    pub chain: Arc<[CertificateDer<'static>]>,
+    /// Whether it may only ask to join.
+    pub is_joiner: bool,
 }
 
 /// A connection, with TLS or without, whose first bytes are still to be read.
@@ -57,15 +72,17 @@ pub(super) async fn greet(
         (Protocol::Http1 | Protocol::Http2, Security::Tls(_)) => {
             return Err(refuse(io, protocol, "Client sent an HTTP request to an HTTPS server.").await);
         }
-        _ => return Ok((protocol, Either::Left(io), Remote { address, name: None })),
+        _ => return Ok((protocol, Either::Left(io), Remote { address, ..Remote::default() })),
     };
     let late = |_| io::Error::new(io::ErrorKind::InvalidData, "the TLS handshake took too long");
     let stream = timeout(HANDSHAKE_TIMEOUT, tls.accept(io)).await.map_err(late)??;
     let name = tls.user(&stream).map(|name| CertifiedName(name.into()));
+    let (chain, is_joiner) =
+        (stream.get_ref().1.peer_certificates().unwrap_or_default().into(), tls.is_joiner(&stream));
     let checked = timeout(HANDSHAKE_TIMEOUT, tls.check_address(&stream, address)).await.map_err(late)?;
     let (protocol, io) = sniff(Box::new(stream), HEADER_TIMEOUT).await?;
     match checked {
-        Ok(()) => Ok((protocol, Either::Right(io), Remote { address, name })),
+        Ok(()) => Ok((protocol, Either::Right(io), Remote { address, name, chain, is_joiner })),
         Err(reason) => Err(refuse(io, protocol, &reason).await),
     }
 }

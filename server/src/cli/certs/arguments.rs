@@ -1,11 +1,9 @@
 //! The arguments of `mechi certs`.
 
 use crate::limits::{CERTIFICATE_DAYS_MAX, CERTIFICATE_NAME_CHARS_MAX};
+use crate::tls::issue::host::Host;
 use clap::{Parser, Subcommand, ValueEnum};
-use std::fmt;
-use std::net::IpAddr;
 use std::path::PathBuf;
-use std::str::FromStr;
 
 const EXAMPLES: &str = "\
 The folder belongs on a machine that only administrators use: with ca/ one can make certificates for any member and user.
@@ -102,44 +100,6 @@ fn name(text: &str) -> Result<String, String> {
         return Err(format!("a certificate's name has at most {CERTIFICATE_NAME_CHARS_MAX} characters"));
     }
     Ok(text.to_owned())
-}
-
-/// A host for which a certificate is valid.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Host {
-    /// An IP address.
-    Address(IpAddr),
-    /// A DNS name, whose first label may be `*`.
-    Name(String),
-}
-
-impl FromStr for Host {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let bare = text.strip_prefix('[').and_then(|text| text.strip_suffix(']')).unwrap_or(text);
-        if let Ok(address) = bare.parse() {
-            return Ok(Self::Address(address));
-        }
-        let is_label = |label: &str| {
-            let is_letter = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
-            (1..=63).contains(&label.len()) && label.chars().all(is_letter)
-        };
-        let labels = text.strip_prefix("*.").unwrap_or(text);
-        if text.len() > 253 || !labels.split('.').all(is_label) {
-            return Err("it must be a host name or an IP address, without scheme and port".to_owned());
-        }
-        Ok(Self::Name(text.to_owned()))
-    }
-}
-
-impl fmt::Display for Host {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Address(address) => address.fmt(f),
-            Self::Name(name) => f.write_str(name),
-        }
-    }
 }
 
 #[cfg(test)]

@@ -1,8 +1,8 @@
 //! The two CAs of a folder.
 
-use super::arguments::Host;
-use super::certificate::{Certificate, Period, Role, ca_certificate};
-use super::files;
+use crate::tls::issue::certificate::{Certificate, Period, Role, ca_certificate};
+use crate::tls::issue::files;
+use crate::tls::issue::host::Host;
 use anyhow::{Context, Result, bail, ensure};
 use rcgen::{Issuer, KeyPair, PublicKeyData};
 use std::path::{Path, PathBuf};

@@ -8,22 +8,21 @@
 
 mod arguments;
 mod authority;
-mod certificate;
-mod files;
 mod renewal;
 mod show;
 #[cfg(test)]
 mod tests;
 
+use crate::tls::issue::host::Host;
+use crate::tls::issue::{certificate, files};
 use anyhow::{Context, Result, bail};
-use arguments::{Arguments, Command, Form, Host};
+use arguments::{Arguments, Command, Form};
 use authority::{Authority, Ca};
 use certificate::{Certificate, Period, Role};
 use clap::Parser;
 use rcgen::KeyPair;
 use std::ffi::OsString;
 use std::io::Write;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -94,10 +93,7 @@ fn init(folder: PathBuf, period: Period) -> Result<Done> {
 }
 
 fn add_member(folder: &Path, name: &str, hosts: &[Host], period: Period) -> Result<Done> {
-    let mut all = hosts.to_vec();
-    let loopback = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)].map(Host::Address);
-    // For clients and probes on the member's own machine.
-    all.extend([Host::Name("localhost".to_owned())].into_iter().chain(loopback).filter(|host| !hosts.contains(host)));
+    let all = Host::with_loopback(hosts);
     let roles = [Role::Server, Role::Peer, Role::Gateway];
     let (folder, until) = add(folder, MEMBERS, name, &all, period, &roles)?;
     Ok(Done::Member { folder, name: name.to_owned(), hosts: all, until })

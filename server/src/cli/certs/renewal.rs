@@ -2,8 +2,8 @@
 //! renewed so always finds a pair, and private keys can be on other machines only.
 
 use super::authority::{Authority, Ca};
-use super::certificate::{Certificate, Role, seconds};
 use super::{CLIENTS, MEMBERS, files, trusted_by};
+use crate::tls::issue::certificate::{Certificate, Role, seconds};
 use anyhow::{Context, Result, ensure};
 use rcgen::{PublicKeyData, SubjectPublicKeyInfo};
 use std::io::ErrorKind;

@@ -1,8 +1,8 @@
 //! The output of `mechi certs`: what was made, and the flags that use it, ready to paste.
 
 use super::Done;
-use super::arguments::Host;
 use super::renewal::Renewal;
+use crate::tls::issue::host::Host;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use std::net::IpAddr;

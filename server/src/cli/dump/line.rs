@@ -81,6 +81,12 @@ pub(super) fn command(command: &Command) -> String {
             format!("member {:x} is at {}", request.id, bytes(request.peer_ur_ls.join(",").as_bytes()))
         }
         Request::MemberPromote(request) => format!("let member {:x} vote", request.id),
+        Request::JoinToken(token) => format!("create a join token for {} ms", token.ttl_ms),
+        Request::Join(join) => {
+            let member = join.add.as_ref().and_then(|add| add.member.as_ref());
+            format!("add member {:x} with a join token", member.map_or(0, |member| member.id))
+        }
+        Request::JoinExpire(_) => "expire a join token".to_owned(),
         Request::ClusterReset(request) => format!(
             "cluster {:x} begins with member {:x} and this data, its revision {} higher",
             request.cluster_id, request.member_id, request.bump_revision

@@ -3,11 +3,11 @@
 
 use crate::config::urls::Url;
 use crate::limits::{KNOWN_ANSWER_BYTES_MAX, KNOWN_CONNECT_TIMEOUT};
-use crate::peer::{Connection, dial};
+use crate::peer::dial;
 use crate::tls::Tls;
 use anyhow::{Context, Result, bail};
 use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::{sleep, timeout};
 
 /// Time before a member that has not read its data yet is asked again.
@@ -21,7 +21,7 @@ pub(in crate::member) async fn until_answered(url: &str, tls: Option<&Tls>, path
     loop {
         let connected = timeout(KNOWN_CONNECT_TIMEOUT, dial(&url, tls, b"http/1.1")).await;
         let stream = connected.context("connect")??;
-        match exchange(stream, path).await {
+        match exchange(stream, path, "").await {
             Ok((200, body)) => return Ok(body),
             Ok((code, _)) if code != 503 => bail!("{url} answers {code}"),
             // It still reads its data, or the connection broke: the member runs, and may know.
@@ -36,15 +36,21 @@ pub(in crate::member) async fn until_answered(url: &str, tls: Option<&Tls>, path
 pub(in crate::member) async fn once(url: &str, tls: Option<&Tls>, path: &str) -> Result<Vec<u8>> {
     let url = Url::parse(url).map_err(anyhow::Error::msg)?;
     let connected = timeout(KNOWN_CONNECT_TIMEOUT, dial(&url, tls, b"http/1.1")).await;
-    match exchange(connected.context("connect")??, path).await? {
+    match exchange(connected.context("connect")??, path, "").await? {
         (200, body) => Ok(body),
         (code, body) => bail!("{url} answers {code}: {}", String::from_utf8_lossy(&body).trim()),
     }
 }
 
-/// One plain HTTP/1.1 exchange on its own connection: code and body.
-async fn exchange(mut stream: Connection, path: &str) -> Result<(u16, Vec<u8>)> {
-    stream.write_all(format!("GET {path} HTTP/1.0\r\nHost: peer\r\n\r\n").as_bytes()).await?;
+/// One HTTP exchange on its own connection, a POST if there is a `body`. Returns the answer's code and body.
+pub(crate) async fn exchange(
+    mut stream: impl AsyncRead + AsyncWrite + Unpin,
+    path: &str,
+    body: &str,
+) -> Result<(u16, Vec<u8>)> {
+    let (method, bytes) = (if body.is_empty() { "GET" } else { "POST" }, body.len());
+    let request = format!("{method} {path} HTTP/1.0\r\nHost: peer\r\nContent-Length: {bytes}\r\n\r\n{body}");
+    stream.write_all(request.as_bytes()).await?;
     let mut answer = Vec::new();
     stream.take(KNOWN_ANSWER_BYTES_MAX).read_to_end(&mut answer).await?;
     let end =

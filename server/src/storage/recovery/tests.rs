@@ -224,6 +224,7 @@ fn files_are_deleted_in_the_order_of_the_list() {
     assert_holds(&open(&settings(dir.path(), "boot-3")).unwrap(), 60);
 }
 
+/// CVE-2020-15113: other users could read the data in a directory that existed before.
 #[test]
 fn only_the_owner_may_read_the_members_folder() {
     let dir = tempfile::tempdir().unwrap();

@@ -519,6 +519,7 @@ mod tests {
         }
     }
 
+    /// CVE-2023-47108: clients could create any number of label values.
     #[test]
     fn client_versions_cannot_grow_the_metrics() {
         let rig = Rig::new(false);

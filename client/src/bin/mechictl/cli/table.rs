@@ -335,6 +335,14 @@ $ mechictl --endpoints=https://10.0.0.1:2379 member replace db3
 ",
 );
 
+static MEMBER_TOKEN: Command =
+    Command::new("token", "token", "Creates a token with which `mechi join` adds one machine", Action::MemberToken)
+        .flags(&[Flag::new(
+            "ttl",
+            Kind::Duration(900 * SECOND),
+            "time to use the token, and then for the member to start",
+        )]);
+
 static MEMBER: Command = Command::group(
     "member",
     "member <subcommand>",
@@ -346,7 +354,7 @@ static MECHICTL_MEMBER: Command = Command::group(
     "member",
     "member <subcommand>",
     "Lists, adds, removes and replaces members",
-    &[&MEMBER_ADD, &MEMBER_REMOVE, &MEMBER_REPLACE, &MEMBER_UPDATE, &MEMBER_LIST, &MEMBER_PROMOTE],
+    &[&MEMBER_ADD, &MEMBER_REMOVE, &MEMBER_REPLACE, &MEMBER_TOKEN, &MEMBER_UPDATE, &MEMBER_LIST, &MEMBER_PROMOTE],
 );
 
 const RESTORE_FLAGS: &[Flag] = &[

@@ -2,9 +2,10 @@
 
 use crate::call::Call;
 use crate::exit::{ERROR, Exit, bad_args};
+use crate::go::json::Object;
 use crate::go::number::parse_uint;
 use crate::go::quote::quote;
-use crate::output::say;
+use crate::output::{complain, say};
 use crate::printers::{Format, Reply};
 use crate::session::Session;
 use mechi_client::pb::MemberAddResponse;
@@ -87,6 +88,27 @@ pub(super) async fn replace(call: &mut Call) -> Result<(), Exit> {
         let name = if old.name.is_empty() { &wanted } else { &old.name };
         say!("{}", hint(name, &urls.join(","), &added));
     }
+    Ok(())
+}
+
+/// Prints a join token. The advice goes to standard error, so that a script gets the token alone.
+pub(super) async fn token(call: &mut Call) -> Result<(), Exit> {
+    if !call.args().is_empty() {
+        return Err(bad_args("member token takes no arguments"));
+    }
+    let ttl = i64::try_from(call.flags.duration("ttl").as_secs()).unwrap_or(i64::MAX);
+    let session = Session::open(call).await?;
+    let made = session.done(session.client.join_token(ttl)).await?;
+    if session.printer.format == Format::Json {
+        say!("{}", Object::new().text("token", &made.token).text("peer_url", &made.peer_url).raw("ttl", ttl).end());
+        return Ok(());
+    }
+    say!("{}", made.token);
+    let url = if made.peer_url.is_empty() { "<peer URL of a member with --ca-key-file>" } else { &made.peer_url };
+    complain(&format!(
+        "Within {}, run on the new machine: mechi join {url} --token <this token>",
+        call.flags.printed("ttl")
+    ));
     Ok(())
 }
 

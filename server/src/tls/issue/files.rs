@@ -8,14 +8,14 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 /// Creates a folder that only its owner can enter, unless it exists.
-pub(super) fn make_folder(path: &Path) -> Result<()> {
+pub(crate) fn make_folder(path: &Path) -> Result<()> {
     DirBuilder::new().mode(0o700).recursive(true).create(path).with_context(|| format!("create {}", path.display()))
 }
 
 /// Creates a folder with these files, or nothing.
 ///
 /// - Errors: it exists already, whatever it holds.
-pub(super) fn create_folder(path: &Path, files: &[(impl AsRef<str>, String)]) -> Result<()> {
+pub(crate) fn create_folder(path: &Path, files: &[(impl AsRef<str>, String)]) -> Result<()> {
     let parent = path.parent().context("the folder has no place")?;
     make_folder(parent)?;
     let temporary = temporary(path);
@@ -36,7 +36,7 @@ pub(super) fn create_folder(path: &Path, files: &[(impl AsRef<str>, String)]) ->
 }
 
 /// Replaces a file: a program that reads it meanwhile gets the old or the new contents.
-pub(super) fn replace(path: &Path, text: &str) -> Result<()> {
+pub(crate) fn replace(path: &Path, text: &str) -> Result<()> {
     let temporary = temporary(path);
     let replaced = || -> Result<()> {
         write_new(&temporary, text)?;
@@ -51,7 +51,7 @@ pub(super) fn replace(path: &Path, text: &str) -> Result<()> {
 /// Reads a private key.
 ///
 /// - Errors: other users can read it, too.
-pub(super) fn read_key(path: &Path) -> Result<KeyPair> {
+pub(crate) fn read_key(path: &Path) -> Result<KeyPair> {
     let shown = path.display();
     let file = match File::open(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => {

@@ -1,11 +1,17 @@
 //! Members are added, promoted, replaced and removed while clients write.
 
+mod accidents;
+
 use mechi_proto::etcdserverpb as pb;
 use mechi_tests::arguments::from_env;
 use mechi_tests::client::Client;
+use mechi_tests::cluster::Cluster;
 use mechi_tests::fill::fill;
 use mechi_tests::oracle;
 use mechi_tests::process::{Kind, Server};
+use mechi_tests::released;
+use mechi_tests::rng::Rng;
+use mechi_tests::writers::p99;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -28,13 +34,15 @@ struct Changing {
     members: Vec<Server>,
     endpoints: Endpoints,
     named: usize,
+    /// Chooses a member to kill after each step of a change.
+    kills: Option<Rng>,
 }
 
 impl Changing {
     /// Starts a cluster of one member.
     fn start(home: &Path) -> Self {
         let mut changing =
-            Self { home: home.to_owned(), members: Vec::new(), endpoints: Endpoints::default(), named: 0 };
+            Self { home: home.to_owned(), members: Vec::new(), endpoints: Endpoints::default(), named: 0, kills: None };
         let first = changing.describe();
         first.spawn().expect("the first member starts");
         changing.take_in(first);
@@ -83,10 +91,18 @@ impl Changing {
     /// Adds a member, starts it and waits until it votes.
     async fn grow(&mut self) -> u64 {
         let (id, server) = self.add(false).await;
+        self.kill_one();
         block_in_place(|| server.spawn()).expect("the new member starts");
         self.take_in(server);
+        self.kill_one();
         self.wait_for_vote(id).await;
         id
+    }
+
+    fn kill_one(&mut self) {
+        let Some(rng) = &mut self.kills else { return };
+        let member = rng.pick(&self.members);
+        block_in_place(|| member.kill().and_then(|_| member.spawn())).expect("it starts again");
     }
 
     /// Waits until a member votes: then the leader can hand over to it.
@@ -122,6 +138,7 @@ impl Changing {
             // Leadership may change at the same time.
             assert!(Instant::now() < deadline && refused.code() == tonic::Code::Unavailable, "{refused}");
         }
+        self.kill_one();
         let ended = block_in_place(|| server.wait_exit(CHANGE_MAX));
         let ended = ended.unwrap_or_else(|why| panic!("{why}:\n{}\n{}", server.log(), self.logs()));
         let log = server.log();
@@ -171,24 +188,28 @@ fn write(endpoints: Endpoints, stop: Arc<AtomicBool>) -> JoinHandle<u64> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_member_grows_to_five_and_shrinks_to_three_under_load_without_a_lost_write() {
+async fn a_cluster_of_the_first_release_grows_shrinks_and_is_replaced_with_a_kill_at_each_step() {
     let home = tempfile::tempdir().expect("a folder");
+    std::fs::create_dir(home.path().join("m1")).expect("a folder");
+    released::DIRECTORIES[0].unpack(&home.path().join("m1/data")).expect("unpacks");
     let mut cluster = Changing::start(home.path());
-    let first = cluster.list().await[0].id;
+    let mut ids = vec![cluster.list().await[0].id];
     let stop = Arc::new(AtomicBool::new(false));
     let writer = write(cluster.endpoints.clone(), stop.clone());
 
-    let mut added = Vec::new();
+    cluster.kills = Some(Rng::new(from_env("MECHI_SEED", 1)));
     for _ in 0..4 {
-        added.push(cluster.grow().await);
+        ids.push(cluster.grow().await);
     }
     assert_eq!(cluster.list().await.len(), 5);
-    // The leader is among the removed ones, and so is the member that began the cluster.
-    assert!(cluster.lead(added[0]).await, "{}", cluster.logs());
-    cluster.remove(added[0]).await;
-    let last = cluster.members.pop().expect("five members");
-    cluster.members.insert(0, last);
-    cluster.remove(first).await;
+    // Each one leaves while it leads, and the last three are replaced.
+    for (n, id) in ids.into_iter().enumerate() {
+        cluster.wait_for_vote(id).await;
+        cluster.remove(id).await;
+        if n >= 2 {
+            cluster.grow().await;
+        }
+    }
     assert_eq!(cluster.list().await.len(), 3);
 
     stop.store(true, Relaxed);
@@ -197,7 +218,8 @@ async fn one_member_grows_to_five_and_shrinks_to_three_under_load_without_a_lost
     let mut hashes = Vec::new();
     for member in &cluster.members {
         let mut client = Client::connect(&member.endpoint()).await.expect("answers");
-        let found = client.all().await.expect("reads");
+        let range = pb::RangeRequest { key: "n/".into(), range_end: "n0".into(), ..Default::default() };
+        let found = client.kv.range(range).await.expect("reads").into_inner();
         for n in 1..=written {
             assert_eq!(found.kvs[n as usize - 1].value, n.to_string().as_bytes());
         }
@@ -206,38 +228,6 @@ async fn one_member_grows_to_five_and_shrinks_to_three_under_load_without_a_lost
         hashes.push((revision, hash.hash));
     }
     assert!(hashes.windows(2).all(|pair| pair[0] == pair[1]), "{hashes:?}");
-}
-
-/// Runs `mechictl` against these members; returns whether it succeeded, and all that it printed.
-fn mechictl(cluster: &Changing, arguments: &[&str]) -> (bool, String) {
-    let endpoints = cluster.endpoints.lock().expect("no panic").join(",");
-    let ran = Command::new(oracle::mechictl()).arg(format!("--endpoints={endpoints}")).args(arguments).output();
-    let ran = ran.expect("mechictl runs");
-    (ran.status.success(), String::from_utf8_lossy(&[ran.stdout, ran.stderr].concat()).into_owned())
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_was_never_started_does_not_count_and_can_be_removed() {
-    let home = tempfile::tempdir().expect("a folder");
-    let mut cluster = Changing::start(home.path());
-    let (wrong, _) = cluster.add(false).await;
-    let (learner, _) = cluster.add(true).await;
-    let full = cluster.client().await.cluster;
-    let request = pb::MemberAddRequest { peer_ur_ls: vec!["http://127.0.0.1:1".into()], is_learner: true };
-    let refused = full.clone().member_add(request).await.expect_err("one learner is enough");
-    assert_eq!(refused.message(), "etcdserver: too many learner members in cluster");
-    let refused = full.clone().member_promote(pb::MemberPromoteRequest { id: learner }).await.expect_err("not ready");
-    assert_eq!(refused.message(), "etcdserver: can only promote a learner member which is in sync with leader");
-    let mut client = cluster.client().await;
-    client.put("a", "1").await.expect("one member decides alone");
-    for id in [wrong, learner] {
-        client.cluster.member_remove(pb::MemberRemoveRequest { id }).await.expect("removes");
-    }
-    let own = cluster.list().await[0].id;
-    let last = client.cluster.member_remove(pb::MemberRemoveRequest { id: own }).await.expect_err("the last one");
-    assert_eq!(last.message(), "etcdserver: re-configuration failed due to not enough started members");
-    assert_eq!(cluster.list().await.len(), 1);
-    client.put("a", "2").await.expect("puts");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -257,94 +247,6 @@ async fn a_learner_serves_and_is_promoted_on_request() {
     assert!(cluster.list().await.iter().all(|member| !member.is_learner));
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_lost_its_disk_or_got_an_old_one_is_refused_until_it_is_replaced() {
-    let home = tempfile::tempdir().expect("a folder");
-    let mut cluster = Changing::start(home.path());
-    cluster.grow().await;
-    cluster.grow().await;
-    let broken = cluster.members.pop().expect("three members");
-    cluster.endpoints.lock().expect("no panic").pop();
-    let (data, old) = (broken.data_dir(), broken.home.join("backup"));
-    let refused = |server: &Server, because: &str| {
-        server.spawn_only().expect("the program starts");
-        let ended = server.wait_exit(CHANGE_MAX).unwrap_or_else(|why| panic!("{why}:\n{}", server.log()));
-        let log = server.log();
-        assert!(!ended.success() && log.contains(because) && log.contains("mechictl member replace"), "{log}");
-    };
-
-    // An older copy of the directory comes back.
-    block_in_place(|| broken.stop()).expect("it runs");
-    assert!(Command::new("cp").arg("-a").args([&data, &old]).status().expect("copies").success());
-    block_in_place(|| broken.spawn()).expect("it starts again");
-    block_in_place(|| broken.stop()).expect("it runs");
-    std::fs::remove_dir_all(&data).expect("ours");
-    std::fs::rename(&old, &data).expect("ours");
-    block_in_place(|| refused(&broken, "is older than what its cluster knows"));
-
-    // The disk is empty.
-    std::fs::remove_dir_all(&data).expect("ours");
-    block_in_place(|| refused(&broken, "its data directory"));
-
-    let (is_done, said) = mechictl(&cluster, &["member", "replace", &broken.name]);
-    assert!(is_done && said.contains("ETCD_INITIAL_CLUSTER_STATE=\"existing\""), "{said}");
-    block_in_place(|| broken.spawn()).expect("it starts as a new member");
-    let id = cluster.list().await.iter().find(|member| member.name == broken.name).expect("it is listed").id;
-    cluster.take_in(broken);
-    cluster.wait_for_vote(id).await;
-}
-
-/// Runs `mechi recover` on a stopped member's directory; returns whether it succeeded, and all that it printed.
-fn recover(server: &Server, more: &[&str]) -> (bool, String) {
-    let directory = format!("--data-dir={}", server.data_dir().display());
-    let ran = Command::new(oracle::mechi()).args(["recover", &directory]).args(more).output().expect("mechi runs");
-    (ran.status.success(), String::from_utf8_lossy(&[ran.stdout, ran.stderr].concat()).into_owned())
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn one_member_goes_on_alone_after_the_majority_is_lost() {
-    let home = tempfile::tempdir().expect("a folder");
-    let mut cluster = Changing::start(home.path());
-    cluster.grow().await;
-    cluster.grow().await;
-    let before = cluster.client().await.put("a", "1").await.expect("puts");
-    let left = cluster.members.pop().expect("three members");
-    block_in_place(|| left.stop()).expect("it runs");
-    let (is_done, said) = recover(&left, &["--new-cluster"]);
-    assert!(!is_done && said.contains("part of a majority"), "{said}");
-
-    let mut lost = std::mem::take(&mut cluster.members);
-    block_in_place(|| lost[0].kill()).expect("it runs");
-    let (is_done, said) = recover(&left, &["--new-cluster"]);
-    assert!(!is_done && said.contains("part of a majority"), "two of three would go on: {said}");
-    block_in_place(|| lost.iter().for_each(|member| drop(member.kill())));
-    let (is_done, said) = recover(&left, &[]);
-    assert!(is_done && said.contains("nothing was changed"), "{said}");
-    let (is_done, said) = recover(&left, &["--new-cluster"]);
-    assert!(is_done && said.contains(&lost[0].endpoint()), "the endpoints of lost members are named: {said}");
-    block_in_place(|| left.spawn()).expect("it starts alone");
-    cluster.endpoints = Endpoints::default();
-    cluster.take_in(left);
-    let found = cluster.client().await.get("a").await.expect("reads");
-    assert_eq!(&found.kvs[0].value[..], b"1");
-    assert!(found.header.expect("a header").revision > before + 999_999_999);
-
-    // A lost member comes back: it belongs to another cluster.
-    let stranger = lost.pop().expect("two members were lost");
-    stranger.spawn_only().expect("the program starts");
-    assert!(block_in_place(|| stranger.log_with("belongs to cluster")).contains("belongs to cluster"));
-    // A new member gets all data, also what is older than the new cluster.
-    cluster.grow().await;
-    let mut client = Client::connect(&cluster.members[1].endpoint()).await.expect("answers");
-    assert_eq!(&client.get("a").await.expect("reads").kvs[0].value[..], b"1");
-    client.put("a", "2").await.expect("both members vote");
-    for member in &cluster.members {
-        block_in_place(|| member.stop()).expect("it runs");
-    }
-    cluster.members.iter().for_each(|member| member.spawn_only().expect("the program starts"));
-    block_in_place(|| cluster.members.iter().for_each(|member| member.wait_ready().expect("it serves")));
-}
-
 /// `MECHI_JOIN_MIB` sets how much data the new member has to fetch.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_member_answers_reads_from_its_own_data() {
@@ -354,6 +256,9 @@ async fn a_new_member_answers_reads_from_its_own_data() {
     let first = cluster.members[0].endpoint();
     fill(&first, 1, mib << 8, 4 << 10, |n| format!("data/{n:08}")).await;
     let (id, server) = cluster.add(false).await;
+    let before = p99(&first, tokio::time::sleep(Duration::from_secs(2))).await;
+    let (joined, has_joined) = tokio::sync::oneshot::channel::<()>();
+    let meanwhile = tokio::spawn(async move { p99(&first, async { drop(has_joined.await) }).await });
     let began = Instant::now();
     block_in_place(|| server.spawn()).expect("the new member starts");
     let mut client = Client::connect(&server.endpoint()).await.expect("answers");
@@ -364,6 +269,8 @@ async fn a_new_member_answers_reads_from_its_own_data() {
     };
     assert_eq!(client.kv.range(last).await.expect("reads").into_inner().count, 1);
     println!("membership: a new member had {mib} MiB after {:.1?}", began.elapsed());
+    drop(joined);
+    println!("membership: p99 of puts {before:.1?} before, {:.1?} meanwhile", meanwhile.await.expect("no panic"));
     cluster.take_in(server);
     cluster.wait_for_vote(id).await;
     let mut hashes = Vec::new();
@@ -373,4 +280,52 @@ async fn a_new_member_answers_reads_from_its_own_data() {
         hashes.push(client.maintenance.hash_kv(request).await.expect("answers").into_inner().hash);
     }
     assert_eq!(hashes[0], hashes[1]);
+}
+
+/// What etcdctl prints while a learner is added, promoted, updated and removed, and its successor added; sorted, and without ids
+/// and ports.
+fn procedures(kind: Kind, program: Option<&Path>, etcdctl: &Path) -> Vec<Vec<String>> {
+    let cluster = Cluster::direct(kind, program, 1, &["--strict-reconfig-check=false"]).expect("it starts");
+    let ctl = |line: &str| {
+        let deadline = Instant::now() + CHANGE_MAX;
+        loop {
+            let ran = Command::new(etcdctl)
+                .args(["--endpoints", &cluster.endpoints()])
+                .args(line.split(' '))
+                .output()
+                .expect("it runs");
+            // A promotion is refused until the learner has caught up.
+            if ran.status.success() {
+                return String::from_utf8(ran.stdout).expect("text");
+            }
+            assert!(Instant::now() < deadline, "{line}: {ran:?}");
+        }
+    };
+    let home = tempfile::tempdir().expect("a folder");
+    let mut new = Server::at(kind, home.path(), &["--initial-cluster-state=existing"]);
+    let urls = format!("--peer-urls=http://127.0.0.1:{}", new.peer_port);
+    let added = ctl(&format!("member add new --learner {urls}"));
+    let id = added.split_whitespace().nth(1).expect("an id").to_owned();
+    new.initial_cluster = added.split('"').nth(3).map(str::to_owned);
+    (new.name, new.program) = ("new".into(), program.map(Path::to_owned));
+    let mut said = vec![added, ctl("member list")];
+    new.spawn_only().expect("it starts");
+    new.log_with("ready to serve");
+    let steps = ["list", "promote ID", "update ID URLS", "list", "remove ID", "list", "add new URLS"];
+    said.extend(steps.map(|step| ctl(&format!("member {}", step.replace("ID", &id).replace("URLS", &urls)))));
+    let words = |text: &String| {
+        let is_number = |word: &&str| word.chars().all(|letter| letter.is_ascii_hexdigit());
+        let words = text.split(|letter: char| !letter.is_alphanumeric()).filter(|word| !is_number(word));
+        let mut words: Vec<String> = words.map(str::to_owned).collect();
+        words.sort();
+        words
+    };
+    said.iter().map(words).collect()
+}
+
+#[test]
+fn etcdctl_prints_the_same_as_with_etcd_while_members_change() {
+    let etcdctl = oracle::etcd_3_7("etcdctl").unwrap_or_else(oracle::etcdctl_3_5);
+    let etcd = procedures(Kind::Etcd, oracle::etcd_3_7("etcd").as_deref(), &etcdctl);
+    assert_eq!(procedures(Kind::Mechi, None, &etcdctl), etcd);
 }

@@ -1,6 +1,6 @@
 //! Reads and makes certificates.
 
-use super::arguments::Host;
+use super::host::Host;
 use anyhow::{Context, Result, anyhow, ensure};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, KeyUsagePurpose,
@@ -21,35 +21,35 @@ const CLOCK_DIFFERENCE: u64 = 60 * 60;
 
 /// When a certificate is valid, in seconds since 1970.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Period {
-    pub(super) from: u64,
-    pub(super) until: u64,
+pub(crate) struct Period {
+    pub(crate) from: u64,
+    pub(crate) until: u64,
 }
 
 impl Period {
     /// So many days from now.
-    pub(super) fn days(days: u32) -> Self {
+    pub(crate) fn days(days: u32) -> Self {
         Self { from: now() - CLOCK_DIFFERENCE, until: now() + u64::from(days) * DAY }
     }
 
     /// A period of the same length from now.
-    pub(super) fn again(self) -> Self {
+    pub(crate) fn again(self) -> Self {
         let from = now() - CLOCK_DIFFERENCE;
         Self { from, until: from + self.length() }
     }
 
-    pub(super) fn length(self) -> u64 {
+    pub(crate) fn length(self) -> u64 {
         self.until.saturating_sub(self.from)
     }
 
     /// Whether it ends within so many seconds, or has ended.
-    pub(super) fn ends_within(self, seconds: u64) -> bool {
+    pub(crate) fn ends_within(self, seconds: u64) -> bool {
         self.until < now() + seconds
     }
 }
 
 /// Seconds in so many days.
-pub(super) fn seconds(days: u32) -> u64 {
+pub(crate) fn seconds(days: u32) -> u64 {
     u64::from(days) * DAY
 }
 
@@ -58,19 +58,19 @@ fn now() -> u64 {
 }
 
 /// What this program needs to know of a certificate.
-pub(super) struct Certificate {
+pub(crate) struct Certificate {
     der: Vec<u8>,
-    pub(super) common_name: Option<String>,
-    pub(super) hosts: Vec<Host>,
-    pub(super) period: Period,
-    pub(super) is_ca: bool,
+    pub(crate) common_name: Option<String>,
+    pub(crate) hosts: Vec<Host>,
+    pub(crate) period: Period,
+    pub(crate) is_ca: bool,
     /// The public key with its algorithm, as DER.
-    pub(super) public_key: Vec<u8>,
+    pub(crate) public_key: Vec<u8>,
 }
 
 impl Certificate {
     /// Reads the first certificate in a PEM file.
-    pub(super) fn read(path: &Path) -> Result<Self> {
+    pub(crate) fn read(path: &Path) -> Result<Self> {
         let pem = fs::read(path).with_context(|| format!("read {}", path.display()))?;
         Self::parse(&pem).with_context(|| format!("{} is damaged", path.display()))
     }
@@ -98,7 +98,7 @@ impl Certificate {
     }
 
     /// Whether the key of `ca` signed this certificate.
-    pub(super) fn is_signed_by(&self, ca: &Self) -> bool {
+    pub(crate) fn is_signed_by(&self, ca: &Self) -> bool {
         let parse = x509_parser::parse_x509_certificate;
         let (Ok((_, own)), Ok((_, ca))) = (parse(&self.der), parse(&ca.der)) else { return false };
         own.verify_signature(Some(ca.public_key())).is_ok()
@@ -119,7 +119,7 @@ fn host(name: &GeneralName<'_>) -> Option<Host> {
 
 /// The use of a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Role {
+pub(crate) enum Role {
     /// A member's, for its clients.
     Server,
     /// A member's, for other members: it accepts their connections and connects to them.
@@ -133,7 +133,7 @@ pub(super) enum Role {
 
 impl Role {
     /// The name of its files, without their extension.
-    pub(super) fn file(self) -> &'static str {
+    pub(crate) fn file(self) -> &'static str {
         match self {
             Self::Server => "server",
             Self::Peer => "peer",
@@ -151,7 +151,7 @@ impl Role {
     }
 
     /// The certificate for a member or user, before it is signed.
-    pub(super) fn certificate(self, name: &str, hosts: &[Host], period: Period) -> Result<CertificateParams> {
+    pub(crate) fn certificate(self, name: &str, hosts: &[Host], period: Period) -> Result<CertificateParams> {
         let hosts = if matches!(self, Self::Server | Self::Peer) { hosts } else { &[] };
         let mut subject = DistinguishedName::new();
         match self {
@@ -169,7 +169,7 @@ impl Role {
 }
 
 /// The certificate of a CA, before it is signed.
-pub(super) fn ca_certificate(name: &str, period: Period) -> Result<CertificateParams> {
+pub(crate) fn ca_certificate(name: &str, period: Period) -> Result<CertificateParams> {
     let mut subject = DistinguishedName::new();
     subject.push(DnType::CommonName, name);
     let mut params = any(subject, period)?;

@@ -1,0 +1,203 @@
+//! `mechi join`: asks a cluster to add this machine, keeps the answer in the data directory, and starts the member.
+
+use crate::config::flags::Flags;
+use crate::config::reading::{self, Defaults, Wish};
+use crate::config::urls::{self, Url};
+use crate::config::{self, Action};
+use crate::limits::JOIN_TIMEOUT;
+use crate::member::bootstrap::ask::exchange;
+use crate::member::join::admit::{self, Admission, ByRole, Certificates, Request};
+use crate::member::join::token::Token;
+use crate::peer::dial;
+use crate::storage::recovery;
+use crate::tls::issue::files;
+use crate::tls::{self, Sides};
+use anyhow::{Context, Result, bail, ensure};
+use rcgen::{CertificateParams, KeyPair};
+use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
+use tokio::net::TcpStream;
+
+const HELP: &str = "\
+Adds this machine to a running cluster, and starts its member. The member gets its vote once it has caught up.
+
+Usage: mechi join URL --token TOKEN [flags of the member]
+
+  URL      a peer URL of a member; with TLS, of one that was started with --ca-key-file
+  --token  from `mechictl member token`; or set MECHI_JOIN_TOKEN
+
+The member's name is this machine's, and it listens on ports 2379 and 2380 of the address from which it reaches URL. Its keys and
+certificates are in join/ of the data directory. The usual flags change all of that (mechi --help). With --peer-cert-file the
+member uses its own certificates, and can join through any member.
+
+Start the member with the same command later; the token is no longer needed then.
+
+Example:
+  mechi join https://10.0.0.1:2380 --token mechi1.… --data-dir=/var/lib/mechi
+";
+
+const TOKEN_VARIABLE: &str = "MECHI_JOIN_TOKEN";
+
+/// The folder in the data directory that holds the result of joining.
+const FOLDER: &str = "join";
+
+/// The file in it with the member's flags.
+const FLAGS_FILE: &str = "flags.json";
+
+/// The other files in it, each with the flag that names it.
+const TLS_FILES: [(&str, &str); 6] = [
+    ("peer.key", "peer-key-file"),
+    ("peer.crt", "peer-cert-file"),
+    ("members-ca.crt", "peer-trusted-ca-file"),
+    ("server.key", "key-file"),
+    ("server.crt", "cert-file"),
+    ("clients-ca.crt", "trusted-ca-file"),
+];
+
+/// Joins, unless the data directory has done so before; returns how the member starts. `args` are those after `join`.
+pub fn run(args: &[String], env: &[(String, String)]) -> Result<Action> {
+    if args.iter().any(|arg| arg == "--help" || arg == "-h") {
+        return Ok(Action::Print(HELP.into()));
+    }
+    let line = CommandLine::parse(args, env)?;
+    let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    let flags = match reading::read_with(&line.member, env, &[("name".into(), host)].into()) {
+        Wish::Member(reading) if reading.findings.malformed.is_empty() => reading.flags,
+        _ => return Ok(config::action(&line.member, env)),
+    };
+    let data_dir = flags.data_dir();
+    let folder = data_dir.join(FOLDER);
+    if !folder.exists() {
+        let shown = data_dir.display();
+        ensure!(
+            recovery::is_blank(&data_dir)?,
+            "data directory {shown} belongs to a member: a new one needs an empty one"
+        );
+        // Before the token is used.
+        files::make_folder(&data_dir)?;
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let joined = runtime.block_on(async { tokio::time::timeout(JOIN_TIMEOUT, line.join(&flags, &folder)).await });
+        joined.with_context(|| format!("{} gave no answer within {JOIN_TIMEOUT:?}", line.url))??;
+    }
+    Ok(config::action_with(&line.member, env, &stored_flags(&folder)?))
+}
+
+struct CommandLine<'a> {
+    url: Url,
+    token: Option<String>,
+    /// The flags of the member.
+    member: Vec<String>,
+    env: &'a [(String, String)],
+}
+
+impl<'a> CommandLine<'a> {
+    fn parse(args: &[String], env: &'a [(String, String)]) -> Result<Self> {
+        let mut token = env.iter().find(|(name, _)| name == TOKEN_VARIABLE).map(|(_, token)| token.clone());
+        let (mut args, mut member) = (args.iter(), Vec::new());
+        while let Some(arg) = args.next() {
+            match arg.strip_prefix("--token=") {
+                Some(value) => token = Some(value.to_owned()),
+                None if arg == "--token" => token = args.next().cloned(),
+                None => member.push(arg.clone()),
+            }
+        }
+        ensure!(
+            member.first().is_some_and(|first| !first.starts_with('-') && first.contains("://")),
+            "the first argument must be a member's peer URL, such as https://10.0.0.1:2380 (see mechi join --help)"
+        );
+        Ok(Self { url: Url::parse(&member.remove(0)).map_err(anyhow::Error::msg)?, token, member, env })
+    }
+
+    /// Asks the cluster, and writes `folder`.
+    async fn join(&self, flags: &Flags, folder: &Path) -> Result<()> {
+        let url = &self.url;
+        let token =
+            Token::parse(self.token.as_ref().context("--token is missing: `mechictl member token` creates one")?)?;
+        ensure!(url.is_secure() || token.authorities.is_empty(), "the token's cluster uses TLS, and {url} does not");
+        let socket = TcpStream::connect((url.host(), url.port())).await.with_context(|| format!("connect to {url}"))?;
+        let mut defaults = addresses(flags, url, socket.local_addr()?.ip());
+        defaults.insert("name".into(), flags.get("name").into());
+        let mut request = Request {
+            secret: token.secret,
+            name: flags.get("name").into(),
+            peer_urls: advertised(&defaults, "initial-advertise-peer-urls")?,
+            client_urls: advertised(&defaults, "advertise-client-urls")?,
+            signing_requests: None,
+        };
+        let mut written = Vec::new();
+        let (code, answer) = if url.is_secure() && flags.get("peer-cert-file").is_empty() {
+            let mut new_key = |file| -> Result<String> {
+                let key = KeyPair::generate()?;
+                written.push((file, key.serialize_pem()));
+                Ok(CertificateParams::default().serialize_request(&key)?.pem()?)
+            };
+            request.signing_requests = Some(ByRole { peer: new_key("peer.key")?, server: new_key("server.key")? });
+            let stream = tls::join::connect(url.host(), socket, &token.authorities).await.with_context(|| {
+                format!(
+                    "{url} must be a peer URL of a member of the token's cluster that was started with --ca-key-file"
+                )
+            })?;
+            exchange(stream, admit::PATH, &serde_json::to_string(&request)?).await?
+        } else {
+            let stream = dial(url, self.own_tls(&defaults)?.peers.as_deref(), b"http/1.1").await?;
+            exchange(stream, admit::PATH, &serde_json::to_string(&request)?).await?
+        };
+        let Admission { initial_cluster, certificates } = match code {
+            200 => serde_json::from_slice(&answer).with_context(|| format!("read the answer of {url}"))?,
+            404 => bail!("{url} is not a peer URL of a member that machines can join through"),
+            _ => bail!("{url} refuses: {}", String::from_utf8_lossy(&answer).trim()),
+        };
+        defaults.insert("initial-cluster".into(), initial_cluster);
+        defaults.insert("initial-cluster-state".into(), "existing".into());
+        if let Some(Certificates { own, members_ca, clients_ca, names_users }) = certificates {
+            written.extend([("peer.crt", own.peer), ("server.crt", own.server), ("members-ca.crt", members_ca)]);
+            written.extend((!clients_ca.is_empty()).then_some(("clients-ca.crt", clients_ca)));
+            defaults.insert("client-cert-auth".into(), names_users.to_string());
+        }
+        written.push((FLAGS_FILE, serde_json::to_string_pretty(&defaults)?));
+        files::create_folder(folder, &written)
+    }
+
+    /// The TLS of a member that needs no certificate from the cluster.
+    fn own_tls(&self, defaults: &Defaults) -> Result<Sides> {
+        match config::action_with(&self.member, self.env, defaults) {
+            Action::Run(config, _) => Sides::load(&config),
+            Action::Refuse(reasons, _) => bail!("{}", reasons.join("; ")),
+            Action::Print(text) | Action::Usage(text) => bail!("{text}"),
+        }
+    }
+}
+
+/// The member's four lists of URLs. By default it listens on its `own` address, and advertises where it listens.
+fn addresses(flags: &Flags, cluster: &Url, own: IpAddr) -> Defaults {
+    let scheme = if cluster.is_secure() { "https" } else { "http" };
+    let given = |name| flags.is_set(name).then(|| flags.get(name).to_owned());
+    let mut lists = Defaults::new();
+    for (listen, advertise, port) in [
+        ("listen-client-urls", "advertise-client-urls", 2379),
+        ("listen-peer-urls", "initial-advertise-peer-urls", 2380),
+    ] {
+        let listened = given(listen).unwrap_or_else(|| format!("{scheme}://{}", SocketAddr::new(own, port)));
+        lists.insert(advertise.into(), given(advertise).unwrap_or_else(|| listened.clone()));
+        lists.insert(listen.into(), listened);
+    }
+    lists
+}
+
+fn advertised(lists: &Defaults, flag: &str) -> Result<Vec<String>> {
+    let urls = urls::parse_list(&lists[flag]).map_err(anyhow::Error::msg)?;
+    if let Some(url) = urls.iter().find(|url| url.bind_ip().ok().flatten().is_some_and(|ip| ip.is_unspecified())) {
+        bail!("other machines cannot connect to {url}: name this machine's address in --{flag}");
+    }
+    Ok(urls.iter().map(Url::to_string).collect())
+}
+
+/// The flags of a member that has joined. Paths are not stored, so that the data directory can move.
+fn stored_flags(folder: &Path) -> Result<Defaults> {
+    let path = folder.join(FLAGS_FILE);
+    let read = || anyhow::Ok(serde_json::from_slice(&std::fs::read(&path)?)?);
+    let mut flags: Defaults = read().with_context(|| format!("read {}", path.display()))?;
+    let paths = TLS_FILES.iter().map(|(file, flag)| (folder.join(file), flag)).filter(|(path, _)| path.exists());
+    flags.extend(paths.map(|(path, flag)| ((*flag).to_owned(), path.display().to_string())));
+    Ok(flags)
+}

@@ -1,0 +1,135 @@
+//! Answers a machine that asks to join: checks its token, signs its keys, and adds it to the list of members.
+
+use super::{now_ms, token};
+use crate::config::urls::Url;
+use crate::limits::{CERTIFICATE_NAME_CHARS_MAX, JOIN_REQUEST_BYTES_MAX};
+use crate::member::current::CurrentMember;
+use crate::member::handle::MemberHandle;
+use crate::tls::Sides;
+use crate::tls::issue::certificate::Role;
+use crate::tls::issue::host::Host;
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use axum::Router;
+use axum::extract::DefaultBodyLimit;
+use axum::routing::post;
+use bytes::Bytes;
+use http::StatusCode;
+use mechi_core::auth::Caller;
+use mechi_core::outcome::Error;
+use mechi_proto::mechipb::{self, command};
+use serde::{Deserialize, Serialize};
+
+/// The path on a peer URL.
+pub const PATH: &str = "/mechi/join";
+
+/// A machine's request to join.
+#[derive(Serialize, Deserialize)]
+pub struct Request {
+    /// The secret of its token.
+    pub secret: String,
+    /// The new member's name.
+    pub name: String,
+    /// Its advertised peer URLs.
+    pub peer_urls: Vec<String>,
+    /// Its advertised client URLs.
+    pub client_urls: Vec<String>,
+    /// Signing requests, if it needs certificates.
+    pub signing_requests: Option<ByRole>,
+}
+
+/// One PEM text for each of a member's two keys.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ByRole {
+    /// For connections between members.
+    pub peer: String,
+    /// For connections of clients.
+    pub server: String,
+}
+
+/// The answer to a machine that was added.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Admission {
+    /// The value of its `--initial-cluster`.
+    pub initial_cluster: String,
+    /// Its certificates, if it asked for them.
+    pub certificates: Option<Certificates>,
+}
+
+/// What a new member needs for TLS beside its keys.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Certificates {
+    /// Its own certificates.
+    pub own: ByRole,
+    /// The CAs of members.
+    pub members_ca: String,
+    /// The CAs of clients; empty if clients need no certificate.
+    pub clients_ca: String,
+    /// Whether a client's certificate names its user.
+    pub names_users: bool,
+}
+
+/// The route that answers requests to join.
+pub fn router(current: CurrentMember, tls: Sides) -> Router {
+    let answer = move |body: Bytes| async move {
+        let admitted = async {
+            let request = serde_json::from_slice(&body).context("read the request")?;
+            let admission = admit(&current.handle().ok_or(Error::Stopped)?, &tls, &request).await?;
+            anyhow::Ok(serde_json::to_string(&admission)?)
+        };
+        admitted.await.map_err(|error| (StatusCode::FORBIDDEN, format!("{error:#}\n")))
+    };
+    Router::new().route(PATH, post(answer)).layer(DefaultBodyLimit::max(JOIN_REQUEST_BYTES_MAX))
+}
+
+async fn admit(member: &MemberHandle, tls: &Sides, request: &Request) -> Result<Admission> {
+    // The token comes first: without one, a caller learns nothing and causes no entry in the log.
+    let token_hash = token::stored(&request.secret);
+    member.linearize().await?;
+    member.reads().state.read().usable_join_token(&token_hash, now_ms())?;
+
+    let Request { name, peer_urls, .. } = request;
+    ensure!(
+        (1..=CERTIFICATE_NAME_CHARS_MAX).contains(&name.chars().count()) && !name.contains([',', '=']),
+        "the name {name:?} must have 1 to {CERTIFICATE_NAME_CHARS_MAX} characters, and neither ',' nor '='"
+    );
+    let mut cluster: Vec<String> = peer_urls.iter().map(|url| format!("{name}={url}")).collect();
+    for other in member.members() {
+        let id = other.id;
+        if other.name == *name || other.peer_ur_ls.iter().any(|url| peer_urls.contains(url)) {
+            bail!(
+                "member {id:x} has this name or peer URL: choose another, or first run `mechictl member remove {id:x}`"
+            );
+        }
+        cluster.extend(other.peer_ur_ls.iter().map(|url| format!("{id:x}={url}")));
+    }
+    let add = Some(member.new_member(peer_urls.clone(), false)?);
+    // Signing may fail, so it comes before the token is used. The certificates leave only after that.
+    let certificates = request.signing_requests.as_ref().map(|keys| sign(tls, request, keys)).transpose()?;
+    member
+        .propose(&Caller::Member, command::Request::Join(mechipb::Join { token_hash, add, now_ms: now_ms() }))
+        .await?;
+    tracing::info!(name, peer_urls = peer_urls.join(","), "added a member that had a join token");
+    Ok(Admission { initial_cluster: cluster.join(","), certificates })
+}
+
+/// Makes certificates for the hosts in the new member's URLs.
+fn sign(tls: &Sides, request: &Request, keys: &ByRole) -> Result<Certificates> {
+    let peers = tls.peers.as_ref().context("the members of this cluster use no TLS")?;
+    let mut hosts = Vec::new();
+    for text in request.peer_urls.iter().chain(&request.client_urls) {
+        let url = Url::parse(text).map_err(anyhow::Error::msg)?;
+        if url.socket_path().is_none() {
+            hosts.push(url.host().parse().map_err(|why| anyhow!("the host of {url}: {why}"))?);
+        }
+    }
+    let hosts = Host::with_loopback(&hosts);
+    Ok(Certificates {
+        own: ByRole {
+            peer: peers.sign(&keys.peer, Role::Peer, &request.name, &hosts)?,
+            server: peers.sign(&keys.server, Role::Server, &request.name, &hosts)?,
+        },
+        members_ca: peers.authorities_pem(),
+        clients_ca: tls.clients.as_ref().map(|clients| clients.authorities_pem()).unwrap_or_default(),
+        names_users: tls.clients.as_ref().is_some_and(|clients| clients.names_users()),
+    })
+}

@@ -1,0 +1,57 @@
+//! The cluster's side of `mechi join`: it creates tokens, admits machines, and expires tokens.
+
+pub mod admit;
+pub mod token;
+
+use crate::auth::random_letters;
+use crate::member::handle::MemberHandle;
+use mechi_core::auth::Caller;
+use mechi_core::outcome::Error;
+use mechi_core::types::MemberId;
+use mechi_proto::mechi::v1::JoinTokenResponse;
+use mechi_proto::mechipb::command::Request;
+use mechi_proto::mechipb::{JoinExpire, JoinToken};
+use std::time::Duration;
+use token::Token;
+
+/// Time between two searches for expired tokens.
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
+
+fn now_ms() -> i64 {
+    jiff::Timestamp::now().as_millisecond()
+}
+
+impl MemberHandle {
+    /// Creates a token that is valid for `ttl_ms`.
+    pub async fn create_join_token(&self, caller: &Caller, ttl_ms: i64) -> Result<JoinTokenResponse, Error> {
+        let tls = self.0.peer_tls.as_ref();
+        let token =
+            Token { secret: random_letters()?, authorities: tls.map(|tls| tls.ca_hashes()).unwrap_or_default() };
+        let stored =
+            JoinToken { hash: token::stored(&token.secret), ttl_ms, expires_ms: now_ms() + ttl_ms, member_id: 0 };
+        self.propose(caller, Request::JoinToken(stored)).await?;
+        let own = self.members().into_iter().find(|member| member.id == self.0.member_id);
+        let url = own.and_then(|own| own.peer_ur_ls.into_iter().next()).filter(|_| tls.is_none_or(|tls| tls.signs()));
+        Ok(JoinTokenResponse { header: Some(self.header(0)), token: token.text(), peer_url: url.unwrap_or_default() })
+    }
+
+    /// Expires tokens while this member leads; runs until it is dropped.
+    pub async fn expire_join_tokens(self) {
+        loop {
+            tokio::time::sleep(EXPIRY_INTERVAL).await;
+            let tokens = self.0.reads.state.read().join_tokens.clone();
+            for token in tokens {
+                if self.leads() && token.expires_ms <= now_ms() && !self.is_catching_up(token.member_id) {
+                    // After an error the next search finds the token again.
+                    let _ = self.propose(&Caller::Member, Request::JoinExpire(JoinExpire { token: Some(token) })).await;
+                }
+            }
+        }
+    }
+
+    /// Whether a new member runs and still receives the data, which may take longer than its token lasts.
+    fn is_catching_up(&self, id: u64) -> bool {
+        let is_unstarted = self.members().iter().any(|member| member.id == id && member.client_ur_ls.is_empty());
+        is_unstarted && self.0.peers.active_since(MemberId(id)).is_some()
+    }
+}

@@ -1,0 +1,42 @@
+//! The text of a join token: `mechi1.SECRET.CA_HASH`, with one hash for each CA of the members.
+
+use crate::auth::tokens::hash;
+use crate::tls::join::CaHash;
+use anyhow::{Context, Result};
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use bytes::Bytes;
+
+const PREFIX: &str = "mechi1";
+
+/// A join token. It has no `Debug`, so that no log line can show it.
+pub struct Token {
+    /// Proves to the cluster that an administrator allows the machine to join.
+    pub secret: String,
+    /// Prove to the machine that it talks to the right cluster; empty if the members have no CA.
+    pub authorities: Vec<CaHash>,
+}
+
+impl Token {
+    /// Reads a token. The error does not repeat it.
+    pub fn parse(text: &str) -> Result<Self> {
+        let read = || {
+            let mut parts = text.trim().strip_prefix(PREFIX)?.strip_prefix('.')?.split('.');
+            let secret = parts.next()?.to_owned();
+            let authorities = parts.map(|part| URL_SAFE_NO_PAD.decode(part).ok()?.try_into().ok());
+            Some(Self { secret, authorities: authorities.collect::<Option<_>>()? })
+        };
+        read().context("the token is malformed or incomplete: copy it from `mechictl member token`")
+    }
+
+    /// The text that the administrator gets.
+    pub fn text(&self) -> String {
+        let hashes = self.authorities.iter().map(|hash| URL_SAFE_NO_PAD.encode(hash));
+        [PREFIX.to_owned(), self.secret.clone()].into_iter().chain(hashes).collect::<Vec<_>>().join(".")
+    }
+}
+
+/// The form in which the cluster stores a secret.
+pub(super) fn stored(secret: &str) -> Bytes {
+    hash(secret.as_bytes()).to_vec().into()
+}

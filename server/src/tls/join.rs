@@ -1,0 +1,93 @@
+//! TLS for a machine that joins without a certificate.
+//!
+//! The machine asks for [`PROTOCOL`] on a peer URL. A member with the CA's key then needs no client certificate, and appends
+//! the CA's certificate to its own. The machine recognises the CA by the hash in its token, before it sends the secret.
+
+use super::Tls;
+use super::certificate;
+use super::issue::certificate::{Period, Role};
+use super::issue::files::read_key;
+use super::issue::host::Host;
+use super::rules::{Called, Trusted};
+use anyhow::{Context, Result};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use rcgen::{CertificateSigningRequestParams, Issuer, KeyPair, PublicKeyData};
+use ring::digest::{SHA256, digest};
+use std::path::Path;
+use std::sync::Arc;
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+use tokio_rustls::rustls::ClientConfig;
+use tokio_rustls::rustls::crypto::ring::default_provider;
+use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
+
+/// The ALPN name of a connection that may only ask to join.
+pub(super) const PROTOCOL: &[u8] = b"mechi-join";
+
+/// How long the certificates of a new member are valid.
+const DAYS: u32 = 365;
+
+/// SHA-256 of a CA's public key, which a renewal of its certificate keeps.
+pub type CaHash = [u8; 32];
+
+pub(super) fn ca_hash(ca: &CertificateDer<'_>) -> Option<CaHash> {
+    digest(&SHA256, certificate::parse(ca)?.public_key().raw).as_ref().try_into().ok()
+}
+
+/// Reads the private key of one of `authorities`.
+pub(super) fn read_issuer(path: &Path, authorities: &[CertificateDer<'static>]) -> Result<Issuer<'static, KeyPair>> {
+    let key = read_key(path)?;
+    let public = key.subject_public_key_info();
+    let has_key = |ca: &&CertificateDer<'_>| certificate::parse(ca).is_some_and(|ca| ca.public_key().raw == public);
+    let ca = authorities.iter().find(has_key).context("it is not the key of a CA in --peer-trusted-ca-file")?;
+    Ok(Issuer::from_ca_cert_der(ca, key)?)
+}
+
+impl Tls {
+    /// Whether this member has the CA's key.
+    pub fn signs(&self) -> bool {
+        self.settings.ca_key.is_some()
+    }
+
+    /// Whether the common name of a client's certificate is its user.
+    pub fn names_users(&self) -> bool {
+        self.settings.names_users
+    }
+
+    /// The hashes of the trusted CAs.
+    pub fn ca_hashes(&self) -> Vec<CaHash> {
+        self.current.borrow().authorities.iter().filter_map(ca_hash).collect()
+    }
+
+    /// The trusted CAs as a PEM file; empty without any.
+    pub fn authorities_pem(&self) -> String {
+        let mut pem = String::new();
+        for ca in &self.current.borrow().authorities {
+            pem += "-----BEGIN CERTIFICATE-----\n";
+            pem.extend(ca.chunks(48).map(|line| STANDARD.encode(line) + "\n"));
+            pem += "-----END CERTIFICATE-----\n";
+        }
+        pem
+    }
+
+    /// Signs the public key of a signing request. Names and usages in the request are ignored.
+    pub(crate) fn sign(&self, request: &str, role: Role, name: &str, hosts: &[Host]) -> Result<String> {
+        let setup = self.current.borrow().clone();
+        let signer = setup.signer.as_ref().context("this member was started without --ca-key-file")?;
+        let request = CertificateSigningRequestParams::from_pem(request).context("read the signing request")?;
+        Ok(role.certificate(name, hosts, Period::days(DAYS))?.signed_by(&request.public_key, &signer.issuer)?.pem())
+    }
+}
+
+/// Begins TLS without a certificate. The member at `host` must have one from a CA with one of these hashes.
+pub async fn connect(host: &str, socket: TcpStream, hashes: &[CaHash]) -> Result<TlsStream<TcpStream>> {
+    let provider = Arc::new(default_provider());
+    let algorithms = provider.signature_verification_algorithms;
+    let verifier = Called { trusted: Trusted::Hashes(hashes.to_vec()), rules: Arc::default(), algorithms };
+    let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
+    let mut config = config.dangerous().with_custom_certificate_verifier(Arc::new(verifier)).with_no_client_auth();
+    config.alpn_protocols = vec![PROTOCOL.to_vec()];
+    Ok(TlsConnector::from(Arc::new(config)).connect(ServerName::try_from(host.to_owned())?, socket).await?)
+}

@@ -1,0 +1,231 @@
+//! Members find their cluster without `--initial-cluster`: with a join token, or in DNS.
+
+use mechi_tests::fixtures::COMES_MAX;
+use mechi_tests::oracle;
+use mechi_tests::port::Port;
+use mechi_tests::process::{Kind, Server};
+use simple_dns::rdata::{RData, SRV};
+use simple_dns::{CLASS, Name, Packet, PacketFlag, ResourceRecord};
+use std::io::{Read, Write};
+use std::net::{TcpListener, UdpSocket};
+use std::path::Path;
+use std::process::Command;
+use std::time::{Duration, Instant};
+use tempfile::TempDir;
+
+/// Runs a program in `folder`; returns its output, or its errors if it fails.
+fn run(program: &Path, folder: &Path, line: &str) -> Result<String, String> {
+    let ran = Command::new(program).current_dir(folder).args(line.split(' ')).output().expect("it runs");
+    let text = |bytes| String::from_utf8_lossy(bytes).trim().to_owned();
+    if ran.status.success() { Ok(text(&ran.stdout)) } else { Err(text(&ran.stderr)) }
+}
+
+fn eventually(what: &str, holds: impl Fn() -> bool) {
+    let deadline = Instant::now() + COMES_MAX;
+    while !holds() {
+        assert!(Instant::now() < deadline, "{what}");
+        std::thread::sleep(Duration::from_millis(100));
+    }
+}
+
+/// A member with TLS.
+struct Machine {
+    server: Server,
+    client_port: Port,
+}
+
+impl Machine {
+    /// `line` comes before the member's name, directory and URLs.
+    fn new(home: &Path, name: &str, line: &str) -> Self {
+        std::fs::create_dir_all(home.join(name)).expect("a folder");
+        let mut machine = Self { server: Server::at(Kind::Mechi, &home.join(name), &[]), client_port: Port::keep() };
+        let (peer, client, metrics) = (machine.peer_url(), machine.client_url(), machine.server.endpoint());
+        let line = format!(
+            "{line} --name={name} --data-dir={} --listen-peer-urls={peer} --initial-advertise-peer-urls={peer} \
+             --listen-client-urls={client} --advertise-client-urls={client} --listen-metrics-urls=http://{metrics}",
+            machine.server.data_dir().display()
+        );
+        machine.server.command_line = Some(line.split(' ').map(str::to_owned).collect());
+        machine
+    }
+
+    fn peer_url(&self) -> String {
+        format!("https://127.0.0.1:{}", self.server.peer_port)
+    }
+
+    fn client_url(&self) -> String {
+        format!("https://127.0.0.1:{}", self.client_port)
+    }
+
+    fn is_refused(&self, reason: &str) {
+        let said = self.server.spawn().expect_err(reason).to_string();
+        assert!(said.contains(reason), "{said}");
+    }
+}
+
+/// A cluster whose first member has the CA's key.
+struct Signed {
+    first: Machine,
+    home: TempDir,
+}
+
+/// Makes the certificates of a member; returns its flags.
+fn certified(home: &Path, name: &str) -> String {
+    run(&oracle::mechi(), home, &format!("certs add-member {name} --hosts 127.0.0.1")).expect("certificates");
+    "--cert-file=@server.crt --key-file=@server.key --trusted-ca-file=@clients-ca.crt --client-cert-auth \
+     --peer-cert-file=@peer.crt --peer-key-file=@peer.key --peer-trusted-ca-file=@members-ca.crt"
+        .replace('@', &format!("{}/certs/members/{name}/", home.display()))
+}
+
+impl Signed {
+    fn start() -> Self {
+        let home = tempfile::tempdir().expect("a folder");
+        for line in ["certs init", "certs add-client root", "certs add-client app"] {
+            run(&oracle::mechi(), home.path(), line).expect(line);
+        }
+        let key = format!("--ca-key-file={}/certs/ca/members-ca.key", home.path().display());
+        let first = Machine::new(home.path(), "m1", &format!("{key} {}", certified(home.path(), "m1")));
+        first.server.spawn().expect("it serves");
+        Self { first, home }
+    }
+
+    fn ctl_as(&self, user: &str, at: &Machine, line: &str) -> Result<String, String> {
+        let tls = "--cacert=@members-ca.crt --cert=@client.crt --key=@client.key"
+            .replace('@', &format!("certs/clients/{user}/"));
+        run(
+            &oracle::mechictl(),
+            self.home.path(),
+            &format!("--command-timeout=30s --endpoints={} {tls} {line}", at.client_url()),
+        )
+    }
+
+    fn ctl(&self, line: &str) -> String {
+        self.ctl_as("root", &self.first, line).expect(line)
+    }
+
+    fn joining(&self, name: &str, through: &Machine, token: &str) -> Machine {
+        Machine::new(self.home.path(), name, &format!("join {} --token {token}", through.peer_url()))
+    }
+}
+
+#[test]
+fn a_token_adds_one_machine_that_has_no_certificate() {
+    let cluster = Signed::start();
+    for line in ["put a 1", "user add root --no-password", "user add app --no-password", "auth enable"] {
+        cluster.ctl(line);
+    }
+    assert!(cluster.ctl_as("app", &cluster.first, "member token").expect_err("not root").contains("permission denied"));
+    let token = cluster.ctl("member token");
+    cluster.first.server.kill().expect("it runs");
+    cluster.first.server.spawn().expect("it serves again");
+    let second = cluster.joining("m2", &cluster.first, &token);
+    second.server.spawn().expect("it joins");
+    assert_eq!(cluster.ctl_as("root", &second, "get a").as_deref(), Ok("a\n1"));
+    cluster.joining("m3", &cluster.first, &token).is_refused("unknown, used or expired");
+
+    // Only the first member signs, but a machine with certificates joins through any.
+    let next = cluster.ctl("member token");
+    cluster.joining("m3", &second, &next).is_refused("--ca-key-file");
+    let third = cluster.joining("m3", &second, &format!("{next} {}", certified(cluster.home.path(), "m3")));
+    third.server.spawn().expect("it joins");
+
+    second.server.kill().expect("it runs");
+    second.server.spawn().expect("the same command starts it again");
+    let list = cluster.ctl("member list");
+    let id = list.lines().find(|line| line.contains("m2")).and_then(|line| line.split(',').next()).expect("listed");
+    let leads = |at| cluster.ctl_as("root", at, &format!("move-leader {id}")).is_ok();
+    eventually("m2 gets a vote", || [&cluster.first, &second, &third].into_iter().any(leads));
+
+    cluster.ctl("snapshot save m1/backup.db");
+    let key = std::fs::read_to_string(cluster.home.path().join("certs/ca/members-ca.key")).expect("the key");
+    for secret in [token.split('.').nth(1), key.lines().nth(2)] {
+        let found =
+            run("grep".as_ref(), cluster.home.path(), &format!("-rlF -- {} m1 m2 m3", secret.expect("a secret")));
+        assert_eq!(found, Err(String::new()), "no file or log holds a secret");
+    }
+}
+
+#[test]
+fn a_wrong_token_is_refused_and_a_member_that_never_starts_is_removed() {
+    let (cluster, other) = (Signed::start(), Signed::start());
+    let token = cluster.ctl("member token");
+    for (token, reason) in [
+        (other.ctl("member token"), "UnknownIssuer"),
+        (token.replacen('.', ".x", 1), "unknown, used or expired"),
+        (token[..token.len() - 3].to_owned(), "malformed"),
+    ] {
+        cluster.joining("m2", &cluster.first, &token).is_refused(reason);
+    }
+    let brief = cluster.ctl("member token --ttl=8s");
+    cluster.joining("m2", &cluster.first, &format!("{brief} --heartbeat-interval=0")).is_refused("must be >0");
+    assert!(cluster.ctl("member list").contains("unstarted"));
+    cluster.ctl("put a 1");
+    eventually("the leader removes it", || !cluster.ctl("member list").contains("unstarted"));
+}
+
+#[tokio::test]
+async fn a_machine_without_a_certificate_reaches_no_other_route() {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    let cluster = Signed::start();
+    let token = mechi_server::member::join::token::Token::parse(&cluster.ctl("member token")).expect("a token");
+    for request in ["GET /members HTTP/1.0\r\n\r\n", "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"] {
+        let socket = tokio::net::TcpStream::connect(("127.0.0.1", cluster.first.server.peer_port.number())).await;
+        let stream = mechi_server::tls::join::connect("127.0.0.1", socket.expect("listens"), &token.authorities).await;
+        let (mut stream, mut answer) = (stream.expect("a handshake"), Vec::new());
+        stream.write_all(request.as_bytes()).await.expect("sends");
+        let _ = stream.read_to_end(&mut answer).await;
+        assert!(answer.is_empty() || answer.starts_with(b"HTTP/1.0 404"), "{}", answer.escape_ascii());
+    }
+}
+
+/// Serves SRV records (name, port) on loopback. Its answers over UDP are truncated.
+fn serve_names(port: &Port, records: Vec<(&'static str, u16)>) {
+    let address = ("127.0.0.1", port.number());
+    let (udp, tcp) = (UdpSocket::bind(address).expect("free"), TcpListener::bind(address).expect("free"));
+    std::thread::spawn(move || {
+        let mut query = [0; 512];
+        while let Ok((bytes, from)) = udp.recv_from(&mut query) {
+            let mut answer = Packet::parse(&query[..bytes]).expect("a query").into_reply();
+            answer.set_flags(PacketFlag::TRUNCATION);
+            udp.send_to(&answer.build_bytes_vec().expect("encodes"), from).expect("sends");
+
+            let mut stream = tcp.accept().expect("the resolver asks again").0;
+            let bytes = stream.read(&mut query).expect("reads");
+            let mut answer = Packet::parse(&query[2..bytes]).expect("a query").into_reply();
+            let name = answer.questions[0].qname.clone();
+            for (_, port) in records.iter().filter(|(known, _)| name.to_string() == *known) {
+                let srv = SRV { priority: 0, weight: 0, port: *port, target: Name::new_unchecked("localhost") };
+                answer.answers.push(ResourceRecord::new(name.clone(), CLASS::IN, 0, RData::SRV(srv)));
+            }
+            let answer = answer.build_bytes_vec().expect("encodes");
+            stream.write_all(&[&(answer.len() as u16).to_be_bytes(), &answer[..]].concat()).expect("sends");
+        }
+    });
+}
+
+#[test]
+fn srv_records_found_a_cluster_and_lead_clients_to_it() {
+    let (homes, port) = ([(); 4].map(|()| tempfile::tempdir().expect("a folder")), Port::keep());
+    let variable = ("MECHI_NAME_SERVER".to_owned(), format!("127.0.0.1:{port}"));
+    let flags = ["--discovery-srv=example.test", "--discovery-srv-name=one"];
+    let mut members = homes.each_ref().map(|home| Server::at(Kind::Mechi, home.path(), &flags));
+    for (n, member) in members.iter_mut().enumerate() {
+        (member.name, member.initial_cluster, member.env) =
+            (format!("m{n}"), Some(String::new()), vec![variable.clone()]);
+    }
+    let [listed @ .., stranger] = &members;
+    let mut records =
+        listed.each_ref().map(|member| ("_etcd-server-one._tcp.example.test", member.peer_port.number())).to_vec();
+    records.push(("_etcd-client-one._tcp.example.test", listed[0].client_port.number()));
+    serve_names(&port, records);
+
+    listed.iter().for_each(|member| member.spawn_only().expect("it starts"));
+    listed.iter().for_each(|member| drop(member.log_with("ready to serve")));
+    let list =
+        Command::new(oracle::mechictl()).envs([variable]).args(flags).args(["member", "list"]).output().expect("runs");
+    assert_eq!(String::from_utf8_lossy(&list.stdout).matches(", started").count(), 3, "{list:?}");
+    assert!(stranger.spawn().expect_err("not listed").to_string().contains("in SRV records"));
+    listed[0].stop().expect("it runs");
+    listed[0].spawn_with(&[("MECHI_NAME_SERVER", "none")]).expect("it starts");
+    listed[0].wait_ready().expect("a restart needs no DNS");
+}
