@@ -94,6 +94,18 @@ pub fn load_average() -> [f64; 3] {
     [(); 3].map(|()| numbers.next().unwrap_or_default())
 }
 
+/// The context switches of a process's threads, voluntary or not.
+pub fn context_switches(pid: u32) -> Result<u64> {
+    let mut sum = 0;
+    for task in fs::read_dir(format!("/proc/{pid}/task"))? {
+        // The thread may have ended.
+        let status = fs::read_to_string(task?.path().join("status")).unwrap_or_default();
+        let counts = status.lines().filter_map(|line| line.split_once("ctxt_switches:")?.1.trim().parse::<u64>().ok());
+        sum += counts.sum::<u64>();
+    }
+    Ok(sum)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -106,6 +106,11 @@ impl Servers {
         self.pids().filter_map(|pid| process::cpu(pid).ok()).sum()
     }
 
+    /// The context switches of all members so far.
+    pub fn context_switches(&self) -> Result<u64> {
+        self.pids().map(process::context_switches).sum()
+    }
+
     /// The memory of all members.
     pub fn memory(&self) -> Result<Memory> {
         Ok(self.memory_of_each()?.into_iter().fold(Memory::default(), Memory::sum))

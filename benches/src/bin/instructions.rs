@@ -8,7 +8,11 @@ use clap::Parser;
 use mechi_benches::arguments::{MechiProgram, keys};
 use mechi_benches::load::drive::{Extent, Shape, closed};
 use mechi_benches::load::fanout::{Watchers, fan_out};
+use mechi_benches::load::library;
+use mechi_benches::load::pool::on_this_thread;
 use mechi_benches::load::work::{Gets, GuardedTxns, Keys, Puts, VALUE_BYTES};
+use mechi_client::{Client, Config};
+use mechi_proto::authpb::{Permission, permission};
 use mechi_tests::process::{Kind, Server};
 use std::cell::RefCell;
 use std::path::{Path, PathBuf};
@@ -52,7 +56,7 @@ fn main() -> Result<()> {
     let Options { mechi, operations, out } = Options::parse();
     std::fs::create_dir_all(&out)?;
     let folder = tempfile::tempdir()?;
-    let mut server = Server::at(Kind::Mechi, folder.path(), &["--store-flush-interval=1h"]);
+    let mut server = Server::at(Kind::Mechi, folder.path(), &["--bcrypt-cost=4"]);
     server.program = Some(mechi.find());
     let out = out.canonicalize()?;
     let file = |name: &str| out.join(format!("callgrind.{name}"));
@@ -99,7 +103,41 @@ fn main() -> Result<()> {
     }
     let counted = counted(pid, &file("out"), &file("watch-event"), || watch("watch event"))?;
     row(counted, WATCHERS.total(), idle_per_second);
+    // Each connection of a user logs in, which takes more instructions than a hundred puts: the second run counts that alone.
+    let anonymous = Config::new(to.clone());
+    for (name, config) in
+        [("put by mechi-client", anonymous.clone()), ("put by a user", anonymous.clone().credentials("user", "secret"))]
+    {
+        if name == "put by a user" {
+            on_this_thread(enable_authentication(anonymous.clone()))?;
+        }
+        for clients in [1, 256] {
+            let dump = file(&format!("{}.{clients}", name.replace(' ', "-")));
+            let puts = |count, dump: &Path| {
+                self::counted(pid, &file("out"), dump, || {
+                    let began = Instant::now();
+                    library::puts(config.clone(), clients, count).map(|()| (name, operations, began.elapsed()))
+                })
+            };
+            let ((done, all), (_, login)) = (puts(operations + 1, &dump)?, puts(1, &file("login"))?);
+            row((done, all.saturating_sub(login)), clients as usize, idle_per_second);
+        }
+    }
     println!("\nwhere they went: callgrind_annotate {}/callgrind.put.256", out.display());
+    Ok(())
+}
+
+/// Adds a user with the permission for all keys of the benchmark.
+async fn enable_authentication(config: Config) -> Result<()> {
+    let client = Client::connect(config).await?;
+    for name in ["root", "user"] {
+        client.user_add(name.into(), Some("secret".into())).await?;
+        client.role_add(name.into()).await?;
+        client.user_grant_role(name.into(), name.into()).await?;
+    }
+    let keys = Permission { perm_type: permission::Type::Readwrite.into(), key: "/".into(), range_end: "0".into() };
+    client.role_grant_permission("user".into(), keys).await?;
+    client.auth_enable().await?;
     Ok(())
 }
 

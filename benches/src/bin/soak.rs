@@ -63,6 +63,9 @@ struct Options {
     /// Start no server: judge the record in --out again, and rewrite its page
     #[arg(long)]
     again: bool,
+    /// Further flags of the members
+    #[arg(last = true, value_name = "FLAG")]
+    flags: Vec<String>,
 }
 
 impl Options {
@@ -73,6 +76,7 @@ impl Options {
             // etcd compacts every five minutes and has no such flag.
             flags.push("--auto-compaction-revision-interval=10s".into());
         }
+        flags.extend_from_slice(&self.flags);
         let interval = Duration::from_secs(5);
         let Self { server: kind, members, keys, minutes: time, rate, .. } = *self;
         let settling = self.settle.unwrap_or(time * 2 / 5);

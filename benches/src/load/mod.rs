@@ -8,6 +8,7 @@ pub mod fanout;
 mod http2;
 pub mod lease;
 pub mod limits;
+pub mod library;
 pub mod list;
 pub mod pool;
 pub mod report;

@@ -2,6 +2,8 @@
 
 mod lists;
 mod throughput;
+mod single;
+mod tls;
 mod watching;
 
 use crate::load::report::Report;
@@ -122,8 +124,11 @@ pub const SCENARIOS: &[Scenario] = &[
     Scenario { name: "put_3_all", run: throughput::put_3_all },
     Scenario { name: "txn_1", run: throughput::txn_1 },
     Scenario { name: "txn_3", run: throughput::txn_3 },
-    Scenario { name: "lone_put_1", run: throughput::lone_put_1 },
-    Scenario { name: "lone_put_3", run: throughput::lone_put_3 },
+    Scenario { name: "lone_put_1", run: single::lone_put_1 },
+    Scenario { name: "lone_put_3", run: single::lone_put_3 },
+    Scenario { name: "busy", run: single::busy },
+    Scenario { name: "apiserver", run: throughput::apiserver },
+    Scenario { name: "tls", run: tls::tls },
     Scenario { name: "half_load", run: throughput::half_load },
     Scenario { name: "get_1", run: throughput::get_1 },
     Scenario { name: "get_3", run: throughput::get_3 },

@@ -5,8 +5,11 @@ use crate::load::drive::{Extent, Shape, closed, open};
 use crate::load::report::Report;
 use crate::load::work::{Gets, GuardedTxns, Keys, Puts, VALUE_BYTES, Work};
 use crate::servers::Servers;
+use crate::soak::load::{BackgroundLoad, SpreadTxns};
 use anyhow::{Context, Result};
 use mechi_tests::process::Kind;
+use std::cell::RefCell;
+use std::rc::Rc;
 
 /// Connections of the open loop.
 const OPEN_CONNECTIONS: usize = 16;
@@ -15,7 +18,13 @@ const OPEN_CONNECTIONS: usize = 16;
 const OPEN_TIMES: u32 = 3;
 
 /// Runs a closed loop for the configured time.
-fn run(setting: &Setting, servers: &Servers, to: &[String], shape: Shape, work: impl Work + 'static) -> Result<Report> {
+pub(super) fn run(
+    setting: &Setting,
+    servers: &Servers,
+    to: &[String],
+    shape: Shape,
+    work: impl Work + 'static,
+) -> Result<Report> {
     let extent = Extent::Time(setting.scale.warm, setting.scale.measure);
     closed(to, shape, extent, work, &|| servers.cpu())
 }
@@ -73,20 +82,21 @@ pub(super) fn txn_3(setting: &Setting, kind: Kind) -> Result<Vec<Sample>> {
     txns(setting, kind, 3, "txn_3")
 }
 
-fn lone(setting: &Setting, kind: Kind, members: usize) -> Result<Vec<Sample>> {
-    let servers = Servers::start(&setting.programs, kind, members, &[])?;
-    let report = run(setting, &servers, &servers.leader(), Shape::LONE, Puts::new(Keys::New(0), VALUE_BYTES))?;
-    let name = |part: &str| format!("lone_put_{members}_{part}");
-    let p50 = Sample { value: report.ms(0.5), ..Sample::rate(&name("p50"), &report) };
-    Ok(vec![p50, Sample::new(&name("p99"), report.ms(0.99))])
-}
-
-pub(super) fn lone_put_1(setting: &Setting, kind: Kind) -> Result<Vec<Sample>> {
-    lone(setting, kind, 1)
-}
-
-pub(super) fn lone_put_3(setting: &Setting, kind: Kind) -> Result<Vec<Sample>> {
-    lone(setting, kind, 3)
+/// What kube-apiservers do: guarded writes from 16 clients, beside gets, pages, lease renewals and five watches of all keys.
+pub(super) fn apiserver(setting: &Setting, kind: Kind) -> Result<Vec<Sample>> {
+    let servers = Servers::start(&setting.programs, kind, 3, &[])?;
+    let keys = (setting.scale.spread / 10).max(1_000);
+    let work = Rc::new(RefCell::new(SpreadTxns::new(keys)));
+    closed(&servers.leader(), Shape::MANY, Extent::Count(keys), work.clone(), &|| servers.cpu())?;
+    work.borrow_mut().spread();
+    let background = BackgroundLoad::start(&servers.endpoints(), keys)?;
+    let report = run(setting, &servers, &servers.endpoints(), Shape { connections: 4, streams: 4 }, work);
+    let mut error = None;
+    background.stop(&mut error);
+    if let Some(error) = error {
+        anyhow::bail!(error);
+    }
+    Ok(vec![Sample::rate("apiserver", &report?)])
 }
 
 /// Puts in an open loop. Both servers get the same rate: half of etcd's maximum.

@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 
 /// Kubernetes' guarded writes. They first write each key once in order, and random keys after [`SpreadTxns::spread`].
 /// Each key has one writer at a time.
-pub(super) struct SpreadTxns {
+pub(crate) struct SpreadTxns {
     requests: GuardedKeys,
     /// The key that each client is writing.
     now: BTreeMap<usize, u64>,
@@ -30,7 +30,7 @@ pub(super) struct SpreadTxns {
 
 impl SpreadTxns {
     /// Writes the first `keys` keys.
-    pub(super) fn new(keys: u64) -> Self {
+    pub(crate) fn new(keys: u64) -> Self {
         Self {
             requests: GuardedKeys::new(0, keys as usize, VALUE_BYTES),
             now: BTreeMap::new(),
@@ -41,12 +41,12 @@ impl SpreadTxns {
     }
 
     /// Writes random keys from now on.
-    pub(super) fn spread(&mut self) {
+    pub(crate) fn spread(&mut self) {
         self.next = None;
     }
 
     /// The size of `keys` keys with their values, in bytes.
-    pub(super) fn live_bytes(keys: u64) -> u64 {
+    pub(crate) fn live_bytes(keys: u64) -> u64 {
         keys * (KEY_BYTES + VALUE_BYTES) as u64
     }
 
@@ -125,11 +125,11 @@ impl Background {
 }
 
 /// The threads of the background work.
-pub(super) struct BackgroundLoad(Vec<(&'static str, Arc<Background>, JoinHandle<()>)>);
+pub(crate) struct BackgroundLoad(Vec<(&'static str, Arc<Background>, JoinHandle<()>)>);
 
 impl BackgroundLoad {
     /// Starts all threads. Each uses all members in turn.
-    pub(super) fn start(endpoints: &[String], keys: u64) -> Result<Self> {
+    pub(crate) fn start(endpoints: &[String], keys: u64) -> Result<Self> {
         let start = |(name, run): &Task| {
             let (background, endpoints, run) = (Arc::new(Background::default()), endpoints.to_vec(), *run);
             let shared = background.clone();
@@ -145,7 +145,7 @@ impl BackgroundLoad {
     }
 
     /// The first error of a thread.
-    pub(super) fn failed(&self) -> Option<String> {
+    pub(crate) fn failed(&self) -> Option<String> {
         let error = |background: &Background| {
             background.error.lock().expect("no thread panics while it holds the lock").clone()
         };
@@ -153,7 +153,7 @@ impl BackgroundLoad {
     }
 
     /// Stops all threads, and returns the number of operations of each.
-    pub(super) fn stop(self, error: &mut Option<String>) -> Vec<(String, u64)> {
+    pub(crate) fn stop(self, error: &mut Option<String>) -> Vec<(String, u64)> {
         self.0.iter().for_each(|(_, background, _)| background.stop.store(true, Relaxed));
         let mut done = Vec::new();
         for (name, background, thread) in self.0 {

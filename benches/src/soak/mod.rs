@@ -1,6 +1,6 @@
 //! The soak test: a long run at half load with samples of memory, disk and latency, and a verdict.
 
-mod load;
+pub(crate) mod load;
 mod page;
 mod verdict;
 

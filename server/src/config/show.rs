@@ -246,8 +246,8 @@ mod tests {
             [
                 "invalid value \"many\" for flag -max-txn-ops: parse error",
                 "invalid value \"soon\" for ETCD_HEARTBEAT_INTERVAL: parse error",
-                "--discovery-user is refused: discovery is not served yet, and starting without it would make a \
-                 different cluster",
+                "--discovery-user is refused: a discovery service is not supported: use --initial-cluster, \
+                 --discovery-srv or mechi join",
                 "--cert-file needs --key-file",
             ]
         );

@@ -173,8 +173,8 @@ fn contradictions_and_dangers_end_the_start_with_a_sentence() {
         ),
         (
             &["--discovery-password=secret"],
-            "--discovery-password is refused: discovery is not served yet, and starting without it would make a \
-             different cluster",
+            "--discovery-password is refused: a discovery service is not supported: use --initial-cluster, \
+             --discovery-srv or mechi join",
         ),
         (&["--feature-gates=Foo=true"], "unrecognized feature gate: Foo"),
         (&["--feature-gates=Foo"], "missing bool value for feature gate Foo"),
