@@ -228,3 +228,18 @@ pub const JOIN_REQUEST_BYTES_MAX: usize = 64 << 10;
 
 /// Seconds that a join token can be valid; more are refused.
 pub const JOIN_TOKEN_SECONDS_MAX: i64 = 24 * 60 * 60;
+
+/// Bytes that one turn of the log or of apply handles on the fast path; more go to the stage's thread.
+pub const FAST_PATH_BYTES_MAX: usize = 16 << 10;
+
+/// After a turn of the log that took longer than this, its own thread does the next fsync.
+pub const FAST_PATH_DISK_TIME: Duration = Duration::from_millis(2);
+
+/// Revisions by which a watch hub without streams may lag; then its thread is woken.
+pub const IDLE_HUB_REVISIONS_MAX: i64 = 256;
+
+/// Bytes of the memory budget for each thread that decodes a snapshot at a start; a smaller budget gets fewer threads.
+pub const PRELOAD_THREAD_BYTES: u64 = 128 << 20;
+
+/// The memory limit from which on freed pages are kept for a moment; below it the system gets them back at once.
+pub const KEEPS_PAGES_BYTES_MIN: u64 = 1 << 30;

@@ -4,6 +4,7 @@
 //! stream; the hub bounds its bytes, and sends more from history when the client has taken some.
 
 use crate::failpoint::failpoint;
+use crate::limits::IDLE_HUB_REVISIONS_MAX;
 use crate::pipeline::replies::{Replies, Reply};
 use bytes::Bytes;
 use mechi_core::auth::Caller;
@@ -83,6 +84,7 @@ struct Shared {
     advanced: AtomicI64,
     /// The revision up to which the hub has sent changes to its synced watchers.
     dispatched: AtomicI64,
+    has_streams: AtomicBool,
     raft_term: AtomicU64,
     streams_made: AtomicU64,
     metrics: Metrics,
@@ -281,13 +283,14 @@ impl Watches {
 
     /// All changes up to `revision` are applied and visible through the source.
     pub fn advance(&self, revision: i64) {
-        if self.0.advanced.fetch_max(revision, SeqCst) < revision {
+        let is_new = self.0.advanced.fetch_max(revision, SeqCst) < revision;
+        if is_new && (self.0.has_streams.load(SeqCst) || revision - self.dispatched() > IDLE_HUB_REVISIONS_MAX) {
             self.0.poke(&mut self.0.inbox.lock());
         }
     }
 
-    /// Users or roles changed: watches that are not permitted any more end at once.
-    pub fn check_permissions(&self) {
+    /// Lets the hub look at the state: it ends watches that are no longer permitted, and catches up for a sweep.
+    pub fn wake(&self) {
         self.0.poke(&mut self.0.inbox.lock());
     }
 
@@ -402,6 +405,8 @@ impl Worker {
             self.header.raft_term = raft_term;
             self.hub.feed(Input::Header(self.header));
         }
+        // Before the revision is read: `advance` then either sees the streams, or its revision is read here.
+        self.shared.has_streams.store(!self.peers.is_empty(), SeqCst);
         self.hub.feed(Input::Advance(self.shared.advanced.load(SeqCst)));
         for peer in self.peers.values_mut().filter(|peer| peer.held > 0) {
             if self.hub.has_room(peer.line.stream) {

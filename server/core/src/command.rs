@@ -223,6 +223,27 @@ fn ops(txn: &pb::TxnRequest) -> impl Iterator<Item = Option<&Op>> {
     txn.success.iter().chain(&txn.failure).map(|op| op.request.as_ref())
 }
 
+/// Whether a batch holds only puts, deletes and txns of single keys: the time to apply it then depends on its size alone.
+pub fn writes_single_keys(data: &Bytes) -> bool {
+    let is_single = |op: &pb::RequestOp| match &op.request {
+        Some(Op::RequestPut(_)) => true,
+        Some(Op::RequestRange(range)) => range.range_end.is_empty(),
+        Some(Op::RequestDeleteRange(delete)) => delete.range_end.is_empty(),
+        Some(Op::RequestTxn(_)) | None => false,
+    };
+    decode(data).is_ok_and(|batch| {
+        batch.commands.iter().all(|command| match &command.request {
+            Some(Request::Put(_)) => true,
+            Some(Request::DeleteRange(delete)) => delete.range_end.is_empty(),
+            Some(Request::Txn(txn)) => {
+                txn.compare.iter().all(|compare| compare.range_end.is_empty())
+                    && txn.success.iter().chain(&txn.failure).all(is_single)
+            }
+            _ => false,
+        })
+    })
+}
+
 /// Whether a txn is served without the log: all its operations are ranges, or it has none.
 ///
 /// A txn with a nested one goes through the log even if both only read, as in etcd.

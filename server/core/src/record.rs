@@ -7,7 +7,7 @@ use std::fmt;
 /// The bytes of one `mvccpb.KeyValue`, canonically encoded: fields ascending, zeros left out.
 ///
 /// It has its own allocation, never a slice of a request or an entry, so that it keeps no other memory alive. A
-/// tombstone, and the stub of an evicted value, contain only the key. The key comes first in the encoding, so the key
+/// tombstone contains only the key. The key comes first in the encoding, so the key
 /// index uses the same allocation.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Record(Shared);
@@ -42,9 +42,15 @@ impl Record {
         Self(Shared::new(&out))
     }
 
-    /// Encodes a record that holds the key alone: a tombstone, or the stub of a value that is not in memory.
+    /// Encodes a record that holds the key alone, such as a tombstone.
     pub fn key_only(key: &[u8]) -> Self {
         Self::encode(&Fields { key, ..Fields::default() })
+    }
+
+    /// What stays in memory when the value is evicted: key, create revision and version.
+    pub fn stub(&self) -> Self {
+        let Fields { key, create_revision, version, .. } = self.fields().unwrap_or_default();
+        Self::encode(&Fields { key, create_revision, version, ..Fields::default() })
     }
 
     /// Takes bytes whose CRC was right; [`Record::fields`] finds malformed ones.
@@ -64,6 +70,10 @@ impl Record {
 
     /// The key, found without decoding the rest.
     pub fn key(&self) -> &[u8] {
+        // Searches call this for each comparison, and most keys have a length of one byte.
+        if let [0x0a, len @ 0..0x80, rest @ ..] = &self.0[..] {
+            return rest.get(..usize::from(*len)).unwrap_or_default();
+        }
         match self.0.first() {
             Some(0x0a) => {
                 let (len, at) = read_varint(&self.0, 1).unwrap_or((0, 1));

@@ -36,6 +36,8 @@ pub struct MonoMillis(pub u64);
 
 /// etcd's revision of one change: the store's revision, and the change's place within its transaction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+// Twelve bytes instead of sixteen: each row of the revision log has one.
+#[repr(C, packed(4))]
 pub struct Revision {
     /// The store's revision; one per transaction that changed something. The empty store is at 1.
     pub main: i64,
@@ -52,7 +54,7 @@ impl Revision {
 
 impl fmt::Display for Revision {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{}", self.main, self.sub)
+        write!(f, "{}.{}", { self.main }, self.sub)
     }
 }
 

@@ -5,10 +5,9 @@ use crate::peer::pins::Held;
 use crate::storage::disk::RealDisk;
 use crate::storage::recovery::SNAP_DIR;
 use anyhow::Result;
-use mechi_core::disk::{self, join};
 use mechi_core::outcome::Fatal;
-use mechi_core::snapshot::chunk;
 use mechi_core::snapshot::manifest::Manifest;
+use mechi_core::snapshot::read_chunk;
 use mechi_etcd::database::{Layout, Writer};
 use mechi_etcd::schema::{self, Revision};
 use mechi_etcd::snapshot::Sum;
@@ -84,9 +83,7 @@ impl Export {
 /// Puts a part of the snapshot into the database; returns the layout after the last one.
 fn put(disk: &RealDisk, manifest: &Manifest, part: usize, writer: &mut Writer) -> Result<Option<Layout>, Fatal> {
     if let Some(chunk) = manifest.chunks.get(part) {
-        let path = join(SNAP_DIR, &chunk.name());
-        let bytes = disk::read(disk, &path).map_err(disk::fatal(format!("read {path}")))?;
-        for entry in chunk::decode(chunk, &bytes, &path)? {
+        for entry in read_chunk(disk, SNAP_DIR, chunk)? {
             let (main, sub) = (entry.revision.main, entry.revision.sub.into());
             let revision = Revision { main, sub, tombstone: entry.tombstone };
             writer.put(&revision.encode(), entry.record.wire());

@@ -3,7 +3,7 @@
 use crate::cli::{certs, dump, import, join, local, recover};
 use crate::config::notice::Notice;
 use crate::config::{self, Action, Config, Log};
-use crate::member::run;
+use crate::member::{allocator, run};
 use crate::telemetry::logs;
 use std::ffi::OsString;
 use std::io::Write;
@@ -14,6 +14,7 @@ const USAGE: u8 = 2;
 
 /// Does what the arguments and the environment ask for; returns the process's exit code.
 pub fn run() -> ExitCode {
+    allocator::configure(0);
     let text = |text: OsString| text.to_string_lossy().into_owned();
     let args: Vec<OsString> = std::env::args_os().skip(1).collect();
     match args.split_first() {
@@ -53,10 +54,11 @@ pub fn run() -> ExitCode {
             Ok(()) => refused(&reasons),
             Err(code) => code,
         },
-        Action::Run(config, notices) => match open_log(&config.log, &notices) {
-            Ok(()) => member(&config),
-            Err(code) => code,
-        },
+        Action::Run(config, notices) => {
+            // Before there is a second thread.
+            allocator::configure(config.memory_limit);
+            open_log(&config.log, &notices).map_or_else(|code| code, |()| member(&config))
+        }
     }
 }
 

@@ -12,6 +12,7 @@ mod changes;
 mod users;
 pub mod compactor;
 pub mod divergence;
+pub mod allocator;
 pub mod panics;
 
 use crate::auth::Authenticator;
@@ -29,8 +30,8 @@ use crate::peer::{LocalMember, Peers, PeersConfig, Pins, peers};
 use crate::pipeline::apply::{Applier, Progress};
 use crate::pipeline::driver::{self, Driver, DriverHandle};
 use crate::pipeline::pending::Pending;
-use crate::pipeline::queue::queue;
 use crate::pipeline::replies::Replies;
+use crate::pipeline::stage::Stage;
 use crate::pipeline::wal_thread::{WalHandle, WalThread, end_process, wal_queue};
 use crate::read::view::{Reads, Views};
 use crate::storage::quota::{self, QuotaGuard};
@@ -222,7 +223,7 @@ impl Member {
         let (driver, driver_queue) = driver::queue(pending.clone(), request_timeout);
         let (wal, wal_queue) = wal_queue();
         // The core refuses proposals while too many committed bytes wait (`APPLY_BACKLOG_BYTES_MAX`).
-        let (apply, committed) = queue(usize::MAX);
+        let apply = Stage::new("apply");
         let (stopping, stopped) = signals::channel(false);
         let fatal = on_fatal(store.clone(), pending.clone(), around.reopen.clone());
 
@@ -336,7 +337,7 @@ impl Member {
         let applier = Applier {
             members_changed,
             state,
-            values,
+            values: store.clone(),
             answer: AnswerTo { member: own, boot },
             pending: pending.clone(),
             driver: driver.clone(),
@@ -347,7 +348,7 @@ impl Member {
             metrics: metrics.clone(),
             fatal,
         };
-        let apply_thread = applier.spawn(committed).context("start a thread")?;
+        let apply_thread = applier.spawn(&apply).context("start a thread")?;
         let wal_thread = WalThread {
             wal: log,
             snapshot: newest_index,

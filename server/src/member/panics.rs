@@ -20,6 +20,8 @@ const MAIN: &str = "main";
 
 thread_local! {
     static GUARDED: Cell<bool> = const { Cell::new(false) };
+    /// The essential thread whose work this one does.
+    static STANDS_IN_FOR: Cell<Option<&'static str>> = const { Cell::new(None) };
 }
 
 /// Runs what may panic, and whose caller makes an error of it.
@@ -27,6 +29,14 @@ pub fn guarded<T>(work: impl FnOnce() -> T) -> thread::Result<T> {
     let outer = GUARDED.replace(true);
     let done = catch_unwind(AssertUnwindSafe(work));
     GUARDED.set(outer);
+    done
+}
+
+/// Runs work of the essential thread `name`, on any thread: a panic ends the process.
+pub fn essential<T>(name: &'static str, work: impl FnOnce() -> T) -> T {
+    STANDS_IN_FOR.set(Some(name));
+    let done = work();
+    STANDS_IN_FOR.set(None);
     done
 }
 
@@ -46,14 +56,14 @@ pub fn install() {
 }
 
 fn end(panic: &PanicHookInfo<'_>) -> ! {
-    let name = thread::current().name().unwrap_or("unnamed").to_owned();
+    let name = STANDS_IN_FOR.get().or(thread::current().name()).unwrap_or("unnamed").to_owned();
     let why = if is_hit() { "was ended" } else { "panicked" };
     end_process(&Fatal::Bug(format!("the thread {name} {why}: {}", text(panic.payload()))))
 }
 
 fn is_fatal() -> bool {
     let is_essential = || thread::current().name().is_some_and(|name| ESSENTIAL.contains(&name));
-    is_hit() || !GUARDED.get() && is_essential()
+    is_hit() || !GUARDED.get() && (STANDS_IN_FOR.get().is_some() || is_essential())
 }
 
 fn text(payload: &(dyn Any + Send)) -> &str {

@@ -17,8 +17,8 @@ use crate::member::current::CurrentMember;
 use crate::member::divergence::Divergences;
 use crate::member::handle::MemberHandle;
 use crate::member::join::admit;
-use crate::member::recover;
 use crate::member::{Member, Reopen, Surroundings};
+use crate::member::{allocator, recover};
 use crate::pipeline::pending::Pending;
 use crate::storage::recovery;
 use crate::storage::space::Space;
@@ -325,7 +325,11 @@ async fn look(space: Arc<Space>, handle: MemberHandle, refresh: Arc<dyn Fn() + S
         interval.tick().await;
         let (seen, live) = (space.clone(), handle.reads().state.read().mvcc.live_bytes());
         // It may read a whole snapshot before it removes an older one.
-        let _ = tokio::task::spawn_blocking(move || seen.look(live)).await;
+        let _ = tokio::task::spawn_blocking(move || {
+            allocator::release();
+            seen.look(live)
+        })
+        .await;
         refresh();
     }
 }

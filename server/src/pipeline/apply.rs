@@ -1,20 +1,23 @@
-//! The apply thread: the only writer of the state.
+//! The apply stage: the only writer of the state.
 
 use crate::auth::Authenticator;
 use crate::failpoint::failpoint;
+use crate::limits::FAST_PATH_BYTES_MAX;
 use crate::pipeline::driver::{Committed, DriverHandle};
+use crate::pipeline::fast;
 use crate::pipeline::pending::Pending;
-use crate::pipeline::queue::Receiver;
+use crate::pipeline::stage::{Next, Stage, Worker};
 use crate::storage::store::keeper::Keeper;
+use crate::storage::store::sled::SledStore;
 use crate::telemetry::gauges;
 use crate::telemetry::metrics::Metrics;
 use crate::watch::Watches;
 use mechi_core::apply::state::State;
 use mechi_core::apply::{self, AnswerTo, LeaseEvent, Outcomes};
-use mechi_core::effect::Entry;
+use mechi_core::command;
+use mechi_core::effect::{Entry, EntryKind};
 use mechi_core::input::Input;
 use mechi_core::outcome::Fatal;
-use mechi_core::store::Values;
 use parking_lot::RwLock;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
@@ -71,7 +74,7 @@ pub struct Applier {
     /// The replicated state.
     pub state: Arc<RwLock<State>>,
     /// The values that have left memory.
-    pub values: Arc<dyn Values + Send + Sync>,
+    pub values: Arc<SledStore>,
     /// This member and boot, whose clients' commands are answered.
     pub answer: AnswerTo,
     /// The waiting clients.
@@ -94,36 +97,35 @@ pub struct Applier {
     pub fatal: Arc<dyn Fn(&Fatal) + Send + Sync>,
 }
 
-impl Applier {
-    /// Starts the thread; it ends after [`Committed::Stop`]. An entry that cannot be applied ends the process.
-    ///
-    /// - Errors: the operating system gives no thread.
-    pub fn spawn(self, committed: Receiver<Committed>) -> std::io::Result<JoinHandle<()>> {
-        std::thread::Builder::new().name("apply".to_owned()).spawn(move || self.run(&committed))
+impl Worker<Committed> for Applier {
+    fn turn(&mut self, committed: &mut Vec<Committed>) -> Next {
+        let goes_on = |committed| matches!(committed, Committed::Entries(entries) if self.apply(&entries).is_ok());
+        if committed.drain(..).all(goes_on) { Next::Message } else { Next::Never }
     }
 
-    fn run(self, committed: &Receiver<Committed>) {
-        let mut taken = Vec::new();
-        loop {
-            committed.take(&mut taken, None);
-            for committed in taken.drain(..) {
-                match committed {
-                    Committed::Stop => return,
-                    Committed::Entries(entries) => {
-                        if self.apply(&entries).is_err() {
-                            return;
-                        }
-                    }
-                }
-            }
-        }
+    /// A few writes of single keys are brief, unless they may have to wait for the store or for a reader.
+    fn is_brief(&self, committed: &[Committed]) -> bool {
+        let [Committed::Entries(entries)] = committed else { return false };
+        entries.iter().map(|entry| entry.data.len()).sum::<usize>() <= FAST_PATH_BYTES_MAX
+            && !self.values.is_in_use()
+            && !self.state.is_locked()
+            && entries.iter().all(|entry| entry.kind == EntryKind::Normal && command::writes_single_keys(&entry.data))
+    }
+}
+
+impl Applier {
+    /// Starts the thread; it ends after [`Committed::Stop`]. An entry that cannot be applied ends the process.
+    pub fn spawn(self, stage: &Stage<Committed>) -> std::io::Result<JoinHandle<()>> {
+        stage.spawn(self)
     }
 
     /// Applies entries, holding the lock for one at a time, and then reports them all at once.
     fn apply(&self, entries: &[Entry]) -> Result<(), Fatal> {
         let Some(last) = entries.last() else { return Ok(()) };
         self.progress.committed_index.fetch_max(last.index, Ordering::Relaxed);
-        self.keeper.wait_for_room(ROOM_TIMEOUT);
+        if !fast::is_current() {
+            self.keeper.wait_for_room(ROOM_TIMEOUT);
+        }
         failpoint!("apply_before");
         let mut out = Outcomes::default();
         let (mut revision, mut auth_revision, mut live) = (0, 0, 0);
@@ -151,8 +153,8 @@ impl Applier {
         if let Some(revisions) = &out.revisions {
             self.watches.advance(*revisions.end());
         }
-        if permissions_changed {
-            self.watches.check_permissions();
+        if permissions_changed || out.compaction.is_some() {
+            self.watches.wake();
         }
         if out.compaction.is_some() {
             self.keeper.wake();
@@ -171,6 +173,7 @@ impl Applier {
         }
         // The driver before the clients: a client may renew its new lease at once.
         self.driver.feed(Input::Applied { index: last.index, lease_events, digests, conf_changes });
+        fast::note_wake();
         self.pending.answer(answers);
         Ok(())
     }

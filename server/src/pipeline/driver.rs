@@ -1,18 +1,20 @@
-//! The thread that owns the [`Member`]: it hands in all waiting inputs, settles, and begins the effects in their order.
+//! The stage that owns the [`Member`]: it hands in all waiting inputs, settles, and begins the effects in their order.
 
 mod handle;
 #[cfg(test)]
 mod tests;
 
+pub(super) use handle::Event;
 pub use handle::{DriverHandle, DriverQueue, queue};
 
 use crate::failpoint::failpoint;
 use crate::peer::Outgoing;
+use crate::pipeline::fast;
 use crate::pipeline::pending::Pending;
-use crate::pipeline::queue::{Kinds, Sender};
 use crate::pipeline::replies::{AnswerSender, Replies, Reply};
-use crate::pipeline::wal_thread::WalHandle;
-use handle::{COMMANDS, Event, READS};
+use crate::pipeline::stage::{Kinds, Next, Stage, Worker};
+use crate::pipeline::wal_thread::{Request, WalHandle};
+use handle::{COMMANDS, READS};
 use mechi_core::effect::{Effect, Entry, Role};
 use mechi_core::input::{Input, Token};
 use mechi_core::limits::{DRIVER_TICK_MS, LEASE_PAUSE_MS};
@@ -47,7 +49,7 @@ pub struct Driver {
     /// The log.
     pub wal: WalHandle,
     /// The apply thread. Its queue needs no bound: the member refuses new commands while much waits there.
-    pub apply: Sender<Committed>,
+    pub apply: Stage<Committed>,
     /// Sends to another member.
     pub send: Box<dyn FnMut(MemberId, Outgoing) + Send>,
     /// Makes a snapshot, for a member that lags beyond the log.
@@ -61,64 +63,70 @@ impl Driver {
     ///
     /// - Errors: the operating system gives no thread.
     pub fn spawn(self) -> std::io::Result<JoinHandle<()>> {
-        let mut thread = Thread {
+        let stage = self.queue.events.clone();
+        self.queue.fast.clone().spawn(stage.clone(), self.wal.requests.clone(), self.apply.clone());
+        stage.spawn(Running {
+            next_tick: Instant::now(),
             driver: self,
             effects: Vec::new(),
             started: Instant::now(),
             waiting: HashMap::new(),
             answered: Vec::new(),
-        };
-        std::thread::Builder::new().name("driver".to_owned()).spawn(move || thread.run())
+        })
     }
 }
 
-struct Thread {
+struct Running {
     driver: Driver,
     effects: Vec<Effect>,
     started: Instant,
+    next_tick: Instant,
     /// The clients of open questions; the member answers every question once.
     waiting: HashMap<Token, AnswerSender>,
     /// Answers since the last delivery.
     answered: Vec<Reply>,
 }
 
-impl Thread {
-    fn run(&mut self) {
-        let tick = Duration::from_millis(DRIVER_TICK_MS);
-        let mut events = Vec::new();
-        let mut next_tick = self.started;
-        loop {
-            let member = &self.driver.member;
-            let deferred = Kinds::NONE.with_if(member.gathers(), COMMANDS).with_if(member.reads_wait(), READS);
-            self.driver.queue.events.take_deferring(&mut events, Some(next_tick), deferred);
-            for event in events.drain(..) {
-                match event {
-                    Event::Input(input) => self.feed(input),
-                    Event::Question { token, input, client } => {
-                        self.waiting.insert(token, client);
-                        self.feed(input);
-                    }
-                    Event::Stop => {
-                        self.driver.pending.stop();
-                        self.driver.apply.send_unbounded(Committed::Stop);
-                        return;
-                    }
+impl Worker<Event> for Running {
+    fn turn(&mut self, events: &mut Vec<Event>) -> Next {
+        for event in events.drain(..) {
+            match event {
+                Event::Input(input) => self.feed(input),
+                Event::Question { token, input, client } => {
+                    self.waiting.insert(token, client);
+                    self.feed(input);
+                }
+                Event::Stop => {
+                    self.driver.pending.stop();
+                    self.driver.apply.send(Committed::Stop);
+                    self.driver.queue.fast.end();
+                    return Next::Never;
                 }
             }
-            // The tick comes after the messages: a process that slept must hear its leader before it misses it.
-            if Instant::now() >= next_tick {
-                if next_tick.elapsed() >= Duration::from_millis(LEASE_PAUSE_MS) {
-                    self.feed(Input::Paused);
-                }
-                next_tick = Instant::now() + tick;
-                let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-                let wall_ms = i64::try_from(wall.as_millis()).unwrap_or(i64::MAX);
-                self.feed(Input::Tick { wall_ms });
-            }
-            self.settle();
         }
+        // The tick comes after the messages: a process that slept must hear its leader before it misses it.
+        if Instant::now() >= self.next_tick {
+            if self.next_tick.elapsed() >= Duration::from_millis(LEASE_PAUSE_MS) {
+                self.feed(Input::Paused);
+            }
+            self.next_tick = Instant::now() + Duration::from_millis(DRIVER_TICK_MS);
+            self.driver.queue.fast.keep_network_alive();
+            let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+            let wall_ms = i64::try_from(wall.as_millis()).unwrap_or(i64::MAX);
+            self.feed(Input::Tick { wall_ms });
+        }
+        self.settle();
+        let member = &self.driver.member;
+        Next::Until(self.next_tick, Kinds::NONE.with_if(member.gathers(), COMMANDS).with_if(member.reads_wait(), READS))
     }
 
+    /// The driver only computes.
+    fn is_brief(&self, _: &[Event]) -> bool {
+        true
+    }
+}
+
+impl Running {
     fn feed(&mut self, input: Input) {
         let now = u64::try_from(self.started.elapsed().as_millis());
         let now = MonoMillis(now.expect("a process does not run for 500 M years"));
@@ -142,6 +150,9 @@ impl Thread {
     }
 
     fn perform(&mut self, effect: Effect) {
+        if !matches!(effect, Effect::Persist { .. } | Effect::Apply(_)) {
+            fast::note_wake();
+        }
         let Driver { id, pending, wal, apply, send, build_snapshot, diverged, queue, .. } = &mut self.driver;
         match effect {
             Effect::Send { to, message, urgent } => {
@@ -159,8 +170,12 @@ impl Thread {
             }
             Effect::Digest { to, index, chain } => send(to, Outgoing::Digest { index, chain }),
             Effect::SendSnapshot { to, index, term } => send(to, Outgoing::Snapshot { index, term }),
-            Effect::Persist { ticket, records, sync } => wal.persist(ticket, records, sync),
-            Effect::Apply(entries) => apply.send_unbounded(Committed::Entries(entries)),
+            Effect::Persist { ticket, records, sync } => {
+                // Other clients would have to wait for the disk, too.
+                let is_idle = self.waiting.is_empty() && pending.count() <= 1;
+                pass(&wal.requests, Request::Persist { ticket, records, sync }, is_idle && queue.fast.may_block());
+            }
+            Effect::Apply(entries) => pass(apply, Committed::Entries(entries), true),
             Effect::Answered { token, answer } => {
                 failpoint!(if matches!(answer, Ok(mechi_core::effect::Answer::ReadAt(_))), "readindex_after_confirm");
                 let client = self.waiting.remove(&token).expect("the member answers every question once");
@@ -180,5 +195,15 @@ impl Thread {
                 diverged(index);
             }
         }
+    }
+}
+
+/// Passes a message to the next stage: on the fast path if this turn runs there and it `may_stay`, else to the stage's thread.
+fn pass<T: Send + 'static>(stage: &Stage<T>, message: T, may_stay: bool) {
+    if may_stay && fast::is_current() {
+        // An error says that the member stops.
+        let _ = stage.offer(message, Kinds::NONE, usize::MAX);
+    } else {
+        stage.send(message);
     }
 }

@@ -1,8 +1,10 @@
-//! The way of a write: each thread passes it on through a queue.
+//! The way of a write: three stages pass it on through queues.
 //!
-//! In reading order: `pending` (who waits), `driver` (consensus), `wal_thread` (durable), `apply` (applied), `replies`.
+//! In reading order: `pending` (who waits), `driver` (consensus), `wal_thread` (durable), `apply` (applied), `replies`;
+//! then `stage` and `fast` (which thread runs them).
 
-pub mod queue;
+pub mod stage;
+pub mod fast;
 pub mod pending;
 pub mod driver;
 pub mod wal_thread;

@@ -4,6 +4,7 @@
 //! its one reply before the next is there. So a task of the runtime receives whole batches and wakes the others: they
 //! run after it, when all replies are ready, and each connection writes once.
 
+use crate::pipeline::fast;
 use crate::watch::WatchMessage;
 use mechi_core::effect::Answer;
 use mechi_core::outcome::{Error, Response};
@@ -61,8 +62,8 @@ impl Replies {
         }
         match &self.0 {
             // An error says that the runtime has ended, and its clients' tasks with it.
-            Some(sender) => drop(sender.send(batch)),
-            None => batch.into_iter().for_each(Reply::deliver),
+            Some(sender) if !fast::is_current() => drop(sender.send(batch)),
+            _ => batch.into_iter().for_each(Reply::deliver),
         }
     }
 }

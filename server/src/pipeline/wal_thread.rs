@@ -1,8 +1,9 @@
-//! The thread that owns the write-ahead log: it writes all waiting records at once and makes them durable by one fsync.
+//! The stage that owns the write-ahead log: it writes all waiting records at once and makes them durable by one fsync.
 
 use crate::failpoint::failpoint;
+use crate::limits::{FAST_PATH_BYTES_MAX, FAST_PATH_DISK_TIME};
 use crate::pipeline::driver::DriverHandle;
-use crate::pipeline::queue::{Receiver, Sender, queue};
+use crate::pipeline::stage::{Next, Stage, Worker};
 use crate::storage::disk::RealDisk;
 use crate::storage::space::Space;
 use crate::telemetry::metrics::Metrics;
@@ -54,13 +55,13 @@ pub(crate) enum Request {
 /// The way to the thread; cheap to clone.
 #[derive(Clone)]
 pub struct WalHandle {
-    requests: Sender<Request>,
+    pub(super) requests: Stage<Request>,
     gauges: Arc<Gauges>,
 }
 
 /// The thread's end.
 pub struct WalQueue {
-    pub(crate) requests: Receiver<Request>,
+    pub(crate) requests: Stage<Request>,
     gauges: Arc<Gauges>,
 }
 
@@ -78,9 +79,9 @@ struct Gauges {
 
 /// Makes the thread's queue. It needs no bound: the member bounds what it proposes.
 pub fn wal_queue() -> (WalHandle, WalQueue) {
-    let (sender, requests) = queue(usize::MAX);
+    let requests = Stage::new("wal");
     let gauges = Arc::new(Gauges::default());
-    (WalHandle { requests: sender, gauges: gauges.clone() }, WalQueue { requests, gauges })
+    (WalHandle { requests: requests.clone(), gauges: gauges.clone() }, WalQueue { requests, gauges })
 }
 
 impl WalQueue {
@@ -93,26 +94,21 @@ impl WalQueue {
 }
 
 impl WalHandle {
-    /// Writes records; [`Input::Persisted`] tells when they are durable. Without `sync` nothing waits for them.
-    pub fn persist(&self, ticket: Ticket, records: Vec<Record>, sync: bool) {
-        self.requests.send_unbounded(Request::Persist { ticket, records, sync });
-    }
-
     /// Notes durably that a verified snapshot ends with this entry; the log up to there may be trimmed.
     pub fn snapshot(&self, index: Index, term: Term) {
-        self.requests.send_unbounded(Request::Snapshot { index, term });
+        self.requests.send(Request::Snapshot { index, term });
     }
 
     /// Frees the log below `index`, as far as [`WalHandle::snapshot`] noted that it is covered.
     pub fn trim(&self, index: Index) {
-        self.requests.send_unbounded(Request::Trim(index));
+        self.requests.send(Request::Trim(index));
     }
 
     /// Notes an orderly stop with the store's applied index; returns once that is durable. The thread then ends.
     pub async fn close_clean(&self, applied: Index) {
         let (done, wait) = oneshot::channel();
         self.gauges.ends.store(true, Ordering::Relaxed);
-        self.requests.send_unbounded(Request::CloseClean { applied, done });
+        self.requests.send(Request::CloseClean { applied, done });
         // An error says that the thread has ended already: then the stop was not orderly, and the next open sees that.
         let _ = wait.await;
     }
@@ -120,7 +116,7 @@ impl WalHandle {
     /// Ends the thread without noting an orderly stop.
     pub fn stop(&self) {
         self.gauges.ends.store(true, Ordering::Relaxed);
-        self.requests.send_unbounded(Request::Stop);
+        self.requests.send(Request::Stop);
     }
 
     /// Bytes that the log holds on disk, as of its last write.
@@ -168,66 +164,103 @@ struct Round {
     stop: bool,
 }
 
+impl Round {
+    fn syncs(&self) -> bool {
+        self.durable.is_some() || self.snapshot.is_some()
+    }
+}
+
+/// The stage's worker.
+struct Running {
+    log: WalThread,
+    /// Something was synced, and no mark records that yet.
+    owes_mark: bool,
+    /// How long the last turn with an fsync took.
+    disk_time: Duration,
+}
+
+impl Worker<Request> for Running {
+    fn turn(&mut self, requests: &mut Vec<Request>) -> Next {
+        let next = self.serve(requests).unwrap_or_else(|error| end_process(&error));
+        let WalThread { queue, wal, snapshot, .. } = &self.log;
+        queue.show(wal.bytes(), *snapshot, wal.bytes_since(*snapshot));
+        next
+    }
+
+    fn is_brief(&self, requests: &[Request]) -> bool {
+        let bytes = |request: &Request| match request {
+            Request::Persist { records, .. } => Some(records.iter().map(Record::encoded_bytes).sum::<usize>()),
+            _ => None,
+        };
+        self.disk_time <= FAST_PATH_DISK_TIME
+            && requests.iter().map(bytes).sum::<Option<usize>>().is_some_and(|bytes| bytes <= FAST_PATH_BYTES_MAX)
+    }
+}
+
+impl Running {
+    fn serve(&mut self, requests: &mut Vec<Request>) -> Result<Next, Fatal> {
+        let (began, is_idle, round) = (Instant::now(), requests.is_empty(), collect(requests.drain(..)));
+        let (syncs, stops) = (round.syncs(), round.stop);
+        if !self.log.write(round)? {
+            return Ok(Next::Never);
+        }
+        if syncs {
+            (self.owes_mark, self.disk_time) = (true, began.elapsed());
+        }
+        // Only an empty queue leaves time for the mark; under load the next write says the same.
+        if (is_idle || stops) && std::mem::take(&mut self.owes_mark) {
+            self.log.mark()?;
+        }
+        Ok(if stops {
+            Next::Never
+        } else if self.owes_mark {
+            Next::Now
+        } else {
+            Next::Message
+        })
+    }
+}
+
 impl WalThread {
     /// Starts the thread. An error of the log ends the process.
     ///
     /// - Errors: the operating system gives no thread.
-    pub fn spawn(mut self) -> std::io::Result<JoinHandle<()>> {
-        std::thread::Builder::new().name("wal".to_owned()).spawn(move || {
-            if let Err(error) = self.serve() {
-                end_process(&error);
-            }
-        })
+    pub fn spawn(self) -> std::io::Result<JoinHandle<()>> {
+        self.queue.requests.clone().spawn(Running { log: self, owes_mark: false, disk_time: Duration::MAX })
     }
 
-    fn serve(&mut self) -> Result<(), Fatal> {
-        let mut requests = Vec::new();
-        // Something was synced, and no mark records that yet.
-        let mut owes_mark = false;
-        loop {
-            self.queue.show(self.wal.bytes(), self.snapshot, self.wal.bytes_since(self.snapshot));
-            self.queue.requests.take(&mut requests, None);
-            let round = collect(requests.drain(..));
-            if !round.records.is_empty() {
-                failpoint!("wal_before_append");
-                failpoint!(if saves_hard_state(&round), "hs_before_save");
-                if !self.append(&round.records)? {
-                    // As after a crash at this moment. A caller that waits in `close_clean` sees its sender dropped.
-                    return Ok(());
-                }
-            }
-            let synced = round.durable.is_some() || round.snapshot.is_some();
-            if synced {
-                failpoint!("wal_after_append_before_sync", |why| Err(unsynced(why)));
-                self.sync()?;
-                failpoint!("wal_after_sync");
-                failpoint!(if saves_hard_state(&round), "hs_after_save");
-            }
-            if let Some(ticket) = round.durable {
-                self.driver.feed(Input::Persisted(ticket));
-            }
-            self.snapshot = round.snapshot.unwrap_or(self.snapshot);
-            if let Some(index) = round.trim {
-                failpoint!("wal_before_truncate");
-                self.wal.trim(index)?;
-                failpoint!("wal_after_truncate");
-            }
-            if let Some((applied, done)) = round.close {
-                self.close_clean(applied)?;
-                // An error says that the caller has given up.
-                let _ = done.send(());
-                return Ok(());
-            }
-            owes_mark |= synced;
-            if round.stop {
-                return if owes_mark { self.mark() } else { Ok(()) };
-            }
-            // Only an empty queue leaves time for the mark; under load the next write says the same.
-            self.queue.requests.take_now(&mut requests);
-            if requests.is_empty() && std::mem::take(&mut owes_mark) {
-                self.mark()?;
+    /// Does what a round asks for; returns whether the log is still open.
+    fn write(&mut self, round: Round) -> Result<bool, Fatal> {
+        if !round.records.is_empty() {
+            failpoint!("wal_before_append");
+            failpoint!(if saves_hard_state(&round), "hs_before_save");
+            if !self.append(&round.records)? {
+                // As after a crash at this moment. A caller that waits in `close_clean` sees its sender dropped.
+                return Ok(false);
             }
         }
+        if round.syncs() {
+            failpoint!("wal_after_append_before_sync", |why| Err(unsynced(why)));
+            self.sync()?;
+            failpoint!("wal_after_sync");
+            failpoint!(if saves_hard_state(&round), "hs_after_save");
+        }
+        if let Some(ticket) = round.durable {
+            self.driver.feed(Input::Persisted(ticket));
+        }
+        self.snapshot = round.snapshot.unwrap_or(self.snapshot);
+        if let Some(index) = round.trim {
+            failpoint!("wal_before_truncate");
+            self.wal.trim(index)?;
+            failpoint!("wal_after_truncate");
+        }
+        if let Some((applied, done)) = round.close {
+            self.close_clean(applied)?;
+            // An error says that the caller has given up.
+            let _ = done.send(());
+            return Ok(false);
+        }
+        Ok(true)
     }
 
     /// Writes records, and waits for room while the disk is full: the records are not acknowledged, and the deletes and

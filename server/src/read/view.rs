@@ -155,6 +155,37 @@ impl Reads {
     /// - Errors: `Compacted`, `FutureRevision`; `Stopped` if the working store failed (the member then ends); those of
     ///   `mechi_core::auth::permit`, which decides on the state that is read.
     pub async fn range(&self, caller: &Caller, request: &RangeRequest) -> Result<RangeReply, Error> {
+        if let Some(reply) = self.single(caller, request)? {
+            return Ok(reply);
+        }
+        // On the heap, so that the far more frequent reads of one key have a small future.
+        Box::pin(self.scan(caller, request)).await
+    }
+
+    /// Reads one key with one lookup; `None` if the request asks for more than that, or the value is not in memory.
+    fn single(&self, caller: &Caller, request: &RangeRequest) -> Result<Option<RangeReply>, Error> {
+        if !request.range_end.is_empty() || request.count_only || request.keys_only || !is_plain(request) {
+            return Ok(None);
+        }
+        let state = self.state.read();
+        state.permit(caller, request)?;
+        let kvs = match state.mvcc.get(&request.key, state.mvcc.readable(request.revision)?) {
+            Some(item) if item.resident && u64::from(item.wire_len) <= limits::READY_BYTES_MAX => {
+                vec![item.head.to_bytes()]
+            }
+            Some(_) => return Ok(None),
+            None => Vec::new(),
+        };
+        Ok(Some(RangeReply {
+            revision: state.mvcc.revision(),
+            count: kvs.len() as i64,
+            more: false,
+            kvs: Kvs::Ready(kvs),
+        }))
+    }
+
+    /// Serves any range, under a view that pins its revision.
+    async fn scan(&self, caller: &Caller, request: &RangeRequest) -> Result<RangeReply, Error> {
         let range = KeyRange::new(&request.key, &request.range_end);
         let (revision, view, totals) = {
             let state = self.state.read();
@@ -529,7 +560,7 @@ fn sort(request: &RangeRequest, items: &mut [Item]) {
             SortTarget::Key => a.key().cmp(b.key()),
             SortTarget::Version => a.version.cmp(&b.version),
             SortTarget::Create => a.create_revision.cmp(&b.create_revision),
-            SortTarget::Mod => a.mod_revision.main.cmp(&b.mod_revision.main),
+            SortTarget::Mod => { a.mod_revision.main }.cmp(&{ b.mod_revision.main }),
             SortTarget::Value => std::cmp::Ordering::Equal,
         };
         if descending { order.reverse() } else { order }

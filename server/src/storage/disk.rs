@@ -6,12 +6,14 @@ use crate::storage::recovery::SNAP_DIR;
 use crate::storage::recovery::WAL_DIR;
 use mechi_core::disk::{self, Disk, SECTOR_BYTES};
 use rustix::fs::{FallocateFlags, FlockOperation, fallocate, flock};
+use rustix::fs::{SeekFrom, seek};
 use rustix::io::{Errno, retry_on_intr};
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 /// NFS renames a file that is removed while it is open; the new name begins so and is gone once the file is closed.
 const REMOVED_ON_NFS: &str = ".nfs";
@@ -35,6 +37,8 @@ struct Tree {
 #[derive(Debug)]
 pub struct RealFile {
     file: File,
+    /// For a segment of the log: the offset up to which [`RealFile::write_ahead`] has nothing to do.
+    prepared: Option<AtomicU64>,
     path: String,
     syncs: bool,
 }
@@ -96,7 +100,8 @@ impl RealDisk {
     }
 
     fn file(&self, file: File, path: &str) -> RealFile {
-        RealFile { file, path: path.to_owned(), syncs: self.tree.syncs }
+        let prepared = (path.starts_with(WAL_DIR) && self.tree.syncs).then(AtomicU64::default);
+        RealFile { file, prepared, path: path.to_owned(), syncs: self.tree.syncs }
     }
 }
 
@@ -184,6 +189,10 @@ impl disk::File for RealFile {
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        if bytes.len() <= PAGE_BYTES {
+            // Without it the write is only slower.
+            let _ = self.write_ahead(offset + bytes.len() as u64);
+        }
         // std repeats short and interrupted writes.
         self.file.write_all_at(bytes, offset).map_err(|e| disk::context(e, "write", &self.path))
     }
@@ -215,7 +224,31 @@ impl disk::File for RealFile {
     }
 }
 
+/// The unit in which file systems write.
+const PAGE_BYTES: usize = 4 << 10;
+
+/// Pages that are written ahead at once.
+const AHEAD_PAGES: u64 = 64;
+
 impl RealFile {
+    /// Writes zeros into the allocated, unwritten pages behind `offset`, which changes no byte. The first fsync of such a page also
+    /// writes the file system's metadata; this way many small writes share that.
+    fn write_ahead(&self, offset: u64) -> io::Result<()> {
+        let Some(prepared) = self.prepared.as_ref().filter(|prepared| prepared.load(Relaxed) < offset) else {
+            return Ok(());
+        };
+        let end = offset + AHEAD_PAGES * PAGE_BYTES as u64;
+        prepared.store(end, Relaxed);
+        let hole = seek(&self.file, SeekFrom::Hole(offset))?;
+        let data = match seek(&self.file, SeekFrom::Data(hole)) {
+            Err(Errno::NXIO) => self.file.metadata()?.len(),
+            data => data?,
+        };
+        // Page by page: the kernel would cache a larger write as one piece, and later write all of it for each change.
+        let mut pages = (hole..end).step_by(PAGE_BYTES).take_while(|page| page + PAGE_BYTES as u64 <= data);
+        pages.try_for_each(|page| self.file.write_all_at(&[0; PAGE_BYTES], page))
+    }
+
     fn fill(&self, from: u64, to: u64) -> io::Result<()> {
         let zeros = vec![0; 128 * SECTOR_BYTES];
         let mut at = from;

@@ -154,7 +154,7 @@ impl Order {
             SortTarget::Key => {}
             SortTarget::Version => items.sort_by(|a, b| directed(a.version.cmp(&b.version))),
             SortTarget::Create => items.sort_by(|a, b| directed(a.create_revision.cmp(&b.create_revision))),
-            SortTarget::Mod => items.sort_by(|a, b| directed(a.mod_revision.main.cmp(&b.mod_revision.main))),
+            SortTarget::Mod => items.sort_by(|a, b| directed({ a.mod_revision.main }.cmp(&{ b.mod_revision.main }))),
             SortTarget::Value => {
                 // Kept in the items, so that the answer does not load them again.
                 for item in items.iter_mut().filter(|item| !item.resident) {

@@ -75,7 +75,6 @@ impl Mvcc {
 
 /// Replaces the records of an entry by stubs where that saves enough; returns the saved bytes.
 fn evict_entry(entry: &mut KeyEntry, flushed: i64, evicted: &mut Vec<(Revision, Record)>) -> u64 {
-    let mut stub: Option<Record> = None;
     let mut saved = 0;
     let stub_bytes = allocated(Record::key_only(&[]).wire().len() + entry.key().len() + 3);
     for version in entry.versions_mut() {
@@ -84,12 +83,10 @@ fn evict_entry(entry: &mut KeyEntry, flushed: i64, evicted: &mut Vec<(Revision, 
         if !worth || version.main > flushed {
             continue;
         }
-        // All stubs of a key share one allocation.
-        let stub = stub.get_or_insert_with(|| Record::key_only(version.head.key()));
-        version.head = stub.clone();
+        version.head = version.head.stub();
         version.resident = false;
         saved += bytes - version.record_bytes();
-        evicted.push((version.revision(), stub.clone()));
+        evicted.push((version.revision(), version.head.clone()));
     }
     saved
 }

@@ -141,8 +141,8 @@ impl Export {
             }
         }
         self.key = Bytes::new();
-        if let Some((Revision { main, sub }, _)) = self.found.last_key_value() {
-            self.from = Revision::new(*main, sub + 1);
+        if let Some((&Revision { main, sub }, _)) = self.found.last_key_value() {
+            self.from = Revision::new(main, sub + 1);
         }
         self.is_gathered = true;
         Ok(())

@@ -15,13 +15,9 @@ const REVISION_KEY_BYTES: u64 = 17;
 /// One put or delete of a key.
 #[derive(Clone, Debug)]
 pub(super) struct Version {
-    /// The whole record, or a stub with the key alone; its key bytes are the index key.
+    /// The whole record, or its [stub](Record::stub); its key bytes are the index key.
     pub(super) head: Record,
     pub(super) main: i64,
-    /// 0 for a tombstone.
-    pub(super) create_revision: i64,
-    /// 0 for a tombstone.
-    pub(super) version: i64,
     pub(super) sub: u32,
     pub(super) crc: u32,
     pub(super) wire_len: u32,
@@ -36,6 +32,12 @@ impl Version {
         Revision::new(self.main, self.sub)
     }
 
+    /// The revision of its generation's first put, and the number of puts since; both 0 for a tombstone. They are read from the
+    /// record, which saves 16 bytes for each version.
+    pub(super) fn generation(&self) -> (i64, i64) {
+        self.head.fields().map_or((0, 0), |fields| (fields.create_revision, fields.version))
+    }
+
     /// Its share of the live or unreclaimed bytes.
     pub(super) fn size(&self) -> u64 {
         revision_bytes(self.wire_len as usize, self.tombstone)
@@ -47,7 +49,6 @@ impl Version {
             tombstone: self.tombstone,
             head: self.head.clone(),
             resident: self.resident,
-            crc: self.crc,
         }
     }
 
@@ -65,12 +66,13 @@ impl Version {
     }
 
     pub(super) fn item(&self) -> Item {
+        let (create_revision, version) = self.generation();
         Item {
             head: self.head.clone(),
             resident: self.resident,
-            create_revision: self.create_revision,
+            create_revision,
             mod_revision: self.revision(),
-            version: self.version,
+            version,
             crc: self.crc,
             wire_len: self.wire_len,
         }
@@ -107,11 +109,9 @@ pub(super) struct KeyEntry {
 }
 
 impl KeyEntry {
-    /// Makes an entry of ascending versions of one key; `None` if there are none.
-    pub(super) fn from_versions(mut versions: Vec<Version>) -> Option<Self> {
-        let latest = versions.pop()?;
-        versions.shrink_to_fit();
-        Some(Self { latest, older: (!versions.is_empty()).then(|| Box::new(versions.into())) })
+    /// Makes the entry of a key with one version.
+    pub(super) fn new(latest: Version) -> Self {
+        Self { latest, older: None }
     }
 
     /// The versions before the newest one, ascending.

@@ -45,7 +45,7 @@ use tree::Tree;
 /// One version of a key as a reader sees it.
 #[derive(Clone, Debug)]
 pub struct Item {
-    /// The record, or a stub with the key alone if the value is not in memory.
+    /// The record, or its stub if the value is not in memory.
     pub head: Record,
     /// Whether `head` is the whole record.
     pub resident: bool,
@@ -84,8 +84,6 @@ pub struct Change {
     pub head: Record,
     /// Whether `head` is the whole record.
     pub resident: bool,
-    /// CRC-32C of the record's wire form.
-    pub crc: u32,
 }
 
 impl Change {

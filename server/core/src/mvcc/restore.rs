@@ -1,12 +1,10 @@
 //! Builds the whole index from records in revision order: after a restart, or from a snapshot.
 
+use super::Mvcc;
 use super::compact::Sweeper;
 use super::key_index::{KeyEntry, Version};
-use super::log::Log;
 use super::tree::Tree;
-use super::{Change, Mvcc};
 use crate::outcome::Fatal;
-use crate::record::Record;
 use crate::store::block::Entry;
 use crate::types::{LeaseId, Revision};
 use bytes::Bytes;
@@ -45,7 +43,7 @@ impl Mvcc {
         if revision < 1 || compact_revision > revision {
             return Err(lost(format!("revision {revision} with compact revision {compact_revision}")));
         }
-        let mut rows = Vec::new();
+        let mut rows: Vec<Row> = Vec::new();
         let mut last = Revision::default();
         for (entry, resident) in records {
             let at = entry.revision;
@@ -55,60 +53,71 @@ impl Mvcc {
             last = at;
             rows.push(read_row(entry, resident)?);
         }
-        // Stable, so that the versions of a key stay in the order of their revisions.
-        rows.sort_by(|a, b| a.version.head.key().cmp(b.version.head.key()));
         let mut mvcc = Self::new();
         mvcc.revision = revision;
         mvcc.compact_revision = compact_revision;
         mvcc.sweeper = Sweeper::new(compact_revision);
-        let (mut entries, mut changes, mut attachments) = (Vec::new(), Vec::new(), Vec::new());
-        let mut rows = rows.into_iter().peekable();
-        while let Some(first) = rows.next() {
-            let mut versions = vec![first];
-            while let Some(next) = rows.next_if(|next| next.version.head.key() == versions[0].version.head.key()) {
-                versions.push(next);
-            }
-            mvcc.restore_key(versions, &mut entries, &mut changes, &mut attachments)?;
-        }
+        // Positions are sorted instead of rows, which are larger and stay in the order of the revision log.
+        let mut by_key: Vec<(&[u8], usize)> = rows.iter().map(|row| row.version.head.key()).zip(0..).collect();
+        by_key.sort();
+        let (mut garbage, mut attachments) = (vec![None; rows.len()], Vec::new());
+        let mut failed = None;
+        let entries = by_key.chunk_by(|a, b| a.0 == b.0).filter_map(|positions| {
+            let entry = mvcc.restore_key(&rows, positions, &mut garbage, &mut attachments);
+            entry.unwrap_or_else(|error| {
+                failed.get_or_insert(error);
+                None
+            })
+        });
         mvcc.keys = Tree::from_sorted(entries);
-        mvcc.log = restore_log(changes);
-        Ok((mvcc, attachments))
+        drop(by_key);
+        for (row, garbage) in rows.into_iter().zip(garbage) {
+            if let Some(garbage) = garbage {
+                mvcc.log.push(row.version.change(), garbage.into());
+            }
+        }
+        failed.map_or(Ok((mvcc, attachments)), Err)
     }
 
+    /// Makes the entry of the rows at `positions`, unless all are compacted. For each row that belongs into the revision log, sets
+    /// the `garbage` of a compaction to it.
     fn restore_key(
         &mut self,
-        rows: Vec<Row>,
-        entries: &mut Vec<KeyEntry>,
-        changes: &mut Vec<(Change, u64)>,
+        rows: &[Row],
+        positions: &[(&[u8], usize)],
+        garbage: &mut [Option<u32>],
         attachments: &mut Vec<Attachment>,
-    ) -> Result<(), Fatal> {
+    ) -> Result<Option<KeyEntry>, Fatal> {
         let compact = self.compact_revision;
-        let lease = rows.last().map_or(0, |row| row.lease);
-        let all: Vec<Version> = rows.into_iter().map(|row| row.version).collect();
-        let garbage: Vec<bool> = (0..all.len()).map(|i| all[i].is_garbage(all.get(i + 1), compact)).collect();
-        let kept = all.into_iter().zip(garbage).filter(|(_, garbage)| !garbage);
-        let versions: Vec<Version> = kept.map(|(version, _)| version).collect();
-        let mut previous: Option<&Version> = None;
-        for version in &versions {
+        let (mut entry, mut lease) = (None::<KeyEntry>, 0);
+        for (n, &(_, at)) in positions.iter().enumerate() {
+            let version = &rows[at].version;
+            if version.is_garbage(positions.get(n + 1).map(|&(_, next)| &rows[next].version), compact) {
+                continue;
+            }
+            let previous = entry.as_ref().map(|entry| &entry.latest);
             check_generation(previous, version, compact)?;
             self.live_bytes += version.size();
             self.record_bytes += version.record_bytes();
+            self.older_versions += u64::from(previous.is_some());
             if version.main >= compact {
                 let superseded = previous.filter(|previous| !previous.tombstone).map_or(0, Version::size);
                 let own = if version.tombstone { version.size() } else { 0 };
-                changes.push((version.change(), superseded + own));
+                garbage[at] = Some(u32::try_from(superseded + own).expect("a record is far below 2 GiB"));
             }
-            previous = Some(version);
+            lease = rows[at].lease;
+            match &mut entry {
+                Some(entry) => entry.push(version.clone()),
+                None => entry = Some(KeyEntry::new(version.clone())),
+            }
         }
-        if let Some(latest) = versions.last().filter(|latest| !latest.tombstone) {
+        if let Some(latest) = entry.as_ref().map(|entry| &entry.latest).filter(|latest| !latest.tombstone) {
             self.content_sum = self.content_sum.wrapping_add(latest.content());
             if lease != 0 {
                 attachments.push((Bytes::copy_from_slice(latest.head.key()), LeaseId(lease)));
             }
         }
-        self.older_versions += versions.len().saturating_sub(1) as u64;
-        entries.extend(KeyEntry::from_versions(versions));
-        Ok(())
+        Ok(entry)
     }
 }
 
@@ -125,25 +134,24 @@ fn read_row(entry: Entry, resident: bool) -> Result<Row, Fatal> {
     if !fits || !tombstone && !is_empty && fields.version < 1 {
         return Err(lost(format!("record {at} holds {fields:?}, tombstone: {tombstone}")));
     }
-    let (create_revision, version, lease) = (fields.create_revision, fields.version, fields.lease);
+    let lease = fields.lease;
     let crc = crc32c::crc32c(record.wire());
     let resident = resident || tombstone;
-    let head = if resident { record } else { Record::key_only(record.key()) };
+    let head = if resident { record } else { record.stub() };
     let Revision { main, sub } = at;
-    let version = Version { head, main, create_revision, version, sub, crc, wire_len, stamp, resident, tombstone };
+    let version = Version { head, main, sub, crc, wire_len, stamp, resident, tombstone };
     Ok(Row { version, lease })
 }
 
 /// Checks that a put continues the generation before it or begins a new one. Only versions at or below the compact
 /// revision may lack their predecessors.
 fn check_generation(previous: Option<&Version>, version: &Version, compact: i64) -> Result<(), Fatal> {
-    let first = version.version == 1 && version.create_revision == version.main;
+    let (created, puts) = version.generation();
+    let first = (created, puts) == (version.main, 1);
     let fits = match previous {
         _ if version.wire_len == 0 => true,
         Some(previous) if version.tombstone => !previous.tombstone,
-        Some(previous) if !previous.tombstone => {
-            version.version == previous.version + 1 && version.create_revision == previous.create_revision
-        }
+        Some(previous) if !previous.tombstone => previous.generation() == (created, puts - 1),
         Some(_) => first,
         None if version.main > compact => first && !version.tombstone,
         None => true,
@@ -153,15 +161,6 @@ fn check_generation(previous: Option<&Version>, version: &Version, compact: i64)
     }
     let what = format!("record {} does not follow {:?}", version.revision(), previous.map(Version::revision));
     Err(lost(what))
-}
-
-fn restore_log(mut changes: Vec<(Change, u64)>) -> Log {
-    changes.sort_unstable_by_key(|(change, _)| change.revision);
-    let mut log = Log::default();
-    for (change, garbage) in changes {
-        log.push(change, garbage);
-    }
-    log
 }
 
 fn lost(detail: String) -> Fatal {

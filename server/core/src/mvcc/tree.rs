@@ -68,15 +68,18 @@ impl<E: Entry> Tree<E> {
     /// Builds a tree from entries with strictly ascending keys, in O(n).
     ///
     /// - Panics: if the keys do not ascend, which is the caller's bug.
-    pub(super) fn from_sorted(entries: Vec<E>) -> Self {
-        assert!(entries.is_sorted_by(|a, b| a.key() < b.key()), "keys must ascend");
-        let len = entries.len();
-        let mut level: Vec<Right<E>> = Vec::with_capacity(len / FILL + 1);
+    pub(super) fn from_sorted(entries: impl IntoIterator<Item = E>) -> Self {
+        let (mut level, mut len) = (Vec::<Right<E>>::new(), 0);
         let mut entries = entries.into_iter().peekable();
         let mut last: Option<Box<[u8]>> = None;
         while entries.peek().is_some() {
             let mut leaf = Vec::with_capacity(room::<E>(FILL));
             leaf.extend(entries.by_ref().take(FILL));
+            len += leaf.len();
+            assert!(
+                last.as_deref().into_iter().chain(leaf.iter().map(E::key)).is_sorted_by(|a, b| a < b),
+                "keys must ascend"
+            );
             let least = match &last {
                 Some(last) => separator(last, leaf[0].key()),
                 None => Box::default(),
@@ -496,7 +499,7 @@ mod tests {
             probes in prop::collection::vec(key(), 8),
         ) {
             let mut model = start;
-            let mut tree = Tree::from_sorted(model.iter().map(|(key, value)| Pair(key.clone(), *value)).collect());
+            let mut tree = Tree::from_sorted(model.iter().map(|(key, value)| Pair(key.clone(), *value)));
             compare(&tree, &model, &probes);
             for (kind, key, value) in steps {
                 match kind {
@@ -550,7 +553,7 @@ mod tests {
 
     #[test]
     fn slices_have_neither_gaps_nor_overlaps() {
-        let mut tree = Tree::from_sorted((0..1_000u32).map(|n| Pair(n.to_be_bytes().to_vec(), n.into())).collect());
+        let mut tree = Tree::from_sorted((0..1_000u32).map(|n| Pair(n.to_be_bytes().to_vec(), n.into())));
         let (mut seen, mut from) = (Vec::new(), Some(Box::default()));
         while let Some(at) = from {
             from = tree.visit_mut(&at, 33, &mut |pair| seen.push(pair.1));

@@ -2,7 +2,6 @@
 
 use super::Mvcc;
 use super::key_index::{KeyEntry, Version};
-use super::tree::Entry;
 use crate::record::{Fields, Record};
 use crate::stamp::Stamp;
 
@@ -55,29 +54,26 @@ impl Write<'_> {
     /// Writes one version; the caller has checked the lease.
     pub fn put(&mut self, key: &[u8], value: &[u8], lease: i64) {
         let main = self.base + 1;
-        let (create_revision, version) = match self.mvcc.keys.get(key).map(|entry| &entry.latest) {
-            Some(latest) if !latest.tombstone => (latest.create_revision, latest.version + 1),
-            _ => (main, 1),
-        };
-        let fields = Fields { key, create_revision, mod_revision: main, version, value, lease };
-        self.add(Record::encode(&fields), create_revision, version, false);
+        let latest = self.mvcc.keys.get(key).map(|entry| &entry.latest);
+        let (create_revision, puts) = latest.filter(|latest| !latest.tombstone).map_or((main, 0), Version::generation);
+        let is_indexed = latest.is_some();
+        let fields = Fields { key, create_revision, mod_revision: main, version: puts + 1, value, lease };
+        self.add(Record::encode(&fields), false, is_indexed);
     }
 
     /// Deletes `key`; returns whether it existed.
     pub fn delete(&mut self, key: &[u8]) -> bool {
         let lives = self.mvcc.keys.get(key).is_some_and(|entry| !entry.latest.tombstone);
         if lives {
-            self.add(Record::key_only(key), 0, 0, true);
+            self.add(Record::key_only(key), true, true);
         }
         lives
     }
 
-    fn add(&mut self, head: Record, create_revision: i64, version: i64, tombstone: bool) {
+    fn add(&mut self, head: Record, tombstone: bool, is_indexed: bool) {
         let new = Version {
             main: self.base + 1,
             sub: self.changes,
-            create_revision,
-            version,
             crc: crc32c::crc32c(head.wire()),
             wire_len: u32::try_from(head.wire().len()).expect("a request is far below 4 GiB"),
             stamp: self.mvcc.stamp,
@@ -87,12 +83,13 @@ impl Write<'_> {
         };
         self.mvcc.revision = new.main;
         self.changes += 1;
-        self.mvcc.add(new);
+        self.mvcc.add(new, is_indexed);
     }
 }
 
 impl Mvcc {
-    fn add(&mut self, new: Version) {
+    /// Adds a version; `is_indexed` says whether the index has its key.
+    fn add(&mut self, new: Version, is_indexed: bool) {
         self.live_bytes += new.size();
         self.record_bytes += new.record_bytes();
         // The garbage of a compaction to this change (for a tombstone: beyond it).
@@ -100,27 +97,20 @@ impl Mvcc {
         if !new.tombstone {
             self.content_sum = self.content_sum.wrapping_add(new.content());
         }
-        let key = new.head.clone();
         let change = new.change();
-        let mut new = Some(new);
-        let previous = self.keys.update(key.key(), |entry: &mut KeyEntry| {
-            let live = (!entry.latest.tombstone).then(|| (entry.latest.content(), entry.latest.size()));
-            entry.push(new.take().expect("update calls once"));
-            live
-        });
-        match previous {
-            Some(live) => {
-                self.older_versions += 1;
-                if let Some((content, size)) = live {
-                    self.content_sum = self.content_sum.wrapping_sub(content);
-                    garbage += size;
-                }
+        if is_indexed {
+            let replaced = self.keys.update(change.key(), |entry: &mut KeyEntry| {
+                let live = (!entry.latest.tombstone).then(|| (entry.latest.content(), entry.latest.size()));
+                entry.push(new);
+                live
+            });
+            self.older_versions += 1;
+            if let Some((content, size)) = replaced.expect("the index has the key") {
+                self.content_sum = self.content_sum.wrapping_sub(content);
+                garbage += size;
             }
-            None => {
-                let entry = KeyEntry::from_versions(new.into_iter().collect()).expect("one version");
-                debug_assert!(entry.key() == key.key());
-                self.keys.insert(entry);
-            }
+        } else {
+            self.keys.insert(KeyEntry::new(new));
         }
         self.log.push(change, garbage);
         self.trim(TRIM_PER_CHANGE);

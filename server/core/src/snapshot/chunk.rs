@@ -42,7 +42,7 @@ impl Chunk {
     /// The file's name.
     pub fn name(&self) -> String {
         let Self { first, tally, crc, .. } = self;
-        format!("{:016x}-{:08x}-{:016x}-{crc:08x}{SUFFIX}", first.main, first.sub, tally.sum)
+        format!("{:016x}-{:08x}-{:016x}-{crc:08x}{SUFFIX}", { first.main }, first.sub, tally.sum)
     }
 
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
@@ -86,7 +86,7 @@ pub fn encode(entries: &[Entry]) -> (Chunk, Vec<u8>) {
         block::encode_entry(first, entry, is_stamped, &mut raw);
     }
     let packed = lz4_flex::block::compress(&raw);
-    let (compression, payload) = if packed.len() < raw.len() { (LZ4, packed) } else { (PLAIN, raw.clone()) };
+    let (compression, payload) = if packed.len() < raw.len() { (LZ4, &packed) } else { (PLAIN, &raw) };
     let mut file = Vec::with_capacity(HEADER_BYTES + payload.len());
     file.extend_from_slice(MAGIC);
     file.extend_from_slice(&[0; 4]);
@@ -96,7 +96,7 @@ pub fn encode(entries: &[Entry]) -> (Chunk, Vec<u8>) {
     file.extend_from_slice(&(entries.len() as u32).to_le_bytes());
     file.extend_from_slice(&(raw.len() as u32).to_le_bytes());
     file.extend_from_slice(&(payload.len() as u64).to_le_bytes());
-    file.extend_from_slice(&payload);
+    file.extend_from_slice(payload);
     let crc = crc32c::crc32c(&file[8..]);
     file[4..8].copy_from_slice(&crc.to_le_bytes());
     (Chunk { first, last, tally, file_bytes: file.len() as u32, crc }, file)

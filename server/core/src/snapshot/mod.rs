@@ -116,10 +116,15 @@ impl<'a, D: Disk> Reader<'a, D> {
     pub fn next_chunk(&mut self) -> Result<Option<Vec<Entry>>, Fatal> {
         let Some(chunk) = self.manifest.chunks.get(self.next) else { return Ok(None) };
         self.next += 1;
-        let path = join(self.dir, &chunk.name());
-        let bytes = disk::read(self.disk, &path).map_err(disk::fatal(format!("read {path}")))?;
-        chunk::decode(chunk, &bytes, &path).map(Some)
+        read_chunk(self.disk, self.dir, chunk).map(Some)
     }
+}
+
+/// Reads the records of one chunk; errors: as of [`verify`].
+pub fn read_chunk<D: Disk>(disk: &D, dir: &str, chunk: &chunk::Chunk) -> Result<Vec<Entry>, Fatal> {
+    let path = join(dir, &chunk.name());
+    let bytes = disk::read(disk, &path).map_err(disk::fatal(format!("read {path}")))?;
+    chunk::decode(chunk, &bytes, &path)
 }
 
 /// Removes every file of `dir` that no manifest in `keep` needs, temporary ones included.

@@ -42,9 +42,17 @@ pub fn restore(store: &impl Store, applied: &Applied, resident_bytes: u64) -> Re
 ///
 /// - Errors: [`Fatal::Corrupt`] if a chunk is damaged, or the records do not have the sums of the manifest.
 pub fn from_snapshot<D: Disk>(disk: &D, dir: &str, manifest: &Manifest) -> Result<State, Fatal> {
-    let meta = manifest.meta.clone();
     let mut reader = Reader::new(disk, dir, manifest);
-    let mut records = Records::new(0, || reader.next_chunk());
+    from_chunks(manifest, || reader.next_chunk())
+}
+
+/// Like [`from_snapshot`]; `next_chunk` returns the records of each chunk in turn.
+pub fn from_chunks(
+    manifest: &Manifest,
+    next_chunk: impl FnMut() -> Result<Option<Vec<Entry>>, Fatal>,
+) -> Result<State, Fatal> {
+    let meta = manifest.meta.clone();
+    let mut records = Records::new(0, next_chunk);
     let restored = Mvcc::restore_with_leases(meta.revision, meta.compact_revision, &mut records);
     let tally = records.end()?;
     if tally != manifest.tally {

@@ -69,7 +69,7 @@ impl Record {
     pub(super) const FIXED_BYTES: usize = PREFIX_BYTES + 24;
 
     /// Bytes that this record takes in a batch.
-    pub(super) fn encoded_bytes(&self) -> usize {
+    pub fn encoded_bytes(&self) -> usize {
         PREFIX_BYTES
             + match self {
                 Record::Entry(entry) => return Self::entry_bytes(entry),

@@ -11,7 +11,7 @@ use std::io;
 use std::io::IoSlice;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll, Waker, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Instant;
 
@@ -26,6 +26,8 @@ struct Inner<I> {
     /// Written by the library and not yet by the system.
     waiting: BytesMut,
     last_heard: Instant,
+    /// The connection's task, which the socket wakes without a detour through the library's waker.
+    task: Option<Waker>,
     header_blocks: HeaderBlocks,
 }
 
@@ -35,6 +37,7 @@ pub(super) fn gather<I>(io: I) -> (Gathered<I>, Gathering<I>) {
         io,
         waiting: BytesMut::new(),
         last_heard: Instant::now(),
+        task: None,
         header_blocks: HeaderBlocks::new(),
     }));
     (Gathered(inner.clone()), Gathering(inner))
@@ -53,6 +56,11 @@ impl<I> Gathering<I> {
     /// When the client last sent a byte.
     pub(super) fn last_heard(&self) -> Instant {
         self.0.lock().last_heard
+    }
+
+    /// Sets the task that is woken when the client has sent more.
+    pub(super) fn wake_on_read(&self, task: &Waker) {
+        self.0.lock().task.get_or_insert_with(|| task.clone()).clone_from(task);
     }
 
     pub(super) fn share(&self) -> Self {
@@ -85,7 +93,8 @@ impl<I: AsyncWrite + Unpin> Inner<I> {
 
 impl<I: AsyncRead + Unpin> AsyncRead for Gathered<I> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let mut inner = self.0.lock();
+        let inner = &mut *self.0.lock();
+        let cx = &mut Context::from_waker(inner.task.as_ref().unwrap_or(cx.waker()));
         let before = buffer.filled().len();
         ready!(Pin::new(&mut inner.io).poll_read(cx, buffer))?;
         if buffer.filled().len() > before {

@@ -64,14 +64,14 @@ where
     let waker = Waker::from(nudge.clone());
     poll_fn(|cx| {
         // Streams with tasks of their own tell one after the other, and the runtime runs who was told before who is
-        // still to tell: so that they leave together, the connection goes to the end of the queue once. What it reads
-        // wakes it in the same way, and costs it the same turn.
+        // still to tell: so that they leave together, the connection goes to the end of the queue once.
         if nudge.was_heard() && !has_waited {
             has_waited = true;
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
         has_waited = false;
+        gathering.wake_on_read(cx.waker());
         nudge.arm(cx);
         loop {
             // Answers come first, so that those that are ready leave together.

@@ -1,9 +1,10 @@
 //! The way to the driver: requests and questions wait for their answers, inputs go in as they are.
 
 use crate::failpoint::failpoint;
+use crate::pipeline::fast::FastPath;
 use crate::pipeline::pending::Pending;
-use crate::pipeline::queue::{self, Kinds, Receiver, Refused, Sender};
 use crate::pipeline::replies::AnswerSender;
+use crate::pipeline::stage::{Kinds, Refused, Stage};
 use mechi_core::auth::Caller;
 use mechi_core::effect::{Answer, Reached, Role};
 use mechi_core::input::{Input, Token};
@@ -30,7 +31,7 @@ pub(super) const READS: Kinds = Kinds::kind(1);
 /// Bytes from which on a command is never deferred: it may fill an entry alone.
 const LARGE_BYTES: usize = 16 << 10;
 
-pub(super) enum Event {
+pub(in crate::pipeline) enum Event {
     Input(Input),
     /// An input whose answer goes to a client.
     Question {
@@ -44,7 +45,8 @@ pub(super) enum Event {
 /// The way to the driver; cheap to clone.
 #[derive(Clone)]
 pub struct DriverHandle {
-    events: Sender<Event>,
+    events: Stage<Event>,
+    fast: Arc<FastPath>,
     pending: Pending,
     tokens: Arc<AtomicU64>,
     role: watch::Receiver<Role>,
@@ -55,7 +57,8 @@ pub struct DriverHandle {
 
 /// The driver's end.
 pub struct DriverQueue {
-    pub(super) events: Receiver<Event>,
+    pub(super) events: Stage<Event>,
+    pub(super) fast: Arc<FastPath>,
     pub(super) leases_expired: Arc<AtomicU64>,
     role: watch::Sender<Role>,
     leader_lost: watch::Sender<Option<Instant>>,
@@ -63,14 +66,19 @@ pub struct DriverQueue {
 
 /// Makes the driver's queue. Clients wait for `request_timeout` at most (etcd: 5 s and two election timeouts).
 pub fn queue(pending: Pending, request_timeout: Duration) -> (DriverHandle, DriverQueue) {
-    let (sender, events) = queue::queue(DRIVER_EVENTS_MAX);
+    let (events, fast) = (Stage::new("driver"), FastPath::new());
     let (role_sender, role) = watch::channel(Role::default());
     let (lost_sender, leader_lost) = watch::channel(Some(Instant::now()));
     let leases_expired = Arc::<AtomicU64>::default();
-    let queue =
-        DriverQueue { events, leases_expired: leases_expired.clone(), role: role_sender, leader_lost: lost_sender };
+    let queue = DriverQueue {
+        events: events.clone(),
+        fast: fast.clone(),
+        leases_expired: leases_expired.clone(),
+        role: role_sender,
+        leader_lost: lost_sender,
+    };
     let tokens = Arc::default();
-    (DriverHandle { events: sender, pending, tokens, role, leader_lost, request_timeout, leases_expired }, queue)
+    (DriverHandle { events, fast, pending, tokens, role, leader_lost, request_timeout, leases_expired }, queue)
 }
 
 impl DriverQueue {
@@ -172,10 +180,7 @@ impl DriverHandle {
                 | Input::Unreachable(_)
                 | Input::Reset(_)
         );
-        match may_drop {
-            true => drop(self.events.send(Event::Input(input))),
-            false => self.events.send_unbounded(Event::Input(input)),
-        }
+        let _ = self.offer(Event::Input(input), Kinds::NONE, if may_drop { DRIVER_EVENTS_MAX } else { usize::MAX });
     }
 
     /// Asks for another leader; member 0 lets the member choose. [`DriverHandle::role`] shows whether it happens.
@@ -206,14 +211,21 @@ impl DriverHandle {
     /// Ends the driver: all waiting clients are answered with `Stopped`, and the apply thread ends after its last
     /// entries.
     pub fn stop(&self) {
-        self.events.send_unbounded(Event::Stop);
+        self.events.send(Event::Stop);
     }
 
     fn send(&self, event: Event, kind: Kinds) -> Result<(), Error> {
-        self.events.send_kind(event, kind).map_err(|refused| match refused {
+        self.offer(event, kind, DRIVER_EVENTS_MAX).map_err(|refused| match refused {
             Refused::Full => Error::TooManyRequests,
             Refused::Closed => Error::Stopped,
         })
+    }
+
+    fn offer(&self, event: Event, kind: Kinds, bound: usize) -> Result<(), Refused> {
+        if self.events.offer(event, kind, bound)? {
+            self.fast.call(&self.events);
+        }
+        Ok(())
     }
 
     async fn ask(&self, input: impl FnOnce(Token) -> Input, kind: Kinds) -> Result<Answer, Error> {

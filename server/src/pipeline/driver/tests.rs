@@ -1,7 +1,8 @@
 //! The driver with a log in memory and an apply thread that only answers: what clients see, and when.
 
 use super::*;
-use crate::pipeline::wal_thread::{Request as WalRequest, WalQueue, wal_queue};
+use crate::pipeline::stage::Each;
+use crate::pipeline::wal_thread::{Request as WalRequest, wal_queue};
 use mechi_core::apply::LeaseEvent;
 use mechi_core::auth::Caller;
 use mechi_core::conf::Configuration;
@@ -25,29 +26,26 @@ struct MemoryLog {
 }
 
 impl MemoryLog {
-    /// Does the log thread's work until it is asked to end.
-    fn serve(&self, queue: &WalQueue, driver: &DriverHandle) {
-        let mut requests = Vec::new();
-        loop {
-            queue.requests.take(&mut requests, None);
-            for request in requests.drain(..) {
-                match request {
-                    WalRequest::Persist { ticket, records, sync } => {
-                        self.records.lock().extend(records);
-                        if sync {
-                            drop(self.gate.blocking_lock());
-                            driver.feed(Input::Persisted(ticket));
-                        }
+    /// Does the work of the log; returns whether it goes on.
+    fn serve(&self, request: WalRequest, driver: &DriverHandle) -> bool {
+        match request {
+            WalRequest::Persist { ticket, records, sync } => {
+                self.records.lock().extend(records);
+                if sync {
+                    while self.gate.try_lock().is_err() {
+                        std::thread::sleep(Duration::from_millis(1));
                     }
-                    WalRequest::CloseClean { applied, done } => {
-                        self.records.lock().push(Record::Clean { applied });
-                        done.send(()).unwrap();
-                        return;
-                    }
-                    other => panic!("the driver does not ask for {other:?}"),
+                    driver.feed(Input::Persisted(ticket));
                 }
             }
+            WalRequest::CloseClean { applied, done } => {
+                self.records.lock().push(Record::Clean { applied });
+                done.send(()).unwrap();
+                return false;
+            }
+            other => panic!("the driver does not ask for {other:?}"),
         }
+        true
     }
 }
 
@@ -89,7 +87,7 @@ fn start_of(voters: impl IntoIterator<Item = MemberId>, leases: Vec<mechipb::Lea
     let pending = Pending::default();
     let (handle, queue) = queue(pending.clone(), Duration::from_secs(20));
     let (wal, wal_queue) = wal_queue();
-    let (apply, committed) = crate::pipeline::queue::queue(usize::MAX);
+    let apply = Stage::new("apply");
     let sent = Arc::<Mutex<Vec<_>>>::default();
     let sending = sent.clone();
     let driver = Driver {
@@ -99,25 +97,21 @@ fn start_of(voters: impl IntoIterator<Item = MemberId>, leases: Vec<mechipb::Lea
         pending: pending.clone(),
         replies: Replies::default(),
         wal: wal.clone(),
-        apply,
+        apply: apply.clone(),
         send: Box::new(move |to, outgoing| sending.lock().push((to, outgoing))),
         build_snapshot: Box::new(|| {}),
         diverged: Box::new(|_| {}),
     };
     let log = MemoryLog::default();
     let (thread_log, persisted) = (log.clone(), handle.clone());
-    let wal_thread = std::thread::spawn(move || thread_log.serve(&wal_queue, &persisted));
+    let wal_thread = wal_queue.requests.spawn(Each(move |request| thread_log.serve(request, &persisted))).unwrap();
     let applier = handle.clone();
-    let apply_thread = std::thread::spawn(move || {
-        let mut taken = Vec::new();
-        loop {
-            committed.take(&mut taken, None);
-            for committed in taken.drain(..) {
-                let Committed::Entries(entries) = committed else { return };
-                apply_entries(&applier, &pending, &entries);
-            }
-        }
+    let worker = Each(move |committed| {
+        let Committed::Entries(entries) = committed else { return false };
+        apply_entries(&applier, &pending, &entries);
+        true
     });
+    let apply_thread = apply.spawn(worker).unwrap();
     Fixture { handle, wal, log, sent, threads: vec![driver.spawn().unwrap(), wal_thread, apply_thread] }
 }
 
@@ -174,7 +168,7 @@ async fn judges(handle: &DriverHandle) {
     }
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_command_is_answered_and_a_read_covers_it() {
     let fixture = start_single(Vec::new());
     fixture.handle.role_changes().wait_for(|role| role.settled).await.unwrap();
@@ -186,7 +180,7 @@ async fn a_command_is_answered_and_a_read_covers_it() {
 }
 
 /// etcd #14370: a single member acknowledged as soon as it had proposed, and lost the write in a power cut.
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reg_14370_single_node_ack_after_fsync() {
     let fixture = start_single(Vec::new());
     fixture.handle.role_changes().wait_for(|role| role.settled).await.unwrap();
@@ -206,7 +200,7 @@ async fn reg_14370_single_node_ack_after_fsync() {
 }
 
 /// Without the refusal, the author would send its batch again and again, and its client would wait until it gives up.
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_malformed_batch_is_refused_at_its_author() {
     let fixture = start_single(Vec::new());
     fixture.handle.role_changes().wait_for(|role| role.settled).await.unwrap();
@@ -218,7 +212,7 @@ async fn a_malformed_batch_is_refused_at_its_author() {
     fixture.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lease_is_renewed_cleared_of_its_note_and_ended_through_the_log() {
     let lease = |id, ttl, remaining_ttl| mechipb::Lease { id, ttl, remaining_ttl, grant_index: 0 };
     let fixture = start_single(vec![lease(7, 600, 0), lease(8, 600, 300), lease(9, 1, 0)]);
@@ -238,7 +232,7 @@ async fn a_lease_is_renewed_cleared_of_its_note_and_ended_through_the_log() {
     fixture.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_that_finds_no_leader_says_since_when() {
     let fixture = start_of([MemberId(1), MemberId(2)], Vec::new());
     let lost = fixture.handle.leader_lost();
@@ -249,7 +243,7 @@ async fn a_member_that_finds_no_leader_says_since_when() {
     fixture.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stopped_driver_says_so() {
     let fixture = start_single(Vec::new());
     let handle = fixture.handle.clone();

@@ -8,6 +8,7 @@ pub mod folder;
 pub mod founders;
 pub mod identity;
 pub mod pair;
+mod preload;
 pub mod space;
 mod unsynced;
 
@@ -32,6 +33,7 @@ use mechi_core::store::usable::{self, Folder, Unusable};
 use mechi_core::types::{Index, MemberId, Term};
 use mechi_core::wal::{Wal, WalOptions};
 use mechi_proto::etcdserverpb as pb;
+use preload::{Preloaded, preload};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -173,7 +175,12 @@ fn open_files(settings: &Settings, disk: RealDisk, locks: Locks, is_first_start:
     }
     folder::protect(&disk.resolve("member"));
     let unsynced = unsynced::look(&disk, &settings.machine_boot)?;
-    let base = match open_base(&disk, WAL_DIR, SNAP_DIR, settings.wal) {
+    let (base, preloaded) = std::thread::scope(|scope| {
+        let base = scope.spawn(|| open_base(&disk, WAL_DIR, SNAP_DIR, settings.wal));
+        let preloaded = preload(settings, &disk);
+        (base.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)), preloaded)
+    });
+    let base = match base {
         Err(error @ Fatal::Corrupt { .. }) if unsynced.is_doubtful => return Err(error).context(unsynced::LOST),
         base => base?,
     };
@@ -190,7 +197,7 @@ fn open_files(settings: &Settings, disk: RealDisk, locks: Locks, is_first_start:
         founders::store(&disk, settings.identity.cluster_id, &settings.founders)?;
         settings.identity.store(&disk)?;
     }
-    restore_state(settings, disk, locks, base, is_first_start)
+    restore_state(settings, disk, locks, base, preloaded, is_first_start)
 }
 
 /// Reads whose a data directory is; `None` if it is empty or missing.
@@ -223,6 +230,7 @@ fn restore_state(
     disk: RealDisk,
     locks: Locks,
     base: Base<RealDisk>,
+    preloaded: Option<Preloaded>,
     is_first_start: bool,
 ) -> Result<Opened> {
     let member = settings.data_dir.join("member");
@@ -240,7 +248,7 @@ fn restore_state(
             }
             // Unless changes are flushed by age, a member whose data fits into memory has no store.
             let missed = why != Unusable::Absent || settings.expects_store;
-            (rebuild(settings, &disk, &member, &base)?, missed.then_some(why))
+            (rebuild(settings, &disk, &member, &base, preloaded)?, missed.then_some(why))
         }
     };
     let Restored { mut state, store, mut flusher } = restored;
@@ -343,7 +351,13 @@ fn restore_from(settings: &Settings, folder: &Path, base: &Base<RealDisk>) -> Re
 
 /// Restores the state from the newest snapshot, if there is one. A new store is filled only if the data does not fit into
 /// memory.
-fn rebuild(settings: &Settings, disk: &RealDisk, member: &Path, base: &Base<RealDisk>) -> Result<Restored> {
+fn rebuild(
+    settings: &Settings,
+    disk: &RealDisk,
+    member: &Path,
+    base: &Base<RealDisk>,
+    preloaded: Option<Preloaded>,
+) -> Result<Restored> {
     base.check_meets()?;
     // Stores that were set aside are kept until the member runs, unless the new store may need their space.
     let (_, free) = crate::storage::space::disk_bytes(&settings.data_dir).context("ask for the disk's free bytes")?;
@@ -358,7 +372,10 @@ fn rebuild(settings: &Settings, disk: &RealDisk, member: &Path, base: &Base<Real
     };
     let budget = MemoryBudget { limit: settings.resident_bytes };
     if manifest.tally.bytes <= budget.near() {
-        let state = restore::from_snapshot(disk, SNAP_DIR, manifest)?;
+        let state = match preloaded.filter(|preloaded| preloaded.manifest == *manifest) {
+            Some(preloaded) => preloaded.state,
+            None => restore::from_snapshot(disk, SNAP_DIR, manifest)?,
+        };
         return Ok(Restored { state, store: unused(), flusher: Flusher::new(None) });
     }
     let store = open_store(settings, &path)?;

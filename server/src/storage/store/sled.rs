@@ -76,6 +76,11 @@ impl SledStore {
         }
     }
 
+    /// Whether values may have left memory for this store. Never waits.
+    pub fn is_in_use(&self) -> bool {
+        self.db.try_read().is_none_or(|db| !matches!(*db, Handle::Absent))
+    }
+
     fn open_now(&self, writer: &mut Option<SyncSender<Job>>, timeout: Duration) -> Result<(), Fatal> {
         let (folder, cache_bytes) = (&self.folder, self.cache_bytes);
         let config = sled::Config::default()

@@ -236,15 +236,15 @@ fn the_log_keeps_changes_that_are_not_flushed_or_not_swept() {
     }
     mvcc.compact(4_000).unwrap();
     while !mvcc.sweep(i64::MAX, 1_000).done {}
-    assert_eq!(mvcc.changes(0).next().unwrap().revision.main, 2, "the store has nothing yet");
+    assert_eq!({ mvcc.changes(0).next().unwrap().revision.main }, 2, "the store has nothing yet");
     assert!(!mvcc.holds(b"k", Revision::new(2, 0)));
     assert!(mvcc.holds(b"k", Revision::new(4_000, 0)));
     mvcc.set_flushed(3_000);
     while !mvcc.sweep(i64::MAX, 1_000).done {}
-    assert_eq!(mvcc.changes(0).next().unwrap().revision.main, 3_001);
+    assert_eq!({ mvcc.changes(0).next().unwrap().revision.main }, 3_001);
     mvcc.set_flushed(5_001);
     while !mvcc.sweep(i64::MAX, 1_000).done {}
-    assert_eq!(mvcc.changes(0).next().unwrap().revision.main, 4_000, "a watch may begin at the compact revision");
+    assert_eq!({ mvcc.changes(0).next().unwrap().revision.main }, 4_000, "a watch may begin at the compact revision");
     assert_eq!(mvcc.log.len(), 1_002);
 }
 
@@ -256,7 +256,7 @@ fn without_a_store_the_log_keeps_changes_that_are_not_swept() {
     }
     mvcc.compact(4_000).unwrap();
     while !mvcc.sweep(i64::MAX, 1_000).done {}
-    assert_eq!(mvcc.changes(0).next().unwrap().revision.main, 4_000);
+    assert_eq!({ mvcc.changes(0).next().unwrap().revision.main }, 4_000);
 }
 
 /// The versions that a compaction has left, swept or not, in the order of their revisions.

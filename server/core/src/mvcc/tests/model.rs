@@ -156,6 +156,5 @@ impl Model {
         assert_eq!((change.revision, change.tombstone), (event.at, event.tombstone));
         assert_eq!(change.key(), event.key);
         assert_eq!(change.record(self).expect("the model has every record"), event.record);
-        assert_eq!(change.crc, crc32c::crc32c(event.record.wire()));
     }
 }

@@ -45,9 +45,8 @@ impl Ends {
     }
 
     fn made(&self) -> Vec<(u64, u64)> {
-        let (mut requests, mut made) = (Vec::new(), self.made.lock());
-        self.wal.requests.take_now(&mut requests);
-        for request in requests {
+        let mut made = self.made.lock();
+        for request in self.wal.requests.take() {
             match request {
                 WalRequest::Snapshot { index, .. } => made.push((index, 0)),
                 WalRequest::Trim(index) => made.last_mut().expect("a snapshot comes first").1 = index,

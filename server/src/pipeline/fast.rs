@@ -1,0 +1,110 @@
+//! The fast path: one task of the runtime that runs the brief turns of driver, log and apply.
+//!
+//! The runtime runs a woken task on the thread that woke it. So on an idle member, the thread that received a write also
+//! proposes, syncs, applies and answers it. Longer turns go to the stages' own threads.
+
+use super::driver::{Committed, Event};
+use super::stage::Stage;
+use super::wal_thread;
+use std::cell::Cell;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use tokio::runtime::Handle;
+use tokio::sync::Notify;
+
+thread_local! {
+    static IS_CURRENT: Cell<bool> = const { Cell::new(false) };
+    static HAS_WOKEN: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Whether the caller is within a turn on the fast path, which looks at all stages afterwards.
+pub fn is_current() -> bool {
+    IS_CURRENT.get()
+}
+
+/// Notes that a turn has woken another task, which waits for this thread.
+pub(super) fn note_wake() {
+    HAS_WOKEN.set(true);
+}
+
+/// What the stages share with the task.
+pub(super) struct FastPath {
+    runtime: Handle,
+    work: Notify,
+    /// The task blocks its thread in a turn of the log.
+    waits_for_disk: AtomicBool,
+    has_ended: AtomicBool,
+}
+
+impl FastPath {
+    /// - Panics: outside of a runtime.
+    pub(super) fn new() -> Arc<Self> {
+        let (waits_for_disk, has_ended) = Default::default();
+        Arc::new(Self { runtime: Handle::current(), work: Notify::new(), waits_for_disk, has_ended })
+    }
+
+    /// Sees to a turn of the driver. Its own thread stands in while the task waits for the disk.
+    pub(super) fn call(&self, driver: &Stage<Event>) {
+        match is_current() {
+            true => {}
+            false if self.waits_for_disk.load(SeqCst) => driver.wake(),
+            false => self.work.notify_one(),
+        }
+    }
+
+    /// Whether the task may wait for the disk: another thread must be left for the network.
+    pub(super) fn may_block(&self) -> bool {
+        self.runtime.metrics().num_workers() > 1
+    }
+
+    /// Called with each tick. Only one idle thread of the runtime polls the sockets, and that may be the one that now waits
+    /// for a disk that hangs. A new task wakes another thread, which takes the sockets over.
+    pub(super) fn keep_network_alive(&self) {
+        if self.waits_for_disk.load(SeqCst) {
+            self.runtime.spawn(async {});
+        }
+    }
+
+    /// Ends the task.
+    pub(super) fn end(&self) {
+        self.has_ended.store(true, SeqCst);
+        self.work.notify_one();
+    }
+
+    /// Starts the task.
+    pub(super) fn spawn(
+        self: Arc<Self>,
+        driver: Stage<Event>,
+        log: Stage<wal_thread::Request>,
+        apply: Stage<Committed>,
+    ) {
+        self.runtime.clone().spawn(async move {
+            while !self.has_ended.load(SeqCst) {
+                help(&driver);
+                help(&apply);
+                help(&driver);
+                let has_woken = HAS_WOKEN.replace(false);
+                if !log.needs_help() && !driver.needs_help() && !apply.needs_help() {
+                    self.work.notified().await;
+                    continue;
+                }
+                // Messages and answers leave before this thread waits for the disk. Yielding without need would wake a thread.
+                match has_woken {
+                    true => tokio::task::yield_now().await,
+                    false => tokio::task::coop::consume_budget().await,
+                }
+                if log.needs_help() {
+                    self.waits_for_disk.store(true, SeqCst);
+                    help(&log);
+                    self.waits_for_disk.store(false, SeqCst);
+                }
+            }
+        });
+    }
+}
+
+fn help<T: Send + 'static>(stage: &Stage<T>) {
+    IS_CURRENT.set(true);
+    stage.help();
+    IS_CURRENT.set(false);
+}
