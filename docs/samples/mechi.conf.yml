@@ -52,7 +52,10 @@ grpc-keepalive-interval: 2h
 grpc-keepalive-timeout: 20s
 
 socket-options:
-  # Set SO_REUSEPORT on listening sockets, so that several processes can share a port.
+  # Serve the JSON gateway under /v3/.
+enable-grpc-gateway: true
+
+# Set SO_REUSEPORT on listening sockets, so that several processes can share a port.
   reuse-port: false
 
   # Set SO_REUSEADDR on listening sockets, so that a port in TIME_WAIT can be taken.
@@ -163,7 +166,7 @@ tls-min-version: TLS1.2
 # Maximum version of TLS; the newest if empty.
 tls-max-version:
 
-# Origins from which browsers may call, separated by commas; '*' allows all.
+# Origins from which browsers may call, separated by commas; '*' allows all, but not to use the JSON gateway.
 cors: '*'
 
 # Host names that HTTP clients may use, separated by commas; '*' allows all.

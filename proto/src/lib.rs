@@ -12,6 +12,9 @@ macro_rules! generated {
 
 mod secrets;
 
+/// All messages and services, as an encoded `FileDescriptorSet`.
+pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
+
 /// Keys, values and events (`protos/kv.proto`).
 pub mod mvccpb {
     generated!("mvccpb");

@@ -15,6 +15,7 @@ pub mod streams;
 
 pub use certified::CertifiedName;
 pub use greet::{Remote, Security};
+pub use library::Upgrades;
 pub use places::Places;
 
 use crate::config::limits::{ACCEPT_RETRY, BACKLOG, SHUTDOWN_GRACE, STREAMS_MAX, TCP_KEEPALIVE};

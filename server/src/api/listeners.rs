@@ -110,19 +110,19 @@ impl Listeners {
     /// Serves clients; a second call has no effect.
     ///
     /// - Shape: `grpc` answers every HTTP/2 request of the client URLs, unknown methods included.
-    pub fn serve_clients<S: Http2>(&mut self, shared: &Shared, grpc: S) {
+    pub fn serve_clients<S: Http2>(&mut self, shared: &Shared, gateway: &Router, grpc: S) {
         let together = self.client_http.is_empty();
         for listener in std::mem::take(&mut self.clients) {
             let traffic = if together { "grpc+http" } else { "grpc" };
             tracing::info!(traffic, address = listener.address(), "serving client traffic {}", manner(&listener));
-            let router = || failpoint::beside(client_router(shared.clone()), listener.address());
+            let router = || failpoint::beside(client_router(shared.clone(), gateway.clone()), listener.address());
             let handlers = Handlers { http: together.then(router), http2: Some(grpc.clone()) };
             self.outer.serve(listener, handlers, self.limits);
         }
         for listener in std::mem::take(&mut self.client_http) {
             let address = listener.address();
             tracing::info!(traffic = "http", address, "serving client traffic {}", manner(&listener));
-            let router = failpoint::beside(client_router(shared.clone()), listener.address());
+            let router = failpoint::beside(client_router(shared.clone(), gateway.clone()), listener.address());
             self.outer.serve(listener, http_only(router), self.limits);
         }
     }

@@ -107,6 +107,7 @@ pub fn config(flags: &Flags, findings: &mut Findings) -> Option<Config> {
         auto_compaction_revision_interval: read.positive("auto-compaction-revision-interval"),
         lease_checkpoint_interval: read.positive("lease-checkpoint-interval"),
         watch_progress_interval: read.watch_progress_interval(),
+        serves_gateway: read.boolean("enable-grpc-gateway"),
         cors: allowed(flags.get("cors")),
         host_whitelist: allowed(flags.get("host-whitelist")),
         auth_token: read.auth_token(),

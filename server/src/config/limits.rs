@@ -114,3 +114,6 @@ pub const LARGE_HEADER_BYTES: usize = 32 << 10;
 
 /// Connections of the process that receive a large header block at once; a further one is closed.
 pub const LARGE_HEADERS_MAX: usize = 8;
+
+/// Bytes of an answer in protobuf that the JSON gateway translates; a larger one is refused, and must be read in pages.
+pub const GATEWAY_ANSWER_BYTES_MAX: usize = 128 << 20;

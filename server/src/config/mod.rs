@@ -105,6 +105,8 @@ pub struct Config {
     pub lease_checkpoint_interval: Duration,
     /// Time between progress notifications of a watch that asked for them.
     pub watch_progress_interval: Duration,
+    /// Whether the JSON gateway is served.
+    pub serves_gateway: bool,
     /// Origins that browsers may call from.
     pub cors: Allowed,
     /// Host names that HTTP clients may use.

@@ -114,7 +114,7 @@ fn types_of_other_crates_stay_in_their_modules() {
         "sled is used through the trait Store"
     );
     assert_eq!(
-        strangers(&sources, "server/", &["server/src/api/grpc/", "server/src/peer/"], &["tonic"]),
+        strangers(&sources, "server/", &["server/src/api/", "server/src/peer/"], &["tonic"]),
         none,
         "a gRPC status is made at the two edges; behind them there is outcome::Error"
     );

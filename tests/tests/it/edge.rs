@@ -3,7 +3,7 @@
 use http::{Method, Request};
 use mechi_proto::etcdserverpb as pb;
 use mechi_tests::client::Client;
-use mechi_tests::process::{Kind, Server, http};
+use mechi_tests::process::{Kind, Server};
 use mechi_tests::wire::{self, metric};
 use prost::Message;
 use tokio::net::TcpStream;
@@ -68,21 +68,6 @@ async fn metadata_above_its_bound_is_refused() {
     let refused = call(9 << 20).await.expect_err("too large").to_string().replace("%20", " ");
     assert!(refused.contains("\"grpc-status\": \"8\""), "{refused}");
     assert!(refused.contains("received metadata size exceeds hard limit ("), "{refused}");
-}
-
-#[test]
-fn gateway_requests_get_an_error_in_json() {
-    let server = Server::start(Kind::Mechi, &PATIENT).expect("mechi starts");
-    let at = server.endpoint();
-    let body = "{\"key\":\"YQ==\"}";
-    let request = format!(
-        "POST /v3/kv/range HTTP/1.1\r\nHost: {at}\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{body}",
-        body.len()
-    );
-    let (code, body) = http(&at, &request).expect("answers");
-    let body: serde_json::Value = serde_json::from_str(&body).expect("JSON");
-    assert_eq!((code, &body["code"]), (501, &12.into()), "{body}");
-    assert!(body["error"].is_string() && body["error"] == body["message"], "{body}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

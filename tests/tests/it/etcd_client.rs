@@ -9,14 +9,6 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// Tests that must fail, each with its reason. Any other failure is an error, and so is a test in this list that
-/// passes.
-const SKIPPED: [(&str, &str); 3] = [
-    ("test_auth_refresh_token", "it renews a token for the lock service, which is not served yet"),
-    ("test_lock", "the lock service is not served yet"),
-    ("test_election", "the election service is not served yet"),
-];
-
 /// The test that changes the members.
 const CLUSTER_TEST: &str = "test_cluster";
 
@@ -89,7 +81,7 @@ fn run(binaries: &[PathBuf], servers: &str, endpoints: &str, left_out: &[(&str, 
         if names.is_empty() {
             continue;
         }
-        // Each test runs alone, including those that must fail, so that unneeded entries are found.
+        // Each test runs alone, since some enable authentication.
         for name in names {
             if let Some((name, reason)) = left_out.iter().find(|(left_out, _)| *left_out == name) {
                 println!("etcd-client, {servers}: {name} left out: {reason}");
@@ -105,21 +97,10 @@ fn run(binaries: &[PathBuf], servers: &str, endpoints: &str, left_out: &[(&str, 
             results.insert(name.to_owned(), (passed, text));
         }
     }
-    let mut wrong = String::new();
-    let mut passes = 0;
-    for (name, (passed, text)) in &results {
-        let skipped = SKIPPED.iter().find(|(skipped, _)| skipped == name);
-        match (passed, skipped) {
-            (true, None) => passes += 1,
-            (false, Some((name, reason))) => println!("etcd-client, {servers}: {name} skipped: {reason}"),
-            (true, Some((name, _))) => wrong += &format!("{name} passes: take it off the list\n"),
-            (false, None) => wrong += &format!("{name} failed:\n{text}\n"),
-        }
-    }
-    println!("etcd-client 0.21.1, {servers}: {passes} passed, {} skipped by name", SKIPPED.len());
-    for (name, _) in SKIPPED {
-        assert!(results.contains_key(name), "{name} is on the list of skipped tests, but the suite has no such test");
-    }
+    let failed = results.iter().filter(|(_, (passed, _))| !passed);
+    let wrong: String = failed.map(|(name, (_, text))| format!("{name} failed:\n{text}\n")).collect();
+    let passes = results.values().filter(|(passed, _)| *passed).count();
+    println!("etcd-client 0.21.1, {servers}: {passes} passed");
     assert!(passes >= 18 - left_out.len(), "only {passes} tests ran");
     assert!(wrong.is_empty(), "{servers}: {wrong}");
 }

@@ -50,3 +50,4 @@ mod tls;
 mod membership;
 mod floods;
 mod join;
+mod lock;

@@ -9,6 +9,8 @@ pub mod answer;
 pub mod auth;
 pub mod call;
 pub mod cluster;
+mod candidates;
+pub mod election;
 pub mod frame;
 pub mod header;
 pub mod health;
@@ -16,12 +18,12 @@ pub mod history;
 pub mod kv;
 pub mod lease;
 pub mod limits;
+pub mod lock;
 pub mod maintenance;
 pub mod metadata;
 pub mod range_body;
 pub mod slow;
 pub mod status;
-pub mod unserved;
 pub mod watch;
 
 use crate::api::listen::streams::{self, Streams};
@@ -112,6 +114,7 @@ impl Server {
 }
 
 /// One call of one client: what handlers work with that act for a user.
+#[derive(Clone)]
 pub struct Session {
     /// The server.
     pub server: Arc<Server>,
@@ -128,6 +131,14 @@ impl Session {
     pub async fn identify(&self) -> Result<Caller, Error> {
         self.server.admit(self.remote)?;
         self.server.member.identify(&self.credentials).await
+    }
+
+    /// Proves the user again after a long wait, in which users or roles may have changed. If the token has expired, the former
+    /// proof stays, and counts until the next such change.
+    async fn refresh(&mut self) {
+        if let Ok(caller) = self.identify().await {
+            self.caller = caller;
+        }
     }
 
     /// Puts a request through the log if etcd's API layer would not refuse it.
@@ -248,13 +259,23 @@ impl Streams for Connection {
             "/etcdserverpb.Auth/RoleDelete" => return apart(call.unary(auth::role_delete)),
             "/etcdserverpb.Auth/RoleGrantPermission" => return apart(call.unary(auth::role_grant_permission)),
             "/etcdserverpb.Auth/RoleRevokePermission" => return apart(call.unary(auth::role_revoke_permission)),
+            "/v3lockpb.Lock/Lock" => return apart(call.unary(lock::lock)),
+            "/v3lockpb.Lock/Unlock" => return apart(call.unary(lock::unlock)),
+            "/v3electionpb.Election/Campaign" => return apart(call.unary(election::campaign)),
+            "/v3electionpb.Election/Proclaim" => return apart(call.unary(election::proclaim)),
+            "/v3electionpb.Election/Leader" => return apart(call.unary(election::leader)),
+            "/v3electionpb.Election/Observe" => return apart(call.server_stream(election::observe)),
+            "/v3electionpb.Election/Resign" => return apart(call.unary(election::resign)),
             "/mechi.v1.Audit/History" => return apart(call.unary(history::history)),
             "/mechi.v1.Membership/JoinToken" => return apart(call.unary(cluster::join_token)),
             "/grpc.health.v1.Health/Check" => return apart(call.unary(health::check)),
             "/grpc.health.v1.Health/Watch" => return apart(call.server_stream(health::watch)),
+            "/etcdserverpb.Maintenance/Downgrade" => {
+                call.refuse(&Status::unimplemented("this server has no older version to downgrade to"));
+                return None;
+            }
             path => {
-                let refusal = unserved::refusal(path).map_or_else(|| unknown(path), Status::unimplemented);
-                call.refuse(&refusal);
+                call.refuse(&unknown(path));
                 return None;
             }
         };

@@ -59,10 +59,10 @@ impl Shared {
 }
 
 /// The router of client URLs, beside gRPC, and of client-http URLs.
-pub fn client_router(shared: Shared) -> Router {
-    let router = health::routes().merge(info::metrics_route()).merge(info::routes()).merge(gateway::routes());
+pub fn client_router(shared: Shared, gateway: Router) -> Router {
+    let router = health::routes().merge(info::metrics_route()).merge(info::routes());
     let router = router.fallback(not_found);
-    access::guard(router.with_state(shared.clone()), shared)
+    access::guard(router.with_state(shared.clone()).merge(gateway), shared)
 }
 
 /// The router of metrics URLs: health and metrics.

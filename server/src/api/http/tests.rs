@@ -144,24 +144,6 @@ async fn version_metrics_and_unknown_paths() {
 }
 
 #[tokio::test]
-async fn paths_of_the_json_gateway_are_refused_in_json() {
-    for (method, path) in
-        [("POST", "/v3/kv/range"), ("GET", "/v3/kv/range"), ("POST", "/v3beta/watch"), ("POST", "/v3/")]
-    {
-        let request = Request::builder().method(method).uri(path).body(Body::from("{}")).unwrap();
-        let (code, headers, body) = send(client_router(shared(Fake::default(), &[])), request).await;
-        assert_eq!(
-            (code, headers[header::CONTENT_TYPE].to_str().unwrap()),
-            (501, "application/json"),
-            "{method} {path}"
-        );
-        let body: serde_json::Value = serde_json::from_str(&body).unwrap();
-        assert_eq!((&body["code"], &body["error"]), (&12.into(), &body["message"]));
-        assert!(body["message"].as_str().unwrap().contains("does not serve the JSON gateway"), "{body}");
-    }
-}
-
-#[tokio::test]
 async fn other_methods_are_refused_as_go_refuses_them() {
     for path in ["/health", "/livez", "/readyz/non_learner", "/version"] {
         let request = Request::post(path).body(Body::empty()).unwrap();
@@ -210,4 +192,8 @@ async fn host_names_and_origins_are_checked() {
     }
     let preflight = Request::options("/v3/kv/put").header("host", "good").body(Body::empty()).unwrap();
     assert_eq!(send(client_router(shared(Fake::default(), args)), preflight).await.0, 200);
+}
+
+fn client_router(shared: Shared) -> Router {
+    super::client_router(shared, Router::new())
 }

@@ -7,6 +7,7 @@ use crate::config::limits::{
 };
 use axum::Router;
 use axum::body::Body;
+use futures_util::future::BoxFuture;
 use http::{Request, Response};
 use hyper::body::Incoming;
 use hyper::server::conn::{http1, http2};
@@ -15,15 +16,28 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use std::convert::Infallible;
 use std::pin::pin;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tower::ServiceExt;
 
 async fn answer(router: Router, remote: Remote, request: Request<Incoming>) -> Result<Response<Body>, Infallible> {
     let mut request = request.map(Body::new);
-    if let Some(name) = remote.name {
+    if let Some(name) = remote.name.clone() {
         request.extensions_mut().insert(name);
     }
+    request.extensions_mut().insert(remote);
     router.oneshot(request).await
+}
+
+/// Gives an upgraded connection back to its task, so that it keeps its place and ends with its listener. Each HTTP/1 request
+/// has this in its extensions.
+#[derive(Clone)]
+pub struct Upgrades(mpsc::Sender<BoxFuture<'static, ()>>);
+
+impl Upgrades {
+    /// Runs `work` in the connection's task, unless that has ended.
+    pub fn run(self, work: impl Future<Output = ()> + Send + 'static) {
+        let _ = self.0.try_send(Box::pin(work));
+    }
 }
 
 /// Serves a connection of HTTP/1; the request at hand when `shutdown` turns true is its last.
@@ -33,16 +47,27 @@ pub(super) async fn http1(
     router: Router,
     mut shutdown: watch::Receiver<bool>,
 ) -> Result<(), Error> {
-    let service = service_fn(move |request| answer(router.clone(), remote.clone(), request));
+    let (upgrades, mut upgraded) = mpsc::channel(1);
+    let service = service_fn(move |mut request: Request<Incoming>| {
+        request.extensions_mut().insert(Upgrades(upgrades.clone()));
+        answer(router.clone(), remote.clone(), request)
+    });
     let mut builder = http1::Builder::new();
     builder.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
-    let mut connection = pin!(builder.serve_connection(TokioIo::new(io), service));
+    let mut connection = Box::pin(builder.serve_connection(TokioIo::new(io), service).with_upgrades());
     tokio::select! {
-        result = connection.as_mut() => return Ok(result?),
-        () = stopped(&mut shutdown) => {}
+        result = connection.as_mut() => result?,
+        () = stopped(&mut shutdown) => {
+            connection.as_mut().graceful_shutdown();
+            return Ok(connection.await?);
+        }
     }
-    connection.as_mut().graceful_shutdown();
-    Ok(connection.await?)
+    // With it goes the last sender, unless a handler has upgraded the connection.
+    drop(connection);
+    if let Some(work) = upgraded.recv().await {
+        work.await;
+    }
+    Ok(())
 }
 
 impl Http2 for Router {

@@ -1,0 +1,132 @@
+//! One call of the gateway: a gRPC call over a connection in memory, which has the address and the certificate of the HTTP
+//! client. So it passes the same checks as any other call, and the gateway has no identity of its own (CVE-2018-16886).
+
+use super::Gateway;
+use super::json;
+use super::paths::Rpc;
+use crate::api::grpc::limits::SHARED_TASK_BYTES_MAX;
+use crate::api::listen::{Http2, Remote};
+use crate::config::limits::{GATEWAY_ANSWER_BYTES_MAX, SEND_BUFFER_BYTES};
+use bytes::{Buf, BufMut, Bytes};
+use futures_util::stream::{self, BoxStream};
+use futures_util::{Stream, StreamExt, TryStreamExt};
+use http::HeaderMap;
+use http::uri::PathAndQuery;
+use hyper_util::rt::TokioIo;
+use std::future::ready;
+use std::io;
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+use tonic::client::Grpc;
+use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
+use tonic::metadata::MetadataMap;
+use tonic::transport::{Channel, Endpoint};
+use tonic::{Extensions, Request, Status};
+
+/// A call that has not begun.
+pub(super) struct Call {
+    pub(super) gateway: Gateway,
+    pub(super) rpc: Rpc,
+    pub(super) remote: Remote,
+    pub(super) metadata: HeaderMap,
+}
+
+impl Call {
+    /// Sends requests and returns answers, both as JSON. An error is the last answer. Dropping the answers ends the call.
+    pub(super) fn run(
+        self,
+        texts: impl Stream<Item = Result<Bytes, Status>> + Send + 'static,
+    ) -> BoxStream<'static, Result<String, Status>> {
+        let (input, output) = (self.rpc.method.input(), self.rpc.method.output());
+        let texts = match self.rpc.method.is_client_streaming() {
+            true => texts.boxed(),
+            false => texts.chain(stream::iter([Ok(Bytes::new())])).take(1).boxed(),
+        };
+        let (failed, failure) = mpsc::channel(1);
+        let requests = texts.scan(failed, move |failed, text| {
+            let request = text.and_then(|text| json::to_protobuf(input.clone(), &text));
+            ready(request.map_err(|status| failed.try_send(status)).ok())
+        });
+        let answers = stream::once(self.exchange(requests.boxed())).try_flatten().boxed();
+        let answers = stream::try_unfold((answers, failure, output), async |(mut answers, mut failure, output)| {
+            let answer = tokio::select! {
+                biased;
+                Some(status) = failure.recv() => return Err(status),
+                answer = answers.try_next() => answer,
+            };
+            // A malformed request ends the requests, and its error explains more than the server's answer to that.
+            let Some(message) = failure.try_recv().map_or(answer, Err)? else { return Ok(None) };
+            let (is_small, kind) = (message.len() <= SHARED_TASK_BYTES_MAX, output.clone());
+            let translate = move || json::from_protobuf(kind, message);
+            let text =
+                if is_small { translate() } else { tokio::task::spawn_blocking(translate).await.map_err(broken)? };
+            Ok(Some((text?, (answers, failure, output))))
+        });
+        answers.boxed()
+    }
+
+    async fn exchange(
+        self,
+        requests: BoxStream<'static, Bytes>,
+    ) -> Result<BoxStream<'static, Result<Bytes, Status>>, Status> {
+        let (near, far) = tokio::io::duplex(SEND_BUFFER_BYTES);
+        // Dropped, the set ends the server's side.
+        let mut server = JoinSet::new();
+        server.spawn(async move {
+            let never = watch::Sender::new(false);
+            self.gateway.grpc.serve(far, self.remote, self.gateway.limits, never.subscribe()).await
+        });
+        let mut grpc = Grpc::new(channel(near).await?).max_decoding_message_size(GATEWAY_ANSWER_BYTES_MAX);
+        grpc.ready().await.map_err(broken)?;
+        let request = Request::from_parts(MetadataMap::from_headers(self.metadata), Extensions::new(), requests);
+        let answers = grpc.streaming(request, PathAndQuery::from_static(self.rpc.path), Encoded).await?.into_inner();
+        Ok(answers.scan(server, |_, answer| ready(Some(answer))).boxed())
+    }
+}
+
+async fn channel(pipe: tokio::io::DuplexStream) -> Result<Channel, Status> {
+    let mut pipe = Some(TokioIo::new(pipe));
+    let connector = tower::service_fn(move |_| ready(pipe.take().ok_or(io::Error::from(io::ErrorKind::NotConnected))));
+    Endpoint::from_static("http://gateway").connect_with_connector(connector).await.map_err(broken)
+}
+
+fn broken(error: impl ToString) -> Status {
+    Status::unavailable(error.to_string())
+}
+
+/// The codec of messages that are encoded already.
+struct Encoded;
+
+impl Codec for Encoded {
+    type Encode = Bytes;
+    type Decode = Bytes;
+    type Encoder = Self;
+    type Decoder = Self;
+
+    fn encoder(&mut self) -> Self {
+        Self
+    }
+
+    fn decoder(&mut self) -> Self {
+        Self
+    }
+}
+
+impl Encoder for Encoded {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn encode(&mut self, message: Bytes, out: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        out.put(message);
+        Ok(())
+    }
+}
+
+impl Decoder for Encoded {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn decode(&mut self, message: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
+        Ok(Some(message.copy_to_bytes(message.remaining())))
+    }
+}

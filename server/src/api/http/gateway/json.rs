@@ -1,0 +1,128 @@
+//! Messages and errors as JSON, in etcd's form.
+
+use bytes::{Bytes, BytesMut};
+use http::StatusCode;
+use prost::Message;
+use prost_reflect::{DeserializeOptions, DynamicMessage, MessageDescriptor, SerializeOptions};
+use serde_json::json;
+use tonic::{Code, Status};
+
+/// Translates a request to protobuf. An empty text is an empty message, and unknown fields are ignored.
+pub(super) fn to_protobuf(kind: MessageDescriptor, text: &[u8]) -> Result<Bytes, Status> {
+    // Editors on Windows begin a file with a byte order mark.
+    let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text).trim_ascii();
+    if text.is_empty() {
+        return Ok(Bytes::new());
+    }
+    let options = DeserializeOptions::new().deny_unknown_fields(false);
+    match DynamicMessage::deserialize_with_options(
+        kind.clone(),
+        &mut serde_json::Deserializer::from_slice(text),
+        &options,
+    ) {
+        Ok(message) => Ok(message.encode_to_vec().into()),
+        Err(error) => Err(Status::invalid_argument(format!("the body is no {} in JSON: {error}", kind.name()))),
+    }
+}
+
+/// Translates an answer: with the field names of the `.proto` files, 64-bit numbers as strings, and without zeros.
+pub(super) fn from_protobuf(kind: MessageDescriptor, message: Bytes) -> Result<String, Status> {
+    let translate = || {
+        let mut out = serde_json::Serializer::new(Vec::new());
+        DynamicMessage::decode(kind, message)?
+            .serialize_with_options(&mut out, &SerializeOptions::new().use_proto_field_name(true))?;
+        anyhow::Ok(String::from_utf8(out.into_inner())?)
+    };
+    translate().map_err(|error| Status::internal(format!("write the answer as JSON: {error}")))
+}
+
+/// The error of a call with one answer. Clients of etcd up to 3.5 read `error`, later ones `message`.
+pub(super) fn error(status: &Status) -> String {
+    json!({ "error": status.message(), "code": status.code() as i32, "message": status.message() }).to_string()
+}
+
+/// One answer of a stream, or its error with the fields of all versions of etcd.
+pub(super) fn item(answer: &Result<String, Status>) -> String {
+    match answer {
+        Ok(message) => format!(r#"{{"result":{message}}}"#),
+        Err(status) => {
+            let (code, http) = (status.code() as i32, http_status(status.code()));
+            let error = json!({
+                "code": code,
+                "message": status.message(),
+                "grpc_code": code,
+                "http_code": http.as_u16(),
+                "http_status": http.canonical_reason(),
+            });
+            json!({ "error": error }).to_string()
+        }
+    }
+}
+
+pub(super) fn http_status(code: Code) -> StatusCode {
+    match code {
+        Code::Ok => StatusCode::OK,
+        Code::InvalidArgument | Code::OutOfRange | Code::FailedPrecondition => StatusCode::BAD_REQUEST,
+        Code::Unauthenticated => StatusCode::UNAUTHORIZED,
+        Code::PermissionDenied => StatusCode::FORBIDDEN,
+        Code::NotFound => StatusCode::NOT_FOUND,
+        Code::Cancelled => StatusCode::REQUEST_TIMEOUT,
+        Code::AlreadyExists | Code::Aborted => StatusCode::CONFLICT,
+        Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
+        Code::Unknown | Code::Internal | Code::DataLoss => StatusCode::INTERNAL_SERVER_ERROR,
+        Code::Unimplemented => StatusCode::NOT_IMPLEMENTED,
+        Code::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
+        Code::DeadlineExceeded => StatusCode::GATEWAY_TIMEOUT,
+    }
+}
+
+/// Finds the ends of JSON objects in a body that arrives in pieces. It looks at each byte once, however small the pieces are.
+#[derive(Default)]
+pub(super) struct Splitter {
+    pub(super) buffer: BytesMut,
+    seen: usize,
+    depth: usize,
+    in_string: bool,
+    is_escaped: bool,
+}
+
+impl Splitter {
+    /// Takes the first object out of the buffer, if it is complete.
+    pub(super) fn next_object(&mut self) -> Option<Bytes> {
+        while let Some(byte) = self.buffer.get(self.seen) {
+            self.seen += 1;
+            match byte {
+                _ if self.is_escaped => self.is_escaped = false,
+                b'\\' => self.is_escaped = true,
+                b'"' => self.in_string = !self.in_string,
+                _ if self.in_string => {}
+                b'{' => self.depth += 1,
+                b'}' if self.depth > 1 => self.depth -= 1,
+                b'}' => {
+                    self.depth = 0;
+                    return Some(self.buffer.split_to(std::mem::take(&mut self.seen)).freeze());
+                }
+                _ => {}
+            }
+        }
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn objects_are_found_wherever_the_body_is_cut() {
+        let objects = [r#"{"a":{"b":"}\"{"}}"#, "\r\n{}", r#"{"c":"\\"}"#];
+        for size in 1..20 {
+            let (mut splitter, mut found) = (Splitter::default(), Vec::new());
+            for piece in objects.concat().as_bytes().chunks(size) {
+                splitter.buffer.extend_from_slice(piece);
+                found.extend(std::iter::from_fn(|| splitter.next_object()));
+            }
+            assert_eq!(found, objects);
+        }
+    }
+}

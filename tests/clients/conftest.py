@@ -1,0 +1,75 @@
+"""Starts members for the tests, and ends them."""
+
+import os
+import socket
+import subprocess
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+PROGRAMS = Path(__file__).resolve().parents[2] / "target/debug"
+ORACLES = Path(os.environ["MECHI_ORACLES"])
+WAIT_SECONDS = 120
+
+
+def free_port() -> int:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        return listener.getsockname()[1]
+
+
+def eventually(what: str, holds: Callable[[], object]) -> None:
+    deadline = time.monotonic() + WAIT_SECONDS
+    while not holds():
+        assert time.monotonic() < deadline, what
+        time.sleep(0.1)
+
+
+@contextmanager
+def running(home: Path, *flags: str, program: Path = PROGRAMS / "mechi", scheme: str = "http") -> Iterator[int]:
+    """Runs one member, and yields its client port."""
+    port = free_port()
+    url, log = f"{scheme}://127.0.0.1:{port}", home / f"{port}.log"
+    urls = [f"--listen-client-urls={url}", f"--advertise-client-urls={url}", "--listen-peer-urls=http://127.0.0.1:0"]
+    line = [program, f"--data-dir={port}", "--bcrypt-cost=4", *urls, *flags]
+    with log.open("w") as output, subprocess.Popen(line, cwd=home, stderr=output) as member:
+        try:
+            eventually(f"the member serves, see {log}", lambda: "serving client traffic" in log.read_text())
+            yield port
+        finally:
+            member.kill()
+
+
+@dataclass
+class Secured:
+    """A member that requires client certificates, and the password `secret` of `app`, who owns /app/."""
+
+    port: int
+    ca: str
+    cert: str
+    key: str
+
+
+@pytest.fixture
+def secured(tmp_path: Path) -> Iterator[Secured]:
+    for line in ["init", "add-member m --hosts 127.0.0.1", "add-client guest"]:
+        subprocess.run([PROGRAMS / "mechi", "certs", *line.split()], cwd=tmp_path, check=True, capture_output=True)
+    own, client = "certs/members/m", f"{tmp_path}/certs/clients/guest"
+    flags = f"--cert-file={own}/server.crt --key-file={own}/server.key --trusted-ca-file={own}/clients-ca.crt"
+    with running(tmp_path, *flags.split(), "--client-cert-auth", scheme="https") as port:
+        member = Secured(port, f"{client}/members-ca.crt", f"{client}/client.crt", f"{client}/client.key")
+        tls = [f"--endpoints=127.0.0.1:{port}", f"--cacert={member.ca}", f"--cert={member.cert}", f"--key={member.key}"]
+        for line in [
+            "user add root:root",
+            "user add guest --no-password",
+            "user add app:secret",
+            "role add app",
+            "role grant-permission app readwrite /app/ --prefix",
+            "user grant-role app app",
+            "auth enable",
+        ]:
+            subprocess.run([PROGRAMS / "mechictl", *tls, *line.split()], check=True, capture_output=True)
+        yield member

@@ -1,0 +1,98 @@
+"""The JSON gateway, over HTTP and WebSocket."""
+
+import json
+import ssl
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+import pytest
+import requests
+from websockets.sync.client import connect
+
+from conftest import ORACLES, WAIT_SECONDS, Secured, eventually, running
+
+WATCH = '{"create_request":{"key":"L2FwcC9h"}}'
+PUT = '{"key":"L2FwcC9h"}'
+
+
+def post(port: int, path: str, body: str = "", **options: Any) -> requests.Response:
+    url = f"{'https' if 'cert' in options else 'http'}://127.0.0.1:{port}/v3/{path}"
+    return requests.post(url, data=body.encode(), stream=True, timeout=WAIT_SECONDS, **options)
+
+
+def answer(port: int, line: str) -> tuple[int, list[object]]:
+    """The status and the first two messages, without what differs between servers."""
+
+    def common(fields: dict[str, object]) -> dict[str, object]:
+        return {name: value for name, value in fields.items() if name not in {"raft_term", "clientURLs", "error"}}
+
+    with post(port, *line.split(" ", 1)) as response:
+        return response.status_code, [json.loads(text, object_hook=common) for text in islice(response.iter_lines(), 2)]
+
+
+def test_answers_equal_etcds(tmp_path: Path) -> None:
+    program = ORACLES / "etcd-3.7.4/etcd"
+    if not program.exists():
+        pytest.skip("no etcd 3.7.4")
+    with running(tmp_path) as mechi, running(tmp_path, program=program) as etcd:
+        lines = Path(__file__).with_name("gateway.txt").read_text().splitlines()[1:]
+        answers = [(line, answer(mechi, line), answer(etcd, line)) for line in lines]
+    different = [f"{line}\n  mechi: {ours}\n  etcd:  {theirs}" for line, ours, theirs in answers if ours != theirs]
+    assert not different, "\n".join(different)
+
+
+def test_a_malformed_body_is_refused_in_the_forms_of_old_and_new_clients(tmp_path: Path) -> None:
+    with running(tmp_path, "--max-request-bytes=1000") as port:
+        for body in ["key=a", '{"key":"YQ=="', '{"key":"a b"}', "}", '{"lease":1.5}', '{"a":' * 5000]:
+            refused = post(port, "kv/put", body)
+            assert (
+                refused.status_code == 400 and "no PutRequest" in refused.json()["error"] == refused.json()["message"]
+            )
+        error = post(port, "watch", "[").json()["error"]
+        assert (error["code"], error["grpc_code"], error["http_code"]) == (3, 3, 400)
+        assert "--max-request-bytes" in post(port, "kv/put", '{"key":"' + "A" * 1_050_600).json()["message"]
+        assert post(port, "../v3beta/kv/put", f"\ufeff{PUT}\r\n").json()["header"]["revision"] == "2"
+
+
+def test_each_event_is_one_chunk_and_a_disconnect_ends_the_watch(tmp_path: Path) -> None:
+    with running(tmp_path) as port:
+        with post(port, "watch", WATCH) as watch:
+            chunks = watch.iter_content(None)
+            assert next(chunks).endswith(b'"created":true}}\n')
+            post(port, "kv/put", json.dumps({"key": "L2FwcC9h", "value": "A" * 1_000_000})).raise_for_status()
+            assert len(json.loads(next(chunks))["result"]["events"][0]["kv"]["value"]) == 1_000_000
+        eventually("the watch ends", lambda: "mvcc_watcher_total 0" in post(port, "../metrics").text)
+
+
+@pytest.mark.parametrize(
+    ("flag", "status"),
+    [
+        ("--cors=*", 403),
+        ("--cors=http://other:1", 403),
+        ("--cors=http://page:1", 200),
+        ("--enable-grpc-gateway=false", 404),
+    ],
+)
+def test_cve_2018_1098_a_web_page_writes_only_if_its_origin_is_named(tmp_path: Path, flag: str, status: int) -> None:
+    with running(tmp_path, flag) as port:
+        assert post(port, "kv/put", PUT, headers={"Origin": "http://page:1"}).status_code == status
+
+
+def test_cve_2018_16886_the_user_is_that_of_the_clients_token_or_certificate(secured: Secured) -> None:
+    port, tls = secured.port, {"verify": secured.ca, "cert": (secured.cert, secured.key)}
+    assert post(port, "auth/user/get", '{"name":"guest"}', **tls).status_code == 200
+    for path, body in [
+        ("kv/put", PUT),
+        ("lock/lock", '{"name":"L2FwcC9h"}'),
+        ("election/observe", '{"name":"L2FwcC9h"}'),
+    ]:
+        assert post(port, path, body, **tls).status_code == 403
+    token = post(port, "auth/authenticate", '{"name":"app","password":"secret"}', **tls).json()["token"]
+    context = ssl.create_default_context(cafile=secured.ca)
+    context.load_cert_chain(secured.cert, secured.key)
+    with connect(f"wss://127.0.0.1:{port}/v3/watch", ssl=context, subprotocols=["Bearer", token], proxy=None) as watch:
+        watch.send(WATCH)
+        assert "canceled" not in json.loads(watch.recv(WAIT_SECONDS))["result"]
+        assert post(port, "kv/put", PUT, headers={"Authorization": token}, **tls).status_code == 200
+        assert json.loads(watch.recv(WAIT_SECONDS))["result"]["events"][0]["kv"]["key"] == "L2FwcC9h"
