@@ -40,7 +40,7 @@ pub(crate) struct Connection {
     authority: Authority,
     /// The number of answered requests, including errors: it shows that the server is alive.
     answers: Arc<AtomicU64>,
-    /// Why the connection broke; hyper does not tell the requests that were on their way.
+    /// Why the connection broke; hyper does not pass the reason to the requests in flight.
     broke: watch::Receiver<Option<String>>,
 }
 

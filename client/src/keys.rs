@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_prefixs_end_equals_clientv3s() {
+    fn the_end_of_a_prefix_is_the_same_as_in_clientv3() {
         let rows: [(&[u8], &[u8]); 6] = [
             (b"", b"\0"),
             (b"a", b"b"),

@@ -73,7 +73,7 @@ calls! {
 
 // Only Mechi has these.
 calls! {
-    /// Reads who changed a key, and when, as far as no compaction has removed it.
+    /// Reads the user and the time of each change of a key that no compaction has removed.
     Read history(key: Bytes) = audit.history(HistoryRequest { key }) -> HistoryResponse;
 
     /// Creates a token with which `mechi join` adds one machine within `ttl` seconds.

@@ -25,7 +25,7 @@ pub enum Request {
     Grant(u64),
     /// Renew the lease.
     KeepAlive(LeaseId),
-    /// Write this transaction, which gains the leadership if nobody has it.
+    /// Write this transaction, which gains the leadership if no replica has it.
     Campaign(Txn),
 }
 

@@ -95,7 +95,7 @@ struct Log {
     failed: Option<std::io::Error>,
 }
 
-/// What is in [`RUN`].
+/// The content of [`RUN`].
 #[derive(Debug, Default)]
 struct Facts {
     effects: Vec<(u64, String)>,

@@ -71,7 +71,7 @@ fn verdicts(path: &Path, text: &str) -> (History, Results) {
 }
 
 #[test]
-fn good_histories_pass_and_bad_ones_are_objected_to_for_the_right_reason() {
+fn good_histories_pass_and_bad_ones_break_the_expected_rule() {
     for (path, text) in files("good") {
         let (_, results) = verdicts(&path, &text);
         assert!(results.verdict().is_valid(), "{}: {}", path.display(), results.to_edn());

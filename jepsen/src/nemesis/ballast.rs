@@ -19,7 +19,7 @@ const KEYS: u64 = 8;
 /// Bytes of a value.
 const VALUE_BYTES: u64 = 24 << 10;
 
-/// Time between two writes: the shortest log that a member can be told to keep is full after five seconds.
+/// Time between two writes: the shortest log that a member can be configured to keep is full after five seconds.
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// Writes of a burst: several times the log that members keep with `--snapshot-log-bytes=1MiB`.

@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sample_has_different_numbers_and_prefers_none() {
+    fn a_sample_has_distinct_and_evenly_drawn_numbers() {
         let mut seen = [0; 5];
         for seed in 0..100 {
             let mut drawn = sample(&mut Rng::new(seed), 5, 2);

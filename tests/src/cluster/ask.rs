@@ -1,4 +1,4 @@
-//! Questions to the members: who leads, who serves, and whether all have the same data.
+//! Questions to the members: which one leads, which ones serve, and whether all have the same data.
 
 use super::{Cluster, LATE};
 use crate::client::Client;

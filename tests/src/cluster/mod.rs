@@ -1,6 +1,6 @@
 //! A cluster of real processes on loopback: started, killed, paused, stopped, and cut off from each other and from clients.
 //!
-//! In reading order: [`Setup`] and [`Cluster`] here, `ask` (who leads, who serves, whether all hold the same), [`proxy`]
+//! In reading order: [`Setup`] and [`Cluster`] here, `ask` (the leader, serving members, equality of data), [`proxy`]
 //! and [`dialler`] (the network between members), [`shim`] (slow and failing fsyncs, wrong clocks).
 
 mod ask;

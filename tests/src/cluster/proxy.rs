@@ -61,7 +61,7 @@ impl Rule {
     }
 }
 
-/// Whose connections a proxy tells apart.
+/// The sources of connections that a proxy distinguishes.
 #[derive(Clone)]
 pub enum Diallers {
     /// None: all connections are link 0.

@@ -153,9 +153,10 @@ impl Ledger {
         Err(format!("R10: the log of {member}, committed up to {commit}, holds the open changes {open:?}"))
     }
 
-    /// R6, R11: what a leader commits is durable on a majority of those that it counts, and on no learner's word.
+    /// R6, R11: an entry that a leader commits is durable on a majority of its voters; learners do not count.
     ///
-    /// - Shape: `holds` tells who holds the entry durably; `confs` are what the leader counted by since it last told.
+    /// - Shape: `holds` returns whether a member has the entry durably; `confs` are the configurations that the leader
+    ///   has used since it last reported a commit index.
     pub(super) fn raises(
         &mut self,
         leader: Option<u64>,
@@ -177,7 +178,7 @@ impl Ledger {
 
     /// R4, R5: a committed entry never changes. R6: a quorum holds it durably.
     ///
-    /// - Shape: `term` is the member's own current term; `holds` tells who has the entry in its durable log.
+    /// - Shape: `term` is the member's own current term; `holds` returns whether a member has the entry durably.
     pub(super) fn commits(
         &mut self,
         (member, term): (u64, Term),

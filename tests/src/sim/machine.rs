@@ -101,7 +101,7 @@ impl SimStore {
 /// The directory of a store, with the boot of the machine in its name.
 #[derive(Clone)]
 pub(super) struct StoreFolder {
-    /// What is in it.
+    /// Its content.
     pub(super) store: SimStore,
     /// The boot of the machine in which it was created.
     pub(super) made_in: String,
@@ -230,7 +230,7 @@ impl Machine {
                     folder.store = damaged;
                 }
             }
-            // The caller, who knows the other members, replaces it.
+            // The caller replaces the store, since it knows the other members.
             StoreLoss::Foreign => {}
         }
     }

@@ -5,7 +5,7 @@
 pub(super) struct Peek {
     /// `MessageType` by number.
     pub(super) kind: u64,
-    /// Who sent it.
+    /// The sender's id.
     pub(super) from: u64,
     /// The sender's term.
     pub(super) term: u64,

@@ -15,7 +15,7 @@ const OPS_CHUNK_MIN: usize = 4;
 /// A shrunk run.
 #[derive(Clone, Debug)]
 pub struct Shrunk {
-    /// What is left.
+    /// The plan after shrinking.
     pub plan: Plan,
     /// How it fails.
     pub report: Report,

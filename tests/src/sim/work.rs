@@ -143,7 +143,7 @@ impl Work {
         }
     }
 
-    /// Stores what an answer tells.
+    /// Updates the client's view of the store from an answer.
     pub(super) fn heard(&mut self, ask: &Ask, outcome: &Outcome) {
         match (ask, outcome) {
             (_, Outcome::Read { revision, .. }) => self.revision = self.revision.max(*revision),

@@ -275,7 +275,7 @@ impl World {
         self.at(self.now + delay, event);
     }
 
-    /// Removes what a member has sent and nobody has received yet.
+    /// Removes the messages from a member that are still in flight.
     pub(super) fn drop_sent(&mut self, member: u64) {
         self.events.retain(|_, event| !matches!(event, Event::Deliver { from, .. } if *from == member));
     }

@@ -65,14 +65,14 @@ fn every_power_cut_leaves_a_member_that_holds_what_was_acknowledged() {
 }
 
 #[test]
-fn a_damaged_snapshot_gives_way_to_its_predecessor_and_the_log_above_that() {
+fn with_a_damaged_snapshot_recovery_uses_the_previous_one_and_the_log() {
     for seed in 0..8 {
         judge::judge_damaged_snapshot(&Life::snapshots(seed, 3)).unwrap_or_else(|why| panic!("seed {seed}: {why}"));
     }
 }
 
 #[test]
-fn damage_below_what_is_vouched_for_is_never_cut() {
+fn damage_in_the_vouched_part_of_the_log_is_never_cut() {
     let mut numbers = Numbers::new(7);
     let (mut refused, mut whole) = (0, 0);
     for seed in 0..12 {

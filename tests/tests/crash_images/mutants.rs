@@ -57,7 +57,7 @@ const CAUGHT_BY: &[Row] = &[
 ];
 
 #[test]
-fn the_code_as_it_is_passes_the_search_for_damage() {
+fn without_a_bug_the_search_for_damage_finds_nothing() {
     // Without a bug, the other searches are the tests in `main.rs`.
     assert_eq!(damaged_middle(), None);
 }

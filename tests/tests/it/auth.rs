@@ -34,7 +34,7 @@ async fn set_up(endpoints: &[String]) -> Client {
     connect(endpoints, "root", ROOT).await
 }
 
-/// Adds root and ann, who may read and write `ann/*`, and enables authentication.
+/// Adds root and ann, lets ann read and write `ann/*`, and enables authentication.
 async fn add_users(client: &Client) {
     client.user_add("root".into(), Some(ROOT.into())).await.expect("adds");
     client.user_grant_role("root".into(), "root".into()).await.expect("grants");

@@ -355,7 +355,7 @@ async fn a_killed_save_or_import_leaves_nothing_incomplete() {
             ran(&oracle::mechi(), &["dump", "--data-dir", imported.to_str().expect("text")]);
             complete += 1;
         } else {
-            // What is left does not stand in the way of the next attempt.
+            // The killed import's files do not block the next attempt.
             assert!(import(&imported).output().expect("it starts").status.success());
         }
     }

@@ -65,7 +65,7 @@ async fn an_interrupted_write_is_unknown_and_not_repeated(kind: Kind) {
     let cluster = three(kind).await;
     let client = client_of(&cluster, &[0, 1, 2]).await;
     client.put("warm", "1").await.expect("writes");
-    // The paused member's socket accepts the request, which nobody reads; the kill closes the connection.
+    // The socket accepts the request, but the paused member does not read it; the kill closes the connection.
     cluster.freeze(0).expect("freezes");
     let write = tokio::spawn({
         let client = client.clone();
@@ -89,7 +89,7 @@ async fn an_interrupted_write_is_unknown_and_not_repeated(kind: Kind) {
     // It did not reach the log, and the client did not retry it.
     assert_eq!(version(&client, "k").await, 0);
     assert!(client.leases().await.expect("lists").leases.is_empty());
-    // The caller, who knows that, may retry.
+    // The caller now knows that the write had no effect, and may retry.
     while client.put("k", "1").await.is_err() {}
     assert!(version(&client, "k").await >= 1);
 }

@@ -104,7 +104,7 @@ async fn a_watch_survives_its_member(kind: Kind) {
     let writer = client_of(&cluster, &[1, 2]).await;
     let writing = tokio::spawn(async move {
         for n in 0..400 {
-            // Writes with an unknown outcome may be there; the list below tells.
+            // Writes with an unknown outcome may have taken effect; the list below shows which did.
             let _ = writer.put(format!("e/{n:04}"), "v").await;
             if n % 3 == 0 {
                 let _ = writer.delete(format!("e/{n:04}")).await;

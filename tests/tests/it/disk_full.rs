@@ -71,7 +71,7 @@ async fn a_full_disk_refuses_growth_and_recovers() {
     }
     check(&server.endpoint(), &acknowledged).await;
 
-    // A full disk concerns only this member: it raises no alarm of the cluster, which somebody would have to disarm.
+    // A full disk concerns only this member: it raises no cluster alarm, which an operator would have to disarm.
     let get = pb::AlarmRequest { action: pb::alarm_request::AlarmAction::Get as i32, ..Default::default() };
     let listed = client.maintenance.alarm(get).await.expect("lists").into_inner().alarms;
     assert_eq!(listed, []);

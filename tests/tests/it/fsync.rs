@@ -26,7 +26,7 @@ async fn a_put_waits_for_its_fsync_and_fails_with_it() {
     assert!(began.elapsed() >= DELAY, "acknowledged after {:?}, before its fsync", began.elapsed());
     shim.slow_fsyncs(Duration::ZERO).expect("writes");
 
-    // After a failed fsync nobody knows what the disk holds, so the process must end.
+    // After a failed fsync the disk's content is unknown, so the process must end.
     shim.fail_fsyncs(1).expect("writes");
     let failed = client.put("failed", "1").await;
     assert!(failed.is_err(), "acknowledged without an fsync: {failed:?}");

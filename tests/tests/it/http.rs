@@ -250,7 +250,7 @@ async fn each_listener_serves_its_own_paths() {
 
 /// Opens 500 connections with streams, then sends calls on all of them.
 #[tokio::test(flavor = "multi_thread")]
-async fn many_connections_and_streams() {
+async fn hundreds_of_connections_and_streams_are_all_served() {
     let server = Server::start(Kind::Mechi, &[]).expect("mechi starts");
     let mut clients = Vec::new();
     for _ in 0..500 {
@@ -274,7 +274,7 @@ async fn many_connections_and_streams() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn deadlines_cancels_and_large_messages() {
+async fn a_member_keeps_serving_after_deadlines_cancels_and_large_messages() {
     let server = Server::start(Kind::Mechi, &[]).expect("mechi starts");
     let mut client = connect(&server).await;
     // A call to the paused process reaches its deadline in the client; the server later finds the deadline exceeded.

@@ -26,7 +26,7 @@ fn chatter(server: &Server, count: usize) {
     }
 }
 
-/// A member whose standard error is a full pipe that nobody reads. Dropping the returned file closes the pipe.
+/// A member whose standard error is a full pipe that is never read. Dropping the returned file closes the pipe.
 fn blocked(home: &Path) -> (Server, PathBuf, File) {
     let pipe = home.join("pipe");
     assert!(std::process::Command::new("mkfifo").arg(&pipe).status().expect("mkfifo runs").success());

@@ -144,7 +144,7 @@ async fn the_header_of_a_hash_under_load_has_the_hashed_revision() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn operators_calls_work() {
+async fn a_single_member_answers_maintenance_calls() {
     let (_server, mut client) = start(Kind::Mechi).await;
     client.put("a", Bytes::from(vec![b'v'; 1_000])).await.expect("puts");
     let maintenance = &mut client.maintenance;

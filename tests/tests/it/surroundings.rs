@@ -108,7 +108,7 @@ fn on_small_disk(cluster: &mut Cluster) -> SmallDisk {
     disk
 }
 
-/// Standard error is a pipe that nobody reads.
+/// Standard error is a pipe that is never read.
 async fn unread_log(cluster: &mut Cluster, load: &Load, enter: &[String]) {
     let fifo = cluster.members[SICK].home.join("log.pipe");
     assert!(Command::new("mkfifo").arg(&fifo).status().expect("mkfifo runs").success());

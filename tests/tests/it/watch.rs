@@ -265,7 +265,7 @@ async fn progress_notifications_are_sent_on_request() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_thousand_watches_on_one_stream() {
+async fn a_thousand_watches_on_one_stream_each_get_every_event() {
     const WATCHES: i64 = 1_000;
     let server = Server::start(Kind::Mechi, &[]).expect("mechi starts");
     let mut client = connect(&server).await;

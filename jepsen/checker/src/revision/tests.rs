@@ -175,7 +175,7 @@ fn a_stale_read_violates_real_time() {
 }
 
 #[test]
-fn compacted_and_future_revisions_are_refused_exactly_then() {
+fn a_revision_must_be_refused_exactly_if_it_is_compacted_or_in_the_future() {
     let at = |revision| Request::Range(pb::RangeRequest { key: key(1), revision, ..Default::default() });
     let compact = |revision| Request::Compaction(pb::CompactionRequest { revision, physical: false });
     let history = |last: Request, answered: bool, error: &str| {

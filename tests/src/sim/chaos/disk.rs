@@ -47,7 +47,7 @@ impl World {
             FaultKind::Misdirected => self.harm(target, fault, Harm::Misdirected, &mut rng)?,
             _ => unreachable!("only disks' faults come here"),
         }
-        // A single member may be down while its disk is damaged, so nobody is served meanwhile.
+        // A single member may be down while its disk is damaged, so no client is served meanwhile.
         let alone = self.options.members == 1 && !self.nodes[&target].machine.damages.is_empty();
         Ok(if alone { duration / 4 } else { duration })
     }

@@ -78,8 +78,8 @@ impl Process {
         let (entries, hard_state) = (tail.entries, tail.hard_state);
         let base = state.applied_index;
         for entry in entries.iter().filter(|entry| base < entry.index && entry.index <= hard_state.commit) {
-            // The ledger may not know of these entries yet; whoever wrote the commit index knew that a quorum holds
-            // them.
+            // The ledger may not know of these entries yet; the process that wrote the commit index knew that a
+            // quorum holds them.
             ledger.commits((id, hard_state.term), now, entry, |_| true)?;
         }
         let replayed = hard_state.commit.saturating_sub(state.applied_index);

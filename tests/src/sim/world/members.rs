@@ -28,7 +28,7 @@ impl World {
         let clock = node.clock.mono(now);
         let process = node.process.as_mut().expect("it is alive");
         let done = body(process, clock, &mut acts, &mut self.ledger);
-        // Whatever arrives until the settle shares it.
+        // One settle handles all inputs that arrive before it.
         let settles = !node.queued.settle;
         let done = match done {
             Ok(()) if settles && self.sched.chance(60) => process.settle(clock, &mut acts).map(|()| true),
@@ -372,7 +372,7 @@ impl World {
         let others: Vec<(u64, u64)> =
             self.nodes.iter().filter(|(id, _)| **id != member).map(|(id, node)| (*id, node.life)).collect();
         for (other, life) in others {
-            // Nobody notices this over a link that is cut.
+            // A member behind a cut link gets no reset.
             if !self.network.is_cut(Link { from: member, to: other }) && self.sched.chance(80) {
                 let delay = self.network.delay();
                 self.after(delay, Event::Reset { member: other, life, of: member });

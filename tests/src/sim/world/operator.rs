@@ -1,4 +1,4 @@
-//! The operator, who sometimes changes the membership, sometimes with a process that ends during the change.
+//! The simulated operator: changes the membership now and then. During some changes a process ends.
 
 use super::*;
 use crate::sim::machine::StoreLoss;

@@ -1,4 +1,4 @@
-//! `history`: who changed a key, and when.
+//! `history`: the user and the time of each change of a key.
 
 use crate::call::Call;
 use crate::exit::{ERROR, Exit, bad_args};

@@ -51,7 +51,7 @@ pub(super) async fn save(call: &mut Call) -> Result<(), Exit> {
         Err(why) => Err(why),
     };
     let version = saved.map_err(|why| {
-        // Only the first error is told.
+        // Only the first error is reported.
         let _ = fs::remove_file(&part);
         Exit::new(INTERRUPTED, why)
     })?;

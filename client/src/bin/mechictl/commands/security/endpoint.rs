@@ -225,7 +225,7 @@ pub(super) fn expiry(target: &str, check: &'static str, der: &[u8]) -> Finding {
     }
 }
 
-/// Checks the URLs that a member announces. Each endpoint tells of all members.
+/// Checks the URLs that a member announces. Each endpoint lists all members.
 fn urls(member: &Member) -> Vec<Finding> {
     let target = format!("member {}", member.name);
     let is_open = |url: &&String| {

@@ -1,4 +1,4 @@
-//! Checks files on this machine: who can read a member's data and keys, and until when certificates are valid.
+//! Checks files on this machine: the read permissions of a member's data and keys, and the expiry of certificates.
 
 use super::endpoint::expiry;
 use super::report::Finding;

@@ -51,7 +51,7 @@ pub(super) async fn status(call: &mut Call) -> Result<(), Exit> {
     of_endpoints.sort_by_key(|(n, _)| *n);
     let mut findings: Vec<Finding> = Vec::new();
     for finding in of_endpoints.into_iter().flat_map(|(_, findings)| findings) {
-        // Each endpoint tells of all members.
+        // Each endpoint lists all members, so findings can repeat.
         if !findings.contains(&finding) {
             findings.push(finding);
         }

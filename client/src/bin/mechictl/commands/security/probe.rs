@@ -113,7 +113,7 @@ async fn connect(address: &str, patience: Duration) -> io::Result<TcpStream> {
     timeout(patience, TcpStream::connect(address)).await?
 }
 
-/// Whether the server answers HTTP/2's greeting and goes on: one that requires TLS may say so by GOAWAY.
+/// Whether the server answers HTTP/2's greeting and keeps the connection: one that requires TLS may send GOAWAY.
 async fn greets(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), patience: Duration) -> bool {
     let exchange = async {
         stream.write_all(HELLO).await?;
