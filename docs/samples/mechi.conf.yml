@@ -51,11 +51,11 @@ grpc-keepalive-interval: 2h
 # Time that a client may take to answer a ping before its connection is closed; 0s turns pings off.
 grpc-keepalive-timeout: 20s
 
-socket-options:
-  # Serve the JSON gateway under /v3/.
+# Serve the JSON gateway under /v3/.
 enable-grpc-gateway: true
 
-# Set SO_REUSEPORT on listening sockets, so that several processes can share a port.
+socket-options:
+  # Set SO_REUSEPORT on listening sockets, so that several processes can share a port.
   reuse-port: false
 
   # Set SO_REUSEADDR on listening sockets, so that a port in TIME_WAIT can be taken.

@@ -31,18 +31,18 @@ def test_etcd3_works_within_its_role(secured: Secured) -> None:
 def test_the_tls_and_login_tests_of_etcd3_pass(tmp_path: Path) -> None:
     """They expect a member on port 2379, so they get a network namespace of their own."""
     script = f"""ip link set lo up; {PROGRAMS}/mechi --data-dir={tmp_path} --log-level=error &
-        etcdctl --command-timeout=60s get a && {sys.executable} -m pytest -q -k 'TestClient or TestEtcdToken'"""
+        etcdctl --command-timeout=60s get a && {sys.executable} -m pytest -q -k 'secure or pwd or token'"""
     subprocess.run(
         ["unshare", "--map-root-user", "--net", "--pid", "--kill-child", "sh", "-c", script],
         cwd=ORACLES / "python/etcd3-0.12.0",
-        env={"PATH": f"{ORACLES}/etcd-3.5.1:{os.environ['PATH']}"},
+        env={"PATH": f"{ORACLES}/etcd-3.5.1:{os.environ['PATH']}", "PYTHONPATH": "etcd3"},
         timeout=WAIT_SECONDS,
         check=True,
     )
 
 
 def test_etcd3gw_reads_writes_watches_and_leases(secured: Secured) -> None:
-    client = etcd3gw.client("127.0.0.1", secured.port, secured.ca, secured.key, secured.cert, "https", WAIT_SECONDS)
+    client = etcd3gw.client("127.0.0.1", secured.port, secured.ca, secured.key, secured.cert, WAIT_SECONDS, "https")
     client.session.trust_env = False
     login = client.post(client.get_url("/auth/authenticate"), json={"name": "root", "password": "root"})
     client.session.headers["Authorization"] = login["token"]

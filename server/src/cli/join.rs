@@ -1,5 +1,6 @@
 //! `mechi join`: asks a cluster to add this machine, keeps the answer in the data directory, and starts the member.
 
+use crate::auth::tokens::hash;
 use crate::config::flags::Flags;
 use crate::config::reading::{self, Defaults, Wish};
 use crate::config::urls::{self, Url};
@@ -44,6 +45,9 @@ const FOLDER: &str = "join";
 /// The file in it with the member's flags.
 const FLAGS_FILE: &str = "flags.json";
 
+/// The file in it with the hash of the token that was used.
+const TOKEN_FILE: &str = "token.sha256";
+
 /// The other files in it, each with the flag that names it.
 const TLS_FILES: [(&str, &str); 6] = [
     ("peer.key", "peer-key-file"),
@@ -67,6 +71,11 @@ pub fn run(args: &[String], env: &[(String, String)]) -> Result<Action> {
     };
     let data_dir = flags.data_dir();
     let folder = data_dir.join(FOLDER);
+    let used = std::fs::read_to_string(folder.join(TOKEN_FILE));
+    if used.is_ok_and(|used| line.token.is_some() && used != line.token_hash()) && recovery::is_blank(&data_dir)? {
+        // An earlier attempt never started, and the administrator has made a new token.
+        std::fs::remove_dir_all(&folder).with_context(|| format!("remove {}", folder.display()))?;
+    }
     if !folder.exists() {
         let shown = data_dir.display();
         ensure!(
@@ -106,6 +115,10 @@ impl<'a> CommandLine<'a> {
             "the first argument must be a member's peer URL, such as https://10.0.0.1:2380 (see mechi join --help)"
         );
         Ok(Self { url: Url::parse(&member.remove(0)).map_err(anyhow::Error::msg)?, token, member, env })
+    }
+
+    fn token_hash(&self) -> String {
+        hash(self.token.as_deref().unwrap_or_default().trim().as_bytes()).map(|byte| format!("{byte:02x}")).concat()
     }
 
     /// Asks the cluster, and writes `folder`.
@@ -149,11 +162,12 @@ impl<'a> CommandLine<'a> {
         };
         defaults.insert("initial-cluster".into(), initial_cluster);
         defaults.insert("initial-cluster-state".into(), "existing".into());
-        if let Some(Certificates { own, members_ca, clients_ca, names_users }) = certificates {
+        if let Some(Certificates { own, members_ca, clients_ca, rules }) = certificates {
             written.extend([("peer.crt", own.peer), ("server.crt", own.server), ("members-ca.crt", members_ca)]);
             written.extend((!clients_ca.is_empty()).then_some(("clients-ca.crt", clients_ca)));
-            defaults.insert("client-cert-auth".into(), names_users.to_string());
+            defaults.extend(rules);
         }
+        written.push((TOKEN_FILE, self.token_hash()));
         written.push((FLAGS_FILE, serde_json::to_string_pretty(&defaults)?));
         files::create_folder(folder, &written)
     }

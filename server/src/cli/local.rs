@@ -147,7 +147,7 @@ impl Cluster {
         for member in &self.members {
             leads.push(member.runs() && member.leads().await);
         }
-        // Half of them keep the quorum until the others are gone; the last ones need none to stop.
+        // The leader stops last, so that it has no member to hand over to.
         for turn in [false, true] {
             let chosen: Vec<usize> = (0..self.members.len()).filter(|n| leads[*n] == turn).collect();
             chosen.iter().for_each(|n| self.members[*n].signal(Signal::TERM));

@@ -117,3 +117,6 @@ pub const LARGE_HEADERS_MAX: usize = 8;
 
 /// Bytes of an answer in protobuf that the JSON gateway translates; a larger one is refused, and must be read in pages.
 pub const GATEWAY_ANSWER_BYTES_MAX: usize = 128 << 20;
+
+/// Large messages that the JSON gateway translates at once; more wait.
+pub const GATEWAY_TRANSLATIONS_MAX: usize = 2;

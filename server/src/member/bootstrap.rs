@@ -26,7 +26,7 @@ use mechi_core::types::MemberId;
 use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mechipb::command::Request;
 use mechi_proto::mechipb::{ClusterInit, MemberPublish};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 pub use known::refuse_known;
 
@@ -197,7 +197,16 @@ impl Bootstrap {
                     urls = peer_ur_ls.join(","),
                     "this member has new peer URLs, and tells them to the cluster"
                 );
-                propose_once(handle, Request::MemberUpdate(pb::MemberUpdateRequest { id: own, peer_ur_ls })).await?
+                let update = Request::MemberUpdate(pb::MemberUpdateRequest { id: own, peer_ur_ls });
+                // Right after an upgrade, the leader is about to raise the feature level.
+                let deadline = Instant::now() + config.election_timeout * 2;
+                loop {
+                    let is_applied = propose_once(handle, update.clone()).await?;
+                    if is_applied || Instant::now() >= deadline {
+                        break is_applied;
+                    }
+                    tokio::time::sleep(RETRY_INTERVAL).await;
+                }
             }
         };
         if is_told {

@@ -95,6 +95,9 @@ impl FastPath {
                 }
                 if log.needs_help() {
                     self.waits_for_disk.store(true, SeqCst);
+                    // Their work must not wait for the disk.
+                    hand_over(&driver);
+                    hand_over(&apply);
                     help(&log);
                     self.waits_for_disk.store(false, SeqCst);
                 }
@@ -107,4 +110,10 @@ fn help<T: Send + 'static>(stage: &Stage<T>) {
     IS_CURRENT.set(true);
     stage.help();
     IS_CURRENT.set(false);
+}
+
+fn hand_over<T: Send + 'static>(stage: &Stage<T>) {
+    if stage.needs_help() {
+        stage.wake();
+    }
 }

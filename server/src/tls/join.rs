@@ -56,6 +56,11 @@ impl Tls {
         self.settings.names_users
     }
 
+    /// The common names and the host names that the other end may have, as their flags list them.
+    pub fn allowed_names(&self) -> (String, String) {
+        (self.settings.common_names.join(","), self.settings.host_names.join(","))
+    }
+
     /// The hashes of the trusted CAs.
     pub fn ca_hashes(&self) -> Vec<CaHash> {
         self.current.borrow().authorities.iter().filter_map(ca_hash).collect()

@@ -161,6 +161,7 @@ fn a_wrong_token_is_refused_and_a_member_that_never_starts_is_removed() {
     assert!(cluster.ctl("member list").contains("unstarted"));
     cluster.ctl("put a 1");
     eventually("the leader removes it", || !cluster.ctl("member list").contains("unstarted"));
+    cluster.joining("m2", &cluster.first, &token).server.spawn().expect("the same directory joins with another token");
 }
 
 #[tokio::test]

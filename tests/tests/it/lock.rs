@@ -81,3 +81,18 @@ async fn an_observer_sees_each_proclamation_and_then_the_next_leader() {
     service.resign(election::ResignRequest { leader }).await.expect("resigns");
     assert_eq!([next().await, next().await, next().await], ["b", "c", "d"]);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn calls_that_end_at_any_moment_keep_the_holders_key_and_leave_no_other() {
+    let server = Server::start(Kind::Mechi, &[]).expect("it starts");
+    let mut client = Client::connect(&server.endpoint()).await.expect("answers");
+    client.lease.lease_grant(pb::LeaseGrantRequest { id: 1, ttl: 600 }).await.expect("grants");
+    let held = lock(client.clone(), 1).await.expect("locks");
+    for n in 0..400 {
+        let call = tokio::spawn(lock(client.clone(), n % 2));
+        std::thread::sleep(std::time::Duration::from_micros(n as u64 * 5));
+        call.abort();
+    }
+    wait_for_keys(&mut client, 1).await;
+    assert_eq!(client.get(held.key).await.expect("reads").kvs[0].create_revision, revision(held.header));
+}

@@ -62,7 +62,17 @@ impl Call {
         }
         let found = mechi_etcd::discovery::urls("etcd-client", self.flags.text("discovery-srv-name"), &domain);
         let mut urls = found.map_err(|why| Exit::new(ERROR, why.to_string()))?;
-        urls.retain(|url| self.flags.on("insecure-discovery") || url.starts_with("https://"));
+        // DNS is not authenticated. A record must neither turn TLS off, nor name a foreign host that a public CA vouches for.
+        let has = |flag| !self.flags.bytes(flag).is_empty();
+        let within = format!(".{}:", domain.trim_end_matches('.'));
+        urls.retain(|url| match url.strip_prefix("https://") {
+            Some(host) => has("cacert") || format!(".{host}").contains(&within),
+            None => self.flags.on("insecure-discovery") && !has("cacert") && !has("cert"),
+        });
+        if urls.is_empty() {
+            let why = "TLS flags need https records, and without --cacert their hosts must be in that domain";
+            return Err(Exit::new(ERROR, format!("no SRV record of {domain} is safe to use: {why}")));
+        }
         let set = self.flags.set("endpoints", urls.join(",").as_bytes());
         set.map_err(|_| Exit::new(ERROR, format!("the SRV records of {domain} are malformed")))
     }

@@ -37,12 +37,13 @@ pub(super) async fn win(mut session: Session, name: &[u8], mut lease: i64, value
     let own = Op::RequestRange(pb::RangeRequest { key: key.clone(), ..Default::default() });
     let request =
         pb::TxnRequest { failure: vec![pb::RequestOp { request: Some(own) }], ..if_created(&key, 0, put.clone()) };
-    let entered = range_in(kv::txn(session.clone(), request).await?);
+    // In a task of its own: if the client gives up meanwhile, the key is still created, and the task then drops the withdrawal.
+    let entering = tokio::spawn(enter(session.clone(), key.clone(), request));
+    let (entered, mut withdrawal) = entering.await.map_err(|_| Error::Stopped)??;
     let create_revision = entered.kvs.first().map_or(revision(&entered), |kv| kv.create_revision);
     if entered.kvs.first().is_some_and(|kv| kv.value != value) {
         kv::txn(session.clone(), if_created(&key, create_revision, put)).await?;
     }
-    let mut withdrawal = Withdrawal(Some((session.clone(), removal(&key, create_revision))));
     let newest_older = pb::RangeRequest {
         sort_order: SortOrder::Descend.into(),
         max_create_revision: create_revision - 1,
@@ -63,6 +64,17 @@ pub(super) async fn win(mut session: Session, name: &[u8], mut lease: i64, value
         Changes::after(&session, revision(&older), &keys).await?.next().await?;
         session.refresh().await;
     }
+}
+
+/// Runs the txn that creates `key`. A key that existed is never withdrawn: an earlier call may hold the lock with it.
+async fn enter(
+    session: Session,
+    key: Bytes,
+    request: pb::TxnRequest,
+) -> Result<(pb::RangeResponse, Withdrawal), Status> {
+    let existing = range_in(kv::txn(session.clone(), request).await?);
+    let withdrawal = Withdrawal(existing.kvs.is_empty().then(|| (session, removal(&key, revision(&existing)))));
+    Ok((existing, withdrawal))
 }
 
 /// Sends its txn when it is dropped. If that fails, the key ends with its lease.

@@ -26,7 +26,7 @@ pub mod slow;
 pub mod status;
 pub mod watch;
 
-use crate::api::listen::streams::{self, Streams};
+use crate::api::listen::streams;
 use crate::api::listen::{self, CertifiedName, Http2, Limits, Remote};
 use crate::auth::Credentials;
 use crate::member::current::CurrentMember;
@@ -184,8 +184,8 @@ impl Http2 for Service {
     ) -> impl Future<Output = Result<(), listen::Error>> + Send {
         let Remote { address, name, .. } = remote;
         let client = self.calls.client();
-        let connection = Connection { current: self.current, client, remote: address, certified: name };
-        streams::serve(io, connection, limits, shutdown)
+        let mut connection = Connection { current: self.current, client, remote: address, certified: name };
+        streams::serve(io, move |request, respond| connection.open(request, respond), limits, shutdown)
     }
 }
 
@@ -199,7 +199,7 @@ struct Connection {
     certified: Option<CertifiedName>,
 }
 
-impl Streams for Connection {
+impl Connection {
     /// Dispatches one request; without a server it is refused as one that comes too late.
     fn open(&mut self, request: Request<RecvStream>, respond: SendResponse<Bytes>) -> Option<BoxFuture<'static, ()>> {
         let (Parts { method, uri, headers, .. }, body) = request.into_parts();

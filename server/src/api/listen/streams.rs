@@ -26,27 +26,16 @@ use tokio::sync::watch;
 /// Why a connection ends whose client answers no ping.
 const SILENT: &str = "a ping was not answered in time";
 
-/// What answers the streams of one connection.
-pub trait Streams: Send + 'static {
-    /// Takes a new stream. The returned future is polled by the connection, between its other streams, until it is done;
-    /// it must not compute for long. `None`: the stream is answered already, or has a task of its own.
-    ///
-    /// - Shape: dropping the future or its task resets the stream, unless it is answered.
-    fn open(&mut self, request: Request<RecvStream>, respond: SendResponse<Bytes>) -> Option<BoxFuture<'static, ()>>;
-}
-
 /// Serves a connection until its client leaves, or until its streams have ended after `shutdown` turned true.
 ///
+/// `open` takes each new stream. The connection polls the returned future between its other streams, so it must not compute
+/// for long; `None` means that the stream is answered, or has a task of its own. Dropping an unanswered stream resets it.
+///
 /// - Errors: a broken connection, or a client that breaks HTTP/2.
-pub async fn serve<I, S>(
-    io: I,
-    mut streams: S,
-    limits: Limits,
-    mut shutdown: watch::Receiver<bool>,
-) -> Result<(), Error>
+pub async fn serve<I, S>(io: I, mut open: S, limits: Limits, mut shutdown: watch::Receiver<bool>) -> Result<(), Error>
 where
     I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    S: Streams,
+    S: FnMut(Request<RecvStream>, SendResponse<Bytes>) -> Option<BoxFuture<'static, ()>> + Send + 'static,
 {
     let (io, gathering) = gather(io);
     let mut connection = tokio::select! {
@@ -63,8 +52,8 @@ where
     let nudge = Arc::new(Nudge::default());
     let waker = Waker::from(nudge.clone());
     poll_fn(|cx| {
-        // Streams with tasks of their own tell one after the other, and the runtime runs who was told before who is
-        // still to tell: so that they leave together, the connection goes to the end of the queue once.
+        // The tasks of many streams may be ready. The connection goes to the end of the runtime's queue once, so that their
+        // messages leave with one write.
         if nudge.was_heard() && !has_waited {
             has_waited = true;
             cx.waker().wake_by_ref();
@@ -90,7 +79,7 @@ where
             let ended = loop {
                 match connection.poll_accept(&mut Context::from_waker(&waker)) {
                     Poll::Ready(Some(Ok((request, respond)))) => {
-                        if let Some(call) = streams.open(request, respond) {
+                        if let Some(call) = open(request, respond) {
                             // A bug in one call must not end the others.
                             let call = AssertUnwindSafe(call).catch_unwind().map(|_| Event::Answered);
                             calls.push(Either::Right(call));

@@ -1,6 +1,6 @@
 //! Joins a cluster that runs: its list of members says who this member is.
 
-use super::{Bootstrap, ask, texts};
+use super::{Bootstrap, RETRY_INTERVAL, ask, texts};
 use crate::config::Config;
 use crate::config::urls::Url;
 use crate::limits::KNOWN_ANSWER_TIMEOUT;
@@ -9,7 +9,7 @@ use crate::storage::recovery::identity::Identity;
 use crate::tls::Tls;
 use anyhow::{Context, Result, bail};
 use std::collections::BTreeSet;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 
 impl Bootstrap {
     /// Takes this member's identity from the cluster that the other members of `--initial-cluster` belong to.
@@ -24,8 +24,14 @@ impl Bootstrap {
                 "--initial-cluster-state=existing needs other members to join: name them, and this one, in --initial-cluster"
             );
         }
-        let info = ask_any(&others, tls).await?;
-        Self::listed(config, info)
+        // The member that answers may not have applied the newest change of the list yet.
+        let deadline = Instant::now() + config.election_timeout * 2;
+        loop {
+            match Self::listed(config, ask_any(&others, tls).await?) {
+                Err(_) if Instant::now() < deadline => sleep(RETRY_INTERVAL).await,
+                found => return found,
+            }
+        }
     }
 
     /// Finds this member in the cluster's list.

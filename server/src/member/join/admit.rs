@@ -1,6 +1,7 @@
 //! Answers a machine that asks to join: checks its token, signs its keys, and adds it to the list of members.
 
 use super::{now_ms, token};
+use crate::config::reading::Defaults;
 use crate::config::urls::Url;
 use crate::limits::{CERTIFICATE_NAME_CHARS_MAX, JOIN_REQUEST_BYTES_MAX};
 use crate::member::current::CurrentMember;
@@ -64,8 +65,8 @@ pub struct Certificates {
     pub members_ca: String,
     /// The CAs of clients; empty if clients need no certificate.
     pub clients_ca: String,
-    /// Whether a client's certificate names its user.
-    pub names_users: bool,
+    /// The flags that say which certificates of these CAs get in.
+    pub rules: Defaults,
 }
 
 /// The route that answers requests to join.
@@ -123,6 +124,12 @@ fn sign(tls: &Sides, request: &Request, keys: &ByRole) -> Result<Certificates> {
         }
     }
     let hosts = Host::with_loopback(&hosts);
+    let (common_names, host_names) = peers.allowed_names();
+    let mut rules = vec![("peer-cert-allowed-cn", common_names), ("peer-cert-allowed-hostname", host_names)];
+    if let Some(clients) = &tls.clients {
+        rules.push(("client-cert-auth", clients.names_users().to_string()));
+        rules.push(("client-cert-allowed-hostname", clients.allowed_names().1));
+    }
     Ok(Certificates {
         own: ByRole {
             peer: peers.sign(&keys.peer, Role::Peer, &request.name, &hosts)?,
@@ -130,6 +137,6 @@ fn sign(tls: &Sides, request: &Request, keys: &ByRole) -> Result<Certificates> {
         },
         members_ca: peers.authorities_pem(),
         clients_ca: tls.clients.as_ref().map(|clients| clients.authorities_pem()).unwrap_or_default(),
-        names_users: tls.clients.as_ref().is_some_and(|clients| clients.names_users()),
+        rules: rules.into_iter().map(|(flag, value)| (flag.to_owned(), value)).collect(),
     })
 }

@@ -6,16 +6,17 @@ use super::json;
 use super::paths::Rpc;
 use crate::api::grpc::limits::SHARED_TASK_BYTES_MAX;
 use crate::api::listen::{Http2, Remote};
-use crate::config::limits::{GATEWAY_ANSWER_BYTES_MAX, SEND_BUFFER_BYTES};
+use crate::config::limits::{GATEWAY_ANSWER_BYTES_MAX, GATEWAY_TRANSLATIONS_MAX, SEND_BUFFER_BYTES};
 use bytes::{Buf, BufMut, Bytes};
 use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream, StreamExt, TryStreamExt};
 use http::HeaderMap;
 use http::uri::PathAndQuery;
 use hyper_util::rt::TokioIo;
+use prost_reflect::MessageDescriptor;
 use std::future::ready;
 use std::io;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 use tonic::client::Grpc;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
@@ -43,10 +44,9 @@ impl Call {
             false => texts.chain(stream::iter([Ok(Bytes::new())])).take(1).boxed(),
         };
         let (failed, failure) = mpsc::channel(1);
-        let requests = texts.scan(failed, move |failed, text| {
-            let request = text.and_then(|text| json::to_protobuf(input.clone(), &text));
-            ready(request.map_err(|status| failed.try_send(status)).ok())
-        });
+        let requests = texts.and_then(move |text| translate(json::to_protobuf, input.clone(), text));
+        let requests =
+            requests.scan(failed, |failed, request| ready(request.map_err(|status| failed.try_send(status)).ok()));
         let answers = stream::once(self.exchange(requests.boxed())).try_flatten().boxed();
         let answers = stream::try_unfold((answers, failure, output), async |(mut answers, mut failure, output)| {
             let answer = tokio::select! {
@@ -56,11 +56,7 @@ impl Call {
             };
             // A malformed request ends the requests, and its error explains more than the server's answer to that.
             let Some(message) = failure.try_recv().map_or(answer, Err)? else { return Ok(None) };
-            let (is_small, kind) = (message.len() <= SHARED_TASK_BYTES_MAX, output.clone());
-            let translate = move || json::from_protobuf(kind, message);
-            let text =
-                if is_small { translate() } else { tokio::task::spawn_blocking(translate).await.map_err(broken)? };
-            Ok(Some((text?, (answers, failure, output))))
+            Ok(Some((translate(json::from_protobuf, output.clone(), message).await?, (answers, failure, output))))
         });
         answers.boxed()
     }
@@ -82,6 +78,20 @@ impl Call {
         let answers = grpc.streaming(request, PathAndQuery::from_static(self.rpc.path), Encoded).await?.into_inner();
         Ok(answers.scan(server, |_, answer| ready(Some(answer))).boxed())
     }
+}
+
+/// Translates a message. A large one takes long, and many times its size in memory: it waits for a thread of its own.
+async fn translate<T: Send + 'static>(
+    how: fn(MessageDescriptor, Bytes) -> Result<T, Status>,
+    kind: MessageDescriptor,
+    message: Bytes,
+) -> Result<T, Status> {
+    static THREADS: Semaphore = Semaphore::const_new(GATEWAY_TRANSLATIONS_MAX);
+    if message.len() <= SHARED_TASK_BYTES_MAX {
+        return how(kind, message);
+    }
+    let permit = THREADS.acquire().await.map_err(broken)?;
+    tokio::task::spawn_blocking(move || (how(kind, message), permit).0).await.map_err(broken)?
 }
 
 async fn channel(pipe: tokio::io::DuplexStream) -> Result<Channel, Status> {

@@ -8,9 +8,9 @@ use serde_json::json;
 use tonic::{Code, Status};
 
 /// Translates a request to protobuf. An empty text is an empty message, and unknown fields are ignored.
-pub(super) fn to_protobuf(kind: MessageDescriptor, text: &[u8]) -> Result<Bytes, Status> {
+pub(super) fn to_protobuf(kind: MessageDescriptor, text: Bytes) -> Result<Bytes, Status> {
     // Editors on Windows begin a file with a byte order mark.
-    let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text).trim_ascii();
+    let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&text).trim_ascii();
     if text.is_empty() {
         return Ok(Bytes::new());
     }

@@ -8,17 +8,6 @@ use tokio::task::JoinHandle;
 /// Far more than anything here takes.
 const LONG: Duration = Duration::from_secs(60);
 
-pub(crate) struct Each<F>(pub(crate) F);
-
-impl<F> Streams for Each<F>
-where
-    F: FnMut(Request<RecvStream>, SendResponse<Bytes>) -> Option<BoxFuture<'static, ()>> + Send + 'static,
-{
-    fn open(&mut self, request: Request<RecvStream>, respond: SendResponse<Bytes>) -> Option<BoxFuture<'static, ()>> {
-        (self.0)(request, respond)
-    }
-}
-
 pub(crate) struct Served {
     pub(crate) stop: watch::Sender<bool>,
     pub(crate) ended: JoinHandle<Result<(), Error>>,
@@ -40,5 +29,5 @@ where
 {
     let (stop, shutdown) = watch::channel(false);
     let limits = Limits { max_concurrent_streams: 2_000, keepalive: Keepalive { interval, timeout } };
-    Served { stop, ended: tokio::spawn(serve(io, Each(each), limits, shutdown)) }
+    Served { stop, ended: tokio::spawn(serve(io, each, limits, shutdown)) }
 }
