@@ -1,7 +1,7 @@
 //! Failpoints: named places at which a test makes this process end, wait, or meet an error that it cannot cause otherwise.
 //!
-//! They are compiled with the feature `failpoints` alone; without it `failpoint!` is nothing, and no name of a place is
-//! in the program. The core has none: what it decides is carried out here, so here is where it can go wrong.
+//! They are compiled with the feature `failpoints` alone; without it `failpoint!` expands to nothing, and no name of a
+//! place is in the program. The core has none: the server carries out its effects, so failures happen here.
 //! `docs/failpoints.md` has the table of places.
 
 #[cfg(feature = "failpoints")]
@@ -39,19 +39,19 @@ macro_rules! failpoint {
 
 pub(crate) use failpoint;
 
-/// Adds the control of failpoints to what a listener serves, if only this machine reaches that.
+/// Adds the failpoint routes to a listener's router, if the listener is local.
 #[cfg(feature = "failpoints")]
 pub(crate) fn beside(router: axum::Router, address: &str) -> axum::Router {
     if control::is_near(address) { router.merge(control::routes()) } else { router }
 }
 
-/// There is nothing to control.
+/// Without the feature, adds no routes.
 #[cfg(not(feature = "failpoints"))]
 pub(crate) fn beside(router: axum::Router, _address: &str) -> axum::Router {
     router
 }
 
-/// There is nowhere to be.
+/// Without the feature, no failpoint is ever hit.
 #[cfg(not(feature = "failpoints"))]
 pub(crate) fn is_hit() -> bool {
     false

@@ -1,4 +1,4 @@
-//! The server's bounds, each with what happens there; the core's are in `mechi_core::limits`.
+//! The server's bounds and the behaviour at each; the core's are in `mechi_core::limits`.
 
 use std::time::Duration;
 
@@ -18,8 +18,8 @@ pub const CERTIFICATE_DAYS_MAX: u32 = 36_500;
 /// Characters of a common name in a certificate, by X.520; a longer name is refused.
 pub const CERTIFICATE_NAME_CHARS_MAX: usize = 64;
 
-/// File descriptors that no client gets, as long as that is at most a half of all: they are for connections of other
-/// members and to them, for metrics, data files and log files.
+/// File descriptors that are withheld from clients, up to half of all: they are for connections of other members and to
+/// them, for metrics, data files and log files.
 pub const RESERVED_FDS: u64 = 1_024;
 
 /// The least limit of file descriptors with which a member is known to work well; below it there is a warning.
@@ -53,14 +53,14 @@ pub const INDEX_RECORD_BYTES: u64 = 150;
 /// Estimated bytes that one key costs while a sorted or filtered range is arranged.
 pub const ITEM_BYTES: u64 = 128;
 
-/// Pages of lists whose rest is remembered; beyond, the oldest is forgotten and its next page counts anew.
+/// Pages of lists whose remaining count is cached; beyond, the oldest is dropped and its next page counts again.
 pub const PAGES_MAX: usize = 4_096;
 
-/// Questions that wait for the keeper of the store; more callers wait to put theirs.
+/// Requests in the keeper's queue; further callers wait.
 pub const KEEPER_ASKS_MAX: usize = 64;
 
-/// How long the keeper may hold the state's lock against all others at once; a slice that took longer is followed by a
-/// smaller one.
+/// How long the keeper may hold the state's write lock at a time; a slice that took longer is followed by a smaller
+/// one.
 pub const KEEPER_LOCK_TIME: Duration = Duration::from_micros(500);
 
 /// Keys of its smallest slice, however long that takes.
@@ -89,11 +89,11 @@ pub const STORE_WALK_BYTES: usize = 64 << 10;
 /// Records that are loaded from the working store at once; the time limit of a read holds for these.
 pub const STORE_LOAD_RECORDS: usize = 64;
 
-/// How soon after its start a process ends that has lost its working store; later it starts itself again.
+/// A process that loses its working store within this time of its start exits; after it, the process restarts itself.
 pub const STORE_LOST_SOON: Duration = Duration::from_secs(10);
 
-/// Other members that one member knows, former ones that it has not heard the end of included. Beyond, callers that are not on
-/// its list of members are refused.
+/// Other members that one member knows, including those whose removal it has not learned of. Beyond, callers that are
+/// not on its list of members are refused.
 pub const PEERS_KNOWN_MAX: usize = 2 * mechi_core::limits::MEMBERS_MAX;
 
 /// How long a peer may take to accept a connection when a member without data asks whether it is known; then it counts
@@ -104,25 +104,25 @@ pub const KNOWN_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// nothing.
 pub const KNOWN_ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Bytes of such an answer that are read; a longer one is cut, and is then no list.
+/// Bytes of such an answer that are read; a longer one is truncated and fails to parse.
 pub const KNOWN_ANSWER_BYTES_MAX: u64 = 1 << 20;
 
 /// If a member differs from the majority again within this time, it stops instead of restoring its state once more.
 pub const DIVERGED_AGAIN_TIME: Duration = Duration::from_secs(3600);
 
-/// Bytes of a local cluster's plan; a longer file is cut, and is then no plan.
+/// Bytes of a local cluster's plan; a longer file is truncated and fails to parse.
 pub const LOCAL_PLAN_BYTES_MAX: u64 = 64 << 10;
 
-/// Bytes of a local member's answer over HTTP that are read; what is looked for comes before.
+/// Bytes of a local member's answer over HTTP that are read; the needed part is within them.
 pub const LOCAL_ANSWER_BYTES_MAX: u64 = 1 << 20;
 
-/// Time before a local cluster's member that ended is started again; doubled with each end before it served.
+/// The delay before an exited member of a local cluster is restarted; it doubles with each exit before serving.
 pub const LOCAL_BACKOFF_MIN: Duration = Duration::from_secs(1);
 
 /// The longest such time.
 pub const LOCAL_BACKOFF_MAX: Duration = Duration::from_secs(30);
 
-/// Ends in a row without having served after which a local cluster gives up.
+/// Consecutive exits of a member before serving, after which a local cluster gives up.
 pub const LOCAL_FAILURES_MAX: u32 = 5;
 
 /// How long the members of a local cluster may take to stop; then they are killed.
@@ -131,13 +131,13 @@ pub const LOCAL_STOP_MAX: Duration = Duration::from_secs(10);
 /// Bytes of a file with certificates, a key or revocations; a larger one is refused.
 pub const TLS_FILE_BYTES_MAX: u64 = 8 << 20;
 
-/// Time between two looks at the TLS files. A changed file is read when it is the same at two looks.
+/// Time between two polls of the TLS files. A changed file is loaded once two polls find the same contents.
 pub const TLS_LOOK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long certificates of a CA are accepted after it was taken out of its file; a restart ends it at once.
 pub const FORMER_CA_TIME: Duration = Duration::from_secs(600);
 
-/// Time before a certificate expires from which on the log warns of it, and a generated one is replaced.
+/// This long before a certificate expires, the member begins to warn, and replaces it if it was generated.
 pub const CERTIFICATE_WARNING: Duration = Duration::from_secs(30 * 86_400);
 
 /// Time between two such warnings.
@@ -146,17 +146,18 @@ pub const CERTIFICATE_WARNING_PAUSE: Duration = Duration::from_secs(86_400);
 /// Host names of a member's certificate that are looked up; the rest does not count.
 pub const CERTIFICATE_HOSTS_MAX: usize = 64;
 
-/// Messages that wait on one connection to another member; beyond, the oldest append goes, since raft sends it again.
+/// Messages that wait on one connection to another member; beyond, the oldest append is dropped, since raft sends it
+/// again.
 pub const PEER_QUEUE_MESSAGES_MAX: usize = 4_096;
 
-/// Bytes that wait on the connection for heartbeats, votes and reads to one member; beyond, the oldest goes.
+/// Bytes that wait on the connection for heartbeats, votes and reads to one member; beyond, the oldest is dropped.
 pub const PEER_URGENT_BYTES_MAX: usize = 4 << 20;
 
-/// Bytes that wait on the connection for entries and batches to one member; beyond, the oldest append goes, and a batch
-/// is not taken, since its author sends it again. One message always fits.
+/// Bytes that wait on the connection for entries and batches to one member; beyond, the oldest append is dropped, and a
+/// batch is refused, since its author sends it again. One message always fits.
 pub const PEER_BULK_BYTES_MAX: usize = 64 << 20;
 
-/// What a message between members may have beyond its entries; a larger one is refused before it is decoded.
+/// Bytes that a message between members may have beyond its entries; a larger one is refused before it is decoded.
 pub const PEER_OVERHEAD_BYTES: usize = 64 << 10;
 
 /// How long another member may take to accept a connection and to answer the handshake; then another URL is tried.
@@ -168,7 +169,7 @@ pub const PEER_DIAL_PAUSE_MIN: Duration = Duration::from_millis(20);
 /// The longest pause before a member is dialled again.
 pub const PEER_DIAL_PAUSE_MAX: Duration = Duration::from_millis(320);
 
-/// A connection that stood for this long is dialled again at once when it breaks; a shorter one after a pause, so that
+/// A connection that was up for this long is dialled again at once when it breaks; a shorter one after a pause, so that
 /// a member that breaks every connection is not dialled without end.
 pub const PEER_STEADY: Duration = Duration::from_secs(1);
 
@@ -181,30 +182,31 @@ pub const PEER_PROBE_INTERVAL: Duration = Duration::from_secs(4);
 /// How long what is queued may take to leave when the member stops.
 pub const PEER_STOP_GRACE: Duration = Duration::from_millis(200);
 
-/// How often the same trouble with other members is logged at most.
+/// The minimum time between two log lines about the same peer error.
 pub const PEER_LOG_PAUSE: Duration = Duration::from_secs(60);
 
-/// Texts that are known to have been logged lately, since one trouble shows itself in a few forms that alternate; beyond,
-/// the oldest is forgotten and may be logged again.
+/// Recently logged error texts that are remembered, since one fault can alternate between several texts; beyond, the
+/// oldest is forgotten and may be logged again.
 pub const PEER_LOG_TEXTS_MAX: usize = 4;
 
 /// Offers of snapshots to one member that wait for the one before; beyond, they fail at once.
 pub const PEER_OFFERS_MAX: usize = 4;
 
-/// How long a member that was offered a snapshot may be silent; then the offer has failed, and its files may go.
+/// How long a member that was offered a snapshot may be silent; then the offer has failed, and its files may be
+/// removed.
 pub const PEER_SNAPSHOT_SILENCE: Duration = Duration::from_secs(30);
 
 /// Files of snapshots that this member sends at once; more wait at the members that fetch them.
 pub const PEER_FETCHES_MAX: usize = 4;
 
-/// Calls that one connection of another member may have open; more wait. `--max-concurrent-streams` speaks of clients: with
-/// a small one a talk that never ends would keep every other call from its connection.
+/// Calls that one connection of another member may have open; more wait. `--max-concurrent-streams` applies only to
+/// clients: with a small value, the long-lived message stream would block all other calls on its connection.
 pub const PEER_STREAMS_MAX: u32 = 1_024;
 
 /// Bytes of one part of a snapshot's file.
 pub const PEER_PART_BYTES: usize = 256 << 10;
 
-/// Snapshots whose files are kept for other members at once; beyond, the one that was asked for longest ago may go.
+/// Snapshots whose files are kept for other members at once; beyond, the least recently requested one is unpinned.
 pub const PEER_PINS_MAX: usize = 4;
 
 /// Bytes of a snapshot's manifest; a larger one is not fetched.
@@ -241,5 +243,5 @@ pub const IDLE_HUB_REVISIONS_MAX: i64 = 256;
 /// Bytes of the memory budget for each thread that decodes a snapshot at a start; a smaller budget gets fewer threads.
 pub const PRELOAD_THREAD_BYTES: u64 = 128 << 20;
 
-/// The memory limit from which on freed pages are kept for a moment; below it the system gets them back at once.
+/// The memory limit at and above which freed pages are kept for a moment; below it the system gets them back at once.
 pub const KEEPS_PAGES_BYTES_MIN: u64 = 1 << 30;

@@ -73,7 +73,7 @@ pub struct Metrics {
     pub events_sent: AtomicU64,
 }
 
-/// The way to the hub's thread; cheap to clone.
+/// A handle to the hub's thread; cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Watches(Arc<Shared>);
 
@@ -160,7 +160,7 @@ impl Requests {
         self.ask(Asked::Request(request)).await
     }
 
-    /// Names the user that asks for the later watches.
+    /// Sets the user for the stream's later watches.
     ///
     /// - Errors: [`Stopped`].
     pub async fn identify(&self, caller: Caller) -> Result<(), Stopped> {

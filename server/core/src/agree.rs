@@ -14,12 +14,12 @@ pub(crate) enum Verdict {
     /// A majority of the voters agrees on another digest, so this member's state is wrong. A joint configuration needs
     /// both majorities.
     Diverged {
-        /// Where.
+        /// The index of the compared digests.
         index: Index,
     },
     /// The voters' digests differ, and no majority can agree: it is unknown which member is wrong.
     Split {
-        /// Where.
+        /// The index of the compared digests.
         index: Index,
     },
 }
@@ -104,8 +104,8 @@ impl Agreement {
         Some(verdict)
     }
 
-    /// Whether voters have differed for so long that the verdict must not wait for a silent one: that may be away for
-    /// days, and one of the others has a wrong state.
+    /// Whether voters have differed for so long that the verdict must not wait for an unreachable voter: it may be down
+    /// for days, and one of the others has a wrong state.
     fn waited_long(&mut self, index: Index) -> bool {
         let since = *self.suspect.get_or_insert(index);
         index >= since + DIGESTS_KEPT_MAX as u64 * DIGEST_EVERY

@@ -166,7 +166,7 @@ pub fn check_range(range: &pb::RangeRequest) -> Result<(), Error> {
     Ok(())
 }
 
-/// Checks a put: its key, and that it has no value or lease that it also tells to ignore.
+/// Checks a put: its key, and that it sets no value with `ignore_value` and no lease with `ignore_lease`.
 pub fn check_put(put: &pb::PutRequest) -> Result<(), Error> {
     if put.key.is_empty() {
         return Err(Error::EmptyKey);
@@ -258,7 +258,7 @@ pub fn is_serializable(txn: &pb::TxnRequest) -> bool {
 
 /// Bytes that a request counts against the quota at most; 0 if it cannot grow the store.
 ///
-/// - Source: etcd `storage/quota.go`: a put costs its key and value and [`PUT_OVERHEAD_BYTES`], a txn its dearer
+/// - Source: etcd `storage/quota.go`: a put costs its key and value and [`PUT_OVERHEAD_BYTES`], a txn its costlier
 ///   branch, a lease [`LEASE_BYTES`].
 pub fn quota_cost(request: &Request) -> u64 {
     match request {

@@ -39,12 +39,12 @@ pub enum Step {
     Remove(MemberId),
 }
 
-/// Who shall vote and who shall learn, as the cluster's list of members says.
+/// The desired voters and learners, according to the cluster's member list.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Roster {
-    /// The members that shall vote.
+    /// The desired voters.
     pub voters: BTreeSet<MemberId>,
-    /// The members that shall only learn.
+    /// The desired learners.
     pub learners: BTreeSet<MemberId>,
 }
 
@@ -191,7 +191,7 @@ impl Configuration {
                 }
                 Step::Learn(_) => {
                     after.voters.remove(&member);
-                    // A voter stays an old one until the joint configuration ends.
+                    // A demoted voter stays in `outgoing` until the joint configuration ends.
                     let waits = votes && steps.len() > 1;
                     let learners = if waits { &mut after.learners_next } else { &mut after.learners };
                     learners.insert(member);
@@ -225,7 +225,7 @@ impl Configuration {
 
     /// Decodes the stored form.
     ///
-    /// - Errors: [`Fatal::Bug`] if it is malformed: its checksum was right.
+    /// - Errors: [`Fatal::Bug`] if it is malformed, since the checksum rules out corruption.
     pub fn from_meta(meta: &mechipb::ConfState) -> Result<Self, Fatal> {
         let set = |ids: &[u64]| ids.iter().copied().map(MemberId).collect();
         let conf = Self {

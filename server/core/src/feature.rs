@@ -1,8 +1,8 @@
-//! The feature level: how far the commands and formats reach that every member of the cluster understands.
+//! The feature level: the set of commands and formats that every member of the cluster understands, as a number.
 //!
-//! Each member tells the others the level that it supports; one that tells none supports 0, as versions before there were
-//! levels. Once all support more, the leader raises the level through the log. Until then new commands are refused, and the
-//! members can still be downgraded. From then on, entries and snapshots have formats that older versions refuse.
+//! Each member tells the others the level that it supports; a member that sends none supports level 0. Once all support
+//! more, the leader raises the level through the log. Until then new commands are refused, and the members can still be
+//! downgraded. From then on, entries and snapshots have formats that older versions refuse.
 
 use mechi_proto::mechipb::command::Request;
 

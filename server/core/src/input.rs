@@ -103,7 +103,7 @@ pub enum Input {
     },
     /// The entries applied so far have changed the list of members.
     Members(Roster),
-    /// A client asks how far a member is; only a leader knows.
+    /// A client asks for a member's replication progress; only a leader knows it.
     Reached {
         /// The question.
         token: Token,

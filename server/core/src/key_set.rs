@@ -91,7 +91,7 @@ impl KeySet {
         })
     }
 
-    /// Whether the set has every key of a sorted collection, whose first key at or above another one `next` finds. The
+    /// Whether the set has every key of a sorted collection; `next` returns its first key at or above the argument. The
     /// cost depends on the number of intervals, not on that of keys.
     pub fn covers_all<'a>(&'a self, next: impl Fn(&'a [u8]) -> Option<&'a Bytes>) -> bool {
         let mut from: &[u8] = b"";
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_that_touch_cover_what_spans_them() {
+    fn adjacent_ranges_cover_a_range_that_spans_them() {
         let set = set(&[(b"a", b"b"), (b"b", b""), (b"b\0", b"c"), (b"x", b"\0")]);
         assert!(set.covers(&range(b"a", b"c")) && set.covers(&range(b"xy", b"\0")));
         assert!(!set.covers(&range(b"a", b"c\0")) && !set.covers(&range(b"a", b"\0")));

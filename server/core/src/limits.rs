@@ -177,7 +177,7 @@ pub const REMOVALS_MAX: usize = 1 << 20;
 /// Bytes of records in one snapshot chunk, before compression; the record that crosses it still belongs to it.
 pub const SNAPSHOT_CHUNK_BYTES: usize = 4 << 20;
 
-/// Bytes that LZ4 may make of one: a length goes on by a byte of 255.
+/// LZ4's maximum decompression ratio: each length byte adds at most 255 bytes.
 pub const LZ4_RATIO_MAX: usize = 255;
 
 /// A snapshot is made when the log since the last one exceeds this part of the live bytes (1/n).
@@ -189,8 +189,8 @@ pub const SNAPSHOT_LOG_BYTES_MIN: u64 = 64 << 20;
 /// Bytes of snapshots and log up to which the older snapshot is always kept.
 pub const SNAPSHOT_OLDER_BYTES: u64 = SNAPSHOT_LOG_BYTES_MIN * 5 / 2;
 
-/// Halves of the live data that snapshots and log may take on disk; beyond, the older snapshot is removed. The rest
-/// below four times the live data is for the log that grows while a snapshot is built.
+/// The disk space that snapshots and log may take, in halves of the live bytes; beyond, the older snapshot is removed.
+/// The rest below four times the live data is for the log that grows while a snapshot is built.
 pub const SNAPSHOT_DISK_HALVES: u64 = 7;
 
 /// Bytes of records in one batch of the log; what is appended beyond it goes into the next batch.
@@ -208,11 +208,11 @@ pub const WAL_RESERVE_SEGMENTS: usize = 2;
 /// Trimmed log segments kept beyond the reserve to be written again; more are removed.
 pub const WAL_RECYCLED_SEGMENTS: usize = 1;
 
-/// Log segments' worth of disk that stands beside snapshots and log: the reserve, a recycled one, and the ballast,
+/// The disk space used in addition to snapshots and log, in segments: the reserve, a recycled one, and the ballast,
 /// which is as large as two.
 pub const WAL_STANDING_SEGMENTS: u64 = (WAL_RESERVE_SEGMENTS + WAL_RECYCLED_SEGMENTS) as u64 + 2;
 
-/// Bytes of log between two notes of where which index is; `Wal::bytes_since` is exact to this.
+/// Bytes of log between two samples of an index's byte position; `Wal::bytes_since` is exact to this.
 pub const WAL_NOTE_BYTES: u64 = 64 << 10;
 
 /// Milliseconds between two ticks above which the process is assumed to have stood still.
@@ -225,10 +225,10 @@ pub const LEASE_PAUSE_GRACE_MS: u64 = 1_000;
 /// Milliseconds after which a lease's end is proposed again when its proposal was refused.
 pub const LEASE_EXPIRE_RETRY_MS: u64 = 1_000;
 
-/// Entries that the replay at open applies between two looks at the memory that values take.
+/// Entries that the replay at open applies between two checks of the memory that values take.
 pub const REPLAY_ENTRIES_PER_LOOK: usize = 256;
 
-/// The replay also looks at it after this part (1/n) of the budget has been applied.
+/// The replay also checks memory after this part (1/n) of the budget has been applied.
 pub const REPLAY_LOOKS_PER_BUDGET: u64 = 8;
 
 /// Pending operations of the simulated disk up to which all subsets of lost and applied ones are made.
@@ -237,8 +237,8 @@ pub const EXHAUSTIVE_PENDING_MAX: usize = 12;
 /// Entries between two digests that members compare.
 pub const DIGEST_EVERY: u64 = 1_024;
 
-/// Digests of each member that are kept for comparing; beyond, the oldest leave. Voters that differ this long without
-/// a majority are taken not to find one.
+/// Digests of each member that are kept for comparing; beyond, the oldest leave. Voters that differ for this many
+/// digests without a majority count as split.
 pub const DIGESTS_KEPT_MAX: usize = 64;
 
 /// Bytes of waiting commands above which a leader no longer waits for its own fsync before it makes the next entry: to
@@ -249,7 +249,7 @@ pub const GATHER_BYTES_MAX: usize = 256 << 10;
 /// share larger batches. Well below `DEDUPE_WINDOW_MAX`, so that no gap that may still be filled ever closes.
 pub const OPEN_BATCHES_MAX: usize = 512;
 
-/// Bytes of batches on their way to the leader; beyond, commands wait. One batch is always on its way.
+/// Bytes of batches on their way to the leader; beyond, commands wait. One batch may always be sent.
 pub const FORWARD_BYTES_MAX: usize = 32 << 20;
 
 /// Milliseconds after which a batch that is not known to be committed is sent to the same leader again.

@@ -198,7 +198,7 @@ pub enum Fatal {
         /// The last entry in its log.
         last: Index,
     },
-    /// The other members have agreed on what this version does not know.
+    /// The cluster's feature level is higher than this version supports.
     #[error(
         "the cluster has feature level {needed}, and this version of mechi supports {}: start a newer version",
         crate::feature::LEVEL

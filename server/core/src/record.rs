@@ -70,7 +70,7 @@ impl Record {
 
     /// The key, found without decoding the rest.
     pub fn key(&self) -> &[u8] {
-        // Searches call this for each comparison, and most keys have a length of one byte.
+        // Searches call this for each comparison, and most keys have a one-byte length prefix.
         if let [0x0a, len @ 0..0x80, rest @ ..] = &self.0[..] {
             return rest.get(..usize::from(*len)).unwrap_or_default();
         }

@@ -163,8 +163,8 @@ fn forget_history(entries: &mut Vec<Entry>, base: (Index, Term)) -> (Index, Term
         bytes <= LOG_MEMORY_BYTES_MAX
     };
     let kept = entries[..behind].iter().rev().take_while(fits).count();
-    // Raft must know the term of the entry before the first. The log does not have that one, so its first entry is dropped to
-    // serve as it.
+    // Raft must know the term of the entry before the first. The log lacks that entry, so its own first entry is
+    // dropped and takes that role.
     let begins = entries[0].index == 1 && kept == behind;
     let dropped = if begins { 0 } else { (behind - kept).max(1) };
     let before = entries.drain(..dropped).next_back().map(|entry| (entry.index, entry.term));

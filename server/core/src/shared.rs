@@ -25,7 +25,7 @@ pub(crate) const HEADER_BYTES: usize = size_of::<Header>();
 /// Shared bytes; cloning counts, and the last owner frees.
 ///
 /// - Invariant: the pointer is to a [`Header`] with `len` bytes behind it, in one allocation of [`layout`], alive as
-///   long as `owners` is above zero; nobody writes to those bytes after [`Shared::new`].
+///   long as `owners` is above zero; those bytes are never written after [`Shared::new`].
 pub(crate) struct Shared(NonNull<Header>);
 
 // SAFETY: the bytes are never written while shared, and the count of owners is atomic.

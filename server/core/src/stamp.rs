@@ -1,4 +1,4 @@
-//! Who changed a key, and when: kept with each retained version, for audits. No result depends on it.
+//! The author and time of a change: kept with each retained version, for audits. No result depends on it.
 
 use crate::limits::AUTHOR_BYTES_MAX;
 use std::collections::BTreeMap;
@@ -49,7 +49,7 @@ pub struct Authors {
 }
 
 impl Authors {
-    /// The number of a name, which is new if need be; 0 for no name, and for new ones beyond the bound.
+    /// Returns a name's number, and assigns one if needed; 0 for no name, and for new ones beyond the bound.
     pub fn number(&mut self, name: &str) -> u32 {
         if name.is_empty() {
             return 0;

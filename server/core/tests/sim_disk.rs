@@ -1,4 +1,4 @@
-//! The simulated disk keeps exactly what the contract of `Disk` promises, and no more: a proof is worth what it is.
+//! The simulated disk must keep exactly what `Disk` promises and no more, since the crash tests rely on it.
 
 use mechi_core::disk::images::{self, Numbers};
 use mechi_core::disk::sim::{Fate, Fault, Pending, SimDisk};
@@ -53,7 +53,7 @@ fn sectors_of_one_write_survive_alone() {
 }
 
 #[test]
-fn a_later_write_may_survive_an_earlier_one() {
+fn a_later_write_may_survive_while_an_earlier_one_is_lost() {
     let disk = SimDisk::new();
     disk::write_atomic(&disk, "f", &[0; 1024]).unwrap();
     let file = disk.open("f").unwrap();
@@ -88,7 +88,7 @@ fn an_atomic_write_is_old_or_new_in_every_image() {
 }
 
 #[test]
-fn a_failed_sync_forgets_the_pages_whatever_the_next_one_says() {
+fn a_failed_sync_loses_its_pages_even_if_the_next_sync_succeeds() {
     for (fault, read_back) in [(Fault::SyncKeepsPages, &b"new"[..]), (Fault::SyncDropsPages, b"old")] {
         let disk = SimDisk::new();
         disk::write_atomic(&disk, "f", b"old").unwrap();
@@ -137,7 +137,7 @@ fn a_lock_is_held_once_and_not_after_a_power_cut() {
 }
 
 #[test]
-fn the_next_sync_fails_once_whatever_it_is_of() {
+fn an_injected_sync_fault_fires_once_on_a_file_or_directory() {
     let disk = SimDisk::new();
     disk::write_atomic(&disk, "f", b"first").unwrap();
     let file = disk.open("f").unwrap();
@@ -158,7 +158,7 @@ fn the_next_sync_fails_once_whatever_it_is_of() {
 }
 
 #[test]
-fn what_a_sector_held_before_is_kept_on_request() {
+fn overwritten_sectors_are_kept_on_request() {
     let disk = SimDisk::new();
     disk.keep_overwritten();
     let file = disk.create("f").unwrap();
@@ -177,7 +177,7 @@ fn what_a_sector_held_before_is_kept_on_request() {
 }
 
 #[test]
-fn a_removed_file_takes_no_part_in_a_power_cut_once_that_is_durable() {
+fn a_durably_removed_file_takes_no_part_in_a_power_cut() {
     let disk = SimDisk::new();
     disk::write_atomic(&disk, "f", &[1; 512]).unwrap();
     disk.unlink("f").unwrap();

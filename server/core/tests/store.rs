@@ -1,4 +1,4 @@
-//! The working store and the snapshots under process crashes: whatever batch was the last one, the log completes it.
+//! The working store and the snapshots under process crashes: after any batch, replaying the log restores the state.
 
 #![allow(clippy::unwrap_used)] // A failed call is a failed test.
 
@@ -23,7 +23,7 @@ use mechi_proto::mechipb::{self, command::Request};
 use proptest::prelude::*;
 use std::cell::RefCell;
 
-/// A store that keeps what it was after each batch: every one of them is what a process crash may leave.
+/// A store that saves a copy of itself after each batch: a process crash may leave any of them.
 #[derive(Default)]
 struct Recorder {
     store: MemStore,
@@ -181,7 +181,7 @@ impl Member {
 
     /// Flushes, sweeps and removes until nothing is left to do.
     fn clean_up(&mut self) {
-        // A change behind the last compaction, so that there is a flush under which what it freed may go.
+        // Write after the last compaction, so that a flush follows and the compacted records can be removed.
         self.step(&Step::Put(0, 1));
         while self.open.is_some() {
             self.flush_slice();
@@ -258,8 +258,8 @@ fn shown(state: &State, store: &impl Store) -> Vec<String> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(160))]
 
-    /// Every batch may be the last one before a crash: what it is applied up to is in the store with the data, or not
-    /// at all (etcd 13766).
+    /// Every batch may be the last one before a crash: the applied index and its data must reach the store atomically
+    /// (etcd 13766).
     #[test]
     fn reg_13766_atomic_applied_index(steps in prop::collection::vec(step(), 1..70), resident in 0u64..4_000) {
         let mut member = Member::new();
@@ -380,8 +380,8 @@ fn reg_14685_defrag_crash() {
 
 #[test]
 fn a_removal_before_its_applied_record_would_lose_a_version() {
-    // The rule that the order of batches stands for, shown by breaking it: key-01 has versions at 2 and 3, the store
-    // knows of revision 2 only, and 2 is compacted by 3.
+    // Shows why the order of batches matters, by breaking it: key-01 has versions at 2 and 3, the store knows of
+    // revision 2 only, and 2 is compacted by 3.
     let mut member = Member::new();
     member.step(&Step::Put(1, 10));
     member.flush();
@@ -404,9 +404,8 @@ fn a_removal_before_its_applied_record_would_lose_a_version() {
 }
 
 #[test]
-fn what_leaves_the_store_while_a_flush_goes_on_is_not_counted_as_held() {
-    // Three members under compaction met it: the flush wrote the tally of its beginning, and the next snapshot took the
-    // store for damaged.
+fn records_removed_during_a_flush_are_not_in_its_tally() {
+    // If the flush wrote the tally from its start, the next snapshot would report the store as damaged.
     let mut member = Member::new();
     for step in [Step::Put(1, 10), Step::Put(1, 20), Step::Put(2, 10), Step::Compact(100), Step::Flush] {
         member.step(&step);

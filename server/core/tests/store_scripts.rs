@@ -24,12 +24,12 @@ use std::cell::RefCell;
 use std::error::Error;
 use std::fmt::Write as _;
 
-/// A store that tells of every batch.
+/// A store that reports every batch.
 #[derive(Default)]
 struct Told {
     store: MemStore,
     batches: RefCell<String>,
-    /// Batches that still arrive; the process dies at the next one.
+    /// The number of batches that still succeed; the process dies at the next one.
     left: RefCell<Option<usize>>,
 }
 
@@ -85,7 +85,7 @@ impl Script {
         self.replay()
     }
 
-    /// Applies what the log holds and the state does not.
+    /// Applies the log entries that the state lacks.
     fn replay(&mut self) -> Result<(), Fatal> {
         let nobody = AnswerTo { member: 0, boot: 0 };
         for entry in self.entries.iter().skip(self.state.applied_index as usize) {
@@ -173,7 +173,7 @@ impl goldenscript::Runner for Script {
                     other => other?,
                 }
             }
-            // sweep: memory forgets what compaction has freed; says what waits for its removal from the store.
+            // sweep: removes compacted revisions from memory, and reports the removals that wait for the store.
             "sweep" => {
                 loop {
                     let sweep = self.state.mvcc.sweep(i64::MAX, 100);
@@ -208,9 +208,9 @@ impl goldenscript::Runner for Script {
                 self.store.store.commit(Batch { puts: vec![(key, value)], ..Batch::default() })?;
             }
             "show" => out = self.show()?,
-            // restart: the process ends, and the store brings back what it stands for.
+            // restart: ends the process, and restores the state from the store.
             "restart" => out = self.restart()?,
-            // replay: the log does the rest.
+            // replay: applies the rest of the log.
             "replay" => {
                 self.replay()?;
                 out = self.show()?;
@@ -234,7 +234,7 @@ impl goldenscript::Runner for Script {
             }
             "ls" => {
                 for name in self.disk.list("snap")? {
-                    // How compression and sums come out is not what the scripts are about.
+                    // The scripts must not depend on compressed sizes or checksums.
                     let short = name.split_once('-').map_or("", |(first, _)| first.trim_start_matches('0'));
                     let suffix = name.rsplit_once('.').map_or("", |(_, suffix)| suffix);
                     writeln!(out, "{suffix} {short}")?;

@@ -74,7 +74,7 @@ fn ask(server: SocketAddr, name: &str) -> Result<Vec<String>> {
     query.questions.push(Question::new(Name::new(name)?, TYPE::SRV.into(), CLASS::IN.into(), false));
     let sent = query.build_bytes_vec()?;
     let mut received = over_udp(server, &sent)?;
-    // A part of the list would found another cluster.
+    // Retry a truncated answer over TCP: a partial member list would bootstrap a different cluster.
     if simple_dns::header_buffer::has_flags(&received, PacketFlag::TRUNCATION)? {
         received = over_tcp(server, &sent)?;
     }

@@ -1,6 +1,6 @@
 //! etcd's log: requests that a killed etcd had acknowledged, and not yet written to its database.
 //!
-//! A file is a sequence of records, each behind 8 bytes (little-endian) with its length and what fills it up to a multiple
+//! A file is a sequence of records, each behind 8 bytes (little-endian) with its length and its padding to a multiple
 //! of 8; zeros follow the last one. Each record's CRC covers the data of all records before it, over all files.
 
 use crate::{Error, damaged};
@@ -15,10 +15,10 @@ const HARD_STATE: i64 = 3;
 /// The CRC so far; the first record of each file.
 const CRC: i64 = 4;
 
-/// The sizes in which disks write; a crash may leave whole ones out.
+/// The unit in which disks write; a crash may lose whole sectors.
 const SECTOR_BYTES: usize = 512;
 
-/// The mark in a length's highest byte that says how many bytes fill the record up.
+/// The flag in a length's highest byte that says that this byte holds the size of the padding.
 const IS_FILLED: u64 = 0x80;
 
 /// The end of a log.
@@ -127,7 +127,7 @@ impl Log {
     }
 }
 
-/// Bytes of a record, and of what fills it up.
+/// Bytes of a record, and of its padding.
 fn lengths(field: u64) -> (usize, usize) {
     let highest = field >> 56;
     let filled = if highest & IS_FILLED != 0 { highest & 7 } else { 0 };
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn the_entries_of_the_last_leader_count() {
+    fn entries_of_a_later_leader_replace_earlier_ones() {
         assert_eq!(sample().read(4).unwrap(), [(5, 1), (6, 2), (7, 2)]);
         assert_eq!(sample().read(6).unwrap(), [(7, 2)]);
         assert_eq!(sample().read(9).unwrap(), []);
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_file_is_told() {
+    fn a_missing_file_is_reported() {
         let folder = tempfile::tempdir().unwrap();
         for name in ["0000000000000001-0000000000000000.wal", "0000000000000003-0000000000000009.wal", "0.tmp"] {
             fs::write(folder.path().join(name), []).unwrap();

@@ -1,4 +1,4 @@
-//! The buckets of etcd's database, and the forms of their keys. Values are messages of `mechi_proto`, or said otherwise.
+//! The buckets of etcd's database, and the forms of their keys. Values are messages of `mechi_proto` unless noted.
 
 /// Every change, by its revision.
 pub const KEY: &[u8] = b"key";
@@ -102,7 +102,7 @@ mod tests {
         assert!(keys.is_sorted());
         assert_eq!(keys[1], b"\0\0\0\0\0\0\0\x02_\0\0\0\0\0\0\0\x01t");
         assert!(keys.iter().zip(all).all(|(key, revision)| Revision::decode(key) == Some(revision)));
-        // The last byte of a revision may be that of the mark.
+        // A revision's last byte may equal the tombstone mark.
         let ends_so = revision(2, i64::from(b't'), false);
         assert_eq!(Revision::decode(&ends_so.encode()), Some(ends_so));
         for key in [&b""[..], b"short", &keys[0][..16], &[0; 17], &[keys[1].clone(), vec![0]].concat()] {

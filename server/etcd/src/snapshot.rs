@@ -90,7 +90,7 @@ pub struct Status {
 
 /// Checks a whole snapshot, and says what it holds.
 ///
-/// - Errors: as of [`open`]; also for a damaged page, and for a change that is none.
+/// - Errors: those of [`open`]; also a damaged page or a malformed change.
 pub fn status(path: &Path) -> Result<Status, Error> {
     let (database, _) = open(path)?;
     let (mut hash, mut revision, mut version) = (0, 0, String::new());

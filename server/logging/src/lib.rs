@@ -38,7 +38,7 @@ struct Shared {
     queue: Mutex<Queue>,
     /// Wakes the thread.
     arrived: Condvar,
-    /// Wakes those that wait in [`Writer::flush`].
+    /// Wakes the threads that wait in [`Writer::flush`].
     written: Condvar,
     dropped: AtomicU64,
 }
@@ -151,7 +151,7 @@ impl Shared {
         }
     }
 
-    /// Takes all that is in the queue; waits for something.
+    /// Takes the whole queue; waits while it is empty.
     fn take(&self) -> Queue {
         let mut queue = self.queue.lock();
         while queue.is_empty() {

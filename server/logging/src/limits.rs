@@ -1,4 +1,4 @@
-//! The bounds of logging, each with what happens there.
+//! The bounds of logging, each with the behaviour at the bound.
 
 use std::time::Duration;
 
@@ -9,5 +9,5 @@ pub const QUEUE_BYTES_MAX: usize = 4 << 20;
 /// How long the end of the process waits for its last lines to be written.
 pub const FLUSH_MAX: Duration = Duration::from_secs(1);
 
-/// Time before a write is tried again to a stream that takes nothing now and does not let a writer wait.
+/// The delay before retrying a write to a non-blocking stream that is full.
 pub const WRITE_RETRY: Duration = Duration::from_millis(10);

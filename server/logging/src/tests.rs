@@ -1,9 +1,9 @@
-//! Writers before an output that takes no line until it is told to.
+//! Tests of writers, with an output that the test can block.
 
 use super::*;
 use std::time::Duration;
 
-/// Takes lines while `gate` is free; fails for as long as it is told to.
+/// An output that blocks while `gate` is locked, and fails while `fails` is set.
 #[derive(Clone, Default)]
 struct Gated {
     gate: Arc<Mutex<()>>,
@@ -63,7 +63,7 @@ fn a_blocked_output_costs_lines_but_not_the_newest_and_the_loss_is_reported_once
     while writer.0.queue.lock().taken == 0 {
         std::thread::yield_now();
     }
-    // The thread waits with the first line in its hand; five of these fill the queue.
+    // The thread blocks on the first line; five of these fill the queue.
     for number in 0..10 {
         writer.push(line(&format!("line {number}"), QUEUE_BYTES_MAX / 5));
     }

@@ -1,6 +1,6 @@
 //! Listening: TCP and unix sockets, with TLS or without, and one port for two protocols: HTTP/1 is ours, HTTP/2 is gRPC.
 //!
-//! A client tells which one it speaks by its first bytes, as etcd's multiplexer has it.
+//! The connection's first bytes select the protocol, as in etcd's multiplexer.
 
 mod certified;
 mod gathered;
@@ -43,7 +43,7 @@ use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio_util::either::Either;
 
-/// A socket that accepts connections. A unix socket's file goes when it is dropped.
+/// A socket that accepts connections. A unix socket's file is removed on drop.
 #[derive(Debug)]
 pub struct Listener {
     socket: Accept,
@@ -90,7 +90,8 @@ impl Listener {
         let ip = url.bind_ip().map_err(anyhow::Error::msg)?.context("the URL has neither an address nor a file")?;
         let address = SocketAddr::new(ip, url.port());
         let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(socket2::Protocol::TCP))?;
-        // Go's listeners always have it on Linux: without it a restart waits for the old connections to fade.
+        // Go's listeners always set SO_REUSEADDR on Linux: without it a restart waits for old connections to leave
+        // TIME_WAIT.
         socket.set_reuse_address(true)?;
         socket.set_reuse_port(options.reuse_port)?;
         socket.set_nonblocking(true)?;
@@ -112,13 +113,13 @@ impl Listener {
         }
     }
 
-    /// Gives the listener's connections these places, which other listeners may share.
+    /// Sets the pool of connection slots, which other listeners may share.
     #[must_use]
     pub fn within(self, places: Places) -> Self {
         Self { places, ..self }
     }
 
-    /// Sets what is spoken below HTTP: plain text if this is not called.
+    /// Sets the transport security; the default is plain text.
     #[must_use]
     pub fn secured(self, security: Security) -> Self {
         Self { security, ..self }
@@ -130,7 +131,7 @@ impl Listener {
         Self { joiners, ..self }
     }
 
-    /// What is spoken below HTTP.
+    /// The transport security.
     pub fn security(&self) -> &Security {
         &self.security
     }
@@ -165,8 +166,8 @@ fn remove_stale(path: &Path) -> anyhow::Result<()> {
     std::fs::remove_file(path).with_context(|| format!("remove the stale socket {}", path.display()))
 }
 
-/// Who answers on a listener: HTTP/1 requests go to `http`, HTTP/2 connections to `http2`; a protocol without a handler
-/// is not spoken.
+/// The handlers of a listener: HTTP/1 requests go to `http`, HTTP/2 connections to `http2`; a protocol without a
+/// handler is not served.
 #[derive(Clone, Debug)]
 pub struct Handlers<S> {
     /// For HTTP/1.
@@ -188,10 +189,10 @@ pub trait Http2: Clone + Send + Sync + 'static {
     ) -> impl Future<Output = Result<(), Error>> + Send;
 }
 
-/// How a connection ends, if not in order.
+/// The error that ended a connection.
 pub type Error = Box<dyn std::error::Error + Send + Sync>;
 
-/// What connections may do.
+/// The limits of each connection.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
     /// Streams that one HTTP/2 connection may have open.
@@ -238,7 +239,7 @@ async fn accept_loop<S: Http2>(
         refusals: Refusals::default(),
     };
     let common = Arc::new(common);
-    // An accepted connection that found no place. Those behind it wait in the system's backlog.
+    // An accepted connection that waits for a free slot. Later ones wait in the listen backlog.
     let mut waiting = None;
     let mut stop = shutdown.clone();
     loop {
@@ -288,7 +289,7 @@ async fn accept_loop<S: Http2>(
 }
 
 async fn stopped(shutdown: &mut watch::Receiver<bool>) {
-    // A sender that is gone cannot ask any more, which means the same.
+    // A dropped sender also means shutdown.
     let _ = shutdown.wait_for(|stop| *stop).await;
 }
 
@@ -305,7 +306,7 @@ struct Common<S> {
 }
 
 impl<S: Http2> Common<S> {
-    /// Serves a connection from its first byte to its end, and then gives its place free.
+    /// Serves a connection from its first byte to its end, and then frees its slot.
     async fn serve(self: Arc<Self>, socket: Connection, address: Option<SocketAddr>, _held: (Place, Counted)) {
         // On the heap, since a handshake needs more room than the connection does afterwards.
         let has_spoken = Arc::<AtomicBool>::default();

@@ -156,7 +156,7 @@ fn sockets(urls: &[Url]) -> Vec<Vec<&Url>> {
     groups
 }
 
-/// What the URLs of one socket speak.
+/// The transport security for the URLs of one socket.
 fn security(urls: &[&Url], tls: &Option<Arc<Tls>>) -> Security {
     if !urls.iter().any(|url| url.is_secure()) {
         return Security::Plain;

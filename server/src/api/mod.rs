@@ -1,4 +1,4 @@
-//! What clients, probes and other members reach: listeners, connections, and etcd's services.
+//! The network API for clients, probes and other members: listeners, connections, and etcd's services.
 
 pub mod listeners;
 pub mod listen;

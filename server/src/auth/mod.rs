@@ -32,7 +32,7 @@ const TOKEN_LETTERS: usize = 16;
 /// How long a signed token without an end is remembered; then it is verified again.
 const REMEMBERED: Duration = Duration::from_secs(3600);
 
-/// What a call brings to prove its user.
+/// The credentials of a call.
 #[derive(Clone, Debug, Default)]
 pub struct Credentials {
     token: Option<HeaderValue>,
@@ -71,14 +71,14 @@ enum Kind {
     Jwt(Arc<Jwt>),
 }
 
-/// What a token turned out to be.
+/// The result of a token lookup.
 #[derive(Debug, PartialEq)]
 pub enum Found {
     /// The proof of an identity.
     Caller(Caller),
     /// Unknown here; the log's entry at this index may have granted it.
     GrantedAt(u64),
-    /// None.
+    /// The token is invalid.
     Invalid,
 }
 
@@ -150,7 +150,7 @@ impl Authenticator {
     }
 }
 
-/// Letters that nobody can guess: 91 bits of randomness.
+/// Unguessable letters: 91 bits of randomness.
 pub(crate) fn random_letters() -> Result<String, Error> {
     const LETTERS: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
     let random = SystemRandom::new();
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_goes_before_a_certificate() {
+    fn a_token_takes_precedence_over_a_certificate() {
         let auth = simple();
         let hash = hash(b"abc").to_vec().into();
         auth.tokens.apply(&[TokenEvent::Granted { hash, user: "ann".to_owned() }]);

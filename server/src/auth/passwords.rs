@@ -42,8 +42,8 @@ impl Passwords {
         })
     }
 
-    /// Whether the password has this hash. Without a hash it has not, which takes as long: an answer's time does not tell
-    /// which users there are.
+    /// Whether the password matches the hash. Without a hash it returns false after the same time, so that timing does
+    /// not reveal which users exist.
     ///
     /// - Errors: `TooManyRequests` if too many others wait.
     pub async fn check(&self, password: Secret<String>, hash: Option<Bytes>) -> Result<bool, Error> {
@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_the_right_password_has_its_hash() {
+    async fn only_the_right_password_matches_its_hash() {
         let passwords = Passwords::new(4);
         let hash = passwords.hash(secret("right")).await.unwrap();
         assert!(hash.starts_with("$2") && hash.contains("$04$"), "{hash}");

@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn the_tokens_unused_for_longest_go_at_the_bound() {
+    fn a_full_table_evicts_the_least_recently_used_tokens() {
         let tokens = Tokens::new(Duration::from_secs(300));
         for number in 0..TOKENS_MAX as u64 {
             tokens.remember(hash(&number.to_le_bytes()), "ann".into(), 1, Duration::from_secs(60 + number));

@@ -28,10 +28,11 @@ pub struct Content {
 }
 
 impl Content {
-    /// Reads and checks a database for a cluster of these members, whose id is still to be set. The newest revision is raised by `bump`, and all older ones are compacted then: clients
-    /// that know later revisions than a backup are told to read everything again.
+    /// Reads and checks a database for a cluster of these members, whose id is still to be set. The newest revision is
+    /// raised by `bump`, and all older ones are compacted then: clients that know later revisions than a backup must
+    /// read everything again.
     ///
-    /// - Errors: a sentence with what no etcd can have written.
+    /// - Errors: the database holds data that no etcd could have written.
     pub fn read(database: Database, members: Vec<Member>, bump: i64) -> Result<Self> {
         let mut seen = Seen::default();
         let mut buckets: BTreeMap<_, _> = database.buckets(&mut seen)?.into_iter().collect();
@@ -56,7 +57,7 @@ impl Content {
         let mut changes = Changes::new(&database, &keys, seen);
         let records = changes.by_ref().map(|entry| (entry, false));
         let restored = Mvcc::restore(state.revision, state.compact_revision, records);
-        // An error while reading comes first: the restore only saw that there were no more changes.
+        // Report a read error first: to the restore it looked like the end of the changes.
         changes.failed.map_or(Ok(()), Err)?;
         let index = restored.context("it is damaged")?;
         state.content_sum = index.content_sum();
@@ -106,7 +107,7 @@ pub(super) fn index(database: &Database) -> Result<Index> {
 /// The keys and values of a bucket.
 type Pairs = Vec<(Vec<u8>, Vec<u8>)>;
 
-/// The buckets but that of the keys, by name: together they are small.
+/// All buckets except the key bucket, by name; together they are small.
 struct Small(BTreeMap<Vec<u8>, Pairs>);
 
 impl Small {

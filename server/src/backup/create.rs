@@ -1,6 +1,7 @@
 //! Makes a member's data directory with a first snapshot.
 //!
-//! Everything is written to a folder beside its place and moved there at the end, so a directory is complete or has no member.
+//! Everything is written to a temporary folder and renamed at the end, so a data directory holds a complete member or
+//! none.
 
 use super::content::Content;
 use crate::storage::disk::RealDisk;
@@ -65,7 +66,7 @@ impl Place {
         let unfinished = self.data_dir.join(folder::UNFINISHED);
         let filled = remove(&unfinished).and_then(|()| self.write(&unfinished, identity, content, behind));
         if filled.is_err() {
-            // The first error is told.
+            // Report the original error, not that of the cleanup.
             let _ = remove(&unfinished);
         }
         filled.with_context(|| format!("fill data directory {shown}"))?;
@@ -90,7 +91,7 @@ impl Place {
         let manifest = builder.finish()?;
         let (index, term) = (manifest.index(), manifest.term());
         let (mut log, _) = Wal::open(disk.clone(), WAL_DIR, WalOptions::default(), None)?;
-        // A new log goes on from the snapshot that it names.
+        // A new log begins with a record of its base snapshot.
         let mut records = vec![Record::Snapshot { index, term }];
         let (commit, term) = behind.last().map_or((index, term), |entry| (entry.index, entry.term));
         records.extend(behind.into_iter().map(Record::Entry));

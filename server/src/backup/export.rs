@@ -21,14 +21,14 @@ pub struct Export {
     writer: Writer,
     sum: Sum,
     next: Next,
-    /// Keeps the snapshot's files, and a place among the exports.
+    /// Pins the snapshot's files and holds one export permit.
     _kept: (Held, OwnedSemaphorePermit),
 }
 
 /// What comes next.
 enum Next {
     Metas,
-    /// The keys in this chunk, or with the last number everything else.
+    /// The keys of the chunk with this number; the last part holds all other buckets.
     Part(usize),
     Sum,
     Nothing,

@@ -22,7 +22,7 @@ use mechi_core::types::Index;
 use std::sync::Arc;
 use tokio::sync::Semaphore;
 
-/// By how much the revision rises when a new cluster goes on with older data: clients that know later revisions then notice.
+/// The revision bump for a cluster that is restored from older data, so that clients that know later revisions notice.
 pub const RESTORE_BUMP: i64 = 1_000_000_000;
 
 /// Makes the exports of a running member.

@@ -49,7 +49,7 @@ fn command(entry: &etcdfilepb::Entry) -> Result<Option<Command>> {
     }
     let request = match etcdfilepb::Request::decode(entry.data.clone()) {
         Ok(request) => request,
-        // By these, older versions publish their members, which are new here.
+        // Older etcd versions publish members with such requests. Skip them: the imported cluster has new members.
         Err(_) if OldRequest::decode(entry.data.clone()).is_ok_and(|old| !old.path.is_empty()) => return Ok(None),
         Err(error) => return Err(error.into()),
     };

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 const DATABASE: &str = "member/snap/db";
 const LOG: &str = "member/wal";
 
-/// A received snapshot that is not the database yet; the index follows in hexadecimal before it.
+/// The suffix of a received snapshot that has not replaced the database yet; the stem is its index in hexadecimal.
 const RECEIVED: &str = ".snap.db";
 
 /// What to read.
@@ -34,7 +34,7 @@ pub struct Wanted {
 pub struct Source {
     /// The database.
     pub database: Database,
-    /// What is beside it.
+    /// The log and the lock.
     pub files: Files,
 }
 
@@ -42,7 +42,7 @@ pub struct Source {
 pub struct Files {
     log: Option<PathBuf>,
     without_log: bool,
-    /// Keeps etcd away.
+    /// Prevents etcd from starting on these files.
     _lock: Option<File>,
 }
 
@@ -51,7 +51,7 @@ pub struct Files {
 pub struct Behind {
     /// The requests, as entries of this program's log.
     pub entries: Vec<Entry>,
-    /// What is lost without the log, for people.
+    /// A message that describes the data lost by skipping the log.
     pub lost: Option<String>,
 }
 
@@ -123,7 +123,7 @@ impl Files {
     }
 }
 
-/// The newest received snapshot beside the database, if etcd was stopped before it took its place; else the database.
+/// Returns the newest received snapshot if etcd stopped before installing it; else the database.
 fn newest(database: &Path) -> Result<PathBuf> {
     let folder = database.parent().context("it has a folder")?;
     let mut newest = (super::content::index(&snapshot::open(database)?.0)?, database.to_owned());

@@ -62,7 +62,7 @@ struct Arguments {
 
 /// Runs the import; `args` are those after `import`.
 ///
-/// - Shape: exit code 1 after an error. Help, and wrong arguments with 2, end the process at once.
+/// - Shape: exit code 1 after an error. `--help` and invalid arguments (exit code 2) exit the process at once.
 pub fn run(args: &[OsString]) -> ExitCode {
     match import(&Arguments::parse_from(args)) {
         // A reader that closed the pipe has seen enough.

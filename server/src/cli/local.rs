@@ -24,15 +24,15 @@ use std::time::Duration;
 use tokio::signal::unix::{Signal as Listener, SignalKind, signal};
 use tokio::time::{Instant, sleep};
 
-/// Time between two looks at the processes.
+/// Time between two polls of the processes.
 const LOOK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Runs a local cluster until a signal; `args` are those after `local`.
 ///
-/// - Shape: help, and wrong arguments with 2, end the process at once.
+/// - Shape: `--help` and invalid arguments (exit code 2) exit the process at once.
 pub fn run(args: &[OsString]) -> ExitCode {
     let asked = Asked::parse_from(args);
-    // One thread: the system tells the members that their parent is gone when the thread that started them is.
+    // Use one thread: the kernel sends the parent-death signal when the thread that spawned the members exits.
     let ran = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -71,7 +71,7 @@ fn flags(asked: &Asked, members: usize) -> Vec<String> {
     flags
 }
 
-/// The cluster's folder; a temporary one goes with it.
+/// The cluster's folder; a temporary one is removed on drop.
 struct Folder {
     path: PathBuf,
     is_temporary: bool,
@@ -118,7 +118,7 @@ struct Cluster {
 }
 
 impl Cluster {
-    /// Starts all, says when they serve, and looks after them until a signal.
+    /// Starts all members, reports when they serve, and supervises them until a signal.
     async fn run(&mut self) -> Result<()> {
         for member in &mut self.members {
             member.start()?;
@@ -182,7 +182,7 @@ impl Cluster {
     }
 }
 
-/// Reports a member that ended, and starts it again after a while that grows.
+/// Reports a member that exited, and restarts it with backoff.
 ///
 /// - Errors: it ended too often without having served.
 async fn look_after(member: &mut Member) -> Result<()> {
@@ -233,7 +233,7 @@ fn table(members: &[Member]) -> String {
     format!("{text}\nexport ETCDCTL_API=3 ETCDCTL_ENDPOINTS={}\n\nCtrl-C stops all members.\n", endpoints.join(","))
 }
 
-/// The end of a log, for a person who wonders why.
+/// The last lines of a log, to show why a member exited.
 fn last_lines(log: &Path) -> String {
     let text = fs::read_to_string(log).unwrap_or_default();
     let lines: Vec<&str> = text.lines().rev().take(5).collect();

@@ -1,4 +1,4 @@
-//! The `mechi` program but for its allocator: reads what it is told to be, opens the log, and starts.
+//! The `mechi` program without its allocator: reads the configuration, sets up logging, and starts.
 
 use crate::cli::{certs, dump, import, join, local, recover};
 use crate::config::notice::Notice;
@@ -24,7 +24,7 @@ pub fn run() -> ExitCode {
         Some((first, args)) if first == "import" => return import::run(args),
         _ => {}
     }
-    // What is not UTF-8 gets a replacement character, with which every value is refused.
+    // Invalid UTF-8 becomes the replacement character, which is refused in every value.
     let args: Vec<String> = args.into_iter().map(text).collect();
     let env: Vec<(String, String)> = std::env::vars_os().map(|(name, value)| (text(name), text(value))).collect();
     let action = match args.split_first() {
@@ -62,7 +62,7 @@ pub fn run() -> ExitCode {
     }
 }
 
-/// Opens the log and says what reading the configuration had to say.
+/// Sets up logging, and logs the notices from reading the configuration.
 fn open_log(log: &Log, notices: &[Notice]) -> Result<(), ExitCode> {
     if let Err(error) = logs::install(log) {
         eprintln!("failed to open the log: {error:#}");
@@ -88,7 +88,7 @@ fn refused(reasons: &[String]) -> ExitCode {
 }
 
 fn member(config: &Config) -> ExitCode {
-    // A failpoint that is asked for and not set would prove nothing.
+    // Refuse to start if a requested failpoint cannot be set: the test would prove nothing.
     #[cfg(feature = "failpoints")]
     if let Err(error) = crate::failpoint::begin() {
         return refused(&[error.to_string()]);

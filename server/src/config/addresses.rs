@@ -1,4 +1,4 @@
-//! Where a member may listen, and what it tells others: listeners, advertised URLs and the initial cluster.
+//! Checks a member's addresses: listen URLs, advertised URLs and the initial cluster.
 
 use super::flags::Flags;
 use super::tls::Tls;
@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub const WITHOUT_CERTIFICATES: &str = "add --trusted-ca-file and --client-cert-auth; or first start on loopback and run \
                                         `mechictl auth enable`; or let every machine in with --insecure-listen";
 
-/// Who connects to a listener, and so what it needs on an address that other machines reach.
+/// The kind of caller of a listener, which decides the protection that it needs on a non-local address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reach {
     /// Clients: TLS with certificates of theirs, or with passwords.
@@ -22,7 +22,7 @@ pub enum Reach {
     },
     /// Other members: certificates on both sides.
     Members,
-    /// Health probes, which have no certificate, and scrapers of metrics, which hold no keys: nothing.
+    /// Health probes and metrics scrapers: no protection, since probes have no certificate and metrics hold no keys.
     Everyone,
 }
 
@@ -74,7 +74,7 @@ pub fn listeners(flags: &Flags, flag: &str, reach: Reach, tls: Option<&Tls>) -> 
     Ok(urls)
 }
 
-/// Reads the URLs of a flag that others are told.
+/// Reads a flag with advertised URLs.
 ///
 /// - Errors: etcd's words for a URL without a host.
 pub fn advertised(flags: &Flags, name: &str, form: &str) -> Result<Vec<Url>, String> {

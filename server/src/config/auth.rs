@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_read_is_refused_with_the_reason() {
+    fn invalid_token_options_are_refused_with_the_reason() {
         for (text, wanted) in [
             ("simpel", "must be 'simple' or begin with 'jwt'"),
             ("jwt", "needs sign-method=METHOD"),

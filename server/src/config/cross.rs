@@ -1,4 +1,4 @@
-//! What the flags mean together: values become types, and what must not go together is refused.
+//! Converts flags to typed values, and refuses invalid combinations.
 
 use super::addresses::{self, Reach};
 use super::findings::Findings;
@@ -134,7 +134,7 @@ pub fn config(flags: &Flags, findings: &mut Findings) -> Option<Config> {
     findings.is_clean().then_some(config)
 }
 
-/// Reads values out of flags and gathers what is wrong with them.
+/// Reads values from flags and collects their errors.
 struct Reader<'a> {
     flags: &'a Flags,
     findings: &'a mut Findings,
@@ -142,7 +142,7 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    /// Gives what was read from the flags called `names`; if that is an error, gathers it and goes on with a stand-in.
+    /// Unwraps the value of the flags called `names`; on an error, records it and returns the type's default.
     fn take<T: Default>(&mut self, names: &[&str], read: Result<T, String>) -> T {
         read.unwrap_or_else(|reason| {
             self.refuse(names, reason);
@@ -191,7 +191,7 @@ impl Reader<'_> {
 
     fn listeners(&mut self, name: &str, reach: Reach, tls: Option<&Tls>) -> Vec<Url> {
         match addresses::listeners(self.flags, name, reach, tls) {
-            // What follows from refused TLS settings is no error of its own.
+            // Do not report an error that only follows from invalid TLS settings.
             Err(_) if self.is_tls_refused => Vec::new(),
             read => self.take(&[name], read),
         }
@@ -201,7 +201,7 @@ impl Reader<'_> {
     fn tls(&mut self, data_dir: &Path) -> (Option<Tls>, Option<Tls>) {
         let flags = self.flags;
         let urls = |names: &[&str]| {
-            // What is wrong with a URL is told where the listener is read.
+            // An invalid URL is reported where its listener is parsed.
             names.iter().flat_map(|name| urls::parse_list(flags.get(name)).unwrap_or_default()).collect::<Vec<_>>()
         };
         let clients = urls(&["listen-client-urls", "listen-client-http-urls", "advertise-client-urls"]);
@@ -255,7 +255,7 @@ impl Reader<'_> {
         }
     }
 
-    /// Refuses what must not be neglected, and gathers what is neglected harmlessly into one warning.
+    /// Refuses unsupported flags that are unsafe to ignore, and names the harmless ones in one warning.
     fn effects(&mut self) {
         let mut inert = Vec::new();
         for (flag, typed_as, value) in self.flags.changed() {
@@ -288,7 +288,7 @@ impl Reader<'_> {
         }
     }
 
-    /// Refuses or raises what etcd refuses or raises, of flags that have no effect here.
+    /// Applies etcd's checks and minimums to flags that have no effect here.
     fn checks_of_inert_flags(&mut self) {
         let name = "compact-hash-check-time";
         let text = self.flags.get(name);

@@ -1,7 +1,7 @@
 //! The `ETCD_*` variables: each flag has one, and a flag and its variable exclude each other.
 //!
-//! What sets them keeps more than their value now and then: `docker --env-file` keeps quotes and a carriage return, a
-//! manifest a line break, a file its byte order mark. They are taken off, where etcd takes them for the value's own.
+//! Tools sometimes leave extra characters in a variable: `docker --env-file` keeps quotes and a carriage return, a
+//! manifest a line break, a file its byte order mark. Mechi strips them; etcd treats them as part of the value.
 
 use super::findings::Findings;
 use super::flags::{Flags, Source};
@@ -41,7 +41,7 @@ pub fn apply(flags: &mut Flags, env: &[(String, String)], findings: &mut Finding
             continue;
         }
         let Some(flag) = FLAGS.iter().find(|flag| variable(flag.name) == name) else {
-            // Its value may be a secret: ETCD_ROOT_PASSWORD is some images' own.
+            // Its value may be a secret: some container images use ETCD_ROOT_PASSWORD.
             let notice = Notice::warn("unrecognized environment variable");
             findings.notices.push(notice.with("environment-variable", name));
             continue;
@@ -85,7 +85,7 @@ fn set(flags: &mut Flags, flag: &'static Flag, name: &str, value: &str, findings
     }
 }
 
-/// A variable's name without the byte order mark of the file that it was the first line of.
+/// A variable's name without a leading byte order mark, which the first line of an env file may have.
 fn bare_name(name: &str) -> &str {
     name.trim_start_matches('\u{feff}')
 }
@@ -97,7 +97,7 @@ fn tidy(value: &str) -> (&str, bool) {
     inner.map_or((value, false), |inner| (inner, true))
 }
 
-/// Why a value still has something of the file that it came from.
+/// The reason to refuse a value that still contains syntax of its env file, if it does.
 fn leftover(value: &str) -> Option<&'static str> {
     if value.contains(" #") {
         return Some("files of variables have no comments behind a value");
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_file_of_variables_leaves_around_a_value_is_taken_off() {
+    fn env_file_leftovers_around_a_value_are_stripped() {
         for (name, value, flag, wanted) in [
             ("ETCD_NAME", "\"node-1\"", "name", "node-1"),
             ("ETCD_NAME", "'node-1'\r", "name", "node-1"),
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_that_cannot_be_meant_is_refused() {
+    fn a_malformed_value_is_refused() {
         for (name, value, error) in [
             ("ETCD_PRE_VOTE", "maybe", "invalid value \"maybe\" for ETCD_PRE_VOTE: parse error"),
             (

@@ -15,7 +15,7 @@ use super::yaml::{self, Entry, Node, Value};
 use std::collections::BTreeMap;
 use std::io::Read;
 
-/// Keys of a section and the flags that they are.
+/// The keys of a section, each with its flag.
 pub(super) type Section = &'static [(&'static str, &'static str)];
 
 /// Keys whose value is a mapping.
@@ -145,8 +145,8 @@ fn parse(bytes: &[u8], flags: &mut Flags, notices: &mut Vec<Notice>) -> Vec<Flaw
     flaws
 }
 
-/// Leads a syntax error to a line near it that has a tab for indentation, or a character that only looks like a blank or
-/// a quote: the reader sees the consequence a line earlier, or some lines later.
+/// Attributes a syntax error to a nearby line that has a tab for indentation, or a character that only looks like a
+/// blank or a quote: the parser reports the error a line earlier, or some lines later.
 fn explained(flaw: Flaw, text: &str) -> Flaw {
     // JSON may be indented with tabs.
     let is_json = text.trim_start().starts_with('{');
@@ -226,8 +226,8 @@ fn unknown_key(key: &str, line: usize) -> String {
     }
 }
 
-/// Leaves one setting of each flag: of equal keys the last one, of keys in different letter cases the one that is last in
-/// the order of bytes, as etcd does, and a newer spelling before an older one. Each overridden line is named.
+/// Keeps one setting per flag. Among equal keys the last wins; among keys that differ in case the last in byte order
+/// wins, as in etcd; a newer spelling wins over an older one. Each overridden line is reported.
 fn last_of_each<'a>(mut settings: Vec<Setting<'a>>, notices: &mut Vec<Notice>) -> BTreeMap<&'static str, Setting<'a>> {
     settings.sort_by_key(|setting| (!matches!(setting.flag.effect, Effect::Alias(_)), setting.written));
     let mut last = BTreeMap::new();
@@ -260,7 +260,7 @@ fn set(flags: &mut Flags, setting: &Setting<'_>) -> Result<(), String> {
         Value::Scalar { text, .. } => match kind {
             Kind::Bool => parse_any_bool(text).map_or(text.clone(), |on| on.to_string()),
             Kind::Int | Kind::Uint | Kind::Uint32 | Kind::Bytes => yaml_number(text).unwrap_or_else(|| text.clone()),
-            // A number is of nanoseconds, as Go's JSON has durations.
+            // A bare number means nanoseconds, as in Go's JSON.
             Kind::Duration => yaml_number(text).map_or(text.clone(), |nanos| format!("{nanos}ns")),
             _ => text.clone(),
         },
@@ -275,7 +275,7 @@ fn set(flags: &mut Flags, setting: &Setting<'_>) -> Result<(), String> {
         _ => return Err(format!("it must be {}", kind.form())),
     };
     flags.set(setting.flag, &value, Source::File(setting.line)).map_err(|reason| match &reason[..] {
-        // Go's two words for everything say too little here.
+        // Go's two generic error texts are too vague here.
         "parse error" | "invalid value" => format!("{value:?} is not {}", kind.form()),
         _ => reason,
     })

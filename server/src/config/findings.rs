@@ -1,4 +1,4 @@
-//! What reading the configuration found besides its values: lines for the log, and everything that is wrong.
+//! The notices and errors that reading the configuration produces.
 
 use super::notice::Notice;
 

@@ -1,4 +1,4 @@
-//! What was typed: the command line, read by the rules of Go's `flag` package, and the values of all sources.
+//! Flag values: the command line, read by the rules of Go's `flag` package, and the values of all sources.
 //!
 //! Not clap: Go stops at the first word that is not a flag, lets a flag repeat (the last one wins), takes a boolean's
 //! value only after `=`, and words its refusals in a way that clients' test suites match on.
@@ -16,7 +16,7 @@ pub struct Flags {
     values: BTreeMap<&'static str, Typed>,
     /// Names as typed, for the rule that a flag and its variable exclude each other.
     typed: Vec<&'static str>,
-    /// Flags with a value that was refused; they have their default, and what follows from it is no error of its own.
+    /// Flags whose value was refused. They keep their default, and follow-up errors are suppressed.
     malformed: BTreeSet<&'static str>,
     /// The config file, if the values come from one.
     file: Option<String>,
@@ -53,7 +53,7 @@ impl Flags {
     pub fn parse(args: &[String], findings: &mut Findings) -> Option<Self> {
         let mut flags = Self::default();
         let mut args = args.iter().peekable();
-        // A word behind a flag may be the value that the flag was to have.
+        // A stray word after a secret flag may be the secret.
         let mut after_secret = false;
         while let Some(arg) = args.next() {
             let not_a_flag = |word: &str| {
@@ -135,7 +135,7 @@ impl Flags {
         read.map(drop)
     }
 
-    /// Notes that a value of the flag was refused, so that what follows from its default is no error of its own.
+    /// Notes that a value of the flag was refused, so that follow-up errors from its default are suppressed.
     pub fn set_malformed(&mut self, flag: &'static Flag) {
         self.malformed.insert(flag.target().name);
     }

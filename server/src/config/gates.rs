@@ -27,7 +27,7 @@ pub fn features(flags: &Flags) -> Result<BTreeMap<&'static str, bool>, String> {
         })?;
         chosen.push((*name, on));
     }
-    // The two that stand for many come first, so that a gate named by itself has the last word.
+    // Apply `AllAlpha` and `AllBeta` first, so that an individual gate overrides them.
     for (all, stage) in [("AllAlpha", "ALPHA"), ("AllBeta", "BETA")] {
         if let Some((_, on)) = chosen.iter().find(|(name, _)| *name == all) {
             let of_stage = GATES.iter().filter(|(_, its, _)| *its == stage);

@@ -1,4 +1,4 @@
-//! Bounds of config files, listening and serving HTTP, each with what happens there.
+//! Bounds of config files, listening and serving HTTP, each with the behaviour at the bound.
 
 use std::time::Duration;
 
@@ -16,8 +16,8 @@ pub const GREETINGS_MAX: usize = 1_024;
 /// The part (1/n) of all connections that these may be, if that is less.
 pub const GREETINGS_PART: usize = 4;
 
-/// After this time a connection in a handshake is slow. While none is silent or slow, a new one is closed: otherwise a crowd
-/// of clients that reconnects would push itself out, and no handshake would end.
+/// After this time a connection in a handshake is slow. While none is silent or slow, a new one is closed: otherwise
+/// many reconnecting clients would evict each other, and no handshake would end.
 pub const GREETING_YOUNG: Duration = Duration::from_secs(1);
 
 /// How long a TLS handshake may take; then the connection is closed.
@@ -44,9 +44,9 @@ pub const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Bytes of a request's HTTP/2 header list; a longer one is refused by the HTTP/2 library.
 pub const HEADER_LIST_BYTES_MAX: u32 = 16 * 1024;
 
-/// Calls that a client of HTTP/2 may have given up before the server took them; with more its connection is closed, as
-/// against a flood of resets (CVE-2023-44487). The library's 20 is too few: after a moment in which this process stood
-/// still, one client's expired calls would take all its others with them.
+/// Streams that an HTTP/2 client may reset before the server accepts them; with more, its connection is closed as a
+/// defence against rapid reset (CVE-2023-44487). The library's 20 is too few: after a pause of this process, a client's
+/// expired calls would close the connection and fail its other calls.
 pub const PENDING_RESETS_MAX: usize = 2_000;
 
 /// Bytes that a client may send on one HTTP/2 stream before it is read; the largest default request fits almost.
@@ -77,17 +77,18 @@ pub const HEALTH_READ_TIMEOUT: Duration = Duration::from_secs(7);
 /// Client API versions told apart in metrics; further ones count as `other`, so that clients cannot grow them.
 pub const CLIENT_VERSIONS_MAX: usize = 64;
 
-/// Bytes that the process may take beside this many times its memory limit: connections, requests on their way, code.
-/// What the machine or the cgroup has beyond them is shared out when no limit is given.
+/// Bytes that the process may use in addition to `MEMORY_SHARE` times its memory limit: connections, requests in
+/// flight, code. The default limit is derived from the machine's or cgroup's memory minus these.
 pub const MEMORY_BESIDE_BYTES: u64 = 320 << 20;
 
-/// How many times its memory limit the process may take, for what the allocator and the working store hold besides.
+/// How many times its memory limit the process may take, to allow for the overhead of the allocator and the working
+/// store.
 pub const MEMORY_SHARE: u64 = 2;
 
 /// The least memory limit, in bytes; a smaller one is refused, since indexes and connections alone need as much.
 pub const MEMORY_LIMIT_MIN: u64 = 64 << 20;
 
-/// The least log before a snapshot, in bytes; with less a member would do little else.
+/// The minimum log size before a snapshot, in bytes; with less a member would do little else.
 pub const SNAPSHOT_LOG_BYTES_LEAST: u64 = 1 << 20;
 
 /// Years for which a generated certificate may be valid; more are refused.
@@ -109,7 +110,7 @@ pub const FILE_VALUES_MAX: usize = 10_000;
 /// Lines before a syntax error in which its cause is looked for.
 pub const CAUSE_LINES_MAX: usize = 10;
 
-/// Bytes of a header block from which on it counts as large.
+/// The size in bytes at which a header block counts as large.
 pub const LARGE_HEADER_BYTES: usize = 32 << 10;
 
 /// Connections of the process that receive a large header block at once; a further one is closed.

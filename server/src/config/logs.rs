@@ -9,7 +9,7 @@ use tracing::level_filters::LevelFilter;
 ///
 /// - Errors: a sentence that names the flag.
 pub fn log(flags: &Flags) -> Result<Log, String> {
-    // zap takes every letter case, `warning`, and nothing for `info`.
+    // zap accepts any letter case and `warning`; an empty value means `info`.
     let level = match flags.get("log-level").to_ascii_lowercase().as_str() {
         "debug" => LevelFilter::DEBUG,
         "info" | "" => LevelFilter::INFO,
@@ -27,7 +27,7 @@ pub fn log(flags: &Flags) -> Result<Log, String> {
         let output = match output {
             "default" | "stderr" | "/dev/stderr" => LogOutput::Stderr,
             "stdout" | "/dev/stdout" => LogOutput::Stdout,
-            // systemd takes what a service writes to stderr to the journal.
+            // systemd forwards a service's stderr to the journal.
             "systemd/journal" => LogOutput::Stderr,
             "" => return Err("--log-outputs must not name an empty output".into()),
             path => LogOutput::File(path.into()),

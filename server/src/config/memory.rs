@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn twice_the_limit_and_what_stands_beside_it_fit_into_the_memory() {
+    fn twice_the_default_limit_plus_overhead_fits_into_memory() {
         for total in [512 << 20, 1 << 30, 24 << 30] {
             assert_eq!(share(total) * 2 + MEMORY_BESIDE_BYTES, total);
         }

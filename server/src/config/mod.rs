@@ -1,7 +1,7 @@
-//! What the member is told to be: flags, variables or a file go in, one checked [`Config`] comes out.
+//! The member's configuration: flags, variables or a file go in, one checked [`Config`] comes out.
 //!
-//! In reading order: [`table`] (every flag), [`reading`], [`flags`] (what was typed), [`env`], [`file`], [`cross`] (what it
-//! means, and what must not go together), [`show`] (`mechi config`).
+//! In reading order: [`table`] (every flag), [`reading`], [`flags`] (the command line), [`env`], [`file`], [`cross`]
+//! (typed values and invalid combinations), [`show`] (`mechi config`).
 
 pub mod addresses;
 mod auth;
@@ -45,7 +45,7 @@ pub const CLUSTER_VERSION: &str = "3.7.0";
 pub struct Config {
     /// The member's name.
     pub name: String,
-    /// Where everything is kept.
+    /// The data directory.
     pub data_dir: PathBuf,
     /// Where the log is kept, if not in the data directory.
     pub wal_dir: Option<PathBuf>,
@@ -53,11 +53,11 @@ pub struct Config {
     pub heartbeat_interval: Duration,
     /// Time without a leader after which a member stands for election.
     pub election_timeout: Duration,
-    /// Where peers are listened to; on other addresses than loopback with TLS and certificates on both sides.
+    /// The listen URLs for peers; addresses other than loopback use mutual TLS.
     pub listen_peer_urls: Vec<Url>,
-    /// Where clients are listened to; never empty.
+    /// The listen URLs for clients; never empty.
     pub listen_client_urls: Vec<Url>,
-    /// Where HTTP clients are listened to; if empty, on the client URLs.
+    /// The listen URLs for HTTP clients; if empty, the client URLs serve them.
     pub listen_client_http_urls: Vec<Url>,
     /// Where metrics and health alone are served.
     pub listen_metrics_urls: Vec<Url>,
@@ -69,11 +69,11 @@ pub struct Config {
     pub peer_tls: Option<tls::Tls>,
     /// This member's peer URLs; its id is made from them.
     pub advertise_peer_urls: Vec<Url>,
-    /// What `MemberList` tells clients.
+    /// The client URLs that `MemberList` returns.
     pub advertise_client_urls: Vec<Url>,
     /// Members of a new cluster and their peer URLs, or what is wrong with them: they matter only at the first start.
     pub initial_cluster: Result<BTreeMap<String, Vec<Url>>, String>,
-    /// Where DNS has the members instead.
+    /// DNS discovery, which replaces `initial_cluster`.
     pub discovery: Option<Discovery>,
     /// Whether a member without data is to join a cluster that runs (`--initial-cluster-state=existing`).
     pub joins: bool,
@@ -97,11 +97,11 @@ pub struct Config {
     pub keepalive: Keepalive,
     /// Options of listening sockets.
     pub socket: SocketOptions,
-    /// What is compacted without being asked.
+    /// The auto-compaction policy.
     pub auto_compaction: Option<AutoCompaction>,
-    /// Time between two looks of the auto-compaction by revision.
+    /// Time between two checks of the auto-compaction by revision.
     pub auto_compaction_revision_interval: Duration,
-    /// Time between two notes of a lease's remaining time.
+    /// Time between two checkpoints of a lease's remaining time.
     pub lease_checkpoint_interval: Duration,
     /// Time between progress notifications of a watch that asked for them.
     pub watch_progress_interval: Duration,
@@ -125,7 +125,7 @@ pub struct Config {
     pub memory_limit: u64,
     /// How long a change may wait until it is in the working store.
     pub store_flush_interval: Duration,
-    /// Bytes of log from which on a snapshot replaces it; as many are kept in memory for members that lag.
+    /// Bytes of log that trigger a snapshot; as many are kept in memory for members that lag.
     pub snapshot_log_bytes: u64,
     /// Whether files are written without waiting for the disk: a power cut may then lose acknowledged writes.
     pub unsafe_no_fsync: bool,
@@ -176,16 +176,16 @@ pub struct SocketOptions {
     pub reuse_address: bool,
 }
 
-/// What is compacted without being asked.
+/// The auto-compaction policy: which revisions are compacted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AutoCompaction {
     /// Everything older than this.
     Periodic(Duration),
-    /// Everything but the newest so many revisions; positive.
+    /// All but this number of the newest revisions; positive.
     Revision(i64),
 }
 
-/// A list of what is allowed.
+/// An allowlist.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Allowed {
     /// Everything.
@@ -221,7 +221,7 @@ pub struct Log {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct LogRotation {
-    /// Size in MB (2^20 bytes) from which on a file is replaced; 0 means 100.
+    /// Size in MB (2^20 bytes) at which a file is rotated; 0 means 100.
     #[serde(rename = "maxsize")]
     pub max_size: u64,
     /// Days after which an old file is deleted; 0 keeps it.
@@ -276,7 +276,8 @@ pub enum Action {
 
 /// Decides what the arguments (after the program's name) and the environment ask for.
 ///
-/// - Errors: none; what is wrong is an [`Action`] too, with the texts and the exit code that etcd has for it.
+/// - Errors: none; an invalid configuration is an [`Action`] too, with the texts and the exit code that etcd has for
+///   it.
 pub fn action(args: &[String], env: &[(String, String)]) -> Action {
     action_with(args, env, &reading::Defaults::new())
 }

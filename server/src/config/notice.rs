@@ -1,8 +1,8 @@
-//! What reading the configuration wants to say, kept until the log is open.
+//! Messages from reading the configuration, kept until logging is set up.
 
 use std::fmt;
 
-/// One log line to be.
+/// One pending log line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Notice {
     /// Whether it warns; else it informs.
@@ -19,7 +19,7 @@ impl Notice {
         Self { warning: true, message: message.into(), fields: Vec::new() }
     }
 
-    /// Makes an information.
+    /// Makes an informational notice.
     pub fn info(message: impl Into<String>) -> Self {
         Self { warning: false, message: message.into(), fields: Vec::new() }
     }

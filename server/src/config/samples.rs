@@ -38,7 +38,7 @@ fn default_config() -> Option<Config> {
 }
 
 #[test]
-fn the_samples_have_every_flag_that_acts_with_its_sentence_and_default() {
+fn the_samples_list_every_effective_flag_with_its_help_and_default() {
     for flag in acting() {
         let options = file::SECTIONS.iter().flat_map(|(_, options)| options.iter());
         let key = match options.into_iter().find(|(_, name)| *name == flag.name) {

@@ -32,7 +32,7 @@ Examples:
   mechi config --config-file=mechi.conf.yml -w json
 ";
 
-/// Prints what a member would be told by `args` (those after `config`) and the environment.
+/// Prints the configuration that results from `args` (those after `config`) and the environment.
 ///
 /// - Shape: settings go to standard output, warnings and errors to standard error; all of them go to standard output in
 ///   JSON. The exit code is 0 or 1.
@@ -153,7 +153,7 @@ impl Shown {
 }
 
 impl Setting {
-    /// What the flag is set to; `None` for one that neither acts nor was set.
+    /// The flag's setting; `None` if the flag is unset and has no effect.
     fn new(flag: &'static Flag, flags: &Flags, config: &Config) -> Option<Self> {
         let source = flags.source(flag.name);
         let acts = flag.effect == Effect::Acts;
@@ -178,7 +178,7 @@ impl Setting {
     }
 }
 
-/// The value that acts, where it is not the one that was typed.
+/// The effective value, if it differs from the given one.
 fn effective(flag: &Flag, flags: &Flags, config: &Config) -> String {
     match flag.name {
         "data-dir" => config.data_dir.display().to_string(),
@@ -225,7 +225,7 @@ mod tests {
             ("grpc-keepalive-interval", "7200s", "default"),
             ("watch-progress-notify-interval", "100ms", "flag --experimental-watch-progress-notify-interval"),
             ("snapshot-count", "16", "flag --snapshot-count (has no effect)"),
-            // Neither acts nor is set.
+            // Unset, and without effect.
             ("max-wals", "", ""),
         ] {
             assert_eq!(row(&shown, name), (value.into(), source.into()), "{name}");
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn the_form_is_found_among_the_flags() {
+    fn the_output_format_is_found_among_the_members_flags() {
         let read = |args: &[&str]| form(&args.iter().map(ToString::to_string).collect::<Vec<_>>());
         let name = vec!["--name".to_string(), "-w".into()];
         assert_eq!(read(&["--name", "-w"]), Ok((false, name.clone())));

@@ -5,7 +5,7 @@ use super::table::GATES;
 use super::{Allowed, AutoCompaction, Config, ETCD_VERSION, Quota};
 use std::time::Duration;
 
-/// Logs `starting an etcd server` with what the member was told to be. It has no secrets: no setting is one.
+/// Logs `starting an etcd server` with the effective settings, none of which is a secret.
 pub fn log(config: &Config) {
     let (compaction_mode, retention) = match config.auto_compaction {
         None => ("periodic", "0s".to_string()),

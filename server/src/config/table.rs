@@ -31,7 +31,7 @@ pub enum Effect {
     Acts,
     /// It has no effect here, which is harmless: one warning line names it.
     Inert,
-    /// Going on without it would be unsafe or would change the cluster: the start ends with this reason.
+    /// Ignoring it would be unsafe or would change the cluster: the start fails with this reason.
     Refused(&'static str),
     /// An older spelling of the named flag.
     Alias(&'static str),

@@ -45,7 +45,7 @@ fn no_arguments_start_etcds_default_member() {
 }
 
 #[test]
-fn what_suites_and_kubeadm_pass_is_taken() {
+fn flags_of_test_suites_and_kubeadm_are_accepted() {
     let (config, notices) = config(&[
         "--name=m1",
         "--listen-client-urls=http://localhost:0",
@@ -84,7 +84,7 @@ fn what_suites_and_kubeadm_pass_is_taken() {
 }
 
 #[test]
-fn a_name_alone_moves_directory_and_cluster() {
+fn the_name_sets_the_default_data_dir_and_initial_cluster() {
     let (config, _) = config(&["--name", "n", "--initial-advertise-peer-urls=http://localhost:1"]);
     assert_eq!(config.data_dir, Path::new("n.etcd"));
     assert_eq!(texts(&config.initial_cluster.as_ref().unwrap()["n"]), ["http://localhost:1"]);
@@ -92,7 +92,7 @@ fn a_name_alone_moves_directory_and_cluster() {
 
 /// GHSA-pm3m-32r3-7mfh is among these: a negative retention made etcd compact without end.
 #[test]
-fn contradictions_and_dangers_end_the_start_with_a_sentence() {
+fn conflicting_or_unsafe_flags_fail_the_start_with_a_reason() {
     const LISTEN: &str = "--advertise-client-urls=http://localhost:1";
     for (args, wanted) in [
         (&["--heartbeat-interval=0"][..], "--heartbeat-interval must be >0 (set to 0ms)"),
@@ -235,7 +235,7 @@ fn a_wrong_initial_cluster_is_left_to_the_first_start() {
 }
 
 #[test]
-fn all_errors_are_told_at_once() {
+fn all_errors_are_reported_at_once() {
     let Action::Refuse(errors, _) = run(&["--heartbeat-interval=0", "--max-concurrent-streams=1", "--memory-limit=1"])
     else {
         panic!("accepted")
@@ -244,7 +244,7 @@ fn all_errors_are_told_at_once() {
         errors,
         ["--heartbeat-interval must be >0 (set to 0ms)", "--memory-limit must be at least 64MiB (set to 1 bytes)"]
     );
-    // What follows from a malformed flag is no error of its own.
+    // A malformed flag causes no follow-up errors.
     let args = ["--election-timeout=x", "--heartbeat-interval=500", "--foo", "--log-level=zzz"];
     let Action::Usage(text) = run(&args) else { panic!("accepted") };
     let errors: Vec<_> = text.lines().take_while(|line| *line != "Usage:").collect();
@@ -259,7 +259,7 @@ fn all_errors_are_told_at_once() {
 }
 
 #[test]
-fn intervals_below_etcds_minimum_are_raised_with_a_word() {
+fn intervals_below_etcds_minimum_are_raised_with_a_notice() {
     let (config, notices) = config(&[
         "--watch-progress-notify-interval=500us",
         "--grpc-keepalive-interval=1ms",
@@ -389,7 +389,7 @@ fn help_names_every_shown_flag_and_usage_follows_a_bad_one() {
 }
 
 #[test]
-fn a_config_file_silences_flags_and_variables() {
+fn with_a_config_file_flags_and_variables_are_ignored() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("conf.yml");
     std::fs::write(&path, "name: filed\nunheard-of: 1\n").unwrap();

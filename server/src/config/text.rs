@@ -1,4 +1,4 @@
-//! Text as people save and paste it: a file's encoding, and characters in a value that cannot be meant.
+//! Text as people save and paste it: a file's encoding, and stray characters in a value.
 
 /// What is wrong with a file, and the line, counted from 1.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,7 +27,7 @@ pub fn decode(bytes: &[u8]) -> Result<String, Flaw> {
         _ => utf8(bytes)?,
     };
     match text.find('\0') {
-        // UTF-16 without a byte order mark, and UTF-32, are full of them.
+        // UTF-16 without a byte order mark, and UTF-32, are full of NUL bytes.
         Some(at) => Err(Flaw::new(line_at(&text.as_bytes()[..at]), "a NUL character: save the file as UTF-8")),
         None => Ok(text),
     }
@@ -57,7 +57,7 @@ fn line_at(before: &[u8]) -> usize {
     1 + before.iter().filter(|byte| **byte == b'\n').count()
 }
 
-/// Why `value` cannot be what its writer meant: it has a character that is not seen, or a typographic quote at one end.
+/// The reason to refuse `value`, if it has an invisible character, or a typographic quote at either end.
 ///
 /// Such a value comes from a word processor, a chat or a web page. The reason does not repeat the value.
 pub fn stray(value: &str) -> Option<String> {
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn characters_that_cannot_be_meant_are_named() {
+    fn stray_characters_are_named_in_the_error() {
         for (value, reason) in [
             ("node\u{a0}1", Some("it has a no-break space (U+00A0)")),
             ("“node-1”", Some("it has a typographic quote (U+201C)")),

@@ -27,9 +27,9 @@ pub struct Pair {
 /// The settings of one side: clients, or other members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tls {
-    /// What this member presents.
+    /// The certificate and key that this member presents.
     pub pair: Pair,
-    /// What it presents where it is the one that connects; `None` if it never is.
+    /// The certificate and key for outgoing connections; `None` if this side makes none.
     pub dialling: Option<Pair>,
     /// How the member makes `pair` itself (`--auto-tls`).
     pub generated: Option<Generated>,
@@ -45,7 +45,7 @@ pub struct Tls {
     pub host_names: Vec<String>,
     /// Whether a client's common name is its user.
     pub names_users: bool,
-    /// Whether the names in a certificate must lead to the address that it comes from.
+    /// Whether the names in a certificate must resolve to the connection's remote address.
     pub checks_address: bool,
     /// Versions and cipher suites.
     pub protocol: Protocol,
@@ -60,12 +60,12 @@ pub struct Generated {
     pub years: u16,
 }
 
-/// What handshakes may agree on.
+/// The allowed TLS versions and cipher suites.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Protocol {
-    /// Whether TLS 1.2 is spoken.
+    /// Whether TLS 1.2 is enabled.
     pub tls12: bool,
-    /// Whether TLS 1.3 is spoken.
+    /// Whether TLS 1.3 is enabled.
     pub tls13: bool,
     /// Cipher suites of TLS 1.2, of [`SUITES`]; all if empty.
     pub suites: Vec<&'static str>,
@@ -116,7 +116,7 @@ struct Names {
     revoked: &'static str,
     host_names: &'static str,
     auto: &'static str,
-    /// Where a generated certificate lies in the data directory, as with etcd.
+    /// Where a generated certificate is stored in the data directory, as with etcd.
     folder: &'static str,
 }
 
@@ -157,7 +157,7 @@ pub fn clients(flags: &Flags, data_dir: &Path, urls: &[Url]) -> Result<Option<Tl
 
 /// Reads the settings between members; `None` without TLS.
 ///
-/// - Errors: as of [`clients`].
+/// - Errors: the same as [`clients`].
 pub fn peers(flags: &Flags, data_dir: &Path, urls: &[Url]) -> Result<Option<Tls>, Fault> {
     let ca_key = file(flags, "ca-key-file");
     if ca_key.is_some() && file(flags, PEERS.authorities).is_none() {
@@ -202,7 +202,7 @@ fn read(flags: &Flags, names: &Names, data_dir: &Path, urls: &[Url]) -> Result<O
             (pair, Some(Generated { hosts: hosts(urls), years: years(flags)? }))
         }
         None => {
-            // Without a certificate there is no TLS in which these could act.
+            // Without a certificate there is no TLS, so these flags would have no effect.
             let rest = [names.authorities, names.requires, names.revoked, names.host_names];
             let is_set = |name: &&str| flags.changed().any(|(flag, _, _)| flag.name == *name);
             return match rest.into_iter().find(is_set) {
@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_certificates_are_asked_for_with_a_ca_and_name_users_with_the_flag() {
+    fn a_ca_requires_client_certificates_and_client_cert_auth_maps_them_to_users() {
         let tls = clients(&[&PAIR[..], &["--trusted-ca-file=c"]].concat()).unwrap().unwrap();
         assert!(tls.authorities.is_some() && !tls.names_users);
         let tls = clients(&[&PAIR[..], &["--trusted-ca-file=c", "--client-cert-auth"]].concat()).unwrap().unwrap();
@@ -380,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn a_generated_certificate_lies_where_etcd_has_it_and_names_the_urls_hosts() {
+    fn a_generated_certificate_has_etcds_path_and_names_the_urls_hosts() {
         let tls = clients(&["--auto-tls"]).unwrap().unwrap();
         assert_eq!(tls.pair.certificate.path, Path::new("/d/fixtures/client/cert.pem"));
         let hosts = ["10.0.0.1", "127.0.0.1", "::1", "localhost"].map(str::to_owned).to_vec();

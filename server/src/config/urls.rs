@@ -1,11 +1,11 @@
-//! URLs as etcd writes them: where to listen, and what others are told.
+//! Listen URLs and advertised URLs, in etcd's syntax.
 
 use super::text::without_passwords;
 use std::fmt;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-/// How a URL is spoken to.
+/// The scheme of a URL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[allow(missing_docs)]
 pub enum Scheme {
@@ -35,7 +35,7 @@ impl Url {
         let shown = without_passwords(text);
         let wrong_scheme = || format!("URL scheme must be http, https, unix, or unixs: {shown}");
         let (scheme, rest) = text.split_once(':').ok_or_else(wrong_scheme)?;
-        // What comes before any etcd sees a scheme: Go's own reading of a URL.
+        // Errors of Go's URL parser, which runs before etcd checks the scheme.
         if scheme.is_empty() {
             return Err(format!("parse {shown:?}: missing protocol scheme"));
         }
@@ -124,7 +124,7 @@ impl Url {
         }
     }
 
-    /// Whether both can be served by one socket: they name the same address and port. Port 0 is another one each time.
+    /// Whether both can be served by one socket: they name the same address and port. URLs with port 0 never share one.
     pub fn shares_socket(&self, other: &Self) -> bool {
         let address = |url: &Self| Some((url.bind_ip().ok()??, url.port())).filter(|(_, port)| *port != 0);
         address(self).is_some() && address(self) == address(other)

@@ -1,4 +1,4 @@
-//! What the values of flags look like, with the texts of Go's `flag` package for those that do not.
+//! Parses flag values, with the error texts of Go's `flag` package.
 
 use super::urls;
 use std::time::Duration;
@@ -262,7 +262,7 @@ pub fn parse_bytes(value: &str) -> Result<u64, String> {
     number.checked_mul(1 << shift).ok_or_else(|| "value out of range".into())
 }
 
-/// A number of bytes in the largest unit that [`parse_bytes`] reads it from without a rest.
+/// Formats bytes in the largest unit of [`parse_bytes`] that divides them evenly.
 pub fn shown_bytes(bytes: u64) -> String {
     let unit = [(40, "TiB"), (30, "GiB"), (20, "MiB"), (10, "KiB")];
     let unit = unit.into_iter().find(|(shift, _)| bytes > 0 && bytes.trailing_zeros() >= *shift);

@@ -21,7 +21,7 @@ pub enum Value {
     Scalar {
         /// As it is written, without quotes.
         text: String,
-        /// Whether it stands without quotes, so that `~` and `null` mean nothing.
+        /// Whether it is unquoted, so that `~` and `null` mean null.
         plain: bool,
     },
     /// Several values.
@@ -53,7 +53,7 @@ pub struct Document {
 }
 
 impl Node {
-    /// Whether it means that there is no value.
+    /// Whether it is YAML's null.
     pub fn is_null(&self) -> bool {
         match &self.value {
             Value::Scalar { text, plain: true } => matches!(&text[..], "" | "~" | "null" | "Null" | "NULL"),
@@ -72,7 +72,7 @@ impl Node {
 
 /// Reads a file's first document; etcd ignores further ones too.
 ///
-/// - Errors: what is not YAML, and what is beyond a bound, each with its line.
+/// - Errors: invalid YAML or an exceeded bound, with the line.
 pub fn parse(text: &str) -> Result<Document, Flaw> {
     let mut builder = Builder { events: Parser::new_from_str(text), anchors: BTreeMap::new(), nodes: 0 };
     let mut root = None;
@@ -166,7 +166,7 @@ impl<'a> Builder<'a> {
     }
 }
 
-/// The entries that `<<` brings: of one mapping, or of several, the first of which has the last word.
+/// The entries that `<<` brings: of one mapping, or of several, the first of which wins.
 fn merged(node: Node) -> Result<Vec<Entry>, Flaw> {
     let line = node.line;
     let mappings = match node.value {
@@ -231,13 +231,13 @@ mod tests {
     }
 
     #[test]
-    fn a_second_document_is_told_by_its_line() {
+    fn a_second_document_is_reported_with_its_line() {
         let document = parse("a: 1\n---\nb: 2\n").unwrap();
         assert_eq!((document.next, shown(&document.root.unwrap())), (Some(2), "{a@1: 1}".into()));
     }
 
     #[test]
-    fn what_is_no_yaml_or_too_much_of_it_is_refused_with_its_line() {
+    fn invalid_or_oversized_yaml_is_refused_with_its_line() {
         let nested = "[".repeat(FILE_DEPTH_MAX + 2);
         let mut bomb = "a0: &a0 [1,1,1,1,1,1,1,1,1,1]\n".to_string();
         for n in 1..8 {

@@ -21,7 +21,7 @@ pub enum Refused {
     /// There is no such place.
     #[error("no failpoint is called {0:?}")]
     Unknown(String),
-    /// The actions are none.
+    /// The actions cannot be parsed.
     #[error("{0}")]
     Malformed(String),
 }
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn only_this_machine_may_set_them() {
+    fn failpoints_are_controlled_only_on_local_addresses() {
         for near in ["127.0.0.1:2379", "[::1]:2379", "/run/mechi.sock"] {
             assert!(is_near(near), "{near}");
         }

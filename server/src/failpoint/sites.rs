@@ -1,4 +1,4 @@
-//! The places, and what happens at one.
+//! The list of failpoints, and their evaluation.
 
 use std::cell::Cell;
 
@@ -60,7 +60,7 @@ pub const SITES: &[&str] = &[
     "readindex_before_respond",
 ];
 
-/// `return(bug)` is this: a panic like any other, of which `panics.rs` makes what it makes of a bug in that thread.
+/// `return(bug)` causes an ordinary panic, which `panics.rs` handles like any bug in that thread.
 const BUG: &str = "bug";
 
 /// Does what this place is set to; returns the text of `return(text)`, empty for `return`.
@@ -76,8 +76,8 @@ pub fn hit(name: &'static str) -> Option<String> {
     told
 }
 
-/// Whether this thread panics at a place right now. The runtime outlives the panic of a task, and a crash must not be
-/// outlived.
+/// Whether this thread is panicking at a failpoint. The runtime survives a task's panic, but a simulated crash must end
+/// the process.
 pub fn is_hit() -> bool {
     HIT.get()
 }
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn a_place_does_what_it_is_set_to_as_often_as_it_is_told() {
+    fn a_failpoint_runs_its_action_the_configured_number_of_times() {
         assert_eq!(place(), Ok(()));
         arm("snap_recv_mid", "2*return(cut)").unwrap();
         assert_eq!((place(), place(), place()), (Err("cut".into()), Err("cut".into()), Ok(())));

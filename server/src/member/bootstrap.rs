@@ -156,8 +156,8 @@ impl Bootstrap {
         self.members.iter().filter(|member| member.id != self.identity.member_id)
     }
 
-    /// Waits until the cluster knows its members and this one's name and URLs, and until this member has applied a read
-    /// point of this boot: then its reads see every write acknowledged before its start.
+    /// Waits until the cluster knows its members and this member's name and URLs, and until this member has applied a
+    /// read point of this boot: then its reads see every write acknowledged before its start.
     ///
     /// - Errors: the member was stopped. Without a quorum it waits, and logs a warning from time to time.
     pub async fn settle(&self, handle: &MemberHandle, config: &Config) -> Result<()> {

@@ -1,5 +1,5 @@
-//! Checks of membership changes that depend on who runs and how far it is; those on the list of members are made when the
-//! change is applied.
+//! Checks of membership changes that depend on liveness and replication progress. Checks of the member list run when
+//! the change is applied.
 
 use crate::config::urls::Url;
 use crate::limits::KNOWN_ANSWER_TIMEOUT;
@@ -32,13 +32,13 @@ impl MemberHandle {
         Ok(MemberAdd { member: Some(member), learners_max: self.0.learners_max })
     }
 
-    /// Whether members can use all of these URLs, and there is one.
+    /// Whether `urls` is not empty and all of them are valid peer URLs.
     pub fn are_peer_urls(&self, urls: &[String]) -> bool {
         let usable = |url: &String| Url::parse(url).is_ok_and(|url| !url.is_secure() || self.0.peer_tls.is_some());
         !urls.is_empty() && urls.iter().all(usable)
     }
 
-    /// Refuses to remove a member that runs if the others that run would be no quorum.
+    /// Refuses to remove a running member if the remaining running members would not form a quorum.
     ///
     /// - Errors: `UnhealthyCluster`, unless `--strict-reconfig-check` is off.
     pub fn check_removal(&self, id: u64) -> Result<(), Error> {
@@ -51,7 +51,7 @@ impl MemberHandle {
         }
         let left: Vec<MemberId> = voters.into_iter().filter(|voter| *voter != removed).collect();
         let running = left.iter().filter(|voter| runs(**voter)).count();
-        // When the member is the last one, its removal is refused with the reason for that.
+        // Removing the last member passes here; apply refuses it with a more specific error.
         if left.is_empty() || 2 * running > left.len() { Ok(()) } else { Err(Error::UnhealthyCluster) }
     }
 
@@ -61,7 +61,7 @@ impl MemberHandle {
     pub async fn check_promotion(&self, id: u64) -> Result<(), Error> {
         let is_learner = |member: &pb::Member| member.id == id && member.is_learner;
         if !self.members().iter().any(is_learner) {
-            // The command is refused with the reason.
+            // Apply refuses the command with a more specific error.
             return Ok(());
         }
         let Progress { member, leader, .. } = self.ask_how_far(id).await?;
@@ -69,7 +69,7 @@ impl MemberHandle {
         if is_ready { Ok(()) } else { Err(Error::LearnerNotReady) }
     }
 
-    /// Asks the leader how far a member is.
+    /// Asks the leader for a member's replication progress.
     async fn ask_how_far(&self, id: u64) -> Result<Progress, Error> {
         let leader = self.driver().role().leader.ok_or(Error::NoLeader)?;
         if leader.0 == self.0.member_id {

@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 /// The path of [`ClusterInfo`].
 pub const PATH: &str = "/mechi/cluster";
 
-/// The path that tells how far a member is; only the leader knows. The member's id follows, in decimal digits.
+/// The path of a member's replication progress, which only the leader knows. The member's id follows, in decimal
+/// digits.
 pub const REACHED_PATH: &str = "/mechi/reached";
 
 /// A cluster, as one of its members knows it.
@@ -17,7 +18,7 @@ pub const REACHED_PATH: &str = "/mechi/reached";
 pub struct ClusterInfo {
     /// Its id.
     pub cluster_id: u64,
-    /// The members that it began with: a new member applies the log from its begin.
+    /// The members that it began with: a new member applies the log from its first entry.
     pub founders: Vec<u64>,
     /// Its members now.
     pub members: Vec<Known>,
@@ -34,9 +35,9 @@ pub struct Known {
     pub peer_urls: Vec<String>,
     /// Where clients reach it; empty until it has started.
     pub client_urls: Vec<String>,
-    /// Whether it shall only learn.
+    /// Whether it is a learner.
     pub is_learner: bool,
-    /// The newest of its boots that the log tells of; 0 if it tells of none.
+    /// Its highest boot counter in the log; 0 if there is none.
     pub boot: u64,
 }
 
@@ -61,7 +62,7 @@ pub struct Progress {
     pub member: Option<u64>,
     /// The leader's last entry.
     pub leader: u64,
-    /// The leader's term: one of an earlier term may know entries that were replaced since.
+    /// The leader's term: a leader of an earlier term may know entries that were replaced since.
     pub term: u64,
 }
 
@@ -77,7 +78,7 @@ impl MemberHandle {
         ClusterInfo { cluster_id: self.0.cluster_id, founders: self.0.founders.clone(), members }
     }
 
-    /// How far a member is.
+    /// Returns a member's replication progress.
     ///
     /// - Errors: `NotLeader` if this member does not lead.
     pub async fn reached(&self, member: u64) -> Result<Progress, Error> {

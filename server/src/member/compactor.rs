@@ -24,7 +24,7 @@ pub enum Retention {
     Off,
     /// All revisions younger than this.
     Period(Duration),
-    /// The newest revisions, so many of them, looked at so often (etcd: every 5 minutes).
+    /// This number of the newest revisions, checked at this interval (etcd: every 5 minutes).
     Revisions(i64, Duration),
 }
 
@@ -117,7 +117,7 @@ async fn by_revision(handle: &MemberHandle, kept: i64, interval: Duration) {
 }
 
 async fn compact(handle: &MemberHandle, revision: i64) -> bool {
-    // Every member keeps its samples, so that a new leader goes on where the old one was.
+    // Every member keeps its samples, so that a new leader continues the schedule.
     if !handle.leads() {
         return false;
     }
@@ -158,22 +158,22 @@ mod tests {
     }
 
     #[test]
-    fn an_hours_retention_keeps_eleven_tenths_of_it() {
+    fn a_retention_of_one_hour_keeps_66_minutes() {
         assert_eq!(compactions(60 * MINUTE, 4), [(60, 1), (120, 55), (180, 115), (240, 175)]);
     }
 
     #[test]
-    fn a_long_retention_is_waited_for_once_and_then_compacted_each_hour() {
+    fn a_long_retention_compacts_after_one_period_and_then_hourly() {
         assert_eq!(compactions(5 * 60 * MINUTE, 7), [(300, 1), (360, 55), (420, 115)]);
     }
 
     #[test]
-    fn a_short_retention_is_compacted_as_often_as_it_lasts() {
+    fn a_short_retention_compacts_once_per_period() {
         assert_eq!(compactions(10 * MINUTE, 1)[..3], [(10, 1), (20, 10), (30, 20)]);
     }
 
     #[test]
-    fn what_failed_or_would_compact_nothing_is_tried_again_with_the_next_sample() {
+    fn a_failed_or_empty_compaction_is_retried_at_the_next_sample() {
         let began = Instant::now();
         let mut schedule = Schedule::new(10 * MINUTE, began);
         schedule.sample(7);

@@ -101,7 +101,7 @@ impl CurrentMember {
         }
     }
 
-    /// The member as HTTP asks it; without an open one, reads and lists of members are refused.
+    /// The member's interface for the HTTP handlers; without an open member, reads and lists of members are refused.
     pub fn for_http(&self) -> http::Member {
         let (status, read, members) = (self.clone(), self.clone(), self.clone());
         let (cluster, reached) = (self.clone(), self.clone());

@@ -347,7 +347,7 @@ impl MemberHandle {
                 match ask(leader).await {
                     // Another member may lead by now, or the new leader is not ready.
                     Err(Error::NotLeader | Error::NoLeader | Error::LeaderChanged) => {}
-                    // A stopping leader will have a successor. If this member stops, that is the answer.
+                    // If the remote leader stops, retry with its successor. If this member stops, return the error.
                     Err(Error::Stopped | Error::Timeout) if leader.is_some() => {}
                     answer => return answer,
                 }
@@ -463,7 +463,7 @@ impl MemberHandle {
     /// - Errors: a sentence for the client.
     pub async fn export(&self) -> anyhow::Result<Export> {
         if self.has_leader() {
-            // A backup is needed most when the cluster is ill.
+            // A backup is needed most when the cluster is unhealthy.
             let _ = self.linearize().await;
         }
         self.0.exports.make(self.0.progress.applied_index.load(Relaxed)).await
@@ -578,8 +578,7 @@ impl MemberHandle {
         }
     }
 
-    /// Gives back what was read from the state, unless the store was lost by then: an entry that needed it may have been
-    /// applied in part.
+    /// Returns `read`, unless the store was lost meanwhile: an entry that needed it may have been applied in part.
     fn whole<T>(&self, read: T) -> Result<T, Error> {
         self.0.store.check().map(|()| read).map_err(|_| Error::Stopped)
     }

@@ -1,4 +1,4 @@
-//! Who a member and its cluster are: etcd's ids, made from peer URLs and the cluster's token.
+//! Member and cluster ids, computed as in etcd from peer URLs and the cluster's token.
 
 use mechi_core::types::MemberId;
 use sha1::{Digest, Sha1};
@@ -21,7 +21,7 @@ pub fn member_id<S: AsRef<str>>(peer_urls: &[S], token: &str, added_at: Option<u
     MemberId(first_eight(hash))
 }
 
-/// The id of the cluster that these members found; their order does not matter.
+/// The id of the cluster with these founders; their order does not matter.
 ///
 /// - Source: etcd `server/etcdserver/api/membership/cluster.go`, `genID`.
 pub fn cluster_id(founders: &[MemberId]) -> u64 {

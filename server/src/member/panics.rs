@@ -1,8 +1,8 @@
-//! What a panic means: a bug. In a thread that the member cannot be without, it ends the process.
+//! Panic handling: a panic is a bug, and in an essential thread it ends the process.
 //!
-//! A member whose log, driver or apply thread is gone answers nothing and is no use to its cluster, but keeps its ports,
-//! its lock, and its health page waiting; a process that ends is started again. It ends before anything is unwound: while
-//! a half-changed state is still locked, no thread reads it.
+//! A member whose log, driver or apply thread is gone answers nothing and is no use to its cluster, but keeps its ports
+//! and its lock, and its health checks hang; a process that ends is started again. It ends before anything is unwound:
+//! while a half-changed state is still locked, no thread reads it.
 
 use crate::failpoint::is_hit;
 use crate::pipeline::wal_thread::end_process;
@@ -12,7 +12,7 @@ use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, PanicHookInfo, catch_unwind};
 use std::thread;
 
-/// The threads that a member cannot be without. The store's own is not among them: who waits for it hears of its end.
+/// The threads that a member cannot be without. The store's thread is not among them: its callers notice when it ends.
 pub(crate) const ESSENTIAL: [&str; 5] = ["driver", "wal", "apply", "watch", "keeper"];
 
 /// What the standard library calls the first thread.
@@ -24,7 +24,7 @@ thread_local! {
     static STANDS_IN_FOR: Cell<Option<&'static str>> = const { Cell::new(None) };
 }
 
-/// Runs what may panic, and whose caller makes an error of it.
+/// Runs `work` and returns its panic, which the caller turns into an error.
 pub fn guarded<T>(work: impl FnOnce() -> T) -> thread::Result<T> {
     let outer = GUARDED.replace(true);
     let done = catch_unwind(AssertUnwindSafe(work));
@@ -40,7 +40,7 @@ pub fn essential<T>(name: &'static str, work: impl FnOnce() -> T) -> T {
     done
 }
 
-/// Makes the process's hook: panics are logged, and what must not go on ends.
+/// Installs the panic hook: it logs each panic, and ends the process after one in an essential thread.
 pub fn install() {
     std::panic::set_hook(Box::new(|panic| {
         let place = panic.location().map(ToString::to_string).unwrap_or_default();
@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_guarded_gives_its_panic_back_and_guards_no_longer() {
+    fn guarded_returns_the_panic_and_then_clears_its_flag() {
         assert!(guarded(|| std::panic::resume_unwind(Box::new("expected"))).is_err());
         assert!(!GUARDED.get());
         assert_eq!(guarded(|| 7).unwrap(), 7);

@@ -69,7 +69,7 @@ impl Stopped {
         others.cloned().collect()
     }
 
-    /// Whether this member decides alone already.
+    /// Whether this member is already a quorum by itself.
     pub fn is_alone(&self) -> bool {
         self.opened.state.conf.decides_alone(MemberId(self.identity.member_id))
     }

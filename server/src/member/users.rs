@@ -14,16 +14,16 @@ use mechi_proto::mechipb::{TokenGrant, command::Request};
 use std::sync::atomic::Ordering::{Acquire, Relaxed};
 
 impl MemberHandle {
-    /// Finds out which user a call comes from; nobody while authentication is disabled.
+    /// Finds out which user a call comes from; the caller is anonymous while authentication is disabled.
     ///
-    /// - Errors: `InvalidAuthToken`, and those of a read point, which a token needs that was granted just now.
+    /// - Errors: `InvalidAuthToken`; those of a linearizable read, which is needed for a token that was just granted.
     pub async fn identify(&self, credentials: &Credentials) -> Result<Caller, Error> {
         for _ in 0..2 {
             let revision = self.0.progress.auth_revision.load(Relaxed);
             if revision == 0 {
                 return Ok(Caller::Anonymous);
             }
-            // Before the tokens: those up to this index are known.
+            // Load the index before the lookup: all tokens granted up to it are then in the table.
             let applied = self.0.progress.applied_index.load(Acquire);
             match self.0.authenticator.identify(credentials, revision) {
                 Found::Caller(caller) => return Ok(caller),
@@ -73,7 +73,7 @@ impl MemberHandle {
         Err(Error::AuthFailed)
     }
 
-    /// Hashes the password of a request that may make the change. Others must not cost a processor's time.
+    /// Checks the caller's permission, then hashes the password: unauthorized requests must not cost CPU time.
     pub async fn hash_password(
         &self,
         caller: &Caller,

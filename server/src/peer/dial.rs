@@ -69,7 +69,7 @@ impl Dialer {
 /// A connection to another member.
 pub(crate) type Connection = Either<Socket, Box<TlsStream<Socket>>>;
 
-/// Connects to a URL of another member; `protocol` is what will be spoken, as ALPN names it.
+/// Connects to a URL of another member; `protocol` is the ALPN protocol name.
 ///
 /// - Errors: of the connection and of the handshake, each with its reason.
 pub(crate) async fn dial(url: &Url, tls: Option<&Tls>, protocol: &[u8]) -> io::Result<Connection> {

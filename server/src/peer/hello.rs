@@ -51,7 +51,7 @@ pub struct Hello {
     pub own: MemberId,
     /// Its peer URLs, with commas.
     pub urls: String,
-    /// [`PROTOCOL`] but in tests.
+    /// [`PROTOCOL`] except in tests.
     pub protocol: u64,
 }
 
@@ -70,7 +70,7 @@ pub struct Caller {
     pub urls: Vec<Url>,
 }
 
-/// What a caller is to this member's cluster; a member comes with what is known of it.
+/// A caller's membership in this cluster, with its state if it is a member.
 pub enum Standing<M> {
     /// A member.
     Member(M),
@@ -104,9 +104,8 @@ impl Hello {
         request
     }
 
-    /// Checks a caller; `standing` returns what an id is to this cluster. `welcome` takes in a member that says where to
-    /// reach it and that this one does not know yet, since it has not applied the entry that added it; it
-    /// returns `None` if it knows too many.
+    /// Checks a caller; `standing` looks up the membership of an id. `welcome` registers a caller that sent its peer
+    /// URLs and whose addition this member has not applied yet; it returns `None` if there are too many peers.
     ///
     /// - Errors: `FailedPrecondition` with a sentence that names both sides.
     pub fn check<M>(
@@ -159,7 +158,7 @@ impl Hello {
             }
         };
         let lane = if text(LANE_KEY) == Some(Lane::Bulk.name()) { Lane::Bulk } else { Lane::Urgent };
-        // A version before there were levels does not name one.
+        // A caller that sends no feature level supports level 0.
         let feature_level = text(LEVEL_KEY).and_then(|text| text.parse().ok()).unwrap_or_default();
         Ok((member, Caller { from, version, lane, feature_level, urls }))
     }

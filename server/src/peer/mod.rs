@@ -73,7 +73,7 @@ type AskLessor<T> = Box<dyn Fn(LeaseId) -> BoxFuture<'static, Result<T, Error>> 
 
 /// The member of this process, as its connections use it. No function may block.
 pub struct LocalMember {
-    /// Takes what other members sent, and what became of connections and messages. An [`Input::Reset`] comes once until
+    /// Receives messages from other members, and connection and delivery events. An [`Input::Reset`] comes once until
     /// the other member is heard of again, and never for a connection that was not made.
     pub input: Box<dyn Fn(Input) + Send + Sync>,
     /// Takes the last entry of an offered snapshot that was fetched, verified and made durable. Called again if the

@@ -34,7 +34,7 @@ pub struct PeersConfig {
     pub cluster_id: u64,
     /// This member.
     pub own: MemberId,
-    /// Where the others reach this member. They take it in if they do not know it yet.
+    /// Where the others reach this member. They register it if they do not know it yet.
     pub own_urls: Vec<Url>,
     /// The other members, each with its peer URLs.
     pub others: Vec<(MemberId, Vec<Url>)>,
@@ -52,11 +52,11 @@ pub struct PeersConfig {
     pub applied: Arc<dyn Fn() -> Index + Send + Sync>,
     /// A connection without an answer for this time is broken.
     pub election_timeout: Duration,
-    /// Bytes of one message; [`message_bytes_max`] but in tests.
+    /// Bytes of one message; [`message_bytes_max`] except in tests.
     pub message_bytes_max: usize,
-    /// The time after which an offer without any request is given up: `PEER_SNAPSHOT_SILENCE` but in tests.
+    /// The time after which an offer without any request is given up: `PEER_SNAPSHOT_SILENCE` except in tests.
     pub snapshot_silence: Duration,
-    /// Bytes of the disk that a fetched snapshot must leave free, for the log: `DISK_PART_BYTES_MAX` but in tests.
+    /// Bytes of the disk that a fetched snapshot must leave free, for the log: `DISK_PART_BYTES_MAX` except in tests.
     pub reserve_bytes: u64,
     /// Where traffic is counted.
     pub metrics: Network,
@@ -101,8 +101,8 @@ impl Peers {
         Self { shared }
     }
 
-    /// The cluster's members changed: connects to these, and no longer to others. The `removed` ones are told so when they
-    /// call.
+    /// The cluster's members changed: connects to these, and no longer to others. The `removed` ones learn of their
+    /// removal when they call.
     pub fn set_members(&self, others: Vec<(MemberId, Vec<Url>)>, removed: BTreeSet<MemberId>) {
         self.shared.set_members(others, removed);
     }
@@ -174,7 +174,7 @@ impl Peers {
         lease::keep_alive(&self.shared, leader, id, self.call_timeout()).await
     }
 
-    /// Asks the leader how long a lease has left; errors: as of [`Peers::keep_alive`].
+    /// Asks the leader how long a lease has left; errors: the same as [`Peers::keep_alive`].
     pub async fn time_to_live(&self, leader: MemberId, id: LeaseId) -> Result<Option<Remaining>, Error> {
         lease::time_to_live(&self.shared, leader, id, self.call_timeout()).await
     }

@@ -11,7 +11,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
-/// The queue of one connection. It takes messages only while the connection stands: a message for a later one would be
+/// The queue of one connection. It takes messages only while the connection is up: a message for a later one would be
 /// stale, and raft knows already that it was not delivered.
 #[derive(Debug)]
 pub(super) struct Queue {
@@ -80,7 +80,7 @@ impl Queue {
         Feed { queue: self.clone(), generation: state.generation }
     }
 
-    /// The connection stands: takes messages from now on.
+    /// The connection is up: takes messages from now on.
     pub(super) fn set_up(&self) {
         self.state.lock().up = true;
     }
@@ -110,7 +110,7 @@ impl Queue {
         }
     }
 
-    /// Whether the connection of this generation still stands.
+    /// Whether the connection of this generation is still up.
     pub(super) fn is_up(&self, generation: u64) -> bool {
         let state = self.state.lock();
         state.up && state.generation == generation

@@ -42,7 +42,7 @@ pub(super) struct Shared {
     pub(super) wanted: watch::Sender<Option<Offer>>,
 }
 
-/// Who belongs to the cluster.
+/// The current and former members.
 #[derive(Default)]
 struct Known {
     members: BTreeMap<MemberId, Arc<Member>>,
@@ -62,7 +62,7 @@ pub(super) struct Member {
     pub(super) bulk: Arc<Queue>,
     pub(super) dial_errors: [Once; 2],
     pub(super) offer_errors: Once,
-    /// The urgent connection while it stands, and since when.
+    /// The urgent connection while it is up, and since when.
     pub(super) channel: Mutex<Option<(Channel, Instant)>>,
     /// Counts how often the bulk connection broke.
     pub(super) bulk_breaks: watch::Sender<u64>,
@@ -109,9 +109,10 @@ impl Shared {
         self.known.read().members.values().cloned().collect()
     }
 
-    /// Connects to these members, and no longer to `removed` ones, which are told so when they call.
+    /// Connects to these members, and no longer to `removed` ones, which learn of their removal when they call.
     ///
-    /// Other members stay: a new member applies old entries first, whose list lacks the members that it learns them from.
+    /// Other members stay: a new member applies old entries first, whose member list may lack the member that sends
+    /// them.
     pub(super) fn set_members(self: &Arc<Self>, others: Vec<(MemberId, Vec<Url>)>, removed: BTreeSet<MemberId>) {
         let own = self.dialer.hello.own;
         let others: BTreeMap<_, _> = others.into_iter().filter(|(id, _)| *id != own).collect();
@@ -240,7 +241,7 @@ impl Member {
         self.urls.lock().clone()
     }
 
-    /// It says where to reach it: its address may have changed while it was down.
+    /// Updates its URLs from a handshake: its address may have changed while it was down.
     pub(super) fn moved(&self, urls: Vec<Url>) {
         let mut known = self.urls.lock();
         if *known != urls {

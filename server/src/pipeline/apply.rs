@@ -25,8 +25,8 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
-/// How long apply waits for memory before it takes the next entries all the same: writes slow down, but no client may
-/// wait until it gives up, and no lease until it ends.
+/// How long apply waits for memory before it takes the next entries anyway: writes slow down, but the wait must not
+/// make clients time out or leases expire.
 const ROOM_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The progress of this member, readable without a lock.
@@ -147,7 +147,7 @@ impl Applier {
         self.progress.revision.fetch_max(revision, Ordering::Relaxed);
         self.authenticator.tokens.apply(&out.token_events);
         let permissions_changed = self.progress.auth_revision.swap(auth_revision, Ordering::Relaxed) != auth_revision;
-        // Whoever sees this index also sees the tokens that were granted up to it.
+        // A thread that sees this index also sees the tokens that were granted up to it.
         self.progress.applied_index.fetch_max(last.index, Ordering::Release);
         self.progress.check_quota(&out, live);
         if let Some(revisions) = &out.revisions {
@@ -171,7 +171,7 @@ impl Applier {
         if members_changed {
             (self.members_changed)(&self.state.read());
         }
-        // The driver before the clients: a client may renew its new lease at once.
+        // Notify the driver before the clients: a client may renew its new lease at once.
         self.driver.feed(Input::Applied { index: last.index, lease_events, digests, conf_changes });
         fast::note_wake();
         self.pending.answer(answers);

@@ -44,7 +44,7 @@ pub struct Driver {
     pub queue: DriverQueue,
     /// The clients that wait for outcomes.
     pub pending: Pending,
-    /// The way of answers to their clients.
+    /// Delivers answers to clients.
     pub replies: Replies,
     /// The log.
     pub wal: WalHandle,
@@ -104,7 +104,8 @@ impl Worker<Event> for Running {
                 }
             }
         }
-        // The tick comes after the messages: a process that slept must hear its leader before it misses it.
+        // The tick comes after the messages: after a pause, the leader's heartbeats must be handled before the election
+        // timeout fires.
         if Instant::now() >= self.next_tick {
             if self.next_tick.elapsed() >= Duration::from_millis(LEASE_PAUSE_MS) {
                 self.feed(Input::Paused);

@@ -43,7 +43,7 @@ impl FastPath {
         Arc::new(Self { runtime: Handle::current(), work: Notify::new(), waits_for_disk, has_ended })
     }
 
-    /// Sees to a turn of the driver. Its own thread stands in while the task waits for the disk.
+    /// Schedules a turn of the driver. Its own thread stands in while the task waits for the disk.
     pub(super) fn call(&self, driver: &Stage<Event>) {
         match is_current() {
             true => {}

@@ -1,7 +1,7 @@
-//! The way of a write: three stages pass it on through queues.
+//! The write path: three stages pass each write on through queues.
 //!
-//! In reading order: `pending` (who waits), `driver` (consensus), `wal_thread` (durable), `apply` (applied), `replies`;
-//! then `stage` and `fast` (which thread runs them).
+//! In reading order: `pending` (waiting clients), `driver` (consensus), `wal_thread` (durable), `apply` (applied),
+//! `replies`; then `stage` and `fast` (which thread runs them).
 
 pub mod stage;
 pub mod fast;

@@ -74,7 +74,7 @@ impl Pending {
         self.replies.send(found);
     }
 
-    /// Answers all waiting clients, and all later ones, that the member stops.
+    /// Answers all waiting and future clients with `Stopped`.
     pub fn stop(&self) {
         let waiting = {
             let mut table = self.table.lock();

@@ -37,7 +37,7 @@ impl Reply {
     }
 }
 
-/// The way to the clients' tasks; cheap to clone. The default delivers on the caller's thread.
+/// Delivers replies to the clients' tasks; cheap to clone. The default delivers on the caller's thread.
 #[derive(Clone, Default)]
 pub struct Replies(Option<mpsc::UnboundedSender<Vec<Reply>>>);
 

@@ -118,7 +118,7 @@ impl<T: Send + 'static> Stage<T> {
         self.wake();
     }
 
-    /// Queues a message. Returns whether the caller must see to a turn, by [`Stage::help`] or [`Stage::wake`].
+    /// Queues a message. Returns whether the caller must schedule a turn, by [`Stage::help`] or [`Stage::wake`].
     ///
     /// - Errors: `bound` messages wait already, or the stage has ended.
     pub fn offer(&self, message: T, kind: Kinds, bound: usize) -> Result<bool, Refused> {

@@ -31,8 +31,8 @@ pub fn end_process(error: &Fatal) -> ! {
 /// Whether the process is stopping.
 static PROCESS_ENDS: AtomicBool = AtomicBool::new(false);
 
-/// Lets a log that is asked to end do so on a full disk, without its last records, which are not acknowledged. For the
-/// stop of the process: a member that is only opened again waits for room here instead of failing to open.
+/// Lets a stopping log exit on a full disk without its last records, which are not acknowledged. Only for process
+/// shutdown: a member that is being reopened waits for space instead of failing to open.
 pub fn end_without_room() {
     PROCESS_ENDS.store(true, Ordering::Relaxed);
 }
@@ -52,7 +52,7 @@ pub(crate) enum Request {
     Stop,
 }
 
-/// The way to the thread; cheap to clone.
+/// A handle to the thread; cheap to clone.
 #[derive(Clone)]
 pub struct WalHandle {
     pub(super) requests: Stage<Request>,
@@ -147,7 +147,7 @@ pub struct WalThread {
     pub queue: WalQueue,
     /// The driver, which waits for writes to be durable.
     pub driver: DriverHandle,
-    /// The disk's room: a full disk gives up what it can.
+    /// The disk's free space; deletes spare files when the disk is full.
     pub space: Arc<Space>,
     /// Times and bytes of writes.
     pub metrics: Arc<Metrics>,

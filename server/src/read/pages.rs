@@ -1,4 +1,4 @@
-//! What is left of a paged list, so that a continued page need not count again.
+//! Caches the remaining totals of a paged list, so that the next page need not count again.
 
 use crate::limits::PAGES_MAX;
 use bytes::Bytes;
@@ -6,7 +6,7 @@ use mechi_core::mvcc::Totals;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
 
-/// (revision, next key, range end) to what is left from there; counts at a revision never change.
+/// Maps (revision, next key, range end) to the remaining totals; counts at a revision never change.
 #[derive(Default)]
 pub struct PageCounts(Mutex<Inner>);
 
@@ -19,7 +19,7 @@ struct Inner {
 }
 
 impl PageCounts {
-    /// What the list still holds from `key` on at `revision`, if the page before was served here.
+    /// The remaining totals from `key` on at `revision`, if the page before was served here.
     pub fn get(&self, revision: i64, key: &Bytes, range_end: &Bytes) -> Option<Totals> {
         let inner = self.0.lock();
         if inner.left.is_empty() {
@@ -28,7 +28,8 @@ impl PageCounts {
         inner.left.get(&(revision, key.clone(), range_end.clone())).copied()
     }
 
-    /// Remembers what is left from `key` on. The keys are copied, so that no request is kept by them.
+    /// Caches the remaining totals from `key` on. It copies the keys, so that they do not keep a request's buffer
+    /// alive.
     pub fn put(&self, revision: i64, key: Bytes, range_end: Bytes, left: Totals) {
         let page = (revision, key, Bytes::copy_from_slice(&range_end));
         let mut inner = self.0.lock();

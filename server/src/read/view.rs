@@ -103,9 +103,9 @@ pub struct Reads {
     pages: Arc<PageCounts>,
     budget: Arc<Semaphore>,
     budget_kib: u32,
-    /// Who may read from the store: a read keeps a thread and what the store holds for it.
+    /// Bounds concurrent store reads: each one occupies a thread and memory in the store.
     store_reads: Arc<Semaphore>,
-    /// Told when the working store fails under a read: the member must stop.
+    /// Called when the working store fails under a read: the member must stop.
     fatal: Arc<dyn Fn(&Fatal) + Send + Sync>,
 }
 
@@ -229,14 +229,14 @@ impl Reads {
         if at == mvcc.revision() { Some(mvcc.totals(range)) } else { mvcc.totals_at(range, at) }
     }
 
-    /// After a page: what is left, so that the next page at this revision need not count.
+    /// Caches the remaining totals after a page, so that the next page at this revision need not count.
     fn remember_page(&self, request: &RangeRequest, range: &KeyRange, now: i64, kvs: &[Bytes], totals: Totals) {
         let (Some(last), false) = (kvs.last(), range.is_single()) else { return };
         let at = if request.revision > 0 { request.revision } else { now };
         let mut next = Record::from_wire(last).key().to_vec();
         next.push(0);
         let served: u64 = if request.keys_only { 0 } else { kvs.iter().map(|kv| framed(kv.len() as u64)).sum() };
-        // Bytes are only known exactly if what was served is what the totals count.
+        // The totals count full records, so the remaining bytes are exact only if the page had values.
         if !request.keys_only {
             let left = Totals {
                 keys: totals.keys - kvs.len() as u64,

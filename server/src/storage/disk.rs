@@ -150,7 +150,7 @@ impl Disk for RealDisk {
         let mut names = Vec::new();
         for entry in fs::read_dir(self.resolve(path)).map_err(|e| disk::context(e, "list", path))? {
             let name = entry.map_err(|e| disk::context(e, "list", path))?.file_name();
-            // Mechi's own names are all UTF-8, so any other name is somebody else's file.
+            // Mechi's own names are all UTF-8, so any other name belongs to another program.
             names.extend(name.into_string().ok().filter(|name| !name.starts_with(REMOVED_ON_NFS)));
         }
         names.sort_unstable();
@@ -215,8 +215,7 @@ impl disk::File for RealFile {
             return Ok(());
         }
         match retry_on_intr(|| fallocate(&self.file, FallocateFlags::empty(), 0, bytes)) {
-            // A file system without fallocate must have its space taken by writing, or a full disk would be met
-            // in the middle of the log.
+            // Without fallocate, reserve the space by writing; otherwise the disk could fill in the middle of the log.
             Err(Errno::OPNOTSUPP | Errno::NOSYS) => self.fill(old, bytes),
             other => other.map_err(io::Error::from),
         }

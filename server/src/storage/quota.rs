@@ -1,4 +1,4 @@
-//! The quota on live bytes. A request that needs more space is judged before it is proposed, never when it is applied.
+//! The quota on live bytes. A request that needs more space is checked before it is proposed, never when it is applied.
 //!
 //! A member above its quota raises the alarm NOSPACE, which is replicated: until it is disarmed, every member refuses such
 //! requests. A disk that is almost full concerns this member alone and ends by itself, so the member refuses them without an
@@ -26,7 +26,7 @@ use std::time::Duration;
 /// Pause before the alarm is proposed again after a failure, as without a leader.
 const RAISE_RETRY: Duration = Duration::from_secs(1);
 
-/// Judges requests that need more space; cheap to clone.
+/// Checks requests that need more space; cheap to clone.
 #[derive(Clone)]
 pub struct QuotaGuard(Arc<Guard>);
 
@@ -99,7 +99,7 @@ impl QuotaGuard {
             guard.refused_for_disk.store(false, Relaxed);
         }
         if guard.space.admitted(cost) {
-            // A small disk can fill between two regular looks.
+            // A small disk can fill between two periodic checks.
             let space = guard.space.clone();
             tokio::task::spawn_blocking(move || space.look(live));
         }

@@ -131,7 +131,7 @@ impl Space {
         let needed = stored(bytes).saturating_add(self.ballast_bytes * FLUSH_BALLASTS);
         match self.free_bytes() {
             Ok(free) => free >= needed,
-            // Only a successful look may say that the disk is full.
+            // A failed check does not count as a full disk.
             Err(error) => {
                 self.log_failure(&error);
                 true
@@ -153,7 +153,7 @@ impl Space {
     /// starts while there is still room for the deletes, the compaction and the snapshot that free space again. Call it
     /// regularly.
     ///
-    /// A look that fails changes nothing, as when the process has no file descriptor left.
+    /// A check that fails changes nothing, as when the process has no file descriptor left.
     pub fn look(&self, live: u64) {
         let _one = self.changing.lock();
         if let Err(error) = self.judge(live) {
@@ -168,7 +168,7 @@ impl Space {
         let stands = space::hold_ballast(&self.disk, self.ballast_for(live))?;
         let free = self.free_bytes()?;
         if self.tight.load(Relaxed) {
-            // An eighth more than the limit for refusing, or every write would switch between the two.
+            // Resume only an eighth above the threshold; otherwise every write would toggle the refusal.
             if stands && free > needed + needed / 8 && self.log_has_room(true)? {
                 self.tight.store(false, Relaxed);
                 tracing::info!(needed, "the disk has enough free space again: growth is allowed");
@@ -183,7 +183,7 @@ impl Space {
         if stands && free >= needed {
             return Ok(());
         }
-        // Files that nobody needs go first.
+        // Delete spare files first.
         match space::free_spare(&self.disk, SNAP_DIR) {
             Ok(Freed::Nothing) => {}
             Ok(freed) => {
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn a_look_that_fails_changes_nothing() {
+    fn a_failed_disk_check_changes_nothing() {
         let dir = member();
         let space = Space::new(RealDisk::new(dir.path()), 1 << 20, 0, 0);
         let ballast = dir.path().join("member/ballast");
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flush_needs_room_for_what_was_admitted_and_every_half_ballast_brings_a_look() {
+    fn a_flush_needs_room_for_admitted_bytes_and_each_half_ballast_triggers_a_disk_check() {
         let dir = member();
         let space = Space::new(RealDisk::new(dir.path()), 1 << 20, 0, 0);
         assert!(!space.is_tight());

@@ -23,7 +23,7 @@ use tracing_subscriber::layer::{Context, SubscriberExt};
 /// The writers of the installed log, one for each output: one that blocks does not hold up the others.
 static WRITERS: OnceLock<Vec<Writer>> = OnceLock::new();
 
-/// Whether [`flush`] has waited in vain.
+/// Whether [`flush`] has timed out.
 static IS_BLOCKED: AtomicBool = AtomicBool::new(false);
 
 /// Opens the outputs and installs the process's log; panics are logged too.
@@ -43,13 +43,13 @@ fn start(log: &Log) -> anyhow::Result<Vec<Writer>> {
     log.outputs.iter().map(start).collect()
 }
 
-/// Log lines that were dropped since the start, since an output took none.
+/// Log lines that were dropped since the start, because an output was blocked.
 pub fn dropped_lines() -> u64 {
     installed().iter().map(Writer::dropped).sum()
 }
 
-/// Waits until everything that was logged is written, at most [`mechi_logging::limits::FLUSH_MAX`]. Each way to the end
-/// of the process leads through here, so that its last line is written; some lead here twice, and wait once.
+/// Waits until everything that was logged is written, at most [`mechi_logging::limits::FLUSH_MAX`]. Every exit path
+/// calls this, so that the last line is written. After a timeout, a second call does not wait again.
 pub fn flush() {
     if !IS_BLOCKED.load(Relaxed) && !mechi_logging::flush(installed()) {
         IS_BLOCKED.store(true, Relaxed);
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn levels_and_foreign_chatter_are_kept_out() {
+    fn low_levels_and_library_noise_are_filtered_out() {
         let lines = lines_of(false, LevelFilter::INFO, || {
             tracing::debug!("hidden");
             tracing::info!(target: "h2::codec", "hidden");

@@ -1,4 +1,4 @@
-//! Whether the names in a member's certificate lead to the address that it connects from.
+//! Whether the names in a member's certificate resolve to the address that it connects from.
 
 use super::certificate;
 use crate::limits::CERTIFICATE_HOSTS_MAX;
@@ -8,7 +8,7 @@ use tokio_rustls::rustls::pki_types::CertificateDer;
 
 /// Checks it as etcd does; a certificate without names passes.
 ///
-/// A name with a wildcard stands for the members' host names that it covers, where etcd asks DNS for the name of an address.
+/// A wildcard name stands for the members' host names that it matches; etcd uses a reverse DNS lookup instead.
 ///
 /// - Errors: a sentence with the address and the names.
 pub(super) async fn check(owner: &CertificateDer<'_>, from: IpAddr, members: &[String]) -> Result<(), String> {

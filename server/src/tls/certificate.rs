@@ -1,4 +1,4 @@
-//! What a certificate says: its owner's name, its hosts, and until when it is valid.
+//! Reads a certificate's subject, hosts and expiry time.
 
 use std::net::IpAddr;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -17,7 +17,7 @@ pub(super) fn parse<'a>(certificate: &'a CertificateDer<'_>) -> Option<X509Certi
     parse_x509_certificate(certificate).ok().map(|(_, parsed)| parsed)
 }
 
-/// Its owner and its last second, as Unix time.
+/// The subject, and the expiry as Unix time.
 pub(super) fn validity(certificate: &CertificateDer<'_>) -> Option<(String, i64)> {
     let parsed = parse(certificate)?;
     Some((parsed.subject().to_string(), parsed.validity().not_after.timestamp()))
@@ -27,7 +27,7 @@ pub(super) fn has_expired(certificate: &CertificateDer<'_>) -> bool {
     validity(certificate).is_none_or(|(_, end)| end < now())
 }
 
-/// The common name of its owner, if there is exactly one that is not empty.
+/// The common name of the subject, if there is exactly one that is not empty.
 pub(super) fn common_name(certificate: &CertificateDer<'_>) -> Option<String> {
     let parsed = parse(certificate)?;
     let mut names = parsed.subject().iter_common_name();

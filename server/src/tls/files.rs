@@ -42,7 +42,7 @@ fn sections(bytes: &[u8], der: SectionKind) -> Result<Vec<(SectionKind, Vec<u8>)
     read.map_err(|error| format!("the file is no valid PEM: {error}"))
 }
 
-/// What a file holds instead of what was looked for.
+/// Describes the contents of a file that lacks the `wanted` kind.
 fn instead(sections: &[(SectionKind, Vec<u8>)], wanted: &str) -> String {
     let found = match sections.first() {
         Some((SectionKind::Certificate, _)) => "a certificate",
@@ -84,7 +84,8 @@ pub(super) fn key(bytes: &[u8]) -> Result<PrivateKeyDer<'static>, String> {
     key.ok_or_else(|| instead(&sections, "private key"))
 }
 
-/// The entries of all revocation lists in a file. As with etcd, a list counts whoever signed it: the operator chose it.
+/// The entries of all revocation lists in a file. As with etcd, a list's signature is not verified: the operator chose
+/// the file.
 pub(super) fn revoked(bytes: &[u8]) -> Result<Revoked, String> {
     let sections = sections(bytes, SectionKind::Crl)?;
     let lists: Vec<_> = sections.iter().filter(|(kind, _)| *kind == SectionKind::Crl).collect();
@@ -127,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn another_file_is_refused_with_what_it_is() {
+    fn a_file_of_the_wrong_kind_is_refused_and_its_kind_is_named() {
         let made = Authority::new("ca").issue(Wanted::default());
         let (certificate, private) = (made.certificate.as_bytes(), made.key.as_bytes());
         let encrypted = made.key.replace("PRIVATE KEY", "ENCRYPTED PRIVATE KEY");

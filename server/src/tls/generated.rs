@@ -26,7 +26,7 @@ pub(super) fn ensure(pair: &Pair, wanted: &Generated) -> Result<(), Fault> {
         return Ok(());
     }
     let (certificate, key) = make(wanted).map_err(|error| fault(&pair.certificate, error))?;
-    // If this is cut short between the two, they do not belong together, and the next start makes new ones.
+    // After a crash between the two writes, key and certificate do not match, and the next start makes new ones.
     write(&pair.key, &key).and_then(|()| write(&pair.certificate, &certificate))?;
     tracing::info!(file = %pair.certificate.path.display(), hosts = wanted.hosts.join(","), "made a certificate");
     Ok(())

@@ -1,7 +1,7 @@
 //! TLS for every listener and for the connections between members. All of them are made here, so that none lacks a check.
 //!
-//! In reading order: [`Tls`], `setup` (what handshakes use), `files`, `certificate`, `rules` (what is asked of a certificate
-//! besides its CA), `address`, `generated`, [`reload`], [`join`], `issue`.
+//! In reading order: [`Tls`], `setup` (what handshakes use), `files`, `certificate`, `rules` (revocation and allowed
+//! names), `address`, `generated`, [`reload`], [`join`], `issue`.
 
 mod address;
 mod certificate;
@@ -60,7 +60,7 @@ pub struct Sides {
 impl Sides {
     /// Reads all files, and makes the certificates that the member makes itself.
     ///
-    /// - Errors: as of [`check`].
+    /// - Errors: the same as [`check`].
     pub fn load(config: &Config) -> anyhow::Result<Self> {
         let members = config.initial_cluster.iter().flat_map(BTreeMap::values).flatten();
         let members: Vec<_> = members.map(|url| url.host().to_owned()).collect();
@@ -94,7 +94,8 @@ impl Tls {
 
     /// Answers a handshake.
     ///
-    /// - Errors: [`io::ErrorKind::InvalidData`] with the reason if one end refuses the other; the connection's own.
+    /// - Errors: [`io::ErrorKind::InvalidData`] with the reason if one end refuses the other; I/O errors of the
+    ///   connection.
     pub async fn accept<I>(&self, io: I) -> io::Result<server::TlsStream<I>>
     where
         I: AsyncRead + AsyncWrite + Unpin,
@@ -106,7 +107,7 @@ impl Tls {
         let stream = match handshake.into_stream(config.clone()).into_fallible().await {
             Ok(stream) => stream,
             Err((refusal, mut io)) => {
-                // Unread bytes would turn the end into a reset, which may overtake the alert with the reason.
+                // Closing with unread bytes would send a TCP reset, which may overtake the TLS alert.
                 let read = async {
                     io.shutdown().await?;
                     tokio::io::copy(&mut io, &mut tokio::io::sink()).await
@@ -145,7 +146,7 @@ impl Tls {
         self.settings.names_users.then(|| certificate::common_name(certificate)).flatten()
     }
 
-    /// Checks that the names in the other end's certificate lead to the address that it comes from, as etcd does between
+    /// Checks that the names in the other end's certificate resolve to its remote address, as etcd does between
     /// members.
     ///
     /// - Errors: a sentence with both.
@@ -164,9 +165,9 @@ impl Tls {
         }
     }
 
-    /// Begins a handshake with the member at `host`; `protocol` is what will be spoken over it, as ALPN names it.
+    /// Begins a handshake with the member at `host`; `protocol` is the ALPN protocol name.
     ///
-    /// - Errors: as of [`Tls::accept`].
+    /// - Errors: the same as [`Tls::accept`].
     pub async fn connect<I>(&self, host: &str, io: I, protocol: &[u8]) -> io::Result<client::TlsStream<I>>
     where
         I: AsyncRead + AsyncWrite + Unpin,

@@ -1,4 +1,4 @@
-//! Takes new certificates, keys, CAs and revocation lists into use while the member serves, and warns before they expire.
+//! Reloads certificates, keys, CAs and revocation lists while the member serves, and warns before they expire.
 //!
 //! Files are replaced one after the other. Until all that belong together are there, the former ones stay in use; and the CAs
 //! that a new file lacks are accepted for a while, since other members still have certificates of theirs.
@@ -14,7 +14,7 @@ use std::time::Instant;
 use tokio::task::spawn_blocking;
 use tokio_rustls::rustls::pki_types::CertificateDer;
 
-/// Looks at the files once in a while, until it is dropped. `expiry` has a label for the flag.
+/// Polls the files, until it is dropped. `expiry` has a label for the flag.
 pub async fn run(sides: Vec<Arc<Tls>>, expiry: IntGaugeVec) {
     let mut watched: Vec<_> = sides.into_iter().map(Watched::new).collect();
     while !watched.is_empty() {
@@ -34,9 +34,9 @@ pub async fn run(sides: Vec<Arc<Tls>>, expiry: IntGaugeVec) {
 /// The files of one side.
 struct Watched {
     tls: Arc<Tls>,
-    /// What the files held at the last look.
+    /// The checksum of the files at the last poll.
     seen: u64,
-    /// What they held when they were read last.
+    /// Their checksum when they were last loaded.
     read: u64,
     /// CAs that were replaced, and until when they are accepted.
     former: Vec<(Instant, CertificateDer<'static>)>,
@@ -55,7 +55,7 @@ impl Watched {
         let now = Instant::now();
         let is_over = self.former.iter().any(|(until, _)| *until <= now);
         self.former.retain(|(until, _)| *until > now);
-        // Files that still change are read at the next look.
+        // Files that still change are read at the next poll.
         if is_over || (sum == self.seen && sum != self.read) {
             self.read = sum;
             self.reload(now);
@@ -141,7 +141,7 @@ mod tests {
         IntGaugeVec::new(Opts::new("expiry", "Expiry."), &["flag"]).unwrap()
     }
 
-    /// Two looks: one sees a change, the next one reads the files.
+    /// Two polls: one sees a change, the next one reads the files.
     fn look(side: &mut Watched) {
         side.look(&gauges());
         side.look(&gauges());

@@ -1,4 +1,4 @@
-//! What is asked of a certificate besides its CA: it is not revoked, and it has an allowed name.
+//! Certificate checks beyond the CA's signature: revocation and allowed names.
 //!
 //! The rules act inside the handshake, so that the refused end receives an alert.
 
@@ -74,7 +74,7 @@ fn refused(reason: String) -> Error {
     CertificateError::Other(OtherError(Arc::new(Refused(reason)))).into()
 }
 
-/// Verifies certificates of those who connect: first the CA, then the rules.
+/// Verifies client certificates: first the CA, then the rules.
 #[derive(Debug)]
 pub(super) struct Callers {
     pub(super) authorities: Arc<dyn ClientCertVerifier>,

@@ -1,4 +1,4 @@
-//! What handshakes use: made from the files as they are at one moment.
+//! The TLS configurations for handshakes, built from one reading of the files.
 
 use super::certificate;
 use super::files::{self, fault};
@@ -19,11 +19,11 @@ use tokio_rustls::rustls::{
     ClientConfig, Error, InconsistentKeys, RootCertStore, ServerConfig, SupportedProtocolVersion,
 };
 
-/// What listeners speak, the preferred protocol first. A client that offers both, as curl does, wants HTTP's own routes;
-/// gRPC clients offer HTTP/2 alone.
+/// The listeners' ALPN protocols, in order of preference. A client that offers both, as curl does, wants HTTP's own
+/// routes; gRPC clients offer HTTP/2 alone.
 const PROTOCOLS: [&[u8]; 2] = [b"http/1.1", b"h2"];
 
-/// What handshakes use at one moment.
+/// The TLS configurations from one reading of the files.
 pub(super) struct Setup {
     pub(super) accepting: Arc<ServerConfig>,
     /// For machines that join, if this member has the CA's key.
@@ -49,7 +49,7 @@ pub(super) struct Signer {
 pub(super) struct Certificate {
     pub(super) file: File,
     pub(super) owner: String,
-    /// Its last second, as Unix time.
+    /// The expiry, as Unix time.
     pub(super) end: i64,
 }
 
@@ -120,7 +120,7 @@ impl Checks {
         };
         let mut config = config.with_cert_resolver(Arc::new(SingleCertAndKey::from(presented)));
         config.alpn_protocols = PROTOCOLS.map(<[u8]>::to_vec).to_vec();
-        // Each setup has keys of its own for tickets: no session outlives the files that allowed it.
+        // Each setup has its own session ticket keys: no session outlives the files that allowed it.
         config.ticketer = Ticketer::new().map_err(|error| error.to_string())?;
         Ok(Arc::new(config))
     }

@@ -17,7 +17,7 @@ use tokio_rustls::rustls::pki_types::pem::PemObject;
 /// A CA.
 pub(crate) struct Authority(CertifiedIssuer<'static, KeyPair>);
 
-/// What a certificate is to be.
+/// The parameters of a test certificate.
 pub(crate) struct Wanted<'a> {
     pub(crate) name: &'a str,
     pub(crate) hosts: &'a [&'a str],

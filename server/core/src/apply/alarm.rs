@@ -31,7 +31,7 @@ impl Alarms {
 
     /// Decodes the stored form.
     ///
-    /// - Errors: [`Fatal::Bug`] on an unknown kind: the checksum was right.
+    /// - Errors: [`Fatal::Bug`] on an unknown kind, since the checksum rules out corruption.
     pub fn from_meta(meta: Vec<pb::AlarmMember>) -> Result<Self, Fatal> {
         let alarm = |alarm: pb::AlarmMember| match AlarmType::try_from(alarm.alarm) {
             Ok(kind) if kind != AlarmType::None => Ok((kind, alarm.member_id)),

@@ -49,7 +49,7 @@ impl Before<'_> {
             Ok(CompareTarget::Version) => item.version.cmp(&number),
             Ok(CompareTarget::Create) => item.create_revision.cmp(&number),
             Ok(CompareTarget::Mod) => { item.mod_revision.main }.cmp(&number),
-            // The leases know the key's current one without loading the record.
+            // The lease table gives the key's current lease without loading the record.
             Ok(CompareTarget::Lease) => self.leases.of_key(item.key()).unwrap_or_default().0.cmp(&number),
             Ok(CompareTarget::Value) => {
                 let record = item.record(self.values)?;

@@ -53,7 +53,7 @@ impl Windows {
 
     /// Decodes the stored form.
     ///
-    /// - Errors: [`Fatal::Bug`] if it breaks the invariant: its checksum was right.
+    /// - Errors: [`Fatal::Bug`] if it breaks the invariant, since the checksum rules out corruption.
     pub fn from_meta(meta: Vec<mechipb::Window>) -> Result<Self, Fatal> {
         let mut windows = BTreeMap::new();
         for mechipb::Window { member, boot, low, above } in meta {

@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn an_expiry_removes_only_a_member_that_had_its_time_and_did_not_start() {
+    fn an_expired_token_removes_only_a_member_that_did_not_start_in_time() {
         for (has_started, members) in [(false, 1), (true, 2)] {
             let mut state = cluster();
             let unused = JoinExpire { token: state.join_tokens.first().cloned() };

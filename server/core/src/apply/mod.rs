@@ -196,7 +196,7 @@ pub fn apply(
     Ok(())
 }
 
-/// The surroundings of a command.
+/// The context in which a command is applied.
 struct Context<'a> {
     entry: &'a Entry,
     awaited: bool,

@@ -103,7 +103,7 @@ impl State {
         self.members_removed.contains(&member.0) && self.conf.members().all(|other| other != member)
     }
 
-    /// Who shall vote and who shall learn.
+    /// The desired voters and learners.
     pub fn roster(&self) -> Roster {
         let ids = |learns| {
             let members = self.listed().filter(move |member| member.is_learner == learns);

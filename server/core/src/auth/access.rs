@@ -35,7 +35,7 @@ pub enum Access<'a> {
 /// When a request is checked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Checked {
-    /// Never: it is open to everybody, and its credentials are not looked at.
+    /// Never: any client may send it, and its credentials are ignored.
     Never,
     /// When it arrives, on the state of the member that serves it.
     OnArrival,

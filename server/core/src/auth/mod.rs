@@ -1,4 +1,4 @@
-//! Authentication's replicated part: users, roles, and whether a request may access what it accesses.
+//! Authentication's replicated part: users, roles, and the authorization of requests.
 //!
 //! In reading order: [`access`] (what each request accesses), [`rights`] (what a user may access), [`users`] (the state).
 

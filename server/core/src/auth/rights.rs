@@ -104,8 +104,9 @@ impl Auth {
         Ok(rights.is_root || covers(rights))
     }
 
-    /// Whether a user may access all keys that are attached to some leases, of which `next` finds the first at or above
-    /// another one. With the role root, or if there is none, an older proof of the identity is enough.
+    /// Whether a user may access all keys that are attached to some leases; `next` returns the first such key at or
+    /// above its argument. With the role root, or without attached keys, credentials of an older auth revision are
+    /// enough.
     fn attached<'a>(
         &'a self,
         name: &str,
@@ -123,7 +124,7 @@ impl Auth {
         self.proven(name, revision).is_ok_and(|user| user.rights.is_root)
     }
 
-    /// The user, if the proof of its identity still holds.
+    /// The user, if its credentials are still valid.
     ///
     /// - Errors: [`Error::PermissionDenied`] if it was deleted, [`Error::AuthOldRevision`] if it was made again or got a
     ///   new password since. etcd checks neither for requests that access no key.

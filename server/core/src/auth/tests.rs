@@ -1,4 +1,4 @@
-//! etcd's rules for users and roles, and its published ways around them.
+//! Tests of etcd's rules for users and roles, and of its published authorization bypasses.
 
 use super::*;
 use crate::apply::state::State;
@@ -215,7 +215,7 @@ fn users_and_roles_change_by_etcds_rules() {
 }
 
 #[test]
-fn a_state_without_users_is_stored_and_summed_as_before_there_were_any() {
+fn a_state_without_users_stores_no_auth_data_and_has_sum_0() {
     let auth = Auth::default();
     assert_eq!((auth.to_meta(), auth.sum(), auth.enforced()), (None, 0, 0));
 }
@@ -249,7 +249,7 @@ fn without_authentication_everything_is_permitted() {
 }
 
 #[test]
-fn a_client_without_a_proof_is_refused_in_etcds_words() {
+fn a_client_without_credentials_is_refused_with_etcds_error() {
     let mut member = Member::with_ann();
     let anonymous = &Caller::Anonymous;
     assert_eq!(member.ask(anonymous, put("r1")), Err(Error::UserEmpty));
@@ -291,7 +291,7 @@ fn a_user_sees_itself_and_its_roles() {
 }
 
 #[test]
-fn a_proof_from_before_a_new_password_opens_nothing() {
+fn credentials_from_before_a_password_change_are_refused() {
     let mut member = Member::with_ann();
     member.root(give("ann", "root")).unwrap();
     let stolen = member.user("ann");
@@ -308,7 +308,7 @@ fn a_proof_from_before_a_new_password_opens_nothing() {
 }
 
 #[test]
-fn a_token_is_granted_only_for_the_password_of_now() {
+fn a_token_is_granted_only_for_the_current_password() {
     let mut member = Member::with_ann();
     member.events.clear();
     let login = |user: &str, auth_revision| {
@@ -346,7 +346,7 @@ fn users_and_roles_have_a_bound() {
 
 /// CVE-2026-33413: `MemberList`, `Alarm`, the lease calls and others answered without a user.
 #[test]
-fn no_call_but_a_login_is_open_to_everybody() {
+fn every_call_except_login_requires_a_user() {
     let mut member = Member::with_ann();
     let anonymous = Caller::Anonymous;
     let refused = Err(Error::UserEmpty);
@@ -376,7 +376,7 @@ fn no_call_but_a_login_is_open_to_everybody() {
 
 /// CVE-2026-33343: the keys of nested transactions were not checked.
 #[test]
-fn a_nested_txn_opens_no_other_keys() {
+fn the_keys_of_a_nested_txn_are_checked() {
     let mut member = Member::with_ann();
     for op in [Op::RequestRange(range("x1", "")), Op::RequestPut(put_of("x1")), Op::RequestRange(range("w1", ""))] {
         let nested = txn(vec![Op::RequestTxn(txn(vec![op.clone()]))]);
@@ -388,7 +388,7 @@ fn a_nested_txn_opens_no_other_keys() {
 
 /// CVE-2026-44283: within a transaction, `prev_kv` and the lease of a put were not checked.
 #[test]
-fn a_put_in_a_txn_needs_what_it_needs_alone() {
+fn a_put_in_a_txn_needs_the_same_permissions_as_a_single_put() {
     let mut member = Member::with_ann();
     lease(&mut member, 7, "x1");
     for put in [pb::PutRequest { prev_kv: true, ..put_of("w1") }, pb::PutRequest { lease: 7, ..put_of("b1") }] {
@@ -449,7 +449,8 @@ fn keys(responses: &[pb::WatchResponse]) -> Vec<String> {
 
 const REFUSED: &str = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
 
-/// CVE-2026-73499: who might read one key could watch everything behind it, since the range was widened after the check.
+/// CVE-2026-73499: a user with read access to one key could watch all keys after it, since the range was widened after
+/// the check.
 #[test]
 fn a_watch_is_permitted_for_the_range_that_it_watches() {
     let mut member = Member::with_ann();
@@ -472,7 +473,7 @@ fn a_watch_ends_with_its_permission_and_before_the_next_event() {
     let mut watching = Watching::new(&member, member.user("ann"));
     assert_eq!(keys(&watching.create(&member, "r", "s")), ["r1"]);
     assert_eq!(keys(&watching.create(&member, "b", "c")), ["b1"]);
-    // A change that does not concern it.
+    // A change that does not affect the watch.
     member.root(add_role("other")).unwrap();
     member.root(put("r2")).unwrap();
     assert_eq!(keys(&watching.settle(&member)), ["r2"]);
@@ -488,7 +489,7 @@ fn a_watch_ends_with_its_permission_and_before_the_next_event() {
 }
 
 #[test]
-fn watches_of_nobody_end_when_authentication_is_enabled() {
+fn anonymous_watches_end_when_authentication_is_enabled() {
     let mut member = Member::with_ann();
     member.root(Request::AuthDisable(pb::AuthDisableRequest {})).unwrap();
     let mut watching = Watching::new(&member, Caller::Anonymous);

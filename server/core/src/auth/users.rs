@@ -299,7 +299,7 @@ impl Auth {
 
     /// Decodes the stored form.
     ///
-    /// - Errors: [`Fatal::Bug`] on a name that is no text, or appears twice: the checksum was right.
+    /// - Errors: [`Fatal::Bug`] on a name that is not UTF-8, or appears twice, since the checksum rules out corruption.
     pub fn from_meta(meta: Option<mechipb::AuthState>) -> Result<Self, Fatal> {
         let mut auth = Self::default();
         let Some(mechipb::AuthState { enabled, revision, users, roles }) = meta else { return Ok(auth) };
@@ -334,7 +334,7 @@ impl Auth {
         self.users.values().filter(|user| has(user, role)).map(|user| (user.record.clone(), user.since)).collect()
     }
 
-    /// Refuses what would grow beyond the bound.
+    /// Refuses a change that would grow users and roles beyond their bound.
     fn check_room(&self, bytes: usize) -> Result<(), Error> {
         if self.size.bytes + bytes > AUTH_BYTES_MAX { Err(Error::NoSpace) } else { Ok(()) }
     }

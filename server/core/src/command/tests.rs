@@ -29,7 +29,7 @@ fn command(request: Request) -> Command {
 }
 
 #[test]
-fn a_batch_comes_back_from_its_entry() {
+fn a_batch_round_trips_through_its_entry() {
     let request = Request::Put(pb::PutRequest { key: "k".into(), value: vec![7; 300].into(), ..Default::default() });
     let batch = Batch { member: 1, boot: 2, number: 3, wall_ms: 4, commands: vec![command(request)] };
     let data = encode(&batch);
@@ -72,7 +72,7 @@ fn the_deepest_txn_that_passes_can_be_read_from_the_log() {
 }
 
 #[test]
-fn an_op_count_is_found_before_bad_keys_and_duplicates_last() {
+fn a_txn_is_checked_for_op_count_then_keys_then_duplicates() {
     let bad = || op(Op::RequestPut(pb::PutRequest::default()));
     assert_eq!(check_txn(&txn(vec![bad(), bad()], vec![]), 1), Err(Error::TooManyOps));
     assert_eq!(check_txn(&txn(vec![put("a"), put("a"), bad()], vec![]), 9), Err(Error::EmptyKey));
@@ -104,7 +104,7 @@ fn the_request_size_is_measured_last_and_on_the_log_form() {
 }
 
 #[test]
-fn the_quota_pays_for_the_dearer_branch() {
+fn a_txns_quota_cost_is_that_of_its_costlier_branch() {
     assert_eq!(quota_cost(&Request::Txn(txn(vec![put("a")], vec![put("bb"), put("c")]))), 2 * 256 + 3);
     assert_eq!(quota_cost(&Request::Txn(txn(vec![nested(txn(vec![put("a")], vec![]))], vec![]))), 257);
     assert_eq!(quota_cost(&Request::Txn(txn(vec![get(false)], vec![]))), 0);

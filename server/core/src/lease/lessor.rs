@@ -28,7 +28,7 @@ pub(crate) struct Lessor {
     extend_ms: u64,
     promoting: Option<Term>,
     checking: bool,
-    /// No lease ends before: the process stood still for a while.
+    /// No lease expires before this time, because the process was paused.
     paused_until: MonoMillis,
     /// Leases that ended by this member's expiries.
     expired: u64,

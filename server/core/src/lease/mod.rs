@@ -1,4 +1,4 @@
-//! The leader's clock over leases; that a lease exists, and what is attached to it, is [`crate::apply::lease`]'s.
+//! Lease deadlines on the leader. The replicated leases and their keys are in [`crate::apply::lease`].
 
 pub mod deadlines;
 pub mod lessor;

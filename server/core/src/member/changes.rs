@@ -17,7 +17,7 @@ pub(super) enum Move {
     HandOver,
 }
 
-/// The wanted members, and how far the learners among them are.
+/// The desired members, and the catch-up progress of the learners.
 pub(super) struct Changes {
     own: MemberId,
     /// An election timeout.
@@ -60,7 +60,7 @@ impl Changes {
         }
         let is_wanted = |member: &MemberId| voters.contains(member) || learners.contains(member);
         let mut unwanted: Vec<MemberId> = conf.members().filter(|member| !is_wanted(member)).collect();
-        // The others can go at once.
+        // Remove other members first; the leader must transfer leadership before its own removal.
         unwanted.sort_by_key(|member| *member == self.own);
         match unwanted.first() {
             Some(member) if *member == self.own => return self.hand_over(now),

@@ -12,7 +12,7 @@ pub(super) struct Levels {
     own: MemberId,
     /// As of the applied entries.
     cluster: u32,
-    /// What other members have said since this process began; 0 if they said nothing.
+    /// The levels that other members have announced since this process began; 0 for a member that announced none.
     supported: BTreeMap<MemberId, u32>,
     /// The id of the open proposal to raise the level.
     proposal: Option<u64>,

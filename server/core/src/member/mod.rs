@@ -106,7 +106,8 @@ impl Member {
     /// Takes an input; its effects come with the next [`Member::settle`].
     ///
     /// - Shape: `now` is this boot's monotonic clock, read when the input is handed in, not when it was queued; it may
-    ///   stand still. A tick comes after all other waiting inputs: a process that slept must hear its leader first.
+    ///   stand still. A tick comes after all other waiting inputs: after a pause, the leader's heartbeats must be
+    ///   handled before the election timeout fires.
     pub fn feed(&mut self, now: MonoMillis, input: Input) {
         self.now = self.now.max(now);
         self.fed = true;
@@ -274,8 +275,8 @@ impl Member {
         self.replica.read(token);
     }
 
-    /// Passes an effect of the replica on to the server, but for the answers to this member's own commands and reads,
-    /// and for read points, which wait here until they are applied.
+    /// Passes an effect of the replica on to the server, except for the answers to this member's own commands and
+    /// reads, and for read points, which wait here until they are applied.
     fn pass_on(&mut self, effect: Effect) {
         match effect {
             Effect::Refuse { id, .. } | Effect::Unknown { id, .. } if id >= OWN_COMMANDS => {

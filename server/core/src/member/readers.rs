@@ -26,7 +26,7 @@ pub(super) enum Reader {
 #[derive(Default)]
 pub(super) struct Readers {
     last: u64,
-    /// Readers without a read point, but for plain reads, which are known by their token alone.
+    /// Readers without a read point, except for plain reads, which are known by their token alone.
     asked: BTreeMap<Token, Reader>,
     /// Readers with their read points, which ascend: rounds follow each other, and commit does not go back.
     confirmed: VecDeque<(Index, Reader)>,

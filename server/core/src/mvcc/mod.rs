@@ -182,7 +182,8 @@ impl Mvcc {
         self.revision
     }
 
-    /// Raises the newest revision without a change, so that clients of an earlier cluster notice that they know other data.
+    /// Raises the newest revision without a change, so that clients of an earlier cluster notice that their data is
+    /// stale.
     pub fn raise(&mut self, by: i64) {
         self.revision = self.revision.saturating_add(by);
     }

@@ -179,7 +179,7 @@ impl Proposals {
         taken
     }
 
-    /// Takes note that all of it is in this leader's log.
+    /// Records that the batches of `taken` are in this leader's log.
     pub(crate) fn appended(&mut self, taken: &ForLog, term: Term) {
         for number in &taken.own {
             self.open.appended(*number, term, self.member, None);

@@ -123,7 +123,7 @@ impl Node {
         let change = convert::raft_change(&applied.steps, Vec::new());
         let own = self.config.member;
         if !applied.now.members().any(|member| member == own) && self.raw.raft.state == StateRole::Leader {
-            // raft looks itself up among the members for as long as it leads.
+            // Step down first: raft-rs expects a leader to be in its own configuration.
             let term = self.raw.raft.term;
             self.raw.raft.become_follower(term, INVALID_ID);
         }

@@ -54,7 +54,7 @@ pub(crate) struct Node {
     failover: Failover,
 }
 
-/// Whether the numbers of a message are plausible: raft computes with them, and indexes entries by theirs, unchecked.
+/// Whether the numbers of a message are plausible: raft uses them unchecked, in arithmetic and as log indexes.
 fn is_sound(message: &Message) -> bool {
     let Message { term, log_term, index, commit, commit_term, reject_hint, request_snapshot, .. } = *message;
     let numbers = [term, log_term, index, commit, commit_term, reject_hint, request_snapshot];
@@ -239,7 +239,7 @@ impl Node {
             MessageType::MsgPropose | MessageType::MsgTransferLeader | MessageType::MsgSnapshot => return,
             MessageType::MsgTimeoutNow if self.writes.is_open() => return,
             MessageType::MsgTimeoutNow => self.campaigns += 1,
-            // raft indexes the first entry of a read request without looking.
+            // raft indexes the first entry of a read request without a bounds check.
             MessageType::MsgReadIndex if message.entries.len() != 1 => return,
             // With a single voter raft answers alone, even if that voter is another member.
             MessageType::MsgReadIndex if self.leads_without_vote() => return,

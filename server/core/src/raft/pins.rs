@@ -1,4 +1,4 @@
-//! What of the log is kept in memory for members that install a snapshot, and when to ask for a new one.
+//! Pins log entries in memory for members that install a snapshot, and decides when to request a new snapshot.
 
 use crate::limits::{SNAPSHOT_ASK_MS, SNAPSHOT_PIN_MS};
 use crate::types::{Index, MemberId, MonoMillis};
@@ -55,7 +55,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_for_a_snapshot_have_a_minimum_distance() {
+    fn snapshot_requests_are_rate_limited() {
         let mut pins = Pins::default();
         assert!(pins.wants_snapshot(MonoMillis(0)));
         assert!(!pins.wants_snapshot(MonoMillis(SNAPSHOT_ASK_MS - 1)));

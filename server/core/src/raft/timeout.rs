@@ -17,8 +17,8 @@ impl Clock {
 
     /// Returns how many ticks are due at `now`.
     ///
-    /// After a pause of the process the rest is dropped: the member could not hear its leader in that time, so it must
-    /// not campaign for it.
+    /// After a pause of the process excess ticks are dropped: the member could not hear its leader in that time, so the
+    /// pause must not cause a campaign.
     pub(super) fn due(&mut self, now: MonoMillis) -> usize {
         let Some(counted) = self.counted else {
             self.counted = Some(now);

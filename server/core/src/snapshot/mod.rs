@@ -112,7 +112,7 @@ impl<'a, D: Disk> Reader<'a, D> {
         Self { disk, dir, manifest, next: 0 }
     }
 
-    /// Returns the next chunk's records, `None` at the end; errors: as of [`verify`].
+    /// Returns the next chunk's records, `None` at the end; errors: see [`verify`].
     pub fn next_chunk(&mut self) -> Result<Option<Vec<Entry>>, Fatal> {
         let Some(chunk) = self.manifest.chunks.get(self.next) else { return Ok(None) };
         self.next += 1;
@@ -120,7 +120,7 @@ impl<'a, D: Disk> Reader<'a, D> {
     }
 }
 
-/// Reads the records of one chunk; errors: as of [`verify`].
+/// Reads the records of one chunk; errors: see [`verify`].
 pub fn read_chunk<D: Disk>(disk: &D, dir: &str, chunk: &chunk::Chunk) -> Result<Vec<Entry>, Fatal> {
     let path = join(dir, &chunk.name());
     let bytes = disk::read(disk, &path).map_err(disk::fatal(format!("read {path}")))?;

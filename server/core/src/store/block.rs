@@ -31,7 +31,7 @@ pub struct Entry {
     pub tombstone: bool,
     /// The record; of a tombstone only the key.
     pub record: Record,
-    /// Who made the change, and when.
+    /// The author and time of the change.
     pub stamp: Stamp,
 }
 
@@ -329,7 +329,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_goes_in_comes_out(sizes in prop::collection::vec((1i64..300, 0usize..9000), 1..60)) {
+        fn records_round_trip_through_blocks(sizes in prop::collection::vec((1i64..300, 0usize..9000), 1..60)) {
             let mut main = 1;
             let entries: Vec<_> = sizes.iter().enumerate().map(|(n, (step, bytes))| {
                 main += step;

@@ -240,8 +240,8 @@ impl Flusher {
     /// Notes that all batches of a flush are committed, and removes the older state from the store.
     pub fn flushed_with(&mut self, store: &impl Store, Ended { applied, freed }: Ended) -> Result<(), Fatal> {
         self.applied = Some(applied);
-        // Later than the removals that are waiting: these include the versions that the tombstones deleted, which must be
-        // removed first.
+        // Queue the tombstones after the waiting removals: these include the versions that the tombstones deleted,
+        // which must be removed first.
         self.removed(applied.compact_revision, freed);
         let (from, to) = keys::states();
         applied::remove_range(store, &from, &to, Some(applied.index))

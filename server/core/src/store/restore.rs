@@ -25,7 +25,7 @@ pub fn restore(store: &impl Store, applied: &Applied, resident_bytes: u64) -> Re
     let mut scan = RecordScan::all();
     let mut records = Records::new(evicted, || scan.next_slice(store, STORE_BATCH_BYTES));
     let restored = Mvcc::restore_with_leases(meta.revision, meta.compact_revision, &mut records);
-    // An error while reading comes first: the restore only saw that there were no more records.
+    // Report a read error first: to the restore it looked like the end of the records.
     let tally = records.end()?;
     if tally != applied.tally {
         let detail = format!("the store holds {tally:?}, its applied record wants {:?}", applied.tally);

@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_folder_counts_only_within_its_boot_or_after_a_clean_close() {
+    fn a_store_is_usable_only_within_its_boot_or_after_a_clean_close() {
         let boots = |made_in, clean| Folder { made_in, boot: "b", clean };
         assert_eq!(folder(&boots("b", None)), Ok(()));
         assert_eq!(folder(&boots("a", Some(7))), Ok(()));
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn a_store_must_meet_the_log() {
+    fn a_store_behind_or_ahead_of_the_log_is_unusable() {
         let at = |index| Applied { index, ..Default::default() };
         assert_eq!(applied(None, None, 1, 9), Err(Unusable::Empty));
         assert_eq!(applied(Some(&at(4)), None, 5, 9), Ok(at(4)));

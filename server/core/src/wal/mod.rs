@@ -331,7 +331,7 @@ impl<D: Disk> Wal<D> {
         self.older.iter().map(|segment| segment.length).sum::<u64>() + self.head.length + self.reserve.bytes()
     }
 
-    /// Bytes of log written for entries above `index`, to about 64 KiB: what a new snapshot would let go.
+    /// Bytes of log written for entries above `index`, to about 64 KiB: the bytes that a new snapshot would free.
     pub fn bytes_since(&self, index: Index) -> u64 {
         let passed = self.notes.partition_point(|(noted, _)| *noted <= index);
         let before = passed.checked_sub(1).map_or(0, |note| self.notes[note].1);

@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn the_kinds_of_entries_have_their_numbers_for_ever() {
+    fn entry_kinds_have_fixed_numbers_on_disk() {
         for (entry, number) in entries().into_iter().zip(0..) {
             let (record, mut bytes) = (Record::Entry(entry), Vec::new());
             record.encode(&mut bytes);
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn a_membership_change_comes_back_from_a_log_that_is_opened_again_and_again() {
+    fn a_membership_change_survives_repeated_reopening_of_the_log() {
         let disk = SimDisk::new();
         let options = WalOptions { segment_bytes: 4096, reserve_segments: 0, ..WalOptions::default() };
         let (mut wal, _) = Wal::open(disk.clone(), "wal", options, None).unwrap();

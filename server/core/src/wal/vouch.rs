@@ -105,7 +105,7 @@ mod tests {
     use crate::disk::sim::SimDisk;
 
     #[test]
-    fn the_most_that_is_intact_counts() {
+    fn the_highest_intact_slot_is_used() {
         let disk = SimDisk::new();
         disk.create_dir("wal").expect("made");
         assert_eq!(read(&disk, "wal").expect("read"), Position::default());

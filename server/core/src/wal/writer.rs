@@ -65,7 +65,7 @@ impl<D: Disk> Wal<D> {
         self.say_durable()
     }
 
-    /// The same, if something was synced since the last record.
+    /// Like [`Wal::mark`]; writes only if something was synced since the last record.
     pub(super) fn say_durable(&mut self) -> Result<(), Error> {
         let speaks_for = self.durable.min(self.records_end);
         // Also if a header has recorded it: that header may be in the same page as the batches that it is about.
@@ -75,8 +75,8 @@ impl<D: Disk> Wal<D> {
             return Err(self.poison("write the log's file `vouched`", error).into());
         }
         let room = self.head.length - self.end.offset;
-        // A mark records only that other batches are durable, and not marks, or an idle log would grow. It never begins a new
-        // segment, whose first batch contains the same.
+        // A mark vouches only for batches with records, not for marks; otherwise an idle log would grow. It never
+        // begins a new segment, whose first batch would record the same.
         if self.vouched >= speaks_for || room < segment::batch_bytes(0) {
             return Ok(());
         }

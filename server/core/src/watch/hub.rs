@@ -62,7 +62,7 @@ pub enum Input {
     Close(StreamId),
     /// A request of a client; ignored if the stream is not open.
     Request(StreamId, pb::WatchRequest),
-    /// The user that asks for the later watches of a stream; nobody before the first.
+    /// Sets the user for a stream's later watches; until then the caller is anonymous.
     Caller(StreamId, Caller),
     /// A create request that the server refused. The answer with the reason keeps its place among the others.
     Refuse(StreamId, String),
@@ -225,7 +225,7 @@ pub struct WatchHub {
     events_sent: u64,
     /// The enforced auth revision ([`Auth::enforced`]) at which the watchers are permitted.
     permitted_at: u64,
-    /// The first watcher that is not checked at it yet; `None` if all are.
+    /// The first watcher that is not checked at `permitted_at` yet; `None` if all are.
     unchecked: Option<Slot>,
 }
 
@@ -302,7 +302,7 @@ impl WatchHub {
         Ok(self.has_work())
     }
 
-    /// Whether [`WatchHub::settle`] has work; a tick alone is none.
+    /// Whether [`WatchHub::settle`] has work; a tick alone does not count.
     pub fn has_work(&self) -> bool {
         !self.requests.is_empty() || self.cursor < self.advanced || !self.ring.is_empty() || self.unchecked.is_some()
     }
@@ -366,7 +366,7 @@ impl WatchHub {
     fn create(&mut self, stream: StreamId, request: &pb::WatchCreateRequest, mvcc: &Mvcc, auth: &Auth, out: &mut Out) {
         let Some(state) = self.streams.get(&stream) else { return };
         let caller = state.caller.clone();
-        // CVE-2026-73499: what is checked is the range that is watched, not one that is changed afterwards.
+        // CVE-2026-73499: check permissions on the final range of the watch; it must not change afterwards.
         let filter = Filter::new(request).and_then(|filter| {
             permit(auth, &Leases::default(), caller.as_ref(), &filter.range).map_err(|error| refusal(&error))?;
             if filter.range.is_empty() { Err(EMPTY_RANGE.to_owned()) } else { Ok(filter) }

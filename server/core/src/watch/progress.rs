@@ -47,7 +47,7 @@ impl Dues {
 }
 
 impl WatchHub {
-    /// Returns the time from which on a tick has work.
+    /// Returns the time at which the next notification is due.
     pub fn next_due(&self) -> Option<MonoMillis> {
         self.dues.queue.first().map(|(due, _)| *due)
     }

@@ -1,4 +1,4 @@
-//! Several replicas in one thread, with a network, disks and state machines that do only what they are told.
+//! Several replicas in one thread, with a network, disks and state machines that the test drives step by step.
 
 use mechi_core::command::{decode, encode};
 use mechi_core::conf::{AppliedChange, ConfChange, Configuration, Step};
@@ -18,7 +18,7 @@ use std::fmt::Write as _;
 /// Milliseconds per raft tick; an election timeout is ten ticks.
 pub(crate) const TICK_MS: u64 = 100;
 
-/// One member with what would be its disk and its state machine.
+/// One member with its simulated disk and state machine.
 pub(crate) struct Member {
     replica: Replica,
     /// Handed out and not yet durable.
@@ -46,12 +46,12 @@ pub(crate) struct Net {
     pub(crate) flight: VecDeque<(u64, u64, bytes::Bytes)>,
     /// Batches on their way to a leader: (from, to, bytes).
     pub(crate) forwarded: VecDeque<(u64, u64, bytes::Bytes)>,
-    /// Refusals of such on their way back: (to, boot, number).
+    /// Refusals of forwarded batches on their way back: (to, boot, number).
     refused: Vec<(u64, u64, u64)>,
     isolated: BTreeSet<u64>,
-    /// What was on members' disks when it was kept, with the boot then.
+    /// Saved copies of members' disks, each with the boot counter at that time.
     kept: BTreeMap<u64, (Vec<Record>, u64)>,
-    /// The configuration from each index on at which somebody applied a change: what a snapshot would hold.
+    /// The configuration at each index at which a member applied a change, as a snapshot would hold it.
     confs: BTreeMap<Index, Configuration>,
     commands: u64,
     reads: u64,
@@ -133,13 +133,13 @@ impl Net {
         self.members.insert(id, member);
     }
 
-    /// Keeps what is on a member's disk.
+    /// Saves a copy of a member's disk.
     pub(crate) fn keep(&mut self, id: u64) {
         let member = &self.members[&id];
         self.kept.insert(id, (member.disk.clone(), member.boot));
     }
 
-    /// Ends a member's process, puts back what was kept of its disk, and starts it.
+    /// Ends a member's process, restores the saved copy of its disk, and starts it.
     pub(crate) fn put_back(&mut self, id: u64) {
         self.crash(id);
         let (disk, boot) = self.kept[&id].clone();
@@ -178,12 +178,12 @@ impl Net {
         self.replica(id).reset(MemberId(peer));
     }
 
-    /// Lets a member's disk finish nothing more, or go on.
+    /// Stalls or resumes a member's disk.
     pub(crate) fn stall(&mut self, id: u64, stalled: bool) {
         self.members.get_mut(&id).expect("a member of this cluster").stalled = stalled;
     }
 
-    /// Lets `ms` pass, everything running smoothly in steps of one: a message takes one, a write another.
+    /// Runs for `ms` milliseconds without faults, in steps of 1 ms: a message takes one step, and a write another.
     pub(crate) fn wait(&mut self, ms: u64) {
         for _ in 0..ms {
             self.now = MonoMillis(self.now.0 + 1);
@@ -296,7 +296,7 @@ impl Net {
         }
     }
 
-    /// Makes a member's writes durable, at most `count` of those that somebody waits for; returns how many.
+    /// Makes a member's writes durable, at most `count` of those that need a sync; returns how many.
     pub(crate) fn persist(&mut self, id: u64, count: usize) -> usize {
         let member = self.members.get_mut(&id).expect("a member of this cluster");
         let count = if member.stalled { 0 } else { count };
@@ -336,7 +336,7 @@ impl Net {
         count
     }
 
-    /// Spoils the batches on their way to a leader: what comes of a bug, or of an author of another version.
+    /// Corrupts the batches on their way to a leader, as a bug or an author of another version could.
     pub(crate) fn spoil(&mut self, how: &str) -> Result<(), String> {
         for (_, _, data) in &mut self.forwarded {
             let mut batch = decode(data).expect("a batch");
@@ -350,7 +350,7 @@ impl Net {
             let mut bytes = encode(&batch).to_vec();
             match how {
                 "end" => bytes.truncate(bytes.len() - 1),
-                // The field of the number comes again, with another one.
+                // Repeat the number field with a different value.
                 "number" => bytes.extend([3 << 3, 99]),
                 _ => {}
             }

@@ -1,7 +1,7 @@
 //! A database: buckets of sorted keys and values, each bucket a B+ tree in pages of one file.
 //!
-//! Pages 0 and 1 are two *metas*; the valid one with the higher transaction counts. It names the root bucket's tree, whose
-//! values are the other buckets. A page that does not suffice goes on in those behind it.
+//! Pages 0 and 1 are two *metas*; the valid one with the higher transaction counts. It names the root bucket's tree,
+//! whose values are the other buckets. A page whose contents do not fit continues in overflow pages.
 
 mod page;
 mod read;

@@ -9,7 +9,7 @@
 //!
 //! Elements follow the header, then come their keys and values. A place counts from the beginning of its element.
 
-/// Bytes of a page that this program writes; files of machines with other pages have other ones.
+/// Bytes of a page that this program writes; files from other machines may have another page size.
 pub const PAGE_BYTES: usize = 4_096;
 
 pub(super) const HEADER_BYTES: usize = 16;
@@ -36,7 +36,7 @@ pub(super) enum Kind {
     Meta = 4,
 }
 
-/// Makes the header of a page that goes on in `further` pages.
+/// Makes the header of a page with `further` overflow pages.
 pub(super) fn header(id: u64, kind: Kind, elements: usize, further: usize) -> [u8; HEADER_BYTES] {
     let mut header = [0; HEADER_BYTES];
     header[..8].copy_from_slice(&id.to_le_bytes());
@@ -97,7 +97,7 @@ impl Meta {
         out.try_into().expect("all of its fields")
     }
 
-    /// Decodes the meta in a page; `None` if it is damaged, or none.
+    /// Decodes the meta in a page; `None` if it is damaged or not a meta.
     pub(super) fn decode(page: &[u8]) -> Option<Self> {
         let meta = page.get(HEADER_BYTES..HEADER_BYTES + META_BYTES)?;
         let u32_at = |at: usize| u32::from_le_bytes(meta[at..at + 4].try_into().expect("four bytes"));

@@ -17,7 +17,7 @@ const IS_BUCKET: u32 = 1;
 /// Bytes of a bucket's root and sequence number; a small bucket's only page follows.
 const BUCKET_BYTES: usize = 16;
 
-/// An open database, which nobody may write meanwhile.
+/// An open database; the file must not be written meanwhile.
 #[derive(Debug)]
 pub struct Database {
     file: File,
@@ -37,7 +37,7 @@ pub enum Bucket {
 impl Database {
     /// Opens the database in `file`; what may follow it there is ignored.
     ///
-    /// - Errors: [`Error::Damaged`] if it is none, or if its end is missing.
+    /// - Errors: [`Error::Damaged`] if the file is not a database, or is truncated.
     pub fn open(file: File) -> Result<Self, Error> {
         let length = file.metadata()?.len();
         let meta_at = |at: u64| {
@@ -48,7 +48,7 @@ impl Database {
         let first = meta_at(0)?;
         let second = match &first {
             Some(meta) => meta_at(meta.page_bytes)?,
-            // The size of a page is in the meta that is damaged.
+            // The first meta is damaged, so the page size is unknown: try each size.
             None => {
                 let sizes = PAGE_BITS.map(|bits| 1 << bits).filter(|size| size + HEADER_BYTES as u64 <= length);
                 let mut found = None;
@@ -119,7 +119,7 @@ impl Database {
         }
     }
 
-    /// Reads the page `id` with those in which it goes on.
+    /// Reads the page `id` with its overflow pages.
     fn page(&self, id: u64, seen: &mut Seen) -> Result<Page, Error> {
         if !(METAS..self.layout.pages).contains(&id) {
             return Err(damaged!("page {id} is not one of its {} pages", self.layout.pages));
@@ -139,7 +139,7 @@ impl Database {
     }
 }
 
-/// The pages that were reached: none belongs to two places.
+/// The visited pages; no page may be referenced twice.
 #[derive(Debug, Default)]
 pub struct Seen(Vec<u64>);
 

@@ -1,4 +1,4 @@
-//! What is written comes back, and damage is found.
+//! Tests that databases round-trip, and that damage is detected.
 
 use super::{Bucket, Database, Layout, PAGE_BYTES, Seen, Writer};
 use crate::Error;
@@ -69,7 +69,7 @@ fn without_its_first_page_a_database_is_read_by_the_second() {
 }
 
 #[test]
-fn a_database_without_its_end_is_refused() {
+fn a_truncated_database_is_refused() {
     let bytes = encode(&sample());
     for cut in [bytes.len() - 1, PAGE_BYTES * 2, PAGE_BYTES, 100, 0] {
         assert!(decode(&bytes[..cut]).is_err(), "cut at {cut}");
@@ -77,7 +77,7 @@ fn a_database_without_its_end_is_refused() {
 }
 
 #[test]
-fn a_page_in_two_places_is_found() {
+fn a_page_that_is_referenced_twice_is_detected() {
     let bytes = encode(&sample());
     let database = Database::open(file(&bytes)).unwrap();
     let mut seen = Seen::default();
@@ -90,7 +90,7 @@ fn a_page_in_two_places_is_found() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
     #[test]
-    fn any_buckets_come_back(
+    fn random_buckets_round_trip(
         buckets in prop::collection::btree_map(
             prop::collection::vec(any::<u8>(), 1..5),
             prop::collection::btree_map(

@@ -7,7 +7,7 @@ use http::{HeaderMap, HeaderValue, Method, header};
 /// What HTTP/2 counts for a header field beside its name and its value (RFC 9113, 6.5.2).
 const FIELD_BYTES: usize = 32;
 
-/// Checks what makes a request a call, before its path is looked at.
+/// Checks that a request is a gRPC call, before it is routed.
 ///
 /// - Errors: another content type, another method than POST, or metadata above [`METADATA_BYTES_MAX`].
 pub fn check(method: &Method, headers: &HeaderMap) -> Result<(), Status> {

@@ -1,4 +1,4 @@
-//! The way back to the client: one message, a refusal, or a stream of pieces, each counted as it leaves.
+//! Sends a call's response (one message, an error status, or a stream of pieces) and counts it in the metrics.
 
 use crate::api::grpc::frame::PREFIX_BYTES;
 use crate::api::grpc::status::{self, Status};
@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Instant;
 
-/// One call's way back. Dropped unanswered it resets the stream.
+/// The response side of one call. Dropping it without an answer resets the stream.
 pub struct Answer {
     respond: SendResponse<Bytes>,
     /// `None` if there is no such method.
@@ -50,7 +50,7 @@ impl From<Error> for End {
 pub type Ended = Pin<Box<dyn Future<Output = Status> + Send>>;
 
 impl Answer {
-    /// Takes the way back that the HTTP/2 library gives.
+    /// Wraps the HTTP/2 library's response handle.
     pub fn new(respond: SendResponse<Bytes>, counted: Option<Counted>) -> Self {
         Self { respond, counted }
     }
@@ -62,13 +62,13 @@ impl Answer {
 
     /// Does `work` until the client's deadline, unless the client gives up first (`None`) and needs no answer.
     ///
-    /// The work comes pinned, since each layer of futures would else hold it twice.
+    /// `work` is passed pinned; otherwise each layer of futures would hold it twice.
     pub async fn unless_over<T>(
         &mut self,
         deadline: Option<Instant>,
         mut work: Pin<&mut impl Future<Output = Result<T, Status>>>,
     ) -> Option<Result<T, Status>> {
-        // A timer is too coarse for what is over before it begins.
+        // The timer is too coarse to catch a deadline that has already passed.
         if deadline.is_some_and(|deadline| deadline <= Instant::now()) {
             return Some(Err(Status::deadline()));
         }
@@ -110,7 +110,7 @@ impl Answer {
 
     /// Sends pieces as the client reads, then the trailers; ends early when `ended` says so.
     ///
-    /// At most one piece is held beside what the library may hold of a stream.
+    /// Holds at most one piece in addition to the HTTP/2 library's send buffer.
     pub async fn stream(mut self, mut pieces: Pieces, mut ended: Option<Ended>) {
         let Ok(mut stream) = self.head() else { return };
         let mut frames = Frames::default();
@@ -186,8 +186,8 @@ enum Next {
 
 /// Waits until the library takes a piece; false if the client has gone.
 ///
-/// As hyper does, one byte is asked for and the whole piece sent once there is room for it: a stream that asks for more
-/// than it gets keeps room from others.
+/// Like hyper, it reserves one byte of send capacity and then sends the whole piece: a stream that reserves more than
+/// it gets withholds capacity from other streams.
 async fn has_room(stream: &mut SendStream<Bytes>) -> bool {
     stream.reserve_capacity(1);
     poll_fn(|cx| {

@@ -71,7 +71,7 @@ impl Call {
             None => {}
             Some(Err(status)) => asked.answer.refuse(&status),
             Some(Ok(answer)) if answer.encoded_len() <= SHARED_TASK_BYTES_MAX => asked.message(&answer),
-            // A long message takes its time to be written.
+            // Encoding a long message is slow, so it gets its own task.
             Some(Ok(answer)) => drop(tokio::spawn(async move { asked.message(&answer) })),
         }
     }
@@ -182,7 +182,7 @@ impl Call {
             let metadata = Metadata::read(&headers, Instant::now)?;
             metadata.check(kind, &server.member)?;
             let messages = Messages::new(kind, &headers, body, server.options.message_bytes_max()).counted_by(method);
-            // A stream may live for days, and its metadata be megabytes.
+            // A stream may live for days, and its metadata may take megabytes.
             let credentials = Credentials::read(&headers, certified.as_ref());
             drop(headers);
             let session = Session { server, caller: Caller::Anonymous, credentials, remote };
@@ -212,7 +212,7 @@ struct Asked {
 
 impl Asked {
     /// Counts the time that the handler took, and logs the request if that was long. `done` is `None` if the client has
-    /// given up; `answered` tells what an answer holds.
+    /// given up; `answered` summarizes the response.
     fn note<T>(&self, done: Option<&Result<T, Status>>, answered: impl FnOnce(&T) -> Answered) {
         let Some(method) = self.answer.method() else { return };
         let took = self.watched.elapsed();

@@ -46,7 +46,7 @@ pub async fn member_update(
     request: pb::MemberUpdateRequest,
 ) -> Result<pb::MemberUpdateResponse, Status> {
     let member = &session.server.member;
-    // The ids are checked first, as in etcd: the command is refused with the reason.
+    // As in etcd, an unknown id is reported before invalid URLs; apply reports it.
     let is_known = member.members().iter().any(|known| known.id == request.id);
     if is_known && !member.are_peer_urls(&request.peer_ur_ls) {
         return Err(Error::MemberUrlsInvalid.into());
@@ -56,7 +56,7 @@ pub async fn member_update(
     Ok(pb::MemberUpdateResponse { header, members })
 }
 
-/// `Cluster.MemberPromote`: for a learner that has nearly all that the leader has.
+/// `Cluster.MemberPromote`: for a learner that has nearly caught up with the leader.
 pub async fn member_promote(
     session: Session,
     request: pb::MemberPromoteRequest,
@@ -79,7 +79,7 @@ pub async fn join_token(
     Ok(session.server.member.create_join_token(&session.caller, ttl * 1000).await?)
 }
 
-/// What all answers hold: a header without a revision, and the members after the change.
+/// The fields common to all responses: a header without a revision, and the members after the change.
 fn answer(session: &Session) -> (Option<pb::ResponseHeader>, Vec<pb::Member>) {
     let member = &session.server.member;
     (header::without_revision(member), member.members())

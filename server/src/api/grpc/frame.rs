@@ -24,12 +24,12 @@ const COMPRESSED: u8 = 1;
 pub enum Body {
     /// From a client.
     Stream(RecvStream),
-    /// Here already, in these pieces: from a test or a fuzzer.
+    /// Chunks that are already in memory, from a test or a fuzzer.
     Chunks(std::collections::VecDeque<Bytes>),
 }
 
 impl Body {
-    /// Waits for more; `None` at the end. What is returned no longer counts against the client's window.
+    /// Waits for the next bytes and releases their flow-control capacity; `None` at the end.
     async fn next(&mut self) -> Option<Result<Bytes, h2::Error>> {
         match self {
             Self::Stream(stream) => match stream.data().await? {
@@ -38,7 +38,7 @@ impl Body {
                     let _ = stream.flow_control().release_capacity(data.len());
                     Some(Ok(data))
                 }
-                // The client wants no more, and says that nothing is wrong.
+                // A reset with NO_ERROR is a normal end of the stream.
                 Err(error) if error.reason() == Some(Reason::NO_ERROR) => None,
                 Err(error) => Some(Err(error)),
             },
@@ -49,17 +49,17 @@ impl Body {
 
 /// The messages of one request, in order.
 ///
-/// A message that arrived in one piece is a slice of what the connection read; only a torn one is copied.
+/// A message that arrived in one piece is a slice of the connection's read buffer; only a fragmented one is copied.
 pub struct Messages {
     body: Body,
     /// Read and not yet used.
     chunk: Bytes,
-    /// The beginning of a torn message, prefix included; empty between messages.
+    /// The beginning of a fragmented message, prefix included; empty between messages.
     torn: BytesMut,
     bytes_max: usize,
     /// The compression that a message marked as compressed has; only gzip is known.
     encoding: Option<String>,
-    /// Refusals of a unary call's message are worded otherwise than those of a stream's.
+    /// Error texts differ between unary and streaming calls.
     streaming: bool,
     /// Where messages are counted.
     counted: Option<Arc<Method>>,
@@ -115,7 +115,7 @@ impl Messages {
         Ok((message, bytes))
     }
 
-    /// Takes a whole message from what was read, or keeps all of that in `torn`.
+    /// Takes a complete message from the received bytes, or moves all of them to `torn`.
     fn take(&mut self) -> Result<Option<Bytes>, Status> {
         while !self.chunk.is_empty() {
             if self.torn.is_empty()
@@ -165,7 +165,7 @@ impl Messages {
     }
 }
 
-/// Unpacks gzip, of which at most `bytes_max` bytes and one more come out: a small message may be a bomb.
+/// Decompresses gzip, and stops after `bytes_max + 1` bytes: a small message may be a decompression bomb.
 ///
 /// - Source: grpc-go `rpc_util.go`, `decompress`.
 fn unpack(packed: &[u8], bytes_max: usize) -> Result<Bytes, Status> {
@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_that_are_no_gzip_are_refused() {
+    fn invalid_gzip_is_refused() {
         let mut frame = framed(b"not packed");
         frame[0] = COMPRESSED;
         let mut messages = messages(vec![frame.into()], 40);
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_that_are_no_message_are_refused_in_grpc_gos_words() {
+    fn invalid_protobuf_is_refused_with_grpc_gos_error() {
         let mut broken = messages(vec![framed(&[0xff]).into()], 40);
         let refused = broken.only::<pb::PutRequest>().now_or_never().unwrap().unwrap_err();
         assert_eq!(refused.text(), "grpc: error unmarshalling request: proto: cannot parse invalid wire-format data");

@@ -92,7 +92,7 @@ pub async fn range_stream(session: Session, request: pb::RangeRequest) -> Result
     Ok(chunked(chunks, left, &last, server.options.max_request_bytes))
 }
 
-/// Refuses what a stream cannot give without gathering everything first, in etcd's order and words.
+/// Refuses options that would need the whole result in memory, with etcd's order of checks and error texts.
 fn streamable(request: &pb::RangeRequest) -> Result<(), Status> {
     let natural = request.sort_order == SortOrder::None as i32
         || (request.sort_order == SortOrder::Ascend as i32 && request.sort_target == SortTarget::Key as i32);
@@ -117,9 +117,9 @@ fn chunked(chunks: Chunks, left: u64, last: &pb::RangeResponse, target_bytes: us
 /// Cuts a list into messages that grow or shrink towards a size.
 struct Cutter {
     chunks: Chunks,
-    /// Framed bytes not yet sent; 0 tells the last message.
+    /// Framed bytes not yet sent; 0 marks the last message.
     left: u64,
-    /// Read, but too many for the message before; at most what one read gives.
+    /// Key-values that did not fit into the previous message; at most one read's worth.
     waiting: VecDeque<Bytes>,
     /// Key-values of the next message.
     keys: usize,
@@ -152,7 +152,7 @@ impl Cutter {
     }
 }
 
-/// The key-values of the next chunk, after one of `keys` came to `bytes`.
+/// The number of key-values for the next chunk, given that the last one had `keys` key-values in `bytes` bytes.
 ///
 /// - Source: etcd 3.7 doubles below half the target and halves above its double, so that sizes near it stay.
 fn next_keys(keys: usize, bytes: usize, target_bytes: usize) -> usize {
@@ -166,7 +166,7 @@ fn next_keys(keys: usize, bytes: usize, target_bytes: usize) -> usize {
 }
 
 /// A framed `RangeStreamResponse` (its one field is the `RangeResponse`). Protobuf lets fields come in any order, so
-/// the header may follow the key-values that were gathered before it was known to be due.
+/// the header can be appended once the message turns out to be the last.
 fn stream_message(kvs: &[u8], last: &[u8]) -> Result<Bytes, Status> {
     let inner = (kvs.len() + last.len()) as u64;
     let outer = 1 + encoded_len_varint(inner) as u64 + inner;
@@ -179,7 +179,7 @@ fn stream_message(kvs: &[u8], last: &[u8]) -> Result<Bytes, Status> {
     Ok(message.freeze())
 }
 
-/// A member that answers a question with the answer to another one is a bug.
+/// The status for a response of the wrong type, which is a bug.
 pub fn unexpected(asked: &str, response: &Response) -> Status {
     Status::bug(format_args!("{asked} was answered with {response:?}"))
 }

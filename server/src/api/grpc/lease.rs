@@ -57,7 +57,7 @@ pub async fn keep_alive(session: Session, messages: Messages) -> Result<Pieces, 
 }
 
 async fn renew(session: &Session, request: pb::LeaseKeepAliveRequest) -> Result<pb::LeaseKeepAliveResponse, Status> {
-    // The header is etcd's from before the renewal: its revision must not promise what came meanwhile.
+    // As in etcd, the header is taken before the renewal: its revision must not include later writes.
     let member = &session.server.member;
     let header = member.header(0);
     let caller = session.identify().await?;
@@ -89,7 +89,7 @@ pub async fn leases(session: Session, _: pb::LeaseLeasesRequest) -> Result<pb::L
     Ok(response)
 }
 
-/// A positive id that is hardly in use: the lessor refuses it if it is.
+/// A positive id that is unlikely to be in use: the lessor refuses it if it is.
 ///
 /// Each `RandomState` is keyed by the operating system's randomness and a counter, which is random enough for a name.
 fn random_id() -> i64 {

@@ -1,10 +1,10 @@
-//! The bounds of the gRPC layer, each with what happens there; those of the store itself are in `mechi_core::limits`.
+//! The bounds of the gRPC layer and the behaviour at each; the store's are in `mechi_core::limits`.
 
 /// Bytes of one answer. grpc-go's clients and servers count a message's length in an int32; above:
 /// `grpc: trying to send message larger than max`.
 pub const ANSWER_BYTES_MAX: u64 = i32::MAX as u64;
 
-/// Bytes that one step of a large answer asks of its reader: what one slow client holds besides its flow-control window.
+/// Bytes that a large response reads per step. A slow client holds this much besides its flow-control window.
 pub const CHUNK_BYTES: usize = 256 * 1024;
 
 /// Bytes of an answer that the connection's own task encodes, between its other calls; a longer one gets a task.
@@ -23,14 +23,14 @@ pub const KEEP_ALIVES_IN_FLIGHT: usize = 64;
 pub const TIMEOUT_DIGITS_MAX: usize = 8;
 
 /// Bytes of a request's header list, each field with its name and 32 more, that the HTTP/2 library takes from a client:
-/// grpc-go's bound. Clients are told; a longer list is refused by the library with 431.
+/// grpc-go's bound. It is advertised to clients; a longer list is refused by the library with 431.
 pub const HEADER_BYTES_MAX: u32 = 16 << 20;
 
 /// Bytes of a call's metadata, counted in the same way; above: `received metadata size exceeds hard limit`.
 pub const METADATA_BYTES_MAX: usize = 8 << 20;
 
-/// Bytes of a request message that is kept until its answer, to tell of it in the log if it was slow. A longer one is
-/// described when it comes.
+/// Bytes of a request message that is kept until its answer, for the slow-request log. A longer one is described on
+/// arrival.
 pub const KEPT_REQUEST_BYTES_MAX: usize = 64 << 10;
 
 /// Bytes of a slow request's description in the log; a longer one is cut and ends with `...`.

@@ -26,7 +26,7 @@ pub const STORAGE_VERSION: &str = "3.7.0";
 pub async fn alarm(session: Session, request: pb::AlarmRequest) -> Result<pb::AlarmResponse, Status> {
     let action =
         AlarmAction::try_from(request.action).map_err(|_| Status::unknown_choice("alarm action", request.action))?;
-    // To list or to lower an alarm that does not exist finds none; raising it would panic etcd's every member.
+    // An unknown alarm type matches nothing in GET and DEACTIVATE; activating it would panic every etcd member.
     if action == AlarmAction::Activate && pb::AlarmType::try_from(request.alarm).is_err() {
         return Err(Status::unknown_choice("alarm type", request.alarm));
     }
@@ -89,8 +89,7 @@ fn alarm_text(alarm: &pb::AlarmMember) -> String {
     member.into_iter().chain(kind).collect::<Vec<_>>().join(" ")
 }
 
-/// `Maintenance.Defragment`: there is nothing to wait for, since what is unreclaimed is trimmed as it arises. No
-/// header.
+/// `Maintenance.Defragment`: returns at once, since space is reclaimed continuously. No header.
 pub async fn defragment(_: Arc<Server>, _: pb::DefragmentRequest) -> Result<pb::DefragmentResponse, Status> {
     Ok(pb::DefragmentResponse { header: None })
 }
@@ -167,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn status_names_what_is_wrong() {
+    fn status_lists_the_members_errors() {
         let status = handle::Status { alarms: alarms(), ..Default::default() };
         let response = status_response(pb::ResponseHeader::default(), status);
         assert_eq!(response.errors, ["etcdserver: no leader", "memberID:7 alarm:NOSPACE", "memberID:9 alarm:CORRUPT"]);
@@ -182,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_voting_member_takes_the_lead() {
+    fn leadership_moves_only_to_a_voter() {
         let members =
             [pb::Member { id: 1, ..Default::default() }, pb::Member { id: 2, is_learner: true, ..Default::default() }];
         assert_eq!(check_transferee(&members, 1), Ok(()));

@@ -7,9 +7,9 @@ use http::{HeaderMap, HeaderName};
 use mechi_core::outcome::Error;
 use std::time::{Duration, Instant};
 
-/// What a client speaks, as etcd's clients tell.
+/// The header in which etcd's clients send their API version.
 pub const CLIENT_API_VERSION: HeaderName = HeaderName::from_static("client-api-version");
-/// How a message that is marked as compressed is.
+/// The header that names the compression of messages.
 pub const ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 const HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
@@ -26,7 +26,7 @@ pub enum Kind {
 /// What a call's headers ask for.
 #[derive(Clone, Debug)]
 pub struct Metadata {
-    /// Whether the `client-api-version` is UTF-8, as is that of a client that does not tell.
+    /// Whether `client-api-version` is valid UTF-8 or absent.
     version_is_text: bool,
     /// `hasleader: true`: refuse the call without a leader, and end an open stream when the leader is lost.
     pub requires_leader: bool,
@@ -44,7 +44,7 @@ impl Metadata {
             headers.get(CLIENT_API_VERSION).is_none_or(|value| std::str::from_utf8(value.as_bytes()).is_ok());
         let deadline = match headers.get(TIMEOUT) {
             None => None,
-            // A deadline too far to be represented is none.
+            // A timeout that overflows means no deadline.
             Some(value) => now().checked_add(timeout(value.as_bytes()).map_err(Status::malformed_timeout)?),
         };
         if let Some(encoding) = headers.get(ENCODING).filter(|value| *value != "gzip" && *value != "identity") {

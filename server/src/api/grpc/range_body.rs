@@ -100,7 +100,7 @@ fn lazy(head: &[u8], list: List, tail_bytes: usize) -> Result<Pieces, Status> {
     Ok(Box::pin(stream::iter([Ok(first.freeze())]).chain(rest)))
 }
 
-/// What is still to come after a message's length is out; the announced length must be met exactly.
+/// The rest of a message whose length prefix was sent; it must match that length exactly.
 struct List {
     chunks: Chunks,
     /// Bytes of the key-values to come, each with tag and length.
@@ -114,7 +114,7 @@ impl List {
         match self.chunks.try_next().await {
             Ok(Some(kvs)) => {
                 let bytes = kvs.iter().map(|kv| framed_len(kv.len()) as u64).sum::<u64>();
-                // A client would read what is too much as its next message: better no answer than a wrong one.
+                // The client would parse excess bytes as its next message: better no answer than a wrong one.
                 let left = self.left.checked_sub(bytes);
                 self.left = left.ok_or_else(|| End::Reset(format!("{bytes} bytes came with {} left", self.left)))?;
                 Ok(Some(pieces(kvs)))

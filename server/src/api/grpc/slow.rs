@@ -1,4 +1,4 @@
-//! The log line `request stats`, by which etcd tells of a unary request that took long: its keys, never its values.
+//! etcd's `request stats` log line for slow unary requests. It shows keys, never values.
 
 use crate::api::grpc::limits::{DESCRIPTION_BYTES_MAX, KEPT_REQUEST_BYTES_MAX};
 use crate::api::grpc::range_body;
@@ -26,22 +26,22 @@ pub struct Watched {
     request: Kept,
 }
 
-/// What is needed to describe a request once it turns out to be slow.
+/// The data that is kept to describe a request if it turns out to be slow.
 enum Kept {
     Message(Bytes),
     /// A long message is described when it comes, so that its memory is free as soon as the store has it.
     Description(Option<Description>),
 }
 
-/// What the line tells of a request to the KV service; of the others it tells neither counts nor content.
+/// The logged description of a KV request. Other services' requests are logged without counts or content.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Description {
     content: String,
-    /// Operations: of a transaction those of its two branches, else twice the same.
+    /// The number of operations in each branch of a txn; for other requests both numbers are equal.
     counts: [usize; 2],
 }
 
-/// What the line tells of an answer.
+/// The logged summary of a response.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Answered {
     /// Keys that were found or deleted.
@@ -77,7 +77,7 @@ impl Watched {
         Self { began: Instant::now(), remote, bytes, request }
     }
 
-    /// The time since then.
+    /// The time since the handler started.
     pub fn elapsed(&self) -> Duration {
         self.began.elapsed()
     }
@@ -123,7 +123,7 @@ impl Watched {
 /// Describes a request to the KV service; `None` for another method, whose request may hold a password.
 fn describe(path: &str, message: &[u8]) -> Option<Description> {
     let mut text = Text::default();
-    // The message was decoded before: what cannot be decoded does not get here.
+    // The message was already decoded once, so decoding cannot fail here.
     let counts = match path {
         "/etcdserverpb.KV/Range" => {
             text.range(&pb::RangeRequest::decode(message).ok()?);

@@ -1,4 +1,4 @@
-//! The only place that knows gRPC's status codes: what a refusal is called on the wire.
+//! Maps errors to gRPC status codes and texts; no other module knows the codes.
 //!
 //! Clients match on the texts byte for byte, and some on the codes too, so both are etcd's even where etcd's own
 //! documentation says otherwise (see [`code`]).
@@ -123,7 +123,7 @@ impl Status {
         }
     }
 
-    /// A packed message that is larger than the limit once it is unpacked, in grpc-go's words.
+    /// A compressed message that is larger than the limit once it is decompressed, in grpc-go's words.
     pub fn unpacked_too_large(bytes_max: usize) -> Self {
         Self::new(
             Code::ResourceExhausted,
@@ -131,12 +131,12 @@ impl Status {
         )
     }
 
-    /// A message that is not packed as its call says.
+    /// A compressed message that is not valid gzip.
     pub fn malformed_gzip(error: &std::io::Error) -> Self {
         Self::new(Code::Internal, format!("grpc: failed to decompress the message: {error}"))
     }
 
-    /// A message marked as compressed by what is not known here; only gzip is.
+    /// A compressed message with an unsupported encoding; only gzip is supported.
     pub fn compressed(encoding: Option<&str>) -> Self {
         match encoding {
             None | Some("identity") => {
@@ -154,7 +154,7 @@ impl Status {
         Self::new(Code::Internal, format!("grpc: received unexpected payload format {flag}"))
     }
 
-    /// A `grpc-timeout` that is none, in grpc-go's words.
+    /// A malformed `grpc-timeout`, in grpc-go's words.
     pub fn malformed_timeout(why: impl fmt::Display) -> Self {
         let refused = Self::new(Code::Internal, format!("malformed grpc-timeout: {why}"));
         Self { http: StatusCode::BAD_REQUEST, ..refused }
@@ -292,7 +292,7 @@ pub fn code(error: &Error) -> Code {
         | Error::Stopped
         | Error::Timeout
         | Error::TimeoutWaitAppliedIndex => Code::Unavailable,
-        // Not a code after which a client may take the request for undone.
+        // The code must not suggest to the client that the request had no effect.
         Error::BatchRefused => Code::Internal,
         Error::Corrupt => Code::DataLoss,
         Error::WatchCanceled => Code::Cancelled,
@@ -373,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn the_librarys_refusals_are_grpc_gos() {
+    fn transport_errors_match_grpc_gos() {
         let rows = [
             (Status::canceled(), 1, "context canceled"),
             (Status::deadline(), 4, "context deadline exceeded"),
@@ -393,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn a_status_survives_the_way_through_headers() {
+    fn a_status_round_trips_through_headers() {
         let sent = Status::unknown_method("a.B", "100 % \u{e9}\n");
         let read = tonic::Status::from_header_map(&sent.trailers()).expect("grpc-status is there");
         assert_eq!((read.code(), read.message()), (sent.code(), sent.text()));

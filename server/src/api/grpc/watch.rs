@@ -50,8 +50,8 @@ pub async fn watch(session: Session, messages: Messages) -> Result<Pieces, Statu
     })))
 }
 
-/// Hands on the client's requests until its last; the channel's bound makes a flood wait in the connection. Each watch is
-/// made for the user that `identify` finds.
+/// Forwards the client's requests until it half-closes; the bounded channel applies backpressure. Each watch is made
+/// for the user that `identify` finds.
 async fn forward(
     identify: impl Fn() -> BoxFuture<'static, Result<Caller, Error>>,
     mut messages: Messages,
@@ -85,7 +85,7 @@ fn canceled(status: Status) -> Status {
     if status.code() == Status::canceled().code() { Error::WatchCanceled.into() } else { status }
 }
 
-/// Ends the reading of requests with the stream.
+/// Aborts the task that reads requests when the stream is dropped.
 struct AbortOnDrop(JoinHandle<()>);
 
 impl Drop for AbortOnDrop {
@@ -94,10 +94,10 @@ impl Drop for AbortOnDrop {
     }
 }
 
-/// The stream's way out.
+/// The response side of the stream.
 struct Outgoing {
     responses: mpsc::Receiver<WatchMessage>,
-    /// Why the requests cannot be read on; `None` once it is known that nothing is wrong.
+    /// Receives the error of the request reader; `None` once the reader has ended without one.
     failure: Option<oneshot::Receiver<Status>>,
     /// Framed and not yet taken by the connection: at most one buffer and one message's pieces.
     ready: VecDeque<Bytes>,
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_bad_request_ends_the_stream_and_a_last_request_does_not() {
+    async fn a_bad_request_ends_the_stream_and_a_half_close_does_not() {
         let (_sender, failed, mut bad) = outgoing(1);
         failed.send(Status::malformed_message(true)).unwrap();
         assert!(matches!(bad.next().await, Err(End::Status(_))));
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn requests_are_handed_on_and_the_stream_stays_open_behind_the_last() {
+    async fn requests_are_forwarded_and_the_stream_stays_open_after_a_half_close() {
         let source = Box::new(|look: &mut dyn FnMut(&Mvcc, &Auth)| look(&Mvcc::new(), &Auth::default()));
         let values = Arc::new(AllInMemory);
         let fatal = Box::new(|fatal| panic!("{fatal}"));

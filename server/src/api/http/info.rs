@@ -36,7 +36,7 @@ async fn reached(State(shared): State<Shared>, Path(member): Path<u64>) -> Respo
     answered((shared.member.reached)(member).await)
 }
 
-/// What was asked for as JSON; an error means that another member or a later question may be answered.
+/// Encodes the answer as JSON. An error becomes 503: the caller may retry later or at another member.
 fn answered<T: serde::Serialize>(answer: Result<T, Error>) -> Response {
     match answer.map(|answer| serde_json::to_string(&answer)) {
         Ok(Ok(text)) => json(text),

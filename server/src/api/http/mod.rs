@@ -20,7 +20,7 @@ use mechi_core::outcome::Error;
 use mechi_proto::etcdserverpb as pb;
 use std::sync::Arc;
 
-/// The member of this process, as HTTP asks it.
+/// The local member's interface for the HTTP handlers.
 #[derive(Clone)]
 pub struct Member {
     /// Returns the member's status, also without a leader.
@@ -29,9 +29,9 @@ pub struct Member {
     pub read: Arc<dyn Fn(bool) -> BoxFuture<'static, Result<(), Error>> + Send + Sync>,
     /// Returns the members of the replicated state; an error says that the state is not read yet.
     pub members: Arc<dyn Fn() -> Result<Vec<pb::Member>, Error> + Send + Sync>,
-    /// Returns what other members want to know of the cluster; the same error.
+    /// Returns the cluster information for other members; fails like `members`.
     pub cluster: Arc<dyn Fn() -> Result<ClusterInfo, Error> + Send + Sync>,
-    /// Returns how far a member is; only the leader knows.
+    /// Returns a member's replication progress; only the leader knows it.
     pub reached: Arc<dyn Fn(u64) -> BoxFuture<'static, Result<Progress, Error>> + Send + Sync>,
 }
 

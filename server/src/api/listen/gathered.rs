@@ -1,7 +1,7 @@
-//! A connection whose small writes leave together, and which knows when it was last heard from.
+//! A connection that coalesces small writes and records the time of its last read.
 //!
 //! The HTTP/2 library writes and flushes after every larger DATA frame, which is a system call for each answer. Here
-//! what it writes is gathered until the connection's loop has nothing more to say and asks for [`Gathering::flush`].
+//! its writes are buffered until the connection's loop is idle and calls [`Gathering::flush`].
 
 use super::header_blocks::HeaderBlocks;
 use crate::config::limits::GATHERED_BYTES_MAX;
@@ -15,15 +15,15 @@ use std::task::{Context, Poll, Waker, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Instant;
 
-/// A connection as the HTTP/2 library sees it; its lock is only ever asked for by the connection's own task.
+/// A connection as the HTTP/2 library sees it; only the connection's own task takes its lock.
 pub(super) struct Gathered<I>(Arc<Mutex<Inner<I>>>);
 
-/// The other hold on the same connection, for its loop.
+/// The second handle to the connection, used by its loop.
 pub(super) struct Gathering<I>(Arc<Mutex<Inner<I>>>);
 
 struct Inner<I> {
     io: I,
-    /// Written by the library and not yet by the system.
+    /// Bytes that the library has written and the socket has not taken yet.
     waiting: BytesMut,
     last_heard: Instant,
     /// The connection's task, which the socket wakes without a detour through the library's waker.
@@ -31,7 +31,7 @@ struct Inner<I> {
     header_blocks: HeaderBlocks,
 }
 
-/// Splits a connection into what the library gets and what the loop keeps.
+/// Splits a connection into the HTTP/2 library's handle and the loop's handle.
 pub(super) fn gather<I>(io: I) -> (Gathered<I>, Gathering<I>) {
     let inner = Arc::new(Mutex::new(Inner {
         io,
@@ -44,7 +44,7 @@ pub(super) fn gather<I>(io: I) -> (Gathered<I>, Gathering<I>) {
 }
 
 impl<I: AsyncWrite + Unpin> Gathering<I> {
-    /// Hands what was gathered to the system.
+    /// Writes the buffered bytes to the socket.
     pub(super) fn flush(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut inner = self.0.lock();
         ready!(inner.drain(cx))?;
@@ -69,7 +69,7 @@ impl<I> Gathering<I> {
 }
 
 impl<I: AsyncWrite + Unpin> Inner<I> {
-    /// Writes until nothing waits.
+    /// Writes until the buffer is empty.
     fn drain(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while !self.waiting.is_empty() {
             let written = ready!(Pin::new(&mut self.io).poll_write(cx, &self.waiting))?;
@@ -84,7 +84,7 @@ impl<I: AsyncWrite + Unpin> Inner<I> {
         }
         self.waiting.advance(bytes);
         if self.waiting.is_empty() {
-            // An idle connection keeps nothing; there may be many.
+            // Free the buffer: there may be many idle connections.
             self.waiting = BytesMut::new();
         }
         Ok(())
@@ -124,7 +124,7 @@ impl<I: AsyncWrite + Unpin> AsyncWrite for Gathered<I> {
         Poll::Ready(Ok(data.len()))
     }
 
-    /// Says no, so that the library copies small answers into one buffer and hands over the rest piece by piece.
+    /// Returns false, so that the library copies small answers into one buffer and hands over the rest piece by piece.
     fn is_write_vectored(&self) -> bool {
         false
     }
@@ -148,7 +148,7 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     #[tokio::test]
-    async fn what_is_written_arrives_whole_and_in_order_however_little_the_system_takes() {
+    async fn short_socket_writes_neither_lose_nor_reorder_bytes() {
         for room in [1, 100, 1 << 20] {
             let (mut near, far) = tokio::io::duplex(room);
             let (mut library, gathering) = gather(far);

@@ -16,14 +16,14 @@ use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
 
-/// What a listener speaks below HTTP. URLs with one host and port share a listener, so that it may speak both.
+/// A listener's transport security. URLs with the same host and port share a listener, so it may accept both kinds.
 #[derive(Clone, Debug)]
 pub enum Security {
     /// Plain text.
     Plain,
     /// TLS.
     Tls(Arc<Tls>),
-    /// What the client begins with.
+    /// TLS or plain text, depending on the client's first byte.
     Both(Arc<Tls>),
 }
 
@@ -53,9 +53,9 @@ pub struct Remote {
 /// A connection, with TLS or without, whose first bytes are still to be read.
 pub(super) type Io = Either<Rewound<Socket>, Rewound<Box<TlsStream<Rewound<Socket>>>>>;
 
-/// Greets a client; returns what it speaks. `has_spoken` is set when its first byte has come.
+/// Runs the TLS handshake, if any, and detects the HTTP version. `has_spoken` is set when its first byte has come.
 ///
-/// - Errors: [`io::ErrorKind::InvalidData`] with a sentence if one end refuses the other; the connection's own.
+/// - Errors: [`io::ErrorKind::InvalidData`] with a sentence if one end refuses the other; I/O errors of the connection.
 pub(super) async fn greet(
     socket: Socket,
     address: Option<SocketAddr>,
@@ -97,10 +97,10 @@ async fn refuse(mut io: impl AsyncRead + AsyncWrite + Unpin, protocol: Protocol,
     let told = async {
         io.write_all(&answer).await?;
         io.shutdown().await?;
-        // Unread bytes would turn the end into a reset, which may overtake the answer.
+        // Closing with unread bytes would send a TCP reset, which may overtake the answer.
         tokio::io::copy(&mut io, &mut tokio::io::sink()).await
     };
-    // A client that does not listen is not waited for.
+    // Do not wait for a client that does not read.
     let _ = timeout(FAREWELL_TIMEOUT, told).await;
     io::Error::new(io::ErrorKind::InvalidData, reason)
 }

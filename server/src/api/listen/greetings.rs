@@ -1,4 +1,4 @@
-//! Bounds the clients that have connected and not shown yet that they speak TLS and HTTP.
+//! Bounds the connections that are still in their greeting: the TLS handshake and the detection of the HTTP version.
 //!
 //! They cost memory before the server knows anything about them. A client that opens ten thousand connections and says
 //! nothing must neither fill the memory nor keep others out.
@@ -13,7 +13,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 use tokio::sync::oneshot;
 
-/// The connections that are greeted now; clones share their bound.
+/// The connections that are in their greeting; clones share the bound.
 #[derive(Clone, Debug)]
 pub(super) struct Greetings {
     open: Arc<Mutex<Open>>,
@@ -42,13 +42,13 @@ struct Greeting<'a> {
 }
 
 impl Greetings {
-    /// For listeners with so many places.
+    /// Sizes the bound for listeners with `places` connection slots.
     pub(super) fn of(places: usize) -> Self {
         Self { open: Arc::default(), max: (places / GREETINGS_PART).clamp(1, GREETINGS_MAX) }
     }
 
-    /// Runs a greeting to its end, unless newer ones need its room. It sets `has_spoken` when the client's first byte has
-    /// come.
+    /// Runs a greeting to its end, unless a newer connection evicts it. It sets `has_spoken` when the client's first
+    /// byte has come.
     ///
     /// - Errors: the greeting's own; [`io::ErrorKind::ConnectionAborted`] if there is no room.
     pub(super) async fn run<T>(
@@ -95,13 +95,13 @@ mod tests {
     use std::future::pending;
 
     #[tokio::test]
-    async fn a_new_client_takes_the_room_of_a_silent_or_slow_one() {
+    async fn a_new_client_evicts_a_silent_or_slow_one() {
         let greetings = Greetings::of(8);
         let spoken = || Arc::new(AtomicBool::new(true));
         let begin = |has_spoken| greetings.run(has_spoken, pending::<io::Result<()>>()).boxed();
         let mut open = [begin(spoken()), begin(Arc::default()), begin(spoken())];
         assert!(open[..2].iter_mut().all(|one| one.now_or_never().is_none()));
-        // The silent one goes, although it is younger.
+        // The silent client is evicted, although it is newer.
         assert!((&mut open[2]).now_or_never().is_none());
         assert!((&mut open[1]).now_or_never().is_some());
 

@@ -28,8 +28,8 @@ async fn answer(router: Router, remote: Remote, request: Request<Incoming>) -> R
     router.oneshot(request).await
 }
 
-/// Gives an upgraded connection back to its task, so that it keeps its place and ends with its listener. Each HTTP/1 request
-/// has this in its extensions.
+/// Gives an upgraded connection back to its task, so that it keeps its slot and ends with its listener. Each HTTP/1
+/// request has this in its extensions.
 #[derive(Clone)]
 pub struct Upgrades(mpsc::Sender<BoxFuture<'static, ()>>);
 
@@ -62,7 +62,7 @@ pub(super) async fn http1(
             return Ok(connection.await?);
         }
     }
-    // With it goes the last sender, unless a handler has upgraded the connection.
+    // This drops the last sender, unless a handler has upgraded the connection.
     drop(connection);
     if let Some(work) = upgraded.recv().await {
         work.await;

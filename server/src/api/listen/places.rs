@@ -1,4 +1,4 @@
-//! Places for connections: a number of them that several listeners may share.
+//! Connection slots: a bounded pool that several listeners may share.
 
 use super::greetings::Greetings;
 use crate::config::limits::{ACCEPT_LOG_PAUSE, CONNECTIONS_ADDRESS_PART, CONNECTIONS_MAX};
@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Instant;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Places for connections; clones share them.
+/// A pool of connection slots; clones share it.
 #[derive(Clone, Debug)]
 pub struct Places {
     free: Arc<Semaphore>,
@@ -19,7 +19,7 @@ pub struct Places {
     pub(super) greetings: Greetings,
 }
 
-/// One connection's place; it is free again when this is dropped.
+/// One connection's slot; dropping it frees the slot.
 pub(super) type Place = OwnedSemaphorePermit;
 
 /// A connection that counts for its client's address until this is dropped.
@@ -31,27 +31,27 @@ pub(super) struct Counted {
 }
 
 impl Places {
-    /// Makes so many places.
+    /// Makes a pool of `all` slots.
     pub fn new(all: usize) -> Self {
         Self { free: Arc::new(Semaphore::new(all)), all, addresses: Arc::default(), greetings: Greetings::of(all) }
     }
 
-    /// How many there are, free or not.
+    /// The total number of slots.
     pub(super) fn all(&self) -> usize {
         self.all
     }
 
-    /// Takes a place, if one is free.
+    /// Takes a slot, if one is free.
     pub(super) fn take_now(&self) -> Option<Place> {
         self.free.clone().try_acquire_owned().ok()
     }
 
-    /// Takes a place; waits until one is free.
+    /// Takes a slot; waits until one is free.
     pub(super) async fn take(&self) -> Place {
         self.free.clone().acquire_owned().await.expect("the semaphore is never closed")
     }
 
-    /// Counts a connection for its client's address; `None` if that has its part of the places already.
+    /// Counts a connection for its client's address; `None` if the address has used up its share of the slots.
     pub(super) fn count(&self, client: Option<SocketAddr>) -> Option<Counted> {
         let address = client.and_then(|client| network(client.ip()));
         if let Some(address) = address {
@@ -85,7 +85,7 @@ impl Drop for Counted {
     }
 }
 
-/// What one client can have at once: an address of IPv4, or a whole network of IPv6. `None` for this machine.
+/// The key under which a client is counted: its IPv4 address or its IPv6 /64 network. `None` for loopback.
 fn network(address: IpAddr) -> Option<IpAddr> {
     match address.to_canonical() {
         address if address.is_loopback() => None,
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_connection_without_a_place_is_served_when_one_on_another_listener_ends() {
+    async fn a_waiting_connection_is_served_when_another_listener_frees_a_slot() {
         let places = Places::new(1);
         let (stop, shutdown) = watch::channel(false);
         let keepalive = Keepalive { interval: None, timeout: Duration::from_secs(20) };
@@ -156,7 +156,7 @@ mod tests {
         );
         drop(first);
         assert_eq!(answer(&mut second).await, "HTTP/1.1 404");
-        // One that still waits does not hold up the stop.
+        // A waiting connection does not delay shutdown.
         let _third = ask(&one).await;
         stop.send(true).unwrap();
         served.await.unwrap();
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn one_address_gets_its_part_of_the_places_and_this_machine_any_number() {
+    fn connections_per_address_are_limited_except_from_loopback() {
         let places = Places::new(4);
         let count = |address: &str| places.count(Some(SocketAddr::new(address.parse().unwrap(), 1)));
         let held = [count("10.0.0.1").unwrap(), count("::ffff:10.0.0.1").unwrap()];

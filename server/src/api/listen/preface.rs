@@ -8,25 +8,25 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 
-/// What a client of HTTP/2 says first (RFC 9113, 3.4).
+/// The HTTP/2 client connection preface (RFC 9113, 3.4).
 const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// The first byte of TLS: the type of a handshake's record (RFC 8446, 5.1).
 const TLS_HANDSHAKE: u8 = 22;
 
-/// What a client speaks.
+/// The protocol of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Protocol {
-    /// It left without a word, as health checks of TCP do.
+    /// The client closed without sending a byte, as TCP health checks do.
     Nothing,
     Tls,
     Http1,
     Http2,
 }
 
-/// Reads until it is clear what the client speaks; the bytes are still to be read from what is returned.
+/// Reads until the protocol is known; the returned connection replays the bytes that were read.
 ///
-/// - Errors: the connection's; [`io::ErrorKind::TimedOut`] if the client has not said it within `timeout`.
+/// - Errors: the connection's; [`io::ErrorKind::TimedOut`] if the client has not sent enough bytes within `timeout`.
 pub(super) async fn sniff<I: AsyncRead + Unpin>(io: I, timeout: Duration) -> io::Result<(Protocol, Rewound<I>)> {
     tokio::time::timeout(timeout, read(io)).await?
 }
@@ -106,7 +106,7 @@ mod tests {
     use super::*;
     use tokio::io::AsyncWriteExt;
 
-    /// What is taken for the protocol of `sent`, which comes in pieces of `cut` bytes; nothing of it may be lost.
+    /// Detects the protocol of `sent`, delivered in pieces of `cut` bytes, and checks that no byte is lost.
     async fn sniffed(sent: &[u8], cut: usize) -> Protocol {
         let (mut client, server) = tokio::io::duplex(cut);
         let text = sent.to_vec();

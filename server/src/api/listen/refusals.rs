@@ -1,4 +1,4 @@
-//! Logs refused connections at a bounded rate, since anybody can cause them.
+//! Logs refused connections at a bounded rate, since any client can cause them.
 
 use crate::config::limits::{ACCEPT_LOG_PAUSE, REFUSALS_LOGGED_MAX};
 use parking_lot::Mutex;
@@ -10,7 +10,7 @@ use std::time::Instant;
 #[derive(Debug, Default)]
 pub(super) struct Refusals(Mutex<Window>);
 
-/// What was logged since a moment.
+/// The counters of the current rate-limit window.
 #[derive(Debug, Default)]
 struct Window {
     began: Option<Instant>,
@@ -29,7 +29,7 @@ impl Refusals {
 }
 
 impl Window {
-    /// Whether another line may be written, and how many were not since the last one.
+    /// If another line may be logged, returns the number of refusals suppressed since the last line.
     fn next(&mut self, now: Instant) -> Option<u64> {
         if self.began.is_none_or(|began| now.saturating_duration_since(began) >= ACCEPT_LOG_PAUSE) {
             (self.began, self.logged) = (Some(now), 0);

@@ -70,7 +70,7 @@ async fn one_port_speaks_both_protocols_and_stops() {
 }
 
 #[tokio::test]
-async fn a_protocol_without_a_handler_is_not_spoken() {
+async fn a_protocol_without_a_handler_is_not_served() {
     let rig = start("http://127.0.0.1:0", None, Some(says("two")));
     let mut stream = TcpStream::connect(&rig.address).await.unwrap();
     assert!(!http1(&mut stream).await.contains("200 OK"));
@@ -92,7 +92,7 @@ async fn an_idle_connection_does_not_hold_up_the_stop() {
 }
 
 #[tokio::test]
-async fn a_socket_file_is_replaced_only_when_nobody_answers() {
+async fn a_socket_file_is_replaced_only_if_no_server_listens_on_it() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("localhost:20000");
     let url = format!("unix://{}", path.display());
@@ -149,7 +149,7 @@ async fn each_request_of_a_client_with_a_certificate_has_its_name() {
 }
 
 #[tokio::test]
-async fn a_client_without_tls_is_told_so_in_its_own_protocol() {
+async fn a_client_without_tls_is_refused_in_its_own_protocol() {
     let ends = Ends::peer(&Authority::new("ca"));
     let security = Security::Tls(ends.load());
     let rig = start_secured("http://127.0.0.1:0", security, Some(says("one")), Some(says("two")));

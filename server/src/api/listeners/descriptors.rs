@@ -40,7 +40,7 @@ impl Shares {
     }
 }
 
-/// Raises the soft limit to the hard one; returns what it is then.
+/// Raises the soft limit to the hard one; returns the resulting limit.
 fn raise() -> u64 {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     // `None` is no limit at all.
@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clients_get_what_is_not_reserved_and_at_most_half_of_a_few() {
+    fn clients_get_the_unreserved_descriptors_or_half_of_a_low_limit() {
         for (fds, clients, peers, metrics) in [
             (256, 128, 32, 8),
             (1_024, 512, 128, 32),

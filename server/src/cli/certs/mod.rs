@@ -43,7 +43,7 @@ enum Done {
 
 /// Runs a command; `args` are those after `certs`.
 ///
-/// - Shape: exit code 1 after an error. Help, and wrong arguments with 2, end the process at once.
+/// - Shape: exit code 1 after an error. `--help` and invalid arguments (exit code 2) exit the process at once.
 pub fn run(args: &[OsString]) -> ExitCode {
     let arguments = Arguments::parse_from(args);
     match execute(&arguments) {

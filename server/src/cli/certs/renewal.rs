@@ -1,5 +1,5 @@
-//! `mechi certs renew`: new certificates for the same keys. A server that reads certificate and key while they are being
-//! renewed so always finds a pair, and private keys can be on other machines only.
+//! `mechi certs renew`: new certificates for the same keys. So a server that reads certificate and key during a renewal
+//! always finds a matching pair, and their private keys need not be on this machine.
 
 use super::authority::{Authority, Ca};
 use super::{CLIENTS, MEMBERS, files, trusted_by};
@@ -23,7 +23,7 @@ pub(super) struct Renewal {
     pub(super) failed: Vec<(PathBuf, String)>,
 }
 
-/// Renews the certificates that end within so many seconds; `None` renews all.
+/// Renews the certificates that expire in the next `within` seconds; `None` renews all.
 ///
 /// - Errors: the folder has no CAs, or they are damaged.
 pub(super) fn renew(folder: &Path, within: Option<u64>) -> Result<Renewal> {

@@ -70,12 +70,12 @@ impl Asked {
         !(self.wal || self.snapshots || self.store)
     }
 
-    /// Whether it is for a program to read.
+    /// Whether the output is JSON.
     pub(super) fn is_json(&self) -> bool {
         self.write_out == Form::Json
     }
 
-    /// Whether so many of a list are enough.
+    /// Whether `printed` items reach `--limit`.
     pub(super) fn is_enough(&self, printed: u64) -> bool {
         self.limit > 0 && printed >= self.limit
     }
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_named_is_left_out_and_nothing_named_is_all() {
+    fn flags_select_sections_and_the_default_is_all_sections() {
         let all = parse("").unwrap();
         assert!(all.wal() && all.snapshots() && all.store() && !all.keys && !all.is_json());
         assert_eq!((all.data_dir, all.from_index, all.limit), ("default.etcd".into(), 0, 0));

@@ -1,4 +1,4 @@
-//! A disk that can only be read: what a dump is given, so that it cannot write by mistake.
+//! A read-only disk, so that a dump cannot write by mistake.
 
 use super::log;
 use mechi_core::disk::{self, Disk};

@@ -18,37 +18,37 @@ impl Out {
         Self { is_json, to, damages: 0 }
     }
 
-    /// Whether it is for a program to read.
+    /// Whether the output is JSON.
     pub(super) fn is_json(&self) -> bool {
         self.is_json
     }
 
-    /// How much damage was told.
+    /// The number of damage reports so far.
     pub(super) fn damages(&self) -> u64 {
         self.damages
     }
 
-    /// Tells something at the left margin.
+    /// Prints a top-level fact.
     pub(super) fn head(&mut self, kind: &str, fields: &[Field]) -> Result<()> {
         self.tell(0, kind, fields)
     }
 
-    /// Tells a part of the last head.
+    /// Prints a part of the last head.
     pub(super) fn part(&mut self, kind: &str, fields: &[Field]) -> Result<()> {
         self.tell(1, kind, fields)
     }
 
-    /// Tells a detail of the last part.
+    /// Prints a detail of the last part.
     pub(super) fn detail(&mut self, kind: &str, fields: &[Field]) -> Result<()> {
         self.tell(2, kind, fields)
     }
 
-    /// Tells something within the last detail.
+    /// Prints a fact nested in the last detail.
     pub(super) fn within(&mut self, kind: &str, fields: &[Field]) -> Result<()> {
         self.tell(3, kind, fields)
     }
 
-    /// Tells damage: where it is, and what was wanted and found.
+    /// Reports damage: its location, and the expected and actual values.
     pub(super) fn damage(&mut self, file: &str, offset: Option<u64>, what: &str) -> Result<()> {
         self.damages += 1;
         let mut fields = vec![("file", file.into())];
@@ -67,7 +67,7 @@ impl Out {
         write!(self.to, "{:1$}{kind}", "", depth * 2)?;
         for (name, value) in fields {
             match value {
-                // A text stands for itself; what could break the line was escaped where it was made.
+                // Strings are printed unquoted; the caller has escaped characters that could break the line.
                 Value::String(text) => write!(self.to, "  {name} {text}")?,
                 value => write!(self.to, "  {name} {value}")?,
             }

@@ -11,7 +11,7 @@ const BYTES_SHOWN: usize = 64;
 /// Operations of a transaction that are shown.
 const OPS_SHOWN: usize = 8;
 
-/// Shows bytes as a quoted text, what cannot be printed escaped, what is long cut.
+/// Shows bytes as quoted text, with unprintable bytes escaped and long values truncated.
 pub(super) fn bytes(bytes: &[u8]) -> String {
     let shown = &bytes[..bytes.len().min(BYTES_SHOWN)];
     match bytes.len() - shown.len() {
@@ -152,7 +152,7 @@ fn op(op: &pb::RequestOp, depth: usize) -> String {
         Some(Op::RequestRange(request)) => format!("get {}", keys(&request.key, &request.range_end)),
         Some(Op::RequestPut(request)) => put(request),
         Some(Op::RequestDeleteRange(request)) => delete(request),
-        // One level is a picture, more would be a wall.
+        // Show one level of nested txns; more would be unreadable.
         Some(Op::RequestTxn(request)) if depth == 0 => txn(request, depth + 1),
         Some(Op::RequestTxn(_)) => "txn …".to_owned(),
         None => "nothing".to_owned(),

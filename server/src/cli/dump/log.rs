@@ -1,4 +1,4 @@
-//! The log, segment by segment, and what an open would make of it.
+//! Prints the log, segment by segment, and whether a member could open it.
 
 use super::asked::Asked;
 use super::disk::ReadOnly;
@@ -21,7 +21,7 @@ use std::time::{Duration, UNIX_EPOCH};
 /// The log's folder below the member's.
 pub(super) const FOLDER: &str = "wal";
 
-/// Prints the log; `snapshot` is the newest whole one, on which the log stands.
+/// Prints the log; `snapshot` is the newest intact one, the base of the log.
 pub(super) fn dump(disk: &ReadOnly, asked: &Asked, snapshot: Option<(Index, Term)>, out: &mut Out) -> Result<()> {
     let segments = match inspect::segments(disk, FOLDER) {
         Ok(segments) => segments,
@@ -31,7 +31,7 @@ pub(super) fn dump(disk: &ReadOnly, asked: &Asked, snapshot: Option<(Index, Term
         }
         Err(error) => return Err(error.into()),
     };
-    // The verdict comes first: the rest may be long, and is understood by this.
+    // The verdict comes first: the rest may be long, and the verdict explains it.
     let judged = match inspect::judge(disk, FOLDER, snapshot) {
         Ok(judged) => {
             verdict(&judged, out)?;
@@ -89,13 +89,13 @@ struct Walk<'a> {
     entries: u64,
 }
 
-/// What bytes at some place are worth.
+/// How recovery treats the bytes at a position.
 enum Worth {
     /// Part of the log.
     Log,
-    /// Behind all that was promised.
+    /// In the torn tail, where nothing was acknowledged.
     Tail,
-    /// Another segment has taken over before them.
+    /// Abandoned: the log continues in another segment from an earlier position.
     GivenUp,
 }
 
@@ -136,7 +136,7 @@ impl Walk<'_> {
         Ok(())
     }
 
-    /// Tells damage, or what looks like it where nothing was promised.
+    /// Reports invalid bytes: as damage within the log, else as a note.
     fn wrong(&mut self, segment: &SeenSegment, offset: u64, what: &str) -> Result<()> {
         let file = format!("{FOLDER}/{}", segment.file);
         let note = match self.worth(Position { segment: segment.id, offset }) {

@@ -1,4 +1,4 @@
-//! `mechi dump`: what a stopped member's files hold, for a person; nothing is written, and damage is told with its place.
+//! `mechi dump`: prints the contents of a stopped member's files and the location of any damage. It writes nothing.
 
 mod asked;
 mod disk;
@@ -24,8 +24,8 @@ use std::process::ExitCode;
 
 /// Runs the dump; `args` are those after `dump`.
 ///
-/// - Shape: exit code 0 if all is whole, 1 if something is damaged or failed. Help, and wrong arguments with 2, end the
-///   process at once.
+/// - Shape: exit code 0 if all files are intact, 1 if something is damaged or failed. `--help` and invalid arguments
+///   (exit code 2) exit the process at once.
 pub fn run(args: &[OsString]) -> ExitCode {
     let asked = Asked::parse_from(args);
     let mut out = Out::new(asked.is_json(), Box::new(io::BufWriter::new(io::stdout().lock())));
@@ -59,7 +59,7 @@ fn dump(asked: &Asked, out: &mut Out) -> Result<()> {
     if asked.wal() {
         check_log(&disk, asked)?;
     }
-    // What is damaged is told where the snapshots are printed.
+    // Damage is reported later, with the snapshots.
     let newest = snapshot::newest_verified(&disk, "snap").map_or(None, |(newest, _)| newest);
     if asked.wal() {
         log::dump(&disk, asked, newest.as_ref().map(|newest| (newest.index(), newest.term())), out)?;
@@ -79,7 +79,7 @@ fn dump(asked: &Asked, out: &mut Out) -> Result<()> {
     Ok(())
 }
 
-/// Refuses the log of another member, and tells where the log was last if it is not there.
+/// Refuses the log of another member. If the log is missing, the error names its last location.
 fn check_log(disk: &ReadOnly, asked: &Asked) -> Result<()> {
     let (data, log) = (asked.data_dir.display(), disk.resolve(log::FOLDER));
     let own = Tie::read(disk, "")?;

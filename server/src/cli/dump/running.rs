@@ -10,7 +10,7 @@ use std::path::Path;
 /// The kernel's table of file locks.
 const TABLE: &str = "/proc/locks";
 
-/// Says who holds the lock that `path` stands for; `None` if no process does.
+/// Describes the process that holds the lock on `path`; `None` if no process does.
 pub(super) fn holder(path: &Path) -> Result<Option<String>> {
     let found = match fs::metadata(path) {
         Ok(found) => found,
@@ -26,7 +26,7 @@ pub(super) fn holder(path: &Path) -> Result<Option<String>> {
 }
 
 /// The process that holds an exclusive flock on this inode. The device is not compared: some file systems show another
-/// one here than in a file's metadata, and a refusal too many is harmless.
+/// one here than in a file's metadata, and a false positive is harmless.
 fn held(table: &str, inode: u64) -> Option<u32> {
     table.lines().find_map(|line| {
         // `1: FLOCK  ADVISORY  WRITE 4711 08:01:1234 0 EOF`; one that waits has `->` behind the number.

@@ -1,4 +1,4 @@
-//! The snapshots: manifests, their chunks, and whether each is what was written.
+//! Prints the snapshots: manifests, their chunks, and whether each is intact.
 
 use super::asked::Asked;
 use super::disk::ReadOnly;
@@ -70,7 +70,7 @@ fn manifest(disk: &ReadOnly, path: &str, manifest: &Manifest, out: &mut Out) -> 
     for chunk in &manifest.chunks {
         let path = join(FOLDER, &chunk.name());
         let read = disk::read(disk, &path).map_err(disk::fatal(format!("read {path}")));
-        // Decoded, and not only summed: a chunk whose sum is right but whose records are not would be a bug to see.
+        // Decode the chunk too: a valid checksum over invalid records is a bug that the dump should show.
         let found = read.and_then(|bytes| chunk::decode(chunk, &bytes, &path));
         out.part(
             "chunk",

@@ -1,4 +1,4 @@
-//! The working store: how far it is, and whether it holds what its sums say.
+//! Prints the working store: its applied index, and whether its contents match its sums.
 //!
 //! sled cannot open without writing (it cuts torn tails and leaves files of its own), so a copy is opened.
 
@@ -42,7 +42,7 @@ pub(super) fn dump(boot: &str, folder: &Path, asked: &Asked, out: &mut Out) -> R
     let copy = Copy::make(folder).with_context(|| format!("copy {} to read it", folder.display()))?;
     let read = SledStore::open(&copy.0, CACHE_BYTES, OPEN_MAX).map_err(anyhow::Error::from).and_then(|store| {
         let read = contents(&store, asked, out);
-        // Whatever closing says: it is a copy, and it goes.
+        // Ignore errors: the copy is removed anyway.
         let _ = store.close();
         read
     });
@@ -116,7 +116,7 @@ impl Copy {
 
 impl Drop for Copy {
     fn drop(&mut self) {
-        // Nothing can be done about one that stays.
+        // A failed removal cannot be handled here.
         let _ = fs::remove_dir_all(&self.0);
     }
 }

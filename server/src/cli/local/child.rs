@@ -14,7 +14,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 
-/// Set for a member's process: it ends in order when its parent is gone.
+/// Set for a member's process: it shuts down gracefully when its parent exits.
 pub const FOLLOWS_PARENT: &str = "MECHI_LOCAL_MEMBER";
 
 /// How long a member may take to answer a question.
@@ -30,7 +30,7 @@ pub struct Member {
     pub data_dir: PathBuf,
     /// Where its log lines go, all starts one after the other.
     pub log: PathBuf,
-    /// Starts in a row without having served, and when the next one is due.
+    /// Consecutive starts after which the member never served.
     pub failures: u32,
     /// When it is to be started again; `None` while it runs.
     pub due: Option<Instant>,
@@ -101,7 +101,7 @@ impl Member {
     pub fn signal(&self, signal: Signal) {
         let pid = self.process.as_ref().and_then(|process| i32::try_from(process.id()).ok()).and_then(Pid::from_raw);
         if let Some(pid) = pid {
-            // It may have ended meanwhile; it is not reaped yet, so no other process has its number.
+            // It may have ended meanwhile; it is not reaped yet, so no other process has its pid.
             let _ = kill_process(pid, signal);
         }
     }
@@ -135,7 +135,7 @@ pub fn follow_parent() {
     let _ = rustix::process::set_parent_process_death_signal(Some(Signal::TERM));
     let now = rustix::process::getppid().map(|pid| pid.as_raw_nonzero().get().to_string());
     if now.as_deref() != Some(&parent) {
-        // It ended before it could be followed.
+        // The parent exited before the signal was set up.
         std::process::exit(0);
     }
 }

@@ -1,4 +1,4 @@
-//! What a local cluster is made of: made from the arguments, kept in its folder, so that a second start is the same one.
+//! The layout of a local cluster: derived from the arguments, and stored in its folder for later starts.
 
 use super::asked::{Asked, BASE_PORT, MEMBERS};
 use crate::limits::LOCAL_PLAN_BYTES_MAX;
@@ -86,7 +86,7 @@ impl Plan {
         Ok(plan)
     }
 
-    /// Binds every port for a moment, so that one in use is said here and not by one of many members.
+    /// Binds every port for a moment, so that a port in use is reported here and not by one of many members.
     fn check_ports(&self) -> Result<()> {
         for port in self.members.iter().flat_map(|ports| [ports.client, ports.peer]) {
             if let Err(error) = TcpListener::bind(("127.0.0.1", port)) {
@@ -118,7 +118,7 @@ impl Plan {
 }
 
 fn free_ports(count: usize) -> Result<Vec<Ports>> {
-    // All are held until all are chosen: no two may be the same.
+    // Keep each port bound until all are chosen, so that they differ.
     let mut held = Vec::new();
     let mut ports = BTreeSet::new();
     while ports.len() < count * usize::from(PORTS_EACH) {
@@ -140,7 +140,7 @@ fn read(path: &Path) -> Result<Option<String>> {
     Ok(Some(text))
 }
 
-/// Written beside and renamed: a start that is cut short leaves none, not half of one.
+/// Writes a temporary file and renames it, so that an interrupted start leaves no partial plan.
 fn write(dir: &Path, text: &str) -> Result<()> {
     let (path, new) = (dir.join(FILE), dir.join(format!("{FILE}.tmp")));
     fs::write(&new, text)

@@ -13,7 +13,7 @@ fn changed(bytes: &[u8]) -> (Vec<(String, String)>, Vec<String>, Vec<String>) {
     )
 }
 
-/// The flags of a file that is read without a word.
+/// The flags of a file that is read without notices or errors.
 fn read(text: &str) -> Vec<(String, String)> {
     let (changed, notices, errors) = changed(text.as_bytes());
     assert_eq!((notices, errors), (vec![], vec![]), "{text}");
@@ -126,7 +126,7 @@ fn a_file_means_the_same_in_every_encoding_and_with_every_line_ending() {
 }
 
 #[test]
-fn what_is_set_twice_has_etcds_last_word_and_a_warning() {
+fn a_duplicate_key_resolves_as_in_etcd_with_a_warning() {
     for (text, value, used, ignored) in [
         ("name: a\nname: b\n", "b", 2, 1),
         // etcd sorts the keys by their bytes, so that the one in lower case is last.

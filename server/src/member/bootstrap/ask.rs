@@ -24,7 +24,7 @@ pub(in crate::member) async fn until_answered(url: &str, tls: Option<&Tls>, path
         match exchange(stream, path, "").await {
             Ok((200, body)) => return Ok(body),
             Ok((code, _)) if code != 503 => bail!("{url} answers {code}"),
-            // It still reads its data, or the connection broke: the member runs, and may know.
+            // The peer is still loading its data, or the connection broke: it runs, so retry.
             Ok(_) | Err(_) => sleep(AGAIN).await,
         }
     }
@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_connection_that_breaks_is_no_answer() {
+    async fn a_broken_connection_does_not_count_as_an_answer() {
         let peer = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", peer.local_addr().unwrap());
         let serving = tokio::spawn(async move {
@@ -73,7 +73,7 @@ mod tests {
                 ["", "HTTP/1.1 200 OK\r\n", "HTTP/1.1 503 No\r\n\r\n", "HTTP/1.1 200 OK\r\n\r\nthe list of members"]
             {
                 let (mut stream, _) = peer.accept().await.unwrap();
-                // Unread bytes would turn the end into a reset, which may overtake the answer.
+                // Closing with unread bytes would send a TCP reset, which may overtake the answer.
                 let mut asked = [0; "GET /members HTTP/1.0\r\nHost: peer\r\n\r\n".len()];
                 stream.read_exact(&mut asked).await.unwrap();
                 stream.write_all(answer.as_bytes()).await.unwrap();

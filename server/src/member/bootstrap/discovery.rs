@@ -24,7 +24,7 @@ pub(super) fn resolve(config: Config) -> Result<Config> {
         let is_own = config.advertise_peer_urls.contains(&url) || socket_addresses(&url).any(|at| own.contains(&at));
         // The others publish their names when they start.
         let name = if is_own { &config.name } else { text };
-        // They would take two records for two members.
+        // The other members would treat two records as two members.
         ensure!(cluster.insert(name.clone(), vec![url]).is_none(), "--discovery-srv={domain} names this member twice");
     }
     if !cluster.contains_key(&config.name) {

@@ -1,4 +1,4 @@
-//! Joins a cluster that runs: its list of members says who this member is.
+//! Joins a running cluster, and takes this member's identity from its member list.
 
 use super::{Bootstrap, ask, texts};
 use crate::config::Config;
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_is_not_expected_or_has_lost_its_data_is_told_what_to_do() {
+    fn an_unexpected_member_or_one_that_lost_its_data_is_refused_with_advice() {
         let unknown = joined("http://127.0.0.1:3", &[]).unwrap_err().to_string();
         assert!(unknown.contains("mechictl member add b --peer-urls=http://127.0.0.1:3"), "{unknown}");
         let known = joined("http://127.0.0.1:2", &["http://127.0.0.1:2380"]).unwrap_err().to_string();

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-/// What a member's directory holds, or what others know of it.
+/// A member's boot counter and log position, from its directory or as other members know them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Memory {
     /// The newest boot.
@@ -60,7 +60,7 @@ impl Bootstrap {
 async fn known(url: &str, tls: Option<&Tls>, member: u64) -> Result<Memory> {
     let info: ClusterInfo = serde_json::from_slice(&ask::once(url, tls, PATH).await?)?;
     let boot = info.members.iter().find(|known| known.id == member).map_or(0, |known| known.boot);
-    // Only the leader knows how far its log reached.
+    // Only the leader knows how far the member's log reached.
     let reached = ask::once(url, tls, &format!("{REACHED_PATH}/{member}")).await;
     let reached: Option<Progress> = reached.ok().and_then(|answer| serde_json::from_slice(&answer).ok());
     let last = reached.and_then(|reached| reached.member).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Tells the service manager how far the member is: systemd waits for it under a unit with `Type=notify`.
+//! Reports the member's state to the service manager: systemd waits for it under a unit with `Type=notify`.
 
 use crate::cli::local::child::FOLLOWS_PARENT;
 use crate::limits::NOTIFY_MAX;

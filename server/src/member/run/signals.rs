@@ -1,4 +1,4 @@
-//! Signals, heard by a thread of their own: it ends the process in time even if the runtime, the disk or a client blocks.
+//! Handles signals on a dedicated thread, which ends the process in time even if the runtime, disk or a client blocks.
 
 use crate::limits::STOP_TIME_MAX;
 use crate::member::panics::ESSENTIAL;
@@ -12,16 +12,16 @@ use std::time::Duration;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 
-/// The exit code of a process that did not end in order although it was asked to.
+/// The exit code of a process whose graceful shutdown was cut off.
 const CUT_OFF: i32 = 1;
 
-/// What the member knows of the signals, and the signals' thread of the member.
+/// The state that the member shares with the signal thread.
 pub(super) struct Signals {
     stop: watch::Receiver<bool>,
     awaited: Awaited,
 }
 
-/// What a stop waits for, for the log of a stop that takes too long.
+/// The current shutdown step, which is logged if the shutdown takes too long.
 type Awaited = Arc<Mutex<&'static str>>;
 
 impl Signals {
@@ -126,7 +126,7 @@ enum Cut {
     TimeIsUp,
 }
 
-/// Passes the first signal to stop on to the member; returns when the stop is to be cut off.
+/// Forwards the first stop signal to the member; returns when the shutdown must be cut off.
 async fn until_cut_off(mut next: impl AsyncFnMut() -> Heard, tell: &watch::Sender<bool>, max: Duration) -> Cut {
     let signal = next_stop(&mut next).await;
     tracing::info!(signal, "received signal; shutting down");
@@ -174,7 +174,7 @@ mod tests {
 
     #[test]
     fn the_members_threads_that_still_run_are_named() {
-        // A thread has its name from its first own step on.
+        // A thread gets its name only once it runs.
         let step = Arc::new(std::sync::Barrier::new(2));
         let steps = step.clone();
         let thread = std::thread::Builder::new().name("apply".to_owned()).spawn(move || {

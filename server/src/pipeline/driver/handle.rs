@@ -1,4 +1,4 @@
-//! The way to the driver: requests and questions wait for their answers, inputs go in as they are.
+//! The driver's handle: requests and questions wait for their answers; inputs are only queued.
 
 use crate::failpoint::failpoint;
 use crate::pipeline::fast::FastPath;
@@ -28,7 +28,7 @@ pub(super) const COMMANDS: Kinds = Kinds::kind(0);
 /// Reads, which the driver defers while a round of others is under way.
 pub(super) const READS: Kinds = Kinds::kind(1);
 
-/// Bytes from which on a command is never deferred: it may fill an entry alone.
+/// Commands of this many bytes or more are never deferred: one may fill an entry alone.
 const LARGE_BYTES: usize = 16 << 10;
 
 pub(in crate::pipeline) enum Event {
@@ -42,7 +42,7 @@ pub(in crate::pipeline) enum Event {
     Stop,
 }
 
-/// The way to the driver; cheap to clone.
+/// A handle to the driver; cheap to clone.
 #[derive(Clone)]
 pub struct DriverHandle {
     events: Stage<Event>,

@@ -161,7 +161,7 @@ fn put() -> Request {
     Request::Put(PutRequest { key: "k".into(), ..Default::default() })
 }
 
-/// Waits until this member judges leases.
+/// Waits until this member's lessor is active.
 async fn judges(handle: &DriverHandle) {
     while handle.time_to_live(LeaseId(5)).await == Err(Error::NotLeader) {
         tokio::task::yield_now().await;
@@ -213,7 +213,7 @@ async fn a_malformed_batch_is_refused_at_its_author() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lease_is_renewed_cleared_of_its_note_and_ended_through_the_log() {
+async fn a_lease_is_renewed_cleared_of_its_checkpoint_and_ended_through_the_log() {
     let lease = |id, ttl, remaining_ttl| mechipb::Lease { id, ttl, remaining_ttl, grant_index: 0 };
     let fixture = start_single(vec![lease(7, 600, 0), lease(8, 600, 300), lease(9, 1, 0)]);
     let handle = fixture.handle.clone();
@@ -233,18 +233,18 @@ async fn a_lease_is_renewed_cleared_of_its_note_and_ended_through_the_log() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_finds_no_leader_says_since_when() {
+async fn a_member_without_a_leader_reports_since_when() {
     let fixture = start_of([MemberId(1), MemberId(2)], Vec::new());
     let lost = fixture.handle.leader_lost();
     let since = lost.borrow().expect("no leader at the start");
-    // To stand for election does not begin the time anew.
+    // Becoming a candidate does not reset the time.
     fixture.handle.role_changes().wait_for(|role| role.kind != RoleKind::Follower).await.unwrap();
     assert_eq!(*lost.borrow(), Some(since));
     fixture.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stopped_driver_says_so() {
+async fn a_stopped_driver_answers_with_stopped() {
     let fixture = start_single(Vec::new());
     let handle = fixture.handle.clone();
     fixture.stop().await;

@@ -9,8 +9,8 @@ use std::path::Path;
 /// The part of its disk that a member's live data may take by default (1/n): the log and two snapshots need room as well.
 const DISK_SHARE_DIVISOR: u64 = 3;
 
-/// What others use of the disk is rounded up to a multiple of this part (1/n), so that a few more or fewer files of theirs do
-/// not change the default quota.
+/// The disk space that other files use is rounded up to a multiple of this part (1/n), so that a few more or fewer of
+/// them do not change the default quota.
 const DISK_STEPS: u64 = 16;
 
 /// The smallest default quota.

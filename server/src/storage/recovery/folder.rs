@@ -272,7 +272,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_folder_stays_that_nfs_keeps_for_an_open_file_and_other_errors_are_told() {
+    fn removal_skips_a_folder_with_an_open_nfs_file_and_reports_other_errors() {
         let dir = tempfile::tempdir().unwrap();
         let lost = dir.path().join("aside-0");
         fs::create_dir(&lost).unwrap();

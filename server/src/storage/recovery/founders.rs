@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn members_come_back_and_damage_is_found() {
+    fn founders_round_trip_and_damage_is_detected() {
         let dir = tempfile::tempdir().unwrap();
         let disk = RealDisk::new(dir.path());
         std::fs::create_dir(dir.path().join("member")).unwrap();

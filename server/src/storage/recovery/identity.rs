@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn comes_back_and_every_flipped_bit_is_found() {
+    fn an_identity_round_trips_and_every_flipped_bit_is_detected() {
         let identity = Identity { cluster_id: 1, member_id: 2, token: "etcd-cluster".into(), voters: vec![2, 3] };
         let bytes = identity.encode();
         assert_eq!(Identity::decode(&bytes).unwrap(), identity);

@@ -200,7 +200,7 @@ fn open_files(settings: &Settings, disk: RealDisk, locks: Locks, is_first_start:
     restore_state(settings, disk, locks, base, preloaded, is_first_start)
 }
 
-/// Reads whose a data directory is; `None` if it is empty or missing.
+/// Reads a data directory's identity; `None` if it is empty or missing.
 ///
 /// - Errors: a sentence with the directory and the cause.
 pub fn owner(data_dir: &Path) -> Result<Option<Identity>> {

@@ -110,7 +110,7 @@ fn drop_older(disk: &RealDisk, dir: &str) -> Result<Option<Freed>> {
 
 /// Writes a ballast of at least `bytes` if there is none or a smaller one; returns whether there is one of that size now.
 ///
-/// - Errors: a full disk is none; a smaller ballast stays then.
+/// - Errors: a full disk is not an error; a smaller ballast stays then.
 pub fn hold_ballast(disk: &RealDisk, bytes: u64) -> Result<bool> {
     let before = held(disk)?;
     if before.is_some_and(|held| held >= bytes) {

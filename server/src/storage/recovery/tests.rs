@@ -135,7 +135,7 @@ fn after_a_restart_of_the_machine_the_store_is_rebuilt() {
 }
 
 #[test]
-fn a_cleanly_closed_store_is_used_after_a_restart_of_the_machine_but_once() {
+fn a_cleanly_closed_store_is_trusted_for_one_reboot_only() {
     let dir = tempfile::tempdir().unwrap();
     let mut opened = run(dir.path());
     flush(&mut opened);
@@ -261,7 +261,7 @@ fn a_log_in_a_folder_of_its_own_is_opened_with_its_data_alone() {
     }
     assert!(!own.data_dir.join("member/wal").exists() && !dir.path().join("another").exists());
 
-    // The log of another member with the same ids, which members have that were started alone with the same flags.
+    // The log of another member with the same ids: single members that start with the same flags have equal ids.
     let elsewhere = Settings { data_dir: dir.path().join("other"), wal_dir: log("others"), ..own.clone() };
     drop(open(&elsewhere).unwrap());
     let sentence = refused(&Settings { wal_dir: log("others"), ..own.clone() });

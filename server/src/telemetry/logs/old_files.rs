@@ -117,7 +117,7 @@ fn compress(path: &Path) -> io::Result<()> {
     match packed {
         Ok(()) => fs::remove_file(path),
         Err(error) => {
-            // What is left of it takes room on a disk that may be full; the next attempt replaces it in any case.
+            // The partial file takes space on a disk that may be full; the next attempt replaces it in any case.
             let _ = fs::remove_file(&compressed);
             Err(error)
         }

@@ -61,7 +61,7 @@ impl mechi_logging::Output for Output {
             Target::File { path, stream } => append(path).map(|file| *stream = Stream::new(file)),
             Target::Rotated(file) => file.reopen(),
         };
-        // The event goes into the queue of this very output, whose thread this is, and is written next.
+        // This runs on the output's own thread: the event is queued for it, and written next.
         match reopened {
             Ok(()) => tracing::info!("opened the log file again"),
             Err(error) => {

@@ -16,13 +16,13 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 /// The size of a file when the configuration names none, in MB.
 const SIZE_MB: u64 = 100;
 
-/// An open log file and what becomes of it.
+/// An open log file and its rotation state.
 pub(super) struct Rotated {
     path: PathBuf,
     stream: Stream,
     /// Bytes in the file.
     bytes: u64,
-    /// Bytes from which on the file is replaced.
+    /// The size in bytes at which the file is rotated.
     full_bytes: u64,
     old_files: Arc<OldFiles>,
     /// Asks the thread that deletes and compresses old files to look at them.
@@ -60,7 +60,7 @@ impl Rotated {
             if let Err(error) = self.replace() {
                 tracing::warn!(error = format!("{error:#}"), "the full log file is not replaced and grows on");
             }
-            // After a failure too: the next attempt comes when as much again is written, not with each line.
+            // Reset after a failure too, so that the next attempt comes after another full size, not with each line.
             self.bytes = 0;
             self.ask_to_tidy();
         }
@@ -91,7 +91,7 @@ impl Rotated {
     }
 
     fn ask_to_tidy(&self) {
-        // If the question before is not looked at yet, its answer covers this one.
+        // If a request is already queued, it covers this one.
         let _ = self.tidy.try_send(());
     }
 }

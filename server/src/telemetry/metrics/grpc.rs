@@ -1,6 +1,6 @@
 //! Counts gRPC calls: how many began, how they ended, their messages, and how long requests took.
 //!
-//! Only methods of the table are counted, so that a client cannot grow the metrics by calling what does not exist. All
+//! Only methods of the table are counted, so that a client cannot grow the metrics by calling unknown methods. All
 //! handles are looked up once: what a call costs here is a few additions.
 
 use super::names::{Network, Server};
@@ -151,8 +151,8 @@ impl Timed {
         Some(Self { kind, all: all.clone(), failed: OnceLock::new(), succeeded: OnceLock::new() })
     }
 
-    /// Counts the time of a request that ended with `code`, a success as etcd understands it: a write that was refused
-    /// after it had passed the log is one, and a request that was refused for its form never began.
+    /// Records the duration of a request that ended with `code`. As in etcd, a write that apply refused counts as a
+    /// success, and a request with invalid arguments is not recorded.
     fn observe(&self, seconds: f64, code: i32) {
         let succeeded = match code {
             OK => true,
@@ -265,7 +265,7 @@ impl Calls {
         self.0.methods.get(path.len())?.iter().find(|(known, _)| known == path).map(|(_, method)| method)
     }
 
-    /// The counter of requests by the version of the client's API; `None` is a client that does not tell.
+    /// The counter of requests by the version of the client's API; `None` is a client that sends none.
     fn client_requests(&self, stream: bool, version: Option<&str>) -> IntCounter {
         let version = version.unwrap_or("unknown");
         let mut seen = self.0.client_versions.lock();
@@ -287,7 +287,7 @@ impl Calls {
 #[derive(Debug)]
 pub struct Client {
     calls: Calls,
-    /// The last version that unary calls and streams told, and its counter: mostly the next call's too.
+    /// The last API version of unary calls and of streams, with its counter; the next call usually has the same.
     seen: [Option<(Option<String>, IntCounter)>; 2],
 }
 
@@ -297,7 +297,7 @@ impl Client {
         let method = self.calls.method(path)?.clone();
         method.started.inc();
         match headers.get(CLIENT_API_VERSION).map(|version| std::str::from_utf8(version.as_bytes())) {
-            // A version that is no text is refused by the service; it must not become a label.
+            // A version that is not UTF-8 is refused by the service; it must not become a label.
             Some(Err(_)) => {}
             Some(Ok(version)) => self.request(method.stream, Some(version)),
             None => self.request(method.stream, None),
@@ -488,7 +488,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_exist_is_not_counted() {
+    fn unknown_methods_are_not_counted() {
         let rig = Rig::new(false);
         for path in ["/etcdserverpb.KV/Nope", "/etcdserverpb.KV/Pot", "", &"x".repeat(1000)] {
             assert!(rig.begin(path).is_none(), "{path}");
@@ -499,7 +499,7 @@ mod tests {
     }
 
     #[test]
-    fn a_connections_calls_are_counted_by_what_each_of_them_says() {
+    fn each_call_of_a_connection_is_counted_under_its_own_api_version() {
         let rig = Rig::new(false);
         let mut client = rig.calls.client();
         let told = |version: &'static [u8]| {

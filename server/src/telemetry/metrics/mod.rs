@@ -1,7 +1,7 @@
 //! Metrics under etcd's names, so that its dashboards and alerts work unchanged.
 //!
-//! In reading order: [`names`] (every metric, its type, labels and buckets), [`grpc`] (counts calls), [`process`].
-//! What the member already knows is read at each scrape; only events and durations are pushed.
+//! In reading order: [`names`] (every metric, its type, labels and buckets), [`grpc`] (counts calls), [`process`]. The
+//! member's state is read at each scrape; only events and durations are pushed.
 
 pub mod grpc;
 pub mod names;
@@ -26,7 +26,7 @@ pub struct Metrics {
     pub network: Network,
     /// `etcd_debugging_lease_*`.
     pub lease: Lease,
-    /// What etcd does not have.
+    /// Metrics that etcd does not have.
     pub mechi: Mechi,
     /// `grpc_server_*`.
     pub grpc: grpc::Calls,
@@ -62,7 +62,7 @@ impl Metrics {
         for code in ["200", "500", "503"] {
             metrics.scrapes.requests_total.with_label_values(&[code]).inc_by(0);
         }
-        // etcd counts a member among those that it knows itself.
+        // etcd counts a member among its own known peers.
         let id = format!("{member:x}");
         metrics.network.known_peers.with_label_values(&[&id, &id]).set(1);
         metrics.server.id.with_label_values(&[&format!("{member:x}")]).set(1);
@@ -111,7 +111,7 @@ impl Metrics {
         self.mvcc.keys_total.set(count(status.keys));
         self.mvcc.current_revision.set(status.revision);
         self.mvcc.compact_revision.set(status.compact_revision);
-        // A quota of 0 or less is none at all, and none of it is used.
+        // A quota of 0 or less means no quota; the ratio is then 0.
         let ratio = if status.quota > 0 { status.db_size_in_use as f64 / status.quota as f64 } else { 0.0 };
         self.mechi.quota_used_ratio.set(ratio);
     }
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_alerts_and_the_dashboard_use_is_there_from_the_first_scrape() {
+    fn the_first_scrape_has_all_metrics_of_the_alerts_and_the_dashboard() {
         let lines = lines(&Status::default());
         for name in [
             "etcd_server_has_leader",

@@ -137,7 +137,7 @@ fn kilobytes(status: &str, name: &str) -> Option<f64> {
 
 fn limit(limits: &str, name: &str) -> Option<f64> {
     let soft = limits.lines().find_map(|line| line.strip_prefix(name))?.split_whitespace().next()?;
-    // Go's collector shows the largest number for a limit that is none.
+    // Go's collector shows the largest number for `unlimited`.
     if soft == "unlimited" { Some(u64::MAX as f64) } else { soft.parse().ok() }
 }
 

@@ -27,7 +27,7 @@ pub(crate) struct Period {
 }
 
 impl Period {
-    /// So many days from now.
+    /// A period of `days` days from now.
     pub(crate) fn days(days: u32) -> Self {
         Self { from: now() - CLOCK_DIFFERENCE, until: now() + u64::from(days) * DAY }
     }
@@ -42,13 +42,13 @@ impl Period {
         self.until.saturating_sub(self.from)
     }
 
-    /// Whether it ends within so many seconds, or has ended.
+    /// Whether it ends within `seconds`, or has ended.
     pub(crate) fn ends_within(self, seconds: u64) -> bool {
         self.until < now() + seconds
     }
 }
 
-/// Seconds in so many days.
+/// Converts days to seconds.
 pub(crate) fn seconds(days: u32) -> u64 {
     u64::from(days) * DAY
 }
@@ -184,8 +184,8 @@ fn any(subject: DistinguishedName, period: Period) -> Result<CertificateParams> 
     let mut params = CertificateParams::default();
     params.distinguished_name = subject;
     (params.not_before, params.not_after) = (time(period.from), time(period.until));
-    // By default the number is made from the key, which a renewed certificate keeps; but no two certificates of a CA may
-    // have the same number.
+    // By default the serial number is made from the key, which a renewed certificate keeps; but no two certificates of
+    // a CA may have the same number.
     let random = || RandomState::new().build_hasher().finish();
     let mut serial = [random().to_be_bytes(), random().to_be_bytes()].concat();
     // Positive, and without leading zeros.

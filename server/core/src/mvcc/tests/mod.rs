@@ -165,7 +165,7 @@ fn a_job_keeps_its_floor_until_it_is_finished() {
 }
 
 #[test]
-fn a_compaction_to_revision_0_does_not_answer_for_now() {
+fn the_hash_of_a_compaction_to_0_is_not_returned_for_the_current_revision() {
     let (mut compacted, whole) = (etcd_history(), etcd_history());
     compacted.compact(0).unwrap();
     assert_eq!(hash(&compacted, 0).0, hash(&whole, 0).0, "its hash is wanted");

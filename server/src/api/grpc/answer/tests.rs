@@ -32,7 +32,7 @@ where
     (address, served)
 }
 
-/// The same, and a client.
+/// Like `listen`, and also connects a client.
 async fn serve<A, F>(answer: A) -> (KvClient<Channel>, Served)
 where
     A: Fn(Answer) -> F + Send + Sync + 'static,
@@ -93,7 +93,7 @@ async fn an_answer_broken_off_within_a_message_is_an_error_and_never_a_short_ans
 }
 
 #[tokio::test]
-async fn what_ends_all_streams_ends_a_silent_one() {
+async fn losing_the_leader_ends_an_idle_stream() {
     let (mut client, _served) = serve(async |answer: Answer| {
         answer.stream(Box::pin(stream::pending()), Some(Box::pin(async { Error::NoLeader.into() }))).await;
     })
@@ -131,7 +131,7 @@ async fn a_stream_whose_client_never_reads_holds_a_bounded_part_of_it() {
     let (response, _send) = ask(&address).await;
     let body = response.await.unwrap().into_body();
     let _served = served.await.unwrap();
-    // Until nothing more is pulled while everybody had many turns.
+    // Yield to the other tasks until the server pulls no more pieces.
     let mut seen = 0;
     while seen != pulled.load(SeqCst) || seen == 0 {
         seen = pulled.load(SeqCst);
@@ -146,7 +146,7 @@ async fn a_stream_whose_client_never_reads_holds_a_bounded_part_of_it() {
 }
 
 #[tokio::test]
-async fn a_reset_ends_a_stream_that_says_nothing() {
+async fn a_reset_ends_an_idle_stream() {
     struct Held(#[allow(dead_code)] Arc<()>);
     let held = Arc::<()>::default();
     let holding = held.clone();

@@ -70,7 +70,7 @@ impl Call {
         requests: BoxStream<'static, Bytes>,
     ) -> Result<BoxStream<'static, Result<Bytes, Status>>, Status> {
         let (near, far) = tokio::io::duplex(SEND_BUFFER_BYTES);
-        // Dropped, the set ends the server's side.
+        // Dropping the set aborts the server side of the connection.
         let mut server = JoinSet::new();
         server.spawn(async move {
             let never = watch::Sender::new(false);

@@ -45,7 +45,7 @@ fn send(mut respond: SendResponse<Bytes>, text: impl Into<Bytes>) {
     stream.send_trailers(HeaderMap::new()).unwrap();
 }
 
-/// A server that answers "done" once it is told to.
+/// A server that answers "done" once it is notified.
 fn start_waiting(io: DuplexStream) -> (Served, Arc<Notify>) {
     let go = Arc::<Notify>::default();
     let told = go.clone();
@@ -94,13 +94,13 @@ async fn an_idle_connection_ends_with_the_server() {
     let (served, _) = start_waiting(far);
     let client = client(near).await;
     drop(served.stop);
-    // The client may close the pipe before it has read the farewell.
+    // The client may close the pipe before it has read the GOAWAY.
     let _ = served.ended.await.unwrap();
     drop(client);
 }
 
 #[tokio::test]
-async fn a_client_that_answers_no_ping_is_given_up() {
+async fn a_client_that_answers_no_ping_is_disconnected() {
     let (mut near, far) = pipe();
     let served = start_pinging(far, Some(Duration::from_millis(1)), Duration::from_millis(1), |_, _| None);
     // The preface and empty SETTINGS; nothing after that.
@@ -114,7 +114,7 @@ async fn a_client_that_answers_no_ping_is_given_up() {
 }
 
 #[tokio::test]
-async fn a_client_that_reads_nothing_is_given_up_too() {
+async fn a_client_that_reads_nothing_is_disconnected() {
     // The pipe holds less than one answer, so what is written never leaves.
     let (mut near, far) = tokio::io::duplex(256);
     let served = start_pinging(far, Some(Duration::from_millis(1)), Duration::from_millis(1), |_, respond| {
@@ -185,7 +185,7 @@ async fn a_client_that_leaves_drops_its_calls() {
 }
 
 #[tokio::test]
-async fn a_bug_in_one_call_leaves_the_others() {
+async fn a_panic_in_one_call_does_not_affect_the_others() {
     let (near, far) = pipe();
     let mut first = true;
     let served = start(far, move |_, respond| {
@@ -251,8 +251,8 @@ impl<I: AsyncWrite + Unpin> AsyncWrite for Counting<I> {
     }
 }
 
-/// Counts the writes that 30 answers leave with; each is due once its call has been told, all at once. `answer` gets what
-/// waits for that and then sends, and lets the connection poll it or gives it a task of its own.
+/// Counts the socket writes for 30 answers that become ready together. `answer` gets the future that waits and then
+/// sends; it either returns the future for the connection to poll, or spawns it.
 async fn writes_of_answers(
     mut answer: impl FnMut(BoxFuture<'static, ()>) -> Option<BoxFuture<'static, ()>> + Send + 'static,
 ) -> usize {
@@ -274,7 +274,7 @@ async fn writes_of_answers(
         tokio::task::yield_now().await;
     }
     let before = writes.load(SeqCst);
-    // From a worker, so that all are told before one of them runs.
+    // Notify from a worker thread, so that all calls are woken before any of them runs.
     tokio::spawn(async move { go.notify_waiters() }).await.unwrap();
     for answer in answers {
         assert_eq!(text(answer).await.len(), 1_500);
@@ -293,7 +293,7 @@ async fn answers_that_are_ready_together_leave_with_one_write() {
     assert!(writes <= WRITES_MAX, "{writes} writes");
 }
 
-/// One worker, as a server has at least: what runs next is then the runtime's choice alone.
+/// One worker, the server's minimum: the runtime alone then decides the order of tasks.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn streams_with_tasks_of_their_own_leave_together_too() {
     let writes = writes_of_answers(|call| {

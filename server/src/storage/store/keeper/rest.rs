@@ -24,7 +24,7 @@ impl Rest {
         self.until.is_some_and(|until| Instant::now() < until)
     }
 
-    /// Time until the pause ends; without a pause, for ever.
+    /// Time until the pause ends; unbounded if there is no pause.
     pub(super) fn left(&self) -> Duration {
         self.until.map_or(Duration::MAX, |until| until.saturating_duration_since(Instant::now()))
     }

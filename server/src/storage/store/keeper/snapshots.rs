@@ -26,8 +26,7 @@ const TIGHT_LOG_BYTES_MIN: u64 = 4 << 20;
 const REST: u32 = 1;
 
 impl Work {
-    /// Whether the snapshot in progress pauses now: not if the log has grown half as long again as it needs to be for a
-    /// snapshot.
+    /// Whether the snapshot in progress pauses now: not once the log has 1.5 times the size that triggers a snapshot.
     fn is_snapshot_resting(&self, look: &Look) -> bool {
         let due = snapshot::log_between(look.live, self.config.snapshot_log_bytes);
         self.snapshot_rest.is_on() && !self.is_urgent(look) && look.log_since < due + due / 2
@@ -43,8 +42,8 @@ impl Work {
         log_since >= TIGHT_LOG_BYTES_MIN.max(live / 8) || held > live.saturating_add(live / 8)
     }
 
-    /// Whether a new snapshot would bring the log back to its bound on a member that has nothing to do. The log is kept from
-    /// the older of two snapshots on, and without further writes no snapshot would follow that lets this one go.
+    /// Whether a new snapshot would bring the log back to its bound on an idle member. The log is kept from the older
+    /// of two snapshots on, and without further writes no new snapshot would replace that one.
     pub(super) fn frees_log(&mut self, look: &Look) -> bool {
         if self.quiet_at != look.applied {
             (self.quiet_at, self.quiet_since) = (look.applied, Instant::now());

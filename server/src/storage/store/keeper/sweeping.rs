@@ -48,7 +48,7 @@ impl Work {
             RwLockReadGuard::unlock_fair(state);
             let more = match stepped {
                 Ok(more) => more,
-                // The revision was compacted meanwhile, so nobody can ask for its hash any more.
+                // The revision was compacted meanwhile, so its hash can no longer be requested.
                 Err(_) => {
                     self.hash = None;
                     return Ok(Swept::default());

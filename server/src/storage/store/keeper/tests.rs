@@ -178,7 +178,7 @@ fn flushes_when_asked_and_not_before() {
 }
 
 #[test]
-fn flushes_what_is_old_enough_by_itself() {
+fn old_changes_are_flushed_without_a_request() {
     let kept = Kept::new(64 << 20, AT_ONCE);
     kept.put(1, 300);
     kept.until("a flush", |kept| kept.in_store() == 1);
@@ -220,7 +220,7 @@ fn memory_stays_within_its_budget_and_every_value_can_be_read() {
 }
 
 #[test]
-fn what_compaction_frees_leaves_memory_and_store_once_no_view_needs_it() {
+fn compacted_revisions_leave_memory_and_store_once_no_view_needs_them() {
     let kept = Kept::new(64 << 20, NEVER);
     for round in 0..5 {
         (0..40).for_each(|key| kept.put(key, 200 + round));
@@ -402,7 +402,7 @@ fn when_memory_runs_short_the_store_gets_all_earlier_writes() {
 }
 
 #[test]
-fn a_stopped_keeper_leaves_a_store_that_stands_for_all_that_was_applied() {
+fn a_stopping_keeper_flushes_all_applied_changes() {
     let kept = Kept::new(1 << 20, NEVER);
     (0..200).for_each(|key| kept.put(key, 700));
     kept.keeper.flush();
@@ -426,7 +426,7 @@ fn a_stopped_keeper_leaves_a_store_that_stands_for_all_that_was_applied() {
 }
 
 #[test]
-fn a_store_that_fails_ends_the_member_and_leaves_nobody_waiting() {
+fn a_failing_store_ends_the_member_and_releases_waiting_callers() {
     let kept = Kept::new(64 << 20, NEVER);
     kept.put(1, 300);
     kept.store.close().unwrap();

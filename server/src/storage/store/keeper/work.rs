@@ -27,7 +27,7 @@ const LOOK: Duration = Duration::from_millis(200);
 /// Slices of a flush in one step while apply waits for memory; one otherwise.
 const PRESSED_SLICES: usize = 16;
 
-/// Work that a caller waits for, and how far it has to get.
+/// Work that a caller waits for, and its target.
 pub(super) struct Waiting {
     pub(super) what: What,
     pub(super) done: SyncSender<()>,
@@ -49,7 +49,7 @@ pub(super) struct Wanted {
     pub(super) snapshot: bool,
 }
 
-/// What is measured at the beginning of a step.
+/// The measurements at the beginning of a step.
 pub(super) struct Look {
     pub(super) applied: u64,
     /// Bytes of records in memory, of live data, and of compacted revisions that no sweep has reached.
