@@ -45,6 +45,10 @@ pub const STAMPS: Released =
 pub const MEMBERS: Released =
     Released { archive: "level-3-742eb62.tar.xz", name: "members", revision: 4, hash: 2_183_248_841 };
 
+/// A directory of feature level 4. Its snapshot has a used join token, and its log an unused one.
+pub const JOINS: Released =
+    Released { archive: "level-4-2ebb944.tar.xz", name: "joins", revision: 3, hash: 1_827_592_406 };
+
 impl Released {
     /// Unpacks the directory to `to`, which must not exist, with the system's `tar` and `xz`.
     pub fn unpack(&self, to: &Path) -> Result<()> {

@@ -9,8 +9,9 @@ use super::pins::PART;
 use super::pull::Puller;
 use super::shared::{Member, Shared};
 use crate::failpoint::failpoint;
-use crate::limits::PEER_MANIFEST_BYTES_MAX;
+use crate::limits::{PEER_MANIFEST_BYTES_MAX, PEER_PULLER_CHUNKS_MIN, PEER_PULLERS_MAX};
 use crate::pipeline::wal_thread::end_process;
+use futures_util::future::join_all;
 use mechi_core::disk::{self, Disk, File, join};
 use mechi_core::outcome::Fatal;
 use mechi_core::snapshot;
@@ -158,10 +159,21 @@ impl Taking {
         // On a full disk, their parts from earlier attempts are removed too.
         self.fetched.extend(missing.iter().map(|chunk| part(&chunk.name())));
         self.check_room(&missing)?;
-        for chunk in &missing {
+        self.fetched.extend(missing.iter().map(Chunk::name));
+        // While one connection waits for the sync of its chunk, another receives.
+        let share = missing.len().div_ceil(PEER_PULLERS_MAX).max(PEER_PULLER_CHUNKS_MIN);
+        let pulled = join_all(missing.chunks(share).map(|chunks| self.fetch_chunks(member, chunks))).await;
+        let bytes = pulled.into_iter().sum::<Result<u64, _>>()?;
+        self.finish(manifest).await?;
+        Ok(puller.bytes + bytes)
+    }
+
+    /// Fetches chunks over a connection of their own; returns the received bytes.
+    async fn fetch_chunks(&self, member: &Member, chunks: &[Chunk]) -> Result<u64, Trouble> {
+        let mut puller = Puller::new(self.shared.clone(), member.id, self.offer.clone());
+        for chunk in chunks {
             self.fetch_chunk(&mut puller, chunk).await?;
         }
-        self.finish(manifest).await?;
         Ok(puller.bytes)
     }
 
@@ -254,9 +266,8 @@ impl Taking {
         Ok(())
     }
 
-    async fn fetch_chunk(&mut self, puller: &mut Puller, chunk: &Chunk) -> Result<(), Trouble> {
+    async fn fetch_chunk(&self, puller: &mut Puller, chunk: &Chunk) -> Result<(), Trouble> {
         let name = chunk.name();
-        self.fetched.push(name.clone());
         let bytes = u64::from(chunk.file_bytes);
         let continued = puller.pull(&name, Some(bytes), bytes, true).await?;
         match self.keep_chunk(*chunk).await {

@@ -9,7 +9,7 @@ use mechi_tests::cluster::{Cluster, Setup};
 use mechi_tests::oracle;
 use mechi_tests::port::Port;
 use mechi_tests::process::{Kind, Server};
-use mechi_tests::released::{DIRECTORIES, MEMBERS, PEER_URL, STAMPS, USERS};
+use mechi_tests::released::{DIRECTORIES, JOINS, MEMBERS, PEER_URL, STAMPS, USERS};
 use mechi_tests::wire::until;
 use std::collections::BTreeSet;
 use std::fs;
@@ -342,4 +342,14 @@ async fn data_with_users_opens_whole() {
     assert_eq!(users, ["ann", "root"]);
     let role = pb::AuthRoleGetRequest { role: "reader".into() };
     assert_eq!(auth.role_get(role).await.expect("answers").into_inner().perm.len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn data_with_join_tokens_opens_whole() {
+    let home = tempfile::tempdir().expect("a folder");
+    let server = Server::at(Kind::Mechi, home.path(), &[]);
+    JOINS.unpack(&server.data_dir()).expect("unpacks");
+    server.spawn().expect("it opens the data");
+    let hash = connect(&server).await.maintenance.hash_kv(pb::HashKvRequest { revision: JOINS.revision }).await;
+    assert_eq!(hash.expect("answers").into_inner().hash, JOINS.hash);
 }

@@ -24,7 +24,7 @@ const MIB: u64 = 1 << 20;
 
 /// Bytes after which the file is synced while more is received, so that little is left for the end. The log of a
 /// member on the same disk waits for as much.
-const SYNC_BYTES: usize = 8 << 20;
+const SYNC_BYTES: usize = 2 << 20;
 
 /// The program that makes data directories: it is the one that will use them.
 const SERVER: &str = "mechi";
@@ -79,7 +79,7 @@ async fn receive(session: &Session, mut stream: Streaming<SnapshotResponse>, par
             file.write_all(&response.blob).map_err(io)?;
             written.fetch_add(response.blob.len() as u64, Relaxed);
             unsynced += response.blob.len();
-            if unsynced >= SYNC_BYTES && syncing.as_ref().is_none_or(JoinHandle::is_finished) {
+            if unsynced >= SYNC_BYTES {
                 synced(syncing.take()).await.map_err(io)?;
                 let file = file.try_clone().map_err(io)?;
                 syncing = Some(tokio::task::spawn_blocking(move || file.sync_data()));
