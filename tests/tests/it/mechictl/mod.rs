@@ -3,6 +3,7 @@
 
 mod bytes;
 mod dump;
+mod own;
 mod script;
 mod secrets;
 

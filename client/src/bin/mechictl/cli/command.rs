@@ -57,6 +57,7 @@ pub(crate) enum Action {
     CheckDatascale,
     SecurityStatus,
     History,
+    Ls,
     Help,
     Options,
     Completion,

@@ -110,11 +110,12 @@ pub(crate) static MECHICTL: Command = Command::group(
         &MECHICTL_SNAPSHOT,
         &MAKE_MIRROR,
         &LOCK,
-        &ELECT,
+        &MECHICTL_ELECT,
         &AUTH,
         &USER,
         &ROLE,
         &CHECK,
+        &LS,
         &HISTORY,
         &SECURITY,
         &COMPLETION,
@@ -480,6 +481,14 @@ static ELECT: Command = Command::new(
 )
 .flags(&[switch("listen", "observation mode").short('l')]);
 
+static MECHICTL_ELECT: Command = Command::new(
+    "elect",
+    "elect <election-name> [proposal [-- command arg1 ...]]",
+    "Observes and participates in leader election",
+    Action::Elect,
+)
+.flags(&[switch("listen", "observation mode").short('l')]);
+
 static AUTH: Command = Command::group(
     "auth",
     "auth <enable or disable>",
@@ -631,6 +640,8 @@ $ mechictl security status --data-dir=/var/lib/mechi --certs-dir=/etc/mechi/cert
         bytes("certs-dir", "", "also checks the certificates and keys in this folder"),
     ])],
 );
+
+static LS: Command = Command::new("ls", "ls [folder]", "Lists one level of keys, with / as separator", Action::Ls);
 
 static HISTORY: Command =
     Command::new("history", "history <key>", "Shows who changed a key, and when", Action::History).long(

@@ -1,6 +1,6 @@
-//! `elect`: takes part in an election until it is interrupted, or observes the leader.
+//! `elect`: takes part in an election until it is interrupted or its program ends, or observes the leader.
 
-use super::lock::{SESSION_TTL, interrupted};
+use super::lock::{SESSION_TTL, execute, interrupted};
 use crate::call::Call;
 use crate::exit::{ERROR, Exit, bad_args};
 use crate::printers::Reply;
@@ -13,19 +13,19 @@ use mechi_client::{Client, Error, Get, WatchOptions};
 
 pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {
     let args = call.args().to_vec();
-    if args.is_empty() || args.len() > 2 {
+    if args.is_empty() || args.len() > 2 && call.program.is_etcdctl() {
         return Err(bad_args("elect takes one election name argument and an optional proposal argument"));
     }
     let session = Session::open(call).await?;
     match (args.as_slice(), call.flags.on("listen")) {
         ([_], false) => Err(bad_args("no proposal argument but -l not set")),
-        ([_, _], true) => Err(bad_args("proposal given but -l is set")),
+        ([_, _, ..], true) => Err(bad_args("proposal given but -l is set")),
         ([name], true) => observe(&session, name).await,
-        (words, _) => campaign(&session, &words[0], &words[1]).await,
+        (words, _) => campaign(&session, &words[0], &words[1], &words[2..]).await,
     }
 }
 
-async fn campaign(session: &Session, name: &[u8], proposal: &[u8]) -> Result<(), Exit> {
+async fn campaign(session: &Session, name: &[u8], proposal: &[u8], command: &[Vec<u8>]) -> Result<(), Exit> {
     let stop = interrupted()?;
     tokio::pin!(stop);
     let fail = |error: Error| Exit::new(ERROR, session.words(&error));
@@ -41,6 +41,11 @@ async fn campaign(session: &Session, name: &[u8], proposal: &[u8]) -> Result<(),
             Some(error) => fail(error),
             None => Exit::new(ERROR, "elect: session expired"),
         })?,
+    }
+    if !command.is_empty() {
+        let ended = execute(&place, "ELECT", command).await;
+        place.leave().await.map_err(fail)?;
+        return ended;
     }
     session.print(&Reply::Get(session.done(place.read()).await?))?;
     tokio::select! {

@@ -38,7 +38,7 @@ pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {
         })?,
     }
     if !words.is_empty() {
-        let ended = execute(&place, &words).await;
+        let ended = execute(&place, "LOCK", &words).await;
         place.leave().await.map_err(fail)?;
         return ended;
     }
@@ -66,15 +66,16 @@ pub(super) fn interrupted() -> Result<impl Future<Output = ()>, Exit> {
     })
 }
 
-/// Runs a program, with the lock's key in its environment.
-async fn execute(place: &Place, words: &[Vec<u8>]) -> Result<(), Exit> {
+/// Runs a program, with the key and the fencing revision in `ETCD_<kind>_KEY` and `ETCD_<kind>_REV`.
+pub(super) async fn execute(place: &Place, kind: &str, words: &[Vec<u8>]) -> Result<(), Exit> {
     let (program, args) = words.split_first().expect("the caller has a command");
     let mut command = command(program, args);
     // As with etcdctl, existing variables of these names have priority.
-    for (name, value) in
-        [("ETCD_LOCK_KEY", OsString::from_vec(place.key.clone())), ("ETCD_LOCK_REV", place.held_at.to_string().into())]
-    {
-        if std::env::var_os(name).is_none() {
+    for (name, value) in [
+        (format!("ETCD_{kind}_KEY"), OsString::from_vec(place.key.clone())),
+        (format!("ETCD_{kind}_REV"), place.held_at.to_string().into()),
+    ] {
+        if std::env::var_os(&name).is_none() {
             command.env(name, value);
         }
     }

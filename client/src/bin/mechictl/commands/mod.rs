@@ -14,6 +14,7 @@ mod get;
 mod history;
 mod lease;
 mod lock;
+mod ls;
 mod member;
 mod move_leader;
 mod own;
@@ -80,6 +81,7 @@ pub(crate) async fn run(action: Action, call: &mut Call) -> Result<(), Exit> {
         Action::CheckDatascale => check::datascale(call).await,
         Action::SecurityStatus => security::status(call).await,
         Action::Version => own::version(call),
+        Action::Ls => ls::run(call).await,
         Action::History => history::run(call).await,
         Action::Help => own::help(call),
         Action::Options => own::options(call),
