@@ -8,7 +8,7 @@ mod greet;
 mod greetings;
 mod header_blocks;
 mod library;
-mod places;
+mod slots;
 mod preface;
 mod refusals;
 pub mod streams;
@@ -16,7 +16,7 @@ pub mod streams;
 pub use certified::CertifiedName;
 pub use greet::{Remote, Security};
 pub use library::Upgrades;
-pub use places::Places;
+pub use slots::Slots;
 
 use crate::config::limits::{ACCEPT_RETRY, BACKLOG, SHUTDOWN_GRACE, STREAMS_MAX, TCP_KEEPALIVE};
 use crate::config::urls::Url;
@@ -26,9 +26,9 @@ use crate::tls::Socket as Connection;
 use anyhow::{Context, bail};
 use axum::Router;
 use greetings::Greetings;
-use places::{Counted, Place, Seldom};
 use preface::Protocol;
 use refusals::Refusals;
+use slots::{Counted, LogThrottle, Slot};
 use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
 use std::fmt;
 use std::io;
@@ -48,7 +48,7 @@ use tokio_util::either::Either;
 pub struct Listener {
     socket: Accept,
     address: String,
-    places: Places,
+    slots: Slots,
     security: Security,
     joiners: Router,
     // Held only to be dropped with the listener.
@@ -106,7 +106,7 @@ impl Listener {
         Self {
             socket,
             address,
-            places: Places::default(),
+            slots: Slots::default(),
             security: Security::Plain,
             joiners: Router::new(),
             _file: file,
@@ -115,8 +115,8 @@ impl Listener {
 
     /// Sets the pool of connection slots, which other listeners may share.
     #[must_use]
-    pub fn within(self, places: Places) -> Self {
-        Self { places, ..self }
+    pub fn within(self, slots: Slots) -> Self {
+        Self { slots, ..self }
     }
 
     /// Sets the transport security; the default is plain text.
@@ -225,8 +225,9 @@ async fn accept_loop<S: Http2>(
     limits: Limits,
     shutdown: watch::Receiver<bool>,
 ) {
-    let places = listener.places.clone();
-    let (mut crowds, mut greedy, mut failures) = (Seldom::default(), Seldom::default(), Seldom::default());
+    let slots = listener.slots.clone();
+    let (mut crowds, mut greedy, mut failures) =
+        (LogThrottle::default(), LogThrottle::default(), LogThrottle::default());
     let mut connections = JoinSet::new();
     let common = Common {
         handlers,
@@ -235,7 +236,7 @@ async fn accept_loop<S: Http2>(
         security: listener.security.clone(),
         joiners: listener.joiners.clone(),
         address: listener.address.clone(),
-        greetings: places.greetings.clone(),
+        greetings: slots.greetings.clone(),
         refusals: Refusals::default(),
     };
     let common = Arc::new(common);
@@ -247,26 +248,26 @@ async fn accept_loop<S: Http2>(
             biased;
             () = stopped(&mut stop) => break,
             Some(_) = connections.join_next() => {}
-            place = places.take(), if waiting.is_some() => {
+            slot = slots.take(), if waiting.is_some() => {
                 if let Some((socket, remote, counted)) = waiting.take() {
-                    connections.spawn(common.clone().serve(socket, remote, (place, counted)));
+                    connections.spawn(common.clone().serve(socket, remote, (slot, counted)));
                 }
             }
             accepted = listener.accept(), if waiting.is_none() => match accepted {
-                Ok((socket, remote)) => match (places.count(remote), places.take_now()) {
+                Ok((socket, remote)) => match (slots.count(remote), slots.take_now()) {
                     (None, _) => {
                         if greedy.may_log() {
                             let (remote, address) = (remote.map(|remote| remote.to_string()), listener.address());
                             tracing::warn!(remote, address, "this client has too many connections: further ones are closed");
                         }
                     }
-                    (Some(counted), Some(place)) => {
-                        connections.spawn(common.clone().serve(socket, remote, (place, counted)));
+                    (Some(counted), Some(slot)) => {
+                        connections.spawn(common.clone().serve(socket, remote, (slot, counted)));
                     }
                     (Some(counted), None) => {
                         waiting = Some((socket, remote, counted));
                         if crowds.may_log() {
-                            let (connections, address) = (places.all(), listener.address());
+                            let (connections, address) = (slots.all(), listener.address());
                             tracing::warn!(connections, address, "no more connections are served: further ones wait");
                         }
                     }
@@ -307,7 +308,7 @@ struct Common<S> {
 
 impl<S: Http2> Common<S> {
     /// Serves a connection from its first byte to its end, and then frees its slot.
-    async fn serve(self: Arc<Self>, socket: Connection, address: Option<SocketAddr>, _held: (Place, Counted)) {
+    async fn serve(self: Arc<Self>, socket: Connection, address: Option<SocketAddr>, _held: (Slot, Counted)) {
         // On the heap, since a handshake needs more room than the connection does afterwards.
         let has_spoken = Arc::<AtomicBool>::default();
         let greeting = Box::pin(self.greet(socket, address, &has_spoken));

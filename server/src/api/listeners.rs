@@ -3,7 +3,7 @@
 mod descriptors;
 
 use crate::api::http::{Shared, client_router, metrics_router, peer_router};
-use crate::api::listen::{Handlers, Http2, Limits, Listener, Places, Security, serve};
+use crate::api::listen::{Handlers, Http2, Limits, Listener, Security, Slots, serve};
 use crate::config::Config;
 use crate::config::urls::Url;
 use crate::failpoint;
@@ -66,9 +66,9 @@ impl Listeners {
     /// - Errors: the first URL that cannot be bound.
     pub fn bind(config: &Config, tls: &Sides) -> anyhow::Result<Self> {
         let shares = Shares::claim();
-        let bind = |urls: &[Url], places: &Places, tls: &Option<Arc<Tls>>| {
+        let bind = |urls: &[Url], slots: &Slots, tls: &Option<Arc<Tls>>| {
             let bind = |urls: Vec<&Url>| {
-                let listener = Listener::bind(urls[0], config.socket)?.within(places.clone());
+                let listener = Listener::bind(urls[0], config.socket)?.within(slots.clone());
                 Ok(listener.secured(security(&urls, tls)))
             };
             sockets(urls).into_iter().map(bind).collect::<anyhow::Result<Vec<_>>>()

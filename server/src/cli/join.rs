@@ -2,7 +2,7 @@
 
 use crate::auth::tokens::hash;
 use crate::config::flags::Flags;
-use crate::config::reading::{self, Defaults, Wish};
+use crate::config::reading::{self, Defaults, Invocation};
 use crate::config::urls::{self, Url};
 use crate::config::{self, Action};
 use crate::limits::JOIN_TIMEOUT;
@@ -66,7 +66,7 @@ pub fn run(args: &[String], env: &[(String, String)]) -> Result<Action> {
     let line = CommandLine::parse(args, env)?;
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
     let flags = match reading::read_with(&line.member, env, &[("name".into(), host)].into()) {
-        Wish::Member(reading) if reading.findings.malformed.is_empty() => reading.flags,
+        Invocation::Member(reading) if reading.findings.malformed.is_empty() => reading.flags,
         _ => return Ok(config::action(&line.member, env)),
     };
     let data_dir = flags.data_dir();

@@ -1,6 +1,6 @@
 //! `mechi local`: a whole cluster on this machine, each member a process of this very program.
 
-pub mod asked;
+pub mod arguments;
 pub mod child;
 pub mod plan;
 
@@ -8,7 +8,7 @@ use crate::config::memory;
 use crate::limits::{LOCAL_BACKOFF_MAX, LOCAL_BACKOFF_MIN, LOCAL_FAILURES_MAX, LOCAL_STOP_MAX};
 use crate::storage::disk::RealDisk;
 use anyhow::{Context, Result, bail};
-use asked::Asked;
+use arguments::Arguments;
 use child::Member;
 use clap::Parser;
 use mechi_core::disk::Disk;
@@ -31,13 +31,13 @@ const LOOK_INTERVAL: Duration = Duration::from_millis(50);
 ///
 /// - Shape: `--help` and invalid arguments (exit code 2) exit the process at once.
 pub fn run(args: &[OsString]) -> ExitCode {
-    let asked = Asked::parse_from(args);
+    let arguments = Arguments::parse_from(args);
     // Use one thread: the kernel sends the parent-death signal when the thread that spawned the members exits.
     let ran = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .context("start the runtime")
-        .and_then(|runtime| runtime.block_on(cluster(&asked)));
+        .and_then(|runtime| runtime.block_on(cluster(&arguments)));
     match ran {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -47,10 +47,10 @@ pub fn run(args: &[OsString]) -> ExitCode {
     }
 }
 
-async fn cluster(asked: &Asked) -> Result<()> {
-    let folder = Folder::open(asked)?;
-    let plan = Plan::find_or_make(&folder.path, asked)?;
-    let flags = flags(asked, plan.members.len());
+async fn cluster(arguments: &Arguments) -> Result<()> {
+    let folder = Folder::open(arguments)?;
+    let plan = Plan::find_or_make(&folder.path, arguments)?;
+    let flags = flags(arguments, plan.members.len());
     let members = (0..plan.members.len()).map(|n| Member::new(&plan, n, &folder.path, &flags)).collect();
     let mut cluster = Cluster {
         members,
@@ -63,8 +63,8 @@ async fn cluster(asked: &Asked) -> Result<()> {
 }
 
 /// The members share the memory that one alone would take.
-fn flags(asked: &Asked, members: usize) -> Vec<String> {
-    let mut flags = asked.flags.clone();
+fn flags(arguments: &Arguments, members: usize) -> Vec<String> {
+    let mut flags = arguments.flags.clone();
     if !flags.iter().any(|flag| flag.trim_start_matches('-').starts_with("memory-limit")) {
         flags.push(format!("--memory-limit={}", memory::default_limit_of(members)));
     }
@@ -80,9 +80,9 @@ struct Folder {
 }
 
 impl Folder {
-    fn open(asked: &Asked) -> Result<Self> {
-        let is_temporary = asked.dir.is_none();
-        let path = match &asked.dir {
+    fn open(arguments: &Arguments) -> Result<Self> {
+        let is_temporary = arguments.dir.is_none();
+        let path = match &arguments.dir {
             Some(dir) => std::path::absolute(dir).with_context(|| format!("find {}", dir.display()))?,
             None => std::env::temp_dir().join(format!("mechi-local-{}", std::process::id())),
         };

@@ -28,7 +28,7 @@ pub mod yaml;
 
 pub use auth::{AuthToken, JwtOptions};
 use notice::Notice;
-use reading::Wish;
+use reading::Invocation;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -285,9 +285,9 @@ pub fn action(args: &[String], env: &[(String, String)]) -> Action {
 /// Like [`action`], with `defaults` for flags that are not set.
 pub fn action_with(args: &[String], env: &[(String, String)], defaults: &reading::Defaults) -> Action {
     let reading = match reading::read_with(args, env, defaults) {
-        Wish::Help => return Action::Print(help::help()),
-        Wish::Version => return Action::Print(help::version()),
-        Wish::Member(reading) => *reading,
+        Invocation::Help => return Action::Print(help::help()),
+        Invocation::Version => return Action::Print(help::version()),
+        Invocation::Member(reading) => *reading,
     };
     let findings = reading.findings;
     match reading.config {

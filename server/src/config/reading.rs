@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 /// What the arguments ask for.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Wish {
+pub enum Invocation {
     /// The help.
     Help,
     /// The version.
@@ -32,7 +32,7 @@ pub struct Reading {
 /// Reads the arguments (after the program's name) and the environment.
 ///
 /// - Errors: all of them are in the reading's findings.
-pub fn read(args: &[String], env: &[(String, String)]) -> Wish {
+pub fn read(args: &[String], env: &[(String, String)]) -> Invocation {
     read_with(args, env, &Defaults::new())
 }
 
@@ -40,17 +40,17 @@ pub fn read(args: &[String], env: &[(String, String)]) -> Wish {
 pub type Defaults = BTreeMap<String, String>;
 
 /// Like [`read`], with `defaults` for flags that are not set.
-pub fn read_with(args: &[String], env: &[(String, String)], defaults: &Defaults) -> Wish {
+pub fn read_with(args: &[String], env: &[(String, String)], defaults: &Defaults) -> Invocation {
     let mut findings = Findings::default();
     if let Some(name @ ("gateway" | "grpc-proxy")) = args.first().map(String::as_str) {
         findings.refused.push(format!(
             "the sub-command {name} is not served: run it from an etcd release, it works with this server"
         ));
-        return Wish::Member(Box::new(Reading { findings, ..Reading::default() }));
+        return Invocation::Member(Box::new(Reading { findings, ..Reading::default() }));
     }
-    let Some(mut flags) = Flags::parse(args, &mut findings) else { return Wish::Help };
+    let Some(mut flags) = Flags::parse(args, &mut findings) else { return Invocation::Help };
     if findings.is_clean() && parse_bool(flags.get("version")) == Some(true) {
-        return Wish::Version;
+        return Invocation::Version;
     }
     let path = match flags.get("config-file") {
         "" => env::config_file(env),
@@ -73,5 +73,5 @@ pub fn read_with(args: &[String], env: &[(String, String)], defaults: &Defaults)
         }
     }
     let config = cross::config(&flags, &mut findings);
-    Wish::Member(Box::new(Reading { flags, config, findings }))
+    Invocation::Member(Box::new(Reading { flags, config, findings }))
 }

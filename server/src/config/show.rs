@@ -3,7 +3,7 @@
 
 use super::addresses::join_cluster;
 use super::flags::{Flags, Source};
-use super::reading::{self, Reading, Wish};
+use super::reading::{self, Invocation, Reading};
 use super::table::{self, Effect, FLAGS, Flag, Group};
 use super::value::{Kind, shown_bytes};
 use super::{Config, help};
@@ -45,9 +45,9 @@ pub fn run(args: &[String], env: &[(String, String)]) -> ExitCode {
         }
     };
     let reading = match reading::read(&args, env) {
-        Wish::Help => return print(HELP, ExitCode::SUCCESS),
-        Wish::Version => return print(&help::version(), ExitCode::SUCCESS),
-        Wish::Member(reading) => Shown::new(&reading),
+        Invocation::Help => return print(HELP, ExitCode::SUCCESS),
+        Invocation::Version => return print(&help::version(), ExitCode::SUCCESS),
+        Invocation::Member(reading) => Shown::new(&reading),
     };
     let code = if reading.errors.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE };
     if is_json {
@@ -201,7 +201,7 @@ mod tests {
     fn shown(args: &[&str], env: &[(&str, &str)]) -> Shown {
         let args: Vec<_> = args.iter().map(ToString::to_string).collect();
         let env: Vec<_> = env.iter().map(|(name, value)| (name.to_string(), value.to_string())).collect();
-        let Wish::Member(reading) = reading::read(&args, &env) else { panic!("no member") };
+        let Invocation::Member(reading) = reading::read(&args, &env) else { panic!("no member") };
         Shown::new(&reading)
     }
 

@@ -220,7 +220,7 @@ impl MemberHandle {
                 self.linearize().await?;
             }
             metrics.mvcc.range_total.inc();
-            self.whole(self.0.reads.range(caller, &request).await?)
+            self.unless_store_lost(self.0.reads.range(caller, &request).await?)
         };
         let reply = reply.await;
         let success = if reply.is_ok() { "true" } else { "false" };
@@ -258,7 +258,7 @@ impl MemberHandle {
         counts.txn(&response);
         self.0.metrics.mvcc.range_total.inc_by(counts.ranges);
         self.0.metrics.mvcc.txn_total.inc_by(counts.txns);
-        self.whole(response)
+        self.unless_store_lost(response)
     }
 
     /// Compacts; with `physical` it answers once the old revisions are removed from memory.
@@ -322,7 +322,7 @@ impl MemberHandle {
         let state = self.0.reads.state.read();
         state.permit(caller, &request)?;
         let header = Some(self.header(state.mvcc.revision()));
-        self.whole(match (remaining, state.leases.get(LeaseId(id))) {
+        self.unless_store_lost(match (remaining, state.leases.get(LeaseId(id))) {
             (Some(remaining), Some(lease)) => pb::LeaseTimeToLiveResponse {
                 header,
                 id,
@@ -404,7 +404,7 @@ impl MemberHandle {
         };
         let changes = state.mvcc.versions(&request.key).into_iter().map(change).collect();
         let header = Some(self.header(state.mvcc.revision()));
-        self.whole(HistoryResponse { header, changes })
+        self.unless_store_lost(HistoryResponse { header, changes })
     }
 
     /// Returns the hash that etcd computes. The header has the revision of the state that was hashed: members are compared
@@ -438,7 +438,7 @@ impl MemberHandle {
             })
             .await??;
         self.0.metrics.mvcc.hash_rev_duration_seconds.observe(began.elapsed().as_secs_f64());
-        self.whole(pb::HashKvResponse {
+        self.unless_store_lost(pb::HashKvResponse {
             header: Some(header),
             hash: hash.hash,
             compact_revision: hash.compact_revision,
@@ -579,7 +579,7 @@ impl MemberHandle {
     }
 
     /// Returns `read`, unless the store was lost meanwhile: an entry that needed it may have been applied in part.
-    fn whole<T>(&self, read: T) -> Result<T, Error> {
+    fn unless_store_lost<T>(&self, read: T) -> Result<T, Error> {
         self.0.store.check().map(|()| read).map_err(|_| Error::Stopped)
     }
 

@@ -24,7 +24,7 @@ use crate::config::{Config, Quota};
 use crate::failpoint::failpoint;
 use crate::limits::{DISK_PART_BYTES_MAX, PEER_SNAPSHOT_SILENCE, STORE_CACHE_BYTES_MAX};
 use crate::member::bootstrap::Bootstrap;
-use crate::member::bootstrap::outdated::Memory;
+use crate::member::bootstrap::outdated::Position;
 use crate::member::handle::{Inner, MemberHandle};
 use crate::peer::{LocalMember, Peers, PeersConfig, Pins, peers};
 use crate::pipeline::apply::{Applier, Progress};
@@ -211,7 +211,7 @@ impl Member {
             config,
             around.tls.as_ref(),
             &others,
-            Memory { boot, last, term: tail.hard_state.term },
+            Position { boot, last, term: tail.hard_state.term },
         );
         tokio::task::block_in_place(|| Handle::current().block_on(checked))?;
         let metrics = &around.metrics;

@@ -37,7 +37,7 @@ pub(super) struct Offer {
 
 /// The reason why a snapshot was not fetched.
 #[derive(Debug, ThisError)]
-pub(super) enum Trouble {
+pub(super) enum FetchError {
     /// A newer offer came, or this member stops. The fetched files stay for the next attempt.
     #[error("{0}")]
     GivenUp(&'static str),
@@ -61,21 +61,21 @@ fn failed(source: io::Error) -> Fatal {
 }
 
 /// Removes the file at `path` if its sync failed, so that the next process does not use it.
-fn durable(synced: Result<(), Fatal>, disk: &impl Disk, path: &str) -> Result<(), Trouble> {
+fn durable(synced: Result<(), Fatal>, disk: &impl Disk, path: &str) -> Result<(), FetchError> {
     synced.map_err(|error| {
         // If this fails too, at least this process does not use the file.
         let _ = disk.unlink(path);
-        Trouble::Unsynced(error)
+        FetchError::Unsynced(error)
     })
 }
 
 /// Makes a fetched file durable, under its temporary name.
-fn sync_part(disk: &impl Disk, path: &str) -> Result<(), Trouble> {
+fn sync_part(disk: &impl Disk, path: &str) -> Result<(), FetchError> {
     failpoint!("snap_recv_before_sync", |why| durable(Err(failed(io::Error::other(why))), disk, path));
     durable(disk.open(path)?.sync().map_err(failed), disk, path)
 }
 
-impl From<io::Error> for Trouble {
+impl From<io::Error> for FetchError {
     fn from(error: io::Error) -> Self {
         if disk::is_full(&error) { Self::Full(error.to_string()) } else { Self::Failed(error.to_string()) }
     }
@@ -121,11 +121,11 @@ async fn take(shared: &Arc<Shared>, member: &Member, offer: &Offer) -> bool {
             (shared.local.snapshot_received)(index, term);
             true
         }
-        Err(Trouble::Unsynced(error)) => end_process(&error),
-        Err(trouble) => {
+        Err(FetchError::Unsynced(error)) => end_process(&error),
+        Err(error) => {
             network.snapshot_receive_failures.with_label_values(&label).inc();
-            tracing::warn!(from = member.label, index, term, why = %trouble, "failed to receive a snapshot");
-            if let Trouble::Full(_) = trouble {
+            tracing::warn!(from = member.label, index, term, why = %error, "failed to receive a snapshot");
+            if let FetchError::Full(_) = error {
                 taking.remove_all().await;
             }
             false
@@ -142,7 +142,7 @@ struct Taking {
 
 impl Taking {
     /// Returns the number of fetched bytes.
-    async fn run(&mut self, member: &Member) -> Result<u64, Trouble> {
+    async fn run(&mut self, member: &Member) -> Result<u64, FetchError> {
         let Offer { index, term, .. } = self.offer;
         let name = offer::name(index, term);
         self.shared.config.pins.fetch_manifest(&name);
@@ -169,7 +169,7 @@ impl Taking {
     }
 
     /// Fetches chunks over a connection of their own; returns the received bytes.
-    async fn fetch_chunks(&self, member: &Member, chunks: &[Chunk]) -> Result<u64, Trouble> {
+    async fn fetch_chunks(&self, member: &Member, chunks: &[Chunk]) -> Result<u64, FetchError> {
         let mut puller = Puller::new(self.shared.clone(), member.id, self.offer.clone());
         for chunk in chunks {
             self.fetch_chunk(&mut puller, chunk).await?;
@@ -180,14 +180,14 @@ impl Taking {
     /// Runs disk accesses on a blocking thread.
     async fn on_disk<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&Shared) -> Result<T, Trouble> + Send + 'static,
-    ) -> Result<T, Trouble> {
+        work: impl FnOnce(&Shared) -> Result<T, FetchError> + Send + 'static,
+    ) -> Result<T, FetchError> {
         let shared = self.shared.clone();
-        spawn_blocking(move || work(&shared)).await.map_err(|_| Trouble::GivenUp("this member stops"))?
+        spawn_blocking(move || work(&shared)).await.map_err(|_| FetchError::GivenUp("this member stops"))?
     }
 
     /// Whether the whole snapshot is here already, as after a kill before its installation.
-    async fn is_there(&self, name: &str) -> Result<bool, Trouble> {
+    async fn is_there(&self, name: &str) -> Result<bool, FetchError> {
         let name = name.to_owned();
         self.on_disk(move |shared| {
             let (disk, dir) = (&shared.config.disk, &shared.config.snapshots);
@@ -207,15 +207,15 @@ impl Taking {
         .await
     }
 
-    async fn decode(&self, name: &str) -> Result<Manifest, Trouble> {
+    async fn decode(&self, name: &str) -> Result<Manifest, FetchError> {
         let (path, offer) = (part(name), self.offer.clone());
         self.on_disk(move |shared| {
             let path = join(&shared.config.snapshots, &path);
             let bytes = disk::read(&shared.config.disk, &path)?;
-            let manifest = Manifest::decode(&bytes, &path).map_err(|error| Trouble::Failed(error.to_string()))?;
+            let manifest = Manifest::decode(&bytes, &path).map_err(|error| FetchError::Failed(error.to_string()))?;
             if (manifest.index(), manifest.term()) != (offer.index, offer.term) {
                 let found = format!("index {} of term {}", manifest.index(), manifest.term());
-                return Err(Trouble::Failed(format!("the manifest that came is of {found}")));
+                return Err(FetchError::Failed(format!("the manifest that came is of {found}")));
             }
             Ok(manifest)
         })
@@ -223,7 +223,7 @@ impl Taking {
     }
 
     /// Returns the missing chunks. Removes parts of earlier attempts that this one does not need.
-    async fn missing(&self, manifest: &Manifest) -> Result<Vec<Chunk>, Trouble> {
+    async fn missing(&self, manifest: &Manifest) -> Result<Vec<Chunk>, FetchError> {
         let manifest = manifest.clone();
         self.on_disk(move |shared| {
             let (disk, dir) = (&shared.config.disk, &shared.config.snapshots);
@@ -245,7 +245,7 @@ impl Taking {
                     // A file with this name was synced, unless it was copied here by hand. It is not removed: this
                     // member's own snapshots may contain the chunk too.
                     Some(bytes) if chunk::check(chunk, &bytes, &path).is_ok() => {
-                        disk.open(&path)?.sync().map_err(|error| Trouble::Unsynced(failed(error)))?;
+                        disk.open(&path)?.sync().map_err(|error| FetchError::Unsynced(failed(error)))?;
                     }
                     _ if seen.insert(path) => missing.push(*chunk),
                     _ => {}
@@ -257,22 +257,22 @@ impl Taking {
     }
 
     /// Refuses a snapshot that would not leave enough room for the log.
-    fn check_room(&self, missing: &[Chunk]) -> Result<(), Trouble> {
+    fn check_room(&self, missing: &[Chunk]) -> Result<(), FetchError> {
         let wanted: u64 = missing.iter().map(|chunk| u64::from(chunk.file_bytes)).sum();
         let (_, free) = crate::storage::space::disk_bytes(self.shared.config.disk.root())?;
         if wanted.saturating_add(self.shared.config.reserve_bytes) > free {
-            return Err(Trouble::Full(format!("{wanted} bytes are to come, {free} are free")));
+            return Err(FetchError::Full(format!("{wanted} bytes are to come, {free} are free")));
         }
         Ok(())
     }
 
-    async fn fetch_chunk(&self, puller: &mut Puller, chunk: &Chunk) -> Result<(), Trouble> {
+    async fn fetch_chunk(&self, puller: &mut Puller, chunk: &Chunk) -> Result<(), FetchError> {
         let name = chunk.name();
         let bytes = u64::from(chunk.file_bytes);
         let continued = puller.pull(&name, Some(bytes), bytes, true).await?;
         match self.keep_chunk(*chunk).await {
             // The part of an earlier attempt was damaged: fetch the whole file.
-            Err(Trouble::Failed(_)) if continued => {
+            Err(FetchError::Failed(_)) if continued => {
                 puller.pull(&name, Some(bytes), bytes, false).await?;
                 self.keep_chunk(*chunk).await
             }
@@ -281,14 +281,14 @@ impl Taking {
     }
 
     /// Checks a chunk against the manifest, makes it durable, and gives it its name.
-    async fn keep_chunk(&self, chunk: Chunk) -> Result<(), Trouble> {
+    async fn keep_chunk(&self, chunk: Chunk) -> Result<(), FetchError> {
         self.on_disk(move |shared| {
             let (disk, dir) = (&shared.config.disk, &shared.config.snapshots);
             let (path, temporary) = (join(dir, &chunk.name()), join(dir, &part(&chunk.name())));
             let bytes = disk::read(disk, &temporary)?;
             if let Err(error) = chunk::check(&chunk, &bytes, &temporary) {
                 disk.unlink(&temporary)?;
-                return Err(Trouble::Failed(error.to_string()));
+                return Err(FetchError::Failed(error.to_string()));
             }
             sync_part(disk, &temporary)?;
             disk.rename(&temporary, &path)?;
@@ -298,7 +298,7 @@ impl Taking {
     }
 
     /// Makes the names of the chunks durable, then gives the manifest its name, then reads all files back.
-    async fn finish(&self, manifest: Manifest) -> Result<(), Trouble> {
+    async fn finish(&self, manifest: Manifest) -> Result<(), FetchError> {
         self.on_disk(move |shared| {
             let (disk, dir) = (&shared.config.disk, &shared.config.snapshots);
             let (path, temporary) = (join(dir, &manifest.name()), join(dir, &part(&manifest.name())));
@@ -311,7 +311,7 @@ impl Taking {
                 // A manifest must not exist without its chunks.
                 disk.unlink(&path)?;
                 sync_names()?;
-                return Err(Trouble::Failed(error.to_string()));
+                return Err(FetchError::Failed(error.to_string()));
             }
             Ok(())
         })
@@ -349,8 +349,8 @@ mod tests {
             let disk = SimDisk::new();
             disk.create("chunk.part").unwrap().write_at(b"fetched", 0).unwrap();
             disk.fail_at(disk.operations(), fault);
-            let trouble = sync_part(&disk, "chunk.part").unwrap_err();
-            assert!(matches!(trouble, Trouble::Unsynced(Fatal::Io { .. })), "{trouble:?}");
+            let error = sync_part(&disk, "chunk.part").unwrap_err();
+            assert!(matches!(error, FetchError::Unsynced(Fatal::Io { .. })), "{error:?}");
             // If it existed, its next sync would succeed, as it does on the simulated disk.
             assert_eq!(disk.list("").unwrap(), [""; 0], "{fault:?}");
         }

@@ -1,6 +1,6 @@
 //! Pulls one file over its own connection, and reconnects until the file is complete.
 
-use super::fetch::{Offer, Trouble, part};
+use super::fetch::{FetchError, Offer, part};
 use super::hello::Lane;
 use super::shared::Shared;
 use crate::failpoint::failpoint;
@@ -45,17 +45,17 @@ impl Puller {
         length: Option<u64>,
         bytes_max: u64,
         goes_on: bool,
-    ) -> Result<bool, Trouble> {
+    ) -> Result<bool, FetchError> {
         let (file, mut at) = self.open(name, if goes_on { length } else { Some(0) }).await?;
         let continued = at > 0;
         let mut attempts = 0;
         while length != Some(at) {
             let before = at;
-            let Err(trouble) = self.attempt(name, &file, &mut at, length, bytes_max).await else { break };
-            let Trouble::Cut(why) = trouble else { return Err(trouble) };
+            let Err(error) = self.attempt(name, &file, &mut at, length, bytes_max).await else { break };
+            let FetchError::Cut(why) = error else { return Err(error) };
             attempts = if at > before { 1 } else { attempts + 1 };
             if attempts >= PEER_FETCH_ATTEMPTS_MAX {
-                return Err(Trouble::Failed(why));
+                return Err(FetchError::Failed(why));
             }
             tracing::info!(name, at, why, "the fetch of a snapshot's file was cut and goes on");
             // The next attempt makes a new connection.
@@ -66,7 +66,7 @@ impl Puller {
     }
 
     /// Opens the temporary file; replaces one that is too long.
-    async fn open(&self, name: &str, bytes_max: Option<u64>) -> Result<(Arc<RealFile>, u64), Trouble> {
+    async fn open(&self, name: &str, bytes_max: Option<u64>) -> Result<(Arc<RealFile>, u64), FetchError> {
         let (shared, name) = (self.shared.clone(), part(name));
         let opened = spawn_blocking(move || {
             let (disk, path) = (&shared.config.disk, join(&shared.config.snapshots, &name));
@@ -83,7 +83,7 @@ impl Puller {
             }
             Ok((disk.create(&path)?, 0))
         });
-        let (file, length) = opened.await.map_err(|_| Trouble::GivenUp("this member stops"))??;
+        let (file, length) = opened.await.map_err(|_| FetchError::GivenUp("this member stops"))??;
         Ok((Arc::new(file), length))
     }
 
@@ -94,7 +94,7 @@ impl Puller {
         at: &mut u64,
         length: Option<u64>,
         bytes_max: u64,
-    ) -> Result<(), Trouble> {
+    ) -> Result<(), FetchError> {
         let mut client = self.connected().await?;
         let request = FetchRequest {
             cluster_id: self.shared.dialer.hello.cluster,
@@ -104,35 +104,38 @@ impl Puller {
         };
         let call = client.fetch(self.shared.dialer.request(request, self.from, Lane::Urgent));
         let answer = self.unless_given_up(PEER_PART_TIMEOUT, call).await?;
-        let mut parts = answer.map_err(|status| trouble(&status))?.into_inner();
+        let mut parts = answer.map_err(|status| fetch_error(&status))?.into_inner();
         loop {
             let next = self.unless_given_up(PEER_PART_TIMEOUT, parts.message()).await?;
-            let Some(next) = next.map_err(|status| trouble(&status))? else {
-                return Err(Trouble::Cut(format!("{name} ended at byte {at}")));
+            let Some(next) = next.map_err(|status| fetch_error(&status))? else {
+                return Err(FetchError::Cut(format!("{name} ended at byte {at}")));
             };
             let whole = next.file_bytes;
             if length.is_some_and(|length| length != whole) || whole > bytes_max {
-                return Err(Trouble::Failed(format!("{name} has {whole} bytes, not {}", length.unwrap_or(bytes_max))));
+                return Err(FetchError::Failed(format!(
+                    "{name} has {whole} bytes, not {}",
+                    length.unwrap_or(bytes_max)
+                )));
             }
             if crc32c::crc32c(&next.data) != next.crc || next.data.len() as u64 > whole.saturating_sub(*at) {
-                return Err(Trouble::Cut(format!("what came of {name} at byte {at} is not what was sent")));
+                return Err(FetchError::Cut(format!("what came of {name} at byte {at} is not what was sent")));
             }
             let (bytes, writing, offset) = (next.data.len() as u64, file.clone(), *at);
             let written = spawn_blocking(move || writing.write_at(&next.data, offset)).await;
-            written.map_err(|_| Trouble::GivenUp("this member stops"))??;
-            failpoint!("snap_recv_mid", |why| Err(Trouble::Cut(why)));
+            written.map_err(|_| FetchError::GivenUp("this member stops"))??;
+            failpoint!("snap_recv_mid", |why| Err(FetchError::Cut(why)));
             *at += bytes;
             self.bytes += bytes;
             if *at == whole {
                 return Ok(());
             }
             if bytes == 0 {
-                return Err(Trouble::Cut(format!("nothing came of {name} at byte {at}")));
+                return Err(FetchError::Cut(format!("nothing came of {name} at byte {at}")));
             }
         }
     }
 
-    async fn connected(&mut self) -> Result<PeerClient<Channel>, Trouble> {
+    async fn connected(&mut self) -> Result<PeerClient<Channel>, FetchError> {
         if let Some(client) = &self.client {
             return Ok(client.clone());
         }
@@ -141,29 +144,29 @@ impl Puller {
         let dialled = self.shared.dialer.connect(&urls);
         let urls = u32::try_from(urls.len()).unwrap_or(u32::MAX).max(1);
         let channel = self.unless_given_up(PEER_CONNECT_TIMEOUT.saturating_mul(urls) * 2, dialled).await?;
-        let client = PeerClient::new(channel.map_err(Trouble::Cut)?)
+        let client = PeerClient::new(channel.map_err(FetchError::Cut)?)
             .max_decoding_message_size(PEER_PART_BYTES + PEER_OVERHEAD_BYTES);
         Ok(self.client.insert(client).clone())
     }
 
     /// Waits for `work`, at most for `time`; ends early if a newer snapshot is offered or this member stops.
-    async fn unless_given_up<T>(&self, time: Duration, work: impl Future<Output = T>) -> Result<T, Trouble> {
+    async fn unless_given_up<T>(&self, time: Duration, work: impl Future<Output = T>) -> Result<T, FetchError> {
         let mut wanted = self.shared.wanted.subscribe();
         tokio::select! {
             biased;
-            () = self.shared.stopped() => Err(Trouble::GivenUp("this member stops")),
+            () = self.shared.stopped() => Err(FetchError::GivenUp("this member stops")),
             _ = wanted.wait_for(|wanted| wanted.as_ref() != Some(&self.offer)) => {
-                Err(Trouble::GivenUp("a newer snapshot was offered"))
+                Err(FetchError::GivenUp("a newer snapshot was offered"))
             }
-            done = timeout(time, work) => done.map_err(|_| Trouble::Cut(format!("nothing came for {time:?}"))),
+            done = timeout(time, work) => done.map_err(|_| FetchError::Cut(format!("nothing came for {time:?}"))),
         }
     }
 }
 
-fn trouble(status: &tonic::Status) -> Trouble {
+fn fetch_error(status: &tonic::Status) -> FetchError {
     let why = status.message().to_owned();
     match status.code() {
-        Code::NotFound | Code::FailedPrecondition | Code::DataLoss | Code::OutOfRange => Trouble::Failed(why),
-        _ => Trouble::Cut(why),
+        Code::NotFound | Code::FailedPrecondition | Code::DataLoss | Code::OutOfRange => FetchError::Failed(why),
+        _ => FetchError::Cut(why),
     }
 }

@@ -8,7 +8,7 @@ use super::certificate;
 use super::issue::certificate::{Period, Role};
 use super::issue::files::read_key;
 use super::issue::host::Host;
-use super::rules::{Called, Trusted};
+use super::rules::{ServerVerifier, Trusted};
 use anyhow::{Context, Result};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -90,7 +90,7 @@ impl Tls {
 pub async fn connect(host: &str, socket: TcpStream, hashes: &[CaHash]) -> Result<TlsStream<TcpStream>> {
     let provider = Arc::new(default_provider());
     let algorithms = provider.signature_verification_algorithms;
-    let verifier = Called { trusted: Trusted::Hashes(hashes.to_vec()), rules: Arc::default(), algorithms };
+    let verifier = ServerVerifier { trusted: Trusted::Hashes(hashes.to_vec()), rules: Arc::default(), algorithms };
     let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
     let mut config = config.dangerous().with_custom_certificate_verifier(Arc::new(verifier)).with_no_client_auth();
     config.alpn_protocols = vec![PROTOCOL.to_vec()];

@@ -76,12 +76,12 @@ fn refused(reason: String) -> Error {
 
 /// Verifies client certificates: first the CA, then the rules.
 #[derive(Debug)]
-pub(super) struct Callers {
+pub(super) struct ClientVerifier {
     pub(super) authorities: Arc<dyn ClientCertVerifier>,
     pub(super) rules: Arc<Rules>,
 }
 
-impl ClientCertVerifier for Callers {
+impl ClientCertVerifier for ClientVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         self.authorities.root_hint_subjects()
     }
@@ -121,7 +121,7 @@ impl ClientCertVerifier for Callers {
 
 /// Verifies certificates of members that this one connects to.
 #[derive(Debug)]
-pub(super) struct Called {
+pub(super) struct ServerVerifier {
     pub(super) trusted: Trusted,
     pub(super) rules: Arc<Rules>,
     pub(super) algorithms: WebPkiSupportedAlgorithms,
@@ -138,7 +138,7 @@ pub(super) enum Trusted {
     Hashes(Vec<CaHash>),
 }
 
-impl ServerCertVerifier for Called {
+impl ServerCertVerifier for ServerVerifier {
     fn verify_server_cert(
         &self,
         owner: &CertificateDer<'_>,

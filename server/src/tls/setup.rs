@@ -3,7 +3,7 @@
 use super::certificate;
 use super::files::{self, fault};
 use super::join;
-use super::rules::{Called, Callers, Rules, Trusted};
+use super::rules::{ClientVerifier, Rules, ServerVerifier, Trusted};
 use crate::config::tls::{Fault, File, Pair, Protocol, Tls as Settings};
 use rcgen::{Issuer, KeyPair};
 use std::fmt;
@@ -115,7 +115,7 @@ impl Checks {
             Some(roots) => {
                 let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), self.provider.clone());
                 let authorities = verifier.build().map_err(|error| error.to_string())?;
-                config.with_client_cert_verifier(Arc::new(Callers { authorities, rules: self.rules.clone() }))
+                config.with_client_cert_verifier(Arc::new(ClientVerifier { authorities, rules: self.rules.clone() }))
             }
         };
         let mut config = config.with_cert_resolver(Arc::new(SingleCertAndKey::from(presented)));
@@ -147,7 +147,7 @@ impl Checks {
             }
         };
         let algorithms = self.provider.signature_verification_algorithms;
-        let verifier = Called { trusted, rules: self.rules.clone(), algorithms };
+        let verifier = ServerVerifier { trusted, rules: self.rules.clone(), algorithms };
         let config = ClientConfig::builder_with_provider(self.provider.clone());
         let config = config.with_protocol_versions(&self.versions).map_err(|error| error.to_string())?;
         let config = config.dangerous().with_custom_certificate_verifier(Arc::new(verifier));

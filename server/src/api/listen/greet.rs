@@ -90,7 +90,7 @@ pub(super) async fn greet(
 /// Tells a client in its own protocol why it is not served; returns the reason as an error.
 async fn refuse(mut io: impl AsyncRead + AsyncWrite + Unpin, protocol: Protocol, reason: &str) -> io::Error {
     let answer = match protocol {
-        Protocol::Http2 => farewell(reason),
+        Protocol::Http2 => goaway(reason),
         _ => format!("HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\nConnection: close\r\n\r\n{reason}\n")
             .into(),
     };
@@ -106,7 +106,7 @@ async fn refuse(mut io: impl AsyncRead + AsyncWrite + Unpin, protocol: Protocol,
 }
 
 /// Empty SETTINGS, and GOAWAY with a text (RFC 9113, 6.5 and 6.8).
-fn farewell(reason: &str) -> Vec<u8> {
+fn goaway(reason: &str) -> Vec<u8> {
     const SETTINGS: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
     let bytes = u8::try_from(reason.len().min(200)).unwrap_or_default();
     let mut frames = SETTINGS.to_vec();

@@ -42,9 +42,9 @@ struct Greeting<'a> {
 }
 
 impl Greetings {
-    /// Sizes the bound for listeners with `places` connection slots.
-    pub(super) fn of(places: usize) -> Self {
-        Self { open: Arc::default(), max: (places / GREETINGS_PART).clamp(1, GREETINGS_MAX) }
+    /// Sizes the bound for listeners with `slots` connection slots.
+    pub(super) fn of(slots: usize) -> Self {
+        Self { open: Arc::default(), max: (slots / GREETINGS_PART).clamp(1, GREETINGS_MAX) }
     }
 
     /// Runs a greeting to its end, unless a newer connection evicts it. It sets `has_spoken` when the client's first
@@ -56,7 +56,7 @@ impl Greetings {
         has_spoken: Arc<AtomicBool>,
         greeting: impl Future<Output = io::Result<T>>,
     ) -> io::Result<T> {
-        let crowded = || io::Error::new(io::ErrorKind::ConnectionAborted, "too many connections have said nothing yet");
+        let crowded = || io::Error::new(io::ErrorKind::ConnectionAborted, "too many pending handshakes");
         let (end, ended) = oneshot::channel();
         let Some(_greeting) = self.begin(Newcomer { since: Instant::now(), has_spoken, _end: end }) else {
             return Err(crowded());

@@ -1,6 +1,6 @@
 //! Divides the process's file descriptors, so that clients cannot take those that the member itself needs.
 
-use crate::api::listen::Places;
+use crate::api::listen::Slots;
 use crate::config::limits::CONNECTIONS_MAX;
 use crate::limits::{FDS_LEAST, RESERVED_FDS};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -15,11 +15,11 @@ const METRICS_PART: u64 = 16;
 #[derive(Clone, Debug)]
 pub(super) struct Shares {
     /// Of all listeners for clients together.
-    pub(super) clients: Places,
+    pub(super) clients: Slots,
     /// Of all listeners for other members together.
-    pub(super) peers: Places,
+    pub(super) peers: Slots,
     /// Of all listeners for metrics together.
-    pub(super) metrics: Places,
+    pub(super) metrics: Slots,
 }
 
 impl Shares {
@@ -35,8 +35,8 @@ impl Shares {
                 "the limit of open files (ulimit -Hn) is too low for this server"
             );
         }
-        let places = |count| Places::new(usize::try_from(count).unwrap_or(CONNECTIONS_MAX));
-        Self { clients: places(clients), peers: places(peers), metrics: places(metrics) }
+        let slots = |count| Slots::new(usize::try_from(count).unwrap_or(CONNECTIONS_MAX));
+        Self { clients: slots(clients), peers: slots(peers), metrics: slots(metrics) }
     }
 }
 

@@ -1,6 +1,6 @@
 //! The newest version of each key among records in revision order.
 
-use super::asked::Asked;
+use super::arguments::Arguments;
 use super::fact::Out;
 use super::line;
 use anyhow::Result;
@@ -43,9 +43,9 @@ impl Keys {
     }
 
     /// Prints them in order.
-    pub(super) fn print(&self, asked: &Asked, out: &mut Out) -> Result<()> {
+    pub(super) fn print(&self, arguments: &Arguments, out: &mut Out) -> Result<()> {
         for (n, (key, version)) in self.newest.iter().enumerate() {
-            if asked.is_enough(n as u64) {
+            if arguments.is_enough(n as u64) {
                 out.part("keys", &[("more", json!(self.newest.len() - n))])?;
                 break;
             }

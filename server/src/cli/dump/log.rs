@@ -1,6 +1,6 @@
 //! Prints the log, segment by segment, and whether a member could open it.
 
-use super::asked::Asked;
+use super::arguments::Arguments;
 use super::disk::ReadOnly;
 use super::fact::{Field, Out};
 use super::line;
@@ -22,7 +22,12 @@ use std::time::{Duration, UNIX_EPOCH};
 pub(super) const FOLDER: &str = "wal";
 
 /// Prints the log; `snapshot` is the newest intact one, the base of the log.
-pub(super) fn dump(disk: &ReadOnly, asked: &Asked, snapshot: Option<(Index, Term)>, out: &mut Out) -> Result<()> {
+pub(super) fn dump(
+    disk: &ReadOnly,
+    arguments: &Arguments,
+    snapshot: Option<(Index, Term)>,
+    out: &mut Out,
+) -> Result<()> {
     let segments = match inspect::segments(disk, FOLDER) {
         Ok(segments) => segments,
         Err(error) if error.kind() == ErrorKind::NotFound => {
@@ -47,7 +52,7 @@ pub(super) fn dump(disk: &ReadOnly, asked: &Asked, snapshot: Option<(Index, Term
             None
         }
     };
-    let mut walk = Walk { asked, judged: judged.as_ref(), out, entries: 0 };
+    let mut walk = Walk { arguments, judged: judged.as_ref(), out, entries: 0 };
     for id in segments {
         // One segment at a time: the log may be larger than memory.
         match inspect::read(disk, FOLDER, id) {
@@ -82,7 +87,7 @@ fn verdict(judged: &Judged, out: &mut Out) -> Result<()> {
 
 /// A walk over the segments.
 struct Walk<'a> {
-    asked: &'a Asked,
+    arguments: &'a Arguments,
     judged: Option<&'a Judged>,
     out: &'a mut Out,
     /// Entries printed so far.
@@ -158,12 +163,12 @@ impl Walk<'_> {
             return self.wrong(segment, batch.at.offset, "the header is intact, its records are not");
         };
         let is_wanted = |record: &&Record| match record {
-            Record::Entry(entry) => entry.index >= self.asked.from_index,
-            _ => self.asked.from_index <= batch.last.0,
+            Record::Entry(entry) => entry.index >= self.arguments.from_index,
+            _ => self.arguments.from_index <= batch.last.0,
         };
         let wanted: Vec<&Record> = records.iter().filter(is_wanted).collect();
-        let is_done = self.asked.is_enough(self.entries);
-        let is_wanted_mark = records.is_empty() && self.asked.from_index <= batch.last.0;
+        let is_done = self.arguments.is_enough(self.entries);
+        let is_wanted_mark = records.is_empty() && self.arguments.from_index <= batch.last.0;
         if is_done || (wanted.is_empty() && !is_wanted_mark) {
             return Ok(());
         }
@@ -188,7 +193,7 @@ impl Walk<'_> {
     }
 
     fn record(&mut self, record: &Record) -> Result<()> {
-        if self.asked.is_enough(self.entries) {
+        if self.arguments.is_enough(self.entries) {
             return Ok(());
         }
         match record {

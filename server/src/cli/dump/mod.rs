@@ -1,6 +1,6 @@
 //! `mechi dump`: prints the contents of a stopped member's files and the location of any damage. It writes nothing.
 
-mod asked;
+mod arguments;
 mod disk;
 mod fact;
 mod keys;
@@ -13,7 +13,7 @@ mod store;
 use crate::storage::recovery::folder;
 use crate::storage::recovery::pair::{self, Tie};
 use anyhow::{Context, Result, bail};
-use asked::Asked;
+use arguments::Arguments;
 use clap::Parser;
 use disk::ReadOnly;
 use fact::Out;
@@ -27,9 +27,9 @@ use std::process::ExitCode;
 /// - Shape: exit code 0 if all files are intact, 1 if something is damaged or failed. `--help` and invalid arguments
 ///   (exit code 2) exit the process at once.
 pub fn run(args: &[OsString]) -> ExitCode {
-    let asked = Asked::parse_from(args);
-    let mut out = Out::new(asked.is_json(), Box::new(io::BufWriter::new(io::stdout().lock())));
-    match dump(&asked, &mut out).and_then(|()| out.finish().context("write")) {
+    let arguments = Arguments::parse_from(args);
+    let mut out = Out::new(arguments.is_json(), Box::new(io::BufWriter::new(io::stdout().lock())));
+    match dump(&arguments, &mut out).and_then(|()| out.finish().context("write")) {
         Ok(()) if out.damages() == 0 => ExitCode::SUCCESS,
         Ok(()) => ExitCode::FAILURE,
         // The reader, such as `head`, has closed the pipe.
@@ -46,31 +46,31 @@ fn is_closed_pipe(error: &anyhow::Error) -> bool {
     error.chain().any(|cause| cause.downcast_ref::<io::Error>().is_some_and(|e| e.kind() == ErrorKind::BrokenPipe))
 }
 
-fn dump(asked: &Asked, out: &mut Out) -> Result<()> {
-    let shown = asked.data_dir.display();
-    let member = asked.data_dir.join("member");
+fn dump(arguments: &Arguments, out: &mut Out) -> Result<()> {
+    let shown = arguments.data_dir.display();
+    let member = arguments.data_dir.join("member");
     if !member.is_dir() {
         bail!("{shown} is no data directory of a member: it has no folder member/");
     }
-    if let Some(holder) = running::holder(&asked.data_dir.join("lock"))? {
+    if let Some(holder) = running::holder(&arguments.data_dir.join("lock"))? {
         bail!("a member runs on {shown} ({holder}): stop it first, or dump a snapshot of its file system");
     }
-    let disk = ReadOnly::new(&member, asked.wal_dir.as_deref());
-    if asked.wal() {
-        check_log(&disk, asked)?;
+    let disk = ReadOnly::new(&member, arguments.wal_dir.as_deref());
+    if arguments.wal() {
+        check_log(&disk, arguments)?;
     }
     // Damage is reported later, with the snapshots.
     let newest = snapshot::newest_verified(&disk, "snap").map_or(None, |(newest, _)| newest);
-    if asked.wal() {
-        log::dump(&disk, asked, newest.as_ref().map(|newest| (newest.index(), newest.term())), out)?;
+    if arguments.wal() {
+        log::dump(&disk, arguments, newest.as_ref().map(|newest| (newest.index(), newest.term())), out)?;
     }
-    if asked.snapshots() {
-        snapshots::dump(&disk, asked, newest.as_ref(), out)?;
+    if arguments.snapshots() {
+        snapshots::dump(&disk, arguments, newest.as_ref(), out)?;
     }
-    if asked.store() {
+    if arguments.store() {
         let stores = folder::stores(&member).unwrap_or_default();
         for (boot, path) in &stores {
-            store::dump(boot, path, asked, out)?;
+            store::dump(boot, path, arguments, out)?;
         }
         if stores.is_empty() {
             out.head("store", &[("found", "none".into())])?;
@@ -80,21 +80,21 @@ fn dump(asked: &Asked, out: &mut Out) -> Result<()> {
 }
 
 /// Refuses the log of another member. If the log is missing, the error names its last location.
-fn check_log(disk: &ReadOnly, asked: &Asked) -> Result<()> {
-    let (data, log) = (asked.data_dir.display(), disk.resolve(log::FOLDER));
+fn check_log(disk: &ReadOnly, arguments: &Arguments) -> Result<()> {
+    let (data, log) = (arguments.data_dir.display(), disk.resolve(log::FOLDER));
     let own = Tie::read(disk, "")?;
     if !pair::has_log(disk, log::FOLDER)? {
         let here = pair::place(&log);
         if let Some(last) = own.map(|tie| tie.other).filter(|last| *last != here) {
             bail!("the log of data directory {data} was last in {last}, and is not in {here}: add --wal-dir={last}");
         }
-        if asked.wal_dir.is_some() {
+        if arguments.wal_dir.is_some() {
             bail!("{here} holds no log");
         }
         return Ok(());
     }
     let its = Tie::read(disk, log::FOLDER)?;
-    if !Tie::fits(own.as_ref(), its.as_ref(), &pair::place(&asked.data_dir)) {
+    if !Tie::fits(own.as_ref(), its.as_ref(), &pair::place(&arguments.data_dir)) {
         bail!("the log in {} is not that of data directory {data}", log.display());
     }
     Ok(())

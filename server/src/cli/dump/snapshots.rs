@@ -1,6 +1,6 @@
 //! Prints the snapshots: manifests, their chunks, and whether each is intact.
 
-use super::asked::Asked;
+use super::arguments::Arguments;
 use super::disk::ReadOnly;
 use super::fact::Out;
 use super::keys::Keys;
@@ -18,7 +18,7 @@ use std::io::ErrorKind;
 const FOLDER: &str = "snap";
 
 /// Prints all snapshots, oldest first; the keys of `newest`, which is whole, if they are asked for.
-pub(super) fn dump(disk: &ReadOnly, asked: &Asked, newest: Option<&Manifest>, out: &mut Out) -> Result<()> {
+pub(super) fn dump(disk: &ReadOnly, arguments: &Arguments, newest: Option<&Manifest>, out: &mut Out) -> Result<()> {
     let names = match mechi_core::disk::Disk::list(disk, FOLDER) {
         Ok(names) => names,
         Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
@@ -44,13 +44,13 @@ pub(super) fn dump(disk: &ReadOnly, asked: &Asked, newest: Option<&Manifest>, ou
     for name in names.iter().filter(|name| name.ends_with(chunk::SUFFIX) && !named.contains(*name)) {
         out.head("chunk", &[("file", join(FOLDER, name).into()), ("note", "no manifest names it".into())])?;
     }
-    if let Some(newest) = newest.filter(|_| asked.keys) {
+    if let Some(newest) = newest.filter(|_| arguments.keys) {
         let (mut keys, mut reader) = (Keys::default(), Reader::new(disk, FOLDER, newest));
         while let Some(entries) = reader.next_chunk()? {
             entries.iter().for_each(|entry| keys.add(entry));
         }
         out.head("keys", &[("of", newest.name().into()), ("count", json!(keys.len()))])?;
-        keys.print(asked, out)?;
+        keys.print(arguments, out)?;
     }
     Ok(())
 }

@@ -2,7 +2,7 @@
 //!
 //! sled cannot open without writing (it cuts torn tails and leaves files of its own), so a copy is opened.
 
-use super::asked::Asked;
+use super::arguments::Arguments;
 use super::fact::Out;
 use super::keys::Keys;
 use super::snapshots;
@@ -27,7 +27,7 @@ const OPEN_MAX: Duration = Duration::from_secs(300);
 const SLICE_BYTES: usize = 4 << 20;
 
 /// Prints the store in `folder`, made in the machine's boot `boot`.
-pub(super) fn dump(boot: &str, folder: &Path, asked: &Asked, out: &mut Out) -> Result<()> {
+pub(super) fn dump(boot: &str, folder: &Path, arguments: &Arguments, out: &mut Out) -> Result<()> {
     let name = folder.file_name().unwrap_or_default().to_string_lossy().into_owned();
     let now = crate::storage::recovery::folder::machine_boot();
     let age = if boot == now { "this boot of the machine" } else { "an earlier boot of the machine" };
@@ -41,7 +41,7 @@ pub(super) fn dump(boot: &str, folder: &Path, asked: &Asked, out: &mut Out) -> R
     )?;
     let copy = Copy::make(folder).with_context(|| format!("copy {} to read it", folder.display()))?;
     let read = SledStore::open(&copy.0, CACHE_BYTES, OPEN_MAX).map_err(anyhow::Error::from).and_then(|store| {
-        let read = contents(&store, asked, out);
+        let read = contents(&store, arguments, out);
         // Ignore errors: the copy is removed anyway.
         let _ = store.close();
         read
@@ -54,7 +54,7 @@ pub(super) fn dump(boot: &str, folder: &Path, asked: &Asked, out: &mut Out) -> R
     }
 }
 
-fn contents(store: &SledStore, asked: &Asked, out: &mut Out) -> Result<()> {
+fn contents(store: &SledStore, arguments: &Arguments, out: &mut Out) -> Result<()> {
     let Some(applied) = Applied::load(&store)? else {
         out.part("applied record", &[("found", "none: a flush has never ended".into())])?;
         return Ok(());
@@ -69,7 +69,7 @@ fn contents(store: &SledStore, asked: &Asked, out: &mut Out) -> Result<()> {
                 continue;
             }
             tally.add(entry);
-            if asked.keys {
+            if arguments.keys {
                 keys.add(entry);
             }
         }
@@ -86,9 +86,9 @@ fn contents(store: &SledStore, asked: &Asked, out: &mut Out) -> Result<()> {
     if !is_right {
         out.damage("store", None, &format!("{:?} wanted, {tally:?} found", applied.tally))?;
     }
-    if asked.keys {
+    if arguments.keys {
         out.head("keys", &[("of", "the store".into()), ("count", json!(keys.len()))])?;
-        keys.print(asked, out)?;
+        keys.print(arguments, out)?;
     }
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! The layout of a local cluster: derived from the arguments, and stored in its folder for later starts.
 
-use super::asked::{Asked, BASE_PORT, MEMBERS};
+use super::arguments::{Arguments, BASE_PORT, MEMBERS};
 use crate::limits::LOCAL_PLAN_BYTES_MAX;
 use anyhow::{Context, Result, bail, ensure};
 use mechi_core::limits::MEMBERS_MAX;
@@ -38,17 +38,17 @@ impl Plan {
     ///
     /// - Errors: a sentence: the folder belongs to another program, holds another number of members or other ports, or a port
     ///   is in use.
-    pub fn find_or_make(dir: &Path, asked: &Asked) -> Result<Self> {
+    pub fn find_or_make(dir: &Path, arguments: &Arguments) -> Result<Self> {
         let shown = dir.display();
         let plan = match read(&dir.join(FILE))? {
             Some(text) => {
                 let plan = Self::decode(&text).with_context(|| format!("read {}", dir.join(FILE).display()))?;
                 let members = plan.members.len();
-                if asked.members.is_some_and(|asked| asked != members) {
+                if arguments.members.is_some_and(|arguments| arguments != members) {
                     bail!("{shown} holds a cluster of {members} members: leave --members out, or give another --dir");
                 }
                 let base = plan.members.first().map_or(0, |ports| ports.client);
-                if asked.base_port.is_some_and(|asked| asked != base) {
+                if arguments.base_port.is_some_and(|arguments| arguments != base) {
                     bail!(
                         "{shown} holds a cluster that began at port {base}, and its members know each other by their \
                          ports: leave --base-port out, or give another --dir"
@@ -60,7 +60,7 @@ impl Plan {
                 let mut entries = fs::read_dir(dir).with_context(|| format!("list {shown}"))?;
                 let foreign = entries.find(|entry| entry.as_ref().is_ok_and(|entry| entry.file_name() != "lock"));
                 ensure!(foreign.is_none(), "{shown} is not empty and not a local cluster's: give another --dir");
-                let plan = Self::make(asked)?;
+                let plan = Self::make(arguments)?;
                 write(dir, &plan.encode())?;
                 plan
             }
@@ -69,9 +69,9 @@ impl Plan {
         Ok(plan)
     }
 
-    fn make(asked: &Asked) -> Result<Self> {
-        let count = asked.members.unwrap_or(MEMBERS);
-        let members = match asked.base_port.unwrap_or(BASE_PORT) {
+    fn make(arguments: &Arguments) -> Result<Self> {
+        let count = arguments.members.unwrap_or(MEMBERS);
+        let members = match arguments.base_port.unwrap_or(BASE_PORT) {
             0 => free_ports(count)?,
             base => (0..count as u16)
                 .map(|n| {
@@ -155,16 +155,17 @@ mod tests {
     use super::*;
     use clap::Parser;
 
-    fn asked(args: &[&str]) -> Result<Asked> {
-        Ok(Asked::try_parse_from(args)?)
+    fn arguments(args: &[&str]) -> Result<Arguments> {
+        Ok(Arguments::try_parse_from(args)?)
     }
 
     #[test]
     fn a_second_start_finds_the_ports_again_and_contradictions_are_refused() {
         let dir = tempfile::tempdir().unwrap();
-        let first = Plan::find_or_make(dir.path(), &asked(&["--base-port=0", "--members=3"]).unwrap()).unwrap();
-        assert_eq!(Plan::find_or_make(dir.path(), &asked(&[]).unwrap()).unwrap(), first);
-        let refused = |args: &[&str]| Plan::find_or_make(dir.path(), &asked(args).unwrap()).unwrap_err().to_string();
+        let first = Plan::find_or_make(dir.path(), &arguments(&["--base-port=0", "--members=3"]).unwrap()).unwrap();
+        assert_eq!(Plan::find_or_make(dir.path(), &arguments(&[]).unwrap()).unwrap(), first);
+        let refused =
+            |args: &[&str]| Plan::find_or_make(dir.path(), &arguments(args).unwrap()).unwrap_err().to_string();
         assert!(refused(&["--members=5"]).contains("holds a cluster of 3 members"));
         assert!(refused(&["--base-port=1"]).contains("holds a cluster that began at port"));
         let _taken = TcpListener::bind(("127.0.0.1", first.members[1].peer)).unwrap();

@@ -18,7 +18,7 @@ use tokio::time::timeout;
 
 /// A member's boot counter and log position, from its directory or as other members know them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Memory {
+pub struct Position {
     /// The newest boot.
     pub boot: u64,
     /// The last entry.
@@ -36,7 +36,7 @@ impl Bootstrap {
         config: &Config,
         tls: Option<&Arc<Tls>>,
         others: &[(MemberId, Vec<Url>)],
-        own: Memory,
+        own: Position,
     ) -> Result<()> {
         let mut asked = JoinSet::new();
         let member = self.identity.member_id;
@@ -44,9 +44,9 @@ impl Bootstrap {
             let (url, tls) = (url.to_string(), tls.cloned());
             asked.spawn(async move {
                 let known = timeout(KNOWN_CONNECT_TIMEOUT, known(&url, tls.as_deref(), member)).await;
-                let known: Memory = known.ok().and_then(Result::ok).unwrap_or_default();
+                let known: Position = known.ok().and_then(Result::ok).unwrap_or_default();
                 // A leader of an earlier term may know entries that were replaced since.
-                if known.term < own.term { Memory { last: 0, ..known } } else { known }
+                if known.term < own.term { Position { last: 0, ..known } } else { known }
             });
         }
         while let Some(known) = asked.join_next().await {
@@ -57,18 +57,18 @@ impl Bootstrap {
 }
 
 /// What the member at `url` knows of `member`.
-async fn known(url: &str, tls: Option<&Tls>, member: u64) -> Result<Memory> {
+async fn known(url: &str, tls: Option<&Tls>, member: u64) -> Result<Position> {
     let info: ClusterInfo = serde_json::from_slice(&ask::once(url, tls, PATH).await?)?;
     let boot = info.members.iter().find(|known| known.id == member).map_or(0, |known| known.boot);
     // Only the leader knows how far the member's log reached.
     let reached = ask::once(url, tls, &format!("{REACHED_PATH}/{member}")).await;
     let reached: Option<Progress> = reached.ok().and_then(|answer| serde_json::from_slice(&answer).ok());
     let last = reached.and_then(|reached| reached.member).unwrap_or_default();
-    Ok(Memory { boot, last, term: reached.map_or(0, |reached| reached.term) })
+    Ok(Position { boot, last, term: reached.map_or(0, |reached| reached.term) })
 }
 
 /// `own.boot` is the number of this start, which is higher than that of any before.
-fn check(directory: &str, member: u64, own: Memory, known: Memory) -> Result<()> {
+fn check(directory: &str, member: u64, own: Position, known: Position) -> Result<()> {
     if known.boot < own.boot && known.last <= own.last {
         return Ok(());
     }
@@ -90,8 +90,8 @@ mod tests {
 
     #[test]
     fn a_directory_is_older_if_another_start_or_a_later_entry_is_known() {
-        let own = Memory { boot: 3, last: 100, term: 2 };
-        let is_refused = |boot, last| check("d", 7, own, Memory { boot, last, term: 2 }).is_err();
+        let own = Position { boot: 3, last: 100, term: 2 };
+        let is_refused = |boot, last| check("d", 7, own, Position { boot, last, term: 2 }).is_err();
         assert!(!is_refused(0, 0), "nothing is known");
         assert!(!is_refused(2, 100));
         assert!(is_refused(3, 100), "the directory was copied before its third start");

@@ -21,7 +21,7 @@ Examples:
 /// Run a whole cluster on this machine's loopback until Ctrl-C, each member a process of its own
 #[derive(Clone, Debug, Default, PartialEq, Eq, Parser)]
 #[command(bin_name = "mechi local", no_binary_name = true, allow_negative_numbers = true, after_help = EXAMPLES)]
-pub struct Asked {
+pub struct Arguments {
     /// How many members; `None` leaves it to the cluster that `dir` holds.
     #[arg(
         long,
@@ -53,9 +53,9 @@ mod tests {
     fn arguments_are_read_in_both_forms_and_those_behind_two_dashes_are_the_members() {
         let both = ["--members", "5", "--dir=/d", "--base-port", "0", "--", "--log-level=debug", "--help"];
         let flags = vec!["--log-level=debug".to_owned(), "--help".to_owned()];
-        let wanted = Asked { members: Some(5), dir: Some("/d".into()), base_port: Some(0), flags };
-        assert_eq!(Asked::try_parse_from(both).unwrap(), wanted);
-        assert_eq!(Asked::try_parse_from([""; 0]).unwrap(), Asked::default());
+        let wanted = Arguments { members: Some(5), dir: Some("/d".into()), base_port: Some(0), flags };
+        assert_eq!(Arguments::try_parse_from(both).unwrap(), wanted);
+        assert_eq!(Arguments::try_parse_from([""; 0]).unwrap(), Arguments::default());
     }
 
     #[test]
@@ -68,7 +68,7 @@ mod tests {
             ("--name=x", "unexpected argument '--name' found"),
             ("3", "unexpected argument '3' found"),
         ] {
-            let error = Asked::try_parse_from([arg]).unwrap_err();
+            let error = Arguments::try_parse_from([arg]).unwrap_err();
             assert!(error.to_string().starts_with(&format!("error: {sentence}\n")), "{arg}: {error}");
             assert_eq!(error.exit_code(), 2, "{arg}");
         }

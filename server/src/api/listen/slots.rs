@@ -11,7 +11,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// A pool of connection slots; clones share it.
 #[derive(Clone, Debug)]
-pub struct Places {
+pub struct Slots {
     free: Arc<Semaphore>,
     all: usize,
     /// How many connections each client address has.
@@ -20,7 +20,7 @@ pub struct Places {
 }
 
 /// One connection's slot; dropping it frees the slot.
-pub(super) type Place = OwnedSemaphorePermit;
+pub(super) type Slot = OwnedSemaphorePermit;
 
 /// A connection that counts for its client's address until this is dropped.
 #[derive(Debug)]
@@ -30,7 +30,7 @@ pub(super) struct Counted {
     address: Option<IpAddr>,
 }
 
-impl Places {
+impl Slots {
     /// Makes a pool of `all` slots.
     pub fn new(all: usize) -> Self {
         Self { free: Arc::new(Semaphore::new(all)), all, addresses: Arc::default(), greetings: Greetings::of(all) }
@@ -42,12 +42,12 @@ impl Places {
     }
 
     /// Takes a slot, if one is free.
-    pub(super) fn take_now(&self) -> Option<Place> {
+    pub(super) fn take_now(&self) -> Option<Slot> {
         self.free.clone().try_acquire_owned().ok()
     }
 
     /// Takes a slot; waits until one is free.
-    pub(super) async fn take(&self) -> Place {
+    pub(super) async fn take(&self) -> Slot {
         self.free.clone().acquire_owned().await.expect("the semaphore is never closed")
     }
 
@@ -66,7 +66,7 @@ impl Places {
     }
 }
 
-impl Default for Places {
+impl Default for Slots {
     fn default() -> Self {
         Self::new(CONNECTIONS_MAX)
     }
@@ -96,9 +96,9 @@ fn network(address: IpAddr) -> Option<IpAddr> {
 
 /// Lets a message be logged at most once in [`ACCEPT_LOG_PAUSE`].
 #[derive(Debug, Default)]
-pub(super) struct Seldom(Option<Instant>);
+pub(super) struct LogThrottle(Option<Instant>);
 
-impl Seldom {
+impl LogThrottle {
     pub(super) fn may_log(&mut self) -> bool {
         let may = self.0.is_none_or(|last| last.elapsed() >= ACCEPT_LOG_PAUSE);
         if may {
@@ -135,13 +135,13 @@ mod tests {
 
     #[tokio::test]
     async fn a_waiting_connection_is_served_when_another_listener_frees_a_slot() {
-        let places = Places::new(1);
+        let slots = Slots::new(1);
         let (stop, shutdown) = watch::channel(false);
         let keepalive = Keepalive { interval: None, timeout: Duration::from_secs(20) };
         let limits = Limits { max_concurrent_streams: 100, keepalive };
         let start = || {
             let url = Url::parse("http://127.0.0.1:0").unwrap();
-            let listener = Listener::bind(&url, SocketOptions::default()).unwrap().within(places.clone());
+            let listener = Listener::bind(&url, SocketOptions::default()).unwrap().within(slots.clone());
             let address = listener.address().to_owned();
             let handlers = Handlers { http: Some(Router::new()), http2: None::<Router> };
             (address, serve(listener, handlers, limits, shutdown.clone()))
@@ -150,10 +150,7 @@ mod tests {
         let mut first = ask(&one).await;
         assert_eq!(answer(&mut first).await, "HTTP/1.1 404");
         let mut second = ask(&other).await;
-        assert!(
-            tokio::time::timeout(Duration::from_millis(50), answer(&mut second)).await.is_err(),
-            "no place is free"
-        );
+        assert!(tokio::time::timeout(Duration::from_millis(50), answer(&mut second)).await.is_err(), "no slot is free");
         drop(first);
         assert_eq!(answer(&mut second).await, "HTTP/1.1 404");
         // A waiting connection does not delay shutdown.
@@ -165,8 +162,8 @@ mod tests {
 
     #[test]
     fn connections_per_address_are_limited_except_from_loopback() {
-        let places = Places::new(4);
-        let count = |address: &str| places.count(Some(SocketAddr::new(address.parse().unwrap(), 1)));
+        let slots = Slots::new(4);
+        let count = |address: &str| slots.count(Some(SocketAddr::new(address.parse().unwrap(), 1)));
         let held = [count("10.0.0.1").unwrap(), count("::ffff:10.0.0.1").unwrap()];
         assert!(count("10.0.0.1").is_none() && count("10.0.0.2").is_some());
         let _network = [count("fd00::1").unwrap(), count("fd00::2").unwrap()];
@@ -174,12 +171,12 @@ mod tests {
         drop(held);
         assert!(count("10.0.0.1").is_some());
         let _local: Vec<_> = (0..9).map(|_| count("127.0.0.1").unwrap()).collect();
-        assert!(places.count(None).is_some());
+        assert!(slots.count(None).is_some());
     }
 
     #[test]
     fn a_message_is_logged_once_in_a_while() {
-        let mut seldom = Seldom::default();
+        let mut seldom = LogThrottle::default();
         assert!(seldom.may_log() && !seldom.may_log());
         seldom.0 = Instant::now().checked_sub(ACCEPT_LOG_PAUSE);
         assert!(seldom.may_log());

@@ -14,7 +14,7 @@ Examples:
 /// Print what the files of a stopped member hold: its log, its snapshots and its working store
 #[derive(Clone, Debug, PartialEq, Eq, Parser)]
 #[command(bin_name = "mechi dump", no_binary_name = true, allow_negative_numbers = true, after_help = EXAMPLES)]
-pub(super) struct Asked {
+pub(super) struct Arguments {
     /// The member's data directory
     #[arg(long, value_name = "DIR", default_value = "default.etcd")]
     pub(super) data_dir: PathBuf,
@@ -50,7 +50,7 @@ enum Form {
     Json,
 }
 
-impl Asked {
+impl Arguments {
     /// Whether the log is to be printed.
     pub(super) fn wal(&self) -> bool {
         self.wal || self.names_no_part()
@@ -85,8 +85,8 @@ impl Asked {
 mod tests {
     use super::*;
 
-    fn parse(line: &str) -> Result<Asked, clap::Error> {
-        Asked::try_parse_from(line.split_whitespace())
+    fn parse(line: &str) -> Result<Arguments, clap::Error> {
+        Arguments::try_parse_from(line.split_whitespace())
     }
 
     #[test]
