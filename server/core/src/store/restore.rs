@@ -12,6 +12,7 @@ use crate::mvcc::{Attachment, Mvcc};
 use crate::outcome::Fatal;
 use crate::snapshot::Reader;
 use crate::snapshot::manifest::Manifest;
+use crate::types::Revision;
 use mechi_proto::mechipb::StateMeta;
 
 /// Restores the state of `applied`, the store's applied record. The newest values stay in memory, up to `resident_bytes`.
@@ -24,7 +25,9 @@ pub fn restore(store: &impl Store, applied: &Applied, resident_bytes: u64) -> Re
     let evicted = applied.tally.bytes.saturating_sub(resident_bytes);
     let mut scan = RecordScan::all();
     let mut records = Records::new(evicted, || scan.next_slice(store, STORE_BATCH_BYTES));
-    let restored = Mvcc::restore_with_leases(meta.revision, meta.compact_revision, &mut records);
+    let mut stored = Vec::new();
+    let noted = records.by_ref().inspect(|(entry, _)| stored.push(entry.revision));
+    let restored = Mvcc::restore_with_leases(meta.revision, meta.compact_revision, noted);
     // Report a read error first: to the restore it looked like the end of the records.
     let tally = records.end()?;
     if tally != applied.tally {
@@ -34,7 +37,10 @@ pub fn restore(store: &impl Store, applied: &Applied, resident_bytes: u64) -> Re
     let (mut mvcc, attachments) = restored?;
     mvcc.set_flushed(applied.revision);
     let mut flusher = Flusher::new(Some(*applied));
-    forget_garbage(store, &mvcc, &mut flusher)?;
+    let garbage = garbage(stored, &mvcc);
+    if !garbage.is_empty() {
+        flusher.removed(applied.compact_revision, garbage);
+    }
     Ok((assemble(meta, mvcc, attachments)?, flusher))
 }
 
@@ -156,26 +162,16 @@ fn assemble(meta: StateMeta, mvcc: Mvcc, attachments: Vec<Attachment>) -> Result
     Ok(state)
 }
 
-/// Finds compacted records that a crash has left in the store, so that they are removed.
+/// The compacted records among the ascending `stored` ones, which the last process did not get to remove.
 ///
 /// Records above the bound of waiting removals stay until the next open.
-fn forget_garbage(store: &impl Store, mvcc: &Mvcc, flusher: &mut Flusher) -> Result<(), Fatal> {
-    let (mut kept, mut from) = (0u64, Some(bytes::Bytes::new()));
+fn garbage(stored: Vec<Revision>, mvcc: &Mvcc) -> Vec<Revision> {
+    let (mut is_kept, mut from) = (vec![false; stored.len()], Some(bytes::Bytes::new()));
     while let Some(key) = from {
-        from = mvcc.versions_slice(&key, SLICE_KEYS_MAX, &mut |_| kept += 1);
+        from = mvcc.versions_slice(&key, SLICE_KEYS_MAX, &mut |kept| {
+            is_kept[stored.binary_search(&kept.revision).expect("the index was made of the stored records")] = true;
+        });
     }
-    let applied = *flusher.applied().expect("a restored store has an applied record");
-    if kept == applied.tally.records {
-        return Ok(());
-    }
-    let (mut scan, mut garbage) = (RecordScan::through(applied.compact_revision), Vec::new());
-    while let Some(slice) = scan.next_slice(store, STORE_BATCH_BYTES)? {
-        let gone = slice.iter().filter(|entry| !mvcc.holds(entry.record.key(), entry.revision));
-        garbage.extend(gone.map(|entry| entry.revision));
-        if garbage.len() >= REMOVALS_MAX {
-            break;
-        }
-    }
-    flusher.removed(applied.compact_revision, garbage);
-    Ok(())
+    let compacted = stored.into_iter().zip(is_kept).filter(|(_, is_kept)| !is_kept);
+    compacted.map(|(revision, _)| revision).take(REMOVALS_MAX).collect()
 }
