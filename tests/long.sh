@@ -36,6 +36,13 @@ campaign build 60 cargo build --release --locked --workspace --bins
 # The tests of continuous integration, with more rounds where a test draws its input.
 MECHI_DIFF_SEEDS=100 MECHI_MEMORY_MIB=2048 campaign tests 120 ./test
 MECHI_BACKUP_ROUNDS=1000 campaign backups 30 ./test data_goes_from_etcd
+MECHI_MEMBERSHIP_SEEDS=2000 campaign membership 30 ./test members_change_under_faults
+MECHI_AUTH_CASES=100000 campaign authorization 30 ./test a_user_learns
+release=$PWD/target/release/mechi
+MECHI_BIN=$release MECHI_RESTARTS=100 MECHI_DATA_MIB=1024 campaign restarts 30 ./test many_restarts
+for bytes in 4096 50000; do
+  MECHI_BIN=$release MECHI_RESTARTS=20 MECHI_VALUE_BYTES=$bytes campaign "small-memory-$bytes" 30 ./test small_memory
+done
 campaign mutants 60 cargo mutants-check
 campaign cluster-mutants 60 cargo mutants-sim
 campaign failpoints 30 cargo failpoints
