@@ -211,7 +211,7 @@ mod tests {
         let page = page(&results);
         let rows: Vec<&str> = page.lines().filter(|line| line.starts_with("| puts, three members, 256")).collect();
         let first = "| puts, three members, 256 clients | 1/s | 10,000 (9,000 to 11,000) | 28,000 (20,000 to 40,000) | \
-                     **2.80** | 3.00 (1.50) | least |";
+                     **2.80** | 6.00 (4.80) | **no** |";
         let second = "| puts, three members, 256 clients | 100 (90.0 to 110) | 25.0 (20.0 to 30.0) | **4.00** | 2.00 (2.00 to \
                       2.00) | 2.00 (2.00 to 2.00) |";
         assert_eq!(rows, [first, second]);

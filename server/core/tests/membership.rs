@@ -6,7 +6,7 @@
 
 use mechi_core::apply::state::State;
 use mechi_core::apply::{AnswerTo, Outcomes, apply};
-use mechi_core::effect::{Effect, RoleKind};
+use mechi_core::effect::{Effect, Entry, RoleKind};
 use mechi_core::input::{Input, Ticket};
 use mechi_core::member::{Member, MemberConfig};
 use mechi_core::outcome::{Error, Response};
@@ -88,6 +88,8 @@ struct Cluster {
     now: MonoMillis,
     processes: BTreeMap<u64, Process>,
     in_flight: Vec<(MemberId, Input)>,
+    /// Snapshots on their way, each as the entries that it covers.
+    snapshots: Vec<(MemberId, Vec<Entry>)>,
     last_command: u64,
     answers: BTreeMap<u64, Result<Response, Error>>,
     leaders: BTreeMap<Term, u64>,
@@ -112,6 +114,18 @@ impl Cluster {
         self.processes.insert(member, process);
     }
 
+    /// A member installs a snapshot by opening again.
+    fn install(&mut self, member: u64, entries: Vec<Entry>) {
+        let (Some(Process { durable, .. }), Some(last)) = (self.processes.get_mut(&member), entries.last()) else {
+            return;
+        };
+        if !durable.entries.starts_with(&entries) {
+            (durable.hard_state.commit, durable.hard_state.term) = (last.index, last.term.max(durable.hard_state.term));
+            durable.entries = entries;
+            self.start(member);
+        }
+    }
+
     fn propose(&mut self, request: Request) {
         self.last_command += 1;
         let (member, command) =
@@ -124,6 +138,9 @@ impl Cluster {
         if self.below(3) == 0 {
             let key = (self.last_command + 1).to_string().into();
             self.propose(Request::Put(pb::PutRequest { key, ..Default::default() }));
+        }
+        for (to, entries) in std::mem::take(&mut self.snapshots) {
+            self.install(to.0, entries);
         }
         for (to, input) in std::mem::take(&mut self.in_flight) {
             match (self.below(50), self.processes.get_mut(&to.0)) {
@@ -147,7 +164,7 @@ impl Cluster {
     }
 
     fn perform(&mut self, process: &mut Process, effect: Effect) {
-        let Process { core, state, own, unsynced, .. } = process;
+        let Process { core, state, own, durable, unsynced } = process;
         match effect {
             Effect::Send { to, message, .. } => self.in_flight.push((to, Input::Peer(message))),
             Effect::Forward { to, batch } => {
@@ -162,6 +179,13 @@ impl Cluster {
                     matches!(why, Error::Timeout | Error::NoLeader | Error::LeaderChanged),
                     "a client cannot retry: {why}"
                 );
+            }
+            Effect::BuildSnapshot => {
+                core.feed(self.now, Input::SnapshotMade { index: state.applied_index, term: state.applied_term })
+            }
+            Effect::SendSnapshot { to, index, .. } => {
+                self.snapshots.push((to, durable.entries[..index as usize].to_vec()));
+                core.feed(self.now, Input::SnapshotSent { to, ok: true });
             }
             Effect::Apply(entries) => {
                 let mut out = Outcomes::default();

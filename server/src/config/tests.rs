@@ -157,8 +157,8 @@ fn conflicting_or_unsafe_flags_fail_the_start_with_a_reason() {
         (
             &["--auto-tls", "--listen-client-urls=https://0.0.0.0:1", LISTEN],
             "--listen-client-urls=https://0.0.0.0:1 is refused: without client certificates only loopback addresses and unix \
-             sockets are safe to listen on: add --trusted-ca-file and --client-cert-auth; --insecure-listen allows clients \
-             from other machines all the same, and authentication should then be on",
+             sockets are safe to listen on: add --trusted-ca-file and --client-cert-auth; or first start on loopback and \
+             run `mechictl auth enable`; or let every machine in with --insecure-listen",
         ),
         (
             &["--peer-auto-tls", "--listen-peer-urls=https://0.0.0.0:1"],

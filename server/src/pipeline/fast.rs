@@ -7,8 +7,8 @@ use super::driver::{Committed, Event};
 use super::stage::Stage;
 use super::wal_thread;
 use std::cell::Cell;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::{Arc, OnceLock};
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
@@ -28,8 +28,9 @@ pub(super) fn note_wake() {
 }
 
 /// What the stages share with the task.
+#[derive(Default)]
 pub(super) struct FastPath {
-    runtime: Handle,
+    runtime: OnceLock<Handle>,
     work: Notify,
     /// The task blocks its thread in a turn of the log.
     waits_for_disk: AtomicBool,
@@ -37,12 +38,6 @@ pub(super) struct FastPath {
 }
 
 impl FastPath {
-    /// - Panics: outside of a runtime.
-    pub(super) fn new() -> Arc<Self> {
-        let (waits_for_disk, has_ended) = Default::default();
-        Arc::new(Self { runtime: Handle::current(), work: Notify::new(), waits_for_disk, has_ended })
-    }
-
     /// Schedules a turn of the driver. Its own thread stands in while the task waits for the disk.
     pub(super) fn call(&self, driver: &Stage<Event>) {
         match is_current() {
@@ -54,14 +49,16 @@ impl FastPath {
 
     /// Whether the task may wait for the disk: another thread must be left for the network.
     pub(super) fn may_block(&self) -> bool {
-        self.runtime.metrics().num_workers() > 1
+        self.runtime.get().is_some_and(|runtime| runtime.metrics().num_workers() > 1)
     }
 
     /// Called with each tick. Only one idle thread of the runtime polls the sockets, and that may be the one that now waits
     /// for a disk that hangs. A new task wakes another thread, which takes the sockets over.
     pub(super) fn keep_network_alive(&self) {
-        if self.waits_for_disk.load(SeqCst) {
-            self.runtime.spawn(async {});
+        if self.waits_for_disk.load(SeqCst)
+            && let Some(runtime) = self.runtime.get()
+        {
+            runtime.spawn(async {});
         }
     }
 
@@ -71,14 +68,14 @@ impl FastPath {
         self.work.notify_one();
     }
 
-    /// Starts the task.
+    /// Starts the task on the caller's runtime.
     pub(super) fn spawn(
         self: Arc<Self>,
         driver: Stage<Event>,
         log: Stage<wal_thread::Request>,
         apply: Stage<Committed>,
     ) {
-        self.runtime.clone().spawn(async move {
+        self.runtime.get_or_init(Handle::current).clone().spawn(async move {
             while !self.has_ended.load(SeqCst) {
                 help(&driver);
                 help(&apply);

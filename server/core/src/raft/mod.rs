@@ -315,11 +315,9 @@ impl Node {
         }
         let voters = raft.prs().conf().voters();
         let chosen = if to.0 == INVALID_ID {
-            let live = raft
-                .prs()
-                .iter()
-                .filter(|(id, progress)| **id != raft.id && voters.contains(**id) && progress.recent_active);
-            live.max_by_key(|(id, progress)| (progress.matched, **id)).map(|(id, _)| *id)
+            // Right after a check of the quorum, no member counts as active.
+            let others = raft.prs().iter().filter(|(id, _)| **id != raft.id && voters.contains(**id));
+            others.max_by_key(|(id, progress)| (progress.recent_active, progress.matched, **id)).map(|(id, _)| *id)
         } else {
             (to.0 != raft.id && voters.contains(to.0)).then_some(to.0)
         };

@@ -74,7 +74,7 @@ mod tests {
             {
                 let (mut stream, _) = peer.accept().await.unwrap();
                 // Closing with unread bytes would send a TCP reset, which may overtake the answer.
-                let mut asked = [0; "GET /members HTTP/1.0\r\nHost: peer\r\n\r\n".len()];
+                let mut asked = [0; "GET /members HTTP/1.0\r\nHost: peer\r\nContent-Length: 0\r\n\r\n".len()];
                 stream.read_exact(&mut asked).await.unwrap();
                 stream.write_all(answer.as_bytes()).await.unwrap();
             }

@@ -66,7 +66,7 @@ pub struct DriverQueue {
 
 /// Makes the driver's queue. Clients wait for `request_timeout` at most (etcd: 5 s and two election timeouts).
 pub fn queue(pending: Pending, request_timeout: Duration) -> (DriverHandle, DriverQueue) {
-    let (events, fast) = (Stage::new("driver"), FastPath::new());
+    let (events, fast) = (Stage::new("driver"), Arc::<FastPath>::default());
     let (role_sender, role) = watch::channel(Role::default());
     let (lost_sender, leader_lost) = watch::channel(Some(Instant::now()));
     let leases_expired = Arc::<AtomicU64>::default();
