@@ -298,10 +298,11 @@ fn dependencies<'a>(manifest: &'a str, heading: &str) -> Vec<&'a str> {
 fn every_listed_dependency_is_used() {
     let root = root();
     let manifest = |path: &str| fs::read_to_string(root.join(path)).expect("a manifest");
-    let crates: [(&str, &[&str]); 11] = [
+    let crates: [(&str, &[&str]); 12] = [
         ("proto/", &["proto/build.rs"]),
         // Its tests include tests/src/model.rs.
         ("server/core/", &["server/core/src/", "server/core/tests/", "tests/src/model.rs"]),
+        ("server/etcd/", &["server/etcd/src/"]),
         ("server/logging/", &["server/logging/src/"]),
         ("server/", &["server/src/"]),
         ("client/", &["client/src/", "client/examples/"]),

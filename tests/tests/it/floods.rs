@@ -41,7 +41,8 @@ fn flood(endpoint: &str, count: usize, bytes: &[u8]) -> Vec<TcpStream> {
 /// Checks that a new client is served, and the peak of the member's memory.
 async fn check(server: &Server, client: mechi_client::Config, beside: &str, mib_max: u64) {
     let began = Instant::now();
-    Client::connect(client).await.expect("it connects").put("a", "b").await.expect("it is served");
+    // While all pending handshakes are younger than a second, the member closes a new connection, and the client tries again.
+    Client::lazy(client).expect("a configuration").put("a", "b").await.expect("it is served");
     let mib = server.memory_mib("VmHWM");
     println!("floods: beside {beside} a client was served after {:.1?}; the peak was {mib} MiB", began.elapsed());
     assert!(mib <= mib_max, "{beside} took {mib} MiB");
