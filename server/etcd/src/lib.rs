@@ -6,6 +6,7 @@
 
 pub mod database;
 pub mod discovery;
+mod limits;
 pub mod log;
 pub mod schema;
 pub mod snapshot;

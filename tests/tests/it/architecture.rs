@@ -32,6 +32,7 @@ fn sources() -> BTreeMap<String, String> {
     let folders = [
         "proto/src",
         "server/src",
+        "server/etcd/src",
         "server/logging/src",
         "server/core/src",
         "server/core/tests",

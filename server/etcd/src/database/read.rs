@@ -1,15 +1,13 @@
 //! Reads a database, and checks every page on the way: a database without a checksum is all that some backups have.
 
 use super::page::{ELEMENT_BYTES, HEADER_BYTES, Kind, Layout, METAS, Meta, PAGE_BYTES};
+use crate::limits::LEVELS_MAX;
 use crate::{Error, damaged};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 
 /// Page sizes are powers of two in this range; machines differ.
 const PAGE_BITS: std::ops::RangeInclusive<u32> = 10..=24;
-
-/// Levels of a tree; more are taken for damage.
-const LEVELS_MAX: usize = 64;
 
 /// An element's first field if its value is a bucket.
 const IS_BUCKET: u32 = 1;

@@ -1,15 +1,7 @@
 //! Writes a database from front to back, with one open page for each level of a tree in memory.
 
 use super::page::{ELEMENT_BYTES, HEADER_BYTES, Kind, Layout, METAS, PAGE_BYTES, header};
-
-/// Elements in one page at the most; their number has 16 bits.
-const ELEMENTS_MAX: usize = u16::MAX as usize;
-
-/// The part (1/n) of its pages that elements may leave empty.
-const EMPTY_SHARE_MAX: usize = 8;
-
-/// Elements share pages up to this size, however much of them stays empty.
-const SHARED_BYTES_MAX: usize = 64 << 10;
+use crate::limits::{ELEMENTS_MAX, EMPTY_SHARE_MAX, SHARED_BYTES_MAX};
 
 /// An element's first field if its value is a bucket.
 const IS_BUCKET: u32 = 1;
