@@ -348,7 +348,7 @@ impl Member {
             metrics: metrics.clone(),
             fatal,
         };
-        let apply_thread = applier.spawn(&apply).context("start a thread")?;
+        let apply_thread = apply.spawn(applier).context("start a thread")?;
         let wal_thread = WalThread {
             wal: log,
             snapshot: newest_index,

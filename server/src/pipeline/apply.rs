@@ -6,7 +6,7 @@ use crate::limits::FAST_PATH_BYTES_MAX;
 use crate::pipeline::driver::{Committed, DriverHandle};
 use crate::pipeline::fast;
 use crate::pipeline::pending::Pending;
-use crate::pipeline::stage::{Next, Stage, Worker};
+use crate::pipeline::stage::{Next, Worker};
 use crate::storage::store::keeper::Keeper;
 use crate::storage::store::sled::SledStore;
 use crate::telemetry::gauges;
@@ -21,7 +21,6 @@ use mechi_core::outcome::Fatal;
 use parking_lot::RwLock;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
-use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
@@ -98,6 +97,7 @@ pub struct Applier {
 }
 
 impl Worker<Committed> for Applier {
+    /// The stage ends after [`Committed::Stop`], or at an entry that cannot be applied.
     fn turn(&mut self, committed: &mut Vec<Committed>) -> Next {
         let goes_on = |committed| matches!(committed, Committed::Entries(entries) if self.apply(&entries).is_ok());
         if committed.drain(..).all(goes_on) { Next::Message } else { Next::Never }
@@ -114,11 +114,6 @@ impl Worker<Committed> for Applier {
 }
 
 impl Applier {
-    /// Starts the thread; it ends after [`Committed::Stop`]. An entry that cannot be applied ends the process.
-    pub fn spawn(self, stage: &Stage<Committed>) -> std::io::Result<JoinHandle<()>> {
-        stage.spawn(self)
-    }
-
     /// Applies entries, holding the lock for one at a time, and then reports them all at once.
     fn apply(&self, entries: &[Entry]) -> Result<(), Fatal> {
         let Some(last) = entries.last() else { return Ok(()) };

@@ -52,7 +52,7 @@ async fn a_hundred_full_lists_need_little_memory() {
     let took = began.elapsed();
     stop.store(true, Ordering::Relaxed);
     let renewals = keeper.await.expect("no panic").expect("the lease lives");
-    let peak = peak_rss_mib(server.pid().expect("runs"));
+    let peak = server.memory_mib("VmHWM");
     let slowest = slowest.load(Ordering::Relaxed);
     println!(
         "memory: {mib} MiB under a limit of {limit} MiB: {LISTS} lists, {} MiB in {took:.1?}, peak RSS {peak} MiB, \
@@ -121,12 +121,6 @@ async fn list(endpoint: String, keys: u64) -> anyhow::Result<u64> {
     let status = trailers.as_ref().and_then(|trailers| trailers.get("grpc-status")).map(|status| status.as_bytes());
     anyhow::ensure!(status == Some(b"0"), "trailers {trailers:?}");
     Ok(bytes)
-}
-
-fn peak_rss_mib(pid: u32) -> u64 {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("the process runs");
-    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).expect("VmHWM");
-    line.trim().trim_end_matches(" kB").trim().parse::<u64>().expect("a number") >> 10
 }
 
 /// The keys alone exceed the memory limit, so no value can be evicted; this must not cost CPU time.

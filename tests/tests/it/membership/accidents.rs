@@ -38,9 +38,7 @@ async fn a_member_that_was_never_started_does_not_count_and_can_be_removed() {
 #[tokio::test(flavor = "multi_thread")]
 async fn two_members_are_added_at_once_while_another_is_down() {
     let home = tempfile::tempdir().expect("a folder");
-    let mut cluster = Changing::start(home.path());
-    cluster.grow().await;
-    cluster.grow().await;
+    let mut cluster = Changing::of_three(home.path()).await;
     cluster.members.pop().expect("three members").kill().expect("it runs");
     let added = [cluster.add(false).await, cluster.add(false).await];
     cluster.client().await.put("a", "1").await.expect("two of five listed members are still a quorum");
@@ -85,9 +83,7 @@ async fn a_removal_that_would_end_the_quorum_is_refused_and_a_removed_member_can
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_lost_its_disk_or_got_an_old_one_is_refused_until_it_is_replaced() {
     let home = tempfile::tempdir().expect("a folder");
-    let mut cluster = Changing::start(home.path());
-    cluster.grow().await;
-    cluster.grow().await;
+    let mut cluster = Changing::of_three(home.path()).await;
     let broken = cluster.members.pop().expect("three members");
     cluster.endpoints.lock().expect("no panic").pop();
     let (data, old) = (broken.data_dir(), broken.home.join("backup"));
@@ -129,9 +125,7 @@ fn recover(server: &Server, more: &[&str]) -> (bool, String) {
 #[tokio::test(flavor = "multi_thread")]
 async fn one_member_goes_on_alone_after_the_majority_is_lost() {
     let home = tempfile::tempdir().expect("a folder");
-    let mut cluster = Changing::start(home.path());
-    cluster.grow().await;
-    cluster.grow().await;
+    let mut cluster = Changing::of_three(home.path()).await;
     let before = cluster.client().await.put("a", "1").await.expect("puts");
     let left = cluster.members.pop().expect("three members");
     block_in_place(|| left.stop()).expect("it runs");

@@ -49,6 +49,13 @@ impl Changing {
         changing
     }
 
+    async fn of_three(home: &Path) -> Self {
+        let mut cluster = Self::start(home);
+        cluster.grow().await;
+        cluster.grow().await;
+        cluster
+    }
+
     fn describe(&mut self) -> Server {
         self.named += 1;
         let name = format!("m{}", self.named);

@@ -2,12 +2,13 @@
 //! client. So it passes the same checks as any other call, and the gateway has no identity of its own (CVE-2018-16886).
 
 use super::Gateway;
+use super::RawCodec;
 use super::json;
 use super::paths::Rpc;
 use crate::api::grpc::limits::SHARED_TASK_BYTES_MAX;
 use crate::api::listen::{Http2, Remote};
 use crate::config::limits::{GATEWAY_ANSWER_BYTES_MAX, GATEWAY_TRANSLATIONS_MAX, SEND_BUFFER_BYTES};
-use bytes::{Buf, BufMut, Bytes};
+use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream, StreamExt, TryStreamExt};
 use http::HeaderMap;
@@ -19,7 +20,6 @@ use std::io;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 use tonic::client::Grpc;
-use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::metadata::MetadataMap;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Extensions, Request, Status};
@@ -75,7 +75,7 @@ impl Call {
         let mut grpc = Grpc::new(channel(near).await?).max_decoding_message_size(GATEWAY_ANSWER_BYTES_MAX);
         grpc.ready().await.map_err(broken)?;
         let request = Request::from_parts(MetadataMap::from_headers(self.metadata), Extensions::new(), requests);
-        let answers = grpc.streaming(request, PathAndQuery::from_static(self.rpc.path), Encoded).await?.into_inner();
+        let answers = grpc.streaming(request, PathAndQuery::from_static(self.rpc.path), RawCodec).await?.into_inner();
         Ok(answers.scan(server, |_, answer| ready(Some(answer))).boxed())
     }
 }
@@ -102,41 +102,4 @@ async fn channel(pipe: tokio::io::DuplexStream) -> Result<Channel, Status> {
 
 fn broken(error: impl ToString) -> Status {
     Status::unavailable(error.to_string())
-}
-
-/// The codec of messages that are encoded already.
-struct Encoded;
-
-impl Codec for Encoded {
-    type Encode = Bytes;
-    type Decode = Bytes;
-    type Encoder = Self;
-    type Decoder = Self;
-
-    fn encoder(&mut self) -> Self {
-        Self
-    }
-
-    fn decoder(&mut self) -> Self {
-        Self
-    }
-}
-
-impl Encoder for Encoded {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn encode(&mut self, message: Bytes, out: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        out.put(message);
-        Ok(())
-    }
-}
-
-impl Decoder for Encoded {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn decode(&mut self, message: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
-        Ok(Some(message.copy_to_bytes(message.remaining())))
-    }
 }

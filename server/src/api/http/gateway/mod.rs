@@ -5,6 +5,9 @@
 mod call;
 mod json;
 mod paths;
+mod codec;
+
+pub use codec::RawCodec;
 
 use crate::api::grpc;
 use crate::api::listen::{Limits, Remote, Upgrades};
