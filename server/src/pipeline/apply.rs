@@ -118,6 +118,7 @@ impl Applier {
     fn apply(&self, entries: &[Entry]) -> Result<(), Fatal> {
         let Some(last) = entries.last() else { return Ok(()) };
         self.progress.committed_index.fetch_max(last.index, Ordering::Relaxed);
+        // The fast path must not wait. It stops applying once memory is short enough for the store to be used.
         if !fast::is_current() {
             self.keeper.wait_for_room(ROOM_TIMEOUT);
         }

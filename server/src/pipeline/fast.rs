@@ -39,7 +39,7 @@ pub(super) struct FastPath {
 
 impl FastPath {
     /// Schedules a turn of the driver. Its own thread stands in while the task waits for the disk.
-    pub(super) fn call(&self, driver: &Stage<Event>) {
+    pub(super) fn schedule(&self, driver: &Stage<Event>) {
         match is_current() {
             true => {}
             false if self.waits_for_disk.load(SeqCst) => driver.wake(),
@@ -92,9 +92,9 @@ impl FastPath {
                 }
                 if log.needs_help() {
                     self.waits_for_disk.store(true, SeqCst);
-                    // Their work must not wait for the disk.
-                    hand_over(&driver);
-                    hand_over(&apply);
+                    // Waiting work of the other stages must not wait for the disk.
+                    leave_to_thread(&driver);
+                    leave_to_thread(&apply);
                     help(&log);
                     self.waits_for_disk.store(false, SeqCst);
                 }
@@ -109,7 +109,7 @@ fn help<T: Send + 'static>(stage: &Stage<T>) {
     IS_CURRENT.set(false);
 }
 
-fn hand_over<T: Send + 'static>(stage: &Stage<T>) {
+fn leave_to_thread<T: Send + 'static>(stage: &Stage<T>) {
     if stage.needs_help() {
         stage.wake();
     }

@@ -223,7 +223,7 @@ impl DriverHandle {
 
     fn offer(&self, event: Event, kind: Kinds, bound: usize) -> Result<(), Refused> {
         if self.events.offer(event, kind, bound)? {
-            self.fast.call(&self.events);
+            self.fast.schedule(&self.events);
         }
         Ok(())
     }
