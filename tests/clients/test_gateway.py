@@ -96,3 +96,17 @@ def test_cve_2018_16886_the_user_is_that_of_the_clients_token_or_certificate(sec
         assert "canceled" not in json.loads(watch.recv(WAIT_SECONDS))["result"]
         assert post(port, "kv/put", PUT, headers={"Authorization": token}, **tls).status_code == 200
         assert json.loads(watch.recv(WAIT_SECONDS))["result"]["events"][0]["kv"]["key"] == "L2FwcC9h"
+
+
+def test_clients_that_do_not_read_hold_no_more_than_the_gateways_share_of_memory(tmp_path: Path) -> None:
+    everything = '{"key":"AA==","range_end":"AA=="}'
+    # The share is 64 MiB, and an answer has 24 MB.
+    with running(tmp_path, "--memory-limit=512MiB") as port:
+        for n in range(32):
+            post(port, "kv/put", json.dumps({"key": f"{n:04}", "value": "A" * 1_000_000})).raise_for_status()
+        unread = [post(port, "kv/range", everything) for _ in range(4)]
+        assert [response.status_code for response in unread] == [200, 200, 429, 429]
+        assert "--memory-limit" in unread[-1].json()["message"]
+        assert post(port, "kv/put", PUT).status_code == 200
+        unread[0].close()
+        eventually("a closed connection frees its part", lambda: post(port, "kv/range", everything).ok)

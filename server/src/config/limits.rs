@@ -121,3 +121,6 @@ pub const GATEWAY_ANSWER_BYTES_MAX: usize = 128 << 20;
 
 /// Large messages that the JSON gateway translates at once; more wait.
 pub const GATEWAY_TRANSLATIONS_MAX: usize = 2;
+
+/// The share (1/n) of `--memory-limit` for unread answers of the JSON gateway; a further large one is refused.
+pub const GATEWAY_MEMORY_SHARE: u64 = 8;

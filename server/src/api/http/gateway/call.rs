@@ -3,6 +3,7 @@
 
 use super::Gateway;
 use super::RawCodec;
+use super::budget::{Charge, Charged};
 use super::json;
 use super::paths::Rpc;
 use crate::api::grpc::limits::SHARED_TASK_BYTES_MAX;
@@ -13,16 +14,21 @@ use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream, StreamExt, TryStreamExt};
 use http::HeaderMap;
 use http::uri::PathAndQuery;
+use http_body_util::{BodyStream, StreamBody};
+use hyper::body::Frame;
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use prost_reflect::MessageDescriptor;
 use std::future::ready;
 use std::io;
+use std::sync::Arc;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 use tonic::client::Grpc;
 use tonic::metadata::MetadataMap;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Extensions, Request, Status};
+use tower::ServiceExt;
 
 /// A call that has not begun.
 pub(super) struct Call {
@@ -37,7 +43,7 @@ impl Call {
     pub(super) fn run(
         self,
         texts: impl Stream<Item = Result<Bytes, Status>> + Send + 'static,
-    ) -> BoxStream<'static, Result<String, Status>> {
+    ) -> BoxStream<'static, Result<Charged, Status>> {
         let (input, output) = (self.rpc.method.input(), self.rpc.method.output());
         let texts = match self.rpc.method.is_client_streaming() {
             true => texts.boxed(),
@@ -55,8 +61,9 @@ impl Call {
                 answer = answers.try_next() => answer,
             };
             // A malformed request ends the requests, and its error explains more than the server's answer to that.
-            let Some(message) = failure.try_recv().map_or(answer, Err)? else { return Ok(None) };
-            Ok(Some((translate(json::from_protobuf, output.clone(), message).await?, (answers, failure, output))))
+            let Some((message, _charge)) = failure.try_recv().map_or(answer, Err)? else { return Ok(None) };
+            let text = translate(json::from_protobuf, output.clone(), message).await?;
+            Ok(Some((Charged { text, _charge }, (answers, failure, output))))
         });
         answers.boxed()
     }
@@ -64,7 +71,7 @@ impl Call {
     async fn exchange(
         self,
         requests: BoxStream<'static, Bytes>,
-    ) -> Result<BoxStream<'static, Result<Bytes, Status>>, Status> {
+    ) -> Result<BoxStream<'static, Result<(Bytes, Charge), Status>>, Status> {
         let (near, far) = tokio::io::duplex(SEND_BUFFER_BYTES);
         // Dropping the set aborts the server side of the connection.
         let mut server = JoinSet::new();
@@ -72,10 +79,19 @@ impl Call {
             let never = watch::Sender::new(false);
             self.gateway.grpc.serve(far, self.remote, self.gateway.limits, never.subscribe()).await
         });
-        let mut grpc = Grpc::new(channel(near).await?).max_decoding_message_size(GATEWAY_ANSWER_BYTES_MAX);
+        let charge = Arc::<Mutex<Charge>>::default();
+        let (budget, charged) = (self.gateway.budget, charge.clone());
+        let count = move |frame: Frame<Bytes>| {
+            ready(budget.charge(&charged, frame.data_ref().map_or(0, Bytes::len)).map(|()| frame))
+        };
+        let channel = channel(near)
+            .await?
+            .map_response(move |response| response.map(|body| StreamBody::new(BodyStream::new(body).and_then(count))));
+        let mut grpc = Grpc::new(channel).max_decoding_message_size(GATEWAY_ANSWER_BYTES_MAX);
         grpc.ready().await.map_err(broken)?;
         let request = Request::from_parts(MetadataMap::from_headers(self.metadata), Extensions::new(), requests);
         let answers = grpc.streaming(request, PathAndQuery::from_static(self.rpc.path), RawCodec).await?.into_inner();
+        let answers = answers.map_ok(move |message| (message, std::mem::take(&mut *charge.lock())));
         Ok(answers.scan(server, |_, answer| ready(Some(answer))).boxed())
     }
 }

@@ -1,7 +1,8 @@
 //! The JSON gateway: etcd's gRPC methods under `/v3/`, over HTTP/1 and WebSocket.
 //!
-//! In reading order: `paths`, `call`, `json`.
+//! In reading order: `paths`, `call`, `json`, `budget`.
 
+mod budget;
 mod call;
 mod json;
 mod paths;
@@ -11,6 +12,7 @@ pub use codec::RawCodec;
 
 use crate::api::grpc;
 use crate::api::listen::{Limits, Remote, Upgrades};
+use crate::config::limits::GATEWAY_MEMORY_SHARE;
 use crate::config::{Allowed, Config};
 use axum::body::Body;
 use axum::extract::ws::{Message, WebSocket, WebSocketUpgrade};
@@ -18,6 +20,7 @@ use axum::extract::{FromRequestParts, Path, Request, State};
 use axum::response::{IntoResponse, Response};
 use axum::routing::any;
 use axum::{Extension, Router};
+use budget::{Budget, Charged};
 use bytes::Bytes;
 use call::Call;
 use futures_util::{SinkExt, Stream, StreamExt, stream};
@@ -43,6 +46,7 @@ struct Gateway {
     grpc: grpc::Service,
     limits: Limits,
     cors: Allowed,
+    budget: Budget,
     /// Bytes of one request as JSON.
     request_bytes_max: usize,
 }
@@ -54,7 +58,13 @@ pub fn router(grpc: grpc::Service, config: &Config) -> Router {
     }
     // Base64 and the names of fields make JSON longer.
     let request_bytes_max = config.max_request_bytes.saturating_add(GRPC_OVERHEAD_BYTES).saturating_mul(2);
-    let gateway = Gateway { grpc, limits: Limits::new(config), cors: config.cors.clone(), request_bytes_max };
+    let gateway = Gateway {
+        grpc,
+        limits: Limits::new(config),
+        cors: config.cors.clone(),
+        budget: Budget::new(config.memory_limit / GATEWAY_MEMORY_SHARE),
+        request_bytes_max,
+    };
     Router::new().route("/v3/{*path}", any(answer)).route("/v3beta/{*path}", any(answer)).with_state(gateway)
 }
 
@@ -80,14 +90,16 @@ async fn answer(
     let mut answers = call.run(objects(body, bytes_max));
     let first = answers.next().await;
     if !is_stream {
-        return Ok(respond(StatusCode::OK, first.transpose()?.unwrap_or_default()));
+        return Ok(respond(StatusCode::OK, Bytes::from_owner(first.transpose()?.unwrap_or_default())));
     }
     let code = first
         .as_ref()
         .and_then(|first| first.as_ref().err())
         .map_or(StatusCode::OK, |error| json::http_status(error.code()));
     // Clients expect each line in a chunk of its own.
-    let lines = stream::iter(first).chain(answers).map(|answer| Ok::<_, Infallible>(json::item(&answer) + "\n"));
+    let lines =
+        stream::iter(first).chain(answers).map(|answer| Charged::format(answer, |answer| json::item(&answer) + "\n"));
+    let lines = lines.map(|line| Ok::<_, Infallible>(Bytes::from_owner(line)));
     Ok(respond(code, Body::from_stream(lines)))
 }
 
@@ -149,11 +161,19 @@ fn objects(body: Body, bytes_max: usize) -> impl Stream<Item = Result<Bytes, Sta
 async fn over_websocket(call: Call, socket: WebSocket) {
     let (is_stream, (mut outgoing, mut incoming)) = (call.rpc.method.is_server_streaming(), socket.split());
     let (requests, mut received) = tokio::sync::mpsc::channel(1);
-    let answers = call.run(stream::poll_fn(move |cx| received.poll_recv(cx)));
-    let mut texts = answers.map(|answer| {
-        let text = if is_stream { json::item(&answer) } else { answer.unwrap_or_else(|status| json::error(&status)) };
-        Ok(Message::text(text))
-    });
+    let mut answers = call.run(stream::poll_fn(move |cx| received.poll_recv(cx)));
+    let text = |answer| match is_stream {
+        true => json::item(&answer),
+        false => answer.unwrap_or_else(|status| json::error(&status)),
+    };
+    let write = async {
+        while let Some(answer) = answers.next().await {
+            let Charged { text, _charge } = Charged::format(answer, text);
+            if outgoing.send(Message::text(text)).await.is_err() {
+                break;
+            }
+        }
+    };
     let read = async {
         while let Some(Ok(message)) = incoming.next().await {
             if matches!(message, Message::Text(_) | Message::Binary(_)) {
@@ -164,7 +184,7 @@ async fn over_websocket(call: Call, socket: WebSocket) {
     };
     tokio::select! {
         () = read => {}
-        _ = outgoing.send_all(&mut texts) => {}
+        () = write => {}
     }
     // An error says that the client has gone.
     let _ = outgoing.close().await;
