@@ -138,6 +138,7 @@ pub fn check(request: &Request, limits: &RequestLimits) -> Result<(), Error> {
         | Request::Join(_)
         | Request::JoinExpire(_)
         | Request::ClusterReset(_)
+        | Request::Downgrade(_)
         | Request::FeatureLevel(_) => {}
     }
     if request.encoded_len() > limits.request_bytes_max {
@@ -294,6 +295,7 @@ pub fn quota_cost(request: &Request) -> u64 {
         | Request::Join(_)
         | Request::JoinExpire(_)
         | Request::ClusterReset(_)
+        | Request::Downgrade(_)
         | Request::FeatureLevel(_) => 0,
     }
 }

@@ -2,15 +2,28 @@
 //!
 //! Each member tells the others the level that it supports; a member that sends none supports level 0. Once all support
 //! more, the leader raises the level through the log. Until then new commands are refused, and the members can still be
-//! downgraded. From then on, entries and snapshots have formats that older versions refuse.
+//! downgraded. From then on, entries and snapshots have formats that older versions refuse, until an operator lowers the
+//! level again.
 
 use mechi_proto::mechipb::command::Request;
 
 /// The level that this version supports.
-pub const LEVEL: u32 = 4;
+pub const LEVEL: u32 = 5;
+
+/// The least level with users and roles.
+pub const USERS: u32 = 1;
 
 /// The least level at which changes are stamped with their author and time: members below it cannot read the stamps.
 pub const STAMPS: u32 = 2;
+
+/// The least level at which the members can change.
+pub const MEMBERSHIP: u32 = 3;
+
+/// The least level with join tokens.
+pub const JOIN_TOKENS: u32 = 4;
+
+/// The least level that can be lowered.
+pub const DOWNGRADE: u32 = 5;
 
 /// The least level at which a request may be in the log; members below it could not apply it.
 pub fn needed(request: &Request) -> u32 {
@@ -37,13 +50,14 @@ pub fn needed(request: &Request) -> u32 {
         | Request::RoleAdd(_)
         | Request::RoleDelete(_)
         | Request::RoleGrantPermission(_)
-        | Request::RoleRevokePermission(_) => 1,
+        | Request::RoleRevokePermission(_) => USERS,
         Request::MemberAdd(_)
         | Request::MemberRemove(_)
         | Request::MemberUpdate(_)
         | Request::MemberPromote(_)
-        | Request::ClusterReset(_) => 3,
-        Request::JoinToken(_) | Request::Join(_) | Request::JoinExpire(_) => 4,
+        | Request::ClusterReset(_) => MEMBERSHIP,
+        Request::JoinToken(_) | Request::Join(_) | Request::JoinExpire(_) => JOIN_TOKENS,
+        Request::Downgrade(_) => DOWNGRADE,
         Request::FeatureLevel(raise) => raise.level,
     }
 }

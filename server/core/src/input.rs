@@ -112,6 +112,8 @@ pub enum Input {
     },
     /// The entries applied so far have raised the cluster's feature level.
     FeatureLevel(u32),
+    /// The cluster's feature level was lowered to this one, and must stay there.
+    Downgraded(u32),
     /// Another member has said which feature level it supports.
     Supports {
         /// The other member.

@@ -9,6 +9,7 @@ pub mod cluster;
 pub mod join;
 pub mod recover;
 mod changes;
+pub mod downgrade;
 mod users;
 pub mod compactor;
 pub mod divergence;
@@ -239,6 +240,10 @@ impl Member {
             feature_level: state.feature_level,
             roster: state.roster(),
         })?;
+        if state.downgraded_at != 0 {
+            tracing::warn!(level = state.feature_level, "a downgrade is enabled: `mechictl downgrade cancel` ends it");
+            driver.feed(Input::Downgraded(state.feature_level));
+        }
 
         // The state and its readers.
         let progress = Arc::new(Progress::at(&state));

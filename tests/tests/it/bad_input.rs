@@ -204,9 +204,9 @@ fn requests() -> Vec<Row> {
             "Maintenance/Downgrade",
             pb::DowngradeRequest { action: 0, version: "3.4.0".into() },
             Differs(
-                12,
-                "this server has no older version to downgrade to",
-                "Mechi writes no etcd format of any version",
+                3,
+                "etcdserver: invalid downgrade target version: 3.4.0 is not a feature level from 0 to 4",
+                "Mechi's versions are feature levels",
             ),
         ),
         row("Cluster/MemberList", pb::MemberListRequest { linearizable: false }, Alike),

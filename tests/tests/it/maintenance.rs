@@ -6,7 +6,6 @@ use mechi_tests::client::{Client, revision};
 use mechi_tests::process::{Kind, Server, http_get};
 use mechi_tests::wire::put_op;
 use pb::alarm_request::AlarmAction;
-use pb::downgrade_request::DowngradeAction;
 use tonic::{Code, Status};
 
 async fn start(kind: Kind) -> (Server, Client) {
@@ -164,10 +163,6 @@ async fn a_single_member_answers_maintenance_calls() {
     assert_eq!(moved.header, None);
     let nobody = maintenance.move_leader(pb::MoveLeaderRequest { target_id: 1 }).await.expect_err("no member");
     assert_eq!((nobody.code(), nobody.message()), (Code::FailedPrecondition, "etcdserver: bad leader transferee"));
-    let request = pb::DowngradeRequest { action: DowngradeAction::Validate as i32, version: "3.6.0".into() };
-    let downgrade = maintenance.downgrade(request).await.expect_err("not served");
-    assert_eq!(downgrade.code(), Code::Unimplemented);
-    assert!(downgrade.message().starts_with("this server "), "{}", downgrade.message());
     let members = client.cluster.member_list(pb::MemberListRequest { linearizable: true }).await.expect("lists");
     let members = members.into_inner();
     assert_eq!(revision(members.header), 0, "cluster answers carry no revision");

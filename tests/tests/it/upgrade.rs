@@ -1,13 +1,15 @@
-//! Members of the first released version are upgraded one by one under load, and downgraded while that is possible.
+//! Members of the first released version are upgraded one by one under load, and downgraded again.
 
 use mechi_tests::client::Client;
 use mechi_tests::cluster::{Cluster, NO_ELECTIONS};
+use mechi_tests::fill::churn;
 use mechi_tests::oracle;
 use mechi_tests::process::Kind;
 use std::path::Path;
+use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// What a member logs once every member supports the newest feature level.
 const LEVEL_ROSE: &str = "all members support this feature level";
@@ -88,4 +90,60 @@ async fn a_released_cluster_is_upgraded_and_downgraded_under_load_and_loses_noth
             (format!("upgrade/{n:08}").as_bytes(), n.to_string().as_bytes())
         );
     }
+}
+
+/// Runs mechictl; returns its output, or its error message.
+fn mechictl(endpoints: &str, line: &str) -> Result<String, String> {
+    let ran = Command::new(oracle::mechictl()).args(["--endpoints", endpoints]).args(line.split(' ')).output();
+    let (ran, text) = (ran.expect("it starts"), |bytes| String::from_utf8(bytes).expect("text"));
+    if ran.status.success() { Ok(text(ran.stdout)) } else { Err(text(ran.stderr)) }
+}
+
+async fn until_it_succeeds(endpoints: &str, line: &str) {
+    let deadline = Instant::now() + REFUSAL_MAX;
+    while let Err(why) = mechictl(endpoints, line) {
+        assert!(Instant::now() < deadline, "{line}: {why}");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn after_downgrade_enable_the_released_version_takes_over_under_load() {
+    let Some(released) = oracle::released_mechi() else { return println!("skipped: see tests/oracles.sh") };
+    let flags = [&NO_ELECTIONS[..], &["--snapshot-log-bytes=1MiB"]].concat();
+    let mut cluster = Cluster::direct(Kind::Mechi, None, 3, &flags).expect("it starts");
+    // One member has a working store.
+    cluster.members[1].flags.push("--store-flush-interval=100ms".into());
+    replace(&mut cluster, 1, &oracle::mechi());
+    let all = cluster.endpoints();
+    until_it_succeeds(&all, "role add app").await;
+    churn(&cluster.members[0].endpoint(), 4, 1).await;
+    let stop = Arc::new(AtomicBool::new(false));
+    let writer = tokio::spawn(write(all.split(',').map(str::to_owned).collect(), stop.clone()));
+    let refuses = |line, why| {
+        let refusal = mechictl(&all, line).expect_err(line);
+        assert!(refusal.contains(why), "{line}: {refusal}");
+    };
+    refuses("downgrade cancel", "no inflight downgrade job");
+    refuses("downgrade status", "not all members are ready");
+    refuses("downgrade validate 0", "it has users or roles");
+    for line in ["role delete app", "downgrade validate 0", "downgrade enable 0", "downgrade status"] {
+        until_it_succeeds(&all, line).await;
+    }
+    refuses("role add app", "not capable");
+    (0..3).for_each(|n| replace(&mut cluster, n, &oracle::mechi()));
+    refuses("downgrade enable 0", "has a downgrade job in progress");
+    (0..3).for_each(|n| replace(&mut cluster, n, &released));
+    (0..3).for_each(|n| replace(&mut cluster, n, &oracle::mechi()));
+    // Refused if the older version has forgotten the downgrade: then the level has risen by itself.
+    let _ = mechictl(&all, "downgrade cancel");
+    until_it_succeeds(&all, "role add app").await;
+
+    stop.store(true, Relaxed);
+    let written = writer.await.expect("no panic");
+    cluster.wait_until_equal().await.expect("all members hold the same");
+    let kvs = cluster.connect(2).await.expect("answers").all().await.expect("reads").kvs;
+    let count = |prefix: &[u8]| kvs.iter().filter(|kv| kv.key.starts_with(prefix)).count() as u64;
+    assert!(written > 0 && count(b"upgrade/") >= written && count(b"churn/") == 32);
+    assert!(!cluster.logs().contains("differs from"), "{}", cluster.logs());
 }

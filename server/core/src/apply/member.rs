@@ -4,13 +4,12 @@
 //! [`crate::member`].
 
 use super::state::State;
-use super::{AnswerTo, Answered, Outcomes, link, status_code};
+use super::{AnswerTo, Outcomes, link, status_code};
 use crate::conf::{AppliedChange, Author, ConfChange, Configuration};
 use crate::digest::Link;
 use crate::effect::Entry;
-use crate::feature;
 use crate::limits::MEMBERS_MAX;
-use crate::outcome::{Error, Fatal, Response};
+use crate::outcome::{Error, Response};
 use crate::types::{Index, MemberId};
 use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mechipb;
@@ -141,20 +140,6 @@ fn check_urls(state: &State, own: u64, urls: &[String]) -> Result<(), Error> {
 fn forget_removed(state: &mut State) {
     let State { conf, members, members_removed, .. } = state;
     members.retain(|id, _| !members_removed.contains(id) || conf.members().any(|member| member.0 == *id));
-}
-
-/// Raises the cluster's feature level.
-///
-/// - Errors: [`Fatal::TooOld`] if this version does not support it.
-pub(super) fn raise_level(state: &mut State, level: u32, out: &mut Outcomes) -> Answered<Response> {
-    if level > feature::LEVEL {
-        return Err(Fatal::TooOld { needed: level });
-    }
-    if level > state.feature_level {
-        state.feature_level = level;
-        out.feature_level = Some(level);
-    }
-    Ok(Ok(Response::Internal))
 }
 
 /// Applies a configuration change, or refuses it, equally on every member: the configuration is part of the state.

@@ -8,6 +8,7 @@ pub mod dedupe;
 mod join;
 pub mod kv;
 pub mod lease;
+pub mod level;
 mod member;
 pub mod state;
 pub mod txn;
@@ -60,8 +61,10 @@ pub struct Outcomes {
     pub members_changed: bool,
     /// The membership changes that took effect, in order.
     pub conf_changes: Vec<AppliedChange>,
-    /// The cluster's new feature level, if it rose.
+    /// The cluster's new feature level, if it changed.
     pub feature_level: Option<u32>,
+    /// Whether that change lowered it.
+    pub is_downgrade: bool,
     /// (index, chain digest) at every [`DIGEST_EVERY`]th entry, for members to compare.
     pub digests: Vec<(Index, u64)>,
     /// Operations, for the metrics.
@@ -160,6 +163,9 @@ pub fn apply(
     let mut digest = chain(state.chain_digest, &link(state, entry_crc, 0));
     if entry.kind == EntryKind::Normal && !entry.data.is_empty() {
         let batch = decode(&entry.data)?;
+        if batch.commands.iter().flat_map(|command| &command.request).any(|request| level::is_too_new(state, request)) {
+            state.downgraded_at = entry.index;
+        }
         if state.windows.admit(batch.member, batch.boot, batch.number) {
             let awaited = (AnswerTo { member: batch.member, boot: batch.boot }) == answer;
             for command in &batch.commands {
@@ -209,6 +215,8 @@ impl Context<'_> {
             return Ok(Err(Error::Corrupt));
         }
         let outcome = match request {
+            Request::FeatureLevel(raise) => level::raise(state, raise.level, out)?,
+            _ if level::is_too_new(state, request) => Err(Error::NotCapable),
             Request::Put(put) => {
                 let done = self.put(state, put)?;
                 out.counts.puts += u64::from(done.is_ok());
@@ -243,7 +251,7 @@ impl Context<'_> {
             Request::JoinToken(token) => join::create(state, token),
             Request::Join(request) => join::join(state, request, out),
             Request::JoinExpire(request) => join::expire(state, request, out),
-            Request::FeatureLevel(raise) => member::raise_level(state, raise.level, out)?,
+            Request::Downgrade(downgrade) => level::lower(state, downgrade.level, self.entry.index, out),
             Request::TokenGrant(grant) => auth::grant_token(state, grant, self.entry.index, out),
             Request::AuthEnable(_) => auth::changed(state, |auth| auth.enable()),
             Request::AuthDisable(_) => auth::disable(state, out),
@@ -293,6 +301,7 @@ fn name(request: &Request) -> &'static str {
         Request::Alarm(_) => "Alarm",
         Request::MemberPublish(_) => "ClusterMemberAttrSet",
         Request::ClusterInit(_) | Request::FeatureLevel(_) => "ClusterVersionSet",
+        Request::Downgrade(_) => "DowngradeInfoSet",
         Request::TokenGrant(_) => "Authenticate",
         Request::AuthEnable(_) => "AuthEnable",
         Request::AuthDisable(_) => "AuthDisable",
@@ -331,6 +340,7 @@ fn refused_while_corrupt(request: &Request) -> bool {
         | Request::MemberPublish(_)
         | Request::ClusterInit(_)
         | Request::FeatureLevel(_)
+        | Request::Downgrade(_)
         | Request::TokenGrant(_)
         | Request::AuthEnable(_)
         | Request::AuthDisable(_)
@@ -410,6 +420,7 @@ fn status_code(outcome: &Result<Response, Error>) -> u32 {
         Err(Error::TooManyMembers) => 59,
         Err(Error::InvalidJoinToken) => 60,
         Err(Error::TooManyJoinTokens) => 61,
+        Err(Error::NotCapable) => 62,
         Err(_) => 255,
     }
 }

@@ -48,8 +48,10 @@ pub struct State {
     pub applied_term: Term,
     /// The chain digest over all applied entries and their outcomes.
     pub chain_digest: u64,
-    /// The format features that every voter supports; it rises only through the log.
+    /// The format features that every voter supports; it changes only through the log.
     pub feature_level: u32,
+    /// During a downgrade, the last entry that the older version cannot read; else 0. A snapshot must cover it.
+    pub downgraded_at: Index,
 }
 
 impl Default for State {
@@ -78,6 +80,7 @@ impl State {
             applied_term: 0,
             chain_digest: 0,
             feature_level: 0,
+            downgraded_at: 0,
         }
     }
 
@@ -122,6 +125,7 @@ impl State {
             chain_digest: self.chain_digest,
             content_sum: self.mvcc.content_sum(),
             feature_level: self.feature_level,
+            downgraded_at: self.downgraded_at,
             cluster_id: self.cluster_id,
             leases: self.leases.to_meta(),
             alarms: self.alarms.list(pb::AlarmType::None),
@@ -167,6 +171,7 @@ impl State {
             applied_term: meta.applied_term,
             chain_digest: meta.chain_digest,
             feature_level: meta.feature_level,
+            downgraded_at: meta.downgraded_at,
         })
     }
 

@@ -86,7 +86,7 @@ declare! {
         pb::AuthUserAddRequest, pb::AuthUserChangePasswordRequest, pb::AuthUserDeleteRequest,
         pb::AuthUserGrantRoleRequest, pb::AuthUserRevokeRoleRequest, pb::AuthUserListRequest, pb::AuthRoleAddRequest,
         pb::AuthRoleDeleteRequest, pb::AuthRoleGrantPermissionRequest, pb::AuthRoleRevokePermissionRequest,
-        pb::AuthRoleListRequest, mechipb::MemberAdd, mechipb::JoinToken;
+        pb::AuthRoleListRequest, mechipb::MemberAdd, mechipb::JoinToken, mechipb::Downgrade;
 }
 
 /// Declares requests whose accesses depend on their content; all are checked with their data.
@@ -192,6 +192,7 @@ declare_by_content! {
             Request::MemberPublish(request) => request.accesses(check),
             Request::ClusterInit(request) => request.accesses(check),
             Request::FeatureLevel(request) => request.accesses(check),
+            Request::Downgrade(request) => request.accesses(check),
             Request::AuthEnable(request) => request.accesses(check),
             Request::AuthDisable(request) => request.accesses(check),
             Request::TokenGrant(request) => request.accesses(check),

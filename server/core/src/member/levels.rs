@@ -4,7 +4,7 @@ use crate::conf::Configuration;
 use crate::effect::{Role, RoleKind};
 use crate::feature;
 use crate::types::MemberId;
-use mechi_proto::mechipb::Command;
+use mechi_proto::mechipb::{Command, command::Request};
 use std::collections::BTreeMap;
 
 /// The cluster's feature level, and those that its members support.
@@ -16,11 +16,13 @@ pub(super) struct Levels {
     supported: BTreeMap<MemberId, u32>,
     /// The id of the open proposal to raise the level.
     proposal: Option<u64>,
+    /// An operator has lowered the level, and only an operator raises it again.
+    is_held: bool,
 }
 
 impl Levels {
     pub(super) fn new(own: MemberId, cluster: u32) -> Self {
-        Self { own, cluster, supported: BTreeMap::new(), proposal: None }
+        Self { own, cluster, supported: BTreeMap::new(), proposal: None, is_held: false }
     }
 
     /// Takes the level that another member supports. It may be lower than before, after a downgrade.
@@ -30,12 +32,20 @@ impl Levels {
 
     /// The cluster's level has risen.
     pub(super) fn rose(&mut self, level: u32) {
-        (self.cluster, self.proposal) = (self.cluster.max(level), None);
+        (self.cluster, self.proposal, self.is_held) = (self.cluster.max(level), None, false);
+    }
+
+    /// The cluster's level was lowered.
+    pub(super) fn fell(&mut self, level: u32) {
+        (self.cluster, self.proposal, self.is_held) = (level, None, true);
     }
 
     /// Whether every member can apply a client's command.
-    pub(super) fn permit(&self, command: &Command) -> bool {
-        command.request.as_ref().is_none_or(|request| feature::needed(request) <= self.cluster)
+    pub(super) fn permit(&self, command: &Command, conf: &Configuration) -> bool {
+        match &command.request {
+            Some(Request::FeatureLevel(raise)) => self.common(conf) >= Some(raise.level),
+            request => request.as_ref().is_none_or(|request| feature::needed(request) <= self.cluster),
+        }
     }
 
     /// The level to propose, if this member leads and all members support more than the cluster's level.
@@ -43,9 +53,12 @@ impl Levels {
         if self.cluster >= feature::LEVEL || self.proposal.is_some() || !role.settled || role.kind != RoleKind::Leader {
             return None;
         }
-        let members = conf.voters.iter().chain(&conf.outgoing).chain(&conf.learners);
-        let level = members.map(|member| self.supports(*member)).min()?;
-        (level > self.cluster).then_some(level)
+        self.common(conf).filter(|level| *level > self.cluster && !self.is_held)
+    }
+
+    /// The highest level that all members support.
+    fn common(&self, conf: &Configuration) -> Option<u32> {
+        conf.members().map(|member| self.supports(member)).min()
     }
 
     /// The command that raises the level is on its way.
@@ -70,7 +83,7 @@ impl Levels {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use mechi_proto::mechipb::{self, command::Request};
+    use mechi_proto::mechipb;
 
     const LEADER: Role = Role { kind: RoleKind::Leader, term: 2, leader: Some(MemberId(1)), settled: true };
 
@@ -98,12 +111,26 @@ mod tests {
 
     #[test]
     fn a_new_command_is_refused_until_the_cluster_has_its_level() {
-        let raise = Request::FeatureLevel(mechipb::FeatureLevel { level: 1 });
-        let command = |request| Command { request: Some(request), ..Command::default() };
-        let mut levels = Levels::new(MemberId(1), 0);
-        assert!(levels.permit(&command(Request::Put(Default::default()))));
-        assert!(!levels.permit(&command(raise.clone())));
+        let (conf, mut levels) = (Configuration::founding([MemberId(1)]), Levels::new(MemberId(1), 0));
+        let enable = command(Request::AuthEnable(Default::default()));
+        assert!(levels.permit(&command(Request::Put(Default::default())), &conf));
+        assert!(!levels.permit(&enable, &conf));
         levels.rose(1);
-        assert!(levels.permit(&command(raise)));
+        assert!(levels.permit(&enable, &conf));
+    }
+
+    #[test]
+    fn a_lowered_level_rises_only_on_request_and_if_all_members_support_it() {
+        let (conf, mut levels) = (Configuration::founding([1, 2].map(MemberId)), Levels::new(MemberId(1), 5));
+        let raise = command(Request::FeatureLevel(mechipb::FeatureLevel { level: 5 }));
+        levels.fell(0);
+        assert!(!levels.permit(&raise, &conf));
+        levels.told(MemberId(2), 5);
+        assert!(levels.permit(&raise, &conf));
+        assert_eq!(levels.wanted(&conf, LEADER), None);
+    }
+
+    fn command(request: Request) -> Command {
+        Command { request: Some(request), ..Command::default() }
     }
 }

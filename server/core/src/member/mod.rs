@@ -117,7 +117,7 @@ impl Member {
             Input::Propose(command) if self.backlog.is_full() => {
                 self.out.push(Effect::Refuse { id: command.id, why: Error::TooManyRequests });
             }
-            Input::Propose(command) if !self.levels.permit(&command) => {
+            Input::Propose(command) if !self.levels.permit(&command, self.replica.configuration()) => {
                 self.out.push(Effect::Refuse { id: command.id, why: Error::NotCapable });
             }
             Input::Propose(command) => self.replica.propose(command),
@@ -165,6 +165,7 @@ impl Member {
                 self.answer(token, reached.ok_or(Error::NotLeader));
             }
             Input::FeatureLevel(level) => self.levels.rose(level),
+            Input::Downgraded(level) => self.levels.fell(level),
             Input::Supports { member, level } => self.levels.told(member, level),
             Input::Digest { from, index, chain } => {
                 let verdict = self.agreement.told(from, index, chain);

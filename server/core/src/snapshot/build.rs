@@ -4,8 +4,10 @@ use super::chunk::{self, Chunk};
 use super::manifest::Manifest;
 use super::{Error, verify};
 use crate::disk::{self, Disk, File, join};
+use crate::feature;
 use crate::limits::{SNAPSHOT_CHUNK_BYTES, STORE_BATCH_BYTES};
 use crate::outcome::Fatal;
+use crate::stamp::Stamp;
 use crate::store::Store;
 use crate::store::applied::{Applied, Tally};
 use crate::store::block::Entry;
@@ -48,6 +50,8 @@ impl<D: Disk> Builder<D> {
         meta: StateMeta,
         previous: Option<&Manifest>,
     ) -> Self {
+        // After a downgrade, the former chunks may have a format that the older version cannot read.
+        let previous = previous.filter(|previous| previous.meta.feature_level <= meta.feature_level);
         Self {
             disk,
             dir: dir.to_string(),
@@ -88,7 +92,10 @@ impl<D: Disk> Builder<D> {
         self.write()
     }
 
-    fn take(&mut self, entry: Entry) -> Result<(), Error> {
+    fn take(&mut self, mut entry: Entry) -> Result<(), Error> {
+        if self.meta.downgraded_at != 0 && self.meta.feature_level < feature::STAMPS {
+            entry.stamp = Stamp::default();
+        }
         while self.previous.front().is_some_and(|old| old.last < entry.revision) {
             self.pass();
         }

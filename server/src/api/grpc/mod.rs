@@ -10,6 +10,7 @@ pub mod auth;
 pub mod call;
 pub mod cluster;
 mod candidates;
+pub mod downgrade;
 pub mod election;
 pub mod frame;
 pub mod header;
@@ -242,6 +243,7 @@ impl Connection {
             "/etcdserverpb.Maintenance/HashKV" => return apart(call.unary(maintenance::hash_kv)),
             "/etcdserverpb.Maintenance/Snapshot" => return apart(call.server_stream(maintenance::snapshot)),
             "/etcdserverpb.Maintenance/MoveLeader" => return apart(call.unary(maintenance::move_leader)),
+            "/etcdserverpb.Maintenance/Downgrade" => return apart(call.unary(downgrade::downgrade)),
             "/etcdserverpb.Auth/AuthStatus" => return apart(call.unary(auth::status)),
             "/etcdserverpb.Auth/Authenticate" => return apart(call.unary(auth::authenticate)),
             "/etcdserverpb.Auth/AuthEnable" => return apart(call.unary(auth::enable)),
@@ -270,10 +272,6 @@ impl Connection {
             "/mechi.v1.Membership/JoinToken" => return apart(call.unary(cluster::join_token)),
             "/grpc.health.v1.Health/Check" => return apart(call.unary(health::check)),
             "/grpc.health.v1.Health/Watch" => return apart(call.server_stream(health::watch)),
-            "/etcdserverpb.Maintenance/Downgrade" => {
-                call.refuse(&Status::unimplemented("this server has no older version to downgrade to"));
-                return None;
-            }
             path => {
                 call.refuse(&unknown(path));
                 return None;

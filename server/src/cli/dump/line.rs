@@ -91,6 +91,7 @@ pub(super) fn command(command: &Command) -> String {
             "cluster {:x} begins with member {:x} and this data, its revision {} higher",
             request.cluster_id, request.member_id, request.bump_revision
         ),
+        Request::Downgrade(request) => format!("lower the feature level to {}", request.level),
         Request::FeatureLevel(request) => format!("raise the feature level to {}", request.level),
         Request::AuthEnable(_) => "enable authentication".to_owned(),
         Request::AuthDisable(_) => "disable authentication".to_owned(),

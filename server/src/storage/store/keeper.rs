@@ -22,6 +22,7 @@ use mechi_core::snapshot::manifest::Manifest;
 use mechi_core::store::flush::Flusher;
 use parking_lot::{Condvar, Mutex, RwLock};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
@@ -60,6 +61,8 @@ pub struct Keeper {
 }
 
 struct Room {
+    /// The last entry of the newest snapshot.
+    snapshot_index: AtomicU64,
     gate: Mutex<Gate>,
     changed: Condvar,
 }
@@ -86,7 +89,7 @@ impl Keeper {
     ) -> std::io::Result<Self> {
         let (asks, queue) = sync_channel(KEEPER_ASKS_MAX);
         let gate = Gate { ceiling: config.budget.ceiling(), helpless: false };
-        let room = Arc::new(Room { gate: Mutex::new(gate), changed: Condvar::new() });
+        let room = Arc::new(Room { gate: Mutex::new(gate), changed: Condvar::new(), snapshot_index: 0.into() });
         let (seen, work_room) = (state.clone(), room.clone());
         let work = Work::new(config, state, store, flusher, snapshots, hooks, work_room);
         let thread = thread::Builder::new().name("keeper".into()).spawn(move || work.run(&queue))?;
@@ -105,6 +108,11 @@ impl Keeper {
                 return;
             }
         }
+    }
+
+    /// The last entry of the newest snapshot.
+    pub fn snapshot_index(&self) -> u64 {
+        self.room.snapshot_index.load(Relaxed)
     }
 
     /// Wakes the keeper, as after a compaction.

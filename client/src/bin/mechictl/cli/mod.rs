@@ -5,6 +5,7 @@ pub(crate) mod complete;
 pub(crate) mod environment;
 pub(crate) mod find;
 pub(crate) mod flags;
+mod own;
 pub(crate) mod secret;
 pub(crate) mod table;
 pub(crate) mod usage;

@@ -2,19 +2,20 @@
 
 use super::command::{Action, Command};
 use super::flags::{Flag, Kind};
+use super::own::{COMPLETION, DOWNGRADE, HISTORY, LS, OPTIONS, SECURITY};
 
 /// The flag of every command; the command's name is appended to its text.
 pub(crate) const HELP_FLAG: Flag = Flag::new("help", Kind::Bool(false), "help for ").short('h');
 
-const fn switch(name: &'static str, help: &'static str) -> Flag {
+pub(super) const fn switch(name: &'static str, help: &'static str) -> Flag {
     Flag::new(name, Kind::Bool(false), help)
 }
 
-const fn text(name: &'static str, default: &'static str, help: &'static str) -> Flag {
+pub(super) const fn text(name: &'static str, default: &'static str, help: &'static str) -> Flag {
     Flag::new(name, Kind::Text(default), help)
 }
 
-const fn bytes(name: &'static str, default: &'static str, help: &'static str) -> Flag {
+pub(super) const fn bytes(name: &'static str, default: &'static str, help: &'static str) -> Flag {
     Flag::new(name, Kind::Bytes(default), help)
 }
 
@@ -115,6 +116,7 @@ pub(crate) static MECHICTL: Command = Command::group(
         &USER,
         &ROLE,
         &CHECK,
+        &DOWNGRADE,
         &LS,
         &HISTORY,
         &SECURITY,
@@ -614,63 +616,6 @@ static CHECK: Command = Command::group(
         ]),
     ],
 );
-
-static SECURITY: Command = Command::group(
-    "security",
-    "security <subcommand>",
-    "Checks how a cluster is protected",
-    &[&Command::new(
-        "status",
-        "status [options]",
-        "Checks encryption, certificates and authentication of the endpoints",
-        Action::SecurityStatus,
-    )
-    .long(
-        "
-Prints a line for each check: pass, warn or fail, the reason, and the flag or command that improves it.
-The exit code is 0 if no check fails. It connects to the endpoints in --endpoints only; with files alone, to none.
-
-$ mechictl security status --endpoints=https://10.0.0.1:2379 --cacert=ca.crt --cert=root.crt --key=root.key
-$ mechictl security status --data-dir=/var/lib/mechi --certs-dir=/etc/mechi/certs    # on a member's machine
-",
-    )
-    .flags(&[
-        text("output", "", "simple or json; the same as --write-out").short('o'),
-        bytes("data-dir", "", "also checks who can read this data directory of a member"),
-        bytes("certs-dir", "", "also checks the certificates and keys in this folder"),
-    ])],
-);
-
-static LS: Command = Command::new("ls", "ls [folder]", "Lists one level of keys, with / as separator", Action::Ls);
-
-static HISTORY: Command =
-    Command::new("history", "history <key>", "Shows who changed a key, and when", Action::History).long(
-        "
-Lists the changes of a key that no compaction has removed, with their authors and times. Changes from before the cluster kept
-these, and those of clients without a user, have none.
-
-$ mechictl history /registry/pods/default/web
-",
-    );
-
-static COMPLETION: Command = Command::new(
-    "completion",
-    "completion <bash|zsh|fish>",
-    "Prints a completion script for a shell",
-    Action::Completion,
-)
-.long(
-    "
-Prints a script that makes a shell complete this program's commands and flags.
-
-$ source <(mechictl completion bash)
-$ mechictl completion zsh > \"${fpath[1]}/_mechictl\"
-$ mechictl completion fish | source
-",
-);
-
-static OPTIONS: Command =
-    Command::new("options", "options", "Prints the flags that every command knows", Action::Options);
 
 static HELP: Command = Command::new("help", "help [command]", "Help about any command", Action::Help)
     .long("Help provides help for any command in the application.\nSimply type etcdctl help [path to command] for full details.");

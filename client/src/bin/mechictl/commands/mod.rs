@@ -7,6 +7,7 @@ mod check;
 mod compaction;
 mod defrag;
 mod del;
+mod downgrade;
 mod elect;
 mod endpoint;
 mod execute;
@@ -30,6 +31,7 @@ mod watch_args;
 use crate::call::Call;
 use crate::cli::command::Action;
 use crate::exit::Exit;
+use mechi_client::pb::downgrade_request::DowngradeAction;
 
 /// Executes a command.
 pub(crate) async fn run(action: Action, call: &mut Call) -> Result<(), Exit> {
@@ -80,6 +82,10 @@ pub(crate) async fn run(action: Action, call: &mut Call) -> Result<(), Exit> {
         Action::CheckPerf => check::perf(call).await,
         Action::CheckDatascale => check::datascale(call).await,
         Action::SecurityStatus => security::status(call).await,
+        Action::DowngradeValidate => downgrade::run(call, DowngradeAction::Validate).await,
+        Action::DowngradeEnable => downgrade::run(call, DowngradeAction::Enable).await,
+        Action::DowngradeCancel => downgrade::run(call, DowngradeAction::Cancel).await,
+        Action::DowngradeStatus => downgrade::status(call).await,
         Action::Version => own::version(call),
         Action::Ls => ls::run(call).await,
         Action::History => history::run(call).await,

@@ -161,6 +161,8 @@ impl Work {
         let log = self.hooks.wal.bytes_since_snapshot(self.snapshots.last().map_or(0, Manifest::index));
         let used: u64 = self.snapshots.last().map_or(0, Manifest::bytes) + manifest.bytes() + log;
         self.log_between = Some(log);
+        // After a downgrade, the older version could not read the former snapshot.
+        self.snapshots.retain(|older| older.meta.feature_level <= manifest.meta.feature_level);
         self.snapshots.push(manifest);
         let coming = snapshot::log_between(live, self.config.snapshot_log_bytes);
         let keep = if snapshot::keeps_older(used, coming, live) { 2 } else { 1 };

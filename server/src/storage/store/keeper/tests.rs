@@ -316,7 +316,7 @@ fn work(kept: &mut Kept) -> Work {
     kept.ends = ends;
     let config = config(disk, MemoryBudget { limit: 64 << 20 }, Duration::ZERO);
     let room = Gate { ceiling: u64::MAX, helpless: false };
-    let room = Arc::new(Room { gate: Mutex::new(room), changed: Condvar::new() });
+    let room = Arc::new(Room { gate: Mutex::new(room), changed: Condvar::new(), snapshot_index: 0.into() });
     let (state, store) = (kept.state.clone(), kept.store.clone());
     Work::new(config, state, store, Flusher::new(None), Vec::new(), hooks, room)
 }

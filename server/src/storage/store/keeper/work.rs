@@ -15,6 +15,7 @@ use mechi_core::snapshot::manifest::Manifest;
 use mechi_core::store::flush::{Flush, Flusher};
 use parking_lot::RwLock;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TryRecvError};
 use std::time::{Duration, Instant};
 
@@ -58,6 +59,8 @@ pub(super) struct Look {
     pub(super) unreclaimed: u64,
     /// Bytes of log since the newest snapshot.
     pub(super) log_since: u64,
+    /// The entry that a snapshot must cover before a downgrade.
+    pub(super) downgraded_at: u64,
 }
 
 pub(super) struct Work {
@@ -209,7 +212,8 @@ impl Work {
             && dirty
             && (over || self.dirty_since.is_some_and(|since| self.is_old(since)) || self.flusher.waiting() > 0);
         let newest = self.snapshots.last().map_or(0, Manifest::index);
-        let is_due = snapshot::is_due(log_since, live, self.config.snapshot_log_bytes);
+        self.room.snapshot_index.store(newest, Relaxed);
+        let is_due = snapshot::is_due(log_since, live, self.config.snapshot_log_bytes) || look.downgraded_at > newest;
         let is_worth_it = self.frees_log(&look) || self.frees_space(log_since, live);
         self.wanted.snapshot |= may_build && applied > newest && (is_due || is_worth_it);
         for waiting in &self.waiting {
@@ -256,6 +260,7 @@ impl Work {
             live: mvcc.live_bytes(),
             unreclaimed: mvcc.unreclaimed_bytes(),
             log_since,
+            downgraded_at: state.downgraded_at,
         }
     }
 

@@ -1,0 +1,42 @@
+//! `downgrade validate`, `enable`, `status` and `cancel`.
+
+use crate::call::Call;
+use crate::exit::{ERROR, Exit, bad_args};
+use crate::output::say;
+use crate::session::Session;
+use mechi_client::pb::DowngradeRequest;
+use mechi_client::pb::downgrade_request::DowngradeAction;
+
+pub(super) async fn run(call: &mut Call, action: DowngradeAction) -> Result<(), Exit> {
+    let name = action.as_str_name().to_lowercase();
+    let version = match (action, call.args().len()) {
+        (DowngradeAction::Cancel, 0) => String::new(),
+        (DowngradeAction::Cancel, _) => return Err(bad_args("downgrade cancel takes no argument")),
+        (_, 1) => call.text(0)?,
+        _ => return Err(bad_args(format!("downgrade {name} takes one argument: the target's feature level"))),
+    };
+    let session = Session::open(call).await?;
+    let response = session.done(session.client.downgrade(DowngradeRequest { action: action.into(), version })).await?;
+    say!("Downgrade {name} success, cluster version {}", response.version);
+    Ok(())
+}
+
+/// Asks every member, and fails unless all are ready.
+pub(super) async fn status(call: &mut Call) -> Result<(), Exit> {
+    let session = Session::open(call).await?;
+    let mut are_ready = true;
+    for member in session.done(session.client.member_list(true)).await?.members {
+        let Some(url) = member.client_ur_ls.first() else { continue };
+        let at = session.at(url)?;
+        let status = at.done(at.client.status()).await?;
+        let target = status.downgrade_info.filter(|info| info.enabled).map(|info| info.target_version);
+        let is_ready = target.as_ref() == Some(&status.storage_version);
+        match target {
+            Some(target) if is_ready => say!("{}: ready for version {target}", member.name),
+            Some(target) => say!("{}: writing its data for version {target}", member.name),
+            None => say!("{}: no downgrade is enabled", member.name),
+        }
+        are_ready &= is_ready;
+    }
+    if are_ready { Ok(()) } else { Err(Exit::new(ERROR, "not all members are ready")) }
+}

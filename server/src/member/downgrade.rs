@@ -1,0 +1,33 @@
+//! Whether the cluster can be downgraded, and how far this member has prepared for it.
+
+use super::handle::MemberHandle;
+use mechi_core::apply::level;
+use mechi_core::feature;
+
+/// The cluster's feature level.
+#[derive(Clone, Copy, Debug)]
+pub struct Level {
+    /// The number.
+    pub number: u32,
+    /// Whether a downgrade is enabled.
+    pub is_lowered: bool,
+    /// Whether a downgrade is enabled, and the older version can open this member's data.
+    pub is_prepared: bool,
+}
+
+impl MemberHandle {
+    /// The cluster's feature level, as of the applied entries.
+    pub fn level(&self) -> Level {
+        let state = self.0.reads.state.read();
+        let is_lowered = state.downgraded_at != 0;
+        let is_prepared = is_lowered && self.0.keeper.snapshot_index() >= state.downgraded_at;
+        Level { number: state.feature_level, is_lowered, is_prepared }
+    }
+
+    /// The reason why a version of `level` could not run this cluster, if there is one.
+    pub fn downgrade_obstacle(&self, level: u32) -> Option<&'static str> {
+        let state = self.0.reads.state.read();
+        let has_grown = state.members.keys().any(|id| !self.0.founders.contains(id));
+        level::obstacle(&state, level).or((has_grown && level < feature::MEMBERSHIP).then_some("members were added"))
+    }
+}
