@@ -6,6 +6,7 @@ pub mod cli;
 pub mod member;
 pub mod api;
 pub mod auth;
+pub mod fairness;
 pub mod pipeline;
 pub mod read;
 pub mod watch;

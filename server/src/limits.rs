@@ -251,3 +251,21 @@ pub const PEER_PULLERS_MAX: usize = 2;
 
 /// Chunks that one such connection fetches before a second one pays.
 pub const PEER_PULLER_CHUNKS_MIN: usize = 4;
+
+/// Seats that one identity has for keep-alives, and as many for writes and for point reads; further requests wait.
+pub const IDENTITY_SEATS_MAX: u32 = 512;
+
+/// Seats that all identities together have in each of these classes; further requests wait.
+pub const CLASS_SEATS_MAX: u32 = 8_192;
+
+/// A write takes one more seat for each so many bytes.
+pub const SEAT_BYTES: usize = 16 << 10;
+
+/// Seats that one identity may wait for in one class; a further request is refused with `too many requests`.
+pub const WAITING_SEATS_MAX: u32 = 16_384;
+
+/// Seats that all identities together may wait for in one class; beyond, an identity that already waits is refused.
+pub const CLASS_WAITING_SEATS_MAX: i64 = 32_768;
+
+/// How long a request may wait for its seats; then it is refused with `too many requests`.
+pub const SEAT_WAIT_MAX: Duration = Duration::from_secs(5);

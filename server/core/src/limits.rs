@@ -67,8 +67,8 @@ pub const SLICE_KEYS_MAX: usize = 1_000;
 /// Changes between an old revision and now that a count at that revision corrects for; beyond, it walks the keys.
 pub const COUNT_CORRECTION_MAX: usize = 10_000;
 
-/// Leases that one batch of expiries ends.
-pub const LEASE_EXPIRE_BATCH_MAX: usize = 1_000;
+/// Leases that the leader ends, or checkpoints, with each tick; more wait, so that they do not delay clients' writes.
+pub const LEASE_EXPIRE_BATCH_MAX: usize = 100;
 
 /// Compaction hashes remembered for `HashKV` (etcd: 10).
 pub const COMPACTION_HASHES_MAX: usize = 10;

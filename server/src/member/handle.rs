@@ -4,11 +4,12 @@ use crate::auth::Authenticator;
 use crate::backup::Exports;
 use crate::backup::export::Export;
 use crate::config::limits::HEALTH_READ_TIMEOUT;
+use crate::fairness::Queues;
 use crate::peer::Peers;
 use crate::pipeline::apply::Progress;
 use crate::pipeline::driver::DriverHandle;
 pub use crate::read::view::{Chunk, Kvs, RangeReply, Reader};
-use crate::read::view::{Reads, View};
+use crate::read::view::{Reads, View, list_seat};
 use crate::storage::quota::QuotaGuard;
 use crate::storage::store::keeper::Keeper;
 use crate::storage::store::sled::SledStore;
@@ -212,15 +213,20 @@ impl MemberHandle {
         }
     }
 
-    /// Serves a checked range (linearizable unless `serializable`).
-    pub async fn range(&self, caller: &Caller, request: pb::RangeRequest) -> Result<RangeReply, Error> {
+    /// Serves a checked range (linearizable unless `serializable`). A list takes its seats from `queues`.
+    pub async fn range(
+        &self,
+        caller: &Caller,
+        request: pb::RangeRequest,
+        queues: Option<&Arc<Queues>>,
+    ) -> Result<RangeReply, Error> {
         let (began, metrics) = (Instant::now(), &self.0.metrics);
         let reply = async {
             if !request.serializable {
                 self.linearize().await?;
             }
             metrics.mvcc.range_total.inc();
-            self.unless_store_lost(self.0.reads.range(caller, &request).await?)
+            self.unless_store_lost(self.0.reads.range(caller, &request, queues).await?)
         };
         let reply = reply.await;
         let success = if reply.is_ok() { "true" } else { "false" };
@@ -229,10 +235,16 @@ impl MemberHandle {
     }
 
     /// Serves a txn that only reads (all its flat operations are ranges, or it has none).
-    pub async fn read_txn(&self, caller: Caller, request: pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
+    pub async fn read_txn(
+        &self,
+        caller: Caller,
+        request: pb::TxnRequest,
+        queues: Option<&Arc<Queues>>,
+    ) -> Result<pb::TxnResponse, Error> {
         if !mechi_core::command::is_serializable(&request) {
             self.linearize().await?;
         }
+        let _seat = list_seat(queues).await;
         // The answer is a single message in memory: reserve its maximum size first.
         let held = {
             let state = self.0.reads.state.read();
@@ -380,7 +392,7 @@ impl MemberHandle {
         // etcd reads the empty key, which clients cannot do; any key serves as well.
         let key = bytes::Bytes::from_static(b"\0");
         let request = pb::RangeRequest { key, keys_only: true, limit: 1, serializable, ..Default::default() };
-        match tokio::time::timeout(HEALTH_READ_TIMEOUT, self.range(&Caller::Member, request)).await {
+        match tokio::time::timeout(HEALTH_READ_TIMEOUT, self.range(&Caller::Member, request, None)).await {
             Ok(answer) => answer.map(drop),
             Err(_) => Err(Error::Timeout),
         }

@@ -223,7 +223,7 @@ impl Run<'_> {
         };
         self.has_served = true;
         self.current.serve(grpc::Server { member: handle.clone(), options });
-        let service = grpc::Service::new(self.current.clone(), self.around.metrics.grpc.clone());
+        let service = grpc::Service::new(self.current.clone(), &self.around.metrics);
         self.listeners.serve_clients(&self.shared, &http::gateway::router(service.clone(), self.config), service);
         tracing::info!(addresses = self.listeners.client_addresses().join(","), "ready to serve client requests");
     }

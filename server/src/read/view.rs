@@ -5,6 +5,7 @@
 //! memory are read from the working store outside the lock. A server-wide byte budget makes reads wait for each
 //! other instead of exhausting memory.
 
+use crate::fairness::{Class, Queues, Seats};
 use crate::limits;
 use crate::read::pages::PageCounts;
 use bytes::Bytes;
@@ -105,6 +106,8 @@ pub struct Reads {
     budget_kib: u32,
     /// Bounds concurrent store reads: each one occupies a thread and memory in the store.
     store_reads: Arc<Semaphore>,
+    /// In the copy that serves a list: the queues of its client.
+    queues: Option<Arc<Queues>>,
     /// Called when the working store fails under a read: the member must stop.
     fatal: Arc<dyn Fn(&Fatal) + Send + Sync>,
 }
@@ -141,7 +144,7 @@ impl Reads {
         let budget_kib = u32::try_from(budget_bytes / 1024).unwrap_or(u32::MAX / 2).clamp(1024, u32::MAX / 2);
         let budget = Arc::new(Semaphore::new(budget_kib as usize));
         let store_reads = Arc::new(Semaphore::new(limits::STORE_READS_MAX));
-        Self { state, values, views, pages: Arc::default(), budget, budget_kib, store_reads, fatal }
+        Self { state, values, views, pages: Arc::default(), budget, budget_kib, store_reads, queues: None, fatal }
     }
 
     /// Takes `bytes` of the budget, waiting for other reads to end; one read never waits for more than all of it.
@@ -154,12 +157,17 @@ impl Reads {
     ///
     /// - Errors: `Compacted`, `FutureRevision`; `Stopped` if the working store failed (the member then ends); those of
     ///   `mechi_core::auth::permit`, which decides on the state that is read.
-    pub async fn range(&self, caller: &Caller, request: &RangeRequest) -> Result<RangeReply, Error> {
+    pub async fn range(
+        &self,
+        caller: &Caller,
+        request: &RangeRequest,
+        queues: Option<&Arc<Queues>>,
+    ) -> Result<RangeReply, Error> {
         if let Some(reply) = self.single(caller, request)? {
             return Ok(reply);
         }
         // On the heap, so that the far more frequent reads of one key have a small future.
-        Box::pin(self.scan(caller, request)).await
+        Box::pin(async { Self { queues: queues.cloned(), ..self.clone() }.scan(caller, request).await }).await
     }
 
     /// Reads one key with one lookup; `None` if the request asks for more than that, or the value is not in memory.
@@ -249,6 +257,7 @@ impl Reads {
     /// Turns a reader into an answer: gathered if it is small, else with its exact length found first.
     async fn gather(&self, mut reader: Reader, wanted: u64, known_bytes: Option<u64>) -> Result<Kvs, Error> {
         if wanted <= SLICE_KEYS_MAX as u64 && known_bytes.is_none_or(|bytes| bytes <= limits::READY_BYTES_MAX) {
+            let _seat = list_seat(self.queues.as_ref()).await;
             // Look at one slice: if its bytes are few, they are the whole answer.
             let items = reader.peek(wanted as usize)?;
             let bytes: u64 = items.iter().map(|item| framed(reader.wire_len(item))).sum();
@@ -288,6 +297,7 @@ impl Reads {
         let mut totals = Totals::default();
         let mut rest = Some(range.clone());
         while let Some(range) = rest.take() {
+            let _seat = list_seat(self.queues.as_ref()).await;
             view.touch()?;
             let next = self.state.read().mvcc.scan_slice(&range, view.revision, SLICE_KEYS_MAX, &mut |item| {
                 totals.keys += 1;
@@ -313,7 +323,7 @@ impl Reads {
         // The items are held at once, and for a sort by value the values too.
         let by_value = request.sort_target() == SortTarget::Value;
         let held = totals.keys * limits::ITEM_BYTES + if by_value { totals.framed_bytes } else { 0 };
-        let held = self.reserve(held).await;
+        let held = (list_seat(self.queues.as_ref()).await, self.reserve(held).await);
         let pushed_down = request.sort_order() == SortOrder::None && !has_filters(request);
         let fetch = if pushed_down { limit.saturating_add(1) } else { u64::MAX };
         let mut items = Vec::new();
@@ -416,6 +426,9 @@ impl Reader {
     ///
     /// - Errors: `Compacted` if the view was given up (60 s without reading), `Stopped` if the store failed.
     pub async fn next(&mut self, target_bytes: usize) -> Result<Option<Chunk>, Error> {
+        let _seat = list_seat(self.reads.queues.as_ref()).await;
+        // Other tasks of this thread run between two chunks.
+        tokio::task::yield_now().await;
         let held = self.reads.reserve(target_bytes as u64).await;
         let mut items = Vec::new();
         let mut bytes = 0u64;
@@ -506,6 +519,11 @@ pub struct Chunk {
     /// Each is one `mvccpb.KeyValue` in wire form.
     pub kvs: Vec<Bytes>,
     _held: OwnedSemaphorePermit,
+}
+
+/// Waits for the seat for one slice of a list. Take it before any of the byte budget: the other order can deadlock.
+pub async fn list_seat(queues: Option<&Arc<Queues>>) -> Option<Seats<'_>> {
+    Some(queues?.take(Class::List, 1).await)
 }
 
 /// Runs a store read where it may block.

@@ -7,11 +7,11 @@ use crate::api::grpc::answer::{Answer, Ended, Pieces};
 use crate::api::grpc::frame::{self, Body, Messages};
 use crate::api::grpc::limits::SHARED_TASK_BYTES_MAX;
 use crate::api::grpc::metadata::{Kind, Metadata};
+use crate::api::grpc::origin::Origin;
 use crate::api::grpc::range_body::{self, Piece};
 use crate::api::grpc::slow::{Answered, Watched};
 use crate::api::grpc::status::{Code, Status};
 use crate::api::grpc::{Server, Session};
-use crate::api::listen::CertifiedName;
 use crate::auth::Credentials;
 use crate::member::handle::RangeReply;
 use http::HeaderMap;
@@ -20,7 +20,6 @@ use mechi_core::auth::access::{Accesses, Checked};
 use mechi_core::outcome::Error;
 use mechi_proto::etcdserverpb::RangeRequest;
 use prost::Message;
-use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Instant;
@@ -31,22 +30,13 @@ pub struct Call {
     headers: HeaderMap,
     body: Body,
     answer: Answer,
-    remote: Option<SocketAddr>,
-    certified: Option<CertifiedName>,
+    origin: Arc<Origin>,
 }
 
 impl Call {
-    /// Takes the request of a known method; `remote` is the client's address, for the log, and `certified` the name in
-    /// its certificate.
-    pub fn new(
-        server: Arc<Server>,
-        headers: HeaderMap,
-        body: Body,
-        answer: Answer,
-        remote: Option<SocketAddr>,
-        certified: Option<CertifiedName>,
-    ) -> Self {
-        Self { server, headers, body, answer, remote, certified }
+    /// Takes the request of a known method.
+    pub fn new(server: Arc<Server>, headers: HeaderMap, body: Body, answer: Answer, origin: Arc<Origin>) -> Self {
+        Self { server, headers, body, answer, origin }
     }
 
     /// Ends the call before it is read.
@@ -135,7 +125,7 @@ impl Call {
             Messages::new(Kind::Unary, &self.headers, self.body, bytes_max).counted_by(self.answer.method().cloned());
         let member = &self.server.member;
         let is_checked = Q::CHECKED != Checked::Never && member.enforces_permissions();
-        let credentials = is_checked.then(|| Credentials::read(&self.headers, self.certified.as_ref()));
+        let credentials = is_checked.then(|| Credentials::read(&self.headers, self.origin.certified.as_ref()));
         drop(self.headers);
         let request = self.answer.unless_over(metadata.deadline, pin!(messages.only())).await?;
         let request = request.and_then(|request| metadata.check(Kind::Unary, member).map(|()| request));
@@ -148,19 +138,21 @@ impl Call {
         };
         let permitted = request.and_then(|(request, message)| {
             let caller = caller?;
-            self.server.admit(self.remote)?;
+            self.server.admit(self.origin.address)?;
             member.check_arrival(&caller, &request)?;
             Ok((caller, request, message))
         });
         match permitted {
             Ok((caller, request, message)) => {
-                let watched = Watched::begin(self.answer.method(), message, self.remote);
+                let request_bytes = message.len();
+                let watched = Watched::begin(self.answer.method(), message, self.origin.address);
                 let deadline = metadata.deadline;
                 let session = Session {
                     server: self.server.clone(),
                     caller,
                     credentials: credentials.unwrap_or_default(),
-                    remote: self.remote,
+                    origin: self.origin,
+                    request_bytes,
                 };
                 Some((session, request, Asked { server: self.server, deadline, answer: self.answer, watched }))
             }
@@ -176,16 +168,16 @@ impl Call {
         H: FnOnce(Session, Messages) -> F,
         F: Future<Output = Result<Pieces, Status>>,
     {
-        let Self { server, headers, body, mut answer, certified, remote } = self;
+        let Self { server, headers, body, mut answer, origin } = self;
         let method = answer.method().cloned();
         let started = async move {
             let metadata = Metadata::read(&headers, Instant::now)?;
             metadata.check(kind, &server.member)?;
             let messages = Messages::new(kind, &headers, body, server.options.message_bytes_max()).counted_by(method);
             // A stream may live for days, and its metadata may take megabytes.
-            let credentials = Credentials::read(&headers, certified.as_ref());
+            let credentials = Credentials::read(&headers, origin.certified.as_ref());
             drop(headers);
-            let session = Session { server, caller: Caller::Anonymous, credentials, remote };
+            let session = Session { server, caller: Caller::Anonymous, credentials, origin, request_bytes: 0 };
             let mut ended: Ended = Box::pin(ended(session.server.clone(), metadata));
             let pieces = tokio::select! {
                 biased;

@@ -5,6 +5,7 @@ use crate::api::grpc::limits::STREAM_FIRST_CHUNK_KEYS;
 use crate::api::grpc::range_body::{self, Chunks};
 use crate::api::grpc::status::Status;
 use crate::api::grpc::{Session, frame};
+use crate::fairness::{Class, Overload, Queues, Seats};
 use crate::member::handle::{Kvs, RangeReply};
 use bytes::{Bytes, BytesMut};
 use futures_util::{TryStreamExt, stream};
@@ -20,7 +21,17 @@ use std::collections::VecDeque;
 /// `KV.Range`; the answer's bytes are `range_body`'s.
 pub async fn range(session: Session, request: pb::RangeRequest) -> Result<RangeReply, Status> {
     command::check_range(&request)?;
-    Ok(session.server.member.range(&session.caller, request).await?)
+    let (queues, is_list) = (session.queues(), !request.range_end.is_empty());
+    let _seat = admit_read(&queues, is_list).await?;
+    Ok(session.server.member.range(&session.caller, request, is_list.then_some(&queues)).await?)
+}
+
+/// Admits a read. A point read holds its seat until it is answered; a list takes seats later, slice by slice.
+async fn admit_read(queues: &Queues, is_list: bool) -> Result<Option<Seats<'_>>, Overload> {
+    match is_list {
+        true => queues.check_room(Class::List).map(|()| None),
+        false => queues.admit(Class::PointRead, 1).await.map(Some),
+    }
 }
 
 /// `KV.Put`.
@@ -52,7 +63,12 @@ pub async fn delete_range(
 pub async fn txn(session: Session, request: pb::TxnRequest) -> Result<pb::TxnResponse, Status> {
     let mut response = if command::is_read_only(&request) {
         command::check_txn(&request, session.server.options.max_txn_ops)?;
-        session.server.member.read_txn(session.caller.clone(), request).await?
+        let is_list = request.success.iter().chain(&request.failure).any(|op| {
+            matches!(&op.request, Some(pb::request_op::Request::RequestRange(range)) if !range.range_end.is_empty())
+        });
+        let queues = session.queues();
+        let _seat = admit_read(&queues, is_list).await?;
+        Box::pin(session.server.member.read_txn(session.caller.clone(), request, is_list.then_some(&queues))).await?
     } else {
         match session.propose(Request::Txn(request)).await? {
             Response::Txn(response) => response,
@@ -74,8 +90,8 @@ pub async fn compact(session: Session, request: pb::CompactionRequest) -> Result
 pub async fn range_stream(session: Session, request: pb::RangeRequest) -> Result<Pieces, Status> {
     command::check_range(&request)?;
     streamable(&request)?;
-    let Session { server, caller, .. } = session;
-    let reply = server.member.range(&caller, request).await?;
+    let server = session.server.clone();
+    let reply = range(session, request).await?;
     let last = pb::RangeResponse {
         header: Some(server.member.header(reply.revision)),
         more: reply.more,

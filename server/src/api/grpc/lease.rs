@@ -6,6 +6,8 @@ use crate::api::grpc::kv::unexpected;
 use crate::api::grpc::limits::KEEP_ALIVES_IN_FLIGHT;
 use crate::api::grpc::status::Status;
 use crate::api::grpc::{Session, frame};
+use crate::fairness::Class;
+use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
 use mechi_core::limits::LEASE_TTL_MAX;
 use mechi_core::outcome::{Error, Response};
@@ -49,11 +51,14 @@ pub async fn keep_alive(session: Session, messages: Messages) -> Result<Pieces, 
         Ok(messages.decode::<pb::LeaseKeepAliveRequest>().await?.map(|request| (request, messages)))
     });
     let session = Arc::new(session);
-    let answers = requests.map(move |request: Result<_, Status>| {
-        let session = session.clone();
-        async move { Ok::<_, End>(frame::encode(&renew(&session, request?).await?)?) }
+    // A batch ends before its first answer is sent, so a client that does not read holds no seats.
+    let batches = requests.ready_chunks(KEEP_ALIVES_IN_FLIGHT).then(move |batch: Vec<Result<_, Status>>| {
+        join_all(batch.into_iter().map(|request| {
+            let session = session.clone();
+            async move { Ok::<_, End>(frame::encode(&renew(&session, request?).await?)?) }
+        }))
     });
-    Ok(Box::pin(answers.buffered(KEEP_ALIVES_IN_FLIGHT)))
+    Ok(Box::pin(batches.flat_map(stream::iter)))
 }
 
 async fn renew(session: &Session, request: pb::LeaseKeepAliveRequest) -> Result<pb::LeaseKeepAliveResponse, Status> {
@@ -61,6 +66,8 @@ async fn renew(session: &Session, request: pb::LeaseKeepAliveRequest) -> Result<
     let member = &session.server.member;
     let header = member.header(0);
     let caller = session.identify().await?;
+    let queues = session.origin.queues(&caller);
+    let _seat = queues.take(Class::KeepAlive, 1).await;
     let mut response = match member.lease_keep_alive(&caller, request.id).await {
         Err(Error::LeaseNotFound) => pb::LeaseKeepAliveResponse { id: request.id, ..Default::default() },
         other => other?,

@@ -22,16 +22,20 @@ pub mod limits;
 pub mod lock;
 pub mod maintenance;
 pub mod metadata;
+pub mod origin;
 pub mod range_body;
 pub mod slow;
 pub mod status;
 pub mod watch;
 
 use crate::api::listen::streams;
-use crate::api::listen::{self, CertifiedName, Http2, Limits, Remote};
+use crate::api::listen::{self, Http2, Limits, Remote};
 use crate::auth::Credentials;
+use crate::fairness::{Class, Queues, Scheduler};
+use crate::limits::SEAT_BYTES;
 use crate::member::current::CurrentMember;
 use crate::member::handle::MemberHandle;
+use crate::telemetry::metrics::Metrics;
 use crate::telemetry::metrics::grpc::{Calls, Client};
 use answer::Answer;
 use bytes::Bytes;
@@ -49,6 +53,7 @@ use mechi_core::limits::{GRPC_OVERHEAD_BYTES, REQUEST_BYTES_MAX, TXN_OPS_MAX};
 use mechi_core::outcome::{Error, Response};
 use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mechipb::command::Request as Command;
+use origin::Origin;
 use status::Status;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -122,7 +127,9 @@ pub struct Session {
     /// The client's user, when the call came.
     pub caller: Caller,
     credentials: Credentials,
-    remote: Option<SocketAddr>,
+    origin: Arc<Origin>,
+    /// The size of the request, if the call is unary.
+    request_bytes: usize,
 }
 
 impl Session {
@@ -130,7 +137,7 @@ impl Session {
     ///
     /// - Errors: `InvalidAuthToken`.
     pub async fn identify(&self) -> Result<Caller, Error> {
-        self.server.admit(self.remote)?;
+        self.server.admit(self.origin.address)?;
         self.server.member.identify(&self.credentials).await
     }
 
@@ -145,7 +152,20 @@ impl Session {
     /// Puts a request through the log if etcd's API layer would not refuse it.
     pub async fn propose(&self, request: Command) -> Result<Response, Status> {
         command::check(&request, &self.server.options.request_limits())?;
+        use Command::{DeleteRange, LeaseGrant, LeaseRevoke, Put, Txn};
+        let queues = self.queues();
+        let _seats = match request {
+            Put(_) | DeleteRange(_) | Txn(_) | LeaseGrant(_) | LeaseRevoke(_) => {
+                Some(queues.admit(Class::Write, 1 + self.request_bytes / SEAT_BYTES).await?)
+            }
+            _ => None,
+        };
         Ok(self.server.member.propose(&self.caller, request).await?)
+    }
+
+    /// The queues in which this call waits.
+    fn queues(&self) -> Arc<Queues> {
+        self.origin.queues(&self.caller)
     }
 
     /// Completes an answer's header.
@@ -166,12 +186,13 @@ impl From<Session> for Arc<Server> {
 pub struct Service {
     current: CurrentMember,
     calls: Calls,
+    scheduler: Arc<Scheduler>,
 }
 
 impl Service {
     /// Serves the member in `current`, and counts calls.
-    pub fn new(current: CurrentMember, calls: Calls) -> Self {
-        Self { current, calls }
+    pub fn new(current: CurrentMember, metrics: &Metrics) -> Self {
+        Self { current, calls: metrics.grpc.clone(), scheduler: Scheduler::new(&metrics.mechi) }
     }
 }
 
@@ -185,7 +206,8 @@ impl Http2 for Service {
     ) -> impl Future<Output = Result<(), listen::Error>> + Send {
         let Remote { address, name, .. } = remote;
         let client = self.calls.client();
-        let mut connection = Connection { current: self.current, client, remote: address, certified: name };
+        let origin = Arc::new(Origin::new(address, name, self.scheduler));
+        let mut connection = Connection { current: self.current, client, origin };
         streams::serve(io, move |request, respond| connection.open(request, respond), limits, shutdown)
     }
 }
@@ -194,10 +216,7 @@ impl Http2 for Service {
 struct Connection {
     current: CurrentMember,
     client: Client,
-    /// The client's address, if it came over TCP.
-    remote: Option<SocketAddr>,
-    /// The name in the client's certificate, if it has one.
-    certified: Option<CertifiedName>,
+    origin: Arc<Origin>,
 }
 
 impl Connection {
@@ -215,7 +234,7 @@ impl Connection {
             return None;
         };
         let is_packed = headers.get(metadata::ENCODING).is_some_and(|encoding| encoding != "identity");
-        let call = Call::new(server, headers, Body::Stream(body), answer, self.remote, self.certified.clone());
+        let call = Call::new(server, headers, Body::Stream(body), answer, self.origin.clone());
         // What clients call by the thousand mostly waits for the log or looks up one key: the connection's own task
         // runs it. What it may find to be long it gives to a task of its own (see [`Call`]).
         let running = match path {

@@ -4,11 +4,13 @@
 //! documentation says otherwise (see [`code`]).
 
 use crate::api::grpc::limits::ANSWER_BYTES_MAX;
+use crate::fairness::{Overload, RETRY_AFTER};
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 use mechi_core::outcome::Error;
 use std::fmt;
 use std::sync::LazyLock;
 pub use tonic::Code;
+use tonic_types::{ErrorDetails, StatusExt};
 
 /// How a call ended, if not with an answer: a gRPC code and a text.
 #[derive(Clone)]
@@ -220,6 +222,16 @@ pub fn ok_trailers() -> HeaderMap {
 impl From<Error> for Status {
     fn from(error: Error) -> Self {
         Self::new(code(&error), error.to_string())
+    }
+}
+
+/// Clients recognise an overload by etcd's exact text, so the limit and the retry time are details of the status.
+impl From<Overload> for Status {
+    fn from(Overload { identity, limit }: Overload) -> Self {
+        let mut details = ErrorDetails::with_retry_info(Some(RETRY_AFTER));
+        details.add_quota_failure_violation(identity, limit);
+        let text = Error::TooManyRequests.to_string();
+        Self { grpc: tonic::Status::with_error_details(Code::ResourceExhausted, text, details), http: StatusCode::OK }
     }
 }
 

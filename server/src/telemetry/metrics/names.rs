@@ -156,6 +156,8 @@ metrics! {
     /// What etcd does not have: each field is named as the metric; its help says what it counts.
     Mechi {
         certificate_expiration_timestamp_seconds: IntGaugeVec = gauges("mechi_certificate_expiration_timestamp_seconds", "Unix time at which the first certificate of a flag's file expires.", &["flag"]);
+        waiting_seats: IntGaugeVec = gauges("mechi_waiting_seats", "Seats that queued requests wait for.", &["class"]);
+        refused_requests_total: IntCounterVec = counters("mechi_refused_requests_total", "Requests that were refused because they got no seats.", &["class"]);
         quota_used_ratio: Gauge = Gauge::new("mechi_quota_used_ratio", "Live bytes as a part of the quota; warn at 0.8, growth is refused at 1.").expect(WELL_FORMED);
     }
 }

@@ -6,6 +6,7 @@ use prost::Message;
 use prost_reflect::{DeserializeOptions, DynamicMessage, MessageDescriptor, SerializeOptions};
 use serde_json::json;
 use tonic::{Code, Status};
+use tonic_types::StatusExt;
 
 /// Translates a request to protobuf. An empty text is an empty message, and unknown fields are ignored.
 pub(super) fn to_protobuf(kind: MessageDescriptor, text: Bytes) -> Result<Bytes, Status> {
@@ -38,7 +39,16 @@ pub(super) fn from_protobuf(kind: MessageDescriptor, message: Bytes) -> Result<S
 
 /// The error of a call with one answer. Clients of etcd up to 3.5 read `error`, later ones `message`.
 pub(super) fn error(status: &Status) -> String {
-    json!({ "error": status.message(), "code": status.code() as i32, "message": status.message() }).to_string()
+    let mut error = json!({ "error": status.message(), "code": status.code() as i32, "message": status.message() });
+    let violation = status.get_details_quota_failure().and_then(|mut failure| failure.violations.pop());
+    if let Some((violation, delay)) = violation.zip(status.get_details_retry_info().and_then(|info| info.retry_delay)) {
+        let violations = [json!({ "subject": violation.subject, "description": violation.description })];
+        error["details"] = json!([
+            { "@type": "type.googleapis.com/google.rpc.QuotaFailure", "violations": violations },
+            { "@type": "type.googleapis.com/google.rpc.RetryInfo", "retry_delay": format!("{}s", delay.as_secs_f64()) },
+        ]);
+    }
+    error.to_string()
 }
 
 /// One answer of a stream, or its error with the fields of all versions of etcd.

@@ -1,0 +1,44 @@
+//! The client at the other end of one connection.
+
+use crate::api::listen::CertifiedName;
+use crate::fairness::{Identity, Queues, Scheduler};
+use mechi_core::auth::Caller;
+use parking_lot::Mutex;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+/// What all calls of a connection share.
+pub struct Origin {
+    /// The client's address, if it came over TCP.
+    pub address: Option<SocketAddr>,
+    /// The name in the client's certificate, if it has one.
+    pub certified: Option<CertifiedName>,
+    scheduler: Arc<Scheduler>,
+    /// The queues of calls without a user.
+    anonymous: Arc<Queues>,
+    /// The queues of the last call with a user; the next call usually has the same one.
+    last: Mutex<Arc<Queues>>,
+}
+
+impl Origin {
+    /// Finds the identity of a new connection.
+    pub fn new(address: Option<SocketAddr>, certified: Option<CertifiedName>, scheduler: Arc<Scheduler>) -> Self {
+        let anonymous = scheduler.queues(match (&certified, address) {
+            (Some(CertifiedName(name)), _) if !name.is_empty() => Identity::Name(name.clone()),
+            (_, Some(address)) if address.ip().to_canonical().is_loopback() => Identity::Local(address),
+            (_, Some(address)) => Identity::Machine(address.ip().to_canonical()),
+            (_, None) => Identity::Unix,
+        });
+        Self { address, certified, scheduler, last: Mutex::new(anonymous.clone()), anonymous }
+    }
+
+    /// The queues in which a call of `caller` waits.
+    pub fn queues(&self, caller: &Caller) -> Arc<Queues> {
+        let Caller::User { name, .. } = caller else { return self.anonymous.clone() };
+        let mut last = self.last.lock();
+        if !matches!(&last.identity, Identity::Name(known) if known == name) {
+            *last = self.scheduler.queues(Identity::Name(name.clone()));
+        }
+        last.clone()
+    }
+}
