@@ -246,3 +246,18 @@ force-new-cluster: false
 
 # Do not wait for the disk, for tests alone: a power cut may lose acknowledged writes.
 unsafe-no-fsync: false
+
+# Send a span for each sampled call to an OpenTelemetry collector.
+enable-distributed-tracing: false
+
+# Host and port of the collector, which is reached by gRPC without TLS.
+distributed-tracing-address: 'localhost:4317'
+
+# The service name in spans.
+distributed-tracing-service-name: 'etcd'
+
+# The instance id in spans; the member's name if empty.
+distributed-tracing-instance-id: ''
+
+# Calls per million that are sampled, beside those that their client samples.
+distributed-tracing-sampling-rate: 0

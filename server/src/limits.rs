@@ -269,3 +269,12 @@ pub const CLASS_WAITING_SEATS_MAX: i64 = 32_768;
 
 /// How long a request may wait for its seats; then it is refused with `too many requests`.
 pub const SEAT_WAIT_MAX: Duration = Duration::from_secs(5);
+
+/// Spans that wait for the collector; further ones are dropped.
+pub const SPANS_WAITING_MAX: usize = 4_096;
+
+/// How long a member that stops waits for the collector; then the last spans are dropped.
+pub const SPANS_FLUSH_MAX: Duration = Duration::from_millis(500);
+
+/// Bytes of a header with a trace's context; a longer one is ignored.
+pub const TRACE_HEADER_BYTES_MAX: usize = 512;

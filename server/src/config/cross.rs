@@ -8,7 +8,7 @@ use super::table::Effect;
 use super::tls::{self, Tls};
 use super::urls::{self, Url};
 use super::value::{self, parse_bool, parse_int, parse_uint};
-use super::{Allowed, AuthToken, AutoCompaction, Config, Discovery, Keepalive, Quota, SocketOptions};
+use super::{Allowed, AuthToken, AutoCompaction, Config, Discovery, Keepalive, Quota, SocketOptions, Traces};
 use super::{file, gates, limits, logs, memory};
 use std::ops::RangeInclusive;
 use std::path::Path;
@@ -119,6 +119,7 @@ pub fn config(flags: &Flags, findings: &mut Findings) -> Option<Config> {
         bcrypt_cost: read.bcrypt_cost(),
         log: read.take(&["log-level", "log-outputs", "enable-log-rotation"], logs::log(flags)),
         metrics_extensive: flags.get("metrics") == "extensive",
+        traces: read.traces(),
         memory_limit: read.take(&["memory-limit"], memory_limit(flags)),
         store_flush_interval: read.duration("store-flush-interval"),
         snapshot_log_bytes: read.take(&["snapshot-log-bytes"], snapshot_log_bytes(flags)),
@@ -310,6 +311,25 @@ impl Reader<'_> {
             self.refuse(&["discovery-srv"], reason.into());
         }
         Some(Discovery { domain, suffix: self.flags.get("discovery-srv-name").into() })
+    }
+
+    fn traces(&mut self) -> Option<Traces> {
+        if !self.boolean("enable-distributed-tracing") {
+            return None;
+        }
+        let (flags, name) = (self.flags, "distributed-tracing-address");
+        let address = flags.get(name);
+        if address.contains('@') || !address.parse::<http::uri::Authority>().is_ok_and(|host| host.port().is_some()) {
+            let shown = super::text::without_passwords(address);
+            self.refuse(&[name], format!("--{name} must have the form host:port (set to {shown:?})"));
+        }
+        let instance = Some(flags.get("distributed-tracing-instance-id")).filter(|id| !id.is_empty());
+        Some(Traces {
+            address: address.into(),
+            service: flags.get("distributed-tracing-service-name").into(),
+            instance: instance.unwrap_or(flags.get("name")).into(),
+            per_million: self.number("distributed-tracing-sampling-rate"),
+        })
     }
 
     fn auth_token(&mut self) -> AuthToken {

@@ -121,6 +121,8 @@ pub struct Config {
     pub log: Log,
     /// Whether gRPC latencies are measured.
     pub metrics_extensive: bool,
+    /// The export of spans, if it is enabled.
+    pub traces: Option<Traces>,
     /// Bytes of memory to stay within.
     pub memory_limit: u64,
     /// How long a change may wait until it is in the working store.
@@ -135,6 +137,19 @@ pub struct Config {
     pub snapshot_catchup_entries: u64,
     /// etcd's feature gates, every one of them; only shown in metrics.
     pub features: BTreeMap<&'static str, bool>,
+}
+
+/// The export of spans to an OpenTelemetry collector.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Traces {
+    /// The collector's `host:port`.
+    pub address: String,
+    /// The attribute `service.name`.
+    pub service: String,
+    /// The attribute `service.instance.id`.
+    pub instance: String,
+    /// Calls per million that are sampled if their client has not decided.
+    pub per_million: u32,
 }
 
 /// The SRV records of a cluster.

@@ -205,11 +205,11 @@ pub static FLAGS: &[Flag] = &[
     flag(Logging, "warning-unary-request-duration", Duration, "300ms", Acts, "Time from which on a request is logged as slow."),
     flag(Logging, "warning-apply-duration", Duration, "100ms", Inert, "Warn about applies that take longer."),
 
-    flag(Tracing, "enable-distributed-tracing", Bool, "false", Inert, "Export OpenTelemetry spans; not served."),
-    flag(Tracing, "distributed-tracing-address", Text, "localhost:4317", Inert, "The collector's address."),
-    flag(Tracing, "distributed-tracing-service-name", Text, "etcd", Inert, "The service's name."),
-    flag(Tracing, "distributed-tracing-instance-id", Text, "", Inert, "The instance's id."),
-    flag(Tracing, "distributed-tracing-sampling-rate", Int, "0", Inert, "Samples per million spans."),
+    flag(Tracing, "enable-distributed-tracing", Bool, "false", Acts, "Send a span for each sampled call to an OpenTelemetry collector."),
+    flag(Tracing, "distributed-tracing-address", Text, "localhost:4317", Acts, "Host and port of the collector, which is reached by gRPC without TLS."),
+    flag(Tracing, "distributed-tracing-service-name", Text, "etcd", Acts, "The service name in spans."),
+    flag(Tracing, "distributed-tracing-instance-id", Text, "", Acts, "The instance id in spans; the member's name if empty."),
+    flag(Tracing, "distributed-tracing-sampling-rate", Int, "0", Acts, "Calls per million that are sampled, beside those that their client samples."),
 
     flag(Features, "corrupt-check-time", Duration, "0s", Inert, "Time between cluster corruption checks."),
     flag(Features, "compact-hash-check-time", Duration, "1m", Inert, "Time between checks of followers' compaction hashes."),

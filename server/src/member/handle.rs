@@ -148,6 +148,11 @@ impl MemberHandle {
         &self.0.driver
     }
 
+    /// The metrics.
+    pub fn metrics(&self) -> &Metrics {
+        &self.0.metrics
+    }
+
     /// The watch hub.
     pub fn watches(&self) -> &Watches {
         &self.0.watches

@@ -364,6 +364,8 @@ impl Member {
         };
         let wal_thread = wal_thread.spawn().context("start a thread")?;
         let (sending, building, reopen) = (peers.clone(), keeper.clone(), around.reopen.clone());
+        let (late_heartbeats, interval) =
+            (metrics.server.heartbeat_send_failures_total.clone(), config.heartbeat_interval);
         let driver_thread = Driver {
             id: MemberId(own),
             member: core,
@@ -374,6 +376,7 @@ impl Member {
             apply,
             send: Box::new(move |to, outgoing| sending.send(to, outgoing)),
             build_snapshot: Box::new(move || building.want_snapshot()),
+            leader_ticked: Box::new(move |delay| late_heartbeats.inc_by((delay > interval).into())),
             // A request to reopen that waits already serves this one too.
             diverged: Box::new(move |index| {
                 let _ = reopen.try_send(Reopen::Diverged { index });

@@ -25,6 +25,7 @@ use crate::storage::space::Space;
 use crate::telemetry::gauges::{self, Counting};
 use crate::telemetry::logs;
 use crate::telemetry::metrics::Metrics;
+use crate::telemetry::traces::Traces;
 use crate::tls::{Sides, reload};
 use anyhow::{Context, Result, bail};
 use mechi_core::effect::RoleKind;
@@ -102,6 +103,7 @@ async fn run_member(config: &Config, mut signals: Signals) -> Result<()> {
         divergences: Divergences::default(),
         began: Instant::now(),
         has_served: false,
+        traces: config.traces.as_ref().map(Traces::start).transpose()?.map(Arc::new),
     };
     // A single member has no others to ask.
     let is_blank = run.bootstrap.members.len() > 1 && recovery::is_blank(&config.data_dir)?;
@@ -128,6 +130,7 @@ async fn run_member(config: &Config, mut signals: Signals) -> Result<()> {
         }
         run.prepare(why)?;
     }
+    run.traces.inspect(|traces| traces.stop());
     Ok(())
 }
 
@@ -144,6 +147,7 @@ struct Run<'a> {
     divergences: Divergences,
     began: Instant,
     has_served: bool,
+    traces: Option<Arc<Traces>>,
 }
 
 /// The reason why an open member is stopped.
@@ -158,6 +162,7 @@ impl Run<'_> {
         // This opening also serves earlier requests to reopen.
         while self.reopens.try_recv().is_ok() {}
         let member = Member::open(self.config, &self.bootstrap, &self.around)?;
+        self.around.metrics.server.snapshot_apply_in_progress_total.set(0);
         let handle = member.handle.clone();
         let refresh = refresher(handle.clone(), self.around.metrics.clone(), member.pending.clone());
         self.current.set(handle.clone(), refresh.clone(), member.peer_service());
@@ -222,7 +227,7 @@ impl Run<'_> {
             ),
         };
         self.has_served = true;
-        self.current.serve(grpc::Server { member: handle.clone(), options });
+        self.current.serve(grpc::Server { member: handle.clone(), options, traces: self.traces.clone() });
         let service = grpc::Service::new(self.current.clone(), &self.around.metrics);
         self.listeners.serve_clients(&self.shared, &http::gateway::router(service.clone(), self.config), service);
         tracing::info!(addresses = self.listeners.client_addresses().join(","), "ready to serve client requests");
@@ -255,6 +260,7 @@ impl Run<'_> {
             // Opening uses the newest verified snapshot.
             Reopen::SnapshotReceived { .. } => {
                 failpoint!("snap_before_apply");
+                self.around.metrics.server.snapshot_apply_in_progress_total.set(1);
                 Ok(())
             }
             Reopen::Diverged { index } => self.divergences.set_aside(&self.config.data_dir, index),

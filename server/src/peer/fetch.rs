@@ -118,6 +118,7 @@ async fn take(shared: &Arc<Shared>, member: &Member, offer: &Offer) -> bool {
             network.snapshot_receive_success.with_label_values(&label).inc();
             let took = began.elapsed().as_secs_f64();
             network.snapshot_receive_total_duration_seconds.with_label_values(&label).observe(took);
+            network.snap_db_save_total_duration_seconds.observe(took);
             (shared.local.snapshot_received)(index, term);
             true
         }
@@ -164,6 +165,7 @@ impl Taking {
         let share = missing.len().div_ceil(PEER_PULLERS_MAX).max(PEER_PULLER_CHUNKS_MIN);
         let pulled = join_all(missing.chunks(share).map(|chunks| self.fetch_chunks(member, chunks))).await;
         let bytes = pulled.into_iter().sum::<Result<u64, _>>()?;
+        let _timer = self.shared.config.metrics.snap_db_fsync_duration_seconds.start_timer();
         self.finish(manifest).await?;
         Ok(puller.bytes + bytes)
     }

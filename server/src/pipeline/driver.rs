@@ -15,7 +15,7 @@ use crate::pipeline::replies::{AnswerSender, Replies, Reply};
 use crate::pipeline::stage::{Kinds, Next, Stage, Worker};
 use crate::pipeline::wal_thread::{Request, WalHandle};
 use handle::{COMMANDS, READS};
-use mechi_core::effect::{Effect, Entry, Role};
+use mechi_core::effect::{Effect, Entry, Role, RoleKind};
 use mechi_core::input::{Input, Token};
 use mechi_core::limits::{DRIVER_TICK_MS, LEASE_PAUSE_MS};
 use mechi_core::member::Member;
@@ -56,6 +56,8 @@ pub struct Driver {
     pub build_snapshot: Box<dyn Fn() + Send>,
     /// This member's state differs, at this index, from that of a majority.
     pub diverged: Box<dyn Fn(Index) + Send>,
+    /// Reports by how much each tick of a leader is late.
+    pub leader_ticked: Box<dyn Fn(Duration) + Send>,
 }
 
 impl Driver {
@@ -109,6 +111,9 @@ impl Worker<Event> for Running {
         if Instant::now() >= self.next_tick {
             if self.next_tick.elapsed() >= Duration::from_millis(LEASE_PAUSE_MS) {
                 self.feed(Input::Paused);
+            }
+            if self.driver.member.role().kind == RoleKind::Leader {
+                (self.driver.leader_ticked)(self.next_tick.elapsed());
             }
             self.next_tick = Instant::now() + Duration::from_millis(DRIVER_TICK_MS);
             self.driver.queue.fast.keep_network_alive();

@@ -1,5 +1,6 @@
-//! What an operator sees of a member: log lines and metrics.
+//! What an operator sees of a member: log lines, metrics and traces.
 
 pub mod logs;
 pub mod metrics;
 pub mod gauges;
+pub mod traces;

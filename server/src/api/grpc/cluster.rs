@@ -61,8 +61,14 @@ pub async fn member_promote(
     session: Session,
     request: pb::MemberPromoteRequest,
 ) -> Result<pb::MemberPromoteResponse, Status> {
-    session.server.member.check_promotion(request.id).await?;
-    session.propose(Request::MemberPromote(request)).await?;
+    let member = &session.server.member;
+    let promotion = async {
+        member.check_promotion(request.id).await?;
+        session.propose(Request::MemberPromote(request)).await
+    };
+    let metrics = &member.metrics().server;
+    promotion.await.inspect_err(|why| metrics.learner_promote_failures.with_label_values(&[why.text()]).inc())?;
+    metrics.learner_promote_successes.inc();
     let (header, members) = answer(&session);
     Ok(pb::MemberPromoteResponse { header, members })
 }

@@ -37,6 +37,7 @@ use crate::member::current::CurrentMember;
 use crate::member::handle::MemberHandle;
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::metrics::grpc::{Calls, Client};
+use crate::telemetry::traces::Traces;
 use answer::Answer;
 use bytes::Bytes;
 use call::Call;
@@ -106,6 +107,8 @@ pub struct Server {
     pub member: MemberHandle,
     /// The flags.
     pub options: Options,
+    /// The export of spans, if it is enabled.
+    pub traces: Option<Arc<Traces>>,
 }
 
 impl Server {
@@ -228,11 +231,15 @@ impl Connection {
             return None;
         }
         let path = uri.path();
-        let answer = Answer::new(respond, self.client.begin(path, &headers));
+        let mut counted = self.client.begin(path, &headers);
         let Some(server) = self.current.server() else {
-            answer.refuse(&Error::Stopped.into());
+            Answer::new(respond, counted).refuse(&Error::Stopped.into());
             return None;
         };
+        if let (Some(counted), Some(traces)) = (&mut counted, &server.traces) {
+            counted.span = traces.begin(path, &headers, self.origin.address);
+        }
+        let answer = Answer::new(respond, counted);
         let is_packed = headers.get(metadata::ENCODING).is_some_and(|encoding| encoding != "identity");
         let call = Call::new(server, headers, Body::Stream(body), answer, self.origin.clone());
         // What clients call by the thousand mostly waits for the log or looks up one key: the connection's own task

@@ -101,6 +101,7 @@ fn start_of(voters: impl IntoIterator<Item = MemberId>, leases: Vec<mechipb::Lea
         send: Box::new(move |to, outgoing| sending.lock().push((to, outgoing))),
         build_snapshot: Box::new(|| {}),
         diverged: Box::new(|_| {}),
+        leader_ticked: Box::new(|_| {}),
     };
     let log = MemoryLog::default();
     let (thread_log, persisted) = (log.clone(), handle.clone());

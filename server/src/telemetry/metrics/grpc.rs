@@ -6,6 +6,7 @@
 use super::names::{Network, Server};
 use crate::api::grpc::metadata::CLIENT_API_VERSION;
 use crate::config::limits::CLIENT_VERSIONS_MAX;
+use crate::telemetry::traces::Span;
 use http::HeaderMap;
 use parking_lot::Mutex;
 use prometheus::{Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, Opts, Registry};
@@ -134,6 +135,8 @@ pub struct Method {
     sent_bytes: IntCounter,
     handled: Vec<IntCounter>,
     handling: Option<Histogram>,
+    /// For watches and keep-alives: streams that ended with a message that could not be read.
+    stream_failures: Option<IntCounter>,
 }
 
 /// The times of one kind of request. A histogram appears with its first request, as with etcd.
@@ -245,6 +248,10 @@ impl Calls {
                     received_bytes: network.client_grpc_received_bytes_total.clone(),
                     sent: sent.with_label_values(&labels),
                     sent_bytes: network.client_grpc_sent_bytes_total.clone(),
+                    stream_failures: (*kind == BIDI_STREAM).then(|| {
+                        let api = if *name == "Watch" { "watch" } else { "lease-keepalive" };
+                        network.server_stream_failures_total.with_label_values(&["receive", api])
+                    }),
                     handled: CODES.iter().map(code).collect(),
                     handling: handling.as_ref().map(|handling| handling.with_label_values(&labels)),
                 };
@@ -303,7 +310,7 @@ impl Client {
             None => self.request(method.stream, None),
         }
         let started = method.handling.is_some().then(Instant::now);
-        Some(Counted { method, started, done: false })
+        Some(Counted { method, started, span: None, done: false })
     }
 
     fn request(&mut self, stream: bool, version: Option<&str>) {
@@ -324,6 +331,8 @@ impl Client {
 pub struct Counted {
     method: Arc<Method>,
     started: Option<Instant>,
+    /// The span that ends with the call.
+    pub span: Option<Span>,
     done: bool,
 }
 
@@ -343,6 +352,12 @@ impl Counted {
         if !std::mem::replace(&mut self.done, true) {
             let code = usize::try_from(code).ok().filter(|code| *code < CODES.len()).unwrap_or(UNKNOWN as usize);
             self.method.handled[code].inc();
+            if let Some(span) = self.span.take() {
+                span.end(code, CODES[code]);
+            }
+            if let (Some(failures), "Internal" | "ResourceExhausted") = (&self.method.stream_failures, CODES[code]) {
+                failures.inc();
+            }
             if let (Some(handling), Some(started)) = (&self.method.handling, self.started) {
                 handling.observe(started.elapsed().as_secs_f64());
             }

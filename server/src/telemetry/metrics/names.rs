@@ -30,8 +30,8 @@ metrics! {
         is_leader: IntGauge = gauge("etcd_server_is_leader", "Whether or not this member is a leader. 1 if is, 0 otherwise.");
         is_learner: IntGauge = gauge("etcd_server_is_learner", "Whether or not this member is a learner. 1 if is, 0 otherwise.");
         leader_changes_seen_total: IntCounter = counter("etcd_server_leader_changes_seen_total", "The number of leader changes seen.");
-        learner_promote_successes: IntCounter = counter("etcd_server_learner_promote_successes", "Successful learner promotions while this member is leader.");
-        heartbeat_send_failures_total: IntCounter = counter("etcd_server_heartbeat_send_failures_total", "Leader heartbeat send failures (likely overloaded from slow disk).");
+        learner_promote_successes: IntCounter = counter("etcd_server_learner_promote_successes", "Successful learner promotions that this member was asked for.");
+        heartbeat_send_failures_total: IntCounter = counter("etcd_server_heartbeat_send_failures_total", "Heartbeats that this leader sent more than an interval late.");
         slow_apply_total: IntCounter = counter("etcd_server_slow_apply_total", "Slow apply requests (likely overloaded from slow disk).");
         slow_read_indexes_total: IntCounter = counter("etcd_server_slow_read_indexes_total", "Pending read indexes not in sync with leader's or timed out read index requests.");
         read_indexes_failed_total: IntCounter = counter("etcd_server_read_indexes_failed_total", "Failed read indexes seen.");
@@ -41,7 +41,7 @@ metrics! {
         proposals_pending: IntGauge = gauge("etcd_server_proposals_pending", "Pending proposals to commit.");
         snapshot_apply_in_progress_total: IntGauge = gauge("etcd_server_snapshot_apply_in_progress_total", "1 if the server is applying the incoming snapshot. 0 if none.");
         quota_backend_bytes: IntGauge = gauge("etcd_server_quota_backend_bytes", "Current storage quota size in bytes.");
-        learner_promote_failures: IntCounterVec = counters("etcd_server_learner_promote_failures", "Failed learner promotions while this member is leader.", &["Reason"]);
+        learner_promote_failures: IntCounterVec = counters("etcd_server_learner_promote_failures", "Failed learner promotions that this member was asked for.", &["Reason"]);
         version: IntGaugeVec = gauges("etcd_server_version", "Which version is running. 1 for 'server_version' label with current version.", &["server_version"]);
         cluster_version: IntGaugeVec = gauges("etcd_cluster_version", "Which version is running. 1 for 'cluster_version' label with current cluster version.", &["cluster_version"]);
         go_version: IntGaugeVec = gauges("etcd_server_go_version", "Which Go version server is running with; none.", &["server_go_version"]);
@@ -103,14 +103,12 @@ metrics! {
         backend_defrag_duration_seconds: Histogram = histogram("etcd_disk_backend_defrag_duration_seconds", "Latency of defragmentations.", (0.1, 13));
         backend_snapshot_duration_seconds: Histogram = histogram("etcd_disk_backend_snapshot_duration_seconds", "Latency of snapshots.", (0.01, 17));
         defrag_inflight: IntGauge = gauge("etcd_disk_defrag_inflight", "Whether or not defrag is active. 1 means active, 0 means not.");
-        snap_fsync_duration_seconds: Histogram = histogram("etcd_snap_fsync_duration_seconds", "Latency of a snapshot's fsync.", (0.001, 14));
-        snap_db_fsync_duration_seconds: Histogram = histogram("etcd_snap_db_fsync_duration_seconds", "Latency of a received snapshot's fsync.", (0.001, 14));
-        snap_db_save_total_duration_seconds: Histogram = histogram("etcd_snap_db_save_total_duration_seconds", "Latency of saving a received snapshot.", (0.1, 10));
+        snap_fsync_duration_seconds: Histogram = histogram("etcd_snap_fsync_duration_seconds", "Time to make a written snapshot durable and to verify it.", (0.001, 14));
     }
 }
 
 metrics! {
-    /// `etcd_network_*`: each field is named as the metric; its help says what it counts.
+    /// `etcd_network_*` and `etcd_snap_db_*`: each field is named as the metric; its help says what it counts.
     Network {
         active_peers: IntGaugeVec = gauges("etcd_network_active_peers", "Current active peer connections.", &["Local", "Remote"]);
         known_peers: IntGaugeVec = gauges("etcd_network_known_peers", "Known peers.", &["Local", "Remote"]);
@@ -128,6 +126,8 @@ metrics! {
         snapshot_receive_failures: IntCounterVec = counters("etcd_network_snapshot_receive_failures", "Total number of snapshot receive failures", &["From"]);
         snapshot_receive_inflights_total: IntGaugeVec = gauges("etcd_network_snapshot_receive_inflights_total", "Total number of inflight snapshot receives", &["From"]);
         snapshot_receive_total_duration_seconds: HistogramVec = histograms("etcd_network_snapshot_receive_total_duration_seconds", "Total latency distributions of v3 snapshot receives", &["From"], (0.1, 10));
+        snap_db_fsync_duration_seconds: Histogram = histogram("etcd_snap_db_fsync_duration_seconds", "Latency of a received snapshot's fsync.", (0.001, 14));
+        snap_db_save_total_duration_seconds: Histogram = histogram("etcd_snap_db_save_total_duration_seconds", "Latency of saving a received snapshot.", (0.1, 10));
         client_grpc_sent_bytes_total: IntCounter = counter("etcd_network_client_grpc_sent_bytes_total", "Bytes sent to grpc clients.");
         client_grpc_received_bytes_total: IntCounter = counter("etcd_network_client_grpc_received_bytes_total", "Bytes received from grpc clients.");
         server_stream_failures_total: IntCounterVec = counters("etcd_network_server_stream_failures_total", "Stream failures from the local server.", &["Type", "API"]);

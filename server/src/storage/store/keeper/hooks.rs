@@ -53,5 +53,6 @@ impl Hooks {
     pub(super) fn swept(&self, revisions: usize, took: Duration) {
         self.metrics.mvcc.db_compaction_keys_total.inc_by(revisions as u64);
         self.metrics.mvcc.db_compaction_pause_duration_milliseconds.observe(took.as_secs_f64() * 1e3);
+        self.metrics.mvcc.index_compaction_pause_duration_milliseconds.observe(took.as_secs_f64() * 1e3);
     }
 }

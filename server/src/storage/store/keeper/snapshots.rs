@@ -99,7 +99,10 @@ impl Work {
                 self.snapshot_rest.begin(begun.elapsed() * REST);
                 return Ok(true);
             }
-            Ok(false) => self.builder.take().expect("it was there above").finish(),
+            Ok(false) => {
+                let _timer = self.hooks.metrics.disk.snap_fsync_duration_seconds.start_timer();
+                self.builder.take().expect("it was there above").finish()
+            }
             Err(error) => {
                 if let Some(builder) = self.builder.take() {
                     builder.abandon();

@@ -78,6 +78,11 @@ impl Work {
             swept.nothing_left = sweep.done || held_back && self.export.is_none();
             if !sweep.removed.is_empty() {
                 self.hooks.swept(sweep.removed.len(), began.elapsed());
+                self.sweeping_since.get_or_insert(began);
+            }
+            if let Some(since) = self.sweeping_since.take_if(|_| sweep.done) {
+                let milliseconds = since.elapsed().as_secs_f64() * 1e3;
+                self.hooks.metrics.mvcc.db_compaction_total_duration_milliseconds.observe(milliseconds);
             }
             failpoint!(if !sweep.removed.is_empty(), "compact_mid_batch");
             failpoint!(if sweep.done && std::mem::replace(&mut self.swept_for, compacted) < compacted, "compact_after_batch_before_finish");

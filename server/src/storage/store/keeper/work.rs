@@ -89,6 +89,8 @@ pub(super) struct Work {
     pub(super) quiet_since: Instant,
     pub(super) snapshot_rest: Rest,
     pub(super) sweep_rest: Rest,
+    /// When the sweep in progress began.
+    pub(super) sweeping_since: Option<Instant>,
     /// The compaction whose sweep has ended last.
     #[cfg(feature = "failpoints")]
     pub(super) swept_for: i64,
@@ -132,6 +134,7 @@ impl Work {
             quiet_since: Instant::now(),
             snapshot_rest: Rest::default(),
             sweep_rest: Rest::default(),
+            sweeping_since: None,
             #[cfg(feature = "failpoints")]
             swept_for: -1,
             hash: None,
