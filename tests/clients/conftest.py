@@ -1,6 +1,7 @@
 """Starts members for the tests, and ends them."""
 
 import os
+import shutil
 import socket
 import subprocess
 import time
@@ -11,9 +12,20 @@ from pathlib import Path
 
 import pytest
 
-PROGRAMS = Path(__file__).resolve().parents[2] / "target/debug"
+TOP = Path(__file__).resolve().parents[2]
+PROGRAMS = Path(os.environ.get("MECHI_PROGRAMS", TOP / "target/debug"))
 ORACLES = Path(os.environ["MECHI_ORACLES"])
 WAIT_SECONDS = 120
+
+
+def needs(*programs: str) -> pytest.MarkDecorator:
+    missing = [program for program in programs if not shutil.which(program)]
+    return pytest.mark.skipif(bool(missing), reason=f"not installed: {missing}")
+
+
+def mechictl(port: int, *words: str, value: bytes = b"") -> str:
+    line = [PROGRAMS / "mechictl", f"--endpoints=127.0.0.1:{port}", f"--command-timeout={WAIT_SECONDS}s", *words]
+    return subprocess.check_output(line, input=value).decode()
 
 
 def free_port() -> int:

@@ -6,6 +6,7 @@
 mod call;
 mod cli;
 mod commands;
+mod decode;
 mod exit;
 mod go;
 mod limits;

@@ -95,7 +95,7 @@ pub(crate) static MECHICTL: Command = Command::group(
     "mechictl",
     "A command line client for Mechi and etcd.",
     &[
-        &GET,
+        &MECHICTL_GET,
         &PUT,
         &DEL,
         &TXN,
@@ -128,18 +128,25 @@ pub(crate) static MECHICTL: Command = Command::group(
 .persistent(GLOBAL);
 
 pub(crate) static GET: Command =
-    Command::new("get", "get [options] <key> [range_end]", "Gets the key or a range of keys", Action::Get).flags(&[
-        text("consistency", "l", "Linearizable(l) or Serializable(s)"),
-        text("order", "", "Order of results; ASCEND or DESCEND (ASCEND by default)"),
-        text("sort-by", "", "Sort target; CREATE, KEY, MODIFY, VALUE, or VERSION"),
-        number("limit", 0, "Maximum number of results"),
-        switch("prefix", "Get keys with matching prefix"),
-        switch("from-key", "Get keys that are greater than or equal to the given key using byte compare"),
-        number("rev", 0, "Specify the kv revision"),
-        switch("keys-only", "Get only the keys"),
-        switch("count-only", "Get only the count"),
-        switch("print-value-only", "Only write values when using the \"simple\" output format"),
-    ]);
+    Command::new("get", "get [options] <key> [range_end]", "Gets the key or a range of keys", Action::Get)
+        .flags(GET_FLAGS.split_at(1).1);
+
+static MECHICTL_GET: Command = Command { flags: GET_FLAGS, ..GET };
+
+/// etcdctl has all but the first.
+const GET_FLAGS: &[Flag] = &[
+    switch("decode", "Print Kubernetes objects and JSON values as YAML"),
+    text("consistency", "l", "Linearizable(l) or Serializable(s)"),
+    text("order", "", "Order of results; ASCEND or DESCEND (ASCEND by default)"),
+    text("sort-by", "", "Sort target; CREATE, KEY, MODIFY, VALUE, or VERSION"),
+    number("limit", 0, "Maximum number of results"),
+    switch("prefix", "Get keys with matching prefix"),
+    switch("from-key", "Get keys that are greater than or equal to the given key using byte compare"),
+    number("rev", 0, "Specify the kv revision"),
+    switch("keys-only", "Get only the keys"),
+    switch("count-only", "Get only the count"),
+    switch("print-value-only", "Only write values when using the \"simple\" output format"),
+];
 
 pub(crate) static PUT: Command = Command::new(
     "put",

@@ -1,9 +1,12 @@
 //! `get`: reads a key or a range.
 
+use super::ls::shown;
 use crate::call::Call;
 use crate::cli::flags::Flags;
+use crate::decode;
 use crate::exit::{BAD_FEATURE, Exit, bad_args};
 use crate::go::quote::quote;
+use crate::output::say;
 use crate::printers::{Format, Reply};
 use crate::session::Session;
 use mechi_client::pb::RangeRequest;
@@ -23,6 +26,16 @@ pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {
             return Err(bad_args("print-value-only is only for `--write-out=simple`"));
         }
         session.printer.value_only = true;
+    }
+    if !call.program.is_etcdctl() && flags.on("decode") {
+        if session.printer.format != Format::Simple || flags.on("keys-only") {
+            return Err(bad_args("--decode prints values as YAML: it takes neither --write-out nor --keys-only"));
+        }
+        for kv in &response.kvs {
+            let key = if session.printer.value_only { String::new() } else { format!(" # {}", shown(&kv.key)) };
+            say!("---{key}\n{}", decode::yaml(&kv.value));
+        }
+        return Ok(());
     }
     session.print(&Reply::Get(response))
 }

@@ -48,7 +48,7 @@ pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {
 }
 
 /// A name as it is, or quoted if it would not be one line of text.
-fn shown(name: &[u8]) -> String {
+pub(super) fn shown(name: &[u8]) -> String {
     let text = str::from_utf8(name).ok().filter(|text| !text.contains(char::is_control) && !text.starts_with('"'));
     text.map_or_else(|| quote(name), str::to_owned)
 }
