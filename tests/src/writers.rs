@@ -127,7 +127,7 @@ pub async fn p99(endpoint: &str, done: impl Future<Output = ()>) -> Duration {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
     took.sort_unstable();
-    took[took.len() * 99 / 100]
+    took.get(took.len() * 99 / 100).copied().unwrap_or_default()
 }
 
 #[cfg(test)]

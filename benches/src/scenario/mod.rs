@@ -1,6 +1,7 @@
 //! The scenarios of a comparison. Each starts fresh servers, runs one kind of work, and returns its figures.
 
 mod lists;
+mod neighbour;
 mod throughput;
 mod single;
 mod tls;
@@ -127,6 +128,7 @@ pub const SCENARIOS: &[Scenario] = &[
     Scenario { name: "lone_put_1", run: single::lone_put_1 },
     Scenario { name: "lone_put_3", run: single::lone_put_3 },
     Scenario { name: "busy", run: single::busy },
+    Scenario { name: "neighbour", run: neighbour::neighbour },
     Scenario { name: "apiserver", run: throughput::apiserver },
     Scenario { name: "tls", run: tls::tls },
     Scenario { name: "half_load", run: throughput::half_load },

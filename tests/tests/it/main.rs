@@ -51,3 +51,5 @@ mod membership;
 mod floods;
 mod join;
 mod lock;
+mod scale;
+mod fairness;

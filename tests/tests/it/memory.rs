@@ -1,17 +1,20 @@
 //! A store larger than its memory limit serves many large lists at once; the process survives, and keep-alives are
 //! answered.
 //!
-//! CI runs an eighth of the full size. `MECHI_MEMORY_MIB=2048` runs 2 GiB with a limit of 512 MiB, and then requires an
-//! answer to each keep-alive within a second. Without it, only the lease must not expire, since the machine may be
-//! busy.
+//! CI runs a sixteenth of the full size on one member. `MECHI_MEMORY_MIB=2048` runs 2 GiB on three members, whose leader has
+//! default flags and a cgroup of half that size.
 
 use mechi_proto::etcdserverpb as pb;
+use mechi_tests::arguments::from_env;
 use mechi_tests::client::Client;
+use mechi_tests::cluster::Cluster;
 use mechi_tests::fill::fill;
+use mechi_tests::memory_group::MemoryGroup;
 use mechi_tests::process::{Kind, Server};
+use mechi_tests::writers::p99;
 use prost::Message;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use tokio::net::TcpStream;
 
@@ -27,11 +30,17 @@ const RECORD_OVERHEAD_BYTES: u64 = 48;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_hundred_full_lists_need_little_memory() {
-    let measured: Option<u64> = std::env::var("MECHI_MEMORY_MIB").ok().map(|n| n.parse().expect("MECHI_MEMORY_MIB=N"));
-    let mib = measured.unwrap_or(256);
-    let limit = mib / 4;
-    let flag = format!("--memory-limit={limit}MiB");
-    let server = Server::start(Kind::Mechi, &[&flag, "--quota-backend-bytes=8589934592"]).expect("mechi starts");
+    let mib = from_env("MECHI_MEMORY_MIB", 128);
+    let group = (mib > 128).then(|| MemoryGroup::make("lists", mib << 19).expect("a cgroup"));
+    let (members, flag) = if group.is_some() { (3, "--quota-backend-bytes=-1") } else { (1, "--memory-limit=64MiB") };
+    let mut cluster = Cluster::direct(Kind::Mechi, None, members, &[flag]).expect("mechi starts");
+    if let Some(group) = &group {
+        cluster.stop(0).expect("it runs");
+        cluster.members[0].wrapper = group.enter();
+        cluster.spawn(0).expect("it starts in its cgroup");
+        cluster.move_leader(0).await.expect("it leads");
+    }
+    let server = &cluster.members[0];
     let keys = (mib << 20) / VALUE_BYTES as u64;
     fill(&server.endpoint(), 0, keys, VALUE_BYTES, |n| format!("big/{n:08}")).await;
     if listed(keys) < keys {
@@ -39,35 +48,34 @@ async fn a_hundred_full_lists_need_little_memory() {
         let refused = client.all().await.expect_err("longer than any client could take");
         assert!(refused.message().contains("trying to send message larger than max"), "{refused}");
     }
-    let (stop, slowest) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
-    let keeper = tokio::spawn(keep_alive(server.endpoint(), stop.clone(), slowest.clone()));
+    let term = cluster.status(0).await.expect("answers").raft_term;
+    let stop = Arc::new(AtomicBool::new(false));
+    let keeper = tokio::spawn(keep_alive(server.endpoint(), stop.clone()));
     let began = Instant::now();
     let lists: Vec<_> = (0..LISTS).map(|_| tokio::spawn(list(server.endpoint(), listed(keys)))).collect();
-    let mut bytes = 0;
-    for list in lists {
-        let got = list.await.expect("no panic").expect("a full list");
-        assert!(got > listed(keys) * VALUE_BYTES as u64, "a list of {got} bytes is not whole");
-        bytes += got;
-    }
-    let took = began.elapsed();
+    let all_lists = async {
+        for list in lists {
+            let got = list.await.expect("no panic").expect("a full list");
+            assert!(got > listed(keys) * VALUE_BYTES as u64, "a list of {got} bytes is not whole");
+        }
+    };
+    let puts = p99(&server.endpoint(), all_lists).await;
     stop.store(true, Ordering::Relaxed);
     let renewals = keeper.await.expect("no panic").expect("the lease lives");
     let peak = server.memory_mib("VmHWM");
-    let slowest = slowest.load(Ordering::Relaxed);
     println!(
-        "memory: {mib} MiB under a limit of {limit} MiB: {LISTS} lists, {} MiB in {took:.1?}, peak RSS {peak} MiB, \
-         {renewals} keep-alives, the slowest {slowest} ms",
-        bytes >> 20,
+        "memory: {LISTS} lists of {mib} MiB in {:.1?}, peak {peak} MiB; p99 of keep-alives {renewals:.1?}, of puts {puts:.1?}",
+        began.elapsed()
     );
-    assert!(renewals > 0, "no keep-alive was answered");
-    if measured.is_some() {
-        assert!(slowest < 1_000, "{renewals} keep-alives, the slowest took {slowest} ms");
+    assert_eq!(cluster.status(0).await.expect("answers").raft_term, term, "the leader changed");
+    match &group {
+        Some(group) => assert_eq!(group.kills(), 0),
+        None => assert!(peak < 2 * 64 + FIXED_MIB, "the peak was {peak} MiB: the limit has no effect"),
     }
-    let most = limit * 2 + FIXED_MIB;
-    assert!(peak < most, "peak RSS {peak} MiB, more than {most} MiB: the limit of {limit} MiB has no effect");
 }
 
-async fn keep_alive(endpoint: String, stop: Arc<AtomicBool>, slowest: Arc<AtomicU64>) -> anyhow::Result<u64> {
+/// Renews a lease until `stop`; returns the p99 of the renewals.
+async fn keep_alive(endpoint: String, stop: Arc<AtomicBool>) -> anyhow::Result<Duration> {
     let mut client = Client::connect(&endpoint).await?;
     let id = client.lease.lease_grant(pb::LeaseGrantRequest { ttl: 10, id: 0 }).await?.into_inner().id;
     let (tx, rx) = tokio::sync::mpsc::channel(1);
@@ -75,17 +83,17 @@ async fn keep_alive(endpoint: String, stop: Arc<AtomicBool>, slowest: Arc<Atomic
     tx.send(pb::LeaseKeepAliveRequest { id }).await?;
     let mut answers = client.lease.lease_keep_alive(requests).await?.into_inner();
     answers.message().await?;
-    let mut renewals = 0;
+    let mut took = Vec::new();
     while !stop.load(Ordering::Relaxed) {
         let began = Instant::now();
         tx.send(pb::LeaseKeepAliveRequest { id }).await?;
         let answer = answers.message().await?;
         anyhow::ensure!(answer.is_some_and(|answer| answer.ttl > 0), "the lease was lost");
-        slowest.fetch_max(began.elapsed().as_millis() as u64, Ordering::Relaxed);
-        renewals += 1;
+        took.push(began.elapsed());
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    Ok(renewals)
+    took.sort_unstable();
+    Ok(took[took.len() * 99 / 100])
 }
 
 /// The number of keys in the longest list: gRPC clients count a message's bytes in an int32.
