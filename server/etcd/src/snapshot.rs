@@ -8,7 +8,7 @@ use prost::Message;
 use ring::digest::{Context, Digest, SHA256, SHA256_OUTPUT_LEN};
 use std::collections::HashSet;
 use std::fs::File;
-use std::io::Read;
+use std::io::{self, Read};
 use std::path::Path;
 
 /// Bytes of the checksum.
@@ -46,29 +46,48 @@ impl Sum {
 /// - Returns: the database, and whether there is a checksum. Files from a data directory have none.
 /// - Errors: with the reason, but without the file's name.
 pub fn open(path: &Path) -> Result<(Database, bool), Error> {
-    let mut file = File::open(path)?;
-    let length = file.metadata()?.len();
-    let has_sum = length % SECTOR_BYTES == SUM_BYTES as u64;
-    if has_sum {
-        check_sum(&mut file, length - SUM_BYTES as u64)?;
-    }
-    Ok((Database::open(file)?, has_sum))
+    Check::new(path)?.finish()
 }
 
-fn check_sum(file: &mut File, database_bytes: u64) -> Result<(), Error> {
-    let (mut sum, mut buffer, mut left) = (Sum::default(), vec![0; READ_BYTES], database_bytes);
-    while left > 0 {
-        let part = usize::try_from(left).unwrap_or(READ_BYTES).min(READ_BYTES);
-        file.read_exact(&mut buffer[..part])?;
-        sum.add(&buffer[..part]);
-        left -= part as u64;
+/// Checks a file while it is still being written.
+pub struct Check {
+    file: File,
+    sum: Sum,
+    /// The bytes in `sum`.
+    read: u64,
+}
+
+impl Check {
+    /// Opens the file.
+    pub fn new(path: &Path) -> io::Result<Self> {
+        Ok(Self { file: File::open(path)?, sum: Sum::default(), read: 0 })
     }
-    let mut wanted = [0; SUM_BYTES];
-    file.read_exact(&mut wanted)?;
-    if sum.finish().as_ref() != wanted {
-        return Err(damaged!("it is damaged: its checksum is not that of its content"));
+
+    /// Reads the file's new bytes, except the last ones, which may be the checksum.
+    pub fn catch_up(&mut self) -> io::Result<()> {
+        let (end, mut buffer) = (self.file.metadata()?.len().saturating_sub(SUM_BYTES as u64), vec![0; READ_BYTES]);
+        while self.read < end {
+            let part = &mut buffer[..(end - self.read).min(READ_BYTES as u64) as usize];
+            self.file.read_exact(part)?;
+            self.sum.add(part);
+            self.read += part.len() as u64;
+        }
+        Ok(())
     }
-    Ok(())
+
+    /// Ends the check of the complete file, with the result of [`open`].
+    pub fn finish(mut self) -> Result<(Database, bool), Error> {
+        let has_sum = self.file.metadata()?.len() % SECTOR_BYTES == SUM_BYTES as u64;
+        if has_sum {
+            self.catch_up()?;
+            let mut wanted = [0; SUM_BYTES];
+            self.file.read_exact(&mut wanted)?;
+            if self.sum.finish().as_ref() != wanted {
+                return Err(damaged!("it is damaged: its checksum is not that of its content"));
+            }
+        }
+        Ok((Database::open(self.file)?, has_sum))
+    }
 }
 
 /// What a snapshot holds, in etcd's words.

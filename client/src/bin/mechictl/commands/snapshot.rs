@@ -46,10 +46,7 @@ pub(super) async fn save(call: &mut Call) -> Result<(), Exit> {
         let stream = session.ask(client.snapshot()).await?;
         receive(&session, stream, &part).await
     };
-    let saved = match saved.await {
-        Ok(version) => check(&part).and_then(|()| name(&part, &path)).map(|()| version),
-        Err(why) => Err(why),
-    };
+    let saved = saved.await.and_then(|version| name(&part, &path).map(|()| version));
     let version = saved.map_err(|why| {
         // Only the first error is reported.
         let _ = fs::remove_file(&part);
@@ -65,10 +62,11 @@ pub(super) async fn save(call: &mut Call) -> Result<(), Exit> {
     Ok(())
 }
 
-/// Writes the stream to a file; returns the server's version.
+/// Writes the stream to a file, and reads it back; returns the server's version.
 async fn receive(session: &Session, mut stream: Streaming<SnapshotResponse>, part: &Path) -> Result<String, String> {
     let io = |why: std::io::Error| format!("could not write {}: {why}", part.display());
     let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(part).map_err(io)?;
+    let mut check = snapshot::Check::new(part).map_err(io)?;
     let first = next(&mut stream).await?.ok_or("the server sent an empty snapshot")?;
     let total = (first.blob.len() as u64 + first.remaining_bytes) / MIB;
     let written = AtomicU64::new(0);
@@ -84,6 +82,7 @@ async fn receive(session: &Session, mut stream: Streaming<SnapshotResponse>, par
                 let file = file.try_clone().map_err(io)?;
                 syncing = Some(tokio::task::spawn_blocking(move || file.sync_data()));
                 unsynced = 0;
+                check.catch_up().map_err(io)?;
             }
             next_part = next(&mut stream).await?;
         }
@@ -95,7 +94,11 @@ async fn receive(session: &Session, mut stream: Streaming<SnapshotResponse>, par
     } else {
         bar::until(total, || written.load(Relaxed) / MIB, copy).await?;
     }
-    Ok(version)
+    match check.finish() {
+        Ok((_, true)) => Ok(version),
+        Ok((_, false)) => Err("the server sent no checksum behind the snapshot".to_owned()),
+        Err(why) => Err(format!("the snapshot was not saved whole: {why}")),
+    }
 }
 
 /// Waits for a sync, whose error no later one reports.
@@ -108,15 +111,6 @@ async fn synced(syncing: Option<JoinHandle<std::io::Result<()>>>) -> std::io::Re
 
 async fn next(stream: &mut Streaming<SnapshotResponse>) -> Result<Option<SnapshotResponse>, String> {
     stream.message().await.map_err(|status| format!("the server broke the snapshot off: {}", status.message()))
-}
-
-/// Reads the saved file back.
-fn check(part: &Path) -> Result<(), String> {
-    match snapshot::open(part) {
-        Ok((_, true)) => Ok(()),
-        Ok((_, false)) => Err("the server sent no checksum behind the snapshot".to_owned()),
-        Err(why) => Err(format!("the snapshot was not saved whole: {why}")),
-    }
 }
 
 /// Gives the file its name, durably.
