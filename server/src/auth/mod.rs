@@ -16,7 +16,7 @@ use mechi_core::auth::Caller;
 use mechi_core::outcome::Error;
 use passwords::Passwords;
 use ring::rand::{SecureRandom, SystemRandom};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 use tokens::{Hash, Tokens, hash};
 
@@ -37,6 +37,10 @@ const REMEMBERED: Duration = Duration::from_secs(3600);
 pub struct Credentials {
     token: Option<HeaderValue>,
     certified: Option<CertifiedName>,
+    /// The hash of a simple token and the index of its grant, once they were read.
+    simple: OnceLock<Option<(Hash, u64)>>,
+    /// The hash of a signed token, once it was computed.
+    signed: OnceLock<Hash>,
 }
 
 impl Credentials {
@@ -44,13 +48,28 @@ impl Credentials {
     ///
     /// CVE-2018-16886: the gateway's connection has the certificate of the server, not of the client that it speaks for.
     pub fn read(headers: &HeaderMap, certified: Option<&CertifiedName>) -> Self {
-        let token = headers.get(TOKEN).or_else(|| headers.get(AUTHORIZATION)).cloned().map(|mut token| {
+        let token = token_in(headers).cloned().map(|mut token| {
             token.set_sensitive(true);
             token
         });
         let certified = certified.filter(|name| !name.0.is_empty() && !headers.contains_key(GATEWAY)).cloned();
-        Self { token, certified }
+        Self { token, certified, ..Self::default() }
     }
+
+    /// Whether a later call of the same connection has the same token, and so the same user.
+    pub fn are_repeated_in(&self, headers: &HeaderMap) -> bool {
+        self.token.is_some() && self.token.as_ref() == token_in(headers)
+    }
+
+    /// The token without its scheme; `None` if it is malformed or too long.
+    pub fn token(&self) -> Option<&str> {
+        let token = self.token.as_ref().filter(|token| token.len() <= TOKEN_BYTES_MAX)?.to_str().ok()?;
+        Some(token.strip_prefix("Bearer ").unwrap_or(token))
+    }
+}
+
+fn token_in(headers: &HeaderMap) -> Option<&HeaderValue> {
+    headers.get(TOKEN).or_else(|| headers.get(AUTHORIZATION))
 }
 
 /// The way in which users prove their identity, and the proofs that this member knows.
@@ -104,25 +123,23 @@ impl Authenticator {
 
     /// Finds the user of a call; `revision` is the auth revision now.
     pub fn identify(&self, credentials: &Credentials, revision: u64) -> Found {
-        let Some(token) = &credentials.token else {
+        if credentials.token.is_none() {
             return Found::Caller(match &credentials.certified {
                 Some(CertifiedName(name)) => Caller::User { name: name.clone(), revision },
                 None => Caller::Anonymous,
             });
-        };
-        let Some(token) = token.to_str().ok().filter(|token| token.len() <= TOKEN_BYTES_MAX) else {
-            return Found::Invalid;
-        };
-        let token = token.strip_prefix("Bearer ").unwrap_or(token);
+        }
         match &self.kind {
             Kind::None => Found::Invalid,
             Kind::Simple => {
                 let index = |(random, index): (&str, &str)| Some((hash(random.as_bytes()), index.parse().ok()?));
-                let Some((hash, index)) = token.split_once('.').and_then(index) else { return Found::Invalid };
+                let read = || credentials.token()?.split_once('.').and_then(index);
+                let Some((hash, index)) = *credentials.simple.get_or_init(read) else { return Found::Invalid };
                 self.tokens.find(&hash, revision).map_or(Found::GrantedAt(index), Found::Caller)
             }
             Kind::Jwt(jwt) => {
-                let hash = hash(token.as_bytes());
+                let Some(token) = credentials.token() else { return Found::Invalid };
+                let hash = *credentials.signed.get_or_init(|| hash(token.as_bytes()));
                 let known = self.tokens.find(&hash, revision);
                 let caller = known.or_else(|| self.remember(hash, jwt.verify(token, SystemTime::now())?));
                 caller.map_or(Found::Invalid, Found::Caller)

@@ -12,7 +12,6 @@ use crate::api::grpc::range_body::{self, Piece};
 use crate::api::grpc::slow::{Answered, Watched};
 use crate::api::grpc::status::{Code, Status};
 use crate::api::grpc::{Server, Session};
-use crate::auth::Credentials;
 use crate::member::handle::RangeReply;
 use http::HeaderMap;
 use mechi_core::auth::Caller;
@@ -125,15 +124,12 @@ impl Call {
             Messages::new(Kind::Unary, &self.headers, self.body, bytes_max).counted_by(self.answer.method().cloned());
         let member = &self.server.member;
         let is_checked = Q::CHECKED != Checked::Never && member.enforces_permissions();
-        let credentials = is_checked.then(|| Credentials::read(&self.headers, self.origin.certified.as_ref()));
+        let credentials = is_checked.then(|| self.origin.credentials(&self.headers));
         drop(self.headers);
         let request = self.answer.unless_over(metadata.deadline, pin!(messages.only())).await?;
         let request = request.and_then(|request| metadata.check(Kind::Unary, member).map(|()| request));
         let caller = match &credentials {
-            Some(credentials) if request.is_ok() => {
-                let identified = Box::pin(async { member.identify(credentials).await.map_err(Status::from) });
-                self.answer.unless_over(metadata.deadline, pin!(identified)).await?
-            }
+            Some(credentials) if request.is_ok() => member.identify(credentials).await,
             _ => Ok(Caller::Anonymous),
         };
         let permitted = request.and_then(|(request, message)| {
@@ -147,13 +143,8 @@ impl Call {
                 let request_bytes = message.len();
                 let watched = Watched::begin(self.answer.method(), message, self.origin.address);
                 let deadline = metadata.deadline;
-                let session = Session {
-                    server: self.server.clone(),
-                    caller,
-                    credentials: credentials.unwrap_or_default(),
-                    origin: self.origin,
-                    request_bytes,
-                };
+                let session =
+                    Session { server: self.server.clone(), caller, credentials, origin: self.origin, request_bytes };
                 Some((session, request, Asked { server: self.server, deadline, answer: self.answer, watched }))
             }
             Err(status) => {
@@ -175,7 +166,7 @@ impl Call {
             metadata.check(kind, &server.member)?;
             let messages = Messages::new(kind, &headers, body, server.options.message_bytes_max()).counted_by(method);
             // A stream may live for days, and its metadata may take megabytes.
-            let credentials = Credentials::read(&headers, origin.certified.as_ref());
+            let credentials = Some(origin.credentials(&headers));
             drop(headers);
             let session = Session { server, caller: Caller::Anonymous, credentials, origin, request_bytes: 0 };
             let mut ended: Ended = Box::pin(ended(session.server.clone(), metadata));

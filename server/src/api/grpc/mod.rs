@@ -129,7 +129,7 @@ pub struct Session {
     pub server: Arc<Server>,
     /// The client's user, when the call came.
     pub caller: Caller,
-    credentials: Credentials,
+    credentials: Option<Arc<Credentials>>,
     origin: Arc<Origin>,
     /// The size of the request, if the call is unary.
     request_bytes: usize,
@@ -141,7 +141,7 @@ impl Session {
     /// - Errors: `InvalidAuthToken`.
     pub async fn identify(&self) -> Result<Caller, Error> {
         self.server.admit(self.origin.address)?;
-        self.server.member.identify(&self.credentials).await
+        self.server.member.identify(self.credentials.as_deref().unwrap_or(&Credentials::default())).await
     }
 
     /// Proves the user again after a long wait, in which users or roles may have changed. If the token has expired, the former

@@ -1,7 +1,9 @@
 //! The client at the other end of one connection.
 
 use crate::api::listen::CertifiedName;
+use crate::auth::Credentials;
 use crate::fairness::{Identity, Queues, Scheduler};
+use http::HeaderMap;
 use mechi_core::auth::Caller;
 use parking_lot::Mutex;
 use std::net::SocketAddr;
@@ -12,7 +14,9 @@ pub struct Origin {
     /// The client's address, if it came over TCP.
     pub address: Option<SocketAddr>,
     /// The name in the client's certificate, if it has one.
-    pub certified: Option<CertifiedName>,
+    certified: Option<CertifiedName>,
+    /// The credentials of the last call with a token, so that it is hashed only once.
+    credentials: Mutex<Arc<Credentials>>,
     scheduler: Arc<Scheduler>,
     /// The queues of calls without a user.
     anonymous: Arc<Queues>,
@@ -29,7 +33,27 @@ impl Origin {
             (_, Some(address)) => Identity::Machine(address.ip().to_canonical()),
             (_, None) => Identity::Unix,
         });
-        Self { address, certified, scheduler, last: Mutex::new(anonymous.clone()), anonymous }
+        Self {
+            address,
+            certified,
+            credentials: Mutex::default(),
+            scheduler,
+            last: Mutex::new(anonymous.clone()),
+            anonymous,
+        }
+    }
+
+    /// The credentials of a call.
+    pub fn credentials(&self, headers: &HeaderMap) -> Arc<Credentials> {
+        let mut last = self.credentials.lock();
+        if last.are_repeated_in(headers) {
+            return last.clone();
+        }
+        let credentials = Arc::new(Credentials::read(headers, self.certified.as_ref()));
+        if credentials.token().is_some() {
+            *last = credentials.clone();
+        }
+        credentials
     }
 
     /// The queues in which a call of `caller` waits.
