@@ -9,8 +9,10 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import pytest
+import requests
 
 TOP = Path(__file__).resolve().parents[2]
 PROGRAMS = Path(os.environ.get("MECHI_PROGRAMS", TOP / "target/debug"))
@@ -28,16 +30,22 @@ def mechictl(port: int, *words: str, value: bytes = b"") -> str:
     return subprocess.check_output(line, input=value).decode()
 
 
+def post(port: int, path: str, body: str = "", **options: Any) -> requests.Response:
+    url = f"{'https' if 'cert' in options else 'http'}://127.0.0.1:{port}/v3/{path}"
+    return requests.post(url, data=body.encode(), stream=True, timeout=WAIT_SECONDS, **options)
+
+
 def free_port() -> int:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         return listener.getsockname()[1]
 
 
-def eventually(what: str, holds: Callable[[], object]) -> None:
+def eventually(what: str, holds: Callable[[], Any]) -> Any:
     deadline = time.monotonic() + WAIT_SECONDS
-    while not holds():
+    while not (found := holds()):
         assert time.monotonic() < deadline, what
         time.sleep(0.1)
+    return found
 
 
 @contextmanager

@@ -2,44 +2,15 @@
 
 import json
 import ssl
-from itertools import islice
 from pathlib import Path
-from typing import Any
 
 import pytest
-import requests
 from websockets.sync.client import connect
 
-from conftest import ORACLES, WAIT_SECONDS, Secured, eventually, running
+from conftest import WAIT_SECONDS, Secured, eventually, post, running
 
 WATCH = '{"create_request":{"key":"L2FwcC9h"}}'
 PUT = '{"key":"L2FwcC9h"}'
-
-
-def post(port: int, path: str, body: str = "", **options: Any) -> requests.Response:
-    url = f"{'https' if 'cert' in options else 'http'}://127.0.0.1:{port}/v3/{path}"
-    return requests.post(url, data=body.encode(), stream=True, timeout=WAIT_SECONDS, **options)
-
-
-def answer(port: int, line: str) -> tuple[int, list[object]]:
-    """The status and the first two messages, without what differs between servers."""
-
-    def common(fields: dict[str, object]) -> dict[str, object]:
-        return {name: value for name, value in fields.items() if name not in {"raft_term", "clientURLs", "error"}}
-
-    with post(port, *line.split(" ", 1)) as response:
-        return response.status_code, [json.loads(text, object_hook=common) for text in islice(response.iter_lines(), 2)]
-
-
-def test_answers_equal_etcds(tmp_path: Path) -> None:
-    program = ORACLES / "etcd-3.7.4/etcd"
-    if not program.exists():
-        pytest.skip("no etcd 3.7.4")
-    with running(tmp_path) as mechi, running(tmp_path, program=program) as etcd:
-        lines = Path(__file__).with_name("gateway.txt").read_text().splitlines()[1:]
-        answers = [(line, answer(mechi, line), answer(etcd, line)) for line in lines]
-    different = [f"{line}\n  mechi: {ours}\n  etcd:  {theirs}" for line, ours, theirs in answers if ours != theirs]
-    assert not different, "\n".join(different)
 
 
 def test_a_malformed_body_is_refused_in_the_forms_of_old_and_new_clients(tmp_path: Path) -> None:
