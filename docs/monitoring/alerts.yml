@@ -1,0 +1,64 @@
+# Alert rules for Prometheus. They expect the members in a job named mechi.
+groups:
+  - name: mechi
+    rules:
+      - alert: MechiMemberDown
+        expr: up{job="mechi"} == 0
+        for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} does not answer. Start it, or replace it with `mechictl member replace`."
+      - alert: MechiNoLeader
+        expr: etcd_server_has_leader{job="mechi"} == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} reaches no quorum, and serves no writes."
+      - alert: MechiFrequentElections
+        expr: increase(etcd_server_leader_changes_seen_total{job="mechi"}[15m]) > 4
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} saw more than four leaders in 15 minutes. Check network, disk and CPU."
+      - alert: MechiAlarm
+        expr: etcd_debugging_server_alarms{job="mechi"} > 0
+        for: 0m
+        labels: {severity: critical}
+        annotations:
+          summary: "Member {{ $labels.server_id }} has the alarm {{ $labels.alarm_type }}, and writes are refused."
+      - alert: MechiQuotaAlmostUsed
+        expr: mechi_quota_used_ratio{job="mechi"} > 0.8
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} uses more than 80 % of its quota. Compact, or raise --quota-backend-bytes."
+      - alert: MechiSlowDisk
+        expr: histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket{job="mechi"}[5m])) > 0.1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "One in a hundred fsyncs of {{ $labels.instance }} takes more than 100 ms."
+      - alert: MechiFailedWrites
+        expr: rate(etcd_server_proposals_failed_total{job="mechi"}[5m]) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Writes through {{ $labels.instance }} time out or find no leader."
+      - alert: MechiClientRefused
+        expr: rate(mechi_refused_requests_total{job="mechi"}[5m]) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} refuses requests of the class {{ $labels.class }}. Its log names the client."
+      - alert: MechiCertificateExpires
+        expr: mechi_certificate_expiration_timestamp_seconds{job="mechi"} - time() < 1209600
+        for: 0m
+        labels: {severity: warning}
+        annotations:
+          summary: "The certificate in {{ $labels.flag }} of {{ $labels.instance }} expires within two weeks."
+      - alert: MechiFewFileDescriptors
+        expr: process_open_fds{job="mechi"} / process_max_fds{job="mechi"} > 0.8
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} uses more than 80 % of its file descriptors."

@@ -1,0 +1,66 @@
+"""Runs the tutorial, and checks the dashboard and the alert rules against its cluster.
+
+Its ports are fixed, so it gets a network namespace, in which this file runs again as a program.
+"""
+
+import json
+import os
+import re
+import signal
+import subprocess
+import sys
+from functools import partial
+from pathlib import Path
+
+import requests
+import yaml
+
+from conftest import ORACLES, PROGRAMS, TOP, WAIT_SECONDS, eventually
+
+
+def test_the_commands_succeed_and_dashboard_and_alerts_see_the_cluster(tmp_path: Path) -> None:
+    _install, *steps, stop = re.findall(r"```sh\n(.*?)```", (TOP / "docs/tutorial.md").read_text(), re.DOTALL)
+    script = "\n".join(["ip link set lo up", *steps, f"'{sys.executable}' '{__file__}' $(jobs -p)", stop])
+    output = subprocess.check_output(
+        ["unshare", "--map-root-user", "--net", "--pid", "--mount-proc", "--kill-child", "bash", "-ec", script],
+        cwd=TOP,
+        env=os.environ | {"HOME": str(tmp_path), "PATH": f"{PROGRAMS}:{ORACLES}/prometheus:{os.environ['PATH']}"},
+        timeout=3 * WAIT_SECONDS,
+        text=True,
+    )
+    assert "--- # /app/config\nreplicas: 3\nrefused, as it should be" in output
+
+
+def query(expression: str) -> list[dict[str, dict[str, str]]]:
+    answer = requests.post("http://127.0.0.1:9091/api/v1/query", {"query": expression}, timeout=WAIT_SECONDS)
+    assert answer.ok, answer.text
+    return answer.json()["data"]["result"]
+
+
+def alerts() -> set[str]:
+    return {alert["metric"]["alertname"] for alert in query("ALERTS")}
+
+
+def check_monitoring(members: list[int]) -> None:
+    for panel in json.loads((TOP / "docs/monitoring/dashboard.json").read_text())["panels"]:
+        expression = panel["targets"][0]["expr"].replace("$job", "mechi").replace("$__rate_interval", "1m")
+        eventually(f"the panel {panel['title']} has data", partial(query, expression))
+    expected = {"MechiAlarm", "MechiMemberDown", "MechiNoLeader"}
+    assert not alerts() & expected
+    requests.post(
+        "https://127.0.0.1:2379/v3/maintenance/alarm",
+        json={"action": "ACTIVATE", "alarm": "NOSPACE", "memberID": 1},
+        verify="certs/clients/root/members-ca.crt",
+        cert=("certs/clients/root/client.crt", "certs/clients/root/client.key"),
+        timeout=WAIT_SECONDS,
+    ).raise_for_status()
+    for member in members[1:]:
+        os.kill(member, signal.SIGKILL)
+    eventually(f"{expected} are raised", lambda: expected <= alerts())
+    for rule in yaml.safe_load((TOP / "docs/monitoring/alerts.yml").read_text())["groups"][0]["rules"]:
+        without_threshold = rule["expr"].rsplit(" ", 2)[0]
+        assert query(without_threshold), f"{rule['alert']} has no data"
+
+
+if __name__ == "__main__":
+    check_monitoring([int(pid) for pid in sys.argv[1:4]])
