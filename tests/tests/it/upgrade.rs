@@ -4,7 +4,7 @@ use mechi_tests::client::Client;
 use mechi_tests::cluster::{Cluster, NO_ELECTIONS};
 use mechi_tests::fill::churn;
 use mechi_tests::oracle;
-use mechi_tests::process::Kind;
+use mechi_tests::process::{Kind, Server};
 use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
@@ -90,6 +90,20 @@ async fn a_released_cluster_is_upgraded_and_downgraded_under_load_and_loses_noth
             (format!("upgrade/{n:08}").as_bytes(), n.to_string().as_bytes())
         );
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_released_version_names_the_format_when_it_refuses_a_newer_snapshot() {
+    let Some(released) = oracle::released_mechi() else { return println!("skipped: see tests/oracles.sh") };
+    let mut server = Server::start(Kind::Mechi, &["--snapshot-log-bytes=1MiB"]).expect("it starts");
+    server.log_with(LEVEL_ROSE);
+    churn(&server.endpoint(), 4, 1).await;
+    server.log_with("saved snapshot");
+    server.stop().expect("it runs");
+    server.program = Some(released);
+    server.spawn_only().expect("the old version starts");
+    assert!(!server.wait_exit(REFUSAL_MAX).expect("it refuses the data").success());
+    assert!(server.log().contains("its format 2 is not known to this version"), "{}", server.log());
 }
 
 /// Runs mechictl; returns its output, or its error message.

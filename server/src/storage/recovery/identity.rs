@@ -1,13 +1,17 @@
-//! Which cluster and member a data directory belongs to: a small file, written once, after the log's first segment.
+//! Which cluster and member a data directory belongs to: a small file, written after the log's first segment.
 
 use anyhow::{Context, Result, bail};
 use mechi_core::disk::{self, Disk};
+use mechi_core::feature;
 
 /// The file's path in the data directory.
 pub const PATH: &str = "member/identity";
 
 const MAGIC: &[u8; 8] = b"MECHI-ID";
 const FORMAT: u32 = 1;
+
+/// The same bytes, in a directory whose snapshot needs at least the feature level of downgrades.
+const FORMAT_NEWER: u32 = 2;
 
 /// Which cluster and member a data directory belongs to.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,8 +29,12 @@ pub struct Identity {
 impl Identity {
     /// Encodes the file; docs/formats.md has the byte table.
     pub fn encode(&self) -> Vec<u8> {
+        self.encode_as(FORMAT)
+    }
+
+    fn encode_as(&self, format: u32) -> Vec<u8> {
         let mut out = MAGIC.to_vec();
-        out.extend_from_slice(&FORMAT.to_le_bytes());
+        out.extend_from_slice(&format.to_le_bytes());
         out.extend_from_slice(&0u32.to_le_bytes());
         out.extend_from_slice(&self.cluster_id.to_le_bytes());
         out.extend_from_slice(&self.member_id.to_le_bytes());
@@ -49,7 +57,7 @@ impl Identity {
         }
         let u32_at = |at: usize| u32::from_le_bytes(body[at..at + 4].try_into().expect("four bytes"));
         let u64_at = |at: usize| u64::from_le_bytes(body[at..at + 8].try_into().expect("eight bytes"));
-        if u32_at(8) != FORMAT {
+        if ![FORMAT, FORMAT_NEWER].contains(&u32_at(8)) {
             bail!("its format {} is not known to this version", u32_at(8));
         }
         let (token, voters) = (u32_at(32) as usize, u32_at(36) as usize);
@@ -96,6 +104,24 @@ impl Identity {
             self.member_id,
             self.cluster_id
         )
+    }
+}
+
+/// Gives the file the format that belongs to the feature level of the newest snapshot. An older version reads this file first,
+/// and says that it does not know the format. Otherwise it would skip the snapshot, and call the log corrupt.
+pub fn mark_level<D: Disk>(disk: &D, level: u32) {
+    let mark = || -> Result<()> {
+        let stored = disk::read(disk, PATH)?;
+        let wanted =
+            Identity::decode(&stored)?.encode_as(if level < feature::DOWNGRADE { FORMAT } else { FORMAT_NEWER });
+        if stored != wanted {
+            disk::write_atomic(disk, PATH, &wanted)?;
+        }
+        Ok(())
+    };
+    // This version reads both formats, and tries again with the next snapshot or start.
+    if let Err(error) = mark() {
+        tracing::warn!(error = format!("{error:#}"), "failed to set the format of {PATH}");
     }
 }
 

@@ -197,6 +197,9 @@ fn open_files(settings: &Settings, disk: RealDisk, locks: Locks, is_first_start:
         founders::store(&disk, settings.identity.cluster_id, &settings.founders)?;
         settings.identity.store(&disk)?;
     }
+    if let Some(manifest) = &base.snapshot {
+        identity::mark_level(&disk, manifest.meta.feature_level);
+    }
     restore_state(settings, disk, locks, base, preloaded, is_first_start)
 }
 

@@ -3,6 +3,7 @@
 use super::KeeperConfig;
 use super::work::{Look, Work};
 use crate::failpoint::failpoint;
+use crate::storage::recovery::identity;
 use mechi_core::limits::WAL_SEGMENT_BYTES;
 use mechi_core::mvcc::Export;
 use mechi_core::outcome::Fatal;
@@ -164,6 +165,7 @@ impl Work {
         let log = self.hooks.wal.bytes_since_snapshot(self.snapshots.last().map_or(0, Manifest::index));
         let used: u64 = self.snapshots.last().map_or(0, Manifest::bytes) + manifest.bytes() + log;
         self.log_between = Some(log);
+        identity::mark_level(&self.config.disk, manifest.meta.feature_level);
         // After a downgrade, the older version could not read the former snapshot.
         self.snapshots.retain(|older| older.meta.feature_level <= manifest.meta.feature_level);
         self.snapshots.push(manifest);
