@@ -4,16 +4,19 @@
 //! So an identity competes with at most its share, however many requests it sends, and no class waits for another.
 //! Internal work (raft, expiries, probes, administration) takes no seats.
 
+mod pace;
+
 use crate::limits::{
     CLASS_SEATS_MAX, CLASS_WAITING_SEATS_MAX, IDENTITY_SEATS_MAX, SEAT_WAIT_MAX, STORE_READS_MAX, WAITING_SEATS_MAX,
 };
 use crate::telemetry::metrics::names::Mechi;
+use pace::Pace;
 use parking_lot::Mutex;
 use prometheus::{IntCounter, IntGauge};
 use std::collections::HashMap;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -79,6 +82,8 @@ impl fmt::Display for Identity {
 /// The seats of all classes, and the identities that are connected.
 pub struct Scheduler {
     pools: [Pool; 4],
+    /// Counts the requests of all identities, without lists.
+    requests: AtomicU64,
     identities: Mutex<HashMap<Identity, Weak<Queues>>>,
 }
 
@@ -104,7 +109,7 @@ impl Scheduler {
                 logged: Mutex::default(),
             }
         });
-        Arc::new(Self { pools, identities: Mutex::default() })
+        Arc::new(Self { pools, requests: 0.into(), identities: Mutex::default() })
     }
 
     /// The queues of an identity. They exist as long as a connection or a request holds them.
@@ -113,7 +118,14 @@ impl Scheduler {
         let known = identities.entry(identity.clone()).or_default();
         known.upgrade().unwrap_or_else(|| {
             let shares = self.pools.each_ref().map(|pool| Semaphore::new(pool.share as usize));
-            let queues = Arc::new(Queues { identity, scheduler: self.clone(), shares, waiting: Default::default() });
+            let queues = Arc::new(Queues {
+                identity,
+                scheduler: self.clone(),
+                shares,
+                waiting: Default::default(),
+                requests: 0.into(),
+                pace: Mutex::new(Pace::new(Instant::now())),
+            });
             *known = Arc::downgrade(&queues);
             queues
         })
@@ -127,6 +139,9 @@ pub struct Queues {
     scheduler: Arc<Scheduler>,
     shares: [Semaphore; 4],
     waiting: [AtomicU32; 4],
+    /// This identity's part of the scheduler's requests.
+    requests: AtomicU64,
+    pace: Mutex<Pace>,
 }
 
 /// Taken seats; they are free again when this is dropped.
@@ -177,7 +192,24 @@ impl Queues {
         }
     }
 
+    /// Counts the bytes of a slice towards the rate of this identity's lists.
+    pub fn charge_list(&self, bytes: u64) {
+        let others = self.scheduler.requests.load(Relaxed).saturating_sub(self.requests.load(Relaxed));
+        self.pace.lock().charge(bytes, others, Instant::now());
+    }
+
+    fn delay(&self, class: Class) -> Option<Duration> {
+        if class == Class::List { self.pace.lock().delay(Instant::now()) } else { None }
+    }
+
     fn try_take(&self, class: Class, count: usize) -> Option<Seats<'_>> {
+        if class != Class::List {
+            self.requests.fetch_add(1, Relaxed);
+            self.scheduler.requests.fetch_add(1, Relaxed);
+        }
+        if self.delay(class).is_some() {
+            return None;
+        }
         let count = self.within_share(class, count);
         let _of_share = self.shares[class as usize].try_acquire_many(count).ok()?;
         Some(Seats { _of_share, _of_class: self.pool(class).seats.try_acquire_many(count).ok()? })
@@ -187,6 +219,9 @@ impl Queues {
         let (pool, count) = (self.pool(class), self.within_share(class, count));
         let _waiting = Waiting::begin(&self.waiting[class as usize], &pool.waiting, count);
         let _of_share = self.shares[class as usize].acquire_many(count).await.expect("it is never closed");
+        if let Some(delay) = self.delay(class) {
+            tokio::time::sleep(delay).await;
+        }
         Seats { _of_share, _of_class: pool.seats.acquire_many(count).await.expect("it is never closed") }
     }
 

@@ -278,3 +278,9 @@ pub const SPANS_FLUSH_MAX: Duration = Duration::from_millis(500);
 
 /// Bytes of a header with a trace's context; a longer one is ignored.
 pub const TRACE_HEADER_BYTES_MAX: usize = 512;
+
+/// Bytes per second that the lists of one identity may read while other identities are active; further slices wait.
+pub const LIST_BYTES_PER_SECOND: u64 = 128 << 20;
+
+/// The time by which its lists may be ahead of that rate, so that a short list never waits.
+pub const LIST_BURST: Duration = Duration::from_millis(250);

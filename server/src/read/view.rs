@@ -498,6 +498,10 @@ impl Reader {
     }
 
     async fn load(&self, items: Vec<Item>) -> Result<Vec<Bytes>, Error> {
+        if let Some(queues) = &self.reads.queues {
+            let bytes = |item: &Item| if self.keys_only { item.key().len() as u64 } else { item.wire_len.into() };
+            queues.charge_list(items.iter().map(bytes).sum());
+        }
         if self.keys_only {
             return Ok(items.iter().map(|item| key_record(item, 0).to_bytes()).collect());
         }
