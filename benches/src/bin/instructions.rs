@@ -13,6 +13,7 @@ use mechi_benches::load::pool::on_this_thread;
 use mechi_benches::load::work::{Gets, GuardedTxns, Keys, Puts, VALUE_BYTES};
 use mechi_client::{Client, Config};
 use mechi_proto::authpb::{Permission, permission};
+use mechi_tests::port::Port;
 use mechi_tests::process::{Kind, Server};
 use std::cell::RefCell;
 use std::path::{Path, PathBuf};
@@ -58,6 +59,8 @@ fn main() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let mut server = Server::at(Kind::Mechi, folder.path(), &["--bcrypt-cost=4"]);
     server.program = Some(mechi.find());
+    let port = Port::keep();
+    let certified = library::add_tls_listener(&mut server, &port)?;
     let out = out.canonicalize()?;
     let file = |name: &str| out.join(format!("callgrind.{name}"));
     let words = ["valgrind", "--tool=callgrind", "--instr-atstart=no", "--separate-threads=no"];
@@ -105,9 +108,12 @@ fn main() -> Result<()> {
     row(counted, WATCHERS.total(), idle_per_second);
     // Each connection of a user logs in, which takes more instructions than a hundred puts: the second run counts that alone.
     let anonymous = Config::new(to.clone());
-    for (name, config) in
-        [("put by mechi-client", anonymous.clone()), ("put by a user", anonymous.clone().credentials("user", "secret"))]
-    {
+    for (name, config) in [
+        ("put by mechi-client", anonymous.clone()),
+        ("put over TLS", certified.clone()),
+        ("put by a user", anonymous.clone().credentials("user", "secret")),
+        ("put by a user over TLS", certified),
+    ] {
         if name == "put by a user" {
             on_this_thread(enable_authentication(anonymous.clone()))?;
         }

@@ -3,8 +3,28 @@
 use super::pool::on_this_thread;
 use super::work::{VALUE_BYTES, key};
 use anyhow::Result;
-use mechi_client::{Client, Config};
+use mechi_client::{Client, Config, Tls};
+use mechi_tests::certificates::Authority;
+use mechi_tests::port::Port;
+use mechi_tests::process::Server;
 use tokio::task::JoinSet;
+
+/// Gives a server a second client URL, with TLS. Returns the settings of a client whose certificate names the user `user`.
+pub fn add_tls_listener(server: &mut Server, port: &Port) -> Result<Config> {
+    let authority = Authority::new("ca");
+    let own = authority.issue("user", &["127.0.0.1"]);
+    own.write(&server.home, "own");
+    std::fs::write(server.home.join("ca.crt"), authority.pem())?;
+    let (folder, plain, secure) = (server.home.display(), server.endpoint(), format!("https://127.0.0.1:{port}"));
+    server.flags.extend([
+        format!("--listen-client-urls=http://{plain},{secure}"),
+        format!("--cert-file={folder}/own.crt"),
+        format!("--key-file={folder}/own.key"),
+        format!("--trusted-ca-file={folder}/ca.crt"),
+        "--client-cert-auth".into(),
+    ]);
+    Ok(Config::new([secure]).tls(Tls::ca(authority.pem()).identity(own.certificate, own.key)))
+}
 
 /// Writes `count` keys over one connection, with `clients` requests at a time.
 pub fn puts(config: Config, clients: u64, count: u64) -> Result<()> {
