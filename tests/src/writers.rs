@@ -130,6 +130,15 @@ pub async fn p99(endpoint: &str, done: impl Future<Output = ()>) -> Duration {
     took.get(took.len() * 99 / 100).copied().unwrap_or_default()
 }
 
+/// The p99 of puts on an idle server: the lowest of `rounds`, since a server that was just filled still writes snapshots.
+pub async fn idle_p99(endpoint: &str, rounds: u64) -> Duration {
+    let mut lowest = Duration::MAX;
+    for _ in 0..rounds {
+        lowest = lowest.min(p99(endpoint, tokio::time::sleep(Duration::from_secs(2))).await);
+    }
+    lowest
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -9,7 +9,7 @@ use mechi_tests::oracle;
 use mechi_tests::process::{Kind, Server};
 use mechi_tests::rng::Rng;
 use mechi_tests::run::run;
-use mechi_tests::writers::p99;
+use mechi_tests::writers::{idle_p99, p99};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -246,7 +246,7 @@ async fn saving_a_snapshot_needs_little_memory() {
         server.program = program;
         server.spawn().expect("it starts");
         fill(&server.endpoint(), 1, mib << 8, 4 << 10, |n| format!("data/{n:08}")).await;
-        let alone = p99(&server.endpoint(), tokio::time::sleep(Duration::from_secs(2))).await;
+        let alone = idle_p99(&server.endpoint(), 1 + mib / 100).await;
         // This makes the highest use so far the present one.
         fs::write(format!("/proc/{}/clear_refs", server.pid().expect("it runs")), "5").expect("own process");
         let (before, began) = (server.memory_mib("VmRSS"), Instant::now());

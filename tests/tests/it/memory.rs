@@ -25,6 +25,9 @@ const FIXED_MIB: u64 = 320;
 
 const VALUE_BYTES: usize = 64 * 1024;
 
+/// The window of a client. With the default, the test would spend most of its time on updates of it.
+const WINDOW_BYTES: u32 = 1 << 20;
+
 /// The largest size of a key-value's key, revisions and lengths in a response.
 const RECORD_OVERHEAD_BYTES: u64 = 48;
 
@@ -104,7 +107,12 @@ fn listed(keys: u64) -> u64 {
 /// Lists everything over plain HTTP/2 and discards it; returns the number of bytes.
 async fn list(endpoint: String, keys: u64) -> anyhow::Result<u64> {
     let tcp = TcpStream::connect(&endpoint).await?;
-    let (send, connection) = h2::client::handshake(tcp).await?;
+    let (send, connection) = h2::client::Builder::new()
+        .initial_window_size(WINDOW_BYTES)
+        .initial_connection_window_size(WINDOW_BYTES)
+        .max_frame_size(WINDOW_BYTES)
+        .handshake::<_, bytes::Bytes>(tcp)
+        .await?;
     tokio::spawn(connection);
     let mut send = send.ready().await?;
     let request = http::Request::post(format!("http://{endpoint}/etcdserverpb.KV/Range"))

@@ -11,7 +11,7 @@ use mechi_tests::oracle;
 use mechi_tests::process::{Kind, Server};
 use mechi_tests::released;
 use mechi_tests::rng::Rng;
-use mechi_tests::writers::p99;
+use mechi_tests::writers::{idle_p99, p99};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -263,7 +263,7 @@ async fn a_new_member_answers_reads_from_its_own_data() {
     let first = cluster.members[0].endpoint();
     fill(&first, 1, mib << 8, 4 << 10, |n| format!("data/{n:08}")).await;
     let (id, server) = cluster.add(false).await;
-    let before = p99(&first, tokio::time::sleep(Duration::from_secs(2))).await;
+    let before = idle_p99(&first, 1 + mib / 100).await;
     let (joined, has_joined) = tokio::sync::oneshot::channel::<()>();
     let meanwhile = tokio::spawn(async move { p99(&first, async { drop(has_joined.await) }).await });
     let began = Instant::now();
