@@ -49,6 +49,10 @@ pub const MEMBERS: Released =
 pub const JOINS: Released =
     Released { archive: "level-4-2ebb944.tar.xz", name: "joins", revision: 3, hash: 1_827_592_406 };
 
+/// A directory of feature level 5, after a downgrade that was cancelled. Its identity file has format 2.
+pub const DOWNGRADED: Released =
+    Released { archive: "level-5-63e8796.tar.xz", name: "downgraded", revision: 4, hash: 2_959_383_418 };
+
 impl Released {
     /// Unpacks the directory to `to`, which must not exist, with the system's `tar` and `xz`.
     pub fn unpack(&self, to: &Path) -> Result<()> {

@@ -9,7 +9,7 @@ use mechi_tests::cluster::{Cluster, Setup};
 use mechi_tests::oracle;
 use mechi_tests::port::Port;
 use mechi_tests::process::{Kind, Server};
-use mechi_tests::released::{DIRECTORIES, JOINS, MEMBERS, PEER_URL, STAMPS, USERS};
+use mechi_tests::released::{DIRECTORIES, DOWNGRADED, JOINS, MEMBERS, PEER_URL, STAMPS, USERS};
 use mechi_tests::wire::until;
 use std::collections::BTreeSet;
 use std::fs;
@@ -345,11 +345,13 @@ async fn data_with_users_opens_whole() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn data_with_join_tokens_opens_whole() {
-    let home = tempfile::tempdir().expect("a folder");
-    let server = Server::at(Kind::Mechi, home.path(), &[]);
-    JOINS.unpack(&server.data_dir()).expect("unpacks");
-    server.spawn().expect("it opens the data");
-    let hash = connect(&server).await.maintenance.hash_kv(pb::HashKvRequest { revision: JOINS.revision }).await;
-    assert_eq!(hash.expect("answers").into_inner().hash, JOINS.hash);
+async fn data_of_feature_levels_4_and_5_opens_whole() {
+    for data in [JOINS, DOWNGRADED] {
+        let home = tempfile::tempdir().expect("a folder");
+        let server = Server::at(Kind::Mechi, home.path(), &[]);
+        data.unpack(&server.data_dir()).expect("unpacks");
+        server.spawn().expect("it opens the data");
+        let hash = connect(&server).await.maintenance.hash_kv(pb::HashKvRequest { revision: data.revision }).await;
+        assert_eq!(hash.expect("answers").into_inner().hash, data.hash);
+    }
 }
