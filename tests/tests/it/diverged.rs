@@ -169,7 +169,7 @@ fn ended(cluster: &mut Cluster, n: usize) -> String {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_with_an_old_backup_of_its_data_stops() {
     const OLDER: &str = "is older than what its cluster knows";
-    let mut cluster = Cluster::start(Kind::Mechi, 3, &NO_ELECTIONS).expect("the members start");
+    let mut cluster = Cluster::direct(Kind::Mechi, None, 3, &NO_ELECTIONS).expect("the members start");
     let leader = cluster.leader().await.expect("a leader");
     let follower = (leader + 1) % 3;
     let folder = cluster.members[follower].data_dir();
@@ -186,13 +186,16 @@ async fn a_member_with_an_old_backup_of_its_data_stops() {
     assert!(cluster.stop(follower).expect("it ends").success());
     std::fs::remove_dir_all(&folder).expect("removable");
     copy(&backup, &folder);
-    // The next start is refused because of the directory itself.
-    for start in 1..=2 {
+    // Only the leader knows how far the log reached. The other member knows the number of starts.
+    cluster.stop(leader).expect("it ends");
+    for start in 1..=4 {
         cluster.spawn_only(follower).expect("the process starts");
         let log = ended(&mut cluster, follower);
         let told = log.lines().filter(|line| line.contains(OLDER)).count();
         assert_eq!(told, 1, "start {start}:\n{log}");
         assert!(!log.contains("bug: ") && !log.contains("panicked") && !log.contains("out of range"), "{log}");
     }
+    cluster.spawn(leader).expect("it serves");
+    let mut client = cluster.connect(leader).await.expect("answers");
     client.put("goes", "on").await.expect("the others serve without it");
 }

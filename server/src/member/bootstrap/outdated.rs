@@ -12,9 +12,14 @@ use crate::member::cluster::{ClusterInfo, PATH, Progress, REACHED_PATH};
 use crate::tls::Tls;
 use anyhow::{Result, bail};
 use mechi_core::types::{Index, MemberId, Term};
+use std::num::NonZeroU64;
 use std::sync::Arc;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
+
+/// The last entry and the boot counter at the first refused start. Each start raises the counter, so that an outdated directory
+/// would otherwise pass after a few attempts.
+const REFUSED_PATH: &str = "member/refused";
 
 /// A member's boot counter and log position, from its directory or as other members know them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -38,6 +43,11 @@ impl Bootstrap {
         others: &[(MemberId, Vec<Url>)],
         own: Position,
     ) -> Result<()> {
+        let refused = config.data_dir.join(REFUSED_PATH);
+        let noted = std::fs::read_to_string(&refused).unwrap_or_default();
+        // With another last entry, the log was replaced since.
+        let boot = noted.strip_prefix(&format!("{} ", own.last)).and_then(|boot| boot.parse::<NonZeroU64>().ok());
+        let own = Position { boot: boot.map_or(own.boot, NonZeroU64::get), ..own };
         let mut asked = JoinSet::new();
         let member = self.identity.member_id;
         for url in others.iter().filter_map(|(_, urls)| urls.first()) {
@@ -50,8 +60,13 @@ impl Bootstrap {
             });
         }
         while let Some(known) = asked.join_next().await {
-            check(&config.data_dir.display().to_string(), member, own, known?)?;
+            check(&config.data_dir.display().to_string(), member, own, known?).inspect_err(|_| {
+                // The start is refused in any case.
+                let _ = std::fs::write(&refused, format!("{} {}", own.last, own.boot));
+            })?;
         }
+        // Usually there is none.
+        let _ = std::fs::remove_file(&refused);
         Ok(())
     }
 }
