@@ -21,6 +21,9 @@ const END_HEADERS: u8 = 4;
 /// The header fields of a watch, in HPACK.
 const WATCH: &[u8] = b"\x83\x86\x04\x19/etcdserverpb.Watch/Watch\x0f\x10\x10application/grpc";
 
+/// The first bytes of a TLS handshake.
+const HALF_A_HELLO: &[u8] = b"\x16\x03\x01\x02\x00\x01";
+
 fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     [&(payload.len() as u32).to_be_bytes()[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
 }
@@ -83,14 +86,14 @@ async fn cve_2026_73500_unfinished_handshakes_are_closed() {
         format!("--listen-metrics-urls=http://{}", server.endpoint()),
     ];
     server.spawn().expect("it serves");
+    // Before the flood, only the deadline can close a connection.
+    let ended = flood(&endpoint, 1, HALF_A_HELLO)[0].read_to_end(&mut Vec::new());
+    assert!(!ended.is_err_and(|error| error.kind() == ErrorKind::WouldBlock), "the handshake has no deadline");
     let mut open = Vec::new();
-    for (what, bytes) in [("silent connections", &b""[..]), ("unfinished handshakes", b"\x16\x03\x01\x02\x00\x01")] {
+    for (what, bytes) in [("silent connections", &b""[..]), ("unfinished handshakes", HALF_A_HELLO)] {
         open.clear();
         open = flood(&endpoint, 10_000, bytes);
         let client = config([format!("https://{endpoint}")]).tls(Tls::ca(authority.pem()));
         check(&server, client, &format!("{} {what}", open.len()), 150).await;
     }
-    // No later connection replaces the last one: only the deadline closes it.
-    let ended = open.pop().expect("a connection").read_to_end(&mut Vec::new());
-    assert!(!ended.is_err_and(|error| error.kind() == ErrorKind::WouldBlock), "the handshake has no deadline");
 }
