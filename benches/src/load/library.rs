@@ -7,6 +7,7 @@ use mechi_client::{Client, Config, Tls};
 use mechi_tests::certificates::Authority;
 use mechi_tests::port::Port;
 use mechi_tests::process::Server;
+use std::time::Duration;
 use tokio::task::JoinSet;
 
 /// Gives a server a second client URL, with TLS. Returns the settings of a client whose certificate names the user `user`.
@@ -23,7 +24,9 @@ pub fn add_tls_listener(server: &mut Server, port: &Port) -> Result<Config> {
         format!("--trusted-ca-file={folder}/ca.crt"),
         "--client-cert-auth".into(),
     ]);
-    Ok(Config::new([secure]).tls(Tls::ca(authority.pem()).identity(own.certificate, own.key)))
+    Ok(Config::new([secure])
+        .dial_timeout(Duration::from_secs(60))
+        .tls(Tls::ca(authority.pem()).identity(own.certificate, own.key)))
 }
 
 /// Writes `count` keys over one connection, with `clients` requests at a time.

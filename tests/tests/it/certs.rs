@@ -122,7 +122,10 @@ fn members_and_clients_work(kind: Kind) {
     for member in &cluster.members {
         // Among others from the gateway, which is a client of its own member.
         let log = member.log();
-        assert!(!log.contains("rejected connection"), "{log}");
+        // A client that ends during a handshake with another member gives an EOF or a reset.
+        let is_refusal =
+            |line: &str| line.contains("rejected connection") && line.to_lowercase().contains("certificate");
+        assert!(!log.lines().any(is_refusal), "{log}");
     }
     // A member's certificate is no client's.
     let own = cluster.dir().join("members/m1");

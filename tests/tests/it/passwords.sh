@@ -4,7 +4,7 @@ ip link set lo up
 ip address add 192.0.2.1/32 dev lo
 near=https://127.0.0.1:2379 far=https://192.0.2.1:2379
 
-member() { exec timeout 120 "$MECHI" --auto-tls --bcrypt-cost=4 --listen-client-urls="$1" --advertise-client-urls="$1"; }
+member() { exec timeout --foreground 120 "$MECHI" --auto-tls --bcrypt-cost=4 --listen-client-urls="$1" --advertise-client-urls="$1"; }
 ctl() { "$MECHICTL" --insecure-skip-tls-verify --command-timeout=60s --dial-timeout=60s --endpoints="$@"; }
 refused() { # refused REASON COMMAND...
   if (set +x; "${@:2}") >said 2>&1; then exit 1; fi
