@@ -37,6 +37,9 @@ def test_each_change_of_the_members_returns_the_new_list(tmp_path: Path) -> None
         with running(tmp_path, *peer_flags(other), *joining):
             members = eventually("a promotion", lambda: call(port, "MemberPromote", **first["member"]).get("members"))
             assert all(member["clientURLs"] and "isLearner" not in member for member in members)
+            transfer = json.dumps({"targetID": first["member"]["ID"]})
+            eventually("the new member votes", lambda: post(port, "maintenance/transfer-leadership", transfer).ok)
+            call(port, "Put", key="YQ==")
     with running(tmp_path, *peer_flags(own), f"--data-dir={port}", "--force-new-cluster") as alone:
         assert len(call(alone, "MemberList", linearizable=True)["members"]) == 1
 
