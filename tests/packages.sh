@@ -23,6 +23,6 @@ mkdir -p "$tmp/root/proc" "$tmp/root/var/lib/mechi"
 serves unshare --mount-proc --root "$tmp/root" --wd /var/lib/mechi
 
 mkdir "$tmp/empty" && cd "$tmp/empty"
-cargo install --locked --git "file://$top" --root . --target-dir "${CARGO_TARGET_DIR:-$top/target}" mechi-server mechi-client
+CARGO_TARGET_DIR=$tmp/target cargo install --locked --git "file://$top" --root . mechi-server mechi-client
 serves env "PATH=$PWD/bin"
 echo "the static programs, the image and cargo install work"
