@@ -13,6 +13,7 @@ use crate::api::grpc::slow::{Answered, Watched};
 use crate::api::grpc::status::{Code, Status};
 use crate::api::grpc::{Server, Session};
 use crate::member::handle::RangeReply;
+use futures_util::{FutureExt, TryFutureExt};
 use http::HeaderMap;
 use mechi_core::auth::Caller;
 use mechi_core::auth::access::{Accesses, Checked};
@@ -129,7 +130,14 @@ impl Call {
         let request = self.answer.unless_over(metadata.deadline, pin!(messages.only())).await?;
         let request = request.and_then(|request| metadata.check(Kind::Unary, member).map(|()| request));
         let caller = match &credentials {
-            Some(credentials) if request.is_ok() => member.identify(credentials).await,
+            Some(credentials) if request.is_ok() => {
+                let mut identified = pin!(member.identify(credentials).err_into::<Status>());
+                match identified.as_mut().now_or_never() {
+                    Some(caller) => caller,
+                    // An unknown token waits for a read point. A reset or the deadline must end that wait.
+                    None => Box::pin(self.answer.unless_over(metadata.deadline, identified)).await?,
+                }
+            }
             _ => Ok(Caller::Anonymous),
         };
         let permitted = request.and_then(|(request, message)| {
