@@ -148,7 +148,7 @@ impl Bootstrap {
                 config.data_dir.display()
             );
         }
-        claims::check_members(config, own, state)
+        claims::check_members(config, own, state, &self.members)
     }
 
     /// The other members.

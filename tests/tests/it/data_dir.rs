@@ -233,3 +233,17 @@ fn a_file_as_data_directory_is_refused() {
     let mut server = Server::at(Kind::Mechi, home.path(), &[]);
     assert_refused(&mut server, "is not a directory");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_successor_of_a_first_member_at_its_url_starts_from_an_older_snapshot_and_restarts() {
+    let cluster = Cluster::start(Kind::Mechi, 3, &["--snapshot-log-bytes=1MiB"]).expect("they start");
+    mechi_tests::fill::churn(&cluster.members[0].endpoint(), 4, 1).await;
+    cluster.kill(2).expect("ends");
+    fs::remove_dir_all(cluster.data_dir(2)).expect("ours");
+    cluster.replace(2).await.expect("the others accept it");
+    cluster.spawn(2).expect("it joins");
+    cluster.kill(2).expect("ends");
+    cluster.spawn(2).expect("it starts again");
+    let mut client = Client::connect(&cluster.members[2].endpoint()).await.expect("answers");
+    assert_eq!(client.get("churn/00").await.expect("reads").count, 1);
+}

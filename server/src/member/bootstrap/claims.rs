@@ -11,29 +11,35 @@ use crate::member::identity;
 use crate::storage::recovery::identity::Identity;
 use anyhow::{Result, bail};
 use mechi_core::apply::state::State;
+use mechi_proto::etcdserverpb as pb;
 
 /// Refuses the peer URLs of another of the cluster's first members. The log need not be open for it: a member's id is a
-/// hash of its first peer URLs.
+/// hash of its first peer URLs. A member that joined later may have taken over these URLs.
 pub(super) fn check_founder(config: &Config, owner: &Identity) -> Result<()> {
     let urls = texts(&config.advertise_peer_urls);
     let claimed = identity::member_id(&urls, &owner.token, None).0;
-    if claimed != owner.member_id && owner.voters.contains(&claimed) {
+    if claimed != owner.member_id && owner.voters.contains(&claimed) && owner.voters.contains(&owner.member_id) {
         return refuse(config, owner.member_id, &format!("--initial-advertise-peer-urls={}", urls.join(",")), claimed);
     }
     Ok(())
 }
 
 /// Refuses the name or a peer URL of another current member.
-pub(super) fn check_members(config: &Config, own: u64, state: &State) -> Result<()> {
+///
+/// A state from before this member was added may list its predecessor, with the same name and URLs. Then the URLs of the
+/// members `at_first_start` count instead.
+pub(super) fn check_members(config: &Config, own: u64, state: &State, at_first_start: &[pb::Member]) -> Result<()> {
+    let is_current = state.members.contains_key(&own);
+    let members: Vec<_> = if is_current { state.listed().collect() } else { at_first_start.iter().collect() };
     let urls = texts(&config.advertise_peer_urls);
     let default = |flag: &str| config::table::find(flag).map_or("", |flag| flag.default);
     // Without the flag, several members may have this name.
     let is_named = config.name != default("name");
-    for other in state.listed().filter(|member| member.id != own) {
+    for other in members.into_iter().filter(|member| member.id != own) {
         if let Some(url) = urls.iter().find(|url| other.peer_ur_ls.contains(url)) {
             return refuse(config, own, &format!("--initial-advertise-peer-urls={url}"), other.id);
         }
-        if is_named && other.name == config.name {
+        if is_current && is_named && other.name == config.name {
             return refuse(config, own, &format!("--name={}", config.name), other.id);
         }
     }

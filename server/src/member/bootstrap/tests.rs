@@ -93,7 +93,7 @@ fn a_name_or_a_url_of_another_member_is_refused_and_a_new_one_is_not() {
     let mut state = State::empty();
     state.members = [member(1, "a", 1), member(2, "b", 2), member(3, "default", 3), member(4, "", 4)].into();
     let check = |flags: &[&str]| {
-        let checked = claims::check_members(&config(dir.path(), flags), 1, &state);
+        let checked = claims::check_members(&config(dir.path(), flags), 1, &state, &[]);
         checked.map_err(|error| error.to_string())
     };
     let url = |port: u16| format!("--initial-advertise-peer-urls=http://127.0.0.1:{port}");
