@@ -49,12 +49,13 @@ impl Work {
         if self.quiet_at != look.applied {
             (self.quiet_at, self.quiet_since) = (look.applied, Instant::now());
         }
-        let kept = match self.log_between {
-            Some(between) => between + look.log_since,
-            None => self.hooks.wal.bytes(),
-        };
         let bound = snapshot::log_between(look.live, self.config.snapshot_log_bytes) + WAL_SEGMENT_BYTES;
-        self.snapshots.len() > 1 && kept > bound && self.quiet_since.elapsed() >= QUIET
+        self.snapshots.len() > 1 && self.kept_log(look) > bound && self.quiet_since.elapsed() >= QUIET
+    }
+
+    /// Bytes of log since the oldest snapshot.
+    fn kept_log(&self, look: &Look) -> u64 {
+        self.log_between.map_or_else(|| self.hooks.wal.bytes(), |between| between + look.log_since)
     }
 
     pub(super) fn step_snapshot(&mut self, look: &Look) -> Result<bool, Fatal> {
@@ -70,7 +71,7 @@ impl Work {
                 }
                 None => return Ok(false),
             };
-            self.make_room()?;
+            self.make_room(look)?;
             failpoint!("snap_before_write");
             let KeeperConfig { disk, snapshots, member, .. } = &self.config;
             let previous = self.snapshots.last();
@@ -130,11 +131,10 @@ impl Work {
     }
 
     /// Removes the older snapshot and its log before a new snapshot is written, if there is no room for all of them.
-    fn make_room(&mut self) -> Result<(), Fatal> {
+    fn make_room(&mut self, look: &Look) -> Result<(), Fatal> {
         let [older, newest] = &self.snapshots[..] else { return Ok(()) };
-        let live = self.state.read().mvcc.live_bytes();
-        let used = older.bytes() + 2 * newest.bytes() + self.hooks.wal.bytes_since_snapshot(older.index());
-        if snapshot::keeps_older(used, 0, live) {
+        let used = older.bytes() + 2 * newest.bytes() + self.kept_log(look);
+        if snapshot::keeps_older(used, 0, look.live) {
             return Ok(());
         }
         self.snapshots.remove(0);

@@ -436,3 +436,15 @@ fn a_failing_store_ends_the_member_and_releases_waiting_callers() {
     kept.keeper.wait_for_room(Duration::from_secs(30));
     assert!(kept.keeper.stop().is_none());
 }
+
+#[test]
+fn the_older_snapshot_goes_before_a_third_is_written_if_the_log_behind_it_is_long() {
+    let kept = Kept::new(1 << 30, Duration::ZERO);
+    // Only the last two logs together exceed the bound.
+    for (key, log_mib) in [(1, 0), (2, 60), (3, 110)] {
+        kept.ends.log(log_mib << 20);
+        kept.put(key, 10);
+        kept.keeper.snapshot();
+    }
+    assert_eq!(kept.ends.made()[1], (2, 2), "the log is trimmed up to the second snapshot before the third exists");
+}
