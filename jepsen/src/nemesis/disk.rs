@@ -123,7 +123,8 @@ pub(super) async fn slow(ctx: &mut Context<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Lets the next fsync of one member fail. Its process must end; the next start reads the disk again.
+/// Lets the next fsync of one member fail. Its process must end, so that the next start reads the disk again. If it was
+/// sled's fsync at an open, the member may discard its working store instead.
 pub(super) async fn fail(ctx: &mut Context<'_>) -> Result<()> {
     let (cluster, n) = (ctx.cluster, ctx.victim());
     ctx.begin("fsync-error", ctx.each(&[n], "eio"));
@@ -131,6 +132,9 @@ pub(super) async fn fail(ctx: &mut Context<'_>) -> Result<()> {
     let shim = cluster.shim(n)?;
     let failures = || anyhow::Ok(shim.counts()?[1]);
     let before = failures()?;
+    let is_discarded = |line: &&str| line.contains("the store is rebuilt") && line.contains("Input/output error");
+    let discarded = || cluster.members[n].log().lines().filter(is_discarded).count();
+    let discarded_before = discarded();
     shim.fail_fsyncs(1)?;
     while failures()? == before && !ctx.is_over() {
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -139,6 +143,8 @@ pub(super) async fn fail(ctx: &mut Context<'_>) -> Result<()> {
     if failures()? > before {
         if cluster.ends_within(n, ENDS_WITHIN).await {
             ctx.effect(format!("{} ended after a failed fsync", cluster.name(n)));
+        } else if discarded() > discarded_before {
+            ctx.effect(format!("{} discarded its store after a failed fsync", cluster.name(n)));
         } else {
             // After a failed fsync the content of the disk is unknown (Rebello et al., ATC '20).
             cluster.violation(n, &format!("{LATE} ran on for {ENDS_WITHIN:?} after a failed fsync"));
