@@ -74,12 +74,12 @@ impl Mvcc {
     /// The same at revision `at`, corrected by the changes since; `None` if there are too many of them.
     pub fn totals_at(&self, range: &KeyRange, at: i64) -> Option<Totals> {
         let mut changed = BTreeSet::new();
-        for (seen, change) in self.log.iter_from(Revision::new(at + 1, 0)).enumerate() {
+        for (seen, key) in self.log.keys_from(Revision::new(at + 1, 0)).enumerate() {
             if seen == COUNT_CORRECTION_MAX {
                 return None;
             }
-            if range.contains(change.key()) {
-                changed.insert(change.key());
+            if range.contains(key) {
+                changed.insert(key);
             }
         }
         let (mut then, mut now) = (self.totals(range), Totals::default());
@@ -91,8 +91,8 @@ impl Mvcc {
     }
 
     /// The retained changes with revision main >= `from`, ascending. Complete for `from` >= compact revision.
-    pub fn changes(&self, from: i64) -> Box<dyn Iterator<Item = &Change> + '_> {
-        Box::new(self.log.iter_from(Revision::new(from, 0)))
+    pub fn changes(&self, from: i64) -> impl Iterator<Item = Change> {
+        self.log.iter_from(Revision::new(from, 0))
     }
 
     /// Bytes of the records after `revision` that are in memory, in O(changes).

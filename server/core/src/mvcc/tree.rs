@@ -20,7 +20,7 @@ const LEAF_STEP_BYTES: usize = 512;
 
 /// Entries that a leaf of `len` has room for.
 fn room<E>(len: usize) -> usize {
-    len.next_multiple_of((LEAF_STEP_BYTES / size_of::<E>()).max(1))
+    (len * size_of::<E>()).next_multiple_of(LEAF_STEP_BYTES) / size_of::<E>()
 }
 
 /// An entry of a tree.
@@ -40,7 +40,7 @@ pub(super) struct Tree<E> {
 
 enum Node<E> {
     Leaf(Vec<E>),
-    Inner(Inner<E>),
+    Inner(Box<Inner<E>>),
 }
 
 /// Invariants: the three vectors have one length, at least 1; `weights[i]` is the sum over `children[i]`; for i > 0
@@ -295,7 +295,10 @@ impl<E: Entry> Node<E> {
                 let least = separator(entries[at - 1].key(), entries[at].key());
                 let mut right = Vec::with_capacity(room::<E>(entries.len() - at));
                 right.extend(entries.drain(at..));
-                entries.shrink_to(room::<E>(at));
+                // A new allocation: allocators do not shrink one that stays half full.
+                let mut left = Vec::with_capacity(room::<E>(at));
+                left.append(entries);
+                *entries = left;
                 let node = Self::Leaf(right);
                 Right { least, weight: node.weight(), node }
             }
@@ -350,13 +353,13 @@ impl<E: Entry> Node<E> {
 }
 
 impl<E: Entry> Inner<E> {
-    fn with_capacity() -> Self {
+    fn with_capacity() -> Box<Self> {
         // One above the bound: a node is split after the insert.
-        Self {
+        Box::new(Self {
             least: Vec::with_capacity(FANOUT + 1),
             weights: Vec::with_capacity(FANOUT + 1),
             children: Vec::with_capacity(FANOUT + 1),
-        }
+        })
     }
 
     /// The child that `key` belongs to.

@@ -157,7 +157,7 @@ impl Flush {
         let (mut entries, mut bytes) = (Vec::new(), 0);
         self.read_all = true;
         for change in mvcc.changes(next.main) {
-            let Change { revision, tombstone, head, resident, .. } = change;
+            let Change { revision, tombstone, head, resident } = &change;
             if *revision < *next {
                 continue;
             }

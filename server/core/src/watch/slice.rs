@@ -71,14 +71,14 @@ impl WatchHub {
             let before = slice.matches.len();
             for slot in hits.drain(..) {
                 let watcher = self.watchers.get(slot);
-                if main < watcher.next || !watcher.filter.wants(change) {
+                if main < watcher.next || !watcher.filter.wants(&change) {
                     continue;
                 }
                 slice.matches.push((slot, place));
                 let prev_kv = watcher.filter.prev_kv;
                 let form = if prev_kv { &mut event.with_prev_kv } else { &mut event.plain };
                 if form.is_none() && self.has_room(watcher.stream) {
-                    let encoded = encode::event(change, prev_kv && main > kept_from, mvcc, values)?;
+                    let encoded = encode::event(&change, prev_kv && main > kept_from, mvcc, values)?;
                     bytes += encoded.len();
                     *form = Some(encoded);
                 }

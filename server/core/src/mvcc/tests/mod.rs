@@ -387,7 +387,7 @@ fn restore_refuses_impossible_records() {
 fn restore_returns_the_leases_of_live_keys() {
     let mvcc = etcd_history();
     let records = |upto: i64| {
-        let changes: Vec<_> = mvcc.changes(0).filter(|change| change.revision.main <= upto).cloned().collect();
+        let changes: Vec<_> = mvcc.changes(0).filter(|change| change.revision.main <= upto).collect();
         changes.into_iter().map(|change| (Entry::new(change.revision, change.tombstone, change.head), true))
     };
     let leases = |upto| Mvcc::restore_with_leases(upto, -1, records(upto)).unwrap().1;

@@ -83,7 +83,7 @@ impl goldenscript::Runner for Runner {
             // changes FROM: what a watch from there sees.
             "changes" => {
                 let from = args.next_pos().ok_or("from which revision?")?.parse()?;
-                let line = |change: &super::super::Change| {
+                let line = |change: super::super::Change| {
                     let kind = if change.tombstone { "DELETE" } else { "PUT" };
                     format!("{} {kind} {}\n", change.revision, String::from_utf8_lossy(change.key()))
                 };
