@@ -69,6 +69,7 @@ impl Record {
     }
 
     /// The key, found without decoding the rest.
+    #[inline]
     pub fn key(&self) -> &[u8] {
         // Searches call this for each comparison, and most keys have a one-byte length prefix.
         if let [0x0a, len @ 0..0x80, rest @ ..] = &self.0[..] {

@@ -33,6 +33,10 @@ impl Before<'_> {
 
     /// Whether every key of the compare's range satisfies it. An empty range counts as one missing key.
     fn compare(&self, compare: &pb::Compare) -> Result<bool, Fatal> {
+        if compare.range_end.is_empty() {
+            let item = self.mvcc.get(&compare.key, self.mvcc.revision());
+            return item.map_or_else(|| Ok(compare_missing(compare)), |item| self.compare_item(compare, &item));
+        }
         let keys = KeyRange::new(&compare.key, &compare.range_end);
         let (mut found, mut holds) = (false, Ok(true));
         self.mvcc.scan(&keys, self.mvcc.revision(), &mut |item| {

@@ -14,7 +14,10 @@ use std::collections::BTreeSet;
 /// - Source: etcd `v3rpc/key.go`, `checkIntervals`. It reads `range_end` plainly as an end, so a delete "from this
 ///   key on" (`"\0"`) is an empty interval there and hits no put; clients see that, so it is kept.
 pub(super) fn check(branch: &[pb::RequestOp]) -> Result<(), Error> {
-    collect(branch).map(|_| ())
+    match branch {
+        [op] if !matches!(op.request, Some(Op::RequestTxn(_))) => Ok(()),
+        _ => collect(branch).map(|_| ()),
+    }
 }
 
 fn collect(branch: &[pb::RequestOp]) -> Result<(BTreeSet<Bytes>, KeySet), Error> {
