@@ -245,6 +245,12 @@ pub const DIGESTS_KEPT_MAX: usize = 64;
 /// send them takes longer than the disk does.
 pub const GATHER_BYTES_MAX: usize = 256 << 10;
 
+/// After an entry of this many commands, a leader gathers until that entry is committed.
+pub const BUSY_ENTRY_COMMANDS: usize = 16;
+
+/// Trimmed segments that stay open for another thread to close. The log's thread frees any others itself.
+pub const WAL_TRIMMED_FILES_MAX: usize = 32;
+
 /// Batches of one member whose fate is open, counted from the oldest to the newest number; beyond, commands wait and
 /// share larger batches. Well below `DEDUPE_WINDOW_MAX`, so that no gap that may still be filled ever closes.
 pub const OPEN_BATCHES_MAX: usize = 512;

@@ -7,7 +7,7 @@
 use crate::conf::{AppliedChange, Configuration, Step};
 use crate::effect::{Effect, Entry, HardState, Reached, Role, RoleKind};
 use crate::input::{Ticket, Token};
-use crate::limits::{GATHER_BYTES_MAX, REQUEST_TIMEOUT_MS};
+use crate::limits::{BUSY_ENTRY_COMMANDS, GATHER_BYTES_MAX, REQUEST_TIMEOUT_MS};
 use crate::outcome::Fatal;
 use crate::propose::{Leader, Proposals};
 use crate::raft::Node;
@@ -55,6 +55,8 @@ pub struct Replica {
     role: Role,
     /// The wall clock at the last tick.
     wall_ms: i64,
+    /// Since the last tick, this leader's newest entry had many commands.
+    is_busy: bool,
 }
 
 impl Replica {
@@ -68,12 +70,13 @@ impl Replica {
         let timeout_ms = REQUEST_TIMEOUT_MS + 2 * config.tick_ms * config.election_ticks as u64;
         let proposals = Proposals::new(config.member, config.boot, timeout_ms);
         let node = Node::new(config, tail, applied)?;
-        Ok(Self { node, proposals, role: Role::default(), wall_ms: 0 })
+        Ok(Self { node, proposals, role: Role::default(), wall_ms: 0, is_busy: false })
     }
 
     /// Lets raft's timers and the deadlines of requests follow the clock.
     pub fn tick(&mut self, now: MonoMillis, wall_ms: i64) {
         self.wall_ms = wall_ms;
+        self.is_busy = false;
         self.node.tick(now);
         self.proposals.tick(now, wall_ms, self.leader());
     }
@@ -185,9 +188,13 @@ impl Replica {
     /// Whether a leader gathers commands: while its log is being written, new ones cannot be durable before the next
     /// fsync, so they share its entry and its message. Large amounts of data are appended at once.
     ///
+    /// A busy leader also waits for the commit, until the next tick at most: each entry costs every member an fsync and
+    /// messages, as much CPU time as dozens of commands.
+    ///
     /// Followers never gather: they do not know when the leader's fsync ends.
     pub fn gathers(&self) -> bool {
-        self.node.is_writing() && self.node.takes_proposals() && self.proposals.waiting_bytes() < GATHER_BYTES_MAX
+        let waits = self.node.is_writing() || self.is_busy && self.node.has_uncommitted();
+        waits && self.node.takes_proposals() && self.proposals.waiting_bytes() < GATHER_BYTES_MAX
     }
 
     /// Whether a round of reads is under way.
@@ -224,6 +231,7 @@ impl Replica {
         match leader {
             Leader::Own(_) if self.gathers() => {}
             Leader::Own(term) => {
+                self.is_busy = self.proposals.waiting_commands() >= BUSY_ENTRY_COMMANDS;
                 let mut taken = self.proposals.for_log(term);
                 let data = std::mem::take(&mut taken.data);
                 data.iter().for_each(|batch| self.node.note_sent(batch));

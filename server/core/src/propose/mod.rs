@@ -152,6 +152,11 @@ impl Proposals {
         }
     }
 
+    /// Commands of this member's clients that are in no batch yet.
+    pub(crate) fn waiting_commands(&self) -> usize {
+        self.clients.len()
+    }
+
     /// Bytes that wait to be appended or sent.
     pub(crate) fn waiting_bytes(&self) -> usize {
         self.clients.bytes() + self.forwarded.bytes()

@@ -141,6 +141,11 @@ impl Node {
         self.writes.is_open()
     }
 
+    /// Whether the log has an entry that is not known to be committed.
+    pub(crate) fn has_uncommitted(&self) -> bool {
+        self.raw.raft.raft_log.committed < self.raw.raft.raft_log.last_index()
+    }
+
     /// Sets whether followers learn a new commit index with the next entry, or at once.
     pub(crate) fn carry_commit(&mut self, with_entry: bool) {
         self.raw.skip_bcast_commit(with_entry);
