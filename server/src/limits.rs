@@ -237,6 +237,9 @@ pub const FAST_PATH_BYTES_MAX: usize = 16 << 10;
 /// After a turn of the log that took longer than this, its own thread does the next fsync.
 pub const FAST_PATH_DISK_TIME: Duration = Duration::from_millis(2);
 
+/// How often in a row the fast path polls woken connections to other members; the runtime does the rest.
+pub const EAGER_ROUNDS_MAX: usize = 4;
+
 /// Revisions by which a watch hub without streams may lag; then its thread is woken.
 pub const IDLE_HUB_REVISIONS_MAX: i64 = 256;
 

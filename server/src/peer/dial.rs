@@ -3,6 +3,7 @@
 use super::hello::{Hello, Lane};
 use crate::config::urls::{Scheme, Url};
 use crate::limits::PEER_CONNECT_TIMEOUT;
+use crate::pipeline::eager;
 use crate::tls::{Socket, Tls};
 use hyper_util::rt::TokioIo;
 use mechi_core::types::MemberId;
@@ -53,6 +54,7 @@ impl Dialer {
         });
         let endpoint = Endpoint::from_shared(origin(url)).map_err(|error| error.to_string())?;
         let endpoint = endpoint
+            .executor(eager::Executor)
             .tcp_nodelay(true)
             .http2_keep_alive_interval(self.ping)
             .keep_alive_timeout(self.ping)

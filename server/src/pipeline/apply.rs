@@ -172,7 +172,9 @@ impl Applier {
         }
         // Notify the driver before the clients: a client may renew its new lease at once.
         self.driver.feed(Input::Applied { index: last.index, lease_events, digests, conf_changes });
-        fast::note_wake();
+        if !answers.is_empty() {
+            fast::note_wake();
+        }
         self.pending.answer(answers);
         Ok(())
     }

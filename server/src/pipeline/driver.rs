@@ -1,6 +1,7 @@
 //! The stage that owns the [`Member`]: it hands in all waiting inputs, settles, and begins the effects in their order.
 
 mod handle;
+mod postponed;
 #[cfg(test)]
 mod tests;
 
@@ -20,6 +21,7 @@ use mechi_core::input::{Input, Token};
 use mechi_core::limits::{DRIVER_TICK_MS, LEASE_PAUSE_MS};
 use mechi_core::member::Member;
 use mechi_core::types::{Index, MemberId, MonoMillis};
+use postponed::Postponed;
 use std::collections::HashMap;
 use std::sync::atomic::Ordering::Relaxed;
 use std::thread::JoinHandle;
@@ -74,6 +76,7 @@ impl Driver {
             started: Instant::now(),
             waiting: HashMap::new(),
             answered: Vec::new(),
+            postponed: Postponed::default(),
         })
     }
 }
@@ -87,6 +90,7 @@ struct Running {
     waiting: HashMap<Token, AnswerSender>,
     /// Answers since the last delivery.
     answered: Vec<Reply>,
+    postponed: Postponed,
 }
 
 impl Worker<Event> for Running {
@@ -99,6 +103,7 @@ impl Worker<Event> for Running {
                     self.feed(input);
                 }
                 Event::Stop => {
+                    self.postponed.flush(&self.driver.wal.requests);
                     self.driver.pending.stop();
                     self.driver.apply.send(Committed::Stop);
                     self.driver.queue.fast.end();
@@ -116,6 +121,7 @@ impl Worker<Event> for Running {
                 (self.driver.leader_ticked)(self.next_tick.elapsed());
             }
             self.next_tick = Instant::now() + Duration::from_millis(DRIVER_TICK_MS);
+            self.postponed.tick(&self.driver.wal.requests);
             self.driver.queue.fast.keep_network_alive();
             let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
             let wall_ms = i64::try_from(wall.as_millis()).unwrap_or(i64::MAX);
@@ -156,7 +162,7 @@ impl Running {
     }
 
     fn perform(&mut self, effect: Effect) {
-        if !matches!(effect, Effect::Persist { .. } | Effect::Apply(_)) {
+        if !matches!(effect, Effect::Persist { .. } | Effect::Apply(_) | Effect::Send { .. } | Effect::Forward { .. }) {
             fast::note_wake();
         }
         let Driver { id, pending, wal, apply, send, build_snapshot, diverged, queue, .. } = &mut self.driver;
@@ -176,7 +182,11 @@ impl Running {
             }
             Effect::Digest { to, index, chain } => send(to, Outgoing::Digest { index, chain }),
             Effect::SendSnapshot { to, index, term } => send(to, Outgoing::Snapshot { index, term }),
+            Effect::Persist { ticket, records, sync: false } => {
+                self.postponed.commit(Request::Persist { ticket, records, sync: false });
+            }
             Effect::Persist { ticket, records, sync } => {
+                self.postponed.synced();
                 // Other clients would have to wait for the disk, too.
                 let is_idle = self.waiting.is_empty() && pending.count() <= 1;
                 pass(&wal.requests, Request::Persist { ticket, records, sync }, is_idle && queue.fast.may_block());

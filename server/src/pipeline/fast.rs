@@ -4,6 +4,7 @@
 //! proposes, syncs, applies and answers it. Longer turns go to the stages' own threads.
 
 use super::driver::{Committed, Event};
+use super::eager;
 use super::stage::Stage;
 use super::wal_thread;
 use std::cell::Cell;
@@ -77,18 +78,23 @@ impl FastPath {
     ) {
         self.runtime.get_or_init(Handle::current).clone().spawn(async move {
             while !self.has_ended.load(SeqCst) {
-                help(&driver);
-                help(&apply);
-                help(&driver);
+                let connections = eager::collect(|| {
+                    help(&driver);
+                    help(&apply);
+                    help(&driver);
+                });
                 let has_woken = HAS_WOKEN.replace(false);
-                if !log.needs_help() && !driver.needs_help() && !apply.needs_help() {
+                if connections.is_empty() && !log.needs_help() && !driver.needs_help() && !apply.needs_help() {
                     self.work.notified().await;
                     continue;
                 }
-                // Messages and answers leave before this thread waits for the disk. Yielding without need would wake a thread.
+                // Answers leave first, then messages, and then this thread waits for the disk.
                 match has_woken {
                     true => tokio::task::yield_now().await,
                     false => tokio::task::coop::consume_budget().await,
+                }
+                if !connections.run() {
+                    tokio::task::yield_now().await;
                 }
                 if log.needs_help() {
                     self.waits_for_disk.store(true, SeqCst);

@@ -42,6 +42,8 @@ pub fn end_without_room() {
 pub(crate) enum Request {
     /// Write records, and tell [`Input::Persisted`] once they are durable; without `sync` nothing waits for them.
     Persist { ticket: Ticket, records: Vec<Record>, sync: bool },
+    /// Note how far the log is durable, since no next write does that soon.
+    Mark,
     /// Note durably that a verified snapshot ends with this entry.
     Snapshot { index: Index, term: Term },
     /// Free the log below this index, as far as a noted snapshot covers it.
@@ -161,6 +163,7 @@ struct Round {
     snapshot: Option<Index>,
     trim: Option<Index>,
     close: Option<(Index, oneshot::Sender<()>)>,
+    mark: bool,
     stop: bool,
 }
 
@@ -173,8 +176,6 @@ impl Round {
 /// The stage's worker.
 struct Running {
     log: WalThread,
-    /// Something was synced, and no mark records that yet.
-    owes_mark: bool,
     /// How long the last turn with an fsync took.
     disk_time: Duration,
 }
@@ -199,25 +200,19 @@ impl Worker<Request> for Running {
 
 impl Running {
     fn serve(&mut self, requests: &mut Vec<Request>) -> Result<Next, Fatal> {
-        let (began, is_idle, round) = (Instant::now(), requests.is_empty(), collect(requests.drain(..)));
+        let (began, round) = (Instant::now(), collect(requests.drain(..)));
         let (syncs, stops) = (round.syncs(), round.stop);
+        let marks = round.mark || round.snapshot.is_some() || stops;
         if !self.log.write(round)? {
             return Ok(Next::Never);
         }
         if syncs {
-            (self.owes_mark, self.disk_time) = (true, began.elapsed());
+            self.disk_time = began.elapsed();
         }
-        // Only an empty queue leaves time for the mark; under load the next write says the same.
-        if (is_idle || stops) && std::mem::take(&mut self.owes_mark) {
+        if marks {
             self.log.mark()?;
         }
-        Ok(if stops {
-            Next::Never
-        } else if self.owes_mark {
-            Next::Now
-        } else {
-            Next::Message
-        })
+        Ok(if stops { Next::Never } else { Next::Message })
     }
 }
 
@@ -226,7 +221,7 @@ impl WalThread {
     ///
     /// - Errors: the operating system gives no thread.
     pub fn spawn(self) -> std::io::Result<JoinHandle<()>> {
-        self.queue.requests.clone().spawn(Running { log: self, owes_mark: false, disk_time: Duration::MAX })
+        self.queue.requests.clone().spawn(Running { log: self, disk_time: Duration::MAX })
     }
 
     /// Does what a round asks for; returns whether the log is still open.
@@ -251,7 +246,7 @@ impl WalThread {
         self.snapshot = round.snapshot.unwrap_or(self.snapshot);
         if let Some(index) = round.trim {
             failpoint!("wal_before_truncate");
-            self.wal.trim(index)?;
+            self.trim(index)?;
             failpoint!("wal_after_truncate");
         }
         if let Some((applied, done)) = round.close {
@@ -309,6 +304,17 @@ impl WalThread {
         synced
     }
 
+    /// Trims the log. The last close of a removed file frees its blocks, which is slow, so another thread does that.
+    fn trim(&mut self, index: Index) -> Result<(), Fatal> {
+        let files = self.wal.open_trimmable(index);
+        self.wal.trim(index)?;
+        if !files.is_empty() {
+            // Without a thread, the files are closed here.
+            let _ = std::thread::Builder::new().name("wal-trim".to_owned()).spawn(|| drop(files));
+        }
+        Ok(())
+    }
+
     /// Notes how far the log is durable.
     fn mark(&mut self) -> Result<(), Fatal> {
         match self.wal.mark() {
@@ -347,6 +353,7 @@ fn collect(requests: impl Iterator<Item = Request>) -> Round {
             }
             Request::Trim(index) => round.trim = round.trim.max(Some(index)),
             Request::CloseClean { applied, done } => round.close = Some((applied, done)),
+            Request::Mark => round.mark = true,
             Request::Stop => round.stop = true,
         }
     }

@@ -104,6 +104,13 @@ impl<D: Disk> Wal<D> {
         Ok(())
     }
 
+    /// Opens the segments that [`Wal::trim`] would remove, at most [`limits::WAL_TRIMMED_FILES_MAX`].
+    pub fn open_trimmable(&self, below: Index) -> Vec<D::File> {
+        let segments = self.older.iter().take_while(|segment| segment.last_index < self.trim_bound(below));
+        let open = |segment: &Segment| self.disk.open(&self.path(&segment::name(segment.id))).ok();
+        segments.take(limits::WAL_TRIMMED_FILES_MAX).filter_map(open).collect()
+    }
+
     /// Records durably, as the last record, that the store is closed and synced with everything up to `applied`.
     pub fn close_clean(&mut self, applied: Index) -> Result<(), Error> {
         self.append(&[Record::Clean { applied }])?;

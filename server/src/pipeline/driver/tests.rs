@@ -22,6 +22,8 @@ use std::sync::Arc;
 #[derive(Clone, Default)]
 struct MemoryLog {
     records: Arc<Mutex<Vec<Record>>>,
+    /// The number of records before the last mark.
+    marked: Arc<Mutex<usize>>,
     gate: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -43,6 +45,7 @@ impl MemoryLog {
                 done.send(()).unwrap();
                 return false;
             }
+            WalRequest::Mark => *self.marked.lock() = self.records.lock().len(),
             other => panic!("the driver does not ask for {other:?}"),
         }
         true
@@ -150,8 +153,10 @@ fn apply_entries(handle: &DriverHandle, pending: &Pending, entries: &[Entry]) {
 impl Fixture {
     async fn stop(self) {
         self.handle.stop();
+        let mut threads = self.threads.into_iter();
+        threads.next().expect("the driver").join().unwrap();
         self.wal.close_clean(9).await;
-        for thread in self.threads {
+        for thread in threads {
             thread.join().unwrap();
         }
         assert_eq!(self.log.records.lock().last(), Some(&Record::Clean { applied: 9 }));
@@ -177,6 +182,24 @@ async fn a_command_is_answered_and_a_read_covers_it() {
     assert!(fixture.handle.read().await.unwrap() >= 2);
     assert_eq!(fixture.handle.role().leader, Some(MemberId(1)));
     assert_eq!(*fixture.handle.leader_lost().borrow(), None);
+    fixture.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn after_the_last_write_the_log_gets_its_commit_index_and_a_mark() {
+    let fixture = start_single(Vec::new());
+    fixture.handle.role_changes().wait_for(|role| role.settled).await.unwrap();
+    fixture.handle.propose(&Caller::Anonymous, put()).await.unwrap();
+    let is_complete = || {
+        let marked = *fixture.log.marked.lock();
+        let records = fixture.log.records.lock();
+        marked + 1 >= records.len() && matches!(records.last(), Some(Record::HardState(state)) if state.commit == 2)
+    };
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while !is_complete() {
+        assert!(Instant::now() < deadline, "{:?}", fixture.log.records.lock());
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
     fixture.stop().await;
 }
 

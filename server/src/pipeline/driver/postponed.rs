@@ -1,0 +1,36 @@
+//! Writes to the log that no client waits for: a new commit index, and the mark of how far the log is durable.
+//!
+//! The next synced write records both anyway. So they are written only after a whole tick without one.
+
+use crate::pipeline::stage::Stage;
+use crate::pipeline::wal_thread::Request;
+
+#[derive(Default)]
+pub(super) struct Postponed {
+    commit: Option<Request>,
+    owes_mark: bool,
+    synced_since_tick: bool,
+}
+
+impl Postponed {
+    /// Takes a write that holds only a commit index; it replaces the one before.
+    pub(super) fn commit(&mut self, write: Request) {
+        self.commit = Some(write);
+    }
+
+    /// A synced write with the newest commit index has gone to the log.
+    pub(super) fn synced(&mut self) {
+        *self = Self { commit: None, owes_mark: true, synced_since_tick: true };
+    }
+
+    pub(super) fn tick(&mut self, log: &Stage<Request>) {
+        if !std::mem::take(&mut self.synced_since_tick) {
+            self.flush(log);
+        }
+    }
+
+    pub(super) fn flush(&mut self, log: &Stage<Request>) {
+        let Self { commit, owes_mark, .. } = std::mem::take(self);
+        commit.into_iter().chain(owes_mark.then_some(Request::Mark)).for_each(|request| log.send(request));
+    }
+}
