@@ -91,6 +91,26 @@ async fn a_token_is_valid_at_every_member_and_users_survive_restarts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_call_with_an_unknown_token_ends_at_its_deadline_without_a_quorum() {
+    let cluster = Cluster::start(Kind::Mechi, 2, &NO_ELECTIONS).expect("two members start");
+    let endpoint = cluster.members[0].endpoint();
+    set_up(std::slice::from_ref(&endpoint)).await;
+    cluster.members[1].kill().expect("it runs");
+    // tonic's client would end the call by itself.
+    let socket = tokio::net::TcpStream::connect(&endpoint).await.expect("connects");
+    let (mut client, connection) = h2::client::handshake(socket).await.expect("speaks HTTP/2");
+    tokio::spawn(connection);
+    let request = http::Request::post("http://localhost/etcdserverpb.KV/Range")
+        .header("content-type", "application/grpc")
+        .header("grpc-timeout", "500m")
+        .header("token", "abcdefghijklmnop.999999999");
+    let (response, mut body) = client.send_request(request.body(()).expect("a request"), false).expect("sends");
+    body.send_data(vec![0; 5].into(), true).expect("sends an empty message");
+    let status = tonic::Status::from_header_map(response.await.expect("answers").headers()).expect("a status");
+    assert_eq!(status.code(), Code::DeadlineExceeded, "{status}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_token_ends_with_its_password_and_with_its_time() {
     let server = Server::start(Kind::Mechi, &["--auth-token-ttl=2"]).expect("starts");
     let endpoint = server.endpoint();

@@ -124,6 +124,16 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_refusal_names_its_limit_and_a_retry_time() {
+        let mut details = tonic_types::ErrorDetails::with_retry_info(Some(std::time::Duration::from_millis(250)));
+        details.add_quota_failure_violation("ann", "8 lists wait");
+        let text = error(&Status::with_error_details(tonic::Code::ResourceExhausted, "too many requests", details));
+        let details = &serde_json::from_str::<serde_json::Value>(&text).unwrap()["details"];
+        assert_eq!(details[0]["violations"], json!([{ "subject": "ann", "description": "8 lists wait" }]));
+        assert_eq!(details[1]["retry_delay"], "0.25s");
+    }
+
+    #[test]
     fn objects_are_found_wherever_the_body_is_cut() {
         let objects = [r#"{"a":{"b":"}\"{"}}"#, "\r\n{}", r#"{"c":"\\"}"#];
         for size in 1..20 {
