@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from conftest import ORACLES, Secured, needs
+from conftest import ORACLES, TOP, Secured, needs
 
 GO = 'test -z "$(gofmt -l .)" && go test -vet=all -count=1 -timeout=3m'
 NODE = """npm install --silent --no-audit --prefer-offline
@@ -31,5 +31,6 @@ def test_the_client_works_within_its_role(secured: Secured, language: str, scrip
         "CA": secured.ca,
         "CERT": secured.cert,
         "KEY": secured.key,
+        "DASHBOARD": str(TOP / "docs/monitoring/dashboard.json"),
     }
     subprocess.run(["timeout", "600", "sh", "-ec", script], cwd=folder, env=os.environ | member, check=True)
