@@ -5,6 +5,7 @@ use crate::peer::pins::Held;
 use crate::storage::disk::RealDisk;
 use crate::storage::recovery::SNAP_DIR;
 use anyhow::Result;
+use mechi_bulk::{PIECE_BYTES, give_way};
 use mechi_core::outcome::Fatal;
 use mechi_core::snapshot::manifest::Manifest;
 use mechi_core::snapshot::read_chunk;
@@ -68,7 +69,10 @@ impl Export {
                 self.writer.forget();
                 let end = put(&self.disk, &self.manifest, part, &mut self.writer)?;
                 self.next = if end.is_some() { Next::Sum } else { Next::Part(part + 1) };
-                self.sum.add(self.writer.pages());
+                for piece in self.writer.pages().chunks(PIECE_BYTES) {
+                    give_way();
+                    self.sum.add(piece);
+                }
                 Ok(Some(send(self.writer.pages())))
             }
             Next::Sum => {
@@ -84,6 +88,7 @@ impl Export {
 fn put(disk: &RealDisk, manifest: &Manifest, part: usize, writer: &mut Writer) -> Result<Option<Layout>, Fatal> {
     if let Some(chunk) = manifest.chunks.get(part) {
         for entry in read_chunk(disk, SNAP_DIR, chunk)? {
+            give_way();
             let (main, sub) = (entry.revision.main, entry.revision.sub.into());
             let revision = Revision { main, sub, tombstone: entry.tombstone };
             writer.put(&revision.encode(), entry.record.wire());

@@ -56,17 +56,19 @@ pub(super) enum FetchError {
     Unsynced(Fatal),
 }
 
-fn failed(source: io::Error) -> Fatal {
+pub(super) fn failed(source: io::Error) -> Fatal {
     Fatal::Io { context: "sync a fetched snapshot".into(), source }
 }
 
-/// Removes the file at `path` if its sync failed, so that the next process does not use it.
+/// Removes the file at `path`, whose sync failed, so that the next process does not use it.
+pub(super) fn discard(error: Fatal, disk: &impl Disk, path: &str) -> FetchError {
+    // If this fails too, at least this process does not use the file.
+    let _ = disk.unlink(path);
+    FetchError::Unsynced(error)
+}
+
 fn durable(synced: Result<(), Fatal>, disk: &impl Disk, path: &str) -> Result<(), FetchError> {
-    synced.map_err(|error| {
-        // If this fails too, at least this process does not use the file.
-        let _ = disk.unlink(path);
-        FetchError::Unsynced(error)
-    })
+    synced.map_err(|error| discard(error, disk, path))
 }
 
 /// Makes a fetched file durable, under its temporary name.

@@ -1,6 +1,6 @@
 //! Pulls one file over its own connection, and reconnects until the file is complete.
 
-use super::fetch::{FetchError, Offer, part};
+use super::fetch::{FetchError, Offer, discard, failed, part};
 use super::hello::Lane;
 use super::shared::Shared;
 use crate::failpoint::failpoint;
@@ -121,7 +121,9 @@ impl Puller {
                 return Err(FetchError::Cut(format!("what came of {name} at byte {at} is not what was sent")));
             }
             let (bytes, writing, offset) = (next.data.len() as u64, file.clone(), *at);
-            let written = spawn_blocking(move || writing.write_at(&next.data, offset)).await;
+            let (disk, path) = (self.shared.config.disk.clone(), join(&self.shared.config.snapshots, &part(name)));
+            let unsynced = move |error| discard(failed(error), &disk, &path);
+            let written = spawn_blocking(move || writing.write_in_steps(&next.data, offset, unsynced)).await;
             written.map_err(|_| FetchError::GivenUp("this member stops"))??;
             failpoint!("snap_recv_mid", |why| Err(FetchError::Cut(why)));
             *at += bytes;

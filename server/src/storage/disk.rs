@@ -1,9 +1,8 @@
 //! The real disk: implements the core's [`Disk`] with the operating system's files.
 
 use crate::failpoint::failpoint;
-#[cfg(feature = "failpoints")]
-use crate::storage::recovery::SNAP_DIR;
-use crate::storage::recovery::WAL_DIR;
+use crate::storage::recovery::{SNAP_DIR, WAL_DIR};
+use mechi_bulk::{PIECE_BYTES, Steps, give_way};
 use mechi_core::disk::{self, Disk, SECTOR_BYTES};
 use rustix::fs::{FallocateFlags, FlockOperation, fallocate, flock};
 use rustix::fs::{SeekFrom, seek};
@@ -31,6 +30,7 @@ struct Tree {
     log: Option<PathBuf>,
     /// Whether a sync waits for the disk; with `--unsafe-no-fsync` it does nothing.
     syncs: bool,
+    steps: Arc<Steps>,
 }
 
 /// An open file that remembers its path for errors.
@@ -39,6 +39,7 @@ pub struct RealFile {
     file: File,
     /// For a segment of the log: the offset up to which [`RealFile::write_ahead`] has nothing to do.
     prepared: Option<AtomicU64>,
+    steps: Arc<Steps>,
     path: String,
     syncs: bool,
 }
@@ -52,7 +53,7 @@ pub struct RealLock {
 impl RealDisk {
     /// Uses the existing directory `root` as the root of all paths.
     pub fn new(root: impl Into<PathBuf>) -> Self {
-        Self { tree: Arc::new(Tree { root: root.into(), log: None, syncs: true }) }
+        Self { tree: Arc::new(Tree { root: root.into(), log: None, syncs: true, steps: Arc::default() }) }
     }
 
     /// Puts [`WAL_DIR`] into `folder`; `None` leaves it below the root.
@@ -101,7 +102,7 @@ impl RealDisk {
 
     fn file(&self, file: File, path: &str) -> RealFile {
         let prepared = (path.starts_with(WAL_DIR) && self.tree.syncs).then(AtomicU64::default);
-        RealFile { file, prepared, path: path.to_owned(), syncs: self.tree.syncs }
+        RealFile { file, prepared, steps: self.tree.steps.clone(), path: path.to_owned(), syncs: self.tree.syncs }
     }
 }
 
@@ -157,6 +158,10 @@ impl Disk for RealDisk {
         Ok(names)
     }
 
+    fn give_way(&self) {
+        give_way();
+    }
+
     fn lock(&self, path: &str) -> io::Result<RealLock> {
         // This is the first file that a start writes, so a read-only disk fails here: the error has to name the real path.
         let shown = self.resolve(path).display().to_string();
@@ -178,7 +183,9 @@ impl disk::File for RealFile {
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
         let mut done = 0;
         while done < buffer.len() {
-            match self.file.read_at(&mut buffer[done..], offset + done as u64) {
+            give_way();
+            let end = buffer.len().min(done + PIECE_BYTES);
+            match self.file.read_at(&mut buffer[done..end], offset + done as u64) {
                 Ok(0) => break,
                 Ok(read) => done += read,
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
@@ -189,6 +196,11 @@ impl disk::File for RealFile {
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        if self.path.starts_with(SNAP_DIR) {
+            return self
+                .write_in_steps(bytes, offset, |error| error)
+                .map_err(|e| disk::context(e, "write", &self.path));
+        }
         if bytes.len() <= PAGE_BYTES {
             // Without it the write is only slower.
             let _ = self.write_ahead(offset + bytes.len() as u64);
@@ -230,6 +242,17 @@ const PAGE_BYTES: usize = 4 << 10;
 const AHEAD_PAGES: u64 = 64;
 
 impl RealFile {
+    /// Writes a part of a large file, and syncs it in [`Steps`]. `unsynced` converts the error of a sync, which no later sync
+    /// reports again.
+    pub fn write_in_steps<E: From<io::Error>>(
+        &self,
+        bytes: &[u8],
+        offset: u64,
+        unsynced: impl Fn(io::Error) -> E,
+    ) -> Result<(), E> {
+        self.steps.write(&self.file, bytes, offset, || disk::File::sync(self).map_err(&unsynced))
+    }
+
     /// Writes zeros into the allocated, unwritten pages behind `offset`, which changes no byte. The first fsync of such a page also
     /// writes the file system's metadata; this way many small writes share that.
     fn write_ahead(&self, offset: u64) -> io::Result<()> {

@@ -57,6 +57,9 @@ pub trait Disk: Clone {
     /// Takes the exclusive lock that the file `path` stands for, creating it; errors: `WouldBlock` if another
     /// process holds it.
     fn lock(&self, path: &str) -> io::Result<Self::Lock>;
+
+    /// Called often while a large file is decoded, so that the server can let other threads run.
+    fn give_way(&self) {}
 }
 
 /// An open file.

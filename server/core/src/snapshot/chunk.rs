@@ -120,6 +120,11 @@ pub fn check(chunk: &Chunk, file: &[u8], path: &str) -> Result<(), Fatal> {
 
 /// Checks the file and decodes its records.
 pub fn decode(chunk: &Chunk, file: &[u8], path: &str) -> Result<Vec<Entry>, Fatal> {
+    decode_with(chunk, file, path, || {})
+}
+
+/// Like [`decode`]; calls `between` before each record.
+pub(super) fn decode_with(chunk: &Chunk, file: &[u8], path: &str, between: impl Fn()) -> Result<Vec<Entry>, Fatal> {
     check(chunk, file, path)?;
     let u32_at = |at: usize| u32::from_le_bytes(file[at..at + 4].try_into().expect("four bytes"));
     let (records, raw_bytes) = (u32_at(16), u32_at(20) as usize);
@@ -139,6 +144,7 @@ pub fn decode(chunk: &Chunk, file: &[u8], path: &str) -> Result<Vec<Entry>, Fata
     };
     let (mut entries, mut at, mut tally) = (Vec::new(), 0, Tally::default());
     while at < raw.len() {
+        between();
         let (entry, next) = block::decode_entry(chunk.first, raw, at, file[8] == FORMAT_STAMPS)
             .ok_or_else(|| corrupt(path, HEADER_BYTES, format!("no record at raw byte {at}")))?;
         tally.add(&entry);

@@ -124,7 +124,7 @@ impl<'a, D: Disk> Reader<'a, D> {
 pub fn read_chunk<D: Disk>(disk: &D, dir: &str, chunk: &chunk::Chunk) -> Result<Vec<Entry>, Fatal> {
     let path = join(dir, &chunk.name());
     let bytes = disk::read(disk, &path).map_err(disk::fatal(format!("read {path}")))?;
-    chunk::decode(chunk, &bytes, &path)
+    chunk::decode_with(chunk, &bytes, &path, || disk.give_way())
 }
 
 /// Removes every file of `dir` that no manifest in `keep` needs, temporary ones included.

@@ -129,7 +129,11 @@ pub async fn snapshot(server: Arc<Server>, _: pb::SnapshotRequest) -> Result<Pie
         let messages = messages.map_err(|why| End::from(Status::no_snapshot(format_args!("{why:#}"))))?;
         Ok::<_, End>(messages.map(|messages| (stream::iter(messages), make(export, left))))
     });
-    Ok(Box::pin(parts.try_flatten()))
+    // Between two messages, the thread looks for requests of other clients.
+    Ok(Box::pin(parts.try_flatten().and_then(async |message| {
+        tokio::task::yield_now().await;
+        Ok(message)
+    })))
 }
 
 /// The field of a snapshot's bytes in `SnapshotResponse`.
@@ -138,6 +142,7 @@ const BLOB: u32 = 3;
 /// The messages with a part of a snapshot, of which `left` bytes are to come, without its checksum.
 fn messages(part: &[u8], left: &mut u64) -> Vec<Result<Bytes, End>> {
     let message = |blob: &[u8]| {
+        mechi_bulk::give_way();
         *left = left.saturating_sub(blob.len() as u64);
         let version = STORAGE_VERSION.to_owned();
         let rest = pb::SnapshotResponse { remaining_bytes: *left, version, ..Default::default() };

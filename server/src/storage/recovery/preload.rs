@@ -36,7 +36,10 @@ pub(super) fn preload(settings: &Settings, disk: &RealDisk) -> Option<Preloaded>
         };
         let receivers: Vec<_> = (0..threads).map(start).collect();
         let mut in_order = receivers.iter().cycle().map_while(|receiver| receiver.recv().ok());
-        restore::from_chunks(&manifest, || in_order.next().transpose())
+        restore::from_chunks(&manifest, || {
+            mechi_bulk::give_way();
+            in_order.next().transpose()
+        })
     });
     Some(Preloaded { state: state.ok()?, manifest })
 }

@@ -11,20 +11,15 @@ use mechi_client::pb::SnapshotResponse;
 use mechi_etcd::snapshot;
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File, OpenOptions};
-use std::io::{IsTerminal, Write};
+use std::io::IsTerminal;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use tokio::task::JoinHandle;
 
 const MIB: u64 = 1 << 20;
-
-/// Bytes after which the file is synced while more is received, so that little is left for the end. The log of a
-/// member on the same disk waits for as much.
-const SYNC_BYTES: usize = 2 << 20;
 
 /// The program that makes data directories: it is the one that will use them.
 const SERVER: &str = "mechi";
@@ -65,28 +60,22 @@ pub(super) async fn save(call: &mut Call) -> Result<(), Exit> {
 /// Writes the stream to a file, and reads it back; returns the server's version.
 async fn receive(session: &Session, mut stream: Streaming<SnapshotResponse>, part: &Path) -> Result<String, String> {
     let io = |why: std::io::Error| format!("could not write {}: {why}", part.display());
-    let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(part).map_err(io)?;
+    let file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(part).map_err(io)?;
     let mut check = snapshot::Check::new(part).map_err(io)?;
     let first = next(&mut stream).await?.ok_or("the server sent an empty snapshot")?;
     let total = (first.blob.len() as u64 + first.remaining_bytes) / MIB;
     let written = AtomicU64::new(0);
     let version = first.version.clone();
     let copy = async {
-        let (mut next_part, mut unsynced, mut syncing) = (Some(first), 0, None::<JoinHandle<std::io::Result<()>>>);
-        while let Some(response) = next_part {
-            file.write_all(&response.blob).map_err(io)?;
-            written.fetch_add(response.blob.len() as u64, Relaxed);
-            unsynced += response.blob.len();
-            if unsynced >= SYNC_BYTES {
-                synced(syncing.take()).await.map_err(io)?;
-                let file = file.try_clone().map_err(io)?;
-                syncing = Some(tokio::task::spawn_blocking(move || file.sync_data()));
-                unsynced = 0;
-                check.catch_up().map_err(io)?;
-            }
+        // The member may run on this machine.
+        let (mut next_part, steps) = (Some(first), mechi_bulk::Steps::default());
+        while let Some(SnapshotResponse { blob, .. }) = next_part {
+            let offset = written.fetch_add(blob.len() as u64, Relaxed);
+            steps.write(&file, &blob, offset, || file.sync_data()).map_err(io)?;
+            check.catch_up().map_err(io)?;
+            mechi_bulk::give_way();
             next_part = next(&mut stream).await?;
         }
-        synced(syncing).await.map_err(io)?;
         file.sync_all().map_err(io)
     };
     if session.program.is_etcdctl() || total == 0 || !std::io::stdout().is_terminal() {
@@ -98,14 +87,6 @@ async fn receive(session: &Session, mut stream: Streaming<SnapshotResponse>, par
         Ok((_, true)) => Ok(version),
         Ok((_, false)) => Err("the server sent no checksum behind the snapshot".to_owned()),
         Err(why) => Err(format!("the snapshot was not saved whole: {why}")),
-    }
-}
-
-/// Waits for a sync, whose error no later one reports.
-async fn synced(syncing: Option<JoinHandle<std::io::Result<()>>>) -> std::io::Result<()> {
-    match syncing {
-        Some(syncing) => syncing.await?,
-        None => Ok(()),
     }
 }
 

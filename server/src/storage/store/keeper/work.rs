@@ -169,6 +169,7 @@ impl Work {
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => break,
             }
+            mechi_bulk::give_way();
             match self.step() {
                 Ok(more) => busy = more,
                 Err(error) => {
