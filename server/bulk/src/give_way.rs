@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 const TURN_MIN: Duration = Duration::from_micros(100);
 const TURN_MAX: Duration = Duration::from_millis(20);
 
-/// A longer wait was for another computation, and not for a request.
+/// Requests give the core back within this time. A longer wait means that the machine is busy.
 const WAIT_FOR_REQUESTS: Duration = Duration::from_millis(1);
 
 thread_local! {

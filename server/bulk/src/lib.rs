@@ -1,4 +1,4 @@
-//! Moves large amounts of data without delaying requests on the same machine: [`give_way`] shares the processor, [`Steps`]
+//! Moves large amounts of data with less delay for requests on the same machine: [`give_way`] shares the processor, [`Steps`]
 //! share the disk.
 
 mod give_way;

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 const STEP_BYTES_MIN: usize = crate::PIECE_BYTES;
 const STEP_BYTES_MAX: usize = 4 << 20;
 
-/// Steps grow until the disk takes this much, since a slow disk needs few fsyncs.
+/// Steps grow until they allow this rate, so a disk with slow fsyncs gets fewer of them.
 const BYTES_PER_SECOND: f64 = 100e6;
 
 /// The steps of the large files on one disk.

@@ -55,7 +55,7 @@ pub struct Replica {
     role: Role,
     /// The wall clock at the last tick.
     wall_ms: i64,
-    /// Since the last tick, this leader's newest entry had many commands.
+    /// This leader's newest entry has at least [`BUSY_ENTRY_COMMANDS`] commands. Each tick resets it.
     is_busy: bool,
 }
 

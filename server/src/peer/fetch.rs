@@ -56,7 +56,7 @@ pub(super) enum FetchError {
     Unsynced(Fatal),
 }
 
-pub(super) fn failed(source: io::Error) -> Fatal {
+pub(super) fn sync_error(source: io::Error) -> Fatal {
     Fatal::Io { context: "sync a fetched snapshot".into(), source }
 }
 
@@ -73,8 +73,8 @@ fn durable(synced: Result<(), Fatal>, disk: &impl Disk, path: &str) -> Result<()
 
 /// Makes a fetched file durable, under its temporary name.
 fn sync_part(disk: &impl Disk, path: &str) -> Result<(), FetchError> {
-    failpoint!("snap_recv_before_sync", |why| durable(Err(failed(io::Error::other(why))), disk, path));
-    durable(disk.open(path)?.sync().map_err(failed), disk, path)
+    failpoint!("snap_recv_before_sync", |why| durable(Err(sync_error(io::Error::other(why))), disk, path));
+    durable(disk.open(path)?.sync().map_err(sync_error), disk, path)
 }
 
 impl From<io::Error> for FetchError {
@@ -249,7 +249,7 @@ impl Taking {
                     // A file with this name was synced, unless it was copied here by hand. It is not removed: this
                     // member's own snapshots may contain the chunk too.
                     Some(bytes) if chunk::check(chunk, &bytes, &path).is_ok() => {
-                        disk.open(&path)?.sync().map_err(|error| FetchError::Unsynced(failed(error)))?;
+                        disk.open(&path)?.sync().map_err(|error| FetchError::Unsynced(sync_error(error)))?;
                     }
                     _ if seen.insert(path) => missing.push(*chunk),
                     _ => {}
@@ -306,7 +306,7 @@ impl Taking {
         self.on_disk(move |shared| {
             let (disk, dir) = (&shared.config.disk, &shared.config.snapshots);
             let (path, temporary) = (join(dir, &manifest.name()), join(dir, &part(&manifest.name())));
-            let sync_names = || durable(disk.sync_dir(dir).map_err(failed), disk, &path);
+            let sync_names = || durable(disk.sync_dir(dir).map_err(sync_error), disk, &path);
             sync_part(disk, &temporary)?;
             sync_names()?;
             disk.rename(&temporary, &path)?;

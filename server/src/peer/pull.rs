@@ -1,6 +1,6 @@
 //! Pulls one file over its own connection, and reconnects until the file is complete.
 
-use super::fetch::{FetchError, Offer, discard, failed, part};
+use super::fetch::{FetchError, Offer, discard, part, sync_error};
 use super::hello::Lane;
 use super::shared::Shared;
 use crate::failpoint::failpoint;
@@ -122,7 +122,7 @@ impl Puller {
             }
             let (bytes, writing, offset) = (next.data.len() as u64, file.clone(), *at);
             let (disk, path) = (self.shared.config.disk.clone(), join(&self.shared.config.snapshots, &part(name)));
-            let unsynced = move |error| discard(failed(error), &disk, &path);
+            let unsynced = move |error| discard(sync_error(error), &disk, &path);
             let written = spawn_blocking(move || writing.write_in_steps(&next.data, offset, unsynced)).await;
             written.map_err(|_| FetchError::GivenUp("this member stops"))??;
             failpoint!("snap_recv_mid", |why| Err(FetchError::Cut(why)));

@@ -162,6 +162,7 @@ impl Running {
     }
 
     fn perform(&mut self, effect: Effect) {
+        // These effects wake only stages and eager tasks, which the fast path runs itself.
         if !matches!(effect, Effect::Persist { .. } | Effect::Apply(_) | Effect::Send { .. } | Effect::Forward { .. }) {
             fast::note_wake();
         }
@@ -183,7 +184,7 @@ impl Running {
             Effect::Digest { to, index, chain } => send(to, Outgoing::Digest { index, chain }),
             Effect::SendSnapshot { to, index, term } => send(to, Outgoing::Snapshot { index, term }),
             Effect::Persist { ticket, records, sync: false } => {
-                self.postponed.commit(Request::Persist { ticket, records, sync: false });
+                self.postponed.hold_commit(Request::Persist { ticket, records, sync: false });
             }
             Effect::Persist { ticket, records, sync } => {
                 self.postponed.synced();

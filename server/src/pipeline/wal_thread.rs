@@ -42,7 +42,7 @@ pub fn end_without_room() {
 pub(crate) enum Request {
     /// Write records, and tell [`Input::Persisted`] once they are durable; without `sync` nothing waits for them.
     Persist { ticket: Ticket, records: Vec<Record>, sync: bool },
-    /// Note how far the log is durable, since no next write does that soon.
+    /// Note how far the log is durable. The driver asks for it when writes pause.
     Mark,
     /// Note durably that a verified snapshot ends with this entry.
     Snapshot { index: Index, term: Term },

@@ -29,8 +29,8 @@ pub(super) fn check_founder(config: &Config, owner: &Identity) -> Result<()> {
 /// A state from before this member was added may list its predecessor, with the same name and URLs. Then the URLs of the
 /// members `at_first_start` count instead.
 pub(super) fn check_members(config: &Config, own: u64, state: &State, at_first_start: &[pb::Member]) -> Result<()> {
-    let is_current = state.members.contains_key(&own);
-    let members: Vec<_> = if is_current { state.listed().collect() } else { at_first_start.iter().collect() };
+    let state_has_own = state.members.contains_key(&own);
+    let members: Vec<_> = if state_has_own { state.listed().collect() } else { at_first_start.iter().collect() };
     let urls = texts(&config.advertise_peer_urls);
     let default = |flag: &str| config::table::find(flag).map_or("", |flag| flag.default);
     // Without the flag, several members may have this name.
@@ -39,7 +39,7 @@ pub(super) fn check_members(config: &Config, own: u64, state: &State, at_first_s
         if let Some(url) = urls.iter().find(|url| other.peer_ur_ls.contains(url)) {
             return refuse(config, own, &format!("--initial-advertise-peer-urls={url}"), other.id);
         }
-        if is_current && is_named && other.name == config.name {
+        if state_has_own && is_named && other.name == config.name {
             return refuse(config, own, &format!("--name={}", config.name), other.id);
         }
     }

@@ -14,7 +14,7 @@ pub(super) struct Postponed {
 
 impl Postponed {
     /// Takes a write that holds only a commit index; it replaces the one before.
-    pub(super) fn commit(&mut self, write: Request) {
+    pub(super) fn hold_commit(&mut self, write: Request) {
         self.commit = Some(write);
     }
 
@@ -23,6 +23,7 @@ impl Postponed {
         *self = Self { commit: None, owes_mark: true, synced_since_tick: true };
     }
 
+    /// Flushes if no synced write has gone to the log since the last tick.
     pub(super) fn tick(&mut self, log: &Stage<Request>) {
         if !std::mem::take(&mut self.synced_since_tick) {
             self.flush(log);
@@ -31,6 +32,11 @@ impl Postponed {
 
     pub(super) fn flush(&mut self, log: &Stage<Request>) {
         let Self { commit, owes_mark, .. } = std::mem::take(self);
-        commit.into_iter().chain(owes_mark.then_some(Request::Mark)).for_each(|request| log.send(request));
+        if let Some(commit) = commit {
+            log.send(commit);
+        }
+        if owes_mark {
+            log.send(Request::Mark);
+        }
     }
 }

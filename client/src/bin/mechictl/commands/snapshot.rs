@@ -67,7 +67,7 @@ async fn receive(session: &Session, mut stream: Streaming<SnapshotResponse>, par
     let written = AtomicU64::new(0);
     let version = first.version.clone();
     let copy = async {
-        // The member may run on this machine.
+        // Small steps, since the member may use the same disk and cores.
         let (mut next_part, steps) = (Some(first), mechi_bulk::Steps::default());
         while let Some(SnapshotResponse { blob, .. }) = next_part {
             let offset = written.fetch_add(blob.len() as u64, Relaxed);
