@@ -17,7 +17,10 @@ pub const SUM_BYTES: usize = SHA256_OUTPUT_LEN;
 /// A database has whole sectors, so a file with so many bytes beyond them has a checksum.
 const SECTOR_BYTES: u64 = 512;
 
-const READ_BYTES: usize = 256 << 10;
+const READ_BYTES: usize = mechi_bulk::PIECE_BYTES;
+
+/// A processor without instructions for SHA-256 hashes this in 0.1 ms.
+const HASH_PIECE_BYTES: usize = 32 << 10;
 
 /// The checksum of a snapshot's bytes so far.
 #[derive(Clone)]
@@ -30,9 +33,12 @@ impl Default for Sum {
 }
 
 impl Sum {
-    /// Adds the next bytes.
+    /// Adds the next bytes, and lets other threads run meanwhile.
     pub fn add(&mut self, bytes: &[u8]) {
-        self.0.update(bytes);
+        for piece in bytes.chunks(HASH_PIECE_BYTES) {
+            mechi_bulk::give_way();
+            self.0.update(piece);
+        }
     }
 
     /// The checksum.

@@ -5,7 +5,7 @@ use crate::peer::pins::Held;
 use crate::storage::disk::RealDisk;
 use crate::storage::recovery::SNAP_DIR;
 use anyhow::Result;
-use mechi_bulk::{PIECE_BYTES, give_way};
+use mechi_bulk::give_way;
 use mechi_core::outcome::Fatal;
 use mechi_core::snapshot::manifest::Manifest;
 use mechi_core::snapshot::read_chunk;
@@ -69,10 +69,7 @@ impl Export {
                 self.writer.forget();
                 let end = put(&self.disk, &self.manifest, part, &mut self.writer)?;
                 self.next = if end.is_some() { Next::Sum } else { Next::Part(part + 1) };
-                for piece in self.writer.pages().chunks(PIECE_BYTES) {
-                    give_way();
-                    self.sum.add(piece);
-                }
+                self.sum.add(self.writer.pages());
                 Ok(Some(send(self.writer.pages())))
             }
             Next::Sum => {
