@@ -6,7 +6,7 @@ pub const EDN_DEPTH_MAX: usize = 64;
 /// Bytes in one EDN form.
 pub const EDN_FORM_BYTES_MAX: usize = 64 << 20;
 
-/// Guesses at writers of revisions that the revision oracle may try; up to some tens of seconds.
+/// Guesses at writers of revisions that the revision oracle may try; up to some minutes with large values.
 pub const ORACLE_CHOICES_MAX: usize = 30_000;
 
 /// Findings that one checker lists.
