@@ -1,7 +1,10 @@
 //! Writers with a constant rate: each sends its next write on time, whether or not the last one was answered.
 
+use crate::arguments::from_env;
 use crate::client::Client;
 use anyhow::{Context, Result};
+use futures_util::FutureExt;
+use futures_util::future::join_all;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
@@ -111,8 +114,16 @@ pub fn longest_gap(all: &[Written], from: Instant) -> Option<(Duration, Instant)
     acks[first..].windows(2).map(|pair| (pair[1] - pair[0], pair[1])).max()
 }
 
-/// The 99th percentile of the latency of puts, until `done`.
+/// The 99th percentile of the latency of puts, until `done`. `MECHI_WRITERS` clients put, each with a pause of 1 ms.
 pub async fn p99(endpoint: &str, done: impl Future<Output = ()>) -> Duration {
+    let done = done.shared();
+    let writers = (0..from_env("MECHI_WRITERS", 1)).map(|_| latencies(endpoint, done.clone()));
+    let mut took = join_all(writers).await.concat();
+    took.sort_unstable();
+    took.get(took.len() * 99 / 100).copied().unwrap_or_default()
+}
+
+async fn latencies(endpoint: &str, done: impl Future<Output = ()>) -> Vec<Duration> {
     let mut client = Client::connect(endpoint).await.expect("it answers");
     let mut took = Vec::new();
     tokio::pin!(done);
@@ -120,14 +131,12 @@ pub async fn p99(endpoint: &str, done: impl Future<Output = ()>) -> Duration {
         let began = Instant::now();
         tokio::select! {
             biased;
-            () = &mut done => break,
+            () = &mut done => return took,
             put = client.put("writer", vec![b'x'; 1_000]) => drop(put.expect("puts")),
         }
         took.push(began.elapsed());
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    took.sort_unstable();
-    took.get(took.len() * 99 / 100).copied().unwrap_or_default()
 }
 
 /// The p99 of puts on an idle server: the lowest of `rounds`, since a server that was just filled still writes snapshots.
