@@ -1,11 +1,12 @@
 #!/usr/bin/env bash
 # The full campaigns, one after the other, with a summary at the end; `./test --long` runs it. MECHI_LONG_HOURS bounds the whole
-# run (12 by default). The exit code is 0 if every campaign ran and passed.
+# run (18 by default). The exit code is 0 if every campaign ran and passed.
 set -uo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 exec </dev/null
+export RUSTC_WRAPPER="${RUSTC_WRAPPER-$PWD/tests/rustc}"
 
-end=$((SECONDS + ${MECHI_LONG_HOURS:-12} * 3600))
+end=$((SECONDS + ${MECHI_LONG_HOURS:-18} * 3600))
 out=target/long
 mkdir -p "$out"
 summary=()
@@ -34,7 +35,8 @@ campaign() { # campaign NAME MINUTES COMMAND...: runs it for at most MINUTES, wi
 
 campaign build 60 cargo build --release --locked --workspace --bins
 # The tests of continuous integration, with more rounds where a test draws its input.
-MECHI_DIFF_SEEDS=100 campaign tests 120 ./test
+MECHI_DIFF_SEEDS=100 MECHI_CRASH_SEEDS=192 MECHI_KILL_ROUNDS=12 campaign tests 120 ./test
+MECHI_CONTROL_SEEDS=50000 campaign control-seeds 60 ./test converge_under_faults
 MECHI_BACKUP_ROUNDS=1000 campaign backups 30 ./test data_goes_from_etcd
 MECHI_MEMBERSHIP_SEEDS=2000 campaign membership 30 ./test members_change_under_faults
 MECHI_AUTH_CASES=100000 campaign authorization 30 ./test a_user_learns
@@ -52,6 +54,7 @@ campaign simulator 120 cargo sim --seeds 0..10000
 campaign fuzzing 45 cargo fuzz-long run --seconds 2400
 # Every workload under every fault: 55 s each, which is ten minutes of each kind of fault.
 campaign faults 330 target/release/jepsen matrix --seconds 55 --out "$out/faults"
+campaign faults-with-store 180 target/release/jepsen matrix --seconds 35 --server tests/with-store --out "$out/faults-with-store"
 campaign failpoints-under-load 30 target/release/jepsen matrix --seconds 55 --server target/debug/mechi-failpoints \
   --cells "$(target/release/jepsen list | sed -n 's/^workloads: //p' | sed 's/\(, \|$\)/\/failpoint,/g; s/,$//')" \
   --out "$out/failpoints"

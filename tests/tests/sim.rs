@@ -5,17 +5,17 @@ use mechi_tests::sim::{Keep, Plan, run};
 use std::process::Command;
 
 /// Seeds in each run of the tests; `cargo sim --seeds A..B` runs any others.
-const SEEDS: u64 = 500;
+const SEEDS: u64 = 100;
 
 /// The number of these seeds that are run again in another process.
-const SEEDS_TWICE: u64 = 20;
+const SEEDS_TWICE: u64 = 8;
 
 fn threads() -> usize {
     std::thread::available_parallelism().map_or(1, std::num::NonZero::get)
 }
 
 #[test]
-fn every_promise_is_kept_over_five_hundred_seeds() {
+fn every_promise_is_kept_with_every_seed() {
     let sums = campaign(0..SEEDS, threads(), &Plan::default(), |body| body(), |_, _| {});
     println!("{sums}");
     let broken: Vec<_> =

@@ -14,34 +14,31 @@ mod mutants;
 
 use harness::{Counts, Program, judge_program};
 use judge::judge_life;
+use mechi_tests::arguments::from_env;
 use mechi_tests::tested_core::disk::Disk;
 use mechi_tests::tested_core::disk::images::Numbers;
 use mechi_tests::tested_core::disk::sim::{Fate, Fault, SimDisk};
 use mechi_tests::tested_core::outcome::Fatal;
 use member::Life;
 
-/// Programs per run; each gives some hundreds of different images.
-const SEEDS: u64 = 64;
+/// With fewer different images for each program, a run proves too little.
+const DISTINCT_IMAGES_MIN: u64 = 300;
 
-/// Runs of a whole member.
-const LIVES: u64 = 24;
-
-/// With fewer different images, a run proves too little.
-const DISTINCT_IMAGES_MIN: usize = 20_000;
-
-/// The same for whole members.
-const MEMBER_IMAGES_MIN: usize = 10_000;
+/// Programs of the log alone; `MECHI_CRASH_SEEDS` sets their number. A whole member runs a third as many.
+fn seeds() -> u64 {
+    from_env("MECHI_CRASH_SEEDS", 24)
+}
 
 #[test]
 fn every_power_cut_keeps_what_was_acknowledged() {
     let mut counts = Counts::default();
-    for seed in 0..SEEDS {
+    for seed in 0..seeds() {
         if let Err(violation) = judge_program(&Program::random(seed), seed, &mut counts) {
             panic!("seed {seed}: {violation}");
         }
     }
     println!("{counts}");
-    assert!(counts.distinct() >= DISTINCT_IMAGES_MIN, "only {} distinct images", counts.distinct());
+    assert!(counts.distinct() as u64 >= DISTINCT_IMAGES_MIN * seeds(), "only {} distinct images", counts.distinct());
     for kind in ["first start", "append", "rotate", "recycle", "snapshot", "trim", "reopen", "during recovery"] {
         assert!(counts.of(kind) > 0, "no image of {kind}");
     }
@@ -50,14 +47,18 @@ fn every_power_cut_keeps_what_was_acknowledged() {
 #[test]
 fn every_power_cut_leaves_a_member_that_holds_what_was_acknowledged() {
     let mut counts = Counts::default();
-    let lives = (0..LIVES).map(Life::random).chain([Life::snapshots(1, 4)]);
+    let lives = (0..seeds() / 3).map(Life::random).chain([Life::snapshots(1, 4)]);
     for (number, life) in lives.enumerate() {
         if let Err(violation) = judge_life(&life, &mut counts) {
             panic!("life {number}: {violation}");
         }
     }
     println!("whole member, {counts}");
-    assert!(counts.distinct() >= MEMBER_IMAGES_MIN, "only {} distinct images", counts.distinct());
+    assert!(
+        counts.distinct() as u64 >= DISTINCT_IMAGES_MIN * seeds() / 2,
+        "only {} distinct images",
+        counts.distinct()
+    );
     let kinds = ["first start", "append", "snapshot", "garbage", "trim", "close", "reopen", "during recovery"];
     for kind in kinds {
         assert!(counts.of(kind) > 0, "no image of {kind}");

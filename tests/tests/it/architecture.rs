@@ -175,6 +175,8 @@ fn bounds_are_in_limits_files_and_used() {
             && !file.contains("/tests")
     };
     let sources: Vec<_> = sources.iter().filter(|(file, _)| source(file)).collect();
+    let words = |text| str::lines(text).flat_map(|line| code(line).split(|letter| !is_word(letter))).collect();
+    let words: Vec<(_, BTreeSet<&str>)> = sources.iter().map(|(file, text)| (file, words(text))).collect();
     let mut bounds = 0;
     for (file, text) in &sources {
         for (number, line) in text.lines().enumerate() {
@@ -183,9 +185,8 @@ fn bounds_are_in_limits_files_and_used() {
             };
             let counts = ["usize", "u64", "u32", "i64"].iter().any(|integer| kind.starts_with(&format!("{integer} =")));
             if file.ends_with("/limits.rs") {
-                let used = |(_, text): &&(&String, &String)| text.lines().any(|line| names(code(line), name, false));
-                let places = sources.iter().filter(|(other, _)| other != file).filter(used).count();
-                assert!(places > 0, "{file}: nothing keeps to {name}");
+                let is_used = words.iter().any(|(other, words)| *other != file && words.contains(name));
+                assert!(is_used, "{file}: nothing keeps to {name}");
                 bounds += 1;
             } else {
                 let bound = name.ends_with("_MAX") && counts;

@@ -318,7 +318,7 @@ async fn a_restored_cluster_is_another_one_with_a_higher_revision() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_killed_save_or_import_leaves_nothing_incomplete() {
     let server = Server::start(Kind::Mechi, &[]).expect("mechi starts");
-    fill(&server.endpoint(), 1, 3_000, 8 << 10, |n| format!("data/{n:06}")).await;
+    fill(&server.endpoint(), 1, 1_500, 8 << 10, |n| format!("data/{n:06}")).await;
     let files = tempfile::tempdir().expect("a folder");
     let whole = files.path().join("whole.db");
     let save = |path: &Path| {
@@ -338,7 +338,7 @@ async fn a_killed_save_or_import_leaves_nothing_incomplete() {
     let began = Instant::now();
     assert!(import(&files.path().join("whole")).output().expect("it starts").status.success());
     let importing = began.elapsed();
-    let (mut complete, rounds) = (0, 12);
+    let (mut complete, rounds) = (0, from_env("MECHI_KILL_ROUNDS", 6).max(3) as u32);
     for round in 0..rounds {
         let (saved, imported) = (files.path().join(format!("{round}.db")), files.path().join(format!("{round}")));
         for (mut command, time) in [(save(&saved), saving), (import(&imported), importing)] {

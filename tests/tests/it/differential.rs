@@ -18,7 +18,7 @@ use pb::watch_create_request::FilterType;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Histories with one member each; `MECHI_DIFF_SEEDS` and `MECHI_DIFF_FIRST` choose others.
-const SEEDS: u64 = 4;
+const SEEDS: u64 = 2;
 /// Histories with three members.
 const CLUSTER_SEEDS: u64 = 1;
 const OPS: usize = 2_500;

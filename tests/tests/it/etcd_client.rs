@@ -121,7 +121,8 @@ pub fn default_test_endpoint() -> &'static str {
 fn copy_for(suite: &Path) -> PathBuf {
     let copy = suite.with_file_name("etcd-client-run");
     output(Command::new("rm").arg("-rf").arg(&copy));
-    output(Command::new("cp").arg("-r").arg(suite).arg(&copy));
+    // The files keep their times, so Cargo does not build the library again.
+    output(Command::new("cp").arg("-a").arg(suite).arg(&copy));
     let change = |name: &str, changes: &[(&str, &str)]| {
         let path = copy.join(name);
         let mut text = std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{name}: {error}"));

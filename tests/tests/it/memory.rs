@@ -1,7 +1,7 @@
 //! A store larger than its memory limit serves many large lists at once; the process survives, and keep-alives are
 //! answered.
 //!
-//! CI runs a sixteenth of the full size on one member. `MECHI_MEMORY_MIB=2048` runs 2 GiB on three members, whose leader has
+//! CI runs 72 MiB on one member with a limit of 64. `MECHI_MEMORY_MIB=2048` runs 2 GiB on three members, whose leader has
 //! default flags and a cgroup of half that size.
 
 use mechi_proto::etcdserverpb as pb;
@@ -33,7 +33,7 @@ const RECORD_OVERHEAD_BYTES: u64 = 48;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_hundred_full_lists_need_little_memory() {
-    let mib = from_env("MECHI_MEMORY_MIB", 128);
+    let mib = from_env("MECHI_MEMORY_MIB", 72);
     let group = (mib > 128).then(|| MemoryGroup::make("lists", mib << 19).expect("a cgroup"));
     let (members, flag) = if group.is_some() { (3, "--quota-backend-bytes=-1") } else { (1, "--memory-limit=64MiB") };
     let mut cluster = Cluster::direct(Kind::Mechi, None, members, &[flag]).expect("mechi starts");

@@ -1,6 +1,7 @@
 //! Restarts: a trusted store is reused, others are rebuilt from snapshot and log; and the log stays bounded.
 
 use mechi_proto::etcdserverpb as pb;
+use mechi_tests::arguments::from_env;
 use mechi_tests::client::Client;
 use mechi_tests::fill::churn;
 use mechi_tests::process::{Kind, Server};
@@ -238,7 +239,8 @@ async fn kill_in_a_snapshot(flags: &[&str]) {
     let server = Server::start(Kind::Mechi, flags).expect("mechi starts");
     let mut rng = Rng::new(11);
     let (mut half_written, mut newest) = (0, 0);
-    for round in 0..6 {
+    let rounds = from_env("MECHI_KILL_ROUNDS", 2);
+    for round in 0..rounds {
         // 70 MiB of log make a snapshot due, and the kill comes while it is made.
         let endpoint = server.endpoint();
         let snap = member(&server).join("snap");
@@ -265,7 +267,7 @@ async fn kill_in_a_snapshot(flags: &[&str]) {
         let mut client = Client::connect(&server.endpoint()).await.expect("answers");
         client.kv.compact(pb::CompactionRequest { revision: newest, physical: false }).await.expect("compacts");
     }
-    println!("kill in a snapshot: 6 rounds, {half_written} with a half-written file");
+    println!("kill in a snapshot: {rounds} rounds, {half_written} with a half-written file");
 }
 
 /// etcd #17780: the revision was that of the newest remaining key, so a crash during the compaction that removed the

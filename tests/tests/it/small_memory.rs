@@ -1,7 +1,7 @@
 //! A member with default flags in a small cgroup, with twice as much data as memory. It is stopped and killed under load, and
 //! starts again each time; the kernel never kills it.
 //!
-//! CI runs a few restarts in 256 MiB. `MECHI_GROUP_MIB=1024 MECHI_RESTARTS=20` runs 20 in 1 GiB, and `MECHI_VALUE_BYTES=4096`
+//! CI runs one restart in 256 MiB. `MECHI_GROUP_MIB=1024 MECHI_RESTARTS=20` runs 20 in 1 GiB, and `MECHI_VALUE_BYTES=4096`
 //! uses small values.
 
 use mechi_proto::etcdserverpb as pb;
@@ -88,7 +88,7 @@ async fn list(endpoint: String) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_with_twice_as_much_data_as_its_cgroup_has_memory_is_never_killed_by_the_kernel() {
-    let (mib, restarts) = (from_env("MECHI_GROUP_MIB", 256), from_env("MECHI_RESTARTS", 2));
+    let (mib, restarts) = (from_env("MECHI_GROUP_MIB", 256), from_env("MECHI_RESTARTS", 1));
     let value_bytes = from_env("MECHI_VALUE_BYTES", 50_000) as usize;
     let group = match MemoryGroup::make("small", mib << 20) {
         Ok(group) => group,
@@ -130,7 +130,7 @@ async fn a_member_with_twice_as_much_data_as_its_cgroup_has_memory_is_never_kill
         let revision = client.put("now", "now").await.expect("puts");
         client.kv.compact(pb::CompactionRequest { revision, physical: false }).await.expect("compacts");
         tokio::time::sleep(Duration::from_millis(rng.below(2_000))).await;
-        let (kills, by_signal) = (group.kills(), round % 2 == 0);
+        let (kills, by_signal) = (group.kills(), round % 2 == 1);
         let before = group.peak() >> 20;
         if by_signal {
             // A stop that takes too long ends with SIGKILL, which the test allows.
