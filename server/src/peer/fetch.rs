@@ -301,8 +301,7 @@ impl Taking {
         .await
     }
 
-    /// Makes the names of the chunks durable, then gives the manifest its name. Each chunk was checked when it came, and the
-    /// open that installs the snapshot checks it again.
+    /// Makes the names of the chunks durable, then gives the manifest its name, then reads all files back.
     async fn finish(&self, manifest: Manifest) -> Result<(), FetchError> {
         self.on_disk(move |shared| {
             let (disk, dir) = (&shared.config.disk, &shared.config.snapshots);
@@ -312,9 +311,7 @@ impl Taking {
             sync_names()?;
             disk.rename(&temporary, &path)?;
             sync_names()?;
-            if let Err(error) =
-                manifest.chunks.iter().try_for_each(|chunk| disk.open(&join(dir, &chunk.name())).map(drop))
-            {
+            if let Err(error) = snapshot::verify(disk, dir, &manifest) {
                 // A manifest must not exist without its chunks.
                 disk.unlink(&path)?;
                 sync_names()?;
