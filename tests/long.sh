@@ -4,7 +4,6 @@
 set -uo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 exec </dev/null
-export RUSTC_WRAPPER="${RUSTC_WRAPPER-$PWD/tests/rustc}"
 
 end=$((SECONDS + ${MECHI_LONG_HOURS:-18} * 3600))
 out=target/long
