@@ -148,8 +148,19 @@ impl<'a> Hole<'a> {
         let near = self.written_ns.range(..revision).next_back().map_or(0, |(_, at)| *at);
         found.sort_by_key(|place| self.items[*place].invoked_ns.abs_diff(near));
         let revokes = self.revokes.get(&revision).into_iter().flatten().filter(|place| !used.contains(place));
-        let writers = revokes.chain(&found).map(|&place| Writer::Item(place));
-        writers.chain(self.lease_ends(model)).collect()
+        let revoked: Vec<Bytes> = revokes.clone().flat_map(|&place| self.revoked_keys(place, model)).collect();
+        // The writer must take these keys from their lease. The end of that lease equals its revoke, and trying both would double
+        // the search at each revoke.
+        let lease_ends = if revoked.is_empty() { self.lease_ends(model) } else { vec![] };
+        found.retain(|&place| revoked.is_empty() || may_change(self.items[place].ask, &revoked));
+        revokes.chain(&found).map(|&place| Writer::Item(place)).chain(lease_ends).collect()
+    }
+
+    fn revoked_keys(&self, place: usize, model: &Model) -> Vec<Bytes> {
+        match self.items[place].ask {
+            Request::LeaseRevoke(revoke) => model.attached(revoke.id),
+            _ => vec![],
+        }
     }
 
     /// The possible writers of exactly these changes.
@@ -194,6 +205,13 @@ fn events(streams: &[Stream]) -> impl Iterator<Item = &Event> {
         Received::Events { events, .. } => &events[..],
         _ => &[],
     })
+}
+
+/// Whether a request can change one of `keys`.
+fn may_change(ask: &Request, keys: &[Bytes]) -> bool {
+    let mut may = false;
+    each_put(ask, &mut |put| may |= put.is_none_or(|put| keys.contains(&put.key)));
+    may
 }
 
 /// Passes every put of a request, and `None` for other changes.

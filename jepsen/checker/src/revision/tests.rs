@@ -167,6 +167,26 @@ fn an_unknown_write_cannot_explain_an_earlier_read() {
 }
 
 #[test]
+fn a_wrong_guess_is_corrected_across_many_revokes() {
+    let mut requests = vec![(put(key(1), "unread"), Some(Kind::Info))];
+    for id in 1..40 {
+        let leased = pb::PutRequest { key: key(3), lease: id, ..Default::default() };
+        requests.push((Request::LeaseGrant(pb::LeaseGrantRequest { id, ttl: 9 }), None));
+        requests.push((Request::Put(leased), None));
+        requests.push((Request::LeaseRevoke(pb::LeaseRevokeRequest { id }), None));
+    }
+    // Only this read's version shows that the unread put took effect.
+    requests.extend([(put(key(1), "b"), None), (get(key(1)), None)]);
+    let mut ops = script(&[(put(key(2), "lost"), Some(Kind::Info))]).ops().to_vec();
+    ops.iter_mut().for_each(|op| op.process = Process::Client(999));
+    ops.extend_from_slice(script(&requests).ops());
+    for (op, at) in ops.iter_mut().zip(0..) {
+        (op.index, op.time_ns) = (at, at * 10);
+    }
+    assert_eq!(check(&History::from_ops(ops), None).unwrap().verdict, Verdict::Valid);
+}
+
+#[test]
 fn a_stale_read_violates_real_time() {
     let mut ops = script(&[(put(key(1), "a"), None), (put(key(1), "b"), None), (get(key(1)), None)]).ops().to_vec();
     let old = script(&[(put(key(1), "a"), None), (get(key(1)), None)]);
