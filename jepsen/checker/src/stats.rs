@@ -96,7 +96,7 @@ pub fn check(history: &History, run: &Run, wanted: &Wanted) -> Result<Verdict, M
         }
         last = last.max(at);
     }
-    match pairs.iter().max_by_key(|pair| (pair.done.time_ns, pair.done.index)) {
+    match pairs.iter().max_by_key(|pair| pair.id()) {
         Some(pair) if pair.done.kind != Kind::Ok => {
             bad(format!("the last operation, {}, did not succeed", pair.id()));
         }
