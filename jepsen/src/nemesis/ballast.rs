@@ -6,6 +6,7 @@ use anyhow::Result;
 use mechi_checker::history::store::Request;
 use mechi_proto::etcdserverpb as pb;
 use mechi_tests::cluster::Address;
+use pb::request_op::Request as Step;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -47,7 +48,10 @@ async fn put(client: &mut Client) {
     let key = format!("ballast/{}", client.rng().below(KEYS));
     // Incompressible, and still readable in a history.
     let value: String = (0..VALUE_BYTES / 16).map(|_| format!("{:016x}", client.rng().next_u64())).collect();
+    // The key's version shows the oracle which earlier puts of unknown outcome took effect.
+    let range = pb::RangeRequest { key: key.clone().into(), keys_only: true, ..Default::default() };
     let put = pb::PutRequest { key: key.into(), value: value.into(), ..Default::default() };
+    let success = [Step::RequestRange(range), Step::RequestPut(put)].map(|step| pb::RequestOp { request: Some(step) });
     // The recorder notes the outcome.
-    let _ = client.ask(Request::Put(put)).await;
+    let _ = client.ask(Request::Txn(pb::TxnRequest { success: success.into(), ..Default::default() })).await;
 }
