@@ -12,6 +12,7 @@ import subprocess
 import sys
 from functools import partial
 from pathlib import Path
+from urllib.parse import parse_qs, urlsplit
 
 import requests
 import yaml
@@ -43,8 +44,11 @@ def alerts() -> set[str]:
 
 
 def check_monitoring(members: list[int]) -> None:
-    for panel in json.loads((TOP / "docs/monitoring/dashboard.json").read_text())["panels"]:
-        expression = panel["targets"][0]["expr"].replace("$job", "mechi").replace("$__rate_interval", "1m")
+    dashboard = TOP / "docs/monitoring/dashboard.json"
+    link = subprocess.check_output(["jq", "-rf", dashboard.with_name("link.jq"), dashboard], text=True)
+    graphs = parse_qs(urlsplit(link).query)
+    for number, panel in enumerate(json.loads(dashboard.read_text())["panels"]):
+        [expression] = graphs[f"g{number}.expr"]
         eventually(f"the panel {panel['title']} has data", partial(query, expression))
     expected = {"MechiAlarm", "MechiMemberDown", "MechiNoLeader"}
     assert not alerts() & expected
