@@ -34,7 +34,7 @@ campaign() { # campaign NAME MINUTES COMMAND...: runs it for at most MINUTES, wi
 
 campaign build 60 cargo build --release --locked --workspace --bins
 # The tests of continuous integration, with more rounds where a test draws its input.
-MECHI_DIFF_SEEDS=100 MECHI_CRASH_SEEDS=192 MECHI_KILL_ROUNDS=12 campaign tests 120 ./test
+MECHI_DIFF_SEEDS=100 MECHI_DIFF_OPERATIONS=2500 MECHI_CRASH_SEEDS=192 MECHI_KILL_ROUNDS=12 campaign tests 120 ./test
 MECHI_CONTROL_SEEDS=50000 campaign control-seeds 60 ./test converge_under_faults
 MECHI_BACKUP_ROUNDS=1000 campaign backups 30 ./test data_goes_from_etcd
 MECHI_MEMBERSHIP_SEEDS=2000 campaign membership 30 ./test members_change_under_faults
@@ -44,7 +44,7 @@ MECHI_BIN=$release MECHI_RESTARTS=100 MECHI_DATA_MIB=1024 campaign restarts 30 .
 for bytes in 4096 50000; do
   MECHI_BIN=$release MECHI_RESTARTS=20 MECHI_VALUE_BYTES=$bytes campaign "small-memory-$bytes" 30 ./test small_memory
 done
-MECHI_BIN=$release MECHI_MEMORY_MIB=2048 campaign lists 30 ./test a_hundred_full_lists
+MECHI_BIN=$release MECHI_MEMORY_MIB=2048 campaign lists 30 ./test many_full_lists
 MECHI_BIN=$release MECHI_SCALE_PERCENT=100 RUST_TEST_THREADS=1 campaign scale 30 ./test scale::
 campaign mutants 60 cargo mutants-check
 campaign cluster-mutants 60 cargo mutants-sim

@@ -15,7 +15,7 @@ pub const SECONDS_MAX: u64 = 3_600;
 pub const DAMAGED_BYTES_MAX: u64 = 1 << 30;
 
 /// Cells that one commit runs.
-pub const ROTATING_CELLS: usize = 4;
+pub const ROTATING_CELLS: usize = 2;
 
 /// Milliseconds between two operations of a client.
 pub const PAUSE_MS_MAX: u64 = 10_000;

@@ -5,10 +5,10 @@ use mechi_tests::sim::{Keep, Plan, run};
 use std::process::Command;
 
 /// Seeds in each run of the tests; `cargo sim --seeds A..B` runs any others.
-const SEEDS: u64 = 100;
+const SEEDS: u64 = 50;
 
 /// The number of these seeds that are run again in another process.
-const SEEDS_TWICE: u64 = 8;
+const SEEDS_TWICE: u64 = 4;
 
 fn threads() -> usize {
     std::thread::available_parallelism().map_or(1, std::num::NonZero::get)

@@ -280,17 +280,16 @@ async fn a_leader_that_is_cut_off_is_replaced_and_catches_up() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_behind_the_log_installs_a_snapshot() {
-    // Another member becomes the leader.
-    let cluster = three(&[&["--store-flush-interval=200ms"], &NO_ELECTIONS[..]].concat());
+    let cluster = three(&[&["--store-flush-interval=200ms", "--snapshot-log-bytes=8MiB"], &NO_ELECTIONS[..]].concat());
     let leader = cluster.leader().await.expect("a leader");
     let lagging = (leader + 1) % 3;
     connect(&cluster, lagging).await.put("before", "the lag").await.expect("puts");
     cluster.kill(lagging).expect("it runs");
     let snapshots = |cluster: &Cluster| cluster.members[leader].log().matches("saved snapshot").count();
     // Until the lagging member needs a snapshot, since the older of two snapshots is newer than its log. The first is
-    // due after 64 MiB of log, the next one after another 64 MiB and half the data. Nothing is compacted: a follower
+    // due after 8 MiB of log, the next one after another 8 MiB and half the data. Nothing is compacted: a follower
     // that compacted during a snapshot once stopped with "engine lost".
-    for (wanted, mib) in [(1, 96), (2, 144)] {
+    for (wanted, mib) in [(1, 12), (2, 24)] {
         churn(&cluster.members[leader].endpoint(), mib, wanted).await;
         let deadline = Instant::now() + SOON;
         while snapshots(&cluster) < wanted as usize {

@@ -7,6 +7,7 @@
 use bytes::Bytes;
 use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mvccpb::Event;
+use mechi_tests::arguments::from_env;
 use mechi_tests::client::Client;
 use mechi_tests::cluster::{Cluster, NO_ELECTIONS};
 use mechi_tests::generate::{self, Known, Op};
@@ -21,7 +22,8 @@ use std::collections::{BTreeMap, BTreeSet};
 const SEEDS: u64 = 2;
 /// Histories with three members.
 const CLUSTER_SEEDS: u64 = 1;
-const OPS: usize = 2_500;
+/// Operations of a history; `MECHI_DIFF_OPERATIONS` chooses another number.
+const OPERATIONS: u64 = 1_000;
 /// Operations between two comparisons of the past.
 const LOOK_EVERY: usize = 250;
 /// Histories that run at once, since each mostly waits for its servers.
@@ -59,8 +61,7 @@ async fn responses_of_three_members_equal_those_of_three_etcds() {
 }
 
 async fn compare(members: usize, seeds: u64, together: usize) {
-    let number = |name, default| std::env::var(name).ok().and_then(|n| n.parse().ok()).unwrap_or(default);
-    let (first, seeds) = (number("MECHI_DIFF_FIRST", 1), number("MECHI_DIFF_SEEDS", seeds));
+    let (first, seeds) = (from_env("MECHI_DIFF_FIRST", 1), from_env("MECHI_DIFF_SEEDS", seeds));
     let mut total = Count::default();
     let all: Vec<u64> = (first..first + seeds).collect();
     for seeds in all.chunks(together) {
@@ -148,7 +149,7 @@ async fn history(members: usize, seed: u64) -> Count {
     let (mut known, mut compactions) = (Known { revision: 1, compacted: 0 }, BTreeSet::new());
     let mut count = Count::default();
     let (mut our_live, mut their_live) = (everything(&mut ours).await, everything(&mut theirs).await);
-    for n in 0..OPS {
+    for n in 0..from_env("MECHI_DIFF_OPERATIONS", OPERATIONS) as usize {
         let op = generate::op(&mut rng, known);
         if generate::stops_etcd(&op) || members > 1 && generate::splits_etcd(&op) {
             count.deadly += 1;

@@ -120,17 +120,18 @@ pub fn default_test_endpoint() -> &'static str {
 /// A copy of the suite that reads its endpoint from a variable.
 fn copy_for(suite: &Path) -> PathBuf {
     let copy = suite.with_file_name("etcd-client-run");
-    output(Command::new("rm").arg("-rf").arg(&copy));
-    // The files keep their times, so Cargo does not build the library again.
-    output(Command::new("cp").arg("-a").arg(suite).arg(&copy));
+    output(Command::new("cp").args(["-a", "--update", "--no-target-directory"]).arg(suite).arg(&copy));
     let change = |name: &str, changes: &[(&str, &str)]| {
         let path = copy.join(name);
-        let mut text = std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{name}: {error}"));
+        let mut text = std::fs::read_to_string(suite.join(name)).unwrap_or_else(|error| panic!("{name}: {error}"));
         for (from, to) in changes {
             assert!(text.contains(from), "{name}: the suite's endpoint is where it was: {from}");
             text = text.replace(from, to);
         }
-        std::fs::write(&path, text).expect("the copy is writable");
+        // Cargo builds a file again if its time changes.
+        if !std::fs::read_to_string(&path).is_ok_and(|old| old == text) {
+            std::fs::write(&path, text).expect("the copy is writable");
+        }
     };
     let fixed = r#"pub const DEFAULT_TEST_ENDPOINT: &str = "localhost:2379";"#;
     change("tests/testing.rs", &[(fixed, FROM_VARIABLE), ("[DEFAULT_TEST_ENDPOINT]", "endpoints()")]);

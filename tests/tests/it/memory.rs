@@ -1,8 +1,8 @@
 //! A store larger than its memory limit serves many large lists at once; the process survives, and keep-alives are
 //! answered.
 //!
-//! CI runs 72 MiB on one member with a limit of 64. `MECHI_MEMORY_MIB=2048` runs 2 GiB on three members, whose leader has
-//! default flags and a cgroup of half that size.
+//! CI runs 20 lists of 72 MiB on one member with a limit of 64. `MECHI_MEMORY_MIB=2048` runs 100 lists of 2 GiB on three
+//! members, whose leader has default flags and a cgroup of half that size.
 
 use mechi_proto::etcdserverpb as pb;
 use mechi_tests::arguments::from_env;
@@ -18,9 +18,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use tokio::net::TcpStream;
 
-const LISTS: usize = 100;
-/// The process may need this much memory beside twice its limit: for the store, the allocator, connections and code. A
-/// hundred lists in memory would need a hundred times the data.
+/// The process may need this much memory beside twice its limit: for the store, the allocator, connections and code.
+/// Lists in memory would need several times as much.
 const FIXED_MIB: u64 = 320;
 
 const VALUE_BYTES: usize = 64 * 1024;
@@ -32,10 +31,11 @@ const WINDOW_BYTES: u32 = 1 << 20;
 const RECORD_OVERHEAD_BYTES: u64 = 48;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_hundred_full_lists_need_little_memory() {
+async fn many_full_lists_need_little_memory() {
     let mib = from_env("MECHI_MEMORY_MIB", 72);
     let group = (mib > 128).then(|| MemoryGroup::make("lists", mib << 19).expect("a cgroup"));
     let (members, flag) = if group.is_some() { (3, "--quota-backend-bytes=-1") } else { (1, "--memory-limit=64MiB") };
+    let count = if group.is_some() { 100 } else { 20 };
     let mut cluster = Cluster::direct(Kind::Mechi, None, members, &[flag]).expect("mechi starts");
     if let Some(group) = &group {
         cluster.stop(0).expect("it runs");
@@ -55,7 +55,7 @@ async fn a_hundred_full_lists_need_little_memory() {
     let stop = Arc::new(AtomicBool::new(false));
     let keeper = tokio::spawn(keep_alive(server.endpoint(), stop.clone()));
     let began = Instant::now();
-    let lists: Vec<_> = (0..LISTS).map(|_| tokio::spawn(list(server.endpoint(), listed(keys)))).collect();
+    let lists: Vec<_> = (0..count).map(|_| tokio::spawn(list(server.endpoint(), listed(keys)))).collect();
     let all_lists = async {
         for list in lists {
             let got = list.await.expect("no panic").expect("a full list");
@@ -67,7 +67,7 @@ async fn a_hundred_full_lists_need_little_memory() {
     let renewals = keeper.await.expect("no panic").expect("the lease lives");
     let peak = server.memory_mib("VmHWM");
     println!(
-        "memory: {LISTS} lists of {mib} MiB in {:.1?}, peak {peak} MiB; p99 of keep-alives {renewals:.1?}, of puts {puts:.1?}",
+        "memory: {count} lists of {mib} MiB in {:.1?}, peak {peak} MiB; p99 of keep-alives {renewals:.1?}, of puts {puts:.1?}",
         began.elapsed()
     );
     assert_eq!(cluster.status(0).await.expect("answers").raft_term, term, "the leader changed");

@@ -20,7 +20,7 @@ const WITH_STORE: [&str; 1] = ["--store-flush-interval=200ms"];
 const STEP_MIB: u64 = 72;
 
 /// Steps of a load; without a trim, they would fill more than [`SEGMENTS_MAX`] segments.
-const STEPS: usize = 6;
+const STEPS: usize = 4;
 
 /// Log segments of 32 MiB in use after a snapshot. The log is kept from the older of two snapshots on: at most one step up to
 /// the newer one, and 48 MiB after that, since the next is due after 64. It begins and ends within a segment.

@@ -40,9 +40,9 @@ impl Written {
         for n in 0..count {
             let key = if in_turn { n % own } else { rng.below(own) } * WRITERS + writer;
             let next = self.keys[key as usize].load(Relaxed) + 1;
-            let mut value = next.to_le_bytes().to_vec();
             // Random bytes, which a snapshot cannot compress.
-            value.resize_with(self.value_bytes, || rng.next_u64() as u8);
+            let mut value = rng.bytes(self.value_bytes);
+            value[..STAMP_BYTES].copy_from_slice(&next.to_le_bytes());
             if client.put(name(key), value).await.is_err() {
                 return n;
             }
