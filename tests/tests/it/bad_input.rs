@@ -404,7 +404,11 @@ async fn malformed_requests_are_answered_like_by_etcd() {
             }
             continue;
         }
-        let real = ask(&theirs, &row).await;
+        let mut real = ask(&theirs, &row).await;
+        // etcd's raft drops a change of the members without an answer while it takes the previous one for pending.
+        if real.0 == tonic::Code::DeadlineExceeded as i32 && path.contains(".Cluster/") {
+            real = ask(&theirs, &row).await;
+        }
         let right = match expect {
             Same => mine == real,
             Alike => (mine.0, &mine.1) == (real.0, &real.1),

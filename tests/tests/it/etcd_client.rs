@@ -59,7 +59,8 @@ fn change_members(binaries: &[PathBuf], cluster: &Cluster) {
     let listed = |binary: &&PathBuf| output(Command::new(binary).arg("--list")).contains(&format!("{CLUSTER_TEST}: "));
     let binary = binaries.iter().find(listed).expect("the suite has the test");
     let mut running = Command::new(binary);
-    running.env(ENDPOINTS, cluster.endpoints()).env(NEW_MEMBER, &url);
+    // One endpoint: the test lists the members right after each change, and another member may not have applied it yet.
+    running.env(ENDPOINTS, cluster.members[1].endpoint()).env(NEW_MEMBER, &url);
     running.args(["--exact", CLUSTER_TEST, "--include-ignored"]).stdout(Stdio::piped()).stderr(Stdio::piped());
     let running = running.spawn().expect("the suite runs");
     let deadline = Instant::now() + JOIN_MAX;
