@@ -149,10 +149,14 @@ impl<'a> Hole<'a> {
         found.sort_by_key(|place| self.items[*place].invoked_ns.abs_diff(near));
         let revokes = self.revokes.get(&revision).into_iter().flatten().filter(|place| !used.contains(place));
         let revoked: Vec<Bytes> = revokes.clone().flat_map(|&place| self.revoked_keys(place, model)).collect();
-        // The writer must take these keys from their lease. The end of that lease equals its revoke, and trying both would double
-        // the search at each revoke.
-        let lease_ends = if revoked.is_empty() { self.lease_ends(model) } else { vec![] };
-        found.retain(|&place| revoked.is_empty() || may_change(self.items[place].ask, &revoked));
+        let lease_ends = if revoked.is_empty() {
+            self.lease_ends(model)
+        } else {
+            // A revoke's response says that these keys have left their lease, so the writer changed them.
+            found.retain(|&place| may_change(self.items[place].ask, &revoked));
+            // That lease's end has the same result as its revoke; trying both would double the search at each revoke.
+            vec![]
+        };
         revokes.chain(&found).map(|&place| Writer::Item(place)).chain(lease_ends).collect()
     }
 
