@@ -19,6 +19,8 @@ import yaml
 
 from conftest import ORACLES, PROGRAMS, TOP, WAIT_SECONDS, eventually
 
+GRAPHS_PER_PAGE = 10
+
 
 def test_the_commands_succeed_and_dashboard_and_alerts_see_the_cluster(tmp_path: Path) -> None:
     _install, *steps, stop = re.findall(r"```sh\n(.*?)```", (TOP / "docs/tutorial.md").read_text(), re.DOTALL)
@@ -45,10 +47,11 @@ def alerts() -> set[str]:
 
 def check_monitoring(members: list[int]) -> None:
     dashboard = TOP / "docs/monitoring/dashboard.json"
-    link = subprocess.check_output(["jq", "-rf", dashboard.with_name("link.jq"), dashboard], text=True)
-    graphs = parse_qs(urlsplit(link).query)
+    links = subprocess.check_output(["jq", "-rf", dashboard.with_name("links.jq"), dashboard], text=True)
+    pages = [parse_qs(urlsplit(link).query) for link in links.split()]
     for number, panel in enumerate(json.loads(dashboard.read_text())["panels"]):
-        [expression] = graphs[f"g{number}.expr"]
+        page, graph = divmod(number, GRAPHS_PER_PAGE)
+        [expression] = pages[page][f"g{graph}.expr"]
         eventually(f"the panel {panel['title']} has data", partial(query, expression))
     expected = {"MechiAlarm", "MechiMemberDown", "MechiNoLeader"}
     assert not alerts() & expected
