@@ -244,20 +244,19 @@ fn compacted_revisions_leave_memory_and_store_once_no_view_needs_them() {
 
 #[test]
 fn a_compaction_is_hashed_over_values_that_left_memory_before_they_are_swept() {
-    let kept = Kept::new(1, NEVER);
-    (0..3).for_each(|_| (0..40).for_each(|key| kept.put(key, 1_000)));
-    kept.keeper.flush();
-    kept.compact();
-    let compacted = kept.state.read().mvcc.compact_revision();
-    let wanted = {
-        let mut job = HashJob::new(&kept.state.read().mvcc, compacted).unwrap();
-        while job.step(&kept.state.read().mvcc).unwrap() {}
-        job.finish(&Blocks(&*kept.store)).unwrap()
+    let hash_with_memory = |limit| {
+        let kept = Kept::new(limit, NEVER);
+        (0..3).for_each(|_| (0..40).for_each(|key| kept.put(key, 1_000)));
+        kept.keeper.flush();
+        kept.until("eviction", |kept| kept.state.read().mvcc.resident_bytes() <= limit);
+        kept.compact();
+        kept.keeper.sweep();
+        let state = kept.state.read();
+        let job = HashJob::new(&state.mvcc, state.mvcc.compact_revision()).unwrap();
+        assert_eq!(job.floor(), i64::MAX, "the hash is remembered, and needs no value any more");
+        job.finish(&mechi_core::store::AllInMemory).unwrap()
     };
-    kept.keeper.sweep();
-    let state = kept.state.read();
-    let known = HashJob::new(&state.mvcc, compacted).unwrap().finish(&mechi_core::store::AllInMemory).unwrap();
-    assert_eq!(known, wanted, "remembered, and needs no value any more");
+    assert_eq!(hash_with_memory(32 << 10), hash_with_memory(64 << 20));
 }
 
 /// Makes a snapshot at index 300, and after overwrites, a lease and a compaction another one at 352.
