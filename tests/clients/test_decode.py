@@ -18,7 +18,7 @@ def decoded(home: Path, values: list[bytes]) -> list[object]:
 
 @needs("go")
 def test_the_table_of_fields_is_current() -> None:
-    assert (TOP / "client/src/bin/mechictl/decode/kubernetes.txt").read_text() == kubernetes_schema.table()
+    assert (TOP / "proto/kubernetes/src/messages.txt").read_text() == kubernetes_schema.table()
 
 
 @needs("go")

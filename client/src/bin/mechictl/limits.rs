@@ -16,5 +16,3 @@ pub(crate) const SUGGESTION_DISTANCE_MAX: usize = 2;
 pub(crate) const CHECKED_FILES_MAX: usize = 1_000;
 /// How long before its end a certificate should be renewed.
 pub(crate) const CERTIFICATE_TIME_LEFT: Duration = Duration::from_secs(30 * 24 * 60 * 60);
-/// Messages within each other that `get --decode` reads; a deeper value is printed as bytes.
-pub(crate) const DECODE_DEPTH_MAX: usize = 64;

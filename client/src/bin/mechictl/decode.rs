@@ -1,7 +1,5 @@
 //! Prints stored values as YAML, for `get --decode`.
 
-mod kubernetes;
-
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use saphyr::{Scalar, Yaml, YamlEmitter};
@@ -13,8 +11,8 @@ pub(crate) fn yaml(value: &[u8]) -> String {
     if value.starts_with(b"k8s:enc:") {
         return binary("encrypted by the kube-apiserver");
     }
-    if let Some(object) = value.strip_prefix(b"k8s\0") {
-        return kubernetes::decode(object).map_or_else(|why| binary(&why), emit);
+    if let Some(object) = value.strip_prefix(mechi_kubernetes::MAGIC) {
+        return mechi_kubernetes::decode(object).map_or_else(|why| binary(&why), emit);
     }
     match (serde_json::from_slice(value), str::from_utf8(value)) {
         (Ok(json @ (Value::Object(_) | Value::Array(_))), _) => emit(json),

@@ -1,31 +1,30 @@
 //! Turns an object in Kubernetes' protobuf into the JSON that its API would serve.
 
-use crate::go::duration;
-use crate::limits::DECODE_DEPTH_MAX;
+use crate::{Form, META, Message};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use prost::encoding::{WireType, decode_key, decode_varint};
 use serde_json::{Map, Value, json};
-use std::collections::HashMap;
-use std::sync::LazyLock;
 
-/// The fields of each message. The first lines of the file describe their form.
-static MESSAGES: LazyLock<HashMap<&str, &str>> = LazyLock::new(|| {
-    let lines = include_str!("kubernetes.txt").lines().filter(|line| !line.starts_with('#'));
-    lines.map(|line| line.split_once(' ').unwrap_or((line, ""))).collect()
-});
+/// The first bytes of an object in protobuf.
+pub const MAGIC: &[u8] = b"k8s\0";
 
-/// Decodes the envelope that follows the magic bytes.
+/// Messages within each other; a deeper object counts as malformed.
+const DEPTH_MAX: usize = 64;
+
+/// Decodes the envelope that follows [`MAGIC`].
 ///
 /// - Errors: the reason, in one line.
-pub(super) fn decode(envelope: &[u8]) -> Result<Value, String> {
+pub fn decode(envelope: &[u8]) -> Result<Value, String> {
     const MALFORMED: &str = "malformed protobuf";
     let envelope = Field { bytes: envelope, ..Field::default() };
     let name = |number| envelope.part(1)?.part(number)?.text();
     let (version, kind) = name(1).zip(name(2)).ok_or(MALFORMED)?;
     let name = format!("{version}.{kind}");
-    let fields = MESSAGES.get(&*name).ok_or_else(|| format!("unknown kind {name:?}"))?;
-    let mut object = envelope.part(2).and_then(|raw| message(fields, raw, 0)).ok_or(MALFORMED)?;
+    // Options of requests come with the version of the resource.
+    let schema = Message::named(&name).or_else(|| Message::named(&format!("{META}.{kind}")));
+    let schema = schema.ok_or_else(|| format!("unknown kind {name:?}"))?;
+    let mut object = envelope.part(2).and_then(|raw| message(schema, raw, 0)).ok_or(MALFORMED)?;
     object.extend([("apiVersion".into(), version.into()), ("kind".into(), kind.into())]);
     Ok(object.into())
 }
@@ -66,21 +65,25 @@ impl<'a> Field<'a> {
     }
 }
 
-fn message(schema: &str, message: Field<'_>, depth: usize) -> Option<Map<String, Value>> {
-    let mut object = Map::new();
-    for field in message.parts().filter(|_| depth < DECODE_DEPTH_MAX)? {
-        let (prefix, unknown) = (format!("{}:", field.number), format!("unknownField{}", field.number));
-        let known = schema.split(' ').find_map(|known| known.strip_prefix(&prefix)?.split_once(':'));
-        let (name, kind) = known.unwrap_or((&unknown, if field.bytes.is_empty() { "?int64" } else { "[bytes" }));
-        let decode = |field| value(kind.trim_start_matches(['[', '{', '?']), field, depth);
-        match kind.chars().next()? {
-            '[' => object.entry(name).or_insert(json!([])).as_array_mut()?.push(decode(field)?),
-            '{' => {
+fn message(schema: Message, message: Field<'_>, depth: usize) -> Option<Map<String, Value>> {
+    let (mut object, known) = (Map::new(), schema.fields().collect::<Vec<_>>());
+    for field in message.parts().filter(|_| depth < DEPTH_MAX)? {
+        let unknown = format!("unknownField{}", field.number);
+        let (name, form, kind) = match known.iter().find(|known| known.number == field.number) {
+            Some(known) => (known.name, known.form, known.kind),
+            None if field.bytes.is_empty() => (&*unknown, Form::UnlessZero, "int64"),
+            None => (&*unknown, Form::List, "bytes"),
+        };
+        let decode = |field| value(kind, field, depth);
+        match form {
+            Form::List => object.entry(name).or_insert(json!([])).as_array_mut()?.push(decode(field)?),
+            Form::Map => {
                 let map = object.entry(name).or_insert(json!({})).as_object_mut()?;
                 map.insert(field.part(1)?.text()?.into(), decode(field.part(2)?)?);
             }
             _ if name.is_empty() => object.append(decode(field)?.as_object_mut()?),
-            '?' if field.integer == 0 && field.bytes.is_empty() => {}
+            Form::UnlessZero if field.integer == 0 && field.bytes.is_empty() => {}
+            Form::Optional if kind == "Time" && field.bytes.is_empty() => {}
             _ => drop(object.insert(name.into(), decode(field)?)),
         }
     }
@@ -88,6 +91,7 @@ fn message(schema: &str, message: Field<'_>, depth: usize) -> Option<Map<String,
 }
 
 fn value(kind: &str, field: Field<'_>, depth: usize) -> Option<Value> {
+    const SCHEMA: &str = "apiextensions.k8s.io/v1.JSONSchemaProps";
     let time = |format| {
         let time = jiff::Timestamp::new(field.part(1)?.integer, field.part(2)?.integer as i32).ok()?;
         Some(time.strftime(format).to_string())
@@ -97,18 +101,22 @@ fn value(kind: &str, field: Field<'_>, depth: usize) -> Option<Value> {
         "bytes" => BASE64_STANDARD.encode(field.bytes).into(),
         "bool" => (field.integer != 0).into(),
         "int32" | "int64" => field.integer.into(),
-        "Time" | "MicroTime" | "FieldsV1" | "RawExtension" if field.bytes.is_empty() => Value::Null,
+        "double" => f64::from_le_bytes(field.bytes.try_into().ok()?).into(),
+        "Time" | "MicroTime" | "FieldsV1" | "RawExtension" | "JSON" if field.bytes.is_empty() => Value::Null,
         "Time" => time("%FT%TZ")?.into(),
         "MicroTime" => time("%FT%T%.6fZ")?.into(),
-        "Duration" => duration::text(field.part(1)?.integer).into(),
         "Quantity" => field.part(1)?.text()?.into(),
         "IntOrString" if field.part(1)?.integer == 0 => field.part(2)?.integer.into(),
         "IntOrString" => field.part(3)?.text()?.into(),
-        "FieldsV1" | "RawExtension" => {
+        "FieldsV1" | "RawExtension" | "JSON" => {
             let raw = field.part(1)?.bytes;
             serde_json::from_slice(raw).unwrap_or_else(|_| BASE64_STANDARD.encode(raw).into())
         }
         "ExtraValue" => field.parts()?.into_iter().map(Field::text).collect::<Option<_>>()?,
-        name => message(MESSAGES.get(name)?, field, depth + 1)?.into(),
+        "JSONSchemaPropsOrBool" if field.part(2)?.bytes.is_empty() => (field.part(1)?.integer != 0).into(),
+        "JSONSchemaPropsOrBool" => value(SCHEMA, field.part(2)?, depth)?,
+        // The other forms of these two are not allowed in a definition.
+        "JSONSchemaPropsOrArray" | "JSONSchemaPropsOrStringArray" => value(SCHEMA, field.part(1)?, depth)?,
+        name => message(Message::named(name)?, field, depth + 1)?.into(),
     })
 }
