@@ -27,10 +27,12 @@ pub struct FieldError {
 enum What {
     Required(String),
     Invalid(String, String),
-    Unsupported(String, Vec<&'static str>),
+    Unsupported(String, Vec<String>),
     Duplicate(String),
     Forbidden(String),
     TooLong(usize),
+    /// A reason and a message.
+    Other(&'static str, String),
 }
 
 impl FieldError {
@@ -45,8 +47,9 @@ impl FieldError {
     }
 
     /// The value is not one of `known`.
-    pub fn unsupported(path: impl Into<String>, value: &str, known: &[&'static str]) -> Self {
-        Self { path: path.into(), what: What::Unsupported(value.to_owned(), known.to_vec()) }
+    pub fn unsupported(path: impl Into<String>, value: &str, known: &[&str]) -> Self {
+        let known = known.iter().map(|&known| known.to_owned()).collect();
+        Self { path: path.into(), what: What::Unsupported(value.to_owned(), known) }
     }
 
     /// The value occurs twice.
@@ -62,6 +65,24 @@ impl FieldError {
     /// The value has more than `most` bytes.
     pub fn too_long(path: impl Into<String>, most: usize) -> Self {
         Self { path: path.into(), what: What::TooLong(most) }
+    }
+
+    /// An error with a message of another form.
+    pub fn other(path: impl Into<String>, reason: &'static str, message: String) -> Self {
+        Self { path: path.into(), what: What::Other(reason, message) }
+    }
+
+    /// The reason, for programs.
+    pub fn reason(&self) -> &'static str {
+        match self.what {
+            What::Required(_) => "FieldValueRequired",
+            What::Invalid(..) => "FieldValueInvalid",
+            What::Unsupported(..) => "FieldValueNotSupported",
+            What::Duplicate(_) => "FieldValueDuplicate",
+            What::Forbidden(_) => "FieldValueForbidden",
+            What::TooLong(_) => "FieldValueTooLong",
+            What::Other(reason, _) => reason,
+        }
     }
 }
 
@@ -79,6 +100,7 @@ impl fmt::Display for FieldError {
             What::Duplicate(value) => write!(f, "{path}: Duplicate value: {value:?}"),
             What::Forbidden(detail) => write!(f, "{path}: Forbidden: {detail}"),
             What::TooLong(most) => write!(f, "{path}: Too long: may not be more than {most} bytes"),
+            What::Other(_, message) => write!(f, "{path}: {message}"),
         }
     }
 }

@@ -112,7 +112,7 @@ async fn invalid_objects_are_refused_with_kubernetes_messages_and_not_written() 
         (mismatch.code, mismatch.message.as_str()),
         (
             422,
-            "Deployment.apps \"web\" is invalid: spec.template.metadata.labels: Invalid value: map[string]string{\"app\":\"db\"}: \
+            "Deployment.apps \"web\" is invalid: spec.template.metadata.labels: Invalid value: {\"app\":\"db\"}: \
              `selector` does not match template `labels`"
         )
     );

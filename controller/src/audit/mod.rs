@@ -78,6 +78,15 @@ impl Auditor {
         self.cache.apply(Batch { events: vec![], through: batch.through });
     }
 
+    /// Takes changes as given, such as those that Kubernetes allows a user and no controller: a pod that is created
+    /// with a node, for example.
+    pub fn accept(&mut self, batch: Batch) {
+        let (findings, more) = (self.findings.len(), self.more);
+        self.see(batch);
+        self.findings.truncate(findings);
+        self.more = more;
+    }
+
     fn revision(&mut self, batch: Batch) {
         let revision = batch.through;
         let was_migrating = self.is_migrating;

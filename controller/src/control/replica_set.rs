@@ -225,20 +225,22 @@ fn delete(set: &Stored<ReplicaSet>, active: &[&Stored<Pod>], surplus: usize, now
     }
 }
 
-/// The order of deletion, as in Kubernetes: unbound, pending, not ready, on a node with most others, ready for the
-/// shortest time, most restarts, newest.
+/// The order of deletion, as in Kubernetes: unbound, pending, not ready, lowest deletion cost, on a node with most
+/// others, ready for the shortest time, most restarts, newest.
 fn rank(pod: &Pod, together: usize) -> impl Ord + use<> {
     let phase = match pod.status.phase.as_str() {
         "Pending" => 0,
         "Running" => 2,
         _ => 1,
     };
+    let cost = pod.metadata.annotations.get("controller.kubernetes.io/pod-deletion-cost");
     let ready_since = std::cmp::Reverse(pod.ready_since());
     let created = std::cmp::Reverse(pod.metadata.creation_timestamp);
     (
         !pod.spec.node_name.is_empty(),
         phase,
         pod.is_ready(),
+        cost.and_then(|cost| cost.parse::<i32>().ok()).unwrap_or(0),
         std::cmp::Reverse(together),
         ready_since,
         std::cmp::Reverse(pod.restarts()),

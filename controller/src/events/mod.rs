@@ -148,7 +148,7 @@ impl Recorder {
         let number = fnv(bytes.chain(self.turns.to_le_bytes()));
         EventObject {
             api_version: "v1".to_owned(),
-            kind: "EventObject".to_owned(),
+            kind: "Event".to_owned(),
             metadata: ObjectMeta {
                 name: format!("{}.{number:016x}", key.name()),
                 namespace: namespace.to_owned(),

@@ -153,6 +153,12 @@ impl Fleet {
         }
     }
 
+    /// Ends a node as a loss of power does: it writes nothing any more. Returns the transaction that deletes its
+    /// heartbeat, since other nodes keep their shared lease alive; `None` if the fleet has no such node.
+    pub fn kill(&mut self, name: &str) -> Option<Txn> {
+        self.members.remove(name).map(|_| Txn::new().delete(crate::keys::heartbeat(name)))
+    }
+
     /// Takes the changes of the cache.
     pub fn changed(&mut self, cache: &Cache, changes: &Changes) {
         for change in &changes.objects {

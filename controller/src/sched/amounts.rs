@@ -45,12 +45,20 @@ impl Amounts {
         amounts
     }
 
-    /// A pod's requests: the sum over its containers, or the largest init container if that is more.
+    /// A pod's requests: the sum over its containers, or the largest init container if that is more. A sidecar, an
+    /// init container that is always restarted, runs beside all containers that start after it.
     pub fn of_pod(spec: &PodSpec) -> Self {
         let of = |container: &Container| Self::of_node(&container.resources.requests);
-        let together = spec.containers.iter().map(of).fold(Self::default(), |sum, one| sum.plus(&one));
-        let needed = spec.init_containers.iter().map(of).fold(together, |most, one| most.or_more(&one));
-        Self { pods: 1, ..needed }
+        let (mut sidecars, mut during_init) = (Self::default(), Self::default());
+        for container in &spec.init_containers {
+            let running = sidecars.plus(&of(container));
+            during_init = during_init.or_more(&running);
+            if container.extra.get("restartPolicy").is_some_and(|policy| policy == "Always") {
+                sidecars = running;
+            }
+        }
+        let together = spec.containers.iter().map(of).fold(sidecars, |sum, one| sum.plus(&one));
+        Self { pods: 1, ..together.or_more(&during_init) }
     }
 
     /// The CPU and memory with which a pod counts in a node's score.

@@ -56,6 +56,26 @@ impl Quantity {
     pub fn is_negative(&self) -> bool {
         self.milli < 0
     }
+
+    /// The text that Kubernetes stores: no fraction, and the largest suffix of the same family, so `0.5` becomes `500m`
+    /// and `1024Mi` becomes `1Gi`. A text with an exponent, or with a suffix below `m`, stays as it is.
+    pub fn canonical(&self) -> String {
+        let suffix = self.text.trim_start_matches(|at: char| at.is_ascii_digit() || "+-.".contains(at));
+        if matches!(suffix, "n" | "u") || suffix.ends_with(|at: char| at.is_ascii_digit()) {
+            return self.text.clone();
+        }
+        let is_binary = suffix.ends_with('i') && self.milli % 1_000 == 0 && self.milli.abs() >= 1_024_000;
+        let (mut number, base, suffixes): (i128, i128, &[&str]) = match is_binary {
+            true => (self.milli / 1_000, 1_024, &["", "Ki", "Mi", "Gi", "Ti", "Pi", "Ei"]),
+            false if self.milli == 0 => return "0".to_owned(),
+            false => (self.milli, 1_000, &["m", "", "k", "M", "G", "T", "P", "E"]),
+        };
+        let mut power = 0;
+        while number % base == 0 && power + 1 < suffixes.len() {
+            (number, power) = (number / base, power + 1);
+        }
+        format!("{number}{}", suffixes[power])
+    }
 }
 
 impl std::str::FromStr for Quantity {

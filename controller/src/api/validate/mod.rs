@@ -10,7 +10,7 @@ use crate::types::object::Field;
 use crate::types::percent::IntOrPercent;
 use crate::types::pod::Resources;
 use crate::types::resource::Resource;
-use crate::types::selector::{LabelSelector, Labels};
+use crate::types::selector::LabelSelector;
 use crate::types::workload::{Deployment, PodTemplateSpec, ReplicaSet};
 use pod::{effect, pod_spec, requirements};
 use std::collections::BTreeSet;
@@ -34,7 +34,8 @@ pub trait Validate: Resource {
     }
 }
 
-fn metadata(meta: &ObjectMeta, is_one_word: bool, errors: &mut Vec<FieldError>) {
+/// Validates the metadata of an object of any kind. With `is_one_word` its name must not have dots.
+pub fn metadata(meta: &ObjectMeta, is_one_word: bool, errors: &mut Vec<FieldError>) {
     let path = "metadata.name";
     if meta.name.is_empty() {
         errors.push(FieldError::required(path, "name or generateName is required"));
@@ -86,12 +87,6 @@ fn resources(path: &str, amounts: &Resources, errors: &mut Vec<FieldError>) {
     }
 }
 
-/// Labels as Go prints them: `map[string]string{"app":"web"}`.
-fn go_map(labels: &Labels) -> String {
-    let pairs: Vec<String> = labels.iter().map(|(name, value)| format!("{name:?}:{value:?}")).collect();
-    format!("map[string]string{{{}}}", pairs.join(", "))
-}
-
 /// Validates a workload's selector and its pod template, which the selector must match.
 fn selector_and_template(selector: Option<&LabelSelector>, template: &PodTemplateSpec, errors: &mut Vec<FieldError>) {
     match selector {
@@ -103,7 +98,7 @@ fn selector_and_template(selector: Option<&LabelSelector>, template: &PodTemplat
             names::labels("spec.selector.matchLabels", &selector.match_labels, errors);
             requirements("spec.selector.matchExpressions", &selector.match_expressions, false, errors);
             if !selector.matches(&template.metadata.labels) {
-                let (path, value) = ("spec.template.metadata.labels", go_map(&template.metadata.labels));
+                let (path, value) = ("spec.template.metadata.labels", serde_json::json!(template.metadata.labels));
                 errors.push(FieldError::invalid(path, value, "`selector` does not match template `labels`"));
             }
         }

@@ -26,7 +26,8 @@ pub(super) fn fill_in(sets: &Sets<'_>, deployment: &mut Deployment, now: Now, pl
         unavailable_replicas: (sets.desired_replicas() - available).max(0),
         ..old.clone()
     };
-    let (_, missing) = bounds(deployment);
+    // Recreate may stop all pods at once, but the Deployment is not available meanwhile.
+    let missing = if deployment.spec.strategy.r#type == "Recreate" { 0 } else { bounds(deployment).1 };
     let enough = available >= deployment.desired_replicas() - missing;
     let (state, reason, message) = if enough {
         ("True", "MinimumReplicasAvailable", "Deployment has minimum availability.")
