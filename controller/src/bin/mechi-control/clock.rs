@@ -1,8 +1,12 @@
-//! The only place that reads a clock.
+//! The only place that reads a clock. Tests can move it forward.
 
 use mechi_controller::control::Now;
 use mechi_controller::types::time::Time;
-use std::time::{Instant, SystemTime, UNIX_EPOCH};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+/// By how many seconds the clock was moved.
+static AHEAD: AtomicU64 = AtomicU64::new(0);
 
 /// The time, which the library receives as an argument.
 #[derive(Clone, Copy, Debug)]
@@ -18,17 +22,28 @@ impl Clock {
 
     /// The monotonic and the wall clock's time.
     pub(crate) fn now(&self) -> Now {
-        Now { ms: self.begun.elapsed().as_millis() as u64, time: today() }
+        Now { ms: self.begun.elapsed().as_millis() as u64 + AHEAD.load(Relaxed) * 1_000, time: today() }
     }
 
     /// Converts milliseconds of this clock.
     pub(crate) fn at_ms(&self, ms: u64) -> tokio::time::Instant {
-        (self.begun + std::time::Duration::from_millis(ms)).into()
+        (self.begun + Duration::from_millis(ms.saturating_sub(AHEAD.load(Relaxed) * 1_000))).into()
     }
 }
 
 /// The wall clock's time.
 pub(crate) fn today() -> Time {
     let seconds = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
-    Time(i64::try_from(seconds).unwrap_or(0))
+    Time(i64::try_from(seconds + AHEAD.load(Relaxed)).unwrap_or(0))
+}
+
+/// Moves all clocks of this process forward. The roles notice it within a second; the store's leases do not.
+pub(crate) fn advance(seconds: u64) -> Time {
+    AHEAD.fetch_add(seconds, Relaxed);
+    today()
+}
+
+/// Returns to the machine's time. No [`Clock`] may be in use.
+pub(crate) fn reset() {
+    AHEAD.store(0, Relaxed);
 }

@@ -1,11 +1,12 @@
 //! The role `controllers`: all controllers, under one election.
 
+use crate::events::Events;
 use crate::limits::{KEYS_MAX, PLANS_MAX, UNREADABLE_NAMED_MAX};
 use crate::metrics::Metrics;
 use crate::role::{Next, Role, TxnRequest};
 use mechi_controller::cache::{Cache, Change, Changes, Object};
-use mechi_controller::control::Now;
-use mechi_controller::control::manager::{Manager, PlanResult, Work};
+use mechi_controller::control::manager::{Controller, Manager, PlanResult, Work};
+use mechi_controller::control::{Event, Now};
 use mechi_controller::keys::{self, Kind};
 use mechi_controller::kv::{Error, KeyValue, Outcome, Revision, Txn};
 use mechi_controller::queue::Priority;
@@ -24,6 +25,9 @@ pub(crate) struct Controllers {
     next: u64,
     /// [`KEYS_MAX`] keys in a row needed no write, and there may be more.
     is_hurried: bool,
+    /// Whether it collects garbage and empties namespaces.
+    collects: bool,
+    events: Events,
     metrics: Arc<Metrics>,
 }
 
@@ -31,12 +35,32 @@ pub(crate) struct Controllers {
 struct Written {
     work: Work,
     rest: VecDeque<Txn>,
+    events: Vec<Event>,
 }
 
 impl Controllers {
     /// Starts with empty queues.
     pub(crate) fn new(metrics: Arc<Metrics>) -> Self {
-        Self { manager: Manager::default(), token: None, plans: BTreeMap::new(), next: 0, is_hurried: false, metrics }
+        Self {
+            manager: Manager::default(),
+            token: None,
+            plans: BTreeMap::new(),
+            next: 0,
+            is_hurried: false,
+            collects: true,
+            events: Events::default(),
+            metrics,
+        }
+    }
+
+    /// Reports its events.
+    pub(crate) fn reporting(self, events: Events) -> Self {
+        Self { events, ..self }
+    }
+
+    /// Leaves garbage and namespaces to the API server's collector, which knows all kinds.
+    pub(crate) fn without_collection(self) -> Self {
+        Self { collects: false, ..self }
     }
 }
 
@@ -100,7 +124,10 @@ impl Role for Controllers {
         }
         for _ in 0..KEYS_MAX {
             let begun = Instant::now();
-            let (work, plan) = self.manager.next(cache, now)?;
+            let (work, mut plan) = self.manager.next(cache, now)?;
+            if !self.collects && matches!(work.0, Controller::Collector | Controller::Namespace) {
+                plan = Default::default();
+            }
             let labels = [("controller", work.0.name())];
             self.metrics.observe("mechi_control_reconcile_duration_seconds", &labels, begun.elapsed().as_secs_f64());
             for note in &plan.notes {
@@ -108,12 +135,13 @@ impl Role for Controllers {
             }
             let mut rest: VecDeque<Txn> = plan.txns.into_iter().map(|txn| txn.fenced(COMPONENT, token)).collect();
             let Some(first) = rest.pop_front() else {
+                self.events.report(work.0.component(), plan.notes);
                 self.manager.ended(&work, &PlanResult::Written(None), now);
                 continue;
             };
             let id = self.next;
             self.next += 1;
-            self.plans.insert(id, Written { work, rest });
+            self.plans.insert(id, Written { work, rest, events: plan.notes });
             return Some((id, first));
         }
         self.is_hurried = true;
@@ -126,7 +154,10 @@ impl Role for Controllers {
         if let (PlanResult::Written(_), Some(next)) = (&ended, plan.rest.pop_front()) {
             return Next::Then(next);
         }
-        let Written { work, .. } = self.plans.remove(&ask.0).expect("it was just seen");
+        let Written { work, events, .. } = self.plans.remove(&ask.0).expect("it was just seen");
+        if let PlanResult::Written(_) = ended {
+            self.events.report(work.0.component(), events);
+        }
         let why = match &ended {
             PlanResult::Written(_) => None,
             PlanResult::Refused(_) => Some("conflict"),

@@ -17,8 +17,8 @@ static WRITER: OnceLock<Writer> = OnceLock::new();
 /// Installs the process's log, which panics are written to, too.
 ///
 /// - Errors: the operating system gives no thread or no file descriptor.
-pub(crate) fn install() -> io::Result<()> {
-    let level = std::env::var(VARIABLE).ok().and_then(|text| text.parse().ok()).unwrap_or(Level::INFO);
+pub(crate) fn install(default: Level) -> io::Result<()> {
+    let level = std::env::var(VARIABLE).ok().and_then(|text| text.parse().ok()).unwrap_or(default);
     let writer = Writer::start(StandardError(Stream::stderr()?))?;
     WRITER.get_or_init(|| writer.clone());
     // It is installed once, by `main`.

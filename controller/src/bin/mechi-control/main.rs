@@ -2,8 +2,9 @@
 //!
 //! In reading order: the command line here, `store` (connects to the store), `migrate` (checks and migrates the stored
 //! data), `watcher` (keeps a cache up to date), `role` (a replica that takes part in an election), `scheduler` and
-//! `controllers` (the roles), `nodes` (simulated nodes) and their `journal`, `audit`, `demo`, `metrics` and `http`,
-//! `log`, `clock`, `memory`, `limits`.
+//! `controllers` (the roles), `nodes` (simulated nodes) and their `journal`, `events`, `audit`, `demo`,
+//! `local` (everything in one process), `apiserver` with `backend`, `json` and `https`, `metrics` and `http`, `log`,
+//! `clock`, `memory`, `limits`.
 
 mod limits;
 mod memory;
@@ -18,8 +19,14 @@ mod scheduler;
 mod controllers;
 mod nodes;
 mod journal;
+mod events;
 mod audit;
 mod demo;
+mod local;
+mod apiserver;
+mod backend;
+mod json;
+mod https;
 mod metrics;
 mod http;
 #[cfg(test)]
@@ -28,19 +35,23 @@ mod tests;
 use anyhow::{Context as _, Result, bail};
 use clap::error::ErrorKind;
 use clap::{CommandFactory, Parser, Subcommand, ValueEnum};
-use limits::NODES_MAX;
+use events::Events;
+use limits::{NODES_MAX, STACK_BYTES};
+use local::envtest;
+use local::remote::{self, Output, Remote};
 use mechi_controller::fake::script::Script;
 use mechi_controller::fake::{Fleet, NodeTemplate};
 use mechi_controller::types::quantity::Quantity;
 use metrics::Metrics;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 use store::Store;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
+use tracing::Level;
 
 /// A thin, Kubernetes-like control plane on top of any etcd: pods, nodes, ReplicaSets and Deployments
 #[derive(Parser, Debug)]
@@ -52,6 +63,41 @@ struct Arguments {
 
 #[derive(Subcommand, Debug)]
 enum Command {
+    /// Runs a whole control plane for kubectl in this process, prints the path of its kubeconfig, and waits for Ctrl-C
+    Up(Box<local::up::Up>),
+    /// Runs a command against a new control plane, perhaps under faults, and removes everything afterwards
+    Test(Box<local::test::Test>),
+    /// Lists the objects that are not in their desired state, with reason, duration and next step
+    Failing {
+        #[command(flatten)]
+        remote: Remote,
+        /// Form of the output
+        #[arg(long, short, value_enum, default_value = "table")]
+        output: Output,
+        /// Exits with 1 if the list is not empty
+        #[arg(long)]
+        exit_code: bool,
+    },
+    /// Moves the clock of a control plane of `up` or `test` forward, and prints its time
+    Advance {
+        #[command(flatten)]
+        remote: Remote,
+        /// How far: 90s, 5m, 2h or 7d
+        #[arg(value_name = "DURATION", value_parser = remote::seconds)]
+        seconds: u64,
+    },
+    /// Lets a simulated node of `up` or `test` die: its heartbeat ends, and its pods never stop
+    KillNode {
+        #[command(flatten)]
+        remote: Remote,
+        /// The node
+        name: String,
+    },
+    /// Fills a folder with links that replace envtest's etcd and kube-apiserver, and prints it for KUBEBUILDER_ASSETS
+    Envtest {
+        /// The folder; it is created if necessary
+        folder: PathBuf,
+    },
     /// Runs the scheduler and the controllers; of several replicas, one is the leader
     Run {
         #[command(flatten)]
@@ -62,6 +108,9 @@ enum Command {
         /// Checks the scheduler's queues once a second, and logs violations
         #[arg(long)]
         audit_queues: bool,
+        /// Writes Kubernetes events to the store
+        #[arg(long)]
+        events: bool,
         /// Name of this replica [default: host name and process id]
         #[arg(long)]
         identity: Option<String>,
@@ -85,13 +134,13 @@ enum Command {
 }
 
 impl Command {
-    /// The options for the store; `None` for a command that starts its own.
+    /// The options for the store; `None` for a command that connects to none.
     fn store(&mut self) -> Option<&mut Store> {
         match self {
             Self::Run { store, .. } | Self::Audit { store, .. } => Some(store),
             Self::Nodes(arguments) => Some(&mut arguments.store),
             Self::Migrate(migrate) => Some(&mut migrate.store),
-            Self::Demo(_) => None,
+            _ => None,
         }
     }
 }
@@ -106,6 +155,17 @@ struct NodesArguments {
     /// Prefix of the nodes' names; a number follows
     #[arg(long, default_value = "node-")]
     prefix: String,
+    #[command(flatten)]
+    shape: NodeShape,
+    /// Appends a line of JSON to this file before each start of a container and after each end
+    #[arg(long, value_name = "FILE")]
+    journal: Option<PathBuf>,
+    #[command(flatten)]
+    serve: Serve,
+}
+
+#[derive(clap::Args, Debug)]
+struct NodeShape {
     /// CPU capacity of each node
     #[arg(long, default_value = "32", value_parser = quantity)]
     cpu: Quantity,
@@ -119,11 +179,14 @@ struct NodesArguments {
     /// overrides parts of it
     #[arg(long, default_value_t)]
     script: Script,
-    /// Appends a line of JSON to this file before each start of a container and after each end
-    #[arg(long, value_name = "FILE")]
-    journal: Option<PathBuf>,
-    #[command(flatten)]
-    serve: Serve,
+}
+
+impl NodeShape {
+    fn fleet(&self, names: impl IntoIterator<Item = String>) -> Fleet {
+        let capacity = [("cpu", &self.cpu), ("memory", &self.memory), ("pods", &self.pods)];
+        let capacity = capacity.map(|(name, amount)| (name.to_owned(), amount.clone())).into();
+        Fleet::new(NodeTemplate { capacity, script: self.script, ..NodeTemplate::default() }, names)
+    }
 }
 
 #[derive(clap::Args, Debug)]
@@ -149,40 +212,45 @@ fn quantity(text: &str) -> Result<Quantity, String> {
 
 fn main() -> ExitCode {
     memory::keep_small();
-    let mut arguments = Arguments::parse();
-    if let Some(Err(why)) = arguments.command.store().map(|store| store.complete(|name| std::env::var(name).ok())) {
+    if std::env::args_os().next().is_some_and(|program| Path::new(&program).ends_with(envtest::NAME)) {
+        let server = envtest::KubeApiserver::parse();
+        return begin(Level::INFO, async { server.run(stop_signal(false)?).await.map(|()| ExitCode::SUCCESS) });
+    }
+    let mut command = Arguments::parse().command;
+    if let Some(Err(why)) = command.store().map(|store| store.complete(|name| std::env::var(name).ok())) {
         Arguments::command().error(ErrorKind::MissingRequiredArgument, why).exit();
     }
-    if let Err(error) = log::install() {
+    match command {
+        // The output belongs to the tested command.
+        Command::Test(test) => begin(Level::WARN, async { test.run(stop_signal(false)?).await.map(ExitCode::from) }),
+        command => {
+            begin(Level::INFO, async { Ok(if run(command).await? { ExitCode::SUCCESS } else { ExitCode::FAILURE }) })
+        }
+    }
+}
+
+/// Does the program's work with a log of this default level.
+fn begin(level: Level, work: impl Future<Output = Result<ExitCode>>) -> ExitCode {
+    if let Err(error) = log::install(level) {
         eprintln!("mechi-control: open the log: {error}");
         return ExitCode::FAILURE;
     }
-    if arguments.command.store().is_some_and(|store| store.skips_verification()) {
-        tracing::warn!(
-            "--insecure-skip-tls-verify: any machine on the way to the store can read and change all requests, and take \
-             the password"
-        );
-    }
-    let code = begin(arguments.command);
-    log::flush();
-    code
-}
-
-fn begin(command: Command) -> ExitCode {
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .thread_stack_size(STACK_BYTES)
+        .enable_all()
+        .build();
     let done = runtime.context("start the runtime").and_then(|runtime| {
-        let done = runtime.block_on(run(command));
+        let done = runtime.block_on(work);
         runtime.shutdown_background();
         done
     });
-    match done {
-        Ok(true) => ExitCode::SUCCESS,
-        Ok(false) => ExitCode::FAILURE,
-        Err(error) => {
-            log::print(&format!("mechi-control: {error:#}"));
-            ExitCode::FAILURE
-        }
-    }
+    let code = done.unwrap_or_else(|error| {
+        log::print(&format!("mechi-control: {error:#}"));
+        ExitCode::FAILURE
+    });
+    log::flush();
+    code
 }
 
 /// Becomes true when the program is to stop: at SIGTERM, SIGINT, or with `with_parent` at the end of standard input.
@@ -217,19 +285,26 @@ fn stop_signal(with_parent: bool) -> Result<watch::Receiver<bool>> {
     Ok(stopped)
 }
 
-async fn run(command: Command) -> Result<bool> {
+async fn run(mut command: Command) -> Result<bool> {
+    if command.store().is_some_and(|store| store.skips_verification()) {
+        tracing::warn!(
+            "--insecure-skip-tls-verify: any machine on the way to the store can read and change all requests, and take \
+             the password"
+        );
+    }
     let serve = match &command {
         Command::Run { serve, .. } => Some(serve),
         Command::Nodes(arguments) => Some(&arguments.serve),
-        Command::Audit { .. } | Command::Demo(_) | Command::Migrate(_) => None,
+        _ => None,
     };
     let mut stop = stop_signal(serve.is_some_and(|serve| serve.with_parent))?;
     let metrics = Arc::new(Metrics::default());
     match command {
-        Command::Run { store, mut roles, audit_queues, identity, serve } => {
+        Command::Run { store, mut roles, audit_queues, events, identity, serve } => {
             serve.begin(&metrics).await?;
             migrate::ready(&store, true, &mut stop).await?;
             let identity = identity.unwrap_or_else(identity_of_process);
+            let events = if events { Events::start(store.open()?, &identity) } else { Events::default() };
             roles.sort_unstable();
             roles.dedup();
             let mut tasks = JoinSet::new();
@@ -237,11 +312,12 @@ async fn run(command: Command) -> Result<bool> {
                 let (kv, identity, metrics, stop) = (store.open()?, identity.clone(), metrics.clone(), stop.clone());
                 match role {
                     RoleName::Scheduler => {
-                        let role = scheduler::Scheduler::new(metrics.clone()).auditing(audit_queues);
+                        let role =
+                            scheduler::Scheduler::new(metrics.clone()).auditing(audit_queues).reporting(events.clone());
                         tasks.spawn(replica::run(kv, role, identity, metrics, stop))
                     }
                     RoleName::Controllers => {
-                        let role = controllers::Controllers::new(metrics.clone());
+                        let role = controllers::Controllers::new(metrics.clone()).reporting(events.clone());
                         tasks.spawn(replica::run(kv, role, identity, metrics, stop))
                     }
                 };
@@ -256,20 +332,17 @@ async fn run(command: Command) -> Result<bool> {
             Ok(true)
         }
         Command::Nodes(arguments) => {
-            let NodesArguments { store, count, prefix, cpu, memory, pods, script, journal, serve } = *arguments;
+            let NodesArguments { store, count, prefix, shape, journal, serve } = *arguments;
             let journal = journal.as_deref().map(journal::Journal::open).transpose()?;
             serve.begin(&metrics).await?;
             migrate::ready(&store, false, &mut stop).await?;
-            let capacity = [("cpu", cpu), ("memory", memory), ("pods", pods)];
-            let capacity = capacity.map(|(name, amount)| (name.to_owned(), amount)).into();
-            let make = NodeTemplate { capacity, script, ..NodeTemplate::default() };
-            let mut fleet = Fleet::new(make, (0..count).map(|n| format!("{prefix}{n}")));
+            let mut fleet = shape.fleet((0..count).map(|n| format!("{prefix}{n}")));
             if journal.is_some() {
                 fleet = fleet.with_journal();
             }
-            tracing::info!(count, %script, "fake nodes");
+            tracing::info!(count, script = %shape.script, "fake nodes");
             let stopped = stop.clone();
-            nodes::run(store.open()?, fleet, journal, metrics, stop).await;
+            nodes::run(store.open()?, fleet, journal, None, metrics, stop).await;
             if !*stopped.borrow() {
                 bail!("the nodes have ended by themselves");
             }
@@ -281,6 +354,12 @@ async fn run(command: Command) -> Result<bool> {
         }
         Command::Demo(demo) => demo::run(&demo, stop).await,
         Command::Migrate(migrate) => migrate.run().await,
+        Command::Up(up) => up.run(stop).await,
+        Command::Test(_) => unreachable!("it has its own exit codes, so `main` runs it"),
+        Command::Failing { remote, output, exit_code } => Ok(!(remote.failing(output).await? && exit_code)),
+        Command::Advance { remote, seconds } => remote.advance(seconds).await.map(|()| true),
+        Command::KillNode { remote, name } => remote.kill_node(&name).await.map(|()| true),
+        Command::Envtest { folder } => envtest::link(&folder).map(|()| true),
     }
 }
 

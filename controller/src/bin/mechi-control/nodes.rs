@@ -25,11 +25,12 @@ const RETRY: Duration = Duration::from_millis(500);
 const LEASES_QUEUE: usize = 64;
 
 /// Runs a fleet until `stop`, or until its journal cannot be written. The objects stay in the store, and the heartbeats
-/// expire.
+/// expire. The nodes whose names come from `killed` die.
 pub(crate) async fn run<K: Kv>(
     kv: K,
     mut fleet: Fleet,
     mut journal: Option<Journal>,
+    mut killed: Option<mpsc::Receiver<String>>,
     metrics: Arc<Metrics>,
     mut stop: watch::Receiver<bool>,
 ) {
@@ -79,6 +80,13 @@ pub(crate) async fn run<K: Kv>(
                 }
             }
             Some((group, lease)) = leases.recv() => fleet.leased(group, lease),
+            Some(name) = async { killed.as_mut()?.recv().await } => {
+                if let Some(txn) = fleet.kill(&name)
+                    && let Err(error) = kv.txn(&txn).await
+                {
+                    tracing::warn!(node = name, %error, "a killed node keeps its heartbeat");
+                }
+            }
             Some(done) = jobs.join_next() => {
                 let (id, answer) = done.expect("the task neither panics nor is aborted");
                 if let Err(error) = &answer {

@@ -1,8 +1,10 @@
 //! The role `scheduler`.
 
+use crate::events::Events;
 use crate::limits::MEASURE_MS;
 use crate::metrics::Metrics;
 use crate::role::{Next, Role, TxnRequest};
+use mechi_controller::api::defaults::SCHEDULER;
 use mechi_controller::audit::queues;
 use mechi_controller::control::Now;
 use mechi_controller::keys::ObjectKey;
@@ -22,6 +24,7 @@ pub(crate) struct Scheduler {
     /// Whether it audits its own queues, and when it last did.
     audits: bool,
     audited_ms: Option<u64>,
+    events: Events,
     metrics: Arc<Metrics>,
 }
 
@@ -29,7 +32,12 @@ impl Scheduler {
     /// Starts with empty queues.
     pub(crate) fn new(metrics: Arc<Metrics>) -> Self {
         let (core, waits) = (Core::default(), BTreeMap::new());
-        Self { core, token: None, waits, audits: false, audited_ms: None, metrics }
+        Self { core, token: None, waits, audits: false, audited_ms: None, events: Events::default(), metrics }
+    }
+
+    /// Reports its events.
+    pub(crate) fn reporting(self, events: Events) -> Self {
+        Self { events, ..self }
     }
 
     /// Audits its own queues every [`MEASURE_MS`].
@@ -91,7 +99,9 @@ impl Role for Scheduler {
 
     fn plan(&mut self, cache: &mut SchedulerCache, now: Now) -> Option<TxnRequest> {
         let begun = Instant::now();
-        let bind = self.core.plan(cache, self.token?, now)?;
+        let bind = self.core.plan(cache, self.token?, now);
+        self.events.report(SCHEDULER, self.core.take_events());
+        let bind = bind?;
         self.metrics.observe("scheduler_scheduling_algorithm_duration_seconds", &[], begun.elapsed().as_secs_f64());
         Some(bind)
     }

@@ -62,7 +62,12 @@ impl fmt::Debug for Hidden {
 impl Store {
     /// A store on this machine, without TLS.
     pub(crate) fn local(port: u16) -> Self {
-        Self { endpoints: vec![format!("127.0.0.1:{port}")], ..Self::default() }
+        Self::at(vec![format!("127.0.0.1:{port}")])
+    }
+
+    /// A store without TLS and authentication.
+    pub(crate) fn at(endpoints: Vec<String>) -> Self {
+        Self { endpoints, ..Self::default() }
     }
 
     /// Sets options that are not on the command line from the environment. As with etcdctl, an empty variable counts as

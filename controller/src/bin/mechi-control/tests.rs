@@ -78,7 +78,7 @@ fn fleet(kv: &Local, count: usize) -> (watch::Sender<bool>, JoinHandle<()>) {
         (0..count).map(|n| format!("node-{n}")),
     );
     let (stop, stopped) = watch::channel(false);
-    let task = tokio::spawn(nodes::run(kv.clone(), fleet, None, Arc::new(Metrics::default()), stopped));
+    let task = tokio::spawn(nodes::run(kv.clone(), fleet, None, None, Arc::new(Metrics::default()), stopped));
     (stop, task)
 }
 

@@ -1,0 +1,108 @@
+//! Who sends a request: the owner of a token or of a client certificate.
+//!
+//! In reading order: users and tokens here, `rbac` (what a user may do), `reviews` (questions about both).
+
+pub(crate) mod rbac;
+mod reviews;
+
+use super::status::{Result, Status};
+use super::{ApiServer, resources};
+use crate::clock;
+use crate::json::Json;
+use axum::http::HeaderMap;
+use base64::Engine;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD as BASE64;
+use ring::hmac;
+use serde_json::{Value, json};
+
+/// The group that may do everything.
+const MASTERS: &str = "system:masters";
+
+const SERVICE_ACCOUNT: &str = "system:serviceaccount:";
+
+#[derive(Clone, Debug)]
+pub(crate) struct User {
+    pub(crate) name: String,
+    pub(crate) groups: Vec<String>,
+    /// The name in the credentials. It differs from `name` under impersonation.
+    pub(crate) login: String,
+}
+
+impl User {
+    pub(crate) fn new(name: &str, groups: &[&str]) -> Self {
+        let mut groups: Vec<String> = groups.iter().map(|&group| group.to_owned()).collect();
+        if let Some((namespace, _)) = service_account(name) {
+            groups.extend(["system:serviceaccounts".to_owned(), format!("system:serviceaccounts:{namespace}")]);
+        }
+        groups.push("system:authenticated".to_owned());
+        Self { name: name.to_owned(), groups, login: name.to_owned() }
+    }
+
+    pub(crate) fn administrator(name: &str) -> Self {
+        Self::new(name, &[MASTERS])
+    }
+
+    /// The user of a verified certificate: its common name, in the groups that are its organizations.
+    pub(crate) fn of_certificate(der: &[u8]) -> Option<Self> {
+        let (_, certificate) = x509_parser::parse_x509_certificate(der).ok()?;
+        let subject = certificate.subject();
+        let groups: Vec<&str> = subject.iter_organization().filter_map(|group| group.as_str().ok()).collect();
+        Some(Self::new(subject.iter_common_name().next()?.as_str().ok()?, &groups))
+    }
+
+    pub(crate) fn to_json(&self) -> Value {
+        json!({"username": self.name, "groups": self.groups})
+    }
+}
+
+/// The namespace and the name of a service account's user.
+fn service_account(user: &str) -> Option<(&str, &str)> {
+    user.strip_prefix(SERVICE_ACCOUNT)?.split_once(':')
+}
+
+impl ApiServer {
+    /// A token that is valid until the server stops, and may do everything.
+    pub(crate) fn administrator_token(&self, name: &str) -> String {
+        self.sign(&json!({"sub": name, "groups": [MASTERS]}))
+    }
+
+    /// Makes a JSON Web Token. The key is drawn at each start.
+    fn sign(&self, claims: &Value) -> String {
+        let signed =
+            [json!({"alg": "HS256"}).to_string(), claims.to_string()].map(|part| BASE64.encode(part)).join(".");
+        format!("{signed}.{}", BASE64.encode(hmac::sign(&self.token_key, signed.as_bytes())))
+    }
+
+    async fn user_of_token(&self, token: &str) -> Option<User> {
+        let (signed, signature) = token.rsplit_once('.')?;
+        hmac::verify(&self.token_key, signed.as_bytes(), &BASE64.decode(signature).ok()?).ok()?;
+        let claims: Value = serde_json::from_slice(&BASE64.decode(signed.split_once('.')?.1).ok()?).ok()?;
+        if let Some((namespace, name)) = service_account(claims.text("sub")) {
+            let account = self.read(&resources::named("serviceaccounts"), namespace, name).await.ok()??.object;
+            if *account.at("metadata.uid") != claims["uid"] || claims.int("exp") <= clock::today().0 {
+                return None;
+            }
+        }
+        Some(User::new(claims.text("sub"), &claims.texts("groups")))
+    }
+
+    /// The user of a request. `certified` is the user of the connection's client certificate.
+    pub(crate) async fn authenticate(&self, headers: &HeaderMap, certified: Option<User>) -> Result<User> {
+        let all = |name| headers.get_all(name).iter().filter_map(|value| value.to_str().ok()).collect::<Vec<_>>();
+        let user = match (certified, all("authorization").first().and_then(|value| value.split_once(' '))) {
+            (None, Some((scheme, token))) if scheme.eq_ignore_ascii_case("bearer") => self.user_of_token(token).await,
+            (certified, _) => certified,
+        };
+        let user = user.ok_or_else(|| Status::new(401, "Unauthorized", "Unauthorized"))?;
+        let Some(name) = all("impersonate-user").pop() else { return Ok(user) };
+        let groups = all("impersonate-group");
+        let account = service_account(name).map(|(namespace, name)| ("serviceaccounts", namespace, name));
+        let of_groups = groups.iter().map(|group| ("groups", "", *group));
+        for (resource, namespace, name) in of_groups.chain([account.unwrap_or(("users", "", name))]).collect::<Vec<_>>()
+        {
+            let access = rbac::Access { verb: "impersonate", resource, namespace, name, ..Default::default() };
+            self.authorize(&user, &access).await?;
+        }
+        Ok(User { login: user.login, ..User::new(name, &groups) })
+    }
+}

@@ -1,0 +1,150 @@
+//! Reads objects from the store and writes them to it. The server keeps no cache, so every read is linearizable.
+
+use super::call::Call;
+use super::resources::Resource;
+use super::schema::decode;
+use super::status::{Result, Status};
+use super::{ApiServer, kinds};
+use crate::json::Json;
+use crate::limits::{LIST_BYTES_MAX, STORED_BYTES_MAX};
+use mechi_controller::keys::{self, Kind, prefix_end};
+use mechi_controller::kv::{Guard, KeyValue, Kv, LeaseId, Outcome, Page, Range, Revision, Txn};
+use mechi_controller::limits::{API_PAGE, OBJECT_BYTES_MAX};
+use serde_json::Value;
+
+/// Written together with a pod or a ReplicaSet. Kubernetes allows users what the auditor forbids controllers, such as
+/// more pods than the owner wants; the auditor accepts a revision that has this key.
+pub(crate) const BY_USER: &str = "/mechi-control/_coord/by-user";
+
+/// An object as it was read.
+pub(crate) struct Stored {
+    pub(crate) object: Value,
+    pub(crate) modified: Revision,
+    pub(crate) lease: LeaseId,
+}
+
+impl ApiServer {
+    /// Reads a key at a revision; 0 is the newest.
+    pub(crate) async fn read_key(&self, key: &str, revision: Revision) -> Result<Option<KeyValue>> {
+        let range = Range { key: key.to_owned().into(), end: format!("{key}\0").into(), limit: 1, revision };
+        Ok(self.kv.range(range).await?.items.pop())
+    }
+
+    /// Reads the next keys of a prefix, beginning with `from`. The page has the revision that was read.
+    pub(crate) async fn read_page(&self, prefix: &str, from: Vec<u8>, revision: Revision) -> Result<Page> {
+        let range = Range { key: from.into(), end: prefix_end(prefix).into(), limit: API_PAGE, revision };
+        let page = self.kv.range(range).await?;
+        Ok(Page { revision: if revision == 0 { page.revision } else { revision }, ..page })
+    }
+
+    /// Reads all keys of a prefix at one revision, and returns that revision, too.
+    pub(crate) async fn read_prefix_at(&self, prefix: &str) -> Result<(Vec<KeyValue>, Revision)> {
+        let mut all = self.read_page(prefix, prefix.into(), 0).await?;
+        while let Some(last) = all.items.last().filter(|_| all.more) {
+            check_list_size(prefix, all.items.iter().map(|item| item.value.len()).sum())?;
+            let page = self.read_page(prefix, after(&last.key), all.revision).await?;
+            all.more = page.more;
+            all.items.extend(page.items);
+        }
+        Ok((all.items, all.revision))
+    }
+
+    pub(crate) async fn read_prefix(&self, prefix: &str) -> Result<Vec<KeyValue>> {
+        Ok(self.read_prefix_at(prefix).await?.0)
+    }
+
+    pub(crate) async fn read(&self, resource: &Resource, namespace: &str, name: &str) -> Result<Option<Stored>> {
+        let Some(item) = self.read_key(&resource.key(namespace, name), 0).await? else { return Ok(None) };
+        Ok(Some(Stored { object: self.decode(resource, &item).await?, modified: item.modified, lease: item.lease }))
+    }
+
+    /// Reads the object of a call.
+    ///
+    /// - Errors: it does not exist.
+    pub(crate) async fn get(&self, call: &Call) -> Result<Stored> {
+        let found = self.read(&call.resource, &call.namespace, &call.name).await?;
+        found.ok_or_else(|| Status::not_found(&call.resource, &call.name))
+    }
+
+    /// Reads all objects of a resource in a namespace, or in all if `namespace` is empty.
+    pub(crate) async fn read_all(&self, resource: &Resource, namespace: &str) -> Result<Vec<Value>> {
+        self.decode_all(resource, &self.read_prefix(&resource.prefix(namespace)).await?).await
+    }
+
+    pub(crate) async fn decode(&self, resource: &Resource, item: &KeyValue) -> Result<Value> {
+        Ok(self.decode_all(resource, std::slice::from_ref(item)).await?.remove(0))
+    }
+
+    /// Turns stored values into objects of the resource's version, with defaults and a resource version.
+    pub(crate) async fn decode_all(&self, resource: &Resource, items: &[KeyValue]) -> Result<Vec<Value>> {
+        let parse = |item: &KeyValue| {
+            let object = serde_json::from_slice(&item.value).ok().filter(Value::is_object);
+            object.ok_or_else(|| Status::internal(format!("{} holds no object", String::from_utf8_lossy(&item.key))))
+        };
+        let mut objects = items.iter().map(parse).collect::<Result<Vec<Value>>>()?;
+        self.convert(resource, &mut objects, &resource.api_version()).await?;
+        for (object, item) in objects.iter_mut().zip(items) {
+            object.set("metadata.resourceVersion", item.modified.to_string());
+            // The schema of a custom resource may have changed since.
+            if resource.custom.is_some() {
+                decode::prune(resource.schema(), object).map_err(Status::internal)?;
+            }
+            kinds::complete(resource, object);
+        }
+        Ok(objects)
+    }
+
+    /// Adds the write of an object to a transaction.
+    ///
+    /// - Errors: the object is too large.
+    pub(crate) async fn put(&self, call: &Call, txn: Txn, object: &Value, lease: LeaseId) -> Result<Txn> {
+        let mut stored = [object.clone()];
+        stored[0].set("metadata.resourceVersion", Value::Null);
+        self.convert(&call.resource, &mut stored, &call.resource.stored_version()).await?;
+        let (value, kind) = (stored[0].to_string(), Kind::of_name(call.resource.builtin_kind()));
+        let bytes_max = if kind.is_some() { OBJECT_BYTES_MAX } else { STORED_BYTES_MAX };
+        if value.len() > bytes_max {
+            let message = format!("{:?} has {} bytes, and may have {bytes_max} at most", object.name(), value.len());
+            return Err(Status::too_large(message));
+        }
+        let txn = txn.put_leased(call.resource.key(&call.namespace, object.name()), value, lease);
+        Ok(match kind {
+            Some(Kind::Node) => change_allocation(txn, object.name()),
+            Some(Kind::Pod | Kind::ReplicaSet) => txn.put(BY_USER, ""),
+            _ => txn,
+        })
+    }
+
+    /// Commits a transaction, except in a dry run, and gives the object its new resource version. Returns whether the
+    /// guards held.
+    pub(crate) async fn commit(&self, call: &Call, txn: &Txn, object: &mut Value) -> Result<bool> {
+        if call.is_dry_run() {
+            return Ok(true);
+        }
+        let Outcome::Committed(revision) = self.kv.txn(txn).await? else { return Ok(false) };
+        object.set("metadata.resourceVersion", revision.to_string());
+        Ok(true)
+    }
+}
+
+/// A transaction that holds if a key has not changed since this revision; with 0, if it does not exist.
+pub(crate) fn unchanged(key: String, modified: Revision) -> Txn {
+    Txn::new().guard(Guard::Seen { key: key.into(), modified })
+}
+
+/// Rewrites a node's allocation key, so that the scheduler's binds in flight for that node are refused.
+pub(crate) fn change_allocation(txn: Txn, node: &str) -> Txn {
+    txn.put(keys::alloc(node), "{}")
+}
+
+/// The smallest larger key.
+pub(crate) fn after(key: &[u8]) -> Vec<u8> {
+    [key, &[0]].concat()
+}
+
+pub(crate) fn check_list_size(what: &str, bytes: usize) -> Result<()> {
+    if bytes > LIST_BYTES_MAX {
+        return Err(Status::too_large(format!("the list of {what} has more than {LIST_BYTES_MAX} bytes: set a limit")));
+    }
+    Ok(())
+}

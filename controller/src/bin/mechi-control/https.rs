@@ -1,0 +1,74 @@
+//! Sends one request with JSON over TLS: to a webhook, or to a control plane's API.
+
+use crate::limits::ANSWER_BYTES_MAX;
+use anyhow::{Context as _, Result, ensure};
+use axum::body::{Body, to_bytes};
+use axum::http::{Request, Uri};
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use hyper_util::rt::TokioIo;
+use serde_json::Value;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::rustls::pki_types::pem::PemObject as _;
+use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
+use tokio_rustls::rustls::{ClientConfig, RootCertStore};
+
+/// A server, and how to trust it.
+pub(crate) struct Target<'a> {
+    pub(crate) url: &'a str,
+    /// The CA's certificates: PEM in base64.
+    pub(crate) authority: &'a str,
+    pub(crate) token: Option<&'a str>,
+    pub(crate) timeout: Duration,
+}
+
+/// The certificates of a PEM text as trust anchors.
+pub(crate) fn roots(pem: &[u8]) -> Result<RootCertStore> {
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(CertificateDer::pem_slice_iter(pem).flatten());
+    ensure!(!roots.is_empty(), "there is no CA certificate in PEM");
+    Ok(roots)
+}
+
+impl Target<'_> {
+    /// Posts the body, or without one gets the URL. Any status but 200 is an error.
+    pub(crate) async fn send(&self, body: Option<&Value>) -> Result<Value> {
+        let answer = tokio::time::timeout(self.timeout, self.exchange(body)).await;
+        answer
+            .with_context(|| format!("no answer within {:?}", self.timeout))
+            .and_then(|answer| answer)
+            .with_context(|| self.url.to_owned())
+    }
+
+    async fn exchange(&self, body: Option<&Value>) -> Result<Value> {
+        let url: Uri = self.url.parse()?;
+        let authority =
+            url.authority().filter(|_| url.scheme_str() == Some("https")).context("the URL is not https://HOST")?;
+        let host = authority.host().trim_matches(['[', ']']);
+        let tls = ClientConfig::builder().with_root_certificates(roots(&BASE64_STANDARD.decode(self.authority)?)?);
+        let stream = TcpStream::connect((host, authority.port_u16().unwrap_or(443))).await?;
+        stream.set_nodelay(true)?;
+        let connector = TlsConnector::from(Arc::new(tls.with_no_client_auth()));
+        let stream = connector.connect(ServerName::try_from(host.to_owned())?, stream).await?;
+        let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
+        // It ends when the sender and the response are dropped.
+        tokio::spawn(connection);
+        let mut request = Request::builder()
+            .method(if body.is_some() { "POST" } else { "GET" })
+            .uri(url.path_and_query().map_or("/", |path| path.as_str()))
+            .header("host", authority.as_str())
+            .header("content-type", "application/json");
+        if let Some(token) = self.token {
+            request = request.header("authorization", format!("Bearer {token}"));
+        }
+        let response = sender.send_request(request.body(body.map(Value::to_string).unwrap_or_default())?).await?;
+        let status = response.status();
+        let answer = to_bytes(Body::new(response.into_body()), ANSWER_BYTES_MAX).await?;
+        let answer = serde_json::from_slice::<Value>(&answer);
+        ensure!(status == 200, "{status} {}", answer.unwrap_or_default()["message"].as_str().unwrap_or_default());
+        answer.context("the answer is not JSON")
+    }
+}

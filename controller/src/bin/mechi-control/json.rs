@@ -1,0 +1,171 @@
+//! Reads and changes objects of any kind as JSON. A path names fields within each other, such as `spec.replicas`.
+
+use crate::limits::JSON_DEPTH_MAX;
+use saphyr::Scalar;
+use saphyr_parser::{Event, Parser};
+use serde_json::{Map, Value, json};
+
+/// A missing value, or one of another type, reads as empty.
+pub(crate) trait Json {
+    fn at(&self, path: &str) -> &Value;
+    fn at_mut(&mut self, path: &str) -> Option<&mut Value>;
+
+    /// Sets a value, and creates the objects above it. Null removes the value.
+    fn set(&mut self, path: &str, value: impl Into<Value>);
+
+    fn text(&self, path: &str) -> &str {
+        self.at(path).as_str().unwrap_or_default()
+    }
+
+    fn int(&self, path: &str) -> i64 {
+        self.at(path).as_i64().unwrap_or_default()
+    }
+
+    fn is(&self, path: &str) -> bool {
+        *self.at(path) == true
+    }
+
+    fn has(&self, path: &str) -> bool {
+        !self.at(path).is_null()
+    }
+
+    fn items(&self, path: &str) -> &[Value] {
+        self.at(path).as_array().map_or(&[], Vec::as_slice)
+    }
+
+    fn items_mut(&mut self, path: &str) -> &mut [Value] {
+        self.at_mut(path).and_then(Value::as_array_mut).map_or(&mut [], Vec::as_mut_slice)
+    }
+
+    fn texts(&self, path: &str) -> Vec<&str> {
+        self.items(path).iter().filter_map(Value::as_str).collect()
+    }
+
+    fn entries(&self, path: &str) -> impl Iterator<Item = (&String, &Value)> {
+        self.at(path).as_object().into_iter().flatten()
+    }
+
+    /// Sets a value unless there is one.
+    fn fill(&mut self, path: &str, default: impl Into<Value>) {
+        if !self.has(path) {
+            self.set(path, default);
+        }
+    }
+
+    fn push(&mut self, path: &str, item: impl Into<Value>) {
+        self.set(path, [self.items(path), &[item.into()]].concat());
+    }
+
+    /// Takes a value, or its absence, from another object.
+    fn copy(&mut self, path: &str, from: &Value) {
+        self.set(path, from.at(path).clone());
+    }
+
+    fn name(&self) -> &str {
+        self.text("metadata.name")
+    }
+
+    fn namespace(&self) -> &str {
+        self.text("metadata.namespace")
+    }
+
+    fn is_terminating(&self) -> bool {
+        self.has("metadata.deletionTimestamp")
+    }
+
+    /// The status condition of this type.
+    fn condition(&self, r#type: &str) -> &Value {
+        self.items("status.conditions").iter().find(|condition| condition["type"] == r#type).unwrap_or(&Value::Null)
+    }
+}
+
+impl Json for Value {
+    fn at(&self, path: &str) -> &Value {
+        path.split_terminator('.').fold(self, |value, name| &value[name])
+    }
+
+    fn at_mut(&mut self, path: &str) -> Option<&mut Value> {
+        path.split_terminator('.').try_fold(self, |value, name| value.get_mut(name))
+    }
+
+    fn set(&mut self, path: &str, value: impl Into<Value>) {
+        let (value, (above, name)) = (value.into(), path.rsplit_once('.').unwrap_or(("", path)));
+        if value.is_null() {
+            self.at_mut(above).and_then(Value::as_object_mut).map(|object| object.remove(name));
+            return;
+        }
+        *path.split('.').fold(self, |object, name| {
+            if !object.is_object() {
+                *object = json!({});
+            }
+            &mut object[name]
+        }) = value;
+    }
+}
+
+/// The number of lists and objects within each other.
+pub(crate) fn depth(value: &Value) -> usize {
+    match value {
+        Value::Array(items) => 1 + items.iter().map(depth).max().unwrap_or(0),
+        Value::Object(fields) => 1 + fields.values().map(depth).max().unwrap_or(0),
+        _ => 0,
+    }
+}
+
+/// Parses JSON, or the first document of YAML.
+///
+/// - Errors: the syntax is wrong; there is an alias, since aliases can expand without bound; it is too deep.
+pub(crate) fn from_yaml(text: &str) -> Result<Value, String> {
+    let text = text.trim_start_matches('\u{feff}');
+    if let Ok(value) = serde_json::from_str(text) {
+        return Ok(value);
+    }
+    // The items of each unfinished list; a mapping's are its keys and values in turn.
+    let mut open: Vec<Vec<Value>> = Vec::new();
+    for event in Parser::new_from_str(text) {
+        let value = match event.map_err(|error| error.to_string())?.0 {
+            Event::SequenceStart(..) | Event::MappingStart(..) if open.len() >= JSON_DEPTH_MAX => {
+                return Err(format!("the document is more than {JSON_DEPTH_MAX} levels deep"));
+            }
+            Event::SequenceStart(..) | Event::MappingStart(..) => {
+                open.push(Vec::new());
+                continue;
+            }
+            Event::SequenceEnd => open.pop().into(),
+            Event::MappingEnd => mapping(open.pop().unwrap_or_default()),
+            Event::Scalar(text, style, _, tag) => {
+                match Scalar::parse_from_cow_and_metadata(text, style, tag.as_ref()) {
+                    Some(Scalar::Boolean(value)) => value.into(),
+                    Some(Scalar::Integer(value)) => value.into(),
+                    Some(Scalar::FloatingPoint(value)) => value.0.into(),
+                    Some(Scalar::String(value)) => value.into(),
+                    Some(Scalar::Null) | None => Value::Null,
+                }
+            }
+            Event::Alias(_) => return Err("aliases of YAML are not supported".to_owned()),
+            _ => continue,
+        };
+        match open.last_mut() {
+            Some(items) => items.push(value),
+            None => return Ok(value),
+        }
+    }
+    Ok(Value::Null)
+}
+
+fn mapping(keys_and_values: Vec<Value>) -> Value {
+    let (mut fields, mut rest) = (Map::new(), keys_and_values.into_iter());
+    while let Some((key, value)) = rest.next().zip(rest.next()) {
+        fields.insert(shown(&key), value);
+    }
+    fields.into()
+}
+
+/// A string without its quotes, nothing for null, and any other value as JSON.
+pub(crate) fn shown(value: &Value) -> String {
+    match value {
+        Value::String(text) => text.clone(),
+        Value::Null => String::new(),
+        other => other.to_string(),
+    }
+}

@@ -1,0 +1,99 @@
+//! Stands in for the programs that controller-runtime's envtest starts. The command `envtest` makes a folder of links,
+//! and under the name `kube-apiserver` this program serves the API without controllers, as those tests expect.
+
+use super::credentials::Credentials;
+use crate::apiserver::faults::Faults;
+use crate::apiserver::{self, ApiServer, SERVICE_NETWORK, collector, listener};
+use crate::backend::Backend;
+use crate::store::Store;
+use anyhow::{Context as _, Result, ensure};
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
+use tokio::net::TcpListener;
+use tokio::sync::watch;
+
+/// The name under which the program takes kube-apiserver's flags.
+pub(crate) const NAME: &str = "kube-apiserver";
+
+/// Serves Kubernetes' API without controllers, for envtest. Any other flag of the real kube-apiserver is refused
+#[derive(clap::Parser, Debug)]
+#[command(name = NAME, args_override_self = true)]
+pub(crate) struct KubeApiserver {
+    /// Addresses of the store, without TLS
+    #[arg(long, value_name = "URL,...", value_delimiter = ',', required = true)]
+    etcd_servers: Vec<String>,
+    /// Folder with apiserver.crt and apiserver.key
+    #[arg(long, value_name = "FOLDER")]
+    cert_dir: PathBuf,
+    /// File with the CA of client certificates
+    #[arg(long, value_name = "FILE")]
+    client_ca_file: PathBuf,
+    /// Address to listen on
+    #[arg(long, value_name = "IP", default_value = "127.0.0.1")]
+    bind_address: IpAddr,
+    /// Port to listen on
+    #[arg(long, value_name = "PORT", default_value_t = 6443)]
+    secure_port: u16,
+    /// IPv4 network of services
+    #[arg(long, value_name = "CIDR", default_value = SERVICE_NETWORK)]
+    service_cluster_ip_range: String,
+    /// Requests are always authorized by roles
+    #[arg(long, value_name = "MODE", value_parser = ["RBAC"])]
+    authorization_mode: Option<String>,
+    /// Accepted without effect, like --advertise-address, --disable-admission-plugins and --service-account-*
+    #[arg(long = "allow-privileged", value_name = "ANY", num_args = 0..=1, aliases = [
+        "advertise-address", "disable-admission-plugins", "service-account-issuer", "service-account-key-file",
+        "service-account-signing-key-file", "v",
+    ])]
+    ignored: Vec<String>,
+}
+
+impl KubeApiserver {
+    pub(crate) async fn run(self, mut stop: watch::Receiver<bool>) -> Result<()> {
+        let network = &self.service_cluster_ip_range;
+        let services = apiserver::service_addresses(network);
+        let services = services
+            .with_context(|| format!("--service-cluster-ip-range={network} is no IPv4 network of /8 to /30"))?;
+        let (chain, key) = (self.cert_dir.join("apiserver.crt"), self.cert_dir.join("apiserver.key"));
+        let tls = Credentials::read(&chain, &key, Some(&self.client_ca_file))?.tls;
+        let address = SocketAddr::new(self.bind_address, self.secure_port);
+        let socket = TcpListener::bind(address).await.with_context(|| format!("listen on {address}"))?;
+        let kv = Backend::Etcd(Store::at(self.etcd_servers).open()?);
+        let api = ApiServer::start(kv, services, None, Faults::new(None)).await.context("write the first objects")?;
+        tracing::info!(%address, "serves the API without controllers");
+        tokio::select! {
+            () = listener::serve(api.clone(), socket, tls) => {}
+            () = collector::run(api) => {}
+            _ = stop.changed() => {}
+        }
+        Ok(())
+    }
+}
+
+/// Fills a folder for `KUBEBUILDER_ASSETS`, and prints its path.
+pub(crate) fn link(folder: &Path) -> Result<()> {
+    let own = std::env::current_exe().context("find this program")?;
+    let search_path = std::env::var_os("PATH").unwrap_or_default();
+    let find = |name| {
+        let mut places =
+            [own.with_file_name(name)].into_iter().chain(std::env::split_paths(&search_path).map(|at| at.join(name)));
+        places.find(|path| path.is_file()).and_then(|path| path.canonicalize().ok())
+    };
+    let store = find("mechi").context("the program mechi is neither beside this one nor in PATH")?;
+    std::fs::create_dir_all(folder).with_context(|| format!("create {}", folder.display()))?;
+    // Only some suites need kubectl.
+    for (name, target) in [("etcd", Some(store)), (NAME, Some(own.clone())), ("kubectl", find("kubectl"))] {
+        let (Some(target), link) = (target, folder.join(name)) else { continue };
+        if link.canonicalize().ok().as_ref() != Some(&target) {
+            ensure!(
+                link.symlink_metadata().is_err(),
+                "{} exists already, and is not {}",
+                link.display(),
+                target.display()
+            );
+            std::os::unix::fs::symlink(&target, &link).with_context(|| format!("create {}", link.display()))?;
+        }
+    }
+    println!("{}", folder.canonicalize()?.display());
+    Ok(())
+}

@@ -1,0 +1,110 @@
+//! A whole control plane in this process, for tests: a store in memory, the API, controllers, a scheduler, simulated
+//! nodes, and the auditor.
+//!
+//! In reading order: [`Plane`] here, `credentials`, `history` (audit and compaction), and the commands: `up`, `test`,
+//! `envtest`, `remote` (`failing`, `advance`, `kill-node`).
+
+mod credentials;
+mod history;
+pub(crate) mod up;
+pub(crate) mod test;
+pub(crate) mod envtest;
+pub(crate) mod remote;
+
+use crate::apiserver::faults::{Faults, Plan, TESTED_USER};
+use crate::apiserver::{self, ApiServer, SERVICE_NETWORK, collector, listener};
+use crate::backend::Backend;
+use crate::controllers::Controllers;
+use crate::events::Events;
+use crate::limits::{AUDIT_EVERY, KILLS_MAX, NODES_MAX, NODES_START_LOOK};
+use crate::metrics::Metrics;
+use crate::scheduler::Scheduler;
+use crate::{NodeShape, nodes, replica};
+use anyhow::{Context as _, Result, bail};
+use credentials::Credentials;
+use history::History;
+use mechi_controller::keys::{Kind, ObjectKey};
+use mechi_controller::kv::Local;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use tokio::net::TcpListener;
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+/// A user like [`TESTED_USER`] whose requests get no faults.
+const OBSERVER: &str = "observer";
+
+#[derive(clap::Args, Debug)]
+pub(crate) struct Nodes {
+    /// Number of simulated nodes
+    #[arg(long = "nodes", value_name = "COUNT", default_value_t = 3, value_parser = clap::value_parser!(u32).range(0..=NODES_MAX as i64))]
+    count: u32,
+    #[command(flatten)]
+    shape: NodeShape,
+}
+
+/// A running control plane. Dropping it ends all its tasks.
+struct Plane {
+    api: Arc<ApiServer>,
+    address: SocketAddr,
+    credentials: Credentials,
+    history: History,
+    tasks: JoinSet<()>,
+    _running: watch::Sender<bool>,
+}
+
+impl Plane {
+    /// Returns once the API answers and all nodes are ready.
+    async fn start(nodes: &Nodes, address: SocketAddr, credentials: Credentials, faults: Option<Plan>) -> Result<Self> {
+        let socket = TcpListener::bind(address).await.with_context(|| format!("listen on {address}"))?;
+        let (kv, (kills, killed)) = (Local::new(1), mpsc::channel(KILLS_MAX));
+        let services = apiserver::service_addresses(SERVICE_NETWORK).expect("the default is a network");
+        let api = ApiServer::start(Backend::Local(kv.clone()), services, Some(kills), Faults::new(faults)).await?;
+        let (address, mut tasks) = (socket.local_addr()?, JoinSet::new());
+        tasks.spawn(listener::serve(api.clone(), socket, credentials.tls.clone()));
+        tasks.spawn(collector::run(api.clone()));
+        let (running, stop) = watch::channel(false);
+        let (metrics, identity) = (Arc::new(Metrics::default()), crate::identity_of_process());
+        let events = Events::start(kv.clone(), &identity);
+        let scheduler = Scheduler::new(metrics.clone()).reporting(events.clone());
+        tasks.spawn(replica::run(kv.clone(), scheduler, identity.clone(), metrics.clone(), stop.clone()));
+        let controllers = Controllers::new(metrics.clone()).reporting(events).without_collection();
+        tasks.spawn(replica::run(kv.clone(), controllers, identity, metrics.clone(), stop.clone()));
+        let names: Vec<String> = (0..nodes.count).map(|n| format!("node-{n}")).collect();
+        tasks.spawn(nodes::run(kv.clone(), nodes.shape.fleet(names.clone()), None, Some(killed), metrics, stop));
+        for name in names {
+            let key = ObjectKey::new(Kind::Node, "", &name).to_string();
+            while kv.with(|store| store.get(key.as_bytes()).is_none()) {
+                if tasks.try_join_next().is_some() {
+                    bail!("a part of the control plane has ended during the start");
+                }
+                sleep(NODES_START_LOOK).await;
+            }
+        }
+        Ok(Self { api, address, credentials, history: History::new(kv), tasks, _running: running })
+    }
+
+    /// The text of a kubeconfig for [`TESTED_USER`] or [`OBSERVER`].
+    fn kubeconfig(&self, is_observer: bool) -> String {
+        let user = if is_observer { OBSERVER } else { TESTED_USER };
+        self.credentials.kubeconfig(self.address, user, &self.api.administrator_token(user))
+    }
+
+    /// Audits the history until `work` is done.
+    ///
+    /// - Errors: a part of the control plane has ended.
+    async fn during<T>(&mut self, work: impl Future<Output = T>) -> Result<T> {
+        let (mut work, mut ticks) = (std::pin::pin!(work), tokio::time::interval(AUDIT_EVERY));
+        loop {
+            tokio::select! {
+                done = &mut work => {
+                    self.history.audit()?;
+                    return Ok(done);
+                }
+                Some(ended) = self.tasks.join_next() => bail!("a part of the control plane has ended: {ended:?}"),
+                _ = ticks.tick() => self.history.audit()?,
+            }
+        }
+    }
+}
