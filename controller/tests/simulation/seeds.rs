@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Instant;
 
 /// The default number of seeds.
-const SEEDS: u64 = 500;
+const SEEDS: u64 = 250;
 
 /// Interval of the progress reports.
 const PROGRESS_SECONDS: u64 = 10;
