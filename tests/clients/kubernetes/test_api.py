@@ -79,6 +79,12 @@ def test_an_apply_removes_what_it_gave_up_with_its_defaults_and_keeps_other_mana
     assert apply("two", {"replicas": 1})["message"].endswith('conflict with "one": .spec.replicas')
 
 
+def test_a_json_patch_takes_a_missing_field_for_null(plane: Plane) -> None:
+    plane.create(MAPS, "a")
+    patch = [{"op": "test", "path": "/data", "value": None}, {"op": "add", "path": "/data", "value": {"a": "1"}}]
+    assert [plane.api("PATCH", f"{MAPS}/a", patch, "json-patch+json").status_code for _ in range(2)] == [200, 422]
+
+
 def test_objects_have_the_fields_that_go_writes_and_canonical_quantities(plane: Plane) -> None:
     limits = {"cpu": "0.5", "memory": "1024Mi", "example.com/x": 2000}
     plane.create(DEPLOYMENTS, "web", spec=workload(resources={"limits": limits}))
@@ -162,10 +168,16 @@ def test_webhooks_change_refuse_and_convert_objects(plane: Plane, tmp_path: Path
     tls.load_cert_chain(tmp_path / "certs/members/m/server.crt", tmp_path / "certs/members/m/server.key")
     server.socket = tls.wrap_socket(server.socket, server_side=True)
     threading.Thread(target=server.serve_forever, daemon=True).start()
-    authority = base64.b64encode((tmp_path / "certs/clients/c/members-ca.crt").read_bytes()).decode()
+    # envtest's bundle is the webhook's own certificate.
+    bundles = {
+        "mutate": "clients/c/members-ca.crt",
+        "validate": "members/m/server.crt",
+        "other": "clients/c/client.crt",
+    }
 
     def client(path: str) -> Object:
-        return {"clientConfig": {"url": f"https://127.0.0.1:{server.server_port}/{path}", "caBundle": authority}}
+        bundle = base64.b64encode((tmp_path / "certs" / bundles.get(path, bundles["mutate"])).read_bytes()).decode()
+        return {"clientConfig": {"url": f"https://127.0.0.1:{server.server_port}//{path}", "caBundle": bundle}}
 
     rule = {"operations": ["CREATE"], "apiGroups": [""], "apiVersions": ["v1"], "resources": ["configmaps"]}
     hook = {"name": "a.test.example", "rules": [rule], "sideEffects": "None", "admissionReviewVersions": ["v1"]}
@@ -183,9 +195,12 @@ def test_webhooks_change_refuse_and_convert_objects(plane: Plane, tmp_path: Path
     define_things(plane, {"x-kubernetes-preserve-unknown-fields": True}, conversion=conversion)
     plane.create(OLD_THINGS, "a")
     assert [plane.get(f"{path}/a")["seenAs"] for path in [THINGS, OLD_THINGS]] == ["test.example/v2", "test.example/v1"]
+    plane.create(
+        "/apis/admissionregistration.k8s.io/v1/mutatingwebhookconfigurations", "0", webhooks=[hook | client("other")]
+    )
+    assert "invalid peer certificate" in plane.api("POST", MAPS, {"metadata": {"name": "c"}}).json()["message"]
     server.shutdown()
     server.server_close()
-    assert "failed calling webhook" in plane.api("POST", MAPS, {"metadata": {"name": "c"}}).json()["message"]
 
 
 def test_a_request_needs_a_token_of_this_start_and_a_role(plane: Plane, tmp_path: Path) -> None:

@@ -12,9 +12,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
+use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use tokio_rustls::rustls::client::{WebPkiServerVerifier, verify_server_name};
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
-use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
-use tokio_rustls::rustls::{ClientConfig, RootCertStore};
+use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use tokio_rustls::rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 
 /// A server, and how to trust it.
 pub(crate) struct Target<'a> {
@@ -48,7 +50,8 @@ impl Target<'_> {
         let authority =
             url.authority().filter(|_| url.scheme_str() == Some("https")).context("the URL is not https://HOST")?;
         let host = authority.host().trim_matches(['[', ']']);
-        let tls = ClientConfig::builder().with_root_certificates(roots(&BASE64_STANDARD.decode(self.authority)?)?);
+        let verifier = Arc::new(Verifier::new(&BASE64_STANDARD.decode(self.authority)?)?);
+        let tls = ClientConfig::builder().dangerous().with_custom_certificate_verifier(verifier);
         let stream = TcpStream::connect((host, authority.port_u16().unwrap_or(443))).await?;
         stream.set_nodelay(true)?;
         let connector = TlsConnector::from(Arc::new(tls.with_no_client_auth()));
@@ -58,7 +61,8 @@ impl Target<'_> {
         tokio::spawn(connection);
         let mut request = Request::builder()
             .method(if body.is_some() { "POST" } else { "GET" })
-            .uri(url.path_and_query().map_or("/", |path| path.as_str()))
+            // envtest's URLs begin their path with two slashes, which Go's client joins.
+            .uri(url.path_and_query().map_or("/", |path| path.as_str()).replace("//", "/"))
             .header("host", authority.as_str())
             .header("content-type", "application/json");
         if let Some(token) = self.token {
@@ -70,5 +74,59 @@ impl Target<'_> {
         let answer = serde_json::from_slice::<Value>(&answer);
         ensure!(status == 200, "{status} {}", answer.unwrap_or_default()["message"].as_str().unwrap_or_default());
         answer.context("the answer is not JSON")
+    }
+}
+
+/// Trusts what Go trusts: a chain to a certificate of the bundle, or a certificate of the bundle itself. The bundle of
+/// envtest has only the webhook's own certificate.
+#[derive(Debug)]
+struct Verifier {
+    bundle: Vec<CertificateDer<'static>>,
+    chains: Arc<WebPkiServerVerifier>,
+}
+
+impl Verifier {
+    fn new(pem: &[u8]) -> Result<Self> {
+        let chains = WebPkiServerVerifier::builder(roots(pem)?.into()).build()?;
+        Ok(Self { bundle: CertificateDer::pem_slice_iter(pem).flatten().collect(), chains })
+    }
+}
+
+impl ServerCertVerifier for Verifier {
+    fn verify_server_cert(
+        &self,
+        own: &CertificateDer<'_>,
+        others: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        ocsp: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        let is_valid = || x509_parser::parse_x509_certificate(own).is_ok_and(|(_, own)| own.validity().is_valid());
+        if self.bundle.contains(own) && is_valid() {
+            return verify_server_name(&own.try_into()?, name).map(|()| ServerCertVerified::assertion());
+        }
+        self.chains.verify_server_cert(own, others, name, ocsp, now)
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        own: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.chains.verify_tls12_signature(message, own, signed)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        own: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.chains.verify_tls13_signature(message, own, signed)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.chains.supported_verify_schemes()
     }
 }

@@ -45,7 +45,7 @@ impl ApiServer {
     /// Stores a new object whose managers are recorded.
     async fn insert(&self, call: &Call, mut given: Value) -> Result<Value> {
         let resource = &call.resource;
-        if given.has("metadata.resourceVersion") {
+        if given.has("metadata.resourceVersion") && !call.is_dry_run() {
             return Err(Status::bad_request("resourceVersion should not be set on objects to be created"));
         }
         self.admit(call, Phase::Mutating, &mut given, &Value::Null).await?;
@@ -62,14 +62,14 @@ impl ApiServer {
             object.set("metadata.generation", kinds::has_generation(resource).then_some(1));
             let (name, key) = (object.name().to_owned(), resource.key(&call.namespace, object.name()));
             let txn = self.guard_place(call, &name).await?;
+            let txn = txn.and(self.prepare(call, &mut object, None).await?).and(unchanged(key.clone(), 0));
+            self.validate(call, &object, None)?;
+            self.admit(call, Phase::Validating, &mut object, &Value::Null).await?;
             match self.read_key(&key, 0).await? {
                 Some(_) if is_generated => continue,
                 Some(_) => return Err(Status::already_exists(resource, &name)),
                 None => {}
             }
-            let txn = txn.and(self.prepare(call, &mut object, None).await?).and(unchanged(key, 0));
-            self.validate(call, &object, None)?;
-            self.admit(call, Phase::Validating, &mut object, &Value::Null).await?;
             let txn = self.put(call, txn, &object, 0).await?;
             if self.commit(call, &txn, &mut object).await? {
                 return Ok(object);
@@ -242,9 +242,14 @@ fn configuration_of(call: &Call, applied: &Value) -> Result<Value> {
     if applied.has(ownership::MANAGED_FIELDS) {
         return Err(Status::bad_request("metadata.managedFields must be nil"));
     }
-    let (mut configuration, mut strict) = (applied.clone(), call.clone());
-    strict.query.set("fieldValidation", "Strict");
-    accept(&strict, &mut configuration)?;
+    let mut configuration = applied.clone();
+    if let Some(path) = decode::prune(call.resource.schema(), &mut configuration.clone()).unwrap_or_default().first() {
+        let Call { resource, namespace, name, .. } = call;
+        let object = format!("{namespace}/{name}; {}, Kind={}", resource.api_version(), resource.kind);
+        let message = format!("failed to create typed patch object ({object}): .{path}: field not declared in schema");
+        return Err(Status::new(500, "", message));
+    }
+    accept(call, &mut configuration)?;
     restrict(call, &json!({}), &mut configuration);
     Ok(configuration)
 }
@@ -266,6 +271,9 @@ fn restrict(call: &Call, old: &Value, new: &mut Value) {
         }
     };
     let given = std::mem::replace(new, old.clone());
+    if call.resource.custom.is_none() {
+        new.copy("metadata.annotations", &given);
+    }
     [path, ownership::MANAGED_FIELDS, "metadata.resourceVersion", "metadata.uid"]
         .iter()
         .for_each(|path| new.copy(path, &given));

@@ -35,7 +35,7 @@ impl ApiServer {
         }
         let allocation = self.read_key(ALLOCATION, 0).await?.map_or(0, |item| item.modified);
         let mut others = self.read_all(&call.resource, "").await?;
-        others.retain(|other| other.at("metadata.uid") != new.at("metadata.uid"));
+        others.retain(|other| (other.namespace(), other.name()) != (new.namespace(), new.name()));
         let old = old.unwrap_or(&Value::Null);
         let allocated = self.allocate_address(new, old, &others).and_then(|()| allocate_ports(new, old, &others));
         allocated.map_err(|error| Status::invalid(&call.resource, new.name(), &[error]))?;

@@ -92,6 +92,10 @@ fn apply_operations(object: &mut Value, patch: &json_patch::Patch) -> Result<()>
             PatchOperation::Replace(replace) => Some(&replace.value),
             PatchOperation::Copy(copy) => object.pointer(copy.from.as_str()),
             PatchOperation::Move(moved) => object.pointer(moved.from.as_str()),
+            // In Kubernetes a missing field equals null, and kube-rs relies on that before it adds a finalizer.
+            PatchOperation::Test(test) if test.value.is_null() && object.pointer(test.path.as_str()).is_none() => {
+                continue;
+            }
             PatchOperation::Remove(_) | PatchOperation::Test(_) => None,
         };
         written_bytes += value.map_or(0, |value| value.to_string().len());

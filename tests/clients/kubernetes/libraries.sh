@@ -1,0 +1,24 @@
+#!/usr/bin/env bash
+# Runs the two libraries for controllers against the programs in target/debug: an operator with kube-rs, and
+# controller-runtime's own suites, unmodified, under envtest. Needs Go.
+set -euo pipefail
+cd "$(dirname "${BASH_SOURCE[0]}")"
+oracles=${MECHI_ORACLES:-$PWD/../../../target/oracle}
+export PATH=$PWD/../../../target/debug:$oracles/kubectl-1.37:$PATH CARGO_TARGET_DIR=$oracles/kube-rs
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+
+cargo clippy --quiet --locked --manifest-path kube-rs/Cargo.toml -- -D warnings
+cargo build --quiet --locked --manifest-path kube-rs/Cargo.toml
+mechi-control test -- "$CARGO_TARGET_DIR/debug/kube-rs-operator"
+# A restart would also end the test's own watches.
+mechi-control test --seeds 3 --faults delay,lose,repeat,compact,conflict,stall --faults-to "$work/faults" \
+  -- "$CARGO_TARGET_DIR/debug/kube-rs-operator"
+
+cd "$work"
+KUBEBUILDER_ASSETS=$(mechi-control envtest assets)
+export KUBEBUILDER_ASSETS
+cp -r --no-preserve=mode "$(go mod download -json sigs.k8s.io/controller-runtime@v0.25.3 | jq -r .Dir)" suites
+cd suites
+# The skipped tests download the real programs.
+go test -vet=off ./pkg/{client,cache,manager,controller,controller/controllerutil,builder,envtest} -ginkgo.skip='download binaries'
