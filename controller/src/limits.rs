@@ -98,8 +98,8 @@ pub const INTERNED_MAX: usize = 10_000;
 /// Pods that one transaction evicts, or marks as not ready.
 pub const EVICT_BATCH_MAX: usize = 50;
 
-/// Seconds between two nodes of a zone that get the NoExecute taint: ten a minute at most.
-pub const EVICTION_SECONDS_MIN: i64 = 6;
+/// Seconds between two nodes of a zone that get the NoExecute taint.
+pub const EVICTION_SECONDS_MIN: i64 = 10;
 
 /// Percentage of a zone's nodes that are not ready from which on evictions are stopped.
 pub const BRAKE_PERCENT: usize = 55;

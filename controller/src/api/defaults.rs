@@ -8,8 +8,8 @@ use crate::types::workload::{Deployment, PodTemplateSpec, ReplicaSet, RollingUpd
 /// The scheduler of pods that name none.
 pub const SCHEDULER: &str = "default-scheduler";
 
-/// Seconds that a pod stays on a node that is not ready or unreachable; Kubernetes' default is 300.
-pub const TOLERATION_SECONDS: i64 = 30;
+/// Seconds that a pod stays on a node that is not ready or unreachable.
+pub const TOLERATION_SECONDS: i64 = 300;
 
 /// The taint of a node whose condition Ready is False.
 pub const NOT_READY: &str = "node.kubernetes.io/not-ready";

@@ -11,6 +11,7 @@ use crate::limits::{
 };
 use anyhow::{Context, Result, ensure};
 use mechi_controller::api::change::{Deletion, UpdateScope};
+use mechi_controller::api::defaults::{NOT_READY, UNREACHABLE};
 use mechi_controller::api::status::Status;
 use mechi_controller::api::{Api, read};
 use mechi_controller::kv::Etcd;
@@ -129,6 +130,9 @@ fn image(version: u64) -> String {
 }
 
 fn deployment(name: &str, desired: &Desired, cpu: &str, priority: i32, strategy: &str) -> Result<Deployment, Status> {
+    // With the default of five minutes, no fault would last until an eviction.
+    let tolerations = [NOT_READY, UNREACHABLE]
+        .map(|key| json!({"key": key, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 30}));
     let text = json!({
         "metadata": {"name": name, "namespace": NAMESPACE},
         "spec": {
@@ -138,7 +142,7 @@ fn deployment(name: &str, desired: &Desired, cpu: &str, priority: i32, strategy:
             "strategy": {"type": strategy},
             "template": {
                 "metadata": {"labels": {"app": name}},
-                "spec": {"priority": priority, "containers": [{
+                "spec": {"priority": priority, "tolerations": tolerations, "containers": [{
                     "name": "app",
                     "image": image(desired.version),
                     "resources": {"requests": {"cpu": cpu, "memory": "64Mi"}},

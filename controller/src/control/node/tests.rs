@@ -207,8 +207,8 @@ fn nodes_of_a_zone_are_tainted_one_at_a_time() {
     rig.settle(&[0]);
     rig.settle(&[1]);
     assert_eq!((rig.taints(0).len(), rig.taints(1).len()), (2, 1));
-    assert_eq!(rig.plan(1).again_ms, Some(rig.now.ms + 6_000));
-    rig.wait(6);
+    assert_eq!(rig.plan(1).again_ms, Some(rig.now.ms + 10_000));
+    rig.wait(10);
     rig.settle(&[1]);
     assert_eq!(rig.taints(1), [NO_SCHEDULE, NO_EXECUTE]);
 }

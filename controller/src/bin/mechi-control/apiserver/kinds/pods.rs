@@ -7,14 +7,11 @@ use crate::apiserver::storage::change_allocation;
 use crate::apiserver::{ApiServer, resources, selector};
 use crate::clock;
 use crate::json::Json;
-use mechi_controller::api::defaults::{NOT_READY, UNREACHABLE};
+use mechi_controller::api::defaults::{NOT_READY, TOLERATION_SECONDS, UNREACHABLE};
 use mechi_controller::kv::Txn;
 use mechi_controller::types::percent::IntOrPercent;
 use serde::Deserialize;
 use serde_json::{Value, json};
-
-/// How long a pod stays on a node that is not ready or unreachable, unless it says otherwise.
-const TOLERATION_SECONDS: i64 = 300;
 
 impl ApiServer {
     pub(super) async fn prepare_pod(&self, call: &Call, pod: &mut Value, old: Option<&Value>) -> Result<Txn> {
