@@ -2,7 +2,7 @@
 //! leader.
 //!
 //! The token provides safety: a transaction of a former leader is refused, however late it arrives. A leader whose
-//! lease was not renewed for two thirds of its TTL also stops by itself, which only avoids useless work.
+//! lease was not renewed within its deadline also stops by itself, which only avoids useless work.
 //!
 //! The elector does no I/O: [`Elector::next_request`] returns the next request, and its response goes to the method
 //! that is named after it. A new leader must list everything before it acts
@@ -12,8 +12,8 @@
 use crate::keys;
 use crate::kv::{Error, Guard, KeyValue, LeaseId, Outcome, Revision, Txn};
 
-/// The lease's default TTL; etcd's minimum is 2 s.
-pub const TTL_MS: u64 = 3_000;
+/// The lease's default TTL, which is Kubernetes'; etcd's minimum is 2 s.
+pub const TTL_MS: u64 = 15_000;
 
 /// Wait after a failure.
 const RETRY_MS: u64 = 200;
@@ -39,6 +39,8 @@ pub struct Elector {
     component: String,
     identity: String,
     ttl_ms: u64,
+    period_ms: u64,
+    deadline_ms: u64,
     lease: Option<Lease>,
     token: Option<Revision>,
     /// A request is in flight.
@@ -63,11 +65,20 @@ impl Elector {
             component: component.to_owned(),
             identity: identity.to_owned(),
             ttl_ms,
+            period_ms: ttl_ms / 3,
+            deadline_ms: ttl_ms * 2 / 3,
             lease: None,
             token: None,
             is_waiting: false,
             rest_until_ms: 0,
         }
+    }
+
+    /// Sets the time between two renewals, and the time without a renewal after which the leader stops. The defaults
+    /// are a third and two thirds of the TTL.
+    #[must_use]
+    pub fn renewing(self, period_ms: u64, deadline_ms: u64) -> Self {
+        Self { period_ms, deadline_ms, ..self }
     }
 
     /// The component's name.
@@ -83,7 +94,7 @@ impl Elector {
     /// The fencing token, if this replica is the leader and its lease was renewed recently.
     pub fn active(&self, now_ms: u64) -> Option<Revision> {
         let lease = self.lease.as_ref()?;
-        self.token.filter(|_| now_ms < lease.renewed_ms + self.ttl_ms * 2 / 3)
+        self.token.filter(|_| now_ms < lease.renewed_ms + self.deadline_ms)
     }
 
     /// The lease. Revoked when the replica stops, it lets another one take over at once.
@@ -123,7 +134,7 @@ impl Elector {
     pub fn granted(&mut self, answer: Result<LeaseId, Error>, asked_ms: u64, now_ms: u64) {
         self.is_waiting = false;
         match answer {
-            Ok(id) => self.lease = Some(Lease { id, renewed_ms: asked_ms, due_ms: asked_ms + self.ttl_ms / 3 }),
+            Ok(id) => self.lease = Some(Lease { id, renewed_ms: asked_ms, due_ms: asked_ms + self.period_ms }),
             // A lease whose id was lost expires.
             Err(_) => self.rest_until_ms = now_ms + RETRY_MS,
         }
@@ -134,7 +145,7 @@ impl Elector {
         self.is_waiting = false;
         let Some(lease) = &mut self.lease else { return };
         match answer {
-            Ok(()) => (lease.renewed_ms, lease.due_ms) = (asked_ms, asked_ms + self.ttl_ms / 3),
+            Ok(()) => (lease.renewed_ms, lease.due_ms) = (asked_ms, asked_ms + self.period_ms),
             Err(Error::LeaseNotFound) => (self.lease, self.token) = (None, None),
             Err(_) => lease.due_ms = now_ms + RETRY_MS,
         }
@@ -257,5 +268,24 @@ mod tests {
         one.0.kept_alive(Err(Error::Unavailable("no leader".to_owned())), 1_000, 1_100);
         assert!(one.0.active(1_999).is_some());
         assert_eq!(one.0.active(2_000), None);
+    }
+
+    #[test]
+    fn with_the_default_lease_a_leader_that_starves_for_nine_seconds_stays_the_leader() {
+        let mut store = Memory::new(1);
+        let [mut one, mut two] =
+            ["one", "two"].map(|name| Replica(Elector::new("scheduler", name, TTL_MS).renewing(2_000, 10_000)));
+        one.turn(&mut store, 0);
+        one.turn(&mut store, 0);
+        let token = one.0.active(0).expect("it leads");
+        assert_eq!(one.0.due_ms(), 2_000);
+        for now in (0..60_000).step_by(100) {
+            assert_eq!(one.0.active(now), Some(token), "at {now} ms");
+            if now % 9_000 == 0 {
+                one.turn(&mut store, now);
+            }
+            two.turn(&mut store, now);
+        }
+        assert_eq!(two.0.token(), None);
     }
 }

@@ -26,6 +26,9 @@ fn invalid_arguments_are_refused_with_a_reason() {
     rejects(&["run", "--cert", "x.pem"], 2, "--key");
     rejects(&["run", "--user", "somebody"], 2, "--password-file");
     rejects(&["run", "--endpoint", "x"], 2, "unexpected argument '--endpoint'");
+    rejects(&["run", "--leader-elect-lease-duration=1s"], 2, "is 1s, and must be from 2s to 3600s");
+    rejects(&["run", "--leader-elect-renew-deadline=15s"], 2, "shorter than the lease of 15000 ms");
+    rejects(&["run", "--leader-elect-retry-period=10s"], 2, "shorter than the renew deadline of 10000 ms");
     rejects(&["nodes", "--count", "0"], 2, "0 is not in 1..=100000");
     rejects(&["nodes", "--count", "many"], 2, "invalid value 'many' for '--count");
     rejects(&["nodes", "--cpu", "4 cores"], 2, "invalid value '4 cores' for '--cpu");

@@ -78,7 +78,7 @@ impl<'a> Testbed<'a> {
 
     /// Starts a scheduler with this identity.
     pub(super) fn scheduler(&self, name: &str) -> Result<Server> {
-        self.start(name, &["run", "--roles", "scheduler", "--identity", name])
+        self.start(name, &["run", "--roles", "scheduler", "--identity", name, "--leader-elect-lease-duration=3s"])
     }
 
     /// Records binds from now on.

@@ -14,6 +14,9 @@ use std::time::Duration;
 pub(super) const COMPONENTS: [&str; 2] = ["scheduler", "controllers"];
 const REPLICAS: usize = 2;
 
+/// Shorter than most faults, so that leaders change.
+const LEASE: &str = "--leader-elect-lease-duration=3s";
+
 /// How the fake nodes run pods: some fail after a while.
 const SCRIPT: &str = "start=100ms,ready=200ms,stop=100ms,fail=20s@2%";
 
@@ -63,7 +66,7 @@ impl Plane {
         for component in COMPONENTS {
             for replica in 1..=REPLICAS {
                 let name = format!("{component}-{replica}");
-                let args = ["run", "--roles", component, "--identity", name.as_str(), "--audit-queues"];
+                let args = ["run", "--roles", component, "--identity", name.as_str(), "--audit-queues", LEASE];
                 let seed = options.seed ^ (processes.len() as u64 + 1) << 48;
                 processes.push(Process::prepare(cluster, &name, &args, &logs, seed)?);
             }

@@ -84,7 +84,7 @@ async fn a_deployment_is_created_scaled_and_deleted_with_a_valid_history(kind: K
     let namespace = json!({"metadata": {"name": "default"}}).to_string();
     api.create(read::<Namespace>(namespace.as_bytes(), true).expect("a namespace"), now()).await.expect("made");
     let replica = |name: &str| {
-        let words = ["run", "--identity", name, "--listen-metrics", "127.0.0.1:0"];
+        let words = ["run", "--identity", name, "--leader-elect-lease-duration=3s", "--listen-metrics", "127.0.0.1:0"];
         control(&server, name, &words)
     };
     let (one, two) = (replica("one"), replica("two"));

@@ -20,8 +20,11 @@ pub(crate) const QUIET_MAX: Duration = Duration::from_secs(10);
 /// Batches of a watch that are processed in a row.
 pub(crate) const BATCHES_MAX: usize = 64;
 
-/// Timeout of a request of the election: a third of the lease's TTL.
-pub(crate) const ELECTION_ANSWER_MAX: Duration = Duration::from_secs(1);
+/// An election's lease. etcd grants no shorter one.
+pub(crate) const LEASE_SECONDS: std::ops::RangeInclusive<u64> = 2..=3_600;
+
+/// Timeout of a request for the nodes' heartbeat.
+pub(crate) const HEARTBEAT_ANSWER_MAX: Duration = Duration::from_secs(1);
 
 /// Timeout for reading the objects that a role asked for.
 pub(crate) const READ_MAX: Duration = Duration::from_secs(2);

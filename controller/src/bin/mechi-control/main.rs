@@ -1,10 +1,10 @@
 //! `mechi-control`: the control plane as a program.
 //!
 //! In reading order: the command line here, `store` (connects to the store), `migrate` (checks and migrates the stored
-//! data), `watcher` (keeps a cache up to date), `role` (a replica that takes part in an election), `scheduler` and
-//! `controllers` (the roles), `nodes` (simulated nodes) and their `journal`, `events`, `audit`, `demo`,
-//! `local` (everything in one process), `apiserver` with `backend`, `json` and `https`, `metrics` and `http`, `log`,
-//! `clock`, `memory`, `limits`.
+//! data), `watcher` (keeps a cache up to date), `role`, `election` and `replica` (a replica that takes part in an
+//! election), `scheduler` and `controllers` (the roles), `nodes` (simulated nodes) and their `journal`, `events`,
+//! `audit`, `demo`, `local` (everything in one process), `apiserver` with `backend`, `json` and `https`, `metrics` and
+//! `http`, `log`, `clock`, `memory`, `limits`.
 
 mod limits;
 mod memory;
@@ -14,6 +14,7 @@ mod store;
 mod migrate;
 mod watcher;
 mod role;
+mod election;
 mod replica;
 mod scheduler;
 mod controllers;
@@ -35,6 +36,7 @@ mod tests;
 use anyhow::{Context as _, Result, bail};
 use clap::error::ErrorKind;
 use clap::{CommandFactory, Parser, Subcommand, ValueEnum};
+use election::Election;
 use events::Events;
 use limits::{NODES_MAX, STACK_BYTES};
 use local::envtest;
@@ -114,6 +116,8 @@ enum Command {
         /// Name of this replica [default: host name and process id]
         #[arg(long)]
         identity: Option<String>,
+        #[command(flatten)]
+        election: Election,
         #[command(flatten)]
         serve: Serve,
     },
@@ -220,6 +224,11 @@ fn main() -> ExitCode {
     if let Some(Err(why)) = command.store().map(|store| store.complete(|name| std::env::var(name).ok())) {
         Arguments::command().error(ErrorKind::MissingRequiredArgument, why).exit();
     }
+    if let Command::Run { election, .. } = &command
+        && let Err(why) = election.check()
+    {
+        Arguments::command().error(ErrorKind::ValueValidation, why).exit();
+    }
     match command {
         // The output belongs to the tested command.
         Command::Test(test) => begin(Level::WARN, async { test.run(stop_signal(false)?).await.map(ExitCode::from) }),
@@ -300,7 +309,7 @@ async fn run(mut command: Command) -> Result<bool> {
     let mut stop = stop_signal(serve.is_some_and(|serve| serve.with_parent))?;
     let metrics = Arc::new(Metrics::default());
     match command {
-        Command::Run { store, mut roles, audit_queues, events, identity, serve } => {
+        Command::Run { store, mut roles, audit_queues, events, identity, election, serve } => {
             serve.begin(&metrics).await?;
             migrate::ready(&store, true, &mut stop).await?;
             let identity = identity.unwrap_or_else(identity_of_process);
@@ -314,11 +323,11 @@ async fn run(mut command: Command) -> Result<bool> {
                     RoleName::Scheduler => {
                         let role =
                             scheduler::Scheduler::new(metrics.clone()).auditing(audit_queues).reporting(events.clone());
-                        tasks.spawn(replica::run(kv, role, identity, metrics, stop))
+                        tasks.spawn(replica::run(kv, role, identity, election, metrics, stop))
                     }
                     RoleName::Controllers => {
                         let role = controllers::Controllers::new(metrics.clone()).reporting(events.clone());
-                        tasks.spawn(replica::run(kv, role, identity, metrics, stop))
+                        tasks.spawn(replica::run(kv, role, identity, election, metrics, stop))
                     }
                 };
             }

@@ -3,7 +3,7 @@
 
 use crate::clock::Clock;
 use crate::journal::Journal;
-use crate::limits::{ELECTION_ANSWER_MAX, MEASURE_MS};
+use crate::limits::{HEARTBEAT_ANSWER_MAX, MEASURE_MS};
 use crate::metrics::Metrics;
 use crate::watcher::Watcher;
 use mechi_controller::cache::Cache;
@@ -115,7 +115,7 @@ async fn keep<K: Kv>(kv: K, group: usize, offset: Duration, tell: mpsc::Sender<(
     let late = |_| Error::Unavailable("no answer in time".to_owned());
     let mut wait = RENEW.saturating_sub(offset);
     loop {
-        let granted = timeout(ELECTION_ANSWER_MAX, kv.grant(Duration::from_millis(HEARTBEAT_TTL_MS))).await;
+        let granted = timeout(HEARTBEAT_ANSWER_MAX, kv.grant(Duration::from_millis(HEARTBEAT_TTL_MS))).await;
         let lease = match granted.map_err(late).and_then(|answer| answer) {
             Ok(lease) => lease,
             Err(error) => {
@@ -129,7 +129,7 @@ async fn keep<K: Kv>(kv: K, group: usize, offset: Duration, tell: mpsc::Sender<(
         }
         loop {
             sleep(std::mem::replace(&mut wait, RENEW)).await;
-            let answer = timeout(ELECTION_ANSWER_MAX, kv.keep_alive(lease)).await;
+            let answer = timeout(HEARTBEAT_ANSWER_MAX, kv.keep_alive(lease)).await;
             match answer.map_err(late).and_then(|answer| answer) {
                 Ok(()) => {}
                 Err(Error::LeaseNotFound) => {

@@ -4,16 +4,16 @@
 //! code provides progress: it retries after broken connections, lost responses and lost leases.
 
 use crate::clock::Clock;
+use crate::election::Election;
 use crate::limits::{
-    BEHIND_MS_MAX, ELECTION_ANSWER_MAX, FAILURE_REST_MS, MEASURE_MS, READ_MAX, REVOKE_MAX, UNKNOWN_RETRY_MAX,
-    UNKNOWN_RETRY_MIN,
+    BEHIND_MS_MAX, FAILURE_REST_MS, MEASURE_MS, READ_MAX, REVOKE_MAX, UNKNOWN_RETRY_MAX, UNKNOWN_RETRY_MIN,
 };
 use crate::metrics::Metrics;
 use crate::role::{Next, Role, TxnRequest};
 use crate::watcher::Watcher;
 use mechi_controller::cache::ReflectorCache as _;
 use mechi_controller::control::Now;
-use mechi_controller::elect::{self, Elector, TTL_MS};
+use mechi_controller::elect::{self, Elector};
 use mechi_controller::keys::{self, ObjectKey};
 use mechi_controller::kv::{Error, Guard, KeyValue, Kv, LeaseId, Outcome, Range, Revision, Txn};
 use std::sync::Arc;
@@ -49,6 +49,8 @@ struct Replica<K: Kv, R: Role> {
     clock: Clock,
     watcher: Watcher<K, R::Cache>,
     elector: Elector,
+    /// Timeout of a request of the election: a third of the lease.
+    patience: Duration,
     jobs: JoinSet<Done>,
     /// A request of the election is in flight.
     is_electing: bool,
@@ -74,12 +76,14 @@ pub(crate) async fn run<K: Kv, R: Role>(
     kv: K,
     role: R,
     identity: String,
+    election: Election,
     metrics: Arc<Metrics>,
     mut stop: watch::Receiver<bool>,
 ) {
     let mut replica = Replica {
         watcher: Watcher::new(kv.clone(), R::COMPONENT, metrics.clone()),
-        elector: Elector::new(R::COMPONENT, &identity, TTL_MS),
+        elector: election.elector(R::COMPONENT, &identity),
+        patience: Duration::from_millis(election.lease_ms() / 3),
         kv,
         role,
         identity,
@@ -139,20 +143,20 @@ impl<K: Kv, R: Role> Replica<K, R> {
         let ask = self.elector.next_request(R::election(cache), cache.at(), now.ms);
         if let Some(ask) = ask {
             self.is_electing = true;
-            let (kv, asked_ms) = (self.kv.clone(), now.ms);
+            let (kv, asked_ms, patience) = (self.kv.clone(), now.ms, self.patience);
             let late = |_| Error::Unknown("no answer in time".to_owned());
             self.jobs.spawn(async move {
                 match ask {
                     elect::Request::Grant(ttl_ms) => {
-                        let answer = timeout(ELECTION_ANSWER_MAX, kv.grant(Duration::from_millis(ttl_ms))).await;
+                        let answer = timeout(patience, kv.grant(Duration::from_millis(ttl_ms))).await;
                         Done::Granted(answer.map_err(late).and_then(|answer| answer), asked_ms)
                     }
                     elect::Request::KeepAlive(lease) => {
-                        let answer = timeout(ELECTION_ANSWER_MAX, kv.keep_alive(lease)).await;
+                        let answer = timeout(patience, kv.keep_alive(lease)).await;
                         Done::KeptAlive(answer.map_err(late).and_then(|answer| answer), asked_ms)
                     }
                     elect::Request::Campaign(txn) => {
-                        let answer = timeout(ELECTION_ANSWER_MAX, kv.txn(&txn)).await;
+                        let answer = timeout(patience, kv.txn(&txn)).await;
                         Done::Campaigned(answer.map_err(late).and_then(|answer| answer))
                     }
                 }

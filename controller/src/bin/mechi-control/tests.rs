@@ -33,10 +33,10 @@ impl Replica {
     fn start(kv: &Local, identity: &str) -> Self {
         let (stop, stopped) = watch::channel(false);
         let metrics = Arc::new(Metrics::default());
-        let (kv, name) = (kv.clone(), identity.to_owned());
+        let (kv, name, election) = (kv.clone(), identity.to_owned(), crate::election::Election::default());
         let scheduler = Scheduler::new(metrics.clone()).auditing(true);
-        let scheduler = replica::run(kv.clone(), scheduler, name.clone(), metrics.clone(), stopped.clone());
-        let controllers = replica::run(kv, Controllers::new(metrics.clone()), name, metrics.clone(), stopped);
+        let scheduler = replica::run(kv.clone(), scheduler, name.clone(), election, metrics.clone(), stopped.clone());
+        let controllers = replica::run(kv, Controllers::new(metrics.clone()), name, election, metrics.clone(), stopped);
         Self { stop, tasks: vec![tokio::spawn(scheduler), tokio::spawn(controllers)], metrics }
     }
 

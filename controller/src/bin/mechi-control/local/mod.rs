@@ -15,6 +15,7 @@ use crate::apiserver::faults::{Faults, Plan, TESTED_USER};
 use crate::apiserver::{self, ApiServer, SERVICE_NETWORK, collector, listener};
 use crate::backend::Backend;
 use crate::controllers::Controllers;
+use crate::election::Election;
 use crate::events::Events;
 use crate::limits::{AUDIT_EVERY, KILLS_MAX, NODES_MAX, NODES_START_LOOK};
 use crate::metrics::Metrics;
@@ -68,9 +69,23 @@ impl Plane {
         let (metrics, identity) = (Arc::new(Metrics::default()), crate::identity_of_process());
         let events = Events::start(kv.clone(), &identity);
         let scheduler = Scheduler::new(metrics.clone()).reporting(events.clone());
-        tasks.spawn(replica::run(kv.clone(), scheduler, identity.clone(), metrics.clone(), stop.clone()));
+        tasks.spawn(replica::run(
+            kv.clone(),
+            scheduler,
+            identity.clone(),
+            Election::default(),
+            metrics.clone(),
+            stop.clone(),
+        ));
         let controllers = Controllers::new(metrics.clone()).reporting(events).without_collection();
-        tasks.spawn(replica::run(kv.clone(), controllers, identity, metrics.clone(), stop.clone()));
+        tasks.spawn(replica::run(
+            kv.clone(),
+            controllers,
+            identity,
+            Election::default(),
+            metrics.clone(),
+            stop.clone(),
+        ));
         let names: Vec<String> = (0..nodes.count).map(|n| format!("node-{n}")).collect();
         tasks.spawn(nodes::run(kv.clone(), nodes.shape.fleet(names.clone()), None, Some(killed), metrics, stop));
         for name in names {
