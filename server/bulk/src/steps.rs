@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 const STEP_BYTES_MIN: usize = crate::PIECE_BYTES;
@@ -16,11 +17,13 @@ const BYTES_PER_SECOND: f64 = 100e6;
 #[derive(Debug)]
 pub struct Steps {
     bytes: AtomicUsize,
+    /// Held during a sync, so that the log waits for one step at most.
+    syncing: Mutex<()>,
 }
 
 impl Default for Steps {
     fn default() -> Self {
-        Self { bytes: STEP_BYTES_MIN.into() }
+        Self { bytes: STEP_BYTES_MIN.into(), syncing: Mutex::default() }
     }
 }
 
@@ -38,6 +41,7 @@ impl Steps {
             file.write_all_at(piece, offset)?;
             let step = self.bytes.load(Relaxed);
             if offset % step as u64 + piece.len() as u64 >= step as u64 {
+                let _alone = self.syncing.lock().unwrap_or_else(PoisonError::into_inner);
                 let began = Instant::now();
                 sync()?;
                 self.bytes.store(next_step(step, began.elapsed()), Relaxed);
