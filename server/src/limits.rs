@@ -44,6 +44,9 @@ pub const TOKENS_MAX: usize = 65_536;
 /// Snapshots that clients are sent at once, each with up to 32 MiB of memory; more are refused.
 pub const EXPORTS_MAX: usize = 4;
 
+/// Bytes of records that an export turns into pages at once; the record that crosses it still belongs to the part.
+pub const EXPORT_PART_BYTES: usize = 1 << 20;
+
 /// Bytes of an answer that is gathered in memory; a longer one streams out under flow control.
 pub const READY_BYTES_MAX: u64 = 1 << 20;
 

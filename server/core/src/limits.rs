@@ -177,6 +177,9 @@ pub const REMOVALS_MAX: usize = 1 << 20;
 /// Bytes of records in one snapshot chunk, before compression; the record that crosses it still belongs to it.
 pub const SNAPSHOT_CHUNK_BYTES: usize = 4 << 20;
 
+/// Bytes of a large file that are read or hashed at once; then other threads may run.
+pub const FILE_PIECE_BYTES: usize = 128 << 10;
+
 /// LZ4's maximum decompression ratio: each length byte adds at most 255 bytes.
 pub const LZ4_RATIO_MAX: usize = 255;
 

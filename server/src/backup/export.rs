@@ -1,6 +1,7 @@
 //! A snapshot as etcd's database, made part by part as a client takes it.
 
 use super::buckets;
+use crate::limits::EXPORT_PART_BYTES;
 use crate::peer::pins::Held;
 use crate::storage::disk::RealDisk;
 use crate::storage::recovery::SNAP_DIR;
@@ -9,6 +10,7 @@ use mechi_bulk::give_way;
 use mechi_core::outcome::Fatal;
 use mechi_core::snapshot::manifest::Manifest;
 use mechi_core::snapshot::read_chunk;
+use mechi_core::store::block::Entry;
 use mechi_etcd::database::{Layout, Writer};
 use mechi_etcd::schema::{self, Revision};
 use mechi_etcd::snapshot::Sum;
@@ -16,8 +18,7 @@ use tokio::sync::OwnedSemaphorePermit;
 
 /// A snapshot in etcd's form. Its first bytes say how many there are, so all pages are measured before the first is made.
 pub struct Export {
-    disk: RealDisk,
-    manifest: Manifest,
+    source: Source,
     layout: Layout,
     writer: Writer,
     sum: Sum,
@@ -29,8 +30,7 @@ pub struct Export {
 /// What comes next.
 enum Next {
     Metas,
-    /// The keys of the chunk with this number; the last part holds all other buckets.
-    Part(usize),
+    Pages,
     Sum,
     Nothing,
 }
@@ -38,16 +38,14 @@ enum Next {
 impl Export {
     /// Measures the database.
     pub(super) fn new(disk: RealDisk, manifest: Manifest, kept: (Held, OwnedSemaphorePermit)) -> Result<Self> {
-        let mut writer = Writer::measuring();
-        let mut part = 0;
+        let (mut source, mut writer) = (Source::new(disk, manifest), Writer::measuring());
         let layout = loop {
-            if let Some(layout) = put(&disk, &manifest, part, &mut writer)? {
+            if let Some(layout) = source.put(&mut writer)? {
                 break layout;
             }
-            part += 1;
         };
-        let (writer, sum) = (Writer::new(), Sum::default());
-        Ok(Self { disk, manifest, layout, writer, sum, next: Next::Metas, _kept: kept })
+        let source = Source::new(source.disk, source.manifest);
+        Ok(Self { source, layout, writer: Writer::new(), sum: Sum::default(), next: Next::Metas, _kept: kept })
     }
 
     /// Bytes of the database, without its checksum.
@@ -55,20 +53,21 @@ impl Export {
         self.layout.bytes()
     }
 
-    /// Makes the next part and passes it to `send`: about as much as a chunk of the snapshot, and after the last one the
+    /// Makes the next part and passes it to `send`: about [`EXPORT_PART_BYTES`], and after the last one the
     /// checksum. Returns `None` once there is nothing left.
     pub fn next<T>(&mut self, send: impl FnOnce(&[u8]) -> T) -> Result<Option<T>> {
         match self.next {
             Next::Metas => {
-                self.next = Next::Part(0);
+                self.next = Next::Pages;
                 let metas = self.layout.metas();
                 self.sum.add(&metas);
                 Ok(Some(send(&metas)))
             }
-            Next::Part(part) => {
+            Next::Pages => {
                 self.writer.forget();
-                let end = put(&self.disk, &self.manifest, part, &mut self.writer)?;
-                self.next = if end.is_some() { Next::Sum } else { Next::Part(part + 1) };
+                if self.source.put(&mut self.writer)?.is_some() {
+                    self.next = Next::Sum;
+                }
                 self.sum.add(self.writer.pages());
                 Ok(Some(send(self.writer.pages())))
             }
@@ -81,21 +80,46 @@ impl Export {
     }
 }
 
-/// Puts a part of the snapshot into the database; returns the layout after the last one.
-fn put(disk: &RealDisk, manifest: &Manifest, part: usize, writer: &mut Writer) -> Result<Option<Layout>, Fatal> {
-    if let Some(chunk) = manifest.chunks.get(part) {
-        for entry in read_chunk(disk, SNAP_DIR, chunk)? {
+/// One pass over a snapshot's records.
+struct Source {
+    disk: RealDisk,
+    manifest: Manifest,
+    next_chunk: usize,
+    /// The rest of the last chunk.
+    entries: std::vec::IntoIter<Entry>,
+}
+
+impl Source {
+    fn new(disk: RealDisk, manifest: Manifest) -> Self {
+        Self { disk, manifest, next_chunk: 0, entries: Vec::new().into_iter() }
+    }
+
+    /// Puts the next records into the database. After the last one it puts the other buckets, and returns the layout.
+    fn put(&mut self, writer: &mut Writer) -> Result<Option<Layout>, Fatal> {
+        let mut bytes = 0;
+        while bytes < EXPORT_PART_BYTES {
             give_way();
-            let (main, sub) = (entry.revision.main, entry.revision.sub.into());
-            let revision = Revision { main, sub, tombstone: entry.tombstone };
-            writer.put(&revision.encode(), entry.record.wire());
+            if let Some(entry) = self.entries.next() {
+                let (main, sub) = (entry.revision.main, entry.revision.sub.into());
+                let revision = Revision { main, sub, tombstone: entry.tombstone }.encode();
+                writer.put(&revision, entry.record.wire());
+                bytes += revision.len() + entry.record.wire().len();
+            } else if let Some(chunk) = self.manifest.chunks.get(self.next_chunk) {
+                self.entries = read_chunk(&self.disk, SNAP_DIR, chunk)?.into_iter();
+                self.next_chunk += 1;
+            } else {
+                return Ok(Some(self.finish(writer)));
+            }
         }
-        return Ok(None);
+        Ok(None)
     }
-    writer.end_bucket(schema::KEY);
-    for (name, entries) in buckets::of(&manifest.meta) {
-        entries.iter().for_each(|(key, value)| writer.put(key, value));
-        writer.end_bucket(name);
+
+    fn finish(&self, writer: &mut Writer) -> Layout {
+        writer.end_bucket(schema::KEY);
+        for (name, entries) in buckets::of(&self.manifest.meta) {
+            entries.iter().for_each(|(key, value)| writer.put(key, value));
+            writer.end_bucket(name);
+        }
+        writer.finish()
     }
-    Ok(Some(writer.finish()))
 }

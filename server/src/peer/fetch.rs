@@ -241,18 +241,12 @@ impl Taking {
             let mut seen = BTreeSet::new();
             for chunk in &manifest.chunks {
                 let path = join(dir, &chunk.name());
-                let bytes = match disk::read(disk, &path) {
-                    Err(error) if error.kind() == ErrorKind::NotFound => None,
-                    bytes => Some(bytes?),
-                };
-                match bytes {
+                if chunk::check_file(chunk, disk, &path).is_ok() {
                     // A file with this name was synced, unless it was copied here by hand. It is not removed: this
                     // member's own snapshots may contain the chunk too.
-                    Some(bytes) if chunk::check(chunk, &bytes, &path).is_ok() => {
-                        disk.open(&path)?.sync().map_err(|error| FetchError::Unsynced(sync_error(error)))?;
-                    }
-                    _ if seen.insert(path) => missing.push(*chunk),
-                    _ => {}
+                    disk.open(&path)?.sync().map_err(|error| FetchError::Unsynced(sync_error(error)))?;
+                } else if seen.insert(path) {
+                    missing.push(*chunk);
                 }
             }
             Ok(missing)
@@ -289,8 +283,7 @@ impl Taking {
         self.on_disk(move |shared| {
             let (disk, dir) = (&shared.config.disk, &shared.config.snapshots);
             let (path, temporary) = (join(dir, &chunk.name()), join(dir, &part(&chunk.name())));
-            let bytes = disk::read(disk, &temporary)?;
-            if let Err(error) = chunk::check(&chunk, &bytes, &temporary) {
+            if let Err(error) = chunk::check_file(&chunk, disk, &temporary) {
                 disk.unlink(&temporary)?;
                 return Err(FetchError::Failed(error.to_string()));
             }

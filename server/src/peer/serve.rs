@@ -70,15 +70,14 @@ impl Sending {
             let mut data = vec![0; wanted];
             let read = file.read_at(&mut data, at)?;
             data.truncate(read);
-            Ok::<_, std::io::Error>(data)
+            Ok::<_, std::io::Error>((crc32c::crc32c(&data), data))
         });
         let data = read.await.map_err(|_| Status::unavailable("this member stops"))?;
-        let data = data.map_err(|error| Status::data_loss(error.to_string()))?;
+        let (crc, data) = data.map_err(|error| Status::data_loss(error.to_string()))?;
         if data.len() < wanted {
             return Err(Status::data_loss(format!("{} became shorter than {} bytes", self.name, self.bytes)));
         }
         self.at += data.len() as u64;
-        let crc = crc32c::crc32c(&data);
         self.shared.config.metrics.peer_sent_bytes_total.with_label_values(&[&member.label]).inc_by(data.len() as u64);
         Ok(FetchPart { data: Bytes::from(data), crc, file_bytes: self.bytes })
     }

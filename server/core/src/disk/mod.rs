@@ -14,6 +14,7 @@
 //! Paths are relative to the root, with `/` between the parts and no leading one; the root itself is `""`. Errors are
 //! `std::io::Error`s whose kind is the system's (`StorageFull`, `NotFound`, ...) and whose text names verb and path.
 
+use crate::limits::FILE_PIECE_BYTES;
 use crate::outcome::Fatal;
 use std::io::{self, ErrorKind};
 
@@ -58,7 +59,7 @@ pub trait Disk: Clone {
     /// process holds it.
     fn lock(&self, path: &str) -> io::Result<Self::Lock>;
 
-    /// Called often while a large file is decoded, so that the server can let other threads run.
+    /// Called often while a large file is made or decoded, so that the server can let other threads run.
     fn give_way(&self) {}
 }
 
@@ -108,15 +109,17 @@ pub fn read<D: Disk>(disk: &D, path: &str) -> io::Result<Vec<u8>> {
 /// Reads all bytes of an open file.
 pub fn read_open(file: &impl File) -> io::Result<Vec<u8>> {
     let length = usize::try_from(file.len()?).map_err(|_| ErrorKind::FileTooLarge)?;
-    let mut bytes = vec![0; length];
-    let mut at = 0;
-    while at < length {
-        match file.read_at(&mut bytes[at..], at as u64)? {
-            0 => break,
-            read => at += read,
+    let mut bytes = Vec::with_capacity(length);
+    // In pieces, since no other thread gets the core while megabytes are filled with zeros.
+    while bytes.len() < length {
+        let at = bytes.len();
+        bytes.resize(length.min(at + FILE_PIECE_BYTES), 0);
+        let read = file.read_at(&mut bytes[at..], at as u64)?;
+        bytes.truncate(at + read);
+        if read == 0 {
+            break;
         }
     }
-    bytes.truncate(at);
     Ok(bytes)
 }
 

@@ -117,7 +117,7 @@ impl<D: Disk> Builder<D> {
         let Some(old) = self.previous.pop_front() else { return false };
         let same = self.pending.first().is_some_and(|entry| entry.revision == old.first)
             && self.pending.len() as u64 == old.tally.records
-            && tally(&self.pending) == old.tally;
+            && tally(&self.pending, &self.disk) == old.tally;
         if same {
             self.pending.clear();
             self.pending_bytes = 0;
@@ -131,7 +131,7 @@ impl<D: Disk> Builder<D> {
         if self.pending.is_empty() {
             return Ok(());
         }
-        let (chunk, file) = chunk::encode(&self.pending);
+        let (chunk, file) = chunk::encode_with(&self.pending, || self.disk.give_way());
         self.pending.clear();
         self.pending_bytes = 0;
         let path = join(&self.dir, &chunk.name());
@@ -199,9 +199,9 @@ pub fn build<D: Disk>(
     builder.finish()
 }
 
-fn tally(entries: &[Entry]) -> Tally {
+fn tally(entries: &[Entry], disk: &impl Disk) -> Tally {
     let mut tally = Tally::default();
-    entries.iter().for_each(|entry| tally.add(entry));
+    entries.iter().inspect(|_| disk.give_way()).for_each(|entry| tally.add(entry));
     tally
 }
 

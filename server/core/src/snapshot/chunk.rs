@@ -1,6 +1,7 @@
 //! Chunks: immutable, compressed files of consecutive records, named by their content.
 
-use crate::limits::{LZ4_RATIO_MAX, SNAPSHOT_CHUNK_BYTES};
+use crate::disk::{self, Disk, File};
+use crate::limits::{ENTRY_HEAD_BYTES_MAX, FILE_PIECE_BYTES, LZ4_RATIO_MAX};
 use crate::outcome::Fatal;
 use crate::store::applied::Tally;
 use crate::store::block::{self, Entry};
@@ -73,41 +74,86 @@ impl Chunk {
 
 /// Encodes the file of these records, at least one, in ascending order.
 pub fn encode(entries: &[Entry]) -> (Chunk, Vec<u8>) {
+    encode_with(entries, || {})
+}
+
+/// Like [`encode`]; calls `between` often.
+pub(super) fn encode_with(entries: &[Entry], between: impl Fn()) -> (Chunk, Vec<u8>) {
     let (first, last) = match entries {
         [first, .., last] => (first.revision, last.revision),
         [one] => (one.revision, one.revision),
         [] => panic!("a chunk holds at least one record"),
     };
-    let mut raw = Vec::with_capacity(SNAPSHOT_CHUNK_BYTES);
+    let room: usize = entries.iter().map(|entry| ENTRY_HEAD_BYTES_MAX + entry.record.wire().len()).sum();
+    let mut file = Vec::with_capacity(HEADER_BYTES + room);
+    file.resize(HEADER_BYTES, 0);
     let mut tally = Tally::default();
     let is_stamped = entries.iter().any(|entry| entry.stamp.is_known());
     for entry in entries {
+        between();
         tally.add(entry);
-        block::encode_entry(first, entry, is_stamped, &mut raw);
+        block::encode_entry(first, entry, is_stamped, &mut file);
     }
-    let packed = lz4_flex::block::compress(&raw);
-    let (compression, payload) = if packed.len() < raw.len() { (LZ4, &packed) } else { (PLAIN, &raw) };
-    let mut file = Vec::with_capacity(HEADER_BYTES + payload.len());
-    file.extend_from_slice(MAGIC);
-    file.extend_from_slice(&[0; 4]);
-    // Format, compression, encryption envelope, a spare byte; the tenant.
+    let raw_bytes = file.len() - HEADER_BYTES;
+    let packed = lz4_flex::block::compress(&file[HEADER_BYTES..]);
+    let compression = if packed.len() < raw_bytes { LZ4 } else { PLAIN };
+    if compression == LZ4 {
+        file.truncate(HEADER_BYTES);
+        file.extend_from_slice(&packed);
+    }
+    let payload_bytes = (file.len() - HEADER_BYTES) as u64;
+    file[..4].copy_from_slice(MAGIC);
+    // Format, compression, encryption envelope. A spare byte and the tenant stay 0.
     let format = if is_stamped { FORMAT_STAMPS } else { FORMAT };
-    file.extend_from_slice(&[format, compression, PLAIN, 0, 0, 0, 0, 0]);
-    file.extend_from_slice(&(entries.len() as u32).to_le_bytes());
-    file.extend_from_slice(&(raw.len() as u32).to_le_bytes());
-    file.extend_from_slice(&(payload.len() as u64).to_le_bytes());
-    file.extend_from_slice(payload);
-    let crc = crc32c::crc32c(&file[8..]);
+    file[8..11].copy_from_slice(&[format, compression, PLAIN]);
+    file[16..20].copy_from_slice(&(entries.len() as u32).to_le_bytes());
+    file[20..24].copy_from_slice(&(raw_bytes as u32).to_le_bytes());
+    file[24..32].copy_from_slice(&payload_bytes.to_le_bytes());
+    let crc = crc_of(&file, &between);
     file[4..8].copy_from_slice(&crc.to_le_bytes());
     (Chunk { first, last, tally, file_bytes: file.len() as u32, crc }, file)
 }
 
+fn crc_of(file: &[u8], between: impl Fn()) -> u32 {
+    file[8..].chunks(FILE_PIECE_BYTES).inspect(|_| between()).fold(0, crc32c::crc32c_append)
+}
+
 /// Checks that `file` is the file that `chunk` describes; errors: [`Fatal::Corrupt`].
 pub fn check(chunk: &Chunk, file: &[u8], path: &str) -> Result<(), Fatal> {
-    if file.len() != chunk.file_bytes as usize || file.len() < HEADER_BYTES {
-        return Err(corrupt(path, 0, format!("{} bytes wanted, {} found", chunk.file_bytes, file.len())));
+    check_length(chunk, file.len() as u64, path)?;
+    check_header(chunk, file, crc_of(file, || {}), path)
+}
+
+/// Like [`check`], for the file at `path`, which it reads in small pieces; also fails with [`Fatal::Io`].
+pub fn check_file(chunk: &Chunk, disk: &impl Disk, path: &str) -> Result<(), Fatal> {
+    let unread = |error| disk::fatal(format!("read {path}"))(error);
+    let file = disk.open(path).map_err(unread)?;
+    check_length(chunk, file.len().map_err(unread)?, path)?;
+    let length = chunk.file_bytes as usize;
+    let (mut buffer, mut header, mut crc) = (vec![0; length.min(FILE_PIECE_BYTES)], [0; HEADER_BYTES], 0);
+    for at in (0..length).step_by(FILE_PIECE_BYTES) {
+        let piece = &mut buffer[..FILE_PIECE_BYTES.min(length - at)];
+        let read = file.read_at(piece, at as u64).map_err(unread)?;
+        if read < piece.len() {
+            return check_length(chunk, (at + read) as u64, path);
+        }
+        if at == 0 {
+            header.copy_from_slice(&piece[..HEADER_BYTES]);
+        }
+        crc = crc32c::crc32c_append(crc, if at == 0 { &piece[8..] } else { piece });
     }
-    let found = crc32c::crc32c(&file[8..]);
+    check_header(chunk, &header, crc, path)
+}
+
+fn check_length(chunk: &Chunk, found: u64, path: &str) -> Result<(), Fatal> {
+    if found != u64::from(chunk.file_bytes) || found < HEADER_BYTES as u64 {
+        return Err(corrupt(path, 0, format!("{} bytes wanted, {found} found", chunk.file_bytes)));
+    }
+    Ok(())
+}
+
+/// Checks the beginning of a file whose content has the CRC `found`.
+fn check_header(chunk: &Chunk, file: &[u8], found: u32, path: &str) -> Result<(), Fatal> {
     if found != chunk.crc || file[..4] != *MAGIC || file[4..8] != chunk.crc.to_le_bytes() {
         return Err(corrupt(path, 4, format!("crc {:08x} wanted, {found:08x} found", chunk.crc)));
     }
@@ -123,9 +169,10 @@ pub fn decode(chunk: &Chunk, file: &[u8], path: &str) -> Result<Vec<Entry>, Fata
     decode_with(chunk, file, path, || {})
 }
 
-/// Like [`decode`]; calls `between` before each record.
+/// Like [`decode`]; calls `between` often.
 pub(super) fn decode_with(chunk: &Chunk, file: &[u8], path: &str, between: impl Fn()) -> Result<Vec<Entry>, Fatal> {
-    check(chunk, file, path)?;
+    check_length(chunk, file.len() as u64, path)?;
+    check_header(chunk, file, crc_of(file, &between), path)?;
     let u32_at = |at: usize| u32::from_le_bytes(file[at..at + 4].try_into().expect("four bytes"));
     let (records, raw_bytes) = (u32_at(16), u32_at(20) as usize);
     let payload = &file[HEADER_BYTES..];
@@ -159,4 +206,36 @@ pub(super) fn decode_with(chunk: &Chunk, file: &[u8], path: &str, between: impl 
 
 fn corrupt(path: &str, offset: usize, detail: String) -> Fatal {
     Fatal::Corrupt { what: "snapshot chunk", file: path.to_string(), offset: offset as u64, detail }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::disk::sim::SimDisk;
+    use crate::record::Record;
+
+    #[test]
+    fn a_file_of_several_pieces_passes_only_while_it_is_unchanged() {
+        let mut state = 1u64;
+        let noise = std::iter::repeat_with(|| {
+            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            (state >> 56) as u8
+        });
+        let record = Record::from_wire(&noise.take(2 * FILE_PIECE_BYTES).collect::<Vec<_>>());
+        let (chunk, bytes) = encode(&[Entry::new(Revision::new(2, 0), false, record)]);
+        let passes = |bytes: &[u8]| {
+            let disk = SimDisk::new();
+            disk.create("chunk").unwrap().write_at(bytes, 0).unwrap();
+            let passes = check_file(&chunk, &disk, "chunk").is_ok();
+            assert_eq!(passes, check(&chunk, bytes, "chunk").is_ok());
+            passes
+        };
+        assert!(bytes.len() > 2 * FILE_PIECE_BYTES && passes(&bytes));
+        assert!(!passes(&bytes[..bytes.len() - 1]) && !passes(&[&bytes[..], &[0]].concat()) && !passes(&[]));
+        for at in [0, 4, 8, FILE_PIECE_BYTES - 1, FILE_PIECE_BYTES, bytes.len() - 1] {
+            let mut damaged = bytes.clone();
+            damaged[at] ^= 1;
+            assert!(!passes(&damaged), "byte {at}");
+        }
+    }
 }

@@ -74,12 +74,7 @@ pub fn newest_verified<D: Disk>(disk: &D, dir: &str) -> Result<(Option<Manifest>
 ///
 /// - Errors: [`Fatal::Corrupt`] or [`Fatal::Io`] for the first damaged chunk.
 pub fn verify<D: Disk>(disk: &D, dir: &str, manifest: &Manifest) -> Result<(), Fatal> {
-    for chunk in &manifest.chunks {
-        let path = join(dir, &chunk.name());
-        let bytes = disk::read(disk, &path).map_err(disk::fatal(format!("read {path}")))?;
-        chunk::check(chunk, &bytes, &path)?;
-    }
-    Ok(())
+    manifest.chunks.iter().try_for_each(|chunk| chunk::check_file(chunk, disk, &join(dir, &chunk.name())))
 }
 
 /// Makes an existing snapshot durable: its files and their names.

@@ -52,7 +52,7 @@ pub fn from_snapshot<D: Disk>(disk: &D, dir: &str, manifest: &Manifest) -> Resul
     from_chunks(manifest, || reader.next_chunk())
 }
 
-/// Like [`from_snapshot`]; `next_chunk` returns the records of each chunk in turn.
+/// Like [`from_snapshot`]; `next_chunk` returns the next records.
 pub fn from_chunks(
     manifest: &Manifest,
     next_chunk: impl FnMut() -> Result<Option<Vec<Entry>>, Fatal>,

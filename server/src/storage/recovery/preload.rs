@@ -11,6 +11,9 @@ use mechi_core::store::restore;
 use std::sync::mpsc::sync_channel;
 use std::thread;
 
+/// Records that are restored between two offers of the core.
+const TURN_RECORDS: usize = 32;
+
 /// A snapshot and its state.
 pub(super) struct Preloaded {
     pub(super) manifest: Manifest,
@@ -36,9 +39,14 @@ pub(super) fn preload(settings: &Settings, disk: &RealDisk) -> Option<Preloaded>
         };
         let receivers: Vec<_> = (0..threads).map(start).collect();
         let mut in_order = receivers.iter().cycle().map_while(|receiver| receiver.recv().ok());
+        let mut rest = Vec::new().into_iter();
         restore::from_chunks(&manifest, || {
             mechi_bulk::give_way();
-            in_order.next().transpose()
+            if rest.as_slice().is_empty() {
+                let Some(entries) = in_order.next().transpose()? else { return Ok(None) };
+                rest = entries.into_iter();
+            }
+            Ok(Some(rest.by_ref().take(TURN_RECORDS).collect()))
         })
     });
     Some(Preloaded { state: state.ok()?, manifest })
