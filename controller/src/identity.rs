@@ -32,7 +32,7 @@ pub(crate) fn derived(owner_uid: &str, at: Revision, now: Time, name: &str) -> S
 
 /// The uid of an object that was stored without one, for example by hand. It does not change when the store is
 /// restored, and the next update of the object stores it.
-pub(crate) fn assumed(key: &[u8], created: Revision) -> String {
+pub fn assumed(key: &[u8], created: Revision) -> String {
     computed(0, key, created)
 }
 

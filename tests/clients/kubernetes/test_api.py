@@ -284,3 +284,59 @@ def test_a_deployment_that_recreates_its_pods_is_not_available_without_them(plan
     )
     conditions = eventually("a status", lambda: plane.get(f"{DEPLOYMENTS}/web")["status"].get("conditions"))
     assert [condition["status"] for condition in conditions if condition["type"] == "Available"] == ["False"]
+
+
+def test_an_object_written_in_an_old_version_gets_the_defaults_of_the_stored_one(plane: Plane) -> None:
+    schemas = {"v1": {"size": {"type": "integer"}}, "v2": {"size": {"type": "integer", "default": 3}}}
+    versions = [
+        {"name": name, "served": True, "storage": name == "v2"}
+        | {"schema": {"openAPIV3Schema": {"type": "object", "properties": properties}}}
+        for name, properties in schemas.items()
+    ]
+    spec = {"group": "test.example", "scope": "Namespaced", "names": {"plural": "things", "kind": "Thing"}}
+    plane.create(DEFINITIONS, "things.test.example", spec=spec | {"versions": versions})
+    assert plane.create(OLD_THINGS, "a").get("size") == 3
+    assert plane.get(f"{OLD_THINGS}/a").get("size") == 3
+
+
+def test_the_pods_and_events_of_the_built_in_controllers_have_the_fields_that_kubernetes_adds(plane: Plane) -> None:
+    plane.create(DEPLOYMENTS, "web", spec=workload())
+    eventually("three are ready", lambda: plane.get(f"{DEPLOYMENTS}/web")["status"].get("readyReplicas") == 3)
+    pod = plane.get(PODS)["items"][0]
+    status = pod["status"]
+    assert (pod["spec"].get("preemptionPolicy"), status.get("qosClass")) == ("PreemptLowerPriority", "BestEffort")
+    assert [status.get("podIPs"), status.get("hostIPs")] == [[{"ip": status[name]}] for name in ["podIP", "hostIP"]]
+    assert plane.run(f"kubectl label pod {pod['metadata']['name']} c=d").returncode == 0
+    events = eventually("events", lambda: plane.get("/api/v1/events")["items"][1:])
+    assert len({event["metadata"].get("uid") for event in events} - {None}) == len(events)
+
+
+def test_an_eviction_is_refused_while_it_would_violate_a_disruption_budget(plane: Plane) -> None:
+    plane.create(DEPLOYMENTS, "web", spec=workload())
+    eventually("three are ready", lambda: plane.get(f"{DEPLOYMENTS}/web")["status"].get("readyReplicas") == 3)
+    budgets, name = (
+        "/apis/policy/v1/namespaces/default/poddisruptionbudgets",
+        plane.get(PODS)["items"][0]["metadata"]["name"],
+    )
+    plane.create(budgets, "web", spec={"minAvailable": 3, "selector": workload()["selector"]})
+    eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": name}}
+    assert plane.api("POST", f"{PODS}/{name}/eviction", eviction).status_code == 429
+    plane.api("PATCH", f"{budgets}/web", {"spec": {"minAvailable": 2}})
+    assert plane.api("POST", f"{PODS}/{name}/eviction", eviction).ok
+    eventually("the pod is gone", lambda: plane.is_gone(f"{PODS}/{name}"))
+
+
+def test_a_watch_without_events_gets_a_bookmark_with_the_newest_revision(plane: Plane) -> None:
+    start = plane.get(MAPS)["metadata"]["resourceVersion"]
+    newer = int(plane.create(SECRETS, "s")["metadata"]["resourceVersion"])
+    kind, mark = next(plane.api.events(MAPS, resourceVersion=start, allowWatchBookmarks="true"))
+    assert kind == "BOOKMARK" and int(mark["metadata"]["resourceVersion"]) >= newer
+
+
+def test_a_deletion_answers_with_the_marks_that_kubernetes_sets(plane: Plane) -> None:
+    def marks(path: str, **fields: Any) -> list[str]:
+        plane.create(path, "a", **fields)
+        return [name for name in plane.api("DELETE", f"{path}/a").json()["metadata"] if name.startswith("deletion")]
+
+    assert marks("/api/v1/namespaces/default/services", spec={"ports": [{"port": 80}]}) == []
+    assert marks("/api/v1/namespaces") == ["deletionTimestamp"]

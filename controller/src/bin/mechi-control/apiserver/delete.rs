@@ -47,8 +47,10 @@ impl ApiServer {
             if !self.commit(call, &txn, &mut new).await? {
                 continue;
             }
-            if stays || matches!(resource.builtin_kind(), "Pod" | "Service" | "ServiceAccount") {
-                return Ok(new);
+            match resource.builtin_kind() {
+                kind if stays || kind == "Pod" => return Ok(new),
+                "Service" | "ServiceAccount" => return Ok(old),
+                _ => {}
             }
             let mut done = status::success();
             done.set("details", json!({"name": call.name, "kind": resource.plural, "uid": old.at("metadata.uid")}));
@@ -87,7 +89,7 @@ fn terminating(resource: &Resource, old: &Value, options: &Value) -> Result<Valu
     // Another deletion may shorten the grace period, and never extends it.
     if !old.is_terminating() || grace < old.int(GRACE) {
         new.set("metadata.deletionTimestamp", Time(clock::today().0.saturating_add(grace)).to_string());
-        new.set(GRACE, grace);
+        new.set(GRACE, Some(grace).filter(|_| !matches!(kind, "Namespace" | "CustomResourceDefinition")));
     }
     if old.is_terminating() {
         return Ok(new);

@@ -144,6 +144,16 @@ impl Resource {
         }
     }
 
+    /// The schema of any version of a custom resource.
+    pub(crate) fn custom_schema(&self, api_version: &str) -> Option<Schema<'_>> {
+        let (versions, (_, name)) =
+            (self.custom.as_ref()?.definition.items("spec.versions"), api_version.split_once('/')?);
+        versions
+            .iter()
+            .find(|version| version["name"] == name)
+            .map(|version| Schema::new(version.at("schema.openAPIV3Schema")))
+    }
+
     /// The prefix of its keys in a namespace, or in all if `namespace` is empty.
     pub(crate) fn prefix(&self, namespace: &str) -> String {
         let all = match Kind::of_name(self.builtin_kind()) {

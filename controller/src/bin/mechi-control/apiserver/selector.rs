@@ -97,6 +97,7 @@ fn field(resource: &Resource, term: &str) -> Result<(String, String, bool)> {
         "Namespace" => "status.phase",
         "Node" => "spec.unschedulable",
         "ReplicaSet" | "ReplicationController" => "status.replicas",
+        "ResourceSlice" => "spec.nodeName spec.driver",
         "CertificateSigningRequest" => "spec.signerName",
         _ => "",
     };

@@ -7,6 +7,7 @@ use super::status::{Result, Status};
 use super::{ApiServer, kinds};
 use crate::json::Json;
 use crate::limits::{LIST_BYTES_MAX, STORED_BYTES_MAX};
+use mechi_controller::identity;
 use mechi_controller::keys::{self, Kind, prefix_end};
 use mechi_controller::kv::{Guard, KeyValue, Kv, LeaseId, Outcome, Page, Range, Revision, Txn};
 use mechi_controller::limits::{API_PAGE, OBJECT_BYTES_MAX};
@@ -82,16 +83,45 @@ impl ApiServer {
             object.ok_or_else(|| Status::internal(format!("{} holds no object", String::from_utf8_lossy(&item.key))))
         };
         let mut objects = items.iter().map(parse).collect::<Result<Vec<Value>>>()?;
-        self.convert(resource, &mut objects, &resource.api_version()).await?;
+        self.serve_stored(resource, &mut objects).await?;
         for (object, item) in objects.iter_mut().zip(items) {
             object.set("metadata.resourceVersion", item.modified.to_string());
+            // The built-in controllers store events without a uid.
+            if !object.has("metadata.uid") {
+                object.set("metadata.uid", identity::assumed(&item.key, item.created));
+            }
+        }
+        Ok(objects)
+    }
+
+    /// Gives stored objects the defaults of their version, converts them to the resource's, and completes them.
+    async fn serve_stored(&self, resource: &Resource, objects: &mut [Value]) -> Result<()> {
+        let api_version = resource.api_version();
+        for object in objects.iter_mut().filter(|object| object["apiVersion"] != api_version) {
+            if let Some(schema) = resource.custom_schema(object.text("apiVersion")) {
+                decode::complete(schema, object);
+            }
+        }
+        self.convert(resource, objects, &api_version).await?;
+        for object in objects {
             // The schema of a custom resource may have changed since.
             if resource.custom.is_some() {
                 decode::prune(resource.schema(), object).map_err(Status::internal)?;
             }
-            kinds::complete(resource, object);
+            kinds::complete_stored(resource, object);
         }
-        Ok(objects)
+        Ok(())
+    }
+
+    /// An object that was written, as a read would return it.
+    pub(crate) async fn as_read(&self, resource: &Resource, object: Value) -> Result<Value> {
+        let (mut objects, stored_version) = ([object], resource.stored_version());
+        if resource.custom.is_some() && stored_version != resource.api_version() {
+            self.convert(resource, &mut objects, &stored_version).await?;
+            self.serve_stored(resource, &mut objects).await?;
+        }
+        let [object] = objects;
+        Ok(object)
     }
 
     /// Adds the write of an object to a transaction.

@@ -72,7 +72,7 @@ impl ApiServer {
             }
             let txn = self.put(call, txn, &object, 0).await?;
             if self.commit(call, &txn, &mut object).await? {
-                return Ok(object);
+                return self.as_read(resource, object).await;
             }
         }
         Err(Status::modified(resource, given.name()))
@@ -126,7 +126,7 @@ impl ApiServer {
             {
                 continue;
             }
-            return Ok((new, false));
+            return Ok((self.as_read(&call.resource, new).await?, false));
         }
         Err(Status::modified(&call.resource, &call.name))
     }

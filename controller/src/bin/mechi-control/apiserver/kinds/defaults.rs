@@ -20,6 +20,7 @@ pub(super) fn fill(kind: &str, object: &mut Value) {
         "Job" => json!({"spec": {
             "completions": (!object.has("spec.parallelism")).then_some(1), "parallelism": 1, "backoffLimit": 6,
             "completionMode": "NonIndexed", "suspend": false, "manualSelector": false,
+            "podReplacementPolicy": if object.has("spec.podFailurePolicy") { "Failed" } else { "TerminatingOrFailed" },
         }}),
         "CronJob" => json!({"spec": {
             "concurrencyPolicy": "Allow", "suspend": false, "successfulJobsHistoryLimit": 3, "failedJobsHistoryLimit": 1,
@@ -72,7 +73,7 @@ fn fill_parts(kind: &str, object: &mut Value) {
     match kind {
         "Deployment" => rolling("spec.strategy", json!({"maxSurge": "25%", "maxUnavailable": "25%"})),
         "DaemonSet" => rolling("spec.updateStrategy", json!({"maxSurge": 0, "maxUnavailable": 1})),
-        "StatefulSet" => rolling("spec.updateStrategy", json!({"partition": 0})),
+        "StatefulSet" => rolling("spec.updateStrategy", json!({"partition": 0, "maxUnavailable": 1})),
         "Namespace" if !object.name().is_empty() => object["metadata"]["labels"][NAMESPACE_NAME] = object.name().into(),
         "Service" => {
             for port in object.items_mut("spec.ports").iter_mut().filter(|port| port["targetPort"] == 0) {

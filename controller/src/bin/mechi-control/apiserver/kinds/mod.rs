@@ -36,6 +36,14 @@ pub(crate) fn complete(resource: &Resource, object: &mut Value) {
     defaults::fill(resource.builtin_kind(), object);
 }
 
+/// Like [`complete`], for an object from the store, which a built-in controller may have written.
+pub(crate) fn complete_stored(resource: &Resource, object: &mut Value) {
+    complete(resource, object);
+    if resource.builtin_kind() == "Pod" {
+        pods::complete_stored(object);
+    }
+}
+
 /// Whether `metadata.generation` counts the changes of its objects.
 pub(crate) fn has_generation(resource: &Resource) -> bool {
     match &*resource.group {

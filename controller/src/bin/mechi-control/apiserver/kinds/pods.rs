@@ -109,6 +109,17 @@ impl ApiServer {
     }
 }
 
+/// Adds the fields that the built-in controllers and nodes do not write.
+pub(super) fn complete_stored(pod: &mut Value) {
+    pod.fill("spec.preemptionPolicy", "PreemptLowerPriority");
+    pod.fill("status.qosClass", quality_of_service(pod));
+    for (one, all) in [("status.podIP", "status.podIPs"), ("status.hostIP", "status.hostIPs")] {
+        if pod.has(one) && pod.items(all).first().is_none_or(|first| first["ip"] != *pod.at(one)) {
+            pod.set(all, json!([{"ip": pod.at(one)}]));
+        }
+    }
+}
+
 fn tolerate_lost_nodes(pod: &mut Value) {
     for key in [NOT_READY, UNREACHABLE] {
         let covers =
