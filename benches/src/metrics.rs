@@ -60,6 +60,7 @@ pub static METRICS: &[Metric] = &[
     less("lone_put_1_p50", "lone client's put, one member, p50", "ms").aims_at(1.9, 1.5),
     less("lone_put_1_p99", "lone client's put, one member, p99", "ms"),
     less("fdatasync", "the disk's own write and fdatasync right after that, p50", "ms"),
+    less("bare_put", "a request to a server that only writes and syncs, p50", "ms"),
     less("lone_put_1_switches", "context switches of that member per put", "switches"),
     less("lone_put_3_p50", "lone client's put, three members, p50", "ms").aims_at(2.0, 1.5),
     less("lone_put_3_p99", "lone client's put, three members, p99", "ms"),

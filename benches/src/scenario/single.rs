@@ -8,6 +8,8 @@ use crate::load::work::{Gets, Keys, Puts, VALUE_BYTES};
 use crate::servers::Servers;
 use anyhow::Result;
 use mechi_tests::process::Kind;
+use std::io::{self, Read, Write};
+use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Instant;
@@ -25,7 +27,8 @@ pub(super) fn lone_put_1(setting: &Setting, kind: Kind) -> Result<Vec<Sample>> {
     let servers = Servers::start(&setting.programs, kind, 1, &[])?;
     let mut samples = latencies("lone_put_1", &puts(setting, &servers)?);
     let (count, before) = (setting.scale.spread / 50, servers.context_switches()?);
-    samples.push(Sample::new("fdatasync", fdatasync_ms(count)?));
+    let [disk, bare] = floors_ms(count)?;
+    samples.extend([Sample::new("fdatasync", disk), Sample::new("bare_put", bare)]);
     closed(&servers.leader(), Shape::LONE, Extent::Count(count), Puts::new(Keys::New(0), VALUE_BYTES), &|| {
         servers.cpu()
     })?;
@@ -64,16 +67,39 @@ pub(super) fn busy(setting: &Setting, kind: Kind) -> Result<Vec<Sample>> {
     })
 }
 
-/// The median time of a small write and its fdatasync, in a file that has its blocks already.
-fn fdatasync_ms(count: u64) -> Result<f64> {
-    let (file, sector) = (tempfile::tempfile()?, [1; 512]);
-    (0..count).try_for_each(|n| file.write_all_at(&sector, n * 512))?;
+/// The median times of a small write with its fdatasync, and of a request to a server that does nothing else.
+fn floors_ms(count: u64) -> Result<[f64; 2]> {
+    const SECTOR: [u8; 512] = [1; 512];
+    // The file has its blocks already, as a log's segment has.
+    let file = tempfile::tempfile()?;
+    (0..count).try_for_each(|n| file.write_all_at(&SECTOR, n * 512))?;
     file.sync_all()?;
+    let write = |n: u64| file.write_all_at(&SECTOR, n * 512).and_then(|()| file.sync_data());
+    let disk = median_ms(count, write)?;
+
+    let listener = TcpListener::bind("127.0.0.1:0")?;
+    let mut client = TcpStream::connect(listener.local_addr()?)?;
+    let (mut server, _) = listener.accept()?;
+    [&client, &server].iter().try_for_each(|socket| socket.set_nodelay(true))?;
+    // If one side fails, it closes its socket, and so the other ends.
+    let bare = std::thread::scope(|scope| {
+        scope.spawn(move || {
+            (0..count).try_for_each(|n| {
+                server.read_exact(&mut [0; VALUE_BYTES])?;
+                write(n)?;
+                server.write_all(&[1])
+            })
+        });
+        median_ms(count, move |_| client.write_all(&[1; VALUE_BYTES]).and_then(|()| client.read_exact(&mut [0])))
+    })?;
+    Ok([disk, bare])
+}
+
+fn median_ms(count: u64, mut work: impl FnMut(u64) -> io::Result<()>) -> io::Result<f64> {
     let mut times = Vec::new();
     for n in 0..count {
         let began = Instant::now();
-        file.write_all_at(&sector, n * 512)?;
-        file.sync_data()?;
+        work(n)?;
         times.push(began.elapsed());
     }
     times.sort_unstable();
