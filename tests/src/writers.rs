@@ -116,9 +116,16 @@ pub fn longest_gap(all: &[Written], from: Instant) -> Option<(Duration, Instant)
 
 /// The 99th percentile of the latency of puts, until `done`. `MECHI_WRITERS` clients put, each with a pause of 1 ms.
 pub async fn p99(endpoint: &str, done: impl Future<Output = ()>) -> Duration {
+    p99_of(&mut all_latencies(endpoint, done).await)
+}
+
+async fn all_latencies(endpoint: &str, done: impl Future<Output = ()>) -> Vec<Duration> {
     let done = done.shared();
     let writers = (0..from_env("MECHI_WRITERS", 1)).map(|_| latencies(endpoint, done.clone()));
-    let mut took = join_all(writers).await.concat();
+    join_all(writers).await.concat()
+}
+
+fn p99_of(took: &mut [Duration]) -> Duration {
     took.sort_unstable();
     took.get(took.len() * 99 / 100).copied().unwrap_or_default()
 }
@@ -139,13 +146,29 @@ async fn latencies(endpoint: &str, done: impl Future<Output = ()>) -> Vec<Durati
     }
 }
 
-/// The p99 of puts on an idle server: the lowest of `rounds`, since a server that was just filled still writes snapshots.
-pub async fn idle_p99(endpoint: &str, rounds: u64) -> Duration {
-    let mut lowest = Duration::MAX;
-    for _ in 0..rounds {
-        lowest = lowest.min(p99(endpoint, tokio::time::sleep(Duration::from_secs(2))).await);
+/// The p99 of puts on an idle server, over `rounds` times two seconds.
+#[derive(Clone, Copy, Debug)]
+pub struct IdleP99 {
+    all: Duration,
+    best_round: Duration,
+}
+
+impl std::fmt::Display for IdleP99 {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{:.1?} ({:.1?} in the best two seconds)", self.all, self.best_round)
     }
-    lowest
+}
+
+/// Measures it after a pause, since a server that was just filled still writes snapshots.
+pub async fn idle_p99(endpoint: &str, rounds: u64) -> IdleP99 {
+    tokio::time::sleep(Duration::from_secs(rounds.saturating_sub(1))).await;
+    let (mut all, mut best_round) = (Vec::new(), Duration::MAX);
+    for _ in 0..rounds {
+        let mut took = all_latencies(endpoint, tokio::time::sleep(Duration::from_secs(2))).await;
+        best_round = best_round.min(p99_of(&mut took));
+        all.append(&mut took);
+    }
+    IdleP99 { all: p99_of(&mut all), best_round }
 }
 
 #[cfg(test)]

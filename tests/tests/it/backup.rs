@@ -265,7 +265,7 @@ async fn saving_a_snapshot_needs_little_memory() {
         let more = server.memory_mib("VmHWM").saturating_sub(before);
         println!(
             "backup: {kind:?} saved {mib} MiB in {took:.1?} with {more} MiB more memory; 99 of 100 puts took up to \
-             {meanwhile:.1?}, and {alone:.1?} before"
+             {meanwhile:.1?}, and {alone} before"
         );
         assert!(kind == Kind::Etcd || more < 64, "saving {mib} MiB took {more} MiB of memory");
     }

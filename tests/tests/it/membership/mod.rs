@@ -277,7 +277,7 @@ async fn a_new_member_answers_reads_from_its_own_data() {
     assert_eq!(client.kv.range(last).await.expect("reads").into_inner().count, 1);
     println!("membership: a new member had {mib} MiB after {:.1?}", began.elapsed());
     drop(joined);
-    println!("membership: p99 of puts {before:.1?} before, {:.1?} meanwhile", meanwhile.await.expect("no panic"));
+    println!("membership: p99 of puts {before} before, {:.1?} meanwhile", meanwhile.await.expect("no panic"));
     cluster.take_in(server);
     cluster.wait_for_vote(id).await;
     let mut hashes = Vec::new();
