@@ -251,16 +251,16 @@ fn early_taints_and_early_evictions_are_violations() {
         put(store, "nodes/n2", lost("n2", None));
         put_all(store, &[("nodes/n1", lost("n1", Some(NOON))), ("_coord/brake/:", brake(false, NOON))]);
     };
-    let six = "2026-01-01T12:00:06Z";
+    let ten = "2026-01-01T12:00:10Z";
     let cases: [Case<'_>; 8] = [
-        ("", &|store, _| put_all(store, &[("nodes/n2", lost("n2", Some(six))), ("_coord/brake/:", brake(false, six))])),
-        ("S12", &|store, _| put(store, "nodes/n2", lost("n2", Some(six)))),
+        ("", &|store, _| put_all(store, &[("nodes/n2", lost("n2", Some(ten))), ("_coord/brake/:", brake(false, ten))])),
+        ("S12", &|store, _| put(store, "nodes/n2", lost("n2", Some(ten)))),
         ("S12", &|store, _| {
-            put_all(store, &[("nodes/n2", lost("n2", Some(six))), ("_coord/brake/:", brake(true, six))]);
+            put_all(store, &[("nodes/n2", lost("n2", Some(ten))), ("_coord/brake/:", brake(true, ten))]);
         }),
         ("S12", &|store, _| {
-            let five = "2026-01-01T12:00:05Z";
-            put_all(store, &[("nodes/n2", lost("n2", Some(five))), ("_coord/brake/:", brake(false, five))]);
+            let nine = "2026-01-01T12:00:09Z";
+            put_all(store, &[("nodes/n2", lost("n2", Some(nine))), ("_coord/brake/:", brake(false, nine))]);
         }),
         ("S12", &|store, _| {
             put(store, "_coord/node/n3", json!({}));
