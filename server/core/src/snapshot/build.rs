@@ -201,7 +201,10 @@ pub fn build<D: Disk>(
 
 fn tally(entries: &[Entry], disk: &impl Disk) -> Tally {
     let mut tally = Tally::default();
-    entries.iter().inspect(|_| disk.give_way()).for_each(|entry| tally.add(entry));
+    for entry in entries {
+        disk.give_way();
+        tally.add(entry);
+    }
     tally
 }
 
