@@ -18,7 +18,7 @@ use tokio::sync::OwnedSemaphorePermit;
 
 /// A snapshot in etcd's form. Its first bytes say how many there are, so all pages are measured before the first is made.
 pub struct Export {
-    source: Source,
+    pass: Pass,
     layout: Layout,
     writer: Writer,
     sum: Sum,
@@ -38,14 +38,14 @@ enum Next {
 impl Export {
     /// Measures the database.
     pub(super) fn new(disk: RealDisk, manifest: Manifest, kept: (Held, OwnedSemaphorePermit)) -> Result<Self> {
-        let (mut source, mut writer) = (Source::new(disk, manifest), Writer::measuring());
+        let (mut pass, mut writer) = (Pass::new(disk, manifest), Writer::measuring());
         let layout = loop {
-            if let Some(layout) = source.put(&mut writer)? {
+            if let Some(layout) = pass.put(&mut writer)? {
                 break layout;
             }
         };
-        let source = Source::new(source.disk, source.manifest);
-        Ok(Self { source, layout, writer: Writer::new(), sum: Sum::default(), next: Next::Metas, _kept: kept })
+        let pass = Pass::new(pass.disk, pass.manifest);
+        Ok(Self { pass, layout, writer: Writer::new(), sum: Sum::default(), next: Next::Metas, _kept: kept })
     }
 
     /// Bytes of the database, without its checksum.
@@ -65,7 +65,7 @@ impl Export {
             }
             Next::Pages => {
                 self.writer.forget();
-                if self.source.put(&mut self.writer)?.is_some() {
+                if self.pass.put(&mut self.writer)?.is_some() {
                     self.next = Next::Sum;
                 }
                 self.sum.add(self.writer.pages());
@@ -81,7 +81,7 @@ impl Export {
 }
 
 /// One pass over a snapshot's records.
-struct Source {
+struct Pass {
     disk: RealDisk,
     manifest: Manifest,
     next_chunk: usize,
@@ -89,7 +89,7 @@ struct Source {
     entries: std::vec::IntoIter<Entry>,
 }
 
-impl Source {
+impl Pass {
     fn new(disk: RealDisk, manifest: Manifest) -> Self {
         Self { disk, manifest, next_chunk: 0, entries: Vec::new().into_iter() }
     }

@@ -11,7 +11,7 @@ use mechi_core::store::restore;
 use std::sync::mpsc::sync_channel;
 use std::thread;
 
-/// Records that are restored between two offers of the core.
+/// Records that are restored before other threads may run.
 const TURN_RECORDS: usize = 32;
 
 /// A snapshot and its state.

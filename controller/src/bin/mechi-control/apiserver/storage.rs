@@ -83,7 +83,7 @@ impl ApiServer {
             object.ok_or_else(|| Status::internal(format!("{} holds no object", String::from_utf8_lossy(&item.key))))
         };
         let mut objects = items.iter().map(parse).collect::<Result<Vec<Value>>>()?;
-        self.serve_stored(resource, &mut objects).await?;
+        self.convert_stored(resource, &mut objects).await?;
         for (object, item) in objects.iter_mut().zip(items) {
             object.set("metadata.resourceVersion", item.modified.to_string());
             // The built-in controllers store events without a uid.
@@ -95,7 +95,7 @@ impl ApiServer {
     }
 
     /// Gives stored objects the defaults of their version, converts them to the resource's, and completes them.
-    async fn serve_stored(&self, resource: &Resource, objects: &mut [Value]) -> Result<()> {
+    async fn convert_stored(&self, resource: &Resource, objects: &mut [Value]) -> Result<()> {
         let api_version = resource.api_version();
         for object in objects.iter_mut().filter(|object| object["apiVersion"] != api_version) {
             if let Some(schema) = resource.custom_schema(object.text("apiVersion")) {
@@ -118,7 +118,7 @@ impl ApiServer {
         let (mut objects, stored_version) = ([object], resource.stored_version());
         if resource.custom.is_some() && stored_version != resource.api_version() {
             self.convert(resource, &mut objects, &stored_version).await?;
-            self.serve_stored(resource, &mut objects).await?;
+            self.convert_stored(resource, &mut objects).await?;
         }
         let [object] = objects;
         Ok(object)
