@@ -209,6 +209,9 @@ pub const PEER_STREAMS_MAX: u32 = 1_024;
 /// Bytes of one part of a snapshot's file.
 pub const PEER_PART_BYTES: usize = 256 << 10;
 
+/// Bytes of one HTTP/2 frame from a dialled member: a whole part fits into it.
+pub const PEER_FRAME_BYTES: u32 = 2 * PEER_PART_BYTES as u32;
+
 /// Snapshots whose files are kept for other members at once; beyond, the least recently requested one is unpinned.
 pub const PEER_PINS_MAX: usize = 4;
 

@@ -2,7 +2,7 @@
 
 use super::hello::{Hello, Lane};
 use crate::config::urls::{Scheme, Url};
-use crate::limits::PEER_CONNECT_TIMEOUT;
+use crate::limits::{PEER_CONNECT_TIMEOUT, PEER_FRAME_BYTES};
 use crate::pipeline::eager;
 use crate::tls::{Socket, Tls};
 use hyper_util::rt::TokioIo;
@@ -56,6 +56,8 @@ impl Dialer {
         let endpoint = endpoint
             .executor(eager::Executor)
             .tcp_nodelay(true)
+            // Only the parts of snapshots come back in large messages; each frame costs both sides a system call.
+            .max_frame_size(PEER_FRAME_BYTES)
             .http2_keep_alive_interval(self.ping)
             .keep_alive_timeout(self.ping)
             .keep_alive_while_idle(true);
