@@ -36,6 +36,7 @@ use crate::pipeline::stage::Stage;
 use crate::pipeline::wal_thread::{WalHandle, WalThread, end_process, wal_queue};
 use crate::read::view::{Reads, Views};
 use crate::storage::quota::{self, QuotaGuard};
+use crate::storage::recovery::preload::{self, Preloaded};
 use crate::storage::recovery::{self, Opened, Settings, folder};
 use crate::storage::space::{self, Space};
 use crate::storage::store::budget::MemoryBudget;
@@ -90,7 +91,7 @@ const CACHE_SHARE: u64 = 8;
 type OnFatal = Arc<dyn Fn(&Fatal) + Send + Sync>;
 
 /// Why a running member is to be stopped, and opened again unless it was removed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Debug)]
 pub enum Reopen {
     /// Another member's snapshot lies beyond this member's log: opening installs it.
     SnapshotReceived {
@@ -98,6 +99,8 @@ pub enum Reopen {
         index: Index,
         /// Its term.
         term: Term,
+        /// Its state, if that was restored during the fetch.
+        preloaded: Option<Box<Preloaded>>,
     },
     /// An agreeing majority has another digest: the working store is not what the log says.
     Diverged {
@@ -113,7 +116,7 @@ pub enum Reopen {
 impl fmt::Display for Reopen {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::SnapshotReceived { index, term } => {
+            Self::SnapshotReceived { index, term, .. } => {
                 write!(f, "received a snapshot up to index {index} of term {term}")
             }
             Self::Diverged { index } => {
@@ -172,12 +175,17 @@ impl Member {
         self.peers.service()
     }
 
-    /// Opens the data directory and starts every thread of the member.
+    /// Opens the data directory and starts every thread of the member. `fetched` is the state of a received snapshot.
     ///
     /// - Errors: a sentence for the person who starts the member.
-    pub fn open(config: &Config, bootstrap: &Bootstrap, around: &Surroundings) -> Result<Self> {
+    pub fn open(
+        config: &Config,
+        bootstrap: &Bootstrap,
+        around: &Surroundings,
+        fetched: Option<Preloaded>,
+    ) -> Result<Self> {
         let settings = settings(config, bootstrap)?;
-        let opened = recovery::open(&settings)?;
+        let opened = recovery::open_with(&settings, fetched)?;
         tracing::info!(
             boot = opened.boot,
             applied = opened.applied.0,
@@ -288,11 +296,12 @@ impl Member {
             metrics: metrics.clone(),
             pins: pins.clone(),
         };
+        let resident = MemoryBudget { limit: settings.resident_bytes };
         let keeper_config = KeeperConfig {
             disk: disk.clone(),
             snapshots: recovery::SNAP_DIR.to_owned(),
             member: own,
-            budget: MemoryBudget { limit: settings.resident_bytes },
+            budget: resident,
             flush_age: config.store_flush_interval,
             snapshot_log_bytes: config.snapshot_log_bytes,
         };
@@ -302,7 +311,7 @@ impl Member {
         let exports = Exports::new(disk.clone(), keeper.clone(), pins.clone());
 
         // The other members.
-        let at = progress.clone();
+        let (at, present) = (progress.clone(), Arc::downgrade(&state));
         let peers_config = PeersConfig {
             cluster_id,
             own: MemberId(own),
@@ -314,6 +323,11 @@ impl Member {
             snapshots: recovery::SNAP_DIR.to_owned(),
             pins,
             applied: Arc::new(move || at.applied_index.load(Relaxed)),
+            may_preload: Arc::new(move |manifest| {
+                present
+                    .upgrade()
+                    .is_some_and(|state| preload::fits(manifest, resident, state.read().mvcc.resident_bytes()))
+            }),
             election_timeout: config.election_timeout,
             message_bytes_max: peers::message_bytes_max(config.max_request_bytes),
             snapshot_silence: PEER_SNAPSHOT_SILENCE,
@@ -516,10 +530,10 @@ fn local_member(driver: &DriverHandle, progress: Arc<Progress>, reopen: mpsc::Se
             let _ = leaving.try_send(Reopen::Removed);
         }),
         input: Box::new(move |input| inputs.feed(input)),
-        snapshot_received: Box::new(move |index, term| {
+        snapshot_received: Box::new(move |index, term, preloaded| {
             // The log may have brought the member there meanwhile.
             if progress.applied_index.load(Relaxed) < index {
-                let _ = reopen.try_send(Reopen::SnapshotReceived { index, term });
+                let _ = reopen.try_send(Reopen::SnapshotReceived { index, term, preloaded: preloaded.map(Box::new) });
             }
         }),
         keep_alive: Box::new(move |id| {

@@ -20,7 +20,7 @@ use crate::member::join::admit;
 use crate::member::{Member, Reopen, Surroundings};
 use crate::member::{allocator, recover};
 use crate::pipeline::pending::Pending;
-use crate::storage::recovery;
+use crate::storage::recovery::{self, preload::Preloaded};
 use crate::storage::space::Space;
 use crate::telemetry::gauges::{self, Counting};
 use crate::telemetry::logs;
@@ -117,18 +117,19 @@ async fn run_member(config: &Config, mut signals: Signals) -> Result<()> {
             () = run.signals.stop() => return Ok(()),
         }
     }
-    while let Some(why) = run.open_and_serve().await? {
+    let mut fetched = None;
+    while let Some(why) = run.open_and_serve(fetched).await? {
         // A signal may come while the member stops for another reason.
         if run.signals.has_stop() {
             break;
         }
-        if why == Reopen::Removed {
+        if matches!(why, Reopen::Removed) {
             tracing::warn!(
                 "this member was removed from its cluster: it has stopped, and its data directory can be deleted"
             );
             break;
         }
-        run.prepare(why)?;
+        fetched = run.prepare(why)?;
     }
     run.traces.inspect(|traces| traces.stop());
     Ok(())
@@ -158,10 +159,10 @@ enum End {
 
 impl Run<'_> {
     /// Opens the member, serves, and stops it. Returns the reason to open it again, or `None` to end.
-    async fn open_and_serve(&mut self) -> Result<Option<Reopen>> {
+    async fn open_and_serve(&mut self, fetched: Option<Preloaded>) -> Result<Option<Reopen>> {
         // This opening also serves earlier requests to reopen.
         while self.reopens.try_recv().is_ok() {}
-        let member = Member::open(self.config, &self.bootstrap, &self.around)?;
+        let member = Member::open(self.config, &self.bootstrap, &self.around, fetched)?;
         self.around.metrics.server.snapshot_apply_in_progress_total.set(0);
         let handle = member.handle.clone();
         let refresh = refresher(handle.clone(), self.around.metrics.clone(), member.pending.clone());
@@ -254,16 +255,16 @@ impl Run<'_> {
         stopped
     }
 
-    /// Prepares the next opening.
-    fn prepare(&mut self, why: Reopen) -> Result<()> {
+    /// Prepares the next opening; returns the state of a received snapshot, if it is in memory.
+    fn prepare(&mut self, why: Reopen) -> Result<Option<Preloaded>> {
         match why {
             // Opening uses the newest verified snapshot.
-            Reopen::SnapshotReceived { .. } => {
+            Reopen::SnapshotReceived { preloaded, .. } => {
                 failpoint!("snap_before_apply");
                 self.around.metrics.server.snapshot_apply_in_progress_total.set(1);
-                Ok(())
+                Ok(preloaded.map(|preloaded| *preloaded))
             }
-            Reopen::Diverged { index } => self.divergences.set_aside(&self.config.data_dir, index),
+            Reopen::Diverged { index } => self.divergences.set_aside(&self.config.data_dir, index).map(|()| None),
             Reopen::StoreLost => {
                 recovery::set_stores_aside(&self.config.data_dir)?;
                 if self.began.elapsed() < STORE_LOST_SOON {

@@ -2,8 +2,9 @@
 //!
 //! A file is written under a temporary name, and an interrupted fetch continues, also after a restart. Chunks that this
 //! member has already are not fetched: equal names mean equal bytes. Writes continue meanwhile; opening the member
-//! again installs the snapshot.
+//! again installs the snapshot. If memory allows, its state is restored while the chunks arrive.
 
+use super::arrivals::Arrivals;
 use super::offer;
 use super::pins::PART;
 use super::pull::Puller;
@@ -11,6 +12,7 @@ use super::shared::{Member, Shared};
 use crate::failpoint::failpoint;
 use crate::limits::{PEER_MANIFEST_BYTES_MAX, PEER_PULLER_CHUNKS_MIN, PEER_PULLERS_MAX};
 use crate::pipeline::wal_thread::end_process;
+use crate::storage::recovery::preload::Preloaded;
 use futures_util::future::join_all;
 use mechi_core::disk::{self, Disk, File, join};
 use mechi_core::outcome::Fatal;
@@ -23,6 +25,8 @@ use mechi_proto::mechipeerpb::peer_message::Message;
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::mpsc::SyncSender;
 use std::time::Instant;
 use thiserror::Error as ThisError;
 use tokio::task::spawn_blocking;
@@ -115,13 +119,13 @@ async fn take(shared: &Arc<Shared>, member: &Member, offer: &Offer) -> bool {
     let result = taking.run(member).await;
     network.snapshot_receive_inflights_total.with_label_values(&label).dec();
     match result {
-        Ok(bytes) => {
+        Ok((bytes, preloaded)) => {
             tracing::info!(from = member.label, index, term, bytes, "received and saved database snapshot");
             network.snapshot_receive_success.with_label_values(&label).inc();
             let took = began.elapsed().as_secs_f64();
             network.snapshot_receive_total_duration_seconds.with_label_values(&label).observe(took);
             network.snap_db_save_total_duration_seconds.observe(took);
-            (shared.local.snapshot_received)(index, term);
+            (shared.local.snapshot_received)(index, term, preloaded);
             true
         }
         Err(FetchError::Unsynced(error)) => end_process(&error),
@@ -144,13 +148,13 @@ struct Taking {
 }
 
 impl Taking {
-    /// Returns the number of fetched bytes.
-    async fn run(&mut self, member: &Member) -> Result<u64, FetchError> {
+    /// Returns the number of fetched bytes, and the snapshot's state if it was restored meanwhile.
+    async fn run(&mut self, member: &Member) -> Result<(u64, Option<Preloaded>), FetchError> {
         let Offer { index, term, .. } = self.offer;
         let name = offer::name(index, term);
         self.shared.config.pins.fetch_manifest(&name);
         if self.is_there(&name).await? {
-            return Ok(0);
+            return Ok((0, None));
         }
         let mut puller = Puller::new(self.shared.clone(), member.id, self.offer.clone());
         // Manifests of different members differ, so a part of one is not continued.
@@ -163,22 +167,49 @@ impl Taking {
         self.fetched.extend(missing.iter().map(|chunk| part(&chunk.name())));
         self.check_room(&missing)?;
         self.fetched.extend(missing.iter().map(Chunk::name));
-        // While one connection waits for the sync of its chunk, another receives.
-        let share = missing.len().div_ceil(PEER_PULLERS_MAX).max(PEER_PULLER_CHUNKS_MIN);
-        let pulled = join_all(missing.chunks(share).map(|chunks| self.fetch_chunks(member, chunks))).await;
-        let bytes = pulled.into_iter().sum::<Result<u64, _>>()?;
-        let _timer = self.shared.config.metrics.snap_db_fsync_duration_seconds.start_timer();
-        self.finish(manifest).await?;
-        Ok(puller.bytes + bytes)
+        let (arrived, arrivals) = Arrivals::of(&missing);
+        let fetched = async {
+            let bytes = self.fetch_chunks(member, &missing, arrived).await?;
+            let _timer = self.shared.config.metrics.snap_db_fsync_duration_seconds.start_timer();
+            self.finish(manifest.clone()).await.map(|()| bytes)
+        };
+        let (bytes, preloaded) = tokio::join!(fetched, self.preload(manifest.clone(), arrivals));
+        Ok((puller.bytes + bytes?, preloaded?))
     }
 
-    /// Fetches chunks over a connection of their own; returns the received bytes.
-    async fn fetch_chunks(&self, member: &Member, chunks: &[Chunk]) -> Result<u64, FetchError> {
-        let mut puller = Puller::new(self.shared.clone(), member.id, self.offer.clone());
-        for chunk in chunks {
-            self.fetch_chunk(&mut puller, chunk).await?;
-        }
-        Ok(puller.bytes)
+    /// Fetches chunks in their order, and reports each to `arrived`; returns the received bytes.
+    async fn fetch_chunks(
+        &self,
+        member: &Member,
+        chunks: &[Chunk],
+        arrived: SyncSender<Chunk>,
+    ) -> Result<u64, FetchError> {
+        let next = AtomicUsize::new(0);
+        let connection = || async {
+            let mut puller = Puller::new(self.shared.clone(), member.id, self.offer.clone());
+            while let Some(chunk) = chunks.get(next.fetch_add(1, Relaxed)) {
+                self.fetch_chunk(&mut puller, chunk).await?;
+                // There is no receiver if the state is not restored.
+                let _ = arrived.try_send(*chunk);
+            }
+            Ok(puller.bytes)
+        };
+        // While one connection waits for the sync of its chunk, another receives.
+        let connections = chunks.len().div_ceil(PEER_PULLER_CHUNKS_MIN).min(PEER_PULLERS_MAX);
+        join_all((0..connections).map(|_| connection())).await.into_iter().sum()
+    }
+
+    /// Restores the snapshot's state from the chunks as they arrive, if there is memory for it.
+    async fn preload(&self, manifest: Manifest, mut arrivals: Arrivals) -> Result<Option<Preloaded>, FetchError> {
+        self.on_disk(move |shared| {
+            let (disk, dir) = (&shared.config.disk, &shared.config.snapshots);
+            if !(shared.config.may_preload)(&manifest) {
+                return Ok(None);
+            }
+            let chunks = manifest.chunks.iter().take_while(|chunk| !*shared.stop.borrow() && arrivals.wait_for(chunk));
+            Ok(Preloaded::from_chunks(&manifest, chunks.map(|chunk| snapshot::read_chunk(disk, dir, chunk))))
+        })
+        .await
     }
 
     /// Runs disk accesses on a blocking thread.

@@ -3,8 +3,9 @@
 //! Each direction between two members has two connections, one for urgent messages and one for the rest; files of
 //! snapshots are pulled over a third. docs/formats.md has the messages. In reading order: [`peers`] (the handle),
 //! [`hello`] (the handshake), `dial`, `queue`, `outbound`, `inbound`, `lease`; and for snapshots [`pins`], `offer` and
-//! `serve` on the sender's side, `fetch` and `pull` on the receiver's.
+//! `serve` on the sender's side, `fetch`, `pull` and `arrivals` on the receiver's.
 
+mod arrivals;
 mod dial;
 mod fetch;
 pub mod hello;
@@ -24,6 +25,7 @@ pub use hello::Lane;
 pub use peers::{PeerStatus, Peers, PeersConfig};
 pub use pins::Pins;
 
+use crate::storage::recovery::preload::Preloaded;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use mechi_core::input::Input;
@@ -71,14 +73,17 @@ pub enum Outgoing {
 /// A function of [`LocalMember`] that asks its lessor about a lease.
 type AskLessor<T> = Box<dyn Fn(LeaseId) -> BoxFuture<'static, Result<T, Error>> + Send + Sync>;
 
+/// The function of [`LocalMember`] that takes a fetched snapshot.
+type SnapshotReceived = Box<dyn Fn(Index, Term, Option<Preloaded>) + Send + Sync>;
+
 /// The member of this process, as its connections use it. No function may block.
 pub struct LocalMember {
     /// Receives messages from other members, and connection and delivery events. An [`Input::Reset`] comes once until
     /// the other member is heard of again, and never for a connection that was not made.
     pub input: Box<dyn Fn(Input) + Send + Sync>,
-    /// Takes the last entry of an offered snapshot that was fetched, verified and made durable. Called again if the
-    /// snapshot is offered again before it is installed.
-    pub snapshot_received: Box<dyn Fn(Index, Term) + Send + Sync>,
+    /// Takes the last entry of an offered snapshot that was fetched, verified and made durable, and its state if that
+    /// was restored meanwhile. Called again if the snapshot is offered again before it is installed.
+    pub snapshot_received: SnapshotReceived,
     /// Another member says that this one was removed from the cluster.
     pub removed: Box<dyn Fn() + Send + Sync>,
     /// Renews a lease for another member's client; only a leader's lessor answers.

@@ -18,6 +18,7 @@ use mechi_core::input::Input;
 use mechi_core::lease::lessor::Remaining;
 use mechi_core::limits::{ENTRY_BYTES_MAX, RAFT_MESSAGE_BYTES_MAX, READ_TIMEOUT_MS};
 use mechi_core::outcome::Error;
+use mechi_core::snapshot::manifest::Manifest;
 use mechi_core::types::{Index, LeaseId, MemberId};
 use mechi_proto::mechipeerpb::peer_message::Message;
 use mechi_proto::mechipeerpb::peer_server::PeerServer;
@@ -50,6 +51,8 @@ pub struct PeersConfig {
     pub pins: Arc<Pins>,
     /// Returns this member's applied index; older snapshots are not fetched.
     pub applied: Arc<dyn Fn() -> Index + Send + Sync>,
+    /// Whether there is memory to restore a snapshot's state while it is fetched; may wait for the state's lock.
+    pub may_preload: Arc<dyn Fn(&Manifest) -> bool + Send + Sync>,
     /// A connection without an answer for this time is broken.
     pub election_timeout: Duration,
     /// Bytes of one message; [`message_bytes_max`] except in tests.

@@ -9,10 +9,12 @@ use crate::storage::disk::RealDisk;
 use crate::telemetry::metrics::names::Network;
 use axum::Router;
 use bytes::Bytes;
+use mechi_core::apply::state::State;
 use mechi_core::disk;
 use mechi_core::disk::images::Numbers;
 use mechi_core::input::Input;
 use mechi_core::lease::lessor::Remaining;
+use mechi_core::mvcc::Mvcc;
 use mechi_core::outcome::Error;
 use mechi_core::record::Record;
 use mechi_core::snapshot::chunk;
@@ -20,6 +22,7 @@ use mechi_core::snapshot::manifest::Manifest;
 use mechi_core::store::applied::Tally;
 use mechi_core::store::block::Entry;
 use mechi_core::types::{Index, LeaseId, MemberId, Revision, Term};
+use mechi_proto::mechipb::StateMeta;
 use mechi_proto::mvccpb::KeyValue;
 use parking_lot::{Condvar, Mutex};
 use prost::Message as _;
@@ -47,6 +50,8 @@ pub(super) enum Heard {
     Unreachable(MemberId),
     Reset(MemberId),
     Sent(MemberId, bool),
+    /// Comes before `Received` if the state was restored during the fetch.
+    Preloaded,
     Received(Index, Term),
 }
 
@@ -101,7 +106,10 @@ fn local(heard: Sender<Heard>, gate: Arc<Gate>) -> LocalMember {
             }
             drop(heard.send(input.into()));
         }),
-        snapshot_received: Box::new(move |index, term| drop(received.send(Heard::Received(index, term)))),
+        snapshot_received: Box::new(move |index, term, preloaded| {
+            let calls = preloaded.map(|_| Heard::Preloaded).into_iter().chain([Heard::Received(index, term)]);
+            calls.for_each(|call| drop(received.send(call)));
+        }),
         removed: Box::new(|| panic!("no member is removed")),
         keep_alive: Box::new(|id| {
             Box::pin(async move { if id == LeaseId(7) { Ok(60) } else { Err(Error::NotLeader) } })
@@ -153,6 +161,7 @@ impl Place {
             snapshots: "snap".into(),
             pins: Arc::default(),
             applied: Arc::new(|| 0),
+            may_preload: Arc::new(|_| false),
             // A busy machine may stand still for seconds.
             election_timeout: DEADLINE,
             message_bytes_max: message_bytes_max(1 << 20),
@@ -306,7 +315,7 @@ pub(super) fn connected(ends: &[End]) {
 /// Writes a snapshot with random chunks; equal `seeds` give equal chunks.
 pub(super) fn snapshot(dir: &std::path::Path, index: Index, term: Term, seeds: &[u64]) -> Manifest {
     let disk = RealDisk::new(dir);
-    let mut chunks = Vec::new();
+    let (mut chunks, mut entries, mut tally) = (Vec::new(), Vec::new(), Tally::default());
     for (at, seed) in seeds.iter().enumerate() {
         let mut numbers = Numbers::new(*seed);
         let value: Vec<u8> = (0..150_000).flat_map(|_| numbers.next_number().to_le_bytes()).collect();
@@ -320,12 +329,18 @@ pub(super) fn snapshot(dir: &std::path::Path, index: Index, term: Term, seeds: &
             lease: 0,
         };
         let record = Record::from_wire(&record.encode_to_vec());
-        let (chunk, file) = chunk::encode(&[Entry::new(Revision::new(main, 0), false, record)]);
+        let entry = Entry::new(Revision::new(main, 0), false, record);
+        let (chunk, file) = chunk::encode(std::slice::from_ref(&entry));
+        entries.push((entry, true));
         disk::write_atomic(&disk, &format!("snap/{}", chunk.name()), &file).unwrap();
+        tally.merge(&chunk.tally);
         chunks.push(chunk);
     }
-    let meta = mechi_proto::mechipb::StateMeta { applied_index: index, applied_term: term, ..Default::default() };
-    let manifest = Manifest { meta, tally: Tally::default(), author: 1, chunks };
+    let revision = 1 + seeds.len() as i64;
+    let content_sum = Mvcc::restore(revision, -1, entries).unwrap().content_sum();
+    let meta =
+        StateMeta { applied_index: index, applied_term: term, revision, content_sum, ..State::empty().to_meta() };
+    let manifest = Manifest { meta, tally, author: 1, chunks };
     disk::write_atomic(&disk, &format!("snap/{}", manifest.name()), &manifest.encode()).unwrap();
     manifest
 }

@@ -72,6 +72,18 @@ fn only_missing_chunks_of_a_snapshot_are_sent() {
 }
 
 #[test]
+fn with_enough_memory_the_state_is_restored_during_the_fetch() {
+    let ends = cluster(2, |config| config.may_preload = Arc::new(|manifest| manifest.index() != 30));
+    let (a, b) = (&ends[0], &ends[1]);
+    // Over two connections; then mostly from chunks that are there; then without the memory.
+    for (index, last, calls) in [(10, 6, vec![Heard::Preloaded]), (20, 7, vec![Heard::Preloaded]), (30, 8, vec![])] {
+        offer(a, b, &snapshot(a.dir.path(), index, 2, &[1, 2, 3, 4, 5, last]));
+        assert_eq!(b.until(&Heard::Received(index, 2)), calls);
+        assert_eq!(a.next(), Heard::Sent(b.id, true));
+    }
+}
+
+#[test]
 fn an_applied_snapshot_is_not_fetched() {
     let ends = cluster(2, |config| config.applied = Arc::new(|| 10));
     let (a, b) = (&ends[0], &ends[1]);
@@ -123,7 +135,7 @@ fn files_of_a_killed_process_are_used_if_they_are_right_and_else_removed() {
 
 #[test]
 fn a_missing_file_fails_the_offer_and_the_next_offer_works() {
-    let ends = cluster(2, |_| {});
+    let ends = cluster(2, |config| config.may_preload = Arc::new(|_| true));
     let (a, b) = (&ends[0], &ends[1]);
     let manifest = snapshot(a.dir.path(), 10, 2, &[1, 2]);
     std::fs::remove_file(a.dir.path().join("snap").join(manifest.chunks[1].name())).unwrap();
@@ -143,7 +155,7 @@ fn a_missing_file_fails_the_offer_and_the_next_offer_works() {
     assert_eq!(a.next(), Heard::Sent(b.id, false), "there is no such snapshot");
     let again = snapshot(a.dir.path(), 10, 2, &[1, 2]);
     offer(a, b, &again);
-    assert_eq!((b.next(), a.next()), (Heard::Received(10, 2), Heard::Sent(b.id, true)));
+    assert_eq!([b.next(), b.next(), a.next()], [Heard::Preloaded, Heard::Received(10, 2), Heard::Sent(b.id, true)]);
 }
 
 #[test]

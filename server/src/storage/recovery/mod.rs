@@ -8,7 +8,7 @@ pub mod folder;
 pub mod founders;
 pub mod identity;
 pub mod pair;
-mod preload;
+pub mod preload;
 pub mod space;
 mod unsynced;
 
@@ -33,7 +33,7 @@ use mechi_core::store::usable::{self, Folder, Unusable};
 use mechi_core::types::{Index, MemberId, Term};
 use mechi_core::wal::{Wal, WalOptions};
 use mechi_proto::etcdserverpb as pb;
-use preload::{Preloaded, preload};
+use preload::Preloaded;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -118,6 +118,11 @@ pub type Locks = Vec<<RealDisk as Disk>::Lock>;
 /// - Errors: a sentence for the person who starts the member, with the directory and the cause. Nothing was changed then,
 ///   except that an unusable store may have been set aside.
 pub fn open(settings: &Settings) -> Result<Opened> {
+    open_with(settings, None)
+}
+
+/// Like [`open`]. The state of a `fetched` snapshot is not read again, if that snapshot is the newest verified one.
+pub fn open_with(settings: &Settings, fetched: Option<Preloaded>) -> Result<Opened> {
     let dir = &settings.data_dir;
     let disk = RealDisk::new(dir).with_log_in(settings.wal_dir.clone()).with_syncs(settings.syncs);
     folder::ensure(&disk, dir, "data directory")?;
@@ -135,7 +140,8 @@ pub fn open(settings: &Settings) -> Result<Opened> {
         folder::ensure(&disk, log, "the log's directory")?;
         locks.push(lock(&disk, LOG_LOCK, log, "the log's directory")?);
     }
-    open_files(settings, disk, locks, known.is_none()).with_context(|| format!("open data directory {}", dir.display()))
+    open_files(settings, disk, locks, fetched, known.is_none())
+        .with_context(|| format!("open data directory {}", dir.display()))
 }
 
 /// Locks a folder; this also finds out whether it can be written.
@@ -169,7 +175,13 @@ fn refuse_ownerless(disk: &RealDisk) -> Result<()> {
 }
 
 /// Opens log, snapshots and store. A first start writes the identity last, once everything before it is durable.
-fn open_files(settings: &Settings, disk: RealDisk, locks: Locks, is_first_start: bool) -> Result<Opened> {
+fn open_files(
+    settings: &Settings,
+    disk: RealDisk,
+    locks: Locks,
+    fetched: Option<Preloaded>,
+    is_first_start: bool,
+) -> Result<Opened> {
     for path in ["member", WAL_DIR, SNAP_DIR] {
         disk::ensure_dir(&disk, path).with_context(|| format!("create {path}"))?;
     }
@@ -177,7 +189,7 @@ fn open_files(settings: &Settings, disk: RealDisk, locks: Locks, is_first_start:
     let unsynced = unsynced::look(&disk, &settings.machine_boot)?;
     let (base, preloaded) = std::thread::scope(|scope| {
         let base = scope.spawn(|| open_base(&disk, WAL_DIR, SNAP_DIR, settings.wal));
-        let preloaded = preload(settings, &disk);
+        let preloaded = fetched.or_else(|| preload::newest(settings, &disk));
         (base.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)), preloaded)
     });
     let base = match base {
@@ -375,8 +387,8 @@ fn rebuild(
     };
     let budget = MemoryBudget { limit: settings.resident_bytes };
     if manifest.tally.bytes <= budget.near() {
-        let state = match preloaded.filter(|preloaded| preloaded.manifest == *manifest) {
-            Some(preloaded) => preloaded.state,
+        let state = match preloaded.and_then(|preloaded| preloaded.state_of(manifest)) {
+            Some(state) => state,
             None => restore::from_snapshot(disk, SNAP_DIR, manifest)?,
         };
         return Ok(Restored { state, store: unused(), flusher: Flusher::new(None) });

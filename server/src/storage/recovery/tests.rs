@@ -135,6 +135,20 @@ fn after_a_restart_of_the_machine_the_store_is_rebuilt() {
 }
 
 #[test]
+fn a_preloaded_state_leads_to_the_same_data_whichever_snapshot_it_is_of() {
+    for snapshot in 0..2 {
+        let dir = tempfile::tempdir().unwrap();
+        let opened = run(dir.path());
+        let manifest = &opened.snapshots[snapshot];
+        let chunks = manifest.chunks.iter().map(|chunk| snapshot::read_chunk(&opened.disk, SNAP_DIR, chunk));
+        let preloaded = Preloaded::from_chunks(manifest, chunks).unwrap();
+        assert!(Preloaded::from_chunks(manifest, std::iter::empty()).is_none(), "its chunks are missing");
+        drop(opened);
+        assert_holds(&open_with(&settings(dir.path(), "boot-2"), Some(preloaded)).unwrap(), 60);
+    }
+}
+
+#[test]
 fn a_cleanly_closed_store_is_trusted_for_one_reboot_only() {
     let dir = tempfile::tempdir().unwrap();
     let mut opened = run(dir.path());
