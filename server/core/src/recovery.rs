@@ -28,11 +28,18 @@ pub struct Base<D: Disk> {
     pub recovered: Recovered,
 }
 
-/// Verifies the snapshots, makes the newest one durable, and opens the log.
+/// Verifies the snapshots, makes the newest one durable, and opens the log. For `decoded`, see
+/// [`snapshot::verify_unless_decoded`].
 ///
 /// - Errors: [`Fatal::Corrupt`] if the log has more damage than a torn tail, or entries are missing between snapshot and log.
-pub fn open_base<D: Disk>(disk: &D, wal: &str, snapshots: &str, options: WalOptions) -> Result<Base<D>, Fatal> {
-    let (snapshot, damaged) = snapshot::newest_verified(disk, snapshots)?;
+pub fn open_base<D: Disk>(
+    disk: &D,
+    wal: &str,
+    snapshots: &str,
+    options: WalOptions,
+    decoded: Option<&Manifest>,
+) -> Result<Base<D>, Fatal> {
+    let (snapshot, damaged) = snapshot::newest_verified_or_decoded(disk, snapshots, decoded)?;
     if let Some(manifest) = &snapshot {
         // The log relies on the snapshot at once, and may be trimmed up to it.
         snapshot::make_durable(disk, snapshots, manifest)?;

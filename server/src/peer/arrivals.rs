@@ -1,6 +1,11 @@
-//! Hands the chunks of a fetch to the thread that restores their state, in the manifest's order.
+//! Restores the state of a snapshot while its chunks arrive.
 
+use super::shared::Shared;
+use crate::storage::recovery::preload::Preloaded;
+use mechi_core::disk::join;
 use mechi_core::snapshot::chunk::Chunk;
+use mechi_core::snapshot::manifest::Manifest;
+use mechi_core::snapshot::read_chunk;
 use std::collections::BTreeSet;
 use std::sync::mpsc::{Receiver, SyncSender, TryRecvError, sync_channel};
 
@@ -17,8 +22,21 @@ impl Arrivals {
         (sender, Self { missing: missing.iter().map(Chunk::name).collect(), arrived })
     }
 
+    /// Blocks until all chunks are restored. Returns `None` if memory is short, the fetch fails, or the member stops.
+    pub(super) fn preload(mut self, shared: &Shared, manifest: &Manifest) -> Option<Preloaded> {
+        if !(shared.config.may_preload)(manifest) {
+            return None;
+        }
+        let (disk, dir) = (&shared.config.disk, &shared.config.snapshots);
+        let stops = || *shared.stop.borrow();
+        let chunks = manifest.chunks.iter().take_while(|chunk| !stops() && self.wait_for(chunk));
+        // The records are in memory from then on, so the page cache need not hold them too.
+        let read = |chunk: &Chunk| read_chunk(disk, dir, chunk).inspect(|_| disk.uncache(&join(dir, &chunk.name())));
+        Preloaded::from_chunks(manifest, chunks.map(read))
+    }
+
     /// Waits until `chunk` is on the disk. Returns false as soon as the fetch has ended without all of its chunks.
-    pub(super) fn wait_for(&mut self, chunk: &Chunk) -> bool {
+    fn wait_for(&mut self, chunk: &Chunk) -> bool {
         let name = chunk.name();
         loop {
             let next = match self.missing.contains(&name) {

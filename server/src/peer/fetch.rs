@@ -168,13 +168,13 @@ impl Taking {
         self.check_room(&missing)?;
         self.fetched.extend(missing.iter().map(Chunk::name));
         let (arrived, arrivals) = Arrivals::of(&missing);
-        let fetched = async {
-            let bytes = self.fetch_chunks(member, &missing, arrived).await?;
-            let _timer = self.shared.config.metrics.snap_db_fsync_duration_seconds.start_timer();
-            self.finish(manifest.clone()).await.map(|()| bytes)
-        };
-        let (bytes, preloaded) = tokio::join!(fetched, self.preload(manifest.clone(), arrivals));
-        Ok((puller.bytes + bytes?, preloaded?))
+        let whole = manifest.clone();
+        let preloading = self.on_disk(move |shared| Ok(arrivals.preload(shared, &whole)));
+        let (bytes, preloaded) = tokio::join!(self.fetch_chunks(member, &missing, arrived), preloading);
+        let (bytes, preloaded) = (bytes?, preloaded?);
+        let _timer = self.shared.config.metrics.snap_db_fsync_duration_seconds.start_timer();
+        self.finish(manifest, preloaded.as_ref().map(Preloaded::manifest).cloned()).await?;
+        Ok((puller.bytes + bytes, preloaded))
     }
 
     /// Fetches chunks in their order, and reports each to `arrived`; returns the received bytes.
@@ -197,19 +197,6 @@ impl Taking {
         // While one connection waits for the sync of its chunk, another receives.
         let connections = chunks.len().div_ceil(PEER_PULLER_CHUNKS_MIN).min(PEER_PULLERS_MAX);
         join_all((0..connections).map(|_| connection())).await.into_iter().sum()
-    }
-
-    /// Restores the snapshot's state from the chunks as they arrive, if there is memory for it.
-    async fn preload(&self, manifest: Manifest, mut arrivals: Arrivals) -> Result<Option<Preloaded>, FetchError> {
-        self.on_disk(move |shared| {
-            let (disk, dir) = (&shared.config.disk, &shared.config.snapshots);
-            if !(shared.config.may_preload)(&manifest) {
-                return Ok(None);
-            }
-            let chunks = manifest.chunks.iter().take_while(|chunk| !*shared.stop.borrow() && arrivals.wait_for(chunk));
-            Ok(Preloaded::from_chunks(&manifest, chunks.map(|chunk| snapshot::read_chunk(disk, dir, chunk))))
-        })
-        .await
     }
 
     /// Runs disk accesses on a blocking thread.
@@ -325,8 +312,9 @@ impl Taking {
         .await
     }
 
-    /// Makes the names of the chunks durable, then gives the manifest its name, then reads all files back.
-    async fn finish(&self, manifest: Manifest) -> Result<(), FetchError> {
+    /// Makes the names of the chunks durable, then gives the manifest its name, then reads all chunks back, unless they were
+    /// just `decoded`.
+    async fn finish(&self, manifest: Manifest, decoded: Option<Manifest>) -> Result<(), FetchError> {
         self.on_disk(move |shared| {
             let (disk, dir) = (&shared.config.disk, &shared.config.snapshots);
             let (path, temporary) = (join(dir, &manifest.name()), join(dir, &part(&manifest.name())));
@@ -335,7 +323,7 @@ impl Taking {
             sync_names()?;
             disk.rename(&temporary, &path)?;
             sync_names()?;
-            if let Err(error) = snapshot::verify(disk, dir, &manifest) {
+            if let Err(error) = snapshot::verify_unless_decoded(disk, dir, &manifest, decoded.as_ref()) {
                 // A manifest must not exist without its chunks.
                 disk.unlink(&path)?;
                 sync_names()?;

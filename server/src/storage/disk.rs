@@ -4,7 +4,7 @@ use crate::failpoint::failpoint;
 use crate::storage::recovery::{SNAP_DIR, WAL_DIR};
 use mechi_bulk::{PIECE_BYTES, Steps, give_way};
 use mechi_core::disk::{self, Disk, SECTOR_BYTES};
-use rustix::fs::{FallocateFlags, FlockOperation, fallocate, flock};
+use rustix::fs::{Advice, FallocateFlags, FlockOperation, fadvise, fallocate, flock};
 use rustix::fs::{SeekFrom, seek};
 use rustix::io::{Errno, retry_on_intr};
 use std::fs::{self, DirBuilder, File, OpenOptions};
@@ -98,6 +98,13 @@ impl RealDisk {
     /// Makes any file durable, or the names in any folder, also outside the root.
     pub fn sync_path(&self, path: &Path) -> io::Result<()> {
         if self.tree.syncs { File::open(path)?.sync_all() } else { Ok(()) }
+    }
+
+    /// Drops a synced file from the page cache, so that its pages serve for the next allocations. An error changes nothing.
+    pub fn uncache(&self, path: &str) {
+        if let Ok(file) = File::open(self.resolve(path)) {
+            let _ = fadvise(&file, 0, None, Advice::DontNeed);
+        }
     }
 
     fn file(&self, file: File, path: &str) -> RealFile {

@@ -182,7 +182,7 @@ impl Member {
         if known && disk.list("wal").map_err(disk::fatal("list"))?.is_empty() {
             return Err(Fatal::Bug("an identity without a log".into()));
         }
-        let base = open_base(disk, "wal", "snap", OPTIONS)?;
+        let base = open_base(disk, "wal", "snap", OPTIONS, None)?;
         if !known {
             let held = &base.recovered;
             if held.first_index <= held.last_index || held.hard_state.term > 0 || base.snapshot.is_some() {

@@ -145,6 +145,12 @@ pub fn check_file(chunk: &Chunk, disk: &impl Disk, path: &str) -> Result<(), Fat
     check_header(chunk, &header, crc, path)
 }
 
+/// Checks that the file at `path` exists and has the chunk's length; errors: see [`check_file`].
+pub(super) fn check_presence(chunk: &Chunk, disk: &impl Disk, path: &str) -> Result<(), Fatal> {
+    let found = disk.open(path).and_then(|file| file.len());
+    check_length(chunk, found.map_err(disk::fatal(format!("read {path}")))?, path)
+}
+
 fn check_length(chunk: &Chunk, found: u64, path: &str) -> Result<(), Fatal> {
     if found != u64::from(chunk.file_bytes) || found < HEADER_BYTES as u64 {
         return Err(corrupt(path, 0, format!("{} bytes wanted, {found} found", chunk.file_bytes)));

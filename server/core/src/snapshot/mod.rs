@@ -60,9 +60,18 @@ pub fn list<D: Disk>(disk: &D, dir: &str) -> Result<(Vec<Manifest>, Vec<Fatal>),
 
 /// Finds the newest snapshot without a damaged chunk. Also returns an error for each damaged file.
 pub fn newest_verified<D: Disk>(disk: &D, dir: &str) -> Result<(Option<Manifest>, Vec<Fatal>), Fatal> {
+    newest_verified_or_decoded(disk, dir, None)
+}
+
+/// Like [`newest_verified`]; `decoded` is as for [`verify_unless_decoded`].
+pub(crate) fn newest_verified_or_decoded<D: Disk>(
+    disk: &D,
+    dir: &str,
+    decoded: Option<&Manifest>,
+) -> Result<(Option<Manifest>, Vec<Fatal>), Fatal> {
     let (manifests, mut damaged) = list(disk, dir)?;
     for manifest in manifests.into_iter().rev() {
-        match verify(disk, dir, &manifest) {
+        match verify_unless_decoded(disk, dir, &manifest, decoded) {
             Ok(()) => return Ok((Some(manifest), damaged)),
             Err(error) => damaged.push(error),
         }
@@ -75,6 +84,20 @@ pub fn newest_verified<D: Disk>(disk: &D, dir: &str) -> Result<(Option<Manifest>
 /// - Errors: [`Fatal::Corrupt`] or [`Fatal::Io`] for the first damaged chunk.
 pub fn verify<D: Disk>(disk: &D, dir: &str, manifest: &Manifest) -> Result<(), Fatal> {
     manifest.chunks.iter().try_for_each(|chunk| chunk::check_file(chunk, disk, &join(dir, &chunk.name())))
+}
+
+/// Like [`verify`], unless `manifest` is the `decoded` one: the caller has just passed each of its chunks through
+/// [`read_chunk`], which checks the CRC and more. Then its files only must still exist with their lengths.
+pub fn verify_unless_decoded<D: Disk>(
+    disk: &D,
+    dir: &str,
+    manifest: &Manifest,
+    decoded: Option<&Manifest>,
+) -> Result<(), Fatal> {
+    if decoded != Some(manifest) {
+        return verify(disk, dir, manifest);
+    }
+    manifest.chunks.iter().try_for_each(|chunk| chunk::check_presence(chunk, disk, &join(dir, &chunk.name())))
 }
 
 /// Makes an existing snapshot durable: its files and their names.

@@ -187,8 +187,9 @@ fn open_files(
     }
     folder::protect(&disk.resolve("member"));
     let unsynced = unsynced::look(&disk, &settings.machine_boot)?;
+    let decoded = fetched.as_ref().map(Preloaded::manifest).cloned();
     let (base, preloaded) = std::thread::scope(|scope| {
-        let base = scope.spawn(|| open_base(&disk, WAL_DIR, SNAP_DIR, settings.wal));
+        let base = scope.spawn(|| open_base(&disk, WAL_DIR, SNAP_DIR, settings.wal, decoded.as_ref()));
         let preloaded = fetched.or_else(|| preload::newest(settings, &disk));
         (base.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)), preloaded)
     });

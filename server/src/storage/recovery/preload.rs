@@ -41,6 +41,11 @@ impl Preloaded {
         Some(Self { state: state.ok()?, manifest: manifest.clone() })
     }
 
+    /// The snapshot.
+    pub fn manifest(&self) -> &Manifest {
+        &self.manifest
+    }
+
     /// The state, if it is that of this snapshot.
     pub fn state_of(self, manifest: &Manifest) -> Option<State> {
         (self.manifest == *manifest).then_some(self.state)

@@ -71,6 +71,11 @@ fn snapshot(opened: &mut Opened) {
     opened.snapshots.push(made);
 }
 
+fn preloaded(opened: &Opened, manifest: &Manifest) -> Preloaded {
+    let chunks = manifest.chunks.iter().map(|chunk| snapshot::read_chunk(&opened.disk, SNAP_DIR, chunk));
+    Preloaded::from_chunks(manifest, chunks).unwrap()
+}
+
 fn assert_holds(opened: &Opened, count: u32) {
     assert_eq!(opened.state.mvcc.live_keys(), u64::from(count));
     for number in 0..count {
@@ -140,11 +145,27 @@ fn a_preloaded_state_leads_to_the_same_data_whichever_snapshot_it_is_of() {
         let dir = tempfile::tempdir().unwrap();
         let opened = run(dir.path());
         let manifest = &opened.snapshots[snapshot];
-        let chunks = manifest.chunks.iter().map(|chunk| snapshot::read_chunk(&opened.disk, SNAP_DIR, chunk));
-        let preloaded = Preloaded::from_chunks(manifest, chunks).unwrap();
+        let preloaded = preloaded(&opened, manifest);
         assert!(Preloaded::from_chunks(manifest, std::iter::empty()).is_none(), "its chunks are missing");
         drop(opened);
         assert_holds(&open_with(&settings(dir.path(), "boot-2"), Some(preloaded)).unwrap(), 60);
+    }
+}
+
+#[test]
+fn a_preloaded_snapshot_that_lost_a_chunk_or_its_end_is_not_used() {
+    let damages: [fn(&Path); 2] = [|path| fs::remove_file(path).unwrap(), |path| fs::write(path, "MCHK").unwrap()];
+    for damage in damages {
+        let dir = tempfile::tempdir().unwrap();
+        let opened = run(dir.path());
+        let (older, newest) = (opened.snapshots[0].clone(), &opened.snapshots[1]);
+        let preloaded = preloaded(&opened, newest);
+        let own = newest.chunks.iter().find(|chunk| !older.chunks.contains(chunk)).unwrap();
+        damage(&opened.disk.resolve(SNAP_DIR).join(own.name()));
+        drop(opened);
+        let opened = open_with(&settings(dir.path(), "boot-2"), Some(preloaded)).unwrap();
+        assert_eq!(opened.snapshots, [older]);
+        assert_holds(&opened, 60);
     }
 }
 

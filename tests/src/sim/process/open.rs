@@ -28,7 +28,7 @@ impl Process {
             crate::tested_core::disk::ensure_dir(&disk, path).map_err(say_io("create a directory"))?;
         }
         let layout = WalOptions { segment_bytes: options.segment_bytes, reserve_segments: 1, ..WalOptions::default() };
-        let base = open_base(&disk, WAL_DIR, SNAP_DIR, layout).map_err(say("D1: open"))?;
+        let base = open_base(&disk, WAL_DIR, SNAP_DIR, layout, None).map_err(say("D1: open"))?;
         if let Some(damaged) = base.damaged.first().filter(|_| machine.damages.is_empty()) {
             return Err(format!("D2: a snapshot is damaged: {damaged}"));
         }
