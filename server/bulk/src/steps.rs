@@ -28,18 +28,20 @@ impl Default for Steps {
 }
 
 impl Steps {
-    /// Writes `data` at `offset`, and calls `sync` after each full step. The caller syncs the rest.
+    /// Writes `data` at `offset`, and calls `sync` after each full step, of `step_bytes_min` at least. The caller syncs
+    /// the rest.
     pub fn write<E: From<io::Error>>(
         &self,
         file: &File,
         data: &[u8],
         offset: u64,
+        step_bytes_min: usize,
         sync: impl Fn() -> Result<(), E>,
     ) -> Result<(), E> {
         for (piece, offset) in data.chunks(STEP_BYTES_MIN).zip((offset..).step_by(STEP_BYTES_MIN)) {
             crate::give_way();
             file.write_all_at(piece, offset)?;
-            let step = self.bytes.load(Relaxed);
+            let step = self.bytes.load(Relaxed).max(step_bytes_min);
             if offset % step as u64 + piece.len() as u64 >= step as u64 {
                 let _alone = self.syncing.lock().unwrap_or_else(PoisonError::into_inner);
                 let began = Instant::now();
@@ -59,6 +61,18 @@ fn next_step(step: usize, sync_time: Duration) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_larger_minimum_makes_fewer_syncs() {
+        let file = File::options().write(true).open("/dev/null").unwrap();
+        let syncs = std::cell::Cell::new(0);
+        let sync = || {
+            syncs.set(syncs.get() + 1);
+            io::Result::Ok(())
+        };
+        Steps::default().write(&file, &vec![0; 2 * STEP_BYTES_MAX + 1], 0, STEP_BYTES_MAX, sync).unwrap();
+        assert_eq!(syncs.get(), 2);
+    }
 
     #[test]
     fn steps_grow_with_the_latency_of_the_disk_within_their_bounds() {

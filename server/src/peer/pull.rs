@@ -123,7 +123,8 @@ impl Puller {
             let (bytes, writing, offset) = (next.data.len() as u64, file.clone(), *at);
             let (disk, path) = (self.shared.config.disk.clone(), join(&self.shared.config.snapshots, &part(name)));
             let unsynced = move |error| discard(sync_error(error), &disk, &path);
-            let written = spawn_blocking(move || writing.write_in_steps(&next.data, offset, unsynced)).await;
+            let written =
+                spawn_blocking(move || writing.write_in_steps(&next.data, offset, PEER_PART_BYTES, unsynced)).await;
             written.map_err(|_| FetchError::GivenUp("this member stops"))??;
             failpoint!("snap_recv_mid", |why| Err(FetchError::Cut(why)));
             *at += bytes;

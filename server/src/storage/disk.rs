@@ -205,7 +205,7 @@ impl disk::File for RealFile {
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         if self.path.starts_with(SNAP_DIR) {
             return self
-                .write_in_steps(bytes, offset, |error| error)
+                .write_in_steps(bytes, offset, PIECE_BYTES, |error| error)
                 .map_err(|e| disk::context(e, "write", &self.path));
         }
         if bytes.len() <= PAGE_BYTES {
@@ -255,9 +255,10 @@ impl RealFile {
         &self,
         bytes: &[u8],
         offset: u64,
+        step_bytes_min: usize,
         unsynced: impl Fn(io::Error) -> E,
     ) -> Result<(), E> {
-        self.steps.write(&self.file, bytes, offset, || disk::File::sync(self).map_err(&unsynced))
+        self.steps.write(&self.file, bytes, offset, step_bytes_min, || disk::File::sync(self).map_err(&unsynced))
     }
 
     /// Writes zeros into the allocated, unwritten pages behind `offset`, which changes no byte. The first fsync of such a page also

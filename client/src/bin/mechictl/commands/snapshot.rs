@@ -71,7 +71,7 @@ async fn receive(session: &Session, mut stream: Streaming<SnapshotResponse>, par
         let (mut next_part, steps) = (Some(first), mechi_bulk::Steps::default());
         while let Some(SnapshotResponse { blob, .. }) = next_part {
             let offset = written.fetch_add(blob.len() as u64, Relaxed);
-            steps.write(&file, &blob, offset, || file.sync_data()).map_err(io)?;
+            steps.write(&file, &blob, offset, mechi_bulk::PIECE_BYTES, || file.sync_data()).map_err(io)?;
             check.catch_up().map_err(io)?;
             mechi_bulk::give_way();
             next_part = next(&mut stream).await?;
