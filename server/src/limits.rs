@@ -255,12 +255,6 @@ pub const PRELOAD_THREAD_BYTES: u64 = 128 << 20;
 /// The memory limit at and above which freed pages are kept for a moment; below it the system gets them back at once.
 pub const KEEPS_PAGES_BYTES_MIN: u64 = 1 << 30;
 
-/// Connections over which a member fetches one snapshot.
-pub const PEER_PULLERS_MAX: usize = 2;
-
-/// Chunks that one such connection fetches before a second one pays.
-pub const PEER_PULLER_CHUNKS_MIN: usize = 4;
-
 /// Seats that one identity has for keep-alives, and as many for writes and for point reads; further requests wait.
 pub const IDENTITY_SEATS_MAX: u32 = 512;
 

@@ -10,10 +10,9 @@ use super::pins::PART;
 use super::pull::Puller;
 use super::shared::{Member, Shared};
 use crate::failpoint::failpoint;
-use crate::limits::{PEER_MANIFEST_BYTES_MAX, PEER_PULLER_CHUNKS_MIN, PEER_PULLERS_MAX};
+use crate::limits::PEER_MANIFEST_BYTES_MAX;
 use crate::pipeline::wal_thread::end_process;
 use crate::storage::recovery::preload::Preloaded;
-use futures_util::future::join_all;
 use mechi_core::disk::{self, Disk, File, join};
 use mechi_core::outcome::Fatal;
 use mechi_core::snapshot;
@@ -25,7 +24,6 @@ use mechi_proto::mechipeerpb::peer_message::Message;
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::mpsc::SyncSender;
 use std::time::Instant;
 use thiserror::Error as ThisError;
@@ -170,33 +168,26 @@ impl Taking {
         let (arrived, arrivals) = Arrivals::of(&missing);
         let whole = manifest.clone();
         let preloading = self.on_disk(move |shared| Ok(arrivals.preload(shared, &whole)));
-        let (bytes, preloaded) = tokio::join!(self.fetch_chunks(member, &missing, arrived), preloading);
-        let (bytes, preloaded) = (bytes?, preloaded?);
+        let (fetched, preloaded) = tokio::join!(self.fetch_chunks(&mut puller, &missing, arrived), preloading);
+        let preloaded = fetched.and(preloaded)?;
         let _timer = self.shared.config.metrics.snap_db_fsync_duration_seconds.start_timer();
         self.finish(manifest, preloaded.as_ref().map(Preloaded::manifest).cloned()).await?;
-        Ok((puller.bytes + bytes, preloaded))
+        Ok((puller.bytes, preloaded))
     }
 
-    /// Fetches chunks in their order, and reports each to `arrived`; returns the received bytes.
+    /// Fetches chunks in their order, and reports each to `arrived`.
     async fn fetch_chunks(
         &self,
-        member: &Member,
+        puller: &mut Puller,
         chunks: &[Chunk],
         arrived: SyncSender<Chunk>,
-    ) -> Result<u64, FetchError> {
-        let next = AtomicUsize::new(0);
-        let connection = || async {
-            let mut puller = Puller::new(self.shared.clone(), member.id, self.offer.clone());
-            while let Some(chunk) = chunks.get(next.fetch_add(1, Relaxed)) {
-                self.fetch_chunk(&mut puller, chunk).await?;
-                // There is no receiver if the state is not restored.
-                let _ = arrived.try_send(*chunk);
-            }
-            Ok(puller.bytes)
-        };
-        // While one connection waits for the sync of its chunk, another receives.
-        let connections = chunks.len().div_ceil(PEER_PULLER_CHUNKS_MIN).min(PEER_PULLERS_MAX);
-        join_all((0..connections).map(|_| connection())).await.into_iter().sum()
+    ) -> Result<(), FetchError> {
+        for chunk in chunks {
+            self.fetch_chunk(puller, chunk).await?;
+            // There is no receiver if the state is not restored.
+            let _ = arrived.try_send(*chunk);
+        }
+        Ok(())
     }
 
     /// Runs disk accesses on a blocking thread.

@@ -75,7 +75,7 @@ fn only_missing_chunks_of_a_snapshot_are_sent() {
 fn with_enough_memory_the_state_is_restored_during_the_fetch() {
     let ends = cluster(2, |config| config.may_preload = Arc::new(|manifest| manifest.index() != 30));
     let (a, b) = (&ends[0], &ends[1]);
-    // Over two connections; then mostly from chunks that are there; then without the memory.
+    // All chunks are missing; then one is; then the memory is short.
     for (index, last, calls) in [(10, 6, vec![Heard::Preloaded]), (20, 7, vec![Heard::Preloaded]), (30, 8, vec![])] {
         offer(a, b, &snapshot(a.dir.path(), index, 2, &[1, 2, 3, 4, 5, last]));
         assert_eq!(b.until(&Heard::Received(index, 2)), calls);
