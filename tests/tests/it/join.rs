@@ -146,6 +146,19 @@ fn a_token_adds_one_machine_that_has_no_certificate() {
 }
 
 #[test]
+fn a_new_member_with_a_certificate_of_another_ca_says_that_tls_refused_it() {
+    let (cluster, other) = (Signed::start(), tempfile::tempdir().expect("a folder"));
+    run(&oracle::mechi(), other.path(), "certs init").expect("another CA");
+    let flags = certified(other.path(), "m2");
+    let trusted = |home: &Path, name| home.join(format!("certs/members/{name}/members-ca.crt"));
+    std::fs::copy(trusted(cluster.home.path(), "m1"), trusted(other.path(), "m2")).expect("it trusts the cluster");
+    let mut second = Machine::new(other.path(), "m2", &format!("--initial-cluster-state=existing {flags}"));
+    let members = format!("--initial-cluster=m1={},m2={}", cluster.first.peer_url(), second.peer_url());
+    second.server.command_line.as_mut().expect("it has one").push(members);
+    second.is_refused("received fatal alert");
+}
+
+#[test]
 fn a_wrong_token_is_refused_and_a_member_that_never_starts_is_removed() {
     let (cluster, other) = (Signed::start(), Signed::start());
     let token = cluster.ctl("member token");

@@ -2,7 +2,7 @@
 //! connections need.
 
 use crate::config::urls::Url;
-use crate::limits::{KNOWN_ANSWER_BYTES_MAX, KNOWN_CONNECT_TIMEOUT};
+use crate::limits::{KNOWN_ANSWER_BYTES_MAX, KNOWN_ANSWER_TIMEOUT, KNOWN_CONNECT_TIMEOUT};
 use crate::peer::dial;
 use crate::tls::Tls;
 use anyhow::{Context, Result, bail};
@@ -13,21 +13,33 @@ use tokio::time::{sleep, timeout};
 /// Time before a member that has not read its data yet is asked again.
 const AGAIN: Duration = Duration::from_millis(100);
 
+/// A member runs but did not answer in time; holds the reason why the last attempt failed.
+#[derive(Debug, thiserror::Error)]
+#[error("no answer within {KNOWN_ANSWER_TIMEOUT:?}: {0}")]
+pub(in crate::member) struct Unanswered(String);
+
 /// Gets `path` from one peer URL; asks until that member has read its data.
 ///
-/// - Errors: there is no listener, so the member does not run; or it does not know the path.
+/// - Errors: there is no listener, so the member does not run; it does not know the path; or [`Unanswered`].
 pub(in crate::member) async fn until_answered(url: &str, tls: Option<&Tls>, path: &str) -> Result<Vec<u8>> {
     let url = Url::parse(url).map_err(anyhow::Error::msg)?;
-    loop {
-        let connected = timeout(KNOWN_CONNECT_TIMEOUT, dial(&url, tls, b"http/1.1")).await;
-        let stream = connected.context("connect")??;
-        match exchange(stream, path, "").await {
-            Ok((200, body)) => return Ok(body),
-            Ok((code, _)) if code != 503 => bail!("{url} answers {code}"),
-            // The peer is still loading its data, or the connection broke: it runs, so retry.
-            Ok(_) | Err(_) => sleep(AGAIN).await,
+    let mut last = String::from("the request is still open");
+    let asking = async {
+        loop {
+            let connected = timeout(KNOWN_CONNECT_TIMEOUT, dial(&url, tls, b"http/1.1")).await;
+            let stream = connected.context("connect")??;
+            last = match exchange(stream, path, "").await {
+                Ok((200, body)) => return Ok(body),
+                Ok((503, _)) => "it is still loading its data".into(),
+                Ok((code, _)) => bail!("{url} answers {code}"),
+                // The connection broke, or the peer refused this member's certificate: it runs, so retry.
+                Err(error) => format!("{error:#}"),
+            };
+            sleep(AGAIN).await;
         }
-    }
+    };
+    let asked = timeout(KNOWN_ANSWER_TIMEOUT, asking).await;
+    asked.map_err(|_| Unanswered(last))?
 }
 
 /// Gets `path` from one peer URL, once.

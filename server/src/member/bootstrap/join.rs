@@ -3,13 +3,12 @@
 use super::{Bootstrap, RETRY_INTERVAL, ask, texts};
 use crate::config::Config;
 use crate::config::urls::Url;
-use crate::limits::KNOWN_ANSWER_TIMEOUT;
 use crate::member::cluster::{ClusterInfo, PATH};
 use crate::storage::recovery::identity::Identity;
 use crate::tls::Tls;
 use anyhow::{Context, Result, bail};
 use std::collections::BTreeSet;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 impl Bootstrap {
     /// Takes this member's identity from the cluster that the other members of `--initial-cluster` belong to.
@@ -77,8 +76,7 @@ async fn ask_any(urls: &[&Url], tls: Option<&Tls>) -> Result<ClusterInfo> {
     let mut reasons = Vec::new();
     for url in urls {
         let url = url.to_string();
-        let answer = timeout(KNOWN_ANSWER_TIMEOUT, ask::until_answered(&url, tls, PATH)).await;
-        match answer.context("it takes too long").and_then(|answer| answer) {
+        match ask::until_answered(&url, tls, PATH).await {
             Ok(answer) => {
                 return serde_json::from_slice(&answer).with_context(|| format!("read the answer of {url}"));
             }

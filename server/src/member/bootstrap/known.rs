@@ -7,13 +7,11 @@
 //! - Source: etcd `server/etcdserver/api/membership/cluster_util.go`, `isMemberBootstrapped`.
 
 use super::{Bootstrap, ask};
-use crate::limits::KNOWN_ANSWER_TIMEOUT;
 use crate::tls::Tls;
 use anyhow::{Context, Result, bail};
 use serde_json::Value;
 use std::sync::Arc;
 use tokio::task::JoinSet;
-use tokio::time::timeout;
 
 /// Refuses the start of this member if another one knows that it has taken part before.
 ///
@@ -27,17 +25,18 @@ pub async fn refuse_known(bootstrap: &Bootstrap, tls: Option<&Arc<Tls>>) -> Resu
         let (peer, urls, tls) = (member.id, member.peer_ur_ls.clone(), tls.cloned());
         asked.spawn(async move {
             for url in &urls {
-                let asked = async { is_known(&ask::until_answered(url, tls.as_deref(), "/members").await?, own) };
-                match timeout(KNOWN_ANSWER_TIMEOUT, asked).await {
-                    Ok(Ok(known)) => return known,
-                    Ok(Err(error)) => tracing::info!(
+                let answer = ask::until_answered(url, tls.as_deref(), "/members").await;
+                match answer.and_then(|body| is_known(&body, own)) {
+                    Ok(known) => return known,
+                    Err(error) if error.is::<ask::Unanswered>() => tracing::warn!(
+                        peer = format!("{peer:x}"),
+                        %error,
+                        "a peer took too long to tell whether it knows this member"
+                    ),
+                    Err(error) => tracing::info!(
                         peer = format!("{peer:x}"),
                         error = format!("{error:#}"),
                         "a peer does not answer yet"
-                    ),
-                    Err(_) => tracing::warn!(
-                        peer = format!("{peer:x}"),
-                        "a peer took too long to tell whether it knows this member"
                     ),
                 }
             }
