@@ -175,17 +175,17 @@ impl Member {
         self.peers.service()
     }
 
-    /// Opens the data directory and starts every thread of the member. `fetched` is the state of a received snapshot.
+    /// Opens the data directory and starts every thread of the member. `preloaded` is the state of a received snapshot.
     ///
     /// - Errors: a sentence for the person who starts the member.
     pub fn open(
         config: &Config,
         bootstrap: &Bootstrap,
         around: &Surroundings,
-        fetched: Option<Preloaded>,
+        preloaded: Option<Preloaded>,
     ) -> Result<Self> {
         let settings = settings(config, bootstrap)?;
-        let opened = recovery::open_with(&settings, fetched)?;
+        let opened = recovery::open_with(&settings, preloaded)?;
         tracing::info!(
             boot = opened.boot,
             applied = opened.applied.0,

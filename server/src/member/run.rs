@@ -117,8 +117,8 @@ async fn run_member(config: &Config, mut signals: Signals) -> Result<()> {
             () = run.signals.stop() => return Ok(()),
         }
     }
-    let mut fetched = None;
-    while let Some(why) = run.open_and_serve(fetched).await? {
+    let mut preloaded = None;
+    while let Some(why) = run.open_and_serve(preloaded).await? {
         // A signal may come while the member stops for another reason.
         if run.signals.has_stop() {
             break;
@@ -129,7 +129,7 @@ async fn run_member(config: &Config, mut signals: Signals) -> Result<()> {
             );
             break;
         }
-        fetched = run.prepare(why)?;
+        preloaded = run.prepare(why)?;
     }
     run.traces.inspect(|traces| traces.stop());
     Ok(())
@@ -159,10 +159,10 @@ enum End {
 
 impl Run<'_> {
     /// Opens the member, serves, and stops it. Returns the reason to open it again, or `None` to end.
-    async fn open_and_serve(&mut self, fetched: Option<Preloaded>) -> Result<Option<Reopen>> {
+    async fn open_and_serve(&mut self, preloaded: Option<Preloaded>) -> Result<Option<Reopen>> {
         // This opening also serves earlier requests to reopen.
         while self.reopens.try_recv().is_ok() {}
-        let member = Member::open(self.config, &self.bootstrap, &self.around, fetched)?;
+        let member = Member::open(self.config, &self.bootstrap, &self.around, preloaded)?;
         self.around.metrics.server.snapshot_apply_in_progress_total.set(0);
         let handle = member.handle.clone();
         let refresh = refresher(handle.clone(), self.around.metrics.clone(), member.pending.clone());

@@ -100,7 +100,7 @@ impl RealDisk {
         if self.tree.syncs { File::open(path)?.sync_all() } else { Ok(()) }
     }
 
-    /// Drops a synced file from the page cache, so that its pages serve for the next allocations. An error changes nothing.
+    /// Drops a synced file from the page cache, so that the kernel can reuse its pages. Errors are ignored.
     pub fn uncache(&self, path: &str) {
         if let Ok(file) = File::open(self.resolve(path)) {
             let _ = fadvise(&file, 0, None, Advice::DontNeed);

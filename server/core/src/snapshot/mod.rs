@@ -87,7 +87,7 @@ pub fn verify<D: Disk>(disk: &D, dir: &str, manifest: &Manifest) -> Result<(), F
 }
 
 /// Like [`verify`], unless `manifest` is the `decoded` one: the caller has just passed each of its chunks through
-/// [`read_chunk`], which checks the CRC and more. Then its files only must still exist with their lengths.
+/// [`read_chunk`], which checks the CRC and more. Then this checks only that each file still exists with its length.
 pub fn verify_unless_decoded<D: Disk>(
     disk: &D,
     dir: &str,

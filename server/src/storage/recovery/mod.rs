@@ -121,8 +121,8 @@ pub fn open(settings: &Settings) -> Result<Opened> {
     open_with(settings, None)
 }
 
-/// Like [`open`]. The state of a `fetched` snapshot is not read again, if that snapshot is the newest verified one.
-pub fn open_with(settings: &Settings, fetched: Option<Preloaded>) -> Result<Opened> {
+/// Like [`open`]. A `preloaded` state is not read again, if its snapshot is the newest verified one.
+pub fn open_with(settings: &Settings, preloaded: Option<Preloaded>) -> Result<Opened> {
     let dir = &settings.data_dir;
     let disk = RealDisk::new(dir).with_log_in(settings.wal_dir.clone()).with_syncs(settings.syncs);
     folder::ensure(&disk, dir, "data directory")?;
@@ -140,7 +140,7 @@ pub fn open_with(settings: &Settings, fetched: Option<Preloaded>) -> Result<Open
         folder::ensure(&disk, log, "the log's directory")?;
         locks.push(lock(&disk, LOG_LOCK, log, "the log's directory")?);
     }
-    open_files(settings, disk, locks, fetched, known.is_none())
+    open_files(settings, disk, locks, preloaded, known.is_none())
         .with_context(|| format!("open data directory {}", dir.display()))
 }
 
@@ -179,7 +179,7 @@ fn open_files(
     settings: &Settings,
     disk: RealDisk,
     locks: Locks,
-    fetched: Option<Preloaded>,
+    preloaded: Option<Preloaded>,
     is_first_start: bool,
 ) -> Result<Opened> {
     for path in ["member", WAL_DIR, SNAP_DIR] {
@@ -187,10 +187,10 @@ fn open_files(
     }
     folder::protect(&disk.resolve("member"));
     let unsynced = unsynced::look(&disk, &settings.machine_boot)?;
-    let decoded = fetched.as_ref().map(Preloaded::manifest).cloned();
+    let decoded = preloaded.as_ref().map(Preloaded::manifest).cloned();
     let (base, preloaded) = std::thread::scope(|scope| {
         let base = scope.spawn(|| open_base(&disk, WAL_DIR, SNAP_DIR, settings.wal, decoded.as_ref()));
-        let preloaded = fetched.or_else(|| preload::newest(settings, &disk));
+        let preloaded = preloaded.or_else(|| preload::newest(settings, &disk));
         (base.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)), preloaded)
     });
     let base = match base {
