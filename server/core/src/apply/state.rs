@@ -42,6 +42,8 @@ pub struct State {
     pub cluster_id: u64,
     /// The entry that began the cluster, if it goes on with the data of another one; 0 if not.
     pub begins_at: Index,
+    /// The clusters whose data this one continues, oldest first.
+    pub predecessors: Vec<mechipb::Predecessor>,
     /// The last applied entry.
     pub applied_index: Index,
     /// Its term.
@@ -76,6 +78,7 @@ impl State {
             authors: Authors::default(),
             cluster_id: 0,
             begins_at: 0,
+            predecessors: Vec::new(),
             applied_index: 0,
             applied_term: 0,
             chain_digest: 0,
@@ -136,6 +139,7 @@ impl State {
             auth: self.auth.to_meta(),
             authors: self.authors.to_meta(),
             begins_at: self.begins_at,
+            predecessors: self.predecessors.clone(),
             join_tokens: self.join_tokens.clone(),
         }
     }
@@ -166,6 +170,7 @@ impl State {
             authors: Authors::from_meta(meta.authors),
             cluster_id: meta.cluster_id,
             begins_at: meta.begins_at,
+            predecessors: meta.predecessors,
             join_tokens: meta.join_tokens,
             applied_index: meta.applied_index,
             applied_term: meta.applied_term,
