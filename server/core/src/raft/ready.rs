@@ -5,10 +5,13 @@
 //! crash can win it twice. Two exceptions keep the network busy during an fsync: a leader's messages in a term that is
 //! already durable, and heartbeat answers and read requests while no term or vote is unsaved. raft-rs 0.7 reports an
 //! entry as committed only once it is durable on this member.
+//!
+//! The commit of a membership change is treated like a vote: it is neither told nor applied before it is durable. A
+//! removed member stops for good, and a member that forgot that commit in a crash would wait for its vote for ever.
 
 use super::convert;
 use super::log::Log;
-use crate::effect::{Effect, Entry, HardState};
+use crate::effect::{Effect, Entry, EntryKind, HardState};
 use crate::input::Ticket;
 use crate::types::{Index, MemberId};
 use crate::wal::record::Record;
@@ -25,23 +28,27 @@ pub(super) struct Writes {
     saved: HardState,
     /// Messages whose writes became durable since the last settle.
     released: Vec<Message>,
+    /// Committed entries that have waited for these writes.
+    released_entries: Vec<Entry>,
 }
 
 struct Write {
     ticket: Ticket,
     /// The newest ready of raft that is persisted once this write is durable.
     ready: u64,
-    /// It holds a new term or vote.
+    /// It holds a new term or vote, or the commit of a membership change.
     votes: bool,
     /// Raft's tick count when the write began.
     since_tick: u64,
     /// Messages that wait for this write.
     held: Vec<Message>,
+    /// Committed entries that wait for this write: a membership change, or entries behind one.
+    held_entries: Vec<Entry>,
 }
 
 /// The results of one ready beside its effects.
 pub(super) struct Outcome {
-    /// The committed entries, which are also among the effects; contiguous.
+    /// The committed entries, which this or a later settle has among its effects; contiguous.
     pub(super) committed: Vec<Entry>,
     /// Contexts of confirmed read rounds with their read points.
     pub(super) read_points: Vec<(Vec<u8>, Index)>,
@@ -50,7 +57,7 @@ pub(super) struct Outcome {
 impl Writes {
     /// Starts without open writes; `saved` is on disk.
     pub(super) fn new(saved: HardState) -> Self {
-        Self { newest: Ticket(0), open: VecDeque::new(), saved, released: Vec::new() }
+        Self { newest: Ticket(0), open: VecDeque::new(), saved, released: Vec::new(), released_entries: Vec::new() }
     }
 
     /// Whether a write is not yet durable.
@@ -83,18 +90,22 @@ impl Writes {
             let Some(write) = self.open.pop_front() else { break };
             ready = Some(write.ready);
             self.released.extend(write.held);
+            self.released_entries.extend(write.held_entries);
         }
         ready
     }
 
-    /// Moves the messages whose writes are durable to `effects`.
+    /// Moves the messages and committed entries whose writes are durable to `effects`.
     pub(super) fn release(&mut self, effects: &mut Vec<Effect>) {
         effects.extend(self.released.drain(..).map(send));
+        if !self.released_entries.is_empty() {
+            effects.push(Effect::Apply(std::mem::take(&mut self.released_entries)));
+        }
     }
 
-    /// Whether [`Writes::release`] would move a message.
+    /// Whether [`Writes::release`] would move anything.
     pub(super) fn has_released(&self) -> bool {
-        !self.released.is_empty()
+        !self.released.is_empty() || !self.released_entries.is_empty()
     }
 
     /// Turns raft's ready into effects: messages that need not wait, one write, and committed entries.
@@ -105,14 +116,15 @@ impl Writes {
         assert!(ready.snapshot().is_empty(), "raft installs a snapshot that it never received");
 
         let newest = convert::hard_state(&raw.raft.hard_state());
-        let votes = (newest.term, newest.vote) != (self.saved.term, self.saved.vote);
+        let committed: Vec<Entry> = ready.take_committed_entries().iter().map(convert::entry).collect();
+        let commits_change = committed.iter().any(|entry| entry.kind != EntryKind::Normal);
+        let votes = (newest.term, newest.vote) != (self.saved.term, self.saved.vote) || commits_change;
         let moved = newest != self.saved;
-        let must_sync = ready.must_sync();
+        let must_sync = commits_change || ready.must_sync();
         let entries = ready.take_entries();
         let mut messages = ready.take_messages();
         messages.extend(ready.take_persisted_messages());
         let read_points = ready.take_read_states().into_iter().map(|state| (state.request_ctx, state.index)).collect();
-        let committed: Vec<Entry> = ready.take_committed_entries().iter().map(convert::entry).collect();
 
         let votes_unsaved = votes || self.is_vote_open();
         let leads = raw.raft.state == StateRole::Leader;
@@ -135,7 +147,8 @@ impl Writes {
         }
         raw.advance_append_async(ready);
         if must_sync {
-            self.open.push_back(Write { ticket: self.newest, ready: number, votes, since_tick: tick, held: later });
+            let (ticket, held_entries) = (self.newest, Vec::new());
+            self.open.push_back(Write { ticket, ready: number, votes, since_tick: tick, held: later, held_entries });
         } else if let Some(write) = self.open.back_mut() {
             write.ready = number;
             write.held.extend(later);
@@ -143,8 +156,10 @@ impl Writes {
             raw.on_persist_ready(number);
         }
 
-        if !committed.is_empty() {
-            effects.push(Effect::Apply(committed.clone()));
+        match self.open.iter_mut().rfind(|write| commits_change || !write.held_entries.is_empty()) {
+            Some(write) => write.held_entries.extend_from_slice(&committed),
+            None if committed.is_empty() => {}
+            None => effects.push(Effect::Apply(committed.clone())),
         }
         Outcome { committed, read_points }
     }
