@@ -64,6 +64,14 @@ impl Session {
         Ok(Self { client, ..self.clone() })
     }
 
+    /// A session with other endpoints.
+    pub(crate) fn at_any(&self, endpoints: &[String]) -> Result<Self, Exit> {
+        let mut config = self.client.config().clone();
+        config.endpoints = endpoints.iter().map(|endpoint| address(endpoint, config.tls.is_some())).collect();
+        let client = Client::lazy(config).map_err(|error| Exit::new(BAD_CONNECTION, words(&error)))?;
+        Ok(Self { client, ..self.clone() })
+    }
+
     /// Clients with separate connections and no timeout.
     pub(crate) fn others(&self, count: usize) -> Result<Vec<Client>, Exit> {
         let config = self.client.config().clone().request_timeout(None);

@@ -26,7 +26,14 @@ pub(super) async fn status(call: &mut Call) -> Result<(), Exit> {
     let session = Session::open(call).await?;
     let mut are_ready = true;
     for member in session.done(session.client.member_list(true)).await?.members {
-        let Some(url) = member.client_ur_ls.first() else { continue };
+        let Some(url) = member.client_ur_ls.first() else {
+            say!(
+                "{0:x}: it has not started, so its data is unknown: start it, or run `member remove {0:x}`",
+                member.id
+            );
+            are_ready = false;
+            continue;
+        };
         let at = session.at(url)?;
         let status = at.done(at.client.status()).await?;
         let target = status.downgrade_info.filter(|info| info.enabled).map(|info| info.target_version);

@@ -79,13 +79,22 @@ pub(super) async fn replace(call: &mut Call) -> Result<(), Exit> {
         })?,
         _ => return Err(Exit::new(ERROR, format!("{} members are called {wanted}: give an ID", named.len()))),
     };
+    let (name, urls) = (if old.name.is_empty() { &wanted } else { &old.name }, old.peer_ur_ls.clone());
     let removed = session.done(session.client.member_remove(old.id)).await?;
-    session.print(&Reply::MemberRemove(old.id, removed))?;
-    let urls = old.peer_ur_ls.clone();
-    let added = session.done(session.client.member_add(urls.clone(), old.is_learner)).await?;
+    session.print(&Reply::MemberRemove(old.id, removed.clone()))?;
+    // The removed member stops, and it may be the only endpoint.
+    let is_gone = removed.header.is_some_and(|header| header.member_id == old.id);
+    let rest: Vec<String> = removed.members.into_iter().flat_map(|member| member.client_ur_ls).collect();
+    let session = if is_gone { session.at_any(&rest)? } else { session };
+    let added = session.done(session.client.member_add(urls.clone(), old.is_learner)).await.inspect_err(|_| {
+        complain(&format!(
+            "The member is removed. Unless `member list` shows its successor, finish with: member add {} --peer-urls={}",
+            quote(name.as_bytes()),
+            quote(urls.join(",").as_bytes())
+        ));
+    })?;
     session.print(&Reply::MemberAdd(added.clone()))?;
     if session.printer.format == Format::Simple {
-        let name = if old.name.is_empty() { &wanted } else { &old.name };
         say!("{}", hint(name, &urls.join(","), &added));
     }
     Ok(())
