@@ -241,8 +241,11 @@ insecure-listen: false
 
 ## Unsafe
 
-# Begin a new cluster with this member's data, as `mechi recover` does, unless the other members run.
+# Begin a new cluster with this member's data, as `mechi recover` does. It acts once, and again only after a start without it.
 force-new-cluster: false
+
+# Names or ids of members that do not answer and are known to be stopped for good, separated by commas; for a recovery or the first start after a restore.
+assume-lost: ''
 
 # Do not wait for the disk, for tests alone: a power cut may lose acknowledged writes.
 unsafe-no-fsync: false

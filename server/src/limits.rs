@@ -99,16 +99,30 @@ pub const STORE_LOST_SOON: Duration = Duration::from_secs(10);
 /// not on its list of members are refused.
 pub const PEERS_KNOWN_MAX: usize = 2 * mechi_core::limits::MEMBERS_MAX;
 
-/// How long a peer may take to accept a connection when a member without data asks whether it is known; then it counts
-/// as one that does not run (etcd: 1 s).
+/// How long a peer may take to accept the connection for a question about its cluster. Then it is not known whether it
+/// runs.
 pub const KNOWN_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long such a peer may take to answer, also while it still reads its own data; then it counts as one that knows
-/// nothing.
+/// How long it may take to respond, with the same result.
+pub const KNOWN_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long a member without data repeats its question to a peer that listens but is loading its data or does not respond.
+/// Then the other peers decide.
 pub const KNOWN_ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Bytes of such an answer that are read; a longer one is truncated and fails to parse.
-pub const KNOWN_ANSWER_BYTES_MAX: u64 = 1 << 20;
+/// How long the only founder of a cluster listens for members of a running cluster that expect it at its address. It is
+/// longer than [`PEER_DIAL_PAUSE_MAX`].
+pub const LONE_FOUNDER_WAIT: Duration = Duration::from_millis(400);
+
+/// For how long after a recovery the members call the addresses of the replaced cluster. Later the addresses may have
+/// other users, and an old member is only stopped when it calls.
+pub const FENCE_CALLS_PERIOD: Duration = Duration::from_secs(7 * 24 * 3600);
+
+/// The longest pause between two of these calls.
+pub const FENCE_PAUSE_MAX: Duration = Duration::from_secs(2);
+
+/// Bytes of such an answer that are read; a longer one is an error.
+pub const KNOWN_ANSWER_BYTES_MAX: usize = 1 << 20;
 
 /// If a member differs from the majority again within this time, it stops instead of restoring its state once more.
 pub const DIVERGED_AGAIN_TIME: Duration = Duration::from_secs(3600);

@@ -8,7 +8,7 @@
 use mechi_proto::mechipb::command::Request;
 
 /// The level that this version supports.
-pub const LEVEL: u32 = 5;
+pub const LEVEL: u32 = 6;
 
 /// The least level with users and roles.
 pub const USERS: u32 = 1;
@@ -24,6 +24,9 @@ pub const JOIN_TOKENS: u32 = 4;
 
 /// The least level that can be lowered.
 pub const DOWNGRADE: u32 = 5;
+
+/// The least level at which apply checks a removal against the quorum.
+pub const GUARDED_REMOVALS: u32 = 6;
 
 /// The least level at which a request may be in the log; members below it could not apply it.
 pub fn needed(request: &Request) -> u32 {
@@ -58,6 +61,7 @@ pub fn needed(request: &Request) -> u32 {
         | Request::ClusterReset(_) => MEMBERSHIP,
         Request::JoinToken(_) | Request::Join(_) | Request::JoinExpire(_) => JOIN_TOKENS,
         Request::Downgrade(_) => DOWNGRADE,
+        Request::GuardedRemove(_) => GUARDED_REMOVALS,
         Request::FeatureLevel(raise) => raise.level,
     }
 }

@@ -21,6 +21,10 @@ pub const ENTRY_HEAD_BYTES_MAX: usize = 38;
 /// than half of the voters.
 pub const MEMBERS_MAX: usize = 7;
 
+/// Replaced clusters that a cluster remembers. Another recovery drops the oldest, whose members are then refused as
+/// strangers and no longer told to stop.
+pub const PREDECESSORS_MAX: usize = 8;
+
 /// Seconds; a longer lease is refused with `too large lease TTL`.
 pub const LEASE_TTL_MAX: i64 = 9_000_000_000;
 

@@ -189,8 +189,8 @@ pub enum Fatal {
     #[error(
         "this data directory is older than what the member has acknowledged: that reaches up to entry {acknowledged}, the \
          log up to entry {last}. It is a restored backup or a copy, and has forgotten votes and writes that the cluster \
-         relies on, so the member does not take part. Put the newest state of the directory back; if that is lost, remove \
-         the member from the cluster and add it again with an empty directory"
+         relies on, so the member does not take part. If --data-dir is wrong, correct it. Otherwise run `mechictl member \
+         replace` for this member against the others, move the directory aside, and start the member as that command says"
     )]
     Outdated {
         /// The last entry that the member is known to have acknowledged.

@@ -3,6 +3,8 @@
 //! New members begin with an empty log and a new id, which the simulator in `tests/src/sim` cannot do. Messages are lost and
 //! reordered, and after each change a member loses its memory and its unsynced writes. `MECHI_MEMBERSHIP_SEEDS` sets the
 //! number of runs.
+//!
+//! In a second scenario a careless operator removes members at once and without a pause, while others are down.
 
 use mechi_core::apply::state::State;
 use mechi_core::apply::{AnswerTo, Outcomes, apply};
@@ -16,7 +18,7 @@ use mechi_core::types::{Index, MemberId, MonoMillis, Term};
 use mechi_core::wal::record::Record;
 use mechi_core::{feature, limits};
 use mechi_proto::etcdserverpb as pb;
-use mechi_proto::mechipb::{Command, MemberAdd, command::Request};
+use mechi_proto::mechipb::{Command, GuardedRemove, MemberAdd, command::Request};
 use std::collections::BTreeMap;
 
 const TICK_MS: u64 = 10;
@@ -275,12 +277,60 @@ fn run(seed: u64) -> usize {
     keys.len()
 }
 
-#[test]
+/// Removes up to three members at once; each stops for good as soon as any member has applied its removal, and at that
+/// moment the others may lose power. Returns the number of removed members.
+fn run_carelessly(seed: u64) -> usize {
+    let mut cluster = Cluster { random: seed, ..Cluster::default() };
+    cluster.start(1);
+    let size = 2 + cluster.below(4);
+    cluster.add(&(2..=size).collect::<Vec<_>>());
+    // All members learn of the last promotion.
+    (0..100).for_each(|_| cluster.tick());
+    for _ in 0..cluster.below(size.div_ceil(2)) {
+        let down = cluster.any_member();
+        cluster.processes.remove(&down);
+    }
+    let running: Vec<u64> = cluster.processes.keys().copied().collect();
+    for _ in 0..=cluster.below(3) {
+        let id = 1 + cluster.below(size);
+        cluster.propose(Request::GuardedRemove(GuardedRemove { id, running: running.clone() }));
+    }
+    for _ in 0..300 {
+        let before = cluster.processes.len();
+        cluster.tick();
+        let has_left = |id: &u64| cluster.processes.values().any(|process| process.state.left(MemberId(*id)));
+        let left: Vec<u64> = cluster.processes.keys().copied().filter(has_left).collect();
+        // The others tell it at its next call.
+        if cluster.below(2) == 0 {
+            left.iter().for_each(|id| drop(cluster.processes.remove(id)));
+        }
+        if cluster.processes.len() < before && cluster.below(2) == 0 {
+            cluster.processes.keys().copied().collect::<Vec<_>>().into_iter().for_each(|id| cluster.start(id));
+        }
+    }
+    let applied = cluster.newest().applied_index;
+    cluster.change(&[], |state| state.applied_index > applied + 3 && !state.has_removal_under_way());
+    cluster.newest().members_removed.len()
+}
+
+/// Runs a scenario with each seed; returns the number of seeds and the sum of the results.
 #[allow(clippy::disallowed_methods, reason = "the long run asks for more seeds")]
-fn members_change_under_faults_without_a_lost_write_or_a_second_leader() {
+fn with_each_seed(scenario: fn(u64) -> usize) -> (u64, u64) {
     let seeds = std::env::var("MECHI_MEMBERSHIP_SEEDS").map_or(200, |seeds| seeds.parse().expect("a number"));
-    let checked = |seed| std::panic::catch_unwind(|| run(seed)).unwrap_or_else(|_| panic!("seed {seed}"));
-    let writes: usize = (0..seeds).map(checked).sum();
+    let checked = |seed| std::panic::catch_unwind(|| scenario(seed)).unwrap_or_else(|_| panic!("seed {seed}"));
+    (seeds, (0..seeds).map(checked).sum::<usize>() as u64)
+}
+
+#[test]
+fn members_change_under_faults_without_a_lost_write_or_a_second_leader() {
+    let (seeds, writes) = with_each_seed(run);
     println!("membership: {seeds} seeds, {writes} acknowledged writes");
-    assert!(writes as u64 > 20 * seeds);
+    assert!(writes > 20 * seeds);
+}
+
+#[test]
+fn members_change_under_faults_and_careless_removals_without_losing_the_quorum() {
+    let (seeds, removed) = with_each_seed(run_carelessly);
+    println!("membership: {seeds} seeds, {removed} removed members");
+    assert!(removed > seeds / 2);
 }

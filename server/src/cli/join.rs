@@ -6,7 +6,7 @@ use crate::config::reading::{self, Defaults, Invocation};
 use crate::config::urls::{self, Url};
 use crate::config::{self, Action};
 use crate::limits::JOIN_TIMEOUT;
-use crate::member::bootstrap::ask::exchange;
+use crate::member::ask::exchange;
 use crate::member::join::admit::{self, Admission, ByRole, Certificates, Request};
 use crate::member::join::token::Token;
 use crate::peer::dial;
@@ -76,7 +76,7 @@ pub fn run(args: &[String], env: &[(String, String)]) -> Result<Action> {
         // An earlier attempt never started, and the administrator has made a new token.
         std::fs::remove_dir_all(&folder).with_context(|| format!("remove {}", folder.display()))?;
     }
-    if !folder.exists() {
+    if !exists(&folder)? {
         let shown = data_dir.display();
         ensure!(
             recovery::is_blank(&data_dir)?,
@@ -204,6 +204,19 @@ fn advertised(lists: &Defaults, flag: &str) -> Result<Vec<String>> {
         bail!("other machines cannot connect to {url}: name this machine's address in --{flag}");
     }
     Ok(urls.iter().map(Url::to_string).collect())
+}
+
+/// The stored flags of the data directory that `args` name; none unless `mechi join` made it.
+pub(super) fn flags_of_joined(args: &[String], env: &[(String, String)]) -> Result<Defaults> {
+    let Invocation::Member(reading) = reading::read_with(args, env, &Defaults::new()) else {
+        return Ok(Defaults::new());
+    };
+    let folder = reading.flags.data_dir().join(FOLDER);
+    if exists(&folder)? { stored_flags(&folder) } else { Ok(Defaults::new()) }
+}
+
+fn exists(folder: &Path) -> Result<bool> {
+    folder.try_exists().with_context(|| format!("look for {}", folder.display()))
 }
 
 /// The flags of a member that has joined. Paths are not stored, so that the data directory can move.

@@ -1,5 +1,6 @@
 //! `mechi recover`: after the loss of a majority, begins a new cluster with the data of one member.
 
+use super::join;
 use crate::backup::RESTORE_BUMP;
 use crate::config::{self, Action, Config};
 use crate::member::bootstrap::Bootstrap;
@@ -14,13 +15,16 @@ const NEW_CLUSTER: &str = "--new-cluster";
 
 const HELP: &str = "\
 When a majority of a cluster's members is lost for good, the others cannot go on. This command begins a new cluster with the data
-of one of them. While a majority still runs, use `mechictl member replace` instead.
+of one of them. Writes that only other members hold are lost. While a majority still runs, use `mechictl member replace` instead.
 
 1. Stop the members that are left.
-2. On each, run `mechi recover` with the flags of the member. It shows how far the member's log reaches, and changes nothing.
-3. Choose the member with the highest term, and among these the one with the last entry. There, run the command again with
+2. On each, run `mechi recover` with the flags of the member. It shows how far the member's WAL reaches, and changes no data.
+3. Choose the member with the highest term, and among these the one with the last entry. Only there, run the command again with
    --new-cluster.
 4. Start that member as before. Then add the others with `mechictl member add`, each with an empty data directory.
+
+With --new-cluster the command first asks the other members, and refuses if the old cluster runs or may run. Only a refused
+connection proves that a member is stopped. Name members whose machines are gone in --assume-lost=NAME,...
 
 Usage: mechi recover [flags of the member] [--new-cluster]
 
@@ -49,7 +53,7 @@ pub fn run(args: &[String], env: &[(String, String)]) -> ExitCode {
 
 fn recover(args: &[String], env: &[(String, String)]) -> Result<String> {
     let (own, flags): (Vec<String>, Vec<String>) = args.iter().cloned().partition(|arg| arg == NEW_CLUSTER);
-    let config = match config::action(&flags, env) {
+    let config = match config::action_with(&flags, env, &join::flags_of_joined(&flags, env)?) {
         Action::Run(config, _) => *config,
         Action::Refuse(reasons, _) => bail!("{}", reasons.join("; ")),
         Action::Print(text) | Action::Usage(text) => bail!("{}", text.lines().next().unwrap_or_default()),
@@ -69,10 +73,10 @@ fn recover(args: &[String], env: &[(String, String)]) -> Result<String> {
             return Ok(text + "nothing was changed: `mechi recover --help` says how to choose the member to go on with\n");
         }
         ensure!(
-            !stopped.would_have_quorum(tls.as_ref()).await?,
-            "with the members that run, this one is part of a majority, so nothing is lost: start it again, or give it a new \
-             place with `mechictl member replace`"
+            !stopped.is_alone(&config)?,
+            "this member is the only one of its cluster, and so a majority: nothing is lost, and it can be started as it is"
         );
+        stopped.check_lost(&config, &bootstrap, tls.as_deref()).await?;
         Ok(text + &begin(stopped)?)
     })
 }
@@ -96,7 +100,8 @@ fn begin(stopped: Stopped) -> Result<String> {
     let endpoints: Vec<String> = others.into_iter().flat_map(|member| member.client_ur_ls).collect();
     if !endpoints.is_empty() {
         text += &format!(
-            "remove these endpoints from all clients, since their members would serve the old cluster if they came back: {}\n",
+            "remove these endpoints from all clients, since their members would serve the old cluster if they came back \
+             and could not reach this one: {}\n",
             endpoints.join(",")
         );
     }

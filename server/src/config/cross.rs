@@ -74,6 +74,7 @@ pub fn config(flags: &Flags, findings: &mut Findings) -> Option<Config> {
         requires_authentication,
         joins,
         forces_new_cluster: read.boolean("force-new-cluster"),
+        assumed_lost: items(flags.get("assume-lost")),
         strict_changes: read.boolean("strict-reconfig-check"),
         learners_max: read.number("max-learners"),
         data_dir,
@@ -461,9 +462,12 @@ fn snapshot_log_bytes(flags: &Flags) -> Result<u64, String> {
     Ok(bytes)
 }
 
+fn items(text: &str) -> Vec<String> {
+    text.split(',').map(|item| item.trim().to_string()).filter(|item| !item.is_empty()).collect()
+}
+
 fn allowed(text: &str) -> Allowed {
-    let items: Vec<String> =
-        text.split(',').map(|item| item.trim().to_string()).filter(|item| !item.is_empty()).collect();
+    let items = items(text);
     match items.is_empty() || items.iter().any(|item| item == "*") {
         true => Allowed::All,
         false => Allowed::Only(items),

@@ -77,8 +77,10 @@ pub struct Config {
     pub discovery: Option<Discovery>,
     /// Whether a member without data is to join a cluster that runs (`--initial-cluster-state=existing`).
     pub joins: bool,
-    /// Whether a member with data begins a new cluster alone, unless the others run.
+    /// Whether a member with data begins a new cluster alone.
     pub forces_new_cluster: bool,
+    /// Names and ids of members that count as stopped if they do not answer.
+    pub assumed_lost: Vec<String>,
     /// Whether a member may only be removed while the others form a quorum.
     pub strict_changes: bool,
     /// How many learners the cluster may have.

@@ -229,7 +229,8 @@ pub static FLAGS: &[Flag] = &[
     flag(Mechi, "insecure-listen", Bool, "false", Acts, "Allow client URLs on any address without client certificates: every machine that reaches them can read and change all data."),
 
     flag(Unsafe, "unsafe-no-fsync", Bool, "false", Acts, "Do not wait for the disk, for tests alone: a power cut may lose acknowledged writes."),
-    flag(Unsafe, "force-new-cluster", Bool, "false", Acts, "Begin a new cluster with this member's data, as `mechi recover` does, unless the other members run."),
+    flag(Unsafe, "force-new-cluster", Bool, "false", Acts, "Begin a new cluster with this member's data, as `mechi recover` does. It acts once, and again only after a start without it."),
+    flag(Unsafe, "assume-lost", Strings, "", Acts, "Names or ids of members that do not answer and are known to be stopped for good, separated by commas; for a recovery or the first start after a restore."),
 
     flag(Misc, "config-file", Text, "", Acts, "Path to a config file in YAML or JSON; all other flags and variables are then ignored."),
     flag(Misc, "version", Bool, "false", Acts, "Print the version and exit."),

@@ -1,17 +1,20 @@
 //! The start of a cluster: the members' ids, the check whether this member is new, and the first entries.
 
-pub(crate) mod ask;
+pub(super) mod advice;
 mod claims;
 mod discovery;
 mod join;
 mod known;
-mod moved;
+pub(super) mod moved;
+pub(super) mod notes;
 pub mod outdated;
+pub(super) mod succession;
 
 use crate::config::Config;
 use crate::config::urls::Url;
 use crate::member::handle::MemberHandle;
-use crate::member::identity;
+use crate::member::{identity, survey};
+use crate::peer::Removal;
 use crate::storage::disk::RealDisk;
 use crate::storage::recovery::identity::Identity;
 use crate::storage::recovery::{self, founders};
@@ -26,9 +29,10 @@ use mechi_core::types::MemberId;
 use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mechipb::command::Request;
 use mechi_proto::mechipb::{ClusterInit, MemberPublish};
+use moved::Addresses;
+use notes::Note;
+use outdated::Position;
 use std::time::{Duration, Instant};
-
-pub use known::refuse_known;
 
 /// Time between two checks whether the cluster knows its members.
 const LOOK_INTERVAL: Duration = Duration::from_millis(20);
@@ -55,8 +59,8 @@ impl Bootstrap {
     /// does, and one that joins a cluster asks it. With data, the flags of a first start (`--initial-cluster`, its state
     /// and its token) are ignored.
     ///
-    /// - Errors: the data directory cannot be read; the peer URLs belong to another member; at a first start two members
-    ///   have one id, or the cluster to join does not expect this member.
+    /// - Errors: the data directory cannot be read; at a first start two members have one id, or
+    ///   the cluster to join does not expect this member.
     pub async fn find(config: &Config, tls: Option<&Tls>) -> Result<Self> {
         if let Some(identity) = recovery::owner(&config.data_dir)? {
             return Self::again(config, identity);
@@ -75,7 +79,6 @@ impl Bootstrap {
             "the data directory says which member of which cluster this is: --initial-cluster, --initial-cluster-state and \
              --initial-cluster-token are ignored"
         );
-        claims::check_founder(config, &identity)?;
         let stored = founders::load(&RealDisk::new(&config.data_dir), identity.cluster_id).unwrap_or_else(|error| {
             // The log has the members, unless the cluster never applied its first entry.
             tracing::warn!(error = format!("{error:#}"), "the stored first members cannot be read");
@@ -133,12 +136,16 @@ impl Bootstrap {
     /// - Errors: this member was removed, the name or a peer URL belongs to another one, or the members' URLs are unknown.
     pub fn check(&self, config: &Config, state: &State) -> Result<()> {
         let (own, members) = (self.identity.member_id, &state.members);
-        if state.left(MemberId(own)) {
+        if ![0, self.identity.cluster_id].contains(&state.cluster_id) {
             bail!(
-                "member {own:x} was removed from its cluster, and data directory {} is of no use to it any more. To add this \
-                 machine again, delete the directory, run `mechictl member add`, and start the member with \
-                 --initial-cluster-state=existing",
+                "a recovery of data directory {0} was interrupted: run `mechi recover --data-dir={0} --new-cluster` again",
                 config.data_dir.display()
+            );
+        }
+        if state.left(MemberId(own)) || Note::Removed.is_in(&config.data_dir)? {
+            bail!(
+                "member {own:x} was removed from its cluster, and cannot take part again. To add this machine again, {}",
+                advice::add_again(config)
             );
         }
         if members.is_empty() && self.members.is_empty() {
@@ -151,7 +158,41 @@ impl Bootstrap {
         claims::check_members(config, own, state, &self.members)
     }
 
-    /// The other members.
+    /// Asks the members of this cluster and of its predecessor whether this one may take part with `state`, before raft
+    /// starts. Returns its removal, if another cluster has replaced its own.
+    ///
+    /// - Errors: the directory is a copy or outdated, or another cluster serves the same data; with what to do.
+    pub async fn consult(
+        &self,
+        config: &Config,
+        tls: Option<&Tls>,
+        state: &State,
+        own: Position,
+    ) -> Result<Option<Removal>> {
+        let addresses = Addresses::new(config);
+        let others = self.peers(state).map(|member| (member, addresses.of(member)));
+        let former = state.members.get(&self.identity.member_id).map(|own| (own, moved::former_urls(config, own)));
+        let (replies, predecessors) =
+            tokio::join!(survey::survey(others.chain(former), tls), self.survey_predecessors(config, tls, state));
+        let mut infos = replies.iter().chain(&predecessors).filter_map(survey::Reply::info);
+        if let Some(successor) = infos.find(|info| info.succeeds(self.identity.cluster_id)) {
+            return Ok(Some(Removal::Replaced { by: successor.cluster_id }));
+        }
+        self.refuse_rivals(config, state, &replies, &predecessors)?;
+        self.refuse_twin(config, &replies)?;
+        self.refuse_outdated(config, tls, &replies, own).await?;
+        Ok(None)
+    }
+
+    /// The other members: as the cluster knows them now, or as they were known at the first start. A new member's list is
+    /// old until it has applied the newest entries.
+    pub fn peers<'a>(&'a self, state: &'a State) -> impl Iterator<Item = &'a pb::Member> {
+        let is_known = |id| state.members.contains_key(id) || state.members_removed.contains(id);
+        let earlier = self.members.iter().filter(move |member| !is_known(&member.id));
+        earlier.chain(state.members.values()).filter(|member| member.id != self.identity.member_id)
+    }
+
+    /// The other first members.
     pub fn others(&self) -> impl Iterator<Item = &pb::Member> {
         self.members.iter().filter(|member| member.id != self.identity.member_id)
     }
@@ -212,6 +253,8 @@ impl Bootstrap {
         if is_told {
             moved::note(config)?;
         }
+        // An operator who finds a new member ready counts on its vote.
+        let _ = tokio::time::timeout(config.election_timeout * 2, handle.has_its_part(own)).await;
         // etcd's suites wait for these two lines too.
         tracing::info!(cluster_version = crate::config::CLUSTER_VERSION, "enabled capabilities for version");
         tracing::info!(name = config.name, "published local member to cluster through raft");

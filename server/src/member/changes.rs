@@ -1,19 +1,28 @@
-//! Checks of membership changes that depend on liveness and replication progress. Checks of the member list run when
-//! the change is applied.
+//! Membership changes as clients ask for them: checks that depend on liveness and replication progress, and the wait until
+//! a change is in effect. Checks of the member list run when the change is applied.
 
 use crate::config::urls::Url;
-use crate::limits::KNOWN_ANSWER_TIMEOUT;
-use crate::member::bootstrap::ask;
 use crate::member::cluster::{Progress, REACHED_PATH};
 use crate::member::handle::MemberHandle;
-use crate::member::identity;
+use crate::member::{ask, identity, survey};
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use mechi_core::apply::state::State;
+use mechi_core::auth::Caller;
+use mechi_core::feature;
 use mechi_core::outcome::Error;
 use mechi_core::types::MemberId;
 use mechi_proto::etcdserverpb as pb;
-use mechi_proto::mechipb::MemberAdd;
-use std::collections::BTreeSet;
-use std::time::{SystemTime, UNIX_EPOCH};
-use tokio::time::timeout;
+use mechi_proto::mechipb::command::Request;
+use mechi_proto::mechipb::{GuardedRemove, MemberAdd};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use tokio::time::{sleep, timeout};
+
+/// Time between two checks whether a change is in effect.
+const LOOK_INTERVAL: Duration = Duration::from_millis(5);
+
+/// The least time that members get to respond before a removal, however short the election timeout is.
+const RESPONSE_PATIENCE_MIN: Duration = Duration::from_secs(1);
 
 /// The part of the leader's log, in percent, that a learner must have to be promoted (etcd: 90).
 const READY_PERCENT: u64 = 90;
@@ -26,7 +35,7 @@ impl MemberHandle {
         if !self.are_peer_urls(&peer_urls) {
             return Err(Error::MemberUrlsInvalid);
         }
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
         let id = identity::member_id(&peer_urls, "", Some(now)).0;
         let member = pb::Member { id, peer_ur_ls: peer_urls, is_learner, ..Default::default() };
         Ok(MemberAdd { member: Some(member), learners_max: self.0.learners_max })
@@ -38,27 +47,84 @@ impl MemberHandle {
         !urls.is_empty() && urls.iter().all(usable)
     }
 
-    /// Refuses to remove a running member if the remaining running members would not form a quorum.
+    /// Waits until the change of member `id` that the list has is in effect: the member counts for the quorum exactly if the
+    /// list says so, and a quorum of the new configuration knows that.
     ///
-    /// - Errors: `UnhealthyCluster`, unless `--strict-reconfig-check` is off.
-    pub fn check_removal(&self, id: u64) -> Result<(), Error> {
-        let voters: BTreeSet<MemberId> = self.0.reads.state.read().conf.all_voters().collect();
-        let runs = |member: MemberId| member.0 == self.0.member_id || self.0.peers.active_since(member).is_some();
-        let removed = MemberId(id);
-        // A member that does not run is no part of the quorum that decides now.
-        if !self.0.strict_changes || !voters.contains(&removed) || !runs(removed) {
-            return Ok(());
+    /// - Errors: `Timeout` or `Stopped`. The change stays in the list, and takes effect once the cluster has a leader.
+    pub async fn in_effect(&self, id: u64, is_done: impl Fn(&State, MemberId) -> bool) -> Result<(), Error> {
+        let effect = async {
+            self.until(|state| is_done(state, MemberId(id))).await;
+            // The round of a read carries the commit index to a quorum. A removed member can begin none.
+            while !self.0.reads.state.read().left(MemberId(self.0.member_id)) && self.driver().read().await.is_err() {
+                sleep(LOOK_INTERVAL).await;
+            }
+        };
+        timeout(self.0.request_timeout, effect).await.map_err(|_| Error::Timeout)
+    }
+
+    /// Resolves once member `id` has the vote, unless the list does not give it one.
+    pub async fn has_its_part(&self, id: u64) {
+        self.until(|state| state.conf.is_voter(MemberId(id)) || !state.roster().voters.contains(&MemberId(id))).await;
+    }
+
+    async fn until(&self, is_done: impl Fn(&State) -> bool) {
+        while !is_done(&self.0.reads.state.read()) {
+            sleep(LOOK_INTERVAL).await;
         }
-        let left: Vec<MemberId> = voters.into_iter().filter(|voter| *voter != removed).collect();
-        let running = left.iter().filter(|voter| runs(**voter)).count();
-        // Removing the last member passes here; apply refuses it with a more specific error.
-        if left.is_empty() || 2 * running > left.len() { Ok(()) } else { Err(Error::UnhealthyCluster) }
+    }
+
+    /// Removes a member, and returns once it no longer counts for the quorum.
+    ///
+    /// - Errors: `UnhealthyCluster` if the members that respond would be no quorum without it, unless
+    ///   `--strict-reconfig-check` is off; those of a proposal and of [`MemberHandle::in_effect`].
+    pub async fn remove_member(&self, caller: &Caller, id: u64) -> Result<(), Error> {
+        let removal = async {
+            let unguarded = Request::MemberRemove(pb::MemberRemoveRequest { id });
+            let running = if self.0.strict_changes { Some(self.quorum_without(id).await?) } else { None };
+            let guarded = running.filter(|_| self.level().number >= feature::GUARDED_REMOVALS);
+            let request = guarded.map_or(unguarded, |running| Request::GuardedRemove(GuardedRemove { id, running }));
+            self.propose(caller, request).await?;
+            self.in_effect(id, State::left).await
+        };
+        tokio::select! {
+            biased;
+            // The others may stop talking to this member before it has applied its own removal.
+            () = self.0.peers.told_of_removal(), if id == self.0.member_id => Ok(()),
+            removed = removal => removed,
+        }
+    }
+
+    /// Returns members that respond now and are a quorum without member `id`.
+    async fn quorum_without(&self, id: u64) -> Result<Vec<u64>, Error> {
+        let patience = self.0.election_timeout.max(RESPONSE_PATIENCE_MIN);
+        let earlier_changes = async {
+            // Without a read point the check below runs on older state; apply repeats it.
+            let _ = self.driver().read().await;
+            self.until(|state| !state.has_removal_under_way()).await;
+        };
+        let _ = timeout(patience * 2, earlier_changes).await;
+        let own = self.0.member_id;
+        let others: Vec<MemberId> = self.0.reads.state.read().conf.members().filter(|other| other.0 != own).collect();
+        let responds = |member: MemberId| async move {
+            self.0.peers.responds(member).await;
+            member.0
+        };
+        let mut responses: FuturesUnordered<_> = others.into_iter().map(responds).collect();
+        let gathered = async {
+            let mut running = vec![own];
+            while self.0.reads.state.read().check_removal(id, &running).is_err() {
+                running.push(responses.next().await?);
+            }
+            Some(running)
+        };
+        timeout(patience, gathered).await.ok().flatten().ok_or(Error::UnhealthyCluster)
     }
 
     /// Refuses to promote a learner that lacks much of the log.
     ///
-    /// - Errors: `LearnerNotReady`; `NoLeader` if the leader does not answer.
+    /// - Errors: `LearnerNotReady`; `NoLeader` if the leader does not answer; those of a read.
     pub async fn check_promotion(&self, id: u64) -> Result<(), Error> {
+        self.linearize().await?;
         let is_learner = |member: &pb::Member| member.id == id && member.is_learner;
         if !self.members().iter().any(is_learner) {
             // Apply refuses the command with a more specific error.
@@ -75,13 +141,9 @@ impl MemberHandle {
         if leader.0 == self.0.member_id {
             return self.reached(id).await;
         }
-        let urls = self.members().into_iter().find(|member| member.id == leader.0).map(|member| member.peer_ur_ls);
-        let path = format!("{REACHED_PATH}/{id}");
+        let urls = self.members().iter().find(|member| member.id == leader.0).map(survey::listed_urls);
         for url in urls.unwrap_or_default() {
-            let asked = timeout(KNOWN_ANSWER_TIMEOUT, ask::once(&url, self.0.peer_tls.as_deref(), &path)).await;
-            if let Ok(Ok(answer)) = asked
-                && let Ok(progress) = serde_json::from_slice(&answer)
-            {
+            if let Some(progress) = ask::json(&url, self.0.peer_tls.as_deref(), &format!("{REACHED_PATH}/{id}")).await {
                 return Ok(progress);
             }
         }

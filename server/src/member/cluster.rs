@@ -1,10 +1,13 @@
 //! What members tell each other over HTTP on their peer URLs, before raft connects them.
 
 use crate::member::handle::MemberHandle;
+use mechi_core::apply::state::State;
 use mechi_core::outcome::Error;
 use mechi_core::types::MemberId;
 use mechi_proto::etcdserverpb as pb;
 use serde::{Deserialize, Serialize};
+use std::hash::{BuildHasher, RandomState};
+use std::sync::LazyLock;
 
 /// The path of [`ClusterInfo`].
 pub const PATH: &str = "/mechi/cluster";
@@ -13,8 +16,12 @@ pub const PATH: &str = "/mechi/cluster";
 /// digits.
 pub const REACHED_PATH: &str = "/mechi/reached";
 
-/// A cluster, as one of its members knows it.
+/// A random number that tells this process from another one of the same member.
+pub static PROCESS: LazyLock<u64> = LazyLock::new(|| RandomState::new().hash_one(std::process::id()) | 1);
+
+/// A cluster, as one of its members knows it. Fields that an older version does not send are 0 or empty.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct ClusterInfo {
     /// Its id.
     pub cluster_id: u64,
@@ -22,6 +29,64 @@ pub struct ClusterInfo {
     pub founders: Vec<u64>,
     /// Its members now.
     pub members: Vec<Known>,
+    /// The member that responds.
+    pub member_id: u64,
+    /// That member's [`PROCESS`].
+    pub process: u64,
+    /// Its applied index.
+    pub applied: u64,
+    /// Its revision.
+    pub revision: i64,
+    /// Whether it knows a leader.
+    pub has_leader: bool,
+    /// The clusters whose data this one continues; 0 for one whose id is not known.
+    pub predecessors: Vec<u64>,
+    /// Those whose members must stop. There are none before this cluster's first quorum.
+    pub fenced: Vec<u64>,
+    /// Whether it has a predecessor, and has not had a quorum yet.
+    pub is_unproven: bool,
+}
+
+impl ClusterInfo {
+    /// The cluster as `member_id` knows it from `state`, without a leader.
+    pub fn new(cluster_id: u64, member_id: u64, founders: &[u64], state: &State) -> Self {
+        let known = |member: &pb::Member| {
+            let pb::Member { id, name, peer_ur_ls: peer_urls, client_ur_ls: client_urls, is_learner } = member.clone();
+            Known { id, name, peer_urls, client_urls, is_learner, boot: state.windows.boot(id) }
+        };
+        Self {
+            cluster_id,
+            founders: founders.to_vec(),
+            members: state.listed().map(known).collect(),
+            member_id,
+            process: *PROCESS,
+            applied: state.applied_index,
+            revision: state.mvcc.revision(),
+            has_leader: false,
+            fenced: state.fenced_clusters(),
+            predecessors: state.predecessors.iter().map(|predecessor| predecessor.cluster_id).collect(),
+            is_unproven: state.is_unproven(),
+        }
+    }
+
+    /// Whether the responding member is of this cluster, or of a version that does not name its own.
+    pub fn may_be_of(&self, cluster_id: u64) -> bool {
+        self.cluster_id == cluster_id || self.cluster_id == 0
+    }
+
+    /// Whether this cluster has replaced that one.
+    pub fn succeeds(&self, cluster_id: u64) -> bool {
+        self.fenced.contains(&cluster_id)
+    }
+
+    /// The member with exactly these peer URLs.
+    pub fn member_at(&self, urls: &[String]) -> Option<&Known> {
+        let is_at = |member: &&Known| {
+            member.peer_urls.iter().all(|url| urls.contains(url))
+                && urls.iter().all(|url| member.peer_urls.contains(url))
+        };
+        self.members.iter().find(is_at)
+    }
 }
 
 /// One member of a cluster.
@@ -69,13 +134,8 @@ pub struct Progress {
 impl MemberHandle {
     /// The cluster as this member knows it.
     pub fn cluster_info(&self) -> ClusterInfo {
-        let state = self.reads().state.read();
-        let known = |member: &pb::Member| {
-            let pb::Member { id, name, peer_ur_ls: peer_urls, client_ur_ls: client_urls, is_learner } = member.clone();
-            Known { id, name, peer_urls, client_urls, is_learner, boot: state.windows.boot(id) }
-        };
-        let members = state.listed().map(known).collect();
-        ClusterInfo { cluster_id: self.0.cluster_id, founders: self.0.founders.clone(), members }
+        let info = ClusterInfo::new(self.0.cluster_id, self.0.member_id, &self.0.founders, &self.reads().state.read());
+        ClusterInfo { has_leader: self.has_leader(), ..info }
     }
 
     /// Returns a member's replication progress.

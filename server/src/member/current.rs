@@ -3,11 +3,14 @@
 use crate::api::grpc::Server;
 use crate::api::grpc::status::Status as Refusal;
 use crate::api::http;
+use crate::member::cluster::ClusterInfo;
 use crate::member::handle::MemberHandle;
+use crate::peer::hello;
 use axum::Router;
 use axum::extract::Request;
 use axum::response::IntoResponse;
 use mechi_core::outcome::Error;
+use mechi_core::types::MemberId;
 use mechi_proto::etcdserverpb as pb;
 use parking_lot::RwLock;
 use std::sync::Arc;
@@ -25,6 +28,10 @@ pub struct CurrentMember(Arc<RwLock<State>>);
 struct State {
     /// The data directory is empty and the member asks its peers before it takes part.
     is_blank: bool,
+    /// The cluster and the id of a member that has called meanwhile.
+    caller: Option<(u64, MemberId)>,
+    /// What the data directory holds, while the member asks its peers before it takes part.
+    loaded: Option<ClusterInfo>,
     handle: Option<MemberHandle>,
     /// Serves the clients, once the member may.
     server: Option<Arc<Server>>,
@@ -37,6 +44,16 @@ impl CurrentMember {
     /// This member has no data yet: the list of members is empty, and other new members need not wait for it.
     pub fn set_blank(&self) {
         self.0.write().is_blank = true;
+    }
+
+    /// The cluster and the id of a member that has called while this one had no data.
+    pub fn caller(&self) -> Option<(u64, MemberId)> {
+        self.0.read().caller
+    }
+
+    /// This member has read its data. Members that start at the same time learn from it what it knows.
+    pub fn set_loaded(&self, info: ClusterInfo) {
+        self.0.write().loaded = Some(info);
     }
 
     /// Sets the open member. Health and metrics see it from now on. `refresh` updates its gauges, `peers` serves the
@@ -79,6 +96,11 @@ impl CurrentMember {
         let current = self.clone();
         Router::new().fallback(move |request: Request| {
             let peers = current.0.read().peers.clone();
+            if peers.is_none() {
+                let caller = hello::expecting_caller(request.headers());
+                let mut state = current.0.write();
+                state.caller = state.caller.or(caller);
+            }
             async move {
                 match peers {
                     Some(peers) => peers.oneshot(request).await.into_response(),
@@ -112,7 +134,10 @@ impl CurrentMember {
                 Box::pin(async move { handle.ok_or(Error::Stopped)?.check_read(serializable).await })
             }),
             members: Arc::new(move || members.members()),
-            cluster: Arc::new(move || cluster.handle().map(|handle| handle.cluster_info()).ok_or(Error::Stopped)),
+            cluster: Arc::new(move || {
+                let open = cluster.handle().map(|handle| handle.cluster_info());
+                open.or_else(|| cluster.0.read().loaded.clone()).ok_or(Error::Stopped)
+            }),
             reached: Arc::new(move |member| {
                 let handle = reached.handle();
                 Box::pin(async move { handle.ok_or(Error::Stopped)?.reached(member).await })

@@ -6,17 +6,17 @@ use sha1::{Digest, Sha1};
 /// The id of a member with these peer URLs in the cluster of this token.
 ///
 /// - Shape: the URLs in any order.
-/// - Units: `added_at` is in seconds of Unix time and is given only for members added to a running cluster, whose
+/// - Units: `added_at` is in nanoseconds of Unix time and is given only for members added to a running cluster, whose
 ///   token is then empty; so a member removed and added again has another id.
 /// - Source: etcd `server/etcdserver/api/membership/member.go`, `computeMemberID`.
-pub fn member_id<S: AsRef<str>>(peer_urls: &[S], token: &str, added_at: Option<u64>) -> MemberId {
+pub fn member_id<S: AsRef<str>>(peer_urls: &[S], token: &str, added_at: Option<u128>) -> MemberId {
     let mut urls: Vec<&str> = peer_urls.iter().map(AsRef::as_ref).collect();
     urls.sort_unstable();
     let mut hash = Sha1::new();
     urls.iter().for_each(|url| hash.update(url));
     hash.update(token);
-    if let Some(seconds) = added_at {
-        hash.update(seconds.to_string());
+    if let Some(time) = added_at {
+        hash.update(time.to_string());
     }
     MemberId(first_eight(hash))
 }

@@ -6,6 +6,8 @@ pub mod identity;
 pub mod current;
 pub mod handle;
 pub mod cluster;
+pub(crate) mod ask;
+pub mod survey;
 pub mod join;
 pub mod recover;
 mod changes;
@@ -24,10 +26,11 @@ use crate::config::urls::Url;
 use crate::config::{Config, Quota};
 use crate::failpoint::failpoint;
 use crate::limits::{DISK_PART_BYTES_MAX, PEER_SNAPSHOT_SILENCE, STORE_CACHE_BYTES_MAX};
-use crate::member::bootstrap::Bootstrap;
-use crate::member::bootstrap::outdated::Position;
+use crate::member::bootstrap::moved::Addresses;
+use crate::member::bootstrap::outdated::{self, Position};
+use crate::member::bootstrap::{Bootstrap, succession};
 use crate::member::handle::{Inner, MemberHandle};
-use crate::peer::{LocalMember, Peers, PeersConfig, Pins, peers};
+use crate::peer::{LocalMember, Peers, PeersConfig, Pins, Removal, peers};
 use crate::pipeline::apply::{Applier, Progress};
 use crate::pipeline::driver::{self, Driver, DriverHandle};
 use crate::pipeline::pending::Pending;
@@ -64,11 +67,10 @@ use mechi_proto::etcdserverpb as pb;
 use parking_lot::RwLock;
 use std::collections::BTreeSet;
 use std::fmt;
-use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 use std::time::Duration;
-use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::sync::watch as signals;
 
@@ -90,7 +92,7 @@ const CACHE_SHARE: u64 = 8;
 /// What a thread calls when it cannot go on.
 type OnFatal = Arc<dyn Fn(&Fatal) + Send + Sync>;
 
-/// Why a running member is to be stopped, and opened again unless it was removed.
+/// Why a running member is to be stopped, and opened again unless it was removed or is outdated.
 #[derive(Debug)]
 pub enum Reopen {
     /// Another member's snapshot lies beyond this member's log: opening installs it.
@@ -110,7 +112,14 @@ pub enum Reopen {
     /// The working store failed or hangs. Snapshot and log hold all that it held.
     StoreLost,
     /// The member was removed from its cluster.
-    Removed,
+    Removed(Removal),
+    /// Another member knows of a boot that the data directory lacks.
+    Outdated {
+        /// What the directory had when it was opened.
+        own: Position,
+        /// That boot.
+        known_boot: u64,
+    },
 }
 
 impl fmt::Display for Reopen {
@@ -123,7 +132,8 @@ impl fmt::Display for Reopen {
                 write!(f, "the working store differs from the log at index {index}")
             }
             Self::StoreLost => write!(f, "the working store is lost"),
-            Self::Removed => write!(f, "this member was removed from its cluster"),
+            Self::Removed(removal) => write!(f, "this member was removed from its cluster{removal}"),
+            Self::Outdated { .. } => write!(f, "the data directory is older than what the cluster knows"),
         }
     }
 }
@@ -169,13 +179,16 @@ struct Threads {
     wal: JoinHandle<()>,
 }
 
-impl Member {
-    /// What answers the other members' calls.
-    pub fn peer_service(&self) -> Router {
-        self.peers.service()
-    }
+/// A data directory that is read, and whose member does not take part yet.
+pub struct Loaded {
+    settings: Settings,
+    opened: Opened,
+    /// How far its log reaches, and the number of this start.
+    pub position: Position,
+}
 
-    /// Opens the data directory and starts every thread of the member. `preloaded` is the state of a received snapshot.
+impl Loaded {
+    /// Opens the data directory, and checks the flags against it. `preloaded` is the state of a received snapshot.
     ///
     /// - Errors: a sentence for the person who starts the member.
     pub fn open(
@@ -190,11 +203,38 @@ impl Member {
             boot = opened.boot,
             applied = opened.applied.0,
             revision = opened.state.mvcc.revision(),
-            rebuilt = opened.rebuilt.map(|why| why.to_string()),
+            rebuilt = opened.rebuilt.as_ref().map(ToString::to_string),
             "opened the data directory"
         );
         bootstrap.check(config, &opened.state)?;
         recovery::space::tidy(&settings.data_dir)?;
+        if let Some(tls) = &around.tls {
+            let others = reachable(&Addresses::new(config), bootstrap.peers(&opened.state));
+            tls.set_members(others.iter().flat_map(|(_, urls)| urls));
+        }
+        let Opened { boot, tail, .. } = &opened;
+        let last = tail.entries.last().map_or(tail.before.0, |entry| entry.index);
+        let position = outdated::as_first_refused(config, Position { boot: *boot, last, term: tail.hard_state.term })?;
+        Ok(Self { settings, opened, position })
+    }
+
+    /// The replicated state.
+    pub fn state(&self) -> &State {
+        &self.opened.state
+    }
+}
+
+impl Member {
+    /// What answers the other members' calls.
+    pub fn peer_service(&self) -> Router {
+        self.peers.service()
+    }
+
+    /// Starts every thread of the member.
+    ///
+    /// - Errors: a sentence for the person who starts the member.
+    pub fn start(config: &Config, bootstrap: &Bootstrap, around: &Surroundings, loaded: Loaded) -> Result<Self> {
+        let Loaded { settings, opened, position } = loaded;
         let Opened { disk, locks, boot, state, store, flusher, snapshots, wal: log, applied, tail, .. } = opened;
         let (own, cluster_id) = (settings.identity.member_id, settings.identity.cluster_id);
         let newest = snapshots.last();
@@ -210,19 +250,9 @@ impl Member {
             Quota::Bytes(bytes) => u64::try_from(bytes).unwrap_or(0),
             Quota::FromDisk => quota::from_disk(total, free, disk.root()),
         };
-        let (others, former) = (others(bootstrap, &state), removed(&state));
-        if let Some(tls) = &around.tls {
-            tls.set_members(others.iter().flat_map(|(_, urls)| urls));
-        }
+        let addresses = Addresses::new(config);
+        let (others, former) = (reachable(&addresses, bootstrap.peers(&state)), removed(&state));
         let own_urls = bootstrap.own_urls(config, &state);
-        let last = tail.entries.last().map_or(tail.before.0, |entry| entry.index);
-        let checked = bootstrap.refuse_outdated(
-            config,
-            around.tls.as_ref(),
-            &others,
-            Position { boot, last, term: tail.hard_state.term },
-        );
-        tokio::task::block_in_place(|| Handle::current().block_on(checked))?;
         let metrics = &around.metrics;
 
         // The threads feed each other, so all queues come before the first thread.
@@ -334,7 +364,7 @@ impl Member {
             reserve_bytes: DISK_PART_BYTES_MAX,
             metrics: metrics.network.clone(),
         };
-        let local = local_member(&driver, progress.clone(), around.reopen.clone());
+        let local = local_member(&driver, progress.clone(), Arc::downgrade(&state), (boot, position), &around.reopen);
         let peers = Arc::new(Peers::start(peers_config, local));
 
         let authenticator = Arc::new(Authenticator::new(config, around.jwt.clone()));
@@ -343,14 +373,14 @@ impl Member {
         let (connected, told, leaving) = (peers.clone(), driver.clone(), around.reopen.clone());
         let tls = around.tls.clone();
         let members_changed = Box::new(move |state: &State| {
-            let others = known(own, state.members.values());
+            let others = reachable(&addresses, state.members.values().filter(|member| member.id != own));
             if let Some(tls) = &tls {
                 tls.set_members(others.iter().flat_map(|(_, urls)| urls));
             }
             connected.set_members(others, removed(state));
             told.feed(Input::Members(state.roster()));
             if state.left(MemberId(own)) {
-                let _ = leaving.try_send(Reopen::Removed);
+                let _ = leaving.try_send(Reopen::Removed(Removal::Removed));
             }
         });
         let applier = Applier {
@@ -521,13 +551,30 @@ fn unreadable(stopped: signals::Receiver<bool>, fatal: OnFatal) -> OnFatal {
     })
 }
 
-/// This member as the connections to the others use it.
-fn local_member(driver: &DriverHandle, progress: Arc<Progress>, reopen: mpsc::Sender<Reopen>) -> LocalMember {
-    let (inputs, keep_alive, time_to_live) = (driver.clone(), driver.clone(), driver.clone());
-    let leaving = reopen.clone();
+/// This member as the connections to the others use it; `boot` is the number of this start.
+fn local_member(
+    driver: &DriverHandle,
+    progress: Arc<Progress>,
+    state: Weak<RwLock<State>>,
+    (boot, own): (u64, Position),
+    reopen: &mpsc::Sender<Reopen>,
+) -> LocalMember {
+    let [inputs, keep_alive, time_to_live, roles] = [(); 4].map(|()| driver.clone());
+    let [reopen, leaving, outdated] = [(); 3].map(|()| reopen.clone());
+    let boots = state.clone();
     LocalMember {
-        removed: Box::new(move || {
-            let _ = leaving.try_send(Reopen::Removed);
+        removed: Box::new(move |removal| {
+            let _ = leaving.try_send(Reopen::Removed(removal));
+        }),
+        fence: Box::new(move || succession::fence(&state.upgrade()?.read())),
+        boot_of: Box::new(move |member| boots.upgrade().map_or(0, |state| state.read().windows.boot(member.0))),
+        is_outdated: Box::new(move |known_boot| {
+            // Only through a leader can the cluster have learned of this start.
+            let is_outdated = if roles.has_had_leader() { known_boot > boot } else { known_boot >= own.boot };
+            if is_outdated {
+                let _ = outdated.try_send(Reopen::Outdated { own, known_boot });
+            }
+            is_outdated
         }),
         input: Box::new(move |input| inputs.feed(input)),
         snapshot_received: Box::new(move |index, term, preloaded| {
@@ -547,21 +594,9 @@ fn local_member(driver: &DriverHandle, progress: Arc<Progress>, reopen: mpsc::Se
     }
 }
 
-/// The other members and where to reach them: as the cluster knows them now, or as it was known at the first start. A
-/// new member's list is old until it has applied the newest entries.
-fn others(bootstrap: &Bootstrap, state: &State) -> Vec<(MemberId, Vec<Url>)> {
-    let is_listed = |member: &&pb::Member| state.members.contains_key(&member.id);
-    let is_former = |member: &&pb::Member| state.members_removed.contains(&member.id);
-    let earlier = bootstrap.members.iter().filter(|member| !is_listed(member) && !is_former(member));
-    known(bootstrap.identity.member_id, earlier.chain(state.members.values()))
-}
-
-/// The other ones of these members, and where to reach them.
-fn known<'a>(own: u64, members: impl Iterator<Item = &'a pb::Member>) -> Vec<(MemberId, Vec<Url>)> {
-    let others = members.filter(|member| member.id != own);
-    // URLs are checked before they get into the log.
-    let urls = |member: &pb::Member| member.peer_ur_ls.iter().filter_map(|url| Url::parse(url).ok()).collect();
-    others.map(|member| (MemberId(member.id), urls(member))).collect()
+/// These members, and where to reach them.
+fn reachable<'a>(addresses: &Addresses, members: impl Iterator<Item = &'a pb::Member>) -> Vec<(MemberId, Vec<Url>)> {
+    members.map(|member| (MemberId(member.id), addresses.of(member))).collect()
 }
 
 /// Former members.

@@ -3,27 +3,25 @@
 //! The member's log gets one more entry, and counts as committed up to there. Entries behind its commit index may be
 //! acknowledged writes, so they are kept.
 
+mod guard;
+
 use crate::backup::RESTORE_BUMP;
 use crate::config::Config;
-use crate::limits::KNOWN_CONNECT_TIMEOUT;
-use crate::member::bootstrap::{Bootstrap, ask};
-use crate::member::cluster::PATH;
+use crate::member::bootstrap::notes::Note;
+use crate::member::bootstrap::{Bootstrap, moved};
+use crate::member::cluster::PROCESS;
 use crate::member::{identity, settings};
 use crate::storage::recovery::identity::Identity;
 use crate::storage::recovery::{self, Opened, founders};
-use crate::tls::{Sides, Tls};
+use crate::tls::Tls;
 use anyhow::{Context, Result, ensure};
 use mechi_core::command;
 use mechi_core::effect::{Entry, EntryKind, HardState};
 use mechi_core::feature;
-use mechi_core::types::{Index, MemberId, Term};
+use mechi_core::types::{Index, Term};
 use mechi_core::wal::record::Record;
 use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mechipb::{Batch, ClusterReset, Command, FeatureLevel, command::Request};
-use std::collections::BTreeSet;
-use std::sync::Arc;
-use tokio::task::JoinSet;
-use tokio::time::timeout;
 
 /// A stopped member's data directory.
 pub struct Stopped {
@@ -69,32 +67,20 @@ impl Stopped {
         others.cloned().collect()
     }
 
-    /// Whether this member is already a quorum by itself.
-    pub fn is_alone(&self) -> bool {
-        self.opened.state.conf.decides_alone(MemberId(self.identity.member_id))
-    }
-
-    /// Whether the members that answer are a quorum together with this one: then nothing is lost, and the cluster goes on
-    /// once this member is started.
-    pub async fn would_have_quorum(&self, tls: Option<&Arc<Tls>>) -> Result<bool> {
-        let mut asked = JoinSet::new();
-        for member in self.others() {
-            let tls = tls.cloned();
-            asked.spawn(async move {
-                for url in &member.peer_ur_ls {
-                    let asked = timeout(KNOWN_CONNECT_TIMEOUT * 2, ask::once(url, tls.as_deref(), PATH)).await;
-                    if matches!(asked, Ok(Ok(_))) {
-                        return Some(MemberId(member.id));
-                    }
-                }
-                None
-            });
+    /// Whether a new cluster would be the same as this one: it has no other member, none is being added, and this member
+    /// has left no address at which the original of a copied directory could start again.
+    pub fn is_alone(&self, config: &Config) -> Result<bool> {
+        let Opened { state, tail, .. } = &self.opened;
+        let own = state.members.get(&self.identity.member_id).filter(|_| state.members.len() == 1);
+        let adds = |command: &Command| matches!(command.request, Some(Request::MemberAdd(_) | Request::Join(_)));
+        let mut is_adding = false;
+        for entry in tail.entries.iter().filter(|entry| entry.index > state.applied_index && !entry.data.is_empty()) {
+            is_adding |= entry.kind != EntryKind::Normal || command::decode(&entry.data)?.commands.iter().any(adds);
         }
-        let mut running = BTreeSet::from([MemberId(self.identity.member_id)]);
-        while let Some(answer) = asked.join_next().await {
-            running.extend(answer.context("ask the other members")?);
-        }
-        Ok(self.opened.state.conf.has_quorum(|member| running.contains(&member)))
+        Ok(own.is_some_and(|own| moved::former_urls(config, own).is_empty())
+            && !is_adding
+            && state.cluster_id == self.identity.cluster_id
+            && !Note::Removed.is_in(&config.data_dir)?)
     }
 
     /// Makes this member the only one of a new cluster. Returns the cluster's id.
@@ -106,13 +92,15 @@ impl Stopped {
         let Opened { disk, mut wal, state, boot, tail, locks, .. } = opened;
         let member = old.member_id;
         let last = i64::try_from(reach.last).unwrap_or(i64::MAX);
-        let cluster_id = identity::imported_cluster_id(old.cluster_id, last, state.chain_digest);
+        // Two members with the same log must not begin clusters with the same id.
+        let cluster_id = identity::imported_cluster_id(old.cluster_id, last, *PROCESS);
         let own = state.members.get(&member).cloned().unwrap_or_default();
         founders::store(&disk, cluster_id, &[own])?;
         Identity { cluster_id, voters: vec![member], ..old }.store(&disk)?;
 
         let raise = Request::FeatureLevel(FeatureLevel { level: feature::LEVEL });
-        let reset = Request::ClusterReset(ClusterReset { cluster_id, member_id: member, bump_revision });
+        let wall_ms = jiff::Timestamp::now().as_millisecond();
+        let reset = Request::ClusterReset(ClusterReset { cluster_id, member_id: member, bump_revision, wall_ms });
         let commands =
             [raise, reset].map(|request| Command { internal: true, request: Some(request), ..Command::default() });
         let batch = Batch { member, boot, number: 1, commands: commands.into(), ..Batch::default() };
@@ -122,26 +110,57 @@ impl Stopped {
         wal.append(&[Record::Entry(entry), Record::HardState(hard_state)])?;
         wal.sync()?;
         wal.mark()?;
+        Note::Removed.remove(disk.root())?;
         drop(locks);
         Ok(cluster_id)
     }
 }
 
-/// Does what `--force-new-cluster` asks for, unless this member is alone already or the others run. Returns how the member
-/// starts then.
-pub async fn forced(config: &Config, bootstrap: Bootstrap, tls: &Sides) -> Result<Bootstrap> {
-    if recovery::is_blank(&config.data_dir)? {
+/// Refuses `--force-new-cluster` on a member without data that would become part of a larger cluster.
+pub fn check_flags(config: &Config) -> Result<()> {
+    let is_lone_founder = !config.joins
+        && config.discovery.is_none()
+        && !config.initial_cluster.as_ref().is_ok_and(|members| members.len() > 1);
+    ensure!(
+        !config.forces_new_cluster || is_lone_founder || !recovery::is_blank(&config.data_dir)?,
+        "--force-new-cluster begins a cluster of one member with that member's data, but data directory {} holds none. To \
+         recover a cluster, name the directory with its data. To start a new member, remove the flag",
+        config.data_dir.display()
+    );
+    Ok(())
+}
+
+/// Does what `--force-new-cluster` asks for, unless it has done so at an earlier start. Returns how the member starts then.
+///
+/// - Errors: the old cluster runs, or may run. The member does not start then, since its clients mean the new cluster.
+pub async fn forced(config: &Config, bootstrap: Bootstrap, tls: Option<&Tls>) -> Result<Bootstrap> {
+    if Note::Forced.is_in(&config.data_dir)? {
+        tracing::warn!(
+            "--force-new-cluster has acted at an earlier start, and this member stays in the cluster that it began then: \
+             remove the flag. It acts again only after a start without it"
+        );
         return Ok(bootstrap);
     }
     let stopped = Stopped::open(config, &bootstrap)?;
-    if stopped.is_alone() {
+    if stopped.is_alone(config)? {
+        tracing::warn!("--force-new-cluster: this member is the only one of its cluster already, and goes on as it is");
         return Ok(bootstrap);
     }
-    if stopped.would_have_quorum(tls.peers.as_ref()).await? {
-        tracing::warn!("--force-new-cluster is ignored: with the members that run, this one is part of a majority");
-        return Ok(bootstrap);
-    }
+    stopped.check_lost(config, &bootstrap, tls).await.context("--force-new-cluster is refused")?;
     let cluster = stopped.begin_anew(RESTORE_BUMP)?;
-    tracing::warn!(cluster = format!("{cluster:x}"), "--force-new-cluster: began a new cluster with this member alone");
-    Bootstrap::find(config, tls.peers.as_deref()).await
+    tracing::warn!(
+        cluster = format!("{cluster:x}"),
+        lost = "writes that only other members hold",
+        "--force-new-cluster: began a new cluster with this member alone"
+    );
+    Bootstrap::find(config, tls).await
+}
+
+/// Notes whether this start has `--force-new-cluster`, before the member can get other members.
+pub fn note_flag(config: &Config) -> Result<()> {
+    match config.forces_new_cluster {
+        true if Note::Forced.is_in(&config.data_dir)? => Ok(()),
+        true => Note::Forced.write(&config.data_dir, "--force-new-cluster has acted"),
+        false => Note::Forced.remove(&config.data_dir),
+    }
 }

@@ -11,14 +11,18 @@ use crate::config::addresses::WITHOUT_CERTIFICATES;
 use crate::config::{AuthToken, AutoCompaction, Config};
 use crate::failpoint::failpoint;
 use crate::limits::{HAND_OVER_MAX, STORE_LOST_SOON};
-use crate::member::bootstrap::{self, Bootstrap};
+use crate::member::bootstrap::Bootstrap;
+use crate::member::bootstrap::notes::Note;
+use crate::member::bootstrap::outdated::Position;
+use crate::member::cluster::ClusterInfo;
 use crate::member::compactor::{self, Retention};
 use crate::member::current::CurrentMember;
 use crate::member::divergence::Divergences;
 use crate::member::handle::MemberHandle;
 use crate::member::join::admit;
-use crate::member::{Member, Reopen, Surroundings};
+use crate::member::{Loaded, Member, Reopen, Surroundings};
 use crate::member::{allocator, recover};
+use crate::peer::Removal;
 use crate::pipeline::pending::Pending;
 use crate::storage::recovery::{self, preload::Preloaded};
 use crate::storage::space::Space;
@@ -74,11 +78,11 @@ async fn run_member(config: &Config, mut signals: Signals) -> Result<()> {
         AuthToken::Simple | AuthToken::None => None,
     };
     let tls = Sides::load(config)?;
+    recover::check_flags(config)?;
     let bootstrap = tokio::select! {
         found = Bootstrap::find(config, tls.peers.as_deref()) => found?,
         () = signals.stop() => return Ok(()),
     };
-    let bootstrap = if config.forces_new_cluster { recover::forced(config, bootstrap, &tls).await? } else { bootstrap };
     let listeners = Listeners::bind(config, &tls)?;
     let current = CurrentMember::default();
     let metrics = Arc::new(Metrics::new(config, bootstrap.identity.member_id));
@@ -102,31 +106,40 @@ async fn run_member(config: &Config, mut signals: Signals) -> Result<()> {
         signals,
         divergences: Divergences::default(),
         began: Instant::now(),
+        has_consulted: false,
         has_served: false,
         traces: config.traces.as_ref().map(Traces::start).transpose()?.map(Arc::new),
     };
-    // A single member has no others to ask.
-    let is_blank = run.bootstrap.members.len() > 1 && recovery::is_blank(&config.data_dir)?;
+    let is_blank = recovery::is_blank(&config.data_dir)?;
     if is_blank {
         run.current.set_blank();
     }
+    // Before the guards: members that start at the same time must not take each other for stopped.
     run.listeners.serve_peers(&run.shared, &join, run.current.peer_router());
-    if is_blank {
+    let tls = run.around.tls.clone();
+    if is_blank && !config.joins {
         tokio::select! {
-            known = bootstrap::refuse_known(&run.bootstrap, run.around.tls.as_ref()) => known?,
+            known = run.bootstrap.refuse_known(config, tls.as_deref(), || run.current.caller()) => known?,
             () = run.signals.stop() => return Ok(()),
         }
     }
+    if config.forces_new_cluster && !is_blank {
+        run.bootstrap = recover::forced(config, run.bootstrap, tls.as_deref()).await?;
+    }
     let mut preloaded = None;
     while let Some(why) = run.open_and_serve(preloaded).await? {
-        // A signal may come while the member stops for another reason.
-        if run.signals.has_stop() {
+        if let Reopen::Removed(removal) = why {
+            // Without the note, the members of a replaced cluster could form a quorum at their next start.
+            Note::Removed.write(&config.data_dir, &why.to_string())?;
+            let data = match removal {
+                Removal::Removed => "its data directory can be deleted",
+                Removal::Replaced { .. } => "its data directory may hold writes that the new cluster lacks",
+            };
+            tracing::warn!("{why}: it has stopped, and {data}");
             break;
         }
-        if matches!(why, Reopen::Removed) {
-            tracing::warn!(
-                "this member was removed from its cluster: it has stopped, and its data directory can be deleted"
-            );
+        // A signal may come while the member stops for another reason.
+        if run.signals.has_stop() {
             break;
         }
         preloaded = run.prepare(why)?;
@@ -147,6 +160,8 @@ struct Run<'a> {
     signals: Signals,
     divergences: Divergences,
     began: Instant,
+    /// Whether the other members were asked if this one may take part.
+    has_consulted: bool,
     has_served: bool,
     traces: Option<Arc<Traces>>,
 }
@@ -162,7 +177,21 @@ impl Run<'_> {
     async fn open_and_serve(&mut self, preloaded: Option<Preloaded>) -> Result<Option<Reopen>> {
         // This opening also serves earlier requests to reopen.
         while self.reopens.try_recv().is_ok() {}
-        let member = Member::open(self.config, &self.bootstrap, &self.around, preloaded)?;
+        let loaded = Loaded::open(self.config, &self.bootstrap, &self.around, preloaded)?;
+        if !std::mem::replace(&mut self.has_consulted, true) {
+            recover::note_flag(self.config)?;
+            let (identity, tls) = (&self.bootstrap.identity, self.around.tls.as_deref());
+            let info = ClusterInfo::new(identity.cluster_id, identity.member_id, &identity.voters, loaded.state());
+            self.current.set_loaded(info);
+            let removal = tokio::select! {
+                removal = self.bootstrap.consult(self.config, tls, loaded.state(), loaded.position) => removal?,
+                () = self.signals.stop() => return Ok(None),
+            };
+            if let Some(removal) = removal {
+                return Ok(Some(Reopen::Removed(removal)));
+            }
+        }
+        let member = Member::start(self.config, &self.bootstrap, &self.around, loaded)?;
         self.around.metrics.server.snapshot_apply_in_progress_total.set(0);
         let handle = member.handle.clone();
         let refresh = refresher(handle.clone(), self.around.metrics.clone(), member.pending.clone());
@@ -199,10 +228,15 @@ impl Run<'_> {
         };
         match &end {
             End::Signal => notify::tell(NotifyState::Stopping).await,
-            End::Reopen(Reopen::Removed) => tracing::warn!("this member was removed from its cluster and stops"),
+            End::Reopen(why @ (Reopen::Removed(_) | Reopen::Outdated { .. })) => {
+                tracing::warn!(%why, "the member stops")
+            }
             End::Reopen(why) => tracing::warn!(%why, "the member is stopped and opened again"),
         }
-        if member.reaches_others() {
+        if matches!(end, End::Reopen(Reopen::Removed(Removal::Replaced { .. }) | Reopen::Outdated { .. })) {
+            // A write that this member acknowledged from here on would be lost.
+            member.pending.stop();
+        } else if member.reaches_others() {
             self.signals.awaits("another leader");
             hand_over(&handle, self.config.election_timeout.min(HAND_OVER_MAX)).await;
         }
@@ -210,7 +244,7 @@ impl Run<'_> {
         if matches!(end, End::Reopen(Reopen::Diverged { .. })) {
             member.fill_store().await?;
         }
-        let for_good = matches!(end, End::Signal | End::Reopen(Reopen::Removed));
+        let for_good = matches!(end, End::Signal | End::Reopen(Reopen::Removed(_) | Reopen::Outdated { .. }));
         self.stop(member, &tasks, for_good).await?;
         Ok(match end {
             End::Signal => None,
@@ -272,7 +306,10 @@ impl Run<'_> {
                 }
                 Err(restart_program())
             }
-            Reopen::Removed => bail!("a removed member is not opened again"),
+            Reopen::Removed(_) => bail!("a removed member is not opened again"),
+            Reopen::Outdated { own, known_boot } => {
+                Err(self.bootstrap.outdated(self.config, own, Position { boot: known_boot, ..Position::default() }))
+            }
         }
     }
 }

@@ -9,6 +9,7 @@ use hyper_util::rt::TokioIo;
 use mechi_core::types::MemberId;
 use std::error::Error;
 use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::{TcpStream, UnixStream};
@@ -81,7 +82,7 @@ pub(crate) async fn dial(url: &Url, tls: Option<&Tls>, protocol: &[u8]) -> io::R
     let socket = match url.socket_path() {
         Some(path) => Either::Right(UnixStream::connect(path).await?),
         None => {
-            let stream = TcpStream::connect((host, url.port())).await?;
+            let stream = connect_tcp(host, url.port()).await?;
             stream.set_nodelay(true)?;
             Either::Left(stream)
         }
@@ -92,6 +93,28 @@ pub(crate) async fn dial(url: &Url, tls: Option<&Tls>, protocol: &[u8]) -> io::R
     let needed = "https between members needs --peer-cert-file, --peer-key-file and --peer-trusted-ca-file";
     let tls = tls.ok_or_else(|| io::Error::new(io::ErrorKind::Unsupported, needed))?;
     Ok(Either::Right(Box::new(tls.connect(host, socket, protocol).await?)))
+}
+
+/// Connects to the first address of `host` that accepts.
+///
+/// - Errors: `ConnectionRefused` only if every address refuses. The guards of a recovery take it as proof that no member
+///   listens.
+async fn connect_tcp(host: &str, port: u16) -> io::Result<TcpStream> {
+    let mut errors = Vec::new();
+    for address in tokio::net::lookup_host((host, port)).await? {
+        match TcpStream::connect(address).await {
+            Ok(stream) => return Ok(stream),
+            Err(error) => errors.push((address, error)),
+        }
+    }
+    let doubt = |(address, error): &(SocketAddr, io::Error)| match error.kind() {
+        io::ErrorKind::ConnectionRefused => 1,
+        // This machine has no IPv6 loopback address, so nothing listens there.
+        _ if address.ip().is_loopback() => 0,
+        _ => 2,
+    };
+    let most_doubtful = errors.into_iter().max_by_key(doubt);
+    Err(most_doubtful.map_or_else(|| io::Error::other(format!("{host} has no address")), |(_, error)| error))
 }
 
 /// The URL as HTTP/2's `:authority` wants it.

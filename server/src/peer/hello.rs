@@ -2,11 +2,12 @@
 
 use crate::config::urls::Url;
 use mechi_core::feature;
+use mechi_core::limits::PREDECESSORS_MAX;
 use mechi_core::types::MemberId;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::time::Instant;
-use tonic::metadata::{MetadataMap, MetadataValue};
+use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
 use tonic::{Request, Status};
 
 /// The version of the protocol between members. It rises when an older member could misunderstand a newer one; members
@@ -22,6 +23,9 @@ const LANE_KEY: &str = "mechi-lane";
 const LEVEL_KEY: &str = "mechi-feature-level";
 const URLS_KEY: &str = "mechi-peer-urls";
 const REMOVED_KEY: &str = "mechi-removed";
+const SUCCESSOR_KEY: &str = "mechi-replaced-by";
+const REPLACES_KEY: &str = "mechi-replaces";
+const TO_BOOT_KEY: &str = "mechi-to-boot";
 
 /// One of the two connections in each direction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -80,9 +84,89 @@ pub enum Standing<M> {
     Stranger,
 }
 
-/// Whether a call was refused because this member is no longer one of the cluster.
-pub fn is_removal(refusal: &Status) -> bool {
-    refusal.metadata().contains_key(REMOVED_KEY)
+/// Why a member is no longer part of the cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Removal {
+    /// An operator removed it.
+    Removed,
+    /// A recovery or a restore has replaced its whole cluster.
+    Replaced {
+        /// The new cluster.
+        by: u64,
+    },
+}
+
+impl Removal {
+    /// The removal that a refusal tells of, if there is one.
+    pub fn of(refusal: &Status) -> Option<Self> {
+        let successor = number(refusal.metadata(), SUCCESSOR_KEY, 16);
+        refusal
+            .metadata()
+            .contains_key(REMOVED_KEY)
+            .then(|| successor.map_or(Self::Removed, |by| Self::Replaced { by }))
+    }
+
+    /// The refusal that tells `member` of its removal.
+    pub(super) fn refusal(self, member: MemberId) -> Status {
+        let mut refusal = Status::failed_precondition(format!("member {member} was removed from the cluster{self}"));
+        refusal.metadata_mut().insert(REMOVED_KEY, MetadataValue::from_static("true"));
+        if let Self::Replaced { by } = self {
+            refusal.metadata_mut().insert(SUCCESSOR_KEY, hexadecimal(&[by]));
+        }
+        refusal
+    }
+}
+
+/// The end of a sentence that says that a member was removed.
+impl std::fmt::Display for Removal {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Removed => Ok(()),
+            Self::Replaced { by } => write!(f, ", which a recovery or a restore has replaced with cluster {by:x}"),
+        }
+    }
+}
+
+/// The cluster and the member that a call comes from.
+pub(super) fn sender(metadata: &MetadataMap) -> Option<(u64, MemberId)> {
+    Some((number(metadata, CLUSTER_KEY, 16)?, MemberId(number(metadata, FROM_KEY, 16)?)))
+}
+
+/// The same for a call that expects a member of the caller's cluster at this address.
+pub fn expecting_caller(headers: &http::HeaderMap) -> Option<(u64, MemberId)> {
+    sender(&MetadataMap::from_headers(headers.clone())).filter(|_| !headers.contains_key(REPLACES_KEY))
+}
+
+/// Names the clusters that the caller's has replaced.
+pub(super) fn replacing<T>(mut request: Request<T>, clusters: &[u64]) -> Request<T> {
+    request.metadata_mut().insert(REPLACES_KEY, hexadecimal(clusters));
+    request
+}
+
+/// The clusters that the caller's has replaced, if the call is there to say so.
+pub(super) fn replaced_clusters(metadata: &MetadataMap) -> Vec<u64> {
+    let ids = metadata.get(REPLACES_KEY).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    ids.split(',').take(PREDECESSORS_MAX).filter_map(|id| u64::from_str_radix(id, 16).ok()).collect()
+}
+
+/// Names the receiver's newest boot that the caller knows of.
+pub(super) fn knowing_boot<T>(mut request: Request<T>, boot: u64) -> Request<T> {
+    request.metadata_mut().insert(TO_BOOT_KEY, MetadataValue::from(boot));
+    request
+}
+
+/// The receiver's newest boot that the caller knows of, if it says so.
+pub(super) fn known_boot(metadata: &MetadataMap) -> Option<u64> {
+    number(metadata, TO_BOOT_KEY, 10)
+}
+
+fn number(metadata: &MetadataMap, key: &str, radix: u32) -> Option<u64> {
+    u64::from_str_radix(metadata.get(key)?.to_str().ok()?, radix).ok()
+}
+
+fn hexadecimal(ids: &[u64]) -> MetadataValue<Ascii> {
+    let ids: Vec<String> = ids.iter().map(|id| format!("{id:x}")).collect();
+    ids.join(",").parse().expect("hexadecimal digits and commas are metadata")
 }
 
 impl Hello {
@@ -98,8 +182,7 @@ impl Hello {
             metadata.insert(URLS_KEY, urls);
         }
         for (key, id) in [(CLUSTER_KEY, self.cluster), (FROM_KEY, self.own.0), (TO_KEY, to.0)] {
-            let value = format!("{id:x}").parse().expect("hexadecimal digits are metadata");
-            metadata.insert(key, value);
+            metadata.insert(key, hexadecimal(&[id]));
         }
         request
     }
@@ -118,8 +201,8 @@ impl Hello {
         let refuse = |why: String| Status::failed_precondition(why);
         let own = self.own;
         let number = |key, radix| {
-            let found = text(key).and_then(|text| u64::from_str_radix(text, radix).ok());
-            found.ok_or_else(|| refuse(format!("the caller of member {own} does not say its {key}")))
+            number(metadata, key, radix)
+                .ok_or_else(|| refuse(format!("the caller of member {own} does not say its {key}")))
         };
         let protocol = number(PROTOCOL_KEY, 10)?;
         let version = text(VERSION_KEY).unwrap_or("unknown").to_owned();
@@ -146,11 +229,7 @@ impl Hello {
             text(URLS_KEY).unwrap_or_default().split(',').filter_map(|url| Url::parse(url).ok()).collect();
         let member = match standing(from) {
             Standing::Member(member) => member,
-            Standing::Removed => {
-                let mut refusal = refuse(format!("member {from} was removed from the cluster"));
-                refusal.metadata_mut().insert(REMOVED_KEY, MetadataValue::from_static("true"));
-                return Err(refusal);
-            }
+            Standing::Removed => return Err(Removal::Removed.refusal(from)),
             Standing::Stranger => {
                 let taken_in = if urls.is_empty() { None } else { welcome(from, urls.clone()) };
                 taken_in
@@ -233,9 +312,11 @@ mod tests {
     fn a_removed_member_learns_that_it_was_removed() {
         let request = hello(0xa).request((), MemberId(0xb), Lane::Bulk);
         let refusal = hello(0xb).check(request.metadata(), |_| Standing::<()>::Removed, refused).unwrap_err();
-        assert!(is_removal(&refusal), "{refusal:?}");
+        assert_eq!(Removal::of(&refusal), Some(Removal::Removed));
+        let replaced = Removal::Replaced { by: 0xc2 };
+        assert_eq!(Removal::of(&replaced.refusal(MemberId(0xa))), Some(replaced));
         let refusal = hello(0xb).check(request.metadata(), |_| Standing::<()>::Stranger, refused).unwrap_err();
-        assert!(!is_removal(&refusal), "{refusal:?}");
+        assert_eq!(Removal::of(&refusal), None);
     }
 
     #[test]

@@ -2,11 +2,12 @@
 //!
 //! Each direction between two members has two connections, one for urgent messages and one for the rest; files of
 //! snapshots are pulled over a third. docs/formats.md has the messages. In reading order: [`peers`] (the handle),
-//! [`hello`] (the handshake), `dial`, `queue`, `outbound`, `inbound`, `lease`; and for snapshots [`pins`], `offer` and
+//! [`hello`] (the handshake), `dial`, `queue`, `outbound`, `inbound`, `lease`, `fence`; and for snapshots [`pins`], `offer` and
 //! `serve` on the sender's side, `fetch`, `pull` and `arrivals` on the receiver's.
 
 mod arrivals;
 mod dial;
+mod fence;
 mod fetch;
 pub mod hello;
 mod inbound;
@@ -21,7 +22,8 @@ mod serve;
 mod shared;
 
 pub(crate) use dial::dial;
-pub use hello::Lane;
+pub use fence::Fence;
+pub use hello::{Lane, Removal};
 pub use peers::{PeerStatus, Peers, PeersConfig};
 pub use pins::Pins;
 
@@ -31,7 +33,7 @@ use futures_util::future::BoxFuture;
 use mechi_core::input::Input;
 use mechi_core::lease::lessor::Remaining;
 use mechi_core::outcome::Error;
-use mechi_core::types::{Index, LeaseId, Term};
+use mechi_core::types::{Index, LeaseId, MemberId, Term};
 
 /// A message to another member.
 #[derive(Clone, Debug)]
@@ -85,7 +87,14 @@ pub struct LocalMember {
     /// was restored meanwhile. Called again if the snapshot is offered again before it is installed.
     pub snapshot_received: SnapshotReceived,
     /// Another member says that this one was removed from the cluster.
-    pub removed: Box<dyn Fn() + Send + Sync>,
+    pub removed: Box<dyn Fn(Removal) + Send + Sync>,
+    /// Returns the clusters that this one has replaced; `None` if it has no predecessor.
+    pub fence: Box<dyn Fn() -> Option<Fence> + Send + Sync>,
+    /// Returns another member's newest boot in the replicated state; 0 if there is none.
+    pub boot_of: Box<dyn Fn(MemberId) -> u64 + Send + Sync>,
+    /// Takes this member's newest boot as a caller knows it. Returns whether the data directory lacks that boot; the
+    /// member then stops.
+    pub is_outdated: Box<dyn Fn(u64) -> bool + Send + Sync>,
     /// Renews a lease for another member's client; only a leader's lessor answers.
     pub keep_alive: AskLessor<i64>,
     /// Returns how long a lease has left, for another member's client.

@@ -1,8 +1,9 @@
 //! The connections to another member: a task for each lane, which reconnects when its connection breaks.
 
 use super::dial::explain;
-use super::hello::{Lane, is_removal};
+use super::hello::{self, Lane, Removal};
 use super::shared::{Member, Shared};
+use crate::config::urls::Url;
 use crate::limits::{
     PEER_CONNECT_TIMEOUT, PEER_DIAL_PAUSE_MAX, PEER_DIAL_PAUSE_MIN, PEER_PROBE_INTERVAL, PEER_STEADY, PEER_STOP_GRACE,
 };
@@ -55,16 +56,33 @@ struct Open {
     answers: Streaming<PeerEnd>,
 }
 
+/// Tries the member's URLs in turn; another member may have taken over one of them.
 async fn open(shared: &Shared, member: &Member, lane: Lane) -> Result<Open, String> {
-    let channel = shared.dialer.connect(&member.urls()).await?;
+    let mut reasons = Vec::new();
+    for url in member.urls() {
+        match open_at(shared, member, lane, &url).await {
+            Ok(open) => {
+                member.reached(url);
+                return Ok(open);
+            }
+            Err(why) => reasons.push(why),
+        }
+    }
+    Err(if reasons.is_empty() { "the member has no peer URL".into() } else { reasons.join("; ") })
+}
+
+async fn open_at(shared: &Shared, member: &Member, lane: Lane, url: &Url) -> Result<Open, String> {
+    let channel = shared.dialer.connect(std::slice::from_ref(url)).await?;
     let feed = member.queue(lane).begin();
     let mut client = PeerClient::new(channel.clone());
-    let call = client.messages(shared.dialer.request(feed, member.id, lane));
+    let request = shared.dialer.request(feed, member.id, lane);
+    let call = client.messages(hello::knowing_boot(request, (shared.local.boot_of)(member.id)));
     let late = |_| format!("no answer to the handshake within {PEER_CONNECT_TIMEOUT:?}");
     let answer = timeout(PEER_CONNECT_TIMEOUT, call).await.map_err(late)?;
     let answers = answer.map_err(|status| {
-        if is_removal(&status) {
-            (shared.local.removed)();
+        if let Some(removal) = Removal::of(&status) {
+            shared.is_removed.send_modify(|is_removed| *is_removed |= removal == Removal::Removed);
+            (shared.local.removed)(removal);
         }
         explain(&status)
     })?;

@@ -1,6 +1,7 @@
 //! The handle to all other members.
 
 use super::dial::Dialer;
+use super::fence;
 use super::fetch;
 use super::hello::{Hello, Lane, PROTOCOL};
 use super::inbound::Inbound;
@@ -9,7 +10,7 @@ use super::pins::Pins;
 use super::shared::Shared;
 use super::{LocalMember, Outgoing};
 use crate::config::urls::Url;
-use crate::limits::{PEER_OVERHEAD_BYTES, PEER_PING_MIN};
+use crate::limits::{PEER_DIAL_PAUSE_MIN, PEER_OVERHEAD_BYTES, PEER_PING_MIN};
 use crate::storage::disk::RealDisk;
 use crate::telemetry::metrics::names::Network;
 use crate::tls::Tls;
@@ -20,6 +21,8 @@ use mechi_core::limits::{ENTRY_BYTES_MAX, RAFT_MESSAGE_BYTES_MAX, READ_TIMEOUT_M
 use mechi_core::outcome::Error;
 use mechi_core::snapshot::manifest::Manifest;
 use mechi_core::types::{Index, LeaseId, MemberId};
+use mechi_proto::mechipeerpb::PeerProbe;
+use mechi_proto::mechipeerpb::peer_client::PeerClient;
 use mechi_proto::mechipeerpb::peer_message::Message;
 use mechi_proto::mechipeerpb::peer_server::PeerServer;
 use mechi_proto::mechipeerpb::{BatchRefused, Digest};
@@ -101,6 +104,7 @@ impl Peers {
         let shared = Arc::new(Shared::new(config, local, dialer));
         shared.set_members(others, removed);
         shared.spawn(fetch::run(shared.clone()));
+        shared.spawn(fence::run(shared.clone()));
         Self { shared }
     }
 
@@ -184,6 +188,29 @@ impl Peers {
 
     fn call_timeout(&self) -> Duration {
         Duration::from_millis(READ_TIMEOUT_MS) + self.shared.config.election_timeout * 2
+    }
+
+    /// Resolves once another member has responded to a new request. An open connection proves less: it outlasts a member
+    /// that hangs or has vanished by an election timeout.
+    pub async fn responds(&self, id: MemberId) {
+        loop {
+            let connected = self.shared.member(id).and_then(|member| member.channel.lock().clone());
+            if let Some((channel, _)) = connected
+                && PeerClient::new(channel)
+                    .probe(self.shared.dialer.request(PeerProbe {}, id, Lane::Urgent))
+                    .await
+                    .is_ok()
+            {
+                return;
+            }
+            tokio::time::sleep(PEER_DIAL_PAUSE_MIN).await;
+        }
+    }
+
+    /// Resolves once another member has said that an operator removed this one.
+    pub async fn told_of_removal(&self) {
+        // The sender lives in `self`.
+        let _ = self.shared.is_removed.subscribe().wait_for(|is_removed| *is_removed).await;
     }
 
     /// Since when another member is connected.

@@ -2,8 +2,9 @@
 
 use super::LocalMember;
 use super::dial::Dialer;
+use super::fence;
 use super::fetch::Offer;
-use super::hello::{Caller, Lane, Once, Standing};
+use super::hello::{self, Caller, Lane, Once, Standing};
 use super::offer::{self, Queues};
 use super::outbound;
 use super::peers::PeersConfig;
@@ -36,6 +37,8 @@ pub(super) struct Shared {
     /// All running tasks; none is added once `stop` is true.
     pub(super) tasks: Mutex<JoinSet<()>>,
     pub(super) refusals: Once,
+    /// Becomes true when another member says that an operator removed this one.
+    pub(super) is_removed: watch::Sender<bool>,
     /// Bounds the files of snapshots that are sent at once.
     pub(super) fetches: Arc<Semaphore>,
     /// The snapshot that this member was offered last.
@@ -55,7 +58,12 @@ pub(super) struct Member {
     pub(super) id: MemberId,
     /// Its label in the metrics.
     pub(super) label: String,
+    /// Its URLs in the list of members and in the flags.
     urls: Mutex<Vec<Url>>,
+    /// The URLs that it named in its last handshake.
+    announced: Mutex<Vec<Url>>,
+    /// The URL at which it last accepted a handshake.
+    reached_at: Mutex<Option<Url>>,
     /// Becomes true when it has left the cluster.
     gone: watch::Sender<bool>,
     pub(super) urgent: Arc<Queue>,
@@ -94,6 +102,7 @@ impl Shared {
             stop: watch::channel(false).0,
             tasks: Mutex::new(JoinSet::new()),
             refusals: Once::default(),
+            is_removed: watch::channel(false).0,
             fetches: Arc::new(Semaphore::new(PEER_FETCHES_MAX)),
             wanted: watch::channel(None).0,
         }
@@ -191,15 +200,16 @@ impl Shared {
             let has_room = members.len() < PEERS_KNOWN_MAX;
             has_room.then(|| members.entry(id).or_insert_with(|| self.begin(id, urls)).clone())
         };
-        match self.dialer.hello.check(metadata, standing, welcome) {
-            Ok(admitted) => Ok(admitted),
-            Err(status) => {
-                if self.refusals.may_log(status.message()) {
-                    tracing::warn!(why = status.message(), "refused a call of another member");
-                }
-                Err(status)
+        let admitted = fence::check(self, metadata).and_then(|()| self.dialer.hello.check(metadata, standing, welcome));
+        let admitted = admitted.and_then(|admitted| match hello::known_boot(metadata) {
+            Some(boot) if (self.local.is_outdated)(boot) => Err(Status::unavailable("this member's data is outdated")),
+            _ => Ok(admitted),
+        });
+        admitted.inspect_err(|status| {
+            if self.refusals.may_log(status.message()) {
+                tracing::warn!(why = status.message(), "refused a call of another member");
             }
-        }
+        })
     }
 
     /// An established connection with this member broke.
@@ -221,6 +231,8 @@ impl Member {
             id,
             label: id.to_string(),
             urls: Mutex::new(urls),
+            announced: Mutex::default(),
+            reached_at: Mutex::default(),
             gone: watch::channel(false).0,
             urgent: Queue::new(PEER_URGENT_BYTES_MAX),
             bulk: Queue::new(PEER_BULK_BYTES_MAX),
@@ -236,19 +248,30 @@ impl Member {
         }
     }
 
-    /// Where to reach it.
+    /// Where it may be, the most likely URL first. A wrong one does no harm: the handshake names cluster and receiver.
     pub(super) fn urls(&self) -> Vec<Url> {
-        self.urls.lock().clone()
+        let mut urls = [self.announced.lock().clone(), self.urls.lock().clone()].concat();
+        let mut seen = BTreeSet::new();
+        urls.retain(|url| seen.insert(url.clone()));
+        let reached_at = self.reached_at.lock();
+        urls.sort_by_key(|url| reached_at.as_ref() != Some(url));
+        urls
     }
 
-    /// Updates its URLs from a handshake: its address may have changed while it was down.
+    /// It has accepted a handshake at `url`.
+    pub(super) fn reached(&self, url: Url) {
+        *self.reached_at.lock() = Some(url);
+    }
+
+    /// Takes its URLs from a handshake: its address may have changed while it was down.
     pub(super) fn moved(&self, urls: Vec<Url>) {
-        let mut known = self.urls.lock();
-        if *known != urls {
+        let known = self.urls();
+        if urls.iter().any(|url| !known.contains(url)) {
             let shown = urls.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
             tracing::info!(member = self.label, urls = shown, "another member has new peer URLs");
-            *known = urls;
+            *self.reached_at.lock() = None;
         }
+        *self.announced.lock() = urls;
     }
 
     /// It has left the cluster: its tasks end. Returns false, for [`BTreeMap::retain`].

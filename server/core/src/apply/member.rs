@@ -8,12 +8,48 @@ use super::{AnswerTo, Outcomes, link, status_code};
 use crate::conf::{AppliedChange, Author, ConfChange, Configuration};
 use crate::digest::Link;
 use crate::effect::Entry;
-use crate::limits::MEMBERS_MAX;
+use crate::limits::{MEMBERS_MAX, PREDECESSORS_MAX};
 use crate::outcome::{Error, Response};
 use crate::types::{Index, MemberId};
 use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mechipb;
 use prost::Message;
+
+impl State {
+    /// Whether a voter has left the list, and still counts for the quorum.
+    pub fn has_removal_under_way(&self) -> bool {
+        self.conf.all_voters().any(|voter| self.members_removed.contains(&voter.0))
+    }
+
+    /// Checks that the `running` members are a quorum without member `id`.
+    ///
+    /// Voters are removed one at a time. The leader takes them in any order, and with two under way the configuration in
+    /// between might have no quorum.
+    ///
+    /// - Errors: `UnhealthyCluster`. An unknown member and the last voter pass: the removal has better errors for them.
+    pub fn check_removal(&self, id: u64, running: &[u64]) -> Result<(), Error> {
+        if !self.conf.is_voter(MemberId(id)) || self.members_removed.contains(&id) {
+            return Ok(());
+        }
+        let mut after = self.conf.clone();
+        after.voters.remove(&MemberId(id));
+        let keeps_quorum = after.is_empty() || after.has_quorum(|voter| running.contains(&voter.0));
+        if keeps_quorum && !self.has_removal_under_way() { Ok(()) } else { Err(Error::UnhealthyCluster) }
+    }
+
+    /// Whether this cluster goes on with the data of another one, and has not had a quorum yet.
+    pub fn is_unproven(&self) -> bool {
+        self.begins_at != 0 && self.applied_index == self.begins_at
+    }
+
+    /// The ids of the clusters whose members must stop, since this one has taken their place.
+    ///
+    /// There are none before its first quorum: a backup that is restored on one member by mistake must not stop the others.
+    pub fn fenced_clusters(&self) -> Vec<u64> {
+        let ids = self.predecessors.iter().map(|predecessor| predecessor.cluster_id);
+        ids.filter(|id| !self.is_unproven() && ![0, self.cluster_id].contains(id)).collect()
+    }
+}
 
 /// Sets the cluster's identity and first members. Only the first such entry has an effect.
 pub(super) fn init(state: &mut State, init: &mechipb::ClusterInit, out: &mut Outcomes) -> Result<Response, Error> {
@@ -74,6 +110,16 @@ pub(super) fn remove(state: &mut State, id: u64, out: &mut Outcomes) -> Result<R
     Ok(Response::Internal)
 }
 
+/// Removes a member from the list, unless that would cost the quorum.
+pub(super) fn remove_guarded(
+    state: &mut State,
+    request: &mechipb::GuardedRemove,
+    out: &mut Outcomes,
+) -> Result<Response, Error> {
+    state.check_removal(request.id, &request.running)?;
+    remove(state, request.id, out)
+}
+
 /// Replaces a member's peer URLs.
 pub(super) fn update(
     state: &mut State,
@@ -110,6 +156,16 @@ pub(super) fn reset(
     index: Index,
     out: &mut Outcomes,
 ) -> Result<Response, Error> {
+    if state.predecessors.len() >= PREDECESSORS_MAX {
+        state.predecessors.remove(0);
+    }
+    state.predecessors.push(mechipb::Predecessor {
+        cluster_id: state.cluster_id,
+        members: state.members.values().cloned().collect(),
+        is_imported: false,
+        recovered_ms: reset.wall_ms,
+        revision: state.mvcc.revision(),
+    });
     let own = state.members.remove(&reset.member_id).unwrap_or_default();
     state.members_removed.extend(state.members.keys());
     state.members = [(reset.member_id, pb::Member { id: reset.member_id, is_learner: false, ..own })].into();
@@ -166,4 +222,42 @@ pub(super) fn configure(
         out.answers.push((id, outcome));
     }
     link
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn cluster(voters: &[u64]) -> State {
+        let members = voters.iter().map(|&id| pb::Member { id, ..Default::default() }).collect();
+        let mut state = State::empty();
+        init(&mut state, &mechipb::ClusterInit { cluster_id: 100, members }, &mut Outcomes::default()).unwrap();
+        state
+    }
+
+    #[test]
+    fn a_removal_needs_a_running_quorum_of_the_others_and_no_other_removal_under_way() {
+        let mut state = cluster(&[1, 2, 3, 4]);
+        assert_eq!(state.check_removal(1, &[1, 2]), Err(Error::UnhealthyCluster));
+        assert_eq!(state.check_removal(4, &[1, 2]), Ok(()));
+        let request = |id| mechipb::GuardedRemove { id, running: vec![1, 2, 3] };
+        assert!(remove_guarded(&mut state, &request(1), &mut Outcomes::default()).is_ok());
+        assert_eq!(remove_guarded(&mut state, &request(2), &mut Outcomes::default()), Err(Error::UnhealthyCluster));
+        assert_eq!(remove_guarded(&mut state, &request(1), &mut Outcomes::default()), Err(Error::MemberNotFound));
+    }
+
+    #[test]
+    fn a_recovered_cluster_fences_its_newest_predecessors_from_its_first_quorum_on() {
+        let mut state = cluster(&[1, 2, 3]);
+        for cluster_id in 101..=110 {
+            state.applied_index += 1;
+            let (index, request) =
+                (state.applied_index, mechipb::ClusterReset { cluster_id, member_id: 2, ..Default::default() });
+            reset(&mut state, &request, index, &mut Outcomes::default()).unwrap();
+            assert_eq!((state.listed().count(), state.fenced_clusters()), (1, Vec::new()));
+            state.applied_index += 1;
+            assert_eq!(state.fenced_clusters().last(), Some(&(cluster_id - 1)));
+        }
+        assert_eq!(state.fenced_clusters().len(), PREDECESSORS_MAX);
+    }
 }

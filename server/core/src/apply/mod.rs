@@ -245,6 +245,7 @@ impl Context<'_> {
             Request::ClusterInit(init) => member::init(state, init, out),
             Request::MemberAdd(request) => member::add(state, request, out),
             Request::MemberRemove(request) => member::remove(state, request.id, out),
+            Request::GuardedRemove(request) => member::remove_guarded(state, request, out),
             Request::MemberUpdate(request) => member::update(state, request, out),
             Request::MemberPromote(request) => member::promote(state, request.id, out),
             Request::ClusterReset(reset) => member::reset(state, reset, self.entry.index, out),
@@ -315,7 +316,7 @@ fn name(request: &Request) -> &'static str {
         Request::RoleGrantPermission(_) => "AuthRoleGrantPermission",
         Request::RoleRevokePermission(_) => "AuthRoleRevokePermission",
         Request::MemberAdd(_) => "MemberAdd",
-        Request::MemberRemove(_) => "MemberRemove",
+        Request::MemberRemove(_) | Request::GuardedRemove(_) => "MemberRemove",
         Request::MemberUpdate(_) => "MemberUpdate",
         Request::MemberPromote(_) => "MemberPromote",
         Request::ClusterReset(_) => "ClusterReset",
@@ -355,6 +356,7 @@ fn refused_while_corrupt(request: &Request) -> bool {
         | Request::RoleRevokePermission(_)
         | Request::MemberAdd(_)
         | Request::MemberRemove(_)
+        | Request::GuardedRemove(_)
         | Request::MemberUpdate(_)
         | Request::MemberPromote(_)
         | Request::JoinToken(_)

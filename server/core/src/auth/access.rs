@@ -86,7 +86,7 @@ declare! {
         pb::AuthUserAddRequest, pb::AuthUserChangePasswordRequest, pb::AuthUserDeleteRequest,
         pb::AuthUserGrantRoleRequest, pb::AuthUserRevokeRoleRequest, pb::AuthUserListRequest, pb::AuthRoleAddRequest,
         pb::AuthRoleDeleteRequest, pb::AuthRoleGrantPermissionRequest, pb::AuthRoleRevokePermissionRequest,
-        pb::AuthRoleListRequest, mechipb::MemberAdd, mechipb::JoinToken, mechipb::Downgrade;
+        pb::AuthRoleListRequest, mechipb::MemberAdd, mechipb::JoinToken, mechipb::Downgrade, mechipb::GuardedRemove;
 }
 
 /// Declares requests whose accesses depend on their content; all are checked with their data.
@@ -207,6 +207,7 @@ declare_by_content! {
             Request::RoleRevokePermission(request) => request.accesses(check),
             Request::MemberAdd(request) => request.accesses(check),
             Request::MemberRemove(request) => request.accesses(check),
+            Request::GuardedRemove(request) => request.accesses(check),
             Request::MemberUpdate(request) => request.accesses(check),
             Request::MemberPromote(request) => request.accesses(check),
             Request::JoinToken(request) => request.accesses(check),

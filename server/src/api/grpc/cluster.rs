@@ -1,8 +1,9 @@
-//! The Cluster service: lists, adds, removes and changes members.
+//! The Cluster service: lists, adds, removes and changes members. A response says that the change is in effect.
 
 use crate::api::grpc::status::{Code, Status};
 use crate::api::grpc::{Server, Session, header};
 use crate::limits::JOIN_TOKEN_SECONDS_MAX;
+use mechi_core::apply::state::State;
 use mechi_core::outcome::Error;
 use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mechi::v1::{JoinTokenRequest, JoinTokenResponse};
@@ -25,6 +26,8 @@ pub async fn member_add(session: Session, request: pb::MemberAddRequest) -> Resu
     let added = session.server.member.new_member(request.peer_ur_ls, request.is_learner)?;
     let member = added.member.clone();
     session.propose(Request::MemberAdd(added)).await?;
+    let is_added = |state: &State, id| state.conf.members().any(|member| member == id) || state.left(id);
+    session.server.member.in_effect(member.as_ref().map_or(0, |member| member.id), is_added).await?;
     let (header, members) = answer(&session);
     Ok(pb::MemberAddResponse { header, member, members })
 }
@@ -34,8 +37,7 @@ pub async fn member_remove(
     session: Session,
     request: pb::MemberRemoveRequest,
 ) -> Result<pb::MemberRemoveResponse, Status> {
-    session.server.member.check_removal(request.id)?;
-    session.propose(Request::MemberRemove(request)).await?;
+    session.server.member.remove_member(&session.caller, request.id).await?;
     let (header, members) = answer(&session);
     Ok(pb::MemberRemoveResponse { header, members })
 }
@@ -64,7 +66,8 @@ pub async fn member_promote(
     let member = &session.server.member;
     let promotion = async {
         member.check_promotion(request.id).await?;
-        session.propose(Request::MemberPromote(request)).await
+        session.propose(Request::MemberPromote(request)).await?;
+        Ok::<_, Status>(member.in_effect(request.id, |state, id| state.conf.is_voter(id) || state.left(id)).await?)
     };
     let metrics = &member.metrics().server;
     promotion.await.inspect_err(|why| metrics.learner_promote_failures.with_label_values(&[why.text()]).inc())?;

@@ -77,6 +77,7 @@ pub(super) fn command(command: &Command) -> String {
             format!("add member {:x} at {urls}{}", member.id, flag(member.is_learner, "learner"))
         }
         Request::MemberRemove(request) => format!("remove member {:x}", request.id),
+        Request::GuardedRemove(request) => format!("remove member {:x}", request.id),
         Request::MemberUpdate(request) => {
             format!("member {:x} is at {}", request.id, bytes(request.peer_ur_ls.join(",").as_bytes()))
         }

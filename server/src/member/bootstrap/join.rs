@@ -1,59 +1,81 @@
 //! Joins a running cluster, and takes this member's identity from its member list.
 
-use super::{Bootstrap, RETRY_INTERVAL, ask, texts};
+use super::{Bootstrap, COMPLAIN_INTERVAL, RETRY_INTERVAL, advice, texts};
 use crate::config::Config;
-use crate::config::urls::Url;
-use crate::member::cluster::{ClusterInfo, PATH};
+use crate::limits::KNOWN_ANSWER_TIMEOUT;
+use crate::member::cluster::ClusterInfo;
+use crate::member::survey::{self, Found, Reply};
 use crate::storage::recovery::identity::Identity;
 use crate::tls::Tls;
-use anyhow::{Context, Result, bail};
-use std::collections::BTreeSet;
+use anyhow::{Result, anyhow, bail};
+use mechi_proto::etcdserverpb as pb;
 use tokio::time::{Instant, sleep};
 
 impl Bootstrap {
     /// Takes this member's identity from the cluster that the other members of `--initial-cluster` belong to.
     ///
-    /// - Errors: no member answers; the cluster does not expect this one, or has known it before.
+    /// It asks all of them, since one may lag. While none has a leader it waits: each of them may lack the entry that says
+    /// that this member has taken part before.
+    ///
+    /// - Errors: no member responds; the cluster does not expect this one, or has known it before.
     pub(super) async fn join(config: &Config, tls: Option<&Tls>) -> Result<Self> {
-        let listed = config.initial_cluster.as_ref().map_err(|reason| anyhow::anyhow!("{reason}"))?;
-        let others: Vec<&Url> =
-            listed.iter().filter(|(name, _)| **name != config.name).flat_map(|(_, urls)| urls).collect();
+        let listed = config.initial_cluster.as_ref().map_err(|reason| anyhow!("{reason}"))?;
+        let others = listed.iter().filter(|(name, _)| **name != config.name);
+        let others: Vec<_> =
+            others.map(|(name, urls)| (pb::Member { name: name.clone(), ..Default::default() }, urls)).collect();
         if others.is_empty() {
             bail!(
                 "--initial-cluster-state=existing needs other members to join: name them, and this one, in --initial-cluster"
             );
         }
-        // The member that answers may not have applied the newest change of the list yet.
-        let deadline = Instant::now() + config.election_timeout * 2;
+        let (began, mut complained) = (Instant::now(), Instant::now());
         loop {
-            match Self::listed(config, ask_any(&others, tls).await?) {
-                Err(_) if Instant::now() < deadline => sleep(RETRY_INTERVAL).await,
-                found => return found,
+            let replies = survey::survey(others.iter().map(|(member, urls)| (member, urls.to_vec())), tls).await;
+            let said = survey::describe(&replies);
+            let refusal = match newest(config, &replies) {
+                // An older version does not say whether it has a leader.
+                Some((info, has_leader)) if has_leader || info.member_id == 0 => {
+                    match Self::listed(config, info.clone()) {
+                        Ok(found) => return Ok(found),
+                        Err(refusal) => Some(refusal),
+                    }
+                }
+                Some(_) => None,
+                None => Some(match replies.iter().find(|reply| matches!(reply.found, Found::Etcd)) {
+                    Some(reply) => anyhow!(advice::beside_etcd(&reply.url)),
+                    None => anyhow!("cannot join: no member of --initial-cluster answers ({said})"),
+                }),
+            };
+            // The members may not have applied the newest change of the list yet.
+            let is_late = replies.iter().any(Reply::may_respond_soon);
+            let patience = (config.election_timeout * 2).max(KNOWN_ANSWER_TIMEOUT * u32::from(is_late));
+            match refusal {
+                Some(refusal) if began.elapsed() >= patience => return Err(refusal),
+                None if complained.elapsed() >= COMPLAIN_INTERVAL => {
+                    complained = Instant::now();
+                    let waits_for = "a leader of the cluster that this member joins";
+                    tracing::warn!(waits_for, replies = said, "clients are not served yet");
+                }
+                _ => {}
             }
+            sleep(RETRY_INTERVAL).await;
         }
     }
 
     /// Finds this member in the cluster's list.
     fn listed(config: &Config, info: ClusterInfo) -> Result<Self> {
         let urls = texts(&config.advertise_peer_urls);
-        let set = |urls: &[String]| urls.iter().cloned().collect::<BTreeSet<_>>();
-        let Some(own) = info.members.iter().find(|member| set(&member.peer_urls) == set(&urls)) else {
-            let (name, urls) = (&config.name, urls.join(","));
-            bail!(
-                "cluster {:x} expects no member at {urls}: first run `mechictl member add {name} --peer-urls={urls}` on one of \
-                 its machines",
-                info.cluster_id
-            );
+        let Some(own) = info.member_at(&urls) else {
+            bail!("cluster {:x} expects no member at {}: {}", info.cluster_id, urls.join(","), advice::add(config));
         };
         if own.has_taken_part() {
             bail!(
                 "member {:x} has already taken part in cluster {:x}, but its data directory {} is empty. It may have voted for \
-                 and acknowledged what it does not know any more. Put the newest state of the directory back, or give this \
-                 machine a new place in the cluster: `mechictl member replace {:x}`",
+                 and acknowledged what it does not know any more. {}",
                 own.id,
                 info.cluster_id,
                 config.data_dir.display(),
-                own.id
+                advice::replace(config, own.id)
             );
         }
         let identity = Identity {
@@ -71,19 +93,16 @@ impl Bootstrap {
     }
 }
 
-/// The answer of the first member that gives one.
-async fn ask_any(urls: &[&Url], tls: Option<&Tls>) -> Result<ClusterInfo> {
-    let mut reasons = Vec::new();
-    for url in urls {
-        let url = url.to_string();
-        match ask::until_answered(&url, tls, PATH).await {
-            Ok(answer) => {
-                return serde_json::from_slice(&answer).with_context(|| format!("read the answer of {url}"));
-            }
-            Err(error) => reasons.push(format!("{url}: {error:#}")),
-        }
-    }
-    bail!("cannot join: no member of --initial-cluster answers ({})", reasons.join("; "))
+/// The newest list of members among the replies, and whether its cluster has a leader. A cluster that was replaced does not
+/// count, and one that lists this member goes before others.
+fn newest<'a>(config: &Config, replies: &'a [Reply]) -> Option<(&'a ClusterInfo, bool)> {
+    let infos = || replies.iter().filter_map(Reply::info).filter(|info| info.cluster_id != 0);
+    let urls = texts(&config.advertise_peer_urls);
+    let of = |cluster: u64| infos().filter(move |info| info.cluster_id == cluster);
+    let current = infos().filter(|info| !infos().any(|other| other.succeeds(info.cluster_id)));
+    let expects = |info: &ClusterInfo| of(info.cluster_id).any(|info| info.member_at(&urls).is_some());
+    let newest = current.max_by_key(|info| (expects(info), info.applied, info.member_at(&urls).is_some()))?;
+    Some((newest, of(newest.cluster_id).any(|info| info.has_leader)))
 }
 
 #[cfg(test)]
@@ -103,7 +122,7 @@ mod tests {
             known(1, "http://127.0.0.1:1", &["http://127.0.0.1:2379"]),
             known(2, "http://127.0.0.1:2", client_urls),
         ];
-        ClusterInfo { cluster_id: 7, founders: vec![1], members }
+        ClusterInfo { cluster_id: 7, founders: vec![1], members, ..ClusterInfo::default() }
     }
 
     fn joined(own: &str, client_urls: &[&str]) -> Result<Bootstrap> {

@@ -1,78 +1,114 @@
-//! Refuses a member that lost its data directory: it must not take part like a new one.
+//! Refuses to found a cluster that exists already.
 //!
-//! It could vote again in terms in which it has voted, and help to elect a leader that lacks entries which it
-//! acknowledged. So it asks the other members before it starts: if their list has its client URLs, it has taken part
-//! before.
+//! A member that lost its data directory could vote again in terms in which it has voted, and help to elect a leader that
+//! lacks entries which it acknowledged. Members that were meant to join could found a second cluster. So a founder without
+//! data asks the other founders, and takes part only when a majority has responded: without one there is no quorum anyway.
 //!
 //! - Source: etcd `server/etcdserver/api/membership/cluster_util.go`, `isMemberBootstrapped`.
 
-use super::{Bootstrap, ask};
+use super::{Bootstrap, COMPLAIN_INTERVAL, RETRY_INTERVAL, advice, moved, texts};
+use crate::config::Config;
+use crate::limits::{KNOWN_ANSWER_TIMEOUT, LONE_FOUNDER_WAIT};
+use crate::member::cluster::ClusterInfo;
+use crate::member::survey::{self, Found, Reply};
 use crate::tls::Tls;
-use anyhow::{Context, Result, bail};
-use serde_json::Value;
-use std::sync::Arc;
-use tokio::task::JoinSet;
+use anyhow::{Result, bail};
+use mechi_core::types::MemberId;
+use std::collections::BTreeSet;
+use tokio::time::{Instant, sleep};
 
-/// Refuses the start of this member if another one knows that it has taken part before.
-///
-/// - Shape: call it before the member opens, and only without data. The own peer URLs must be served already: the
-///   members of a new cluster all ask each other.
-/// - Errors: etcd's sentence, and what to do. A member that does not run is skipped.
-pub async fn refuse_known(bootstrap: &Bootstrap, tls: Option<&Arc<Tls>>) -> Result<()> {
-    let own = bootstrap.identity.member_id;
-    let mut asked = JoinSet::new();
-    for member in bootstrap.others() {
-        let (peer, urls, tls) = (member.id, member.peer_ur_ls.clone(), tls.cloned());
-        asked.spawn(async move {
-            for url in &urls {
-                let answer = ask::until_answered(url, tls.as_deref(), "/members").await;
-                match answer.and_then(|body| is_known(&body, own)) {
-                    Ok(known) => return known,
-                    Err(error) if error.is::<ask::Unanswered>() => tracing::warn!(
-                        peer = format!("{peer:x}"),
-                        %error,
-                        "a peer took too long to tell whether it knows this member"
-                    ),
-                    Err(error) => tracing::info!(
-                        peer = format!("{peer:x}"),
-                        error = format!("{error:#}"),
-                        "a peer does not answer yet"
-                    ),
-                }
+impl Bootstrap {
+    /// Waits until it is known that the cluster which this member is to found does not exist yet. `caller` returns the
+    /// cluster and the id of a member that has called this process.
+    ///
+    /// - Shape: call it before the member opens, and only without data. The own peer URLs must be served already: the
+    ///   members of a new cluster all ask each other.
+    /// - Errors: the cluster exists; with what to do.
+    pub async fn refuse_known(
+        &self,
+        config: &Config,
+        tls: Option<&Tls>,
+        caller: impl Fn() -> Option<(u64, MemberId)>,
+    ) -> Result<()> {
+        if self.members.len() == 1 {
+            // The flags name no peer to ask, also after the cluster has grown. Members for tests start at once.
+            if moved::advertised(config).is_some() && !config.unsafe_no_fsync {
+                sleep(LONE_FOUNDER_WAIT).await;
             }
-            false
-        });
-    }
-    while let Some(answer) = asked.join_next().await {
-        if answer.context("ask the peers")? {
-            bail!(
-                "member {own:x} has already been bootstrapped: its cluster knows it, but its data directory is empty. \
-                 It may have voted for and acknowledged what it does not know any more. Put the newest state of the \
-                 directory back, or give this machine a new place in the cluster: `mechictl member replace {own:x}`"
-            );
+            return refuse_expected(config, caller());
+        }
+        let (began, mut complained) = (Instant::now(), Instant::now());
+        loop {
+            let replies = survey::survey(self.others().map(|other| (other, survey::listed_urls(other))), tls).await;
+            let mut responded = BTreeSet::from([self.identity.member_id]);
+            for reply in &replies {
+                match &reply.found {
+                    Found::Etcd => bail!(advice::beside_etcd(&reply.url)),
+                    Found::Member(info) => self.check_against(config, reply, info)?,
+                    Found::Blank => {}
+                    Found::Loading | Found::Failed(_) => continue,
+                }
+                responded.insert(reply.id);
+            }
+            // The founders may all be gone, and their cluster live on in members that were added later.
+            let is_founder = |member: MemberId| self.identity.voters.contains(&member.0);
+            let added =
+                caller().filter(|(cluster, member)| *cluster == self.identity.cluster_id && !is_founder(*member));
+            refuse_expected(config, added)?;
+            let is_patient = began.elapsed() < KNOWN_ANSWER_TIMEOUT && replies.iter().any(Reply::may_respond_soon);
+            if 2 * responded.len() > self.members.len() && !is_patient {
+                return Ok(());
+            }
+            if complained.elapsed() >= COMPLAIN_INTERVAL {
+                complained = Instant::now();
+                let waits_for = "a quorum of --initial-cluster to confirm that this member, which has no data, is new";
+                let (members, replies) = (self.members.len(), survey::describe(&replies));
+                tracing::warn!(members, waits_for, replies, "clients are not served yet");
+            }
+            sleep(RETRY_INTERVAL).await;
         }
     }
-    Ok(())
+
+    /// Refuses the start unless `info` is of a new cluster, or of one that waits for this founder.
+    fn check_against(&self, config: &Config, reply: &Reply, info: &ClusterInfo) -> Result<()> {
+        let (own, cluster, url) = (self.identity.member_id, info.cluster_id, &reply.url);
+        let by_id =
+            info.members.iter().find(|member| member.id == own).filter(|_| info.may_be_of(self.identity.cluster_id));
+        match by_id.or_else(|| info.member_at(&texts(&config.advertise_peer_urls))) {
+            _ if info.members.is_empty() => Ok(()),
+            Some(known) if known.has_taken_part() => bail!(
+                "member {:x} has already been bootstrapped: its cluster knows it, but its data directory is empty. It may \
+                 have voted for and acknowledged what it does not know any more. {}",
+                known.id,
+                advice::replace(config, known.id)
+            ),
+            Some(_) if by_id.is_some() => Ok(()),
+            Some(known) => bail!(
+                "cluster {cluster:x} at {url} exists already, and expects this machine as member {:x}; these flags would \
+                 found another cluster: start this member with --initial-cluster-state=existing",
+                known.id
+            ),
+            None => bail!(
+                "cluster {cluster:x} at {url} exists already, and does not list this member; these flags would found another \
+                 cluster beside it. To join it, {}",
+                advice::add(config)
+            ),
+        }
+    }
 }
 
-fn is_known(body: &[u8], own: u64) -> Result<bool> {
-    let members: Value = serde_json::from_slice(body).context("read the list of members")?;
-    let members = members.as_array().context("the list of members is not a list")?;
-    let has_urls = |member: &Value| member["clientURLs"].as_array().is_some_and(|urls| !urls.is_empty());
-    Ok(members.iter().any(|member| member["id"].as_u64() == Some(own) && has_urls(member)))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_member_is_known_once_it_has_published_its_client_urls() {
-        let body = br#"[{"id":7,"peerURLs":["http://a:1"]},{"id":8,"name":"b","clientURLs":["http://b:1"]}]"#;
-        assert!(!is_known(body, 7).unwrap());
-        assert!(is_known(body, 8).unwrap());
-        assert!(!is_known(body, 9).unwrap());
-        assert!(!is_known(b"[]", 7).unwrap());
-        assert!(is_known(b"not json", 7).is_err());
+/// Refuses to found a cluster at an address where the `caller`, of a running cluster, expects a member.
+fn refuse_expected(config: &Config, caller: Option<(u64, MemberId)>) -> Result<()> {
+    match caller {
+        Some((cluster, member)) if !survey::is_assumed_lost(config, member.0) => bail!(
+            "member {member} of cluster {cluster:x} expects a member at this address, but data directory {} is empty, and \
+             these flags would found another cluster. If --data-dir is wrong or its volume is not mounted, correct that. \
+             Otherwise run `mechictl member replace {}` against that cluster, and start this member with the initial cluster \
+             and its state as that command prints them. To found a new cluster here all the same, stop that cluster, or name \
+             the ids of its members in --assume-lost",
+            config.data_dir.display(),
+            config.name
+        ),
+        _ => Ok(()),
     }
 }

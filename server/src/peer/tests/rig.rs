@@ -110,7 +110,10 @@ fn local(heard: Sender<Heard>, gate: Arc<Gate>) -> LocalMember {
             let calls = preloaded.map(|_| Heard::Preloaded).into_iter().chain([Heard::Received(index, term)]);
             calls.for_each(|call| drop(received.send(call)));
         }),
-        removed: Box::new(|| panic!("no member is removed")),
+        removed: Box::new(|_| panic!("no member is removed")),
+        fence: Box::new(|| None),
+        boot_of: Box::new(|_| 0),
+        is_outdated: Box::new(|_| false),
         keep_alive: Box::new(|id| {
             Box::pin(async move { if id == LeaseId(7) { Ok(60) } else { Err(Error::NotLeader) } })
         }),

@@ -15,7 +15,7 @@ use mechi_core::types::{Index, LeaseId, MemberId};
 use mechi_proto::mechipb::{Command, command::Request};
 use prost::Message;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 use tokio::sync::{oneshot, watch};
 
@@ -51,6 +51,7 @@ pub struct DriverHandle {
     tokens: Arc<AtomicU64>,
     role: watch::Receiver<Role>,
     leader_lost: watch::Receiver<Option<Instant>>,
+    has_had_leader: Arc<AtomicBool>,
     request_timeout: Duration,
     leases_expired: Arc<AtomicU64>,
 }
@@ -62,6 +63,7 @@ pub struct DriverQueue {
     pub(super) leases_expired: Arc<AtomicU64>,
     role: watch::Sender<Role>,
     leader_lost: watch::Sender<Option<Instant>>,
+    has_had_leader: Arc<AtomicBool>,
 }
 
 /// Makes the driver's queue. Clients wait for `request_timeout` at most (etcd: 5 s and two election timeouts).
@@ -70,15 +72,30 @@ pub fn queue(pending: Pending, request_timeout: Duration) -> (DriverHandle, Driv
     let (role_sender, role) = watch::channel(Role::default());
     let (lost_sender, leader_lost) = watch::channel(Some(Instant::now()));
     let leases_expired = Arc::<AtomicU64>::default();
+    let has_had_leader = Arc::<AtomicBool>::default();
     let queue = DriverQueue {
         events: events.clone(),
         fast: fast.clone(),
         leases_expired: leases_expired.clone(),
         role: role_sender,
         leader_lost: lost_sender,
+        has_had_leader: has_had_leader.clone(),
     };
     let tokens = Arc::default();
-    (DriverHandle { events, fast, pending, tokens, role, leader_lost, request_timeout, leases_expired }, queue)
+    (
+        DriverHandle {
+            events,
+            fast,
+            pending,
+            tokens,
+            role,
+            leader_lost,
+            has_had_leader,
+            request_timeout,
+            leases_expired,
+        },
+        queue,
+    )
 }
 
 impl DriverQueue {
@@ -99,6 +116,7 @@ impl DriverQueue {
             }
             is_changed
         });
+        self.has_had_leader.fetch_or(role.leader.is_some(), Relaxed);
         self.role.send_replace(role);
     }
 }
@@ -196,6 +214,11 @@ impl DriverHandle {
     /// Leadership as this member sees it.
     pub fn role(&self) -> Role {
         *self.role.borrow()
+    }
+
+    /// Whether this member has known a leader since it was opened.
+    pub fn has_had_leader(&self) -> bool {
+        self.has_had_leader.load(Relaxed)
     }
 
     /// For waiting until leadership changes.

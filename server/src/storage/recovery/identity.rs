@@ -10,8 +10,8 @@ pub const PATH: &str = "member/identity";
 const MAGIC: &[u8; 8] = b"MECHI-ID";
 const FORMAT: u32 = 1;
 
-/// The same bytes, in a directory whose snapshot needs at least the feature level of downgrades.
-const FORMAT_NEWER: u32 = 2;
+/// The formats with the same bytes, each with the least feature level of the newest snapshot that it stands for.
+const FORMATS: [(u32, u32); 3] = [(FORMAT, 0), (2, feature::DOWNGRADE), (3, feature::GUARDED_REMOVALS)];
 
 /// Which cluster and member a data directory belongs to.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -57,7 +57,7 @@ impl Identity {
         }
         let u32_at = |at: usize| u32::from_le_bytes(body[at..at + 4].try_into().expect("four bytes"));
         let u64_at = |at: usize| u64::from_le_bytes(body[at..at + 8].try_into().expect("eight bytes"));
-        if ![FORMAT, FORMAT_NEWER].contains(&u32_at(8)) {
+        if FORMATS.iter().all(|(format, _)| *format != u32_at(8)) {
             bail!("its format {} is not known to this version", u32_at(8));
         }
         let (token, voters) = (u32_at(32) as usize, u32_at(36) as usize);
@@ -112,8 +112,8 @@ impl Identity {
 pub fn mark_level<D: Disk>(disk: &D, level: u32) {
     let mark = || -> Result<()> {
         let stored = disk::read(disk, PATH)?;
-        let wanted =
-            Identity::decode(&stored)?.encode_as(if level < feature::DOWNGRADE { FORMAT } else { FORMAT_NEWER });
+        let format = FORMATS.iter().rfind(|(_, least)| level >= *least).map_or(FORMAT, |(format, _)| *format);
+        let wanted = Identity::decode(&stored)?.encode_as(format);
         if stored != wanted {
             disk::write_atomic(disk, PATH, &wanted)?;
         }

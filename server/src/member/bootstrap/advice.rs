@@ -1,0 +1,40 @@
+//! The next steps that refused starts name. Each must be safe to follow word by word.
+
+use crate::config::Config;
+
+/// How a member whose data is lost or outdated gets a new place in its cluster.
+pub(in crate::member) fn replace(config: &Config, member: u64) -> String {
+    format!(
+        "If --data-dir is wrong or its volume is not mounted, correct that. Otherwise start the other members, run `mechictl \
+         member replace {member:x}` against them, move {} aside, and start this member with the initial cluster and its state \
+         as that command prints them. If the others are no majority, follow `mechi recover --help` on one of them",
+        config.data_dir.display()
+    )
+}
+
+/// How a machine that is not on the cluster's list becomes a member.
+pub(in crate::member) fn add(config: &Config) -> String {
+    format!(
+        "run `mechictl member add {} --peer-urls={}` against a running member, and start this one with the initial cluster and \
+         its state as that command prints them",
+        config.name,
+        super::texts(&config.advertise_peer_urls).join(",")
+    )
+}
+
+/// The same for a machine that still has the data of a former member.
+pub(in crate::member) fn add_again(config: &Config) -> String {
+    format!(
+        "move {} aside, {}. If the cluster still lists this machine, use `mechictl member replace` instead of `member add`",
+        config.data_dir.display(),
+        add(config)
+    )
+}
+
+/// Why a member without data does not start beside members of etcd.
+pub(super) fn beside_etcd(url: &impl std::fmt::Display) -> String {
+    format!(
+        "the cluster at {url} is etcd's, and a member of Mechi cannot be part of it. Start etcd on this machine again. To \
+         move the cluster to Mechi, stop all of its members first, and follow `mechi import --help`"
+    )
+}

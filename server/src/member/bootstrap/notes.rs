@@ -1,0 +1,46 @@
+//! Facts that a member keeps from one start to the next. Each is a file of which only the presence counts.
+
+use crate::storage::disk::RealDisk;
+use anyhow::{Context, Result};
+use mechi_core::disk::{self, Disk};
+use std::path::Path;
+
+/// A fact about a data directory.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::member) enum Note {
+    /// `--force-new-cluster` has acted, and every start since had the flag.
+    Forced,
+    /// The member was told that it was removed. Its own log may never say so.
+    Removed,
+}
+
+impl Note {
+    fn path(self) -> &'static str {
+        match self {
+            Self::Forced => "member/forced",
+            Self::Removed => "member/removed",
+        }
+    }
+
+    /// Whether the directory has the note.
+    pub(in crate::member) fn is_in(self, data_dir: &Path) -> Result<bool> {
+        let path = data_dir.join(self.path());
+        path.try_exists().with_context(|| format!("look for {}", path.display()))
+    }
+
+    /// Writes the note with a line for people; durable when it returns.
+    pub(in crate::member) fn write(self, data_dir: &Path, line: &str) -> Result<()> {
+        disk::write_atomic(&RealDisk::new(data_dir), self.path(), format!("{line}\n").as_bytes())
+            .with_context(|| format!("write {} in {}", self.path(), data_dir.display()))
+    }
+
+    /// Removes the note if it is there; durable when it returns.
+    pub(in crate::member) fn remove(self, data_dir: &Path) -> Result<()> {
+        if !self.is_in(data_dir)? {
+            return Ok(());
+        }
+        std::fs::remove_file(data_dir.join(self.path()))
+            .and_then(|()| RealDisk::new(data_dir).sync_dir("member"))
+            .with_context(|| format!("remove {} in {}", self.path(), data_dir.display()))
+    }
+}

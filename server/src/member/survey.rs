@@ -1,0 +1,247 @@
+//! Finds out what runs at the peer URLs of other members, for the guards of a start and of a recovery.
+//!
+//! A reply keeps apart what is known from what is not: a timeout or a failed handshake never counts as a stopped member.
+
+use super::ask::{self, Failure};
+use super::cluster::{ClusterInfo, Known, PATH, PROCESS};
+use crate::config::Config;
+use crate::config::urls::Url;
+use crate::tls::Tls;
+use futures_util::future::join_all;
+use mechi_proto::etcdserverpb as pb;
+use serde::Deserialize;
+use std::collections::BTreeMap;
+use std::fmt;
+
+/// A path that etcd serves on its peer URLs, and no version of Mechi.
+const ETCD_PATH: &str = "/raft/probing";
+
+/// What runs at a peer URL.
+#[derive(Clone, Debug)]
+pub enum Found {
+    /// A member that has read its data.
+    Member(Box<ClusterInfo>),
+    /// A member that is reading its data.
+    Loading,
+    /// A member without data that is not part of a cluster yet.
+    Blank,
+    /// A member of an etcd cluster.
+    Etcd,
+    /// There was no response.
+    Failed(Failure),
+}
+
+/// The reply from one peer URL.
+#[derive(Clone, Debug)]
+pub struct Reply {
+    /// The member that was expected there.
+    pub id: u64,
+    /// Its name; empty if it never started.
+    pub name: String,
+    /// The URL.
+    pub url: Url,
+    /// What runs there.
+    pub found: Found,
+}
+
+/// Asks all URLs of these members at once, one time each. Replies of this process itself are left out.
+pub async fn survey(members: impl IntoIterator<Item = (&pb::Member, Vec<Url>)>, tls: Option<&Tls>) -> Vec<Reply> {
+    let places = members.into_iter().flat_map(|(member, urls)| urls.into_iter().map(move |url| (member, url)));
+    let asked = places.map(|(member, url)| async move {
+        let found = look(&url, tls).await.unwrap_or_else(Found::Failed);
+        Reply { id: member.id, name: member.name.clone(), url, found }
+    });
+    let mut replies = join_all(asked).await;
+    replies.retain(|reply| reply.info().is_none_or(|info| info.process != *PROCESS));
+    replies
+}
+
+/// A member's peer URLs in the list of members.
+pub fn listed_urls(member: &pb::Member) -> Vec<Url> {
+    // URLs are checked before they get into the log.
+    member.peer_ur_ls.iter().filter_map(|url| Url::parse(url).ok()).collect()
+}
+
+async fn look(url: &Url, tls: Option<&Tls>) -> Result<Found, Failure> {
+    let unreadable = |error| Failure::Silent(format!("its response cannot be read: {error}"));
+    let code = match ask::get(url, tls, PATH).await? {
+        (200, body) => return serde_json::from_slice(&body).map(Found::Member).map_err(unreadable),
+        (code, _) => code,
+    };
+    if code == 404 && ask::get(url, tls, ETCD_PATH).await?.0 == 200 {
+        return Ok(Found::Etcd);
+    }
+    // A member without data and the first release only serve etcd's list.
+    match ask::get(url, tls, "/members").await? {
+        (200, body) => {
+            let members: Vec<Listed> = serde_json::from_slice(&body).map_err(unreadable)?;
+            let members: Vec<Known> = members.into_iter().map(Into::into).collect();
+            Ok(match (code, members.is_empty()) {
+                (_, true) => Found::Blank,
+                (404, false) => Found::Member(Box::new(ClusterInfo { members, ..ClusterInfo::default() })),
+                // It has finished loading between the two requests.
+                (_, false) => Found::Loading,
+            })
+        }
+        (503, _) => Ok(Found::Loading),
+        (code, _) => Err(Failure::Silent(format!("it responds with status {code}"))),
+    }
+}
+
+/// A member in the response to `/members`.
+#[derive(Deserialize)]
+struct Listed {
+    id: u64,
+    #[serde(default, rename = "peerURLs")]
+    peer_urls: Vec<String>,
+    #[serde(default, rename = "clientURLs")]
+    client_urls: Vec<String>,
+}
+
+impl From<Listed> for Known {
+    fn from(Listed { id, peer_urls, client_urls }: Listed) -> Self {
+        Self { id, peer_urls, client_urls, ..Self::default() }
+    }
+}
+
+impl Reply {
+    /// What the member there knows, if one has responded.
+    pub fn info(&self) -> Option<&ClusterInfo> {
+        match &self.found {
+            Found::Member(info) => Some(info),
+            _ => None,
+        }
+    }
+
+    /// The name by which an operator knows the expected member.
+    pub fn label(&self) -> String {
+        if self.name.is_empty() { format!("{:x}", self.id) } else { self.name.clone() }
+    }
+
+    /// Whether `--assume-lost` names the expected member.
+    pub fn is_assumed_lost(&self, config: &Config) -> bool {
+        is_assumed_lost(config, self.id) || config.assumed_lost.contains(&self.name)
+    }
+
+    /// Whether something listens there, and may respond when it is asked again.
+    pub fn may_respond_soon(&self) -> bool {
+        matches!(self.found, Found::Loading | Found::Failed(Failure::Silent(_)))
+    }
+}
+
+/// Whether `--assume-lost` has this id.
+pub fn is_assumed_lost(config: &Config, id: u64) -> bool {
+    config.assumed_lost.iter().any(|named| u64::from_str_radix(named, 16) == Ok(id))
+}
+
+impl fmt::Display for Reply {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} at {}: ", self.label(), self.url)?;
+        match &self.found {
+            Found::Member(info) if info.has_leader => write!(f, "it runs, and has a leader"),
+            Found::Member(_) => write!(f, "it runs"),
+            Found::Loading => write!(f, "it is loading its data"),
+            Found::Blank => write!(f, "it runs without data"),
+            Found::Etcd => write!(f, "an etcd runs there"),
+            Found::Failed(failure) => write!(f, "{failure}"),
+        }
+    }
+}
+
+/// The members of one cluster that run or may run, by id. All others are known to be stopped.
+#[derive(Debug, Default)]
+pub struct Census<'a> {
+    /// Those that have responded.
+    pub running: BTreeMap<u64, &'a Reply>,
+    /// Those of which it is not known.
+    pub unknown: BTreeMap<u64, &'a Reply>,
+}
+
+impl<'a> Census<'a> {
+    /// Sorts the replies; `belongs` says whether what has responded is a member of the cluster.
+    pub fn of(replies: impl IntoIterator<Item = &'a Reply>, belongs: impl Fn(&Reply) -> bool) -> Self {
+        let mut census = Self::default();
+        for reply in replies {
+            match &reply.found {
+                Found::Failed(Failure::Refused) | Found::Blank => None,
+                Found::Failed(_) => census.unknown.insert(reply.id, reply),
+                Found::Loading => census.running.insert(reply.id, reply),
+                Found::Member(_) | Found::Etcd if !belongs(reply) => None,
+                // Members may have changed places.
+                Found::Member(info) if info.member_id != 0 => census.running.insert(info.member_id, reply),
+                Found::Member(_) | Found::Etcd => census.running.insert(reply.id, reply),
+            };
+        }
+        census.unknown.retain(|id, _| !census.running.contains_key(id));
+        census
+    }
+
+    /// Whether a running member knows a leader.
+    pub fn has_leader(&self) -> bool {
+        self.running.values().any(|reply| reply.info().is_some_and(|info| info.has_leader))
+    }
+
+    /// Whether this member runs or may run.
+    pub fn may_run(&self, id: u64) -> bool {
+        self.running.contains_key(&id) || self.unknown.contains_key(&id)
+    }
+}
+
+/// The replies in one line, for a message.
+pub fn describe<'a>(replies: impl IntoIterator<Item = &'a Reply>) -> String {
+    replies.into_iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
+}
+
+/// The flag that declares the members of these replies lost, together with those that it names already.
+pub fn override_flag<'a>(config: &Config, replies: impl IntoIterator<Item = &'a Reply>) -> String {
+    let names = config.assumed_lost.iter().cloned().chain(replies.into_iter().map(Reply::label));
+    format!("--assume-lost={}", names.collect::<Vec<_>>().join(","))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    /// What is found at a listener that gives these responses, one for each connection, and then closes.
+    async fn found(responses: &[&str]) -> Found {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = Url::parse(&format!("http://{}", listener.local_addr().unwrap())).unwrap();
+        let listener = (!responses.is_empty()).then_some(listener);
+        let serving = async {
+            for response in responses {
+                let (mut stream, _) = listener.as_ref().unwrap().accept().await.unwrap();
+                // Closing with unread bytes would send a TCP reset, which may overtake the response.
+                let mut request = Vec::new();
+                while !request.ends_with(b"\r\n\r\n") {
+                    request.push(stream.read_u8().await.unwrap());
+                }
+                stream.write_all(response.as_bytes()).await.unwrap();
+            }
+        };
+        tokio::join!(look(&url, None), serving).0.unwrap_or_else(Found::Failed)
+    }
+
+    #[tokio::test]
+    async fn only_a_refused_connection_counts_as_a_stopped_member() {
+        assert!(matches!(found(&[]).await, Found::Failed(Failure::Refused)));
+        for broken in ["", "HTTP/1.1 200 OK\r\n", "HTTP/1.1 200 OK\r\n\r\nnot JSON"] {
+            assert!(matches!(found(&[broken]).await, Found::Failed(Failure::Silent(_))), "{broken}");
+        }
+        let gateway = "HTTP/1.1 502 Bad Gateway\r\n\r\n";
+        assert!(matches!(found(&[gateway, gateway]).await, Found::Failed(Failure::Silent(_))));
+    }
+
+    #[tokio::test]
+    async fn etcd_and_members_of_every_version_and_phase_are_told_apart() {
+        let (missing, busy) = ("HTTP/1.1 404 No\r\n\r\n", "HTTP/1.1 503 No\r\n\r\n");
+        assert!(matches!(found(&[missing, "HTTP/1.1 200 OK\r\n\r\n{}"]).await, Found::Etcd));
+        assert!(matches!(found(&[busy, busy]).await, Found::Loading));
+        assert!(matches!(found(&[busy, "HTTP/1.1 200 OK\r\n\r\n[]"]).await, Found::Blank));
+        let list = "HTTP/1.1 200 OK\r\n\r\n[{\"id\":7},{\"id\":8,\"clientURLs\":[\"http://b:1\"]}]";
+        let Found::Member(first_release) = found(&[missing, missing, list]).await else { panic!("a member") };
+        assert_eq!(first_release.members.iter().map(Known::has_taken_part).collect::<Vec<_>>(), [false, true]);
+        let second = "HTTP/1.1 200 OK\r\n\r\n{\"cluster_id\":9,\"founders\":[],\"members\":[]}";
+        assert!(matches!(found(&[second]).await, Found::Member(info) if info.cluster_id == 9));
+    }
+}

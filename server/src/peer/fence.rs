@@ -1,0 +1,67 @@
+//! Stops the members of a cluster that this one has replaced, so that only one of the two accepts writes.
+//!
+//! An old member that calls is refused with its removal. After a recovery the members also call the old addresses, since
+//! the old members do not know a new one.
+
+use super::hello::{self, Lane, Removal};
+use super::shared::Shared;
+use crate::config::urls::Url;
+use crate::limits::{FENCE_PAUSE_MAX, PEER_CONNECT_TIMEOUT, PEER_DIAL_PAUSE_MIN};
+use futures_util::future::join_all;
+use mechi_core::types::MemberId;
+use mechi_proto::mechipeerpb::PeerProbe;
+use mechi_proto::mechipeerpb::peer_client::PeerClient;
+use std::sync::Arc;
+use tokio::time::{sleep, timeout};
+use tonic::Status;
+use tonic::metadata::MetadataMap;
+
+/// The clusters that this one has replaced.
+#[derive(Clone, Debug, Default)]
+pub struct Fence {
+    /// Their ids.
+    pub clusters: Vec<u64>,
+    /// The addresses to call, each with the member that was there.
+    pub addresses: Vec<(MemberId, Url)>,
+}
+
+/// Handles a call between a cluster and its successor, in either direction; other calls pass.
+///
+/// - Errors: the refusal of such a call.
+pub(super) fn check(shared: &Shared, metadata: &MetadataMap) -> Result<(), Status> {
+    let own = shared.config.cluster_id;
+    let Some((cluster, from)) = hello::sender(metadata).filter(|(cluster, _)| *cluster != own) else { return Ok(()) };
+    if (shared.local.fence)().is_some_and(|fence| fence.clusters.contains(&cluster)) {
+        return Err(Removal::Replaced { by: own }.refusal(from));
+    }
+    if hello::replaced_clusters(metadata).contains(&own) {
+        (shared.local.removed)(Removal::Replaced { by: cluster });
+        return Err(Status::unavailable(format!("this member stops, since cluster {cluster:x} has replaced its own")));
+    }
+    Ok(())
+}
+
+/// Calls the addresses of the replaced clusters until this member stops.
+pub(super) async fn run(shared: Arc<Shared>) {
+    let calling = async {
+        let mut pause = PEER_DIAL_PAUSE_MIN;
+        while let Some(Fence { clusters, addresses }) = (shared.local.fence)() {
+            if !clusters.is_empty() {
+                join_all(addresses.iter().map(|(member, url)| call(&shared, &clusters, *member, url))).await;
+            }
+            sleep(pause).await;
+            pause = (pause * 2).min(FENCE_PAUSE_MAX);
+        }
+    };
+    tokio::select! {
+        () = shared.stopped() => {}
+        () = calling => {}
+    }
+}
+
+/// Names the replaced `clusters` to one address. The outcome does not matter: the call is repeated.
+async fn call(shared: &Shared, clusters: &[u64], member: MemberId, url: &Url) {
+    let Ok(channel) = shared.dialer.connect(std::slice::from_ref(url)).await else { return };
+    let request = hello::replacing(shared.dialer.request(PeerProbe {}, member, Lane::Urgent), clusters);
+    let _ = timeout(PEER_CONNECT_TIMEOUT, PeerClient::new(channel).probe(request)).await;
+}
