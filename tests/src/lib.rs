@@ -2,6 +2,7 @@
 
 pub mod process;
 pub mod cluster;
+pub mod careless;
 pub mod port;
 pub mod small_disk;
 pub mod memory_group;

@@ -109,6 +109,17 @@ impl Signed {
 }
 
 #[test]
+fn a_recovery_of_a_joined_member_asks_the_others_with_the_certificates_in_its_directory() {
+    let cluster = Signed::start();
+    let second = cluster.joining("m2", &cluster.first, &cluster.ctl("member token"));
+    second.server.spawn().expect("it joins");
+    second.server.stop().expect("it stops");
+    let line = format!("recover --data-dir={} --new-cluster", second.server.data_dir().display());
+    let refused = run(&oracle::mechi(), cluster.home.path(), &line).expect_err("the first member runs");
+    assert!(refused.contains("part of a majority"), "{refused}");
+}
+
+#[test]
 fn a_token_adds_one_machine_that_has_no_certificate() {
     let cluster = Signed::start();
     for line in ["put a 1", "user add root --no-password", "user add app --no-password", "auth enable"] {

@@ -148,10 +148,11 @@ async fn one_member_goes_on_alone_after_the_majority_is_lost() {
     assert_eq!(&found.kvs[0].value[..], b"1");
     assert!(found.header.expect("a header").revision > before + 999_999_999);
 
-    // A lost member comes back: it belongs to another cluster.
+    // A lost member comes back.
     let stranger = lost.pop().expect("two members were lost");
     stranger.spawn_only().expect("the program starts");
-    assert!(block_in_place(|| stranger.log_with("belongs to cluster")).contains("belongs to cluster"));
+    block_in_place(|| stranger.wait_exit(CHANGE_MAX)).expect("it stops");
+    assert!(stranger.log().contains("was removed from its cluster"), "{}", stranger.log());
     // A new member gets all data, also what is older than the new cluster.
     cluster.grow().await;
     let mut client = Client::connect(&cluster.members[1].endpoint()).await.expect("answers");

@@ -1,6 +1,11 @@
 //! Members are added, promoted, replaced and removed while clients write.
 
 mod accidents;
+mod careless;
+mod quorum;
+mod recovery;
+mod restore;
+mod starts;
 
 use mechi_proto::etcdserverpb as pb;
 use mechi_tests::arguments::from_env;

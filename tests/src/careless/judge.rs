@@ -1,0 +1,120 @@
+//! Writes through every running member, and checks that one cluster accepts the writes and keeps them.
+
+use super::site::{MUST_MAX, Site};
+use anyhow::{Result, bail, ensure};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+/// How long two clusters may both accept writes after they can reach each other.
+const FENCE_MAX: Duration = Duration::from_secs(10);
+
+type Keys = BTreeSet<String>;
+
+/// What clients were promised.
+#[derive(Debug, Default)]
+pub struct Judge {
+    rounds: u64,
+    /// The keys that each cluster must have, by its id.
+    owed: BTreeMap<u64, Keys>,
+    /// The keys that each machine's data directory is known to hold.
+    held: BTreeMap<usize, Keys>,
+    /// The keys that a new cluster must have, by the machine on which a command has announced it.
+    announced: BTreeMap<usize, Keys>,
+    /// The cluster that has accepted writes last.
+    newest: u64,
+    /// The number of acknowledged writes.
+    pub writes: u64,
+}
+
+impl Judge {
+    /// All keys that the cluster which served last has acknowledged or taken over.
+    pub fn acknowledged(&self) -> Keys {
+        self.owed.get(&self.newest).cloned().unwrap_or_default()
+    }
+
+    /// A command has said that a new cluster begins on machine `n` with only these keys.
+    pub fn announce(&mut self, n: usize, keys: Keys) {
+        self.held.insert(n, keys.clone());
+        self.announced.insert(n, keys);
+    }
+
+    /// A command has said that a new cluster begins with the data of machine `n`.
+    pub fn announce_recovery(&mut self, n: usize) {
+        self.announce(n, self.held.get(&n).cloned().unwrap_or_default());
+    }
+
+    /// Machine `n` has lost its data directory, or got another one.
+    pub fn forget(&mut self, n: usize) {
+        self.held.remove(&n);
+        self.announced.remove(&n);
+    }
+
+    /// Checks the running members; returns those that accept writes.
+    ///
+    /// - Errors: a violation.
+    pub fn check(&mut self, site: &Site) -> Result<Vec<usize>> {
+        let deadline = Instant::now() + FENCE_MAX;
+        loop {
+            let mut clusters = self.round(site)?;
+            if clusters.len() <= 1 {
+                return Ok(clusters.pop_first().map(|(_, machines)| machines).unwrap_or_default());
+            }
+            ensure!(Instant::now() < deadline, "two clusters accept writes: {clusters:x?}");
+        }
+    }
+
+    /// Checks the running members until some accept writes; returns them.
+    ///
+    /// - Errors: a violation; one is that none does in time.
+    pub fn check_quorum(&mut self, site: &Site) -> Result<Vec<usize>> {
+        let deadline = Instant::now() + MUST_MAX;
+        loop {
+            let serving = self.check(site)?;
+            if !serving.is_empty() {
+                return Ok(serving);
+            }
+            ensure!(Instant::now() < deadline, "the quorum is lost");
+            std::thread::sleep(Duration::from_millis(50));
+        }
+    }
+
+    /// Writes a key through each running member, then reads all keys through each. Returns the members that have accepted
+    /// the write, by their clusters.
+    fn round(&mut self, site: &Site) -> Result<BTreeMap<u64, Vec<usize>>> {
+        self.rounds += 1;
+        let key = |n: usize| format!("{}/{n}", self.rounds);
+        let running: Vec<usize> = (0..site.machines.len()).filter(|n| site.runs(*n)).collect();
+        let put = site.ask(&running, async |mut client, n| {
+            let request = mechi_proto::etcdserverpb::PutRequest { key: key(n).into(), ..Default::default() };
+            Ok((client.kv.put(request).await?.into_inner().header.unwrap_or_default().cluster_id, key(n)))
+        });
+        let mut clusters = BTreeMap::<u64, Vec<usize>>::new();
+        put.iter().for_each(|(n, (cluster, _))| clusters.entry(*cluster).or_default().push(*n));
+        for (cluster, machines) in &clusters {
+            if !self.owed.contains_key(cluster) {
+                let announced = machines.iter().find_map(|n| self.announced.get(n));
+                let Some(keys) = announced.cloned().or_else(|| self.owed.is_empty().then(Keys::new)) else {
+                    bail!("machines {machines:?} serve a new cluster {cluster:x}, which no command has announced");
+                };
+                self.owed.insert(*cluster, keys);
+            }
+            machines.iter().for_each(|n| drop(self.announced.remove(n)));
+            self.newest = *cluster;
+        }
+        let writers: Vec<usize> = put.iter().map(|(n, _)| *n).collect();
+        for (_, (cluster, key)) in put {
+            self.owed.entry(cluster).or_default().insert(key);
+            self.writes += 1;
+        }
+        for (n, found) in site.ask(&writers, async |mut client, _| client.all().await) {
+            let cluster = found.header.unwrap_or_default().cluster_id;
+            let keys: Keys = found.kvs.iter().map(|kv| String::from_utf8_lossy(&kv.key).into_owned()).collect();
+            let lost: Vec<&String> =
+                self.owed.get(&cluster).into_iter().flat_map(|owed| owed.difference(&keys)).collect();
+            ensure!(lost.is_empty(), "acknowledged writes are lost: machine {n} of cluster {cluster:x} lacks {lost:?}");
+            self.held.insert(n, keys);
+        }
+        site.note(format!("round {}: writes are accepted by {clusters:x?}", self.rounds));
+        Ok(clusters)
+    }
+}

@@ -1,0 +1,124 @@
+//! A careless operator as a fault: sequences of the documented procedures on real processes, each with a slip.
+//!
+//! After every step [`judge`] checks that only one cluster accepts writes, that no acknowledged write is lost unless a command
+//! has announced it, and that no successful command has cost the quorum. A refusal is always allowed.
+//!
+//! In reading order: [`Plan`], [`site`], [`judge`], `operator` (common steps), `members` and `clusters` (the procedures),
+//! [`mutants`].
+
+mod clusters;
+pub mod judge;
+mod members;
+pub mod mutants;
+mod operator;
+pub mod site;
+
+use crate::rng::Rng;
+use anyhow::{Context, Result};
+use operator::Operator;
+use std::path::Path;
+use std::sync::Mutex;
+
+/// Procedures in one sequence, after the cluster's start or import.
+const STEPS: usize = 4;
+
+/// A procedure of the manual.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Procedure {
+    /// `member add`, and the new member's start.
+    Add,
+    /// `member remove`, and the end of its process.
+    Remove,
+    /// `member replace` after the loss of a disk.
+    Replace,
+    /// `mechi recover`.
+    Recover,
+    /// A start with `--force-new-cluster`.
+    Force,
+    /// `snapshot save` and `snapshot restore`.
+    Restore,
+    /// `mechi import` of an etcd cluster; only at the beginning of a sequence.
+    Import,
+    /// A member moves with a copy of its data directory.
+    Copy,
+    /// All machines start again with the flags that they have.
+    Restart,
+}
+
+/// What the operator does wrongly; each procedure has its own form of each slip.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[allow(missing_docs)]
+pub enum Slip {
+    None,
+    FlagForgotten,
+    FlagLeftIn,
+    StepRepeated,
+    WrongMember,
+    NoPause,
+}
+
+/// One sequence. The seed decides it; the members' timing can still vary.
+#[derive(Clone, Debug)]
+pub struct Plan {
+    /// Its seed.
+    pub seed: u64,
+    /// The members at the beginning.
+    pub members: usize,
+    /// Whether the first member founds the cluster alone, and the others are added.
+    pub is_grown: bool,
+    /// Whether members use TLS between them.
+    pub has_tls: bool,
+    /// What the operator does.
+    pub steps: Vec<(Procedure, Slip)>,
+}
+
+impl Plan {
+    /// Draws a sequence.
+    pub fn draw(seed: u64) -> Self {
+        use Procedure::{Add, Copy, Force, Import, Recover, Remove, Replace, Restart, Restore};
+        use Slip::{FlagForgotten, FlagLeftIn, NoPause, StepRepeated, WrongMember};
+        let mut rng = Rng::new(seed);
+        let (is_etcd, members) = (rng.chance(15), *rng.pick(&[1, 2, 2, 3, 3, 3, 4, 4]));
+        let (is_grown, has_tls) = (rng.chance(30) && !is_etcd, rng.chance(40));
+        let mut procedures: Vec<Procedure> = is_etcd.then_some(Import).into_iter().collect();
+        procedures.extend(
+            (0..STEPS).map(|_| *rng.pick(&[Add, Remove, Remove, Replace, Recover, Force, Restore, Copy, Restart])),
+        );
+        let slips = [Slip::None, FlagForgotten, FlagLeftIn, StepRepeated, WrongMember, NoPause];
+        let steps = procedures.into_iter().map(|procedure| (procedure, *rng.pick(&slips))).collect();
+        Self { seed, members, is_grown, has_tls, steps }
+    }
+
+    /// Runs it with this build of `mechi`; returns the number of acknowledged writes.
+    ///
+    /// - Errors: the violation, with the plan and all steps.
+    pub fn run(&self, program: &Path) -> Result<u64> {
+        let mut operator = Operator::new(self, program)?;
+        let ran = operator.follow(self).map(|()| operator.judge.writes);
+        ran.map_err(|violation| anyhow::anyhow!("{violation:#}\n{self:?}\n{}", operator.site.record()))
+            .with_context(|| format!("seed {}", self.seed))
+    }
+}
+
+/// Runs `plans`, `at_once` at a time, until `each` returns false for an outcome.
+pub fn run_all(
+    plans: impl Iterator<Item = Plan> + Send,
+    program: &Path,
+    at_once: usize,
+    each: impl FnMut(&Plan, Result<u64>) -> bool + Send,
+) {
+    let (plans, each) = (Mutex::new(Some(plans)), Mutex::new(each));
+    let next = || plans.lock().expect("no panic while locked").as_mut()?.next();
+    std::thread::scope(|scope| {
+        for _ in 0..at_once {
+            scope.spawn(|| {
+                while let Some(plan) = next() {
+                    let outcome = plan.run(program);
+                    if !each.lock().expect("no panic while locked")(&plan, outcome) {
+                        *plans.lock().expect("no panic while locked") = None;
+                    }
+                }
+            });
+        }
+    });
+}

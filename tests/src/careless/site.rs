@@ -1,0 +1,403 @@
+//! A few machines on loopback, as their operator sees them: units with flags, data directories, and commands.
+
+use crate::certificates::Authority;
+use crate::client::Client;
+use crate::oracle;
+use crate::port::Port;
+use crate::process::{Kind, Server, http_get};
+use anyhow::{Context, Result, bail, ensure};
+use futures_util::future::join_all;
+use mechi_proto::etcdserverpb as pb;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+use tempfile::TempDir;
+use tokio::runtime::Runtime;
+
+/// How long something that must happen may take on a busy machine.
+pub const MUST_MAX: Duration = Duration::from_secs(40);
+
+/// The time limit of one request.
+const REQUEST_MAX: Duration = Duration::from_secs(1);
+
+/// Time between two looks at a process.
+const AGAIN: Duration = Duration::from_millis(20);
+
+/// The flag of a member that joins.
+pub const EXISTING: &str = "--initial-cluster-state=existing";
+
+/// The flag that begins a new cluster at a start.
+pub const FORCE: &str = "--force-new-cluster";
+
+/// One machine. Its unit keeps its flags until the operator edits them.
+pub struct Machine {
+    /// Its ports, folder and process.
+    pub server: Server,
+    /// `--name`.
+    pub name: String,
+    /// `--initial-cluster`.
+    pub cluster: String,
+    /// Further flags.
+    pub flags: Vec<String>,
+    /// The program that the unit starts.
+    pub program: PathBuf,
+}
+
+/// The outcome of a command.
+#[derive(Clone, Debug)]
+pub struct Ran {
+    /// Whether its exit code was 0.
+    pub is_done: bool,
+    /// All that it printed.
+    pub said: String,
+}
+
+/// The machines. Dropped, their processes and files are gone.
+pub struct Site {
+    /// The machines, also those without a member.
+    pub machines: Vec<Machine>,
+    /// The build of `mechi` under test.
+    pub program: PathBuf,
+    has_tls: bool,
+    /// Ports that machines have left; no other test may get them.
+    left: Vec<Port>,
+    steps: Mutex<Vec<String>>,
+    runtime: Runtime,
+    home: TempDir,
+}
+
+impl Site {
+    /// Prepares `count` machines, with TLS between their members or without.
+    pub fn new(count: usize, has_tls: bool, program: &Path) -> Result<Self> {
+        let home = tempfile::Builder::new().prefix("mechi-site-").tempdir()?;
+        if has_tls {
+            let authority = Authority::new("members");
+            authority.issue("member", &["127.0.0.1"]).write(home.path(), "peer");
+            std::fs::write(home.path().join("ca.crt"), authority.pem())?;
+        }
+        let machine = |n| {
+            let name = format!("m{n}");
+            let server = Server::at(Kind::Mechi, &home.path().join(&name), &[]);
+            std::fs::create_dir(&server.home)?;
+            Ok(Machine { server, name, cluster: String::new(), flags: Vec::new(), program: program.to_owned() })
+        };
+        let machines = (0..count).map(machine).collect::<Result<_>>()?;
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let (left, steps) = Default::default();
+        Ok(Self { machines, program: program.to_owned(), has_tls, left, steps, runtime, home })
+    }
+
+    /// Prepares `count` machines, and founds a cluster of this build on the first `founders`.
+    pub fn founded(count: usize, founders: usize, has_tls: bool) -> Result<Self> {
+        let mut site = Self::new(count, has_tls, &oracle::mechi())?;
+        site.found(&(0..founders).collect::<Vec<_>>())?;
+        Ok(site)
+    }
+
+    /// Starts a new cluster on these machines, and waits until all serve.
+    pub fn found(&mut self, founders: &[usize]) -> Result<()> {
+        let cluster = self.initial_cluster(founders);
+        for n in founders {
+            self.machines[*n].cluster.clone_from(&cluster);
+            self.start(*n)?;
+        }
+        founders.iter().try_for_each(|n| self.must_serve(*n))
+    }
+
+    /// A path for a file of the operator.
+    pub fn path(&self, name: &str) -> PathBuf {
+        self.home.path().join(name)
+    }
+
+    /// Machine `n`'s data directory.
+    pub fn data_dir(&self, n: usize) -> PathBuf {
+        self.machines[n].server.data_dir()
+    }
+
+    /// Machine `n`'s peer URL.
+    pub fn peer_url(&self, n: usize) -> String {
+        format!("{}://127.0.0.1:{}", if self.has_tls { "https" } else { "http" }, self.machines[n].server.peer_port)
+    }
+
+    /// Gives machine `n` another peer URL.
+    pub fn move_address(&mut self, n: usize) {
+        self.left.push(std::mem::replace(&mut self.machines[n].server.peer_port, Port::keep()));
+        self.note(format!("machine {n} gets the address {}", self.peer_url(n)));
+    }
+
+    /// The value of `--initial-cluster` for these machines.
+    pub fn initial_cluster(&self, machines: &[usize]) -> String {
+        let entry = |n: &usize| format!("{}={}", self.machines[*n].name, self.peer_url(*n));
+        machines.iter().map(entry).collect::<Vec<_>>().join(",")
+    }
+
+    /// The flags that say which member an import makes on machine `n`.
+    pub fn identity_flags(&self, n: usize) -> Vec<String> {
+        vec![
+            format!("--name={}", self.machines[n].name),
+            format!("--data-dir={}", self.data_dir(n).display()),
+            format!("--initial-advertise-peer-urls={}", self.peer_url(n)),
+        ]
+    }
+
+    /// All flags in machine `n`'s unit.
+    pub fn unit_flags(&self, n: usize) -> Vec<String> {
+        let Machine { server, cluster, flags: more, .. } = &self.machines[n];
+        let mut flags = self.identity_flags(n);
+        flags.extend([
+            format!("--listen-client-urls=http://{}", server.endpoint()),
+            format!("--advertise-client-urls=http://{}", server.endpoint()),
+            format!("--listen-peer-urls={}", self.peer_url(n)),
+            format!("--initial-cluster={cluster}"),
+            "--heartbeat-interval=50".into(),
+            "--election-timeout=500".into(),
+        ]);
+        let files = [("cert", "peer.crt"), ("key", "peer.key"), ("trusted-ca", "ca.crt")].into_iter();
+        let files = files.map(|(flag, file)| format!("--peer-{flag}-file={}", self.path(file).display()));
+        flags.extend(files.filter(|_| self.has_tls).chain(more.iter().cloned()));
+        flags
+    }
+
+    // Processes.
+
+    /// Starts machine `n`'s unit unless it runs; does not wait.
+    pub fn start(&mut self, n: usize) -> Result<()> {
+        if self.runs(n) {
+            return Ok(());
+        }
+        let flags = self.unit_flags(n);
+        let Machine { name, cluster, flags: more, .. } = &self.machines[n];
+        self.note(format!("start machine {n} as {name} at {} with {cluster} {}", self.peer_url(n), more.join(" ")));
+        let machine = &mut self.machines[n];
+        (machine.server.command_line, machine.server.program) = (Some(flags), Some(machine.program.clone()));
+        machine.server.spawn_only()
+    }
+
+    /// Whether machine `n` has a process.
+    pub fn runs(&self, n: usize) -> bool {
+        let server = &self.machines[n].server;
+        if let Ok(status) = server.wait_exit(Duration::ZERO) {
+            self.note(format!(
+                "machine {n} has ended with {status}: {}",
+                server.log().lines().last().unwrap_or_default()
+            ));
+        }
+        server.pid().is_some()
+    }
+
+    /// Sends SIGTERM, and waits for the end.
+    pub fn stop(&self, n: usize) -> Result<()> {
+        self.note(format!("stop machine {n}"));
+        if self.runs(n) { self.machines[n].server.stop().map(drop) } else { Ok(()) }
+    }
+
+    /// Sends SIGKILL, and waits for the end.
+    pub fn kill(&self, n: usize) -> Result<()> {
+        self.note(format!("kill machine {n}"));
+        self.machines[n].server.kill().map(drop)
+    }
+
+    /// Waits at most `max` until machine `n` serves or has ended; returns whether it serves.
+    pub fn serves_within(&self, n: usize, max: Duration) -> bool {
+        let deadline = Instant::now() + max;
+        while self.runs(n) && Instant::now() < deadline {
+            if self.ask(&[n], async |mut client, _| client.get("ready").await).pop().is_some() {
+                return true;
+            }
+            std::thread::sleep(AGAIN);
+        }
+        false
+    }
+
+    /// Waits until machine `n` serves.
+    pub fn must_serve(&self, n: usize) -> Result<()> {
+        ensure!(self.serves_within(n, MUST_MAX), "machine {n} does not serve");
+        Ok(())
+    }
+
+    /// Waits until machine `n`'s process has ended without having been found serving; returns its log.
+    pub fn must_end(&self, n: usize) -> Result<String> {
+        let deadline = Instant::now() + MUST_MAX;
+        while self.runs(n) {
+            ensure!(Instant::now() < deadline, "machine {n} does not end");
+            std::thread::sleep(AGAIN);
+        }
+        Ok(self.machines[n].server.log())
+    }
+
+    // Files.
+
+    /// Whether machine `n` has a member's data.
+    pub fn has_data(&self, n: usize) -> bool {
+        self.data_dir(n).join("member").exists()
+    }
+
+    /// Removes the data directory of a stopped machine.
+    pub fn wipe(&self, n: usize) -> Result<()> {
+        self.note(format!("wipe machine {n}"));
+        if self.data_dir(n).exists() { Ok(std::fs::remove_dir_all(self.data_dir(n))?) } else { Ok(()) }
+    }
+
+    /// Replaces the folder `to` with a copy of `from`.
+    pub fn copy(&self, from: &Path, to: &Path) -> Result<()> {
+        if to.exists() {
+            std::fs::remove_dir_all(to)?;
+        }
+        let copied = self.run(Path::new("cp"), &["-a".into(), from.display().to_string(), to.display().to_string()]);
+        ensure!(copied.is_done, "{}", copied.said);
+        Ok(())
+    }
+
+    // Commands.
+
+    /// Runs `mechi` with a subcommand's `words` and `flags`.
+    pub fn mechi(&self, words: &[&str], flags: &[String]) -> Ran {
+        self.run(&self.program, &words.iter().map(ToString::to_string).chain(flags.to_vec()).collect::<Vec<_>>())
+    }
+
+    /// Runs `mechictl` against machine `via`.
+    pub fn mechictl(&self, via: usize, words: &[&str]) -> Ran {
+        let own = [format!("--endpoints={}", self.machines[via].server.endpoint()), "--command-timeout=15s".into()];
+        self.run(&oracle::mechictl(), &words.iter().map(ToString::to_string).chain(own).collect::<Vec<_>>())
+    }
+
+    /// Runs `mechictl snapshot restore` on machine `n`, for a cluster of `members`; without them it omits the flag.
+    pub fn restore(&self, n: usize, backup: &Path, members: &[usize], token: &str) -> Ran {
+        let mut words = vec!["snapshot".into(), "restore".into(), backup.display().to_string()];
+        words.extend(self.identity_flags(n));
+        words.push(format!("--initial-cluster-token={token}"));
+        let alone = [n];
+        // Its default names another member and URL.
+        words.push(format!(
+            "--initial-cluster={}",
+            self.initial_cluster(if members.is_empty() { &alone } else { members })
+        ));
+        self.run(&oracle::mechictl(), &words)
+    }
+
+    /// Runs `member add` for machine `n`, and gives its unit the printed flags.
+    pub fn add(&mut self, via: usize, n: usize) -> Ran {
+        let (name, urls) = (self.machines[n].name.clone(), format!("--peer-urls={}", self.peer_url(n)));
+        let added = self.mechictl(via, &["member", "add", &name, &urls]);
+        self.take_printed_flags(n, &added);
+        added
+    }
+
+    /// Gives machine `n`'s unit the flags that `member add` or `member replace` has printed, if it has.
+    pub fn take_printed_flags(&mut self, n: usize, ran: &Ran) {
+        if let Some(cluster) = ran.said.lines().find_map(|line| line.strip_prefix("ETCD_INITIAL_CLUSTER=")) {
+            let machine = &mut self.machines[n];
+            (machine.cluster, machine.flags) = (cluster.trim_matches('"').to_owned(), vec![EXISTING.into()]);
+        }
+    }
+
+    /// Adds machine `n` with an empty data directory, and waits until it serves.
+    pub fn grow(&mut self, via: usize, n: usize) -> Result<()> {
+        self.kill(n)?;
+        self.wipe(n)?;
+        let added = self.add(via, n);
+        ensure!(added.is_done, "member add fails: {}", added.said);
+        self.start(n)?;
+        self.must_serve(n)
+    }
+
+    fn run(&self, program: &Path, arguments: &[String]) -> Ran {
+        let ran = match Command::new(program).args(arguments).output() {
+            Ok(ran) => Ran {
+                is_done: ran.status.success(),
+                said: String::from_utf8_lossy(&[ran.stdout, ran.stderr].concat()).into_owned(),
+            },
+            Err(error) => panic!("start {}: {error}", program.display()),
+        };
+        let (name, outcome) =
+            (program.file_name().unwrap_or_default().display(), if ran.is_done { "ok" } else { "FAILS" });
+        self.note(format!(
+            "{name} {}\n    {outcome}: {}",
+            arguments.join(" "),
+            ran.said.trim().replace('\n', "\n    ")
+        ));
+        ran
+    }
+
+    // Requests.
+
+    /// Sends a request to these machines at once; returns the successful responses.
+    pub fn ask<T>(
+        &self,
+        machines: &[usize],
+        request: impl AsyncFn(Client, usize) -> Result<T, tonic::Status>,
+    ) -> Vec<(usize, T)> {
+        let one = async |n: usize| {
+            let client = Client::connect(&self.machines[n].server.endpoint()).await.ok()?;
+            Some((n, request(client, n).await.ok()?))
+        };
+        let in_time = async |n: &usize| tokio::time::timeout(REQUEST_MAX, one(*n)).await.ok().flatten();
+        self.runtime.block_on(join_all(machines.iter().map(in_time))).into_iter().flatten().collect()
+    }
+
+    /// Repeats a request to machine `n` until it succeeds.
+    pub fn must<T>(&self, n: usize, request: impl AsyncFn(Client, usize) -> Result<T, tonic::Status>) -> Result<T> {
+        let deadline = Instant::now() + MUST_MAX;
+        while self.runs(n) && Instant::now() < deadline {
+            if let Some((_, response)) = self.ask(&[n], &request).pop() {
+                return Ok(response);
+            }
+            std::thread::sleep(AGAIN);
+        }
+        bail!("machine {n} does not serve")
+    }
+
+    /// The ids of the members that machine `via` lists, by their machines.
+    pub fn members(&self, via: usize) -> Result<Vec<(usize, u64)>> {
+        let request = pb::MemberListRequest { linearizable: true };
+        let listed = self.must(via, async |mut client, _| client.cluster.member_list(request).await)?.into_inner();
+        let place = |member: &pb::Member| {
+            let at = |n: &usize| member.peer_ur_ls.contains(&self.peer_url(*n));
+            let named = |n: &usize| self.machines[*n].name == member.name;
+            let found = (0..self.machines.len()).find(at).or_else(|| (0..self.machines.len()).find(named));
+            Ok((found.with_context(|| format!("no machine has {member:?}"))?, member.id))
+        };
+        let mut members = listed.members.iter().map(place).collect::<Result<Vec<_>>>()?;
+        members.sort_unstable();
+        Ok(members)
+    }
+
+    /// The machine of the leader that machine `via` knows.
+    pub fn leader(&self, via: usize) -> Result<usize> {
+        let members = self.members(via)?;
+        let status = self.must(via, async |mut client, _| client.maintenance.status(pb::StatusRequest {}).await)?;
+        Ok(members.iter().find(|(_, id)| *id == status.get_ref().leader).map_or(via, |(n, _)| *n))
+    }
+
+    /// Gets `path` from the peer URL of machine `n`, which must not use TLS.
+    pub fn peer_get(&self, n: usize, path: &str) -> Result<(u16, String)> {
+        http_get(&format!("127.0.0.1:{}", self.machines[n].server.peer_port), path)
+    }
+
+    // The record.
+
+    /// Adds a line to the record of the steps.
+    pub fn note(&self, step: String) {
+        self.steps.lock().expect("no panic while locked").push(step);
+    }
+
+    /// All steps so far, and the end of each machine's log.
+    pub fn record(&self) -> String {
+        let mut text = self.steps.lock().expect("no panic while locked").join("\n");
+        for (n, machine) in self.machines.iter().enumerate() {
+            let log = machine.server.log();
+            let lines: Vec<&str> = log.lines().collect();
+            text += &format!("\n=== machine {n}\n{}", lines[lines.len().saturating_sub(12)..].join("\n"));
+        }
+        text
+    }
+}
+
+impl Drop for Site {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            eprintln!("{}", self.record());
+        }
+    }
+}

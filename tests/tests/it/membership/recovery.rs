@@ -1,0 +1,155 @@
+//! `mechi recover` and `--force-new-cluster` never leave two clusters that accept writes.
+
+use super::careless::*;
+use mechi_tests::careless::site::{FORCE, Ran, Site};
+
+const REMOVED: &str = "was removed from its cluster";
+
+/// The example of `mechi recover --help`, with further flags.
+fn recover(site: &Site, n: usize, more: &[&str]) -> Ran {
+    let directory = format!("--data-dir={}", site.data_dir(n).display());
+    site.mechi(&[&["recover", &directory, "--new-cluster"], more].concat(), &[])
+}
+
+fn force(site: &mut Site, n: usize) {
+    site.machines[n].flags.push(FORCE.into());
+    start(site, &[n]);
+}
+
+#[test]
+fn a_recovery_without_certificates_is_refused_while_members_with_tls_listen() {
+    let mut site = Site::founded(3, 3, true).expect("the cluster starts");
+    let cluster = put(&site, 0, "a");
+    site.stop(0).expect("it stops");
+    fails_with(&recover(&site, 0, &[]), "cannot tell whether the old cluster still runs");
+    fails_with(&site.mechi(&["recover", "--new-cluster"], &site.unit_flags(0)), "part of a majority");
+    start(&mut site, &[0]);
+    assert_eq!(put(&site, 0, "b"), cluster);
+    kill(&site, &[0, 1, 2]);
+    succeeds(&recover(&site, 0, &[]));
+}
+
+#[test]
+fn members_that_time_out_must_be_named_as_lost_and_stop_when_they_return() {
+    let mut site = site(3);
+    put(&site, 0, "a");
+    freeze(&site, &[1, 2]);
+    kill(&site, &[0]);
+    fails_with(&recover(&site, 0, &[]), "--assume-lost=m");
+    fails_with(&recover(&site, 0, &["--assume-lost=m1"]), "--assume-lost=m1,m2");
+    force(&mut site, 0);
+    ends_with(&site, 0, "--assume-lost=m");
+    site.machines[0].flags.push("--assume-lost=m1,m2".into());
+    start(&mut site, &[0]);
+    assert!(has(&site, 0, "a"));
+    thaw(&site, &[1, 2]);
+    [1, 2].iter().for_each(|n| ends_with(&site, *n, REMOVED));
+}
+
+#[test]
+fn old_members_stop_when_they_reach_a_forced_cluster_and_stay_stopped_without_it() {
+    let mut site = site(3);
+    kill(&site, &[0, 1, 2]);
+    force(&mut site, 0);
+    put(&site, 0, "a");
+    start(&mut site, &[1, 2]);
+    [1, 2].iter().for_each(|n| ends_with(&site, *n, REMOVED));
+    kill(&site, &[0]);
+    [1, 2].iter().for_each(|n| is_refused(&mut site, *n, REMOVED));
+    fails_with(&recover(&site, 1, &[]), "this member was removed");
+}
+
+#[test]
+fn a_recovered_cluster_at_a_new_address_stops_old_members_that_cannot_find_it() {
+    let mut site = site(3);
+    kill(&site, &[0, 1, 2]);
+    site.copy(&site.data_dir(0), &site.data_dir(3)).expect("copies");
+    site.machines[3].cluster = site.initial_cluster(&[3]);
+    force(&mut site, 3);
+    put(&site, 3, "a");
+    start(&mut site, &[0, 1, 2]);
+    [0, 1, 2].iter().for_each(|n| ends_with(&site, *n, REMOVED));
+}
+
+#[test]
+fn of_two_members_that_were_both_recovered_only_one_serves() {
+    let mut site = site(3);
+    kill(&site, &[0, 1, 2]);
+    [0, 1].iter().for_each(|n| succeeds(&recover(&site, *n, &[])));
+    start(&mut site, &[0]);
+    put(&site, 0, "a");
+    is_refused(&mut site, 1, "only one of them may accept writes");
+    fails_with(&recover(&site, 2, &[]), "was recovered already");
+}
+
+#[test]
+fn a_recovered_member_does_not_start_while_the_old_cluster_serves_newer_writes() {
+    let mut site = site(3);
+    kill(&site, &[0, 1, 2]);
+    succeeds(&recover(&site, 0, &[]));
+    start(&mut site, &[1, 2]);
+    put(&site, 1, "later");
+    is_refused(&mut site, 0, "still serves");
+    assert!(has(&site, 2, "later"));
+}
+
+#[test]
+fn a_force_flag_that_stays_in_the_unit_acts_again_only_after_a_start_without_it() {
+    let mut site = site(3);
+    kill(&site, &[0, 1, 2]);
+    force(&mut site, 0);
+    let cluster = put(&site, 0, "a");
+    [1, 2].iter().for_each(|n| site.grow(0, *n).expect("it joins"));
+    kill(&site, &[0, 1, 2]);
+    start(&mut site, &[0]);
+    site.machines[0].server.log_with("opened the data directory");
+    start(&mut site, &[1, 2]);
+    assert_eq!([0, 1, 2].map(|n| put(&site, n, "b")), [cluster; 3]);
+    site.machines[0].server.log_with("has acted at an earlier start");
+
+    kill(&site, &[0]);
+    site.machines[0].flags.clear();
+    start(&mut site, &[0]);
+    put(&site, 0, "c");
+    kill(&site, &[0, 1, 2]);
+    force(&mut site, 0);
+    assert_ne!(put(&site, 0, "d"), cluster);
+    assert_eq!(listed(&site, 0), [0]);
+}
+
+#[test]
+fn a_member_with_the_force_flag_never_serves_the_old_cluster() {
+    let mut site = site(3);
+    kill(&site, &[0]);
+    force(&mut site, 0);
+    ends_with(&site, 0, "part of a majority");
+    succeeds(&site.add(1, 3));
+    force(&mut site, 3);
+    ends_with(&site, 3, "holds none");
+}
+
+#[test]
+fn the_force_flag_leaves_one_member_also_if_that_was_the_only_voter() {
+    let mut site = site(1);
+    succeeds(&site.add(0, 1));
+    kill(&site, &[0]);
+    force(&mut site, 0);
+    assert_eq!(listed(&site, 0), [0]);
+}
+
+#[test]
+fn an_interrupted_recovery_is_named_at_the_start_and_can_be_repeated() {
+    let mut site = site(3);
+    put(&site, 0, "a");
+    kill(&site, &[0, 1, 2]);
+    site.copy(&site.data_dir(0), &site.data_dir(3)).expect("copies");
+    succeeds(&recover(&site, 3, &[]));
+    // A recovery writes these files before its WAL entry.
+    for file in ["member/founders", "member/identity"] {
+        std::fs::copy(site.data_dir(3).join(file), site.data_dir(0).join(file)).expect("copies");
+    }
+    is_refused(&mut site, 0, "was interrupted");
+    succeeds(&recover(&site, 0, &[]));
+    start(&mut site, &[0]);
+    assert!(has(&site, 0, "a"));
+}

@@ -1,0 +1,68 @@
+//! A restored cluster and the cluster of its backup never both accept writes at the same addresses.
+
+use super::careless::*;
+use mechi_tests::careless::site::Site;
+use std::path::PathBuf;
+
+/// Three members, their backup, and a later write.
+fn saved() -> (Site, PathBuf) {
+    let site = site(3);
+    let backup = site.path("backup.db");
+    succeeds(&site.mechictl(0, &["snapshot", "save", &backup.display().to_string()]));
+    put(&site, 0, "later");
+    (site, backup)
+}
+
+fn restore(site: &Site, n: usize, backup: &std::path::Path, members: &[usize]) {
+    kill(site, &[n]);
+    site.wipe(n).expect("ours");
+    succeeds(&site.restore(n, backup, members, "restored"));
+}
+
+#[test]
+fn a_member_that_was_restored_alone_does_not_start_beside_the_others_and_stops_them_later() {
+    let (mut site, backup) = saved();
+    restore(&site, 0, &backup, &[0]);
+    put(&site, 1, "a");
+    is_refused(&mut site, 0, "still serves");
+    freeze(&site, &[1, 2]);
+    is_refused(&mut site, 0, "cannot tell whether that still serves");
+    kill(&site, &[1, 2]);
+    start(&mut site, &[0]);
+    assert!(!has(&site, 0, "later"));
+    [1, 2].iter().for_each(|n| is_refused(&mut site, *n, "was removed from its cluster"));
+}
+
+#[test]
+fn a_restored_member_without_a_quorum_does_not_stop_the_old_cluster() {
+    let (mut site, backup) = saved();
+    restore(&site, 0, &backup, &[0, 1, 2]);
+    start(&mut site, &[0]);
+    site.machines[0].server.log_with("refused a call of another member");
+    kill(&site, &[1]);
+    start(&mut site, &[1]);
+    assert!(has(&site, 1, "later") && has(&site, 2, "later"));
+}
+
+#[test]
+fn members_that_were_restored_with_different_lists_do_not_form_two_clusters() {
+    let (mut site, backup) = saved();
+    kill(&site, &[0, 1, 2]);
+    restore(&site, 0, &backup, &[0]);
+    [1, 2].iter().for_each(|n| restore(&site, *n, &backup, &[0, 1, 2]));
+    start(&mut site, &[0]);
+    put(&site, 0, "a");
+    [1, 2].iter().for_each(|n| is_refused(&mut site, *n, "only one of them may accept writes"));
+}
+
+#[test]
+fn a_backup_that_is_restored_at_other_addresses_serves_beside_its_source() {
+    let (mut site, backup) = saved();
+    restore(&site, 3, &backup, &[3]);
+    site.machines[3].cluster = site.initial_cluster(&[3]);
+    start(&mut site, &[3]);
+    let copy = put(&site, 3, "a");
+    kill(&site, &[0]);
+    start(&mut site, &[0]);
+    assert!([0, 1, 2].iter().all(|n| put(&site, *n, "b") != copy));
+}

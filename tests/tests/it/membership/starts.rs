@@ -1,0 +1,156 @@
+//! Starts with wrong flags, new addresses, and empty, copied or outdated data directories.
+
+use super::careless::*;
+use mechi_tests::careless::site::{EXISTING, Site};
+use mechi_tests::oracle;
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpListener;
+
+#[test]
+fn members_that_all_get_new_addresses_find_each_other_by_the_initial_cluster() {
+    let mut site = site(3);
+    let cluster = put(&site, 0, "a");
+    for n in 0..3 {
+        site.stop(n).expect("it stops");
+        site.move_address(n);
+    }
+    (0..3).for_each(|n| site.machines[n].cluster = site.initial_cluster(&[0, 1, 2]));
+    start(&mut site, &[0, 1, 2]);
+    assert_eq!([0, 1, 2].map(|n| put(&site, n, "b")), [cluster; 3]);
+    let list = site.mechictl(0, &["member", "list"]).said;
+    assert!((0..3).all(|n| list.contains(&site.peer_url(n))), "{list}");
+}
+
+#[test]
+fn a_first_member_can_move_to_the_address_of_another_that_was_removed() {
+    let mut site = site(3);
+    let removed = site.members(0).expect("it serves")[2].1;
+    succeeds(&site.mechictl(0, &["member", "remove", &format!("{removed:x}")]));
+    put(&site, 1, "a");
+    kill(&site, &[2]);
+    site.stop(1).expect("it stops");
+    site.copy(&site.data_dir(1), &site.data_dir(2)).expect("copies");
+    site.machines[2].name = "m1".into();
+    start(&mut site, &[2]);
+    assert!(has(&site, 2, "a"));
+}
+
+#[test]
+fn a_new_member_asks_all_members_when_the_first_one_lags() {
+    let mut site = site(3);
+    let (_, stale) = site.peer_get(0, "/mechi/cluster").expect("it responds");
+    kill(&site, &[0]);
+    put(&site, 1, "a");
+    succeeds(&site.add(1, 3));
+    // It stands for a member that was cut off before the addition.
+    let lagging =
+        TcpListener::bind(("127.0.0.1", site.machines[0].server.peer_port.number())).expect("the port is ours");
+    std::thread::spawn(move || {
+        for mut stream in lagging.incoming().flatten().take(10_000) {
+            let head = BufReader::new(&stream).lines().map_while(Result::ok).take_while(|line| !line.is_empty());
+            if head.collect::<String>().starts_with("GET /mechi/cluster") {
+                let _ = write!(stream, "HTTP/1.0 200 OK\r\n\r\n{stale}");
+            }
+        }
+    });
+    start(&mut site, &[3]);
+    assert!(has(&site, 3, "a"));
+}
+
+#[test]
+fn a_wiped_member_that_starts_before_its_peers_is_refused_when_they_return() {
+    let mut site = site(3);
+    put(&site, 1, "a");
+    kill(&site, &[0, 1, 2]);
+    site.wipe(0).expect("ours");
+    start(&mut site, &[0]);
+    site.machines[0].server.log_with("clients are not served yet");
+    start(&mut site, &[1]);
+    ends_with(&site, 0, "has already been bootstrapped");
+}
+
+#[test]
+fn the_wiped_founder_of_a_grown_cluster_does_not_found_it_again() {
+    let mut site = site(1);
+    [1, 2].iter().for_each(|n| site.grow(0, *n).expect("it joins"));
+    kill(&site, &[0]);
+    site.wipe(0).expect("ours");
+    put(&site, 1, "a");
+    is_refused(&mut site, 0, "expects a member at this address");
+    let replaced = site.mechictl(1, &["member", "replace", "m0"]);
+    site.take_printed_flags(0, &replaced);
+    start(&mut site, &[0]);
+    assert!(has(&site, 0, "a"));
+}
+
+#[test]
+fn added_members_without_the_state_flag_do_not_found_a_second_cluster() {
+    let mut site = site(1);
+    for n in [1, 2] {
+        succeeds(&site.add(0, n));
+        (site.machines[n].cluster, site.machines[n].flags) = (site.initial_cluster(&[0, 1, 2]), Vec::new());
+    }
+    start(&mut site, &[1, 2]);
+    for n in [1, 2] {
+        ends_with(&site, n, EXISTING);
+        site.machines[n].flags.push(EXISTING.into());
+        start(&mut site, &[n]);
+        assert_eq!(put(&site, n, "a"), put(&site, 0, "a"));
+    }
+}
+
+#[test]
+fn wiped_members_with_their_first_flags_do_not_found_a_recovered_cluster_again() {
+    let mut site = site(3);
+    kill(&site, &[0, 1, 2]);
+    succeeds(&site.mechi(&["recover", "--new-cluster"], &site.unit_flags(0)));
+    start(&mut site, &[0]);
+    put(&site, 0, "a");
+    [1, 2].iter().for_each(|n| site.wipe(*n).expect("ours"));
+    start(&mut site, &[1, 2]);
+    [1, 2].iter().for_each(|n| ends_with(&site, *n, "mechictl member add"));
+}
+
+#[test]
+fn a_copy_of_a_directory_does_not_start_while_its_original_runs() {
+    let mut site = site(1);
+    site.stop(0).expect("it stops");
+    site.copy(&site.data_dir(0), &site.data_dir(1)).expect("copies");
+    start(&mut site, &[0]);
+    put(&site, 0, "a");
+    site.machines[1].cluster = site.initial_cluster(&[1]);
+    is_refused(&mut site, 1, "already runs at");
+}
+
+#[test]
+fn an_outdated_directory_that_starts_before_its_peers_does_not_help_to_lose_a_write() {
+    let mut site = site(3);
+    let old = site.path("old");
+    site.stop(0).expect("it stops");
+    site.copy(&site.data_dir(0), &old).expect("copies");
+    start(&mut site, &[0]);
+    put(&site, 0, "a");
+    put(&site, 2, "a");
+    site.stop(2).expect("it stops");
+    put(&site, 0, "only on two members");
+    kill(&site, &[0, 1]);
+    site.copy(&old, &site.data_dir(0)).expect("copies");
+    start(&mut site, &[0]);
+    site.machines[0].server.log_with("clients are not served yet");
+    start(&mut site, &[2]);
+    ends_with(&site, 0, "is older than what its cluster knows");
+    start(&mut site, &[1]);
+    assert!(has(&site, 2, "only on two members"));
+}
+
+#[test]
+fn a_member_without_data_beside_etcd_is_told_that_the_cluster_is_etcds() {
+    let mut site = Site::new(3, false, &oracle::etcd()).expect("machines");
+    site.found(&[0, 1, 2]).expect("etcd starts");
+    kill(&site, &[0]);
+    site.wipe(0).expect("ours");
+    site.machines[0].program = oracle::mechi();
+    is_refused(&mut site, 0, "is etcd's");
+    site.machines[0].flags.push(EXISTING.into());
+    is_refused(&mut site, 0, "is etcd's");
+}
