@@ -1,15 +1,16 @@
 //! etcd's own files, to read and to write: they are how data comes from etcd and goes back to it.
 //!
 //! In reading order: [`database`] (a B+ tree in pages, as the library bbolt writes it), [`schema`] (what etcd keeps in it),
-//! [`snapshot`] (a database with a checksum behind it), [`log`] (requests that the database may lack).
-//! [`discovery`] reads the DNS records that name a cluster's members.
+//! [`snapshot`] (a database with a checksum behind it), [`wal`] (requests that the database may lack), [`directory`] (where a
+//! member keeps both). [`discovery`] reads the DNS records that name a cluster's members.
 
 pub mod database;
+pub mod directory;
 pub mod discovery;
-mod limits;
-pub mod log;
+pub mod limits;
 pub mod schema;
 pub mod snapshot;
+pub mod wal;
 
 use std::io;
 use thiserror::Error as ThisError;

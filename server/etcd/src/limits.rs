@@ -1,4 +1,4 @@
-//! The bounds of databases that are read and written.
+//! The bounds of databases that are read and written, and of WALs that are read.
 
 /// Levels of a tree; more are taken for damage.
 pub(crate) const LEVELS_MAX: usize = 64;
@@ -11,3 +11,13 @@ pub(crate) const EMPTY_SHARE_MAX: usize = 8;
 
 /// Elements share pages up to this size, however much of them stays empty.
 pub(crate) const SHARED_BYTES_MAX: usize = 64 << 10;
+
+/// Segments of a WAL; more are refused. etcd keeps five unless `--max-wals` says otherwise.
+pub(crate) const SEGMENTS_MAX: usize = 1 << 16;
+
+/// Bytes of a segment, which is read at once; a larger file is refused.
+pub(crate) const SEGMENT_BYTES_MAX: u64 = 1 << 30;
+
+/// Bytes of the entries that a database lacks, which stay in memory; more are refused. etcd writes its database ten times a
+/// second, so they are usually few.
+pub const TAIL_BYTES_MAX: u64 = 1 << 30;

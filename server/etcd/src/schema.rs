@@ -41,6 +41,9 @@ pub mod meta {
     pub const FINISHED_COMPACTION: &[u8] = b"finishedCompactRev";
 }
 
+/// The key of the bucket `cluster` that has the version of the oldest member as text, with 0 as its third number.
+pub const CLUSTER_VERSION: &[u8] = b"clusterVersion";
+
 /// The keys of the bucket `auth`.
 pub mod auth {
     /// 1 or 0 (one byte).

@@ -1,11 +1,11 @@
 //! The state beside keys and values, as the buckets of etcd's database.
 
+use super::members;
 use mechi_etcd::schema::{self, Revision, auth, meta};
 use mechi_proto::etcdfilepb;
-use mechi_proto::etcdserverpb::Member;
 use mechi_proto::mechipb::StateMeta;
 use prost::Message;
-use serde_json::{Map, Value, json};
+use serde_json::json;
 
 /// The keys and values of one bucket, ascending.
 pub(super) type Entries = Vec<(Vec<u8>, Vec<u8>)>;
@@ -30,6 +30,8 @@ pub(super) fn of(state: &StateMeta) -> Vec<(&'static [u8], Entries)> {
         (lease.id.to_be_bytes().to_vec(), stored.encode_to_vec())
     };
     let hex = |id: u64| format!("{id:x}").into_bytes();
+    // The state has a removed member until that has left raft's configuration.
+    let listed = state.members.iter().filter(|member| !state.members_removed.contains(&member.id));
     let buckets = vec![
         (schema::ALARM, state.alarms.iter().map(|alarm| (alarm.encode_to_vec(), Vec::new())).collect()),
         (
@@ -43,7 +45,7 @@ pub(super) fn of(state: &StateMeta) -> Vec<(&'static [u8], Entries)> {
         (schema::AUTH_USERS, users),
         (schema::CLUSTER, Vec::new()),
         (schema::LEASE, state.leases.iter().map(lease).collect()),
-        (schema::MEMBERS, state.members.iter().map(|member| (hex(member.id), self::member(member))).collect()),
+        (schema::MEMBERS, listed.map(|member| (hex(member.id), members::encode(member, state.cluster_id))).collect()),
         (schema::MEMBERS_REMOVED, state.members_removed.iter().map(|id| (hex(*id), REMOVED.to_vec())).collect()),
         (schema::META, facts(state)),
     ];
@@ -73,15 +75,20 @@ fn facts(state: &StateMeta) -> Entries {
     facts
 }
 
-fn member(member: &Member) -> Vec<u8> {
-    let mut fields = Map::new();
-    fields.insert("id".into(), json!(member.id));
-    fields.insert("peerURLs".into(), json!(member.peer_ur_ls));
-    let optional = [
-        ("isLearner", member.is_learner, json!(true)),
-        ("name", !member.name.is_empty(), json!(member.name)),
-        ("clientURLs", !member.client_ur_ls.is_empty(), json!(member.client_ur_ls)),
-    ];
-    fields.extend(optional.into_iter().filter(|(_, is_set, _)| *is_set).map(|(name, _, value)| (name.into(), value)));
-    Value::Object(fields).to_string().into_bytes()
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use mechi_proto::etcdserverpb::Member;
+
+    #[test]
+    fn a_removed_member_that_has_not_left_yet_is_not_listed() {
+        let members = [10, 11].map(|id| Member { id, ..Member::default() }).to_vec();
+        let buckets = of(&StateMeta { members, members_removed: vec![11], ..StateMeta::default() });
+        let keys = |name| -> Vec<_> {
+            let (_, entries) = buckets.iter().find(|(found, _)| *found == name).unwrap();
+            entries.iter().map(|(key, _)| key.clone()).collect()
+        };
+        assert_eq!(keys(schema::MEMBERS), [b"a"]);
+        assert_eq!(keys(schema::MEMBERS_REMOVED), [b"b"]);
+    }
 }

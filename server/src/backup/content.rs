@@ -1,83 +1,145 @@
 //! Reads etcd's database as the state of a member.
 //!
-//! The keys are read twice: first without their values, to check them and to find what a compaction has freed, then for the new
-//! snapshot. So the memory that this needs is that of the key index.
+//! Values stay in the database, and each pass over the changes reads them again. So the memory that this needs is that of the key
+//! index, and of the changes that the WAL adds.
 
+use super::limits::SMALL_BUCKETS_BYTES_MAX;
+use super::members::Members;
 use anyhow::{Context, Result, bail, ensure};
+use mechi_core::apply::state::State;
 use mechi_core::feature;
-use mechi_core::limits::SNAPSHOT_CHUNK_BYTES;
+use mechi_core::limits::{SLICE_KEYS_MAX, SNAPSHOT_CHUNK_BYTES};
 use mechi_core::mvcc::Mvcc;
+use mechi_core::outcome::Fatal;
 use mechi_core::record::Record;
-use mechi_core::store::block;
-use mechi_core::types::{Index, Revision};
+use mechi_core::store::{Values, block};
+use mechi_core::types::{Index, Revision, Term};
 use mechi_etcd::database::{Bucket, Database, Entries, Seen};
 use mechi_etcd::schema::{self, auth, meta};
-use mechi_proto::etcdserverpb::{AlarmMember, Member};
-use mechi_proto::mechipb::{AuthState, AuthUser, ConfState, Lease, StateMeta};
+use mechi_proto::etcdserverpb::AlarmMember;
+use mechi_proto::mechipb::{AuthState, AuthUser, Lease, StateMeta};
 use mechi_proto::{authpb, etcdfilepb};
 use prost::Message;
 use std::collections::BTreeMap;
 
-/// Everything in a database.
+/// The index and the term at which every imported cluster begins. The source's would differ between members with equal data.
+const FIRST_INDEX: Index = 1;
+const FIRST_TERM: Term = 1;
+
+/// Everything in a database, and what was applied to it since.
 pub struct Content {
-    /// The state beside keys and values.
-    pub state: StateMeta,
+    /// Keys, leases, alarms and users.
+    pub(super) state: State,
+    /// The members of the source.
+    pub(super) members: Members,
+    /// Term and index of the last entry in the database; each is 0 if it does not say.
+    pub(super) applied: (Term, Index),
+    /// The version of the source's cluster; empty if it does not say.
+    pub(super) version: String,
+    pub(super) stored: Stored,
+    /// The changes after those of the database; [`Content::finish`] gathers them.
+    later: Vec<block::Entry>,
+}
+
+/// The changes in a database.
+pub(super) struct Stored {
     database: Database,
     keys: Bucket,
-    index: Mvcc,
+    /// The newest revision.
+    revision: i64,
 }
 
 impl Content {
-    /// Reads and checks a database for a cluster of these members, whose id is still to be set. The newest revision is
-    /// raised by `bump`, and all older ones are compacted then: clients that know later revisions than a backup must
-    /// read everything again.
+    /// Reads and checks a database.
     ///
     /// - Errors: the database holds data that no etcd could have written.
-    pub fn read(database: Database, members: Vec<Member>, bump: i64) -> Result<Self> {
+    pub(super) fn read(database: Database) -> Result<Self> {
         let mut seen = Seen::default();
         let mut buckets: BTreeMap<_, _> = database.buckets(&mut seen)?.into_iter().collect();
         let keys = buckets.remove(schema::KEY).context("it has no bucket `key`: it is no database of etcd")?;
-        let mut small = BTreeMap::new();
-        for (name, bucket) in buckets {
-            let (mut entries, mut content) = (database.entries(&bucket), Vec::new());
-            while let Some(entry) = entries.next(&mut seen)? {
-                content.push((entry.key.to_vec(), entry.value.to_vec()));
-            }
-            small.insert(name, content);
-        }
-        let small = Small(small);
-        let mut state = small.state()?;
+        let small = Small::read(&database, buckets, &mut seen)?;
+        let stored = small.state()?;
         // A compaction may have removed the newest revision.
         let newest = database.last_key(&keys)?.as_deref().and_then(schema::Revision::decode);
-        state.revision = newest.map_or(1, |newest| newest.main).max(state.compact_revision).max(1);
-        if bump > 0 {
-            state.revision = state.revision.checked_add(bump).context("--bump-revision is too high")?;
-            state.compact_revision = state.revision;
-        }
+        let revision = newest.map_or(1, |newest| newest.main).max(stored.compact_revision).max(1);
         let mut changes = Changes::new(&database, &keys, seen);
         let records = changes.by_ref().map(|entry| (entry, false));
-        let restored = Mvcc::restore(state.revision, state.compact_revision, records);
+        let restored = Mvcc::restore_with_leases(revision, stored.compact_revision, records);
         // Report a read error first: to the restore it looked like the end of the changes.
         changes.failed.map_or(Ok(()), Err)?;
-        let index = restored.context("it is damaged")?;
-        state.content_sum = index.content_sum();
-        state.feature_level = feature::LEVEL;
-        let voters = members.iter().map(|member| member.id).collect();
-        state.conf_state = Some(ConfState { voters, ..ConfState::default() });
-        state.members = members;
-        Ok(Self { state, database, keys, index })
+        let (index, attachments) = restored.context("it is damaged")?;
+        let stored = StateMeta { revision, content_sum: index.content_sum(), feature_level: feature::LEVEL, ..stored };
+        let mut state = State::from_meta(stored, index).context("it is damaged")?;
+        attachments.into_iter().for_each(|(key, lease)| state.leases.attach(&key, lease));
+        let version = small.get(schema::CLUSTER, schema::CLUSTER_VERSION).unwrap_or_default();
+        Ok(Self {
+            state,
+            members: small.members()?,
+            applied: (small.fact(meta::TERM)?, small.fact(meta::INDEX)?),
+            version: String::from_utf8_lossy(version).into_owned(),
+            stored: Stored { database, keys, revision },
+            later: Vec::new(),
+        })
+    }
+
+    /// The last change of the database's newest revision, if it is a put.
+    pub(super) fn newest_put(&self) -> Result<Option<Record>> {
+        let Stored { database, keys, revision } = &self.stored;
+        let is_put =
+            |key: &Vec<u8>| schema::Revision::decode(key).is_some_and(|at| at.main == *revision && !at.tombstone);
+        let Some(key) = database.last_key(keys)?.filter(is_put) else { return Ok(None) };
+        Ok(database.get(keys, &key)?.as_deref().map(Record::from_wire))
+    }
+
+    /// Ends the changes. The newest revision is raised by `bump`, and all older ones are compacted then: clients that know
+    /// later revisions than a backup must read everything again.
+    pub(super) fn finish(&mut self, bump: i64) -> Result<()> {
+        let index = &mut self.state.mvcc;
+        let later = index.changes(self.stored.revision + 1);
+        self.later = later.map(|change| block::Entry::new(change.revision, change.tombstone, change.head)).collect();
+        if bump > 0 {
+            ensure!(bump < i64::MAX - index.revision(), "--bump-revision is too high");
+            index.raise(bump);
+            index.compact(index.revision())?;
+        }
+        while !index.sweep(i64::MAX, SLICE_KEYS_MAX).done {}
+        Ok(())
+    }
+
+    /// The state beside keys and values for a new cluster, which has no id and no members yet. Nothing in it depends on the
+    /// entries by which the source came to its data.
+    pub(super) fn meta(&self) -> StateMeta {
+        let StateMeta { revision, compact_revision, content_sum, mut leases, alarms, mut auth, .. } =
+            self.state.to_meta();
+        leases.iter_mut().for_each(|lease| lease.grant_index = FIRST_INDEX);
+        auth.iter_mut().flat_map(|auth| &mut auth.users).for_each(|user| user.since = 0);
+        StateMeta {
+            applied_index: FIRST_INDEX,
+            applied_term: FIRST_TERM,
+            begins_at: FIRST_INDEX,
+            feature_level: feature::LEVEL,
+            predecessors: vec![self.members.predecessor()],
+            revision,
+            compact_revision,
+            content_sum,
+            leases,
+            alarms,
+            auth,
+            ..StateMeta::default()
+        }
     }
 
     /// The number of keys that exist.
     pub fn live_keys(&self) -> u64 {
-        self.index.live_keys()
+        self.state.mvcc.live_keys()
     }
 
     /// Passes all changes that are not compacted to `add`, in the order of their revisions, a few at a time.
-    pub fn changes(&self, mut add: impl FnMut(Vec<block::Entry>) -> Result<()>) -> Result<()> {
-        let mut changes = Changes::new(&self.database, &self.keys, Seen::default());
+    pub(super) fn changes(&self, mut add: impl FnMut(Vec<block::Entry>) -> Result<()>) -> Result<()> {
+        let mut changes = Changes::new(&self.stored.database, &self.stored.keys, Seen::default());
+        let all = changes.by_ref().chain(self.later.iter().cloned());
         let (mut some, mut bytes) = (Vec::new(), 0);
-        for entry in changes.by_ref().filter(|entry| self.index.holds(entry.record.key(), entry.revision)) {
+        for entry in all.filter(|entry| self.state.mvcc.holds(entry.record.key(), entry.revision)) {
             bytes += entry.record.wire().len();
             some.push(entry);
             if bytes >= SNAPSHOT_CHUNK_BYTES {
@@ -90,18 +152,21 @@ impl Content {
     }
 }
 
-/// The index of the last request in a database; 0 in an empty one.
-pub(super) fn index(database: &Database) -> Result<Index> {
-    let mut seen = Seen::default();
-    let buckets = database.buckets(&mut seen)?;
-    let facts = buckets.iter().find(|(name, _)| name == schema::META).context("it has no bucket `meta`")?;
-    let mut entries = database.entries(&facts.1);
-    while let Some(entry) = entries.next(&mut seen)? {
-        if entry.key == meta::INDEX {
-            return number(entry.value);
+impl Values for Stored {
+    fn load(&self, at: Revision) -> Result<Record, Fatal> {
+        let key = schema::Revision { main: at.main, sub: at.sub.into(), tombstone: false }.encode();
+        match self.database.get(&self.keys, &key) {
+            Ok(Some(wire)) => Ok(Record::from_wire(&wire)),
+            Ok(None) => Err(Fatal::EngineLost(format!("the database has no revision {at}"))),
+            Err(why) => Err(Fatal::EngineLost(format!("read revision {at}: {why}"))),
         }
     }
-    Ok(0)
+}
+
+/// The index of the last request in a database; 0 in an empty one.
+pub(super) fn index(database: &Database) -> Result<Index> {
+    let facts = database.bucket(schema::META)?.context("it has no bucket `meta`")?;
+    database.get(&facts, meta::INDEX)?.as_deref().map_or(Ok(0), number)
 }
 
 /// The keys and values of a bucket.
@@ -111,6 +176,23 @@ type Pairs = Vec<(Vec<u8>, Vec<u8>)>;
 struct Small(BTreeMap<Vec<u8>, Pairs>);
 
 impl Small {
+    fn read(database: &Database, buckets: BTreeMap<Vec<u8>, Bucket>, seen: &mut Seen) -> Result<Self> {
+        let (mut small, mut bytes) = (BTreeMap::new(), 0);
+        for (name, bucket) in buckets {
+            let (mut entries, mut content) = (database.entries(&bucket), Vec::new());
+            while let Some(entry) = entries.next(seen)? {
+                bytes += entry.key.len() + entry.value.len();
+                ensure!(
+                    bytes <= SMALL_BUCKETS_BYTES_MAX,
+                    "it has more than {SMALL_BUCKETS_BYTES_MAX} bytes beside its keys"
+                );
+                content.push((entry.key.to_vec(), entry.value.to_vec()));
+            }
+            small.insert(name, content);
+        }
+        Ok(Self(small))
+    }
+
     fn entries(&self, bucket: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
         self.0.get(bucket).into_iter().flatten().map(|(key, value)| (&key[..], &value[..]))
     }
@@ -126,11 +208,18 @@ impl Small {
         self.entries(bucket).map(decode).collect()
     }
 
+    /// A number in the bucket `meta`; 0 if it is not there.
+    fn fact(&self, name: &[u8]) -> Result<u64> {
+        self.get(schema::META, name).map_or(Ok(0), number)
+    }
+
+    fn members(&self) -> Result<Members> {
+        let removed = self.entries(schema::MEMBERS_REMOVED).map(|(id, _)| id);
+        Members::decode(self.entries(schema::MEMBERS).map(|(_, member)| member), removed)
+    }
+
     /// The state beside keys and members.
     fn state(&self) -> Result<StateMeta> {
-        let fact = |name| self.get(schema::META, name).map(number).transpose();
-        // An empty database has neither; no entry has the index or term 0.
-        let applied_index = fact(meta::INDEX)?.unwrap_or(0).max(1);
         let compaction = |name| -> Result<i64> {
             let Some(value) = self.get(schema::META, name) else { return Ok(-1) };
             Ok(schema::Revision::decode(value).context("the revision of its compaction")?.main)
@@ -139,12 +228,10 @@ impl Small {
             id: lease.id,
             ttl: lease.ttl,
             remaining_ttl: lease.remaining_ttl,
-            grant_index: applied_index,
+            grant_index: FIRST_INDEX,
         });
         let alarms = self.entries(schema::ALARM).map(|(alarm, _)| AlarmMember::decode(alarm));
         Ok(StateMeta {
-            applied_index,
-            applied_term: fact(meta::TERM)?.unwrap_or(0).max(1),
             // etcd finishes an interrupted compaction when it starts.
             compact_revision: compaction(meta::COMPACTION)?.max(compaction(meta::FINISHED_COMPACTION)?),
             leases: leases.collect(),

@@ -9,10 +9,11 @@ use crate::storage::recovery::identity::Identity;
 use crate::storage::recovery::{LOCK, SNAP_DIR, WAL_DIR, folder, founders, pair};
 use anyhow::{Context, Result, bail};
 use mechi_core::disk::{self, Disk};
-use mechi_core::effect::{Entry, HardState};
+use mechi_core::effect::HardState;
 use mechi_core::snapshot::build::Builder;
 use mechi_core::wal::record::Record;
 use mechi_core::wal::{Wal, WalOptions};
+use mechi_proto::mechipb::StateMeta;
 use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -51,10 +52,10 @@ impl Place {
         Ok(())
     }
 
-    /// Makes the data directory of a member, with `content` and the entries behind it.
+    /// Makes the data directory of a member, with the keys of `content`, the rest of `state`, and an empty WAL.
     ///
     /// - Errors: a sentence with the cause; the data directory then has no member.
-    pub fn fill(&self, identity: &Identity, content: &Content, behind: Vec<Entry>) -> Result<()> {
+    pub fn fill(&self, identity: &Identity, content: &Content, state: &StateMeta) -> Result<()> {
         let whole = RealDisk::new(&self.data_dir);
         folder::ensure(&whole, &self.data_dir, "data directory")?;
         let shown = self.data_dir.display();
@@ -64,7 +65,7 @@ impl Place {
         };
         self.check()?;
         let unfinished = self.data_dir.join(folder::UNFINISHED);
-        let filled = remove(&unfinished).and_then(|()| self.write(&unfinished, identity, content, behind));
+        let filled = remove(&unfinished).and_then(|()| self.write(&unfinished, identity, content, state));
         if filled.is_err() {
             // Report the original error, not that of the cleanup.
             let _ = remove(&unfinished);
@@ -75,7 +76,7 @@ impl Place {
         remove(&unfinished)
     }
 
-    fn write(&self, folder: &Path, identity: &Identity, content: &Content, behind: Vec<Entry>) -> Result<()> {
+    fn write(&self, folder: &Path, identity: &Identity, content: &Content, state: &StateMeta) -> Result<()> {
         let disk = RealDisk::new(folder).with_log_in(self.wal_dir.clone());
         folder::ensure(&disk, folder, "the folder")?;
         if let Some(log) = &self.wal_dir {
@@ -84,7 +85,6 @@ impl Place {
         for path in ["member", SNAP_DIR] {
             disk::ensure_dir(&disk, path).with_context(|| format!("create {path}"))?;
         }
-        let state = &content.state;
         let mut builder = Builder::new(disk.clone(), SNAP_DIR, identity.member_id, None, state.clone(), None);
         content.changes(|entries| Ok(builder.add(entries)?))?;
         builder.end()?;
@@ -92,11 +92,7 @@ impl Place {
         let (index, term) = (manifest.index(), manifest.term());
         let (mut log, _) = Wal::open(disk.clone(), WAL_DIR, WalOptions::default(), None)?;
         // A new log begins with a record of its base snapshot.
-        let mut records = vec![Record::Snapshot { index, term }];
-        let (commit, term) = behind.last().map_or((index, term), |entry| (entry.index, entry.term));
-        records.extend(behind.into_iter().map(Record::Entry));
-        records.push(Record::HardState(HardState { term, vote: 0, commit }));
-        log.append(&records)?;
+        log.append(&[Record::Snapshot { index, term }, Record::HardState(HardState { term, vote: 0, commit: index })])?;
         log.sync()?;
         log.mark()?;
         drop(log);

@@ -1,14 +1,21 @@
 //! Data in etcd's form: a member's snapshots for clients, and new data directories from etcd's files.
 //!
-//! In reading order: [`buckets`] (the state beside keys), [`export`] (a snapshot as etcd's database), [`source`] (etcd's
-//! files), [`content`] (a database as a member's state), [`requests`] (etcd's log), [`create`] (a new data directory).
+//! In reading order: `buckets` (the state beside keys), [`export`] (a snapshot as etcd's database), [`import`] (what an import
+//! accepts), `source` (etcd's files), [`content`] (a database as a member's state), `members` (the source's cluster),
+//! `requests` (the entries of etcd's WAL), `tail` (whether a WAL continues a database), `replay` (the outcome of each entry),
+//! [`create`] (a new data directory).
 
 mod buckets;
 pub mod content;
 pub mod create;
 pub mod export;
+pub mod import;
+mod limits;
+mod members;
+mod replay;
 mod requests;
-pub mod source;
+mod source;
+mod tail;
 
 use crate::limits::EXPORTS_MAX;
 use crate::peer::Pins;

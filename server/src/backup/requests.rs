@@ -1,68 +1,83 @@
-//! etcd's log entries as entries of this program's log.
+//! Decodes the entries of etcd's WAL.
 
-use anyhow::{Context, Result};
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
-use mechi_core::command;
-use mechi_core::effect::{Entry, EntryKind};
-use mechi_proto::etcdfilepb::{self, OldRequest};
+use anyhow::{Context, Result, bail};
+use mechi_etcd::wal;
+use mechi_proto::etcdfilepb::{self, ConfChange, OldRequest};
+use mechi_proto::mechipb::Command;
 use mechi_proto::mechipb::command::Request;
-use mechi_proto::mechipb::{Batch, Command};
 use prost::Message;
-use ring::digest::{SHA256, digest};
+use serde_json::Value;
 
-/// The type of an entry that holds a request.
-const NORMAL: i32 = 0;
-
-/// The boot of the requests' author: earlier than the first start of any member.
-const BOOT: u64 = 1;
-
-/// The length of bcrypt's salt.
-const SALT_BYTES: usize = 16;
-
-/// Converts the entries. Each keeps its index and term; one without a request that matters here is empty.
-///
-/// - Errors: the entry that no version of etcd wrote.
-pub(super) fn entries(entries: &[etcdfilepb::Entry], author: u64) -> Result<Vec<Entry>> {
-    let convert = |(number, entry): (usize, &etcdfilepb::Entry)| {
-        let command = command(entry).with_context(|| format!("entry {} of the log", entry.index))?;
-        let batch = |command| Batch {
-            member: author,
-            boot: BOOT,
-            number: number as u64 + 1,
-            wall_ms: 0,
-            commands: vec![command],
-        };
-        Ok(Entry {
-            index: entry.index,
-            term: entry.term,
-            kind: EntryKind::Normal,
-            data: command.map(|command| command::encode(&batch(command))).unwrap_or_default(),
-        })
-    };
-    entries.iter().enumerate().map(convert).collect()
+/// What an entry asks for.
+#[derive(Debug)]
+pub(super) enum Step {
+    /// A change of keys, leases, alarms or users, with its author. Passwords are still in etcd's form.
+    Request(Box<Command>),
+    /// A change of the members.
+    ConfChange(ConfChange),
+    /// A member publishes its name.
+    Publish { member: u64, name: String },
+    /// The members agree on the cluster's version.
+    Version(String),
+    /// Nothing that an import keeps.
+    Nothing,
 }
 
-fn command(entry: &etcdfilepb::Entry) -> Result<Option<Command>> {
-    if entry.r#type != NORMAL || entry.data.is_empty() {
-        return Ok(None);
+impl Step {
+    /// Decodes an entry.
+    ///
+    /// - Errors: no version of etcd that is known here wrote it.
+    pub(super) fn of(entry: &etcdfilepb::Entry) -> Result<Self> {
+        match entry.r#type {
+            wal::REQUEST => {}
+            wal::CONF_CHANGE => return Ok(Self::ConfChange(ConfChange::decode(entry.data.clone())?)),
+            other => bail!("its type {other} is not known"),
+        }
+        let mut request = match etcdfilepb::Request::decode(entry.data.clone()) {
+            Ok(request) => request,
+            Err(error) => {
+                let old = OldRequest::decode(entry.data.clone()).ok().filter(|old| !old.method.is_empty());
+                return Self::of_old(&old.ok_or(error)?);
+            }
+        };
+        if let Some(version) = request.cluster_version.take() {
+            return Ok(Self::Version(version.text));
+        }
+        if let Some(publish) = request.publish.take() {
+            return Ok(Self::Publish { member: publish.member_id, name: publish.attributes.unwrap_or_default().name });
+        }
+        let header = request.header.take().unwrap_or_default();
+        let author = Command { user: header.username, auth_revision: header.auth_revision, ..Command::default() };
+        let command = |request| Self::Request(Box::new(Command { request: Some(request), ..author }));
+        Ok(kind(request).map_or(Self::Nothing, command))
     }
-    let request = match etcdfilepb::Request::decode(entry.data.clone()) {
-        Ok(request) => request,
-        // Older etcd versions publish members with such requests. Skip them: the imported cluster has new members.
-        Err(_) if OldRequest::decode(entry.data.clone()).is_ok_and(|old| !old.path.is_empty()) => return Ok(None),
-        Err(error) => return Err(error.into()),
-    };
-    let header = request.header.clone().unwrap_or_default();
-    let asked = Command { id: 1, user: header.username, auth_revision: header.auth_revision, ..Command::default() };
-    Ok(kind(request, entry.index)?.map(|request| Command { request: Some(request), ..asked }))
+
+    /// Decodes a request of the API before v3, by which etcd up to 3.5 publishes names and the cluster's version.
+    fn of_old(request: &OldRequest) -> Result<Self> {
+        if request.path == "/0/version" {
+            return Ok(Self::Version(request.value.clone()));
+        }
+        let member = request.path.strip_prefix("/0/members/").and_then(|rest| rest.strip_suffix("/attributes"));
+        let Some(member) = member else { return Ok(Self::Nothing) };
+        let attributes: Value = serde_json::from_str(&request.value).context("the attributes of a member")?;
+        let name = attributes["name"].as_str().unwrap_or_default().to_owned();
+        Ok(Self::Publish { member: u64::from_str_radix(member, 16).context("the id of a member")?, name })
+    }
+
+    /// The client's request, if it is one.
+    pub(super) fn request(&self) -> Option<&Request> {
+        let Self::Request(command) = self else { return None };
+        command.request.as_ref()
+    }
 }
 
 /// The request that is set; `None` for one that changes nothing here.
-fn kind(request: etcdfilepb::Request, index: u64) -> Result<Option<Request>> {
+fn kind(request: etcdfilepb::Request) -> Option<Request> {
     let etcdfilepb::Request {
         header: _,
         id: _,
+        cluster_version: _,
+        publish: _,
         put,
         delete_range,
         txn,
@@ -83,16 +98,6 @@ fn kind(request: etcdfilepb::Request, index: u64) -> Result<Option<Request>> {
         auth_role_grant_permission,
         auth_role_revoke_permission,
     } = request;
-    let user_add = auth_user_add.map(|mut user| {
-        user.hashed_password = hash(&user.hashed_password, &user.password, &user.name, index)?;
-        user.password.clear();
-        anyhow::Ok(user)
-    });
-    let change_password = auth_user_change_password.map(|mut user| {
-        user.hashed_password = hash(&user.hashed_password, &user.password, &user.name, index)?;
-        user.password.clear();
-        anyhow::Ok(user)
-    });
     let requests = [
         put.map(Request::Put),
         delete_range.map(Request::DeleteRange),
@@ -104,9 +109,9 @@ fn kind(request: etcdfilepb::Request, index: u64) -> Result<Option<Request>> {
         lease_checkpoint.map(Request::LeaseCheckpoint),
         auth_enable.map(Request::AuthEnable),
         auth_disable.map(Request::AuthDisable),
-        user_add.transpose()?.map(Request::UserAdd),
+        auth_user_add.map(Request::UserAdd),
         auth_user_delete.map(Request::UserDelete),
-        change_password.transpose()?.map(Request::UserChangePassword),
+        auth_user_change_password.map(Request::UserChangePassword),
         auth_user_grant_role.map(Request::UserGrantRole),
         auth_user_revoke_role.map(Request::UserRevokeRole),
         auth_role_add.map(Request::RoleAdd),
@@ -114,17 +119,5 @@ fn kind(request: etcdfilepb::Request, index: u64) -> Result<Option<Request>> {
         auth_role_grant_permission.map(Request::RoleGrantPermission),
         auth_role_revoke_permission.map(Request::RoleRevokePermission),
     ];
-    Ok(requests.into_iter().flatten().next())
-}
-
-/// The bcrypt hash of a user's password. etcd 3.4 logged the password itself; its salt is made from the entry, so that every
-/// member that imports it gets the same hash.
-fn hash(hashed: &str, password: &str, name: &str, index: u64) -> Result<String> {
-    if !hashed.is_empty() || password.is_empty() {
-        let hash = STANDARD.decode(hashed).context("the hash of a password")?;
-        return String::from_utf8(hash).context("the hash of a password");
-    }
-    let source = digest(&SHA256, format!("{index} {name}").as_bytes());
-    let salt: [u8; SALT_BYTES] = source.as_ref()[..SALT_BYTES].try_into().expect("a digest is longer");
-    Ok(bcrypt::hash_with_salt(password, bcrypt::DEFAULT_COST, salt)?.to_string())
+    requests.into_iter().flatten().next()
 }

@@ -1,11 +1,9 @@
 //! `mechi import`: makes a member's data directory from a snapshot, or from the data directory of an etcd that is stopped.
 
-use crate::backup::content::Content;
 use crate::backup::create::Place;
-use crate::backup::source::{Source, Wanted};
+use crate::backup::import::{Import, Uncommitted, Wanted};
 use crate::config::{self, Action, Config};
 use crate::member::bootstrap::Bootstrap;
-use crate::member::identity;
 use anyhow::{Context, Result, bail};
 use clap::Parser;
 use std::ffi::OsString;
@@ -14,8 +12,9 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 const EXAMPLES: &str = "\
-The source is only read. It keeps its revisions, leases, users, roles and alarms; the members are new. For several members, run
-the command on each with the same source and --initial-cluster, and with its own --name and --initial-advertise-peer-urls.
+The source is only read. It keeps its revisions, leases, users, roles and alarms; the members are new. Stop all members of the
+old cluster first, and keep them stopped. For several members, run the command on each with the same source and
+--initial-cluster, and with its own --name and --initial-advertise-peer-urls. All must print the same fingerprint.
 
 Examples:
   mechi import backup.db --data-dir=/var/lib/mechi
@@ -52,12 +51,21 @@ struct Arguments {
     /// Import a file without a checksum, as one that was copied from a data directory
     #[arg(long)]
     skip_hash_check: bool,
-    /// Do without etcd's log, and lose the last acknowledged writes that are only there
+    /// Do without etcd's WAL, and lose the last acknowledged writes that are only there
     #[arg(long)]
     without_log: bool,
-    /// The folder of etcd's log, if it has a --wal-dir
+    /// The folder of etcd's WAL, if it has a --wal-dir
     #[arg(long, value_name = "DIR")]
     etcd_wal_dir: Option<PathBuf>,
+    /// What to do with the last writes in the WAL of one of several members, if it does not say whether they were committed
+    #[arg(long, value_name = "ACTION")]
+    uncommitted: Option<Uncommitted>,
+    /// Import a data directory whose cluster has more members than --initial-cluster; all of those must stay stopped
+    #[arg(long)]
+    fewer_members: bool,
+    /// Import the data directory of a member that was removed, and lose all that its cluster wrote since
+    #[arg(long)]
+    removed_member: bool,
 }
 
 /// Runs the import; `args` are those after `import`.
@@ -84,26 +92,23 @@ fn import(arguments: &Arguments) -> Result<String> {
     let Bootstrap { mut identity, members } = Bootstrap::from_flags(&config)?;
     let wanted = Wanted {
         path: arguments.source.clone(),
-        log: arguments.etcd_wal_dir.clone(),
-        without_log: arguments.without_log,
+        wal_dir: arguments.etcd_wal_dir.clone(),
+        members: members.len(),
+        bump: arguments.bump_revision,
+        without_wal: arguments.without_log,
         without_sum: arguments.skip_hash_check,
+        uncommitted: arguments.uncommitted,
+        allows_fewer_members: arguments.fewer_members,
+        allows_removed_member: arguments.removed_member,
     };
-    let Source { database, files } = Source::open(&wanted)?;
-    let shown = arguments.source.display();
-    let mut content =
-        Content::read(database, members, arguments.bump_revision).with_context(|| format!("read {shown}"))?;
-    let behind = files.behind(content.state.applied_index, identity.voters[0])?;
-    let state = &mut content.state;
-    state.cluster_id = identity::imported_cluster_id(identity.cluster_id, state.revision, state.content_sum);
+    let import = Import::read(&wanted)?;
+    let state = import.first_state(identity.cluster_id, members);
     identity.cluster_id = state.cluster_id;
-    let (keys, revision, requests) = (content.live_keys(), content.state.revision, behind.entries.len());
-    place.fill(&identity, &content, behind.entries)?;
-    let mut text = format!("imported {keys} keys at revision {revision} from {shown}\n");
-    if requests > 0 {
-        text += &format!("{requests} later requests from its log are applied when the member starts\n");
-    }
-    if let Some(lost) = behind.lost {
-        text += &format!("lost: {lost}\n");
+    place.fill(&identity, &import.content, &state)?;
+    let (keys, revision) = (import.content.live_keys(), state.revision);
+    let mut text = format!("imported {keys} keys at revision {revision} from {}\n", arguments.source.display());
+    for note in &import.notes {
+        text += &format!("{note}\n");
     }
     let (name, member, cluster) = (&config.name, identity.member_id, identity.cluster_id);
     text += &format!("member {name} ({member:x}) of cluster {cluster:x} is in {}\n", config.data_dir.display());

@@ -92,6 +92,12 @@ impl Database {
         Ok(buckets)
     }
 
+    /// Finds a bucket by its name.
+    pub fn bucket(&self, name: &[u8]) -> Result<Option<Bucket>, Error> {
+        let buckets = self.buckets(&mut Seen::default())?;
+        Ok(buckets.into_iter().find(|(found, _)| found == name).map(|(_, bucket)| bucket))
+    }
+
     /// Reads the entries of a bucket.
     pub fn entries(&self, bucket: &Bucket) -> Entries<'_> {
         let (root, inline) = match bucket {
@@ -104,16 +110,34 @@ impl Database {
     /// Finds the last key of a bucket; `None` if it is empty.
     pub fn last_key(&self, bucket: &Bucket) -> Result<Option<Vec<u8>>, Error> {
         let mut seen = Seen::default();
-        let mut page = match bucket {
-            Bucket::Tree(root) => self.page(*root, &mut seen)?,
-            Bucket::Inline(page) => Page::new(page.clone(), 0)?,
-        };
+        let mut page = self.root(bucket, &mut seen)?;
         loop {
             let Some(last) = page.elements.checked_sub(1) else { return Ok(None) };
             if page.is_leaf {
                 return Ok(Some(page.key(last).to_vec()));
             }
             page = self.page(page.child(last), &mut seen)?;
+        }
+    }
+
+    /// Finds the value of a key.
+    pub fn get(&self, bucket: &Bucket, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
+        let mut seen = Seen::default();
+        let mut page = self.root(bucket, &mut seen)?;
+        loop {
+            let Some(at) = (0..page.elements).rfind(|at| page.key(*at) <= key) else { return Ok(None) };
+            if page.is_leaf {
+                let (from, to) = page.data(at);
+                return Ok((page.key(at) == key).then(|| page.bytes[from + key.len()..to].to_vec()));
+            }
+            page = self.page(page.child(at), &mut seen)?;
+        }
+    }
+
+    fn root(&self, bucket: &Bucket, seen: &mut Seen) -> Result<Page, Error> {
+        match bucket {
+            Bucket::Tree(root) => self.page(*root, seen),
+            Bucket::Inline(page) => Page::new(page.clone(), 0),
         }
     }
 

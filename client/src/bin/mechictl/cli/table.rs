@@ -436,7 +436,8 @@ static MECHICTL_SNAPSHOT: Command = Command::group(
         )
         .long(
             "
-Begins a new cluster, which members of earlier ones cannot join. Run it on each member with the same file.
+Begins a new cluster, which members of earlier ones cannot join. Stop all old members first, and keep them stopped.
+Run it on each member with the same file. All writes after the snapshot are lost.
 The revision is raised and all older ones are compacted, so that clients that know later revisions than the snapshot read
 everything again; --bump-revision=0 keeps the revisions.
 
@@ -452,6 +453,8 @@ $ mechictl snapshot restore backup.db --data-dir=/var/lib/mechi
                 "Mark the latest revision after restore as the point of scheduled compaction (required if --bump-revision > 0)",
             ),
             number("initial-memory-map-size", 0, "Accepted, does not act"),
+            switch("fewer-members", "Restore a file from a data directory although its cluster has more members than --initial-cluster"),
+            switch("without-log", "Restore a file from a data directory although the WAL beside it has later writes"),
         ]),
     ],
 );

@@ -129,6 +129,8 @@ pub(super) fn restore(call: &Call) -> Result<(), Exit> {
     }
     if !call.program.is_etcdctl() {
         command.arg(format!("--bump-revision={}", bump(call)?));
+        let overrides = ["fewer-members", "without-log"].into_iter().filter(|name| flags.on(name));
+        command.args(overrides.map(|name| format!("--{name}")));
     }
     let why = command.exec();
     Err(Exit::new(ERROR, format!("run {}: {why}", command.get_program().display())))

@@ -1,0 +1,124 @@
+//! The members of the cluster that a source comes from, in etcd's JSON and with etcd's rules for their changes.
+
+use anyhow::{Context, Result};
+use mechi_proto::etcdfilepb::ConfChange;
+use mechi_proto::etcdfilepb::conf_change::Kind;
+use mechi_proto::etcdserverpb::Member;
+use mechi_proto::mechipb::Predecessor;
+use serde_json::{Map, Value, json};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The field of an exported member that has the cluster's id. etcd ignores it, and a restore by etcd drops it with the members,
+/// so no snapshot of another cluster inherits it.
+const CLUSTER_ID: &str = "mechiClusterID";
+
+/// The members of a source.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) struct Members {
+    /// 0 if the source does not say.
+    pub(super) cluster_id: u64,
+    /// Without client URLs.
+    pub(super) listed: BTreeMap<u64, Member>,
+    pub(super) removed: BTreeSet<u64>,
+}
+
+impl Members {
+    /// Reads the values of the bucket `members` and the keys of the bucket `members_removed`.
+    pub(super) fn decode<'a>(
+        listed: impl Iterator<Item = &'a [u8]>,
+        removed: impl Iterator<Item = &'a [u8]>,
+    ) -> Result<Self> {
+        let id = |hex| u64::from_str_radix(&String::from_utf8_lossy(hex), 16).context("the id of a removed member");
+        let mut members = Self { removed: removed.map(id).collect::<Result<_>>()?, ..Self::default() };
+        for json in listed {
+            let (member, fields) = decode(json)?;
+            members.cluster_id = fields[CLUSTER_ID].as_u64().unwrap_or(0);
+            if !members.removed.contains(&member.id) {
+                members.listed.insert(member.id, member);
+            }
+        }
+        Ok(members)
+    }
+
+    /// Applies a change, unless etcd rejects it.
+    ///
+    /// etcd also rejects learners beyond its `--max-learners`, which its files do not record. Such a learner is listed here.
+    ///
+    /// - Source: etcd `membership/cluster.go`, `ValidateConfigurationChange`.
+    pub(super) fn change(&mut self, change: &ConfChange) -> Result<()> {
+        let (id, kind) = (change.member_id, Kind::try_from(change.kind)?);
+        if kind == Kind::Remove {
+            self.removed.extend(self.listed.remove(&id).map(|member| member.id));
+            return Ok(());
+        }
+        let (new, fields) = decode(&change.context)?;
+        let mut others = self.listed.values().filter(|other| other.id != id);
+        let has_own_urls = others.all(|other| other.peer_ur_ls.iter().all(|url| !new.peer_ur_ls.contains(url)));
+        match (kind, self.listed.get_mut(&id), fields["isPromote"] == true) {
+            (Kind::Update, Some(member), _) if has_own_urls => {
+                (member.peer_ur_ls, member.is_learner) = (new.peer_ur_ls, new.is_learner);
+            }
+            (Kind::Add | Kind::AddLearner, Some(member), true) => member.is_learner = false,
+            (Kind::Add | Kind::AddLearner, None, false) if has_own_urls && !self.removed.contains(&id) => {
+                self.listed.insert(id, new);
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Sets the name that a member has published.
+    pub(super) fn name(&mut self, id: u64, name: &str) {
+        if let Some(member) = self.listed.get_mut(&id) {
+            name.clone_into(&mut member.name);
+        }
+    }
+
+    /// Whether this member is the only voter.
+    pub(super) fn decides_alone(&self, id: u64) -> bool {
+        self.listed.values().filter(|member| !member.is_learner).map(|member| member.id).eq([id])
+    }
+
+    /// The cluster as its successor remembers it.
+    pub(super) fn predecessor(&self) -> Predecessor {
+        Predecessor { cluster_id: self.cluster_id, members: self.listed.values().cloned().collect(), is_imported: true }
+    }
+
+    /// The members in the form of `--initial-cluster`; one that has never started goes by its id.
+    pub(super) fn flag(&self) -> String {
+        let pairs = self.listed.values().flat_map(|member| {
+            let name = if member.name.is_empty() { format!("{:x}", member.id) } else { member.name.clone() };
+            member.peer_ur_ls.iter().map(move |url| format!("{name}={url}"))
+        });
+        pairs.collect::<Vec<_>>().join(",")
+    }
+}
+
+/// Encodes a member of the cluster `cluster_id` for the bucket `members`.
+pub(super) fn encode(member: &Member, cluster_id: u64) -> Vec<u8> {
+    let mut fields = Map::new();
+    fields.insert("id".into(), json!(member.id));
+    fields.insert("peerURLs".into(), json!(member.peer_ur_ls));
+    fields.insert(CLUSTER_ID.into(), json!(cluster_id));
+    let optional = [
+        ("isLearner", member.is_learner, json!(true)),
+        ("name", !member.name.is_empty(), json!(member.name)),
+        ("clientURLs", !member.client_ur_ls.is_empty(), json!(member.client_ur_ls)),
+    ];
+    fields.extend(optional.into_iter().filter(|(_, is_set, _)| *is_set).map(|(name, _, value)| (name.into(), value)));
+    Value::Object(fields).to_string().into_bytes()
+}
+
+/// Decodes a member; also returns all its fields.
+fn decode(json: &[u8]) -> Result<(Member, Value)> {
+    let fields: Value = serde_json::from_slice(json).context("a member")?;
+    let urls = fields["peerURLs"].as_array().into_iter().flatten().filter_map(Value::as_str);
+    let member = Member {
+        id: fields["id"].as_u64().context("a member has no id")?,
+        name: fields["name"].as_str().unwrap_or_default().to_owned(),
+        peer_ur_ls: urls.map(str::to_owned).collect(),
+        client_ur_ls: Vec::new(),
+        is_learner: fields["isLearner"] == true,
+    };
+    Ok((member, fields))
+}

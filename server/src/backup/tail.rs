@@ -1,0 +1,164 @@
+//! The entries that a database lacks, from a WAL that is shown to continue it.
+//!
+//! A database names neither its member nor its cluster, and clusters with equal flags have equal ids. So the WAL is compared
+//! with the database in all that both record: the members, the last entry's index and term, and the newest change of a key.
+
+use super::content::Content;
+use super::members::Members;
+use super::requests::Step;
+use anyhow::{Context, Result, ensure};
+use mechi_core::record::Record;
+use mechi_core::types::{Index, Term};
+use mechi_etcd::wal;
+use mechi_proto::etcdfilepb::Entry;
+use mechi_proto::etcdserverpb::request_op::Request as Op;
+use mechi_proto::etcdserverpb::{PutRequest, TxnRequest};
+use mechi_proto::mechipb::command::Request;
+use std::path::Path;
+
+/// The end of a WAL.
+pub(super) struct Tail {
+    /// The member that wrote it.
+    pub(super) member: u64,
+    /// Term and index of the last entry. Of the members of a majority, the one with the highest has every committed entry.
+    pub(super) last: (Term, Index),
+    /// The entries that are committed, or that the only voter commits when it starts again.
+    pub(super) committed: Vec<(Index, Step)>,
+    /// The entries after those. Only the other members can say whether they are committed.
+    pub(super) uncommitted: Vec<(Index, Step)>,
+    /// The members after the committed entries.
+    pub(super) members: Members,
+    /// The members after all entries.
+    pub(super) members_at_end: Members,
+}
+
+impl Tail {
+    /// Reads the WAL in `folder`, which must reach the index `installed`.
+    ///
+    /// - Errors: it is damaged, incomplete, or does not belong to the database.
+    pub(super) fn read(folder: &Path, content: &Content, installed: Index) -> Result<Self> {
+        let (term, index) = content.applied;
+        let mut witness = Witness::new(content)?;
+        let mut wal = wal::read(folder, index, &mut |entry| witness.see(entry))?;
+        let (member, cluster) = (wal.owner.member_id, wal.owner.cluster_id);
+        let foreign = format!("it is of member {member:x} of cluster {cluster:x}, and does not belong to the database");
+        ensure!(wal.last >= installed, "it ends at entry {}, before the database's entry {installed}", wal.last);
+        // etcd 3.4 stores no term.
+        if let Some(found) = wal.term_at(index).filter(|_| term != 0) {
+            ensure!(found == term, "{foreign}: its entry {index} has term {found}, the database's has term {term}");
+        }
+        ensure!(
+            wal.last < index || witness.agrees(&wal),
+            "{foreign}: none of its entries made the newest change there"
+        );
+
+        let step = |entry: Entry| {
+            Ok((entry.index, Step::of(&entry).with_context(|| format!("decode entry {}", entry.index))?))
+        };
+        let mut committed = std::mem::take(&mut wal.entries).into_iter().map(step).collect::<Result<Vec<_>>>()?;
+        let mut uncommitted = committed.split_off(committed.partition_point(|(index, _)| *index <= wal.commit));
+        let mut members = changed(Members { cluster_id: cluster, ..content.members.clone() }, &committed)?;
+        let members_at_end = changed(members.clone(), &uncommitted)?;
+        let is_known = members_at_end.listed.contains_key(&member) || members_at_end.removed.contains(&member);
+        ensure!(is_known, "{foreign}, which has no such member");
+        if members.decides_alone(member) {
+            committed.append(&mut uncommitted);
+            members = members_at_end.clone();
+        }
+        let last = (wal.term_at(wal.last).unwrap_or(0), wal.last).max((term, index));
+        Ok(Self { member, last, committed, uncommitted, members, members_at_end })
+    }
+
+    /// The number of clients' requests in it.
+    pub(super) fn requests(&self) -> usize {
+        requests(&self.committed) + requests(&self.uncommitted)
+    }
+}
+
+/// The number of clients' requests among these entries.
+pub(super) fn requests(steps: &[(Index, Step)]) -> usize {
+    steps.iter().filter_map(|(_, step)| step.request()).count()
+}
+
+fn changed(mut members: Members, steps: &[(Index, Step)]) -> Result<Members> {
+    for (index, step) in steps {
+        match step {
+            Step::ConfChange(change) => members.change(change).with_context(|| format!("decode entry {index}"))?,
+            Step::Publish { member, name } => members.name(*member, name),
+            Step::Request(_) | Step::Version(_) | Step::Nothing => {}
+        }
+    }
+    Ok(members)
+}
+
+/// Looks for the request that made the database's newest revision among the entries that the database has applied.
+struct Witness {
+    /// The last put of that revision; `None` if it ends with a deletion, or nothing was written.
+    newest: Option<Record>,
+    is_blank: bool,
+    /// Whether the database refuses no put for an alarm or a permission.
+    takes_puts: bool,
+    /// Whether an entry can have made that revision.
+    is_found: bool,
+    /// An entry that must have made a revision, so that the newest is by this one or a later one.
+    certain: Option<Index>,
+}
+
+impl Witness {
+    fn new(content: &Content) -> Result<Self> {
+        let state = &content.state;
+        Ok(Self {
+            newest: content.newest_put()?,
+            is_blank: state.mvcc.revision() == 1,
+            takes_puts: !state.auth.is_enabled() && state.alarms == Default::default(),
+            is_found: false,
+            certain: None,
+        })
+    }
+
+    fn see(&mut self, entry: &Entry) {
+        // A later leader may have replaced it.
+        self.certain.take_if(|certain| entry.index <= *certain);
+        let Ok(step) = Step::of(entry) else {
+            self.is_found = true;
+            return;
+        };
+        match step.request() {
+            Some(Request::Put(put)) => {
+                self.is_found |= self.is_by_put(put);
+                if self.takes_puts && put.lease == 0 && !put.ignore_value && !put.ignore_lease {
+                    self.certain = Some(entry.index);
+                }
+            }
+            Some(Request::Txn(txn)) => self.is_found |= self.is_by_txn(txn),
+            Some(Request::DeleteRange(_) | Request::LeaseRevoke(_)) => self.is_found |= self.is_by_deletion(),
+            // Earlier puts may have been refused.
+            Some(Request::Alarm(_) | Request::AuthDisable(_)) => self.certain = None,
+            _ => {}
+        }
+    }
+
+    fn is_by_put(&self, put: &PutRequest) -> bool {
+        let newest = self.newest.as_ref().and_then(Record::fields);
+        newest.is_some_and(|newest| newest.key == &put.key[..] && (put.ignore_value || newest.value == &put.value[..]))
+    }
+
+    fn is_by_deletion(&self) -> bool {
+        self.newest.is_none() && !self.is_blank
+    }
+
+    fn is_by_txn(&self, txn: &TxnRequest) -> bool {
+        txn.success.iter().chain(&txn.failure).any(|op| match &op.request {
+            Some(Op::RequestPut(put)) => self.is_by_put(put),
+            Some(Op::RequestDeleteRange(_)) => self.is_by_deletion(),
+            Some(Op::RequestTxn(nested)) => self.is_by_txn(nested),
+            Some(Op::RequestRange(_)) | None => false,
+        })
+    }
+
+    /// Whether the request was found, or may be older than the WAL.
+    fn agrees(&self, wal: &wal::Wal) -> bool {
+        let has_all_writes = wal.first == 1 && !wal.is_restored && !self.is_blank;
+        self.is_found || !has_all_writes && self.certain.is_none_or(|certain| certain < wal.first)
+    }
+}
