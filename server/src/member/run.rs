@@ -20,6 +20,8 @@ use crate::member::join::admit;
 use crate::member::{Member, Reopen, Surroundings};
 use crate::member::{allocator, recover};
 use crate::pipeline::pending::Pending;
+use crate::storage::disk::RealDisk;
+use crate::storage::recovery::folder::refuse_foreign;
 use crate::storage::recovery::{self, preload::Preloaded};
 use crate::storage::space::Space;
 use crate::telemetry::gauges::{self, Counting};
@@ -73,6 +75,8 @@ async fn run_member(config: &Config, mut signals: Signals) -> Result<()> {
         AuthToken::Jwt(options) => Some(Arc::new(Jwt::load(options).context("--auth-token")?)),
         AuthToken::Simple | AuthToken::None => None,
     };
+    // Before the peers are asked, and before `--auto-tls` writes into the directory.
+    refuse_foreign(&RealDisk::new(&config.data_dir).with_log_in(config.wal_dir.clone()))?;
     let tls = Sides::load(config)?;
     let bootstrap = tokio::select! {
         found = Bootstrap::find(config, tls.peers.as_deref()) => found?,

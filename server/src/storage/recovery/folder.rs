@@ -1,14 +1,16 @@
 //! The data directory and the store's folders in it: creating, protecting, renaming and syncing them.
 
-use super::WAL_DIR;
+use super::{WAL_DIR, identity, pair};
 use crate::failpoint::failpoint;
 use crate::storage::disk::RealDisk;
 use anyhow::{Context, Result, bail};
 use mechi_core::disk::Disk;
+use mechi_etcd::{directory, wal};
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::Once;
 use std::time::{Duration, SystemTime};
 
 /// Prefix of a store's folder; the machine's boot id follows.
@@ -63,25 +65,88 @@ fn make(disk: &RealDisk, folder: &Path) -> io::Result<()> {
     }
 }
 
-/// Refuses a directory with etcd's own data, and one whose import was interrupted.
+/// Refuses a directory with etcd's data, and one whose import was interrupted; writes nothing.
+///
+/// An etcd that was started on a member's own directory leaves files there. If they hold no write, this only warns.
 pub fn refuse_foreign(disk: &RealDisk) -> Result<()> {
     let data_dir = disk.root().display();
-    if disk.resolve("member/snap/db").exists() {
+    let look = || format!("look for etcd's files in data directory {data_dir}");
+    let has_database = is_there(&disk.resolve(directory::DATABASE)).with_context(look)?;
+    let mut etcd_wal = None;
+    for folder in [disk.root().join(directory::WAL), disk.resolve(WAL_DIR)] {
+        if is_there(&folder).with_context(look)? && wal::is_in(&folder).with_context(look)? {
+            etcd_wal = Some(folder);
+        }
+    }
+    if !has_database && etcd_wal.is_none() {
+        if is_there(&disk.resolve(UNFINISHED))? && !is_there(&disk.resolve(identity::PATH))? {
+            bail!("an import into data directory {data_dir} was interrupted: run it again");
+        }
+        return Ok(());
+    }
+    if is_own(disk).with_context(look)? {
+        return tolerate_leftovers(disk, etcd_wal.as_deref());
+    }
+    if let Some(folder) = etcd_wal.as_ref().filter(|_| !has_database) {
         bail!(
-            "data directory {data_dir} holds etcd's own database (member/snap/db), which is never touched: stop etcd, make a \
-             new directory from it with `mechi import {data_dir} --data-dir=NEW`, and start with --data-dir=NEW"
+            "{} holds etcd's own log, which is never touched, and data directory {data_dir} has no database for it. To use \
+             etcd's data, see `mechi import --help`; for a member that has none yet, give an empty --data-dir and --wal-dir",
+            folder.display()
         );
     }
-    // etcd's log files have two numbers in their names, Mechi's have one. If the folder cannot be listed, its next use fails
-    // anyway.
-    let is_etcds = |name: &String| name.ends_with(".wal") && name.contains('-');
-    if disk.list(WAL_DIR).unwrap_or_default().iter().any(is_etcds) {
-        bail!("{} holds etcd's own log, which is never touched: give another folder", disk.resolve(WAL_DIR).display());
+    let elsewhere = etcd_wal.filter(|folder| *folder != disk.root().join(directory::WAL));
+    let (wal_flag, new_wal) = match elsewhere {
+        Some(folder) => (format!(" --etcd-wal-dir={}", folder.display()), " and without --wal-dir"),
+        None => (String::new(), ""),
+    };
+    bail!(
+        "data directory {data_dir} holds etcd's own database (member/snap/db), which is never touched: the directory and its \
+         cluster are etcd's, and mechi cannot be a member beside etcd's. To stay with etcd, start etcd here again. To move \
+         the whole cluster to mechi, stop ALL members of etcd and keep them stopped. Then run `mechi import \
+         {data_dir}{wal_flag} --data-dir=NEW` on each machine, with its --name and --initial-advertise-peer-urls and with all \
+         members in --initial-cluster. Once all have printed the same fingerprint, start them with --data-dir=NEW{new_wal}"
+    )
+}
+
+/// Whether a member of this program has its data in a directory, whatever else is there.
+pub fn is_own(disk: &RealDisk) -> Result<bool> {
+    Ok(is_there(&disk.resolve(identity::PATH))? || is_there(&disk.resolve(WAL_DIR))? && pair::has_log(disk, WAL_DIR)?)
+}
+
+/// Warns of etcd's files in a member's directory. Refuses them if clients may have written to that etcd, since the member
+/// lacks those writes and would delete the database with its old snapshots.
+fn tolerate_leftovers(disk: &RealDisk, etcd_wal: Option<&Path>) -> Result<()> {
+    static WARNED: Once = Once::new();
+    let (data_dir, database) = (disk.root().display(), disk.resolve(directory::DATABASE));
+    let mut files = database.display().to_string();
+    files.extend(etcd_wal.map(|folder| format!(" and {}/*-*.wal", folder.display())));
+    let found = match directory::has_writes(&database, etcd_wal) {
+        Ok(false) => {
+            WARNED.call_once(|| {
+                tracing::warn!(
+                    files,
+                    "etcd was started on this member's data directory and left files without data, which can be deleted: make \
+                     sure that it is not started here again"
+                );
+            });
+            return Ok(());
+        }
+        Ok(true) => "it took writes that this member does not have".to_owned(),
+        Err(why) => format!("it is not known whether it took writes ({why})"),
+    };
+    bail!(
+        "data directory {data_dir} is a member's of mechi, but etcd was started on it, and {found}. Stop that etcd, move \
+         {files} out of the directory, and start again: the member then serves its own data, without what etcd took"
+    )
+}
+
+/// Whether a path exists. Unlike `Path::exists`, it does not take an error for absence.
+fn is_there(path: &Path) -> Result<bool> {
+    match fs::symlink_metadata(path) {
+        Ok(_) => Ok(true),
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(false),
+        Err(error) => Err(error).with_context(|| format!("look at {}", path.display())),
     }
-    if disk.resolve(UNFINISHED).exists() && !disk.resolve("member").exists() {
-        bail!("an import into data directory {data_dir} was interrupted: run it again, or remove the directory");
-    }
-    Ok(())
 }
 
 /// Takes the permissions of all other users off a member's folder: volumes come with any mode and owner, and some systems give
