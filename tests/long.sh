@@ -39,6 +39,7 @@ MECHI_CONTROL_SEEDS=50000 campaign control-seeds 60 ./test converge_under_faults
 MECHI_OPERATOR_SEEDS=200 MECHI_REPLAYS=10 campaign operators 40 tests/clients/run -s -k faults_find
 campaign controller-libraries 40 tests/clients/kubernetes/libraries.sh
 MECHI_BACKUP_ROUNDS=1000 campaign backups 30 ./test data_goes_from_etcd
+MECHI_IMPORT_ROUNDS=200 campaign imports 30 ./test random_histories_of_a_killed_etcd
 MECHI_MEMBERSHIP_SEEDS=2000 campaign membership 30 ./test members_change_under_faults
 MECHI_AUTH_CASES=100000 campaign authorization 30 ./test a_user_learns
 release=$PWD/target/release/mechi
