@@ -81,7 +81,8 @@ impl Members {
 
     /// The cluster as its successor remembers it.
     pub(super) fn predecessor(&self) -> Predecessor {
-        Predecessor { cluster_id: self.cluster_id, members: self.listed.values().cloned().collect(), is_imported: true }
+        let members = self.listed.values().cloned().collect();
+        Predecessor { cluster_id: self.cluster_id, members, is_imported: true, ..Predecessor::default() }
     }
 
     /// The members in the form of `--initial-cluster`; one that has never started goes by its id.

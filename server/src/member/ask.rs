@@ -61,18 +61,17 @@ pub(crate) async fn exchange(
     let request = Request::builder().method(method).uri(path).header(HOST, "peer").header(CONNECTION, "close");
     let request = request.body(Full::new(Bytes::copy_from_slice(body.as_bytes())))?;
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-    let exchanged = async {
+    let exchanged = async move {
         let (head, body) = sender.send_request(request).await?.into_parts();
         let body = Limited::new(body, KNOWN_ANSWER_BYTES_MAX).collect().await.map_err(Error::from_boxed)?;
         Ok((head.status.as_u16(), body.to_bytes().to_vec()))
     };
-    // etcd may keep the connection open after its response. An error of the connection also fails the exchange.
-    let driven = async {
-        let _ = connection.await;
-        std::future::pending().await
-    };
+    tokio::pin!(exchanged);
+    // etcd may keep the connection open after its response.
     tokio::select! {
-        exchanged = exchanged => exchanged,
-        never = driven => never,
+        biased;
+        // The connection's error has the cause, such as a TLS alert.
+        ended = connection => exchanged.await.map_err(|error| ended.err().map_or(error, Error::from)),
+        exchanged = &mut exchanged => exchanged,
     }
 }

@@ -164,6 +164,8 @@ impl Operator {
         let mut flags = self.site.identity_flags(n);
         flags.push(format!("--initial-cluster={}", self.site.initial_cluster(members)));
         flags.push(format!("--initial-cluster-token={token}"));
+        // The manual allows it for the directory with the newest WAL.
+        flags.extend((token != "own").then(|| "--uncommitted=apply".to_owned()));
         if self.site.mechi(&["import", &source.display().to_string()], &flags).is_done {
             self.judge.announce(n, self.judge.acknowledged());
         }

@@ -55,11 +55,18 @@ pub const TABLE: &[Mutant] = &[
     Mutant {
         name: "one_member_imported_alone",
         matters: |plan| plan.members > 2 && has(plan, Procedure::Import, &[Slip::WrongMember, Slip::NoPause]),
-        patches: &[(
-            "server/src/member/bootstrap/succession.rs",
-            "Some(old) if state.is_unproven()",
-            "Some(old) if !OFF && state.is_unproven()",
-        )],
+        patches: &[
+            (
+                "server/src/backup/import.rs",
+                "if wanted.allows_fewer_members {",
+                "if OFF || wanted.allows_fewer_members {",
+            ),
+            (
+                "server/src/member/bootstrap/succession.rs",
+                "Some(old) if state.is_unproven()",
+                "Some(old) if !OFF && state.is_unproven()",
+            ),
+        ],
     },
     Mutant {
         name: "removal_acknowledged_before_its_effect",
