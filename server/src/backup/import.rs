@@ -5,7 +5,7 @@ use super::members::Members;
 use super::replay::replay;
 use super::source::{Kind, Source};
 use super::tail::{self, Tail};
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use mechi_core::types::Index;
 use mechi_etcd::{directory, wal};
 use mechi_proto::etcdserverpb::Member;
@@ -141,7 +141,9 @@ fn with_directory(wanted: &Wanted, content: &mut Content, installed: Index) -> R
     );
     check_members(wanted, &tail.members)?;
     check_members(wanted, &tail.members_at_end)?;
-    let (is_alone, (term, index)) = (tail.members.decides_alone(tail.member), tail.last);
+    let is_alone = tail.members.decides_alone(tail.member);
+    let (term, index) = if wanted.without_wal { content.applied } else { tail.last };
+    let member = tail.members_at_end.label(tail.member);
     let mut notes = Vec::new();
     if wanted.without_wal {
         notes.extend((tail.requests() > 0).then(|| format!("lost: the last {} requests in the log", tail.requests())));
@@ -151,7 +153,7 @@ fn with_directory(wanted: &Wanted, content: &mut Content, installed: Index) -> R
     }
     if !is_alone {
         notes.push(format!(
-            "this is one member's data, up to term {term}, index {index}: if another member's import prints another \
+            "this is the data of member {member} alone, up to term {term}, index {index}: if another member's import prints another \
              fingerprint, import copies of one directory on all machines, that with the highest term and then index"
         ));
     }
@@ -176,8 +178,8 @@ fn read_tail(wanted: &Wanted, content: &Content, installed: Index) -> Result<Tai
 fn apply_tail(wanted: &Wanted, content: &mut Content, tail: Tail) -> Result<Vec<String>> {
     let Tail { committed, uncommitted, members, members_at_end, last: (term, index), .. } = tail;
     let apply = |content: &mut Content, steps| {
-        replay(content, steps).or_else(|why| {
-            bail!(
+        replay(content, steps).map_err(|why| {
+            anyhow!(
                 "apply the WAL of {}: {why:#}. Start the members of etcd again and stop them with SIGTERM, so that their \
                  databases have all entries, or accept the loss of the WAL's writes with --without-log",
                 wanted.path.display()

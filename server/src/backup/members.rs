@@ -84,10 +84,16 @@ impl Members {
         Predecessor { cluster_id: self.cluster_id, members: self.listed.values().cloned().collect(), is_imported: true }
     }
 
-    /// The members in the form of `--initial-cluster`; one that has never started goes by its id.
+    /// A member's name, or its id if it has none.
+    pub(super) fn label(&self, id: u64) -> String {
+        let named = self.listed.get(&id).filter(|member| !member.name.is_empty());
+        named.map_or_else(|| format!("{id:x}"), |member| member.name.clone())
+    }
+
+    /// The members in the form of `--initial-cluster`.
     pub(super) fn flag(&self) -> String {
         let pairs = self.listed.values().flat_map(|member| {
-            let name = if member.name.is_empty() { format!("{:x}", member.id) } else { member.name.clone() };
+            let name = self.label(member.id);
             member.peer_ur_ls.iter().map(move |url| format!("{name}={url}"))
         });
         pairs.collect::<Vec<_>>().join(",")

@@ -102,7 +102,7 @@ fn verdict(state: &State, command: &Command, request: &Request) -> Verdict {
         }
         Request::LeaseGrant(_) => runs_if(!is_full),
         Request::LeaseRevoke(revoke) => {
-            let has_keys = state.leases.get(LeaseId(revoke.id)).is_some_and(|lease| lease.keys().len() > 0);
+            let has_keys = state.leases.get(LeaseId(revoke.id)).is_some_and(|lease| lease.keys().next().is_some());
             let is_stale = command.auth_revision < state.auth.enforced();
             match (has_keys, is_admin, is_stale) {
                 (false, ..) | (true, true, false) => Verdict::Runs,

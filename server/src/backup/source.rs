@@ -7,7 +7,7 @@ use crate::storage::recovery::folder;
 use anyhow::{Context, Result, bail, ensure};
 use mechi_core::types::Index;
 use mechi_etcd::database::Database;
-use mechi_etcd::{directory, snapshot};
+use mechi_etcd::{directory, schema, snapshot};
 use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -74,6 +74,12 @@ impl Source {
         if let Some((_, path)) = received.filter(|(index, _)| *index > installed) {
             (_, database) = open(&path)?;
         }
+        ensure!(
+            database.bucket(schema::KEY)?.is_some(),
+            "{} holds no data: etcd failed at its first start there. Import the directory of a member that has run; a member \
+             without data needs an empty --data-dir",
+            data_dir.display()
+        );
         Ok(Self { database, kind: Kind::Directory { installed }, lock })
     }
 }

@@ -3,7 +3,7 @@
 use super::{WAL_DIR, identity, pair};
 use crate::failpoint::failpoint;
 use crate::storage::disk::RealDisk;
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use mechi_core::disk::Disk;
 use mechi_etcd::{directory, wal};
 use std::fs::{self, DirBuilder, File};
@@ -72,32 +72,32 @@ pub fn refuse_foreign(disk: &RealDisk) -> Result<()> {
     let data_dir = disk.root().display();
     let look = || format!("look for etcd's files in data directory {data_dir}");
     let has_database = is_there(&disk.resolve(directory::DATABASE)).with_context(look)?;
-    let mut etcd_wal = None;
-    for folder in [disk.root().join(directory::WAL), disk.resolve(WAL_DIR)] {
-        if is_there(&folder).with_context(look)? && wal::is_in(&folder).with_context(look)? {
-            etcd_wal = Some(folder);
-        }
-    }
-    if !has_database && etcd_wal.is_none() {
+    let (usual, named) = (disk.root().join(directory::WAL), disk.resolve(WAL_DIR));
+    let is_in_usual = has_etcd_wal(&usual).with_context(look)?;
+    let is_in_named = named != usual && has_etcd_wal(&named).with_context(look)?;
+    if !has_database && !is_in_usual && !is_in_named {
         if is_there(&disk.resolve(UNFINISHED))? && !is_there(&disk.resolve(identity::PATH))? {
             bail!("an import into data directory {data_dir} was interrupted: run it again");
         }
         return Ok(());
     }
+    let folder = if is_in_named { named.display() } else { usual.display() };
     if is_own(disk).with_context(look)? {
-        return tolerate_leftovers(disk, etcd_wal.as_deref());
-    }
-    if let Some(folder) = etcd_wal.as_ref().filter(|_| !has_database) {
-        bail!(
-            "{} holds etcd's own log, which is never touched, and data directory {data_dir} has no database for it. To use \
-             etcd's data, see `mechi import --help`; for a member that has none yet, give an empty --data-dir and --wal-dir",
-            folder.display()
+        ensure!(
+            !is_in_named,
+            "{folder} holds etcd's own log, which is never touched: start without --wal-dir, or with the one that data \
+             directory {data_dir} was made with"
         );
+        return tolerate_leftovers(disk, is_in_usual.then_some(usual.as_path()));
     }
-    let elsewhere = etcd_wal.filter(|folder| *folder != disk.root().join(directory::WAL));
-    let (wal_flag, new_wal) = match elsewhere {
-        Some(folder) => (format!(" --etcd-wal-dir={}", folder.display()), " and without --wal-dir"),
-        None => (String::new(), ""),
+    ensure!(
+        has_database,
+        "{folder} holds etcd's own log, which is never touched, and data directory {data_dir} has no database for it. To use \
+         etcd's data, see `mechi import --help`; for a member that has none yet, give an empty --data-dir and --wal-dir"
+    );
+    let (wal_flag, new_wal) = match is_in_named {
+        true => (format!(" --etcd-wal-dir={folder}"), " and without --wal-dir"),
+        false => (String::new(), ""),
     };
     bail!(
         "data directory {data_dir} holds etcd's own database (member/snap/db), which is never touched: the directory and its \
@@ -140,13 +140,23 @@ fn tolerate_leftovers(disk: &RealDisk, etcd_wal: Option<&Path>) -> Result<()> {
     )
 }
 
-/// Whether a path exists. Unlike `Path::exists`, it does not take an error for absence.
+fn has_etcd_wal(folder: &Path) -> Result<bool> {
+    match wal::is_in(folder) {
+        Err(mechi_etcd::Error::Io(error)) if is_absence(&error) => Ok(false),
+        found => found.with_context(|| format!("list {}", folder.display())),
+    }
+}
+
+/// Whether a path exists. Unlike `Path::exists`, it does not take every error for absence.
 fn is_there(path: &Path) -> Result<bool> {
     match fs::symlink_metadata(path) {
-        Ok(_) => Ok(true),
-        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(false),
-        Err(error) => Err(error).with_context(|| format!("look at {}", path.display())),
+        Err(error) if is_absence(&error) => Ok(false),
+        found => found.map(|_| true).with_context(|| format!("look at {}", path.display())),
     }
+}
+
+fn is_absence(error: &io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory)
 }
 
 /// Takes the permissions of all other users off a member's folder: volumes come with any mode and owner, and some systems give

@@ -11,7 +11,7 @@ fn refused(server: &Server) -> String {
     server.log()
 }
 
-/// A member of Mechi that has stored a key and was stopped, with the flags for its WAL's folder if `has_wal_dir`.
+/// A member of Mechi that has stored a key and was stopped, with or without a `--wal-dir`.
 async fn stopped_member(home: &Path, has_wal_dir: bool) -> Server {
     let flag = format!("--wal-dir={}", home.join("wal").display());
     let server = Server::at(Kind::Mechi, home, has_wal_dir.then_some(flag.as_str()).as_slice());
@@ -119,4 +119,28 @@ async fn a_member_is_added_to_an_imported_cluster_and_gets_its_data() {
     (second.name, second.initial_cluster) = ("m2".into(), Some(format!("m1={},m2={}", url(&first), url(&second))));
     second.spawn().expect("it joins");
     assert_eq!(value(&mut connect(&second).await, "k").await.as_deref(), Some("v"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_imported_member_that_still_has_etcds_wal_dir_is_told_to_drop_the_flag() {
+    let wal = tempfile::tempdir().expect("a folder");
+    let flag = format!("--wal-dir={}", wal.path().join("etcd").display());
+    let etcd = Etcd::start(&[&flag]).await;
+    etcd.client().await.put("k", "v").await.expect("puts");
+    etcd.kill();
+    let named = flag.replace("--wal-dir", "--etcd-wal-dir");
+    assert!(refused(&Server::at(Kind::Mechi, &etcd.server.home, &[&flag])).contains(&named));
+    let (_home, mut member) = restored(Kind::Mechi, &etcd.dir(), &[&named]);
+    member.stop().expect("it runs");
+    member.flags.push(flag);
+    assert!(refused(&member).contains("start without --wal-dir"), "{}", member.log());
+}
+
+#[test]
+fn the_import_of_a_directory_in_which_etcd_never_served_says_that_it_holds_no_data() {
+    let mut etcd = Etcd::new(&["--initial-cluster-state=existing"]);
+    let absent = Etcd::new(&[]);
+    etcd.server.initial_cluster = Some(format!("m1={},m2={}", etcd.peer_url(), absent.peer_url()));
+    refused(&etcd.server);
+    Import::of(&etcd.dir(), &[]).assert_refused("holds no data");
 }
