@@ -10,13 +10,15 @@ use serde_json::json;
 /// The keys and values of one bucket, ascending.
 pub(super) type Entries = Vec<(Vec<u8>, Vec<u8>)>;
 
+/// The oldest version of the storage, so that etcd 3.6 opens the database too. etcd 3.5 does not look at it.
+const STORAGE_VERSION: &[u8] = b"3.6.0";
+
 /// What etcd writes for a removed member.
 const REMOVED: &[u8] = b"removed";
 
 /// Returns all buckets but that of the keys.
 ///
-/// The cluster's version is left out: with a lower one than its own, etcd would refuse the database. So is the version of the
-/// storage, which etcd from 3.6 on adds by itself.
+/// The cluster's version is left out: with a lower one than its own, etcd would refuse the database.
 pub(super) fn of(state: &StateMeta) -> Vec<(&'static [u8], Entries)> {
     let (mut enabled, mut auth_revision, mut users, mut roles) = (false, 1, Vec::new(), Vec::new());
     if let Some(state) = &state.auth {
@@ -45,7 +47,7 @@ pub(super) fn of(state: &StateMeta) -> Vec<(&'static [u8], Entries)> {
         (schema::AUTH_USERS, users),
         (schema::CLUSTER, Vec::new()),
         (schema::LEASE, state.leases.iter().map(lease).collect()),
-        (schema::MEMBERS, listed.map(|member| (hex(member.id), members::encode(member, state.cluster_id))).collect()),
+        (schema::MEMBERS, listed.map(|member| (hex(member.id), members::encode(member, state))).collect()),
         (schema::MEMBERS_REMOVED, state.members_removed.iter().map(|id| (hex(*id), REMOVED.to_vec())).collect()),
         (schema::META, facts(state)),
     ];
@@ -65,6 +67,7 @@ fn facts(state: &StateMeta) -> Entries {
     let mut facts = vec![
         (meta::INDEX.to_vec(), state.applied_index.to_be_bytes().to_vec()),
         (meta::TERM.to_vec(), state.applied_term.to_be_bytes().to_vec()),
+        (meta::STORAGE_VERSION.to_vec(), STORAGE_VERSION.to_vec()),
         (meta::CONF_STATE.to_vec(), voters.to_string().into_bytes()),
     ];
     if state.compact_revision >= 0 {

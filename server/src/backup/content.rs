@@ -118,7 +118,7 @@ impl Content {
             applied_term: FIRST_TERM,
             begins_at: FIRST_INDEX,
             feature_level: feature::LEVEL,
-            predecessors: vec![self.members.predecessor()],
+            predecessors: self.members.predecessors(),
             revision,
             compact_revision,
             content_sum,

@@ -1,10 +1,11 @@
 //! The members of the cluster that a source comes from, in etcd's JSON and with etcd's rules for their changes.
 
 use anyhow::{Context, Result};
+use mechi_core::limits::PREDECESSORS_MAX;
 use mechi_proto::etcdfilepb::ConfChange;
 use mechi_proto::etcdfilepb::conf_change::Kind;
 use mechi_proto::etcdserverpb::Member;
-use mechi_proto::mechipb::Predecessor;
+use mechi_proto::mechipb::{Predecessor, StateMeta};
 use serde_json::{Map, Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,11 +13,16 @@ use std::collections::{BTreeMap, BTreeSet};
 /// so no snapshot of another cluster inherits it.
 const CLUSTER_ID: &str = "mechiClusterID";
 
+/// The same for the ids of the clusters that it has replaced, whose members a restored cluster must stop as well.
+const PREDECESSORS: &str = "mechiPredecessors";
+
 /// The members of a source.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Members {
     /// 0 if the source does not say.
     pub(super) cluster_id: u64,
+    /// The clusters before it, oldest first.
+    pub(super) earlier: Vec<u64>,
     /// Without client URLs.
     pub(super) listed: BTreeMap<u64, Member>,
     pub(super) removed: BTreeSet<u64>,
@@ -33,6 +39,8 @@ impl Members {
         for json in listed {
             let (member, fields) = decode(json)?;
             members.cluster_id = fields[CLUSTER_ID].as_u64().unwrap_or(0);
+            let earlier = fields[PREDECESSORS].as_array().into_iter().flatten().filter_map(Value::as_u64);
+            members.earlier = earlier.collect();
             if !members.removed.contains(&member.id) {
                 members.listed.insert(member.id, member);
             }
@@ -79,10 +87,12 @@ impl Members {
         self.listed.values().filter(|member| !member.is_learner).map(|member| member.id).eq([id])
     }
 
-    /// The cluster as its successor remembers it.
-    pub(super) fn predecessor(&self) -> Predecessor {
-        let members = self.listed.values().cloned().collect();
-        Predecessor { cluster_id: self.cluster_id, members, is_imported: true, ..Predecessor::default() }
+    /// The cluster and those before it, as its successor remembers them.
+    pub(super) fn predecessors(&self) -> Vec<Predecessor> {
+        let imported =
+            |cluster_id, members| Predecessor { cluster_id, members, is_imported: true, ..Predecessor::default() };
+        let earlier = self.earlier.iter().rev().take(PREDECESSORS_MAX - 1).rev().map(|id| imported(*id, Vec::new()));
+        earlier.chain([imported(self.cluster_id, self.listed.values().cloned().collect())]).collect()
     }
 
     /// A member's name, or its id if it has none.
@@ -101,13 +111,15 @@ impl Members {
     }
 }
 
-/// Encodes a member of the cluster `cluster_id` for the bucket `members`.
-pub(super) fn encode(member: &Member, cluster_id: u64) -> Vec<u8> {
+/// Encodes a member of the cluster of `state` for the bucket `members`.
+pub(super) fn encode(member: &Member, state: &StateMeta) -> Vec<u8> {
     let mut fields = Map::new();
     fields.insert("id".into(), json!(member.id));
     fields.insert("peerURLs".into(), json!(member.peer_ur_ls));
-    fields.insert(CLUSTER_ID.into(), json!(cluster_id));
+    fields.insert(CLUSTER_ID.into(), json!(state.cluster_id));
+    let earlier: Vec<u64> = state.predecessors.iter().map(|old| old.cluster_id).filter(|id| *id != 0).collect();
     let optional = [
+        (PREDECESSORS, !earlier.is_empty(), json!(earlier)),
         ("isLearner", member.is_learner, json!(true)),
         ("name", !member.name.is_empty(), json!(member.name)),
         ("clientURLs", !member.client_ur_ls.is_empty(), json!(member.client_ur_ls)),

@@ -34,6 +34,21 @@ fn a_member_that_was_restored_alone_does_not_start_beside_the_others_and_stops_t
 }
 
 #[test]
+fn a_restored_cluster_also_stops_the_members_that_its_source_had_replaced() {
+    let mut site = site(3);
+    kill(&site, &[0, 1, 2]);
+    succeeds(&site.mechi(&["recover", "--new-cluster"], &site.unit_flags(0)));
+    start(&mut site, &[0]);
+    put(&site, 0, "a");
+    let backup = site.path("backup.db");
+    succeeds(&site.mechictl(0, &["snapshot", "save", &backup.display().to_string()]));
+    restore(&site, 0, &backup, &[0]);
+    start(&mut site, &[0]);
+    put(&site, 0, "b");
+    [1, 2].iter().for_each(|n| is_refused(&mut site, *n, "was removed from its cluster"));
+}
+
+#[test]
 fn a_restored_member_without_a_quorum_does_not_stop_the_old_cluster() {
     let (mut site, backup) = saved();
     restore(&site, 0, &backup, &[0, 1, 2]);
