@@ -38,8 +38,11 @@ impl Endpoint {
             }
         }
         let (is_secure, rest) = match text.split_once("://") {
-            Some(("http", rest)) => (false, rest),
-            Some(("https", rest)) => (true, rest),
+            // As in etcd's client, a URL's path has no meaning.
+            Some((scheme, rest)) if ["http", "https"].contains(&scheme.to_ascii_lowercase().as_str()) => {
+                let authority = rest.split_once('/').filter(|(_, path)| !path.contains('@'));
+                (scheme.eq_ignore_ascii_case("https"), authority.map_or(rest, |(authority, _)| authority))
+            }
             Some(_) => return Err(bad("the scheme must be http, https, unix or unixs")),
             None => (false, text),
         };
@@ -58,9 +61,11 @@ impl Endpoint {
                 None => (authority, None),
             },
         };
-        if host.is_empty() {
-            return Err(bad("no host"));
-        }
+        let host = match (host, port) {
+            ("", Some(_)) => "localhost",
+            ("", None) => return Err(bad("no host")),
+            (host, _) => host,
+        };
         let port = match port {
             Some(port) => port.parse().map_err(|_| bad("the port is no number up to 65535"))?,
             None if text.contains("://") => {
@@ -126,6 +131,8 @@ mod tests {
             ("http://a.example:2379/", tcp("a.example", 2379), false),
             ("https://a.example:2379", tcp("a.example", 2379), true),
             ("https://a.example", tcp("a.example", 443), true),
+            ("HTTPS://a.example:2379/v3", tcp("a.example", 2379), true),
+            (":2379", tcp("localhost", 2379), false),
             ("http://[::1]:2379", tcp("::1", 2379), false),
             ("unix:///tmp/a", Address::Unix("/tmp/a".to_owned()), false),
             ("unix:a", Address::Unix("a".to_owned()), false),
@@ -153,8 +160,7 @@ mod tests {
 
     #[test]
     fn an_invalid_endpoint_is_reported_with_its_text() {
-        let rows =
-            ["", "a", "a:b", "a:70000", "::1:2379", "[::1", "ftp://a:1", "http://a:1/path", "http://u@a:1", "unix://"];
+        let rows = ["", "a", "a:b", "a:70000", "::1:2379", "[::1", "ftp://a:1", "a:1/path", "http://u@a:1", "unix://"];
         for text in rows {
             let error = Endpoint::parse(text).unwrap_err().to_string();
             assert!(error.contains(&format!("{text:?}")), "{text}: {error}");

@@ -23,6 +23,12 @@ pub(crate) struct Call {
 }
 
 impl Call {
+    /// The entries of `--endpoints`, without the empty one that a template's final comma leaves.
+    pub(crate) fn endpoints(&self) -> Vec<String> {
+        let entries = self.flags.list("endpoints").iter().map(|entry| entry.trim());
+        entries.filter(|entry| !entry.is_empty()).map(str::to_owned).collect()
+    }
+
     pub(crate) fn new(program: Arc<Program>, path: Path, flags: Flags, words: Vec<Vec<u8>>) -> Self {
         let variables = environment::variables();
         Self { program, path, flags, words, variables, is_environment_read: false }

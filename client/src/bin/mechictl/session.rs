@@ -123,7 +123,7 @@ pub(crate) fn config(call: &Call) -> Result<Config, Exit> {
             complain(&format!("{}={}", environment::variable(flag.name), flags.printed(flag.name)));
         }
     }
-    let endpoints: Vec<String> = flags.list("endpoints").iter().map(|word| word.trim().to_owned()).collect();
+    let endpoints = call.endpoints();
     let tls = tls(call)?;
     let credentials = credentials(call)?;
     if endpoints.is_empty() {
@@ -158,7 +158,7 @@ fn tls(call: &Call) -> Result<Option<Tls>, Exit> {
     }
     let (cert, key, ca) = (flags.bytes("cert"), flags.bytes("key"), flags.bytes("cacert"));
     let is_secure = !flags.on("insecure-transport") || [cert, key, ca].iter().any(|path| !path.is_empty());
-    let has_secure_endpoint = flags.list("endpoints").iter().any(|word| word.trim().starts_with("https://"));
+    let has_secure_endpoint = call.endpoints().iter().any(|word| word.to_ascii_lowercase().starts_with("https://"));
     let skips_verification = flags.on("insecure-skip-tls-verify") && (is_secure || has_secure_endpoint);
     if !is_secure && !skips_verification {
         return Ok(None);

@@ -137,7 +137,9 @@ impl Store {
             tls = tls.identity_files(cert, key);
         }
         tls.insecure_skip_verify = self.skips_verification();
-        let mut config = Config::new(self.endpoints.iter().map(address)).require_leader().tls(tls);
+        let mut config = Config::new(self.endpoints.iter().filter(|endpoint| !endpoint.trim().is_empty()).map(address))
+            .require_leader()
+            .tls(tls);
         if let Some(Hidden(user)) = &self.user {
             let from_file = self.password_file.as_ref().map(|path| {
                 let password = std::fs::read_to_string(path).with_context(|| format!("read {}", path.display()))?;
@@ -187,6 +189,8 @@ mod tests {
         assert_eq!(endpoints("--endpoints a:1,http://b:2 --cacert=ca", &[]), ["https://a:1", "http://b:2"]);
         assert_eq!(endpoints("--endpoints a:1 --insecure-transport=false", &[]), ["https://a:1"]);
         assert_eq!(endpoints("--endpoints a:1 --insecure-transport", &[]), ["a:1"]);
+        assert_eq!(endpoints("--endpoints a:1, --cacert=ca", &[]), ["https://a:1"]);
+        assert_eq!(endpoints("", &[("ETCDCTL_ENDPOINTS", "a:1,b:2,")]), ["a:1", "b:2"]);
     }
 
     #[test]

@@ -16,7 +16,13 @@ pub(super) async fn run(call: &mut Call, action: DowngradeAction) -> Result<(), 
         _ => return Err(bad_args(format!("downgrade {name} takes one argument: the target's feature level"))),
     };
     let session = Session::open(call).await?;
-    let response = session.done(session.client.downgrade(DowngradeRequest { action: action.into(), version })).await?;
+    let response = session.done(session.client.downgrade(DowngradeRequest { action: action.into(), version })).await;
+    let response = response.map_err(|exit| match exit.message {
+        Some(message) if message.contains("downgrade target version") => {
+            Exit::new(exit.code, format!("{message} (for Mechi: a feature level below the cluster's, such as 5)"))
+        }
+        _ => exit,
+    })?;
     say!("Downgrade {name} success, cluster version {}", response.version);
     Ok(())
 }

@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 /// The configured endpoints, or with `--cluster` those of all members.
 pub(super) async fn endpoints(call: &Call, session: &Session) -> Result<Vec<String>, Exit> {
     if !call.flags.on("cluster") {
-        return Ok(call.flags.list("endpoints").to_vec());
+        return Ok(call.endpoints());
     }
     let members = session
         .ask(session.client.member_list(true))

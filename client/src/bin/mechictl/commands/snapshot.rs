@@ -29,7 +29,7 @@ pub(super) async fn save(call: &mut Call) -> Result<(), Exit> {
     let [path] = call.args() else { return Err(bad_args("snapshot save expects one argument <filename>")) };
     let path = PathBuf::from(OsStr::from_bytes(path));
     let session = Session::open(call).await?;
-    let endpoints = call.flags.list("endpoints").join(" ");
+    let endpoints = call.endpoints().join(" ");
     if endpoints.contains(' ') {
         let why = format!("snapshot must be requested to one selected node, not multiple [{endpoints}]");
         return Err(Exit::new(INTERRUPTED, why));
