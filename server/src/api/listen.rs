@@ -51,6 +51,8 @@ pub struct Listener {
     slots: Slots,
     security: Security,
     joiners: Router,
+    /// `client` or `peer`, for the log.
+    callers: &'static str,
     // Held only to be dropped with the listener.
     _file: Option<SocketFile>,
 }
@@ -109,6 +111,7 @@ impl Listener {
             slots: Slots::default(),
             security: Security::Plain,
             joiners: Router::new(),
+            callers: "client",
             _file: file,
         }
     }
@@ -125,10 +128,10 @@ impl Listener {
         Self { security, ..self }
     }
 
-    /// Sets the routes for machines that have no certificate and ask to join.
+    /// Makes it a listener for members; `joiners` are the routes for machines that have no certificate and ask to join.
     #[must_use]
     pub fn with_joiners(self, joiners: Router) -> Self {
-        Self { joiners, ..self }
+        Self { joiners, callers: "peer", ..self }
     }
 
     /// The transport security.
@@ -236,6 +239,7 @@ async fn accept_loop<S: Http2>(
         security: listener.security.clone(),
         joiners: listener.joiners.clone(),
         address: listener.address.clone(),
+        callers: listener.callers,
         greetings: slots.greetings.clone(),
         refusals: Refusals::default(),
     };
@@ -303,6 +307,7 @@ struct Common<S> {
     joiners: Router,
     address: String,
     greetings: Greetings,
+    callers: &'static str,
     refusals: Refusals,
 }
 
@@ -324,13 +329,13 @@ impl<S: Http2> Common<S> {
                 served = self.answer(protocol, io, remote.clone()) => served,
                 () = self.security.revoked(&remote) => {
                     let error = io::Error::other("its certificate was revoked");
-                    self.refusals.log(&self.address, address, &error);
+                    self.refusals.log(self.callers, &self.address, address, &error);
                     Err(error.into())
                 }
             },
             Err(error) => {
                 if error.kind() == io::ErrorKind::InvalidData {
-                    self.refusals.log(&self.address, address, &error);
+                    self.refusals.log(self.callers, &self.address, address, &error);
                 }
                 Err(error.into())
             }

@@ -10,7 +10,8 @@ use crate::member::ask::exchange;
 use crate::member::join::admit::{self, Admission, ByRole, Certificates, Request};
 use crate::member::join::token::Token;
 use crate::peer::dial;
-use crate::storage::recovery;
+use crate::storage::disk::RealDisk;
+use crate::storage::recovery::{self, folder::refuse_foreign};
 use crate::tls::issue::files;
 use crate::tls::{self, Sides};
 use anyhow::{Context, Result, bail, ensure};
@@ -31,7 +32,7 @@ The member's name is this machine's, and it listens on ports 2379 and 2380 of th
 certificates are in join/ of the data directory. The usual flags change all of that (mechi --help). With --peer-cert-file the
 member uses its own certificates, and can join through any member.
 
-Start the member with the same command later; the token is no longer needed then.
+Start the member later with the same command, or as any other member with its --data-dir; the token is no longer needed then.
 
 Example:
   mechi join https://10.0.0.1:2380 --token mechi1.… --data-dir=/var/lib/mechi
@@ -70,6 +71,8 @@ pub fn run(args: &[String], env: &[(String, String)]) -> Result<Action> {
         _ => return Ok(config::action(&line.member, env)),
     };
     let data_dir = flags.data_dir();
+    // Before the token is used.
+    refuse_foreign(&RealDisk::new(&data_dir))?;
     let folder = data_dir.join(FOLDER);
     let used = std::fs::read_to_string(folder.join(TOKEN_FILE));
     if used.is_ok_and(|used| line.token.is_some() && used != line.token_hash()) && recovery::is_blank(&data_dir)? {
@@ -206,13 +209,13 @@ fn advertised(lists: &Defaults, flag: &str) -> Result<Vec<String>> {
     Ok(urls.iter().map(Url::to_string).collect())
 }
 
-/// The stored flags of the data directory that `args` name; none unless `mechi join` made it.
-pub(super) fn flags_of_joined(args: &[String], env: &[(String, String)]) -> Result<Defaults> {
-    let Invocation::Member(reading) = reading::read_with(args, env, &Defaults::new()) else {
-        return Ok(Defaults::new());
-    };
+/// What the flags of a member ask for. If `mechi join` made its data directory, the flags that it stored are the defaults.
+pub(super) fn member_action(args: &[String], env: &[(String, String)]) -> Result<Action> {
+    let Invocation::Member(reading) = reading::read(args, env) else { return Ok(config::action(args, env)) };
     let folder = reading.flags.data_dir().join(FOLDER);
-    if exists(&folder)? { stored_flags(&folder) } else { Ok(Defaults::new()) }
+    // The start reports a data directory that cannot be read.
+    let defaults = if folder.is_dir() { stored_flags(&folder)? } else { Defaults::new() };
+    Ok(config::action_with(args, env, &defaults))
 }
 
 fn exists(folder: &Path) -> Result<bool> {

@@ -5,6 +5,7 @@ use crate::config::notice::Notice;
 use crate::config::{self, Action, Config, Log};
 use crate::member::{allocator, run};
 use crate::telemetry::logs;
+use anyhow::Context;
 use std::ffi::OsString;
 use std::io::Write;
 use std::process::ExitCode;
@@ -16,7 +17,12 @@ const USAGE: u8 = 2;
 pub fn run() -> ExitCode {
     allocator::configure(0);
     let text = |text: OsString| text.to_string_lossy().into_owned();
-    let args: Vec<OsString> = std::env::args_os().skip(1).collect();
+    let mut args: Vec<OsString> = std::env::args_os().skip(1).collect();
+    if args.first().is_some_and(|first| first == "help") {
+        // `mechi help import` is `mechi import --help`.
+        args.remove(0);
+        args.push("--help".into());
+    }
     match args.split_first() {
         Some((first, args)) if first == "local" => return local::run(args),
         Some((first, args)) if first == "dump" => return dump::run(args),
@@ -30,14 +36,15 @@ pub fn run() -> ExitCode {
     let action = match args.split_first() {
         Some((first, args)) if first == "config" => return config::show::run(args, &env),
         Some((first, args)) if first == "recover" => return recover::run(args, &env),
-        Some((first, args)) if first == "join" => match join::run(args, &env) {
-            Ok(action) => action,
-            Err(error) => {
-                eprintln!("mechi join: {error:#}");
-                return ExitCode::FAILURE;
-            }
-        },
-        _ => config::action(&args, &env),
+        Some((first, args)) if first == "join" => join::run(args, &env).context("mechi join"),
+        _ => join::member_action(&args, &env).context("mechi"),
+    };
+    let action = match action {
+        Ok(action) => action,
+        Err(error) => {
+            eprintln!("{error:#}");
+            return ExitCode::FAILURE;
+        }
     };
     local::child::follow_parent();
     match action {

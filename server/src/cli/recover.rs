@@ -2,9 +2,11 @@
 
 use super::join;
 use crate::backup::RESTORE_BUMP;
-use crate::config::{self, Action, Config};
+use crate::config::{Action, Config};
 use crate::member::bootstrap::Bootstrap;
 use crate::member::recover::{Reach, Stopped};
+use crate::storage::disk::RealDisk;
+use crate::storage::recovery::folder::refuse_foreign;
 use crate::tls::Sides;
 use anyhow::{Context, Result, bail, ensure};
 use std::io::Write;
@@ -53,11 +55,12 @@ pub fn run(args: &[String], env: &[(String, String)]) -> ExitCode {
 
 fn recover(args: &[String], env: &[(String, String)]) -> Result<String> {
     let (own, flags): (Vec<String>, Vec<String>) = args.iter().cloned().partition(|arg| arg == NEW_CLUSTER);
-    let config = match config::action_with(&flags, env, &join::flags_of_joined(&flags, env)?) {
+    let config = match join::member_action(&flags, env)? {
         Action::Run(config, _) => *config,
         Action::Refuse(reasons, _) => bail!("{}", reasons.join("; ")),
         Action::Print(text) | Action::Usage(text) => bail!("{}", text.lines().next().unwrap_or_default()),
     };
+    refuse_foreign(&RealDisk::new(&config.data_dir).with_log_in(config.wal_dir.clone()))?;
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     runtime.block_on(async {
         ensure!(

@@ -113,7 +113,7 @@ pub fn initial_cluster(
         cluster.insert(name.into(), own.to_vec());
         return Ok(cluster);
     }
-    for pair in text.split(',') {
+    for pair in text.split(',').filter(|pair| !pair.trim().is_empty()) {
         let (member, url) = pair.split_once('=').unwrap_or((pair, ""));
         let url = Url::parse(url).map_err(|reason| format!("error setting up initial cluster: {reason}"))?;
         cluster.entry(member.trim().into()).or_default().push(url);
@@ -122,7 +122,7 @@ pub fn initial_cluster(
     let Some(listed) = cluster.get(name) else {
         return Err(format!("couldn't find local name {name:?} in the initial cluster configuration"));
     };
-    if listed != own {
+    if !urls::name_same_addresses(listed, own) {
         return Err(format!(
             "--initial-cluster has {name}={} but --initial-advertise-peer-urls={}",
             join(listed),

@@ -68,8 +68,12 @@ pub fn config(flags: &Flags, findings: &mut Findings) -> Option<Config> {
     read.checks_of_inert_flags();
     let (heartbeat_interval, election_timeout) = read.take(&["election-timeout", "heartbeat-interval"], timing(flags));
     let name = flags.get("name").to_string();
+    let initial_cluster = addresses::initial_cluster(flags, &name, &advertise_peer_urls, peer_tls.as_ref());
+    // Of two spellings of one address, the one that the other members have counts.
+    let listed = initial_cluster.as_ref().ok().and_then(|members| members.get(&name).cloned());
+    let advertise_peer_urls = listed.unwrap_or(advertise_peer_urls);
     let config = Config {
-        initial_cluster: addresses::initial_cluster(flags, &name, &advertise_peer_urls, peer_tls.as_ref()),
+        initial_cluster,
         discovery: read.discovery(),
         requires_authentication,
         joins,
@@ -269,6 +273,8 @@ impl Reader<'_> {
                     let value = flag.shown(value);
                     self.refuse(&[flag.name], format!("--{typed_as}={value} is refused: {reason}"));
                 }
+                // `mechi certs` prints them, since etcd needs them.
+                Effect::Inert if matches!(flag.name, "client-cert-file" | "client-key-file") => {}
                 Effect::Inert | Effect::Ignored | Effect::Gate(_) => inert.push(format!("--{typed_as}")),
                 Effect::Acts | Effect::Alias(_) => {}
             }

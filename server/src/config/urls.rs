@@ -2,7 +2,7 @@
 
 use super::text::without_passwords;
 use std::fmt;
-use std::net::IpAddr;
+use std::net::{IpAddr, ToSocketAddrs};
 use std::path::PathBuf;
 
 /// The scheme of a URL.
@@ -79,7 +79,9 @@ impl Url {
                 (host, port)
             }
         };
-        Ok(Self { text: text.into(), scheme, host: host.into(), port: port.into(), path: path.into() })
+        // A member's id is a hash of this text, and etcd's has the scheme in lower case.
+        let text = text[..text.len() - rest.len()].to_ascii_lowercase() + rest;
+        Ok(Self { text, scheme, host: host.into(), port: port.into(), path: path.into() })
     }
 
     /// Whether TLS is asked for.
@@ -130,6 +132,19 @@ impl Url {
         address(self).is_some() && address(self) == address(other)
     }
 
+    /// Whether both name one address, perhaps in two spellings. It blocks for name lookups if only the hosts differ.
+    fn names_same_address(&self, other: &Self) -> bool {
+        if self == other || self.socket_path().is_some() || (self.scheme, self.port()) != (other.scheme, other.port()) {
+            return self == other;
+        }
+        let addresses =
+            |url: &Self| (url.host(), url.port()).to_socket_addrs().into_iter().flatten().collect::<Vec<_>>();
+        self.host.eq_ignore_ascii_case(&other.host) || {
+            let own = addresses(self);
+            addresses(other).iter().any(|address| own.contains(address))
+        }
+    }
+
     /// Whether only this machine can reach it.
     pub fn is_local(&self) -> bool {
         match self.bind_ip() {
@@ -153,6 +168,14 @@ fn split_host_port(authority: &str) -> Option<(&str, &str)> {
         return Some((inner.strip_suffix(']')?, port));
     }
     (!host.contains(':')).then_some((host, port))
+}
+
+/// Whether both lists name the same addresses. It blocks for name lookups, unless they are equal or their ports differ.
+pub fn name_same_addresses(one: &[Url], other: &[Url]) -> bool {
+    let covers = |one: &[Url], other: &[Url]| {
+        one.iter().all(|url| other.contains(url) || other.iter().any(|other| url.names_same_address(other)))
+    };
+    one.len() == other.len() && covers(one, other) && covers(other, one)
 }
 
 /// Reads a list separated by commas; sorted and without repeats, as etcd keeps it. Empty text is an empty list.

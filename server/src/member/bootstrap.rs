@@ -143,6 +143,7 @@ impl Bootstrap {
             );
         }
         if state.left(MemberId(own)) || Note::Removed.is_in(&config.data_dir)? {
+            log_removal();
             bail!(
                 "member {own:x} was removed from its cluster, and cannot take part again. To add this machine again, {}",
                 advice::add_again(config)
@@ -284,6 +285,11 @@ impl Bootstrap {
         }
         Ok(())
     }
+}
+
+/// Logs the line by which start scripts for etcd learn that they must add the member again.
+pub(super) fn log_removal() {
+    tracing::warn!(error = "the member has been permanently removed from the cluster", "server error");
 }
 
 fn texts(urls: &[Url]) -> Vec<String> {

@@ -1,5 +1,6 @@
 //! What members tell each other over HTTP on their peer URLs, before raft connects them.
 
+use crate::config::urls::{self, Url};
 use crate::member::handle::MemberHandle;
 use mechi_core::apply::state::State;
 use mechi_core::outcome::Error;
@@ -79,13 +80,16 @@ impl ClusterInfo {
         self.fenced.contains(&cluster_id)
     }
 
-    /// The member with exactly these peer URLs.
-    pub fn member_at(&self, urls: &[String]) -> Option<&Known> {
-        let is_at = |member: &&Known| {
-            member.peer_urls.iter().all(|url| urls.contains(url))
-                && urls.iter().all(|url| member.peer_urls.contains(url))
+    /// The member with these peer URLs, perhaps in another spelling.
+    pub async fn member_at(&self, urls: &[Url]) -> Option<&Known> {
+        let parsed = |member: &Known| member.peer_urls.iter().filter_map(|url| Url::parse(url).ok()).collect();
+        let (listed, urls): (Vec<Vec<Url>>, _) = (self.members.iter().map(parsed).collect(), urls.to_vec());
+        let find = move || {
+            let exact =
+                listed.iter().position(|own| own.len() == urls.len() && own.iter().all(|url| urls.contains(url)));
+            exact.or_else(|| listed.iter().position(|own| urls::name_same_addresses(own, &urls)))
         };
-        self.members.iter().find(is_at)
+        self.members.get(tokio::task::spawn_blocking(find).await.ok()??)
     }
 }
 

@@ -32,6 +32,8 @@ struct State {
     caller: Option<(u64, MemberId)>,
     /// What the data directory holds, while the member asks its peers before it takes part.
     loaded: Option<ClusterInfo>,
+    /// A member was open, and has been stopped.
+    has_stopped: bool,
     handle: Option<MemberHandle>,
     /// Serves the clients, once the member may.
     server: Option<Arc<Server>>,
@@ -74,7 +76,7 @@ impl CurrentMember {
     /// Removes the member: new calls are refused from now on. Waits at most `max` for the open calls; returns whether
     /// they have ended.
     pub async fn clear(&self, max: Duration) -> bool {
-        let left = std::mem::take(&mut *self.0.write());
+        let left = std::mem::replace(&mut *self.0.write(), State { has_stopped: true, ..State::default() });
         let Some(server) = left.server else { return true };
         let ended = async {
             // Each open call holds the server.
@@ -126,12 +128,16 @@ impl CurrentMember {
     /// The member's interface for the HTTP handlers; without an open member, reads and lists of members are refused.
     pub fn for_http(&self) -> http::Member {
         let (status, read, members) = (self.clone(), self.clone(), self.clone());
-        let (cluster, reached) = (self.clone(), self.clone());
+        let (cluster, reached, starting) = (self.clone(), self.clone(), self.clone());
         http::Member {
             status: Arc::new(move || status.handle().map(|handle| handle.status()).unwrap_or_default()),
             read: Arc::new(move |serializable| {
                 let handle = read.handle();
                 Box::pin(async move { handle.ok_or(Error::Stopped)?.check_read(serializable).await })
+            }),
+            is_starting: Arc::new(move || {
+                let state = starting.0.read();
+                !state.has_stopped && state.handle.is_none()
             }),
             members: Arc::new(move || members.members()),
             cluster: Arc::new(move || {

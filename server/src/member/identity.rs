@@ -32,16 +32,11 @@ pub fn cluster_id(founders: &[MemberId]) -> u64 {
     first_eight(hash)
 }
 
-/// The id of a cluster that begins with the data of another one: members of earlier clusters with the same URLs and token
-/// cannot join it.
-///
-/// - Shape: `founded` is the id of its members' new cluster. The other numbers are the newest revision and the content sum
-///   of the data, so that all members with the same data find the same id.
-pub fn imported_cluster_id(founded: u64, revision: i64, content_sum: u64) -> u64 {
+/// The id of a cluster that is recovered from `old`, with its log up to `last`. Two members with the same log get different
+/// ids by their `random` numbers.
+pub fn recovered_cluster_id(old: u64, last: u64, random: u64) -> u64 {
     let mut hash = Sha1::new();
-    [founded.to_be_bytes(), revision.to_be_bytes(), content_sum.to_be_bytes()]
-        .iter()
-        .for_each(|part| hash.update(part));
+    [old, last, random].iter().for_each(|part| hash.update(part.to_be_bytes()));
     first_eight(hash)
 }
 

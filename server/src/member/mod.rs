@@ -279,7 +279,10 @@ impl Member {
             roster: state.roster(),
         })?;
         if state.downgraded_at != 0 {
-            tracing::warn!(level = state.feature_level, "a downgrade is enabled: `mechictl downgrade cancel` ends it");
+            tracing::warn!(
+                feature_level = state.feature_level,
+                "a downgrade is enabled: `mechictl downgrade cancel` ends it"
+            );
             driver.feed(Input::Downgraded(state.feature_level));
         }
 

@@ -91,9 +91,7 @@ impl Stopped {
         let Self { identity: old, opened } = self;
         let Opened { disk, mut wal, state, boot, tail, locks, .. } = opened;
         let member = old.member_id;
-        let last = i64::try_from(reach.last).unwrap_or(i64::MAX);
-        // Two members with the same log must not begin clusters with the same id.
-        let cluster_id = identity::imported_cluster_id(old.cluster_id, last, *PROCESS);
+        let cluster_id = identity::recovered_cluster_id(old.cluster_id, reach.last, *PROCESS);
         let own = state.members.get(&member).cloned().unwrap_or_default();
         founders::store(&disk, cluster_id, &[own])?;
         Identity { cluster_id, voters: vec![member], ..old }.store(&disk)?;

@@ -11,9 +11,9 @@ use crate::config::addresses::WITHOUT_CERTIFICATES;
 use crate::config::{AuthToken, AutoCompaction, Config};
 use crate::failpoint::failpoint;
 use crate::limits::{HAND_OVER_MAX, STORE_LOST_SOON};
-use crate::member::bootstrap::Bootstrap;
 use crate::member::bootstrap::notes::Note;
 use crate::member::bootstrap::outdated::Position;
+use crate::member::bootstrap::{self, Bootstrap};
 use crate::member::cluster::ClusterInfo;
 use crate::member::compactor::{self, Retention};
 use crate::member::current::CurrentMember;
@@ -37,7 +37,6 @@ use anyhow::{Context, Result, bail};
 use mechi_core::effect::RoleKind;
 use mechi_core::types::MemberId;
 use parking_lot::Mutex;
-use sd_notify::NotifyState;
 use signals::Signals;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, ExitCode};
@@ -135,6 +134,7 @@ async fn run_member(config: &Config, mut signals: Signals) -> Result<()> {
         if let Reopen::Removed(removal) = why {
             // Without the note, the members of a replaced cluster could form a quorum at their next start.
             Note::Removed.write(&config.data_dir, &why.to_string())?;
+            bootstrap::log_removal();
             let data = match removal {
                 Removal::Removed => "its data directory can be deleted",
                 Removal::Replaced { .. } => "its data directory may hold writes that the new cluster lacks",
@@ -223,7 +223,7 @@ impl Run<'_> {
             }
             None => {
                 self.serve(&handle);
-                notify::tell(NotifyState::Ready).await;
+                notify::tell(notify::READY).await;
                 tokio::select! {
                     () = self.signals.stop() => End::Signal,
                     Some(why) = self.reopens.recv() => End::Reopen(why),
@@ -231,7 +231,7 @@ impl Run<'_> {
             }
         };
         match &end {
-            End::Signal => notify::tell(NotifyState::Stopping).await,
+            End::Signal => notify::tell(notify::STOPPING).await,
             End::Reopen(why @ (Reopen::Removed(_) | Reopen::Outdated { .. })) => {
                 tracing::warn!(%why, "the member stops")
             }

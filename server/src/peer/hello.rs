@@ -14,6 +14,9 @@ use tonic::{Request, Status};
 /// ignore additions that they do not know.
 pub const PROTOCOL: u64 = 1;
 
+/// Words in the refusal of a member of another cluster, in all versions.
+pub(super) const OTHER_CLUSTER: &str = "belongs to cluster";
+
 const PROTOCOL_KEY: &str = "mechi-protocol";
 const VERSION_KEY: &str = "mechi-version";
 const CLUSTER_KEY: &str = "mechi-cluster";
@@ -217,9 +220,7 @@ impl Hello {
         let cluster = number(CLUSTER_KEY, 16)?;
         if cluster != self.cluster {
             let ours = self.cluster;
-            return Err(refuse(format!(
-                "member {from} belongs to cluster {cluster:x}, member {own} to cluster {ours:x}"
-            )));
+            return Err(refuse(format!("member {from} {OTHER_CLUSTER} {cluster:x}, member {own} to cluster {ours:x}")));
         }
         let to = MemberId(number(TO_KEY, 16)?);
         if to != own {

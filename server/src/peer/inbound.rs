@@ -41,20 +41,20 @@ impl Peer for Inbound {
         let (id, lane) = (member.id, caller.lane);
         let (number, replaced) = member.begin_inbound(lane);
         member.heard();
-        let Caller { version, feature_level: level, urls, .. } = caller;
+        let Caller { version, feature_level, urls, .. } = caller;
         if !urls.is_empty() {
             member.moved(urls);
         }
-        tracing::debug!(member = member.label, lane = lane.name(), version, level, "another member talks");
-        if level < feature::LEVEL && lane == Lane::Bulk {
+        tracing::debug!(member = member.label, lane = lane.name(), version, feature_level, "another member talks");
+        if feature_level < feature::LEVEL && lane == Lane::Bulk {
             tracing::info!(
                 member = member.label,
                 version,
-                level,
+                feature_level,
                 "this member is older: new commands are refused until it is upgraded"
             );
         }
-        (self.0.local.input)(Input::Supports { member: id, level });
+        (self.0.local.input)(Input::Supports { member: id, level: feature_level });
         let (end, ended) = oneshot::channel();
         let shared = self.0.clone();
         let receiving = Receiving { shared, member, lane, number };

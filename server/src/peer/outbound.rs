@@ -37,7 +37,15 @@ pub(super) async fn run(shared: Arc<Shared>, member: Arc<Member>, lane: Lane) {
             }
             Err(why) => {
                 if member.dial_errors[lane as usize].may_log(&why) {
-                    tracing::warn!(member = member.label, lane = lane.name(), why, "cannot talk to another member");
+                    // Start scripts look for this field of etcd.
+                    let error = why.contains(hello::OTHER_CLUSTER).then_some("cluster ID mismatch");
+                    tracing::warn!(
+                        member = member.label,
+                        lane = lane.name(),
+                        why,
+                        error,
+                        "cannot talk to another member"
+                    );
                 }
             }
         }
@@ -103,7 +111,8 @@ async fn talk(shared: &Shared, member: &Member, lane: Lane, open: Open) {
         *member.channel.lock() = Some((channel.clone(), Instant::now()));
         network.active_peers.with_label_values(&labels).set(1);
     }
-    tracing::info!(member = member.label, lane = lane.name(), "established a connection with another member");
+    // Start scripts wait for these words of etcd.
+    tracing::info!(member = member.label, lane = lane.name(), "established TCP streaming connection with remote peer");
     let ended = tokio::select! {
         biased;
         () = shared.over(member) => {

@@ -158,11 +158,11 @@ impl Applier {
         gauges::outcomes(&self.metrics, &out, batch_began.elapsed().as_secs_f64());
         let Outcomes { lease_events, digests, conf_changes, members_changed, feature_level, answers, .. } = out;
         if let Some(level) = feature_level.filter(|_| out.is_downgrade) {
-            tracing::info!(level, "the feature level is lowered for a downgrade");
+            tracing::info!(feature_level = level, "the feature level is lowered for a downgrade");
             self.driver.feed(Input::Downgraded(level));
         } else if let Some(level) = feature_level {
             tracing::info!(
-                level,
+                feature_level = level,
                 "all members support this feature level, it is in use now: older versions can no longer start"
             );
             self.driver.feed(Input::FeatureLevel(level));

@@ -203,11 +203,7 @@ fn requests() -> Vec<Row> {
         row(
             "Maintenance/Downgrade",
             pb::DowngradeRequest { action: 0, version: "3.4.0".into() },
-            Differs(
-                3,
-                "etcdserver: invalid downgrade target version: 3.4.0 is not a feature level from 0 to 4",
-                "Mechi's versions are feature levels",
-            ),
+            Differs(3, "etcdserver: invalid downgrade target version", "Mechi's versions are feature levels"),
         ),
         row("Cluster/MemberList", pb::MemberListRequest { linearizable: false }, Alike),
         row("Cluster/MemberList", pb::MemberListRequest { linearizable: true }, Alike),

@@ -120,6 +120,29 @@ fn a_recovery_of_a_joined_member_asks_the_others_with_the_certificates_in_its_di
 }
 
 #[test]
+fn a_joined_member_starts_with_its_data_directory_alone() {
+    let cluster = Signed::start();
+    let mut second = cluster.joining("m2", &cluster.first, &cluster.ctl("member token"));
+    second.server.spawn().expect("it joins");
+    second.server.stop().expect("it stops");
+    let line = second.server.command_line.as_mut().expect("it has one");
+    line.retain(|word| word.starts_with("--data-dir") || word.starts_with("--listen-metrics-urls"));
+    second.server.spawn().expect("it serves");
+    assert_eq!(cluster.ctl_as("root", &second, "put a 1").as_deref(), Ok("OK"));
+}
+
+#[test]
+fn a_join_under_a_name_that_the_members_would_refuse_leaves_the_token_unused() {
+    let mut cluster = Signed::start();
+    cluster.first.server.stop().expect("it stops");
+    cluster.first.server.command_line.as_mut().expect("it has one").push("--peer-cert-allowed-cn=m1,m3".into());
+    cluster.first.server.spawn().expect("it serves");
+    let token = cluster.ctl("member token");
+    cluster.joining("m2", &cluster.first, &token).is_refused("allows only m1,m3");
+    cluster.joining("m3", &cluster.first, &token).server.spawn().expect("it joins");
+}
+
+#[test]
 fn a_token_adds_one_machine_that_has_no_certificate() {
     let cluster = Signed::start();
     for line in ["put a 1", "user add root --no-password", "user add app --no-password", "auth enable"] {

@@ -43,6 +43,7 @@ mod restart;
 mod logging;
 mod process_limits;
 mod config_file;
+mod scripts;
 mod start;
 mod edge;
 mod surroundings;

@@ -37,11 +37,11 @@ fn target(member: &MemberHandle, version: &str) -> Result<u32, Status> {
         return Err(Error::NotCapable.into());
     }
     let Some(level) = version.parse().ok().filter(|level| *level < current.number) else {
-        let text = format!("{version:.32} is not a feature level from 0 to {}", current.number - 1);
-        return Err(Status::new(
-            Code::InvalidArgument,
-            format!("etcdserver: invalid downgrade target version: {text}"),
-        ));
+        // clientv3 knows an error by its exact text.
+        let is_version = !version.is_empty() && version.split('.').all(|part| part.parse::<u64>().is_ok());
+        let text =
+            if is_version { "invalid downgrade target version" } else { "wrong downgrade target version format" };
+        return Err(Status::new(Code::InvalidArgument, format!("etcdserver: {text}")));
     };
     match member.downgrade_obstacle(level) {
         Some(obstacle) => Err(refused(&format!("the cluster cannot go to feature level {level}: {obstacle}"))),

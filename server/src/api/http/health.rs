@@ -10,6 +10,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use axum::routing::any;
 use http::Method;
+use mechi_core::outcome::Error;
 use mechi_proto::etcdserverpb::AlarmType;
 
 /// One check of `/livez` or `/readyz`.
@@ -43,8 +44,10 @@ impl Check {
                     false => Ok(()),
                 }
             }
-            Self::SerializableRead => (member.read)(true).await.map_err(|error| error.to_string()),
-            Self::LinearizableRead => (member.read)(false).await.map_err(|error| error.to_string()),
+            // A restart would not help a member that loads its data or waits for its peers.
+            Self::SerializableRead if (member.is_starting)() => Ok(()),
+            Self::SerializableRead => read(member, true).await,
+            Self::LinearizableRead => read(member, false).await,
             Self::NonLearner if (member.status)().is_learner => Err("not supported for learner".into()),
             Self::NonLearner => Ok(()),
         }
@@ -102,7 +105,14 @@ async fn unhealthy(member: &Member, exclude: &[&str], serializable: bool) -> Opt
     if !serializable && status.leader == 0 {
         return Some("RAFT NO LEADER".into());
     }
-    (member.read)(serializable).await.err().map(|error| format!("RANGE ERROR:{error}"))
+    read(member, serializable).await.err().map(|error| format!("RANGE ERROR:{error}"))
+}
+
+async fn read(member: &Member, serializable: bool) -> Result<(), String> {
+    (member.read)(serializable).await.map_err(|error| match error {
+        Error::Stopped if (member.is_starting)() => "the member is starting".into(),
+        error => error.to_string(),
+    })
 }
 
 async fn checks(

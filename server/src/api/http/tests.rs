@@ -29,6 +29,7 @@ impl From<Fake> for Member {
             status: Arc::new(move || status.clone()),
             read: Arc::new(read),
             members: Arc::new(members),
+            is_starting: Arc::new(|| false),
             cluster: Arc::new(|| Ok(ClusterInfo { cluster_id: 9, ..ClusterInfo::default() })),
             reached: Arc::new(|_| Box::pin(async { Err(Error::NotLeader) })),
         }

@@ -20,11 +20,11 @@ struct Window {
 }
 
 impl Refusals {
-    /// Logs why a connection was refused, or counts it for the next line.
-    pub(super) fn log(&self, listener: &str, remote: Option<SocketAddr>, error: &io::Error) {
+    /// Logs why a connection to the endpoint for these `callers` was refused, or counts it for the next line.
+    pub(super) fn log(&self, callers: &str, listener: &str, remote: Option<SocketAddr>, error: &io::Error) {
         let Some(silent) = self.0.lock().next(Instant::now()) else { return };
         let remote = remote.map(|remote| remote.to_string());
-        tracing::warn!(listener, remote, %error, not_logged_before = silent, "rejected connection");
+        tracing::warn!(listener, remote, %error, not_logged_before = silent, "rejected connection on {callers} endpoint");
     }
 }
 

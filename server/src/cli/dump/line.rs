@@ -131,9 +131,9 @@ fn put(request: &pb::PutRequest) -> String {
     if request.lease != 0 {
         let _ = write!(line, " lease {:016x}", request.lease);
     }
-    line + flag(request.ignore_value, "ignore_value")
-        + flag(request.ignore_lease, "ignore_lease")
-        + flag(request.prev_kv, "prev_kv")
+    line + &flag(request.ignore_value, "ignore_value")
+        + &flag(request.ignore_lease, "ignore_lease")
+        + &flag(request.prev_kv, "prev_kv")
 }
 
 fn delete(request: &pb::DeleteRangeRequest) -> String {
@@ -185,14 +185,8 @@ fn list<T>(all: &[T], show: impl Fn(&T) -> String) -> String {
     shown.join(", ")
 }
 
-fn flag(is_set: bool, name: &'static str) -> &'static str {
-    match (is_set, name) {
-        (false, _) => "",
-        (true, "physical") => " physical",
-        (true, "ignore_value") => " ignore_value",
-        (true, "ignore_lease") => " ignore_lease",
-        (true, _) => " prev_kv",
-    }
+fn flag(is_set: bool, name: &str) -> String {
+    if is_set { format!(" {name}") } else { String::new() }
 }
 
 #[cfg(test)]

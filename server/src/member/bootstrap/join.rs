@@ -32,10 +32,10 @@ impl Bootstrap {
         loop {
             let replies = survey::survey(others.iter().map(|(member, urls)| (member, urls.to_vec())), tls).await;
             let said = survey::describe(&replies);
-            let refusal = match newest(config, &replies) {
+            let refusal = match newest(config, &replies).await {
                 // An older version does not say whether it has a leader.
                 Some((info, has_leader)) if has_leader || info.member_id == 0 => {
-                    match Self::listed(config, info.clone()) {
+                    match Self::listed(config, info.clone()).await {
                         Ok(found) => return Ok(found),
                         Err(refusal) => Some(refusal),
                     }
@@ -63,9 +63,9 @@ impl Bootstrap {
     }
 
     /// Finds this member in the cluster's list.
-    fn listed(config: &Config, info: ClusterInfo) -> Result<Self> {
+    async fn listed(config: &Config, info: ClusterInfo) -> Result<Self> {
         let urls = texts(&config.advertise_peer_urls);
-        let Some(own) = info.member_at(&urls) else {
+        let Some(own) = info.member_at(&config.advertise_peer_urls).await else {
             bail!("cluster {:x} expects no member at {}: {}", info.cluster_id, urls.join(","), advice::add(config));
         };
         if own.has_taken_part() {
@@ -95,14 +95,15 @@ impl Bootstrap {
 
 /// The newest list of members among the replies, and whether its cluster has a leader. A cluster that was replaced does not
 /// count, and one that lists this member goes before others.
-fn newest<'a>(config: &Config, replies: &'a [Reply]) -> Option<(&'a ClusterInfo, bool)> {
+async fn newest<'a>(config: &Config, replies: &'a [Reply]) -> Option<(&'a ClusterInfo, bool)> {
     let infos = || replies.iter().filter_map(Reply::info).filter(|info| info.cluster_id != 0);
-    let urls = texts(&config.advertise_peer_urls);
-    let of = |cluster: u64| infos().filter(move |info| info.cluster_id == cluster);
-    let current = infos().filter(|info| !infos().any(|other| other.succeeds(info.cluster_id)));
-    let expects = |info: &ClusterInfo| of(info.cluster_id).any(|info| info.member_at(&urls).is_some());
-    let newest = current.max_by_key(|info| (expects(info), info.applied, info.member_at(&urls).is_some()))?;
-    Some((newest, of(newest.cluster_id).any(|info| info.has_leader)))
+    let mut current = Vec::new();
+    for info in infos().filter(|info| !infos().any(|other| other.succeeds(info.cluster_id))) {
+        current.push((info, info.member_at(&config.advertise_peer_urls).await.is_some()));
+    }
+    let expects = |cluster: u64| current.iter().any(|(info, lists)| *lists && info.cluster_id == cluster);
+    let (newest, _) = *current.iter().max_by_key(|(info, lists)| (expects(info.cluster_id), info.applied, *lists))?;
+    Some((newest, infos().any(|info| info.cluster_id == newest.cluster_id && info.has_leader)))
 }
 
 #[cfg(test)]
@@ -132,7 +133,7 @@ mod tests {
             format!("--initial-cluster=a=http://127.0.0.1:1,b={own}"),
         ];
         let Action::Run(config, _) = action(&flags, &[]) else { panic!("refused") };
-        Bootstrap::listed(&config, info(client_urls))
+        tokio::runtime::Builder::new_current_thread().build()?.block_on(Bootstrap::listed(&config, info(client_urls)))
     }
 
     #[test]

@@ -6,7 +6,7 @@
 //!
 //! - Source: etcd `server/etcdserver/api/membership/cluster_util.go`, `isMemberBootstrapped`.
 
-use super::{Bootstrap, COMPLAIN_INTERVAL, RETRY_INTERVAL, advice, moved, texts};
+use super::{Bootstrap, COMPLAIN_INTERVAL, RETRY_INTERVAL, advice, moved};
 use crate::config::Config;
 use crate::limits::{KNOWN_ANSWER_TIMEOUT, LONE_FOUNDER_WAIT};
 use crate::member::cluster::ClusterInfo;
@@ -44,7 +44,7 @@ impl Bootstrap {
             for reply in &replies {
                 match &reply.found {
                     Found::Etcd => bail!(advice::beside_etcd(&reply.url)),
-                    Found::Member(info) => self.check_against(config, reply, info)?,
+                    Found::Member(info) => self.check_against(config, reply, info).await?,
                     Found::Blank => {}
                     Found::Loading | Found::Failed(_) => continue,
                 }
@@ -70,11 +70,12 @@ impl Bootstrap {
     }
 
     /// Refuses the start unless `info` is of a new cluster, or of one that waits for this founder.
-    fn check_against(&self, config: &Config, reply: &Reply, info: &ClusterInfo) -> Result<()> {
+    async fn check_against(&self, config: &Config, reply: &Reply, info: &ClusterInfo) -> Result<()> {
         let (own, cluster, url) = (self.identity.member_id, info.cluster_id, &reply.url);
         let by_id =
             info.members.iter().find(|member| member.id == own).filter(|_| info.may_be_of(self.identity.cluster_id));
-        match by_id.or_else(|| info.member_at(&texts(&config.advertise_peer_urls))) {
+        let found = if by_id.is_some() { by_id } else { info.member_at(&config.advertise_peer_urls).await };
+        match found {
             _ if info.members.is_empty() => Ok(()),
             Some(known) if known.has_taken_part() => bail!(
                 "member {:x} has already been bootstrapped: its cluster knows it, but its data directory is empty. It may \

@@ -81,7 +81,7 @@ impl Bootstrap {
         ensure!(
             !info.is_unproven || state.members.len() == 1 && info.members.len() == 1,
             "this member is of cluster {own:x} and the one at {url} of cluster {other:x}: their data directories were made \
-             from different data or with different flags, and cannot form one cluster. Stop all members, move these \
+             from different data or with different flags (compare the fingerprints that the imports printed), and cannot form one cluster. Stop all members, move these \
              directories aside, and repeat the import or restore on each with copies of one source, the same \
              --initial-cluster and the same token"
         );

@@ -86,6 +86,11 @@ impl Fields {
     fn add(&mut self, field: &Field, value: Value) {
         match field.name() {
             "message" => self.message = value.as_str().map_or_else(|| value.to_string(), str::to_string),
+            // Go's JSON decoder would take the field for the line's own key.
+            "level" => self.others.push(("level_", value)),
+            "ts" => self.others.push(("ts_", value)),
+            "caller" => self.others.push(("caller_", value)),
+            "msg" => self.others.push(("msg_", value)),
             name => self.others.push((name, value)),
         }
     }

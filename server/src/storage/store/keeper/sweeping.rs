@@ -85,7 +85,10 @@ impl Work {
                 self.hooks.metrics.mvcc.db_compaction_total_duration_milliseconds.observe(milliseconds);
             }
             failpoint!(if !sweep.removed.is_empty(), "compact_mid_batch");
-            failpoint!(if sweep.done && std::mem::replace(&mut self.swept_for, compacted) < compacted, "compact_after_batch_before_finish");
+            if sweep.done && std::mem::replace(&mut self.swept_for, compacted) < compacted {
+                failpoint!("compact_after_batch_before_finish");
+                tracing::info!("compact-revision" = compacted, "finished scheduled compaction");
+            }
             self.hash = sweep.hash;
             self.flusher.removed(compacted, sweep.removed);
         }

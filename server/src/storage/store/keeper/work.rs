@@ -92,7 +92,6 @@ pub(super) struct Work {
     /// When the sweep in progress began.
     pub(super) sweeping_since: Option<Instant>,
     /// The compaction whose sweep has ended last.
-    #[cfg(feature = "failpoints")]
     pub(super) swept_for: i64,
     pub(super) hash: Option<HashJob>,
     pub(super) sweep_size: Slice,
@@ -135,7 +134,6 @@ impl Work {
             snapshot_rest: Rest::default(),
             sweep_rest: Rest::default(),
             sweeping_since: None,
-            #[cfg(feature = "failpoints")]
             swept_for: -1,
             hash: None,
             sweep_size: Slice::new(),
