@@ -61,6 +61,9 @@ pub trait Disk: Clone {
 
     /// Called often while a large file is made or decoded, so that the server can let other threads run.
     fn give_way(&self) {}
+
+    /// Drops a synced file from the page cache, so that its next read comes from the disk. Errors are ignored.
+    fn uncache(&self, _path: &str) {}
 }
 
 /// An open file.
@@ -129,15 +132,20 @@ pub fn read_open(file: &impl File) -> io::Result<Vec<u8>> {
 /// - Errors: the disk's; the old file then still exists, unless the last step failed.
 pub fn write_atomic<D: Disk>(disk: &D, path: &str, bytes: &[u8]) -> io::Result<()> {
     let temporary = format!("{path}.tmp");
-    match disk.unlink(&temporary) {
-        Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
+    remove(disk, &temporary)?;
     let file = disk.create(&temporary)?;
     file.write_at(bytes, 0)?;
     file.sync()?;
     disk.rename(&temporary, path)?;
     disk.sync_dir(parent(path))
+}
+
+/// Removes a file's name, if it is there.
+pub fn remove<D: Disk>(disk: &D, path: &str) -> io::Result<()> {
+    match disk.unlink(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        removed => removed,
+    }
 }
 
 /// Creates a directory if it is missing, and makes its name durable either way.

@@ -1,8 +1,9 @@
-//! Makes a snapshot from memory or from the store, chunk by chunk. Unchanged chunks are shared with its predecessor.
+//! Makes a snapshot from memory or from the store, chunk by chunk. Unchanged chunks are shared with its predecessor,
+//! if their files pass a check.
 
 use super::chunk::{self, Chunk};
 use super::manifest::Manifest;
-use super::{Error, verify};
+use super::{Damage, Error, scrub_chunk, verify};
 use crate::disk::{self, Disk, File, join};
 use crate::feature;
 use crate::limits::{SNAPSHOT_CHUNK_BYTES, STORE_BATCH_BYTES};
@@ -34,6 +35,9 @@ pub struct Builder<D> {
     pending_bytes: usize,
     chunks: Vec<Chunk>,
     written: Vec<Chunk>,
+    /// The written chunks that replaced no file. The others may belong to another snapshot, too.
+    created: Vec<Chunk>,
+    damaged: Vec<Damage>,
 }
 
 impl<D: Disk> Builder<D> {
@@ -41,7 +45,7 @@ impl<D: Disk> Builder<D> {
     /// record, or `None` if the records come from memory.
     ///
     /// Until the snapshot is finished, changes may be flushed into the store, but none removed.
-    /// - Shape: `previous` is a snapshot whose files are in `dir`; it was verified.
+    /// - Shape: `previous` is a snapshot whose files are in `dir`.
     pub fn new(
         disk: D,
         dir: &str,
@@ -65,6 +69,8 @@ impl<D: Disk> Builder<D> {
             pending_bytes: 0,
             chunks: Vec::new(),
             written: Vec::new(),
+            created: Vec::new(),
+            damaged: Vec::new(),
         }
     }
 
@@ -88,8 +94,13 @@ impl<D: Disk> Builder<D> {
     /// Writes the last chunk.
     pub fn end(&mut self) -> Result<(), Error> {
         self.read_all = true;
-        while self.pass() {}
+        while self.pass()? {}
         self.write()
+    }
+
+    /// Returns the chunks of the predecessor that have failed their check since the last call. Their records were written again.
+    pub fn take_damaged(&mut self) -> Vec<Damage> {
+        std::mem::take(&mut self.damaged)
     }
 
     fn take(&mut self, mut entry: Entry) -> Result<(), Error> {
@@ -97,7 +108,7 @@ impl<D: Disk> Builder<D> {
             entry.stamp = Stamp::default();
         }
         while self.previous.front().is_some_and(|old| old.last < entry.revision) {
-            self.pass();
+            self.pass()?;
         }
         let begins_old = self.previous.front().is_some_and(|old| old.first == entry.revision);
         // Few pending records are joined with the next ones instead of getting a file of their own.
@@ -113,17 +124,28 @@ impl<D: Disk> Builder<D> {
     }
 
     /// Takes the next old chunk, and shares it if it has exactly the pending records; returns whether there was one.
-    fn pass(&mut self) -> bool {
-        let Some(old) = self.previous.pop_front() else { return false };
+    fn pass(&mut self) -> Result<bool, Error> {
+        let Some(old) = self.previous.pop_front() else { return Ok(false) };
         let same = self.pending.first().is_some_and(|entry| entry.revision == old.first)
             && self.pending.len() as u64 == old.tally.records
             && tally(&self.pending, &self.disk) == old.tally;
-        if same {
-            self.pending.clear();
-            self.pending_bytes = 0;
-            self.chunks.push(old);
+        if !same {
+            return Ok(true);
         }
-        true
+        // The log will be trimmed in favour of this chunk, however long ago it was written.
+        match scrub_chunk(&self.disk, &self.dir, &old) {
+            Ok(()) => {
+                self.pending.clear();
+                self.pending_bytes = 0;
+                self.chunks.push(old);
+            }
+            Err(error) => {
+                self.damaged.push(Damage { path: join(&self.dir, &old.name()), error });
+                // Equal records give an equal name, so this repairs the predecessor, too.
+                self.write()?;
+            }
+        }
+        Ok(true)
     }
 
     /// Writes the pending records as one chunk: temporary name, sync, rename. The directory is synced at the end.
@@ -136,10 +158,13 @@ impl<D: Disk> Builder<D> {
         self.pending_bytes = 0;
         let path = join(&self.dir, &chunk.name());
         let temporary = format!("{path}.tmp");
-        unlink(&self.disk, &temporary)?;
+        disk::remove(&self.disk, &temporary)?;
         let handle = self.disk.create(&temporary)?;
         handle.write_at(&file, 0)?;
         handle.sync()?;
+        if self.disk.open(&path).is_err_and(|error| error.kind() == ErrorKind::NotFound) {
+            self.created.push(chunk);
+        }
         self.disk.rename(&temporary, &path)?;
         self.chunks.push(chunk);
         self.written.push(chunk);
@@ -147,7 +172,7 @@ impl<D: Disk> Builder<D> {
     }
 
     /// Finishes the snapshot after [`Builder::end`], or once [`Builder::step`] returned false: syncs the directory,
-    /// reads all chunks back, and writes the manifest.
+    /// reads the written chunks back, and writes the manifest.
     ///
     /// - Returns: the manifest, durable and read back; the log below its index may now be trimmed.
     /// - Errors: [`Fatal::EngineLost`] if the records of the store have another tally.
@@ -174,9 +199,9 @@ impl<D: Disk> Builder<D> {
         Ok(manifest)
     }
 
-    /// Gives the snapshot up and removes its chunks.
+    /// Gives the snapshot up and removes the chunks that it has created.
     pub fn abandon(self) {
-        for chunk in &self.written {
+        for chunk in &self.created {
             let path = join(&self.dir, &chunk.name());
             // After an error the file stays until the next collection of garbage.
             let _ = self.disk.unlink(&path);
@@ -206,11 +231,4 @@ fn tally(entries: &[Entry], disk: &impl Disk) -> Tally {
         tally.add(entry);
     }
     tally
-}
-
-fn unlink<D: Disk>(disk: &D, path: &str) -> Result<(), Error> {
-    match disk.unlink(path) {
-        Err(error) if error.kind() != ErrorKind::NotFound => Err(error.into()),
-        _ => Ok(()),
-    }
 }

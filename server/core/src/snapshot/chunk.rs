@@ -145,6 +145,16 @@ pub fn check_file(chunk: &Chunk, disk: &impl Disk, path: &str) -> Result<(), Fat
     check_header(chunk, &header, crc, path)
 }
 
+/// Like [`check_file`] without a manifest: the file's name ends with its CRC.
+pub(super) fn check_named(disk: &impl Disk, path: &str) -> Result<(), Fatal> {
+    let crc = path.strip_suffix(SUFFIX).and_then(|rest| u32::from_str_radix(rest.rsplit('-').next()?, 16).ok());
+    let crc = crc.ok_or_else(|| corrupt(path, 0, "a name with a crc wanted".into()))?;
+    let length = disk.open(path).and_then(|file| file.len()).map_err(disk::fatal(format!("read {path}")))?;
+    let file_bytes = u32::try_from(length).unwrap_or(u32::MAX).max(HEADER_BYTES as u32);
+    let (unknown, tally) = (Revision::default(), Tally::default());
+    check_file(&Chunk { first: unknown, last: unknown, tally, file_bytes, crc }, disk, path)
+}
+
 /// Checks that the file at `path` exists and has the chunk's length; errors: see [`check_file`].
 pub(super) fn check_presence(chunk: &Chunk, disk: &impl Disk, path: &str) -> Result<(), Fatal> {
     let found = disk.open(path).and_then(|file| file.len());

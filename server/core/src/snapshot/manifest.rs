@@ -17,6 +17,11 @@ const FORMAT: u32 = 1;
 const FORMAT_LEVELS: u32 = 2;
 const HEADER_BYTES: usize = 72;
 
+/// The file name of the manifest of a snapshot with this last entry.
+pub fn name(index: Index, term: Term) -> String {
+    format!("{index:016x}-{term:016x}{SUFFIX}")
+}
+
 /// A snapshot at one applied index.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Manifest {
@@ -48,7 +53,7 @@ impl Manifest {
 
     /// The file's name: index and term, so that names sort by age.
     pub fn name(&self) -> String {
-        format!("{:016x}-{:016x}{SUFFIX}", self.index(), self.term())
+        name(self.index(), self.term())
     }
 
     /// Encodes it; docs/formats.md has the byte table.

@@ -3,7 +3,7 @@
 //! A snapshot is a [`manifest`] with immutable, compressed [`chunk`]s in revision order. [`build`] makes one from
 //! memory, or, if the working store is in use, from the store right after a flush. Meanwhile later flushes only add
 //! newer records, and removals wait, so the store has a consistent view. Unchanged chunks are shared with the
-//! predecessor. Every file is written under a temporary name, synced, renamed and read back; the manifest comes last.
+//! predecessor after a check. Every file is written under a temporary name, synced, renamed and read back; the manifest comes last.
 
 pub mod build;
 pub mod chunk;
@@ -13,6 +13,7 @@ use crate::disk::{self, Disk, File, join};
 use crate::limits;
 use crate::outcome::Fatal;
 use crate::store::block::Entry;
+use crate::types::{Index, Term};
 use manifest::Manifest;
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -38,6 +39,15 @@ impl From<std::io::Error> for Error {
     }
 }
 
+/// A file that has failed a check.
+#[derive(Debug)]
+pub struct Damage {
+    /// The file's path.
+    pub path: String,
+    /// What is wrong with it.
+    pub error: Fatal,
+}
+
 /// Reads all manifests of `dir`, oldest first. Also returns an error for each that is damaged.
 ///
 /// - Errors: [`Fatal::Io`] if the directory cannot be listed.
@@ -46,16 +56,61 @@ pub fn list<D: Disk>(disk: &D, dir: &str) -> Result<(Vec<Manifest>, Vec<Fatal>),
     let names = disk.list(dir).map_err(disk::fatal(format!("list {dir}")))?;
     for name in names.iter().filter(|name| name.ends_with(manifest::SUFFIX)) {
         let path = join(dir, name);
-        match disk::read(disk, &path) {
-            Ok(bytes) => match Manifest::decode(&bytes, &path) {
-                Ok(manifest) => manifests.push(manifest),
-                Err(error) => damaged.push(error),
-            },
-            Err(source) => damaged.push(Fatal::Io { context: format!("read {path}"), source }),
+        match read_manifest(disk, &path) {
+            Ok(manifest) => manifests.push(manifest),
+            Err(error) => damaged.push(error),
         }
     }
     manifests.sort_by_key(|manifest| (manifest.index(), manifest.term()));
     Ok((manifests, damaged))
+}
+
+/// Reads one manifest; errors: [`Fatal::Io`], and those of [`Manifest::decode`].
+pub fn read_manifest<D: Disk>(disk: &D, path: &str) -> Result<Manifest, Fatal> {
+    Manifest::decode(&disk::read(disk, path).map_err(disk::fatal(format!("read {path}")))?, path)
+}
+
+/// Checks every manifest of `dir` and each of their chunks, and returns all damage. `recorded` is the snapshot that the log has
+/// recorded last, whose manifest must be there unless a newer one is.
+///
+/// - Errors: [`Fatal::Io`] if the directory exists and cannot be listed.
+pub fn all_damage<D: Disk>(disk: &D, dir: &str, recorded: Option<(Index, Term)>) -> Result<Vec<Damage>, Fatal> {
+    let mut names = match disk.list(dir) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+        listed => listed.map_err(disk::fatal(format!("list {dir}")))?,
+    };
+    names.retain(|name| name.ends_with(manifest::SUFFIX));
+    names.extend(missing_manifest(&names, recorded));
+    let (mut damaged, mut checked) = (Vec::new(), BTreeSet::new());
+    for path in names.iter().map(|name| join(dir, name)) {
+        let chunks = read_manifest(disk, &path).map(|manifest| manifest.chunks).unwrap_or_else(|error| {
+            damaged.push(Damage { path, error });
+            Vec::new()
+        });
+        for chunk in chunks.iter().filter(|chunk| checked.insert(chunk.name())) {
+            let path = join(dir, &chunk.name());
+            damaged.extend(chunk::check_file(chunk, disk, &path).err().map(|error| Damage { path, error }));
+        }
+    }
+    Ok(damaged)
+}
+
+/// The name of the `recorded` snapshot's manifest, if neither it nor a newer one is among the file `names`.
+pub fn missing_manifest(names: &[String], recorded: Option<(Index, Term)>) -> Option<String> {
+    let wanted = recorded.map(|(index, term)| manifest::name(index, term))?;
+    names.iter().all(|name| !name.ends_with(manifest::SUFFIX) || *name < wanted).then_some(wanted)
+}
+
+/// Checks a chunk's file as the disk has it, not as the page cache does; errors: see [`verify`].
+pub fn scrub_chunk<D: Disk>(disk: &D, dir: &str, chunk: &chunk::Chunk) -> Result<(), Fatal> {
+    let path = join(dir, &chunk.name());
+    disk.uncache(&path);
+    chunk::check_file(chunk, disk, &path)
+}
+
+/// Checks a chunk or a manifest by its own CRC; errors: see [`verify`].
+pub fn check_file<D: Disk>(disk: &D, path: &str) -> Result<(), Fatal> {
+    if path.ends_with(chunk::SUFFIX) { chunk::check_named(disk, path) } else { read_manifest(disk, path).map(drop) }
 }
 
 /// Finds the newest snapshot without a damaged chunk. Also returns an error for each damaged file.

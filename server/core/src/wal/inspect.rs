@@ -1,13 +1,15 @@
 //! Shows the content of the log's files to a person. It changes nothing, and reports damage instead of stopping at it.
 
 use super::record::{Logged, Record};
-use super::segment::{self, Position};
+use super::segment::{self, HEADER_BYTES, Header, Position};
 use super::{Cut, Wal, recover, vouch};
-use crate::disk::{self, Disk};
+use crate::disk::{self, Disk, File};
 use crate::effect::HardState;
 use crate::outcome::Fatal;
 use crate::types::{Index, Term};
 use std::io;
+
+pub use super::vouch::NAME as VOUCHED;
 
 /// One segment's file.
 #[derive(Debug)]
@@ -20,6 +22,8 @@ pub struct SeenSegment {
     pub bytes: u64,
     /// The place in an older segment from which on this segment continues the log; `None` if its first batch is damaged.
     pub base: Option<Position>,
+    /// The length that the file was made with; 0 if that is not known.
+    pub made_bytes: u64,
     /// Every batch with an intact header, in order, also behind damage.
     pub batches: Vec<SeenBatch>,
 }
@@ -74,8 +78,8 @@ pub fn read<D: Disk>(disk: &D, dir: &str, id: u64) -> io::Result<SeenSegment> {
     let bytes = disk::read(disk, &disk::join(dir, &file))?;
     let found = segment::scan(id, &bytes);
     let first = found.first().filter(|first| first.header.at.offset == 0);
-    let base = first.and_then(|first| match first.logged.as_ref()?.first() {
-        Some(Logged::Start(start)) => Some(start.base),
+    let start = first.and_then(|first| match first.logged.as_ref()?.first() {
+        Some(Logged::Start(start)) => Some(*start),
         _ => None,
     });
     let records = |logged: Vec<Logged>| {
@@ -91,12 +95,51 @@ pub fn read<D: Disk>(disk: &D, dir: &str, id: u64) -> io::Result<SeenSegment> {
         chain: (batch.header.previous, batch.header.chain),
         records: batch.logged.map(records),
     });
-    Ok(SeenSegment { id, file, bytes: bytes.len() as u64, base, batches: batches.collect() })
+    let (base, made_bytes) = (start.map(|start| start.base), start.map_or(0, |start| start.length));
+    Ok(SeenSegment { id, file, bytes: bytes.len() as u64, base, made_bytes, batches: batches.collect() })
 }
 
 /// Reads how far the log in `dir` is durable, by the file beside its segments.
 pub fn said<D: Disk>(disk: &D, dir: &str) -> io::Result<Position> {
     vouch::read(disk, dir)
+}
+
+/// The file name of a segment.
+pub fn name(segment: u64) -> String {
+    segment::name(segment)
+}
+
+/// Checks the file `vouched` of a log that is not open.
+///
+/// - Errors: [`Fatal::Corrupt`]; [`Fatal::Io`], also if it is missing.
+pub fn check_vouched<D: Disk>(disk: &D, dir: &str) -> Result<(), Fatal> {
+    vouch::check(disk, dir, Position::default())
+}
+
+/// Checks that a log that was opened before shows any sign of that. One that was wiped, with its file `vouched`, would pass for
+/// a new one.
+///
+/// - Errors: [`Fatal::Corrupt`]; [`Fatal::Io`].
+pub fn check_begun<D: Disk>(disk: &D, dir: &str) -> Result<(), Fatal> {
+    let unread = || disk::fatal("read log");
+    if said(disk, dir).map_err(unread())? > Position::default() {
+        return Ok(());
+    }
+    let mut at = Position { segment: 1, offset: 0 };
+    for id in segments(disk, dir).map_err(unread())? {
+        at.segment = id;
+        let mut header = [0; HEADER_BYTES];
+        disk.open(&disk::join(dir, &name(id))).and_then(|file| file.read_at(&mut header, 0)).map_err(unread())?;
+        if Header::decode(&header, at).is_some() {
+            return Ok(());
+        }
+    }
+    Err(recover::corrupt(at, "wanted a batch header, found none that is intact".into()))
+}
+
+/// Reads which snapshot the log in `dir` has recorded last.
+pub fn recorded_snapshot<D: Disk>(disk: &D, dir: &str) -> Result<Option<(Index, Term)>, Fatal> {
+    Ok(recover::recorded_snapshot(&Wal::read(disk, dir, 0, 0)?.1))
 }
 
 /// Computes the result of opening the log in `dir` with the given snapshot.

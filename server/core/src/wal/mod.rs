@@ -9,13 +9,14 @@
 //! gone after the next power cut. It begins a new segment with a durable copy of all batches that are not known to be durable,
 //! and of the whole newest segment if that fits.
 //!
-//! In reading order: `record`, `segment`, `vouch`, `recover`, `history`, `unread`, `takeover`, `reserve`, `writer`.
+//! In reading order: `record`, `segment`, `vouch`, `recover`, `history`, `unread`, `takeover`, `reserve`, `writer`, `scrub`.
 
 pub mod record;
 pub mod inspect;
 mod history;
 mod recover;
 mod reserve;
+mod scrub;
 mod segment;
 mod takeover;
 mod unread;
@@ -26,6 +27,7 @@ mod writer;
 mod script_tests;
 
 pub use recover::Cut;
+pub use scrub::SegmentCheck;
 pub use segment::Position;
 pub use unread::Unread;
 
@@ -39,7 +41,7 @@ use recover::{Kept, Scanned, Segment};
 use reserve::Reserve;
 use segment::Header;
 use std::collections::VecDeque;
-use std::io::{self, ErrorKind};
+use std::io;
 use takeover::{First, Takeover};
 use thiserror::Error as ThisError;
 use vouch::Vouch;
@@ -99,6 +101,8 @@ pub struct Recovered {
     pub clean: Option<Index>,
     /// The torn tail that was cut.
     pub cut: Option<Cut>,
+    /// The snapshot that the log recorded last. It was durable then, so it is damaged or missing if the open got an older one.
+    pub recorded_snapshot: Option<(Index, Term)>,
 }
 
 /// An open log with one owner.
@@ -132,6 +136,11 @@ pub struct Wal<D: Disk> {
     /// The newest snapshot whose record is durable: only the log up to it may be trimmed.
     verified: Index,
     older: VecDeque<Segment>,
+    /// The log's last entries, as far as they are not committed: no snapshot can stand for them if their segment is damaged.
+    /// Raft bounds them, and shares their data.
+    uncommitted: VecDeque<Entry>,
+    /// Segments below this number may be damaged, so their files are not used again; see [`Wal::retire`].
+    retired_below: u64,
     /// Files for future segments.
     reserve: Reserve,
     next_segment: u64,
@@ -196,7 +205,7 @@ impl<D: Disk> Wal<D> {
         let mut wal = Self {
             file,
             boot: header.boot,
-            head: Segment { id, length: first.length, last_index },
+            head: Segment { id, length: first.length, last_index, end: u64::MAX },
             end: header.end(),
             records_end: header.end(),
             chain: header.chain,
@@ -209,7 +218,9 @@ impl<D: Disk> Wal<D> {
             hard_state: log.hard_state,
             snapshot,
             verified: snapshot.map_or(0, |(index, _)| index),
-            older: log.segments.iter().copied().filter(|segment| takeover.keeps(segment.id)).collect(),
+            older: log.segments.iter().filter_map(|segment| takeover.remainder(*segment)).collect(),
+            uncommitted: VecDeque::new(),
+            retired_below: 0,
             reserve: Reserve::new(options, header.batch_bytes()),
             next_segment: id + 1,
             logged: 0,
@@ -232,6 +243,7 @@ impl<D: Disk> Wal<D> {
         let (last_index, last_term) = log.last;
         let first_index = log.entries.first().map_or(last_index + 1, |(entry, _)| entry.index);
         let (unread, entries) = Unread::split(dir, &found, log.entries);
+        wal.keep_uncommitted(entries.iter());
         let recovered = Recovered {
             unread,
             entries,
@@ -242,6 +254,7 @@ impl<D: Disk> Wal<D> {
             boot: wal.boot,
             clean: log.clean,
             cut: log.cut,
+            recorded_snapshot: recover::recorded_snapshot(&found),
         };
         Ok((wal, recovered))
     }
@@ -349,10 +362,8 @@ fn create<D: Disk>(disk: &D, path: &str, length: u64) -> io::Result<D::File> {
 
 /// Creates an empty file, and replaces any other of this name.
 fn make<D: Disk>(disk: &D, path: &str) -> io::Result<D::File> {
-    match disk.unlink(path) {
-        Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
-        _ => disk.create(path),
-    }
+    disk::remove(disk, path)?;
+    disk.create(path)
 }
 
 /// Gives a new file its length durably, or removes it.

@@ -56,6 +56,8 @@ pub(super) struct Segment {
     pub(super) length: u64,
     /// The highest entry index in it, 0 for none.
     pub(super) last_index: Index,
+    /// The offset at which the next segment takes over; `u64::MAX` in the newest.
+    pub(super) end: u64,
 }
 
 /// The log in the segments.
@@ -94,8 +96,7 @@ pub(super) fn recover(found: &[Scanned], said: Position, snapshot: Option<(Index
     }
     // The name of a segment is durable before any of its batches is.
     if found.last().map_or(0, |newest| newest.id) < vouched.segment {
-        let at = Position { segment: vouched.segment, offset: 0 };
-        return Err(corrupt(at, format!("wanted a file with batches up to byte {}, found none", vouched.offset)));
+        return Err(missing(vouched));
     }
     let (chain, base_missing) = chain_of(found, vouched);
     let Some(&(head, _)) = chain.last() else {
@@ -116,7 +117,25 @@ pub(super) fn recover(found: &[Scanned], said: Position, snapshot: Option<(Index
     for &(scanned, limit) in &chain {
         replay.segment(scanned, limit, scanned.id == head.id)?;
     }
+    // With the snapshot that the log was trimmed for, a gap is no result of trimming.
+    if recorded_snapshot(found) <= snapshot {
+        replay.lost = start(chain[0].0).map(|start| start.base).filter(|base| base.segment > 0);
+    }
     replay.finish(snapshot, base_missing)
+}
+
+/// The snapshot that was recorded last in any intact batch.
+pub(super) fn recorded_snapshot(found: &[Scanned]) -> Option<(Index, Term)> {
+    let batches = found.iter().flat_map(|scanned| &scanned.batches);
+    batches.filter_map(|batch| batch.logged.as_ref()).flatten().rev().find_map(|logged| match logged {
+        Logged::Record(Record::Snapshot { index, term }) => Some((*index, *term)),
+        _ => None,
+    })
+}
+
+/// The error for a missing segment that had batches up to `end`.
+fn missing(end: Position) -> Fatal {
+    corrupt(Position { offset: 0, ..end }, format!("wanted a file with batches up to byte {}, found none", end.offset))
 }
 
 /// Refuses a newest segment that was truncated. A file has its full length durably before the first byte is written, so a crash
@@ -191,6 +210,8 @@ struct Replay {
     damage: Option<(Position, String)>,
     hard_state_seen: bool,
     oldest: Option<Position>,
+    /// The end of the segment before the oldest one, if its loss would explain a gap behind the snapshot.
+    lost: Option<Position>,
 }
 
 impl Replay {
@@ -245,7 +266,7 @@ impl Replay {
         if expected < whole && !self.may_cut(expected, head) {
             self.damaged(expected, format!("wanted batches up to byte {}, found none", whole.offset));
         }
-        self.log.segments.push(Segment { id: scanned.id, length: scanned.length, last_index });
+        self.log.segments.push(Segment { id: scanned.id, length: scanned.length, last_index, end: limit });
         Ok(())
     }
 
@@ -305,6 +326,9 @@ impl Replay {
         {
             return Err(corrupt(at, detail));
         }
+        if let Some(end) = self.lost.filter(|_| !joins) {
+            return Err(missing(end));
+        }
         if !joins {
             let gap = if base_missing { "its beginning was trimmed" } else { "it has no beginning" };
             let starts = first.unwrap_or(self.log.last.0 + 1);
@@ -360,6 +384,6 @@ fn term_at(entries: &[(Entry, Position)], index: Index) -> Option<Term> {
     entries.get(place).map(|(entry, _)| entry.term)
 }
 
-fn corrupt(at: Position, detail: String) -> Fatal {
+pub(super) fn corrupt(at: Position, detail: String) -> Fatal {
     Fatal::Corrupt { what: "log", file: segment::name(at.segment), offset: at.offset, detail }
 }

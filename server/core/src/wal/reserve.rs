@@ -7,7 +7,7 @@ use super::{FREE_SUFFIX, WalOptions, lengthen, make, segment};
 use crate::disk::{self, Disk, File as _};
 use crate::limits;
 use crate::outcome::Fatal;
-use std::io;
+use std::io::{self, ErrorKind};
 
 /// A file for a future segment.
 #[derive(Debug)]
@@ -122,14 +122,14 @@ impl Reserve {
     pub(super) fn take<D: Disk>(&mut self, disk: &D, path: &str, bytes: u64) -> io::Result<Option<u64>> {
         let longest = (0..self.spares.len()).max_by_key(|place| self.spares[*place].length);
         let Some(place) = longest.filter(|place| self.spares[*place].length >= bytes) else { return Ok(None) };
-        disk.rename(&self.spares[place].path, path)?;
-        Ok(Some(self.spares.remove(place).length))
+        let is_there = rename(disk, &self.spares[place].path, path)?;
+        Ok(Some(self.spares.remove(place).length).filter(|_| is_there))
     }
 
     /// Keeps the file of a trimmed segment for a future one, or removes it if there are enough files of that size.
     pub(super) fn recycle<D: Disk>(&mut self, disk: &D, dir: &str, id: u64, length: u64) -> Result<(), Fatal> {
         let path = disk::join(dir, &segment::name(id));
-        let remove = |path: &str| disk.unlink(path).map_err(disk::fatal("remove a segment"));
+        let remove = |path: &str| disk::remove(disk, path).map_err(disk::fatal("remove a segment"));
         // A segment that is longer than usual because of one large batch would be reused for ever.
         if length > self.options.segment_bytes {
             return remove(&path);
@@ -142,8 +142,9 @@ impl Reserve {
             remove(&self.spares.remove(place).path)?;
         }
         let free = self.next_path(dir);
-        disk.rename(&path, &free).map_err(disk::fatal("recycle a segment"))?;
-        self.spares.push(Spare { path: free, length });
+        if rename(disk, &path, &free).map_err(disk::fatal("recycle a segment"))? {
+            self.spares.push(Spare { path: free, length });
+        }
         Ok(())
     }
 
@@ -159,5 +160,13 @@ impl Reserve {
         let name = format!("{:016x}{FREE_SUFFIX}", self.next_number);
         self.next_number += 1;
         disk::join(dir, &name)
+    }
+}
+
+/// Renames a file whose bytes mean nothing; returns whether it was there. If it was deleted, the log does without it.
+fn rename<D: Disk>(disk: &D, from: &str, to: &str) -> io::Result<bool> {
+    match disk.rename(from, to) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
+        renamed => renamed.map(|()| true),
     }
 }

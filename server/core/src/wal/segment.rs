@@ -89,7 +89,7 @@ impl Header {
     }
 
     /// Reads the header at `at`; `None` if there is no valid one for this place.
-    fn decode(bytes: &[u8], at: Position) -> Option<Self> {
+    pub(super) fn decode(bytes: &[u8], at: Position) -> Option<Self> {
         let bytes = bytes.get(..HEADER_BYTES)?;
         let short = |from: usize| Some(u32::from_le_bytes(bytes[from..from + 4].try_into().ok()?));
         let long = |from: usize| Some(u64::from_le_bytes(bytes[from..from + 8].try_into().ok()?));
@@ -164,8 +164,14 @@ pub(super) fn parse_name(name: &str) -> Option<u64> {
 }
 
 fn chain(previous: u32, payload: &[u8]) -> u32 {
-    let mut hasher = crc32fast::Hasher::new();
-    hasher.update(&previous.to_le_bytes());
+    let mut hasher = chain_after(previous);
     hasher.update(payload);
     hasher.finalize()
+}
+
+/// Begins the chain sum of a batch; its payload is to be added.
+pub(super) fn chain_after(previous: u32) -> crc32fast::Hasher {
+    let mut hasher = crc32fast::Hasher::new();
+    hasher.update(&previous.to_le_bytes());
+    hasher
 }

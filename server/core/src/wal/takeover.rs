@@ -6,11 +6,12 @@
 
 use super::WalOptions;
 use super::record::{Record, Start};
-use super::recover::{self, Log, Scanned};
+use super::recover::{self, Log, Scanned, Segment};
 use super::reserve::Reserve;
 use super::segment::{self, Header, Position};
 use crate::effect::Entry;
 use crate::types::{Index, Term};
+use std::cmp::Ordering;
 
 /// The place at which a new segment takes over, and the entries that it copies.
 #[derive(Debug)]
@@ -60,9 +61,14 @@ impl Takeover {
         most
     }
 
-    /// Whether an older segment is still part of the log.
-    pub(super) fn keeps(&self, segment: u64) -> bool {
-        self.replaced.is_none_or(|replaced| segment < replaced)
+    /// The part of an older segment that still belongs to the log; `None` if the segment is replaced.
+    pub(super) fn remainder(&self, segment: Segment) -> Option<Segment> {
+        let end = match segment.id.cmp(&self.base.segment) {
+            Ordering::Less => segment.end,
+            Ordering::Equal => self.base.offset,
+            Ordering::Greater => 0,
+        };
+        self.replaced.is_none_or(|replaced| segment.id < replaced).then_some(Segment { end, ..segment })
     }
 }
 

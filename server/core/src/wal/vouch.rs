@@ -11,7 +11,7 @@ use crate::outcome::Fatal;
 use std::io::{self, ErrorKind};
 
 /// The file's name.
-const NAME: &str = "vouched";
+pub const NAME: &str = "vouched";
 
 /// The distance between the slots: no page contains both.
 const SLOT_BYTES: u64 = 4096;
@@ -63,6 +63,45 @@ impl<F: File> Vouch<F> {
     pub(super) fn sync(&self) -> io::Result<()> {
         self.file.as_ref().map_or(Ok(()), F::sync)
     }
+
+    /// The place that this process has recorded last; `None` if it has no file.
+    pub(super) fn said(&self) -> Option<Position> {
+        self.file.as_ref().map(|_| self.said)
+    }
+
+    /// Replaces the file by one with `durable` in both slots.
+    pub(super) fn rewrite<D: Disk<File = F>>(&mut self, disk: &D, dir: &str, durable: Position) -> io::Result<()> {
+        let mut slot = encode(durable).to_vec();
+        slot.resize(SLOT_BYTES as usize, 0);
+        let path = disk::join(dir, NAME);
+        disk::write_atomic(disk, &path, &slot.repeat(SLOTS as usize))?;
+        *self = Self { file: Some(disk.open(&path)?), slot: 0, said: durable };
+        Ok(())
+    }
+}
+
+/// Checks that each slot is intact or unused, and that one has `said` or a later place.
+pub(super) fn check<D: Disk>(disk: &D, dir: &str, said: Position) -> Result<(), Fatal> {
+    let corrupt = |offset, detail| Fatal::Corrupt { what: "log", file: NAME.into(), offset, detail };
+    let mut bytes = [0; (SLOTS * SLOT_BYTES) as usize];
+    let read = disk.open(&disk::join(dir, NAME)).and_then(|file| file.read_at(&mut bytes, 0));
+    let read = read.map_err(disk::fatal("read the log's file `vouched`"))?;
+    if read < bytes.len() {
+        return Err(corrupt(read as u64, format!("wanted a file of {} bytes, found one that ends here", bytes.len())));
+    }
+    let mut highest = Position::default();
+    for (number, slot) in (0..).zip(bytes.chunks_exact(SLOT_BYTES as usize)) {
+        let place = slot.first_chunk().and_then(decode);
+        let unused = if place.is_some() { &slot[SAID_BYTES..] } else { slot };
+        if unused.iter().any(|byte| *byte != 0) {
+            return Err(corrupt(number * SLOT_BYTES, "wanted an intact slot, found other bytes".into()));
+        }
+        highest = highest.max(place.unwrap_or_default());
+    }
+    if highest < said {
+        return Err(corrupt(0, format!("wanted the place {said}, found {highest}")));
+    }
+    Ok(())
 }
 
 /// The highest place in the file; the beginning of the log if there is no intact slot.

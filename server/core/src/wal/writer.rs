@@ -91,7 +91,10 @@ impl<D: Disk> Wal<D> {
         let bound = self.trim_bound(below);
         let mut trimmed = false;
         while let Some(oldest) = self.older.front().copied().filter(|oldest| oldest.last_index < bound) {
-            self.reserve.recycle(&self.disk, &self.dir, oldest.id, oldest.length)?;
+            match oldest.id < self.retired_below {
+                true => self.unlink(&self.path(&segment::name(oldest.id)))?,
+                false => self.reserve.recycle(&self.disk, &self.dir, oldest.id, oldest.length)?,
+            }
             self.older.pop_front();
             trimmed = true;
         }
@@ -126,7 +129,7 @@ impl<D: Disk> Wal<D> {
         below.min(self.verified + 1)
     }
 
-    fn append_batch(&mut self, records: &[Record]) -> Result<(), Error> {
+    pub(super) fn append_batch(&mut self, records: &[Record]) -> Result<(), Error> {
         let mut last = self.last;
         let mut terms = self.terms.clone();
         let (mut hard_state, mut snapshot) = (self.hard_state, self.snapshot);
@@ -169,6 +172,10 @@ impl<D: Disk> Wal<D> {
         self.records_end = self.end;
         (self.last, self.terms, self.hard_state, self.snapshot) = (last, terms, hard_state, snapshot);
         self.head.last_index = self.head.last_index.max(highest);
+        self.keep_uncommitted(records.iter().filter_map(|record| match record {
+            Record::Entry(entry) => Some(entry),
+            _ => None,
+        }));
         // The leader's commit index shows that this log lacks entries that the member has acknowledged. The hard state stays in
         // the log, so that the next start is refused, too.
         if self.hard_state.commit > self.last.0 {
@@ -197,7 +204,7 @@ impl<D: Disk> Wal<D> {
     }
 
     /// Continues in a new segment with at least `room` free bytes.
-    fn rotate(&mut self, room: u64) -> Result<(), Error> {
+    pub(super) fn rotate(&mut self, room: u64) -> Result<(), Error> {
         // Only the newest segment may contain bytes that are not durable. Otherwise a torn tail could be hidden below an intact
         // segment.
         self.sync()?;
@@ -228,8 +235,8 @@ impl<D: Disk> Wal<D> {
             let _ = self.disk.unlink(&path);
             return Err(error);
         }
-        self.older.push_back(self.head);
-        self.head = Segment { id, length, last_index: 0 };
+        self.older.push_back(Segment { end: base.offset, ..self.head });
+        self.head = Segment { id, length, last_index: 0, end: u64::MAX };
         self.file = file;
         self.end = header.end();
         self.records_end = self.end;
@@ -249,7 +256,11 @@ impl<D: Disk> Wal<D> {
             Err(error) => return Err(self.full_or_poison("recycle a segment", error)),
             Ok(Some(length)) => {
                 let opened = self.disk.open(path);
-                return opened.map(|file| (file, length)).map_err(|error| self.full_or_poison("open a segment", error));
+                let file = opened.map_err(|error| self.full_or_poison("open a segment", error))?;
+                // A spare file that was truncated is replaced: recovery would refuse a segment that is too short.
+                if file.len().is_ok_and(|found| found >= length) {
+                    return Ok((file, length));
+                }
             }
             Ok(None) => {}
         }
@@ -270,14 +281,14 @@ impl<D: Disk> Wal<D> {
     }
 
     pub(super) fn unlink(&self, path: &str) -> Result<(), Fatal> {
-        self.disk.unlink(path).map_err(disk::fatal("remove a segment"))
+        disk::remove(&self.disk, path).map_err(disk::fatal("remove a segment"))
     }
 
     fn path(&self, name: &str) -> String {
         disk::join(&self.dir, name)
     }
 
-    fn check_usable(&self) -> Result<(), Fatal> {
+    pub(super) fn check_usable(&self) -> Result<(), Fatal> {
         match &self.failed {
             None => Ok(()),
             Some(why) => {
