@@ -38,6 +38,19 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "One in a hundred fsyncs of {{ $labels.instance }} takes more than 100 ms."
+      - alert: MechiDamagedFile
+        # The second term is for damage that a start has counted before the first scrape.
+        expr: increase(mechi_damaged_files_total{job="mechi"}[1h]) + mechi_damaged_files_total{job="mechi"} * on(instance) group_left() (time() - process_start_time_seconds{job="mechi"} < bool 3600) > 0
+        for: 0m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} found a damaged file of the kind {{ $labels.kind }}. Its log names the file. Check the disk."
+      - alert: MechiUnrepairedFile
+        expr: mechi_unrepaired_files{job="mechi"} > 0
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} cannot repair a damaged file, and may not start again. Keep it running, and read its log."
       - alert: MechiFailedWrites
         expr: rate(etcd_server_proposals_failed_total{job="mechi"}[5m]) > 0
         for: 10m

@@ -44,6 +44,9 @@ pub const TOKENS_MAX: usize = 65_536;
 /// Snapshots that clients are sent at once, each with up to 32 MiB of memory; more are refused.
 pub const EXPORTS_MAX: usize = 4;
 
+/// Attempts to make an export, if its snapshot is replaced or damaged.
+pub const EXPORT_ATTEMPTS_MAX: usize = 4;
+
 /// Bytes of records that an export turns into pages at once; the record that crosses it still belongs to the part.
 pub const EXPORT_PART_BYTES: usize = 1 << 20;
 
@@ -58,6 +61,18 @@ pub const ITEM_BYTES: u64 = 128;
 
 /// Pages of lists whose remaining count is cached; beyond, the oldest is dropped and its next page counts again.
 pub const PAGES_MAX: usize = 4_096;
+
+/// Bytes that the scrubber reads in a second.
+pub const SCRUB_BYTES_PER_SECOND: u64 = 8 << 20;
+
+/// A step of the scrubber counts as at least so many bytes, which bounds its reads of small files.
+pub const SCRUB_STEP_BYTES_MIN: u64 = 64 << 10;
+
+/// The pause before each pass of the scrubber.
+pub const SCRUB_PAUSE: Duration = Duration::from_secs(5);
+
+/// Damaged files that the message of a failed start names; `mechi dump` shows all.
+pub const DAMAGED_FILES_NAMED_MAX: usize = 8;
 
 /// Requests in the keeper's queue; further callers wait.
 pub const KEEPER_ASKS_MAX: usize = 64;

@@ -5,6 +5,7 @@ use crate::limits::EXPORT_PART_BYTES;
 use crate::peer::pins::Held;
 use crate::storage::disk::RealDisk;
 use crate::storage::recovery::SNAP_DIR;
+use crate::storage::store::keeper::Keeper;
 use anyhow::Result;
 use mechi_bulk::give_way;
 use mechi_core::outcome::Fatal;
@@ -14,6 +15,7 @@ use mechi_core::store::block::Entry;
 use mechi_etcd::database::{Layout, Writer};
 use mechi_etcd::schema::{self, Revision};
 use mechi_etcd::snapshot::Sum;
+use std::sync::Arc;
 use tokio::sync::OwnedSemaphorePermit;
 
 /// A snapshot in etcd's form. Its first bytes say how many there are, so all pages are measured before the first is made.
@@ -24,7 +26,7 @@ pub struct Export {
     sum: Sum,
     next: Next,
     /// Pins the snapshot's files and holds one export permit.
-    _kept: (Held, OwnedSemaphorePermit),
+    _kept: (Held, Arc<OwnedSemaphorePermit>),
 }
 
 /// What comes next.
@@ -37,14 +39,19 @@ enum Next {
 
 impl Export {
     /// Measures the database.
-    pub(super) fn new(disk: RealDisk, manifest: Manifest, kept: (Held, OwnedSemaphorePermit)) -> Result<Self> {
-        let (mut pass, mut writer) = (Pass::new(disk, manifest), Writer::measuring());
+    pub(super) fn new(
+        disk: RealDisk,
+        keeper: Arc<Keeper>,
+        manifest: Manifest,
+        kept: (Held, Arc<OwnedSemaphorePermit>),
+    ) -> Result<Self> {
+        let (mut pass, mut writer) = (Pass::new(disk, keeper, manifest), Writer::measuring());
         let layout = loop {
             if let Some(layout) = pass.put(&mut writer)? {
                 break layout;
             }
         };
-        let pass = Pass::new(pass.disk, pass.manifest);
+        let pass = Pass::new(pass.disk, pass.keeper, pass.manifest);
         Ok(Self { pass, layout, writer: Writer::new(), sum: Sum::default(), next: Next::Metas, _kept: kept })
     }
 
@@ -83,6 +90,8 @@ impl Export {
 /// One pass over a snapshot's records.
 struct Pass {
     disk: RealDisk,
+    /// Repairs damaged chunks.
+    keeper: Arc<Keeper>,
     manifest: Manifest,
     next_chunk: usize,
     /// The rest of the last chunk.
@@ -90,8 +99,8 @@ struct Pass {
 }
 
 impl Pass {
-    fn new(disk: RealDisk, manifest: Manifest) -> Self {
-        Self { disk, manifest, next_chunk: 0, entries: Vec::new().into_iter() }
+    fn new(disk: RealDisk, keeper: Arc<Keeper>, manifest: Manifest) -> Self {
+        Self { disk, keeper, manifest, next_chunk: 0, entries: Vec::new().into_iter() }
     }
 
     /// Puts the next records into the database. After the last one it puts the other buckets, and returns the layout.
@@ -105,7 +114,13 @@ impl Pass {
                 writer.put(&revision, entry.record.wire());
                 bytes += revision.len() + entry.record.wire().len();
             } else if let Some(chunk) = self.manifest.chunks.get(self.next_chunk) {
-                self.entries = read_chunk(&self.disk, SNAP_DIR, chunk)?.into_iter();
+                let read = || read_chunk(&self.disk, SNAP_DIR, chunk);
+                // A repair writes the same file again, unless a compaction has removed some of its records.
+                let repaired = |_| {
+                    self.keeper.repair(&chunk.name());
+                    read()
+                };
+                self.entries = read().or_else(repaired)?.into_iter();
                 self.next_chunk += 1;
             } else {
                 return Ok(Some(self.finish(writer)));

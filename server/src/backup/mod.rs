@@ -10,12 +10,12 @@ pub mod export;
 mod requests;
 pub mod source;
 
-use crate::limits::EXPORTS_MAX;
+use crate::limits::{EXPORT_ATTEMPTS_MAX, EXPORTS_MAX};
 use crate::peer::Pins;
 use crate::storage::disk::RealDisk;
 use crate::storage::recovery::SNAP_DIR;
 use crate::storage::store::keeper::Keeper;
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use export::Export;
 use mechi_core::snapshot;
 use mechi_core::types::Index;
@@ -48,17 +48,20 @@ impl Exports {
         };
         let (disk, keeper, pins) = (self.disk.clone(), self.keeper.clone(), self.pins.clone());
         let make = move || {
-            keeper.snapshot();
-            loop {
+            let place = Arc::new(place);
+            let attempt = || {
+                keeper.snapshot();
                 let (manifests, _) = snapshot::list(&disk, SNAP_DIR)?;
                 let newest = manifests.into_iter().next_back().filter(|manifest| manifest.index() >= applied);
-                let newest = newest.context("the disk has no room for a snapshot: see the member's log")?;
+                let Some(newest) = newest else { return Ok(None) };
                 let held = pins.hold(&newest);
-                // A newer snapshot may have replaced it before it was held.
-                if disk.resolve(SNAP_DIR).join(newest.name()).exists() {
-                    return Export::new(disk, newest, (held, place));
-                }
-            }
+                ensure!(disk.resolve(SNAP_DIR).join(newest.name()).exists(), "the snapshot was replaced: try again");
+                Export::new(disk.clone(), keeper.clone(), newest, (held, place.clone())).map(Some)
+            };
+            // A newer snapshot may replace this one before it is held, or because it is damaged.
+            (1..EXPORT_ATTEMPTS_MAX)
+                .fold(attempt(), |made, _| made.or_else(|_| attempt()))?
+                .context("the disk has no room for a snapshot: see the member's log")
         };
         tokio::task::spawn_blocking(make).await.context("this member stops")?
     }

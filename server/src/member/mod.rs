@@ -195,7 +195,7 @@ impl Member {
         );
         bootstrap.check(config, &opened.state)?;
         recovery::space::tidy(&settings.data_dir)?;
-        let Opened { disk, locks, boot, state, store, flusher, snapshots, wal: log, applied, tail, .. } = opened;
+        let Opened { disk, locks, boot, state, store, flusher, snapshots, wal: log, applied, tail, audit, .. } = opened;
         let (own, cluster_id) = (settings.identity.member_id, settings.identity.cluster_id);
         let newest = snapshots.last();
         let newest_index = newest.map_or(0, Manifest::index);
@@ -307,11 +307,12 @@ impl Member {
         };
         let keeper = Keeper::start(keeper_config, state.clone(), store.clone(), flusher, snapshots, hooks);
         let keeper = Arc::new(keeper.context("start a thread")?);
+        keeper.scrub(audit);
 
         let exports = Exports::new(disk.clone(), keeper.clone(), pins.clone());
 
         // The other members.
-        let (at, present) = (progress.clone(), Arc::downgrade(&state));
+        let (at, present, repairing) = (progress.clone(), Arc::downgrade(&state), keeper.clone());
         let peers_config = PeersConfig {
             cluster_id,
             own: MemberId(own),
@@ -322,6 +323,7 @@ impl Member {
             disk,
             snapshots: recovery::SNAP_DIR.to_owned(),
             pins,
+            repair: Arc::new(move |name| repairing.repair(name)),
             applied: Arc::new(move || at.applied_index.load(Relaxed)),
             may_preload: Arc::new(move |manifest| {
                 present
@@ -427,6 +429,11 @@ impl Member {
     /// Whether a connection to another member stands.
     pub fn reaches_others(&self) -> bool {
         self.peers.status().iter().any(|peer| peer.active_since.is_some())
+    }
+
+    /// Lets the scrubber check the file `advertised`, once the start has written it.
+    pub fn guard_advertised(&self) {
+        self.keeper.guard(recovery::small::ADVERTISED);
     }
 
     /// Ends the streams of clients, which never end by themselves.

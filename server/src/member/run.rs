@@ -175,6 +175,7 @@ impl Run<'_> {
         let settled = tokio::select! {
             settled = self.bootstrap.settle(&handle, self.config) => {
                 settled.context("begin the cluster")?;
+                member.guard_advertised();
                 None
             }
             () = self.signals.stop() => Some(End::Signal),

@@ -2,7 +2,7 @@
 
 use super::shared::Shared;
 use crate::storage::recovery::preload::Preloaded;
-use mechi_core::disk::join;
+use mechi_core::disk::{Disk, join};
 use mechi_core::snapshot::chunk::Chunk;
 use mechi_core::snapshot::manifest::Manifest;
 use mechi_core::snapshot::read_chunk;

@@ -111,6 +111,7 @@ async fn attempt(
 
 /// Pins the snapshot's files for the other member.
 fn pin(shared: &Shared, index: Index, term: Term) -> Result<(), String> {
+    super::serve::repair_if_damaged(shared, &name(index, term));
     let path = join(&shared.config.snapshots, &name(index, term));
     let bytes = disk::read(&shared.config.disk, &path).map_err(|error| error.to_string())?;
     let manifest = Manifest::decode(&bytes, &path).map_err(|error| error.to_string())?;
@@ -120,5 +121,5 @@ fn pin(shared: &Shared, index: Index, term: Term) -> Result<(), String> {
 
 /// The name of a snapshot's manifest.
 pub(super) fn name(index: Index, term: Term) -> String {
-    format!("{index:016x}-{term:016x}{}", manifest::SUFFIX)
+    manifest::name(index, term)
 }

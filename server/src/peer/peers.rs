@@ -49,6 +49,8 @@ pub struct PeersConfig {
     pub snapshots: String,
     /// Pinned files of that directory, which the keeper must not remove; shared with the keeper.
     pub pins: Arc<Pins>,
+    /// Reports a file of a snapshot that has failed a check, by its name; returns once it is repaired, or that has failed.
+    pub repair: Arc<dyn Fn(&str) + Send + Sync>,
     /// Returns this member's applied index; older snapshots are not fetched.
     pub applied: Arc<dyn Fn() -> Index + Send + Sync>,
     /// Whether there is memory to restore a snapshot's state while it is fetched; may wait for the state's lock.

@@ -6,6 +6,7 @@ use crate::storage::disk::RealFile;
 use bytes::Bytes;
 use futures_util::{Stream, stream};
 use mechi_core::disk::{Disk, File, join};
+use mechi_core::snapshot;
 use mechi_proto::mechipeerpb::{FetchPart, FetchRequest};
 use std::sync::Arc;
 use std::time::Instant;
@@ -32,7 +33,10 @@ pub(super) async fn parts(
     let place = shared.fetches.clone().try_acquire_owned();
     let place = place.map_err(|_| Status::resource_exhausted("too many snapshots are being sent"))?;
     let (disk, path) = (shared.config.disk.clone(), join(&shared.config.snapshots, &name));
+    let (checking, checked) = (shared.clone(), name.clone());
     let opened = spawn_blocking(move || {
+        // The other member would refuse a damaged file, and be offered the same one again.
+        repair_if_damaged(&checking, &checked);
         let file = disk.open(&path)?;
         let bytes = file.len()?;
         Ok::<_, std::io::Error>((file, bytes))
@@ -46,6 +50,13 @@ pub(super) async fn parts(
         let more = part.is_ok() && sending.at < sending.bytes;
         Some((part, more.then_some(sending)))
     }))
+}
+
+/// Checks a file of a snapshot, and waits for its repair if it is damaged.
+pub(super) fn repair_if_damaged(shared: &Shared, name: &str) {
+    if snapshot::check_file(&shared.config.disk, &join(&shared.config.snapshots, name)).is_err() {
+        (shared.config.repair)(name);
+    }
 }
 
 struct Sending {

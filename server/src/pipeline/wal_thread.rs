@@ -4,6 +4,7 @@ use crate::failpoint::failpoint;
 use crate::limits::{FAST_PATH_BYTES_MAX, FAST_PATH_DISK_TIME};
 use crate::pipeline::driver::DriverHandle;
 use crate::pipeline::stage::{Next, Stage, Worker};
+use crate::storage::damage::is_evidence;
 use crate::storage::disk::RealDisk;
 use crate::storage::space::Space;
 use crate::telemetry::metrics::Metrics;
@@ -12,9 +13,11 @@ use mechi_core::limits::DISK_FULL_RETRY_MS;
 use mechi_core::outcome::Fatal;
 use mechi_core::types::{Index, Term};
 use mechi_core::wal::record::Record;
-use mechi_core::wal::{self, Wal};
+use mechi_core::wal::{self, SegmentCheck, Wal};
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
@@ -48,10 +51,34 @@ pub(crate) enum Request {
     Snapshot { index: Index, term: Term },
     /// Free the log below this index, as far as a noted snapshot covers it.
     Trim(Index),
+    /// Check and repair the file `vouched`, and list the segments for the scrubber.
+    Survey(SyncSender<Survey>),
+    /// Take a segment that has failed a check out of the log.
+    Retire(u64, SyncSender<Retired>),
     /// Note an orderly stop with the store's applied index, then end.
     CloseClean { applied: Index, done: oneshot::Sender<()> },
     /// End.
     Stop,
+}
+
+/// The log's files, for the scrubber.
+#[derive(Debug)]
+pub struct Survey {
+    /// A check for each segment, oldest first.
+    pub segments: Vec<SegmentCheck>,
+    /// The damage of the file `vouched`, and the result of writing it again.
+    pub vouched: Option<(Fatal, io::Result<()>)>,
+}
+
+/// What has become of a segment that failed a check.
+#[derive(Debug)]
+pub enum Retired {
+    /// It was trimmed before, so the check says nothing.
+    Trimmed,
+    /// It can be trimmed once a snapshot reaches this index.
+    NeedsSnapshot(Index),
+    /// The disk has no room for a new segment.
+    Full(io::Error),
 }
 
 /// A handle to the thread; cheap to clone.
@@ -104,6 +131,20 @@ impl WalHandle {
     /// Frees the log below `index`, as far as [`WalHandle::snapshot`] noted that it is covered.
     pub fn trim(&self, index: Index) {
         self.requests.send(Request::Trim(index));
+    }
+
+    /// Asks for the log's files, without waiting: on a full disk the thread may wait for the caller.
+    pub fn survey(&self) -> Receiver<Survey> {
+        let (done, response) = sync_channel(1);
+        self.requests.send(Request::Survey(done));
+        response
+    }
+
+    /// Asks to take a segment that has failed a check out of the log, without waiting.
+    pub fn retire(&self, segment: u64) -> Receiver<Retired> {
+        let (done, response) = sync_channel(1);
+        self.requests.send(Request::Retire(segment, done));
+        response
     }
 
     /// Notes an orderly stop with the store's applied index; returns once that is durable. The thread then ends.
@@ -162,6 +203,9 @@ struct Round {
     durable: Option<Ticket>,
     snapshot: Option<Index>,
     trim: Option<Index>,
+    /// The scrubber has one request open at a time.
+    survey: Option<SyncSender<Survey>>,
+    retire: Option<(u64, SyncSender<Retired>)>,
     close: Option<(Index, oneshot::Sender<()>)>,
     mark: bool,
     stop: bool,
@@ -248,6 +292,19 @@ impl WalThread {
             failpoint!("wal_before_truncate");
             self.trim(index)?;
             failpoint!("wal_after_truncate");
+        }
+        // An error of these two says that the keeper has stopped.
+        if let Some(done) = round.survey {
+            let damage = self.wal.check_vouched().err().filter(is_evidence);
+            let vouched = damage.map(|error| (error, self.wal.rewrite_vouched()));
+            let _ = done.send(Survey { segments: self.wal.checks(), vouched });
+        }
+        if let Some((segment, done)) = round.retire {
+            let _ = done.send(match self.wal.retire(segment) {
+                Ok(index) => index.map_or(Retired::Trimmed, Retired::NeedsSnapshot),
+                Err(wal::Error::Full(error)) => Retired::Full(error),
+                Err(wal::Error::Fatal(error)) => return Err(error),
+            });
         }
         if let Some((applied, done)) = round.close {
             self.close_clean(applied)?;
@@ -353,6 +410,8 @@ fn collect(requests: impl Iterator<Item = Request>) -> Round {
             }
             Request::Trim(index) => round.trim = round.trim.max(Some(index)),
             Request::CloseClean { applied, done } => round.close = Some((applied, done)),
+            Request::Survey(done) => round.survey = Some(done),
+            Request::Retire(segment, done) => round.retire = Some((segment, done)),
             Request::Mark => round.mark = true,
             Request::Stop => round.stop = true,
         }

@@ -9,6 +9,7 @@ use rustix::fs::{SeekFrom, seek};
 use rustix::io::{Errno, retry_on_intr};
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, ErrorKind};
+use std::num::NonZeroU64;
 use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -100,11 +101,22 @@ impl RealDisk {
         if self.tree.syncs { File::open(path)?.sync_all() } else { Ok(()) }
     }
 
-    /// Drops a synced file from the page cache, so that the kernel can reuse its pages. Errors are ignored.
-    pub fn uncache(&self, path: &str) {
-        if let Ok(file) = File::open(self.resolve(path)) {
-            let _ = fadvise(&file, 0, None, Advice::DontNeed);
+    /// Drops the first `bytes` of a file from the page cache, as far as they are synced. Errors are ignored.
+    pub fn uncache_beginning(&self, path: &str, bytes: u64) {
+        if let (Ok(file), Some(bytes)) =
+            (File::open(self.resolve(path)), NonZeroU64::new(bytes.next_multiple_of(PAGE_BYTES as u64)))
+        {
+            let _ = fadvise(&file, 0, Some(bytes), Advice::DontNeed);
         }
+    }
+
+    /// Opens a file whose reads cache only the pages that they ask for. Cached pages behind the end of the log would make its
+    /// small writes slower.
+    pub fn open_without_readahead(&self, path: &str) -> io::Result<RealFile> {
+        let opened = self.open(path)?;
+        // Without it the log is only slower.
+        let _ = fadvise(&opened.file, 0, None, Advice::Random);
+        Ok(opened)
     }
 
     fn file(&self, file: File, path: &str) -> RealFile {
@@ -167,6 +179,12 @@ impl Disk for RealDisk {
 
     fn give_way(&self) {
         give_way();
+    }
+
+    fn uncache(&self, path: &str) {
+        if let Ok(file) = File::open(self.resolve(path)) {
+            let _ = fadvise(&file, 0, None, Advice::DontNeed);
+        }
     }
 
     fn lock(&self, path: &str) -> io::Result<RealLock> {

@@ -1,6 +1,7 @@
 //! The data directory: its files, its disk space, and how a member opens it.
 
 pub mod disk;
+pub mod damage;
 pub mod recovery;
 pub mod store;
 pub mod space;

@@ -7,7 +7,7 @@ use crate::storage::recovery::{SNAP_DIR, WAL_DIR};
 use anyhow::{Context, Result};
 use parking_lot::Mutex;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
 /// On a small disk, the log's segments and the ballast each take this part (1/n).
@@ -69,6 +69,8 @@ pub struct Space {
     look_bytes: u64,
     /// Requests that need more space are refused; deletes, compactions and revokes go on.
     tight: AtomicBool,
+    /// Files may have been deleted to free space.
+    has_deleted: AtomicBool,
     /// Bytes of the records in the newest snapshot.
     snapshotted: AtomicU64,
     /// Bytes admitted since the start: now, when the last flush began, and when the last finished flush began.
@@ -92,6 +94,7 @@ impl Space {
             ballast_bytes,
             look_bytes: ballast_bytes.min(log_part) / 2,
             tight: AtomicBool::new(false),
+            has_deleted: AtomicBool::new(false),
             snapshotted: snapshotted.into(),
             admitted: AtomicU64::new(0),
             flushing: AtomicU64::new(0),
@@ -184,6 +187,7 @@ impl Space {
             return Ok(());
         }
         // Delete spare files first.
+        self.has_deleted.store(true, SeqCst);
         match space::free_spare(&self.disk, SNAP_DIR) {
             Ok(Freed::Nothing) => {}
             Ok(freed) => {
@@ -213,11 +217,17 @@ impl Space {
     pub fn give_up(&self) {
         let _one = self.changing.lock();
         self.tight.store(true, Relaxed);
+        self.has_deleted.store(true, SeqCst);
         match space::free_space(&self.disk, SNAP_DIR) {
             Ok(Freed::Nothing) => {}
             Ok(freed) => tracing::warn!(%freed, "deleted files that are not needed, since the disk is full"),
             Err(error) => self.log_failure(&error),
         }
+    }
+
+    /// Whether older snapshots may have been deleted to free space.
+    pub fn has_deleted_files(&self) -> bool {
+        self.has_deleted.load(SeqCst)
     }
 
     /// The ballast's size with `live` bytes of data.

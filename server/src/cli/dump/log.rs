@@ -9,58 +9,96 @@ use anyhow::Result;
 use mechi_core::command;
 use mechi_core::effect::{Entry, EntryKind};
 use mechi_core::outcome::Fatal;
+use mechi_core::snapshot::manifest;
 use mechi_core::types::{Index, Term};
 use mechi_core::wal::Position;
 use mechi_core::wal::inspect::{self, Judged, SeenBatch, SeenSegment};
 use mechi_core::wal::record::Record;
 use prost::Message;
 use serde_json::json;
+use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::time::{Duration, UNIX_EPOCH};
 
 /// The log's folder below the member's.
 pub(super) const FOLDER: &str = "wal";
 
-/// Prints the log; `snapshot` is the newest intact one, the base of the log.
+/// Prints the log; `snapshot` is the newest intact one, the base of the log, and `recorded` the one that the log names last.
 pub(super) fn dump(
     disk: &ReadOnly,
     arguments: &Arguments,
     snapshot: Option<(Index, Term)>,
+    recorded: Option<(Index, Term)>,
     out: &mut Out,
 ) -> Result<()> {
     let segments = match inspect::segments(disk, FOLDER) {
-        Ok(segments) => segments,
-        Err(error) if error.kind() == ErrorKind::NotFound => {
-            out.head("log", &[("found", "none".into())])?;
-            return Ok(());
+        Err(error) if error.kind() != ErrorKind::NotFound => {
+            return Ok(out.damage(FOLDER, None, &error.to_string())?);
         }
-        Err(error) => return Err(error.into()),
+        segments => segments.unwrap_or_default(),
     };
+    if segments.is_empty() {
+        out.head("log", &[("found", "none".into())])?;
+        let newest = inspect::said(disk, FOLDER).ok().filter(|said| said.segment > 0);
+        let file = newest.map_or(FOLDER.to_owned(), |said| path(said.segment));
+        return Ok(out.damage(&file, None, "the log is missing")?);
+    }
     // The verdict comes first: the rest may be long, and the verdict explains it.
-    let judged = match inspect::judge(disk, FOLDER, snapshot) {
-        Ok(judged) => {
-            verdict(&judged, out)?;
-            Some(judged)
-        }
-        Err(Fatal::Corrupt { file, offset, detail, .. }) => {
-            out.head("log", &[("verdict", "damaged, a member would not start on it".into())])?;
-            out.damage(&format!("{FOLDER}/{file}"), Some(offset), &detail)?;
-            None
-        }
-        Err(error) => {
-            out.damage(FOLDER, None, &error.to_string())?;
-            None
-        }
-    };
-    let mut walk = Walk { arguments, judged: judged.as_ref(), out, entries: 0 };
-    for id in segments {
+    let judged = judge(disk, snapshot, recorded, out)?;
+    if let Err(error) = inspect::check_vouched(disk, FOLDER) {
+        out.damage(&format!("{FOLDER}/{}", inspect::VOUCHED), None, &error.to_string())?;
+    }
+    let mut walk = Walk { arguments, judged: judged.as_ref(), out, entries: 0, used: BTreeMap::new() };
+    for &id in &segments {
         // One segment at a time: the log may be larger than memory.
         match inspect::read(disk, FOLDER, id) {
-            Ok(segment) => walk.segment(&segment)?,
-            Err(error) => walk.out.damage(FOLDER, None, &error.to_string())?,
+            Ok(segment) => {
+                walk.ends(&segment, &segments)?;
+                walk.segment(&segment)?;
+            }
+            Err(error) => walk.out.damage(&path(id), None, &error.to_string())?,
         }
     }
     Ok(())
+}
+
+fn path(segment: u64) -> String {
+    format!("{FOLDER}/{}", inspect::name(segment))
+}
+
+/// Prints whether a member would start on the log; returns the log unless it is damaged itself.
+fn judge(
+    disk: &ReadOnly,
+    snapshot: Option<(Index, Term)>,
+    recorded: Option<(Index, Term)>,
+    out: &mut Out,
+) -> Result<Option<Judged>> {
+    let judge = |snapshot| {
+        inspect::judge(disk, FOLDER, snapshot).and_then(|judged| inspect::check_begun(disk, FOLDER).map(|()| judged))
+    };
+    let error = match (judge(snapshot), recorded.filter(|_| recorded > snapshot)) {
+        (Ok(judged), _) => {
+            verdict(&judged, out)?;
+            return Ok(Some(judged));
+        }
+        (Err(error), None) => error,
+        (Err(_), Some((index, term))) => match judge(recorded) {
+            Ok(judged) => {
+                out.head("log", &[("verdict", "whole, but a member would not start without its snapshot".into())])?;
+                let what = "the log goes on from this snapshot, of which a file is damaged or missing";
+                out.damage(&format!("snap/{}", manifest::name(index, term)), None, what)?;
+                return Ok(Some(judged));
+            }
+            Err(error) => error,
+        },
+    };
+    if let Fatal::Corrupt { file, offset, detail, .. } = error {
+        out.head("log", &[("verdict", "damaged, a member would not start on it".into())])?;
+        out.damage(&format!("{FOLDER}/{file}"), Some(offset), &detail)?;
+    } else {
+        out.damage(FOLDER, None, &error.to_string())?;
+    }
+    Ok(None)
 }
 
 fn verdict(judged: &Judged, out: &mut Out) -> Result<()> {
@@ -92,6 +130,8 @@ struct Walk<'a> {
     out: &'a mut Out,
     /// Entries printed so far.
     entries: u64,
+    /// Where the last intact header of each segment so far says that its batch ends.
+    used: BTreeMap<u64, u64>,
 }
 
 /// How recovery treats the bytes at a position.
@@ -114,6 +154,28 @@ impl Walk<'_> {
             Some((_, None)) if at >= judged.vouched => Worth::Tail,
             Some((_, None)) => Worth::Log,
         }
+    }
+
+    /// Reports a segment that is too short, and what the segment that it goes on from lacks. `all` are the segments that exist.
+    fn ends(&mut self, segment: &SeenSegment, all: &[u64]) -> Result<()> {
+        if segment.bytes < segment.made_bytes {
+            let what = format!("the file was made with {} bytes, and ends here", segment.made_bytes);
+            self.out.damage(&path(segment.id), Some(segment.bytes), &what)?;
+        }
+        self.used.insert(segment.id, segment.batches.last().map_or(0, |batch| batch.end.offset));
+        let Some(base) = segment.base else { return Ok(()) };
+        let what = format!("{} goes on from byte {} of this file", segment.file, base.offset);
+        match self.used.get(&base.segment) {
+            Some(&used) if used < base.offset => {
+                self.out.damage(&path(base.segment), Some(used), &format!("its batches end here, but {what}"))?;
+            }
+            // Segments are trimmed from the oldest on.
+            None if !all.contains(&base.segment) && all.first().is_some_and(|oldest| *oldest < base.segment) => {
+                self.out.damage(&path(base.segment), None, &format!("the file is missing, and {what}"))?;
+            }
+            _ => {}
+        }
+        Ok(())
     }
 
     fn segment(&mut self, segment: &SeenSegment) -> Result<()> {

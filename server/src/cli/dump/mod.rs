@@ -7,6 +7,7 @@ mod keys;
 mod line;
 mod log;
 mod running;
+mod small;
 mod snapshots;
 mod store;
 
@@ -17,7 +18,9 @@ use arguments::Arguments;
 use clap::Parser;
 use disk::ReadOnly;
 use fact::Out;
+use mechi_core::disk::join;
 use mechi_core::snapshot;
+use mechi_core::wal::inspect;
 use std::ffi::OsString;
 use std::io::{self, ErrorKind, Write};
 use std::process::ExitCode;
@@ -33,7 +36,7 @@ pub fn run(args: &[OsString]) -> ExitCode {
         Ok(()) if out.damages() == 0 => ExitCode::SUCCESS,
         Ok(()) => ExitCode::FAILURE,
         // The reader, such as `head`, has closed the pipe.
-        Err(error) if is_closed_pipe(&error) => ExitCode::SUCCESS,
+        Err(error) if is_closed_pipe(&error) => ExitCode::from(u8::from(out.damages() > 0)),
         Err(error) => {
             let _ = io::stdout().flush();
             eprintln!("mechi dump: {error:#}");
@@ -57,15 +60,18 @@ fn dump(arguments: &Arguments, out: &mut Out) -> Result<()> {
     }
     let disk = ReadOnly::new(&member, arguments.wal_dir.as_deref());
     if arguments.wal() {
-        check_log(&disk, arguments)?;
+        check_log(&disk, arguments, out)?;
     }
+    small::dump(&disk, out)?;
+    // If the log cannot be read, that is reported with the log.
+    let recorded = inspect::recorded_snapshot(&disk, log::FOLDER).ok().flatten();
     // Damage is reported later, with the snapshots.
     let newest = snapshot::newest_verified(&disk, "snap").map_or(None, |(newest, _)| newest);
     if arguments.wal() {
-        log::dump(&disk, arguments, newest.as_ref().map(|newest| (newest.index(), newest.term())), out)?;
+        log::dump(&disk, arguments, newest.as_ref().map(|newest| (newest.index(), newest.term())), recorded, out)?;
     }
     if arguments.snapshots() {
-        snapshots::dump(&disk, arguments, newest.as_ref(), out)?;
+        snapshots::dump(&disk, arguments, newest.as_ref(), recorded, out)?;
     }
     if arguments.store() {
         let stores = folder::stores(&member).unwrap_or_default();
@@ -79,12 +85,18 @@ fn dump(arguments: &Arguments, out: &mut Out) -> Result<()> {
     Ok(())
 }
 
-/// Refuses the log of another member. If the log is missing, the error names its last location.
-fn check_log(disk: &ReadOnly, arguments: &Arguments) -> Result<()> {
+/// Refuses the log of another member. If the log is missing, the error names its last location. Reports damage of the
+/// files `pair`.
+fn check_log(disk: &ReadOnly, arguments: &Arguments, out: &mut Out) -> Result<()> {
     let (data, log) = (arguments.data_dir.display(), disk.resolve(log::FOLDER));
-    let own = Tie::read(disk, "")?;
-    if !pair::has_log(disk, log::FOLDER)? {
-        let here = pair::place(&log);
+    let (here, damages) = (pair::place(&log), out.damages());
+    let mut read = |dir: &str| {
+        Tie::read(disk, dir)
+            .or_else(|error| out.damage(&join(dir, pair::FILE), None, &format!("{error:#}")).map(|()| None))
+    };
+    let (own, its) = (read("")?, read(log::FOLDER)?);
+    // A folder that cannot be listed is reported with the log.
+    if !pair::has_log(disk, log::FOLDER).unwrap_or(true) {
         if let Some(last) = own.map(|tie| tie.other).filter(|last| *last != here) {
             bail!("the log of data directory {data} was last in {last}, and is not in {here}: add --wal-dir={last}");
         }
@@ -93,9 +105,14 @@ fn check_log(disk: &ReadOnly, arguments: &Arguments) -> Result<()> {
         }
         return Ok(());
     }
-    let its = Tie::read(disk, log::FOLDER)?;
-    if !Tie::fits(own.as_ref(), its.as_ref(), &pair::place(&arguments.data_dir)) {
+    let place = pair::place(&arguments.data_dir);
+    if out.damages() > damages || Tie::fits(own.as_ref(), its.as_ref(), &place) {
+        return Ok(());
+    }
+    if !Tie::may_be_damaged(own.as_ref(), its.as_ref(), &place, &here) {
         bail!("the log in {} is not that of data directory {data}", log.display());
     }
+    let what = "it does not match the file pair of the data directory: one is damaged or missing, or this is another member's log";
+    out.damage(&join(log::FOLDER, pair::FILE), None, what)?;
     Ok(())
 }

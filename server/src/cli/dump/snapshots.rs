@@ -8,8 +8,9 @@ use anyhow::Result;
 use mechi_core::disk::{self, join};
 use mechi_core::outcome::Fatal;
 use mechi_core::snapshot::manifest::{self, Manifest};
-use mechi_core::snapshot::{Reader, chunk};
+use mechi_core::snapshot::{self, Reader, chunk};
 use mechi_core::store::applied::Tally;
+use mechi_core::types::{Index, Term};
 use mechi_proto::mechipb::StateMeta;
 use serde_json::json;
 use std::collections::BTreeSet;
@@ -17,13 +18,23 @@ use std::io::ErrorKind;
 
 const FOLDER: &str = "snap";
 
-/// Prints all snapshots, oldest first; the keys of `newest`, which is whole, if they are asked for.
-pub(super) fn dump(disk: &ReadOnly, arguments: &Arguments, newest: Option<&Manifest>, out: &mut Out) -> Result<()> {
+/// Prints all snapshots, oldest first; the keys of `newest`, which is whole, if they are asked for. `recorded` is the one
+/// that the log has recorded last.
+pub(super) fn dump(
+    disk: &ReadOnly,
+    arguments: &Arguments,
+    newest: Option<&Manifest>,
+    recorded: Option<(Index, Term)>,
+    out: &mut Out,
+) -> Result<()> {
     let names = match mechi_core::disk::Disk::list(disk, FOLDER) {
         Ok(names) => names,
         Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
-        Err(error) => return Err(error.into()),
+        Err(error) => return Ok(out.damage(FOLDER, None, &error.to_string())?),
     };
+    if let Some(name) = snapshot::missing_manifest(&names, recorded) {
+        out.damage(&join(FOLDER, &name), None, "the file is missing, and the log has recorded this snapshot")?;
+    }
     let mut named = BTreeSet::new();
     let manifests: Vec<_> = names.iter().filter(|name| name.ends_with(manifest::SUFFIX)).collect();
     if manifests.is_empty() {
@@ -31,8 +42,7 @@ pub(super) fn dump(disk: &ReadOnly, arguments: &Arguments, newest: Option<&Manif
     }
     for name in manifests {
         let path = join(FOLDER, name);
-        let read = disk::read(disk, &path).map_err(disk::fatal(format!("read {path}")));
-        match read.and_then(|bytes| Manifest::decode(&bytes, &path)) {
+        match snapshot::read_manifest(disk, &path) {
             Ok(manifest) => {
                 self::manifest(disk, &path, &manifest, out)?;
                 named.extend(manifest.chunks.iter().map(chunk::Chunk::name));
@@ -40,9 +50,13 @@ pub(super) fn dump(disk: &ReadOnly, arguments: &Arguments, newest: Option<&Manif
             Err(error) => damage(&path, &error, out)?,
         }
     }
-    // Left over from a snapshot that was not finished, or not yet removed; harmless.
+    // Left over from a snapshot that was not finished or not yet removed, or of a damaged manifest.
     for name in names.iter().filter(|name| name.ends_with(chunk::SUFFIX) && !named.contains(*name)) {
-        out.head("chunk", &[("file", join(FOLDER, name).into()), ("note", "no manifest names it".into())])?;
+        let path = join(FOLDER, name);
+        out.head("chunk", &[("file", path.clone().into()), ("note", "no manifest names it".into())])?;
+        if let Err(error) = snapshot::check_file(disk, &path) {
+            damage(&path, &error, out)?;
+        }
     }
     if let Some(newest) = newest.filter(|_| arguments.keys) {
         let (mut keys, mut reader) = (Keys::default(), Reader::new(disk, FOLDER, newest));

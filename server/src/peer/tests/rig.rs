@@ -160,6 +160,7 @@ impl Place {
             disk: RealDisk::new(self.dir.path()),
             snapshots: "snap".into(),
             pins: Arc::default(),
+            repair: Arc::new(|_| {}),
             applied: Arc::new(|| 0),
             may_preload: Arc::new(|_| false),
             // A busy machine may stand still for seconds.

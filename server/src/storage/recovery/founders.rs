@@ -11,13 +11,17 @@ use prost::Message;
 use std::io::ErrorKind;
 
 /// The file: a `ClusterInit`, then the CRC-32C over it.
-const PATH: &str = "member/founders";
+pub(super) const PATH: &str = "member/founders";
 
 /// Writes the first members; durable when it returns.
 pub fn store(disk: &RealDisk, cluster_id: u64, members: &[pb::Member]) -> Result<()> {
+    disk::write_atomic(disk, PATH, &encode(cluster_id, members)).context("write the first members")
+}
+
+pub(super) fn encode(cluster_id: u64, members: &[pb::Member]) -> Vec<u8> {
     let mut bytes = ClusterInit { cluster_id, members: members.to_vec() }.encode_to_vec();
     bytes.extend_from_slice(&crc32c::crc32c(&bytes).to_le_bytes());
-    disk::write_atomic(disk, PATH, &bytes).context("write the first members")
+    bytes
 }
 
 /// Reads the first members of this cluster; `None` if a version without this file started it.
@@ -28,11 +32,17 @@ pub fn load(disk: &RealDisk, cluster_id: u64) -> Result<Option<Vec<pb::Member>>>
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         read => read?,
     };
+    decode(&bytes, Some(cluster_id)).map(Some)
+}
+
+/// Decodes the file; errors: it is damaged, or not of the cluster `cluster_id`, if that is known.
+pub fn decode(bytes: &[u8], cluster_id: Option<u64>) -> Result<Vec<pb::Member>> {
     let (body, crc) = bytes.split_last_chunk::<4>().with_context(|| format!("{PATH} is cut"))?;
     ensure!(u32::from_le_bytes(*crc) == crc32c::crc32c(body), "{PATH} is damaged");
     let init = ClusterInit::decode(body).with_context(|| format!("read {PATH}"))?;
+    let cluster_id = cluster_id.unwrap_or(init.cluster_id);
     ensure!(init.cluster_id == cluster_id, "{PATH} is of cluster {:x}, the data of {cluster_id:x}", init.cluster_id);
-    Ok(Some(init.members))
+    Ok(init.members)
 }
 
 #[cfg(test)]

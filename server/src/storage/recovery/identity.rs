@@ -26,10 +26,20 @@ pub struct Identity {
     pub voters: Vec<u64>,
 }
 
+/// The file is intact, and a newer version has written it.
+#[derive(Debug, thiserror::Error)]
+#[error("its format {0} is not known to this version")]
+pub struct UnknownFormat(u32);
+
 impl Identity {
     /// Encodes the file; docs/formats.md has the byte table.
     pub fn encode(&self) -> Vec<u8> {
         self.encode_as(FORMAT)
+    }
+
+    /// The file in each of its formats.
+    pub(super) fn encodings(&self) -> Vec<Vec<u8>> {
+        vec![self.encode_as(FORMAT), self.encode_as(FORMAT_NEWER)]
     }
 
     fn encode_as(&self, format: u32) -> Vec<u8> {
@@ -58,7 +68,7 @@ impl Identity {
         let u32_at = |at: usize| u32::from_le_bytes(body[at..at + 4].try_into().expect("four bytes"));
         let u64_at = |at: usize| u64::from_le_bytes(body[at..at + 8].try_into().expect("eight bytes"));
         if ![FORMAT, FORMAT_NEWER].contains(&u32_at(8)) {
-            bail!("its format {} is not known to this version", u32_at(8));
+            bail!(UnknownFormat(u32_at(8)));
         }
         let (token, voters) = (u32_at(32) as usize, u32_at(36) as usize);
         let Some((token, ids)) = body[40..].split_at_checked(token) else { bail!("its token is cut") };

@@ -7,13 +7,19 @@
 pub mod folder;
 pub mod founders;
 pub mod identity;
+mod owner;
 pub mod pair;
 pub mod preload;
+mod refusal;
+pub mod small;
 pub mod space;
 mod unsynced;
 
+pub use owner::{is_blank, owner};
+
 use crate::failpoint::failpoint;
 use crate::limits::INDEX_RECORD_BYTES;
+use crate::storage::damage;
 use crate::storage::disk::RealDisk;
 use crate::storage::store::budget::MemoryBudget;
 use crate::storage::store::sled::SledStore;
@@ -24,16 +30,17 @@ use mechi_core::disk::{self, Disk};
 use mechi_core::outcome::Fatal;
 use mechi_core::recovery::{Base, Tail, catch_up, open_base, term_at};
 use mechi_core::replica::LogTail;
-use mechi_core::snapshot;
 use mechi_core::snapshot::manifest::Manifest;
+use mechi_core::snapshot::{self, Damage};
 use mechi_core::store::applied::Applied;
 use mechi_core::store::flush::Flusher;
 use mechi_core::store::restore;
 use mechi_core::store::usable::{self, Folder, Unusable};
 use mechi_core::types::{Index, MemberId, Term};
-use mechi_core::wal::{Wal, WalOptions};
+use mechi_core::wal::{Wal, WalOptions, inspect};
 use mechi_proto::etcdserverpb as pb;
 use preload::Preloaded;
+use small::SmallFile;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -108,6 +115,19 @@ pub struct Opened {
     /// Where the raft node begins: the entries that may not be committed yet and some before them. Its commit index is the
     /// applied index.
     pub tail: LogTail,
+    /// What the scrubber begins with.
+    pub audit: Audit,
+}
+
+/// The damage that a start has survived, and the small files as they must be.
+#[derive(Debug, Default)]
+pub struct Audit {
+    /// Files that the start has written again.
+    pub repaired: Vec<Damage>,
+    /// Files of snapshots that the start has done without.
+    pub snapshots: Vec<Damage>,
+    /// The small files.
+    pub small_files: Vec<SmallFile>,
 }
 
 /// The locks on the data directory and on the folder of `--wal-dir`.
@@ -128,19 +148,19 @@ pub fn open_with(settings: &Settings, preloaded: Option<Preloaded>) -> Result<Op
     folder::ensure(&disk, dir, "data directory")?;
     folder::refuse_foreign(&disk)?;
     let mut locks = vec![lock(&disk, LOCK, dir, "data directory")?];
-    let known = Identity::load(&disk)?;
+    let known = owner::read(&disk)?;
     match &known {
         Some(found) => {
             settings.identity.check(found, &dir.display().to_string())?;
-            pair::check(&disk)?;
+            pair::check(&disk, found.member_id)?;
         }
-        None => refuse_ownerless(&disk)?,
+        None => owner::refuse_used(&disk)?,
     }
     if let Some(log) = &settings.wal_dir {
         folder::ensure(&disk, log, "the log's directory")?;
         locks.push(lock(&disk, LOG_LOCK, log, "the log's directory")?);
     }
-    open_files(settings, disk, locks, preloaded, known.is_none())
+    open_files(settings, disk, locks, preloaded, known)
         .with_context(|| format!("open data directory {}", dir.display()))
 }
 
@@ -153,50 +173,36 @@ fn lock(disk: &RealDisk, path: &str, folder: &Path, what: &str) -> Result<<RealD
     }
 }
 
-/// Refuses a data directory that has a log or snapshots but no identity, since it is not known whose they are.
-///
-/// An interrupted first start leaves an empty log, which may be used. This check comes before the log is opened, because
-/// opening writes to it.
-fn refuse_ownerless(disk: &RealDisk) -> Result<()> {
-    let holds_log = pair::has_log(disk, WAL_DIR)? && !Wal::is_blank(disk, WAL_DIR)?;
-    if holds_log && disk.has_log_elsewhere() {
-        bail!(
-            "data directory {} holds no data, but {} holds the log of a member{}: give that member's --data-dir, or an \
-             empty --wal-dir",
-            disk.root().display(),
-            disk.resolve(WAL_DIR).display(),
-            pair::Tie::read(disk, WAL_DIR)?.map(|tie| format!(" with its data in {}", tie.other)).unwrap_or_default()
-        );
-    }
-    if holds_log || !names(disk, SNAP_DIR)?.is_empty() {
-        bail!("data directory {} holds data, but the file {} is missing", disk.root().display(), identity::PATH);
-    }
-    Ok(())
-}
-
 /// Opens log, snapshots and store. A first start writes the identity last, once everything before it is durable.
 fn open_files(
     settings: &Settings,
     disk: RealDisk,
     locks: Locks,
     preloaded: Option<Preloaded>,
-    is_first_start: bool,
+    known: Option<Identity>,
 ) -> Result<Opened> {
+    let (is_first_start, member) = (known.is_none(), settings.identity.member_id);
     for path in ["member", WAL_DIR, SNAP_DIR] {
         disk::ensure_dir(&disk, path).with_context(|| format!("create {path}"))?;
     }
     folder::protect(&disk.resolve("member"));
     let unsynced = unsynced::look(&disk, &settings.machine_boot)?;
+    let refuse = |error: Fatal| match error {
+        Fatal::Corrupt { .. } if unsynced.is_doubtful => refusal::of_base(&disk, error, member).context(unsynced::LOST),
+        error => refusal::of_base(&disk, error, member),
+    };
+    let mut repaired = Vec::new();
+    if !is_first_start {
+        inspect::check_begun(&disk, WAL_DIR).map_err(refuse)?;
+        repaired.extend(vouched_damage(&disk));
+    }
     let decoded = preloaded.as_ref().map(Preloaded::manifest).cloned();
     let (base, preloaded) = std::thread::scope(|scope| {
         let base = scope.spawn(|| open_base(&disk, WAL_DIR, SNAP_DIR, settings.wal, decoded.as_ref()));
         let preloaded = preloaded.or_else(|| preload::newest(settings, &disk));
         (base.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)), preloaded)
     });
-    let base = match base {
-        Err(error @ Fatal::Corrupt { .. }) if unsynced.is_doubtful => return Err(error).context(unsynced::LOST),
-        base => base?,
-    };
+    let base = base.map_err(refuse)?;
     unsynced::note(&disk, unsynced, &settings.machine_boot)?;
     failpoint!(if base.snapshot.is_some() && base.recovered.first_index > base.recovered.last_index, "snap_after_apply");
     for error in &base.damaged {
@@ -213,31 +219,33 @@ fn open_files(
     if let Some(manifest) = &base.snapshot {
         identity::mark_level(&disk, manifest.meta.feature_level);
     }
-    restore_state(settings, disk, locks, base, preloaded, is_first_start)
-}
-
-/// Reads a data directory's identity; `None` if it is empty or missing.
-///
-/// - Errors: a sentence with the directory and the cause.
-pub fn owner(data_dir: &Path) -> Result<Option<Identity>> {
-    let shown = data_dir.display();
-    if std::fs::metadata(data_dir).is_ok_and(|found| !found.is_dir()) {
-        bail!("data directory {shown} is not a directory");
+    let snapshots = snapshot_damage(&disk, &base)?;
+    let restored = restore_state(settings, disk, locks, base, preloaded, is_first_start);
+    let mut opened = restored.map_err(|error| refusal::advise(error, member))?;
+    if let Some(Unusable::Damaged(why)) = &opened.rebuilt {
+        let path = folder::store_path(Path::new("member"), &settings.machine_boot).display().to_string();
+        repaired.push(Damage { path, error: Fatal::EngineLost(why.clone()) });
     }
-    Identity::load(&RealDisk::new(data_dir)).with_context(|| format!("open data directory {shown}"))
+    let small_files = small::files(&opened.disk, settings, known.as_ref().unwrap_or(&settings.identity), &opened.state);
+    opened.audit = Audit { repaired, snapshots, small_files };
+    Ok(opened)
 }
 
-/// Whether opening this data directory would be its first start.
-pub fn is_blank(data_dir: &Path) -> Result<bool> {
-    Ok(owner(data_dir)?.is_none())
+/// The damage of the file `vouched`, which opening the log overwrites.
+fn vouched_damage(disk: &RealDisk) -> Option<Damage> {
+    let error = inspect::check_vouched(disk, WAL_DIR).err().filter(damage::is_evidence)?;
+    Some(Damage { path: disk::join(WAL_DIR, inspect::VOUCHED), error })
 }
 
-/// The file names in a directory; none if it is missing.
-fn names(disk: &RealDisk, path: &str) -> Result<Vec<String>, Fatal> {
-    match disk.list(path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
-        listed => listed.map_err(disk::fatal(format!("list {path}"))),
+/// The damage that has made the start fall back to an older snapshot, or to the log alone.
+fn snapshot_damage(disk: &RealDisk, base: &Base<RealDisk>) -> Result<Vec<Damage>> {
+    let recorded = base.recovered.recorded_snapshot;
+    if base.damaged.is_empty() && recorded.is_none_or(|(index, _)| index <= base.snapshot_index()) {
+        return Ok(Vec::new());
     }
+    let mut found = snapshot::all_damage(disk, SNAP_DIR, recorded)?;
+    found.retain(|found| damage::is_evidence(&found.error));
+    Ok(found)
 }
 
 /// Restores the state, from the store if it is usable, and applies the committed entries that are missing in it.
@@ -292,6 +300,7 @@ fn restore_state(
         wal,
         applied,
         tail: LogTail { before, entries, hard_state },
+        audit: Audit::default(),
     })
 }
 

@@ -4,15 +4,16 @@
 //! Both folders then hold a file `pair` with the same random name and with the path of the other folder at the last start. A
 //! log in the data directory needs no such file, since both are always moved together.
 
-use super::{WAL_DIR, folder};
+use super::{WAL_DIR, folder, refusal};
 use crate::storage::disk::RealDisk;
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, bail};
 use mechi_core::disk::{self, Disk, join};
 use mechi_core::wal::inspect;
 use std::io::ErrorKind;
 use std::path::Path;
 
-const FILE: &str = "pair";
+/// The file's name in both folders.
+pub const FILE: &str = "pair";
 
 /// The content of the file `pair`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -52,6 +53,12 @@ impl Tie {
             (Some(_), None) => false,
         }
     }
+
+    /// Whether a half that does not fit may be damaged, since no file names another place than the `data` directory and the
+    /// folder of the `log`.
+    pub fn may_be_damaged(of_data: Option<&Self>, of_log: Option<&Self>, data: &str, log: &str) -> bool {
+        of_data.is_none_or(|tie| tie.other == log) && of_log.is_none_or(|tie| tie.other == data)
+    }
 }
 
 /// Whether a folder holds a log; a missing folder does not.
@@ -66,9 +73,16 @@ pub fn has_log<D: Disk>(disk: &D, dir: &str) -> Result<bool> {
 /// nothing.
 ///
 /// - Errors: a sentence that says where the log is, if that is known, and what to do.
-pub fn check(disk: &RealDisk) -> Result<()> {
+pub fn check(disk: &RealDisk, member: u64) -> Result<()> {
+    let read = |dir: &str| {
+        Tie::read(disk, dir).map_err(|error| {
+            let what = format!("read {}: {error:#}", disk.resolve(&join(dir, FILE)).display());
+            let refuse = if error.is::<std::io::Error>() { refusal::unreadable } else { refusal::damaged };
+            refuse(what, Some(member))
+        })
+    };
     let (data, log) = (place(disk.root()), place(&disk.resolve(WAL_DIR)));
-    let own = Tie::read(disk, "member")?;
+    let own = read("member")?;
     let is_there = has_log(disk, WAL_DIR)?;
     let usual = place(&disk.root().join(WAL_DIR));
     // Without a file `pair` the log is in the data directory, whatever is in the folder that the flag names.
@@ -86,20 +100,29 @@ pub fn check(disk: &RealDisk) -> Result<()> {
                  move all of its files to {log}"
             );
         }
-        bail!(
-            "the log of data directory {data} is missing in {log}: without it this member could vote twice and forget what \
-             it acknowledged; restore it, or remove the whole data directory and join as a new member"
+        let what = format!(
+            "the log of data directory {data} is missing in {log}: without its .wal files this member could vote twice and \
+             forget what it acknowledged. If the log's disk is not mounted, mount it and start again; otherwise the log is lost"
         );
+        return Err(refusal::damaged(what, Some(member)));
     }
-    let its = Tie::read(disk, WAL_DIR)?;
-    ensure!(
-        Tie::fits(own.as_ref(), its.as_ref(), &data),
+    let its = read(WAL_DIR)?;
+    if Tie::fits(own.as_ref(), its.as_ref(), &data) {
+        return Ok(());
+    }
+    if Tie::may_be_damaged(own.as_ref(), its.as_ref(), &data, &log) {
+        let what = format!(
+            "the log in {log} is not that of data directory {data}, or one of the files {data}/member/{FILE} and {log}/{FILE} \
+             is damaged or missing. If the disk of another member is mounted, mount this member's and start again"
+        );
+        return Err(refusal::damaged(what, Some(member)));
+    }
+    bail!(
         "the log in {log} is not that of data directory {data}{}: with another's log this member could vote twice and \
          forget what it acknowledged; give the --wal-dir of its last start{}",
         its.map(|tie| format!(" but of {}", tie.other)).unwrap_or_default(),
         own.map(|tie| format!(", {}", tie.other)).unwrap_or_default(),
-    );
-    Ok(())
+    )
 }
 
 /// Writes both files: with a new random name at the first start, later with the same name and the present paths.

@@ -91,6 +91,9 @@ fn drop_older(disk: &RealDisk, dir: &str) -> Result<Option<Freed>> {
     if manifests.len() < 2 {
         return Ok(None);
     }
+    // The disk must have the newest snapshot, not only the page cache.
+    let chunks = manifests.iter().flat_map(|manifest| &manifest.chunks);
+    chunks.for_each(|chunk| disk.uncache(&disk::join(dir, &chunk.name())));
     let (Some(newest), _) = snapshot::newest_verified(disk, dir)? else { return Ok(None) };
     let kept: Vec<String> = newest.chunks.iter().map(|chunk| chunk.name()).collect();
     let mut bytes = 0;

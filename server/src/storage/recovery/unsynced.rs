@@ -12,9 +12,9 @@ use std::io::ErrorKind;
 /// This file holds the id of the boot in which the directory was last written without syncs.
 const NOTE: &str = "member/unsynced";
 
-/// Added to the error when the log cannot be opened after the machine was started again.
+/// Put before the error when the log cannot be opened after the machine was started again.
 pub(super) const LOST: &str = "this member ran with --unsafe-no-fsync before the machine was started again, so that what the \
-                        disk had not taken by then is lost: remove the data directory and begin anew";
+                        disk had not taken by then is lost";
 
 /// What the file says.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

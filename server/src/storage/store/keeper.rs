@@ -1,12 +1,14 @@
-//! The keeper: the thread that makes snapshots, removes compacted revisions, flushes changes to the store and evicts values
-//! from memory, in small slices.
+//! The keeper: the thread that makes snapshots, removes compacted revisions, flushes changes to the store, evicts values
+//! from memory, and checks and repairs files, in small slices.
 //!
 //! All of this is done by one thread because the order matters after a crash: nothing is removed from memory during a flush,
 //! nothing is removed from the store while a snapshot reads it, and a value is evicted only after its flush.
 
 mod flushing;
 mod hooks;
+mod repairs;
 mod rest;
+mod scrubbing;
 mod slice;
 mod snapshots;
 mod sweeping;
@@ -16,6 +18,8 @@ use super::budget::MemoryBudget;
 use super::sled::SledStore;
 use crate::limits::KEEPER_ASKS_MAX;
 use crate::storage::disk::RealDisk;
+use crate::storage::recovery::Audit;
+use crate::storage::recovery::small::SmallFile;
 pub use hooks::Hooks;
 use mechi_core::apply::state::State;
 use mechi_core::snapshot::manifest::Manifest;
@@ -49,12 +53,16 @@ enum Ask {
     Flush(SyncSender<()>),
     Snapshot(SyncSender<()>),
     Sweep(SyncSender<()>),
+    Scrub(Audit),
+    Guard(SmallFile),
+    Repair(String, SyncSender<()>),
     Stop(SyncSender<Flusher>),
 }
 
 /// A handle to the keeper's thread; dropping it stops the thread without a last flush.
 pub struct Keeper {
     asks: SyncSender<Ask>,
+    disk: RealDisk,
     state: Arc<RwLock<State>>,
     room: Arc<Room>,
     thread: Mutex<Option<JoinHandle<()>>>,
@@ -90,10 +98,10 @@ impl Keeper {
         let (asks, queue) = sync_channel(KEEPER_ASKS_MAX);
         let gate = Gate { ceiling: config.budget.ceiling(), helpless: false };
         let room = Arc::new(Room { gate: Mutex::new(gate), changed: Condvar::new(), snapshot_index: 0.into() });
-        let (seen, work_room) = (state.clone(), room.clone());
+        let (disk, seen, work_room) = (config.disk.clone(), state.clone(), room.clone());
         let work = Work::new(config, state, store, flusher, snapshots, hooks, work_room);
         let thread = thread::Builder::new().name("keeper".into()).spawn(move || work.run(&queue))?;
-        Ok(Self { asks, state: seen, room, thread: Mutex::new(Some(thread)) })
+        Ok(Self { asks, disk, state: seen, room, thread: Mutex::new(Some(thread)) })
     }
 
     /// Waits while values in memory are far above the budget and the keeper can free some. Apply calls it before each batch of
@@ -139,6 +147,24 @@ impl Keeper {
     /// Returns once all compacted revisions are removed from memory and store, except those that open views need.
     pub fn sweep(&self) {
         self.ask(Ask::Sweep);
+    }
+
+    /// Starts the scrubber, and the repair of what the start has found.
+    pub fn scrub(&self, audit: Audit) {
+        // An error says that the keeper has failed and reported it.
+        let _ = self.asks.send(Ask::Scrub(audit));
+    }
+
+    /// Lets the scrubber check one more small file, which does not change any more.
+    pub fn guard(&self, path: &'static str) {
+        if let Some(file) = SmallFile::remember(&self.disk, path) {
+            let _ = self.asks.send(Ask::Guard(file));
+        }
+    }
+
+    /// Checks the file of a snapshot with this name. If it is damaged, returns once it is repaired, or that has failed.
+    pub fn repair(&self, name: &str) {
+        self.ask(|done| Ask::Repair(name.to_owned(), done));
     }
 
     /// Ends the thread after a last flush; `None` if the thread had failed. The flusher knows what the store holds.

@@ -62,6 +62,9 @@ impl Metrics {
         for code in ["200", "500", "503"] {
             metrics.scrapes.requests_total.with_label_values(&[code]).inc_by(0);
         }
+        for (kind, _) in crate::storage::damage::KINDS {
+            metrics.mechi.damaged_files_total.with_label_values(&[kind]).inc_by(0);
+        }
         // etcd counts a member among its own known peers.
         let id = format!("{member:x}");
         metrics.network.known_peers.with_label_values(&[&id, &id]).set(1);

@@ -158,6 +158,9 @@ metrics! {
         certificate_expiration_timestamp_seconds: IntGaugeVec = gauges("mechi_certificate_expiration_timestamp_seconds", "Unix time at which the first certificate of a flag's file expires.", &["flag"]);
         waiting_seats: IntGaugeVec = gauges("mechi_waiting_seats", "Seats that queued requests wait for.", &["class"]);
         refused_requests_total: IntCounterVec = counters("mechi_refused_requests_total", "Requests that were refused because they got no seats.", &["class"]);
+        damaged_files_total: IntCounterVec = counters("mechi_damaged_files_total", "Files of the data directory that were found damaged, missing or unreadable.", &["kind"]);
+        unrepaired_files: IntGauge = gauge("mechi_unrepaired_files", "Damaged files that are not repaired yet.");
+        scrub_passes_total: IntCounter = counter("mechi_scrub_passes_total", "Finished passes of the scrubber over all durable files.");
         quota_used_ratio: Gauge = Gauge::new("mechi_quota_used_ratio", "Live bytes as a part of the quota; warn at 0.8, growth is refused at 1.").expect(WELL_FORMED);
     }
 }

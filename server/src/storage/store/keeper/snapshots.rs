@@ -9,12 +9,14 @@ use mechi_core::mvcc::Export;
 use mechi_core::outcome::Fatal;
 use mechi_core::snapshot::build::Builder;
 use mechi_core::snapshot::manifest::Manifest;
-use mechi_core::snapshot::{self, Error};
+use mechi_core::snapshot::{self, Damage, Error};
+use mechi_core::types::Index;
 use parking_lot::RwLockReadGuard;
+use std::io::ErrorKind;
 use std::time::{Duration, Instant};
 
-/// After a full disk, no snapshot is tried for this time.
-const FULL_PAUSE: Duration = Duration::from_secs(10);
+/// After a full disk or a failed check of a new file, no snapshot is tried for this time.
+const RETRY_PAUSE: Duration = Duration::from_secs(10);
 
 /// A member that has applied nothing for this time may make a snapshot to shorten the log.
 const QUIET: Duration = Duration::from_secs(5);
@@ -71,7 +73,9 @@ impl Work {
                 }
                 None => return Ok(false),
             };
+            self.restore_folder(&self.config.snapshots);
             self.make_room(look)?;
+            self.repairs.snapshot_begins(meta.applied_index);
             failpoint!("snap_before_write");
             let KeeperConfig { disk, snapshots, member, .. } = &self.config;
             let previous = self.snapshots.last();
@@ -96,6 +100,7 @@ impl Work {
                 }
             }
         };
+        builder.take_damaged().into_iter().for_each(|damage| self.replaced_by_builder(damage));
         let result = match stepped {
             Ok(true) => {
                 self.snapshot_rest.begin(begun.elapsed() * REST);
@@ -120,21 +125,43 @@ impl Work {
                 self.hooks.metrics.disk.backend_snapshot_duration_seconds.observe(took);
                 self.snapshot_made(manifest)?;
             }
-            Err(Error::Fatal(error)) => return Err(error),
+            Err(Error::Fatal(error)) => self.snapshot_failed(error)?,
             Err(Error::Full(error)) => {
                 tracing::warn!(%error, "no snapshot: the disk is full");
-                self.retry_after = Some(Instant::now() + FULL_PAUSE);
+                self.retry_after = Some(Instant::now() + RETRY_PAUSE);
                 self.collect_garbage()?;
             }
         }
         Ok(true)
     }
 
+    /// Plans another attempt if a new file was damaged or deleted at once, or if a repair has failed: memory and store are intact,
+    /// and a member that ended now might not start again. Returns any other error.
+    fn snapshot_failed(&mut self, error: Fatal) -> Result<(), Fatal> {
+        let folder = self.config.snapshots.clone();
+        match &error {
+            Fatal::Corrupt { file, .. } if file.starts_with(&folder) => {
+                self.replace_by_snapshot(Damage { path: file.clone(), error }, 0);
+            }
+            Fatal::Io { source, .. } if source.kind() == ErrorKind::NotFound => {
+                self.replace_by_snapshot(Damage { path: folder, error }, 0);
+            }
+            Fatal::Io { .. } if self.repairs.is_building() => {
+                tracing::error!(%error, "damaged files cannot be repaired yet")
+            }
+            _ => return Err(error),
+        }
+        self.retry_after = Some(Instant::now() + RETRY_PAUSE);
+        // The next snapshot removes what is left.
+        let _ = self.collect_garbage();
+        Ok(())
+    }
+
     /// Removes the older snapshot and its log before a new snapshot is written, if there is no room for all of them.
     fn make_room(&mut self, look: &Look) -> Result<(), Fatal> {
         let [older, newest] = &self.snapshots[..] else { return Ok(()) };
         let used = older.bytes() + 2 * newest.bytes() + self.kept_log(look);
-        if snapshot::keeps_older(used, 0, look.live) {
+        if snapshot::keeps_older(used, 0, look.live) || !self.check_newest() {
             return Ok(());
         }
         self.snapshots.remove(0);
@@ -152,6 +179,9 @@ impl Work {
             [_, newest] if self.builder.is_none() && self.hooks.space.is_tight() => newest.index(),
             _ => return Ok(()),
         };
+        if self.repairs.is_due(Index::MAX) || !self.check_newest() {
+            return Ok(());
+        }
         self.snapshots.remove(0);
         self.collect_garbage()?;
         self.hooks.wal.trim(newest);
@@ -159,7 +189,18 @@ impl Work {
         Ok(())
     }
 
-    /// Keeps the new snapshot and, if the disk has room, the one before; removes all others.
+    /// Ends a repair on a member that has applied nothing, and so needs no snapshot.
+    pub(super) fn repair_empty_state(&mut self, look: &Look) -> Result<(), Fatal> {
+        if look.applied == 0 && self.builder.is_none() && self.repairs.is_due(0) {
+            self.restore_folder(&self.config.snapshots);
+            self.collect_garbage()?;
+            self.hooks.wal.trim(1);
+            self.snapshot_has_repaired();
+        }
+        Ok(())
+    }
+
+    /// Keeps the new snapshot and, if the disk has room and nothing is damaged, the one before; removes all others.
     fn snapshot_made(&mut self, manifest: Manifest) -> Result<(), Fatal> {
         let live = self.state.read().mvcc.live_bytes();
         let log = self.hooks.wal.bytes_since_snapshot(self.snapshots.last().map_or(0, Manifest::index));
@@ -168,14 +209,21 @@ impl Work {
         identity::mark_level(&self.config.disk, manifest.meta.feature_level);
         // After a downgrade, the older version could not read the former snapshot.
         self.snapshots.retain(|older| older.meta.feature_level <= manifest.meta.feature_level);
+        // A repair may have written the newest manifest again.
+        self.snapshots.retain(|older| older.index() < manifest.index());
         self.snapshots.push(manifest);
         let coming = snapshot::log_between(live, self.config.snapshot_log_bytes);
-        let keep = if snapshot::keeps_older(used, coming, live) { 2 } else { 1 };
+        let is_repair = self.repairs.is_building();
+        let keep = if snapshot::keeps_older(used, coming, live) && !is_repair { 2 } else { 1 };
         let drop = self.snapshots.len().saturating_sub(keep);
         self.snapshots.drain(..drop);
         self.collect_garbage()?;
         if let (Some(oldest), Some(newest)) = (self.snapshots.first(), self.snapshots.last()) {
-            self.hooks.snapshot_made(newest, oldest.index());
+            // A damaged segment may end with the snapshot's last entry.
+            self.hooks.snapshot_made(newest, oldest.index() + Index::from(is_repair));
+        }
+        if is_repair {
+            self.snapshot_has_repaired();
         }
         Ok(())
     }

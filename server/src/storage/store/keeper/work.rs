@@ -1,6 +1,8 @@
 //! The state of the keeper's thread, and the order of its work.
 
+use super::repairs::Repairs;
 use super::rest::Rest;
+use super::scrubbing::Scrubber;
 use super::slice::Slice;
 use super::{Ask, Hooks, KeeperConfig, Room};
 use crate::storage::disk::RealDisk;
@@ -23,7 +25,7 @@ use std::time::{Duration, Instant};
 const FLUSH_AGE: Duration = Duration::from_secs(60);
 
 /// How often the keeper checks for work when nothing wakes it.
-const LOOK: Duration = Duration::from_millis(200);
+pub(super) const LOOK: Duration = Duration::from_millis(200);
 
 /// Slices of a flush in one step while apply waits for memory; one otherwise.
 const PRESSED_SLICES: usize = 16;
@@ -38,7 +40,7 @@ pub(super) struct Waiting {
 pub(super) enum What {
     /// The store holds all changes up to this index.
     Flush(u64),
-    /// There is a snapshot at this index or above.
+    /// There is a snapshot at this index or above, and no repair is due.
     Snapshot(u64),
     /// All revisions below this compaction are removed.
     Sweep(i64),
@@ -102,6 +104,8 @@ pub(super) struct Work {
     pub(super) no_room: bool,
     pub(super) waiting: Vec<Waiting>,
     pub(super) wanted: Wanted,
+    pub(super) scrubber: Scrubber,
+    pub(super) repairs: Repairs,
 }
 
 impl Work {
@@ -144,6 +148,8 @@ impl Work {
             no_room: false,
             waiting: Vec::new(),
             wanted: Wanted::default(),
+            scrubber: Scrubber::default(),
+            repairs: Repairs::default(),
         }
     }
 
@@ -155,7 +161,10 @@ impl Work {
                     TryRecvError::Empty => RecvTimeoutError::Timeout,
                     TryRecvError::Disconnected => RecvTimeoutError::Disconnected,
                 }),
-                false => queue.recv_timeout(LOOK.min(self.snapshot_rest.left()).min(self.sweep_rest.left())),
+                false => {
+                    let rests = [&self.snapshot_rest, &self.sweep_rest, &self.scrubber.rest];
+                    queue.recv_timeout(rests.into_iter().map(Rest::left).fold(LOOK, Duration::min))
+                }
             };
             match ask {
                 Ok(Ask::Stop(done)) => {
@@ -189,7 +198,19 @@ impl Work {
         };
         let (what, done) = match ask {
             Ask::Flush(done) => (What::Flush(applied), done),
-            Ask::Snapshot(done) => (What::Snapshot(applied), done),
+            Ask::Snapshot(done) => {
+                // The caller will read the newest manifest, which may not be written again for it.
+                if let Some(name) = self.snapshots.last().map(Manifest::name) {
+                    self.check_manifest(&name);
+                }
+                (What::Snapshot(applied), done)
+            }
+            Ask::Repair(name, done) => {
+                self.check_suspect(&name);
+                (What::Snapshot(0), done)
+            }
+            Ask::Scrub(audit) => return self.begin_scrubbing(audit),
+            Ask::Guard(file) => return self.scrubber.small_files.push(file),
             Ask::Sweep(done) => (What::Sweep(compacted), done),
             Ask::Wake | Ask::Stop(_) => return,
         };
@@ -220,6 +241,7 @@ impl Work {
         let is_due = snapshot::is_due(log_since, live, self.config.snapshot_log_bytes) || look.downgraded_at > newest;
         let is_worth_it = self.frees_log(&look) || self.frees_space(log_since, live);
         self.wanted.snapshot |= may_build && applied > newest && (is_due || is_worth_it);
+        self.wanted.snapshot |= may_build && applied > 0 && self.repairs.is_due(applied);
         for waiting in &self.waiting {
             match waiting.what {
                 What::Flush(at) => self.wanted.flush |= may_flush && at > in_store,
@@ -237,6 +259,8 @@ impl Work {
                 more |= self.step_flush()?;
             }
         }
+        self.step_scrub(pressed);
+        self.repair_empty_state(&look)?;
         self.free_older()?;
         more |= self.step_snapshot(&look)?;
         let swept = self.step_sweep(&look)?;
@@ -250,7 +274,7 @@ impl Work {
             gate.helpless = !more && !self.wanted.flush;
         }
         self.room.changed.notify_all();
-        self.answer(swept.nothing_left);
+        self.answer(swept.nothing_left, self.repairs.is_due(applied));
         Ok(more)
     }
 
@@ -292,7 +316,7 @@ impl Work {
         self.config.budget.above(self.floor)
     }
 
-    fn answer(&mut self, swept: bool) {
+    fn answer(&mut self, swept: bool, is_repairing: bool) {
         let in_store = self.flusher.applied().map_or(0, |applied| applied.index);
         let newest = self.snapshots.last().map_or(0, Manifest::index);
         let gave_up = self.retry_after.is_some();
@@ -301,7 +325,7 @@ impl Work {
         self.waiting.retain(|waiting| {
             let reached = match waiting.what {
                 What::Flush(at) => in_store >= at || no_room,
-                What::Snapshot(at) => newest >= at || gave_up || no_room,
+                What::Snapshot(at) => newest >= at && !is_repairing || gave_up || no_room,
                 What::Sweep(_) => swept || no_room,
             };
             if reached {

@@ -1,0 +1,57 @@
+//! Damaged files: their kinds, which errors are evidence of damage, and how it is reported.
+
+use crate::telemetry::metrics::Metrics;
+use mechi_core::outcome::Fatal;
+use mechi_core::snapshot::Damage;
+use rustix::io::Errno;
+use std::io;
+
+/// The kinds of files, as the metric's label has them, and how the name of each begins or ends.
+pub const KINDS: [(&str, &str); 10] = [
+    ("chunk", ".chunk"),
+    ("manifest", ".snap"),
+    ("segment", ".wal"),
+    ("vouched", "vouched"),
+    ("identity", "identity"),
+    ("founders", "founders"),
+    ("pair", "pair"),
+    ("advertised", "advertised"),
+    ("store", "store-"),
+    ("folder", ""),
+];
+
+/// Logs and counts a failed check.
+pub fn report(metrics: &Metrics, damage: &Damage) {
+    let name = damage.path.rsplit('/').next().unwrap_or_default();
+    let is_kind = |(_, part): &&(&str, &str)| name.ends_with(part) || name.starts_with(part);
+    let (kind, _) = KINDS.iter().find(is_kind).expect("the last kind matches every name");
+    tracing::error!(file = damage.path, kind, error = %damage.error, "a file is damaged: check the disk");
+    metrics.mechi.damaged_files_total.with_label_values(&[kind]).inc();
+}
+
+/// Whether a failed check says something about the file. It does not if the process lacked a descriptor or memory, or if a newer
+/// version wrote the file.
+pub fn is_evidence(error: &Fatal) -> bool {
+    match error {
+        Fatal::Io { source, .. } => {
+            // The disk's errors have the system's text, but no longer its number.
+            let is = |errno: Errno| source.to_string().ends_with(&io::Error::from(errno).to_string());
+            ![Errno::MFILE, Errno::NFILE, Errno::NOMEM].into_iter().any(is)
+        }
+        Fatal::TooOld { .. } => false,
+        _ => true,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use mechi_core::disk;
+
+    #[test]
+    fn a_lack_of_descriptors_is_no_evidence_of_damage_and_a_failed_read_is() {
+        let error = |errno: Errno| disk::fatal("read")(disk::context(errno.into(), "open", "member/identity"));
+        assert!(!is_evidence(&error(Errno::MFILE)));
+        assert!([Errno::IO, Errno::NOENT, Errno::ACCESS].into_iter().all(|errno| is_evidence(&error(errno))));
+    }
+}

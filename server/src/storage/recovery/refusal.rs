@@ -1,0 +1,83 @@
+//! Explains a start that fails for damage: which files, and what to do next.
+
+use super::{SNAP_DIR, WAL_DIR};
+use crate::limits::DAMAGED_FILES_NAMED_MAX;
+use crate::storage::disk::RealDisk;
+use anyhow::{Error, anyhow};
+use mechi_core::disk::join;
+use mechi_core::outcome::Fatal;
+use mechi_core::snapshot::{self, Damage};
+use mechi_core::wal::inspect;
+use std::fmt::Display;
+
+/// Goes before the next step if a file could not be read: that may have a cause that leaves the data intact.
+const UNREADABLE: &str =
+    "Check disk, mount and permissions, and start again. If the file stays unreadable, it is damaged";
+
+/// Adds the next step to `what` is damaged or missing. `member` is this member's id, if it is known.
+///
+/// Damaged files cannot say for sure how many members the cluster has by now, so the text has the steps for both cases.
+pub(super) fn damaged(what: impl Display, member: Option<u64>) -> Error {
+    let (member, name) = match member {
+        Some(id) => (format!("{id:x}"), ""),
+        None => ("NAME".to_owned(), " with this member's --name"),
+    };
+    anyhow!(
+        "{what}. Next step, if the cluster has other members: run `mechictl member replace {member}`{name} against them, move \
+         the data directory and any --wal-dir aside, and start this member as that command prints (if they have no quorum \
+         without this member, first run `mechi recover` on one with intact data). If this is the only member: move the data \
+         directory and any --wal-dir aside, and restore the newest backup with `mechictl snapshot restore`. An older copy of a \
+         file or of the directory lacks acknowledged writes and votes, and must not be used"
+    )
+}
+
+/// Like [`damaged`], for a file that could not be read.
+pub(super) fn unreadable(what: impl Display, member: Option<u64>) -> Error {
+    damaged(format!("{what}. {UNREADABLE}"), member)
+}
+
+/// Adds the next step to an error, if damage has caused it.
+pub(super) fn advise(error: Error, member: u64) -> Error {
+    match error.downcast_ref() {
+        Some(Fatal::Corrupt { .. }) => damaged(format!("{error:#}"), Some(member)),
+        Some(fatal @ Fatal::Io { context, .. }) if context.starts_with("read") => unreadable(fatal, Some(member)),
+        _ => error,
+    }
+}
+
+/// Explains why log and snapshots could not be opened. The log only notices that entries are missing before its first one; the
+/// cause may be in any file of a snapshot.
+pub(super) fn of_base(disk: &RealDisk, error: Fatal, member: u64) -> Error {
+    if !matches!(error, Fatal::Corrupt { .. }) {
+        return advise(error.into(), member);
+    }
+    let recorded = inspect::recorded_snapshot(disk, WAL_DIR).ok().flatten();
+    let mut found = match snapshot::all_damage(disk, SNAP_DIR, recorded) {
+        Ok(found) => found,
+        Err(error) => return unreadable(error, Some(member)),
+    };
+    if let Some(place) = found.iter().position(|damage| matches!(damage.error, Fatal::TooOld { .. })) {
+        return found.swap_remove(place).error.into();
+    }
+    let of_log = if found.is_empty() { Some(error) } else { inspect::judge(disk, WAL_DIR, recorded).err() };
+    if let Some(error) = of_log {
+        let path = if let Fatal::Corrupt { file, .. } = &error { join(WAL_DIR, file) } else { WAL_DIR.to_owned() };
+        found.insert(0, Damage { path, error });
+    }
+    let describe = |damage: &Damage| {
+        let state = if is_missing(disk, damage) { "missing" } else { "damaged" };
+        format!("{} is {state} ({})", disk.resolve(&damage.path).display(), damage.error)
+    };
+    let mut what: Vec<_> = found.iter().take(DAMAGED_FILES_NAMED_MAX).map(describe).collect();
+    if found.len() > what.len() {
+        what.push(format!("`mechi dump` shows {} more", found.len() - what.len()));
+    }
+    match found.iter().any(|damage| matches!(damage.error, Fatal::Io { .. }) && !is_missing(disk, damage)) {
+        true => unreadable(what.join("; "), Some(member)),
+        false => damaged(what.join("; "), Some(member)),
+    }
+}
+
+fn is_missing(disk: &RealDisk, damage: &Damage) -> bool {
+    disk.resolve(&damage.path).try_exists().is_ok_and(|exists| !exists)
+}
