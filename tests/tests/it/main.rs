@@ -26,6 +26,7 @@ mod certs;
 mod client_lease;
 mod client_failover;
 mod client_calls;
+mod damage;
 mod dump;
 mod etcd_client;
 mod etcdctl;

@@ -1,0 +1,156 @@
+//! Damaged files: a running member reports and repairs them; a start and a dump name them.
+
+mod running;
+mod stopped;
+
+use mechi_proto::mvccpb::KeyValue;
+use mechi_tests::client::Client;
+use mechi_tests::oracle;
+use mechi_tests::process::{Kind, Server, http_get};
+use mechi_tests::rng::Rng;
+use mechi_tests::wire::until;
+use std::fs;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output};
+use tempfile::TempDir;
+
+const SMALL_LOG: &str = "--snapshot-log-bytes=1MiB";
+
+/// What happens to a file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Harm {
+    Flip,
+    Truncate,
+    Empty,
+    Delete,
+}
+
+impl Harm {
+    fn apply(self, path: &Path) {
+        let file = fs::OpenOptions::new().read(true).write(true).open(path).expect("opens");
+        let length = file.metadata().expect("is there").len();
+        match self {
+            Self::Flip => {
+                let (mut byte, offset) = ([0], if length > 10_000 { 100 } else { 4 });
+                file.read_exact_at(&mut byte, offset).expect("reads");
+                file.write_all_at(&[byte[0] ^ 0x10], offset).expect("writes");
+            }
+            Self::Truncate => file.set_len((length / 2).min(1_000)).expect("cuts"),
+            Self::Empty => file.set_len(0).expect("cuts"),
+            Self::Delete => fs::remove_file(path).expect("removes"),
+        }
+    }
+}
+
+/// A single member with a folder of its own for the log, so that it has every kind of file.
+struct Single {
+    server: Server,
+    _home: TempDir,
+}
+
+impl Single {
+    /// Starts it with snapshots, a trimmed log of several segments, and a last write that only the log has.
+    async fn filled() -> Self {
+        let home = tempfile::tempdir().expect("a folder");
+        let wal_dir = format!("--wal-dir={}", home.path().join("wal").display());
+        let server = Server::at(Kind::Mechi, home.path(), &[SMALL_LOG, &wal_dir]);
+        server.spawn().expect("starts");
+        let single = Self { server, _home: home };
+        put_large(&single.server, 0..3).await;
+        backup(&single.server);
+        put_large(&single.server, 3..7).await;
+        backup(&single.server);
+        put(&single.server, "last", b"write".to_vec()).await;
+        single
+    }
+
+    fn wal_dir(&self) -> PathBuf {
+        self.server.home.join("wal")
+    }
+
+    /// One file of each kind, with the kind's name in the metric. Both snapshots need the chunk.
+    fn files(&self) -> Vec<(&'static str, PathBuf)> {
+        let (member, wal) = (self.server.data_dir().join("member"), self.wal_dir());
+        vec![
+            ("chunk", oldest_chunk(&self.server)),
+            ("manifest", named(&member.join("snap"), ".snap").pop().expect("a manifest")),
+            ("segment", named(&wal, ".wal").pop().expect("a segment")),
+            ("vouched", wal.join("vouched")),
+            ("identity", member.join("identity")),
+            ("founders", member.join("founders")),
+            ("advertised", member.join("advertised")),
+            ("pair", member.join("pair")),
+            ("pair", wal.join("pair")),
+        ]
+    }
+
+    fn dump(&self) -> Output {
+        let mut dump = Command::new(oracle::mechi());
+        dump.args(["dump", "--limit=1", "--data-dir"]).arg(self.server.data_dir());
+        dump.arg("--wal-dir").arg(self.wal_dir()).output().expect("runs")
+    }
+}
+
+/// The files of a folder whose names end so, ascending.
+fn named(folder: &Path, suffix: &str) -> Vec<PathBuf> {
+    let all = fs::read_dir(folder).expect("lists").map(|entry| entry.expect("lists").path());
+    let mut found: Vec<_> = all.filter(|path| name(path).ends_with(suffix)).collect();
+    found.sort();
+    found
+}
+
+fn name(path: &Path) -> &str {
+    path.file_name().and_then(|name| name.to_str()).expect("a name")
+}
+
+fn oldest_chunk(server: &Server) -> PathBuf {
+    named(&server.data_dir().join("member/snap"), ".chunk").remove(0)
+}
+
+async fn put(server: &Server, key: &str, value: Vec<u8>) {
+    Client::connect(&server.endpoint()).await.expect("answers").put(key.to_owned(), value).await.expect("puts");
+}
+
+/// Puts a megabyte that no compression shortens for each of `numbers`.
+async fn put_large(server: &Server, numbers: std::ops::Range<u64>) {
+    for number in numbers {
+        put(server, &format!("large/{number}"), Rng::new(number).bytes(1_000_000)).await;
+    }
+}
+
+async fn all(server: &Server) -> Vec<KeyValue> {
+    Client::connect(&server.endpoint()).await.expect("answers").all().await.expect("reads").kvs
+}
+
+/// Saves a backup, for which the member makes a snapshot; `mechictl` checks the file.
+fn backup(server: &Server) {
+    let mut save = Command::new(oracle::mechictl());
+    save.args(["--endpoints", &server.endpoint(), "snapshot", "save"]).arg(server.home.join("backup.db"));
+    let saved = save.output().expect("runs");
+    assert!(saved.status.success(), "{}\n{}", String::from_utf8_lossy(&saved.stderr), server.log());
+}
+
+/// The sum of all series whose name and labels begin so.
+fn metric(server: &Server, series: &str) -> u64 {
+    let (_, text) = http_get(&server.endpoint(), "/metrics").expect("answers");
+    let values = text.lines().filter(|line| line.starts_with(series)).filter_map(|line| line.rsplit(' ').next());
+    let values: Vec<u64> = values.map(|value| value.parse().expect("a count")).collect();
+    assert!(!values.is_empty(), "there is no metric {series}");
+    values.iter().sum()
+}
+
+/// Waits until the member has logged the damage and the repair of a file, and checks that it has counted it.
+async fn repaired(server: &Server, kind: &str, path: &Path) {
+    for event in ["a file is damaged", "repaired a damaged file"] {
+        let is_logged = || server.log().lines().any(|line| line.contains(event) && line.contains(name(path)));
+        until(&format!("{event}: {}", path.display()), async || is_logged().then_some(())).await;
+    }
+    assert!(metric(server, &format!("mechi_damaged_files_total{{kind=\"{kind}\"}}")) > 0, "{}", server.log());
+}
+
+/// Waits until the scrubber has checked every file once more.
+async fn scrubbed(server: &Server) {
+    let before = metric(server, "mechi_scrub_passes_total");
+    until("a whole pass", async || (metric(server, "mechi_scrub_passes_total") >= before + 2).then_some(())).await;
+}

@@ -1,0 +1,184 @@
+//! Damage under a running member.
+
+use super::*;
+use mechi_tests::cluster::Cluster;
+use mechi_tests::fill::churn;
+use tokio::runtime::Runtime;
+
+/// Runs all cases at the same time, since each mostly waits for the scrubber.
+fn at_once<T: Send>(cases: impl IntoIterator<Item = T>, run: impl AsyncFn(T) + Sync) {
+    let (runtime, run) = (&Runtime::new().expect("a runtime"), &run);
+    std::thread::scope(|scope| {
+        for case in cases {
+            scope.spawn(move || runtime.block_on(run(case)));
+        }
+    });
+}
+
+/// Checks that a backup succeeds, that no damage is left, and that a start after a kill has all data.
+async fn assert_intact(single: &Single, before: &[KeyValue]) {
+    let server = &single.server;
+    backup(server);
+    until("all is repaired", async || (metric(server, "mechi_unrepaired_files") == 0).then_some(())).await;
+    server.kill().expect("ends");
+    let dumped = single.dump();
+    assert!(dumped.status.success(), "{}\n{}", String::from_utf8_lossy(&dumped.stdout), server.log());
+    server.spawn().expect("starts again");
+    assert!(all(server).await == before, "the data differs");
+    assert_eq!(metric(server, "mechi_damaged_files_total"), 0, "{}", server.log());
+}
+
+#[test]
+fn a_flipped_bit_in_any_kind_of_file_is_reported_and_repaired_and_a_restart_loses_nothing() {
+    at_once(0..9, async |place: usize| {
+        let single = Single::filled().await;
+        let ((kind, path), before) = (single.files().remove(place), all(&single.server).await);
+        Harm::Flip.apply(&path);
+        repaired(&single.server, kind, &path).await;
+        assert_eq!(metric(&single.server, "mechi_damaged_files_total"), 1, "{}", single.server.log());
+        assert_intact(&single, &before).await;
+    });
+}
+
+#[test]
+fn files_of_all_kinds_that_are_truncated_emptied_or_deleted_at_once_are_repaired() {
+    at_once([Harm::Truncate, Harm::Empty, Harm::Delete], async |harm: Harm| {
+        let single = Single::filled().await;
+        let (files, before) = (single.files(), all(&single.server).await);
+        single.server.freeze().expect("runs");
+        files.iter().for_each(|(_, path)| harm.apply(path));
+        named(&single.wal_dir(), ".free").iter().for_each(|path| harm.apply(path));
+        single.server.thaw().expect("runs");
+        scrubbed(&single.server).await;
+        for (kind, path) in files.iter().filter(|(kind, _)| *kind != "manifest") {
+            repaired(&single.server, kind, path).await;
+        }
+        assert_intact(&single, &before).await;
+    });
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn deleted_folders_of_log_and_snapshots_are_made_again() {
+    let single = Single::filled().await;
+    let before = all(&single.server).await;
+    single.server.freeze().expect("runs");
+    fs::remove_dir_all(single.wal_dir()).expect("removes");
+    fs::remove_dir_all(single.server.data_dir().join("member/snap")).expect("removes");
+    single.server.thaw().expect("runs");
+    scrubbed(&single.server).await;
+    assert_intact(&single, &before).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_damaged_sealed_segment_of_a_member_without_a_snapshot_is_replaced() {
+    let server = Server::start(Kind::Mechi, &[]).expect("starts");
+    put_large(&server, 0..3).await;
+    let (segments, before) = (named(&server.data_dir().join("member/wal"), ".wal"), all(&server).await);
+    assert!(segments.len() > 1);
+    Harm::Flip.apply(&segments[0]);
+    repaired(&server, "segment", &segments[0]).await;
+    server.kill().expect("ends");
+    server.spawn().expect("starts again");
+    assert!(all(&server).await == before, "the data differs");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn later_snapshots_do_not_share_a_damaged_chunk() {
+    let single = Single::filled().await;
+    Harm::Flip.apply(&oldest_chunk(&single.server));
+    let saved = || single.server.log().matches("saved snapshot").count();
+    let (wanted, mut number) = (saved() + 2, 7);
+    while saved() < wanted {
+        put_large(&single.server, number..number + 1).await;
+        number += 1;
+    }
+    let before = all(&single.server).await;
+    single.server.kill().expect("ends");
+    single.server.spawn().expect("starts again");
+    assert!(all(&single.server).await == before, "the data differs");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_that_meets_a_damaged_file_succeeds_in_the_same_call() {
+    let single = Single::filled().await;
+    // Nothing is written from here on, so the next backups need no new snapshot.
+    backup(&single.server);
+    let intact = fs::read(single.server.home.join("backup.db")).expect("reads");
+    for harm in [Harm::Flip, Harm::Delete] {
+        for (kind, path) in &single.files()[..2] {
+            harm.apply(path);
+            backup(&single.server);
+            assert!(fs::read(single.server.home.join("backup.db")).expect("reads") == intact, "{harm:?} {kind}");
+            repaired(&single.server, kind, path).await;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_member_catches_up_from_members_with_a_damaged_chunk() {
+    let cluster = Cluster::start(Kind::Mechi, 3, &[SMALL_LOG]).expect("they start");
+    put_large(&cluster.members[0], 0..7).await;
+    cluster.kill(2).expect("ends");
+    fs::remove_dir_all(cluster.data_dir(2)).expect("removes");
+    cluster.replace(2).await.expect("the others accept it");
+    for member in &cluster.members[..2] {
+        backup(member);
+        Harm::Flip.apply(&oldest_chunk(member));
+    }
+    cluster.spawn_only(2).expect("starts");
+    let new = &cluster.members[2];
+    until("it serves", async || http_get(&new.endpoint(), "/health").ok().filter(|(code, _)| *code == 200)).await;
+    assert!(all(new).await == all(&cluster.members[0]).await, "the data differs");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_without_a_quorum_keeps_its_uncommitted_entry_when_its_segment_is_replaced() {
+    let cluster = Cluster::start(Kind::Mechi, 2, &mechi_tests::cluster::NO_ELECTIONS).expect("they start");
+    put(&cluster.members[0], "committed", b"1".to_vec()).await;
+    let leads = |member: &Server| metric(member, "etcd_server_is_leader") == 1;
+    let place = cluster.members.iter().position(leads).expect("a leader");
+    let (leader, other) = (&cluster.members[place], 1 - place);
+    let mut client = Client::connect(&leader.endpoint()).await.expect("answers");
+    cluster.kill(other).expect("ends");
+    client.put("uncommitted", "2").await.expect_err("there is no quorum");
+    let segment = named(&leader.data_dir().join("member/wal"), ".wal").pop().expect("a segment");
+    Harm::Flip.apply(&segment);
+    repaired(leader, "segment", &segment).await;
+    cluster.kill(place).expect("ends");
+    (0..2).for_each(|n| cluster.spawn_only(n).expect("starts"));
+    leader.wait_ready().expect("serves");
+    // Only the longer log can win the election.
+    let keys: Vec<_> = all(leader).await.into_iter().map(|found| found.key).collect();
+    assert_eq!(keys, ["committed", "uncommitted"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn files_that_are_replaced_and_trimmed_all_the_time_are_not_reported() {
+    let server = Server::start(Kind::Mechi, &[SMALL_LOG]).expect("starts");
+    let mut client = Client::connect(&server.endpoint()).await.expect("answers");
+    until("two passes", async || {
+        churn(&server.endpoint(), 2, 1).await;
+        let revision = client.put("k", "v").await.expect("puts");
+        let request = mechi_proto::etcdserverpb::CompactionRequest { revision, physical: true };
+        client.kv.compact(request).await.expect("compacts");
+        tokio::time::sleep(std::time::Duration::from_millis(200)).await;
+        (metric(&server, "mechi_scrub_passes_total") >= 2).then_some(())
+    })
+    .await;
+    assert!(server.log().matches("saved snapshot").count() > 2);
+    assert_eq!(metric(&server, "mechi_damaged_files_total"), 0, "{}", server.log());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn another_directory_in_the_place_of_a_moved_one_is_not_repaired() {
+    let server = Server::start(Kind::Mechi, &[]).expect("starts");
+    let identity = server.data_dir().join("member/identity");
+    server.freeze().expect("runs");
+    fs::rename(server.data_dir(), server.home.join("moved")).expect("moves");
+    fs::create_dir_all(server.data_dir().join("member")).expect("creates");
+    fs::write(&identity, "of another member").expect("writes");
+    server.thaw().expect("runs");
+    server.log_with("the data directory was moved or removed");
+    assert_eq!(metric(&server, "mechi_unrepaired_files"), 1);
+    assert_eq!(fs::read_to_string(&identity).expect("reads"), "of another member");
+}
