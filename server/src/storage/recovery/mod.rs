@@ -222,9 +222,9 @@ fn open_files(
     let snapshots = snapshot_damage(&disk, &base)?;
     let restored = restore_state(settings, disk, locks, base, preloaded, is_first_start);
     let mut opened = restored.map_err(|error| refusal::advise(error, member))?;
-    if let Some(Unusable::Damaged(why)) = &opened.rebuilt {
+    if matches!(opened.rebuilt, Some(Unusable::Damaged(_))) {
         let path = folder::store_path(Path::new("member"), &settings.machine_boot).display().to_string();
-        repaired.push(Damage { path, error: Fatal::EngineLost(why.clone()) });
+        repaired.push(Damage { path, error: Fatal::EngineLost("the store has failed its checks".into()) });
     }
     let small_files = small::files(&opened.disk, settings, known.as_ref().unwrap_or(&settings.identity), &opened.state);
     opened.audit = Audit { repaired, snapshots, small_files };
