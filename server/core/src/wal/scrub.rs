@@ -195,6 +195,8 @@ mod tests {
             wal.sync().unwrap();
         }
         wal.mark().unwrap();
+        // As after the system's next writeback. Before it, a power cut leaves no trace of a newest segment that was deleted.
+        wal.vouch.sync().unwrap();
         wal
     }
 
@@ -252,7 +254,8 @@ mod tests {
                     image, "wal", OPTIONS, snapshot,
                 ) {
                     Ok((_, log)) => {
-                        assert!(log.entries.ends_with(&[entry(10), entry(11), entry(12)]), "{log:?}");
+                        let is_whole = log.entries.ends_with(&[entry(10), entry(11), entry(12)]);
+                        assert!(is_whole, "segment {place}, deleted {is_deleted}, {operations}: {}", log.last_index);
                         assert_eq!(log.hard_state, HARD_STATE);
                     }
                     Err(error) => assert!(snapshot.is_none(), "segment {place}, {operations}: {error}"),
