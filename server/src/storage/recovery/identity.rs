@@ -39,7 +39,7 @@ impl Identity {
 
     /// The file in each of its formats.
     pub(super) fn encodings(&self) -> Vec<Vec<u8>> {
-        vec![self.encode_as(FORMAT), self.encode_as(FORMAT_NEWER)]
+        FORMATS.iter().map(|(format, _)| self.encode_as(*format)).collect()
     }
 
     fn encode_as(&self, format: u32) -> Vec<u8> {

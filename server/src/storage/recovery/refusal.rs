@@ -25,8 +25,8 @@ pub(super) fn damaged(what: impl Display, member: Option<u64>) -> Error {
     anyhow!(
         "{what}. Next step, if the cluster has other members: run `mechictl member replace {member}`{name} against them, move \
          the data directory and any --wal-dir aside, and start this member as that command prints (if they have no quorum \
-         without this member, first run `mechi recover` on one with intact data). If this is the only member: move the data \
-         directory and any --wal-dir aside, and restore the newest backup with `mechictl snapshot restore`. An older copy of a \
+         without this member, follow `mechi recover --help` on one with intact data instead). If this is the only member: \
+         move the data directory and any --wal-dir aside, and restore the newest backup with `mechictl snapshot restore`. An older copy of a \
          file or of the directory lacks acknowledged writes and votes, and must not be used"
     )
 }
