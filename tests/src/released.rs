@@ -53,6 +53,14 @@ pub const JOINS: Released =
 pub const DOWNGRADED: Released =
     Released { archive: "level-5-63e8796.tar.xz", name: "downgraded", revision: 4, hash: 2_959_383_418 };
 
+/// A directory of the second release, with authentication. The password of `root` is its name.
+pub const SECOND: Released =
+    Released { archive: "released-22d1609.tar.xz", name: "full", revision: 160, hash: 3_332_949_993 };
+
+/// A directory of feature level 6, after `--force-new-cluster`. Its snapshot has a predecessor, and its log a guarded removal.
+pub const RECOVERED: Released =
+    Released { archive: "level-6-145c74b.tar.xz", name: "recovered", revision: 1_000_000_004, hash: 3_150_805_221 };
+
 impl Released {
     /// Unpacks the directory to `to`, which must not exist, with the system's `tar` and `xz`.
     pub fn unpack(&self, to: &Path) -> Result<()> {

@@ -9,7 +9,7 @@ use mechi_tests::cluster::{Cluster, Setup};
 use mechi_tests::oracle;
 use mechi_tests::port::Port;
 use mechi_tests::process::{Kind, Server};
-use mechi_tests::released::{DIRECTORIES, DOWNGRADED, JOINS, MEMBERS, PEER_URL, STAMPS, USERS};
+use mechi_tests::released::{DIRECTORIES, DOWNGRADED, JOINS, MEMBERS, PEER_URL, RECOVERED, SECOND, STAMPS, USERS};
 use mechi_tests::wire::until;
 use std::collections::BTreeSet;
 use std::fs;
@@ -345,8 +345,8 @@ async fn data_with_users_opens_whole() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn data_of_feature_levels_4_and_5_opens_whole() {
-    for data in [JOINS, DOWNGRADED] {
+async fn data_of_feature_levels_4_to_6_opens_whole() {
+    for data in [JOINS, DOWNGRADED, RECOVERED] {
         let home = tempfile::tempdir().expect("a folder");
         let server = Server::at(Kind::Mechi, home.path(), &[]);
         data.unpack(&server.data_dir()).expect("unpacks");
@@ -354,4 +354,19 @@ async fn data_of_feature_levels_4_and_5_opens_whole() {
         let hash = connect(&server).await.maintenance.hash_kv(pb::HashKvRequest { revision: data.revision }).await;
         assert_eq!(hash.expect("answers").into_inner().hash, data.hash);
     }
+}
+
+#[test]
+fn data_of_the_second_release_opens_whole() {
+    let home = tempfile::tempdir().expect("a folder");
+    let server = Server::at(Kind::Mechi, home.path(), &[]);
+    SECOND.unpack(&server.data_dir()).expect("unpacks");
+    server.spawn().expect("it opens the data");
+    let flags = [format!("--endpoints={}", server.endpoint()), format!("--rev={}", SECOND.revision)];
+    let mut mechictl = std::process::Command::new(mechi_tests::oracle::mechictl());
+    mechictl
+        .args(["--user=root:root", "--command-timeout=60s", "--dial-timeout=60s", "endpoint", "hashkv"])
+        .args(flags);
+    let ran = mechictl.output().expect("it runs");
+    assert!(String::from_utf8_lossy(&ran.stdout).contains(&SECOND.hash.to_string()), "{ran:?}");
 }
