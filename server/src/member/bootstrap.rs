@@ -59,8 +59,8 @@ impl Bootstrap {
     /// does, and one that joins a cluster asks it. With data, the flags of a first start (`--initial-cluster`, its state
     /// and its token) are ignored.
     ///
-    /// - Errors: the data directory cannot be read; at a first start two members have one id, or
-    ///   the cluster to join does not expect this member.
+    /// - Errors: the data directory cannot be read; the peer URLs belong to another member; at a first start two members
+    ///   have one id, or the cluster to join does not expect this member.
     pub async fn find(config: &Config, tls: Option<&Tls>) -> Result<Self> {
         if let Some(identity) = recovery::owner(&config.data_dir)? {
             return Self::again(config, identity);
@@ -79,6 +79,7 @@ impl Bootstrap {
             "the data directory says which member of which cluster this is: --initial-cluster, --initial-cluster-state and \
              --initial-cluster-token are ignored"
         );
+        claims::check_founder(config, &identity)?;
         let stored = founders::load(&RealDisk::new(&config.data_dir), identity.cluster_id).unwrap_or_else(|error| {
             // The log has the members, unless the cluster never applied its first entry.
             tracing::warn!(error = format!("{error:#}"), "the stored first members cannot be read");

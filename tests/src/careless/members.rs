@@ -127,6 +127,8 @@ impl Operator {
         if running.contains(&to) {
             return self.try_start(&[to]).map(drop);
         }
+        // One founder cannot take the first address of another.
+        self.site.move_address(to);
         let [source, target] = self.site.machines.get_disjoint_mut([from, to])?;
         (target.name, target.cluster, target.flags) =
             (source.name.clone(), source.cluster.clone(), source.flags.clone());

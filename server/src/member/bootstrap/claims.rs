@@ -7,9 +7,22 @@
 use super::texts;
 use crate::config;
 use crate::config::Config;
+use crate::member::identity;
+use crate::storage::recovery::identity::Identity;
 use anyhow::{Result, bail};
 use mechi_core::apply::state::State;
 use mechi_proto::etcdserverpb as pb;
+
+/// Refuses the peer URLs of another of the cluster's first members. The log need not be open for it: a member's id is a
+/// hash of its first peer URLs. A member that joined later may have taken over these URLs.
+pub(super) fn check_founder(config: &Config, owner: &Identity) -> Result<()> {
+    let urls = texts(&config.advertise_peer_urls);
+    let claimed = identity::member_id(&urls, &owner.token, None).0;
+    if claimed != owner.member_id && owner.voters.contains(&claimed) && owner.voters.contains(&owner.member_id) {
+        return refuse(config, owner.member_id, &format!("--initial-advertise-peer-urls={}", urls.join(",")), claimed);
+    }
+    Ok(())
+}
 
 /// Refuses the name or a peer URL of another current member.
 ///

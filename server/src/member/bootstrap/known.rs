@@ -61,7 +61,8 @@ impl Bootstrap {
             }
             if complained.elapsed() >= COMPLAIN_INTERVAL {
                 complained = Instant::now();
-                let waits_for = "a quorum of --initial-cluster to confirm that this member, which has no data, is new";
+                let waits_for =
+                    "a quorum to elect a leader; it must first confirm that this member, which has no data, is new";
                 let (members, replies) = (self.members.len(), survey::describe(&replies));
                 tracing::warn!(members, waits_for, replies, "clients are not served yet");
             }

@@ -74,10 +74,10 @@ fn first_members_that_were_never_stored_must_come_from_the_same_flags() {
 }
 
 #[test]
-fn the_peer_urls_of_another_first_member_are_refused_before_the_first_entry() {
+fn the_peer_urls_of_another_first_member_are_refused_before_anything_is_opened() {
     let dir = tempfile::tempdir().unwrap();
     let first = data_of_a(dir.path());
-    let refused = first.check(&config(dir.path(), &B), &State::empty()).unwrap_err().to_string();
+    let refused = found(&config(dir.path(), &B)).unwrap_err().to_string();
     let b = first.others().find(|member| member.peer_ur_ls == ["http://127.0.0.1:2"]).unwrap().id;
     assert!(refused.contains(&format!("urls=http://127.0.0.1:2 belongs to member {b:x}")), "{refused}");
     assert!(refused.contains(&format!("the data of member {:x}", first.identity.member_id)), "{refused}");

@@ -22,20 +22,6 @@ fn members_that_all_get_new_addresses_find_each_other_by_the_initial_cluster() {
 }
 
 #[test]
-fn a_first_member_can_move_to_the_address_of_another_that_was_removed() {
-    let mut site = site(3);
-    let removed = site.members(0).expect("it serves")[2].1;
-    succeeds(&site.mechictl(0, &["member", "remove", &format!("{removed:x}")]));
-    put(&site, 1, "a");
-    kill(&site, &[2]);
-    site.stop(1).expect("it stops");
-    site.copy(&site.data_dir(1), &site.data_dir(2)).expect("copies");
-    site.machines[2].name = "m1".into();
-    start(&mut site, &[2]);
-    assert!(has(&site, 2, "a"));
-}
-
-#[test]
 fn a_new_member_asks_all_members_when_the_first_one_lags() {
     let mut site = site(3);
     let (_, stale) = site.peer_get(0, "/mechi/cluster").expect("it responds");
