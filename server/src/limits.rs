@@ -125,9 +125,9 @@ pub const KNOWN_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Then the other peers decide.
 pub const KNOWN_ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long the only founder of a cluster listens for members of a running cluster that expect it at its address. It is
+/// How long the only member of a new cluster listens for members of a running cluster that expect one at its address. It is
 /// longer than [`PEER_DIAL_PAUSE_MAX`].
-pub const LONE_FOUNDER_WAIT: Duration = Duration::from_millis(400);
+pub const CALLERS_WAIT: Duration = Duration::from_millis(400);
 
 /// For how long after a recovery the members call the addresses of the replaced cluster. Later the addresses may have
 /// other users, and an old member is only stopped when it calls.

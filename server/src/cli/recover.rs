@@ -73,7 +73,7 @@ fn recover(args: &[String], env: &[(String, String)]) -> Result<String> {
         let stopped = Stopped::open(&config, &bootstrap)?;
         let text = describe(&config, &stopped);
         if own.is_empty() {
-            return Ok(text + "nothing was changed: `mechi recover --help` says how to choose the member to go on with\n");
+            return Ok(text + "nothing was changed: `mechi recover --help` says how to choose the member to go on with\n--new-cluster would lose the writes that only other members hold\n");
         }
         ensure!(
             !stopped.is_alone(&config)?,

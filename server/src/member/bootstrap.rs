@@ -15,6 +15,7 @@ use crate::config::urls::Url;
 use crate::member::handle::MemberHandle;
 use crate::member::{identity, survey};
 use crate::peer::Removal;
+use crate::peer::hello::Expecting;
 use crate::storage::disk::RealDisk;
 use crate::storage::recovery::identity::Identity;
 use crate::storage::recovery::{self, founders};
@@ -161,7 +162,7 @@ impl Bootstrap {
     }
 
     /// Asks the members of this cluster and of its predecessor whether this one may take part with `state`, before raft
-    /// starts. Returns its removal, if another cluster has replaced its own.
+    /// starts. `caller` returns a member that has called meanwhile. Returns its removal, if another cluster has replaced its own.
     ///
     /// - Errors: the directory is a copy or outdated, or another cluster serves the same data; with what to do.
     pub async fn consult(
@@ -170,12 +171,17 @@ impl Bootstrap {
         tls: Option<&Tls>,
         state: &State,
         own: Position,
+        caller: impl Fn() -> Option<Expecting>,
     ) -> Result<Option<Removal>> {
         let addresses = Addresses::new(config);
         let others = self.peers(state).map(|member| (member, addresses.of(member)));
         let former = state.members.get(&self.identity.member_id).map(|own| (own, moved::former_urls(config, own)));
-        let (replies, predecessors) =
-            tokio::join!(survey::survey(others.chain(former), tls), self.survey_predecessors(config, tls, state));
+        let (replies, mut predecessors, calling) = tokio::join!(
+            survey::survey(others.chain(former), tls),
+            self.survey_predecessors(config, tls, state),
+            self.survey_caller(tls, state, caller)
+        );
+        predecessors.extend(calling);
         let mut infos = replies.iter().chain(&predecessors).filter_map(survey::Reply::info);
         if let Some(successor) = infos.find(|info| info.succeeds(self.identity.cluster_id)) {
             return Ok(Some(Removal::Replaced { by: successor.cluster_id }));

@@ -117,7 +117,15 @@ impl MemberHandle {
             }
             Some(running)
         };
-        timeout(patience, gathered).await.ok().flatten().ok_or(Error::UnhealthyCluster)
+        let gathered = timeout(patience, gathered).await.ok().flatten();
+        if gathered.is_none() {
+            tracing::warn!(
+                member = format!("{id:x}"),
+                "refused a removal: the members that respond would be no quorum without it, or another removal is under way. \
+                 Start or remove the members that are down first; --strict-reconfig-check=false turns the check off"
+            );
+        }
+        gathered.ok_or(Error::UnhealthyCluster)
     }
 
     /// Refuses to promote a learner that lacks much of the log.

@@ -30,6 +30,8 @@ pub struct ClusterInfo {
     pub founders: Vec<u64>,
     /// Its members now.
     pub members: Vec<Known>,
+    /// See [`State::founding`].
+    pub founding: u32,
     /// The member that responds.
     pub member_id: u64,
     /// That member's [`PROCESS`].
@@ -59,6 +61,7 @@ impl ClusterInfo {
             cluster_id,
             founders: founders.to_vec(),
             members: state.listed().map(known).collect(),
+            founding: state.founding,
             member_id,
             process: *PROCESS,
             applied: state.applied_index,

@@ -5,12 +5,11 @@ use crate::api::grpc::status::Status as Refusal;
 use crate::api::http;
 use crate::member::cluster::ClusterInfo;
 use crate::member::handle::MemberHandle;
-use crate::peer::hello;
+use crate::peer::hello::{self, Expecting};
 use axum::Router;
 use axum::extract::Request;
 use axum::response::IntoResponse;
 use mechi_core::outcome::Error;
-use mechi_core::types::MemberId;
 use mechi_proto::etcdserverpb as pb;
 use parking_lot::RwLock;
 use std::sync::Arc;
@@ -28,8 +27,8 @@ pub struct CurrentMember(Arc<RwLock<State>>);
 struct State {
     /// The data directory is empty and the member asks its peers before it takes part.
     is_blank: bool,
-    /// The cluster and the id of a member that has called meanwhile.
-    caller: Option<(u64, MemberId)>,
+    /// The member that has called last before this one was open.
+    caller: Option<Expecting>,
     /// What the data directory holds, while the member asks its peers before it takes part.
     loaded: Option<ClusterInfo>,
     /// A member was open, and has been stopped.
@@ -48,9 +47,9 @@ impl CurrentMember {
         self.0.write().is_blank = true;
     }
 
-    /// The cluster and the id of a member that has called while this one had no data.
-    pub fn caller(&self) -> Option<(u64, MemberId)> {
-        self.0.read().caller
+    /// The member that has called last before this one was open.
+    pub fn caller(&self) -> Option<Expecting> {
+        self.0.read().caller.clone()
     }
 
     /// This member has read its data. Members that start at the same time learn from it what it knows.
@@ -101,7 +100,7 @@ impl CurrentMember {
             if peers.is_none() {
                 let caller = hello::expecting_caller(request.headers());
                 let mut state = current.0.write();
-                state.caller = state.caller.or(caller);
+                state.caller = caller.or(state.caller.take());
             }
             async move {
                 match peers {

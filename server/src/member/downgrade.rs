@@ -3,6 +3,12 @@
 use super::handle::MemberHandle;
 use mechi_core::apply::level;
 use mechi_core::feature;
+use mechi_core::input::Input;
+use mechi_core::types::MemberId;
+use std::time::Duration;
+
+/// Time between two searches for members that hold the feature level back although they have never started.
+const UNSTARTED_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The cluster's feature level.
 #[derive(Clone, Copy, Debug)]
@@ -22,6 +28,25 @@ impl MemberHandle {
         let is_lowered = state.downgraded_at != 0;
         let is_prepared = is_lowered && self.0.keeper.snapshot_index() >= state.downgraded_at;
         Level { number: state.feature_level, is_lowered, is_prepared }
+    }
+
+    /// Counts members that have never started as members of this version; runs until it is dropped.
+    ///
+    /// A founder whose machine never arrives would otherwise keep the level below the one at which it can be removed. It has
+    /// no data that an older version must read.
+    pub async fn vouch_for_unstarted(self) {
+        loop {
+            tokio::time::sleep(UNSTARTED_INTERVAL).await;
+            if self.level().number == feature::LEVEL || self.driver().read().await.is_err() {
+                continue;
+            }
+            let unstarted = self.cluster_info().members.into_iter().filter(|member| !member.has_taken_part());
+            for member in
+                unstarted.map(|member| MemberId(member.id)).filter(|id| self.0.peers.active_since(*id).is_none())
+            {
+                self.driver().feed(Input::Supports { member, level: feature::LEVEL });
+            }
+        }
     }
 
     /// The reason why a version of `level` could not run this cluster, if there is one.

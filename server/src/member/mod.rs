@@ -30,7 +30,7 @@ use crate::member::bootstrap::moved::Addresses;
 use crate::member::bootstrap::outdated::{self, Position};
 use crate::member::bootstrap::{Bootstrap, succession};
 use crate::member::handle::{Inner, MemberHandle};
-use crate::peer::{LocalMember, Peers, PeersConfig, Pins, Removal, peers};
+use crate::peer::{History, LocalMember, Peers, PeersConfig, Pins, Removal, peers};
 use crate::pipeline::apply::{Applier, Progress};
 use crate::pipeline::driver::{self, Driver, DriverHandle};
 use crate::pipeline::pending::Pending;
@@ -92,7 +92,7 @@ const CACHE_SHARE: u64 = 8;
 /// What a thread calls when it cannot go on.
 type OnFatal = Arc<dyn Fn(&Fatal) + Send + Sync>;
 
-/// Why a running member is to be stopped, and opened again unless it was removed or is outdated.
+/// Why a running member is to be stopped, and opened again if it may still take part.
 #[derive(Debug)]
 pub enum Reopen {
     /// Another member's snapshot lies beyond this member's log: opening installs it.
@@ -113,6 +113,11 @@ pub enum Reopen {
     StoreLost,
     /// The member was removed from its cluster.
     Removed(Removal),
+    /// Another cluster that was made from the same one goes on.
+    Outranked {
+        /// That cluster.
+        by: u64,
+    },
     /// Another member knows of a boot that the data directory lacks.
     Outdated {
         /// What the directory had when it was opened.
@@ -120,6 +125,18 @@ pub enum Reopen {
         /// That boot.
         known_boot: u64,
     },
+}
+
+impl Reopen {
+    /// Whether a write that the member acknowledged from now on would be lost.
+    pub fn loses_writes(&self) -> bool {
+        matches!(self, Self::Removed(Removal::Replaced { .. }) | Self::Outranked { .. } | Self::Outdated { .. })
+    }
+
+    /// Whether the member must not be opened again.
+    pub fn is_final(&self) -> bool {
+        self.loses_writes() || matches!(self, Self::Removed(_))
+    }
 }
 
 impl fmt::Display for Reopen {
@@ -133,6 +150,9 @@ impl fmt::Display for Reopen {
             }
             Self::StoreLost => write!(f, "the working store is lost"),
             Self::Removed(removal) => write!(f, "this member was removed from its cluster{removal}"),
+            Self::Outranked { by } => {
+                write!(f, "cluster {by:x} was made from the same cluster as this member's, and goes on")
+            }
             Self::Outdated { .. } => write!(f, "the data directory is older than what the cluster knows"),
         }
     }
@@ -570,21 +590,34 @@ fn local_member(
     reopen: &mpsc::Sender<Reopen>,
 ) -> LocalMember {
     let [inputs, keep_alive, time_to_live, roles] = [(); 4].map(|()| driver.clone());
-    let [reopen, leaving, outdated] = [(); 3].map(|()| reopen.clone());
-    let boots = state.clone();
+    let [reopen, leaving, outranked, outdated] = [(); 4].map(|()| reopen.clone());
+    let (told, checked) = (state.clone(), state.clone());
     LocalMember {
         removed: Box::new(move |removal| {
             let _ = leaving.try_send(Reopen::Removed(removal));
         }),
         fence: Box::new(move || succession::fence(&state.upgrade()?.read())),
-        boot_of: Box::new(move |member| boots.upgrade().map_or(0, |state| state.read().windows.boot(member.0))),
-        is_outdated: Box::new(move |known_boot| {
+        outranked: Box::new(move |by| {
+            let _ = outranked.try_send(Reopen::Outranked { by });
+        }),
+        history: Box::new(move |member| {
+            let history = |state: &State| History { boot: state.windows.boot(member.0), founding: state.founding };
+            told.upgrade().map(|state| history(&state.read())).unwrap_or_default()
+        }),
+        check_history: Box::new(move |History { boot: known_boot, founding }| {
+            if checked.upgrade().is_some_and(|state| state.read().was_founded_apart(founding)) {
+                return Err(
+                    "the two members are of clusters that were founded separately with the same flags: restart the one \
+                            without a quorum, and follow its message",
+                );
+            }
             // Only through a leader can the cluster have learned of this start.
             let is_outdated = if roles.has_had_leader() { known_boot > boot } else { known_boot >= own.boot };
             if is_outdated {
                 let _ = outdated.try_send(Reopen::Outdated { own, known_boot });
+                return Err("the receiver's data directory is outdated");
             }
-            is_outdated
+            Ok(())
         }),
         input: Box::new(move |input| inputs.feed(input)),
         snapshot_received: Box::new(move |index, term, preloaded| {

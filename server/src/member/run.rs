@@ -58,7 +58,11 @@ const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 pub fn run(config: &Config) -> ExitCode {
     let ended = begin(config);
     if let Err(error) = &ended {
-        tracing::error!(error = format!("{error:#}"), "the member stops");
+        let error = format!("{error:#}");
+        tracing::error!(
+            error = format!("{error}{}", bootstrap::advice::for_joined(config, &error)),
+            "the member stops"
+        );
     }
     logs::flush();
     if ended.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
@@ -114,13 +118,14 @@ async fn run_member(config: &Config, mut signals: Signals) -> Result<()> {
         traces: config.traces.as_ref().map(Traces::start).transpose()?.map(Arc::new),
     };
     let is_blank = recovery::is_blank(&config.data_dir)?;
-    if is_blank {
+    let is_founder = if is_blank { !config.joins } else { Note::Unconfirmed.is_in(&config.data_dir)? };
+    if is_blank || is_founder {
         run.current.set_blank();
     }
     // Before the guards: members that start at the same time must not take each other for stopped.
     run.listeners.serve_peers(&run.shared, &join, run.current.peer_router());
     let tls = run.around.tls.clone();
-    if is_blank && !config.joins {
+    if is_founder {
         tokio::select! {
             known = run.bootstrap.refuse_known(config, tls.as_deref(), || run.current.caller()) => known?,
             () = run.signals.stop() => return Ok(()),
@@ -188,7 +193,7 @@ impl Run<'_> {
             let info = ClusterInfo::new(identity.cluster_id, identity.member_id, &identity.voters, loaded.state());
             self.current.set_loaded(info);
             let removal = tokio::select! {
-                removal = self.bootstrap.consult(self.config, tls, loaded.state(), loaded.position) => removal?,
+                removal = self.bootstrap.consult(self.config, tls, loaded.state(), loaded.position, || self.current.caller()) => removal?,
                 () = self.signals.stop() => return Ok(None),
             };
             if let Some(removal) = removal {
@@ -202,6 +207,7 @@ impl Run<'_> {
         self.current.set(handle.clone(), refresh.clone(), member.peer_service());
         let tasks = [
             tokio::spawn(handle.clone().expire_join_tokens()).abort_handle(),
+            tokio::spawn(handle.clone().vouch_for_unstarted()).abort_handle(),
             tokio::spawn(compactor::run(handle.clone(), retention(self.config))).abort_handle(),
             tokio::spawn(look(member.space.clone(), handle.clone(), refresh)).abort_handle(),
         ];
@@ -233,13 +239,10 @@ impl Run<'_> {
         };
         match &end {
             End::Signal => notify::tell(notify::STOPPING).await,
-            End::Reopen(why @ (Reopen::Removed(_) | Reopen::Outdated { .. })) => {
-                tracing::warn!(%why, "the member stops")
-            }
+            End::Reopen(why) if why.is_final() => tracing::warn!(%why, "the member stops"),
             End::Reopen(why) => tracing::warn!(%why, "the member is stopped and opened again"),
         }
-        if matches!(end, End::Reopen(Reopen::Removed(Removal::Replaced { .. }) | Reopen::Outdated { .. })) {
-            // A write that this member acknowledged from here on would be lost.
+        if matches!(&end, End::Reopen(why) if why.loses_writes()) {
             member.pending.stop();
         } else if member.reaches_others() {
             self.signals.awaits("another leader");
@@ -249,7 +252,7 @@ impl Run<'_> {
         if matches!(end, End::Reopen(Reopen::Diverged { .. })) {
             member.fill_store().await?;
         }
-        let for_good = matches!(end, End::Signal | End::Reopen(Reopen::Removed(_) | Reopen::Outdated { .. }));
+        let for_good = !matches!(&end, End::Reopen(why) if !why.is_final());
         self.stop(member, &tasks, for_good).await?;
         Ok(match end {
             End::Signal => None,
@@ -312,6 +315,10 @@ impl Run<'_> {
                 Err(restart_program())
             }
             Reopen::Removed(_) => bail!("a removed member is not opened again"),
+            Reopen::Outranked { .. } => bail!(
+                "{why}: only one of them may accept writes. This member's data directory is unchanged, and may hold writes that \
+                 the other lacks. Start it again while that cluster runs: the refusal says how to go on with either"
+            ),
             Reopen::Outdated { own, known_boot } => {
                 Err(self.bootstrap.outdated(self.config, own, Position { boot: known_boot, ..Position::default() }))
             }

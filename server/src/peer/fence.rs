@@ -1,7 +1,7 @@
 //! Stops the members of a cluster that this one has replaced, so that only one of the two accepts writes.
 //!
 //! An old member that calls is refused with its removal. After a recovery the members also call the old addresses, since
-//! the old members do not know a new one.
+//! the old members do not know a new one. If such a call finds a second successor, the one with fewer members stops.
 
 use super::hello::{self, Lane, Removal};
 use super::shared::Shared;
@@ -21,6 +21,8 @@ use tonic::metadata::MetadataMap;
 pub struct Fence {
     /// Their ids.
     pub clusters: Vec<u64>,
+    /// The number of this cluster's members.
+    pub members: usize,
     /// The addresses to call, each with the member that was there.
     pub addresses: Vec<(MemberId, Url)>,
 }
@@ -31,23 +33,30 @@ pub struct Fence {
 pub(super) fn check(shared: &Shared, metadata: &MetadataMap) -> Result<(), Status> {
     let own = shared.config.cluster_id;
     let Some((cluster, from)) = hello::sender(metadata).filter(|(cluster, _)| *cluster != own) else { return Ok(()) };
-    if (shared.local.fence)().is_some_and(|fence| fence.clusters.contains(&cluster)) {
+    let fence = (shared.local.fence)().unwrap_or_default();
+    if fence.clusters.contains(&cluster) {
         return Err(Removal::Replaced { by: own }.refusal(from));
     }
-    if hello::replaced_clusters(metadata).contains(&own) {
+    let replaced = hello::replaced_clusters(metadata);
+    if replaced.contains(&own) {
         (shared.local.removed)(Removal::Replaced { by: cluster });
-        return Err(Status::unavailable(format!("this member stops, since cluster {cluster:x} has replaced its own")));
+    } else if !replaced.iter().any(|old| fence.clusters.contains(old)) {
+        return Ok(());
+    } else if (fence.members as u64, own) > (hello::members(metadata), cluster) {
+        return Err(hello::outranking(own));
+    } else {
+        (shared.local.outranked)(cluster);
     }
-    Ok(())
+    Err(Status::unavailable(format!("this member stops, since cluster {cluster:x} goes on instead of its own")))
 }
 
 /// Calls the addresses of the replaced clusters until this member stops.
 pub(super) async fn run(shared: Arc<Shared>) {
     let calling = async {
         let mut pause = PEER_DIAL_PAUSE_MIN;
-        while let Some(Fence { clusters, addresses }) = (shared.local.fence)() {
-            if !clusters.is_empty() {
-                join_all(addresses.iter().map(|(member, url)| call(&shared, &clusters, *member, url))).await;
+        while let Some(fence) = (shared.local.fence)() {
+            if !fence.clusters.is_empty() {
+                join_all(fence.addresses.iter().map(|(member, url)| call(&shared, &fence, *member, url))).await;
             }
             sleep(pause).await;
             pause = (pause * 2).min(FENCE_PAUSE_MAX);
@@ -59,9 +68,13 @@ pub(super) async fn run(shared: Arc<Shared>) {
     }
 }
 
-/// Names the replaced `clusters` to one address. The outcome does not matter: the call is repeated.
-async fn call(shared: &Shared, clusters: &[u64], member: MemberId, url: &Url) {
+/// Names the replaced clusters to one address. A failure does not matter: the call is repeated.
+async fn call(shared: &Shared, fence: &Fence, member: MemberId, url: &Url) {
     let Ok(channel) = shared.dialer.connect(std::slice::from_ref(url)).await else { return };
-    let request = hello::replacing(shared.dialer.request(PeerProbe {}, member, Lane::Urgent), clusters);
-    let _ = timeout(PEER_CONNECT_TIMEOUT, PeerClient::new(channel).probe(request)).await;
+    let request =
+        hello::replacing(shared.dialer.request(PeerProbe {}, member, Lane::Urgent), &fence.clusters, fence.members);
+    let called = timeout(PEER_CONNECT_TIMEOUT, PeerClient::new(channel).probe(request)).await;
+    if let Some(rival) = called.ok().and_then(Result::err).as_ref().and_then(hello::rival) {
+        (shared.local.outranked)(rival);
+    }
 }

@@ -28,6 +28,9 @@ const URLS_KEY: &str = "mechi-peer-urls";
 const REMOVED_KEY: &str = "mechi-removed";
 const SUCCESSOR_KEY: &str = "mechi-replaced-by";
 const REPLACES_KEY: &str = "mechi-replaces";
+const MEMBERS_KEY: &str = "mechi-members";
+const RIVAL_KEY: &str = "mechi-rival";
+const FOUNDING_KEY: &str = "mechi-founding";
 const TO_BOOT_KEY: &str = "mechi-to-boot";
 
 /// One of the two connections in each direction.
@@ -135,15 +138,52 @@ pub(super) fn sender(metadata: &MetadataMap) -> Option<(u64, MemberId)> {
     Some((number(metadata, CLUSTER_KEY, 16)?, MemberId(number(metadata, FROM_KEY, 16)?)))
 }
 
-/// The same for a call that expects a member of the caller's cluster at this address.
-pub fn expecting_caller(headers: &http::HeaderMap) -> Option<(u64, MemberId)> {
-    sender(&MetadataMap::from_headers(headers.clone())).filter(|_| !headers.contains_key(REPLACES_KEY))
+/// A member that expects another one of its cluster at this address.
+#[derive(Clone, Debug)]
+pub struct Expecting {
+    /// Its cluster.
+    pub cluster: u64,
+    /// Its id.
+    pub member: MemberId,
+    /// Its peer URLs.
+    pub urls: Vec<Url>,
 }
 
-/// Names the clusters that the caller's has replaced.
-pub(super) fn replacing<T>(mut request: Request<T>, clusters: &[u64]) -> Request<T> {
+/// The sender of a call, unless that only names replaced clusters.
+pub fn expecting_caller(headers: &http::HeaderMap) -> Option<Expecting> {
+    let metadata = MetadataMap::from_headers(headers.clone());
+    let (cluster, member) = sender(&metadata).filter(|_| !headers.contains_key(REPLACES_KEY))?;
+    Some(Expecting { cluster, member, urls: peer_urls(&metadata) })
+}
+
+fn peer_urls(metadata: &MetadataMap) -> Vec<Url> {
+    let urls = metadata.get(URLS_KEY).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    urls.split(',').filter_map(|url| Url::parse(url).ok()).collect()
+}
+
+/// Names the clusters that the caller's has replaced, and the number of its members.
+pub(super) fn replacing<T>(mut request: Request<T>, clusters: &[u64], members: usize) -> Request<T> {
     request.metadata_mut().insert(REPLACES_KEY, hexadecimal(clusters));
+    request.metadata_mut().insert(MEMBERS_KEY, MetadataValue::from(members));
     request
+}
+
+/// That number of members.
+pub(super) fn members(metadata: &MetadataMap) -> u64 {
+    number(metadata, MEMBERS_KEY, 10).unwrap_or_default()
+}
+
+/// The refusal of a member whose cluster must give way to `own`, which was made from the same one.
+pub(super) fn outranking(own: u64) -> Status {
+    let mut refusal =
+        Status::failed_precondition(format!("cluster {own:x} was made from the same cluster, and goes on"));
+    refusal.metadata_mut().insert(RIVAL_KEY, hexadecimal(&[own]));
+    refusal
+}
+
+/// The cluster in such a refusal.
+pub(super) fn rival(refusal: &Status) -> Option<u64> {
+    number(refusal.metadata(), RIVAL_KEY, 16)
 }
 
 /// The clusters that the caller's has replaced, if the call is there to say so.
@@ -152,15 +192,26 @@ pub(super) fn replaced_clusters(metadata: &MetadataMap) -> Vec<u64> {
     ids.split(',').take(PREDECESSORS_MAX).filter_map(|id| u64::from_str_radix(id, 16).ok()).collect()
 }
 
-/// Names the receiver's newest boot that the caller knows of.
-pub(super) fn knowing_boot<T>(mut request: Request<T>, boot: u64) -> Request<T> {
-    request.metadata_mut().insert(TO_BOOT_KEY, MetadataValue::from(boot));
-    request
+/// What a member's state says of the history that it shares with another one.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct History {
+    /// The other member's newest boot; 0 if there is none.
+    pub boot: u64,
+    /// The cluster's founding; 0 if it is not known.
+    pub founding: u32,
 }
 
-/// The receiver's newest boot that the caller knows of, if it says so.
-pub(super) fn known_boot(metadata: &MetadataMap) -> Option<u64> {
-    number(metadata, TO_BOOT_KEY, 10)
+impl History {
+    pub(super) fn tell<T>(self, mut request: Request<T>) -> Request<T> {
+        request.metadata_mut().insert(TO_BOOT_KEY, MetadataValue::from(self.boot));
+        request.metadata_mut().insert(FOUNDING_KEY, MetadataValue::from(self.founding));
+        request
+    }
+
+    pub(super) fn told(metadata: &MetadataMap) -> Option<Self> {
+        let founding = number(metadata, FOUNDING_KEY, 10)?.try_into().ok()?;
+        Some(Self { boot: number(metadata, TO_BOOT_KEY, 10)?, founding })
+    }
 }
 
 fn number(metadata: &MetadataMap, key: &str, radix: u32) -> Option<u64> {
@@ -226,8 +277,7 @@ impl Hello {
         if to != own {
             return Err(refuse(format!("member {from} means to reach member {to}, but this is member {own}")));
         }
-        let urls: Vec<Url> =
-            text(URLS_KEY).unwrap_or_default().split(',').filter_map(|url| Url::parse(url).ok()).collect();
+        let urls = peer_urls(metadata);
         let member = match standing(from) {
             Standing::Member(member) => member,
             Standing::Removed => return Err(Removal::Removed.refusal(from)),

@@ -23,7 +23,7 @@ mod shared;
 
 pub(crate) use dial::dial;
 pub use fence::Fence;
-pub use hello::{Lane, Removal};
+pub use hello::{History, Lane, Removal};
 pub use peers::{PeerStatus, Peers, PeersConfig};
 pub use pins::Pins;
 
@@ -90,11 +90,12 @@ pub struct LocalMember {
     pub removed: Box<dyn Fn(Removal) + Send + Sync>,
     /// Returns the clusters that this one has replaced; `None` if it has no predecessor.
     pub fence: Box<dyn Fn() -> Option<Fence> + Send + Sync>,
-    /// Returns another member's newest boot in the replicated state; 0 if there is none.
-    pub boot_of: Box<dyn Fn(MemberId) -> u64 + Send + Sync>,
-    /// Takes this member's newest boot as a caller knows it. Returns whether the data directory lacks that boot; the
-    /// member then stops.
-    pub is_outdated: Box<dyn Fn(u64) -> bool + Send + Sync>,
+    /// Another cluster that was made from the same one goes on, so this member must stop.
+    pub outranked: Box<dyn Fn(u64) + Send + Sync>,
+    /// Returns what the replicated state knows of another member.
+    pub history: Box<dyn Fn(MemberId) -> History + Send + Sync>,
+    /// Compares what a caller knows of this member with the data directory; the error is the reason to refuse it.
+    pub check_history: Box<dyn Fn(History) -> Result<(), &'static str> + Send + Sync>,
     /// Renews a lease for another member's client; only a leader's lessor answers.
     pub keep_alive: AskLessor<i64>,
     /// Returns how long a lease has left, for another member's client.

@@ -84,7 +84,7 @@ async fn open_at(shared: &Shared, member: &Member, lane: Lane, url: &Url) -> Res
     let feed = member.queue(lane).begin();
     let mut client = PeerClient::new(channel.clone());
     let request = shared.dialer.request(feed, member.id, lane);
-    let call = client.messages(hello::knowing_boot(request, (shared.local.boot_of)(member.id)));
+    let call = client.messages((shared.local.history)(member.id).tell(request));
     let late = |_| format!("no answer to the handshake within {PEER_CONNECT_TIMEOUT:?}");
     let answer = timeout(PEER_CONNECT_TIMEOUT, call).await.map_err(late)?;
     let answers = answer.map_err(|status| {

@@ -4,7 +4,7 @@ use super::LocalMember;
 use super::dial::Dialer;
 use super::fence;
 use super::fetch::Offer;
-use super::hello::{self, Caller, Lane, Once, Standing};
+use super::hello::{Caller, History, Lane, Once, Standing};
 use super::offer::{self, Queues};
 use super::outbound;
 use super::peers::PeersConfig;
@@ -201,8 +201,8 @@ impl Shared {
             has_room.then(|| members.entry(id).or_insert_with(|| self.begin(id, urls)).clone())
         };
         let admitted = fence::check(self, metadata).and_then(|()| self.dialer.hello.check(metadata, standing, welcome));
-        let admitted = admitted.and_then(|admitted| match hello::known_boot(metadata) {
-            Some(boot) if (self.local.is_outdated)(boot) => Err(Status::unavailable("this member's data is outdated")),
+        let admitted = admitted.and_then(|admitted| match History::told(metadata).map(&self.local.check_history) {
+            Some(Err(why)) => Err(Status::failed_precondition(why)),
             _ => Ok(admitted),
         });
         admitted.inspect_err(|status| {

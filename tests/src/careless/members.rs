@@ -38,7 +38,7 @@ impl Operator {
         }
         let has_old_data = self.site.has_data(new) && slip != Slip::NoPause;
         let serving = self.try_start(&[new])?;
-        if !serving.contains(&new) && has_old_data {
+        if !serving.contains(&new) && (has_old_data || slip == Slip::FlagForgotten) {
             self.wipe(new)?;
         }
         self.site.machines[new].flags = printed;

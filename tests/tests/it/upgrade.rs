@@ -103,7 +103,7 @@ async fn the_released_version_names_the_format_when_it_refuses_a_newer_snapshot(
     server.program = Some(released);
     server.spawn_only().expect("the old version starts");
     assert!(!server.wait_exit(REFUSAL_MAX).expect("it refuses the data").success());
-    assert!(server.log().contains("its format 2 is not known to this version"), "{}", server.log());
+    assert!(server.log().contains("its format 3 is not known to this version"), "{}", server.log());
 }
 
 /// Runs mechictl; returns its output, or its error message.

@@ -37,6 +37,11 @@ impl State {
         if keeps_quorum && !self.has_removal_under_way() { Ok(()) } else { Err(Error::UnhealthyCluster) }
     }
 
+    /// Whether a member with this cluster's id and that `founding` is of another cluster.
+    pub fn was_founded_apart(&self, founding: u32) -> bool {
+        founding != 0 && self.founding != 0 && founding != self.founding
+    }
+
     /// Whether this cluster goes on with the data of another one, and has not had a quorum yet.
     pub fn is_unproven(&self) -> bool {
         self.begins_at != 0 && self.applied_index == self.begins_at
@@ -64,7 +69,15 @@ pub(super) fn init(state: &mut State, init: &mechipb::ClusterInit, out: &mut Out
 }
 
 /// Sets a member's name and client URLs, unless the member was removed meanwhile.
-pub(super) fn publish(state: &mut State, told: &mechipb::MemberPublish, out: &mut Outcomes) -> Result<Response, Error> {
+pub(super) fn publish(
+    state: &mut State,
+    told: &mechipb::MemberPublish,
+    entry: &Entry,
+    out: &mut Outcomes,
+) -> Result<Response, Error> {
+    if state.founding == 0 && state.members.values().all(|member| member.client_ur_ls.is_empty()) {
+        state.founding = crc32c::crc32c(&entry.data).max(1);
+    }
     let member = state.members.get_mut(&told.member_id).ok_or(Error::MemberNotFound)?;
     if member.name != told.name || member.client_ur_ls != told.client_urls {
         member.name.clone_from(&told.name);

@@ -241,7 +241,7 @@ impl Context<'_> {
                 out.alarms_changed |= changed;
                 outcome
             }
-            Request::MemberPublish(told) => member::publish(state, told, out),
+            Request::MemberPublish(told) => member::publish(state, told, self.entry, out),
             Request::ClusterInit(init) => member::init(state, init, out),
             Request::MemberAdd(request) => member::add(state, request, out),
             Request::MemberRemove(request) => member::remove(state, request.id, out),

@@ -44,6 +44,9 @@ pub struct State {
     pub begins_at: Index,
     /// The clusters whose data this one continues, oldest first.
     pub predecessors: Vec<mechipb::Predecessor>,
+    /// The CRC of the entry in which the first member published its URLs, which has that member's clock. The same flags
+    /// give a cluster the same id each time that it is founded; this differs. 0 before, or if an older version dropped it.
+    pub founding: u32,
     /// The last applied entry.
     pub applied_index: Index,
     /// Its term.
@@ -79,6 +82,7 @@ impl State {
             cluster_id: 0,
             begins_at: 0,
             predecessors: Vec::new(),
+            founding: 0,
             applied_index: 0,
             applied_term: 0,
             chain_digest: 0,
@@ -140,6 +144,7 @@ impl State {
             authors: self.authors.to_meta(),
             begins_at: self.begins_at,
             predecessors: self.predecessors.clone(),
+            founding: self.founding,
             join_tokens: self.join_tokens.clone(),
         }
     }
@@ -171,6 +176,7 @@ impl State {
             cluster_id: meta.cluster_id,
             begins_at: meta.begins_at,
             predecessors: meta.predecessors,
+            founding: meta.founding,
             join_tokens: meta.join_tokens,
             applied_index: meta.applied_index,
             applied_term: meta.applied_term,

@@ -38,3 +38,15 @@ pub(super) fn beside_etcd(url: &impl std::fmt::Display) -> String {
          move the cluster to Mechi, stop all of its members first, and follow `mechi import --help`"
     )
 }
+
+/// The addition to a `refusal` that would move the certificates of a member away which `mechi join` has added.
+pub(in crate::member) fn for_joined(config: &Config, refusal: &str) -> &'static str {
+    match refusal.contains(" aside") && config.data_dir.join("join").is_dir() {
+        true => {
+            ". `mechi join` has added this member, and keeps its flags and certificates in the data directory. So instead of \
+             `member add` or `member replace`, run `mechictl member remove` if the cluster lists it, move the directory aside, \
+             and run `mechi join` with a new token"
+        }
+        false => "",
+    }
+}

@@ -25,7 +25,10 @@ impl Bootstrap {
             others.map(|(name, urls)| (pb::Member { name: name.clone(), ..Default::default() }, urls)).collect();
         if others.is_empty() {
             bail!(
-                "--initial-cluster-state=existing needs other members to join: name them, and this one, in --initial-cluster"
+                "--initial-cluster-state=existing needs other members to join: name them, and this one, in \
+                 --initial-cluster. Data directory {} is empty: if this member had data, correct --data-dir or mount its \
+                 volume; if it was the only member and its data is lost, use `mechictl snapshot restore`",
+                config.data_dir.display()
             );
         }
         let (began, mut complained) = (Instant::now(), Instant::now());

@@ -6,11 +6,15 @@
 //!
 //! - Source: etcd `server/etcdserver/api/membership/cluster_util.go`, `isMemberBootstrapped`.
 
+use super::notes::Note;
 use super::{Bootstrap, COMPLAIN_INTERVAL, RETRY_INTERVAL, advice, moved};
 use crate::config::Config;
-use crate::limits::{KNOWN_ANSWER_TIMEOUT, LONE_FOUNDER_WAIT};
+use crate::limits::{CALLERS_WAIT, KNOWN_ANSWER_TIMEOUT};
 use crate::member::cluster::ClusterInfo;
+use crate::member::settings;
 use crate::member::survey::{self, Found, Reply};
+use crate::peer::hello::Expecting;
+use crate::storage::recovery;
 use crate::tls::Tls;
 use anyhow::{Result, bail};
 use mechi_core::types::MemberId;
@@ -18,22 +22,48 @@ use std::collections::BTreeSet;
 use tokio::time::{Instant, sleep};
 
 impl Bootstrap {
-    /// Waits until it is known that the cluster which this member is to found does not exist yet. `caller` returns the
-    /// cluster and the id of a member that has called this process.
+    /// Waits until it is known that the cluster which this member is to found does not exist yet. `caller` returns a
+    /// member that has called this process.
     ///
-    /// - Shape: call it before the member opens, and only without data. The own peer URLs must be served already: the
+    /// - Shape: call it before the member opens, without data or with [`Note::Unconfirmed`]. The own peer URLs must be served already: the
     ///   members of a new cluster all ask each other.
     /// - Errors: the cluster exists; with what to do.
     pub async fn refuse_known(
         &self,
         config: &Config,
         tls: Option<&Tls>,
-        caller: impl Fn() -> Option<(u64, MemberId)>,
+        caller: impl Fn() -> Option<Expecting>,
+    ) -> Result<()> {
+        let asked = self.ask_founders(config, tls, caller).await;
+        match asked {
+            Err(refusal) if Note::Unconfirmed.is_in(&config.data_dir)? => bail!(
+                "{refusal:#}. Data directory {} and any --wal-dir hold only the flags of a first start that never took part: \
+                 empty them before the next start",
+                config.data_dir.display()
+            ),
+            asked => asked.and_then(|()| Note::Unconfirmed.remove(&config.data_dir)),
+        }
+    }
+
+    /// Stores the flags of a founder that has to wait: tools start a member with other flags the second time.
+    fn store_unconfirmed(&self, config: &Config) -> Result<()> {
+        if recovery::is_blank(&config.data_dir)? {
+            let _opened = recovery::open(&settings(config, self)?)?;
+            Note::Unconfirmed.write(&config.data_dir, "no majority has confirmed that this member is new")?;
+        }
+        Ok(())
+    }
+
+    async fn ask_founders(
+        &self,
+        config: &Config,
+        tls: Option<&Tls>,
+        caller: impl Fn() -> Option<Expecting>,
     ) -> Result<()> {
         if self.members.len() == 1 {
             // The flags name no peer to ask, also after the cluster has grown. Members for tests start at once.
             if moved::advertised(config).is_some() && !config.unsafe_no_fsync {
-                sleep(LONE_FOUNDER_WAIT).await;
+                sleep(CALLERS_WAIT).await;
             }
             return refuse_expected(config, caller());
         }
@@ -53,7 +83,7 @@ impl Bootstrap {
             // The founders may all be gone, and their cluster live on in members that were added later.
             let is_founder = |member: MemberId| self.identity.voters.contains(&member.0);
             let added =
-                caller().filter(|(cluster, member)| *cluster == self.identity.cluster_id && !is_founder(*member));
+                caller().filter(|caller| caller.cluster == self.identity.cluster_id && !is_founder(caller.member));
             refuse_expected(config, added)?;
             let is_patient = began.elapsed() < KNOWN_ANSWER_TIMEOUT && replies.iter().any(Reply::may_respond_soon);
             if 2 * responded.len() > self.members.len() && !is_patient {
@@ -61,6 +91,7 @@ impl Bootstrap {
             }
             if complained.elapsed() >= COMPLAIN_INTERVAL {
                 complained = Instant::now();
+                self.store_unconfirmed(config)?;
                 let waits_for =
                     "a quorum to elect a leader; it must first confirm that this member, which has no data, is new";
                 let (members, replies) = (self.members.len(), survey::describe(&replies));
@@ -100,9 +131,9 @@ impl Bootstrap {
 }
 
 /// Refuses to found a cluster at an address where the `caller`, of a running cluster, expects a member.
-fn refuse_expected(config: &Config, caller: Option<(u64, MemberId)>) -> Result<()> {
+fn refuse_expected(config: &Config, caller: Option<Expecting>) -> Result<()> {
     match caller {
-        Some((cluster, member)) if !survey::is_assumed_lost(config, member.0) => bail!(
+        Some(Expecting { cluster, member, .. }) if !survey::is_assumed_lost(config, member.0) => bail!(
             "member {member} of cluster {cluster:x} expects a member at this address, but data directory {} is empty, and \
              these flags would found another cluster. If --data-dir is wrong or its volume is not mounted, correct that. \
              Otherwise run `mechictl member replace {}` against that cluster, and start this member with the initial cluster \

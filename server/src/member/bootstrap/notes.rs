@@ -12,6 +12,8 @@ pub(in crate::member) enum Note {
     Forced,
     /// The member was told that it was removed. Its own log may never say so.
     Removed,
+    /// The member has stored the flags of its first start, and no majority has confirmed yet that it is new.
+    Unconfirmed,
 }
 
 impl Note {
@@ -19,6 +21,7 @@ impl Note {
         match self {
             Self::Forced => "member/forced",
             Self::Removed => "member/removed",
+            Self::Unconfirmed => "member/unconfirmed",
         }
     }
 

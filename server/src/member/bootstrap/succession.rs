@@ -6,9 +6,10 @@
 use super::{Bootstrap, advice};
 use crate::config::Config;
 use crate::config::urls::Url;
-use crate::limits::FENCE_CALLS_PERIOD;
+use crate::limits::{CALLERS_WAIT, FENCE_CALLS_PERIOD};
 use crate::member::survey::{self, Census, Found, Reply, listed_urls};
 use crate::peer::Fence;
+use crate::peer::hello::Expecting;
 use crate::tls::Tls;
 use anyhow::{Result, bail, ensure};
 use mechi_core::apply::state::State;
@@ -22,7 +23,11 @@ pub(in crate::member) fn fence(state: &State) -> Option<Fence> {
     let recent = state.predecessors.iter().filter(|predecessor| is_recent_recovery(predecessor));
     let members = recent.flat_map(|predecessor| outside(predecessor, &taken));
     let addresses = members.flat_map(|(member, urls)| urls.into_iter().map(|url| (MemberId(member.id), url))).collect();
-    (!state.predecessors.is_empty()).then(|| Fence { clusters: state.fenced_clusters(), addresses })
+    (!state.predecessors.is_empty()).then(|| Fence {
+        clusters: state.fenced_clusters(),
+        members: state.members.len(),
+        addresses,
+    })
 }
 
 fn is_recent_recovery(predecessor: &Predecessor) -> bool {
@@ -49,6 +54,24 @@ impl Bootstrap {
         survey::survey(state.predecessors.iter().filter(may_rival).flat_map(|old| outside(old, &taken)), tls).await
     }
 
+    /// Before a lone member begins its cluster, asks an old member that calls: it may be at an address that this member's
+    /// data does not have.
+    pub(super) async fn survey_caller(
+        &self,
+        tls: Option<&Tls>,
+        state: &State,
+        caller: impl Fn() -> Option<Expecting>,
+    ) -> Vec<Reply> {
+        let Some(old) = state.predecessors.last().filter(|_| state.is_unproven() && state.members.len() == 1) else {
+            return Vec::new();
+        };
+        tokio::time::sleep(CALLERS_WAIT).await;
+        let Some(caller) = caller().filter(|caller| caller.cluster == old.cluster_id) else { return Vec::new() };
+        let known = old.members.iter().find(|member| member.id == caller.member.0).cloned();
+        survey::survey([(&known.unwrap_or(pb::Member { id: caller.member.0, ..Default::default() }), caller.urls)], tls)
+            .await
+    }
+
     /// Judges the replies of this cluster's `peers`, and those from the `former` addresses.
     ///
     /// - Errors: a second successor runs; before this cluster's first quorum, the old one serves or may serve.
@@ -60,11 +83,27 @@ impl Bootstrap {
         former: &[Reply],
     ) -> Result<()> {
         let counts = |reply: &&Reply| !reply.is_assumed_lost(config);
-        peers.iter().chain(former).filter(counts).try_for_each(|reply| self.refuse_sibling(config, state, reply))?;
+        peers.iter().try_for_each(|reply| self.refuse_namesake(config, state, reply))?;
+        peers.iter().chain(former).try_for_each(|reply| self.refuse_sibling(config, state, reply))?;
         match state.predecessors.last() {
             Some(old) if state.is_unproven() => self.refuse_serving(config, old, former.iter().filter(counts)),
             _ => Ok(()),
         }
+    }
+
+    /// Refuses to take part in a cluster that was founded again with the same id, by members that had lost their data.
+    fn refuse_namesake(&self, config: &Config, state: &State, reply: &Reply) -> Result<()> {
+        let own = self.identity.cluster_id;
+        ensure!(
+            !reply.info().is_some_and(|info| info.cluster_id == own && state.was_founded_apart(info.founding)),
+            "the member at {} belongs to a cluster that was founded again with the same flags, and so has this one's id {own:x}, \
+             but none of its writes. To go on with this member's data, stop the members of that cluster, move their data \
+             directories aside, and follow `mechi recover --help` here; writes to that cluster are lost. To go on with that \
+             cluster and lose this data, {}",
+            reply.url,
+            advice::add_again(config)
+        );
+        Ok(())
     }
 
     /// Refuses to run beside another cluster that was made from the same one.
@@ -87,8 +126,13 @@ impl Bootstrap {
         );
         bail!(
             "cluster {other:x} at {url} and this member's cluster {own:x} were both made from the same cluster, and only one \
-             of them may accept writes; those that only the other holds are lost. To go on with this one, stop that one for \
-             good, and start this member again. To go on with that one, {}",
+             of them may accept writes; those that only the other holds are lost. That one has {} members and revision {}, \
+             this one {} and {}. To go on with that one, {}. To go on with this one instead, stop that one for good, and \
+             start this member again",
+            info.members.len(),
+            info.revision,
+            state.members.len(),
+            state.mvcc.revision(),
             advice::add_again(config)
         )
     }
@@ -122,10 +166,10 @@ impl Bootstrap {
         if census.has_leader() || are_majority(&|id| census.running.contains_key(&id)) {
             bail!(
                 "this member begins a cluster that replaces another one, which still serves and may have newer writes ({}). To \
-                 lose these writes and go on with this data, stop those members, and start this one again. To keep the old \
-                 cluster, leave this member stopped, and give its machine a new place there: `mechictl member replace`. {} \
-                 skips this check",
+                 keep the old cluster, {}. To lose those writes and go on with this data instead, stop those members, and \
+                 start this one again; {} skips this check",
                 survey::describe(running()),
+                advice::add_again(config),
                 survey::override_flag(config, running())
             );
         }

@@ -39,7 +39,9 @@ impl Stopped {
                 advice::add_again(config)
             );
         }
-        let mut census = Census::of(&replies, |reply| reply.info().is_some_and(|info| info.may_be_of(cluster)));
+        let mut census = Census::of(&replies, |reply| {
+            reply.info().is_some_and(|info| info.may_be_of(cluster) && !state.was_founded_apart(info.founding))
+        });
         census.unknown.retain(|_, reply| !reply.is_assumed_lost(config));
         let running = survey::describe(census.running.values().copied());
         let is_removed = state.left(MemberId(own)) || Note::Removed.is_in(&config.data_dir)?;
@@ -57,7 +59,7 @@ impl Stopped {
                 ),
                 false => bail!(
                     "with the members that run, this one is part of a majority, so nothing is lost ({running}): start it as \
-                     usual, without --force-new-cluster. To begin a new cluster all the same, stop these members first"
+                     usual (remove --force-new-cluster if it is set). To begin a new cluster all the same, stop these members first"
                 ),
             }
         }

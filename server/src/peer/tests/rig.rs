@@ -112,8 +112,9 @@ fn local(heard: Sender<Heard>, gate: Arc<Gate>) -> LocalMember {
         }),
         removed: Box::new(|_| panic!("no member is removed")),
         fence: Box::new(|| None),
-        boot_of: Box::new(|_| 0),
-        is_outdated: Box::new(|_| false),
+        outranked: Box::new(|_| panic!("there is one cluster")),
+        history: Box::new(|_| Default::default()),
+        check_history: Box::new(|_| Ok(())),
         keep_alive: Box::new(|id| {
             Box::pin(async move { if id == LeaseId(7) { Ok(60) } else { Err(Error::NotLeader) } })
         }),

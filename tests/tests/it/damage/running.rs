@@ -170,7 +170,7 @@ async fn files_that_are_replaced_and_trimmed_all_the_time_are_not_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn another_directory_in_the_place_of_a_moved_one_is_not_repaired() {
+async fn a_member_whose_directory_was_moved_ends_and_leaves_another_in_its_place_alone() {
     let server = Server::start(Kind::Mechi, &[]).expect("starts");
     let identity = server.data_dir().join("member/identity");
     server.freeze().expect("runs");
@@ -179,6 +179,6 @@ async fn another_directory_in_the_place_of_a_moved_one_is_not_repaired() {
     fs::write(&identity, "of another member").expect("writes");
     server.thaw().expect("runs");
     server.log_with("the data directory was moved or removed");
-    assert_eq!(metric(&server, "mechi_unrepaired_files"), 1);
+    assert_eq!(server.wait_exit(mechi_tests::process::STOP_MAX).expect("it ends").code(), Some(70));
     assert_eq!(fs::read_to_string(&identity).expect("reads"), "of another member");
 }

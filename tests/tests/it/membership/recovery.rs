@@ -94,6 +94,35 @@ fn a_recovered_member_does_not_start_while_the_old_cluster_serves_newer_writes()
 }
 
 #[test]
+fn of_two_recovered_clusters_that_meet_while_they_run_one_stops() {
+    let mut site = site(3);
+    kill(&site, &[0, 1, 2]);
+    [0, 1].iter().for_each(|n| succeeds(&recover(&site, *n, &[])));
+    start(&mut site, &[0]);
+    site.grow(0, 3).expect("it joins");
+    freeze(&site, &[0]);
+    start(&mut site, &[1]);
+    // Machine 3 may reach it first.
+    site.serves_within(1, mechi_tests::careless::site::MUST_MAX);
+    thaw(&site, &[0]);
+    ends_with(&site, 1, "only one of them may accept writes");
+    put(&site, 0, "a");
+}
+
+#[test]
+fn a_stale_member_that_was_recovered_does_not_stop_its_cluster_at_new_addresses() {
+    let mut site = site(3);
+    kill(&site, &[0, 1, 2]);
+    [1, 2].iter().for_each(|n| site.move_address(*n));
+    [1, 2].iter().for_each(|n| site.machines[*n].cluster = site.initial_cluster(&[0, 1, 2]));
+    start(&mut site, &[1, 2]);
+    assert_eq!(put(&site, 1, "later"), put(&site, 2, "later"));
+    succeeds(&recover(&site, 0, &[]));
+    is_refused(&mut site, 0, "still serves");
+    assert!(has(&site, 2, "later"));
+}
+
+#[test]
 fn a_force_flag_that_stays_in_the_unit_acts_again_only_after_a_start_without_it() {
     let mut site = site(3);
     kill(&site, &[0, 1, 2]);

@@ -56,6 +56,39 @@ fn a_wiped_member_that_starts_before_its_peers_is_refused_when_they_return() {
 }
 
 #[test]
+fn a_survivor_does_not_take_part_in_a_cluster_that_wiped_members_have_founded_again() {
+    for is_frozen in [false, true] {
+        let mut site = site(3);
+        put(&site, 0, "old");
+        freeze(&site, &[0]);
+        kill(&site, if is_frozen { &[1, 2] } else { &[0, 1, 2] });
+        [1, 2].iter().for_each(|n| site.wipe(*n).expect("ours"));
+        start(&mut site, &[1, 2]);
+        put(&site, 1, "new");
+        if is_frozen {
+            thaw(&site, &[0]);
+            site.machines[0].server.log_with("founded separately");
+            kill(&site, &[0]);
+        }
+        is_refused(&mut site, 0, "was founded again");
+        kill(&site, &[1, 2]);
+        succeeds(&site.mechi(&["recover", "--new-cluster"], &site.unit_flags(0)));
+        start(&mut site, &[0]);
+        assert!(has(&site, 0, "old"));
+    }
+}
+
+#[test]
+fn a_founder_that_never_starts_can_be_removed() {
+    let mut site = Site::new(3, false, &oracle::mechi()).expect("machines");
+    (0..2).for_each(|n| site.machines[n].cluster = site.initial_cluster(&[0, 1, 2]));
+    start(&mut site, &[0, 1]);
+    let id = format!("{:x}", site.members(0).expect("it serves")[2].1);
+    site.machines[0].server.log_with("all members support this feature level");
+    succeeds(&site.mechictl(0, &["member", "remove", &id]));
+}
+
+#[test]
 fn the_wiped_founder_of_a_grown_cluster_does_not_found_it_again() {
     let mut site = site(1);
     [1, 2].iter().for_each(|n| site.grow(0, *n).expect("it joins"));

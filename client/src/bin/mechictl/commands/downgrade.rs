@@ -19,7 +19,7 @@ pub(super) async fn run(call: &mut Call, action: DowngradeAction) -> Result<(), 
     let response = session.done(session.client.downgrade(DowngradeRequest { action: action.into(), version })).await;
     let response = response.map_err(|exit| match exit.message {
         Some(message) if message.contains("downgrade target version") => {
-            Exit::new(exit.code, format!("{message} (for Mechi: a feature level below the cluster's, such as 5)"))
+            Exit::new(exit.code, format!("{message} (for Mechi: a feature level below the cluster's)"))
         }
         _ => exit,
     })?;

@@ -236,7 +236,7 @@ impl Work {
     }
 
     /// Whether the member's folder is still the one that was opened. After it was moved, its path may lead to the files of another
-    /// member, which must not be repaired.
+    /// member, which must not be repaired; the process ends then.
     fn owns_folder(&mut self) -> bool {
         let error = match self.member_folder() {
             Ok(found) if Some(found) == self.scrubber.folder => {
@@ -244,13 +244,18 @@ impl Work {
                 return true;
             }
             Ok(_) => std::io::Error::other("another folder has taken its place"),
-            Err(error) => error,
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => error,
+            Err(error) => {
+                let damage =
+                    Damage { path: MEMBER.to_owned(), error: disk::fatal("look at the member's folder")(error) };
+                self.not_repaired(&damage, &std::io::Error::other("check disk, mount and permissions"));
+                return false;
+            }
         };
-        let why = std::io::Error::other("the data directory was moved or removed: move it back");
-        self.not_repaired(
-            &Damage { path: MEMBER.to_owned(), error: disk::fatal("look at the member's folder")(error) },
-            &why,
-        );
+        // The next start would not find the writes that this member acknowledged from here on.
+        (self.hooks.fatal)(&disk::fatal("the data directory was moved or removed; if it was moved, move it back")(
+            error,
+        ));
         false
     }
 
