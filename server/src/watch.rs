@@ -27,8 +27,8 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use tokio::sync::{Semaphore, mpsc};
 
-/// Calls a function with the state's keys and users, under the state's lock.
-pub type Source = Box<dyn Fn(&mut dyn FnMut(&Mvcc, &Auth)) + Send>;
+/// Calls a function with the state's keys and users and the member's term, under the state's lock.
+pub type Source = Box<dyn Fn(&mut dyn FnMut(&Mvcc, &Auth, u64)) + Send>;
 
 /// The values that have left memory.
 pub type SharedValues = Arc<dyn Values + Send + Sync>;
@@ -85,7 +85,6 @@ struct Shared {
     /// The revision up to which the hub has sent changes to its synced watchers.
     dispatched: AtomicI64,
     has_streams: AtomicBool,
-    raft_term: AtomicU64,
     streams_made: AtomicU64,
     metrics: Metrics,
 }
@@ -248,7 +247,6 @@ impl Watches {
         let shared = Arc::new(Shared::default());
         shared.advanced.store(revision, SeqCst);
         shared.dispatched.store(revision, SeqCst);
-        shared.raft_term.store(header.raft_term, SeqCst);
         let hub = WatchHub::new(config, header, revision);
         let peers = BTreeMap::new();
         let worker = Worker { shared: Arc::clone(&shared), hub, header, source, values, replies, peers };
@@ -299,11 +297,6 @@ impl Watches {
         self.0.dispatched.load(SeqCst)
     }
 
-    /// Sets the term of later headers.
-    pub fn set_term(&self, raft_term: u64) {
-        self.0.raft_term.store(raft_term, Relaxed);
-    }
-
     /// The numbers for the metrics.
     pub fn metrics(&self) -> &Metrics {
         &self.0.metrics
@@ -349,7 +342,11 @@ impl Worker {
             failpoint!(if self.hub.counters().slow_watchers > 0, "watch_before_sync");
             failpoint!(if self.hub.next_due().is_some_and(|due| due <= now), "watch_before_progress");
             let mut settled = Ok(false);
-            (self.source)(&mut |mvcc, auth| settled = self.hub.settle(mvcc, auth, &*self.values, &mut out));
+            (self.source)(&mut |mvcc, auth, term| {
+                self.header.raft_term = self.header.raft_term.max(term);
+                self.hub.feed(Input::Header(self.header));
+                settled = self.hub.settle(mvcc, auth, &*self.values, &mut out);
+            });
             self.shared.dispatched.store(self.hub.cursor(), SeqCst);
             if let Err(fatal) = settled {
                 self.end();
@@ -399,11 +396,6 @@ impl Worker {
         }
         for stream in inbox.closed {
             self.close(stream);
-        }
-        let raft_term = self.shared.raft_term.load(Relaxed);
-        if raft_term != self.header.raft_term {
-            self.header.raft_term = raft_term;
-            self.hub.feed(Input::Header(self.header));
         }
         // Before the revision is read: `advance` then either sees the streams, or its revision is read here.
         self.shared.has_streams.store(!self.peers.is_empty(), SeqCst);
@@ -505,7 +497,7 @@ mod tests {
     fn start(config: Config) -> (Arc<RwLock<Mvcc>>, Watches, JoinHandle<()>) {
         let state = Arc::new(RwLock::new(Mvcc::new()));
         let lent = Arc::clone(&state);
-        let source: Source = Box::new(move |look| look(&lent.read(), &Auth::default()));
+        let source: Source = Box::new(move |look| look(&lent.read(), &Auth::default(), 1));
         let fatal = Box::new(|fatal: Fatal| panic!("{fatal}"));
         let (watches, thread) =
             Watches::spawn(config, Header::default(), 1, source, Arc::new(AllInMemory), Replies::default(), fatal)

@@ -214,7 +214,7 @@ impl MemberHandle {
             cluster_id: self.0.cluster_id,
             member_id: self.0.member_id,
             revision: if revision == 0 { self.0.progress.revision.load(Relaxed) } else { revision },
-            raft_term: self.0.driver.role().term,
+            raft_term: self.0.progress.term(&self.0.driver),
         }
     }
 
@@ -518,7 +518,7 @@ impl MemberHandle {
         Status {
             leader: role.leader.map_or(0, |leader| leader.0),
             is_learner: state.members.get(&self.0.member_id).is_some_and(|member| member.is_learner),
-            term: role.term,
+            term: progress.term(&self.0.driver),
             committed_index: progress.committed_index.load(Relaxed),
             applied_index: state.applied_index,
             db_size: EMPTY_DB_BYTES.saturating_add(in_use).saturating_add(unreclaimed),

@@ -302,10 +302,10 @@ impl Member {
             progress_interval_ms: millis(config.watch_progress_interval),
             ..watch::Config::default()
         };
-        let watched = state.clone();
-        let source = Box::new(move |look: &mut dyn FnMut(&Mvcc, &Auth)| {
+        let (watched, shown, led) = (state.clone(), progress.clone(), driver.clone());
+        let source = Box::new(move |look: &mut dyn FnMut(&Mvcc, &Auth, u64)| {
             let state = watched.read();
-            look(&state.mvcc, &state.auth);
+            look(&state.mvcc, &state.auth, shown.term(&led));
         });
         let watch_fatal = fatal.clone();
         let watch_fatal = Box::new(move |error: Fatal| watch_fatal(&error));

@@ -33,6 +33,8 @@ const ROOM_TIMEOUT: Duration = Duration::from_millis(500);
 pub struct Progress {
     /// The newest entry known to be committed.
     pub committed_index: AtomicU64,
+    /// The term of the newest entry that apply has begun with.
+    pub committed_term: AtomicU64,
     /// The newest applied entry.
     pub applied_index: AtomicU64,
     /// The store's revision.
@@ -50,11 +52,18 @@ impl Progress {
     pub fn at(state: &State) -> Self {
         Self {
             committed_index: state.applied_index.into(),
+            committed_term: state.applied_term.into(),
             applied_index: state.applied_index.into(),
             revision: state.mvcc.revision().into(),
             auth_revision: state.auth.enforced().into(),
             ..Self::default()
         }
+    }
+
+    /// The term for the header of an answer. It is not older than any applied entry, although the driver may hand entries
+    /// to apply before it shows their term.
+    pub fn term(&self, driver: &DriverHandle) -> u64 {
+        driver.role().term.max(self.committed_term.load(Ordering::Relaxed))
     }
 
     /// Compares the live bytes with the quota after entries with puts or new leases. Deletes and compactions, which
@@ -118,6 +127,7 @@ impl Applier {
     fn apply(&self, entries: &[Entry]) -> Result<(), Fatal> {
         let Some(last) = entries.last() else { return Ok(()) };
         self.progress.committed_index.fetch_max(last.index, Ordering::Relaxed);
+        self.progress.committed_term.store(last.term, Ordering::Relaxed);
         // The fast path must not wait. It stops applying once memory is short enough for the store to be used.
         if !fast::is_current() {
             self.keeper.wait_for_room(ROOM_TIMEOUT);

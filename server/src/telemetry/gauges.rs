@@ -37,7 +37,6 @@ pub fn refresh(metrics: &Metrics, handle: &MemberHandle, pending: &Pending, coun
     metrics.server.lease_expired_total.inc_by(expired.saturating_sub(counting.leases_expired));
     counting.leases_expired = expired;
     let role = handle.driver().role();
-    handle.watches().set_term(role.term);
     if role.leader.is_some() && role.leader != counting.leader {
         metrics.server.leader_changes_seen_total.inc();
         counting.leader = role.leader;

@@ -4,8 +4,11 @@ use bytes::Bytes;
 use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mvccpb;
 use mechi_tests::client::{Client, revision};
+use mechi_tests::cluster::{Cluster, NO_ELECTIONS};
 use mechi_tests::process::{Kind, Server};
-use mechi_tests::wire::{SOON, Watching, call, counts, create, frame, metric, prefix, put_all, put_op, range, span};
+use mechi_tests::wire::{
+    SOON, Watching, call, counts, create, frame, metric, prefix, put_all, put_op, range, span, until,
+};
 use pb::watch_create_request::FilterType;
 use pb::watch_request::RequestUnion;
 use prost::Message;
@@ -486,4 +489,23 @@ async fn many_large_events_do_not_break_the_connection() {
     let events = Watching::on(&mut client, past).await.until(last).await;
     assert_eq!(events.len(), 250);
     assert_eq!(client.all().await.expect("lists").kvs.len(), 250);
+}
+
+/// Patroni takes an older term for the sign of a stale member, and drops its watch.
+#[tokio::test(flavor = "multi_thread")]
+async fn after_a_change_of_leader_no_response_has_an_older_term_than_the_put_before_it() {
+    let cluster = Cluster::start(Kind::Mechi, 3, &NO_ELECTIONS).expect("three members start");
+    let mut client = cluster.connect(0).await.expect("answers");
+    let mut watching = Watching::on(&mut client, prefix("k")).await;
+    for _ in 0..5 {
+        cluster.move_leader((cluster.leader().await.expect("one leads") + 1) % 3).await.expect("moves");
+        until("the new leader is known", async || client.get("k").await.ok()).await;
+        let put = client.kv.put(pb::PutRequest { key: "k".into(), ..Default::default() }).await.expect("puts");
+        let term = put.into_inner().header.expect("a header").raft_term;
+        let event = watching.next().await;
+        watching.ask_progress().await;
+        for response in [event, watching.next().await] {
+            assert!(response.header.is_some_and(|header| header.raft_term >= term), "term {term}: {response:?}");
+        }
+    }
 }

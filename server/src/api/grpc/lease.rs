@@ -62,9 +62,10 @@ pub async fn keep_alive(session: Session, messages: Messages) -> Result<Pieces, 
 }
 
 async fn renew(session: &Session, request: pb::LeaseKeepAliveRequest) -> Result<pb::LeaseKeepAliveResponse, Status> {
-    // As in etcd, the header is taken before the renewal: its revision must not include later writes.
+    // As in etcd, the revision is taken before the renewal: it must not include later writes. The term is taken after
+    // it, since a new leader may have renewed the lease.
     let member = &session.server.member;
-    let header = member.header(0);
+    let revision = member.header(0).revision;
     let caller = session.identify().await?;
     let queues = session.origin.queues(&caller);
     let _seat = queues.take(Class::KeepAlive, 1).await;
@@ -72,7 +73,7 @@ async fn renew(session: &Session, request: pb::LeaseKeepAliveRequest) -> Result<
         Err(Error::LeaseNotFound) => pb::LeaseKeepAliveResponse { id: request.id, ..Default::default() },
         other => other?,
     };
-    response.header = Some(header);
+    response.header = Some(member.header(revision));
     Ok(response)
 }
 

@@ -56,8 +56,8 @@ fn of_type(mut alarms: Vec<pb::AlarmMember>, alarm: i32) -> Vec<pb::AlarmMember>
 
 /// `Maintenance.Status`; answers without a leader too.
 pub async fn status(server: Arc<Server>, _: pb::StatusRequest) -> Result<pb::StatusResponse, Status> {
-    let header = server.member.header(0);
-    let (mut response, level) = (status_response(header, server.member.status()), server.member.level());
+    let status = server.member.status();
+    let (mut response, level) = (status_response(server.member.header(0), status), server.member.level());
     if level.is_lowered {
         response.downgrade_info = Some(pb::DowngradeInfo { enabled: true, target_version: level.number.to_string() });
     }

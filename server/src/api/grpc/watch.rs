@@ -257,7 +257,7 @@ mod tests {
 
     #[tokio::test]
     async fn requests_are_forwarded_and_the_stream_stays_open_after_a_half_close() {
-        let source = Box::new(|look: &mut dyn FnMut(&Mvcc, &Auth)| look(&Mvcc::new(), &Auth::default()));
+        let source = Box::new(|look: &mut dyn FnMut(&Mvcc, &Auth, u64)| look(&Mvcc::new(), &Auth::default(), 1));
         let values = Arc::new(AllInMemory);
         let fatal = Box::new(|fatal| panic!("{fatal}"));
         let (watches, thread) =
