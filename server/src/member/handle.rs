@@ -164,10 +164,16 @@ impl MemberHandle {
         self.0.progress.auth_revision.load(Relaxed) != 0
     }
 
+    /// Whether [`Self::permit`] can refuse `caller` now; asks without the state's lock.
+    #[inline]
+    pub(super) fn may_refuse(&self, caller: &Caller) -> bool {
+        self.enforces_permissions() || matches!(caller, Caller::Remote { .. })
+    }
+
     /// Checks a request, if it is one that is checked on arrival.
     pub fn check_arrival<R: Accesses>(&self, caller: &Caller, request: &R) -> Result<(), Error> {
         match R::CHECKED {
-            Checked::OnArrival if self.enforces_permissions() => self.permit(caller, request),
+            Checked::OnArrival if self.may_refuse(caller) => self.permit(caller, request),
             _ => Ok(()),
         }
     }
@@ -181,6 +187,12 @@ impl MemberHandle {
     ///
     /// - Errors: in etcd's words. `Timeout`, `LeaderChanged` and `BatchRefused` leave the outcome unknown.
     pub async fn propose(&self, caller: &Caller, request: Request) -> Result<Response, Error> {
+        // Apply cannot tell a remote caller from a local one, and permits everything once authentication is disabled.
+        if matches!(caller, Caller::Remote { .. }) && self.permit(caller, &request).is_err() {
+            // The permission may have been granted at another member just now.
+            Box::pin(self.linearize()).await?;
+            self.permit(caller, &request)?;
+        }
         self.0.quota.admit(&self.0.driver, &request).await?;
         let outcome = self.0.driver.propose(caller, request).await;
         if matches!(
@@ -299,7 +311,7 @@ impl MemberHandle {
 
     /// Renews a lease; the answer's TTL is 0 if there is none.
     pub async fn lease_keep_alive(&self, caller: &Caller, id: i64) -> Result<pb::LeaseKeepAliveResponse, Error> {
-        if self.enforces_permissions() {
+        if self.may_refuse(caller) {
             self.permit(caller, &pb::LeaseKeepAliveRequest { id })?;
         }
         let header = self.header(0);
@@ -382,7 +394,7 @@ impl MemberHandle {
     pub async fn lease_leases(&self, caller: &Caller) -> Result<pb::LeaseLeasesResponse, Error> {
         self.linearize().await?;
         let mut leases = self.0.driver.leases().await?;
-        if self.enforces_permissions() {
+        if self.may_refuse(caller) {
             let state = self.0.reads.state.read();
             state.permit(caller, &pb::LeaseLeasesRequest {})?;
             // The permission does not cover the keys of leases that ended before it was checked.

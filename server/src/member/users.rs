@@ -80,7 +80,7 @@ impl MemberHandle {
         request: &impl Accesses,
         password: Secret<String>,
     ) -> Result<String, Error> {
-        if self.enforces_permissions() {
+        if self.may_refuse(caller) {
             // The caller may have become an administrator at another member just now.
             self.linearize().await?;
             self.permit(caller, request)?;

@@ -1,5 +1,7 @@
 //! Users, roles and tokens on real members.
 
+mod remote;
+
 use mechi_client::{Client, Config, Error, Kind as Why, Tls, WatchOptions};
 use mechi_proto::authpb::{Permission, permission::Type};
 use mechi_proto::etcdserverpb as pb;
@@ -181,6 +183,30 @@ async fn a_signed_token_is_valid_until_permissions_change() {
     let (message, _) = signed.rsplit_once('.').expect("it has three parts");
     let forged = put(&endpoint, "token", &format!("{message}.AAAA")).await.expect_err("is not signed");
     assert_eq!(forged.code(), Code::Unauthenticated);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_signed_token_from_before_a_new_password_cannot_read_its_own_user() {
+    let flag = format!("--auth-token=jwt,sign-method=HS256,priv-key={}", key("ed25519.key").display());
+    let server = Server::start(Kind::Mechi, &[&flag, "--bcrypt-cost=4"]).expect("starts");
+    let endpoint = server.endpoint();
+    let root = set_up(std::slice::from_ref(&endpoint)).await;
+    let read = async |token: &str| {
+        let mut request = Request::new(pb::AuthUserGetRequest { name: "ann".into() });
+        request.metadata_mut().insert("token", token.parse().expect("a token is a header"));
+        let answer = AuthClient::new(channel(&endpoint).await).user_get(request).await;
+        answer.map(drop).map_err(|status| status.message().to_owned())
+    };
+    let old = Err("etcdserver: revision of auth store is old".to_owned());
+    let first = token(&endpoint, "ann", ANN).await.expect("logs in");
+    assert_eq!(read(&first).await, Ok(()));
+    root.user_change_password("ann".into(), "new".into()).await.expect("changes");
+    assert_eq!(read(&first).await, old);
+    let second = token(&endpoint, "ann", "new").await.expect("logs in");
+    assert_eq!(read(&second).await, Ok(()));
+    root.user_delete("ann".into()).await.expect("deletes");
+    root.user_add("ann".into(), Some("another".into())).await.expect("adds");
+    assert_eq!(read(&second).await, old, "another user of this name");
 }
 
 fn files(folder: &Path, found: &mut Vec<PathBuf>) {

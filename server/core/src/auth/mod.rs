@@ -30,6 +30,14 @@ pub enum Caller<N = Arc<str>> {
         /// The auth revision of the proof.
         revision: u64,
     },
+    /// A user on another machine, at a member that only passwords protect. It has no permission while authentication is
+    /// disabled. The log knows it as a [`Caller::User`].
+    Remote {
+        /// The user's name.
+        name: N,
+        /// The auth revision of the proof.
+        revision: u64,
+    },
     /// The member itself, which needs no permission.
     Member,
 }
@@ -40,6 +48,7 @@ impl Caller {
         match self {
             Self::Anonymous => Caller::Anonymous,
             Self::User { name, revision } => Caller::User { name, revision: *revision },
+            Self::Remote { name, revision } => Caller::Remote { name, revision: *revision },
             Self::Member => Caller::Member,
         }
     }
@@ -48,7 +57,7 @@ impl Caller {
     pub fn sign(&self, command: &mut Command) {
         match self {
             Self::Anonymous => {}
-            Self::User { name, revision } => {
+            Self::User { name, revision } | Self::Remote { name, revision } => {
                 (command.user, command.auth_revision) = (name.as_ref().to_owned(), *revision);
             }
             Self::Member => command.internal = true,
@@ -69,14 +78,20 @@ impl<'a> Caller<&'a str> {
 
 /// Permits or refuses a request, on the state that `auth` and `leases` belong to. No other code decides this.
 ///
-/// - Errors, in etcd's order: [`Error::UserEmpty`], [`Error::AuthOldRevision`], [`Error::PermissionDenied`]. None while
-///   authentication is disabled.
+/// - Errors, in etcd's order: [`Error::UserEmpty`], [`Error::AuthOldRevision`], [`Error::PermissionDenied`]. While
+///   authentication is disabled, only [`Error::LocalClientsOnly`].
 #[inline]
 pub fn permit(auth: &Auth, leases: &Leases, caller: Caller<&str>, request: &impl Accesses) -> Result<(), Error> {
-    if !auth.is_enabled() || caller == Caller::Member {
-        return Ok(());
+    match caller {
+        _ if !auth.is_enabled() => permit_while_disabled(caller),
+        Caller::Member => Ok(()),
+        _ => request.accesses(&mut |access| auth.check(caller, access, leases)),
     }
-    request.accesses(&mut |access| auth.check(caller, access, leases))
+}
+
+#[inline]
+fn permit_while_disabled(caller: Caller<&str>) -> Result<(), Error> {
+    if matches!(caller, Caller::Remote { .. }) { Err(Error::LocalClientsOnly) } else { Ok(()) }
 }
 
 /// A change of the simple tokens, which every member keeps outside of the replicated state.

@@ -52,7 +52,7 @@ impl Auth {
         let (name, revision) = match caller {
             Caller::Member => return Ok(()),
             Caller::Anonymous => return Err(Error::UserEmpty),
-            Caller::User { name, revision } => (name, revision),
+            Caller::User { name, revision } | Caller::Remote { name, revision } => (name, revision),
         };
         let may = match access {
             Access::Read(keys) => self.rights(name, revision, |rights| rights.read.covers(&keys))?,
@@ -65,7 +65,11 @@ impl Auth {
             }
             Access::ReadLeases => self.attached(name, revision, |from| leases.key_from(from), |rights| &rights.read)?,
             Access::User => self.proven(name, revision).map(|_| true)?,
-            Access::BeUser(user) => user == name || self.is_admin(name, revision),
+            Access::BeUser(user) => match self.proven(name, revision) {
+                // As in etcd, a name without a user may learn that it has none.
+                Err(Error::PermissionDenied) => user == name,
+                proven => proven?.rights.is_root || user == name,
+            },
             Access::HaveRole(role) => {
                 let user = self.proven(name, revision)?;
                 user.rights.is_root || user.record.roles.iter().any(|granted| granted == role)
@@ -83,10 +87,10 @@ impl Auth {
     /// Unlike a new request it needs no newer proof of identity, unless the user's password was changed.
     pub(crate) fn check_watch(&self, caller: Caller<&str>, keys: &KeyRange) -> Result<(), Error> {
         match caller {
-            _ if !self.is_enabled() => Ok(()),
+            _ if !self.is_enabled() => super::permit_while_disabled(caller),
             Caller::Member => Ok(()),
             Caller::Anonymous => Err(Error::UserEmpty),
-            Caller::User { name, revision } => {
+            Caller::User { name, revision } | Caller::Remote { name, revision } => {
                 let rights = &self.proven(name, revision)?.rights;
                 if rights.is_root || rights.read.covers(keys) { Ok(()) } else { Err(Error::PermissionDenied) }
             }

@@ -141,8 +141,7 @@ impl Call {
             _ => Ok(Caller::Anonymous),
         };
         let permitted = request.and_then(|(request, message)| {
-            let caller = caller?;
-            self.server.admit(self.origin.address)?;
+            let caller = self.server.admit(self.origin.address, caller?, Q::CHECKED)?;
             member.check_arrival(&caller, &request)?;
             Ok((caller, request, message))
         });

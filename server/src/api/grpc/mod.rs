@@ -49,6 +49,7 @@ use h2::server::SendResponse;
 use http::Request;
 use http::request::Parts;
 use mechi_core::auth::Caller;
+use mechi_core::auth::access::Checked;
 use mechi_core::command::{self, RequestLimits};
 use mechi_core::limits::{GRPC_OVERHEAD_BYTES, REQUEST_BYTES_MAX, TXN_OPS_MAX};
 use mechi_core::outcome::{Error, Response};
@@ -112,12 +113,20 @@ pub struct Server {
 }
 
 impl Server {
-    /// Refuses a client on another machine if only passwords keep such clients out, and authentication was disabled.
-    fn admit(&self, remote: Option<SocketAddr>) -> Result<(), Error> {
-        let is_unprotected = self.options.requires_authentication && !self.member.enforces_permissions();
-        match remote {
-            Some(remote) if is_unprotected && !remote.ip().to_canonical().is_loopback() => Err(Error::LocalClientsOnly),
-            _ => Ok(()),
+    /// The caller as which a client is served. If only passwords keep other machines out, a client there must be a user,
+    /// and becomes a [`Caller::Remote`]: authentication may be disabled before its request is checked.
+    ///
+    /// - Errors: `LocalClientsOnly`, `UserEmpty`.
+    fn admit(&self, address: Option<SocketAddr>, caller: Caller, checked: Checked) -> Result<Caller, Error> {
+        let is_remote = |address: SocketAddr| !address.ip().to_canonical().is_loopback();
+        if !self.options.requires_authentication || !address.is_some_and(is_remote) {
+            return Ok(caller);
+        }
+        match caller {
+            _ if !self.member.enforces_permissions() => Err(Error::LocalClientsOnly),
+            Caller::User { name, revision } => Ok(Caller::Remote { name, revision }),
+            _ if checked == Checked::Never => Ok(caller),
+            _ => Err(Error::UserEmpty),
         }
     }
 }
@@ -138,10 +147,11 @@ pub struct Session {
 impl Session {
     /// The client's user now: a stream can live longer than its token.
     ///
-    /// - Errors: `InvalidAuthToken`.
+    /// - Errors: `InvalidAuthToken`; `LocalClientsOnly` and `UserEmpty` for a client on another machine.
     pub async fn identify(&self) -> Result<Caller, Error> {
-        self.server.admit(self.origin.address)?;
-        self.server.member.identify(self.credentials.as_deref().unwrap_or(&Credentials::default())).await
+        let caller =
+            self.server.member.identify(self.credentials.as_deref().unwrap_or(&Credentials::default())).await?;
+        self.server.admit(self.origin.address, caller, Checked::WithData)
     }
 
     /// Proves the user again after a long wait, in which users or roles may have changed. If the token has expired, the former

@@ -58,7 +58,7 @@ impl Origin {
 
     /// The queues in which a call of `caller` waits.
     pub fn queues(&self, caller: &Caller) -> Arc<Queues> {
-        let Caller::User { name, .. } = caller else { return self.anonymous.clone() };
+        let (Caller::User { name, .. } | Caller::Remote { name, .. }) = caller else { return self.anonymous.clone() };
         let mut last = self.last.lock();
         if !matches!(&last.identity, Identity::Name(known) if known == name) {
             *last = self.scheduler.queues(Identity::Name(name.clone()));
