@@ -25,8 +25,15 @@ pub const RESERVED_FDS: u64 = 1_024;
 /// The least limit of file descriptors with which a member is known to work well; below it there is a warning.
 pub const FDS_LEAST: u64 = 256;
 
-/// Passwords that wait to be hashed or checked, those under way included; above: `too many requests`.
-pub const PASSWORDS_WAITING_MAX: usize = 64;
+/// Places for passwords that wait to be hashed or checked; above: `too many requests`, except for the only small request
+/// of a connection.
+pub const PASSWORDS_WAITING_MAX: usize = 4_096;
+
+/// Those of them that one connection may have; above: `too many requests`.
+pub const PASSWORDS_CONNECTION_WAITING_MAX: usize = 1_024;
+
+/// A request with a password takes one more place for each so many bytes.
+pub const PASSWORD_PLACE_BYTES: usize = 4 << 10;
 
 /// Bytes of a password; a longer one is refused, since bcrypt ignores what is beyond.
 pub const PASSWORD_BYTES_MAX: usize = 72;

@@ -1,11 +1,12 @@
 //! Authentication: which user a call comes from. What that user may do is decided in `mechi_core::auth`.
 //!
-//! In reading order: [`Credentials`] (what a call brings), [`tokens`], [`jwt`], [`passwords`].
+//! In reading order: [`Credentials`] (what a call brings), [`tokens`], [`jwt`], [`passwords`], [`turns`].
 
 pub mod jwt;
 pub mod passwords;
 pub mod secret;
 pub mod tokens;
+pub mod turns;
 
 use crate::api::listen::CertifiedName;
 use crate::config::{AuthToken, Config};
@@ -48,7 +49,9 @@ impl Credentials {
     ///
     /// CVE-2018-16886: the gateway's connection has the certificate of the server, not of the client that it speaks for.
     pub fn read(headers: &HeaderMap, certified: Option<&CertifiedName>) -> Self {
-        let token = token_in(headers).cloned().map(|mut token| {
+        let token = token_in(headers).map(|token| {
+            // A token that is too long is as invalid as an empty one, and must not stay in memory with its call.
+            let mut token = if token.len() <= TOKEN_BYTES_MAX { token.clone() } else { HeaderValue::from_static("") };
             token.set_sensitive(true);
             token
         });
@@ -61,9 +64,9 @@ impl Credentials {
         self.token.is_some() && self.token.as_ref() == token_in(headers)
     }
 
-    /// The token without its scheme; `None` if it is malformed or too long.
+    /// The token without its scheme; `None` if it is no text.
     pub fn token(&self) -> Option<&str> {
-        let token = self.token.as_ref().filter(|token| token.len() <= TOKEN_BYTES_MAX)?.to_str().ok()?;
+        let token = self.token.as_ref()?.to_str().ok()?;
         Some(token.strip_prefix("Bearer ").unwrap_or(token))
     }
 }

@@ -4,39 +4,36 @@
 //! from the member's own threads.
 
 use super::secret::Secret;
-use crate::limits::{PASSWORD_BYTES_MAX, PASSWORDS_WAITING_MAX};
+use super::turns::{Applicant, Turn, Turns};
+use crate::limits::PASSWORD_BYTES_MAX;
 use bytes::Bytes;
 use mechi_core::outcome::Error;
-use std::sync::Arc;
 use std::thread::available_parallelism;
-use tokio::sync::Semaphore;
 
 /// Hashes and checks passwords.
 #[derive(Debug)]
 pub struct Passwords {
     /// `--bcrypt-cost`, for new hashes.
     cost: u32,
-    places: Semaphore,
-    threads: Arc<Semaphore>,
+    turns: Turns,
 }
 
 impl Passwords {
     /// Uses half of the processors, and at least one.
     pub fn new(cost: u32) -> Self {
         let processors = available_parallelism().map_or(1, usize::from);
-        let threads = Arc::new(Semaphore::new((processors / 2).max(1)));
-        Self { cost, places: Semaphore::new(PASSWORDS_WAITING_MAX), threads }
+        Self { cost, turns: Turns::new((processors / 2).max(1)) }
     }
 
     /// Hashes a new password.
     ///
     /// - Errors: `PasswordTooLong`: bcrypt would ignore the rest. `TooManyRequests` if too many others wait.
-    pub async fn hash(&self, password: Secret<String>) -> Result<String, Error> {
+    pub async fn hash(&self, applicant: Applicant<'_>, password: Secret<String>) -> Result<String, Error> {
         if password.expose().len() > PASSWORD_BYTES_MAX {
             return Err(Error::PasswordTooLong);
         }
-        let cost = self.cost;
-        self.run(move || bcrypt::hash(password.expose(), cost)).await?.map_err(|error| {
+        let (cost, turn) = (self.cost, self.turns.take(applicant, password.expose()).await?);
+        run(turn, move || bcrypt::hash(password.expose(), cost)).await?.map_err(|error| {
             tracing::error!(%error, "a password cannot be hashed");
             Error::AuthFailed
         })
@@ -46,8 +43,13 @@ impl Passwords {
     /// not reveal which users exist.
     ///
     /// - Errors: `TooManyRequests` if too many others wait.
-    pub async fn check(&self, password: Secret<String>, hash: Option<Bytes>) -> Result<bool, Error> {
-        let cost = self.cost;
+    pub async fn check(
+        &self,
+        applicant: Applicant<'_>,
+        password: Secret<String>,
+        hash: Option<Bytes>,
+    ) -> Result<bool, Error> {
+        let (cost, turn) = (self.cost, self.turns.take(applicant, password.expose()).await?);
         let check = move || match hash.as_deref().map(std::str::from_utf8) {
             Some(Ok(hash)) => bcrypt::verify(password.expose(), hash).unwrap_or(false),
             _ => {
@@ -55,19 +57,17 @@ impl Passwords {
                 false
             }
         };
-        self.run(check).await
+        run(turn, check).await
     }
+}
 
-    async fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Result<T, Error> {
-        let _place = self.places.try_acquire().map_err(|_| Error::TooManyRequests)?;
-        let turn = self.threads.clone().acquire_owned().await.expect("it is never closed");
-        let done = tokio::task::spawn_blocking(move || {
-            // A client that gives up does not free the thread earlier.
-            let _turn = turn;
-            work()
-        });
-        done.await.map_err(|_| Error::Stopped)
-    }
+async fn run<T: Send + 'static>(turn: Turn, work: impl FnOnce() -> T + Send + 'static) -> Result<T, Error> {
+    let done = tokio::task::spawn_blocking(move || {
+        // A client that gives up does not free the thread earlier.
+        let _turn = turn;
+        work()
+    });
+    done.await.map_err(|_| Error::Stopped)
 }
 
 #[cfg(test)]
@@ -81,14 +81,18 @@ mod tests {
     #[tokio::test]
     async fn only_the_right_password_matches_its_hash() {
         let passwords = Passwords::new(4);
-        let hash = passwords.hash(secret("right")).await.unwrap();
+        let hash = passwords.hash(Applicant::default(), secret("right")).await.unwrap();
         assert!(hash.starts_with("$2") && hash.contains("$04$"), "{hash}");
         for (password, wanted) in [("right", true), ("wrong", false), ("", false)] {
-            assert_eq!(passwords.check(secret(password), Some(hash.clone().into())).await, Ok(wanted), "{password}");
+            assert_eq!(
+                passwords.check(Applicant::default(), secret(password), Some(hash.clone().into())).await,
+                Ok(wanted),
+                "{password}"
+            );
         }
-        assert_eq!(passwords.check(secret("right"), None).await, Ok(false), "an unknown user");
+        assert_eq!(passwords.check(Applicant::default(), secret("right"), None).await, Ok(false), "an unknown user");
         assert_eq!(
-            passwords.check(secret(""), Some(Bytes::new())).await,
+            passwords.check(Applicant::default(), secret(""), Some(Bytes::new())).await,
             Ok(false),
             "a user whose password was removed"
         );
@@ -98,20 +102,13 @@ mod tests {
     async fn hashes_of_etcds_library_are_read() {
         // From the tests of Go's bcrypt.
         let hash = "$2a$10$XajjQvNhvvRt5GSeFk1xFeyqRrsxkhBkUiQeg0dt.wU1qD4aFDcga";
-        assert_eq!(Passwords::new(4).check(secret("allmine"), Some(hash.into())).await, Ok(true));
+        assert_eq!(Passwords::new(4).check(Applicant::default(), secret("allmine"), Some(hash.into())).await, Ok(true));
     }
 
     #[tokio::test]
     async fn a_password_that_bcrypt_would_cut_is_refused() {
         let passwords = Passwords::new(4);
-        assert_eq!(passwords.hash(secret(&"x".repeat(73))).await, Err(Error::PasswordTooLong));
-        assert!(passwords.hash(secret(&"x".repeat(72))).await.is_ok());
-    }
-
-    #[tokio::test]
-    async fn logins_beyond_the_bound_are_refused_at_once() {
-        let passwords = Passwords::new(4);
-        let _all = passwords.places.acquire_many(PASSWORDS_WAITING_MAX as u32).await.unwrap();
-        assert_eq!(passwords.check(secret("x"), None).await, Err(Error::TooManyRequests));
+        assert_eq!(passwords.hash(Applicant::default(), secret(&"x".repeat(73))).await, Err(Error::PasswordTooLong));
+        assert!(passwords.hash(Applicant::default(), secret(&"x".repeat(72))).await.is_ok());
     }
 }

@@ -3,6 +3,7 @@
 use super::handle::MemberHandle;
 use crate::auth::secret::Secret;
 use crate::auth::tokens::hash;
+use crate::auth::turns::Applicant;
 use crate::auth::{Credentials, Found, NewToken};
 use crate::limits::LOGIN_ATTEMPTS_MAX;
 use mechi_core::auth::Caller;
@@ -37,7 +38,8 @@ impl MemberHandle {
     /// Gives a token to a user who knows the password.
     ///
     /// - Errors: `AuthNotEnabled`, `AuthFailed`, `NoPasswordUser`; `TooManyRequests` if too many others log in.
-    pub async fn log_in(&self, user: &str, password: Secret<String>) -> Result<String, Error> {
+    pub async fn log_in(&self, applicant: Applicant<'_>, password: Secret<String>) -> Result<String, Error> {
+        let user = applicant.user;
         self.linearize().await?;
         for _ in 0..LOGIN_ATTEMPTS_MAX {
             let (revision, record) = {
@@ -49,7 +51,7 @@ impl MemberHandle {
             };
             let no_password = record.as_ref().is_some_and(|record| record.options.unwrap_or_default().no_password);
             let known = record.filter(|_| !no_password).map(|record| record.password);
-            let is_right = self.0.authenticator.passwords.check(password.clone(), known).await?;
+            let is_right = self.0.authenticator.passwords.check(applicant, password.clone(), known).await?;
             if no_password {
                 return Err(Error::NoPasswordUser);
             }
@@ -78,6 +80,7 @@ impl MemberHandle {
         &self,
         caller: &Caller,
         request: &impl Accesses,
+        applicant: Applicant<'_>,
         password: Secret<String>,
     ) -> Result<String, Error> {
         if self.may_refuse(caller) {
@@ -85,7 +88,7 @@ impl MemberHandle {
             self.linearize().await?;
             self.permit(caller, request)?;
         }
-        self.0.authenticator.passwords.hash(password).await
+        self.0.authenticator.passwords.hash(applicant, password).await
     }
 
     /// Reads users and roles at a read point, with the header of the answer.

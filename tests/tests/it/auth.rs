@@ -9,11 +9,11 @@ use mechi_tests::certificates::{Authority, replace};
 use mechi_tests::cluster::{Cluster, NO_ELECTIONS};
 use mechi_tests::port::Port;
 use mechi_tests::process::{Kind, Server};
-use mechi_tests::wire::until;
 use pb::auth_client::AuthClient;
 use pb::kv_client::KvClient;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::task::JoinSet;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request};
 
@@ -252,31 +252,44 @@ async fn token_of_nobody(endpoint: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn many_logins_do_not_hold_up_writes() {
+async fn a_hundred_logins_at_once_are_all_served() {
+    let server = Server::start(Kind::Mechi, &["--bcrypt-cost=8"]).expect("starts");
+    set_up(&[server.endpoint()]).await;
+    let mut logins = JoinSet::new();
+    for endpoint in std::iter::repeat_n(server.endpoint(), 100) {
+        logins.spawn(async move { token(&endpoint, "ann", ANN).await });
+    }
+    let refused: Vec<_> = logins.join_all().await.into_iter().filter_map(Result::err).collect();
+    assert!(refused.is_empty(), "{} are refused: {}", refused.len(), refused[0]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_login_and_a_write_overtake_a_crowd_of_wrong_logins() {
+    const CROWD: usize = 300;
     let server = Server::start(Kind::Mechi, &NO_ELECTIONS).expect("starts");
     let endpoint = server.endpoint();
     let root = set_up(std::slice::from_ref(&endpoint)).await;
-    let logins: Vec<_> = (0..200)
-        .map(|_| {
-            let endpoint = endpoint.clone();
-            tokio::spawn(async move { token(&endpoint, "ann", "wrong").await.expect_err("is wrong") })
-        })
-        .collect();
-    let (began, mut writes) = (Instant::now(), 0);
-    while began.elapsed() < Duration::from_secs(1) {
+    let shared = channel(&endpoint).await;
+    for (name, has_one_connection) in [("root", true), ("root", false), ("ann", false)] {
+        let mut crowd = JoinSet::new();
+        for _ in 0..CROWD {
+            let mut client =
+                AuthClient::new(if has_one_connection { shared.clone() } else { channel(&endpoint).await });
+            let request = pb::AuthenticateRequest { name: name.into(), password: "wrong".into() };
+            crowd.spawn(async move { client.authenticate(request).await.expect_err("is wrong") });
+        }
+        let mut answers = vec![crowd.join_next().await.expect("one is answered")];
+        token(&endpoint, "root", ROOT).await.expect("logs in");
         root.put("k", "v").await.expect("writes");
-        writes += 1;
-    }
-    assert!(writes > 20, "only {writes} writes in a second");
-    let mut too_many = 0;
-    for login in logins {
-        match login.await.expect("ends").message() {
-            "etcdserver: too many requests" => too_many += 1,
-            text => assert_eq!(text, "etcdserver: authentication failed, invalid user ID or password"),
+        answers.extend(std::iter::from_fn(|| crowd.try_join_next()));
+        assert!(answers.len() < CROWD * 2 / 3, "root has waited for {} logins of {name}", answers.len());
+        for answer in answers {
+            assert_eq!(
+                answer.expect("ends").message(),
+                "etcdserver: authentication failed, invalid user ID or password"
+            );
         }
     }
-    assert!(too_many > 0, "the bound is reached");
-    until("a login works again", async || token(&endpoint, "ann", ANN).await.ok()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

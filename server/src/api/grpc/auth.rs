@@ -4,8 +4,10 @@ use crate::api::grpc::Session;
 use crate::api::grpc::kv::unexpected;
 use crate::api::grpc::status::Status;
 use crate::auth::secret::Secret;
+use crate::auth::turns::Applicant;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use mechi_core::auth::access::Accesses;
 use mechi_core::outcome::{Error, Response};
 use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mechipb::command::Request;
@@ -59,7 +61,7 @@ pub async fn user_add(
     let password = Secret::new(std::mem::take(&mut request.password));
     request.hashed_password = match request.options.unwrap_or_default().no_password {
         true => String::new(),
-        false => session.server.member.hash_password(&session.caller, &request, password).await?,
+        false => hashed(&session, &request, &request.name, password).await?,
     };
     Ok(pb::AuthUserAddResponse { header: change(&session, Request::UserAdd(request)).await? })
 }
@@ -73,10 +75,23 @@ pub async fn user_change_password(
     let password = Secret::new(std::mem::take(&mut request.password));
     request.hashed_password = match password.expose().is_empty() {
         true => decoded(&request.hashed_password)?,
-        false => session.server.member.hash_password(&session.caller, &request, password).await?,
+        false => hashed(&session, &request, &request.name, password).await?,
     };
     let header = change(&session, Request::UserChangePassword(request)).await?;
     Ok(pb::AuthUserChangePasswordResponse { header })
+}
+
+async fn hashed(
+    session: &Session,
+    request: &impl Accesses,
+    user: &str,
+    password: Secret<String>,
+) -> Result<String, Error> {
+    session.server.member.hash_password(&session.caller, request, applicant(session, user), password).await
+}
+
+fn applicant<'a>(session: &Session, user: &'a str) -> Applicant<'a> {
+    Applicant { address: session.origin.address, user, request_bytes: session.request_bytes }
 }
 
 fn decoded(hash: &str) -> Result<String, Error> {
@@ -90,7 +105,7 @@ pub async fn authenticate(
     request: pb::AuthenticateRequest,
 ) -> Result<pb::AuthenticateResponse, Status> {
     let pb::AuthenticateRequest { name, password } = request;
-    let token = session.server.member.log_in(&name, Secret::new(password)).await?;
+    let token = session.server.member.log_in(applicant(&session, &name), Secret::new(password)).await?;
     let mut response = pb::AuthenticateResponse { header: None, token };
     session.fill(&mut response.header);
     Ok(response)
