@@ -5,7 +5,9 @@ import ssl
 from pathlib import Path
 
 import pytest
+import requests
 from websockets.sync.client import connect
+from websockets.typing import Origin
 
 from conftest import WAIT_SECONDS, Secured, eventually, post, running
 
@@ -81,3 +83,20 @@ def test_clients_that_do_not_read_hold_no_more_than_the_gateways_share_of_memory
         assert post(port, "kv/put", PUT).status_code == 200
         unread[0].close()
         eventually("a closed connection frees its part", lambda: post(port, "kv/range", everything).ok)
+
+
+def test_a_websocket_from_the_members_own_origin_is_served_with_a_certificate(secured: Secured) -> None:
+    context = ssl.create_default_context(cafile=secured.ca)
+    context.load_cert_chain(secured.cert, secured.key)
+    host = f"127.0.0.1:{secured.port}"
+    with connect(f"wss://{host}/v3/auth/user/get", ssl=context, origin=Origin(f"https://{host}"), proxy=None) as call:
+        call.send('{"name":"guest"}')
+        assert "header" in json.loads(call.recv(WAIT_SECONDS))
+
+
+def test_the_host_whitelist_does_not_apply_over_tls(tmp_path: Path) -> None:
+    with running(tmp_path, "--auto-tls", "--host-whitelist=other", scheme="https") as port:
+        url = f"https://127.0.0.1:{port}/version"
+        with requests.Session() as session:
+            session.trust_env = False
+            assert session.get(url, verify=False, timeout=WAIT_SECONDS).status_code == 200

@@ -2,17 +2,22 @@
 //!
 //! The connection's first bytes select the protocol, as in etcd's multiplexer.
 
+mod backlog;
+pub mod bodies;
 mod certified;
 mod gathered;
 mod greet;
 mod greetings;
 mod header_blocks;
 mod library;
+mod metered;
 mod slots;
 mod preface;
 mod refusals;
 pub mod streams;
+pub mod unfinished;
 
+pub use backlog::Backlog;
 pub use certified::CertifiedName;
 pub use greet::{Remote, Security};
 pub use library::Upgrades;

@@ -3,7 +3,7 @@
 mod descriptors;
 
 use crate::api::http::{Shared, client_router, metrics_router, peer_router};
-use crate::api::listen::{Handlers, Http2, Limits, Listener, Security, Slots, serve};
+use crate::api::listen::{Handlers, Http2, Limits, Listener, Security, Slots, serve, unfinished};
 use crate::config::Config;
 use crate::config::urls::Url;
 use crate::failpoint;
@@ -66,6 +66,7 @@ impl Listeners {
     /// - Errors: the first URL that cannot be bound.
     pub fn bind(config: &Config, tls: &Sides) -> anyhow::Result<Self> {
         let shares = Shares::claim();
+        unfinished::configure(config);
         let bind = |urls: &[Url], slots: &Slots, tls: &Option<Arc<Tls>>| {
             let bind = |urls: Vec<&Url>| {
                 let listener = Listener::bind(urls[0], config.socket)?.within(slots.clone());

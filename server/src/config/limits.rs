@@ -110,11 +110,37 @@ pub const FILE_VALUES_MAX: usize = 10_000;
 /// Lines before a syntax error in which its cause is looked for.
 pub const CAUSE_LINES_MAX: usize = 10;
 
-/// The size in bytes at which a header block counts as large.
-pub const LARGE_HEADER_BYTES: usize = 32 << 10;
+/// How long an unfinished head, frame, body or message may take to grow by [`UNFINISHED_STEP_BYTES`] or to end; then it is
+/// given up.
+pub const UNFINISHED_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Connections of the process that receive a large header block at once; a further one is closed.
-pub const LARGE_HEADERS_MAX: usize = 8;
+/// Bytes by which such an input must grow to get that time again.
+pub const UNFINISHED_STEP_BYTES: usize = 64 << 10;
+
+/// The share (1/n) of `--memory-limit` for all unfinished inputs of clients; other members have half as much. At the bound,
+/// the oldest input or the growing one is given up.
+pub const UNFINISHED_MEMORY_SHARE: u64 = 4;
+
+/// The least bytes of that share.
+pub const UNFINISHED_BYTES_MIN: usize = 64 << 20;
+
+/// The most bytes of that share.
+pub const UNFINISHED_BYTES_MAX: usize = 256 << 20;
+
+/// Requests of `--max-request-bytes` that the share holds in any case.
+pub const UNFINISHED_REQUESTS_MIN: usize = 16;
+
+/// Bytes that each unfinished input counts beside its own: the state of its call.
+pub const UNFINISHED_OVERHEAD_BYTES: usize = 8 << 10;
+
+/// Up to this size an input takes the place of the oldest one, so that large ones never keep it out.
+pub const UNFINISHED_SMALL_BYTES: usize = 64 << 10;
+
+/// After this time an unfinished input is slow, and any other one may take its place.
+pub const UNFINISHED_YOUNG: Duration = Duration::from_secs(1);
+
+/// Bytes of one read from a connection of HTTP/1 or WebSocket. The libraries keep a buffer of that size for each.
+pub const HTTP1_READ_BYTES: usize = 8 << 10;
 
 /// Bytes of an answer in protobuf that the JSON gateway translates; a larger one is refused, and must be read in pages.
 pub const GATEWAY_ANSWER_BYTES_MAX: usize = 128 << 20;

@@ -9,12 +9,14 @@ use super::lease;
 use super::pins::Pins;
 use super::shared::Shared;
 use super::{LocalMember, Outgoing};
+use crate::api::listen::bodies;
 use crate::config::urls::Url;
 use crate::limits::{PEER_DIAL_PAUSE_MIN, PEER_OVERHEAD_BYTES, PEER_PING_MIN};
 use crate::storage::disk::RealDisk;
 use crate::telemetry::metrics::names::Network;
 use crate::tls::Tls;
 use axum::Router;
+use axum::middleware::map_request;
 use mechi_core::input::Input;
 use mechi_core::lease::lessor::Remaining;
 use mechi_core::limits::{ENTRY_BYTES_MAX, RAFT_MESSAGE_BYTES_MAX, READ_TIMEOUT_MS};
@@ -118,7 +120,7 @@ impl Peers {
     pub fn service(&self) -> Router {
         let server = PeerServer::new(Inbound(self.shared.clone()))
             .max_decoding_message_size(self.shared.config.message_bytes_max);
-        Routes::new(server).into_axum_router()
+        Routes::new(server).into_axum_router().layer(map_request(bodies::bound))
     }
 
     /// Sends a message to another member, or drops it; never waits. A dropped raft message is reported as

@@ -1,5 +1,7 @@
 //! Clients that misuse TLS and HTTP/2: the member's memory stays bounded, and other clients are served.
 
+mod unfinished;
+
 use mechi_client::{Client, Tls};
 use mechi_tests::certificates::Authority;
 use mechi_tests::fixtures::config;

@@ -1,5 +1,7 @@
 //! HTTP on the client port: health, metrics, sockets, limits.
 
+pub(crate) mod gateway;
+
 use bytes::Bytes;
 use mechi_proto::etcdserverpb as pb;
 use mechi_tests::client::Client;

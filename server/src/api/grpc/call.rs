@@ -121,8 +121,8 @@ impl Call {
             }
         };
         let bytes_max = self.server.options.message_bytes_max();
-        let mut messages =
-            Messages::new(Kind::Unary, &self.headers, self.body, bytes_max).counted_by(self.answer.method().cloned());
+        let mut messages = Messages::new(Kind::Unary, &self.headers, self.body, bytes_max)
+            .counted_by(self.answer.method().cloned(), self.origin.clone());
         let member = &self.server.member;
         let is_checked = Q::CHECKED != Checked::Never && member.enforces_permissions();
         let credentials = is_checked.then(|| self.origin.credentials(&self.headers));
@@ -171,7 +171,8 @@ impl Call {
         let started = async move {
             let metadata = Metadata::read(&headers, Instant::now)?;
             metadata.check(kind, &server.member)?;
-            let messages = Messages::new(kind, &headers, body, server.options.message_bytes_max()).counted_by(method);
+            let messages = Messages::new(kind, &headers, body, server.options.message_bytes_max())
+                .counted_by(method, origin.clone());
             // A stream may live for days, and its metadata may take megabytes.
             let credentials = Some(origin.credentials(&headers));
             drop(headers);

@@ -2,7 +2,10 @@
 
 use crate::api::grpc::limits::ANSWER_BYTES_MAX;
 use crate::api::grpc::metadata::{ENCODING, Kind};
+use crate::api::grpc::origin::Origin;
 use crate::api::grpc::status::Status;
+use crate::api::listen::unfinished::{CLIENTS, Unfinished};
+use crate::config::limits::UNFINISHED_SMALL_BYTES;
 use crate::telemetry::metrics::grpc::Method;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use flate2::read::MultiGzDecoder;
@@ -61,8 +64,13 @@ pub struct Messages {
     encoding: Option<String>,
     /// Error texts differ between unary and streaming calls.
     streaming: bool,
+    /// Whether the client may be silent between messages for as long as it likes.
+    may_idle: bool,
+    unfinished: Unfinished,
     /// Where messages are counted.
     counted: Option<Arc<Method>>,
+    /// Where a call that is given up is counted.
+    origin: Option<Arc<Origin>>,
 }
 
 impl Messages {
@@ -70,24 +78,40 @@ impl Messages {
     pub fn new(kind: Kind, headers: &HeaderMap, body: Body, bytes_max: usize) -> Self {
         let encoding = headers.get(ENCODING).and_then(|value| value.to_str().ok()).map(str::to_owned);
         let streaming = kind != Kind::Unary;
-        Self { body, chunk: Bytes::new(), torn: BytesMut::new(), bytes_max, encoding, streaming, counted: None }
+        Self {
+            body,
+            chunk: Bytes::new(),
+            torn: BytesMut::new(),
+            bytes_max,
+            encoding,
+            streaming,
+            may_idle: kind == Kind::BidiStream,
+            unfinished: Unfinished::within(&CLIENTS),
+            counted: None,
+            origin: None,
+        }
     }
 
-    /// Counts the messages that are read.
-    pub fn counted_by(self, method: Option<Arc<Method>>) -> Self {
-        Self { counted: method, ..self }
+    /// Counts the messages that are read, and the call if it is given up.
+    pub fn counted_by(self, method: Option<Arc<Method>>, origin: Arc<Origin>) -> Self {
+        Self { counted: method, origin: Some(origin), ..self }
     }
 
     /// Waits for the next message; `None` once the client has sent its last. Safe to drop and call again.
     ///
     /// - Errors: a message above the limit (before it is read or while it is unpacked), one of an unknown compression,
-    ///   a cut one, a reset stream.
+    ///   a cut one, one that is given up before its end, a reset stream.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         loop {
             if let Some(message) = self.take()? {
+                self.unfinished.finish();
                 return Ok(Some(message));
             }
-            match self.body.next().await {
+            let data = match self.torn.len() {
+                0 if self.may_idle => Ok(self.body.next().await),
+                bytes => self.unfinished.wait_for(self.body.next(), bytes).await,
+            };
+            match data.inspect_err(|_| self.abandon())? {
                 Some(Ok(data)) => {
                     debug_assert!(self.chunk.is_empty(), "take() leaves nothing");
                     self.chunk = data;
@@ -115,6 +139,13 @@ impl Messages {
         Ok((message, bytes))
     }
 
+    fn abandon(&mut self) {
+        let is_small = std::mem::take(&mut self.torn).len() <= UNFINISHED_SMALL_BYTES;
+        if let Some(origin) = self.origin.as_ref().filter(|_| is_small) {
+            origin.count_abandoned();
+        }
+    }
+
     /// Takes a complete message from the received bytes, or moves all of them to `torn`.
     fn take(&mut self) -> Result<Option<Bytes>, Status> {
         while !self.chunk.is_empty() {
@@ -129,7 +160,7 @@ impl Messages {
             let taken = self.chunk.split_to(self.chunk.len().min(wanted - self.torn.len()));
             self.torn.extend_from_slice(&taken);
             if self.length(&self.torn)?.is_some_and(|bytes| self.torn.len() == PREFIX_BYTES + bytes) {
-                let frame = self.torn.split().freeze();
+                let frame = std::mem::take(&mut self.torn).freeze();
                 return self.unframe(frame).map(Some);
             }
         }

@@ -19,6 +19,10 @@ pub const STREAM_FIRST_CHUNK_KEYS: usize = 10;
 /// Keep-alives of one stream that are under way at once; beyond, the stream's next request is read later.
 pub const KEEP_ALIVES_IN_FLIGHT: usize = 64;
 
+/// Calls of one connection that may be given up while little of their message has come; then it is closed. The HTTP/2
+/// library keeps the memory of a connection's streams until the connection ends.
+pub const ABANDONED_CALLS_MAX: usize = 64;
+
 /// Digits of a `grpc-timeout` (gRPC over HTTP/2, "Requests"); a longer one is malformed.
 pub const TIMEOUT_DIGITS_MAX: usize = 8;
 

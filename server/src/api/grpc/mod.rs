@@ -207,6 +207,14 @@ impl Service {
     pub fn new(current: CurrentMember, metrics: &Metrics) -> Self {
         Self { current, calls: metrics.grpc.clone(), scheduler: Scheduler::new(&metrics.mechi) }
     }
+
+    /// Whether `metadata` has a token that proves a user. None does while authentication is disabled.
+    ///
+    /// - Errors: an invalid token, a stopped member.
+    pub async fn has_valid_token(&self, metadata: &http::HeaderMap) -> Result<bool, Status> {
+        let server = self.current.server().ok_or(Error::Stopped)?;
+        Ok(server.member.identify(&Credentials::read(metadata, None)).await? != Caller::Anonymous)
+    }
 }
 
 impl Http2 for Service {
@@ -220,8 +228,14 @@ impl Http2 for Service {
         let Remote { address, name, .. } = remote;
         let client = self.calls.client();
         let origin = Arc::new(Origin::new(address, name, self.scheduler));
-        let mut connection = Connection { current: self.current, client, origin };
-        streams::serve(io, move |request, respond| connection.open(request, respond), limits, shutdown)
+        let mut connection = Connection { current: self.current, client, origin: origin.clone() };
+        async move {
+            tokio::select! {
+                biased;
+                () = origin.too_many_abandoned() => Err("too many calls were left unfinished".into()),
+                served = streams::serve(io, move |request, respond| connection.open(request, respond), limits, shutdown) => served,
+            }
+        }
     }
 }
 

@@ -1,13 +1,18 @@
 //! The client at the other end of one connection.
 
+use crate::api::grpc::limits::ABANDONED_CALLS_MAX;
 use crate::api::listen::CertifiedName;
 use crate::auth::Credentials;
 use crate::fairness::{Identity, Queues, Scheduler};
+use futures_util::task::AtomicWaker;
 use http::HeaderMap;
 use mechi_core::auth::Caller;
 use parking_lot::Mutex;
+use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+use std::task::Poll;
 
 /// What all calls of a connection share.
 pub struct Origin {
@@ -22,6 +27,10 @@ pub struct Origin {
     anonymous: Arc<Queues>,
     /// The queues of the last call with a user; the next call usually has the same one.
     last: Mutex<Arc<Queues>>,
+    /// Calls that were given up while little of their message had come.
+    abandoned: AtomicUsize,
+    /// The connection's task.
+    task: AtomicWaker,
 }
 
 impl Origin {
@@ -40,7 +49,25 @@ impl Origin {
             scheduler,
             last: Mutex::new(anonymous.clone()),
             anonymous,
+            abandoned: 0.into(),
+            task: AtomicWaker::new(),
         }
+    }
+
+    /// Counts a call that was given up while little of its message had come.
+    pub fn count_abandoned(&self) {
+        if self.abandoned.fetch_add(1, SeqCst) == ABANDONED_CALLS_MAX {
+            self.task.wake();
+        }
+    }
+
+    /// Resolves when there are too many such calls.
+    pub async fn too_many_abandoned(&self) {
+        poll_fn(|cx| {
+            self.task.register(cx.waker());
+            if self.abandoned.load(SeqCst) > ABANDONED_CALLS_MAX { Poll::Ready(()) } else { Poll::Pending }
+        })
+        .await;
     }
 
     /// The credentials of a call.

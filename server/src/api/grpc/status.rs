@@ -4,6 +4,7 @@
 //! documentation says otherwise (see [`code`]).
 
 use crate::api::grpc::limits::ANSWER_BYTES_MAX;
+use crate::api::listen::unfinished::Abandoned;
 use crate::fairness::{Overload, RETRY_AFTER};
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 use mechi_core::outcome::Error;
@@ -232,6 +233,15 @@ impl From<Overload> for Status {
         details.add_quota_failure_violation(identity, limit);
         let text = Error::TooManyRequests.to_string();
         Self { grpc: tonic::Status::with_error_details(Code::ResourceExhausted, text, details), http: StatusCode::OK }
+    }
+}
+
+impl From<Abandoned> for Status {
+    fn from(why: Abandoned) -> Self {
+        match why {
+            Abandoned::Stalled => Self::new(Code::DeadlineExceeded, why.to_string()),
+            Abandoned::Crowded => Overload { identity: "all clients".to_owned(), limit: why.to_string() }.into(),
+        }
     }
 }
 

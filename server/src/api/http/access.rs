@@ -1,6 +1,7 @@
 //! Checks of host names and origins: the protection against DNS rebinding (CVE-2018-5702), and CORS.
 
 use super::{Shared, error};
+use crate::api::listen::Remote;
 use axum::Router;
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
@@ -13,7 +14,9 @@ pub(super) fn guard(router: Router, shared: Shared) -> Router {
 
 async fn check(State(shared): State<Shared>, request: Request, next: Next) -> Response {
     let host = host_name(&request);
-    if !shared.host_whitelist.allows(host) {
+    // A browser would refuse the member's certificate under a rebound name.
+    let is_secure = request.extensions().get::<Remote>().is_some_and(|remote| remote.is_secure);
+    if !is_secure && !shared.host_whitelist.allows(host) {
         tracing::warn!(host, "rejecting HTTP request to prevent DNS rebinding attacks");
         return error(
             StatusCode::MISDIRECTED_REQUEST,

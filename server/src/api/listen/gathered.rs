@@ -3,7 +3,6 @@
 //! The HTTP/2 library writes and flushes after every larger DATA frame, which is a system call for each answer. Here
 //! its writes are buffered until the connection's loop is idle and calls [`Gathering::flush`].
 
-use super::header_blocks::HeaderBlocks;
 use crate::config::limits::GATHERED_BYTES_MAX;
 use bytes::{Buf, BytesMut};
 use parking_lot::Mutex;
@@ -28,18 +27,11 @@ struct Inner<I> {
     last_heard: Instant,
     /// The connection's task, which the socket wakes without a detour through the library's waker.
     task: Option<Waker>,
-    header_blocks: HeaderBlocks,
 }
 
 /// Splits a connection into the HTTP/2 library's handle and the loop's handle.
 pub(super) fn gather<I>(io: I) -> (Gathered<I>, Gathering<I>) {
-    let inner = Arc::new(Mutex::new(Inner {
-        io,
-        waiting: BytesMut::new(),
-        last_heard: Instant::now(),
-        task: None,
-        header_blocks: HeaderBlocks::new(),
-    }));
+    let inner = Arc::new(Mutex::new(Inner { io, waiting: BytesMut::new(), last_heard: Instant::now(), task: None }));
     (Gathered(inner.clone()), Gathering(inner))
 }
 
@@ -99,7 +91,6 @@ impl<I: AsyncRead + Unpin> AsyncRead for Gathered<I> {
         ready!(Pin::new(&mut inner.io).poll_read(cx, buffer))?;
         if buffer.filled().len() > before {
             inner.last_heard = Instant::now();
-            inner.header_blocks.follow(&buffer.filled()[before..])?;
         }
         Poll::Ready(Ok(()))
     }

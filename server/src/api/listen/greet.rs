@@ -48,6 +48,8 @@ pub struct Remote {
     pub chain: Arc<[CertificateDer<'static>]>,
     /// Whether it may only ask to join.
     pub is_joiner: bool,
+    /// Whether it came over TLS.
+    pub is_secure: bool,
 }
 
 /// A connection, with TLS or without, whose first bytes are still to be read.
@@ -82,7 +84,7 @@ pub(super) async fn greet(
     let checked = timeout(HANDSHAKE_TIMEOUT, tls.check_address(&stream, address)).await.map_err(late)?;
     let (protocol, io) = sniff(Box::new(stream), HEADER_TIMEOUT).await?;
     match checked {
-        Ok(()) => Ok((protocol, Either::Right(io), Remote { address, name, chain, is_joiner })),
+        Ok(()) => Ok((protocol, Either::Right(io), Remote { address, name, chain, is_joiner, is_secure: true })),
         Err(reason) => Err(refuse(io, protocol, &reason).await),
     }
 }

@@ -1,6 +1,9 @@
 //! What hyper serves: HTTP/1 everywhere, and HTTP/2 between members.
 
-use super::{Error, Http2, Limits, Remote, stopped};
+use super::header_blocks::HeaderBlocks;
+use super::metered::Metered;
+use super::unfinished::{CLIENTS, PEERS};
+use super::{Backlog, Error, Http2, Limits, Remote, stopped};
 use crate::config::limits::{
     CONNECTION_WINDOW_BYTES, HEADER_LIST_BYTES_MAX, HEADER_TIMEOUT, PENDING_RESETS_MAX, SEND_BUFFER_BYTES,
     STREAM_WINDOW_BYTES,
@@ -9,6 +12,7 @@ use axum::Router;
 use axum::body::Body;
 use futures_util::future::BoxFuture;
 use http::{Request, Response};
+use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
@@ -19,8 +23,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{mpsc, watch};
 use tower::ServiceExt;
 
-async fn answer(router: Router, remote: Remote, request: Request<Incoming>) -> Result<Response<Body>, Infallible> {
-    let mut request = request.map(Body::new);
+async fn answer(router: Router, remote: Remote, mut request: Request<Body>) -> Result<Response<Body>, Infallible> {
     if let Some(name) = remote.name.clone() {
         request.extensions_mut().insert(name);
     }
@@ -31,12 +34,13 @@ async fn answer(router: Router, remote: Remote, request: Request<Incoming>) -> R
 /// Gives an upgraded connection back to its task, so that it keeps its slot and ends with its listener. Each HTTP/1
 /// request has this in its extensions.
 #[derive(Clone)]
-pub struct Upgrades(mpsc::Sender<BoxFuture<'static, ()>>);
+pub struct Upgrades(mpsc::Sender<BoxFuture<'static, ()>>, Backlog);
 
 impl Upgrades {
-    /// Runs `work` in the connection's task, unless that has ended.
-    pub fn run(self, work: impl Future<Output = ()> + Send + 'static) {
-        let _ = self.0.try_send(Box::pin(work));
+    /// Runs `work` in the connection's task, unless that has ended. It must report to the backlog what it has read.
+    pub fn run<F: Future<Output = ()> + Send + 'static>(self, work: impl FnOnce(Backlog) -> F) {
+        self.1.begin_websocket();
+        let _ = self.0.try_send(Box::pin(work(self.1)));
     }
 }
 
@@ -48,8 +52,18 @@ pub(super) async fn http1(
     mut shutdown: watch::Receiver<bool>,
 ) -> Result<(), Error> {
     let (upgrades, mut upgraded) = mpsc::channel(1);
+    let backlog = Backlog::default();
+    let io = Metered::new(io, backlog.clone(), &CLIENTS);
     let service = service_fn(move |mut request: Request<Incoming>| {
-        request.extensions_mut().insert(Upgrades(upgrades.clone()));
+        backlog.clear();
+        request.extensions_mut().insert(Upgrades(upgrades.clone(), backlog.clone()));
+        // The route that reads a body accounts for it from there on.
+        let backlog = backlog.clone();
+        let handed_over = move |frame| {
+            backlog.clear();
+            frame
+        };
+        let request = request.map(|body| Body::new(body.map_frame(handed_over)));
         answer(router.clone(), remote.clone(), request)
     });
     let mut builder = http1::Builder::new();
@@ -78,7 +92,9 @@ impl Http2 for Router {
         limits: Limits,
         mut shutdown: watch::Receiver<bool>,
     ) -> Result<(), Error> {
-        let service = service_fn(move |request| answer(self.clone(), remote.clone(), request));
+        let service =
+            service_fn(move |request: Request<Incoming>| answer(self.clone(), remote.clone(), request.map(Body::new)));
+        let io = Metered::new(io, HeaderBlocks::new(), &PEERS);
         let mut builder = http2::Builder::new(TokioExecutor::new());
         builder
             .timer(TokioTimer::new())

@@ -4,6 +4,9 @@
 //! leaves with one write. A call that may be slow or long gets a task of its own from its handler.
 
 use super::gathered::{Gathered, Gathering, gather};
+use super::header_blocks::HeaderBlocks;
+use super::metered::Metered;
+use super::unfinished::CLIENTS;
 use super::{Error, Limits, stopped};
 use crate::api::grpc::limits::HEADER_BYTES_MAX;
 use crate::config::Keepalive;
@@ -37,7 +40,7 @@ where
     I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     S: FnMut(Request<RecvStream>, SendResponse<Bytes>) -> Option<BoxFuture<'static, ()>> + Send + 'static,
 {
-    let (io, gathering) = gather(io);
+    let (io, gathering) = gather(Metered::new(io, HeaderBlocks::new(), &CLIENTS));
     let mut connection = tokio::select! {
         connection = handshake(io, &gathering, limits) => connection?,
         () = stopped(&mut shutdown) => return Ok(()),

@@ -1,6 +1,7 @@
 //! Answers a machine that asks to join: checks its token, signs its keys, and adds it to the list of members.
 
 use super::{now_ms, token};
+use crate::api::listen::bodies;
 use crate::config::reading::Defaults;
 use crate::config::urls::Url;
 use crate::limits::{CERTIFICATE_NAME_CHARS_MAX, JOIN_REQUEST_BYTES_MAX};
@@ -12,6 +13,7 @@ use crate::tls::issue::host::Host;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use axum::Router;
 use axum::extract::DefaultBodyLimit;
+use axum::middleware::map_request;
 use axum::routing::post;
 use bytes::Bytes;
 use http::StatusCode;
@@ -79,7 +81,10 @@ pub fn router(current: CurrentMember, tls: Sides) -> Router {
         };
         admitted.await.map_err(|error| (StatusCode::FORBIDDEN, format!("{error:#}\n")))
     };
-    Router::new().route(PATH, post(answer)).layer(DefaultBodyLimit::max(JOIN_REQUEST_BYTES_MAX))
+    Router::new()
+        .route(PATH, post(answer))
+        .layer(DefaultBodyLimit::max(JOIN_REQUEST_BYTES_MAX))
+        .layer(map_request(bodies::bound))
 }
 
 async fn admit(member: &MemberHandle, tls: &Sides, request: &Request) -> Result<Admission> {

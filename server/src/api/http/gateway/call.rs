@@ -4,9 +4,11 @@
 use super::Gateway;
 use super::RawCodec;
 use super::budget::{Charge, Charged};
-use super::json;
+use super::objects::abandoned;
 use super::paths::Rpc;
+use super::{json, request};
 use crate::api::grpc::limits::SHARED_TASK_BYTES_MAX;
+use crate::api::listen::unfinished::{CLIENTS, Unfinished};
 use crate::api::listen::{Http2, Remote};
 use crate::config::limits::{GATEWAY_ANSWER_BYTES_MAX, GATEWAY_TRANSLATIONS_MAX, SEND_BUFFER_BYTES};
 use bytes::Bytes;
@@ -50,10 +52,16 @@ impl Call {
             false => texts.chain(stream::iter([Ok(Bytes::new())])).take(1).boxed(),
         };
         let (failed, failure) = mpsc::channel(1);
-        let requests = texts.and_then(move |text| translate(json::to_protobuf, input.clone(), text));
+        let requests = texts.and_then(move |text| translate_request(input.clone(), text));
         let requests =
             requests.scan(failed, |failed, request| ready(request.map_err(|status| failed.try_send(status)).ok()));
-        let answers = stream::once(self.exchange(requests.boxed())).try_flatten().boxed();
+        let mut requests = requests.boxed().fuse();
+        let answers = stream::once(async move {
+            // The connection in memory takes much more than a client that has not sent a whole request yet.
+            let Some(first) = requests.next().await else { return Ok(stream::empty().boxed()) };
+            self.exchange(stream::iter([first]).chain(requests).boxed()).await
+        });
+        let answers = answers.try_flatten().boxed();
         let answers = stream::try_unfold((answers, failure, output), async |(mut answers, mut failure, output)| {
             let answer = tokio::select! {
                 biased;
@@ -94,6 +102,15 @@ impl Call {
         let answers = answers.map_ok(move |message| (message, std::mem::take(&mut *charge.lock())));
         Ok(answers.scan(server, |_, answer| ready(Some(answer))).boxed())
     }
+}
+
+/// Translates a request. While it waits for a thread, it still counts as unfinished input.
+async fn translate_request(kind: MessageDescriptor, text: Bytes) -> Result<Bytes, Status> {
+    let bytes = text.len();
+    Unfinished::within(&CLIENTS)
+        .wait_for(translate(request::to_protobuf, kind, text), bytes)
+        .await
+        .map_err(abandoned)?
 }
 
 /// Translates a message. A large one takes long, and many times its size in memory: it waits for a thread of its own.

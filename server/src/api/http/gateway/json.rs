@@ -1,33 +1,14 @@
-//! Messages and errors as JSON, in etcd's form.
+//! Answers and errors as JSON, in etcd's form.
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use http::StatusCode;
-use prost::Message;
-use prost_reflect::{DeserializeOptions, DynamicMessage, MessageDescriptor, SerializeOptions};
+use prost_reflect::{DynamicMessage, MessageDescriptor, SerializeOptions};
 use serde_json::json;
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
 
-/// Translates a request to protobuf. An empty text is an empty message, and unknown fields are ignored.
-pub(super) fn to_protobuf(kind: MessageDescriptor, text: Bytes) -> Result<Bytes, Status> {
-    // Editors on Windows begin a file with a byte order mark.
-    let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&text).trim_ascii();
-    if text.is_empty() {
-        return Ok(Bytes::new());
-    }
-    let options = DeserializeOptions::new().deny_unknown_fields(false);
-    match DynamicMessage::deserialize_with_options(
-        kind.clone(),
-        &mut serde_json::Deserializer::from_slice(text),
-        &options,
-    ) {
-        Ok(message) => Ok(message.encode_to_vec().into()),
-        Err(error) => Err(Status::invalid_argument(format!("the body is no {} in JSON: {error}", kind.name()))),
-    }
-}
-
 /// Translates an answer: with the field names of the `.proto` files, 64-bit numbers as strings, and without zeros.
-pub(super) fn from_protobuf(kind: MessageDescriptor, message: Bytes) -> Result<String, Status> {
+pub fn from_protobuf(kind: MessageDescriptor, message: Bytes) -> Result<String, Status> {
     let translate = || {
         let mut out = serde_json::Serializer::new(Vec::new());
         DynamicMessage::decode(kind, message)?
@@ -86,39 +67,6 @@ pub(super) fn http_status(code: Code) -> StatusCode {
     }
 }
 
-/// Finds the ends of JSON objects in a body that arrives in pieces. It looks at each byte once, however small the pieces are.
-#[derive(Default)]
-pub(super) struct Splitter {
-    pub(super) buffer: BytesMut,
-    seen: usize,
-    depth: usize,
-    in_string: bool,
-    is_escaped: bool,
-}
-
-impl Splitter {
-    /// Takes the first object out of the buffer, if it is complete.
-    pub(super) fn next_object(&mut self) -> Option<Bytes> {
-        while let Some(byte) = self.buffer.get(self.seen) {
-            self.seen += 1;
-            match byte {
-                _ if self.is_escaped => self.is_escaped = false,
-                b'\\' => self.is_escaped = true,
-                b'"' => self.in_string = !self.in_string,
-                _ if self.in_string => {}
-                b'{' => self.depth += 1,
-                b'}' if self.depth > 1 => self.depth -= 1,
-                b'}' => {
-                    self.depth = 0;
-                    return Some(self.buffer.split_to(std::mem::take(&mut self.seen)).freeze());
-                }
-                _ => {}
-            }
-        }
-        None
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -131,18 +79,5 @@ mod tests {
         let details = &serde_json::from_str::<serde_json::Value>(&text).unwrap()["details"];
         assert_eq!(details[0]["violations"], json!([{ "subject": "ann", "description": "8 lists wait" }]));
         assert_eq!(details[1]["retry_delay"], "0.25s");
-    }
-
-    #[test]
-    fn objects_are_found_wherever_the_body_is_cut() {
-        let objects = [r#"{"a":{"b":"}\"{"}}"#, "\r\n{}", r#"{"c":"\\"}"#];
-        for size in 1..20 {
-            let (mut splitter, mut found) = (Splitter::default(), Vec::new());
-            for piece in objects.concat().as_bytes().chunks(size) {
-                splitter.buffer.extend_from_slice(piece);
-                found.extend(std::iter::from_fn(|| splitter.next_object()));
-            }
-            assert_eq!(found, objects);
-        }
     }
 }

@@ -1,6 +1,6 @@
 //! The gateway's paths, and the gRPC method behind each.
 
-use prost_reflect::{DescriptorPool, MethodDescriptor};
+use prost_reflect::{DescriptorPool, MessageDescriptor, MethodDescriptor};
 use std::sync::LazyLock;
 
 /// A path below `/v3/`, and the path of its method.
@@ -66,6 +66,11 @@ static POOL: LazyLock<DescriptorPool> =
 pub(super) struct Rpc {
     pub(super) path: &'static str,
     pub(super) method: MethodDescriptor,
+}
+
+/// The request messages of all paths.
+pub fn requests() -> Vec<MessageDescriptor> {
+    PATHS.iter().filter_map(|(path, _)| find(path)).map(|rpc| rpc.method.input()).collect()
 }
 
 /// The method behind a path below `/v3/`.

@@ -1,0 +1,42 @@
+//! Keeps web pages away from the gateway.
+//!
+//! CVE-2018-1098: any page can make a browser post to a member on loopback. A browser always names the page in `Origin`.
+
+use super::Gateway;
+use crate::api::listen::Remote;
+use crate::config::Allowed;
+use http::request::Parts;
+use http::{HeaderMap, header};
+use tonic::Status;
+
+/// Refuses a request of a page that `--cors` does not name; its default, `*`, names none.
+///
+/// WebSocket libraries send the member's own address as their origin. So does a page whose name was rebound to that address
+/// (CVE-2018-5702), but it has neither a certificate nor a valid token: `metadata` or `remote` must have one.
+pub(super) async fn check(
+    gateway: &Gateway,
+    head: &Parts,
+    metadata: &HeaderMap,
+    remote: &Remote,
+) -> Result<(), Status> {
+    let Some(origin) = head.headers.get(header::ORIGIN).map(|origin| String::from_utf8_lossy(origin.as_bytes())) else {
+        return Ok(());
+    };
+    if gateway.cors != Allowed::All && gateway.cors.allows(&origin) {
+        return Ok(());
+    }
+    let refused = |status: crate::api::grpc::status::Status| Status::new(status.code(), status.text());
+    if is_own(&origin, head)
+        && (!remote.chain.is_empty() || gateway.grpc.has_valid_token(metadata).await.map_err(refused)?)
+    {
+        return Ok(());
+    }
+    Err(Status::permission_denied(format!("pages of {origin} may use the gateway only if --cors names that origin")))
+}
+
+/// Whether `origin` has the host and the port to which the request was sent.
+fn is_own(origin: &str, head: &Parts) -> bool {
+    let host = head.headers.get(header::HOST).and_then(|host| host.to_str().ok());
+    let host = host.or_else(|| Some(head.uri.authority()?.as_str()));
+    origin.split_once("://").zip(host).is_some_and(|((_, origin), host)| origin.eq_ignore_ascii_case(host))
+}
