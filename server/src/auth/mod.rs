@@ -9,7 +9,7 @@ pub mod tokens;
 pub mod turns;
 
 use crate::api::listen::CertifiedName;
-use crate::config::{AuthToken, Config};
+use crate::config::AuthToken;
 use crate::limits::TOKEN_BYTES_MAX;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use jwt::{Jwt, Proof};
@@ -114,14 +114,14 @@ pub enum NewToken {
 }
 
 impl Authenticator {
-    /// Prepares for the method that the flags name; `jwt` has its keys.
-    pub fn new(config: &Config, jwt: Option<Arc<Jwt>>) -> Self {
-        let kind = match (&config.auth_token, jwt) {
+    /// Prepares for `method`; `jwt` has its keys, and `ttl` is that of simple tokens.
+    pub fn new(method: &AuthToken, jwt: Option<Arc<Jwt>>, ttl: Duration, bcrypt_cost: u32) -> Self {
+        let kind = match (method, jwt) {
             (AuthToken::Jwt(_), Some(jwt)) => Kind::Jwt(jwt),
             (AuthToken::Simple, _) => Kind::Simple,
             (AuthToken::None | AuthToken::Jwt(_), _) => Kind::None,
         };
-        Self { kind, tokens: Tokens::new(config.auth_token_ttl), passwords: Passwords::new(config.bcrypt_cost) }
+        Self { kind, tokens: Tokens::new(ttl), passwords: Passwords::new(bcrypt_cost) }
     }
 
     /// Finds the user of a call; `revision` is the auth revision now.

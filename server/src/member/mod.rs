@@ -367,7 +367,12 @@ impl Member {
         let local = local_member(&driver, progress.clone(), Arc::downgrade(&state), (boot, position), &around.reopen);
         let peers = Arc::new(Peers::start(peers_config, local));
 
-        let authenticator = Arc::new(Authenticator::new(config, around.jwt.clone()));
+        let authenticator = Arc::new(Authenticator::new(
+            &config.auth_token,
+            around.jwt.clone(),
+            config.auth_token_ttl,
+            config.bcrypt_cost,
+        ));
 
         // Apply, the log, and the driver, with which the member begins to take part in its cluster.
         let (connected, told, leaving) = (peers.clone(), driver.clone(), around.reopen.clone());

@@ -59,6 +59,8 @@ pub fn made(target: &str) -> BTreeMap<String, Vec<u8>> {
         "snapshot" => snapshot_inputs(),
         "peer" => peer_inputs(),
         "request" => request_inputs(),
+        "token" => super::token::inputs(),
+        "gateway" => super::gateway::inputs(),
         other => panic!("no target is called {other}"),
     };
     inputs.into_iter().map(|(name, input)| (format!("{MADE}{name}"), input)).collect()

@@ -2,27 +2,38 @@
 //! Fuzzers and ordinary tests call them.
 //!
 //! In reading order: [`wal`] (the log on disk), [`snapshot`] (snapshot files), [`peer`] (messages of other members),
-//! [`request`] (calls of clients), [`corpus`] (initial inputs), [`mutate`] (random inputs without a fuzzer).
+//! [`request`] (calls of clients), [`token`], [`gateway`] (JSON), [`corpus`] (initial inputs), [`mutate`] (random inputs without a fuzzer).
 //! `tests/fuzz/README.md` says how to fuzz.
 
 pub mod corpus;
+mod gateway;
 pub mod mutate;
 mod parts;
 mod peer;
 mod request;
 mod snapshot;
+mod token;
 mod wal;
 
+pub use gateway::gateway;
 pub use peer::peer;
 pub use request::request;
 pub use snapshot::snapshot;
+pub use token::token;
 pub use wal::wal;
 
 /// A function of arbitrary bytes.
 pub type Target = fn(&[u8]);
 
 /// All targets by name.
-pub const TARGETS: [(&str, Target); 4] = [("wal", wal), ("snapshot", snapshot), ("peer", peer), ("request", request)];
+pub const TARGETS: [(&str, Target); 6] = [
+    ("wal", wal),
+    ("snapshot", snapshot),
+    ("peer", peer),
+    ("request", request),
+    ("token", token),
+    ("gateway", gateway),
+];
 
 /// The target of this name.
 pub fn target(name: &str) -> Option<Target> {
