@@ -325,10 +325,10 @@ impl Member {
             progress_interval_ms: millis(config.watch_progress_interval),
             ..watch::Config::default()
         };
-        let watched = state.clone();
-        let source = Box::new(move |look: &mut dyn FnMut(&Mvcc, &Auth)| {
+        let (watched, shown, led) = (state.clone(), progress.clone(), driver.clone());
+        let source = Box::new(move |look: &mut dyn FnMut(&Mvcc, &Auth, u64)| {
             let state = watched.read();
-            look(&state.mvcc, &state.auth);
+            look(&state.mvcc, &state.auth, shown.term(&led));
         });
         let watch_fatal = fatal.clone();
         let watch_fatal = Box::new(move |error: Fatal| watch_fatal(&error));
@@ -392,7 +392,12 @@ impl Member {
         let local = local_member(&driver, progress.clone(), Arc::downgrade(&state), (boot, position), &around.reopen);
         let peers = Arc::new(Peers::start(peers_config, local));
 
-        let authenticator = Arc::new(Authenticator::new(config, around.jwt.clone()));
+        let authenticator = Arc::new(Authenticator::new(
+            &config.auth_token,
+            around.jwt.clone(),
+            config.auth_token_ttl,
+            config.bcrypt_cost,
+        ));
 
         // Apply, the log, and the driver, with which the member begins to take part in its cluster.
         let (connected, told, leaving) = (peers.clone(), driver.clone(), around.reopen.clone());
