@@ -16,7 +16,8 @@ use std::time::Duration;
 pub struct Config {
     /// The endpoints: `host:port`, `http://host:port`, `https://host:port`, `unix:///path` or `unixs:///path`.
     pub endpoints: Vec<String>,
-    /// The timeout for establishing a connection.
+    /// The timeout for connecting to an address, and again for the handshakes. The lookup of a name may take as long
+    /// as a call, if that is longer.
     pub dial_timeout: Duration,
     /// The timeout of a call with all its retries; `None` for none.
     /// [`Client::with_timeout`](crate::Client::with_timeout) changes it for single calls.

@@ -12,6 +12,8 @@ use http::{HeaderValue, Request, Response, Uri};
 use hyper::body::Incoming;
 use hyper::client::conn::http2::{Builder, SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use mechi_net::Connector;
+use mechi_net::limits::LOOKUP_TIMEOUT;
 use std::future::Future;
 use std::io;
 use std::pin::Pin;
@@ -19,7 +21,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpStream, UnixStream};
+use tokio::net::UnixStream;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tonic::body::Body;
@@ -65,24 +67,16 @@ impl Connection {
         config: Arc<Config>,
         secure: Option<Arc<Secure>>,
     ) -> Result<Self, String> {
-        let made = async {
-            match &endpoint.address {
-                Address::Tcp(host, port) => {
-                    let stream = TcpStream::connect((host.as_str(), *port)).await.map_err(|why| why.to_string())?;
-                    stream.set_nodelay(true).map_err(|why| why.to_string())?;
-                    secured(stream, &endpoint, &config, secure).await
-                }
-                Address::Unix(path) => {
-                    let stream = UnixStream::connect(path).await.map_err(|why| why.to_string())?;
-                    secured(stream, &endpoint, &config, secure).await
-                }
+        let made = match &endpoint.address {
+            Address::Tcp(host, port) => {
+                // A call waits for a slow name server as long as for a slow member.
+                let lookup_timeout = config.request_timeout.unwrap_or(LOOKUP_TIMEOUT).max(config.dial_timeout);
+                let connector = Connector { lookup_timeout, ..Connector::new(config.dial_timeout) };
+                established(connector.connect(host, *port).await, &endpoint, &config, secure).await
             }
+            Address::Unix(path) => established(UnixStream::connect(path).await, &endpoint, &config, secure).await,
         };
-        let (sender, broke) = match tokio::time::timeout(config.dial_timeout, made).await {
-            Ok(Ok(made)) => made,
-            Ok(Err(why)) => return Err(format!("connect to {endpoint}: {why}")),
-            Err(_) => return Err(format!("connect to {endpoint}: no connection within {:?}", config.dial_timeout)),
-        };
+        let (sender, broke) = made.map_err(|why| format!("connect to {endpoint}: {why}"))?;
         let authority = endpoint.authority().parse().map_err(|why| format!("endpoint {endpoint}: {why}"))?;
         let scheme = if endpoint.is_secure { Scheme::HTTPS } else { Scheme::HTTP };
         Ok(Self { sender, endpoint, slot, scheme, authority, answers: Arc::default(), broke })
@@ -106,6 +100,21 @@ impl Connection {
 
 /// What sends requests, and why the connection broke.
 type Made = (SendRequest<Body>, watch::Receiver<Option<String>>);
+
+/// Runs the handshakes on a new stream, within the dial timeout.
+async fn established<S>(
+    stream: io::Result<S>,
+    endpoint: &Endpoint,
+    config: &Config,
+    secure: Option<Arc<Secure>>,
+) -> Result<Made, String>
+where
+    S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
+{
+    let handshakes = secured(stream.map_err(|why| why.to_string())?, endpoint, config, secure);
+    let made = timeout(config.dial_timeout, handshakes).await;
+    made.map_err(|_| format!("no handshake within {:?}", config.dial_timeout))?
+}
 
 async fn secured<S>(
     stream: S,

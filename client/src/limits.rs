@@ -8,6 +8,9 @@ pub const ENDPOINTS_MAX: usize = 64;
 /// The default timeout for establishing a connection (etcdctl: 2 s).
 pub const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// How long an endpoint is dialled alone; then the next one is dialled beside it.
+pub const ENDPOINT_FALLBACK_DELAY: Duration = Duration::from_millis(500);
+
 /// How long a request on a broken connection waits for the reason, which the connection's own task learns.
 pub const REASON_TIMEOUT: Duration = Duration::from_millis(100);
 

@@ -13,8 +13,9 @@ use crate::error::{Code, Error};
 use crate::kind::Kind;
 use crate::limits;
 use crate::tls::Secure;
-use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Shared};
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -83,40 +84,74 @@ impl Pool {
         Ok(Self { config: Arc::new(config), secure, state: Mutex::new(State { slots, current, jitter }) })
     }
 
-    /// Returns the current connection or a new one. Tries each endpoint once.
+    /// Returns the current connection or a new one. Tries each endpoint once, and begins with the next one while a slow
+    /// one goes on.
     ///
     /// - Errors: the last attempt's error. All endpoints are then in back-off, and the next call waits for the end of
     ///   the first.
     pub(crate) async fn connection(&self) -> Result<Connection, String> {
-        let mut tries = self.state.lock().slots.len();
-        loop {
-            // A statement of its own, so that the lock is released before the next await.
-            let next = self.next();
-            match next {
-                Next::Use(connection) => return Ok(connection),
-                Next::Wait(until) => tokio::time::sleep_until(until).await,
-                Next::Dial(slot, connecting) => {
-                    let connected = connecting.clone().await;
-                    self.connected(slot, &connecting, &connected);
-                    tries -= 1;
-                    match connected {
-                        Ok(connection) => return Ok(connection),
-                        Err(why) if tries == 0 => return Err(why),
-                        Err(_) => {}
-                    }
-                }
-            }
+        // A statement of its own, so that the lock is released before the next await.
+        let next = self.next(&[]);
+        match next {
+            Next::Use(connection) => Ok(connection),
+            // On the heap, since every call's future would have its size.
+            next => Box::pin(self.dial(next)).await,
         }
     }
 
-    fn next(&self) -> Next {
+    async fn dial(&self, first: Next) -> Result<Connection, String> {
+        let mut tries = self.state.lock().slots.len();
+        let (mut next, mut dials, mut dialling) = (Some(first), FuturesUnordered::new(), Vec::new());
+        loop {
+            let until = match next {
+                Some(Next::Use(connection)) => return Ok(connection),
+                Some(Next::Wait(until)) => Some(until),
+                Some(Next::Dial(slot, connecting)) => {
+                    tries -= 1;
+                    dialling.push(slot);
+                    dials.push(connecting.clone().map(move |connected| (slot, connecting, connected)));
+                    Some(Instant::now() + limits::ENDPOINT_FALLBACK_DELAY)
+                }
+                None => None,
+            };
+            tokio::select! {
+                biased;
+                Some((slot, connecting, connected)) = dials.next() => {
+                    self.connected(slot, &connecting, &connected);
+                    dialling.retain(|other| *other != slot);
+                    match connected {
+                        Ok(connection) => return Ok(self.settle_on(connection)),
+                        Err(why) if tries == 0 && dials.is_empty() => return Err(why),
+                        Err(_) => {}
+                    }
+                }
+                () = tokio::time::sleep_until(until.unwrap_or_else(Instant::now)), if until.is_some() => {}
+            }
+            next = (tries > 0).then(|| self.next(&dialling));
+        }
+    }
+
+    /// Makes a new connection the current one, unless another call has found one meanwhile; returns the current one.
+    fn settle_on(&self, new: Connection) -> Connection {
+        let mut state = self.state.lock();
+        let current = &state.slots[state.current];
+        let is_ready = current.back_off_until.is_none_or(|until| until <= Instant::now());
+        if let Some(connection) = current.connection.as_ref().filter(|connection| is_ready && connection.is_open()) {
+            return connection.clone();
+        }
+        state.current = new.slot;
+        new
+    }
+
+    /// Chooses among the endpoints that the caller is not `dialling` already; there must be one.
+    fn next(&self, dialling: &[usize]) -> Next {
         let mut state = self.state.lock();
         let now = Instant::now();
         let count = state.slots.len();
-        let order = (0..count).map(|n| (state.current + n) % count);
+        let order = (0..count).map(|n| (state.current + n) % count).filter(|n| !dialling.contains(n));
         let ready = |slot: &Slot| slot.back_off_until.is_none_or(|until| until <= now);
         let Some(chosen) = order.clone().find(|n| ready(&state.slots[*n])) else {
-            let soonest = state.slots.iter().filter_map(|slot| slot.back_off_until).min();
+            let soonest = order.filter_map(|n| state.slots[n].back_off_until).min();
             return Next::Wait(soonest.expect("every slot is in back-off"));
         };
         state.current = chosen;

@@ -34,6 +34,7 @@ fn sources() -> BTreeMap<String, String> {
         "server/src",
         "server/etcd/src",
         "server/logging/src",
+        "server/net/src",
         "server/core/src",
         "server/core/tests",
         "client/src",
@@ -300,12 +301,13 @@ fn dependencies<'a>(manifest: &'a str, heading: &str) -> Vec<&'a str> {
 fn every_listed_dependency_is_used() {
     let root = root();
     let manifest = |path: &str| fs::read_to_string(root.join(path)).expect("a manifest");
-    let crates: [(&str, &[&str]); 12] = [
+    let crates: [(&str, &[&str]); 13] = [
         ("proto/", &["proto/build.rs"]),
         // Its tests include tests/src/model.rs.
         ("server/core/", &["server/core/src/", "server/core/tests/", "tests/src/model.rs"]),
         ("server/etcd/", &["server/etcd/src/"]),
         ("server/logging/", &["server/logging/src/"]),
+        ("server/net/", &["server/net/src/"]),
         ("server/", &["server/src/"]),
         ("client/", &["client/src/", "client/examples/"]),
         ("jepsen/", &["jepsen/src/", "jepsen/tests/"]),

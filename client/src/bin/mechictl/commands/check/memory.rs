@@ -3,7 +3,6 @@
 use crate::limits::METRICS_BYTES_MAX;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 const METRIC: &str = "process_resident_memory_bytes ";
@@ -24,7 +23,7 @@ pub(super) async fn resident(endpoint: &str) -> Result<f64, String> {
 }
 
 async fn fetch(host: &str) -> std::io::Result<String> {
-    let mut stream = TcpStream::connect(host).await?;
+    let mut stream = mechi_net::Connector::new(TIMEOUT).connect_to(host).await?;
     // With HTTP/1.0 the response is not chunked and ends with the connection.
     stream.write_all(format!("GET /metrics HTTP/1.0\r\nHost: {host}\r\n\r\n").as_bytes()).await?;
     let mut answer = Vec::new();

@@ -110,7 +110,7 @@ fn is_old_hello(answer: &[u8; 11]) -> bool {
 }
 
 async fn connect(address: &str, patience: Duration) -> io::Result<TcpStream> {
-    timeout(patience, TcpStream::connect(address)).await?
+    mechi_net::Connector::new(patience).connect_to(address).await
 }
 
 /// Whether the server answers HTTP/2's greeting and keeps the connection: one that requires TLS may send GOAWAY.

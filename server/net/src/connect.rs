@@ -1,0 +1,161 @@
+//! Connects to the first address of a name that accepts.
+//!
+//! - Source: RFC 8305 (Happy Eyeballs), 4 and 5.
+
+use crate::limits::{ADDRESSES_MAX, FALLBACK_DELAY, LOOKUP_TIMEOUT};
+use crate::lookup;
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use std::collections::VecDeque;
+use std::io::{self, ErrorKind};
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+use tokio::net::{TcpSocket, TcpStream};
+use tokio::time::{sleep, timeout};
+
+/// Opens TCP connections.
+#[derive(Clone, Copy, Debug)]
+pub struct Connector {
+    /// How long the lookup of a name may take.
+    pub lookup_timeout: Duration,
+    /// How long each address may take to accept.
+    pub connect_timeout: Duration,
+    /// The local address of connections to its family. It is ignored if this machine lacks it, as behind NAT.
+    pub source: Option<IpAddr>,
+}
+
+impl Connector {
+    /// A connector that waits [`LOOKUP_TIMEOUT`] for a lookup, and lets the system choose the local address.
+    pub fn new(connect_timeout: Duration) -> Self {
+        Self { lookup_timeout: LOOKUP_TIMEOUT, connect_timeout, source: None }
+    }
+
+    /// Connects to `host`, a name or an IP address. The stream has `TCP_NODELAY`.
+    ///
+    /// - Errors: [`ErrorKind::ConnectionRefused`] only if every address refuses, which proves that nothing listens.
+    pub async fn connect(&self, host: &str, port: u16) -> io::Result<TcpStream> {
+        let late = |_| timed_out(format!("no address for {host} within {:?}", self.lookup_timeout));
+        self.race(timeout(self.lookup_timeout, lookup(host, port)).await.map_err(late)??).await
+    }
+
+    /// Like [`Connector::connect`], for `HOST:PORT`; an IPv6 address stands in brackets.
+    pub async fn connect_to(&self, authority: &str) -> io::Result<TcpStream> {
+        let split = authority.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse().ok()?)));
+        let (host, port) = split.ok_or_else(|| io::Error::other(format!("{authority} is not HOST:PORT")))?;
+        self.connect(host.trim_matches(['[', ']']), port).await
+    }
+
+    /// Begins the next attempt when one fails or is slow; slow ones go on.
+    async fn race(&self, addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
+        let is_complete = addresses.len() <= ADDRESSES_MAX;
+        let mut waiting = alternate(addresses).take(ADDRESSES_MAX);
+        let (mut attempts, mut errors) = (FuturesUnordered::new(), Vec::new());
+        loop {
+            let next = waiting.next();
+            attempts.extend(next.map(|address| async move { (address, self.attempt(address).await) }));
+            tokio::select! {
+                biased;
+                ended = attempts.next() => match ended {
+                    Some((_, Ok(stream))) => return Ok(stream),
+                    Some((address, Err(error))) => errors.push((address, error)),
+                    None => break,
+                },
+                () = sleep(FALLBACK_DELAY), if next.is_some() => {}
+            }
+        }
+        Err(match errors.into_iter().max_by_key(|(address, error)| doubt(*address, error)) {
+            Some((_, error)) if is_complete => error,
+            Some((_, error)) => io::Error::other(format!("the first {ADDRESSES_MAX} addresses fail: {error}")),
+            None => io::Error::other("the name has no address"),
+        })
+    }
+
+    async fn attempt(&self, address: SocketAddr) -> io::Result<TcpStream> {
+        let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+        if let Some(source) = self.source.filter(|source| source.is_ipv4() == address.is_ipv4())
+            && let Err(error) = socket.bind(SocketAddr::new(source, 0))
+            && error.kind() != ErrorKind::AddrNotAvailable
+        {
+            return Err(error);
+        }
+        let late = |_| timed_out(format!("no connection within {:?}", self.connect_timeout));
+        let stream = timeout(self.connect_timeout, socket.connect(address)).await.map_err(late)??;
+        stream.set_nodelay(true)?;
+        Ok(stream)
+    }
+}
+
+/// Takes IPv4 and IPv6 in turns, so that a dead family costs one delay however many addresses it has.
+fn alternate(addresses: Vec<SocketAddr>) -> impl Iterator<Item = SocketAddr> {
+    let first_is_ipv4 = addresses.first().is_some_and(SocketAddr::is_ipv4);
+    let (mut due, mut other): (VecDeque<_>, VecDeque<_>) =
+        addresses.into_iter().partition(|address| address.is_ipv4() == first_is_ipv4);
+    std::iter::from_fn(move || {
+        let next = due.pop_front().or_else(|| other.pop_front());
+        std::mem::swap(&mut due, &mut other);
+        next
+    })
+}
+
+/// Ranks the errors of a name's addresses: the higher, the less it says about whether a server listens.
+fn doubt(address: SocketAddr, error: &io::Error) -> u8 {
+    match error.kind() {
+        ErrorKind::ConnectionRefused => 1,
+        ErrorKind::TimedOut => 2,
+        // This machine has no IPv6 loopback address, so nothing listens there.
+        _ if address.is_ipv6() && address.ip().is_loopback() => 0,
+        _ => 2,
+    }
+}
+
+fn timed_out(text: String) -> io::Error {
+    io::Error::new(ErrorKind::TimedOut, text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::net::TcpListener;
+
+    const LONG: Duration = Duration::from_secs(600);
+
+    /// A port without a listener, held by the socket.
+    fn refusing() -> (SocketAddr, TcpSocket) {
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        (socket.local_addr().unwrap(), socket)
+    }
+
+    /// A listener whose backlog is full, so that the system drops further connections.
+    async fn dropping() -> (SocketAddr, impl Sized) {
+        let (address, socket) = refusing();
+        let listener = socket.listen(0).unwrap();
+        (address, (listener, TcpStream::connect(address).await.unwrap()))
+    }
+
+    #[tokio::test]
+    async fn a_live_address_behind_dead_ones_is_reached() {
+        let ((dropped, _listener), (refused, _socket)) = (dropping().await, refusing());
+        let live = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = live.local_addr().unwrap();
+        let stream = Connector::new(LONG).race(vec![dropped, refused, address]).await.unwrap();
+        assert_eq!(stream.peer_addr().unwrap(), address);
+    }
+
+    #[tokio::test]
+    async fn the_connection_counts_as_refused_only_if_every_address_refuses() {
+        let ((dropped, _listener), (refused, _socket)) = (dropping().await, refusing());
+        let kind = async |time, addresses| Connector::new(time).race(addresses).await.unwrap_err().kind();
+        assert_eq!(kind(LONG, vec![refused, refused]).await, ErrorKind::ConnectionRefused);
+        assert_eq!(kind(FALLBACK_DELAY, vec![refused, dropped]).await, ErrorKind::TimedOut);
+        assert_eq!(kind(FALLBACK_DELAY, vec![dropped, refused]).await, ErrorKind::TimedOut);
+        assert_eq!(kind(LONG, vec![refused; ADDRESSES_MAX + 1]).await, ErrorKind::Other);
+        assert_eq!(kind(LONG, vec![]).await, ErrorKind::Other);
+    }
+
+    #[test]
+    fn families_take_turns() {
+        let parse = |texts: [&str; 4]| texts.map(|text| text.parse().unwrap()).to_vec();
+        let ordered: Vec<_> = alternate(parse(["[::1]:1", "[::1]:2", "[::1]:3", "127.0.0.1:4"])).collect();
+        assert_eq!(ordered, parse(["[::1]:1", "127.0.0.1:4", "[::1]:2", "[::1]:3"]));
+    }
+}

@@ -1,0 +1,117 @@
+//! Asks the system's resolver, once for all callers that want a name at the same time.
+//!
+//! A lookup cannot be canceled. It runs on a thread of its own: on the runtime's blocking pool, a dead name server would
+//! take the threads that read files, and delay the end of the program.
+
+use crate::limits::{ANSWER_REUSE_FACTOR, ANSWER_REUSE_MAX, LOOKUPS_MAX};
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
+use std::time::Instant;
+use tokio::sync::watch;
+
+static LOOKUPS: Lookups = Lookups::new();
+
+/// Returns the addresses of `host`, a name or an IP address, in the system's order of preference.
+///
+/// It has no timeout. If the caller gives up, the lookup goes on, and the next caller gets its answer.
+///
+/// - Errors: the resolver's; too many names are being looked up.
+pub async fn lookup(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
+    if let Ok(address) = host.parse::<IpAddr>() {
+        return Ok(vec![SocketAddr::new(address, port)]);
+    }
+    let resolve = |host: &str| (host, 0).to_socket_addrs().map(Iterator::collect);
+    let mut addresses = LOOKUPS.get(host, resolve).await?;
+    addresses.iter_mut().for_each(|address| address.set_port(port));
+    Ok(addresses)
+}
+
+/// The lookups that run or have a fresh answer, by name.
+struct Lookups(Mutex<BTreeMap<String, watch::Receiver<Option<Answer>>>>);
+
+struct Answer {
+    addresses: Result<Vec<SocketAddr>, String>,
+    fresh_until: Instant,
+}
+
+impl Lookups {
+    const fn new() -> Self {
+        Self(Mutex::new(BTreeMap::new()))
+    }
+
+    async fn get(
+        &self,
+        host: &str,
+        resolve: impl FnOnce(&str) -> io::Result<Vec<SocketAddr>> + Send + 'static,
+    ) -> io::Result<Vec<SocketAddr>> {
+        let mut lookup = self.join_or_start(host, resolve)?;
+        let answer = lookup.wait_for(Option::is_some).await.map_err(io::Error::other)?;
+        answer.as_ref().expect("it was waited for").addresses.clone().map_err(io::Error::other)
+    }
+
+    fn join_or_start(
+        &self,
+        host: &str,
+        resolve: impl FnOnce(&str) -> io::Result<Vec<SocketAddr>> + Send + 'static,
+    ) -> io::Result<watch::Receiver<Option<Answer>>> {
+        let (mut lookups, began) = (self.0.lock(), Instant::now());
+        lookups.retain(|_, lookup| lookup.borrow().as_ref().is_none_or(|answer| answer.fresh_until > began));
+        if let Some(lookup) = lookups.get(host) {
+            return Ok(lookup.clone());
+        }
+        if lookups.values().filter(|lookup| lookup.borrow().is_none()).count() >= LOOKUPS_MAX {
+            return Err(io::Error::other(format!("{LOOKUPS_MAX} other names are being looked up")));
+        }
+        let ((tx, rx), name) = (watch::channel(None), host.to_owned());
+        std::thread::Builder::new().name("lookup".into()).spawn(move || {
+            let addresses = resolve(&name).map_err(|error| error.to_string());
+            // A name without an address may get one at any moment.
+            let factor = if addresses.is_ok() { ANSWER_REUSE_FACTOR } else { 0 };
+            let fresh_until = Instant::now() + (began.elapsed() * factor).min(ANSWER_REUSE_MAX);
+            tx.send_replace(Some(Answer { addresses, fresh_until }));
+        })?;
+        lookups.insert(host.to_owned(), rx.clone());
+        Ok(rx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures_util::FutureExt;
+    use std::sync::mpsc;
+
+    fn address(last: u8) -> Vec<SocketAddr> {
+        vec![SocketAddr::from(([127, 0, 0, last], 0))]
+    }
+
+    #[tokio::test]
+    async fn the_answer_for_a_caller_that_gave_up_goes_to_the_next_one() {
+        let (lookups, (answer, answered)) = (Lookups::new(), mpsc::channel());
+        assert!(lookups.get("a", move |_| Ok(answered.recv().unwrap())).now_or_never().is_none());
+        let mut next = Box::pin(lookups.get("a", |_| Ok(address(2))));
+        assert!((&mut next).now_or_never().is_none());
+        answer.send(address(1)).unwrap();
+        assert_eq!(next.await.unwrap(), address(1));
+    }
+
+    #[tokio::test]
+    async fn a_failed_lookup_is_repeated() {
+        let lookups = Lookups::new();
+        assert_eq!(lookups.get("a", |_| Err(io::Error::other("no"))).await.unwrap_err().to_string(), "no");
+        assert_eq!(lookups.get("a", |_| Ok(address(1))).await.unwrap(), address(1));
+    }
+
+    #[tokio::test]
+    async fn a_lookup_beyond_the_bound_fails() {
+        let (lookups, mut hanging) = (Lookups::new(), Vec::new());
+        for name in 0..LOOKUPS_MAX {
+            let (answer, answered) = mpsc::channel();
+            lookups.join_or_start(&name.to_string(), move |_| answered.recv().map_err(io::Error::other)).unwrap();
+            hanging.push(answer);
+        }
+        assert!(lookups.get("a", |_| Ok(address(1))).await.is_err());
+    }
+}
