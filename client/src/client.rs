@@ -107,6 +107,7 @@ stubs! {
     election: v3electionpb::election_client::ElectionClient<Link>;
     audit: mechi::v1::audit_client::AuditClient<Link>;
     membership: mechi::v1::membership_client::MembershipClient<Link>;
+    health: mechi_proto::health::health_client::HealthClient<Link>;
 }
 
 /// Defines a method for a call of a service: its kind, name and arguments, and the stub's request.

@@ -5,7 +5,7 @@ use crate::client::{Client, calls};
 use crate::error::Error;
 use bytes::Bytes;
 use mechi_proto::mechi::v1::{HistoryRequest, HistoryResponse, JoinTokenRequest, JoinTokenResponse};
-use mechi_proto::{authpb, etcdserverpb as pb, v3electionpb as election, v3lockpb as lock};
+use mechi_proto::{authpb, etcdserverpb as pb, health, v3electionpb as election, v3lockpb as lock};
 use tonic::Streaming;
 
 // Leases.
@@ -24,6 +24,14 @@ calls! {
 
     /// Lists the leases.
     Read leases() = lease.lease_leases(pb::LeaseLeasesRequest {}) -> pb::LeaseLeasesResponse;
+}
+
+// Health.
+calls! {
+    /// Asks gRPC's health service about `service`; the empty name stands for the server as a whole.
+    ///
+    /// - Errors: the code `NotFound` if the server does not know the name.
+    Read health_check(service: String) = health.check(health::HealthCheckRequest { service }) -> health::HealthCheckResponse;
 }
 
 // Members.

@@ -54,6 +54,9 @@ grpc-keepalive-timeout: 20s
 # Serve the JSON gateway under /v3/.
 enable-grpc-gateway: true
 
+# A set of Name=bool pairs, separated by commas. Only SetMemberLocalAddr acts: connections to other members leave from the advertised peer address.
+feature-gates: ''
+
 socket-options:
   # Set SO_REUSEPORT on listening sockets, so that several processes can share a port.
   reuse-port: false
@@ -145,7 +148,7 @@ peer-transport-security:
   # Host names, one of which the certificate of another member must have, separated by commas.
   allowed-hostname:
 
-  # Make the certificate for other members; for loopback and unix sockets, since it does not authenticate.
+  # Make the certificate for other members. It does not authenticate, so other addresses than loopback need --insecure-peers.
   auto-tls: false
 
   # Revoked certificates of members, in PEM or DER.
@@ -238,6 +241,9 @@ ca-key-file: ''
 
 # Allow client URLs on any address without client certificates: every machine that reaches them can read and change all data.
 insecure-listen: false
+
+# Allow peer URLs on any address without certificates, for private networks: every machine that reaches them can read and change all data.
+insecure-peers: false
 
 ## Unsafe
 

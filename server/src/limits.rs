@@ -99,13 +99,6 @@ pub const STORE_LOST_SOON: Duration = Duration::from_secs(10);
 /// not on its list of members are refused.
 pub const PEERS_KNOWN_MAX: usize = 2 * mechi_core::limits::MEMBERS_MAX;
 
-/// How long a peer may take to accept the connection for a question about its cluster. Then it is not known whether it
-/// runs.
-pub const KNOWN_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// How long it may take to respond, with the same result.
-pub const KNOWN_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
-
 /// How long a member without data repeats its question to a peer that listens but is loading its data or does not respond.
 /// Then the other peers decide.
 pub const KNOWN_ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -177,8 +170,17 @@ pub const PEER_BULK_BYTES_MAX: usize = 64 << 20;
 /// Bytes that a message between members may have beyond its entries; a larger one is refused before it is decoded.
 pub const PEER_OVERHEAD_BYTES: usize = 64 << 10;
 
-/// How long another member may take to accept a connection and to answer the handshake; then another URL is tried.
-pub const PEER_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The least time that an address of another member gets to accept a connection.
+pub const PEER_CONNECT_TIMEOUT_MIN: Duration = Duration::from_secs(1);
+
+/// The least time that a peer gets to respond to a question about its cluster. Then it is not known whether it runs.
+pub const PEER_RESPONSE_TIMEOUT_MIN: Duration = Duration::from_secs(2);
+
+/// How long a connection between members may be silent, plus [`PEER_SILENCE_ELECTIONS`]; then it is made anew.
+pub const PEER_SILENCE_MIN: Duration = Duration::from_secs(1);
+
+/// The election timeouts that are added to it; by default 5 s together, as with etcd.
+pub const PEER_SILENCE_ELECTIONS: u32 = 4;
 
 /// The first pause before a member that could not be reached is dialled again; each is twice the one before.
 pub const PEER_DIAL_PAUSE_MIN: Duration = Duration::from_millis(20);
@@ -213,6 +215,9 @@ pub const PEER_OFFERS_MAX: usize = 4;
 /// removed.
 pub const PEER_SNAPSHOT_SILENCE: Duration = Duration::from_secs(30);
 
+/// That time in election timeouts, if it is longer.
+pub const PEER_SNAPSHOT_SILENCE_ELECTIONS: u32 = 30;
+
 /// Files of snapshots that this member sends at once; more wait at the members that fetch them.
 pub const PEER_FETCHES_MAX: usize = 4;
 
@@ -235,7 +240,7 @@ pub const PEER_MANIFEST_BYTES_MAX: u64 = 2 << 30;
 /// Attempts to fetch without any new byte; then the offer has failed.
 pub const PEER_FETCH_ATTEMPTS_MAX: u32 = 5;
 
-/// How long the next part of a file may take; then the connection is made anew.
+/// The least time that the next part of a file may take; then the connection is made anew.
 pub const PEER_PART_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Bytes of the working store's own cache: values that fit into memory are there already, and a cache without a bound of

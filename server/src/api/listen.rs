@@ -1,7 +1,9 @@
-//! Listening: TCP and unix sockets, with TLS or without, and one port for two protocols: HTTP/1 is ours, HTTP/2 is gRPC.
+//! Listening: TCP and unix sockets, with TLS or without, and one port for gRPC and for HTTP's routes.
 //!
-//! The connection's first bytes select the protocol, as in etcd's multiplexer.
+//! The connection's first bytes select the version of HTTP, as in etcd's multiplexer. In plain text HTTP/2 is gRPC; with TLS
+//! each request's content type decides.
 
+mod bind;
 mod certified;
 mod gathered;
 mod greet;
@@ -11,6 +13,7 @@ mod library;
 mod slots;
 mod preface;
 mod refusals;
+pub mod routes;
 pub mod streams;
 
 pub use certified::CertifiedName;
@@ -18,7 +21,7 @@ pub use greet::{Remote, Security};
 pub use library::Upgrades;
 pub use slots::Slots;
 
-use crate::config::limits::{ACCEPT_RETRY, BACKLOG, SHUTDOWN_GRACE, STREAMS_MAX, TCP_KEEPALIVE};
+use crate::config::limits::{ACCEPT_RETRY, SHUTDOWN_GRACE, STREAMS_MAX, TCP_KEEPALIVE};
 use crate::config::urls::Url;
 use crate::config::{Config, Keepalive, SocketOptions};
 use crate::limits::JOIN_TIMEOUT;
@@ -29,7 +32,7 @@ use greetings::Greetings;
 use preface::Protocol;
 use refusals::Refusals;
 use slots::{Counted, LogThrottle, Slot};
-use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
+use socket2::{SockRef, TcpKeepalive};
 use std::fmt;
 use std::io;
 use std::net::SocketAddr;
@@ -88,17 +91,8 @@ impl Listener {
             return Ok(Self::new(socket, address, Some(file)));
         }
         let ip = url.bind_ip().map_err(anyhow::Error::msg)?.context("the URL has neither an address nor a file")?;
-        let address = SocketAddr::new(ip, url.port());
-        let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(socket2::Protocol::TCP))?;
-        // Go's listeners always set SO_REUSEADDR on Linux: without it a restart waits for old connections to leave
-        // TIME_WAIT.
-        socket.set_reuse_address(true)?;
-        socket.set_reuse_port(options.reuse_port)?;
-        socket.set_nonblocking(true)?;
-        socket.bind(&address.into())?;
-        socket.listen(BACKLOG)?;
-        let listener = TcpListener::from_std(socket.into())?;
-        let address = listener.local_addr()?.to_string();
+        let listener = bind::tcp(SocketAddr::new(ip, url.port()), options)?;
+        let address = SocketAddr::new(ip, listener.local_addr()?.port()).to_string();
         Ok(Self::new(Accept::Tcp(listener), address, None))
     }
 
@@ -144,7 +138,9 @@ impl Listener {
     async fn accept(&self) -> io::Result<(Connection, Option<SocketAddr>)> {
         match &self.socket {
             Accept::Tcp(listener) => {
-                let (stream, remote) = listener.accept().await?;
+                let (stream, mut remote) = listener.accept().await?;
+                // A socket for both families shows IPv4 clients as ::ffff:a.b.c.d.
+                remote.set_ip(remote.ip().to_canonical());
                 stream.set_nodelay(true)?;
                 SockRef::from(&stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(TCP_KEEPALIVE))?;
                 Ok((Either::Left(stream), Some(remote)))
@@ -167,7 +163,7 @@ fn remove_stale(path: &Path) -> anyhow::Result<()> {
 }
 
 /// The handlers of a listener: HTTP/1 requests go to `http`, HTTP/2 connections to `http2`; a protocol without a
-/// handler is not served.
+/// handler is not served. With TLS, `http` also gets the HTTP/2 requests that are not gRPC.
 #[derive(Clone, Debug)]
 pub struct Handlers<S> {
     /// For HTTP/1.
@@ -187,6 +183,10 @@ pub trait Http2: Clone + Send + Sync + 'static {
         limits: Limits,
         shutdown: watch::Receiver<bool>,
     ) -> impl Future<Output = Result<(), Error>> + Send;
+
+    /// The same service, except that `routes` answers the requests that are not gRPC.
+    #[must_use]
+    fn beside(self, routes: Router) -> Self;
 }
 
 /// The error that ended a connection.
@@ -359,9 +359,18 @@ impl<S: Http2> Common<S> {
 
     async fn answer(&self, protocol: Protocol, io: greet::Io, remote: Remote) -> Result<(), Error> {
         let (Handlers { http, http2 }, shutdown) = (self.handlers.clone(), self.shutdown.clone());
+        let is_secure = matches!(io, Either::Right(_));
         match (protocol, http, http2) {
             (Protocol::Http1, Some(http), _) => library::http1(io, remote, http, shutdown).await,
-            (Protocol::Http2, _, Some(http2)) => http2.serve(io, remote, self.limits, shutdown).await,
+            (Protocol::Http2, http, Some(mut http2)) => {
+                if let Some(http) = http.filter(|_| is_secure) {
+                    http2 = http2.beside(http);
+                }
+                http2.serve(io, remote, self.limits, shutdown).await
+            }
+            (Protocol::Http2, Some(http), None) if is_secure => {
+                Box::pin(routes::serve(io, remote, http, self.limits, shutdown)).await
+            }
             _ => Ok(()),
         }
     }

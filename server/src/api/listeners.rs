@@ -4,8 +4,8 @@ mod descriptors;
 
 use crate::api::http::{Shared, client_router, metrics_router, peer_router};
 use crate::api::listen::{Handlers, Http2, Limits, Listener, Security, Slots, serve};
-use crate::config::Config;
 use crate::config::urls::Url;
+use crate::config::{Config, SocketOptions};
 use crate::failpoint;
 use crate::limits::PEER_STREAMS_MAX;
 use crate::tls::{Sides, Tls};
@@ -68,7 +68,8 @@ impl Listeners {
         let shares = Shares::claim();
         let bind = |urls: &[Url], slots: &Slots, tls: &Option<Arc<Tls>>| {
             let bind = |urls: Vec<&Url>| {
-                let listener = Listener::bind(urls[0], config.socket)?.within(slots.clone());
+                let options = SocketOptions { leaves_ipv6: has_ipv6_listener(config, urls[0].port()), ..config.socket };
+                let listener = Listener::bind(urls[0], options)?.within(slots.clone());
                 Ok(listener.secured(security(&urls, tls)))
             };
             sockets(urls).into_iter().map(bind).collect::<anyhow::Result<Vec<_>>>()
@@ -148,12 +149,27 @@ impl Listeners {
 fn sockets(urls: &[Url]) -> Vec<Vec<&Url>> {
     let mut groups: Vec<Vec<&Url>> = Vec::new();
     for url in urls {
-        match groups.iter_mut().find(|group| group[0].shares_socket(url)) {
+        match groups.iter_mut().find(|group| group[0].shares_socket(url) || are_one_wildcard(group[0], url)) {
             Some(group) => group.push(url),
             None => groups.push(vec![url]),
         }
     }
     groups
+}
+
+/// Whether both URLs mean every address, with the same port.
+fn are_one_wildcard(one: &Url, other: &Url) -> bool {
+    let is_wildcard = |url: &Url| matches!(url.bind_ip(), Ok(Some(ip)) if ip.is_unspecified());
+    is_wildcard(one) && is_wildcard(other) && one.port() == other.port() && one.port() != 0
+}
+
+/// Whether a listen URL has this port on a single IPv6 address.
+fn has_ipv6_listener(config: &Config, port: u16) -> bool {
+    let Config { listen_client_urls, listen_client_http_urls, listen_metrics_urls, listen_peer_urls, .. } = config;
+    let urls =
+        [listen_client_urls, listen_client_http_urls, listen_metrics_urls, listen_peer_urls].into_iter().flatten();
+    let is_single = |url: &Url| matches!(url.bind_ip(), Ok(Some(ip)) if ip.is_ipv6() && !ip.is_unspecified());
+    port != 0 && urls.filter(|url| url.port() == port).any(is_single)
 }
 
 /// The transport security for the URLs of one socket.

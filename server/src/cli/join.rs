@@ -9,7 +9,7 @@ use crate::limits::JOIN_TIMEOUT;
 use crate::member::ask::exchange;
 use crate::member::join::admit::{self, Admission, ByRole, Certificates, Request};
 use crate::member::join::token::Token;
-use crate::peer::dial;
+use crate::peer::{Timeouts, Transport};
 use crate::storage::recovery;
 use crate::tls::issue::files;
 use crate::tls::{self, Sides};
@@ -17,7 +17,6 @@ use anyhow::{Context, Result, bail, ensure};
 use rcgen::{CertificateParams, KeyPair};
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
-use tokio::net::TcpStream;
 
 const HELP: &str = "\
 Adds this machine to a running cluster, and starts its member. The member gets its vote once it has caught up.
@@ -127,7 +126,10 @@ impl<'a> CommandLine<'a> {
         let token =
             Token::parse(self.token.as_ref().context("--token is missing: `mechictl member token` creates one")?)?;
         ensure!(url.is_secure() || token.authorities.is_empty(), "the token's cluster uses TLS, and {url} does not");
-        let socket = TcpStream::connect((url.host(), url.port())).await.with_context(|| format!("connect to {url}"))?;
+        let socket = mechi_net::Connector::new(JOIN_TIMEOUT)
+            .connect(url.host(), url.port())
+            .await
+            .with_context(|| format!("connect to {url}"))?;
         let mut defaults = addresses(flags, url, socket.local_addr()?.ip());
         defaults.insert("name".into(), flags.get("name").into());
         let mut request = Request {
@@ -152,7 +154,9 @@ impl<'a> CommandLine<'a> {
             })?;
             exchange(stream, admit::PATH, &serde_json::to_string(&request)?).await?
         } else {
-            let stream = dial(url, self.own_tls(&defaults)?.peers.as_deref(), b"http/1.1").await?;
+            let (tls, source) = self.own_transport(&defaults)?;
+            let timeouts = Timeouts { connect: JOIN_TIMEOUT, silence: JOIN_TIMEOUT };
+            let stream = Transport { tls: tls.peers.as_deref(), source, timeouts }.dial(url, b"http/1.1").await?;
             exchange(stream, admit::PATH, &serde_json::to_string(&request)?).await?
         };
         let Admission { initial_cluster, certificates } = match code {
@@ -172,10 +176,10 @@ impl<'a> CommandLine<'a> {
         files::create_folder(folder, &written)
     }
 
-    /// The TLS of a member that needs no certificate from the cluster.
-    fn own_tls(&self, defaults: &Defaults) -> Result<Sides> {
+    /// The TLS and the local address of a member that needs no certificate from the cluster.
+    fn own_transport(&self, defaults: &Defaults) -> Result<(Sides, Option<IpAddr>)> {
         match config::action_with(&self.member, self.env, defaults) {
-            Action::Run(config, _) => Sides::load(&config),
+            Action::Run(config, _) => Ok((Sides::load(&config)?, config.peer_source)),
             Action::Refuse(reasons, _) => bail!("{}", reasons.join("; ")),
             Action::Print(text) | Action::Usage(text) => bail!("{text}"),
         }

@@ -5,6 +5,7 @@ use super::tls::Tls;
 use super::urls::{self, Url};
 use mechi_core::limits::MEMBERS_MAX;
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 /// What to do if clients on other machines have TLS, but neither certificates nor passwords.
 pub const WITHOUT_CERTIFICATES: &str = "add --trusted-ca-file and --client-cert-auth; or first start on loopback and run \
@@ -21,7 +22,10 @@ pub enum Reach {
         may_have_users: bool,
     },
     /// Other members: certificates on both sides.
-    Members,
+    Members {
+        /// `--insecure-peers` allows members without them.
+        insecure: bool,
+    },
     /// Health probes and metrics scrapers: no protection, since probes have no certificate and metrics hold no keys.
     Everyone,
 }
@@ -43,9 +47,9 @@ pub fn listeners(flags: &Flags, flag: &str, reach: Reach, tls: Option<&Tls>) -> 
                 Reach::Everyone => {
                     "client TLS key/cert (--cert-file, --key-file) must be provided for metrics secure url".into()
                 }
-                Reach::Members => format!(
-                    "--{flag}={url} needs --peer-cert-file, --peer-key-file and --peer-trusted-ca-file, or on this \
-                     machine alone --peer-auto-tls"
+                Reach::Members { .. } => format!(
+                    "--{flag}={url} needs --peer-cert-file, --peer-key-file and --peer-trusted-ca-file, or \
+                     --peer-auto-tls"
                 ),
             });
         }
@@ -54,7 +58,9 @@ pub fn listeners(flags: &Flags, flag: &str, reach: Reach, tls: Option<&Tls>) -> 
             continue;
         }
         let (why, hint) = match (reach, url.is_secure()) {
-            (Reach::Everyone | Reach::Clients { insecure: true, .. }, _) => continue,
+            (Reach::Everyone | Reach::Clients { insecure: true, .. } | Reach::Members { insecure: true }, _) => {
+                continue;
+            }
             (Reach::Clients { may_have_users: true, .. }, true) => continue,
             (Reach::Clients { .. }, false) => (
                 "without TLS",
@@ -62,9 +68,10 @@ pub fn listeners(flags: &Flags, flag: &str, reach: Reach, tls: Option<&Tls>) -> 
                  allows clients from other machines all the same",
             ),
             (Reach::Clients { .. }, true) => ("without client certificates", WITHOUT_CERTIFICATES),
-            (Reach::Members, _) => (
+            (Reach::Members { .. }, _) => (
                 "without certificates of all members",
-                "use https with --peer-cert-file, --peer-key-file and --peer-trusted-ca-file",
+                "use https with --peer-cert-file, --peer-key-file and --peer-trusted-ca-file; in a private network, \
+                 --insecure-peers (ETCD_INSECURE_PEERS=true) allows members without certificates",
             ),
         };
         return Err(format!(
@@ -85,6 +92,12 @@ pub fn advertised(flags: &Flags, name: &str, form: &str) -> Result<Vec<Url>, Str
         }
     }
     Ok(urls)
+}
+
+/// The first of the advertised peer URLs' IP addresses that other machines can reach.
+pub fn first_remote_ip(urls: &[Url]) -> Option<IpAddr> {
+    let mut addresses = urls.iter().filter_map(|url| Some(url.bind_ip().ok()??.to_canonical()));
+    addresses.find(|address| !address.is_loopback() && !address.is_unspecified())
 }
 
 /// URLs as a flag has them.

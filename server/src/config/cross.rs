@@ -10,6 +10,8 @@ use super::urls::{self, Url};
 use super::value::{self, parse_bool, parse_int, parse_uint};
 use super::{Allowed, AuthToken, AutoCompaction, Config, Discovery, Keepalive, Quota, SocketOptions, Traces};
 use super::{file, gates, limits, logs, memory};
+use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::path::Path;
 use std::time::Duration;
@@ -38,7 +40,12 @@ pub fn config(flags: &Flags, findings: &mut Findings) -> Option<Config> {
     let data_dir = flags.data_dir();
     let (client_tls, peer_tls) = read.tls(&data_dir);
     let insecure = read.boolean("insecure-listen");
-    let listen_peer_urls = read.listeners("listen-peer-urls", Reach::Members, peer_tls.as_ref());
+    let insecure_peers = read.boolean("insecure-peers");
+    let members = Reach::Members { insecure: insecure_peers };
+    let listen_peer_urls = read.listeners("listen-peer-urls", members, peer_tls.as_ref());
+    if insecure_peers {
+        read.open_peers(&listen_peer_urls);
+    }
     let joins = flags.get("initial-cluster-state") == "existing";
     let clients = Reach::Clients { insecure, may_have_users: joins || data_dir.join("member").exists() };
     let listen_client_urls = read.listeners("listen-client-urls", clients, client_tls.as_ref());
@@ -68,7 +75,10 @@ pub fn config(flags: &Flags, findings: &mut Findings) -> Option<Config> {
     read.checks_of_inert_flags();
     let (heartbeat_interval, election_timeout) = read.take(&["election-timeout", "heartbeat-interval"], timing(flags));
     let name = flags.get("name").to_string();
+    let features = read.take(&["feature-gates"], gates::features(flags));
     let config = Config {
+        peer_source: read.peer_source(&features, &advertise_peer_urls),
+        insecure_peers,
         initial_cluster: addresses::initial_cluster(flags, &name, &advertise_peer_urls, peer_tls.as_ref()),
         discovery: read.discovery(),
         requires_authentication,
@@ -103,6 +113,7 @@ pub fn config(flags: &Flags, findings: &mut Findings) -> Option<Config> {
         socket: SocketOptions {
             reuse_port: read.boolean("socket-reuse-port"),
             reuse_address: read.boolean("socket-reuse-address"),
+            leaves_ipv6: false,
         },
         auto_compaction: read.take(&["auto-compaction-retention", "auto-compaction-mode"], auto_compaction(flags)),
         auto_compaction_revision_interval: read.positive("auto-compaction-revision-interval"),
@@ -131,7 +142,7 @@ pub fn config(flags: &Flags, findings: &mut Findings) -> Option<Config> {
             duration => duration,
         },
         snapshot_catchup_entries: read.number("snapshot-catchup-entries"),
-        features: read.take(&["feature-gates"], gates::features(flags)),
+        features,
     };
     findings.is_clean().then_some(config)
 }
@@ -257,6 +268,27 @@ impl Reader<'_> {
         }
     }
 
+    /// Warns of `--insecure-peers`.
+    fn open_peers(&mut self, urls: &[Url]) {
+        let notice = Notice::warn(
+            "--insecure-peers allows peer URLs without certificates: every machine that reaches such a URL can act as a \
+             member, and so read and change all data, also while authentication is on",
+        );
+        self.findings.notices.push(notice.with("urls", addresses::join(urls)));
+    }
+
+    /// The local address of connections to other members, if a feature gate asks for one.
+    fn peer_source(&mut self, features: &BTreeMap<&str, bool>, advertised: &[Url]) -> Option<IpAddr> {
+        features.get(gates::LOCAL_ADDRESS).filter(|on| **on)?;
+        let source = addresses::first_remote_ip(advertised);
+        if source.is_none() {
+            let gate = gates::LOCAL_ADDRESS;
+            let warning = format!("{gate} needs an IP address other than loopback in --initial-advertise-peer-urls");
+            self.findings.notices.push(Notice::warn(warning));
+        }
+        source
+    }
+
     /// Refuses unsupported flags that are unsafe to ignore, and names the harmless ones in one warning.
     fn effects(&mut self) {
         let mut inert = Vec::new();
@@ -270,6 +302,9 @@ impl Reader<'_> {
                     self.refuse(&[flag.name], format!("--{typed_as}={value} is refused: {reason}"));
                 }
                 Effect::Inert | Effect::Ignored | Effect::Gate(_) => inert.push(format!("--{typed_as}")),
+                Effect::Acts if flag.name == "feature-gates" && gates::names_inert(value) => {
+                    inert.push(format!("--{typed_as}"));
+                }
                 Effect::Acts | Effect::Alias(_) => {}
             }
             if flag.name == "v2-deprecation" {

@@ -5,6 +5,14 @@ use super::table::{Effect, GATES};
 use super::value::parse_bool;
 use std::collections::BTreeMap;
 
+/// The only gate that has an effect: connections to other members leave from the advertised peer address.
+pub const LOCAL_ADDRESS: &str = "SetMemberLocalAddr";
+
+/// Whether a value of `--feature-gates` names a gate without an effect.
+pub fn names_inert(value: &str) -> bool {
+    value.split(',').filter_map(|pair| pair.split_once('=')).any(|(name, _)| name.trim() != LOCAL_ADDRESS)
+}
+
 /// Reads `--feature-gates` and the older flags that stand for a gate.
 ///
 /// - Errors: etcd's words.

@@ -30,6 +30,7 @@ pub use auth::{AuthToken, JwtOptions};
 use notice::Notice;
 use reading::Invocation;
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 use urls::Url;
@@ -53,7 +54,7 @@ pub struct Config {
     pub heartbeat_interval: Duration,
     /// Time without a leader after which a member stands for election.
     pub election_timeout: Duration,
-    /// The listen URLs for peers; addresses other than loopback use mutual TLS.
+    /// The listen URLs for peers; addresses other than loopback use mutual TLS, unless `insecure_peers` is set.
     pub listen_peer_urls: Vec<Url>,
     /// The listen URLs for clients; never empty.
     pub listen_client_urls: Vec<Url>,
@@ -67,6 +68,10 @@ pub struct Config {
     pub requires_authentication: bool,
     /// TLS between members.
     pub peer_tls: Option<tls::Tls>,
+    /// Whether peer URLs on any address may do without certificates.
+    pub insecure_peers: bool,
+    /// The local address of connections to other members; `None` leaves it to the system.
+    pub peer_source: Option<IpAddr>,
     /// This member's peer URLs; its id is made from them.
     pub advertise_peer_urls: Vec<Url>,
     /// The client URLs that `MemberList` returns.
@@ -137,7 +142,7 @@ pub struct Config {
     pub slow_request: Duration,
     /// Entries that etcd keeps for slow followers after a snapshot; only shown in the log.
     pub snapshot_catchup_entries: u64,
-    /// etcd's feature gates, every one of them; only shown in metrics.
+    /// etcd's feature gates, every one of them, for the metrics and the log.
     pub features: BTreeMap<&'static str, bool>,
 }
 
@@ -191,6 +196,8 @@ pub struct SocketOptions {
     pub reuse_port: bool,
     /// SO_REUSEADDR.
     pub reuse_address: bool,
+    /// Whether `0.0.0.0` takes IPv4 alone, since another listener has its port on an IPv6 address.
+    pub leaves_ipv6: bool,
 }
 
 /// The auto-compaction policy: which revisions are compacted.

@@ -12,7 +12,7 @@ pub fn log(config: &Config) {
         Some(AutoCompaction::Periodic(period)) => ("periodic", text(period)),
         Some(AutoCompaction::Revision(revisions)) => ("revision", revisions.to_string()),
     };
-    // Gates that differ from their default; none of them acts here.
+    // Gates that differ from their default.
     let gates = GATES.iter().filter_map(|(name, _, default)| {
         let on = config.features.get(name).filter(|on| *on != default)?;
         Some(format!("{name}={on}"))
@@ -31,6 +31,7 @@ pub fn log(config: &Config) {
         "memory-limit" = config.memory_limit,
         "initial-advertise-peer-urls" = join(&config.advertise_peer_urls),
         "listen-peer-urls" = join(&config.listen_peer_urls),
+        "local-address" = config.peer_source.map(|address| address.to_string()).unwrap_or_default(),
         "advertise-client-urls" = join(&config.advertise_client_urls),
         "listen-client-urls" = join(&config.listen_client_urls),
         "listen-client-http-urls" = join(&config.listen_client_http_urls),

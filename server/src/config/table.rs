@@ -132,7 +132,7 @@ pub static FLAGS: &[Flag] = &[
     flag(Member, "enable-grpc-gateway", Bool, "true", Acts, "Serve the JSON gateway under /v3/."),
     flag(Member, "raft-read-timeout", Duration, "5s", Inert, "Read timeout on each peer connection."),
     flag(Member, "raft-write-timeout", Duration, "5s", Inert, "Write timeout on each peer connection."),
-    flag(Member, "feature-gates", Text, "", Inert, "A set of Name=bool pairs, separated by commas."),
+    flag(Member, "feature-gates", Text, "", Acts, "A set of Name=bool pairs, separated by commas. Only SetMemberLocalAddr acts: connections to other members leave from the advertised peer address."),
 
     flag(Clustering, "initial-advertise-peer-urls", Urls, "http://localhost:2380", Acts, "URLs at which the other members reach this one."),
     flag(Clustering, "initial-cluster", Text, "default=http://localhost:2380", Acts, "All members of a new cluster as name=URL,name=URL; this member alone if not set."),
@@ -178,7 +178,7 @@ pub static FLAGS: &[Flag] = &[
     flag(Security, "peer-client-key-file", Text, "", Acts, "Private key of peer-client-cert-file."),
     flag(Security, "peer-cert-allowed-cn", Strings, "", Acts, "Common names, one of which the certificate of another member must have, separated by commas."),
     flag(Security, "peer-cert-allowed-hostname", Strings, "", Acts, "Host names, one of which the certificate of another member must have, separated by commas."),
-    flag(Security, "peer-auto-tls", Bool, "false", Acts, "Make the certificate for other members; for loopback and unix sockets, since it does not authenticate."),
+    flag(Security, "peer-auto-tls", Bool, "false", Acts, "Make the certificate for other members. It does not authenticate, so other addresses than loopback need --insecure-peers."),
     flag(Security, "peer-crl-file", Text, "", Acts, "Revoked certificates of members, in PEM or DER."),
     flag(Security, "peer-skip-client-san-verification", Bool, "false", Acts, "Accept a member whose certificate names another address than it connects from."),
     flag(Security, "self-signed-cert-validity", Uint, "1", Acts, "Validity of generated certificates, in years."),
@@ -227,6 +227,7 @@ pub static FLAGS: &[Flag] = &[
     flag(Mechi, "lease-checkpoint-interval", Duration, "5m0s", Acts, "Time between two records of how long each lease has left; after a restart a lease goes on from the last one."),
     flag(Mechi, "ca-key-file", Text, "", Acts, "Key of the CA in --peer-trusted-ca-file: this member then signs the certificates of machines that join."),
     flag(Mechi, "insecure-listen", Bool, "false", Acts, "Allow client URLs on any address without client certificates: every machine that reaches them can read and change all data."),
+    flag(Mechi, "insecure-peers", Bool, "false", Acts, "Allow peer URLs on any address without certificates, for private networks: every machine that reaches them can read and change all data."),
 
     flag(Unsafe, "unsafe-no-fsync", Bool, "false", Acts, "Do not wait for the disk, for tests alone: a power cut may lose acknowledged writes."),
     flag(Unsafe, "force-new-cluster", Bool, "false", Acts, "Begin a new cluster with this member's data, as `mechi recover` does. It acts once, and again only after a start without it."),

@@ -126,12 +126,13 @@ fn conflicting_or_unsafe_flags_fail_the_start_with_a_reason() {
             &["--insecure-listen", "--listen-peer-urls=http://10.0.0.1:1"],
             "--listen-peer-urls=http://10.0.0.1:1 is refused: without certificates of all members only loopback addresses and \
              unix sockets are safe to listen on: use https with --peer-cert-file, --peer-key-file and \
-             --peer-trusted-ca-file",
+             --peer-trusted-ca-file; in a private network, --insecure-peers (ETCD_INSECURE_PEERS=true) allows members \
+             without certificates",
         ),
         (
             &["--listen-peer-urls=https://127.0.0.1:1"],
-            "--listen-peer-urls=https://127.0.0.1:1 needs --peer-cert-file, --peer-key-file and --peer-trusted-ca-file, or on \
-             this machine alone --peer-auto-tls",
+            "--listen-peer-urls=https://127.0.0.1:1 needs --peer-cert-file, --peer-key-file and --peer-trusted-ca-file, or \
+             --peer-auto-tls",
         ),
         (
             &["--listen-client-urls=unixs://a:1", LISTEN],
@@ -164,7 +165,8 @@ fn conflicting_or_unsafe_flags_fail_the_start_with_a_reason() {
             &["--peer-auto-tls", "--listen-peer-urls=https://0.0.0.0:1"],
             "--listen-peer-urls=https://0.0.0.0:1 is refused: without certificates of all members only loopback addresses and \
              unix sockets are safe to listen on: use https with --peer-cert-file, --peer-key-file and \
-             --peer-trusted-ca-file",
+             --peer-trusted-ca-file; in a private network, --insecure-peers (ETCD_INSECURE_PEERS=true) allows members \
+             without certificates",
         ),
         (
             &["--auth-token=jwt,pub-key=a"],
@@ -218,7 +220,8 @@ fn a_wrong_initial_cluster_is_left_to_the_first_start() {
         (
             &["--initial-cluster=default=http://localhost:2380,b=https://localhost:1"],
             "--initial-cluster has https://localhost:1, which needs --peer-cert-file, --peer-key-file and \
-             --peer-trusted-ca-file",
+             --peer-trusted-ca-file; in a private network, --insecure-peers (ETCD_INSECURE_PEERS=true) allows members \
+             without certificates",
         ),
         (
             &["--initial-cluster=default=http://localhost:2380,b=http://a:1,c=http://a:2,d=http://a:3,e=http://a:4,\

@@ -2,9 +2,8 @@
 //! connections need.
 
 use crate::config::urls::Url;
-use crate::limits::{KNOWN_ANSWER_BYTES_MAX, KNOWN_CONNECT_TIMEOUT, KNOWN_RESPONSE_TIMEOUT};
-use crate::peer::dial;
-use crate::tls::Tls;
+use crate::limits::KNOWN_ANSWER_BYTES_MAX;
+use crate::peer::Transport;
 use anyhow::{Error, Result};
 use bytes::Bytes;
 use http::header::{CONNECTION, HOST};
@@ -32,22 +31,21 @@ pub enum Failure {
 }
 
 /// Gets `path` from one peer URL; returns the response's code and body.
-pub(super) async fn get(url: &Url, tls: Option<&Tls>, path: &str) -> Result<(u16, Vec<u8>), Failure> {
-    let stream = match timeout(KNOWN_CONNECT_TIMEOUT, dial(url, tls, b"http/1.1")).await {
-        Ok(Ok(stream)) => stream,
-        Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => return Err(Failure::Refused),
-        Ok(Err(error)) => return Err(Failure::Unreachable(error.to_string())),
-        Err(_) => return Err(Failure::Unreachable(format!("no connection within {KNOWN_CONNECT_TIMEOUT:?}"))),
-    };
-    match timeout(KNOWN_RESPONSE_TIMEOUT, exchange(stream, path, "")).await {
+pub(super) async fn get(url: &Url, transport: Transport<'_>, path: &str) -> Result<(u16, Vec<u8>), Failure> {
+    let stream = transport.dial(url, b"http/1.1").await.map_err(|error| match error.kind() {
+        ErrorKind::ConnectionRefused => Failure::Refused,
+        _ => Failure::Unreachable(error.to_string()),
+    })?;
+    let patience = transport.timeouts.first_response(url);
+    match timeout(patience, exchange(stream, path, "")).await {
         Ok(response) => response.map_err(|error| Failure::Silent(format!("{error:#}"))),
-        Err(_) => Err(Failure::Silent(format!("no response within {KNOWN_RESPONSE_TIMEOUT:?}"))),
+        Err(_) => Err(Failure::Silent(format!("no response within {patience:?}"))),
     }
 }
 
 /// Gets `path` and decodes its JSON; `None` after any failure.
-pub(super) async fn json<T: DeserializeOwned>(url: &Url, tls: Option<&Tls>, path: &str) -> Option<T> {
-    let (_, body) = get(url, tls, path).await.ok().filter(|(code, _)| *code == 200)?;
+pub(super) async fn json<T: DeserializeOwned>(url: &Url, transport: Transport<'_>, path: &str) -> Option<T> {
+    let (_, body) = get(url, transport, path).await.ok().filter(|(code, _)| *code == 200)?;
     serde_json::from_slice(&body).ok()
 }
 

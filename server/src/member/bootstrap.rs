@@ -172,8 +172,10 @@ impl Bootstrap {
         let addresses = Addresses::new(config);
         let others = self.peers(state).map(|member| (member, addresses.of(member)));
         let former = state.members.get(&self.identity.member_id).map(|own| (own, moved::former_urls(config, own)));
-        let (replies, predecessors) =
-            tokio::join!(survey::survey(others.chain(former), tls), self.survey_predecessors(config, tls, state));
+        let (replies, predecessors) = tokio::join!(
+            survey::survey(others.chain(former), config, tls),
+            self.survey_predecessors(config, tls, state)
+        );
         let mut infos = replies.iter().chain(&predecessors).filter_map(survey::Reply::info);
         if let Some(successor) = infos.find(|info| info.succeeds(self.identity.cluster_id)) {
             return Ok(Some(Removal::Replaced { by: successor.cluster_id }));

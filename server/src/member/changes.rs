@@ -5,6 +5,7 @@ use crate::config::urls::Url;
 use crate::member::cluster::{Progress, REACHED_PATH};
 use crate::member::handle::MemberHandle;
 use crate::member::{ask, identity, survey};
+use crate::peer::{Timeouts, Transport};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use mechi_core::apply::state::State;
@@ -142,8 +143,10 @@ impl MemberHandle {
             return self.reached(id).await;
         }
         let urls = self.members().iter().find(|member| member.id == leader.0).map(survey::listed_urls);
+        let timeouts = Timeouts::brief(self.0.election_timeout);
+        let transport = Transport { tls: self.0.peer_tls.as_deref(), source: self.0.peer_source, timeouts };
         for url in urls.unwrap_or_default() {
-            if let Some(progress) = ask::json(&url, self.0.peer_tls.as_deref(), &format!("{REACHED_PATH}/{id}")).await {
+            if let Some(progress) = ask::json(&url, transport, &format!("{REACHED_PATH}/{id}")).await {
                 return Ok(progress);
             }
         }

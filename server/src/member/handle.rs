@@ -55,6 +55,8 @@ pub struct Inner {
     pub learners_max: u32,
     /// TLS between members.
     pub peer_tls: Option<Arc<Tls>>,
+    /// The local address of connections to other members.
+    pub peer_source: Option<std::net::IpAddr>,
     /// After three of these without a leader, streams that require one end.
     pub election_timeout: Duration,
     /// The driver.

@@ -25,12 +25,12 @@ use crate::config::memory;
 use crate::config::urls::Url;
 use crate::config::{Config, Quota};
 use crate::failpoint::failpoint;
-use crate::limits::{DISK_PART_BYTES_MAX, PEER_SNAPSHOT_SILENCE, STORE_CACHE_BYTES_MAX};
+use crate::limits::{DISK_PART_BYTES_MAX, STORE_CACHE_BYTES_MAX};
 use crate::member::bootstrap::moved::Addresses;
 use crate::member::bootstrap::outdated::{self, Position};
 use crate::member::bootstrap::{Bootstrap, succession};
 use crate::member::handle::{Inner, MemberHandle};
-use crate::peer::{LocalMember, Peers, PeersConfig, Pins, Removal, peers};
+use crate::peer::{LocalMember, Peers, PeersConfig, Pins, Removal, Timeouts, peers};
 use crate::pipeline::apply::{Applier, Progress};
 use crate::pipeline::driver::{self, Driver, DriverHandle};
 use crate::pipeline::pending::Pending;
@@ -349,6 +349,7 @@ impl Member {
             others,
             removed: former,
             tls: around.tls.clone(),
+            source: config.peer_source,
             disk,
             snapshots: recovery::SNAP_DIR.to_owned(),
             pins,
@@ -360,7 +361,7 @@ impl Member {
             }),
             election_timeout: config.election_timeout,
             message_bytes_max: peers::message_bytes_max(config.max_request_bytes),
-            snapshot_silence: PEER_SNAPSHOT_SILENCE,
+            snapshot_silence: Timeouts::snapshot_silence(config.election_timeout),
             reserve_bytes: DISK_PART_BYTES_MAX,
             metrics: metrics.network.clone(),
         };
@@ -435,6 +436,7 @@ impl Member {
             strict_changes: config.strict_changes,
             learners_max: config.learners_max,
             peer_tls: around.tls.clone(),
+            peer_source: config.peer_source,
             election_timeout: config.election_timeout,
             driver: driver.clone(),
             quota: QuotaGuard::new(quota, own, reads.clone(), space.clone()),

@@ -261,6 +261,7 @@ impl Run<'_> {
             max_request_bytes: self.config.max_request_bytes,
             max_txn_ops: self.config.max_txn_ops,
             requires_authentication: self.config.requires_authentication,
+            insecure_peers: self.config.insecure_peers,
             lease_ttl_min: grpc::Options::lease_ttl_min(
                 u64::try_from(self.config.election_timeout.as_millis()).unwrap_or(u64::MAX),
             ),

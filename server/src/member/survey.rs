@@ -6,12 +6,15 @@ use super::ask::{self, Failure};
 use super::cluster::{ClusterInfo, Known, PATH, PROCESS};
 use crate::config::Config;
 use crate::config::urls::Url;
+use crate::peer::{self, Transport};
 use crate::tls::Tls;
 use futures_util::future::join_all;
 use mechi_proto::etcdserverpb as pb;
 use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::fmt;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until};
 
 /// A path that etcd serves on its peer URLs, and no version of Mechi.
 const ETCD_PATH: &str = "/raft/probing";
@@ -45,10 +48,26 @@ pub struct Reply {
 }
 
 /// Asks all URLs of these members at once, one time each. Replies of this process itself are left out.
-pub async fn survey(members: impl IntoIterator<Item = (&pb::Member, Vec<Url>)>, tls: Option<&Tls>) -> Vec<Reply> {
+pub async fn survey(
+    members: impl IntoIterator<Item = (&pb::Member, Vec<Url>)>,
+    config: &Config,
+    tls: Option<&Tls>,
+) -> Vec<Reply> {
+    let (transport, began) = (Transport::brief(config, tls), Instant::now());
+    // Set by the first response, which shows how fast the name server can be. Some take many seconds to say that the
+    // name of a stopped machine has no address, and a start must not wait for that.
+    let lookups_end = &watch::Sender::new(None);
     let places = members.into_iter().flat_map(|(member, urls)| urls.into_iter().map(move |url| (member, url)));
     let asked = places.map(|(member, url)| async move {
-        let found = look(&url, tls).await.unwrap_or_else(Found::Failed);
+        let found = tokio::select! {
+            found = look(&url, transport) => found,
+            failure = late_lookup(&url, lookups_end.subscribe()) => Err(failure),
+        };
+        if found.is_ok() {
+            let end = Instant::now() + began.elapsed() + transport.timeouts.connect;
+            lookups_end.send_modify(|first| *first = first.or(Some(end)));
+        }
+        let found = found.unwrap_or_else(Found::Failed);
         Reply { id: member.id, name: member.name.clone(), url, found }
     });
     let mut replies = join_all(asked).await;
@@ -62,17 +81,31 @@ pub fn listed_urls(member: &pb::Member) -> Vec<Url> {
     member.peer_ur_ls.iter().filter_map(|url| Url::parse(url).ok()).collect()
 }
 
-async fn look(url: &Url, tls: Option<&Tls>) -> Result<Found, Failure> {
+/// Resolves if the host of `url` is still being looked up at the time in `end`.
+async fn late_lookup(url: &Url, mut end: watch::Receiver<Option<Instant>>) -> Failure {
+    let host = peer::host(url);
+    let late = async {
+        let end = end.wait_for(Option::is_some).await.ok().and_then(|end| *end);
+        sleep_until(end.expect("the survey holds the sender")).await;
+    };
+    tokio::select! {
+        biased;
+        _ = mechi_net::lookup(host, url.port()) => std::future::pending().await,
+        () = late => Failure::Unreachable(format!("no address for {host} long after other members have responded")),
+    }
+}
+
+async fn look(url: &Url, transport: Transport<'_>) -> Result<Found, Failure> {
     let unreadable = |error| Failure::Silent(format!("its response cannot be read: {error}"));
-    let code = match ask::get(url, tls, PATH).await? {
+    let code = match ask::get(url, transport, PATH).await? {
         (200, body) => return serde_json::from_slice(&body).map(Found::Member).map_err(unreadable),
         (code, _) => code,
     };
-    if code == 404 && ask::get(url, tls, ETCD_PATH).await?.0 == 200 {
+    if code == 404 && ask::get(url, transport, ETCD_PATH).await?.0 == 200 {
         return Ok(Found::Etcd);
     }
     // A member without data and the first release only serve etcd's list.
-    match ask::get(url, tls, "/members").await? {
+    match ask::get(url, transport, "/members").await? {
         (200, body) => {
             let members: Vec<Listed> = serde_json::from_slice(&body).map_err(unreadable)?;
             let members: Vec<Known> = members.into_iter().map(Into::into).collect();
@@ -219,7 +252,10 @@ mod tests {
                 stream.write_all(response.as_bytes()).await.unwrap();
             }
         };
-        tokio::join!(look(&url, None), serving).0.unwrap_or_else(Found::Failed)
+        let timeouts = peer::Timeouts::brief(std::time::Duration::from_secs(60));
+        tokio::join!(look(&url, Transport { tls: None, source: None, timeouts }), serving)
+            .0
+            .unwrap_or_else(Found::Failed)
     }
 
     #[tokio::test]

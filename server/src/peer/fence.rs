@@ -6,11 +6,14 @@
 use super::hello::{self, Lane, Removal};
 use super::shared::Shared;
 use crate::config::urls::Url;
-use crate::limits::{FENCE_PAUSE_MAX, PEER_CONNECT_TIMEOUT, PEER_DIAL_PAUSE_MIN};
-use futures_util::future::join_all;
+use crate::limits::{FENCE_PAUSE_MAX, PEER_DIAL_PAUSE_MIN};
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
 use mechi_core::types::MemberId;
 use mechi_proto::mechipeerpb::PeerProbe;
 use mechi_proto::mechipeerpb::peer_client::PeerClient;
+use std::collections::BTreeSet;
+use std::pin::pin;
 use std::sync::Arc;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
@@ -45,11 +48,21 @@ pub(super) fn check(shared: &Shared, metadata: &MetadataMap) -> Result<(), Statu
 pub(super) async fn run(shared: Arc<Shared>) {
     let calling = async {
         let mut pause = PEER_DIAL_PAUSE_MIN;
+        // A slow address is not called twice at once, and does not delay the others.
+        let (mut calls, mut open) = (FuturesUnordered::new(), BTreeSet::new());
         while let Some(Fence { clusters, addresses }) = (shared.local.fence)() {
-            if !clusters.is_empty() {
-                join_all(addresses.iter().map(|(member, url)| call(&shared, &clusters, *member, url))).await;
+            for address in addresses {
+                if !clusters.is_empty() && open.insert(address.clone()) {
+                    calls.push(call(&shared, clusters.clone(), address.0, address.1.clone()).map(move |()| address));
+                }
             }
-            sleep(pause).await;
+            let mut paused = pin!(sleep(pause));
+            loop {
+                tokio::select! {
+                    Some(address) = calls.next() => open.remove(&address),
+                    () = &mut paused => break,
+                };
+            }
             pause = (pause * 2).min(FENCE_PAUSE_MAX);
         }
     };
@@ -60,8 +73,8 @@ pub(super) async fn run(shared: Arc<Shared>) {
 }
 
 /// Names the replaced `clusters` to one address. The outcome does not matter: the call is repeated.
-async fn call(shared: &Shared, clusters: &[u64], member: MemberId, url: &Url) {
-    let Ok(channel) = shared.dialer.connect(std::slice::from_ref(url)).await else { return };
-    let request = hello::replacing(shared.dialer.request(PeerProbe {}, member, Lane::Urgent), clusters);
-    let _ = timeout(PEER_CONNECT_TIMEOUT, PeerClient::new(channel).probe(request)).await;
+async fn call(shared: &Shared, clusters: Vec<u64>, member: MemberId, url: Url) {
+    let Ok(channel) = shared.dialer.connect(&url).await else { return };
+    let request = hello::replacing(shared.dialer.request(PeerProbe {}, member, Lane::Urgent), &clusters);
+    let _ = timeout(shared.dialer.timeouts.first_response(&url), PeerClient::new(channel).probe(request)).await;
 }

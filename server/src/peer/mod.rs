@@ -2,7 +2,7 @@
 //!
 //! Each direction between two members has two connections, one for urgent messages and one for the rest; files of
 //! snapshots are pulled over a third. docs/formats.md has the messages. In reading order: [`peers`] (the handle),
-//! [`hello`] (the handshake), `dial`, `queue`, `outbound`, `inbound`, `lease`, `fence`; and for snapshots [`pins`], `offer` and
+//! [`hello`] (the handshake), `timeouts`, `dial`, `queue`, `outbound`, `inbound`, `lease`, `fence`; and for snapshots [`pins`], `offer` and
 //! `serve` on the sender's side, `fetch`, `pull` and `arrivals` on the receiver's.
 
 mod arrivals;
@@ -20,12 +20,15 @@ mod pull;
 mod queue;
 mod serve;
 mod shared;
+mod timeouts;
 
-pub(crate) use dial::dial;
+pub use dial::Transport;
+pub(crate) use dial::host;
 pub use fence::Fence;
 pub use hello::{Lane, Removal};
 pub use peers::{PeerStatus, Peers, PeersConfig};
 pub use pins::Pins;
+pub use timeouts::Timeouts;
 
 use crate::storage::recovery::preload::Preloaded;
 use bytes::Bytes;

@@ -1,6 +1,7 @@
 //! Offers snapshots to one member, one after the other, and reports each result once.
 
 use super::shared::{Member, Shared};
+use crate::limits::PEER_DIAL_PAUSE_MIN;
 use mechi_core::disk::{self, join};
 use mechi_core::input::Input;
 use mechi_core::snapshot::manifest::{self, Manifest};
@@ -11,7 +12,7 @@ use std::sync::Arc;
 use std::time::Instant;
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
-use tokio::time::sleep_until;
+use tokio::time::{sleep, sleep_until};
 
 /// The task's queues: snapshots to offer, and the other member's answers.
 pub(super) struct Queues {
@@ -78,9 +79,12 @@ async fn attempt(
     // Drop late answers to earlier offers.
     while queues.taken.try_recv().is_ok() {}
     let mut breaks = member.bulk_breaks.subscribe();
-    *member.fetched_at.lock() = Instant::now();
-    let pushed = member.bulk.push(Message::Offer(SnapshotOffer { index, term }));
-    let generation = pushed.taken.ok_or("there is no connection with it")?;
+    let offered_at = Instant::now();
+    *member.fetched_at.lock() = offered_at;
+    let offer = || member.bulk.push(Message::Offer(SnapshotOffer { index, term })).taken;
+    let mut generation = offer().ok_or("there is no connection with it")?;
+    // Since when the connection that carried the offer is broken.
+    let mut broke_at: Option<Instant> = None;
     loop {
         let deadline = *member.fetched_at.lock() + shared.config.snapshot_silence;
         tokio::select! {
@@ -97,7 +101,20 @@ async fn attempt(
             }
             _ = breaks.changed() => {
                 if !member.bulk.is_up(generation) {
-                    return Err("the connection broke".into());
+                    if *member.fetched_at.lock() == offered_at {
+                        return Err("the connection broke".into());
+                    }
+                    // The files travel on another connection. Raft would answer a failure with a newer snapshot.
+                    broke_at.get_or_insert_with(Instant::now);
+                }
+            }
+            () = sleep(PEER_DIAL_PAUSE_MIN), if broke_at.is_some() => {
+                let heard_at = broke_at.unwrap_or(offered_at).max(*member.fetched_at.lock());
+                // The other member may have restarted, and forgotten the offer.
+                match offer() {
+                    Some(new) => (generation, broke_at) = (new, None),
+                    None if heard_at.elapsed() < shared.dialer.timeouts.silence => {}
+                    None => return Err("the connection broke".into()),
                 }
             }
             () = sleep_until(deadline.into()) => {

@@ -4,9 +4,8 @@ use super::dial::explain;
 use super::hello::{self, Lane, Removal};
 use super::shared::{Member, Shared};
 use crate::config::urls::Url;
-use crate::limits::{
-    PEER_CONNECT_TIMEOUT, PEER_DIAL_PAUSE_MAX, PEER_DIAL_PAUSE_MIN, PEER_PROBE_INTERVAL, PEER_STEADY, PEER_STOP_GRACE,
-};
+use crate::limits::{PEER_DIAL_PAUSE_MAX, PEER_DIAL_PAUSE_MIN, PEER_PROBE_INTERVAL, PEER_STEADY, PEER_STOP_GRACE};
+use futures_util::StreamExt;
 use mechi_core::input::Input;
 use mechi_proto::mechipeerpb::peer_client::PeerClient;
 use mechi_proto::mechipeerpb::{PeerEnd, PeerProbe};
@@ -56,11 +55,12 @@ struct Open {
     answers: Streaming<PeerEnd>,
 }
 
-/// Tries the member's URLs in turn; another member may have taken over one of them.
+/// Tries all of the member's URLs; another member may have taken over one of them.
 async fn open(shared: &Shared, member: &Member, lane: Lane) -> Result<Open, String> {
     let mut reasons = Vec::new();
-    for url in member.urls() {
-        match open_at(shared, member, lane, &url).await {
+    let mut connections = shared.dialer.connect_each(member.urls());
+    while let Some((url, connected)) = connections.next().await {
+        match async { greet(shared, member, lane, &url, connected?).await }.await {
             Ok(open) => {
                 member.reached(url);
                 return Ok(open);
@@ -71,14 +71,14 @@ async fn open(shared: &Shared, member: &Member, lane: Lane) -> Result<Open, Stri
     Err(if reasons.is_empty() { "the member has no peer URL".into() } else { reasons.join("; ") })
 }
 
-async fn open_at(shared: &Shared, member: &Member, lane: Lane, url: &Url) -> Result<Open, String> {
-    let channel = shared.dialer.connect(std::slice::from_ref(url)).await?;
+async fn greet(shared: &Shared, member: &Member, lane: Lane, url: &Url, channel: Channel) -> Result<Open, String> {
     let feed = member.queue(lane).begin();
     let mut client = PeerClient::new(channel.clone());
     let request = shared.dialer.request(feed, member.id, lane);
     let call = client.messages(hello::knowing_boot(request, (shared.local.boot_of)(member.id)));
-    let late = |_| format!("no answer to the handshake within {PEER_CONNECT_TIMEOUT:?}");
-    let answer = timeout(PEER_CONNECT_TIMEOUT, call).await.map_err(late)?;
+    let patience = shared.dialer.timeouts.first_response(url);
+    let late = |_| format!("{url}: no answer to the handshake within {patience:?}");
+    let answer = timeout(patience, call).await.map_err(late)?;
     let answers = answer.map_err(|status| {
         if let Some(removal) = Removal::of(&status) {
             shared.is_removed.send_modify(|is_removed| *is_removed |= removal == Removal::Removed);

@@ -8,9 +8,10 @@ use super::inbound::Inbound;
 use super::lease;
 use super::pins::Pins;
 use super::shared::Shared;
+use super::timeouts::Timeouts;
 use super::{LocalMember, Outgoing};
 use crate::config::urls::Url;
-use crate::limits::{PEER_DIAL_PAUSE_MIN, PEER_OVERHEAD_BYTES, PEER_PING_MIN};
+use crate::limits::{PEER_DIAL_PAUSE_MIN, PEER_OVERHEAD_BYTES};
 use crate::storage::disk::RealDisk;
 use crate::telemetry::metrics::names::Network;
 use crate::tls::Tls;
@@ -27,6 +28,7 @@ use mechi_proto::mechipeerpb::peer_message::Message;
 use mechi_proto::mechipeerpb::peer_server::PeerServer;
 use mechi_proto::mechipeerpb::{BatchRefused, Digest};
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tonic::service::Routes;
@@ -46,6 +48,8 @@ pub struct PeersConfig {
     pub removed: BTreeSet<MemberId>,
     /// TLS between members.
     pub tls: Option<Arc<Tls>>,
+    /// The local address of connections; `None` leaves it to the system.
+    pub source: Option<IpAddr>,
     /// The data directory's disk.
     pub disk: RealDisk,
     /// The snapshots' directory on it.
@@ -56,11 +60,11 @@ pub struct PeersConfig {
     pub applied: Arc<dyn Fn() -> Index + Send + Sync>,
     /// Whether there is memory to restore a snapshot's state while it is fetched; may wait for the state's lock.
     pub may_preload: Arc<dyn Fn(&Manifest) -> bool + Send + Sync>,
-    /// A connection without an answer for this time is broken.
+    /// The [`Timeouts`] of connections follow it.
     pub election_timeout: Duration,
     /// Bytes of one message; [`message_bytes_max`] except in tests.
     pub message_bytes_max: usize,
-    /// The time after which an offer without any request is given up: `PEER_SNAPSHOT_SILENCE` except in tests.
+    /// The time after which an offer without any request is given up: [`Timeouts::snapshot_silence`] except in tests.
     pub snapshot_silence: Duration,
     /// Bytes of the disk that a fetched snapshot must leave free, for the log: `DISK_PART_BYTES_MAX` except in tests.
     pub reserve_bytes: u64,
@@ -98,8 +102,13 @@ impl Peers {
     pub(super) fn start_as(config: PeersConfig, local: LocalMember, protocol: u64) -> Self {
         let urls = config.own_urls.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
         let hello = Hello { cluster: config.cluster_id, own: config.own, urls, protocol };
-        // The interval and the timeout of a ping are an election timeout together.
-        let dialer = Dialer { hello, tls: config.tls.clone(), ping: (config.election_timeout / 2).max(PEER_PING_MIN) };
+        let dialer = Dialer {
+            hello,
+            tls: config.tls.clone(),
+            source: config.source,
+            timeouts: Timeouts::lasting(config.election_timeout),
+            ping_interval: Timeouts::ping_interval(config.election_timeout),
+        };
         let (others, removed) = (config.others.clone(), config.removed.clone());
         let shared = Arc::new(Shared::new(config, local, dialer));
         shared.set_members(others, removed);
@@ -191,7 +200,7 @@ impl Peers {
     }
 
     /// Resolves once another member has responded to a new request. An open connection proves less: it outlasts a member
-    /// that hangs or has vanished by an election timeout.
+    /// that hangs or has vanished by several election timeouts.
     pub async fn responds(&self, id: MemberId) {
         loop {
             let connected = self.shared.member(id).and_then(|member| member.channel.lock().clone());

@@ -5,10 +5,10 @@ use super::hello::Lane;
 use super::shared::Shared;
 use crate::failpoint::failpoint;
 use crate::limits::{
-    PEER_CONNECT_TIMEOUT, PEER_DIAL_PAUSE_MAX, PEER_FETCH_ATTEMPTS_MAX, PEER_OVERHEAD_BYTES, PEER_PART_BYTES,
-    PEER_PART_TIMEOUT,
+    PEER_DIAL_PAUSE_MAX, PEER_FETCH_ATTEMPTS_MAX, PEER_OVERHEAD_BYTES, PEER_PART_BYTES, PEER_PART_TIMEOUT,
 };
 use crate::storage::disk::RealFile;
+use futures_util::StreamExt;
 use mechi_core::disk::{Disk, File, join};
 use mechi_core::types::MemberId;
 use mechi_proto::mechipeerpb::FetchRequest;
@@ -60,7 +60,7 @@ impl Puller {
             tracing::info!(name, at, why, "the fetch of a snapshot's file was cut and goes on");
             // The next attempt makes a new connection.
             self.client = None;
-            self.unless_given_up(PEER_DIAL_PAUSE_MAX * 2, sleep(PEER_DIAL_PAUSE_MAX)).await?;
+            self.unless_given_up(sleep(PEER_DIAL_PAUSE_MAX)).await?;
         }
         Ok(continued)
     }
@@ -95,7 +95,8 @@ impl Puller {
         length: Option<u64>,
         bytes_max: u64,
     ) -> Result<(), FetchError> {
-        let mut client = self.connected().await?;
+        let (mut client, patience) = self.connected().await?;
+        let silence = self.silence();
         let request = FetchRequest {
             cluster_id: self.shared.dialer.hello.cluster,
             from: self.shared.dialer.hello.own.0,
@@ -103,10 +104,10 @@ impl Puller {
             offset: *at,
         };
         let call = client.fetch(self.shared.dialer.request(request, self.from, Lane::Urgent));
-        let answer = self.unless_given_up(PEER_PART_TIMEOUT, call).await?;
+        let answer = self.within(patience, call).await?;
         let mut parts = answer.map_err(|status| fetch_error(&status))?.into_inner();
         loop {
-            let next = self.unless_given_up(PEER_PART_TIMEOUT, parts.message()).await?;
+            let next = self.within(silence, parts.message()).await?;
             let Some(next) = next.map_err(|status| fetch_error(&status))? else {
                 return Err(FetchError::Cut(format!("{name} ended at byte {at}")));
             };
@@ -138,22 +139,42 @@ impl Puller {
         }
     }
 
-    async fn connected(&mut self) -> Result<PeerClient<Channel>, FetchError> {
+    /// Returns the connection or a new one, and how long its next response may take.
+    async fn connected(&mut self) -> Result<(PeerClient<Channel>, Duration), FetchError> {
         if let Some(client) = &self.client {
-            return Ok(client.clone());
+            return Ok((client.clone(), self.silence()));
         }
-        // Without URLs, the member has left the cluster since its offer.
-        let urls = self.shared.member(self.from).map(|member| member.urls()).unwrap_or_default();
-        let dialled = self.shared.dialer.connect(&urls);
-        let urls = u32::try_from(urls.len()).unwrap_or(u32::MAX).max(1);
-        let channel = self.unless_given_up(PEER_CONNECT_TIMEOUT.saturating_mul(urls) * 2, dialled).await?;
-        let client = PeerClient::new(channel.map_err(FetchError::Cut)?)
-            .max_decoding_message_size(PEER_PART_BYTES + PEER_OVERHEAD_BYTES);
-        Ok(self.client.insert(client).clone())
+        let mut last = String::from("the member has left the cluster since its offer");
+        let shared = self.shared.clone();
+        let urls = shared.member(self.from).map(|member| member.urls()).unwrap_or_default();
+        let mut connections = shared.dialer.connect_each(urls);
+        while let Some((url, connected)) = self.unless_given_up(connections.next()).await? {
+            match connected {
+                Ok(channel) => {
+                    let client =
+                        PeerClient::new(channel).max_decoding_message_size(PEER_PART_BYTES + PEER_OVERHEAD_BYTES);
+                    let patience = self.shared.dialer.timeouts.first_response(&url).max(self.silence());
+                    return Ok((self.client.insert(client).clone(), patience));
+                }
+                Err(why) => last = why,
+            }
+        }
+        Err(FetchError::Cut(last))
     }
 
-    /// Waits for `work`, at most for `time`; ends early if a newer snapshot is offered or this member stops.
-    async fn unless_given_up<T>(&self, time: Duration, work: impl Future<Output = T>) -> Result<T, FetchError> {
+    /// How long the next part may take.
+    fn silence(&self) -> Duration {
+        self.shared.dialer.timeouts.silence.max(PEER_PART_TIMEOUT)
+    }
+
+    /// Like [`Puller::unless_given_up`], at most for `time`.
+    async fn within<T>(&self, time: Duration, work: impl Future<Output = T>) -> Result<T, FetchError> {
+        let done = self.unless_given_up(timeout(time, work)).await?;
+        done.map_err(|_| FetchError::Cut(format!("nothing came for {time:?}")))
+    }
+
+    /// Waits for `work`; ends early if a newer snapshot is offered or this member stops.
+    async fn unless_given_up<T>(&self, work: impl Future<Output = T>) -> Result<T, FetchError> {
         let mut wanted = self.shared.wanted.subscribe();
         tokio::select! {
             biased;
@@ -161,7 +182,7 @@ impl Puller {
             _ = wanted.wait_for(|wanted| wanted.as_ref() != Some(&self.offer)) => {
                 Err(FetchError::GivenUp("a newer snapshot was offered"))
             }
-            done = timeout(time, work) => done.map_err(|_| FetchError::Cut(format!("nothing came for {time:?}"))),
+            done = work => Ok(done),
         }
     }
 }

@@ -19,9 +19,8 @@ use tokio_rustls::rustls::{
     ClientConfig, Error, InconsistentKeys, RootCertStore, ServerConfig, SupportedProtocolVersion,
 };
 
-/// The listeners' ALPN protocols, in order of preference. A client that offers both, as curl does, wants HTTP's own
-/// routes; gRPC clients offer HTTP/2 alone.
-const PROTOCOLS: [&[u8]; 2] = [b"http/1.1", b"h2"];
+/// The listeners' ALPN protocols, in order of preference. Only HTTP/2 carries both gRPC and HTTP's routes.
+const PROTOCOLS: [&[u8]; 3] = [b"h2", b"http/1.1", b"http/1.0"];
 
 /// The TLS configurations from one reading of the files.
 pub(super) struct Setup {

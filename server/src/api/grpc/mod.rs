@@ -28,8 +28,8 @@ pub mod slow;
 pub mod status;
 pub mod watch;
 
-use crate::api::listen::streams;
 use crate::api::listen::{self, Http2, Limits, Remote};
+use crate::api::listen::{routes, streams};
 use crate::auth::Credentials;
 use crate::fairness::{Class, Queues, Scheduler};
 use crate::limits::SEAT_BYTES;
@@ -39,6 +39,7 @@ use crate::telemetry::metrics::Metrics;
 use crate::telemetry::metrics::grpc::{Calls, Client};
 use crate::telemetry::traces::Traces;
 use answer::Answer;
+use axum::Router;
 use bytes::Bytes;
 use call::Call;
 use frame::Body;
@@ -71,6 +72,8 @@ pub struct Options {
     pub lease_ttl_min: i64,
     /// Whether clients on other machines are refused while authentication is disabled.
     pub requires_authentication: bool,
+    /// `--insecure-peers`.
+    pub insecure_peers: bool,
 }
 
 impl Options {
@@ -96,6 +99,7 @@ impl Default for Options {
             max_request_bytes: REQUEST_BYTES_MAX,
             max_txn_ops: TXN_OPS_MAX,
             requires_authentication: false,
+            insecure_peers: false,
             lease_ttl_min: Self::lease_ttl_min(1000),
         }
     }
@@ -190,16 +194,22 @@ pub struct Service {
     current: CurrentMember,
     calls: Calls,
     scheduler: Arc<Scheduler>,
+    /// Answers the requests that are not gRPC; without it they are refused.
+    routes: Option<Router>,
 }
 
 impl Service {
     /// Serves the member in `current`, and counts calls.
     pub fn new(current: CurrentMember, metrics: &Metrics) -> Self {
-        Self { current, calls: metrics.grpc.clone(), scheduler: Scheduler::new(&metrics.mechi) }
+        Self { current, calls: metrics.grpc.clone(), scheduler: Scheduler::new(&metrics.mechi), routes: None }
     }
 }
 
 impl Http2 for Service {
+    fn beside(self, routes: Router) -> Self {
+        Self { routes: Some(routes), ..self }
+    }
+
     fn serve(
         self,
         io: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -207,10 +217,11 @@ impl Http2 for Service {
         limits: Limits,
         shutdown: tokio::sync::watch::Receiver<bool>,
     ) -> impl Future<Output = Result<(), listen::Error>> + Send {
+        let routes = self.routes.map(|router| (router, remote.clone()));
         let Remote { address, name, .. } = remote;
         let client = self.calls.client();
         let origin = Arc::new(Origin::new(address, name, self.scheduler));
-        let mut connection = Connection { current: self.current, client, origin };
+        let mut connection = Connection { current: self.current, client, origin, routes };
         streams::serve(io, move |request, respond| connection.open(request, respond), limits, shutdown)
     }
 }
@@ -220,11 +231,15 @@ struct Connection {
     current: CurrentMember,
     client: Client,
     origin: Arc<Origin>,
+    routes: Option<(Router, Remote)>,
 }
 
 impl Connection {
     /// Dispatches one request; without a server it is refused as one that comes too late.
     fn open(&mut self, request: Request<RecvStream>, respond: SendResponse<Bytes>) -> Option<BoxFuture<'static, ()>> {
+        if let Some((router, remote)) = self.routes.as_ref().filter(|_| !routes::is_grpc(request.headers())) {
+            return apart(routes::answer(router.clone(), remote.clone(), request, respond));
+        }
         let (Parts { method, uri, headers, .. }, body) = request.into_parts();
         if let Err(refusal) = accept::check(&method, &headers) {
             Answer::new(respond, None).refuse(&refusal);

@@ -5,6 +5,7 @@ use super::preface::{Protocol, Rewound, sniff};
 use crate::config::limits::{FAREWELL_TIMEOUT, HANDSHAKE_TIMEOUT, HEADER_TIMEOUT};
 use crate::tls::{Socket, Tls};
 use h2::Reason;
+use mechi_net::limits::LOOKUP_TIMEOUT;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -79,7 +80,8 @@ pub(super) async fn greet(
     let name = tls.user(&stream).map(|name| CertifiedName(name.into()));
     let (chain, is_joiner) =
         (stream.get_ref().1.peer_certificates().unwrap_or_default().into(), tls.is_joiner(&stream));
-    let checked = timeout(HANDSHAKE_TIMEOUT, tls.check_address(&stream, address)).await.map_err(late)?;
+    let checked = timeout(LOOKUP_TIMEOUT, tls.check_address(&stream, address)).await;
+    let checked = checked.unwrap_or_else(|_| Err("the lookup of the names in the certificate took too long".into()));
     let (protocol, io) = sniff(Box::new(stream), HEADER_TIMEOUT).await?;
     match checked {
         Ok(()) => Ok((protocol, Either::Right(io), Remote { address, name, chain, is_joiner })),

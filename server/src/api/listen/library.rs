@@ -19,8 +19,11 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{mpsc, watch};
 use tower::ServiceExt;
 
-async fn answer(router: Router, remote: Remote, request: Request<Incoming>) -> Result<Response<Body>, Infallible> {
-    let mut request = request.map(Body::new);
+pub(super) async fn answer(
+    router: Router,
+    remote: Remote,
+    mut request: Request<Body>,
+) -> Result<Response<Body>, Infallible> {
     if let Some(name) = remote.name.clone() {
         request.extensions_mut().insert(name);
     }
@@ -34,6 +37,11 @@ async fn answer(router: Router, remote: Remote, request: Request<Incoming>) -> R
 pub struct Upgrades(mpsc::Sender<BoxFuture<'static, ()>>);
 
 impl Upgrades {
+    /// For a request of HTTP/2, which has no upgrades.
+    pub(super) fn none() -> Self {
+        Self(mpsc::channel(1).0)
+    }
+
     /// Runs `work` in the connection's task, unless that has ended.
     pub fn run(self, work: impl Future<Output = ()> + Send + 'static) {
         let _ = self.0.try_send(Box::pin(work));
@@ -50,7 +58,7 @@ pub(super) async fn http1(
     let (upgrades, mut upgraded) = mpsc::channel(1);
     let service = service_fn(move |mut request: Request<Incoming>| {
         request.extensions_mut().insert(Upgrades(upgrades.clone()));
-        answer(router.clone(), remote.clone(), request)
+        answer(router.clone(), remote.clone(), request.map(Body::new))
     });
     let mut builder = http1::Builder::new();
     builder.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
@@ -71,6 +79,13 @@ pub(super) async fn http1(
 }
 
 impl Http2 for Router {
+    fn beside(self, routes: Router) -> Self {
+        Self::new().fallback_service(tower::service_fn(move |request: Request<Body>| {
+            let router = if super::routes::is_grpc(request.headers()) { &self } else { &routes };
+            router.clone().oneshot(request)
+        }))
+    }
+
     async fn serve(
         self,
         io: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -78,7 +93,8 @@ impl Http2 for Router {
         limits: Limits,
         mut shutdown: watch::Receiver<bool>,
     ) -> Result<(), Error> {
-        let service = service_fn(move |request| answer(self.clone(), remote.clone(), request));
+        let service =
+            service_fn(move |request: Request<Incoming>| answer(self.clone(), remote.clone(), request.map(Body::new)));
         let mut builder = http2::Builder::new(TokioExecutor::new());
         builder
             .timer(TokioTimer::new())

@@ -30,7 +30,8 @@ impl Bootstrap {
         }
         let (began, mut complained) = (Instant::now(), Instant::now());
         loop {
-            let replies = survey::survey(others.iter().map(|(member, urls)| (member, urls.to_vec())), tls).await;
+            let replies =
+                survey::survey(others.iter().map(|(member, urls)| (member, urls.to_vec())), config, tls).await;
             let said = survey::describe(&replies);
             let refusal = match newest(config, &replies) {
                 // An older version does not say whether it has a leader.

@@ -39,7 +39,8 @@ impl Bootstrap {
         }
         let (began, mut complained) = (Instant::now(), Instant::now());
         loop {
-            let replies = survey::survey(self.others().map(|other| (other, survey::listed_urls(other))), tls).await;
+            let replies =
+                survey::survey(self.others().map(|other| (other, survey::listed_urls(other))), config, tls).await;
             let mut responded = BTreeSet::from([self.identity.member_id]);
             for reply in &replies {
                 match &reply.found {

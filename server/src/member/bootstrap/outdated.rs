@@ -9,6 +9,7 @@ use crate::config::Config;
 use crate::member::ask;
 use crate::member::cluster::{ClusterInfo, Progress, REACHED_PATH};
 use crate::member::survey::Reply;
+use crate::peer::Transport;
 use crate::tls::Tls;
 use anyhow::{Context, Error, Result, anyhow};
 use futures_util::future::join_all;
@@ -53,7 +54,7 @@ impl Bootstrap {
     ) -> Result<()> {
         let ours = replies.iter().filter_map(|reply| Some((reply, reply.info()?)));
         let ours = ours.filter(|(_, info)| info.cluster_id == self.identity.cluster_id);
-        let known = join_all(ours.map(|(reply, info)| self.known(reply, info, tls))).await;
+        let known = join_all(ours.map(|(reply, info)| self.known(reply, info, Transport::brief(config, tls)))).await;
         known
             .into_iter()
             .find(|known| own.is_older_than(*known))
@@ -61,11 +62,11 @@ impl Bootstrap {
     }
 
     /// What the member that gave `reply` knows of this one.
-    async fn known(&self, reply: &Reply, info: &ClusterInfo, tls: Option<&Tls>) -> Position {
+    async fn known(&self, reply: &Reply, info: &ClusterInfo, transport: Transport<'_>) -> Position {
         let own = self.identity.member_id;
         let boot = info.members.iter().find(|known| known.id == own).map_or(0, |known| known.boot);
         // Only the leader knows how far the member's log reached.
-        let reached: Option<Progress> = ask::json(&reply.url, tls, &format!("{REACHED_PATH}/{own}")).await;
+        let reached: Option<Progress> = ask::json(&reply.url, transport, &format!("{REACHED_PATH}/{own}")).await;
         let last = reached.and_then(|reached| reached.member).unwrap_or_default();
         Position { boot, last, term: reached.map_or(0, |reached| reached.term) }
     }

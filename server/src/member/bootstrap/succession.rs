@@ -46,7 +46,8 @@ impl Bootstrap {
             true => old.members.iter().flat_map(listed_urls).any(|url| taken.contains(&url)),
             false => state.is_unproven() || is_recent_recovery(old),
         };
-        survey::survey(state.predecessors.iter().filter(may_rival).flat_map(|old| outside(old, &taken)), tls).await
+        survey::survey(state.predecessors.iter().filter(may_rival).flat_map(|old| outside(old, &taken)), config, tls)
+            .await
     }
 
     /// Judges the replies of this cluster's `peers`, and those from the `former` addresses.

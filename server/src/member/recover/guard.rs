@@ -24,7 +24,7 @@ impl Stopped {
         // Without its flags, this directory may be a copy of a member that runs at its listed address.
         let listed = state.members.get(&own).map(|own| (own, survey::listed_urls(own)));
         let has_moved = listed.as_ref().is_some_and(|(own, _)| !moved::former_urls(config, own).is_empty());
-        let mut replies = survey::survey(others.chain(listed), tls).await;
+        let mut replies = survey::survey(others.chain(listed), config, tls).await;
         // A member that starts with the flag finds itself loading.
         replies.retain(|reply| reply.id != own || reply.info().is_some() || has_moved && !reply.may_respond_soon());
 

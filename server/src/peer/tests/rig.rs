@@ -160,6 +160,7 @@ impl Place {
             removed: Default::default(),
             others: others.iter().map(|(id, url)| (*id, vec![url.clone()])).collect(),
             tls: None,
+            source: None,
             disk: RealDisk::new(self.dir.path()),
             snapshots: "snap".into(),
             pins: Arc::default(),
@@ -355,6 +356,7 @@ pub(super) struct Link {
     pub(super) back: Arc<AtomicU64>,
     left: Arc<AtomicU64>,
     gate: Arc<Gate>,
+    clients: Arc<Mutex<Vec<TcpStream>>>,
 }
 
 impl Link {
@@ -366,10 +368,13 @@ impl Link {
         let (counted, limits) = (back.clone(), left.clone());
         let gate = Arc::<Gate>::default();
         let link_gate = gate.clone();
+        let clients = Arc::<Mutex<Vec<TcpStream>>>::default();
+        let accepted = clients.clone();
         std::thread::spawn(move || {
             for client in listener.incoming() {
                 let Ok(client) = client else { return };
                 let Ok(server) = TcpStream::connect((&*target.0, target.1)) else { continue };
+                accepted.lock().push(client.try_clone().unwrap());
                 let (counted, left) = (counted.clone(), limits.clone());
                 let gates = [link_gate.clone(), link_gate.clone()];
                 let (from, to) = (client.try_clone().unwrap(), server.try_clone().unwrap());
@@ -393,12 +398,19 @@ impl Link {
                 });
             }
         });
-        Self { url, back, left, gate }
+        Self { url, back, left, gate, clients }
     }
 
     /// Whether a connection was cut.
     pub(super) fn was_cut(&self) -> bool {
         self.left.load(SeqCst) == u64::MAX
+    }
+
+    /// Cuts all present connections.
+    pub(super) fn cut(&self) {
+        for client in self.clients.lock().drain(..) {
+            let _ = client.shutdown(Shutdown::Both);
+        }
     }
 
     /// Forwards no more bytes, and keeps the connections open.

@@ -112,6 +112,36 @@ fn an_interrupted_fetch_continues() {
 }
 
 #[test]
+fn an_offer_whose_fetch_has_begun_outlasts_a_broken_connection() {
+    let (a, b) = (Place::new(10), Place::new(11));
+    let link = Link::new(&b.url(), u64::MAX);
+    let (to_b, mut to_a) = (a.config(&[(b.id, link.url.clone())]), b.config(&[(a.id, a.url())]));
+    // The first fetch stands still behind the manifest, between two meetings with this thread.
+    let meeting = Arc::new(std::sync::Barrier::new(2));
+    let (met, first) = (meeting.clone(), std::sync::Once::new());
+    to_a.may_preload = Arc::new(move |_| {
+        first.call_once(|| {
+            met.wait();
+            met.wait();
+        });
+        false
+    });
+    let manifest = snapshot(a.dir.path(), 10, 2, &[1, 2, 3]);
+    let ends = [a.start(to_b), b.start(to_a)];
+    connected(&ends);
+    let [a, b] = &ends;
+    offer(a, b, &manifest);
+    meeting.wait();
+    let member = a.peers.shared.member(b.id).unwrap();
+    let breaks = *member.bulk_breaks.borrow();
+    link.cut();
+    eventually("the sender notices the break", || *member.bulk_breaks.borrow() > breaks);
+    meeting.wait();
+    assert!(!a.until(&Heard::Sent(b.id, true)).contains(&Heard::Sent(b.id, false)));
+    assert!(is_whole(b.dir.path(), &manifest));
+}
+
+#[test]
 fn files_of_a_killed_process_are_used_if_they_are_right_and_else_removed() {
     let ends = cluster(2, |_| {});
     let (a, b) = (&ends[0], &ends[1]);

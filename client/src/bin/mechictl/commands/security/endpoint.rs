@@ -14,6 +14,9 @@ use x509_parser::parse_x509_certificate;
 /// A part of the client's error for a certificate that it does not trust.
 const UNTRUSTED: &str = "invalid peer certificate";
 
+/// A name that gRPC's health service knows only at a member with `--insecure-peers`.
+const INSECURE_PEERS: &str = "mechi.v1.InsecurePeers";
+
 const ENCRYPTION: &str = "encryption";
 const CLIENT_CERTIFICATES: &str = "client certificates";
 const AUTHENTICATION: &str = "authentication";
@@ -41,6 +44,8 @@ struct Server {
     has_users: Result<bool, String>,
     /// The members, or why they are not known.
     members: Result<Vec<Member>, String>,
+    /// Whether it says that it runs with `--insecure-peers`.
+    insecure_peers: bool,
 }
 
 /// Checks an endpoint. The time is bounded by the timeouts of `config`.
@@ -71,6 +76,7 @@ pub(super) async fn check(config: &Config, endpoint: &str) -> Vec<Finding> {
             distrust: None,
             has_users: Err("the server requires a client certificate".to_owned()),
             members: Ok(Vec::new()),
+            insecure_peers: false,
         },
         Ok(_) => ask(config.clone(), format!("https://{address}")).await,
         Err(_) if is_plain => {
@@ -114,7 +120,9 @@ async fn ask(mut config: Config, url: String) -> Server {
     }
     let client = match Client::lazy(config) {
         Ok(client) => client,
-        Err(error) => return Server { distrust, has_users: Err(words(&error)), members: Ok(Vec::new()) },
+        Err(error) => {
+            return Server { distrust, has_users: Err(words(&error)), members: Ok(Vec::new()), insecure_peers: false };
+        }
     };
     let has_users = match client.auth_status().await {
         Ok(status) => Ok(status.enabled),
@@ -125,7 +133,9 @@ async fn ask(mut config: Config, url: String) -> Server {
         },
     };
     let members = client.member_list(false).await.map(|list| list.members).map_err(|error| words(&error));
-    Server { distrust, has_users, members }
+    let responds = members.is_ok() || has_users.is_ok();
+    let insecure_peers = responds && client.health_check(INSECURE_PEERS.to_owned()).await.is_ok();
+    Server { distrust, has_users, members, insecure_peers }
 }
 
 fn judge(target: &str, seen: &Seen) -> Vec<Finding> {
@@ -166,6 +176,12 @@ fn judge(target: &str, seen: &Seen) -> Vec<Finding> {
             Finding::warn(target, AUTHENTICATION, format!("it is not known: {why}"), fix)
         }
     });
+    if seen.server.insecure_peers {
+        let reason = "the member runs with --insecure-peers: every machine that reaches a peer URL without \
+                      certificates can read and change all keys";
+        let fix = "--peer-cert-file, --peer-key-file and --peer-trusted-ca-file instead; `mechi certs` makes the files";
+        findings.push(Finding::fail(target, "peer certificates", reason, fix));
+    }
     match &seen.server.members {
         Ok(members) => findings.extend(members.iter().flat_map(urls)),
         Err(why) => {
@@ -263,7 +279,7 @@ mod tests {
     }
 
     fn server(has_users: bool) -> Server {
-        Server { distrust: None, has_users: Ok(has_users), members: Ok(Vec::new()) }
+        Server { distrust: None, has_users: Ok(has_users), members: Ok(Vec::new()), insecure_peers: false }
     }
 
     fn secure(serves_anyone: bool) -> Result<Secure, String> {
