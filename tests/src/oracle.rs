@@ -30,6 +30,11 @@ pub fn etcdctl_3_4() -> PathBuf {
     need("etcdctl-3.4/etcdctl")
 }
 
+/// The folder with Debian's `haproxy` and `nginx`, and the libraries that they need.
+pub fn proxies() -> PathBuf {
+    need("proxies")
+}
+
 /// The first released version of Mechi; `None` if the repository's history is missing.
 pub fn released_mechi() -> Option<PathBuf> {
     Some(dir().join("mechi-891b699")).filter(|path| path.exists())

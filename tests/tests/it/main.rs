@@ -53,3 +53,4 @@ mod join;
 mod lock;
 mod scale;
 mod fairness;
+mod networks;
