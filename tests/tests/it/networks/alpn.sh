@@ -20,7 +20,7 @@ for offer in --http2 --http1.1 --http1.0 --no-alpn; do
   for port in 2179 2281; do
     says revision get $port/v3/kv/put -d @put.json $offer
     get $port/v3/kv/range -d '{"key":"YQ=="}' $offer >range.json
-    grep -qFf <(echo "$value") range.json
+    [ "$(grep -o '"value":"[^"]*' range.json | cut -c10-)" = "$value" ]
   done
 done
 for port in 2179 2180 2181 2281; do says '^HTTP/2 ' get $port/version --http2 -i; done
