@@ -177,9 +177,9 @@ impl Bootstrap {
         let others = self.peers(state).map(|member| (member, addresses.of(member)));
         let former = state.members.get(&self.identity.member_id).map(|own| (own, moved::former_urls(config, own)));
         let (replies, mut predecessors, calling) = tokio::join!(
-            survey::survey(others.chain(former), tls),
+            survey::survey(others.chain(former), config, tls),
             self.survey_predecessors(config, tls, state),
-            self.survey_caller(tls, state, caller)
+            self.survey_caller(config, tls, state, caller)
         );
         predecessors.extend(calling);
         let mut infos = replies.iter().chain(&predecessors).filter_map(survey::Reply::info);

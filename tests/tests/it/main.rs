@@ -55,3 +55,4 @@ mod join;
 mod lock;
 mod scale;
 mod fairness;
+mod networks;

@@ -23,7 +23,11 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{mpsc, watch};
 use tower::ServiceExt;
 
-async fn answer(router: Router, remote: Remote, mut request: Request<Body>) -> Result<Response<Body>, Infallible> {
+pub(super) async fn answer(
+    router: Router,
+    remote: Remote,
+    mut request: Request<Body>,
+) -> Result<Response<Body>, Infallible> {
     if let Some(name) = remote.name.clone() {
         request.extensions_mut().insert(name);
     }
@@ -85,6 +89,13 @@ pub(super) async fn http1(
 }
 
 impl Http2 for Router {
+    fn beside(self, routes: Router) -> Self {
+        Self::new().fallback_service(tower::service_fn(move |request: Request<Body>| {
+            let router = if super::routes::is_grpc(request.headers()) { &self } else { &routes };
+            router.clone().oneshot(request)
+        }))
+    }
+
     async fn serve(
         self,
         io: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,

@@ -51,13 +51,15 @@ impl Bootstrap {
             true => old.members.iter().flat_map(listed_urls).any(|url| taken.contains(&url)),
             false => state.is_unproven() || is_recent_recovery(old),
         };
-        survey::survey(state.predecessors.iter().filter(may_rival).flat_map(|old| outside(old, &taken)), tls).await
+        survey::survey(state.predecessors.iter().filter(may_rival).flat_map(|old| outside(old, &taken)), config, tls)
+            .await
     }
 
     /// Before a lone member begins its cluster, asks an old member that calls: it may be at an address that this member's
     /// data does not have.
     pub(super) async fn survey_caller(
         &self,
+        config: &Config,
         tls: Option<&Tls>,
         state: &State,
         caller: impl Fn() -> Option<Expecting>,
@@ -68,8 +70,12 @@ impl Bootstrap {
         tokio::time::sleep(CALLERS_WAIT).await;
         let Some(caller) = caller().filter(|caller| caller.cluster == old.cluster_id) else { return Vec::new() };
         let known = old.members.iter().find(|member| member.id == caller.member.0).cloned();
-        survey::survey([(&known.unwrap_or(pb::Member { id: caller.member.0, ..Default::default() }), caller.urls)], tls)
-            .await
+        survey::survey(
+            [(&known.unwrap_or(pb::Member { id: caller.member.0, ..Default::default() }), caller.urls)],
+            config,
+            tls,
+        )
+        .await
     }
 
     /// Judges the replies of this cluster's `peers`, and those from the `former` addresses.
