@@ -3,17 +3,19 @@
 use crate::config::Tls;
 use crate::error::Error;
 use bytes::Bytes;
+use mechi_pki::{Certificate, Check, Roots, Verifier, file};
 use parking_lot::Mutex;
 use std::io;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use tokio_rustls::TlsConnector;
+use tokio_rustls::rustls::client::Resumption;
 use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use tokio_rustls::rustls::crypto::{CryptoProvider, ring, verify_tls12_signature, verify_tls13_signature};
-use tokio_rustls::rustls::pki_types::pem::PemObject;
-use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
+use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use tokio_rustls::rustls::sign::SingleCertAndKey;
 use tokio_rustls::rustls::{
-    self, AlertDescription, CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme,
+    self, AlertDescription, CertificateError, ClientConfig, DigitallySignedStruct, SignatureScheme,
 };
 
 /// The TLS configuration for all endpoints.
@@ -109,60 +111,69 @@ fn read(path: &Path) -> Result<Bytes, String> {
 }
 
 fn connector(pem: &Pem, accepts_any_server: bool) -> Result<TlsConnector, String> {
-    let provider = Arc::new(ring::default_provider());
-    let builder = ClientConfig::builder_with_provider(provider.clone())
-        .with_safe_default_protocol_versions()
-        .map_err(|why| format!("TLS: {why}"))?;
-    let builder = match accepts_any_server {
-        true => builder.dangerous().with_custom_certificate_verifier(Arc::new(AnyServer::new(provider))),
-        false => builder.with_root_certificates(roots(pem.ca.as_deref())?),
+    let check: Arc<dyn Check> = match accepts_any_server {
+        true => Arc::new(Unchecked),
+        false => Arc::new(roots(pem.ca.as_deref()).map_err(|why| format!("trusted certificates: {why}"))?),
     };
+    let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
+        .with_safe_default_protocol_versions()
+        .map_err(|why| format!("TLS: {why}"))?
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(Verifier::new(check)));
     let mut config = match &pem.identity {
         None => builder.with_no_client_auth(),
         Some((chain, key)) => {
-            let chain = certificates(chain).map_err(|why| format!("client certificate: {why}"))?;
-            let key = PrivateKeyDer::from_pem_slice(key).map_err(|why| format!("client key: {why}"))?;
-            builder.with_client_auth_cert(chain, key).map_err(|why| format!("client certificate: {why}"))?
+            let chain = file::certificates(chain).map_err(|why| format!("client certificate: {why}"))?;
+            let key = file::private_key(key).map_err(|why| format!("client key: {why}"))?;
+            let identity = mechi_pki::certified_key(&chain, key)
+                .ok_or("client certificate: the key does not belong to the first certificate")?;
+            builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity)))
         }
     };
     // gRPC needs HTTP/2.
     config.alpn_protocols = vec![b"h2".to_vec()];
+    // A resumed session would skip the check of a certificate that has expired since.
+    config.resumption = Resumption::disabled();
     Ok(TlsConnector::from(Arc::new(config)))
 }
 
-fn roots(ca: Option<&[u8]>) -> Result<RootCertStore, String> {
-    let bad = |why: &dyn std::fmt::Display| format!("trusted certificates: {why}");
-    let mut roots = RootCertStore::empty();
-    match ca {
-        Some(pem) => {
-            for certificate in certificates(pem).map_err(|why| bad(&why))? {
-                roots.add(certificate).map_err(|why| bad(&why))?;
-            }
-        }
-        None => {
-            // Some systems have unparsable certificates, which are skipped.
-            roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-        }
+fn roots(ca: Option<&[u8]>) -> Result<Roots, String> {
+    if let Some(bytes) = ca {
+        return file::certificates(bytes).map(Roots);
     }
-    if roots.is_empty() { Err(bad(&"there is none")) } else { Ok(roots) }
+    // Some systems have unparsable certificates, which are skipped.
+    let system = rustls_native_certs::load_native_certs().certs;
+    let roots: Vec<_> = system.iter().filter_map(|der| Certificate::parse(der).ok()).collect();
+    if roots.is_empty() { Err("there is none".into()) } else { Ok(Roots(roots)) }
 }
 
-fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
-    let all = CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>().map_err(|why| why.to_string())?;
-    if all.is_empty() { Err("no certificate in the PEM".to_owned()) } else { Ok(all) }
+/// Accepts every chain.
+#[derive(Debug)]
+struct Unchecked;
+
+impl Check for Unchecked {
+    fn check(
+        &self,
+        _: &Certificate,
+        _: &[Certificate],
+        _: Option<&ServerName<'_>>,
+        _: i64,
+    ) -> Result<(), rustls::Error> {
+        Ok(())
+    }
 }
 
 /// Accepts every certificate, but checks that the server has its key.
 #[derive(Debug)]
 pub struct AnyServer {
-    provider: Arc<CryptoProvider>,
+    signatures: Verifier,
     certificate: OnceLock<Vec<u8>>,
 }
 
 impl AnyServer {
-    /// Checks signatures with the algorithms of `provider`.
-    pub fn new(provider: Arc<CryptoProvider>) -> Self {
-        Self { provider, certificate: OnceLock::new() }
+    /// Checks signatures with all algorithms that a client of this library accepts, whatever the provider has.
+    pub fn new(_provider: Arc<CryptoProvider>) -> Self {
+        Self { signatures: Verifier::new(Arc::new(Unchecked)), certificate: OnceLock::new() }
     }
 
     /// The first server's own certificate, as DER; also if the server has then refused the connection.
@@ -190,7 +201,7 @@ impl ServerCertVerifier for AnyServer {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls12_signature(message, certificate, signature, &self.provider.signature_verification_algorithms)
+        self.signatures.verify_tls12_signature(message, certificate, signature)
     }
 
     fn verify_tls13_signature(
@@ -199,11 +210,11 @@ impl ServerCertVerifier for AnyServer {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls13_signature(message, certificate, signature, &self.provider.signature_verification_algorithms)
+        self.signatures.verify_tls13_signature(message, certificate, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.provider.signature_verification_algorithms.supported_schemes()
+        self.signatures.supported_verify_schemes()
     }
 }
 
@@ -231,7 +242,7 @@ mod tests {
     #[test]
     fn an_invalid_certificate_is_reported() {
         let error = Secure::new(&Tls::ca("not PEM")).err().unwrap().to_string();
-        assert_eq!(error, "trusted certificates: no certificate in the PEM");
+        assert_eq!(error, "trusted certificates: the file has no certificate");
     }
 
     #[test]

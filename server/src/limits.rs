@@ -163,6 +163,9 @@ pub const CERTIFICATE_WARNING_PAUSE: Duration = Duration::from_secs(86_400);
 /// Host names of a member's certificate that are looked up; the rest does not count.
 pub const CERTIFICATE_HOSTS_MAX: usize = 64;
 
+/// Those of them that are looked up at once; the others wait.
+pub const CERTIFICATE_LOOKUPS_MAX: usize = 8;
+
 /// Messages that wait on one connection to another member; beyond, the oldest append is dropped, since raft sends it
 /// again.
 pub const PEER_QUEUE_MESSAGES_MAX: usize = 4_096;

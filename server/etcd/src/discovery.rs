@@ -1,4 +1,4 @@
-//! Finds the members of a cluster in DNS SRV records, under the names that etcd uses.
+//! Finds the members of a cluster in DNS SRV records, under the names that etcd uses, and the names of an address.
 
 use simple_dns::rdata::RData;
 use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE};
@@ -30,7 +30,7 @@ pub fn urls(service: &str, suffix: &str, domain: &str) -> Result<Vec<String>> {
     for domain in std::iter::once(domain.to_owned()).chain(searched) {
         let mut urls = Vec::new();
         for (scheme, ssl) in [("https", "-ssl"), ("http", "")] {
-            let targets = look_up(&servers, &format!("_{service}{ssl}{suffix}._tcp.{domain}"))?;
+            let targets = look_up(&servers, &format!("_{service}{ssl}{suffix}._tcp.{domain}"), TYPE::SRV)?;
             urls.extend(targets.iter().map(|target| format!("{scheme}://{target}")));
         }
         if !urls.is_empty() {
@@ -41,6 +41,30 @@ pub fn urls(service: &str, suffix: &str, domain: &str) -> Result<Vec<String>> {
     }
     Err(format!("DNS has no SRV record _{service}-ssl{suffix}._tcp.{domain} or _{service}{suffix}._tcp.{domain}")
         .into())
+}
+
+/// Returns the host names of an address: those in `/etc/hosts`, or else its PTR records; none if that fails. Blocks.
+///
+/// The C library returns only one name, and a pod in Kubernetes has one for each of its services.
+pub fn names_of(address: IpAddr) -> Vec<String> {
+    let mut names = Vec::new();
+    for line in std::fs::read_to_string("/etc/hosts").unwrap_or_default().lines() {
+        let mut words = line.split('#').next().unwrap_or_default().split_whitespace();
+        if words.next().and_then(|word| word.parse().ok()) == Some(address) {
+            names.extend(words.map(str::to_owned));
+        }
+    }
+    if !names.is_empty() {
+        return names;
+    }
+    let reversed = match address {
+        IpAddr::V4(v4) => v4.octets().iter().fold("in-addr.arpa".to_owned(), |rest, byte| format!("{byte}.{rest}")),
+        IpAddr::V6(v6) => v6
+            .octets()
+            .iter()
+            .fold("ip6.arpa".to_owned(), |rest, byte| format!("{:x}.{:x}.{rest}", byte & 15, byte >> 4)),
+    };
+    name_servers().and_then(|(servers, _)| look_up(&servers, &reversed, TYPE::PTR)).unwrap_or_default()
 }
 
 /// The name servers, and the domains that complete a relative name.
@@ -56,11 +80,11 @@ fn name_servers() -> Result<(Vec<SocketAddr>, Vec<String>)> {
     Ok((servers.collect(), config.get_last_search_or_domain().cloned().collect()))
 }
 
-/// The targets of a name as `HOST:PORT`, from the first server that answers.
-fn look_up(servers: &[SocketAddr], name: &str) -> Result<Vec<String>> {
+/// The targets of a name as `HOST:PORT` (SRV) or `HOST` (PTR), from the first server that answers.
+fn look_up(servers: &[SocketAddr], name: &str, kind: TYPE) -> Result<Vec<String>> {
     let mut last = String::new();
     for server in servers.repeat(ATTEMPTS) {
-        match ask(server, name) {
+        match ask(server, name, kind) {
             Ok(targets) => return Ok(targets),
             Err(error) => last = format!("look up {name} at {server}: {error}"),
         }
@@ -68,10 +92,10 @@ fn look_up(servers: &[SocketAddr], name: &str) -> Result<Vec<String>> {
     Err(last.into())
 }
 
-fn ask(server: SocketAddr, name: &str) -> Result<Vec<String>> {
+fn ask(server: SocketAddr, name: &str, kind: TYPE) -> Result<Vec<String>> {
     let mut query = Packet::new_query(RandomState::new().hash_one(()) as u16);
     query.set_flags(PacketFlag::RECURSION_DESIRED);
-    query.questions.push(Question::new(Name::new(name)?, TYPE::SRV.into(), CLASS::IN.into(), false));
+    query.questions.push(Question::new(Name::new(name)?, kind.into(), CLASS::IN.into(), false));
     let sent = query.build_bytes_vec()?;
     let mut received = over_udp(server, &sent)?;
     // Retry a truncated answer over TCP: a partial member list would bootstrap a different cluster.
@@ -86,6 +110,7 @@ fn ask(server: SocketAddr, name: &str) -> Result<Vec<String>> {
         return Err(format!("the server answers {:?}", answer.rcode()).into());
     }
     let targets = answer.answers.iter().filter_map(|record| match &record.rdata {
+        RData::PTR(ptr) if kind == TYPE::PTR => Some(ptr.0.to_string()),
         RData::SRV(srv) => Some(format!("{}:{}", srv.target, srv.port)),
         _ => None,
     });

@@ -52,7 +52,7 @@ impl Credentials {
             token.set_sensitive(true);
             token
         });
-        let certified = certified.filter(|name| !name.0.is_empty() && !headers.contains_key(GATEWAY)).cloned();
+        let certified = certified.filter(|_| !headers.contains_key(GATEWAY)).cloned();
         Self { token, certified, ..Self::default() }
     }
 
@@ -218,7 +218,7 @@ mod tests {
             (&[("token", "wrong")], Some("bob"), Found::Invalid),
             (&[("token", "abc.x")], None, Found::Invalid),
             (&[], Some("bob"), user("bob")),
-            (&[], Some(""), Found::Caller(Caller::Anonymous)),
+            (&[], Some(""), user("")),
             (&[], None, Found::Caller(Caller::Anonymous)),
             // CVE-2018-16886
             (&[("grpcgateway-accept", "*/*")], Some("server"), Found::Caller(Caller::Anonymous)),

@@ -19,7 +19,7 @@ use crate::watch::Watches;
 pub use crate::watch::{WatchMessage, WatchStream};
 use mechi_core::apply::{Counts, txn};
 use mechi_core::auth::Caller;
-use mechi_core::auth::access::{Accesses, Checked};
+use mechi_core::auth::access::{Access, Accesses, Checked};
 use mechi_core::effect::RoleKind;
 use mechi_core::mvcc::{HashJob, Item};
 use mechi_core::outcome::{Error, Fatal, Response};
@@ -173,8 +173,20 @@ impl MemberHandle {
     }
 
     /// Permits or refuses a request, on the state as it stands.
+    ///
+    /// As in etcd, a certificate whose name is no user may ask what needs only an identity, such as the status: probes
+    /// have such certificates. The token of a deleted user may not; its revision is older.
     pub fn permit(&self, caller: &Caller, request: &impl Accesses) -> Result<(), Error> {
-        self.0.reads.state.read().permit(caller, request)
+        let verdict = self.0.reads.state.read().permit(caller, request);
+        match (verdict, caller) {
+            (Err(Error::PermissionDenied), Caller::User { revision, .. })
+                if *revision >= self.0.progress.auth_revision.load(Relaxed) =>
+            {
+                request.accesses(&mut |access| (access == Access::User).then_some(()).ok_or(Error::PermissionDenied))
+            }
+            (Err(Error::UserNotFound), Caller::User { name, .. }) if name.is_empty() => Err(Error::UserEmpty),
+            (verdict, _) => verdict,
+        }
     }
 
     /// Puts a command through the log; answers once it is durable and applied.

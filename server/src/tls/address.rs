@@ -1,39 +1,54 @@
 //! Whether the names in a member's certificate resolve to the address that it connects from.
 
-use super::certificate;
-use crate::limits::CERTIFICATE_HOSTS_MAX;
+use crate::limits::{CERTIFICATE_HOSTS_MAX, CERTIFICATE_LOOKUPS_MAX};
+use futures_util::future::{Either, ready};
+use futures_util::{StreamExt, stream};
+use mechi_etcd::discovery;
+use mechi_pki::Certificate;
 use std::net::IpAddr;
 use tokio::net::lookup_host;
-use tokio_rustls::rustls::pki_types::CertificateDer;
+use tokio::task::spawn_blocking;
 
 /// Checks it as etcd does; a certificate without names passes.
 ///
-/// A wildcard name stands for the members' host names that it matches; etcd uses a reverse DNS lookup instead.
+/// A name passes if it resolves to the address, or the address to it. A wildcard also stands for the members' host names
+/// that it covers, since many networks have no reverse DNS.
 ///
 /// - Errors: a sentence with the address and the names.
-pub(super) async fn check(owner: &CertificateDer<'_>, from: IpAddr, members: &[String]) -> Result<(), String> {
-    let (addresses, names) = certificate::hosts(owner);
-    let from = from.to_canonical();
-    if (addresses.is_empty() && names.is_empty()) || addresses.iter().any(|address| address.to_canonical() == from) {
+pub(super) async fn check(owner: &Certificate, from: IpAddr, members: &[String]) -> Result<(), String> {
+    let (from, hosts) = (from.to_canonical(), owner.hosts());
+    if hosts.is_empty() || owner.addresses().any(|address| address.to_canonical() == from) {
         return Ok(());
     }
-    let covered = |member: &&String| names.iter().any(|name| covers(name, member));
-    let plain = names.iter().filter(|name| !name.starts_with("*."));
-    for name in plain.chain(members.iter().filter(covered)).take(CERTIFICATE_HOSTS_MAX) {
-        // A name without an address proves nothing, and the next one may have one.
-        let Ok(mut found) = lookup_host((name.as_str(), 0)).await else { continue };
-        if found.any(|address| address.ip().to_canonical() == from) {
-            return Ok(());
-        }
+    let is_covered = |host: &str| owner.host_names().any(|name| covers(name, host));
+    let plain = owner.host_names().filter(|name| !name.starts_with("*.")).map(str::to_owned);
+    let covered = members.iter().filter(|member| is_covered(member)).cloned();
+    let names: Vec<String> = plain.chain(covered).take(CERTIFICATE_HOSTS_MAX).collect();
+    // Side by side, so that a name whose lookup hangs does not hide the others. A failed lookup proves nothing.
+    let forward =
+        stream::iter(names).map(move |name| resolves_to(name, from)).buffer_unordered(CERTIFICATE_LOOKUPS_MAX);
+    let reverse = match owner.host_names().next() {
+        None => Either::Left(ready(false)),
+        Some(_) => Either::Right(async {
+            let names = spawn_blocking(move || discovery::names_of(from)).await.unwrap_or_default();
+            names.iter().any(|name| is_covered(name))
+        }),
+    };
+    match stream::select(forward, stream::once(reverse)).boxed().any(ready).await {
+        true => Ok(()),
+        false => Err(format!("the member connects from {from}, and its certificate is for {}", hosts.join(", "))),
     }
-    let hosts = addresses.iter().map(ToString::to_string).chain(names).collect::<Vec<_>>().join(", ");
-    Err(format!("the member connects from {from}, and its certificate is for {hosts}"))
 }
 
-/// Whether `name` has a wildcard in the place of the host name's first part.
+async fn resolves_to(name: String, wanted: IpAddr) -> bool {
+    lookup_host((name, 0)).await.is_ok_and(|mut found| found.any(|address| address.ip().to_canonical() == wanted))
+}
+
+/// Whether `name` is the host name, or a wildcard for a domain above it. Only in this check does etcd let a wildcard stand
+/// for several labels.
 fn covers(name: &str, host: &str) -> bool {
-    let rest = name.strip_prefix("*.");
-    rest.is_some_and(|rest| host.split_once('.').is_some_and(|(_, domain)| domain.eq_ignore_ascii_case(rest)))
+    let (name, host) = (name.to_ascii_lowercase(), host.trim_end_matches('.').to_ascii_lowercase());
+    name == host || (name.starts_with("*.") && host.ends_with(&name[1..]))
 }
 
 #[cfg(test)]
@@ -44,7 +59,7 @@ mod tests {
     async fn is_accepted(hosts: &[&str], from: &str, members: &[&str]) -> bool {
         let made = Authority::new("ca").issue(Wanted { hosts, ..Wanted::default() });
         let members: Vec<_> = members.iter().map(ToString::to_string).collect();
-        check(&made.der(), from.parse().unwrap(), &members).await.is_ok()
+        check(&Certificate::parse(&made.der()).unwrap(), from.parse().unwrap(), &members).await.is_ok()
     }
 
     #[tokio::test]
@@ -58,9 +73,11 @@ mod tests {
     }
 
     #[test]
-    fn a_wildcard_covers_one_part_of_a_name() {
-        assert!(covers("*.etcd.svc", "m1.ETCD.svc"));
-        for (name, host) in [("*.etcd.svc", "a.m1.etcd.svc"), ("*.etcd.svc", "etcd.svc"), ("etcd.svc", "m1.etcd.svc")] {
+    fn a_wildcard_covers_all_names_below_its_domain() {
+        assert!(covers("*.etcd.svc", "m1.ETCD.svc") && covers("*.etcd.svc", "a.m1.etcd.svc."));
+        for (name, host) in
+            [("*.etcd.svc", "m1.other-etcd.svc"), ("*.etcd.svc", "etcd.svc"), ("etcd.svc", "m1.etcd.svc")]
+        {
             assert!(!covers(name, host), "{name} {host}");
         }
     }

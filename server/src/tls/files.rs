@@ -1,13 +1,10 @@
-//! Reads certificates, keys and revocation lists. Each error is a sentence that names the file's mistake.
+//! Reads the files that the flags name. Each error has the flag, the file and its mistake.
 
-use super::certificate;
 use crate::config::tls::{Fault, File};
 use crate::limits::TLS_FILE_BYTES_MAX;
 use std::collections::BTreeSet;
 use std::io::Read;
 use std::path::Path;
-use tokio_rustls::rustls::pki_types::pem::{PemObject, SectionKind};
-use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use x509_parser::parse_x509_crl;
 
 /// Revoked certificates: issuer and serial number.
@@ -30,70 +27,16 @@ pub(super) fn read(path: &Path) -> Result<Vec<u8>, String> {
     }
 }
 
-/// What a file holds: the sections of PEM, or one DER value whose kind is `der`.
-fn sections(bytes: &[u8], der: SectionKind) -> Result<Vec<(SectionKind, Vec<u8>)>, String> {
-    // A DER value of these kinds is a sequence of more than 127 bytes.
-    if matches!(bytes, [0x30, 0x80..=0xff, ..]) {
-        return Ok(vec![(der, bytes.to_vec())]);
-    }
-    // Some editors begin a file with a byte order mark.
-    let pem = bytes.strip_prefix(b"\xEF\xBB\xBF").unwrap_or(bytes);
-    let read = <(SectionKind, Vec<u8>)>::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>();
-    read.map_err(|error| format!("the file is no valid PEM: {error}"))
-}
-
-/// Describes the contents of a file that lacks the `wanted` kind.
-fn instead(sections: &[(SectionKind, Vec<u8>)], wanted: &str) -> String {
-    let found = match sections.first() {
-        Some((SectionKind::Certificate, _)) => "a certificate",
-        Some((SectionKind::PrivateKey | SectionKind::RsaPrivateKey | SectionKind::EcPrivateKey, _)) => "a private key",
-        Some((SectionKind::Crl, _)) => "a revocation list",
-        Some((SectionKind::Csr, _)) => "a request for a certificate",
-        Some((SectionKind::PublicKey, _)) => "a public key",
-        _ => return format!("the file has no {wanted}"),
-    };
-    format!("the file has {found} and no {wanted}")
-}
-
-/// A chain or a bundle of certificates; never empty.
-pub(super) fn certificates(bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
-    let sections = sections(bytes, SectionKind::Certificate)?;
-    let found = sections.iter().filter(|(kind, _)| *kind == SectionKind::Certificate);
-    let found: Vec<_> = found.map(|(_, der)| CertificateDer::from(der.clone())).collect();
-    if found.is_empty() {
-        return Err(instead(&sections, "certificate"));
-    }
-    match found.iter().position(|one| certificate::parse(one).is_none()) {
-        Some(at) => Err(format!("certificate {} of the file is damaged", at + 1)),
-        None => Ok(found),
-    }
-}
-
-/// A private key.
-pub(super) fn key(bytes: &[u8]) -> Result<PrivateKeyDer<'static>, String> {
-    if String::from_utf8_lossy(bytes).contains("ENCRYPTED") {
-        return Err(
-            "the private key is encrypted, and there is no one to ask for its password: store it decrypted".into()
-        );
-    }
-    if matches!(bytes, [0x30, 0x80..=0xff, ..]) {
-        return PrivateKeyDer::try_from(bytes.to_vec()).map_err(|_| "the file is no private key".into());
-    }
-    let sections = sections(bytes, SectionKind::PrivateKey)?;
-    let key = sections.iter().find_map(|(kind, der)| PrivateKeyDer::from_pem(*kind, der.clone()));
-    key.ok_or_else(|| instead(&sections, "private key"))
+/// Reads a file, and parses its bytes.
+pub(super) fn load<T>(file: &File, parse: fn(&[u8]) -> Result<T, String>) -> Result<T, Fault> {
+    read(&file.path).and_then(|bytes| parse(&bytes)).map_err(|reason| fault(file, reason))
 }
 
 /// The entries of all revocation lists in a file. As with etcd, a list's signature is not verified: the operator chose
 /// the file.
 pub(super) fn revoked(bytes: &[u8]) -> Result<Revoked, String> {
-    let sections = sections(bytes, SectionKind::Crl)?;
-    let lists: Vec<_> = sections.iter().filter(|(kind, _)| *kind == SectionKind::Crl).collect();
-    if lists.is_empty() {
-        return Err(instead(&sections, "revocation list"));
-    }
     let mut revoked = Revoked::new();
-    for (_, der) in lists {
+    for der in &mechi_pki::file::revocation_lists(bytes)? {
         let (_, list) = parse_x509_crl(der).map_err(|error| format!("the revocation list is damaged: {error}"))?;
         let issuer = list.issuer().to_string();
         revoked.extend(list.iter_revoked_certificates().map(|one| (issuer.clone(), one.raw_serial().to_vec())));
@@ -105,6 +48,14 @@ pub(super) fn revoked(bytes: &[u8]) -> Result<Revoked, String> {
 mod tests {
     use super::*;
     use crate::tls::testing::{Authority, Wanted};
+
+    fn certificates(bytes: &[u8]) -> Result<Vec<Vec<u8>>, String> {
+        Ok(mechi_pki::file::certificates(bytes)?.iter().map(|one| one.der.to_vec()).collect())
+    }
+
+    fn key(bytes: &[u8]) -> Result<mechi_pki::PublicKey, String> {
+        Ok(mechi_pki::file::private_key(bytes)?.public().clone())
+    }
 
     #[test]
     fn files_are_read_however_they_were_saved() {
@@ -121,7 +72,7 @@ mod tests {
         }
         assert_eq!(certificates(&chain[0]).unwrap(), chain, "DER");
         assert_eq!(key(made.key.replace('\n', "\r\n").as_bytes()).unwrap(), private);
-        assert_eq!(key(private.secret_der()).unwrap(), private, "DER");
+        assert_eq!(key(&mechi_pki::file::blocks(made.key.as_bytes())[0].der).unwrap(), private, "DER");
         let crl = authority.revoke(&[&made]);
         assert_eq!(revoked(crl.as_bytes()).unwrap().len(), 1);
         assert_eq!(revoked(&authority.revoke_der(&[&made])).unwrap(), revoked(crl.as_bytes()).unwrap());

@@ -1,7 +1,7 @@
 //! Certificates that a member makes for itself (`--auto-tls`): they encrypt, and do not authenticate.
 
-use super::certificate;
 use super::files::fault;
+use super::now;
 use super::setup::key_pair;
 use crate::config::tls::{Fault, File, Generated, Pair};
 use crate::limits::CERTIFICATE_WARNING;
@@ -11,7 +11,6 @@ use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::Path;
 use std::time::Duration;
-use tokio_rustls::rustls::crypto::ring::default_provider;
 
 /// Seconds of a day.
 const DAY: u64 = 86_400;
@@ -21,8 +20,8 @@ const DAY: u64 = 86_400;
 /// - Errors: the files cannot be written.
 pub(super) fn ensure(pair: &Pair, wanted: &Generated) -> Result<(), Fault> {
     let mut found = Vec::new();
-    let soon = certificate::now().saturating_add_unsigned(CERTIFICATE_WARNING.as_secs());
-    if key_pair(pair, &default_provider(), &mut found).is_ok() && found.iter().all(|one| one.end > soon) {
+    let soon = now().saturating_add_unsigned(CERTIFICATE_WARNING.as_secs());
+    if key_pair(pair, &mut found).is_ok() && found.iter().all(|one| one.end > soon) {
         return Ok(());
     }
     let (certificate, key) = make(wanted).map_err(|error| fault(&pair.certificate, error))?;
@@ -37,7 +36,7 @@ fn make(wanted: &Generated) -> Result<(String, String), rcgen::Error> {
     params.distinguished_name = rcgen::DistinguishedName::new();
     params.distinguished_name.push(DnType::OrganizationName, "mechi");
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-    let (epoch, now) = (date_time_ymd(1970, 1, 1), certificate::now().unsigned_abs());
+    let (epoch, now) = (date_time_ymd(1970, 1, 1), now().unsigned_abs());
     let at = |seconds| epoch + Duration::from_secs(seconds);
     // Clocks of clients may be behind.
     params.not_before = at(now.saturating_sub(DAY));
@@ -77,12 +76,12 @@ mod tests {
         assert_eq!(read(), first);
         assert_eq!(std::fs::metadata(&pair.key.path).unwrap().permissions().mode() & 0o777, 0o600);
         let mut made = Vec::new();
-        key_pair(&pair, &default_provider(), &mut made).unwrap();
-        assert!((made[0].end - certificate::now()).unsigned_abs().abs_diff(365 * DAY) < 60);
+        key_pair(&pair, &mut made).unwrap();
+        assert!((made[0].end - now()).unsigned_abs().abs_diff(365 * DAY) < 60);
 
         std::fs::write(&pair.key.path, "").unwrap();
         ensure(&pair, &wanted).unwrap();
         assert_ne!(read(), first);
-        assert!(key_pair(&pair, &default_provider(), &mut made).is_ok());
+        assert!(key_pair(&pair, &mut made).is_ok());
     }
 }

@@ -4,14 +4,13 @@
 //! the CA's certificate to its own. The machine recognises the CA by the hash in its token, before it sends the secret.
 
 use super::Tls;
-use super::certificate;
 use super::issue::certificate::{Period, Role};
 use super::issue::files::read_key;
 use super::issue::host::Host;
-use super::rules::{ServerVerifier, Trusted};
 use anyhow::{Context, Result};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use mechi_pki::{Certificate, Check, Roots, Verifier};
 use rcgen::{CertificateSigningRequestParams, Issuer, KeyPair, PublicKeyData};
 use ring::digest::{SHA256, digest};
 use std::path::Path;
@@ -19,9 +18,9 @@ use std::sync::Arc;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
-use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::crypto::ring::default_provider;
-use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
+use tokio_rustls::rustls::pki_types::ServerName;
+use tokio_rustls::rustls::{ClientConfig, Error};
 
 /// The ALPN name of a connection that may only ask to join.
 pub(super) const PROTOCOL: &[u8] = b"mechi-join";
@@ -32,17 +31,36 @@ const DAYS: u32 = 365;
 /// SHA-256 of a CA's public key, which a renewal of its certificate keeps.
 pub type CaHash = [u8; 32];
 
-pub(super) fn ca_hash(ca: &CertificateDer<'_>) -> Option<CaHash> {
-    digest(&SHA256, certificate::parse(ca)?.public_key().raw).as_ref().try_into().ok()
+fn ca_hash(ca: &Certificate) -> CaHash {
+    digest(&SHA256, &ca.key_der).as_ref().try_into().expect("SHA-256 has 32 bytes")
+}
+
+/// Trusts those CAs in the member's own chain that have one of these hashes.
+#[derive(Debug)]
+struct Hashes(Vec<CaHash>);
+
+impl Check for Hashes {
+    fn check(
+        &self,
+        leaf: &Certificate,
+        others: &[Certificate],
+        host: Option<&ServerName<'_>>,
+        now: i64,
+    ) -> Result<(), Error> {
+        let known = others.iter().filter(|ca| self.0.contains(&ca_hash(ca)));
+        Roots(known.cloned().collect()).check(leaf, others, host, now)
+    }
 }
 
 /// Reads the private key of one of `authorities`.
-pub(super) fn read_issuer(path: &Path, authorities: &[CertificateDer<'static>]) -> Result<Issuer<'static, KeyPair>> {
+pub(super) fn read_issuer(path: &Path, authorities: &[Certificate]) -> Result<Issuer<'static, KeyPair>> {
     let key = read_key(path)?;
     let public = key.subject_public_key_info();
-    let has_key = |ca: &&CertificateDer<'_>| certificate::parse(ca).is_some_and(|ca| ca.public_key().raw == public);
-    let ca = authorities.iter().find(has_key).context("it is not the key of a CA in --peer-trusted-ca-file")?;
-    Ok(Issuer::from_ca_cert_der(ca, key)?)
+    let ca = authorities
+        .iter()
+        .find(|ca| ca.key_der == public)
+        .context("it is not the key of a CA in --peer-trusted-ca-file")?;
+    Ok(Issuer::from_ca_cert_der(&ca.der, key)?)
 }
 
 impl Tls {
@@ -63,7 +81,7 @@ impl Tls {
 
     /// The hashes of the trusted CAs.
     pub fn ca_hashes(&self) -> Vec<CaHash> {
-        self.current.borrow().authorities.iter().filter_map(ca_hash).collect()
+        self.current.borrow().authorities.iter().map(ca_hash).collect()
     }
 
     /// The trusted CAs as a PEM file; empty without any.
@@ -71,7 +89,7 @@ impl Tls {
         let mut pem = String::new();
         for ca in &self.current.borrow().authorities {
             pem += "-----BEGIN CERTIFICATE-----\n";
-            pem.extend(ca.chunks(48).map(|line| STANDARD.encode(line) + "\n"));
+            pem.extend(ca.der.chunks(48).map(|line| STANDARD.encode(line) + "\n"));
             pem += "-----END CERTIFICATE-----\n";
         }
         pem
@@ -89,8 +107,7 @@ impl Tls {
 /// Begins TLS without a certificate. The member at `host` must have one from a CA with one of these hashes.
 pub async fn connect(host: &str, socket: TcpStream, hashes: &[CaHash]) -> Result<TlsStream<TcpStream>> {
     let provider = Arc::new(default_provider());
-    let algorithms = provider.signature_verification_algorithms;
-    let verifier = ServerVerifier { trusted: Trusted::Hashes(hashes.to_vec()), rules: Arc::default(), algorithms };
+    let verifier = Verifier::new(Arc::new(Hashes(hashes.to_vec())));
     let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
     let mut config = config.dangerous().with_custom_certificate_verifier(Arc::new(verifier)).with_no_client_auth();
     config.alpn_protocols = vec![PROTOCOL.to_vec()];

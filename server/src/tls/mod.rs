@@ -1,16 +1,16 @@
 //! TLS for every listener and for the connections between members. All of them are made here, so that none lacks a check.
 //!
-//! In reading order: [`Tls`], `setup` (what handshakes use), `files`, `certificate`, `rules` (revocation and allowed
-//! names), `address`, `generated`, [`reload`], [`join`], `issue`.
+//! In reading order: [`Tls`], `setup` (what handshakes use), `files`, `rules` (what the other end needs),
+//! `address`, `self_check`, `generated`, [`reload`], [`join`], `issue`.
 
 mod address;
-mod certificate;
 mod files;
 mod generated;
 pub(crate) mod issue;
 pub mod join;
 pub mod reload;
 mod rules;
+mod self_check;
 mod setup;
 #[cfg(test)]
 pub(crate) mod testing;
@@ -20,16 +20,19 @@ use crate::config::limits::FAREWELL_TIMEOUT;
 use crate::config::tls as settings;
 use crate::config::tls::Fault;
 use crate::config::urls::Url;
+use mechi_pki::{Certificate, Check};
 use parking_lot::RwLock;
 use setup::Setup;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::{SystemTime, UNIX_EPOCH};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::watch;
 use tokio::time::timeout;
+use tokio_rustls::rustls::HandshakeKind;
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
 use tokio_rustls::rustls::server::Acceptor;
 use tokio_rustls::{LazyConfigAcceptor, TlsConnector};
@@ -43,6 +46,8 @@ pub type Socket = Either<TcpStream, UnixStream>;
 #[derive(Debug)]
 pub struct Tls {
     settings: settings::Tls,
+    /// The hosts that the other end calls this member by.
+    hosts: Vec<String>,
     /// Host names of the cluster's members, for certificates with a wildcard.
     members: RwLock<Vec<String>>,
     current: watch::Sender<Arc<Setup>>,
@@ -64,11 +69,16 @@ impl Sides {
     pub fn load(config: &Config) -> anyhow::Result<Self> {
         let members = config.initial_cluster.iter().flat_map(BTreeMap::values).flatten();
         let members: Vec<_> = members.map(|url| url.host().to_owned()).collect();
-        let load = |settings: &Option<settings::Tls>| {
-            let loaded = settings.as_ref().map(|settings| Tls::load(settings, members.clone())).transpose();
+        let load = |settings: &Option<settings::Tls>, advertised: &[Url]| {
+            let secure = advertised.iter().filter(|url| url.is_secure() && url.socket_path().is_none());
+            let hosts = secure.map(|url| url.host().to_owned()).collect();
+            let loaded = settings.as_ref().map(|settings| Tls::load(settings, hosts, members.clone())).transpose();
             loaded.map_err(|(_, reason)| anyhow::Error::msg(reason))
         };
-        Ok(Self { clients: load(&config.client_tls)?, peers: load(&config.peer_tls)? })
+        Ok(Self {
+            clients: load(&config.client_tls, &config.advertise_client_urls)?,
+            peers: load(&config.peer_tls, &config.advertise_peer_urls)?,
+        })
     }
 }
 
@@ -84,12 +94,14 @@ pub fn check(settings: &settings::Tls) -> Result<(), Fault> {
 }
 
 impl Tls {
-    fn load(settings: &settings::Tls, members: Vec<String>) -> Result<Arc<Self>, Fault> {
+    fn load(settings: &settings::Tls, hosts: Vec<String>, members: Vec<String>) -> Result<Arc<Self>, Fault> {
         if let Some(generated) = &settings.generated {
             generated::ensure(&settings.pair, generated)?;
         }
         let current = watch::Sender::new(Arc::new(Setup::read(settings, &[])?));
-        Ok(Arc::new(Self { settings: settings.clone(), members: RwLock::new(members), current }))
+        let tls = Self { settings: settings.clone(), hosts, members: RwLock::new(members), current };
+        tls.warn_of_refusals();
+        Ok(Arc::new(tls))
     }
 
     /// Answers a handshake.
@@ -116,11 +128,17 @@ impl Tls {
                 return Err(refusal);
             }
         };
-        // The certificate of a resumed session was checked when the session began.
-        match stream.get_ref().1.peer_certificates().and_then(<[_]>::first) {
-            Some(certificate) if certificate::has_expired(certificate) => Err(refusal("the certificate has expired")),
-            _ => Ok(stream),
+        // The chain of a resumed session was checked when the session began, and may have expired since.
+        let connection = stream.get_ref().1;
+        if let (Some(HandshakeKind::Resumed), Some(chain)) =
+            (connection.handshake_kind(), connection.peer_certificates())
+        {
+            let chain = chain.iter().map(|der| Certificate::parse(der)).collect::<Result<Vec<_>, _>>();
+            if let [leaf, others @ ..] = &chain.map_err(|why| refusal(&why))?[..] {
+                setup.rules.check(leaf, others, None, now()).map_err(|error| refusal(&error.to_string()))?;
+            }
         }
+        Ok(stream)
     }
 
     /// Whether the other end lacks the certificate that this side requires. It may then only ask to join.
@@ -130,8 +148,11 @@ impl Tls {
 
     /// Resolves once a certificate of this chain is revoked.
     pub async fn revoked(&self, chain: &[CertificateDer<'static>]) {
-        let is_revoked =
-            |setup: &Arc<Setup>| !setup.rules.revoked.is_empty() && chain.iter().any(|one| setup.rules.is_revoked(one));
+        let is_revoked = |setup: &Arc<Setup>| {
+            let is_listed =
+                |der: &CertificateDer<'_>| Certificate::parse(der).ok().is_none_or(|one| setup.rules.is_revoked(&one));
+            !setup.rules.revoked.is_empty() && chain.iter().any(is_listed)
+        };
         self.current.subscribe().wait_for(is_revoked).await.expect("`self` holds the sender");
     }
 
@@ -140,10 +161,11 @@ impl Tls {
         *self.members.write() = urls.into_iter().map(|url| url.host().to_owned()).collect();
     }
 
-    /// The user that a client's certificate names: its common name, if the settings take that for a user.
+    /// The user that a client's certificate names: its common name, which may be empty, if the settings take that for a
+    /// user.
     pub fn user<I>(&self, stream: &server::TlsStream<I>) -> Option<String> {
         let certificate = stream.get_ref().1.peer_certificates()?.first()?;
-        self.settings.names_users.then(|| certificate::common_name(certificate)).flatten()
+        self.settings.names_users.then(|| Some(Certificate::parse(certificate).ok()?.common_name)).flatten()
     }
 
     /// Checks that the names in the other end's certificate resolve to its remote address, as etcd does between
@@ -159,7 +181,7 @@ impl Tls {
         match (certificate, from) {
             (Some(certificate), Some(from)) if self.settings.checks_address => {
                 let members = self.members.read().clone();
-                address::check(certificate, from.ip(), &members).await
+                address::check(&Certificate::parse(certificate)?, from.ip(), &members).await
             }
             _ => Ok(()),
         }
@@ -183,6 +205,17 @@ impl Tls {
 
 fn refusal(reason: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, reason)
+}
+
+/// Now, as Unix time in seconds.
+fn now() -> i64 {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    i64::try_from(now.as_secs()).unwrap_or(i64::MAX)
+}
+
+/// A Unix time for people.
+fn shown(seconds: i64) -> String {
+    jiff::Timestamp::from_second(seconds).map_or_else(|_| format!("{seconds} s"), |time| time.to_string())
 }
 
 #[cfg(test)]
@@ -283,7 +316,7 @@ mod tests {
             let dialling = Some(pair.clone());
             let settings = settings::Tls { pair, dialling, generated, authorities: None, ..ends.settings.clone() };
             check(&settings).unwrap();
-            Tls::load(&settings, Vec::new()).unwrap()
+            Tls::load(&settings, Vec::new(), Vec::new()).unwrap()
         };
         shake(&load("one"), &load("other")).await.unwrap();
     }

@@ -4,15 +4,15 @@
 //! that a new file lacks are accepted for a while, since other members still have certificates of theirs.
 
 use super::setup::Setup;
-use super::{Tls, certificate, generated};
+use super::{Tls, generated, now, shown};
 use crate::limits::{CERTIFICATE_WARNING, CERTIFICATE_WARNING_PAUSE, FORMER_CA_TIME, TLS_LOOK_INTERVAL};
+use mechi_pki::Certificate;
 use prometheus::IntGaugeVec;
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 use std::time::Instant;
 use tokio::task::spawn_blocking;
-use tokio_rustls::rustls::pki_types::CertificateDer;
 
 /// Polls the files, until it is dropped. `expiry` has a label for the flag.
 pub async fn run(sides: Vec<Arc<Tls>>, expiry: IntGaugeVec) {
@@ -39,7 +39,7 @@ struct Watched {
     /// Their checksum when they were last loaded.
     read: u64,
     /// CAs that were replaced, and until when they are accepted.
-    former: Vec<(Instant, CertificateDer<'static>)>,
+    former: Vec<(Instant, Certificate)>,
     warned: Option<Instant>,
 }
 
@@ -71,7 +71,7 @@ impl Watched {
         let accepted: Vec<_> = former.iter().map(|(_, authority)| authority.clone()).collect();
         match Setup::read(&self.tls.settings, &accepted) {
             Ok(setup) => {
-                former.retain(|(_, authority)| !setup.authorities.contains(authority));
+                former.retain(|(_, authority)| setup.authorities.iter().all(|one| one.der != authority.der));
                 let owners: Vec<_> = setup.certificates.iter().map(|one| one.owner.as_str()).collect();
                 tracing::info!(
                     certificates = owners.join("; "),
@@ -80,6 +80,7 @@ impl Watched {
                 );
                 self.former = former;
                 self.tls.current.send_replace(Arc::new(setup));
+                self.tls.warn_of_refusals();
             }
             Err((_, error)) => tracing::warn!(error, "new TLS files cannot be used: the former ones stay in use"),
         }
@@ -88,7 +89,7 @@ impl Watched {
     /// Replaces a generated certificate before it expires.
     fn renew(&self) {
         let Some(wanted) = &self.tls.settings.generated else { return };
-        let soon = certificate::now().saturating_add_unsigned(CERTIFICATE_WARNING.as_secs());
+        let soon = now().saturating_add_unsigned(CERTIFICATE_WARNING.as_secs());
         if self.tls.current.borrow().certificates.iter().any(|one| one.end <= soon)
             && let Err((_, error)) = generated::ensure(&self.tls.settings.pair, wanted)
         {
@@ -108,10 +109,10 @@ impl Watched {
         if self.warned.is_some_and(|warned| warned.elapsed() < CERTIFICATE_WARNING_PAUSE) {
             return;
         }
-        let soon = certificate::now().saturating_add_unsigned(CERTIFICATE_WARNING.as_secs());
+        let soon = now().saturating_add_unsigned(CERTIFICATE_WARNING.as_secs());
         for one in current.certificates.iter().filter(|one| one.end <= soon) {
             self.warned = Some(Instant::now());
-            let (file, expires) = (one.file.path.display(), certificate::shown(one.end));
+            let (file, expires) = (one.file.path.display(), shown(one.end));
             tracing::warn!(flag = one.file.flag, %file, owner = one.owner, expires, "a certificate expires soon");
         }
     }
@@ -204,7 +205,7 @@ mod tests {
         ends.write("ca.pem", &(authority.pem() + &Authority::until("other", 2100).pem()));
         let gauges = gauges();
         Watched::new(ends.load()).look(&gauges);
-        let end = certificate::validity(&CertificateDer::from(Authority::until("other", 2100).der())).unwrap().1;
+        let end = Certificate::parse(&Authority::until("other", 2100).der()).unwrap().not_after;
         assert_eq!(gauges.with_label_values(&["peer-trusted-ca-file"]).get(), end);
         assert!(gauges.with_label_values(&["peer-cert-file"]).get() > end);
     }

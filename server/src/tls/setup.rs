@@ -1,23 +1,20 @@
 //! The TLS configurations for handshakes, built from one reading of the files.
 
-use super::certificate;
 use super::files::{self, fault};
 use super::join;
-use super::rules::{ClientVerifier, Rules, ServerVerifier, Trusted};
+use super::rules::Rules;
+use super::{now, shown};
 use crate::config::tls::{Fault, File, Pair, Protocol, Tls as Settings};
+use mechi_pki::{Certificate, Roots, Verifier};
 use rcgen::{Issuer, KeyPair};
 use std::fmt;
 use std::sync::Arc;
-use tokio_rustls::rustls::client::WebPkiServerVerifier;
+use tokio_rustls::rustls::client::Resumption;
 use tokio_rustls::rustls::crypto::CryptoProvider;
 use tokio_rustls::rustls::crypto::ring::{Ticketer, default_provider};
-use tokio_rustls::rustls::pki_types::CertificateDer;
-use tokio_rustls::rustls::server::WebPkiClientVerifier;
 use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
 use tokio_rustls::rustls::version::{TLS12, TLS13};
-use tokio_rustls::rustls::{
-    ClientConfig, Error, InconsistentKeys, RootCertStore, ServerConfig, SupportedProtocolVersion,
-};
+use tokio_rustls::rustls::{ClientConfig, ServerConfig, SupportedProtocolVersion};
 
 /// The listeners' ALPN protocols, in order of preference. A client that offers both, as curl does, wants HTTP's own
 /// routes; gRPC clients offer HTTP/2 alone.
@@ -32,9 +29,11 @@ pub(super) struct Setup {
     /// For connections to others, if there are any.
     pub(super) dialling: Option<Arc<ClientConfig>>,
     /// The CAs of the other end, from their file.
-    pub(super) authorities: Vec<CertificateDer<'static>>,
+    pub(super) authorities: Vec<Certificate>,
+    /// The member's own certificates, each followed by its intermediates: for its listeners, and for its calls.
+    pub(super) chains: (Vec<Certificate>, Option<Vec<Certificate>>),
     /// All certificates in use.
-    pub(super) certificates: Vec<Certificate>,
+    pub(super) certificates: Vec<InUse>,
 }
 
 /// What a member needs to give certificates to machines that join.
@@ -46,11 +45,17 @@ pub(super) struct Signer {
 
 /// A certificate in use.
 #[derive(Debug)]
-pub(super) struct Certificate {
+pub(super) struct InUse {
     pub(super) file: File,
     pub(super) owner: String,
     /// The expiry, as Unix time.
     pub(super) end: i64,
+}
+
+impl InUse {
+    fn new(file: &File, certificate: &Certificate) -> Self {
+        Self { file: file.clone(), owner: certificate.subject.clone(), end: certificate.not_after }
+    }
 }
 
 impl fmt::Debug for Setup {
@@ -63,8 +68,6 @@ impl fmt::Debug for Setup {
 struct Checks {
     provider: Arc<CryptoProvider>,
     versions: Vec<&'static SupportedProtocolVersion>,
-    /// `None` if no certificate is asked for.
-    roots: Option<Arc<RootCertStore>>,
     rules: Arc<Rules>,
 }
 
@@ -72,25 +75,24 @@ impl Setup {
     /// Reads all files of the settings. Certificates of `former` CAs are accepted as well.
     ///
     /// - Errors: the first file that cannot be used.
-    pub(super) fn read(settings: &Settings, former: &[CertificateDer<'static>]) -> Result<Self, Fault> {
+    pub(super) fn read(settings: &Settings, former: &[Certificate]) -> Result<Self, Fault> {
         let provider = Arc::new(provider(&settings.protocol));
         let mut certificates = Vec::new();
-        let presented = key_pair(&settings.pair, &provider, &mut certificates)?;
-        let dialling = match &settings.dialling {
-            Some(pair) if *pair != settings.pair => Some(key_pair(pair, &provider, &mut certificates)?),
-            same => same.as_ref().map(|_| presented.clone()),
-        };
+        let (chain, presented) = key_pair(&settings.pair, &mut certificates)?;
+        let (dialling_chain, dialling) = match &settings.dialling {
+            Some(pair) if *pair != settings.pair => Some(key_pair(pair, &mut certificates)?),
+            same => same.as_ref().map(|_| (chain.clone(), presented.clone())),
+        }
+        .unzip();
         let (mut authorities, mut roots) = (Vec::new(), None);
         if let Some(file) = &settings.authorities {
-            authorities = read_authorities(file, &mut certificates)?;
-            let mut store = RootCertStore::empty();
-            for certificate in authorities.iter().chain(former) {
-                store.add(certificate.clone()).map_err(|error| fault(file, error))?;
-            }
-            roots = Some(Arc::new(store));
+            authorities = files::load(file, mechi_pki::file::certificates)?;
+            certificates.extend(authorities.iter().map(|authority| InUse::new(file, authority)));
+            let replaced = former.iter().filter(|one| authorities.iter().all(|current| current.der != one.der));
+            roots = Some(Roots(authorities.iter().chain(replaced).cloned().collect()));
         }
-        let rules = Arc::new(rules(settings)?);
-        let checks = Checks { provider, versions: versions(&settings.protocol), roots, rules };
+        let rules = Arc::new(rules(settings, roots)?);
+        let checks = Checks { provider, versions: versions(&settings.protocol), rules };
         let unusable = |error: String| fault(&settings.pair.certificate, error);
         let dialling = dialling.map(|presented| checks.client(presented)).transpose().map_err(unusable)?;
         let signer = match &settings.ca_key {
@@ -102,7 +104,15 @@ impl Setup {
             }),
         };
         let accepting = checks.server(presented).map_err(unusable)?;
-        Ok(Self { accepting, signer, rules: checks.rules, dialling, authorities, certificates })
+        Ok(Self {
+            accepting,
+            signer,
+            rules: checks.rules,
+            dialling,
+            authorities,
+            chains: (chain, dialling_chain),
+            certificates,
+        })
     }
 }
 
@@ -110,13 +120,9 @@ impl Checks {
     fn server(&self, presented: CertifiedKey) -> Result<Arc<ServerConfig>, String> {
         let config = ServerConfig::builder_with_provider(self.provider.clone());
         let config = config.with_protocol_versions(&self.versions).map_err(|error| error.to_string())?;
-        let config = match &self.roots {
+        let config = match &self.rules.roots {
             None => config.with_no_client_auth(),
-            Some(roots) => {
-                let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), self.provider.clone());
-                let authorities = verifier.build().map_err(|error| error.to_string())?;
-                config.with_client_cert_verifier(Arc::new(ClientVerifier { authorities, rules: self.rules.clone() }))
-            }
+            Some(roots) => config.with_client_cert_verifier(Arc::new(Verifier::new(self.rules.clone()).naming(roots))),
         };
         let mut config = config.with_cert_resolver(Arc::new(SingleCertAndKey::from(presented)));
         config.alpn_protocols = PROTOCOLS.map(<[u8]>::to_vec).to_vec();
@@ -128,9 +134,9 @@ impl Checks {
     fn join_server(
         &self,
         mut presented: CertifiedKey,
-        authorities: &[CertificateDer<'static>],
+        authorities: &[Certificate],
     ) -> Result<Arc<ServerConfig>, String> {
-        presented.cert.extend_from_slice(authorities);
+        presented.cert.extend(authorities.iter().map(|authority| authority.der.clone()));
         let config = ServerConfig::builder_with_provider(self.provider.clone());
         let config = config.with_protocol_versions(&self.versions).map_err(|error| error.to_string())?;
         let mut config = config.with_no_client_auth().with_cert_resolver(Arc::new(SingleCertAndKey::from(presented)));
@@ -139,19 +145,14 @@ impl Checks {
     }
 
     fn client(&self, presented: CertifiedKey) -> Result<Arc<ClientConfig>, String> {
-        let trusted = match &self.roots {
-            None => Trusted::Any,
-            Some(roots) => {
-                let verifier = WebPkiServerVerifier::builder_with_provider(roots.clone(), self.provider.clone());
-                Trusted::Authorities(verifier.build().map_err(|error| error.to_string())?)
-            }
-        };
-        let algorithms = self.provider.signature_verification_algorithms;
-        let verifier = ServerVerifier { trusted, rules: self.rules.clone(), algorithms };
+        let verifier = Verifier::new(self.rules.clone());
         let config = ClientConfig::builder_with_provider(self.provider.clone());
         let config = config.with_protocol_versions(&self.versions).map_err(|error| error.to_string())?;
         let config = config.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
-        Ok(Arc::new(config.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(presented)))))
+        let mut config = config.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(presented)));
+        // A resumed session would skip the check of a certificate that has expired since.
+        config.resumption = Resumption::disabled();
+        Ok(Arc::new(config))
     }
 }
 
@@ -169,55 +170,26 @@ fn versions(protocol: &Protocol) -> Vec<&'static SupportedProtocolVersion> {
     versions.into_iter().filter_map(|(is_spoken, version)| is_spoken.then_some(version)).collect()
 }
 
-/// Reads a certificate with its key, and notes the certificate.
-pub(super) fn key_pair(
-    pair: &Pair,
-    provider: &CryptoProvider,
-    certificates: &mut Vec<Certificate>,
-) -> Result<CertifiedKey, Fault> {
+/// Reads a chain with its key, and notes its first certificate.
+pub(super) fn key_pair(pair: &Pair, certificates: &mut Vec<InUse>) -> Result<(Vec<Certificate>, CertifiedKey), Fault> {
     let Pair { certificate, key } = pair;
-    let chain = files::read(&certificate.path).and_then(|bytes| files::certificates(&bytes));
-    let chain = chain.map_err(|reason| fault(certificate, reason))?;
-    let private = files::read(&key.path).and_then(|bytes| files::key(&bytes)).map_err(|reason| fault(key, reason))?;
-    let (owner, end) = certificate::validity(&chain[0]).expect("the file's certificates were parsed");
-    if end < certificate::now() {
-        return Err(fault(
-            certificate,
-            format!("the certificate of {owner} has expired on {}", certificate::shown(end)),
-        ));
-    }
-    let made = CertifiedKey::from_der(chain, private, provider).map_err(|error| match error {
-        Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => {
-            fault(key, format!("the key does not belong to the certificate of --{}", certificate.flag))
-        }
-        error => fault(
-            key,
-            format!("the key cannot be used ({error}): RSA from 2048 bits, ECDSA P-256 and P-384, Ed25519 can"),
-        ),
+    let chain = files::load(certificate, mechi_pki::file::certificates)?;
+    let private = files::load(key, mechi_pki::file::private_key)?;
+    let is_misplaced = chain.iter().any(|one| one.key == *private.public());
+    let made = mechi_pki::certified_key(&chain, private).ok_or_else(|| match is_misplaced {
+        true => fault(certificate, "the certificate of the key must be the first in the file, before those of CAs"),
+        false => fault(key, format!("the key does not belong to the certificate of --{}", certificate.flag)),
     })?;
-    certificates.push(Certificate { file: certificate.clone(), owner, end });
-    Ok(made)
+    let Certificate { subject, not_after, .. } = &chain[0];
+    if *not_after < now() {
+        return Err(fault(certificate, format!("the certificate of {subject} has expired on {}", shown(*not_after))));
+    }
+    certificates.push(InUse::new(certificate, &chain[0]));
+    Ok((chain, made))
 }
 
-/// Reads the CAs, and notes each.
-fn read_authorities(file: &File, certificates: &mut Vec<Certificate>) -> Result<Vec<CertificateDer<'static>>, Fault> {
-    let read = files::read(&file.path).and_then(|bytes| files::certificates(&bytes));
-    let authorities = read.map_err(|reason| fault(file, reason))?;
-    certificates.extend(authorities.iter().filter_map(|authority| {
-        let (owner, end) = certificate::validity(authority)?;
-        Some(Certificate { file: file.clone(), owner, end })
-    }));
-    Ok(authorities)
-}
-
-fn rules(settings: &Settings) -> Result<Rules, Fault> {
-    let revoked = match &settings.revoked {
-        Some(file) => {
-            let read = files::read(&file.path).and_then(|bytes| files::revoked(&bytes));
-            read.map_err(|reason| fault(file, reason))?
-        }
-        None => files::Revoked::new(),
-    };
+fn rules(settings: &Settings, roots: Option<Roots>) -> Result<Rules, Fault> {
+    let revoked = settings.revoked.as_ref().map(|file| files::load(file, files::revoked)).transpose()?;
     let (common_names, host_names) = (settings.common_names.clone(), settings.host_names.clone());
-    Ok(Rules { revoked, common_names, host_names })
+    Ok(Rules { roots, revoked: revoked.unwrap_or_default(), common_names, host_names })
 }

@@ -154,12 +154,12 @@ impl Ends {
     }
 
     pub(crate) fn load(&self) -> Arc<Tls> {
-        Tls::load(&self.settings, Vec::new()).unwrap()
+        Tls::load(&self.settings, Vec::new(), Vec::new()).unwrap()
     }
 
     pub(crate) fn load_with_revocations(&self) -> Arc<Tls> {
         let revoked = Some(File { flag: "peer-crl-file", path: self.path("crl.pem") });
-        Tls::load(&Settings { revoked, ..self.settings.clone() }, Vec::new()).unwrap()
+        Tls::load(&Settings { revoked, ..self.settings.clone() }, Vec::new(), Vec::new()).unwrap()
     }
 }
 

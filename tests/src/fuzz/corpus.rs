@@ -59,6 +59,8 @@ pub fn made(target: &str) -> BTreeMap<String, Vec<u8>> {
         "snapshot" => snapshot_inputs(),
         "peer" => peer_inputs(),
         "request" => request_inputs(),
+        // Keys and signatures are random, so these inputs are only stored.
+        "certificate" | "key" => Vec::new(),
         other => panic!("no target is called {other}"),
     };
     inputs.into_iter().map(|(name, input)| (format!("{MADE}{name}"), input)).collect()

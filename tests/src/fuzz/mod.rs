@@ -2,18 +2,21 @@
 //! Fuzzers and ordinary tests call them.
 //!
 //! In reading order: [`wal`] (the log on disk), [`snapshot`] (snapshot files), [`peer`] (messages of other members),
-//! [`request`] (calls of clients), [`corpus`] (initial inputs), [`mutate`] (random inputs without a fuzzer).
+//! [`request`] (calls of clients), [`certificate`] and [`key`] (files of TLS),
+//! [`corpus`] (initial inputs), [`mutate`] (random inputs without a fuzzer).
 //! `tests/fuzz/README.md` says how to fuzz.
 
 pub mod corpus;
 pub mod mutate;
 mod parts;
 mod peer;
+mod pki;
 mod request;
 mod snapshot;
 mod wal;
 
 pub use peer::peer;
+pub use pki::{certificate, key};
 pub use request::request;
 pub use snapshot::snapshot;
 pub use wal::wal;
@@ -22,7 +25,14 @@ pub use wal::wal;
 pub type Target = fn(&[u8]);
 
 /// All targets by name.
-pub const TARGETS: [(&str, Target); 4] = [("wal", wal), ("snapshot", snapshot), ("peer", peer), ("request", request)];
+pub const TARGETS: [(&str, Target); 6] = [
+    ("wal", wal),
+    ("snapshot", snapshot),
+    ("peer", peer),
+    ("request", request),
+    ("certificate", certificate),
+    ("key", key),
+];
 
 /// The target of this name.
 pub fn target(name: &str) -> Option<Target> {

@@ -1,5 +1,9 @@
 //! Members with TLS: clusters, refusals that say why, and new certificates while requests run.
 
+mod cases;
+mod differential;
+mod kinds;
+
 use mechi_client::{Client, Tls};
 use mechi_tests::certificates::{Authority, Made, replace};
 use mechi_tests::cluster::NO_ELECTIONS;

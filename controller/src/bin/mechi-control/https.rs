@@ -7,16 +7,14 @@ use axum::http::{Request, Uri};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use hyper_util::rt::TokioIo;
+use mechi_pki::{Certificate, Roots, Verifier, file};
 use serde_json::Value;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
-use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use tokio_rustls::rustls::client::{WebPkiServerVerifier, verify_server_name};
-use tokio_rustls::rustls::pki_types::pem::PemObject as _;
-use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use tokio_rustls::rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+use tokio_rustls::rustls::ClientConfig;
+use tokio_rustls::rustls::pki_types::ServerName;
 
 /// A server, and how to trust it.
 pub(crate) struct Target<'a> {
@@ -27,12 +25,12 @@ pub(crate) struct Target<'a> {
     pub(crate) timeout: Duration,
 }
 
-/// The certificates of a PEM text as trust anchors.
-pub(crate) fn roots(pem: &[u8]) -> Result<RootCertStore> {
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(CertificateDer::pem_slice_iter(pem).flatten());
+/// The certificates of a PEM text as trust anchors. As in Kubernetes, invalid ones are skipped.
+pub(crate) fn roots(pem: &[u8]) -> Result<Roots> {
+    let blocks = file::blocks(pem).into_iter().filter(|block| block.label == file::CERTIFICATE);
+    let roots: Vec<_> = blocks.filter_map(|block| Certificate::parse(&block.der).ok()).collect();
     ensure!(!roots.is_empty(), "there is no CA certificate in PEM");
-    Ok(roots)
+    Ok(Roots(roots))
 }
 
 impl Target<'_> {
@@ -50,7 +48,7 @@ impl Target<'_> {
         let authority =
             url.authority().filter(|_| url.scheme_str() == Some("https")).context("the URL is not https://HOST")?;
         let host = authority.host().trim_matches(['[', ']']);
-        let verifier = Arc::new(Verifier::new(&BASE64_STANDARD.decode(self.authority)?)?);
+        let verifier = Arc::new(Verifier::new(Arc::new(roots(&BASE64_STANDARD.decode(self.authority)?)?)));
         let tls = ClientConfig::builder().dangerous().with_custom_certificate_verifier(verifier);
         let stream = TcpStream::connect((host, authority.port_u16().unwrap_or(443))).await?;
         stream.set_nodelay(true)?;
@@ -74,59 +72,5 @@ impl Target<'_> {
         let answer = serde_json::from_slice::<Value>(&answer);
         ensure!(status == 200, "{status} {}", answer.unwrap_or_default()["message"].as_str().unwrap_or_default());
         answer.context("the answer is not JSON")
-    }
-}
-
-/// Trusts what Go trusts: a chain to a certificate of the bundle, or a certificate of the bundle itself. The bundle of
-/// envtest has only the webhook's own certificate.
-#[derive(Debug)]
-struct Verifier {
-    bundle: Vec<CertificateDer<'static>>,
-    chains: Arc<WebPkiServerVerifier>,
-}
-
-impl Verifier {
-    fn new(pem: &[u8]) -> Result<Self> {
-        let chains = WebPkiServerVerifier::builder(roots(pem)?.into()).build()?;
-        Ok(Self { bundle: CertificateDer::pem_slice_iter(pem).flatten().collect(), chains })
-    }
-}
-
-impl ServerCertVerifier for Verifier {
-    fn verify_server_cert(
-        &self,
-        own: &CertificateDer<'_>,
-        others: &[CertificateDer<'_>],
-        name: &ServerName<'_>,
-        ocsp: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
-        let is_valid = || x509_parser::parse_x509_certificate(own).is_ok_and(|(_, own)| own.validity().is_valid());
-        if self.bundle.contains(own) && is_valid() {
-            return verify_server_name(&own.try_into()?, name).map(|()| ServerCertVerified::assertion());
-        }
-        self.chains.verify_server_cert(own, others, name, ocsp, now)
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        own: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        self.chains.verify_tls12_signature(message, own, signed)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        own: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        self.chains.verify_tls13_signature(message, own, signed)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.chains.supported_verify_schemes()
     }
 }

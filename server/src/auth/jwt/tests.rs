@@ -95,12 +95,12 @@ fn keys_that_do_not_fit_are_refused_with_the_reason() {
         ("RS256", None, None, "neither pub-key nor priv-key is given"),
         ("RS256", Some("rsa.key"), Some("ec.pub"), "pub-key and priv-key do not belong together"),
         ("RS256", Some("ec.key"), None, "the key is for another signature method"),
-        ("ES256", Some("rsa.pub"), None, "the file holds no private key in PEM"),
+        ("ES256", Some("rsa.pub"), None, "the file has a public key and no private key"),
         ("ES256", None, Some("rsa.key"), "pub-key holds no public key"),
-        ("ES384", Some("ec.key"), None, "the key is refused"),
+        ("ES384", Some("ec.key"), None, "the key is for another signature method"),
         ("HS256", None, Some("rsa.pub"), "priv-key must name the file with the common secret"),
         ("EdDSA", Some("missing"), None, "missing"),
-        ("ES512", Some("ec.key"), None, "the signature method ES512 is not known"),
+        ("ES224", Some("ec.key"), None, "the signature method ES224 is not known"),
     ] {
         let error = format!("{:#}", load(method, private, public).unwrap_err());
         assert!(error.contains(wanted), "{method}: {error}");

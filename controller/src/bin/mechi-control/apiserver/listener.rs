@@ -4,34 +4,37 @@ use super::auth::User;
 use super::{ApiServer, route};
 use crate::https;
 use crate::limits::{CONNECTIONS_MAX, HANDSHAKE_MAX, READ_RETRY};
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Error, Result};
 use axum::body::Body;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
+use mechi_pki::{Verifier, file};
 use std::convert::Infallible;
 use std::sync::Arc;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::ServerConfig;
-use tokio_rustls::rustls::pki_types::pem::PemObject as _;
-use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use tokio_rustls::rustls::server::WebPkiClientVerifier;
+use tokio_rustls::rustls::server::NoServerSessionStorage;
+use tokio_rustls::rustls::sign::SingleCertAndKey;
 
 /// Configures TLS from PEM texts. With `client_ca`, a client may show a certificate instead of a token.
 pub(crate) fn tls(chain: &[u8], key: &[u8], client_ca: Option<&[u8]>) -> Result<TlsAcceptor> {
-    let verifier = match client_ca {
-        None => WebPkiClientVerifier::no_client_auth(),
+    let config = match client_ca {
+        None => ServerConfig::builder().with_no_client_auth(),
         Some(pem) => {
-            let roots = https::roots(pem).context("read the clients' CA")?;
-            WebPkiClientVerifier::builder(roots.into()).allow_unauthenticated().build()?
+            let roots = Arc::new(https::roots(pem).context("read the clients' CA")?);
+            let verifier = Verifier::new(roots.clone()).naming(&roots).optional();
+            ServerConfig::builder().with_client_cert_verifier(Arc::new(verifier))
         }
     };
-    let chain = CertificateDer::pem_slice_iter(chain).collect::<Result<_, _>>().context("read the certificate")?;
-    let key = PrivateKeyDer::from_pem_slice(key).context("read the certificate's key")?;
-    let config = ServerConfig::builder().with_client_cert_verifier(verifier).with_single_cert(chain, key);
-    let mut config = config.context("use the certificate and its key")?;
+    let chain = file::certificates(chain).map_err(Error::msg).context("read the certificate")?;
+    let key = file::private_key(key).map_err(Error::msg).context("read the certificate's key")?;
+    let presented = mechi_pki::certified_key(&chain, key).context("the key does not belong to the certificate")?;
+    let mut config = config.with_cert_resolver(Arc::new(SingleCertAndKey::from(presented)));
+    // A resumed session would skip the check of a certificate that has expired since.
+    config.session_storage = Arc::new(NoServerSessionStorage {});
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok(Arc::new(config).into())
 }

@@ -7,9 +7,9 @@ use crate::log;
 use crate::session::words;
 use mechi_client::pb::Member;
 use mechi_client::{Client, Config, Error, Kind, without_password};
+use mechi_pki::Certificate;
 use std::net::IpAddr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
-use x509_parser::parse_x509_certificate;
 
 /// A part of the client's error for a certificate that it does not trust.
 const UNTRUSTED: &str = "invalid peer certificate";
@@ -209,10 +209,10 @@ fn certificate(target: &str, der: &[u8], distrust: Option<&str>) -> Finding {
 /// Checks until when a certificate is valid.
 pub(super) fn expiry(target: &str, check: &'static str, der: &[u8]) -> Finding {
     const FIX: &str = "`mechi certs renew`, and replace the member's files";
-    let Ok((_, parsed)) = parse_x509_certificate(der) else {
+    let Ok(parsed) = Certificate::parse(der) else {
         return Finding::fail(target, check, "the certificate is malformed", FIX);
     };
-    let until = Duration::from_secs(parsed.validity().not_after.timestamp().try_into().unwrap_or(0));
+    let until = Duration::from_secs(parsed.not_after.try_into().unwrap_or(0));
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let time = log::timestamp(until);
     let date = time.split('T').next().unwrap_or_default();

@@ -3,11 +3,11 @@
 use super::endpoint::expiry;
 use super::report::Finding;
 use crate::limits::CHECKED_FILES_MAX;
+use mechi_pki::file::{CERTIFICATE, PRIVATE_KEY, blocks};
 use std::fs::{self, DirEntry, Metadata};
 use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use x509_parser::pem::Pem;
 
 const MODE: &str = "file mode";
 
@@ -76,8 +76,8 @@ fn check(path: &Path) -> Vec<Finding> {
         Err(why) => return vec![unread(&target, &why)],
     };
     let mut findings = Vec::new();
-    for pem in Pem::iter_from_buffer(&text).filter_map(Result::ok) {
-        if pem.label.ends_with("PRIVATE KEY") {
+    for pem in blocks(&text) {
+        if pem.label.ends_with(PRIVATE_KEY) {
             findings.push(match is_private(&about) {
                 true => Finding::pass(&target, MODE, "only its owner can read the key"),
                 false => {
@@ -85,8 +85,8 @@ fn check(path: &Path) -> Vec<Finding> {
                     Finding::fail(&target, MODE, "other users of this machine can read the key", fix)
                 }
             });
-        } else if pem.label == "CERTIFICATE" {
-            findings.push(expiry(&target, "certificate", &pem.contents));
+        } else if pem.label == CERTIFICATE {
+            findings.push(expiry(&target, "certificate", &pem.der));
         }
     }
     findings

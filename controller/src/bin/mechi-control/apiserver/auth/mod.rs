@@ -44,10 +44,9 @@ impl User {
 
     /// The user of a verified certificate: its common name, in the groups that are its organizations.
     pub(crate) fn of_certificate(der: &[u8]) -> Option<Self> {
-        let (_, certificate) = x509_parser::parse_x509_certificate(der).ok()?;
-        let subject = certificate.subject();
-        let groups: Vec<&str> = subject.iter_organization().filter_map(|group| group.as_str().ok()).collect();
-        Some(Self::new(subject.iter_common_name().next()?.as_str().ok()?, &groups))
+        let certificate = mechi_pki::Certificate::parse(der).ok().filter(|one| !one.common_name.is_empty())?;
+        let groups: Vec<&str> = certificate.organizations.iter().map(String::as_str).collect();
+        Some(Self::new(&certificate.common_name, &groups))
     }
 
     pub(crate) fn to_json(&self) -> Value {

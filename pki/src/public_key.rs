@@ -1,0 +1,213 @@
+//! Public keys, and the signatures that they verify. ring does what it can, and RustCrypto the rest.
+
+use crate::der::{OID, Reader, SEQUENCE};
+use crate::limits::RSA_BITS;
+use p521::ecdsa::signature::hazmat::PrehashVerifier;
+use ring::digest;
+use ring::signature::{self as sig, UnparsedPublicKey, VerificationAlgorithm};
+
+pub(crate) const RSA: &[u8] = b"\x2a\x86\x48\x86\xf7\x0d\x01\x01\x01";
+pub(crate) const ECDSA: &[u8] = b"\x2a\x86\x48\xce\x3d\x02\x01";
+pub(crate) const ED25519: &[u8] = b"\x2b\x65\x70";
+
+/// Why a key of another kind is refused.
+pub(crate) const UNSUPPORTED: &str = "the key is none of RSA, ECDSA with P-256, P-384 or P-521, and Ed25519";
+
+/// A public key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PublicKey {
+    /// RSA.
+    Rsa {
+        /// The modulus, big-endian and without leading zeros.
+        modulus: Vec<u8>,
+        /// The exponent, in the same form.
+        exponent: Vec<u8>,
+    },
+    /// ECDSA, with the uncompressed point.
+    Ecdsa(Curve, Vec<u8>),
+    /// Ed25519.
+    Ed25519(Vec<u8>),
+    /// Another kind, which verifies nothing.
+    Unsupported,
+}
+
+/// A curve of ECDSA.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Curve {
+    /// NIST P-256.
+    P256,
+    /// NIST P-384.
+    P384,
+    /// NIST P-521.
+    P521,
+}
+
+/// The hash of a signature.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Hash {
+    /// SHA-256.
+    Sha256,
+    /// SHA-384.
+    Sha384,
+    /// SHA-512.
+    Sha512,
+}
+
+/// A signature algorithm.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Algorithm {
+    /// RSA with the padding of PKCS #1 v1.5.
+    RsaPkcs1(Hash),
+    /// RSA-PSS with a salt as long as the hash.
+    RsaPss(Hash),
+    /// ECDSA with the signature in DER, as in certificates and TLS.
+    Ecdsa(Hash),
+    /// ECDSA with the curve's own hash and two numbers of fixed length, as in JSON Web Tokens.
+    EcdsaFixed(Curve),
+    /// Ed25519.
+    Ed25519,
+}
+
+impl Curve {
+    pub(crate) fn from_oid(oid: &[u8]) -> Option<Self> {
+        match oid {
+            b"\x2a\x86\x48\xce\x3d\x03\x01\x07" => Some(Self::P256),
+            b"\x2b\x81\x04\x00\x22" => Some(Self::P384),
+            b"\x2b\x81\x04\x00\x23" => Some(Self::P521),
+            _ => None,
+        }
+    }
+
+    /// Bytes of a coordinate or of a private key.
+    pub(crate) fn bytes(self) -> usize {
+        match self {
+            Self::P256 => 32,
+            Self::P384 => 48,
+            Self::P521 => 66,
+        }
+    }
+
+    /// The hash that TLS 1.3 and tokens use with it.
+    pub(crate) fn hash(self) -> Hash {
+        match self {
+            Self::P256 => Hash::Sha256,
+            Self::P384 => Hash::Sha384,
+            Self::P521 => Hash::Sha512,
+        }
+    }
+
+    pub(crate) fn is_uncompressed(self, point: &[u8]) -> bool {
+        point.len() == 1 + 2 * self.bytes() && point[0] == 4
+    }
+}
+
+impl Hash {
+    fn of(self, message: &[u8]) -> digest::Digest {
+        let algorithm = match self {
+            Self::Sha256 => &digest::SHA256,
+            Self::Sha384 => &digest::SHA384,
+            Self::Sha512 => &digest::SHA512,
+        };
+        digest::digest(algorithm, message)
+    }
+}
+
+impl PublicKey {
+    /// Whether `signature` is this key's, over `message`.
+    pub fn verifies(&self, algorithm: Algorithm, message: &[u8], signature: &[u8]) -> bool {
+        match (self, algorithm) {
+            (Self::Rsa { modulus, exponent }, _) => {
+                let parameters = match algorithm {
+                    Algorithm::RsaPkcs1(Hash::Sha256) => &sig::RSA_PKCS1_2048_8192_SHA256,
+                    Algorithm::RsaPkcs1(Hash::Sha384) => &sig::RSA_PKCS1_2048_8192_SHA384,
+                    Algorithm::RsaPkcs1(Hash::Sha512) => &sig::RSA_PKCS1_2048_8192_SHA512,
+                    Algorithm::RsaPss(Hash::Sha256) => &sig::RSA_PSS_2048_8192_SHA256,
+                    Algorithm::RsaPss(Hash::Sha384) => &sig::RSA_PSS_2048_8192_SHA384,
+                    Algorithm::RsaPss(Hash::Sha512) => &sig::RSA_PSS_2048_8192_SHA512,
+                    _ => return false,
+                };
+                sig::RsaPublicKeyComponents { n: modulus, e: exponent }.verify(parameters, message, signature).is_ok()
+            }
+            (Self::Ecdsa(curve, point), _) => verify_ecdsa(*curve, point, algorithm, message, signature).is_some(),
+            (Self::Ed25519(key), Algorithm::Ed25519) => {
+                UnparsedPublicKey::new(&sig::ED25519, key).verify(message, signature).is_ok()
+            }
+            _ => false,
+        }
+    }
+
+    /// Whether it is the kind of key that `algorithm` needs.
+    pub fn fits(&self, algorithm: Algorithm) -> bool {
+        match (self, algorithm) {
+            (Self::Ecdsa(curve, _), Algorithm::EcdsaFixed(wanted)) => *curve == wanted,
+            (Self::Rsa { .. }, Algorithm::RsaPkcs1(_) | Algorithm::RsaPss(_))
+            | (Self::Ecdsa(..), Algorithm::Ecdsa(_))
+            | (Self::Ed25519(_), Algorithm::Ed25519) => true,
+            _ => false,
+        }
+    }
+
+    pub(crate) fn check_supported(&self) -> Result<(), String> {
+        match self {
+            Self::Unsupported => Err(UNSUPPORTED.into()),
+            Self::Rsa { modulus, .. } => {
+                let bits = modulus.len() * 8 - modulus.first().map_or(0, |first| first.leading_zeros() as usize);
+                // Some old tools make keys that are a bit short of their nominal size.
+                if RSA_BITS.contains(&bits.next_multiple_of(8)) {
+                    return Ok(());
+                }
+                Err(format!("the RSA key has {bits} bits, and needs {} to {}", RSA_BITS.start(), RSA_BITS.end()))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Reads a `SubjectPublicKeyInfo`.
+    pub(crate) fn from_spki(der: &[u8]) -> Option<Self> {
+        let mut info = Reader(der).enter(SEQUENCE)?;
+        let (mut algorithm, key) = (info.enter(SEQUENCE)?, info.bits()?);
+        match algorithm.take(OID)? {
+            RSA if algorithm.0 == [5, 0] => Self::from_pkcs1(key),
+            ECDSA => match Curve::from_oid(algorithm.take(OID)?) {
+                Some(curve) => curve.is_uncompressed(key).then(|| Self::Ecdsa(curve, key.to_vec())),
+                None => Some(Self::Unsupported),
+            },
+            ED25519 if algorithm.0.is_empty() && key.len() == 32 => Some(Self::Ed25519(key.to_vec())),
+            RSA | ED25519 => None,
+            _ => Some(Self::Unsupported),
+        }
+    }
+
+    /// Reads an `RSAPublicKey`.
+    pub(crate) fn from_pkcs1(der: &[u8]) -> Option<Self> {
+        let mut key = Reader(der).enter(SEQUENCE)?;
+        Some(Self::Rsa { modulus: key.unsigned()?.to_vec(), exponent: key.unsigned()?.to_vec() })
+    }
+}
+
+fn verify_ecdsa(curve: Curve, point: &[u8], algorithm: Algorithm, message: &[u8], signature: &[u8]) -> Option<()> {
+    let by_ring = |algorithm: &'static dyn VerificationAlgorithm| {
+        UnparsedPublicKey::new(algorithm, point).verify(message, signature).ok()
+    };
+    macro_rules! by_rust_crypto {
+        ($curve:ident, $read:ident, $hash:expr) => {
+            $curve::ecdsa::VerifyingKey::from_sec1_bytes(point)
+                .ok()?
+                .verify_prehash($hash.of(message).as_ref(), &$curve::ecdsa::Signature::$read(signature).ok()?)
+                .ok()
+        };
+    }
+    match (curve, algorithm) {
+        (Curve::P256, Algorithm::Ecdsa(Hash::Sha256)) => by_ring(&sig::ECDSA_P256_SHA256_ASN1),
+        (Curve::P256, Algorithm::Ecdsa(Hash::Sha384)) => by_ring(&sig::ECDSA_P256_SHA384_ASN1),
+        (Curve::P384, Algorithm::Ecdsa(Hash::Sha256)) => by_ring(&sig::ECDSA_P384_SHA256_ASN1),
+        (Curve::P384, Algorithm::Ecdsa(Hash::Sha384)) => by_ring(&sig::ECDSA_P384_SHA384_ASN1),
+        (Curve::P256, Algorithm::EcdsaFixed(Curve::P256)) => by_ring(&sig::ECDSA_P256_SHA256_FIXED),
+        (Curve::P384, Algorithm::EcdsaFixed(Curve::P384)) => by_ring(&sig::ECDSA_P384_SHA384_FIXED),
+        (Curve::P256, Algorithm::Ecdsa(hash)) => by_rust_crypto!(p256, from_der, hash),
+        (Curve::P384, Algorithm::Ecdsa(hash)) => by_rust_crypto!(p384, from_der, hash),
+        (Curve::P521, Algorithm::Ecdsa(hash)) => by_rust_crypto!(p521, from_der, hash),
+        (Curve::P521, Algorithm::EcdsaFixed(Curve::P521)) => by_rust_crypto!(p521, from_slice, Hash::Sha512),
+        _ => None,
+    }
+}

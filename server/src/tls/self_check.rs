@@ -1,0 +1,81 @@
+//! Judges the member's own files as the other end will, and warns of each reason for a refusal.
+//!
+//! These are warnings and no errors: the other end may trust other CAs, or call the member by other names.
+
+use super::setup::Setup;
+use super::{Tls, now};
+use crate::config::tls::File;
+use mechi_pki::{Certificate, Refusal, Roots, Usage};
+
+impl Tls {
+    /// Logs why clients or other members would refuse this one, or be refused by it.
+    pub(super) fn warn_of_refusals(&self) {
+        // No CA knows a generated certificate, so the other end does not check it.
+        if self.settings.generated.is_some() {
+            return;
+        }
+        let setup = self.current.borrow().clone();
+        let others = if self.is_between_members() { "other members" } else { "clients" };
+        let warn = |file: &File, consequence: &str, reason: &str| {
+            tracing::warn!(flag = file.flag, file = %file.path.display(), reason, "{others} {consequence}");
+        };
+        let (listening, dialling) = &setup.chains;
+        let mut refusals = Vec::new();
+        let mut judge = |file, chain, usage| {
+            refusals.extend(self.refusals(&setup, chain, usage).into_iter().map(|reason| (file, reason)));
+        };
+        judge(&self.settings.pair.certificate, listening, Usage::Server);
+        if let (Some(pair), Some(chain)) = (&self.settings.dialling, dialling) {
+            judge(&pair.certificate, chain, Usage::Client);
+        }
+        for (at, refusal @ (file, reason)) in refusals.iter().enumerate() {
+            if !refusals[..at].contains(refusal) {
+                warn(file, "will refuse this member's certificate", reason);
+            }
+        }
+        if let (Some(file), Some(reason)) = (&self.settings.authorities, unusable_authorities(&setup)) {
+            warn(file, "will be refused unless the CA file has their own certificates", &reason.to_string());
+        }
+    }
+
+    fn is_between_members(&self) -> bool {
+        self.settings.dialling.is_some()
+    }
+
+    fn refusals(&self, setup: &Setup, chain: &[Certificate], usage: Usage) -> Vec<String> {
+        let (leaf, others) = chain.split_first().expect("a file of certificates is not empty");
+        let verify = |roots: &[Certificate]| Roots(roots.to_vec()).verify(leaf, others, usage, now());
+        let verdict = match verify(&setup.authorities) {
+            // The CAs of clients need not have signed the server's certificate. Without its CA, the rest can be checked.
+            Err(Refusal::UnknownIssuer(_) | Refusal::BadSignature(_)) if !self.is_between_members() => {
+                verify(&chain[..1])
+            }
+            verdict => verdict,
+        };
+        let mut reasons = Vec::from_iter(verdict.err().map(|refusal| refusal.to_string()));
+        if self.is_between_members() {
+            reasons.extend(setup.rules.check_name(leaf).err().map(|refusal| refusal.to_string()));
+            let revoked = chain.iter().filter(|one| setup.rules.is_revoked(one));
+            reasons.extend(revoked.map(|one| format!("{one} is revoked")));
+        }
+        for host in self.hosts.iter().filter(|host| usage == Usage::Server && !leaf.is_for(host)) {
+            reasons.push(match leaf.hosts().join(", ").as_str() {
+                "" => {
+                    format!("{leaf} needs the advertised host {host} in subjectAltName: a common name does not count")
+                }
+                hosts => format!("{leaf} is not for the advertised host {host}, only for {hosts}"),
+            });
+        }
+        reasons
+    }
+}
+
+/// Why the first certificate of the CA file cannot sign, if none can. A file that has the member's own certificate is
+/// meant as a list of certificates.
+fn unusable_authorities(setup: &Setup) -> Option<Refusal> {
+    let is_usable = |one: &Certificate| one.check_signer(now()).is_ok() || one.der == setup.chains.0[0].der;
+    if setup.authorities.iter().any(is_usable) {
+        return None;
+    }
+    setup.authorities.first()?.check_signer(now()).err()
+}

@@ -1,0 +1,147 @@
+//! Certificates of many kinds, made by the Go program in `pki/`, and members that use them.
+
+use mechi_tests::oracle;
+use mechi_tests::port::Port;
+use mechi_tests::process::{Kind, Server};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::LazyLock;
+use tempfile::TempDir;
+
+fn source(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/it/tls").join(name)
+}
+
+/// The folder of stored RSA keys, which are for these tests only.
+pub(super) fn keys() -> PathBuf {
+    source("keys")
+}
+
+/// Runs a program that must succeed; returns what it prints.
+pub(super) fn run(command: &mut Command) -> String {
+    let done = command.output().unwrap_or_else(|why| panic!("{command:?}: {why}"));
+    assert!(done.status.success(), "{command:?}: {}", String::from_utf8_lossy(&done.stderr));
+    String::from_utf8_lossy(&done.stdout).into_owned()
+}
+
+/// The Go program.
+pub(super) fn pki() -> Command {
+    static PROGRAM: LazyLock<PathBuf> = LazyLock::new(|| {
+        let program = Path::new(env!("CARGO_TARGET_TMPDIR")).join("pki");
+        let files = ["main.go", "issue.go", "traits.go"];
+        run(Command::new("go").current_dir(source("pki")).args(["build", "-o"]).arg(&program).args(files));
+        program
+    });
+    Command::new(&*PROGRAM)
+}
+
+pub(super) fn etcd_3_7(program: &str) -> PathBuf {
+    oracle::etcd_3_7(program).expect("etcd 3.7.4 is there: tests/oracles.sh builds it with Go")
+}
+
+/// A folder with `ca.pem`, `cert.pem` and `key.pem`.
+pub(super) struct Case(pub(super) PathBuf);
+
+impl Case {
+    /// Makes a case for each list of traits, which are joined by `+`.
+    pub(super) fn named<const N: usize>(names: [&str; N]) -> (TempDir, [Self; N]) {
+        let home = tempfile::tempdir().expect("a folder");
+        run(pki().arg("named").arg(home.path()).arg(keys()).args(names));
+        let cases = names.map(|name| Self(home.path().join(name)));
+        (home, cases)
+    }
+
+    pub(super) fn read(&self, name: &str) -> String {
+        std::fs::read_to_string(self.0.join(name)).expect("the case has the file")
+    }
+
+    pub(super) fn flag(&self, flag: &str, name: &str) -> String {
+        format!("--{flag}={}", self.0.join(name).display())
+    }
+
+    /// The flags of a member's own certificate; `prefix` is `peer-` or empty.
+    pub(super) fn own(&self, prefix: &str) -> [String; 2] {
+        [self.flag(&format!("{prefix}cert-file"), "cert.pem"), self.flag(&format!("{prefix}key-file"), "key.pem")]
+    }
+
+    /// The flags by which a member trusts the case's CAs.
+    pub(super) fn trusted(&self, prefix: &str) -> [String; 2] {
+        [self.flag(&format!("{prefix}trusted-ca-file"), "ca.pem"), format!("--{prefix}client-cert-auth")]
+    }
+}
+
+/// A member alone, with TLS for clients beside a plain URL.
+pub(super) struct Member {
+    pub(super) server: Server,
+    pub(super) port: Port,
+    _home: TempDir,
+}
+
+impl Member {
+    /// Describes it; with `--peer-cert-file` among the flags, its peer URL has TLS.
+    pub(super) fn new(kind: Kind, flags: &[[String; 2]]) -> Self {
+        let (home, port) = (tempfile::tempdir().expect("a folder"), Port::keep());
+        let quick =
+            ["--heartbeat-interval=20", "--election-timeout=200", "--unsafe-no-fsync", "--enable-grpc-gateway=false"];
+        let mut server = Server::at(kind, home.path(), &quick);
+        server.program = (kind == Kind::Etcd).then(|| etcd_3_7("etcd"));
+        server.flags.extend(flags.concat());
+        server.flags.push(format!("--listen-client-urls=http://{},https://127.0.0.1:{port}", server.endpoint()));
+        server.flags.push(format!("--advertise-client-urls=https://127.0.0.1:{port}"));
+        if server.flags.iter().any(|flag| flag.starts_with("--peer-cert-file")) {
+            let url = format!("https://127.0.0.1:{}", server.peer_port);
+            server.flags.push(format!("--listen-peer-urls={url}"));
+            server.advertised_peer_url = Some(url);
+        }
+        Self { server, port, _home: home }
+    }
+
+    pub(super) fn start(kind: Kind, flags: &[[String; 2]]) -> Self {
+        let member = Self::new(kind, flags);
+        member.server.spawn().expect("it starts");
+        member
+    }
+
+    /// Enables authentication. Each of these users may read the key that is its name.
+    pub(super) fn add_users(&self, users: &[&str]) {
+        let mut lines = vec!["user add root --no-password".to_owned(), "user grant-role root root".to_owned()];
+        for user in users {
+            lines.push(format!("user add {user} --no-password"));
+            lines.push(format!("role add {user}"));
+            lines.push(format!("role grant-permission {user} read {user}"));
+            lines.push(format!("user grant-role {user} {user}"));
+        }
+        for line in lines.iter().map(String::as_str).chain(["auth enable"]) {
+            run(self.plain_ctl().args(line.split(' ')));
+        }
+    }
+
+    /// mechictl at the plain URL.
+    pub(super) fn plain_ctl(&self) -> Command {
+        let mut command = Command::new(oracle::mechictl());
+        command.args(["--endpoints", &self.server.endpoint(), "--dial-timeout=60s", "--command-timeout=60s"]);
+        command
+    }
+
+    /// mechictl or etcdctl, which trusts the CAs of a case and calls this member by the case's host.
+    pub(super) fn ctl(&self, program: PathBuf, case: &Case) -> Command {
+        let mut command = Command::new(program);
+        command.arg(format!("--endpoints=https://{}:{}", case.read("host"), self.port));
+        command.args([&case.flag("cacert", "ca.pem"), "--dial-timeout=60s", "--command-timeout=60s"]);
+        command
+    }
+
+    /// The verdicts on these cases as clients.
+    pub(super) fn on_clients(&self, cases: &[Case]) -> Vec<String> {
+        let mut command = pki();
+        command.args(["client", &format!("127.0.0.1:{}", self.port)]).args(cases.iter().map(|case| &case.0));
+        run(&mut command).lines().map(str::to_owned).collect()
+    }
+
+    /// The verdicts on these cases as members that connect from an address.
+    pub(super) fn on_peers(&self, from: &str, cases: &[Case]) -> Vec<String> {
+        let mut command = pki();
+        command.args(["peer", &format!("127.0.0.1:{}", self.server.peer_port), from]);
+        run(command.args(cases.iter().map(|case| &case.0))).lines().map(str::to_owned).collect()
+    }
+}
