@@ -93,18 +93,24 @@ fn mechi_serves(case: &Case) -> bool {
         return false;
     }
     let endpoint = format!("https://{}:{}", case.read("host"), member.port);
-    let connect = Client::connect(config([endpoint]).tls(Tls::ca(case.read("ca.pem"))));
+    let mut config = config([endpoint]).tls(Tls::ca(case.read("ca.pem")));
+    config.dial_timeout = super::SOON;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
-    let by_library = runtime.block_on(connect).is_ok();
-    let by_program =
-        member.ctl(oracle::mechictl(), case).args(["get", "k"]).output().expect("it runs").status.success();
+    let by_library = runtime.block_on(Client::connect(config)).is_ok();
+    let mut mechictl = member.ctl(oracle::mechictl(), case);
+    if !by_library {
+        // It repeats a failed handshake until its time is over.
+        mechictl.args(["--dial-timeout=150ms", "--command-timeout=150ms"]);
+    }
+    let by_program = mechictl.args(["get", "k"]).output().expect("it runs").status.success();
     assert_eq!(by_library, by_program, "the library and mechictl differ on {}", case.read("traits"));
     by_program
 }
 
 /// etcdctl repeats a failed handshake until its time is over, but logs each one.
 fn etcdctl_connects(mut command: Command) -> bool {
-    let mut child = command.args(["--debug", "get", "k"]).stderr(Stdio::piped()).spawn().expect("it runs");
+    let mut child =
+        command.args(["--debug", "get", "k"]).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("it runs");
     let mut lines = BufReader::new(child.stderr.take().expect("it is piped")).lines().map_while(Result::ok);
     if lines.any(|line| line.contains("authentication handshake failed")) {
         child.kill().expect("it is ours");

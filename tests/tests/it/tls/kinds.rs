@@ -1,12 +1,13 @@
 //! Unusual certificates and keys in a member's own hands, and what it says about them.
 
-use super::cases::{Case, Member, etcd_3_7, keys, run};
+use super::cases::{Case, Member, etcd_3_7, keys, pki, run};
 use super::{Cluster, address};
 use mechi_client::{Client, Tls};
 use mechi_tests::certificates::{Authority, replace};
 use mechi_tests::fixtures::config;
 use mechi_tests::oracle;
-use mechi_tests::process::Kind;
+use mechi_tests::port::Port;
+use mechi_tests::process::{Kind, Server};
 use simple_dns::rdata::{PTR, RData};
 use simple_dns::{CLASS, Name, Packet, ResourceRecord};
 use std::net::UdpSocket;
@@ -149,7 +150,9 @@ async fn the_name_of_a_server_is_matched_as_in_go() {
     let refused = ["svc", "a.m1.svc", "m1.part.example", "a.b.example", "common.example"].map(|name| (name, false));
     for (name, is_accepted) in accepted.into_iter().chain(refused) {
         let tls = Tls::ca(authority.pem()).server_name(name);
-        let connected = Client::connect(config([format!("https://127.0.0.1:{}", member.port)]).tls(tls)).await;
+        let mut config = config([format!("https://127.0.0.1:{}", member.port)]).tls(tls);
+        config.dial_timeout = super::SOON;
+        let connected = Client::connect(config).await;
         assert_eq!(connected.is_ok(), is_accepted, "{name}: {:?}", connected.err());
     }
 }
@@ -180,4 +183,28 @@ fn a_member_says_at_its_start_why_its_certificate_will_be_refused() {
             _ => assert!(warnings.any(|line| line.contains(reason)), "{name}: {log}"),
         }
     }
+}
+
+#[test]
+fn the_control_plane_judges_client_certificates_as_a_member_does() {
+    let names = ["p521", "version-1", "self-signed-ca", "expired-root", "root-is-no-ca", "root-for-servers"];
+    let (home, cases) = Case::named(names);
+    replace(&home.path().join("ca.pem"), &cases.iter().map(|case| case.read("ca.pem")).collect::<String>());
+    let (store, port) = (Server::start(Kind::Mechi, &[]).expect("it starts"), Port::keep());
+    let flags = [
+        "up".to_owned(),
+        format!("--listen=127.0.0.1:{port}"),
+        cases[0].flag("tls-cert", "cert.pem"),
+        cases[0].flag("tls-key", "key.pem"),
+        Case(home.path().to_owned()).flag("client-ca", "ca.pem"),
+        Case(home.path().to_owned()).flag("kubeconfig", "kubeconfig"),
+    ];
+    let flags = flags.each_ref().map(String::as_str);
+    let plane =
+        Server::control(oracle::mechi_control(), home.path(), "up", &[store.endpoint()], &flags).expect("a folder");
+    plane.spawn_only().expect("it starts");
+    plane.log_with("ready; set KUBECONFIG");
+    let verdicts =
+        run(pki().args(["peer", &format!("127.0.0.1:{port}"), "127.0.0.1"]).args(cases.iter().map(|case| &case.0)));
+    assert_eq!(verdicts.lines().collect::<Vec<_>>(), cases.each_ref().map(|case| case.read("verdict")));
 }
