@@ -16,7 +16,7 @@ Examples:
   cargo fuzz-long replay peer /tmp/mechi-fuzz-peer-7-4711";
 
 /// The targets' names.
-const NAMES: [&str; 4] = ["wal", "snapshot", "peer", "request"];
+const NAMES: [&str; 6] = ["wal", "snapshot", "peer", "request", "certificate", "key"];
 
 /// Feed randomly changed inputs of the corpus to the functions that read untrusted bytes
 #[derive(Debug, Parser)]
