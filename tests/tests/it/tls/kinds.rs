@@ -190,8 +190,8 @@ fn the_control_plane_judges_client_certificates_as_a_member_does() {
     let names = ["p521", "version-1", "self-signed-ca", "expired-root", "root-is-no-ca", "root-for-servers"];
     let (home, cases) = Case::named(names);
     replace(&home.path().join("ca.pem"), &cases.iter().map(|case| case.read("ca.pem")).collect::<String>());
-    let (store, port) = (Server::start(Kind::Mechi, &[]).expect("it starts"), Port::keep());
-    let flags = [
+    let port = Port::keep();
+    let line = vec![
         "up".to_owned(),
         format!("--listen=127.0.0.1:{port}"),
         cases[0].flag("tls-cert", "cert.pem"),
@@ -199,9 +199,8 @@ fn the_control_plane_judges_client_certificates_as_a_member_does() {
         Case(home.path().to_owned()).flag("client-ca", "ca.pem"),
         Case(home.path().to_owned()).flag("kubeconfig", "kubeconfig"),
     ];
-    let flags = flags.each_ref().map(String::as_str);
-    let plane =
-        Server::control(oracle::mechi_control(), home.path(), "up", &[store.endpoint()], &flags).expect("a folder");
+    let mut plane = Server::at(Kind::Mechi, home.path(), &[]);
+    (plane.program, plane.command_line) = (Some(oracle::mechi_control()), Some(line));
     plane.spawn_only().expect("it starts");
     plane.log_with("ready; set KUBECONFIG");
     let verdicts =
