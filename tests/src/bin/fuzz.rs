@@ -16,7 +16,7 @@ Examples:
   cargo fuzz-long replay peer /tmp/mechi-fuzz-peer-7-4711";
 
 /// The targets' names.
-const NAMES: [&str; 6] = ["wal", "snapshot", "peer", "request", "token", "gateway"];
+const NAMES: [&str; 8] = ["wal", "snapshot", "peer", "request", "token", "gateway", "certificate", "key"];
 
 /// Feed randomly changed inputs of the corpus to the functions that read untrusted bytes
 #[derive(Debug, Parser)]

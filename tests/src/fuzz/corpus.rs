@@ -61,6 +61,8 @@ pub fn made(target: &str) -> BTreeMap<String, Vec<u8>> {
         "request" => request_inputs(),
         "token" => super::token::inputs(),
         "gateway" => super::gateway::inputs(),
+        // Keys and signatures are random, so these inputs are only stored.
+        "certificate" | "key" => Vec::new(),
         other => panic!("no target is called {other}"),
     };
     inputs.into_iter().map(|(name, input)| (format!("{MADE}{name}"), input)).collect()

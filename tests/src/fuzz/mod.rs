@@ -2,7 +2,8 @@
 //! Fuzzers and ordinary tests call them.
 //!
 //! In reading order: [`wal`] (the log on disk), [`snapshot`] (snapshot files), [`peer`] (messages of other members),
-//! [`request`] (calls of clients), [`token`], [`gateway`] (JSON), [`corpus`] (initial inputs), [`mutate`] (random inputs without a fuzzer).
+//! [`request`] (calls of clients), [`token`], [`gateway`] (JSON), [`certificate`] and [`key`] (files of TLS),
+//! [`corpus`] (initial inputs), [`mutate`] (random inputs without a fuzzer).
 //! `tests/fuzz/README.md` says how to fuzz.
 
 pub mod corpus;
@@ -10,6 +11,7 @@ mod gateway;
 pub mod mutate;
 mod parts;
 mod peer;
+mod pki;
 mod request;
 mod snapshot;
 mod token;
@@ -17,6 +19,7 @@ mod wal;
 
 pub use gateway::gateway;
 pub use peer::peer;
+pub use pki::{certificate, key};
 pub use request::request;
 pub use snapshot::snapshot;
 pub use token::token;
@@ -26,13 +29,15 @@ pub use wal::wal;
 pub type Target = fn(&[u8]);
 
 /// All targets by name.
-pub const TARGETS: [(&str, Target); 6] = [
+pub const TARGETS: [(&str, Target); 8] = [
     ("wal", wal),
     ("snapshot", snapshot),
     ("peer", peer),
     ("request", request),
     ("token", token),
     ("gateway", gateway),
+    ("certificate", certificate),
+    ("key", key),
 ];
 
 /// The target of this name.
