@@ -90,3 +90,10 @@ fn connections_leave_from_the_peer_address_when_the_feature_gate_is_set() {
 fn connections_outlast_a_member_that_stands_still_for_two_election_timeouts() {
     run("starved.sh", &[]);
 }
+
+#[test]
+fn the_settings_of_popular_compose_files_and_charts_start_restart_and_replace_members() {
+    for project in ["patroni", "milvus", "apisix", "bitnami"] {
+        run("containers.sh", &[project]);
+    }
+}
