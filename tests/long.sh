@@ -43,6 +43,7 @@ MECHI_IMPORT_ROUNDS=200 campaign imports 30 ./test random_histories_of_a_killed_
 MECHI_MEMBERSHIP_SEEDS=2000 campaign membership 30 ./test members_change_under_faults
 campaign careless-operator 60 target/release/careless --seeds 0..300
 campaign careless-mutants 30 target/release/careless --mutants target/careless
+MECHI_CERTIFICATES=500 campaign certificates 30 ./test certificates_of_many_kinds
 MECHI_AUTH_CASES=100000 campaign authorization 30 ./test a_user_learns
 release=$PWD/target/release/mechi
 MECHI_BIN=$release MECHI_RESTARTS=100 MECHI_DATA_MIB=1024 campaign restarts 30 ./test many_restarts

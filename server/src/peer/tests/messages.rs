@@ -179,7 +179,7 @@ fn refusal(change: impl Fn(&mut PeersConfig), protocol: u64) -> String {
     let b = b.start_as(config, protocol);
     let shared = &b.peers.shared;
     let answer = b.runtime().block_on(async {
-        let channel = shared.dialer.connect(&[to_a]).await.unwrap();
+        let channel = shared.dialer.connect(&to_a).await.unwrap();
         let mut client = mechi_proto::mechipeerpb::peer_client::PeerClient::new(channel);
         let feed = futures_util::stream::empty();
         client.messages(shared.dialer.request(feed, addressee, crate::peer::Lane::Urgent)).await

@@ -218,7 +218,7 @@ fn only_files_of_offered_snapshots_are_served() {
         let shared = &b.peers.shared;
         let request = FetchRequest { cluster_id: CLUSTER, from: b.id.0, file: file.into(), offset: 0 };
         b.runtime().block_on(async {
-            let channel = shared.dialer.connect(std::slice::from_ref(&a.url)).await.unwrap();
+            let channel = shared.dialer.connect(&a.url).await.unwrap();
             let mut client = mechi_proto::mechipeerpb::peer_client::PeerClient::new(channel);
             let request = shared.dialer.request(request, a.id, crate::peer::Lane::Urgent);
             client.fetch(request).await.map(drop).map_err(|status| status.code())
