@@ -190,7 +190,7 @@ mod tests {
         assert_eq!(endpoints("--endpoints a:1 --insecure-transport=false", &[]), ["https://a:1"]);
         assert_eq!(endpoints("--endpoints a:1 --insecure-transport", &[]), ["a:1"]);
         assert_eq!(endpoints("--endpoints a:1, --cacert=ca", &[]), ["https://a:1"]);
-        assert_eq!(endpoints("", &[("ETCDCTL_ENDPOINTS", "a:1,b:2,")]), ["a:1", "b:2"]);
+        assert_eq!(endpoints("", &[("ENDPOINTS", "a:1,b:2,")]), ["a:1", "b:2"]);
     }
 
     #[test]
