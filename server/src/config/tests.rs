@@ -220,8 +220,7 @@ fn a_wrong_initial_cluster_is_left_to_the_first_start() {
         (
             &["--initial-cluster=default=http://localhost:2380,b=https://localhost:1"],
             "--initial-cluster has https://localhost:1, which needs --peer-cert-file, --peer-key-file and \
-             --peer-trusted-ca-file; in a private network, --insecure-peers (ETCD_INSECURE_PEERS=true) allows members \
-             without certificates",
+             --peer-trusted-ca-file",
         ),
         (
             &["--initial-cluster=default=http://localhost:2380,b=http://a:1,c=http://a:2,d=http://a:3,e=http://a:4,\

@@ -35,6 +35,7 @@ fn sources() -> BTreeMap<String, String> {
         "server/etcd/src",
         "server/logging/src",
         "server/net/src",
+        "pki/src",
         "server/core/src",
         "server/core/tests",
         "client/src",
@@ -301,7 +302,7 @@ fn dependencies<'a>(manifest: &'a str, heading: &str) -> Vec<&'a str> {
 fn every_listed_dependency_is_used() {
     let root = root();
     let manifest = |path: &str| fs::read_to_string(root.join(path)).expect("a manifest");
-    let crates: [(&str, &[&str]); 13] = [
+    let crates: [(&str, &[&str]); 14] = [
         ("proto/", &["proto/build.rs"]),
         // Its tests include tests/src/model.rs.
         ("server/core/", &["server/core/src/", "server/core/tests/", "tests/src/model.rs"]),
@@ -309,6 +310,7 @@ fn every_listed_dependency_is_used() {
         ("server/logging/", &["server/logging/src/"]),
         ("server/net/", &["server/net/src/"]),
         ("server/", &["server/src/"]),
+        ("pki/", &["pki/src/"]),
         ("client/", &["client/src/", "client/examples/"]),
         ("jepsen/", &["jepsen/src/", "jepsen/tests/"]),
         ("jepsen/checker/", &["jepsen/checker/src/", "jepsen/checker/tests/"]),
