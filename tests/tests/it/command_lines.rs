@@ -81,7 +81,7 @@ fn fuzzing_helps_and_refuses() {
             ("run --seconds x", "invalid value 'x' for '--seconds <N>'"),
             (
                 "run --target disk",
-                "invalid value 'disk' for '--target <NAME>'\n  [possible values: wal, snapshot, peer, request]",
+                "invalid value 'disk' for '--target <NAME>'\n  [possible values: wal, snapshot, peer, request, token, gateway, certificate, key]",
             ),
             ("replay wal", "the following required arguments were not provided:\n  <FILE>"),
         ],
