@@ -1,6 +1,6 @@
 peer_url() { listen_peer_url "$1"; }
 cluster --election-timeout=2000
-connected() { [ "$(grep -c 'established a connection' "m$1.log")" -ge 4 ]; }
+connected() { [ "$(grep -c 'established TCP streaming connection' "m$1.log")" -ge 4 ]; }
 for n in 1 2 3; do eventually connected $n; done
 
 kill -STOP "${pid[3]}"
