@@ -496,6 +496,8 @@ impl MemberHandle {
         let mut meta = self.0.reads.state.read().to_meta();
         // Members with equal data may differ in these.
         (meta.applied_index, meta.applied_term, meta.chain_digest, meta.windows) = (0, 0, 0, Vec::new());
+        // Older versions drop these.
+        (meta.founding, meta.predecessors) = (0, Vec::new());
         self.0.metrics.mvcc.hash_duration_seconds.observe(began.elapsed().as_secs_f64());
         Ok(crc32c::crc32c_append(keys, &meta.encode_to_vec()))
     }

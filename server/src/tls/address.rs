@@ -6,7 +6,6 @@ use futures_util::{StreamExt, stream};
 use mechi_etcd::discovery;
 use mechi_pki::Certificate;
 use std::net::IpAddr;
-use tokio::net::lookup_host;
 use tokio::task::spawn_blocking;
 
 /// Checks it as etcd does; a certificate without names passes.
@@ -41,7 +40,9 @@ pub(super) async fn check(owner: &Certificate, from: IpAddr, members: &[String])
 }
 
 async fn resolves_to(name: String, wanted: IpAddr) -> bool {
-    lookup_host((name, 0)).await.is_ok_and(|mut found| found.any(|address| address.ip().to_canonical() == wanted))
+    mechi_net::lookup(&name, 0)
+        .await
+        .is_ok_and(|found| found.iter().any(|address| address.ip().to_canonical() == wanted))
 }
 
 /// Whether `name` is the host name, or a wildcard for a domain above it. Only in this check does etcd let a wildcard stand
