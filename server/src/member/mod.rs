@@ -390,7 +390,14 @@ impl Member {
             reserve_bytes: DISK_PART_BYTES_MAX,
             metrics: metrics.network.clone(),
         };
-        let local = local_member(&driver, progress.clone(), Arc::downgrade(&state), (boot, position), &around.reopen);
+        let local = local_member(
+            &driver,
+            progress.clone(),
+            Arc::downgrade(&state),
+            (boot, position),
+            &around.reopen,
+            bootstrap.members.clone(),
+        );
         let peers = Arc::new(Peers::start(peers_config, local));
 
         let authenticator = Arc::new(Authenticator::new(
@@ -595,6 +602,7 @@ fn local_member(
     state: Weak<RwLock<State>>,
     (boot, own): (u64, Position),
     reopen: &mpsc::Sender<Reopen>,
+    founders: Vec<pb::Member>,
 ) -> LocalMember {
     let [inputs, keep_alive, time_to_live, roles] = [(); 4].map(|()| driver.clone());
     let [reopen, leaving, outranked, outdated] = [(); 4].map(|()| reopen.clone());
@@ -603,7 +611,7 @@ fn local_member(
         removed: Box::new(move |removal| {
             let _ = leaving.try_send(Reopen::Removed(removal));
         }),
-        fence: Box::new(move || succession::fence(&state.upgrade()?.read())),
+        fence: Box::new(move || succession::fence(&state.upgrade()?.read(), &founders)),
         outranked: Box::new(move |by| {
             let _ = outranked.try_send(Reopen::Outranked { by });
         }),

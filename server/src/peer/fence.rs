@@ -1,7 +1,8 @@
 //! Stops the members of a cluster that this one has replaced, so that only one of the two accepts writes.
 //!
-//! An old member that calls is refused with its removal. After a recovery the members also call the old addresses, since
-//! the old members do not know a new one. If such a call finds a second successor, the one with fewer members stops.
+//! An old member that calls is refused with its removal. After a recovery, or a restore at an old address, the members also
+//! call the old addresses, since the old members may not know theirs. If such a call finds a second successor, the one with
+//! fewer members stops.
 
 use super::hello::{self, Lane, Removal};
 use super::shared::Shared;

@@ -18,10 +18,12 @@ use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mechipb::Predecessor;
 
 /// The clusters that the one of `state` has replaced, and the addresses to tell; `None` if it has no predecessor.
-pub(in crate::member) fn fence(state: &State) -> Option<Fence> {
+pub(in crate::member) fn fence(state: &State, founders: &[pb::Member]) -> Option<Fence> {
     let taken: Vec<Url> = state.members.values().flat_map(listed_urls).collect();
-    let recent = state.predecessors.iter().filter(|predecessor| is_recent_recovery(predecessor));
-    let members = recent.flat_map(|predecessor| outside(predecessor, &taken));
+    // Only the first URLs count: a separate copy that later gets a retired address of its source must not stop that.
+    let first: Vec<Url> = founders.iter().flat_map(listed_urls).collect();
+    let is_called = |old: &&Predecessor| is_recent_recovery(old) || old.is_imported && had_any(old, &first);
+    let members = state.predecessors.iter().filter(is_called).flat_map(|old| outside(old, &taken));
     let addresses = members.flat_map(|(member, urls)| urls.into_iter().map(|url| (MemberId(member.id), url))).collect();
     (!state.predecessors.is_empty()).then(|| Fence {
         clusters: state.fenced_clusters(),
@@ -33,6 +35,10 @@ pub(in crate::member) fn fence(state: &State) -> Option<Fence> {
 fn is_recent_recovery(predecessor: &Predecessor) -> bool {
     let age_ms = jiff::Timestamp::now().as_millisecond().abs_diff(predecessor.recovered_ms);
     !predecessor.is_imported && u128::from(age_ms) < FENCE_CALLS_PERIOD.as_millis()
+}
+
+fn had_any(predecessor: &Predecessor, urls: &[Url]) -> bool {
+    predecessor.members.iter().flat_map(listed_urls).any(|url| urls.contains(&url))
 }
 
 /// The predecessor's members, each with those of its URLs that the new cluster has not `taken`.
@@ -48,7 +54,7 @@ impl Bootstrap {
         let taken: Vec<Url> = others.flat_map(listed_urls).chain(self.own_urls(config, state)).collect();
         let may_rival = |old: &&Predecessor| match old.is_imported {
             // A backup that is restored at other addresses is a separate cluster, and no client takes it for the old one.
-            true => old.members.iter().flat_map(listed_urls).any(|url| taken.contains(&url)),
+            true => had_any(old, &taken),
             false => state.is_unproven() || is_recent_recovery(old),
         };
         survey::survey(state.predecessors.iter().filter(may_rival).flat_map(|old| outside(old, &taken)), config, tls)

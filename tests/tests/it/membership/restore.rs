@@ -60,6 +60,21 @@ fn a_restored_member_without_a_quorum_does_not_stop_the_old_cluster() {
 }
 
 #[test]
+fn a_cluster_that_is_restored_at_a_removed_members_address_stops_old_members_that_no_longer_call_there() {
+    let (mut site, backup) = saved();
+    let id = site.mechictl(1, &["member", "list"]).said;
+    let id = id.lines().find(|line| line.contains(&site.peer_url(0))).and_then(|line| line.split(',').next());
+    succeeds(&site.mechictl(1, &["member", "remove", id.expect("listed").trim()]));
+    [1, 2].iter().for_each(|n| _ = put(&site, *n, "removed"));
+    kill(&site, &[0, 1, 2]);
+    restore(&site, 0, &backup, &[0]);
+    start(&mut site, &[0]);
+    put(&site, 0, "a");
+    start(&mut site, &[1, 2]);
+    [1, 2].iter().for_each(|n| ends_with(&site, *n, "was removed from its cluster"));
+}
+
+#[test]
 fn members_that_were_restored_with_different_lists_do_not_form_two_clusters() {
     let (mut site, backup) = saved();
     kill(&site, &[0, 1, 2]);
