@@ -3,7 +3,8 @@
 # 127.0.0.1:2379, keep a key over a restart, and end orderly. `tests/readme.sh PROGRAM` takes a program that is built already.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
-etcdctl="${MECHI_ORACLES:-$PWD/target/oracle}/etcd-3.5.1/etcdctl"
+source tests/env.sh
+etcdctl="$MECHI_ORACLES/etcd-3.5.1/etcdctl"
 home="$(mktemp -d)"
 pid=
 trap '[ -z "$pid" ] || kill -9 "$pid" 2>/dev/null || true; rm -rf "$home"' EXIT

@@ -2,8 +2,10 @@
 # Runs the two libraries for controllers against the programs in target/debug: an operator with kube-rs, and
 # controller-runtime's own suites, unmodified, under envtest. Needs Go.
 set -euo pipefail
-cd "$(dirname "${BASH_SOURCE[0]}")"
-oracles=${MECHI_ORACLES:-$PWD/../../../target/oracle}
+cd "$(dirname "${BASH_SOURCE[0]}")/../../.."
+source tests/env.sh
+cd tests/clients/kubernetes
+oracles=$MECHI_ORACLES
 export PATH=$PWD/../../../target/debug:$oracles/kubectl-1.37:$PATH CARGO_TARGET_DIR=$oracles/kube-rs
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
