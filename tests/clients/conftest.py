@@ -5,7 +5,7 @@ import shutil
 import socket
 import subprocess
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -20,9 +20,27 @@ ORACLES = Path(os.environ["MECHI_ORACLES"])
 WAIT_SECONDS = 120
 
 
-def needs(*programs: str) -> pytest.MarkDecorator:
+def needs(*programs: str, packages: str) -> pytest.MarkDecorator:
+    """Marks a test that needs programs which tests/oracles.sh cannot fetch."""
     missing = [program for program in programs if not shutil.which(program)]
-    return pytest.mark.skipif(bool(missing), reason=f"not installed: {missing}")
+    return pytest.mark.skipif(bool(missing), reason=f"needs {' and '.join(missing)} (Debian: {packages})")
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def record_or_fail_skip() -> Generator[None, Any, Any]:
+    """Appends a skip to the file MECHI_SKIPS, from which ./test prints its summary. Without that variable, it fails."""
+    report = yield
+    if report.skipped and not hasattr(report, "wasxfail"):
+        reason = report.longrepr[2].removeprefix("Skipped: ")
+        if skips := os.environ.get("MECHI_SKIPS"):
+            with open(skips, "a") as file:
+                file.write(f"{report.nodeid}: {reason}\n")
+        else:
+            report.outcome, report.longrepr = "failed", f"{reason}; a skip fails unless MECHI_SKIPS names a file"
+    return report
+
+
+pytest_runtest_makereport = pytest_make_collect_report = record_or_fail_skip
 
 
 def mechictl(port: int, *words: str, value: bytes = b"") -> str:

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import etcd_surface
-from conftest import eventually, free_port, needs, post, running
+from conftest import eventually, free_port, post, running
 from metrics_workload import peer_flags
 
 # Of the password "two".
@@ -21,7 +21,6 @@ def call(port: int, rpc: str, token: str = "", **request: object) -> dict[str, A
     return answer
 
 
-@needs("go")
 def test_each_change_of_the_members_returns_the_new_list(tmp_path: Path) -> None:
     own, wrong, other = (f"http://127.0.0.1:{free_port()}" for _ in range(3))
     with running(tmp_path, *peer_flags(own), "--max-learners=2") as port:
@@ -44,7 +43,6 @@ def test_each_change_of_the_members_returns_the_new_list(tmp_path: Path) -> None
         assert len(call(alone, "MemberList", linearizable=True)["members"]) == 1
 
 
-@needs("go")
 def test_a_user_logs_in_with_the_password_of_a_given_hash(tmp_path: Path) -> None:
     with running(tmp_path) as port:
         eventually("the feature level", lambda: "header" in call(port, "UserAdd", name="root", password="one"))

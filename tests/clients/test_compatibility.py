@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import etcd_surface as etcd
-from conftest import TOP, needs, post, running
+from conftest import TOP, post, running
 from metrics_workload import moving_metrics
 
 PAGE = TOP / "docs/compatibility.md"
@@ -89,7 +89,6 @@ def letters(text: str) -> str:
     return re.sub("[^a-z0-9]", "", text.lower())
 
 
-@needs("go")
 def test_answers_equal_etcds_and_the_page_lists_all_of_its_interface(tmp_path: Path) -> None:
     with running(tmp_path) as ours, running(tmp_path, "--metrics=extensive", program=etcd.ETCD / "etcd") as theirs:
         seen = dict.fromkeys(compared(ours, theirs), works("tests/clients/gateway.txt"))

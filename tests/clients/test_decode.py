@@ -6,7 +6,7 @@ from pathlib import Path
 import yaml
 
 import kubernetes_schema
-from conftest import TOP, mechictl, needs, running
+from conftest import TOP, mechictl, running
 
 
 def decoded(home: Path, values: list[bytes]) -> list[object]:
@@ -16,12 +16,10 @@ def decoded(home: Path, values: list[bytes]) -> list[object]:
         return list(yaml.load_all(mechictl(port, "get", "--decode", "--prefix", "/"), yaml.CSafeLoader))
 
 
-@needs("go")
 def test_the_table_of_fields_is_current() -> None:
     assert (TOP / "proto/kubernetes/src/messages.txt").read_text() == kubernetes_schema.table()
 
 
-@needs("go")
 def test_a_full_object_of_every_kind_equals_its_json_by_kubernetes(tmp_path: Path) -> None:
     samples = sorted((kubernetes_schema.module("api") / "testdata/HEAD").glob("*.pb"))
     # Not stored: options of requests, discovery, and answers.

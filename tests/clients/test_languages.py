@@ -19,9 +19,9 @@ JAVA = """cmp -s pom.xml lib/pom.xml || { rm -rf lib; mvn -B -q dependency:copy-
 @pytest.mark.parametrize(
     ("language", "script"),
     [
-        pytest.param("go", GO, marks=needs("go"), id="clientv3"),
-        pytest.param("node", NODE, marks=needs("node", "npm"), id="node-etcd3"),
-        pytest.param("java", JAVA, marks=needs("javac", "mvn"), id="jetcd"),
+        pytest.param("go", GO, id="clientv3"),
+        pytest.param("node", NODE, marks=needs("node", "npm", packages="nodejs npm"), id="node-etcd3"),
+        pytest.param("java", JAVA, marks=needs("javac", "mvn", packages="default-jdk-headless maven"), id="jetcd"),
     ],
 )
 def test_the_client_works_within_its_role(secured: Secured, language: str, script: str) -> None:

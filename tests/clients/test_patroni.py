@@ -8,17 +8,13 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import psycopg
-import pytest
 
-from conftest import Secured, eventually, free_port
-
-POSTGRES = max(Path("/usr/lib/postgresql").glob("*/bin/initdb"), default=None)
+from conftest import ORACLES, Secured, eventually, free_port
 
 
 @contextmanager
 def patroni(name: str, home: Path, store: Secured) -> Iterator[int]:
     """Runs Patroni and yields the port of its PostgreSQL. In the end both are killed, as by a power cut."""
-    assert POSTGRES
     port, api = free_port(), f"127.0.0.1:{free_port()}"
     tls = {"protocol": "https", "cacert": store.ca, "cert": store.cert, "key": store.key}
     config = {
@@ -33,7 +29,7 @@ def patroni(name: str, home: Path, store: Secured) -> Iterator[int]:
             "listen": f"127.0.0.1:{port}",
             "connect_address": f"127.0.0.1:{port}",
             "data_dir": str(home / name),
-            "bin_dir": str(POSTGRES.parent),
+            "bin_dir": str(ORACLES / "postgresql/bin"),
             "pgpass": str(home / f"{name}.pgpass"),
             "basebackup": [{"checkpoint": "fast"}],
             "parameters": {"unix_socket_directories": ""},
@@ -58,7 +54,6 @@ def ask(port: int, query: str) -> object:
     return None
 
 
-@pytest.mark.skipif(not POSTGRES, reason="no PostgreSQL")
 def test_the_replica_takes_over_when_the_primary_is_killed(secured: Secured, tmp_path: Path) -> None:
     with ExitStack() as survivors:
         with patroni("first", tmp_path, secured) as first:

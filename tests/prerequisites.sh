@@ -1,0 +1,47 @@
+#!/usr/bin/env bash
+# Checks what `./test` cannot fetch, and names all that is missing. The argument is its mode: quick, some, all or long.
+set -euo pipefail
+cd "$(dirname "${BASH_SOURCE[0]}")/.."
+missing=() packages=() afterwards=''
+has() { type -P "$1" >/dev/null; }
+lacks() { missing+=("$1") packages+=("${@:2}"); } # lacks WHAT PACKAGE...
+
+oldest=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
+rust=$(cargo --version 2>/dev/null) || rust='cargo 0'
+if ! printf '%s\n' "cargo $oldest" "$rust" | sort -CV; then
+  if has rustup; then
+    # The default toolchain stays as it is.
+    lacks "Rust $oldest or newer" && afterwards='rustup toolchain install stable && rustup override set stable'
+  elif grep -qsx VERSION_CODENAME=bookworm /etc/os-release; then
+    lacks "Rust $oldest or newer" cargo-web ca-certificates
+  else
+    lacks "Rust $oldest or newer" rustup ca-certificates && afterwards='rustup default stable'
+  fi
+fi
+echo '#include <stdio.h>' | cc -E - >/dev/null 2>&1 || lacks "a C compiler" gcc libc6-dev
+
+if [ "$1" != quick ]; then
+  if ! has python3; then
+    lacks "Python 3.11 or newer" python3
+  elif ! python3 -c 'import tomllib, venv' 2>/dev/null; then
+    lacks "Python 3.11 or newer as the first python3 on PATH"
+  fi
+  if ! has apt-get || ! has dpkg-deb; then lacks "apt and dpkg (Debian or Ubuntu)"; fi
+  has git || [ ! -e .git ] || lacks git git
+  if ! has unshare || ! has flock; then
+    lacks "unshare and flock" util-linux
+  elif [ "$1" != some ] && ! unshare --map-root-user --net --pid --fork --mount-proc true 2>/dev/null; then
+    lacks "user namespaces, which this machine or container forbids"
+  fi
+fi
+
+((${#missing[@]} > 0)) || exit 0
+exec >&2
+printf 'missing: %s\n' "${missing[@]}"
+if ((${#packages[@]} > 0)) && has apt-get; then
+  if ((EUID == 0)); then sudo=''; else sudo='sudo '; fi
+  afterwards="${sudo}apt-get update && ${sudo}apt-get install ${packages[*]}${afterwards:+ && $afterwards}"
+fi
+[ -z "$afterwards" ] || printf 'This command installs what can be installed:\n  %s\n' "$afterwards"
+[ "$1" = quick ] || echo './test --quick needs only Rust and a C compiler.'
+exit 1
