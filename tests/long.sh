@@ -3,6 +3,7 @@
 # run (18 by default). The exit code is 0 if every campaign ran and passed.
 set -uo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
+source tests/env.sh
 exec </dev/null
 
 end=$((SECONDS + ${MECHI_LONG_HOURS:-18} * 3600))
@@ -14,6 +15,8 @@ failures=0
 campaign() { # campaign NAME MINUTES COMMAND...: runs it for at most MINUTES, with its output in a file
   local name=$1 minutes=$2 begin=$SECONDS log="$out/$1.log" result left=$((end - SECONDS))
   shift 2
+  : >"$out/$name.skips"
+  [ -n "${MECHI_STRICT:-}" ] || export MECHI_SKIPS=$PWD/$out/$name.skips
   if ((left < 60)); then
     result="not run: no time left"
   else
@@ -30,9 +33,12 @@ campaign() { # campaign NAME MINUTES COMMAND...: runs it for at most MINUTES, wi
   [ "$result" = passed ] || failures=$((failures + 1))
   summary+=("$(printf '%-22s %5d min  %s' "$name" $(((SECONDS - begin) / 60)) "$result")")
   echo "<== ${summary[-1]}"
+  while read -r skip; do summary+=("  SKIPPED $skip"); done <"$out/$name.skips"
 }
 
 campaign build 60 cargo build --release --locked --workspace --bins
+# Published measurements use the profile of the packages.
+RUSTC_WRAPPER='' campaign build-dist 60 cargo build --profile dist --locked --workspace --bin mechi --bin mechictl --bin soak
 # The tests of continuous integration, with more rounds where a test draws its input.
 MECHI_DIFF_SEEDS=100 MECHI_DIFF_OPERATIONS=2500 MECHI_CRASH_SEEDS=192 MECHI_KILL_ROUNDS=12 campaign tests 120 ./test
 MECHI_CONTROL_SEEDS=50000 campaign control-seeds 60 ./test converge_under_faults
@@ -45,13 +51,13 @@ campaign careless-operator 60 target/release/careless --seeds 0..300
 campaign careless-mutants 30 target/release/careless --mutants target/careless
 MECHI_CERTIFICATES=500 campaign certificates 30 ./test certificates_of_many_kinds
 MECHI_AUTH_CASES=100000 campaign authorization 30 ./test a_user_learns
-release=$PWD/target/release/mechi
-MECHI_BIN=$release MECHI_RESTARTS=100 MECHI_DATA_MIB=1024 campaign restarts 30 ./test many_restarts
+dist=$PWD/target/dist/mechi
+MECHI_BIN=$dist MECHI_RESTARTS=100 MECHI_DATA_MIB=1024 campaign restarts 30 ./test many_restarts
 for bytes in 4096 50000; do
-  MECHI_BIN=$release MECHI_RESTARTS=20 MECHI_VALUE_BYTES=$bytes campaign "small-memory-$bytes" 30 ./test small_memory
+  MECHI_BIN=$dist MECHI_RESTARTS=20 MECHI_VALUE_BYTES=$bytes campaign "small-memory-$bytes" 30 ./test small_memory
 done
-MECHI_BIN=$release MECHI_MEMORY_MIB=2048 campaign lists 30 ./test many_full_lists
-MECHI_BIN=$release MECHI_SCALE_PERCENT=100 RUST_TEST_THREADS=1 campaign scale 30 ./test scale::
+MECHI_BIN=$dist MECHI_MEMORY_MIB=2048 campaign lists 30 ./test many_full_lists
+MECHI_BIN=$dist MECHI_SCALE_PERCENT=100 RUST_TEST_THREADS=1 campaign scale 30 ./test scale::
 campaign mutants 60 cargo mutants-check
 campaign cluster-mutants 60 cargo mutants-sim
 campaign failpoints 30 cargo failpoints
@@ -65,8 +71,8 @@ campaign failpoints-under-load 30 target/release/jepsen matrix --seconds 55 --se
   --out "$out/failpoints"
 campaign control-plane 20 target/release/jepsen control --minutes 10 --out "$out/control-$(date +%s)"
 campaign control-plane-etcd 20 target/release/jepsen control --minutes 10 --server etcd --out "$out/control-etcd-$(date +%s)"
-campaign soak 120 target/release/soak --minutes 60 --out "$out/soak"
-campaign packages 60 tests/packages.sh
+campaign soak 120 target/dist/soak --minutes 60 --out "$out/soak"
+RUSTC_WRAPPER='' campaign packages 60 tests/packages.sh
 
 echo
 echo "summary after $((SECONDS / 60)) min:"

@@ -3,16 +3,9 @@
 # `tests/clients/run` tests the Debian package.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
-top=$PWD
+source tests/env.sh
 tmp=$(mktemp -d)
 trap 'rm -rf "$tmp"' EXIT
-
-serves() { # serves PREFIX...: starts a member with default flags, and writes through its host name
-  timeout 120 unshare --map-root-user --net --pid --kill-child bash -ec '
-    ip link set lo up
-    "$@" mechi --log-level=error &
-    "$@" mechictl --endpoints=localhost:2379 --command-timeout=60s put hello world' - "$@"
-}
 
 server/container/static
 buildah=(buildah --root "$tmp/images" --runroot "$tmp/run" --storage-driver vfs)
@@ -20,9 +13,7 @@ buildah=(buildah --root "$tmp/images" --runroot "$tmp/run" --storage-driver vfs)
 # A container engine adds these.
 install -D -m 644 /etc/hosts "$tmp/root/etc/hosts"
 mkdir -p "$tmp/root/proc" "$tmp/root/var/lib/mechi"
-serves unshare --mount-proc --root "$tmp/root" --wd /var/lib/mechi
+tests/serves.sh unshare --mount-proc --root "$tmp/root" --wd /var/lib/mechi
 
-mkdir "$tmp/empty" && cd "$tmp/empty"
-CARGO_TARGET_DIR=$tmp/target cargo install --locked --git "file://$top" --root . mechi-server mechi-client
-serves env "PATH=$PWD/bin"
+tests/install.sh dist
 echo "the static programs, the image and cargo install work"
