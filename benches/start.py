@@ -1,6 +1,6 @@
 """Measures the start of `mechi-control up`, and of a real kube-apiserver with etcd. Needs only Python.
 
-python3 benches/start.py target/release/mechi-control --kube-apiserver PATH --etcd PATH
+python3 benches/start.py target/dist/mechi-control --kube-apiserver PATH --etcd PATH
 """
 
 import argparse

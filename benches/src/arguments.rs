@@ -6,7 +6,7 @@ use crate::servers::Programs;
 use anyhow::Result;
 use clap::Args;
 use clap::builder::RangedU64ValueParser;
-use mechi_tests::{arguments, oracle};
+use mechi_harness::{arguments, oracle};
 use std::path::PathBuf;
 
 /// The path of Mechi's program.

@@ -5,6 +5,7 @@ pub mod control;
 pub mod load;
 pub mod machine;
 pub mod metrics;
+pub mod outage;
 pub mod plot;
 pub mod process;
 pub mod results;

@@ -6,6 +6,8 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
+pub use mechi_harness::process::disk_bytes as disk;
+
 /// The unit of the times in `/proc/PID/stat`: Linux has 100 ticks a second there on every machine.
 const TICKS_PER_SECOND: u64 = 100;
 
@@ -64,20 +66,6 @@ fn memory_of(status: &str) -> Option<Memory> {
 /// Resets the peak of a process to its current memory.
 pub fn reset_peak(pid: u32) -> Result<()> {
     fs::write(format!("/proc/{pid}/clear_refs"), "5").with_context(|| format!("process {pid}"))
-}
-
-/// The disk space of all files below `folder`, as `du` counts it. It ignores files that are deleted meanwhile.
-pub fn disk(folder: &Path) -> u64 {
-    use std::os::unix::fs::MetadataExt;
-    let Ok(entries) = fs::read_dir(folder) else { return 0 };
-    entries
-        .filter_map(Result::ok)
-        .map(|entry| match entry.metadata() {
-            Ok(meta) if meta.is_dir() => disk(&entry.path()),
-            Ok(meta) => meta.blocks() * 512,
-            Err(_) => 0,
-        })
-        .sum()
 }
 
 /// The disk space of each direct subfolder, by name.

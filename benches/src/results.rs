@@ -5,7 +5,7 @@ use crate::servers::Programs;
 use crate::table::number;
 use crate::{machine, process};
 use anyhow::{Context, Result, ensure};
-use mechi_tests::process::Kind;
+use mechi_harness::process::Kind;
 use serde::{Deserialize, Serialize};
 use std::fs;
 use std::path::Path;

@@ -3,8 +3,8 @@
 use crate::load::pool::on_this_thread;
 use crate::process::{self, Memory};
 use anyhow::{Context, Result, ensure};
-use mechi_tests::cluster::Cluster;
-use mechi_tests::process::Kind;
+use mechi_harness::cluster::Cluster;
+use mechi_harness::process::Kind;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Command;

@@ -7,8 +7,8 @@ use mechi_benches::scenario::{SCENARIOS, Scale, Setting};
 use mechi_benches::servers::Programs;
 use mechi_benches::soak::{self, Plan};
 use mechi_benches::{plot, table};
-use mechi_tests::oracle;
-use mechi_tests::process::Kind;
+use mechi_harness::oracle;
+use mechi_harness::process::Kind;
 use std::time::Duration;
 
 fn programs() -> Programs {

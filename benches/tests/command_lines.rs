@@ -1,6 +1,6 @@
 //! Checks `--help` of each program, and that wrong arguments are rejected before anything starts.
 
-use mechi_tests::usage::{helps, refuses};
+use mechi_harness::usage::{helps, refuses};
 use std::path::Path;
 
 #[test]
@@ -74,6 +74,33 @@ fn bench_control_helps_and_refuses() {
         &[
             ("--members 2", "invalid value '2' for '--members <N,...>'\n  [possible values: 1, 3]"),
             ("--nodes 0", "invalid value '0' for '--nodes <N>': 0 is not in 1..=1000000"),
+        ],
+    );
+}
+
+#[test]
+fn bench_failover_helps_and_refuses() {
+    let failover = Path::new(env!("CARGO_BIN_EXE_failover"));
+    helps(failover, &[], &["--rounds <N>", "[default: 50]", "[default: mechi,etcd]", "[default: kill,term]"]);
+    refuses(
+        failover,
+        &[
+            ("--rounds 0", "invalid value '0' for '--rounds <N>': 0 is not in 1..=10000"),
+            ("--kinds mechi,zk", "invalid value 'zk' for '--kinds <KIND,...>'\n  [possible values: mechi, etcd]"),
+            ("--ends stop", "invalid value 'stop' for '--ends <END,...>'\n  [possible values: kill, term]"),
+        ],
+    );
+}
+
+#[test]
+fn bench_service_helps_and_refuses() {
+    let service = Path::new(env!("CARGO_BIN_EXE_service"));
+    helps(service, &[], &["--rounds <N>", "[default: 10]", "[default: mechi,etcd]"]);
+    refuses(
+        service,
+        &[
+            ("--rounds 0", "invalid value '0' for '--rounds <N>': 0 is not in 1..=10000"),
+            ("--kinds zk", "invalid value 'zk' for '--kinds <KIND,...>'\n  [possible values: mechi, etcd]"),
         ],
     );
 }

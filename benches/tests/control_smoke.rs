@@ -4,8 +4,8 @@
 use mechi_benches::control::scenario::{self, Setting};
 use mechi_benches::control::{FIGURES, SCENARIOS, Scale};
 use mechi_benches::servers::Programs;
-use mechi_tests::oracle;
-use mechi_tests::process::Kind;
+use mechi_harness::oracle;
+use mechi_harness::process::Kind;
 
 #[test]
 fn bench_the_control_plane_gives_every_figure() {

@@ -92,7 +92,7 @@ impl Client {
             let mut answers = link.lease().lease_keep_alive(asks).await?.into_inner();
             match answers.message().await? {
                 Some(answer) => Ok(Response::new(answer)),
-                None => Err(Status::unavailable("the server ended the stream without an answer")),
+                None => Err(Status::unavailable("the server ended the stream without a response")),
             }
         })
         .await

@@ -13,7 +13,7 @@ calls! {
     /// Grants a lease of `ttl` seconds. The server may raise a TTL that is too short, see the response. With `id` 0 it
     /// chooses the id.
     ///
-    /// - Errors: [`Error::OutcomeUnknown`](crate::Error::OutcomeUnknown): if the lease exists, it will expire.
+    /// - Errors: [`Error::OutcomeUnknown`]: if the lease exists, it will expire.
     Write lease_grant(ttl: i64, id: i64) = lease.lease_grant(pb::LeaseGrantRequest { ttl, id }) -> pb::LeaseGrantResponse;
 
     /// Revokes a lease and deletes its keys.

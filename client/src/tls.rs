@@ -86,7 +86,7 @@ impl Secure {
     pub(crate) fn name(&self, host: &str) -> Result<ServerName<'static>, Error> {
         match &self.server_name {
             Some(name) => Ok(name.clone()),
-            None => ServerName::try_from(host.to_owned()).map_err(|why| Error::Config(format!("host {host:?}: {why}"))),
+            None => mechi_pki::server_name(host).map_err(|why| Error::Config(format!("host {host:?}: {why}"))),
         }
     }
 }

@@ -9,10 +9,16 @@ use crate::types::time::Time;
 use std::hash::{BuildHasher as _, RandomState};
 
 /// Draws a random uid, a UUID of version 4: for objects that a user creates.
-pub fn drawn() -> String {
+pub fn random_uid() -> String {
     // Each `RandomState` has different keys, which come from the system's random numbers.
     let number = || RandomState::new().hash_one(0_u8);
     uuid(number(), number(), 4)
+}
+
+/// The name of [`random_uid`] in version 0.1.0.
+#[deprecated(note = "renamed to `random_uid`")]
+pub fn drawn() -> String {
+    random_uid()
 }
 
 /// Derives the uid of an object that a controller creates for an owner: a UUID of version 8.
@@ -64,7 +70,9 @@ mod tests {
     #[test]
     fn all_uids_are_uuids() {
         let now = Time(1_800_000_000);
-        for (uid, version) in [(drawn(), "4"), (derived("owner", 7, now, "web-1"), "8"), (assumed(b"/key", 7), "8")] {
+        for (uid, version) in
+            [(random_uid(), "4"), (derived("owner", 7, now, "web-1"), "8"), (assumed(b"/key", 7), "8")]
+        {
             let lengths: Vec<usize> = uid.split('-').map(str::len).collect();
             assert_eq!((lengths, &uid[14..15]), (vec![8, 4, 4, 4, 12], version), "{uid}");
             assert!("89ab".contains(&uid[19..20]), "{uid}");
@@ -73,7 +81,7 @@ mod tests {
 
     #[test]
     fn uids_differ_if_any_input_differs() {
-        let drawn: BTreeSet<String> = (0..1_000).map(|_| drawn()).collect();
+        let drawn: BTreeSet<String> = (0..1_000).map(|_| random_uid()).collect();
         assert_eq!(drawn.len(), 1_000);
         let mut derived_ones = BTreeSet::new();
         for (owner, at, now) in [("a", 7, 1), ("b", 7, 1), ("a", 8, 1), ("a", 7, 2)] {

@@ -58,7 +58,7 @@ fn an_audit_and_a_migration_fail_without_a_store() {
     let port =
         std::net::TcpListener::bind("127.0.0.1:0").expect("a free port").local_addr().expect("an address").port();
     let endpoints = format!("127.0.0.1:{port}");
-    rejects(&["audit", "--endpoints", &endpoints], 1, "ask the store where it is");
+    rejects(&["audit", "--endpoints", &endpoints], 1, "query the store's revision");
     rejects(&["migrate", "--endpoints", &endpoints], 1, "migrate the control plane's data: unavailable");
 }
 

@@ -6,19 +6,19 @@
 
 ## Member
 
-# Name of this member, for people; each member of a cluster needs its own.
+# Name of this member; it must be unique in the cluster.
 name: default
 
 # Directory for all data; '${name}.etcd' in the working directory if empty.
 data-dir:
 
-# Directory for the log alone; inside the data directory if empty.
+# Dedicated directory for the WAL; inside the data directory if empty.
 wal-dir:
 
 # Time between a leader's heartbeats, in milliseconds.
 heartbeat-interval: 100
 
-# Time without a leader after which a member stands for election, in milliseconds; at least 5 heartbeats.
+# Time without a leader after which a member starts an election, in milliseconds; at least 5 heartbeats.
 election-timeout: 1000
 
 # URLs to listen on for other members.
@@ -27,28 +27,28 @@ listen-peer-urls: http://localhost:2380
 # URLs to listen on for clients, by gRPC and HTTP.
 listen-client-urls: http://localhost:2379
 
-# URLs to listen on for HTTP clients alone; the client URLs then serve gRPC alone.
+# URLs to listen on for HTTP clients only; the client URLs then serve only gRPC.
 listen-client-http-urls:
 
-# URLs to listen on for metrics and health checks alone; they may be on any address without TLS.
+# URLs to listen on for metrics and health checks only; they may be on any address without TLS.
 listen-metrics-urls:
 
-# Bytes of live data from which on writes are refused; 0 takes them from the free disk, -1 means no quota.
+# Quota of live data in bytes, above which writes are refused; 0 derives it from the free disk space, -1 means no quota.
 quota-backend-bytes: 0
 
-# Operations that one transaction may have.
+# Maximum number of operations in a transaction.
 max-txn-ops: 128
 
-# Bytes that one request may have.
+# Maximum size of a request, in bytes.
 max-request-bytes: 1572864
 
-# HTTP/2 streams that one connection may have open.
+# Maximum number of concurrent HTTP/2 streams on a connection.
 max-concurrent-streams: 4294967295
 
-# Time without a word from a client after which the server pings it, at least 1s; 0s turns pings off.
+# Idle time after which the server pings a client, at least 1s; 0s turns pings off.
 grpc-keepalive-interval: 2h
 
-# Time that a client may take to answer a ping before its connection is closed; 0s turns pings off.
+# Timeout of a ping, after which the connection is closed; 0s turns pings off.
 grpc-keepalive-timeout: 20s
 
 # Serve the JSON gateway under /v3/.
@@ -69,13 +69,13 @@ socket-options:
 # URLs at which the other members reach this one.
 initial-advertise-peer-urls: http://localhost:2380
 
-# All members of a new cluster as name=URL,name=URL; this member alone if not set.
+# All members of a new cluster as name=URL,name=URL; only this member if not set.
 initial-cluster:
 
-# 'new' to found a cluster, 'existing' to join one; ignored once there is data.
+# 'new' to bootstrap a cluster, 'existing' to join one; ignored once there is data.
 initial-cluster-state: new
 
-# Text that tells clusters with the same URLs apart.
+# Token that distinguishes clusters with the same URLs.
 initial-cluster-token: etcd-cluster
 
 # Domain whose DNS SRV records name the members, instead of --initial-cluster.
@@ -84,13 +84,13 @@ discovery-srv: ''
 # Suffix to the DNS SRV name.
 discovery-srv-name: ''
 
-# Refuse to remove a member if the others that run are no quorum.
+# Refuse to remove a member if the remaining running members would be no quorum.
 strict-reconfig-check: true
 
-# Learners that the cluster may have at once.
+# Maximum number of learners in the cluster.
 max-learners: 1
 
-# URLs at which clients reach this member, as they are told.
+# URLs of this member that are advertised to clients.
 advertise-client-urls: http://localhost:2379
 
 # History that automatic compaction keeps: a duration (a bare number means hours) or a number of revisions; 0 turns it off.
@@ -114,13 +114,13 @@ client-transport-security:
   # Take the common name of a client's certificate for its user; needs trusted-ca-file.
   client-cert-auth: false
 
-  # Revoked client certificates, in PEM or DER.
+  # CRL of client certificates, in PEM or DER.
   client-crl-file:
 
   # Host names, one of which a client certificate must have, separated by commas.
   allowed-hostname:
 
-  # Make the certificate for clients: it encrypts, and does not authenticate.
+  # Generate a self-signed certificate for client connections: it encrypts, and does not authenticate.
   auto-tls: false
 
 peer-transport-security:
@@ -148,10 +148,10 @@ peer-transport-security:
   # Host names, one of which the certificate of another member must have, separated by commas.
   allowed-hostname:
 
-  # Make the certificate for other members. It does not authenticate, so other addresses than loopback need --insecure-peers.
+  # Generate a self-signed certificate for peer connections. It does not authenticate, so other addresses than loopback need --insecure-peers.
   auto-tls: false
 
-  # Revoked certificates of members, in PEM or DER.
+  # CRL of peer certificates, in PEM or DER.
   client-crl-file:
 
   # Accept a member whose certificate names another address than it connects from.
@@ -177,7 +177,7 @@ host-whitelist: '*'
 
 ## Authentication
 
-# How users prove who they are: 'simple', or 'jwt,sign-method=METHOD,pub-key=FILE,priv-key=FILE,ttl=10m'.
+# Type of authentication tokens: 'simple', or 'jwt,sign-method=METHOD,pub-key=FILE,priv-key=FILE,ttl=10m'.
 auth-token: simple
 
 # Cost of password hashing, from 4 to 31; each step doubles the time of a login.
@@ -199,19 +199,19 @@ logger: zap
 # Where log lines go, separated by commas: 'stdout', 'stderr' or paths of files; 'default' is stderr.
 log-outputs: default
 
-# The least severe log lines that are written: debug, info, warn, error, panic or fatal.
+# Minimum log level: debug, info, warn, error, panic or fatal.
 log-level: info
 
-# 'json' for programs, 'console' for people.
+# Log format: 'json' or 'console'.
 log-format: json
 
-# Replace the log file by a new one when it is full; needs exactly one file in log-outputs.
+# Rotate the log file when it is full; needs exactly one file in log-outputs.
 enable-log-rotation: false
 
 # When a log file is full (maxsize, in MB), and how many old ones are kept for how many days.
 log-rotation-config-json: '{"maxsize": 100, "maxage": 0, "maxbackups": 0, "localtime": false, "compress": false}'
 
-# Time from which on a request is logged as slow.
+# Duration above which a request is logged as slow.
 warning-unary-request-duration: 300ms
 
 ## Watches
@@ -224,16 +224,16 @@ watch-progress-notify-interval: 0s
 # Memory for values, caches and reads, such as 512MiB or 2GiB; if not set, what keeps the process within its cgroup or machine.
 memory-limit:
 
-# Time that a change may wait for the working store; with 0s the store is used once the data does not fit into memory.
+# Maximum time before a change is written to sled; with 0s, sled is used once the data does not fit into memory.
 store-flush-interval: 0s
 
-# Size of the log at which a snapshot replaces it; a member that lags by more is sent a snapshot.
+# Size of the WAL at which a snapshot is taken; a member that lags by more is sent a snapshot.
 snapshot-log-bytes: 64MiB
 
 # Time between two automatic compactions by revision.
 auto-compaction-revision-interval: 5m0s
 
-# Time between two records of how long each lease has left; after a restart a lease goes on from the last one.
+# Interval of checkpoints of each lease's remaining TTL; after a restart a lease resumes from the last one.
 lease-checkpoint-interval: 5m0s
 
 # Key of the CA in --peer-trusted-ca-file: this member then signs the certificates of machines that join.
@@ -247,13 +247,13 @@ insecure-peers: false
 
 ## Unsafe
 
-# Begin a new cluster with this member's data, as `mechi recover` does. It acts once, and again only after a start without it.
+# Force a new cluster with this member's data, as `mechi recover` does. It acts once, and again only after a start without it.
 force-new-cluster: false
 
-# Names or ids of members that do not answer and are known to be stopped for good, separated by commas; for a recovery or the first start after a restore.
+# Names or ids of members that do not respond and are known to be stopped permanently, separated by commas; for a recovery or the first start after a restore.
 assume-lost: ''
 
-# Do not wait for the disk, for tests alone: a power cut may lose acknowledged writes.
+# Disable fsync, for tests only: a power cut may lose acknowledged writes.
 unsafe-no-fsync: false
 
 # Send a span for each sampled call to an OpenTelemetry collector.

@@ -7,9 +7,9 @@ use anyhow::{Context, Result};
 use mechi_checker::history::Kind;
 use mechi_checker::history::store::{Request, Response};
 use mechi_checker::history::value::Value;
+use mechi_harness::cluster::Address;
+use mechi_harness::rng::Rng;
 use mechi_proto::etcdserverpb as pb;
-use mechi_tests::cluster::Address;
-use mechi_tests::rng::Rng;
 use pb::kv_client::KvClient;
 use pb::lease_client::LeaseClient;
 use std::error::Error;
@@ -294,7 +294,7 @@ mod tests {
     async fn a_refused_connection_is_a_failure() {
         let home = tempfile::tempdir().expect("a folder");
         let recorder = Recorder::create(home.path()).expect("begins");
-        let port = mechi_tests::port::Port::keep();
+        let port = mechi_harness::port::Port::keep();
         let members = [Address { name: "m1".into(), endpoint: format!("127.0.0.1:{port}") }];
         let mut client = Client::new(0, &members, Some(0), &recorder, 1).expect("an address");
         let put = pb::PutRequest { key: "k".into(), ..Default::default() };

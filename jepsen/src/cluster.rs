@@ -1,9 +1,9 @@
 //! The servers of a run: which program, and what its members need for the planned faults.
 
 use anyhow::{Context, Result, ensure};
-use mechi_tests::cluster::{Cluster, Setup};
-use mechi_tests::oracle;
-use mechi_tests::process::Kind;
+use mechi_harness::cluster::{Cluster, Setup};
+use mechi_harness::oracle;
+use mechi_harness::process::Kind;
 use std::path::PathBuf;
 use std::process::Command;
 
@@ -42,7 +42,7 @@ pub struct Needs {
     pub shim: bool,
     /// A small disk for each member.
     pub small_disks: bool,
-    /// A working store, although all data fits into memory.
+    /// A database, although all data fits into memory.
     pub store: bool,
     /// A short log, so that there are snapshots.
     pub snapshots: bool,

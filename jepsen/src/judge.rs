@@ -13,7 +13,7 @@ use mechi_checker::revision::Logged;
 use mechi_checker::verdict::{Finding, Results, Verdict};
 use mechi_checker::watch::{Ending, Stream};
 use mechi_checker::{hash, lock, logs, stats, timeline, watch};
-use mechi_tests::cluster::LATE;
+use mechi_harness::cluster::LATE;
 use std::fs::{self, File};
 use std::io::{BufReader, BufWriter, Write};
 use std::path::Path;

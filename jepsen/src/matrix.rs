@@ -8,8 +8,8 @@ use crate::report;
 use crate::workload::Workload;
 use anyhow::{Context, Result};
 use mechi_checker::verdict::{Results, Verdict};
-use mechi_tests::process::Kind;
-use mechi_tests::rng::Rng;
+use mechi_harness::process::Kind;
+use mechi_harness::rng::Rng;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 

@@ -9,7 +9,7 @@ use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use dumped::Member;
 use mechi_checker::edn::{Edn, parse, read_lines};
-use mechi_checker::history::store::{bytes_edn, bytes_of, kv_edn, kv_of};
+use mechi_checker::history::codec::Codec;
 use mechi_checker::history::value::{RegisterCall, Set, Value};
 use mechi_checker::history::{History, Kind};
 use mechi_checker::model::Model;
@@ -155,7 +155,7 @@ fn write(merged: &Merged, path: &Path) -> Result<()> {
     writeln!(out, "{head}")?;
     for logged in merged.log.iter().flatten() {
         let change =
-            |(key, kv): &(Bytes, Option<_>)| Edn::Vector(vec![bytes_edn(key), kv.as_ref().map_or(Edn::Nil, kv_edn)]);
+            |(key, kv): &(Bytes, Option<mechi_proto::mvccpb::KeyValue>)| Edn::Vector(vec![key.write(), kv.write()]);
         let changes = Edn::Vector(logged.changes.iter().map(change).collect());
         writeln!(out, "{}", Edn::map([("revision", Edn::from(logged.revision)), ("changes", changes)]))?;
     }
@@ -180,8 +180,8 @@ pub fn read(path: &Path) -> Result<Merged> {
         };
         let change = |change: &Edn| {
             let Some([key, kv]) = change.items() else { return Err(bad(format!("{change} is no change"))) };
-            let kv = if *kv == Edn::Nil { None } else { Some(kv_of(kv).map_err(bad)?) };
-            Ok((bytes_of(key).map_err(bad)?, kv))
+            let kv = Codec::read(kv).map_err(bad)?;
+            Ok((Codec::read(key).map_err(bad)?, kv))
         };
         let changes = line.get("changes").items().unwrap_or_default().iter().map(change);
         log.push(Logged { revision, changes: changes.collect::<std::io::Result<_>>()? });

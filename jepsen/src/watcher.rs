@@ -3,9 +3,9 @@
 use crate::recorder::Recorder;
 use bytes::Bytes;
 use mechi_checker::watch::{Event, Received, Request, Stream};
+use mechi_harness::cluster::Address;
 use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mvccpb::event::EventType;
-use mechi_tests::cluster::Address;
 use pb::watch_client::WatchClient;
 use pb::watch_create_request::FilterType;
 use pb::watch_request::RequestUnion;
@@ -97,7 +97,7 @@ pub struct Ended {
     pub broken: bool,
 }
 
-/// Watches until the plan or the server ends it, and records all responses. After [`Watchers::settle`], it continues until it
+/// Watches until the plan or the server ends it, and records all responses. After `Watchers::settle`, it continues until it
 /// is aborted.
 pub async fn watch(recorder: &Arc<Recorder>, member: &Address, request: Request, plan: Plan) -> Ended {
     let watchers = &recorder.watchers;
@@ -256,10 +256,5 @@ fn received(response: &pb::WatchResponse, revision: i64) -> Received {
 
 /// The end of the range of all keys that begin with `prefix`.
 pub fn prefix_end(prefix: &str) -> Bytes {
-    let mut end = prefix.as_bytes().to_vec();
-    if let Some(last) = end.last_mut() {
-        // Prefixes are letters and slashes, so that this cannot overflow.
-        *last += 1;
-    }
-    end.into()
+    mechi_client::prefix_end(prefix.as_bytes())
 }

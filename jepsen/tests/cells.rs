@@ -3,12 +3,12 @@
 //! `MECHI_CELLS=txn/all,watch/kill` chooses other cells, `MECHI_CELL_SECONDS` their length, `MECHI_CELL_SEED` their seed.
 
 use mechi_checker::verdict::Verdict;
+use mechi_harness::process::Kind;
+use mechi_harness::usage;
 use mechi_jepsen::cell::{self, CellOptions};
 use mechi_jepsen::matrix::{self, Cell};
 use mechi_jepsen::nemesis::Nemesis;
 use mechi_jepsen::workload::{PAUSE_MS, Workload};
-use mechi_tests::process::Kind;
-use mechi_tests::usage;
 use std::path::Path;
 
 /// How often a cell runs that has too little evidence, since the machine may be busy. After the last time there is a warning.

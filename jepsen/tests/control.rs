@@ -1,7 +1,7 @@
 //! A short run of the control plane under faults. `MECHI_CONTROL_SECONDS` and `MECHI_CONTROL_SEED` set its length and seed.
 
+use mechi_harness::usage;
 use mechi_jepsen::control::{self, ControlOptions, PAGE, RESULT, Verdict};
-use mechi_tests::usage;
 use std::path::Path;
 use std::time::Duration;
 

@@ -15,6 +15,9 @@ mod secrets;
 /// All messages and services, as an encoded `FileDescriptorSet`.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 
+/// Bytes before each gRPC message: the compression flag and the length.
+pub const PREFIX_BYTES: usize = 5;
+
 /// Keys, values and events (`protos/kv.proto`).
 pub mod mvccpb {
     generated!("mvccpb");

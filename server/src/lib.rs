@@ -1,19 +1,24 @@
 //! Mechi's server: it listens, writes, waits and keeps time, so that `mechi-core` only computes.
 //!
-//! In reading order:
+//! Each module imports only those that are listed before it:
+pub mod limits;
+pub mod failpoint;
 pub mod config;
-pub mod cli;
-pub mod member;
-pub mod api;
+pub mod telemetry;
+pub mod fatal;
+pub mod eager;
+pub mod unfinished;
+pub mod tls;
 pub mod auth;
 pub mod fairness;
-pub mod pipeline;
 pub mod read;
 pub mod watch;
 pub mod storage;
 pub mod peer;
+pub mod pipeline;
+pub mod keeper;
 pub mod backup;
-pub mod tls;
-pub mod telemetry;
-pub mod failpoint;
-pub mod limits;
+pub mod member;
+pub mod api;
+pub mod run;
+pub mod cli;

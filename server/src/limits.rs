@@ -60,7 +60,7 @@ pub const EXPORT_PART_BYTES: usize = 1 << 20;
 /// Bytes of an answer that is gathered in memory; a longer one streams out under flow control.
 pub const READY_BYTES_MAX: u64 = 1 << 20;
 
-/// Bytes that a record takes in memory at the least while its value is in the working store: index, log and a short key.
+/// Bytes that a record takes in memory at the least while its value is in the database: index, log and a short key.
 pub const INDEX_RECORD_BYTES: u64 = 150;
 
 /// Estimated bytes that one key costs while a sorted or filtered range is arranged.
@@ -97,24 +97,24 @@ pub const DISK_PART_BYTES_MAX: u64 = 64 << 20;
 /// Bytes of the ballast on the smallest disk; a log segment has half of it.
 pub const DISK_PART_BYTES_MIN: u64 = 1 << 20;
 
-/// Chunks that are read from the working store at once; more wait their turn. A hundred at once were found to hold ten
+/// Chunks that are read from the database at once; more wait their turn. A hundred at once were found to hold ten
 /// times their bytes in the store's and the allocator's per-thread memory, and to be no faster.
 pub const STORE_READS_MAX: usize = 4;
 
-/// Threads that read from the working store; more reads wait for their turn.
+/// Threads that read from the database; more reads wait for their turn.
 pub const STORE_READERS: usize = 8;
 
-/// Reads from the working store that wait for a thread; with more the store counts as lost, since each caller has one
+/// Reads from the database that wait for a thread; with more the store counts as lost, since each caller has one
 /// under way and a process has fewer threads.
 pub const STORE_READS_WAITING_MAX: usize = 1_024;
 
-/// Bytes that a walk over the working store reads at once.
+/// Bytes that a walk over the database reads at once.
 pub const STORE_WALK_BYTES: usize = 64 << 10;
 
-/// Records that are loaded from the working store at once; the time limit of a read holds for these.
+/// Records that are loaded from the database at once; the time limit of a read holds for these.
 pub const STORE_LOAD_RECORDS: usize = 64;
 
-/// A process that loses its working store within this time of its start exits; after it, the process restarts itself.
+/// A process that loses its database within this time of its start exits; after it, the process restarts itself.
 pub const STORE_LOST_SOON: Duration = Duration::from_secs(10);
 
 /// Other members that one member knows, including those whose removal it has not learned of. Beyond, callers that are
@@ -146,7 +146,7 @@ pub const DIVERGED_AGAIN_TIME: Duration = Duration::from_secs(3600);
 pub const LOCAL_PLAN_BYTES_MAX: u64 = 64 << 10;
 
 /// Bytes of a local member's answer over HTTP that are read; the needed part is within them.
-pub const LOCAL_ANSWER_BYTES_MAX: u64 = 1 << 20;
+pub const LOCAL_ANSWER_BYTES_MAX: usize = 1 << 20;
 
 /// The delay before an exited member of a local cluster is restarted; it doubles with each exit before serving.
 pub const LOCAL_BACKOFF_MIN: Duration = Duration::from_secs(1);
@@ -268,7 +268,7 @@ pub const PEER_FETCH_ATTEMPTS_MAX: u32 = 5;
 /// The least time that the next part of a file may take; then the connection is made anew.
 pub const PEER_PART_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Bytes of the working store's own cache: values that fit into memory are there already, and a cache without a bound of
+/// Bytes of the database's own cache: values that fit into memory are there already, and a cache without a bound of
 /// its own would hold all of them a second time (300 bytes of a key with 256).
 pub const STORE_CACHE_BYTES_MAX: u64 = 64 << 20;
 

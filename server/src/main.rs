@@ -6,7 +6,5 @@ use std::process::ExitCode;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    let code = mechi_server::cli::program::run();
-    mechi_server::telemetry::logs::flush();
-    code
+    mechi_server::cli::main()
 }

@@ -5,7 +5,6 @@
 
 use crate::failpoint::failpoint;
 use crate::limits::IDLE_HUB_REVISIONS_MAX;
-use crate::pipeline::replies::{Replies, Reply};
 use bytes::Bytes;
 use mechi_core::auth::Caller;
 use mechi_core::auth::users::Auth;
@@ -40,6 +39,15 @@ pub struct WatchStream {
     pub requests: Requests,
     /// Whole `WatchResponse` messages in wire form; ends when the member stops.
     pub responses: mpsc::Receiver<WatchMessage>,
+}
+
+/// Sends responses, each into its reserved slot of a stream's channel.
+pub type Deliver = Box<dyn Fn(Vec<(mpsc::OwnedPermit<WatchMessage>, WatchMessage)>) + Send>;
+
+/// A [`Deliver`] that sends on the caller's thread.
+#[cfg(test)]
+pub(crate) fn deliver_inline(batch: Vec<(mpsc::OwnedPermit<WatchMessage>, WatchMessage)>) {
+    batch.into_iter().for_each(|(slot, message)| drop(slot.send(message)));
 }
 
 /// One `WatchResponse` in wire form, which counts against its stream until it is dropped.
@@ -234,14 +242,14 @@ impl Shared {
 impl Watches {
     /// Starts the thread; `revision` is the state's, and `header` that of the responses.
     ///
-    /// Responses leave through `replies`. `on_fatal` is called if the hub fails: the member must stop.
+    /// Responses leave through `deliver`. `on_fatal` is called if the hub fails: the member must stop.
     pub fn spawn(
         config: Config,
         header: Header,
         revision: i64,
         source: Source,
         values: SharedValues,
-        replies: Replies,
+        deliver: Deliver,
         on_fatal: Box<dyn FnOnce(Fatal) + Send>,
     ) -> std::io::Result<(Self, JoinHandle<()>)> {
         let shared = Arc::new(Shared::default());
@@ -249,7 +257,7 @@ impl Watches {
         shared.dispatched.store(revision, SeqCst);
         let hub = WatchHub::new(config, header, revision);
         let peers = BTreeMap::new();
-        let worker = Worker { shared: Arc::clone(&shared), hub, header, source, values, replies, peers };
+        let worker = Worker { shared: Arc::clone(&shared), hub, header, source, values, deliver, peers };
         let run = move || worker.run(on_fatal);
         let thread = std::thread::Builder::new().name("watch".to_owned()).spawn(run)?;
         Ok((Self(shared), thread))
@@ -324,7 +332,7 @@ struct Worker {
     header: Header,
     source: Source,
     values: SharedValues,
-    replies: Replies,
+    deliver: Deliver,
     peers: BTreeMap<StreamId, Peer>,
 }
 
@@ -436,7 +444,7 @@ impl Worker {
             let message = WatchMessage { pieces: message.pieces, _taken };
             // The hub bounds the channel, so it cannot be full. If it is, ending the stream is better than a gap.
             match peer.sender.clone().try_reserve_owned() {
-                Ok(place) => batch.push(Reply::Watch(place, message)),
+                Ok(place) => batch.push((place, message)),
                 Err(error) => {
                     if matches!(error, mpsc::error::TrySendError::Full(_)) {
                         tracing::error!(stream = stream.0, "a watch stream's channel is full: the stream is ended");
@@ -449,7 +457,7 @@ impl Worker {
                 touched.push(stream);
             }
         }
-        self.replies.send(batch);
+        (self.deliver)(batch);
         touched.sort_unstable();
         touched.dedup();
         for stream in touched {
@@ -499,9 +507,16 @@ mod tests {
         let lent = Arc::clone(&state);
         let source: Source = Box::new(move |look| look(&lent.read(), &Auth::default(), 1));
         let fatal = Box::new(|fatal: Fatal| panic!("{fatal}"));
-        let (watches, thread) =
-            Watches::spawn(config, Header::default(), 1, source, Arc::new(AllInMemory), Replies::default(), fatal)
-                .unwrap();
+        let (watches, thread) = Watches::spawn(
+            config,
+            Header::default(),
+            1,
+            source,
+            Arc::new(AllInMemory),
+            Box::new(deliver_inline),
+            fatal,
+        )
+        .unwrap();
         (state, watches, thread)
     }
 

@@ -4,13 +4,13 @@
 #[path = "failpoints/store.rs"]
 mod store;
 
+use mechi_harness::client::Client;
+use mechi_harness::cluster::{Cluster, NO_ELECTIONS, Setup};
+use mechi_harness::process::{Kind, Server, http};
+use mechi_harness::usage::words_in;
+use mechi_harness::wire::{Watching, put_all};
 use mechi_proto::etcdserverpb as pb;
 use mechi_server::failpoint::SITES;
-use mechi_tests::client::Client;
-use mechi_tests::cluster::{Cluster, NO_ELECTIONS, Setup};
-use mechi_tests::process::{Kind, Server, http};
-use mechi_tests::usage::words_in;
-use mechi_tests::wire::{Watching, put_all};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -77,7 +77,7 @@ async fn a_panic_in_a_member_thread_ends_the_process_and_loses_nothing() {
     for (done, (thread, site)) in THREADS.iter().enumerate() {
         let mut client = Client::connect(&server.endpoint()).await.expect("connects");
         client.put(*thread, "kept").await.expect("puts");
-        let watch = Watching::on(&mut client, mechi_tests::wire::prefix("key")).await;
+        let watch = Watching::on(&mut client, mechi_harness::wire::prefix("key")).await;
         set(server, site, "return(bug)");
         let endpoint = server.endpoint();
         // Writes and linearizable reads until one fails; the writes make a snapshot due, too.

@@ -11,7 +11,7 @@ use mechi_benches::arguments::BothPrograms;
 use mechi_benches::results::{Results, Run, median, order, server};
 use mechi_benches::scenario::{SCENARIOS, Scale, Scenario, Setting};
 use mechi_benches::{plot, process, table};
-use mechi_tests::arguments;
+use mechi_harness::arguments;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
@@ -51,7 +51,7 @@ fn after_help() -> String {
     let names: Vec<_> = names().collect();
     let lines: Vec<_> = names.chunks(NAMES_PER_LINE).map(|line| format!("  {}", line.join(" "))).collect();
     format!(
-        "Scenarios (benches/README.md says what each does):\n{}\n\nExample:\n  target/release/compare --rounds 1 \
+        "Scenarios (benches/README.md says what each does):\n{}\n\nExample:\n  target/dist/compare --rounds 1 \
          --only put_1,get_1 --out target/quick",
         lines.join("\n")
     )
@@ -62,7 +62,7 @@ fn names() -> impl Iterator<Item = &'static str> {
 }
 
 fn main() -> Result<()> {
-    let options = Options::parse();
+    let options = mechi_text::arguments::parse::<Options>();
     let programs = options.programs.find()?;
     let scenarios: Vec<&Scenario> =
         SCENARIOS.iter().filter(|scenario| is_selected(&options.only, scenario.name)).collect();

@@ -9,7 +9,7 @@ use mechi_benches::control::scenario::{self, Setting};
 use mechi_benches::control::{SCENARIOS, Scale, page};
 use mechi_benches::process;
 use mechi_benches::results::{Results, Run, order};
-use mechi_tests::{arguments, oracle};
+use mechi_harness::{arguments, oracle};
 use std::path::PathBuf;
 
 #[global_allocator]
@@ -17,7 +17,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 const EXAMPLE: &str = "\
 Example:
-  target/release/control --rounds 1 --only bound --members 1 --nodes 100 --pods 1000 --out target/quick";
+  target/dist/control --rounds 1 --only bound --members 1 --nodes 100 --pods 1000 --out target/quick";
 
 /// Measure the control plane on Mechi and on etcd in several rounds, and write a table after each run
 #[derive(Debug, Parser)]
@@ -62,7 +62,7 @@ impl Options {
 }
 
 fn main() -> Result<()> {
-    let options = Options::parse();
+    let options = mechi_text::arguments::parse::<Options>();
     let control = options.control.clone().unwrap_or_else(oracle::mechi_control);
     let setting = Setting { programs: options.programs.find()?, control, scale: options.scale() };
     std::fs::create_dir_all(&options.out)?;

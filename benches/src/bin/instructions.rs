@@ -1,7 +1,7 @@
 //! Counts the instructions that one put, guarded Txn, get and watch event take in a running member, in all its threads.
 //!
 //! The member runs under valgrind's callgrind, whose counts do not depend on how busy the machine is. The member's
-//! instructions while idle are measured and subtracted. The working store flushes nothing during the measurement.
+//! instructions while idle are measured and subtracted. The database flushes nothing during the measurement.
 
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
@@ -12,9 +12,9 @@ use mechi_benches::load::library;
 use mechi_benches::load::pool::on_this_thread;
 use mechi_benches::load::work::{Gets, GuardedTxns, Keys, Puts, VALUE_BYTES};
 use mechi_client::{Client, Config};
+use mechi_harness::port::Port;
+use mechi_harness::process::{Kind, Server};
 use mechi_proto::authpb::{Permission, permission};
-use mechi_tests::port::Port;
-use mechi_tests::process::{Kind, Server};
 use std::cell::RefCell;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -36,7 +36,7 @@ const EXAMPLE: &str = "\
 Needs Debian's package valgrind.
 
 Example:
-  target/release/instructions --operations 500
+  target/dist/instructions --operations 500
   callgrind_annotate --inclusive=yes target/instructions/callgrind.put.256 | head -60";
 
 /// Count the instructions that a put, guarded Txn, get and watch event take in a running member

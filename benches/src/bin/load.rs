@@ -12,7 +12,7 @@ use mechi_benches::load::limits::{IN_FLIGHT_MAX, VALUE_BYTES_MAX, VALUE_BYTES_MI
 use mechi_benches::load::report::Report;
 use mechi_benches::load::work::{Gets, GuardedTxns, Keys, Puts, VALUE_BYTES, Work};
 use mechi_benches::{process, table};
-use mechi_tests::arguments::time;
+use mechi_harness::arguments::time;
 use std::time::Duration;
 
 #[global_allocator]
@@ -22,8 +22,8 @@ const WARM: Duration = Duration::from_millis(500);
 
 const EXAMPLES: &str = "\
 Examples:
-  target/release/load --work get --seconds 20 --pids $(pgrep -x mechi)
-  target/release/load --endpoints 127.0.0.1:2379,127.0.0.1:2381 --work put-random --keys 1000000 --rate 5000";
+  target/dist/load --work get --seconds 20 --pids $(pgrep -x mechi)
+  target/dist/load --endpoints 127.0.0.1:2379,127.0.0.1:2381 --work put-random --keys 1000000 --rate 5000";
 
 /// Put one kind of load on running servers, and print its throughput and latencies
 #[derive(Debug, Parser)]
@@ -77,7 +77,7 @@ enum Kind {
 }
 
 fn main() -> Result<()> {
-    let options = Options::parse();
+    let options = mechi_text::arguments::parse::<Options>();
     let (keys, value_bytes) = (options.keys, options.value_bytes);
     let report = match options.work {
         Kind::Put => run(&options, Puts::new(Keys::New(0), value_bytes))?,

@@ -10,8 +10,8 @@ use clap::builder::RangedU64ValueParser;
 use mechi_benches::arguments::{BothPrograms, keys, rate};
 use mechi_benches::soak::{Plan, Record, judge, run, write};
 use mechi_benches::table::number;
-use mechi_tests::arguments::time;
-use mechi_tests::process::Kind;
+use mechi_harness::arguments::time;
+use mechi_harness::process::Kind;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
@@ -29,7 +29,7 @@ const EXAMPLE: &str = "\
 The exit code is the verdict: 1 if memory drifts, the disk grows without end, or anything fails.
 
 Example:
-  target/release/soak --minutes 10 --keys 100000 --rate 500";
+  target/dist/soak --minutes 10 --keys 100000 --rate 500";
 
 /// Run half load for a long time and judge the result: guarded writes, with gets, lists, watches and leases
 #[derive(Debug, Parser)]

@@ -4,7 +4,7 @@ use super::limits::{LEADER_CHANGE_MAX, POLL_INTERVAL, SETTLE_MAX};
 use super::scenario::{Testbed, check, sample};
 use crate::scenario::Sample;
 use anyhow::{Context, Result, ensure};
-use mechi_tests::process::STOP_MAX;
+use mechi_harness::process::STOP_MAX;
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 

@@ -4,7 +4,7 @@ use super::limits::{BATCH, CALL_MAX, IN_FLIGHT_MAX};
 use anyhow::{Context, Result, anyhow, ensure};
 use mechi_client::{Client, Config};
 use mechi_controller::api::{Api, change, read};
-use mechi_controller::identity::drawn;
+use mechi_controller::identity::random_uid;
 use mechi_controller::keys;
 use mechi_controller::kv::{Etcd, Kv as _, Outcome, Page, Range, Revision, Txn};
 use mechi_controller::types::node::Namespace;
@@ -73,7 +73,7 @@ impl Store {
             ]},
         });
         let pod: Pod = read(json.to_string().as_bytes(), true).map_err(|status| anyhow!("{status:?}"))?;
-        let made = change::make(pod, drawn(), Some(&*self.namespace), &[], now());
+        let made = change::make(pod, random_uid(), Some(&*self.namespace), &[], now());
         Ok(made.map_err(|status| anyhow!("create a pod: {status:?}"))?.1)
     }
 

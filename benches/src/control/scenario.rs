@@ -12,7 +12,7 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use hdrhistogram::Histogram;
 use mechi_controller::api::{Api, read};
 use mechi_controller::types::workload::Deployment;
-use mechi_tests::process::{Kind, Server};
+use mechi_harness::process::{Kind, Server};
 use serde_json::json;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};

@@ -4,9 +4,9 @@ use super::pool::on_this_thread;
 use super::work::{VALUE_BYTES, key};
 use anyhow::Result;
 use mechi_client::{Client, Config, Tls};
-use mechi_tests::certificates::Authority;
-use mechi_tests::port::Port;
-use mechi_tests::process::Server;
+use mechi_harness::certificates::Authority;
+use mechi_harness::port::Port;
+use mechi_harness::process::Server;
 use std::time::Duration;
 use tokio::task::JoinSet;
 

@@ -6,8 +6,8 @@ use super::report::{Mark, Report, histogram};
 use super::wire::ListCounter;
 use super::work::{KEY_BYTES, PREFIX, VALUE_BYTES, key, prefix_end};
 use anyhow::{Context, Result, ensure};
+use mechi_harness::rng::Rng;
 use mechi_proto::etcdserverpb as pb;
-use mechi_tests::rng::Rng;
 use std::time::{Duration, Instant};
 
 /// Keys of one page, as Kubernetes requests them.

@@ -64,15 +64,7 @@ impl<'a> Iterator for Fields<'a> {
 
 /// Reads a varint and removes it from `data`.
 pub fn varint(data: &mut &[u8]) -> Result<u64> {
-    let mut value = 0;
-    for (n, byte) in data.iter().enumerate().take(10) {
-        value |= u64::from(byte & 0x7f) << (7 * n);
-        if byte & 0x80 == 0 {
-            *data = &data[n + 1..];
-            return Ok(value);
-        }
-    }
-    bail!("an incomplete number")
+    Ok(prost::encoding::decode_varint(data)?)
 }
 
 /// The number in field `tag`; 0 if it is absent.

@@ -5,8 +5,8 @@ use super::connection::{Method, frame};
 use super::wire::{PADDED_BYTES, number, revision, write_padded};
 use anyhow::{Result, ensure};
 use bytes::{Bytes, BytesMut};
+use mechi_harness::rng::Rng;
 use mechi_proto::etcdserverpb as pb;
-use mechi_tests::rng::Rng;
 use pb::{compare, request_op};
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -129,6 +129,17 @@ pub enum Keys {
     Random(u64),
 }
 
+impl Keys {
+    /// The number of the next key; `None` if it is always the same.
+    fn draw(&mut self, rng: &mut Rng) -> Option<u64> {
+        match self {
+            Self::One => None,
+            Self::New(next) => Some(std::mem::replace(next, *next + 1)),
+            Self::Random(keys) => Some(rng.below(*keys)),
+        }
+    }
+}
+
 /// Plain puts.
 pub struct Puts {
     template: Template,
@@ -152,14 +163,7 @@ impl Work for Puts {
     }
 
     fn next(&mut self, _client: usize) -> Bytes {
-        let number = match &mut self.keys {
-            Keys::One => return self.template.frame.clone(),
-            Keys::New(next) => {
-                *next += 1;
-                *next - 1
-            }
-            Keys::Random(keys) => self.rng.below(*keys),
-        };
+        let Some(number) = self.keys.draw(&mut self.rng) else { return self.template.frame.clone() };
         self.template.fill(number, Some((&mut self.rng, self.value_bytes)), 0)
     }
 
@@ -283,14 +287,7 @@ impl Work for Gets {
     }
 
     fn next(&mut self, _client: usize) -> Bytes {
-        let number = match &mut self.keys {
-            Keys::One => return self.template.frame.clone(),
-            Keys::New(next) => {
-                *next += 1;
-                *next - 1
-            }
-            Keys::Random(keys) => self.rng.below(*keys),
-        };
+        let Some(number) = self.keys.draw(&mut self.rng) else { return self.template.frame.clone() };
         self.template.fill(number, None, 0)
     }
 

@@ -9,8 +9,8 @@ use crate::load::work::key;
 use crate::process::{self, Memory};
 use crate::servers::Servers;
 use anyhow::{Context, Result, ensure};
+use mechi_harness::process::Kind;
 use mechi_proto::etcdserverpb as pb;
-use mechi_tests::process::Kind;
 use std::time::{Duration, Instant};
 
 /// Lists of all keys in one run.

@@ -8,11 +8,12 @@ mod tls;
 mod watching;
 
 use crate::load::report::Report;
+use crate::outage::{FAILOVER, Fault, measure};
 use crate::results::median;
 use crate::servers::Programs;
 use anyhow::{Context, Result};
-use mechi_tests::failover::{End, measure};
-use mechi_tests::process::Kind;
+use mechi_harness::cluster::Cluster;
+use mechi_harness::process::Kind;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
@@ -149,8 +150,10 @@ pub const SCENARIOS: &[Scenario] = &[
 /// Measures the time from the death of a leader to the next acknowledged write, with three members.
 fn failover(setting: &Setting, kind: Kind) -> Result<Vec<Sample>> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
-    let program = Some(setting.programs.of(kind));
-    let times = runtime.block_on(measure(kind, program, End::Kill, setting.scale.failovers, |_, _| {}))?;
-    let middle = median(times.iter().map(|time| time.as_secs_f64() * 1e3)).context("there are samples")?;
+    let mut cluster = Cluster::direct(kind, Some(setting.programs.of(kind)), 3, &[])?;
+    let round =
+        |_| Ok(runtime.block_on(measure(&mut cluster, Fault::LeaderKilled, FAILOVER))?.failover.as_secs_f64() * 1e3);
+    let middle =
+        median((0..setting.scale.failovers).map(round).collect::<Result<Vec<_>>>()?).context("there are samples")?;
     Ok(vec![Sample::new("failover", middle)])
 }

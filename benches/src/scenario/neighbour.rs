@@ -9,8 +9,8 @@ use crate::load::work::{Keys, PREFIX, Puts, VALUE_BYTES, Work, prefix_end};
 use crate::servers::Servers;
 use anyhow::{Result, ensure};
 use bytes::Bytes;
+use mechi_harness::process::Kind;
 use mechi_proto::etcdserverpb as pb;
-use mechi_tests::process::Kind;
 
 /// The seats of one identity in Mechi, on two cores.
 const WRITE_SEATS: usize = 512;

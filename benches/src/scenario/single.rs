@@ -7,7 +7,7 @@ use crate::load::report::Report;
 use crate::load::work::{Gets, Keys, Puts, VALUE_BYTES};
 use crate::servers::Servers;
 use anyhow::Result;
-use mechi_tests::process::Kind;
+use mechi_harness::process::Kind;
 use std::io::{self, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::FileExt;

@@ -7,7 +7,7 @@ use crate::load::work::{Gets, GuardedTxns, Keys, Puts, VALUE_BYTES, Work};
 use crate::servers::Servers;
 use crate::soak::load::{BackgroundLoad, SpreadTxns};
 use anyhow::{Context, Result};
-use mechi_tests::process::Kind;
+use mechi_harness::process::Kind;
 use std::cell::RefCell;
 use std::rc::Rc;
 

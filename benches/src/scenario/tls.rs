@@ -5,8 +5,8 @@ use crate::load::library::{add_tls_listener, puts};
 use crate::process::cpu;
 use anyhow::{Context, Result};
 use mechi_client::Config;
-use mechi_tests::port::Port;
-use mechi_tests::process::{Kind, Server};
+use mechi_harness::port::Port;
+use mechi_harness::process::{Kind, Server};
 
 const CLIENTS: u64 = 16;
 

@@ -6,7 +6,7 @@ use crate::load::lease::keep_alives;
 use crate::load::work::VALUE_BYTES;
 use crate::servers::Servers;
 use anyhow::Result;
-use mechi_tests::process::Kind;
+use mechi_harness::process::Kind;
 use std::time::Duration;
 
 /// Connections of the watchers.

@@ -12,7 +12,7 @@ use crate::process::Memory;
 use crate::servers::{Programs, Servers};
 use anyhow::{Context, Result, ensure};
 use load::{BackgroundLoad, SpreadTxns};
-use mechi_tests::process::Kind;
+use mechi_harness::process::Kind;
 use serde::{Deserialize, Serialize};
 use std::cell::RefCell;
 use std::collections::BTreeMap;

@@ -191,7 +191,7 @@ impl Registry {
 
     fn created(&mut self, answer: pb::WatchResponse) -> Action {
         let Some(key) = self.pending.front().copied() else {
-            return Action::ProtocolViolation("an answer without a request");
+            return Action::ProtocolViolation("a response without a request");
         };
         if answer.canceled && answer.compact_revision == 0 {
             return Action::Refused(key, answer.cancel_reason);

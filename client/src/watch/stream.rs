@@ -211,7 +211,7 @@ impl StreamTask {
                     None
                 }
                 () = &mut opened_by, if is_opening => {
-                    Some(self.failed(&Status::unavailable("no answer to a new watch stream"), &stream))
+                    Some(self.failed(&Status::unavailable("no response to a new watch stream"), &stream))
                 }
             };
             match ended {

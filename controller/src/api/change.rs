@@ -184,7 +184,7 @@ fn guard_owners(key: &ObjectKey, meta: &ObjectMeta, known: Option<&[Owner]>, mut
 
 /// Builds the transaction that creates an object; also returns the object as it will be stored.
 ///
-/// - Shape: `uid` is unique: [`crate::identity::drawn`] draws one. `namespace` is the object's, if its kind has
+/// - Shape: `uid` is unique: [`crate::identity::random_uid`] draws one. `namespace` is the object's, if its kind has
 ///   namespaces; `owners` are those of the owners in its metadata that exist.
 /// - Errors: the object is invalid; its namespace or an owner does not exist; its namespace is terminating.
 pub fn make<T: Rules>(
@@ -208,7 +208,7 @@ pub fn create<T: Rules>(
     namespace: Option<&Stored<Namespace>>,
     now: Time,
 ) -> Result<(T, Txn), Status> {
-    made(object, crate::identity::drawn(), namespace, None, now)
+    made(object, crate::identity::random_uid(), namespace, None, now)
 }
 
 fn made<T: Rules>(

@@ -153,7 +153,7 @@ impl<K: Kv> Api<K> {
     pub async fn create<T: Rules>(&self, object: T, now: Time) -> Result<Stored<T>, Status> {
         let room = ObjectKey::new(Kind::Namespace, "", &object.meta().namespace);
         // All attempts use one uid: it tells whether an attempt whose response was lost has created the object.
-        let uid = identity::drawn();
+        let uid = identity::random_uid();
         for _ in 0..TRIES_MAX {
             let found = self.find(&room).await?;
             let namespace: Option<Stored<Namespace>> = match &found.item {

@@ -142,7 +142,7 @@ impl<M: ReflectorCache> Reflector<M> {
             (*revision, *cluster_id) = (page.revision, page.cluster_id);
         } else if page.cluster_id != *cluster_id {
             self.relist();
-            return Err(Error::Unavailable("another cluster answers".to_owned()));
+            return Err(Error::Unavailable("another cluster responds".to_owned()));
         }
         *last = page.items.last().map(|item| item.key.clone());
         cache.stage(staged, *cluster_id, page.items);

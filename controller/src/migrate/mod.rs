@@ -184,7 +184,7 @@ impl<K: Kv> Migration<'_, K> {
                 Err(error) => return Err(error.into()),
             }
         }
-        Err(Error::Unavailable("the store does not answer".to_owned()).into())
+        Err(Error::Unavailable("the store does not respond".to_owned()).into())
     }
 }
 

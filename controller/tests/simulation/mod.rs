@@ -32,6 +32,7 @@ use mechi_controller::types::pod::Pod;
 use mechi_controller::types::resource::Stored;
 use mechi_controller::types::time::Time;
 use mechi_controller::types::workload::ReplicaSet;
+use mechi_harness::rng::Rng;
 use serde_json::json;
 
 const CLUSTER: u64 = 0xfeed_beef_0123_4567;
@@ -41,23 +42,6 @@ const LATE_MAX: usize = 6;
 
 /// A user's finalizer.
 pub(crate) const HOLD: &str = "example.com/hold";
-
-/// SplitMix64.
-pub(crate) struct Rng(u64);
-
-impl Rng {
-    pub(crate) fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut number = self.0;
-        number = (number ^ (number >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        number = (number ^ (number >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        number ^ (number >> 31)
-    }
-
-    pub(crate) fn below(&mut self, bound: u64) -> u64 {
-        self.next() % bound
-    }
-}
 
 /// An audited store with the namespace `a`.
 pub(crate) struct Fixture {
@@ -86,7 +70,7 @@ impl Fixture {
     pub(crate) fn new(Setting { seed, is_verbose, without }: Setting) -> Self {
         let (store, auditor) = (Memory::new(CLUSTER), Auditor::begin(CLUSTER, vec![], 1));
         let (history, found) = (History::begin(&[], 1), Vec::new());
-        let (rng, late) = (Rng(seed), Vec::new());
+        let (rng, late) = (Rng::new(seed), Vec::new());
         let mut fixture = Self {
             rng,
             store,

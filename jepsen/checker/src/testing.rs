@@ -6,25 +6,9 @@ use crate::history::{History, Kind, Op, Process};
 use crate::model::Model;
 use crate::revision::Logged;
 use bytes::Bytes;
+use mechi_harness::rng::Rng;
 use mechi_proto::etcdserverpb as pb;
 use pb::request_op::Request as AskOp;
-
-/// splitmix64.
-pub(crate) struct Rng(pub(crate) u64);
-
-impl Rng {
-    pub(crate) fn below(&mut self, n: u64) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (z ^ (z >> 31)) % n
-    }
-
-    pub(crate) fn chance(&mut self, percent: u64) -> bool {
-        self.below(100) < percent
-    }
-}
 
 /// The parameters of a history.
 pub(crate) struct Shape {
@@ -38,7 +22,7 @@ pub(crate) struct Shape {
 
 /// A valid history, and the members' merged log.
 pub(crate) fn store(seed: u64, shape: &Shape) -> (History, Vec<Logged>) {
-    let mut rng = Rng(seed);
+    let mut rng = Rng::new(seed);
     let mut model = Model::default();
     let mut lines: Vec<(u64, Op)> = Vec::new();
     let (mut free, mut process): (Vec<u64>, Vec<u64>) = (vec![0; shape.clients as usize], (0..shape.clients).collect());

@@ -4,6 +4,7 @@ use anyhow::{Context, Result, bail};
 use clap::builder::RangedU64ValueParser;
 use clap::{Args, Parser, Subcommand};
 use mechi_checker::verdict::{Results, Verdict};
+use mechi_harness::arguments;
 use mechi_jepsen::cell::{self, CellOptions};
 use mechi_jepsen::control::{self, ControlOptions, Outcome};
 use mechi_jepsen::limits::{
@@ -14,7 +15,6 @@ use mechi_jepsen::matrix::{self, Cell, MatrixOptions};
 use mechi_jepsen::nemesis::Nemesis;
 use mechi_jepsen::workload::{PAUSE_MS, Workload};
 use mechi_jepsen::{judge, report};
-use mechi_tests::arguments;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -148,7 +148,7 @@ fn seed_of_now() -> u64 {
 }
 
 fn main() -> ExitCode {
-    match act(Arguments::parse().command) {
+    match act(mechi_text::arguments::parse::<Arguments>().command) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {

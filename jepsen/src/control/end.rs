@@ -16,7 +16,7 @@ use mechi_controller::audit::watch::Watcher as Seen;
 use mechi_controller::cache::Cache;
 use mechi_controller::kv::Etcd;
 use mechi_controller::types::pod::Pod;
-use mechi_tests::cluster::{Cluster, LATE};
+use mechi_harness::cluster::{Cluster, LATE};
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader};
 use std::path::Path;

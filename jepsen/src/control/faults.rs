@@ -9,8 +9,8 @@ use crate::nemesis::{draw_cut, move_leader, sample};
 use anyhow::Result;
 use mechi_client::Client;
 use mechi_controller::keys;
-use mechi_tests::cluster::Cluster;
-use mechi_tests::rng::Rng;
+use mechi_harness::cluster::Cluster;
+use mechi_harness::rng::Rng;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 

@@ -27,7 +27,7 @@ use mechi_client::{Client, Config};
 use mechi_controller::api::Api;
 use mechi_controller::kv::Etcd;
 use mechi_controller::types::node::Node;
-use mechi_tests::cluster::Cluster;
+use mechi_harness::cluster::Cluster;
 use plane::Plane;
 use progress::Sums;
 use record::Record;

@@ -2,11 +2,11 @@
 
 use super::ControlOptions;
 use anyhow::{Context, Result, ensure};
-use mechi_tests::cluster::Cluster;
-use mechi_tests::cluster::proxy::{Diallers, Proxy};
-use mechi_tests::oracle;
-use mechi_tests::port::Port;
-use mechi_tests::process::{STOP_MAX, Server, http_get};
+use mechi_harness::cluster::Cluster;
+use mechi_harness::cluster::proxy::{Diallers, Proxy};
+use mechi_harness::oracle;
+use mechi_harness::port::Port;
+use mechi_harness::process::{STOP_MAX, Server, http_get};
 use std::path::Path;
 use std::time::Duration;
 

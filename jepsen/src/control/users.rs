@@ -19,7 +19,7 @@ use mechi_controller::types::node::{Namespace, Node};
 use mechi_controller::types::pod::Pod;
 use mechi_controller::types::time::Time;
 use mechi_controller::types::workload::Deployment;
-use mechi_tests::rng::Rng;
+use mechi_harness::rng::Rng;
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;

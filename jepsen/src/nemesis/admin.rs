@@ -5,9 +5,9 @@ use crate::client::{Client, Outcome};
 use anyhow::Result;
 use mechi_checker::edn::Edn;
 use mechi_checker::history::store::Request;
+use mechi_harness::cluster::Cluster;
+use mechi_harness::rng::Rng;
 use mechi_proto::etcdserverpb as pb;
-use mechi_tests::cluster::Cluster;
-use mechi_tests::rng::Rng;
 use std::time::Duration;
 
 /// The thread of these requests in the histories; no workload has it. Compactions belong there, since later reads depend on

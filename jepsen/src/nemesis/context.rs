@@ -2,8 +2,8 @@
 
 use crate::recorder::Recorder;
 use mechi_checker::edn::Edn;
-use mechi_tests::cluster::{Cluster, LATE, Outcome};
-use mechi_tests::rng::Rng;
+use mechi_harness::cluster::{Cluster, LATE, Outcome};
+use mechi_harness::rng::Rng;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -2,7 +2,7 @@
 
 use crate::limits::DAMAGED_BYTES_MAX;
 use anyhow::{Context, Result, ensure};
-use mechi_tests::rng::Rng;
+use mechi_harness::rng::Rng;
 use std::fmt;
 use std::fs::File;
 use std::os::unix::fs::FileExt;

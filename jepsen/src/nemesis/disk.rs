@@ -2,8 +2,8 @@
 
 use super::context::Context;
 use anyhow::{Context as _, Result};
+use mechi_harness::cluster::{Cluster, LATE};
 use mechi_proto::etcdserverpb as pb;
-use mechi_tests::cluster::{Cluster, LATE};
 use pb::alarm_request::AlarmAction;
 use std::io::{ErrorKind, Write};
 use std::time::Duration;
@@ -53,7 +53,7 @@ pub(super) async fn fill(ctx: &mut Context<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Starts a member again that has ended because its disk was full. It may end while it writes its working store, since sled
+/// Starts a member again that has ended because its disk was full. It may end while it writes its database, since sled
 /// does not survive a full disk; any other reason is a violation.
 fn restart(ctx: &mut Context<'_>, n: usize) -> Result<()> {
     let cluster = ctx.cluster;
@@ -124,7 +124,7 @@ pub(super) async fn slow(ctx: &mut Context<'_>) -> Result<()> {
 }
 
 /// Lets the next fsync of one member fail. Its process must end, so that the next start reads the disk again. If it was
-/// sled's fsync at an open, the member may discard its working store instead.
+/// sled's fsync at an open, the member may discard its database instead.
 pub(super) async fn fail(ctx: &mut Context<'_>) -> Result<()> {
     let (cluster, n) = (ctx.cluster, ctx.victim());
     ctx.begin("fsync-error", ctx.each(&[n], "eio"));
@@ -132,7 +132,7 @@ pub(super) async fn fail(ctx: &mut Context<'_>) -> Result<()> {
     let shim = cluster.shim(n)?;
     let failures = || anyhow::Ok(shim.counts()?[1]);
     let before = failures()?;
-    let is_discarded = |line: &&str| line.contains("the store is rebuilt") && line.contains("Input/output error");
+    let is_discarded = |line: &&str| line.contains("the database is rebuilt") && line.contains("Input/output error");
     let discarded = || cluster.members[n].log().lines().filter(is_discarded).count();
     let discarded_before = discarded();
     shim.fail_fsyncs(1)?;

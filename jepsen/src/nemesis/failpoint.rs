@@ -2,8 +2,8 @@
 
 use super::context::Context;
 use anyhow::Result;
-use mechi_tests::cluster::{Cluster, Outcome};
-use mechi_tests::process::{http, http_get};
+use mechi_harness::cluster::{Cluster, Outcome};
+use mechi_harness::process::{http, http_get};
 use std::time::{Duration, Instant};
 
 /// How long a member may take to reach a failpoint under load.

@@ -5,7 +5,7 @@ use super::context::Context;
 use super::damage::{Damage, used_bytes};
 use anyhow::{Context as _, Result, ensure};
 use mechi_checker::edn::Edn;
-use mechi_tests::cluster::{Cluster, LATE, Outcome};
+use mechi_harness::cluster::{Cluster, LATE, Outcome};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -103,7 +103,7 @@ pub(super) async fn corrupt(ctx: &mut Context<'_>, part: Part) -> Result<()> {
     start(ctx, n, &backup, part.name(), is_damaged).await
 }
 
-/// Removes a stopped member's working store.
+/// Removes a stopped member's database.
 pub(super) async fn lose_store(ctx: &mut Context<'_>) -> Result<()> {
     let (cluster, n) = (ctx.cluster, ctx.victim());
     ctx.begin("engine-lost", ctx.each(&[n], "lost"));

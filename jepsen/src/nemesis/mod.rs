@@ -25,8 +25,8 @@ use crate::recorder::Recorder;
 use anyhow::Result;
 use context::Context;
 use mechi_checker::edn::Edn;
-use mechi_tests::cluster::Cluster;
-use mechi_tests::process::Kind;
+use mechi_harness::cluster::Cluster;
+use mechi_harness::process::Kind;
 use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
@@ -61,7 +61,7 @@ pub enum Nemesis {
 use Nemesis as N;
 
 /// Logged when sled panics on a damaged store: the place in sled, and that the store is rebuilt.
-const SLED_PANICS: [&str; 2] = ["/sled-0", "the store is damaged: engine lost"];
+const SLED_PANICS: [&str; 2] = ["/sled-0", "the database is damaged: engine lost"];
 
 impl Nemesis {
     /// Every kind, in the order of a report.

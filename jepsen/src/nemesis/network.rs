@@ -3,8 +3,8 @@
 use super::context::{Context, sample};
 use anyhow::Result;
 use mechi_checker::edn::Edn;
-use mechi_tests::cluster::proxy::Link;
-use mechi_tests::rng::Rng;
+use mechi_harness::cluster::proxy::Link;
+use mechi_harness::rng::Rng;
 use std::collections::BTreeSet;
 use std::time::Duration;
 

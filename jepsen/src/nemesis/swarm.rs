@@ -5,8 +5,8 @@ use super::{Nemesis, has_failpoints, inject};
 use crate::recorder::Recorder;
 use anyhow::Result;
 use mechi_checker::edn::Edn;
-use mechi_tests::cluster::Cluster;
-use mechi_tests::rng::Rng;
+use mechi_harness::cluster::Cluster;
+use mechi_harness::rng::Rng;
 use std::sync::Arc;
 use std::time::Instant;
 

@@ -5,8 +5,8 @@ use super::watch::{Writers, compact, watchers};
 use super::{COMPACTOR, Crew, Work};
 use crate::client::{Client, Outcome};
 use anyhow::Result;
+use mechi_harness::rng::Rng;
 use mechi_proto::etcdserverpb as pb;
-use mechi_tests::rng::Rng;
 use std::time::Duration;
 
 const PREFIX: &str = "c/";
@@ -43,7 +43,7 @@ pub(super) async fn run(crew: &Crew) -> Result<()> {
 async fn defragment(crew: &Crew, rng: &mut Rng) {
     let endpoint = rng.pick(&crew.members).endpoint.clone();
     let asked = async {
-        let mut client = mechi_tests::client::Client::connect(&endpoint).await?;
+        let mut client = mechi_harness::client::Client::connect(&endpoint).await?;
         client.maintenance.defragment(pb::DefragmentRequest {}).await?;
         anyhow::Ok(())
     };

@@ -10,8 +10,8 @@ use mechi_checker::edn::Edn;
 use mechi_checker::history::value::RegisterCall;
 use mechi_checker::verdict::Verdict;
 use mechi_checker::{hash, history};
+use mechi_harness::cluster::Address;
 use mechi_proto::etcdserverpb as pb;
-use mechi_tests::cluster::Address;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -135,7 +135,7 @@ async fn hashes(members: &[Address]) -> Vec<hash::Answer> {
 
 async fn hash_of(member: &Address) -> Result<hash::Answer> {
     let asked = async {
-        let mut client = mechi_tests::client::Client::connect(&member.endpoint).await?;
+        let mut client = mechi_harness::client::Client::connect(&member.endpoint).await?;
         anyhow::Ok(client.maintenance.hash_kv(pb::HashKvRequest { revision: 0 }).await?.into_inner())
     };
     let Ok(answer) = tokio::time::timeout(READ_MAX, asked).await else { bail!("no answer in {READ_MAX:?}") };

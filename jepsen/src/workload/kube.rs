@@ -95,7 +95,7 @@ async fn pages(client: &mut Client) -> Option<i64> {
 }
 
 /// Lists, watches from the list's revision, and repeats that when the watch ends.
-async fn informer(mut client: Client, member: mechi_tests::cluster::Address, until: Instant) {
+async fn informer(mut client: Client, member: mechi_harness::cluster::Address, until: Instant) {
     let recorder = client.recorder().clone();
     let mut resume: Option<i64> = None;
     while !recorder.watchers.is_stopped() {

@@ -4,8 +4,8 @@ use super::Work;
 use crate::client::{Client, Outcome};
 use bytes::Bytes;
 use mechi_checker::history::store::{Request, Response};
+use mechi_harness::generate::{self, Known, Op};
 use mechi_proto::etcdserverpb as pb;
-use mechi_tests::generate::{self, Known, Op};
 use pb::request_op::Request as AskOp;
 use std::sync::atomic::{AtomicI64, Ordering};
 

@@ -8,6 +8,7 @@ mod intervals;
 pub use foreign::{Unfit, check_foreign};
 
 use crate::feature;
+use crate::feature::{auth_request, cluster_request};
 use crate::limits::{AUTH_NAME_BYTES_MAX, REQUEST_BYTES_MAX, TXN_DEPTH_MAX, TXN_OPS_MAX};
 use crate::outcome::{Error, Fatal};
 use bytes::{BufMut, Bytes, BytesMut};
@@ -113,34 +114,9 @@ pub fn check(request: &Request, limits: &RequestLimits) -> Result<(), Error> {
         Request::UserAdd(user) => check_user(&user.name, &user.password)?,
         Request::UserChangePassword(user) => check_user(&user.name, &user.password)?,
         Request::RoleAdd(role) => check_name(&role.name)?,
-        Request::AuthEnable(_)
-        | Request::AuthDisable(_)
-        | Request::TokenGrant(_)
-        | Request::UserDelete(_)
-        | Request::UserGrantRole(_)
-        | Request::UserRevokeRole(_)
-        | Request::RoleDelete(_)
-        | Request::RoleGrantPermission(_)
-        | Request::RoleRevokePermission(_)
-        | Request::Compaction(_)
-        | Request::LeaseGrant(_)
-        | Request::LeaseRevoke(_)
-        | Request::LeaseExpire(_)
-        | Request::LeaseCheckpoint(_)
-        | Request::Alarm(_)
-        | Request::MemberPublish(_)
-        | Request::ClusterInit(_)
-        | Request::MemberAdd(_)
-        | Request::MemberRemove(_)
-        | Request::GuardedRemove(_)
-        | Request::MemberUpdate(_)
-        | Request::MemberPromote(_)
-        | Request::JoinToken(_)
-        | Request::Join(_)
-        | Request::JoinExpire(_)
-        | Request::ClusterReset(_)
-        | Request::Downgrade(_)
-        | Request::FeatureLevel(_) => {}
+        #[allow(unreachable_patterns)]
+        auth_request!() | cluster_request!() | Request::Compaction(_) | Request::Alarm(_) => {}
+        Request::LeaseGrant(_) | Request::LeaseRevoke(_) | Request::LeaseExpire(_) | Request::LeaseCheckpoint(_) => {}
     }
     if request.encoded_len() > limits.request_bytes_max {
         return Err(Error::RequestTooLarge);
@@ -268,37 +244,9 @@ pub fn quota_cost(request: &Request) -> u64 {
         Request::Txn(txn) => txn_cost(txn),
         Request::LeaseGrant(_) => LEASE_BYTES,
         // Users and roles have a bound of their own.
-        Request::AuthEnable(_)
-        | Request::AuthDisable(_)
-        | Request::TokenGrant(_)
-        | Request::UserAdd(_)
-        | Request::UserChangePassword(_)
-        | Request::UserDelete(_)
-        | Request::UserGrantRole(_)
-        | Request::UserRevokeRole(_)
-        | Request::RoleAdd(_)
-        | Request::RoleDelete(_)
-        | Request::RoleGrantPermission(_)
-        | Request::RoleRevokePermission(_)
-        | Request::DeleteRange(_)
-        | Request::Compaction(_)
-        | Request::LeaseRevoke(_)
-        | Request::LeaseExpire(_)
-        | Request::LeaseCheckpoint(_)
-        | Request::Alarm(_)
-        | Request::MemberPublish(_)
-        | Request::ClusterInit(_)
-        | Request::MemberAdd(_)
-        | Request::MemberRemove(_)
-        | Request::GuardedRemove(_)
-        | Request::MemberUpdate(_)
-        | Request::MemberPromote(_)
-        | Request::JoinToken(_)
-        | Request::Join(_)
-        | Request::JoinExpire(_)
-        | Request::ClusterReset(_)
-        | Request::Downgrade(_)
-        | Request::FeatureLevel(_) => 0,
+        auth_request!() => 0,
+        cluster_request!() | Request::DeleteRange(_) | Request::Compaction(_) | Request::Alarm(_) => 0,
+        Request::LeaseRevoke(_) | Request::LeaseExpire(_) | Request::LeaseCheckpoint(_) => 0,
     }
 }
 

@@ -5,12 +5,9 @@
 //! configuration, in which every decision needs a majority of the old voters and one of the new ones; the leader ends
 //! it by itself.
 
-use crate::effect::{Entry, EntryKind};
 use crate::outcome::{Error, Fatal};
 use crate::types::{Index, MemberId};
-use bytes::Bytes;
 use mechi_proto::mechipb;
-use prost::Message;
 use std::collections::BTreeSet;
 
 /// The voters and learners of the cluster.
@@ -84,33 +81,6 @@ impl Step {
     pub fn member(self) -> MemberId {
         match self {
             Self::Promote(member) | Self::Learn(member) | Self::Remove(member) => member,
-        }
-    }
-}
-
-impl ConfChange {
-    /// Encodes it as the data of its entry; `wall_ms` is the leader's wall clock, for people.
-    pub fn encode(&self, wall_ms: i64) -> Bytes {
-        let Author { member, boot, id } = self.author;
-        let context = mechipb::MoveContext { member, boot, id, wall_ms };
-        crate::raft::encode_change(&self.steps, context.encode_to_vec())
-    }
-
-    /// Decodes the configuration change of an entry; `None` if the entry holds none.
-    ///
-    /// - Errors: [`Fatal::Bug`] for one that this version does not know: a member that cannot apply an entry must stop.
-    pub fn decode(entry: &Entry) -> Result<Option<Self>, Fatal> {
-        let unknown = || Fatal::Bug(format!("entry {} holds a membership change unknown to this version", entry.index));
-        match entry.kind {
-            EntryKind::Normal => Ok(None),
-            // Mechi makes no such entries.
-            EntryKind::ConfChange => Err(unknown()),
-            EntryKind::ConfChangeV2 => {
-                let (steps, context) = crate::raft::decode_change(&entry.data).ok_or_else(unknown)?;
-                let context = mechipb::MoveContext::decode(&context[..]).map_err(|_| unknown())?;
-                let author = Author { member: context.member, boot: context.boot, id: context.id };
-                Ok(Some(Self { author, steps }))
-            }
         }
     }
 }

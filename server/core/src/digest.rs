@@ -33,7 +33,7 @@ pub fn chain(previous: u64, link: &Link) -> u64 {
 /// A bijection of 64 bits in which every input bit moves about half of the output's.
 ///
 /// - Source: the finalizer of SplitMix64 (Steele et al., OOPSLA 2014), with its increment.
-fn mix(number: u64) -> u64 {
+pub(crate) fn mix(number: u64) -> u64 {
     let number = number.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let number = (number ^ number >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let number = (number ^ number >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);

@@ -1,7 +1,8 @@
 //! Everything that a [`crate::member::Member`] asks of the server, as a closed enum.
 
+use crate::entry::Entry;
 use crate::input::{Ticket, Token};
-use crate::lease::lessor::Remaining;
+use crate::lease::Remaining;
 use crate::outcome::Error;
 use crate::types::{Index, LeaseId, MemberId, Term};
 use crate::wal::record::Record;
@@ -44,7 +45,7 @@ pub enum Effect {
         boot: u64,
         /// The batch's number, or 0.
         number: u64,
-        /// The reason, for people.
+        /// The reason, for display.
         why: String,
     },
     /// Send this member's chain digest.
@@ -125,42 +126,6 @@ pub struct Reached {
     pub member: Option<Index>,
     /// The leader's last entry.
     pub leader: Index,
-}
-
-/// One raft log entry.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Entry {
-    /// Its place in the log.
-    pub index: Index,
-    /// The term in which a leader appended it.
-    pub term: Term,
-    /// What `data` is.
-    pub kind: EntryKind,
-    /// For [`EntryKind::Normal`]: empty (a leader's first entry), or a version byte and a `mechipb.Batch`.
-    pub data: Bytes,
-}
-
-/// The kinds of raft entries.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum EntryKind {
-    /// A batch of commands.
-    #[default]
-    Normal,
-    /// A raft configuration change (raft's `ConfChange`, version 1).
-    ConfChange,
-    /// A raft configuration change (raft's `ConfChangeV2`).
-    ConfChangeV2,
-}
-
-/// The part of raft's state that must survive a crash, beside the entries. A write has it after its entries.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct HardState {
-    /// The newest term seen.
-    pub term: Term,
-    /// The member that this one voted for in that term; 0 for none.
-    pub vote: u64,
-    /// The newest known committed index.
-    pub commit: Index,
 }
 
 /// A member's part in raft.

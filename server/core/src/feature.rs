@@ -28,6 +28,45 @@ pub const DOWNGRADE: u32 = 5;
 /// The least level at which apply checks a removal against the quorum.
 pub const GUARDED_REMOVALS: u32 = 6;
 
+/// The pattern of all requests about users, roles and tokens.
+macro_rules! auth_request {
+    () => {
+        Request::AuthEnable(_)
+            | Request::AuthDisable(_)
+            | Request::TokenGrant(_)
+            | Request::UserAdd(_)
+            | Request::UserChangePassword(_)
+            | Request::UserDelete(_)
+            | Request::UserGrantRole(_)
+            | Request::UserRevokeRole(_)
+            | Request::RoleAdd(_)
+            | Request::RoleDelete(_)
+            | Request::RoleGrantPermission(_)
+            | Request::RoleRevokePermission(_)
+    };
+}
+pub(crate) use auth_request;
+
+/// The pattern of all requests about members and feature levels.
+macro_rules! cluster_request {
+    () => {
+        Request::MemberPublish(_)
+            | Request::ClusterInit(_)
+            | Request::MemberAdd(_)
+            | Request::MemberRemove(_)
+            | Request::GuardedRemove(_)
+            | Request::MemberUpdate(_)
+            | Request::MemberPromote(_)
+            | Request::JoinToken(_)
+            | Request::Join(_)
+            | Request::JoinExpire(_)
+            | Request::ClusterReset(_)
+            | Request::Downgrade(_)
+            | Request::FeatureLevel(_)
+    };
+}
+pub(crate) use cluster_request;
+
 /// The least level at which a request may be in the log; members below it could not apply it.
 pub fn needed(request: &Request) -> u32 {
     match request {
@@ -42,18 +81,7 @@ pub fn needed(request: &Request) -> u32 {
         | Request::Alarm(_)
         | Request::MemberPublish(_)
         | Request::ClusterInit(_) => 0,
-        Request::AuthEnable(_)
-        | Request::AuthDisable(_)
-        | Request::TokenGrant(_)
-        | Request::UserAdd(_)
-        | Request::UserChangePassword(_)
-        | Request::UserDelete(_)
-        | Request::UserGrantRole(_)
-        | Request::UserRevokeRole(_)
-        | Request::RoleAdd(_)
-        | Request::RoleDelete(_)
-        | Request::RoleGrantPermission(_)
-        | Request::RoleRevokePermission(_) => USERS,
+        auth_request!() => USERS,
         Request::MemberAdd(_)
         | Request::MemberRemove(_)
         | Request::MemberUpdate(_)

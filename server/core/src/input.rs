@@ -1,12 +1,12 @@
 //! Everything that can happen to a [`crate::member::Member`], as a closed enum.
 
-use crate::apply::LeaseEvent;
 use crate::conf::{AppliedChange, Roster, Step};
+use crate::lease::LeaseEvent;
 use crate::types::{Index, LeaseId, MemberId, Term};
 use bytes::Bytes;
 use mechi_proto::mechipb::Command;
 
-/// Identifies a write to the log; counts up from 1 in each process.
+/// Identifies a write to the WAL; counts up from 1 in each process.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ticket(pub u64);
 
@@ -19,7 +19,7 @@ pub struct Token(pub u64);
 pub enum Input {
     /// Time has passed: the member checks raft's timers and the deadlines of leases and requests.
     Tick {
-        /// The wall clock in milliseconds since 1970. Batches carry it for people; it decides nothing.
+        /// The wall clock in milliseconds since 1970. Batches carry it for display; it decides nothing.
         wall_ms: i64,
     },
     /// The process stood still for a while, as after SIGSTOP or a suspended machine. Comes before the next tick.
@@ -87,7 +87,7 @@ pub enum Input {
     Reset(MemberId),
     /// An operator, or the stopping server, asks for another leader; 0 lets the member choose.
     Transfer(MemberId),
-    /// A snapshot is verified, durable, and noted in the log.
+    /// A snapshot is verified, durable, and noted in the WAL.
     SnapshotMade {
         /// The snapshot's last entry.
         index: Index,

@@ -1,35 +1,39 @@
 //! The deterministic core of Mechi: it computes, the server acts.
 //!
 //! Nothing here has a clock, a thread, a lock, a random number or a socket. A disk is touched only through
-//! [`disk::Disk`], the working store only through [`store::Store`]. A [`member::Member`] takes [`input::Input`]s and
+//! [`disk::Disk`], the database only through [`store::Store`]. A [`member::Member`] takes [`input::Input`]s and
 //! returns [`effect::Effect`]s; the simulator and production run the same code.
 //!
-//! In reading order:
-pub mod types;
-pub mod key_set;
+//! Each module imports only those that are listed before it:
 pub mod limits;
+pub mod types;
+mod shared;
+pub mod key_set;
 pub mod record;
 pub mod stamp;
-pub mod outcome;
-pub mod input;
-pub mod effect;
 pub mod feature;
+pub mod digest;
+pub mod outcome;
 pub mod command;
+pub mod entry;
 pub mod conf;
 pub mod disk;
 pub mod wal;
 pub mod store;
-mod shared;
-pub mod snapshot;
-pub mod digest;
 pub mod mvcc;
+pub mod snapshot;
+pub mod flush;
 pub mod lease;
-pub mod auth;
-pub mod apply;
-pub mod watch;
+pub mod input;
+pub mod effect;
 pub mod propose;
 pub mod raft;
+pub mod auth;
+pub mod apply;
+pub mod restore;
+pub mod recovery;
+pub mod watch;
+pub mod lessor;
 pub mod replica;
 mod agree;
 pub mod member;
-pub mod recovery;

@@ -157,7 +157,7 @@ pub enum Error {
     NoPasswordUser,
     #[error("bcrypt: password length exceeds 72 bytes")]
     PasswordTooLong,
-    /// A service or option that Mechi does not support yet; the text is for people.
+    /// A service or option that Mechi does not support yet; the text is for operators.
     #[error("{0}")]
     Unimplemented(&'static str),
 }
@@ -188,7 +188,7 @@ pub enum Fatal {
     /// The log lacks entries that this member has acknowledged, as after its directory was restored from a backup.
     #[error(
         "this data directory is older than what the member has acknowledged: that reaches up to entry {acknowledged}, the \
-         log up to entry {last}. It is a restored backup or a copy, and has forgotten votes and writes that the cluster \
+         WAL up to entry {last}. It is a restored backup or a copy, and has forgotten votes and writes that the cluster \
          relies on, so the member does not take part. If --data-dir is wrong, correct it. Otherwise run `mechictl member \
          replace` for this member against the others, move the directory aside, and start the member as that command says"
     )]
@@ -207,7 +207,7 @@ pub enum Fatal {
         /// The cluster's feature level.
         needed: u32,
     },
-    /// The working store failed, or its content is wrong; the next open rebuilds it.
+    /// The database failed, or its content is wrong; the next open rebuilds it.
     #[error("engine lost: {0}")]
     EngineLost(String),
     /// Only a bug can cause this.

@@ -126,7 +126,7 @@ impl fmt::Debug for Record {
     }
 }
 
-fn put_varint(out: &mut Vec<u8>, mut number: u64) {
+pub(crate) fn put_varint(out: &mut Vec<u8>, mut number: u64) {
     while number >= 0x80 {
         out.push(number as u8 | 0x80);
         number >>= 7;
@@ -149,7 +149,7 @@ fn put_bytes(out: &mut Vec<u8>, tag: u8, bytes: &[u8]) {
     }
 }
 
-fn read_varint(wire: &[u8], mut at: usize) -> Option<(u64, usize)> {
+pub(crate) fn read_varint(wire: &[u8], mut at: usize) -> Option<(u64, usize)> {
     let mut number = 0u64;
     for shift in (0..64).step_by(7) {
         let byte = *wire.get(at)?;

@@ -1,37 +1,37 @@
 //! Computes a member's state from its files, without knowing machine, clock or folder.
 //!
-//! It starts with the working store if that can be used, else with the newest verified snapshot, else with nothing. Then it
-//! applies the log up to the commit index.
+//! It starts with the database if that can be used, else with the newest verified snapshot, else with nothing. Then it
+//! applies the WAL up to the commit index.
 
 use crate::apply::state::State;
 use crate::apply::{AnswerTo, Outcomes, apply};
 use crate::disk::Disk;
-use crate::effect::{Entry, HardState};
+use crate::entry::{Entry, HardState};
+use crate::flush::Flusher;
 use crate::limits::{LOG_MEMORY_BYTES_MAX, REPLAY_ENTRIES_PER_LOOK, REPLAY_LOOKS_PER_BUDGET};
 use crate::outcome::Fatal;
 use crate::snapshot;
 use crate::snapshot::manifest::Manifest;
-use crate::store::flush::Flusher;
 use crate::store::{Blocks, Store};
 use crate::types::{Index, Term};
 use crate::wal::{Recovered, Wal, WalOptions};
 
-/// The durable files: snapshots and log.
+/// The durable files: snapshots and WAL.
 pub struct Base<D: Disk> {
     /// The newest snapshot without damage.
     pub snapshot: Option<Manifest>,
     /// An error for each damaged file of a snapshot.
     pub damaged: Vec<Fatal>,
-    /// The open log. The counter of this start is durable.
+    /// The open WAL. The counter of this start is durable.
     pub wal: Wal<D>,
-    /// The content of the log.
+    /// The content of the WAL.
     pub recovered: Recovered,
 }
 
-/// Verifies the snapshots, makes the newest one durable, and opens the log. For `decoded`, see
+/// Verifies the snapshots, makes the newest one durable, and opens the WAL. For `decoded`, see
 /// [`snapshot::verify_unless_decoded`].
 ///
-/// - Errors: [`Fatal::Corrupt`] if the log has more damage than a torn tail, or entries are missing between snapshot and log.
+/// - Errors: [`Fatal::Corrupt`] if the WAL has more damage than a torn tail, or entries are missing between snapshot and WAL.
 pub fn open_base<D: Disk>(
     disk: &D,
     wal: &str,
@@ -41,7 +41,7 @@ pub fn open_base<D: Disk>(
 ) -> Result<Base<D>, Fatal> {
     let (snapshot, damaged) = snapshot::newest_verified_or_decoded(disk, snapshots, decoded)?;
     if let Some(manifest) = &snapshot {
-        // The log relies on the snapshot at once, and may be trimmed up to it.
+        // The WAL relies on the snapshot at once, and may be trimmed up to it.
         snapshot::make_durable(disk, snapshots, manifest)?;
     }
     let stands_at = snapshot.as_ref().map(|manifest| (manifest.index(), manifest.term()));
@@ -50,7 +50,7 @@ pub fn open_base<D: Disk>(
 }
 
 impl<D: Disk> Base<D> {
-    /// The last index in the log and the snapshots.
+    /// The last index in the WAL and the snapshots.
     pub fn last_index(&self) -> Index {
         self.recovered.last_index.max(self.snapshot_index())
     }
@@ -60,7 +60,7 @@ impl<D: Disk> Base<D> {
         self.snapshot.as_ref().map_or(0, Manifest::index)
     }
 
-    /// Checks that no entry is missing between snapshot and log, for a state that is rebuilt from them.
+    /// Checks that no entry is missing between snapshot and WAL, for a state that is rebuilt from them.
     ///
     /// - Errors: [`Fatal::Corrupt`] if one is.
     pub fn check_meets(&self) -> Result<(), Fatal> {
@@ -69,13 +69,13 @@ impl<D: Disk> Base<D> {
         if is_empty || first <= at + 1 {
             return Ok(());
         }
-        let mut detail = format!("the newest whole snapshot ends at index {at}, the log begins at {first}");
+        let mut detail = format!("the newest whole snapshot ends at index {at}, the WAL begins at {first}");
         self.damaged.iter().for_each(|error| detail.push_str(&format!("; {error}")));
         Err(Fatal::Corrupt { what: "snapshots", file: "snap".into(), offset: 0, detail })
     }
 }
 
-/// The part of the log that raft starts with.
+/// The part of the WAL that raft starts with.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tail {
     /// Index and term of the entry before the first.
@@ -97,7 +97,7 @@ impl Tail {
     }
 }
 
-/// The term of the log's entry at `index`; `None` without such an entry.
+/// The term of the WAL's entry at `index`; `None` without such an entry.
 pub fn term_at(recovered: &Recovered, index: Index) -> Option<Term> {
     let in_memory = || {
         let place = usize::try_from(index.checked_sub(recovered.entries.first()?.index)?).ok()?;
@@ -106,10 +106,10 @@ pub fn term_at(recovered: &Recovered, index: Index) -> Option<Term> {
     recovered.unread.term_at(index).or_else(in_memory)
 }
 
-/// Applies the log up to the commit index, and returns the part that raft needs.
+/// Applies the WAL up to the commit index, and returns the part that raft needs.
 ///
 /// Entries whose data is on disk only are read and applied one segment at a time.
-/// - Errors: those of [`replay`] and [`tail`], and errors of reading the log.
+/// - Errors: those of [`replay`] and [`tail`], and errors of reading the WAL.
 pub fn catch_up<D: Disk>(
     state: &mut State,
     store: &impl Store,
@@ -132,12 +132,12 @@ pub fn catch_up<D: Disk>(
     Ok(tail.since(state.begins_at))
 }
 
-/// Keeps the log's entries after the applied one (`index`, `term`), and some before it.
+/// Keeps the WAL's entries after the applied one (`index`, `term`), and some before it.
 ///
 /// An applied entry is committed, so the commit index is raised to it: raft panics if the applied index is above the commit
 /// index.
 ///
-/// - Errors: [`Fatal::Corrupt`] if the log ends before the commit index: acknowledged entries are missing.
+/// - Errors: [`Fatal::Corrupt`] if the WAL ends before the commit index: acknowledged entries are missing.
 pub fn tail(recovered: Recovered, index: Index, term: Term) -> Result<Tail, Fatal> {
     let Recovered { mut entries, mut hard_state, .. } = recovered;
     let before = forget_history(&mut entries, (index, term));
@@ -146,10 +146,10 @@ pub fn tail(recovered: Recovered, index: Index, term: Term) -> Result<Tail, Fata
     let last = entries.last().map_or(index, |entry| entry.index);
     if hard_state.commit > last {
         return Err(Fatal::Corrupt {
-            what: "log",
+            what: "WAL",
             file: "wal".into(),
             offset: 0,
-            detail: format!("entries up to {} were committed, the log ends at {last}", hard_state.commit),
+            detail: format!("entries up to {} were committed, the WAL ends at {last}", hard_state.commit),
         });
     }
     Ok(Tail { before, entries, hard_state })
@@ -170,7 +170,7 @@ fn forget_history(entries: &mut Vec<Entry>, base: (Index, Term)) -> (Index, Term
         bytes <= LOG_MEMORY_BYTES_MAX
     };
     let kept = entries[..behind].iter().rev().take_while(fits).count();
-    // Raft must know the term of the entry before the first. The log lacks that entry, so its own first entry is
+    // Raft must know the term of the entry before the first. The WAL lacks that entry, so its own first entry is
     // dropped and takes that role.
     let begins = entries[0].index == 1 && kept == behind;
     let dropped = if begins { 0 } else { (behind - kept).max(1) };
@@ -180,7 +180,7 @@ fn forget_history(entries: &mut Vec<Entry>, base: (Index, Term)) -> (Index, Term
 
 /// Applies the committed entries that are not applied yet.
 ///
-/// Values above `resident_bytes` are moved to the store meanwhile, so that a long log does not exhaust memory.
+/// Values above `resident_bytes` are moved to the store meanwhile, so that a long WAL does not exhaust memory.
 ///
 /// - Errors: those of applying; [`Fatal::Bug`] for a gap.
 pub fn replay(

@@ -5,48 +5,17 @@
 //! the next one.
 
 use crate::conf::{AppliedChange, Configuration, Step};
-use crate::effect::{Effect, Entry, HardState, Reached, Role, RoleKind};
+use crate::effect::{Effect, Reached, Role, RoleKind};
+use crate::entry::LogTail;
 use crate::input::{Ticket, Token};
 use crate::limits::{BUSY_ENTRY_COMMANDS, GATHER_BYTES_MAX, REQUEST_TIMEOUT_MS};
 use crate::outcome::Fatal;
 use crate::propose::{Leader, Proposals};
 use crate::raft::Node;
+use crate::raft::ReplicaConfig;
 use crate::types::{Index, MemberId, MonoMillis, Term};
 use bytes::Bytes;
 use mechi_proto::mechipb::Command;
-
-/// What a [`Replica`] must know from its server.
-#[derive(Clone, Debug)]
-pub struct ReplicaConfig {
-    /// This member; not 0.
-    pub member: MemberId,
-    /// The applied configuration, or that of the new cluster.
-    pub conf: Configuration,
-    /// The boot counter, which is durable.
-    pub boot: u64,
-    /// Spreads election timeouts; the same seed and inputs give the same effects.
-    pub seed: u64,
-    /// Milliseconds per raft tick.
-    pub tick_ms: u64,
-    /// Ticks between a leader's heartbeats.
-    pub heartbeat_ticks: usize,
-    /// The minimum of the election timeout in ticks; the maximum is just below twice that.
-    pub election_ticks: usize,
-    /// Bytes of applied entries kept in memory for members that lag a little; at most
-    /// [`crate::limits::LOG_MEMORY_BYTES_MAX`].
-    pub log_memory_bytes: usize,
-}
-
-/// The log as recovery found it.
-#[derive(Clone, Debug, Default)]
-pub struct LogTail {
-    /// Index and term of the entry before the first; (0, 0) if the log is whole.
-    pub before: (Index, Term),
-    /// The entries after it, contiguous.
-    pub entries: Vec<Entry>,
-    /// The newest hard state on disk.
-    pub hard_state: HardState,
-}
 
 /// One member's consensus; see the module's documentation.
 pub struct Replica {

@@ -9,7 +9,7 @@ use mechi_core::apply::state::State;
 use mechi_core::apply::{AnswerTo, Outcomes, apply, kv, txn};
 use mechi_core::auth::Caller;
 use mechi_core::command::{RequestLimits, check, check_range, encode, is_read_only};
-use mechi_core::effect::Entry;
+use mechi_core::entry::Entry;
 use mechi_core::outcome::{Error, Response};
 use mechi_core::store::AllInMemory;
 use mechi_core::types::{KeyRange, LeaseId};

@@ -1,6 +1,6 @@
 //! A simulated cluster changes its members by the commands that clients use: 1 → 3 → 5 → 3, and then each is replaced.
 //!
-//! New members begin with an empty log and a new id, which the simulator in `tests/src/sim` cannot do. Messages are lost and
+//! New members begin with an empty log and a new id, which the simulator in `tests/sim` cannot do. Messages are lost and
 //! reordered, and after each change a member loses its memory and its unsynced writes. `MECHI_MEMBERSHIP_SEEDS` sets the
 //! number of runs.
 //!
@@ -8,15 +8,17 @@
 
 use mechi_core::apply::state::State;
 use mechi_core::apply::{AnswerTo, Outcomes, apply};
-use mechi_core::effect::{Effect, Entry, RoleKind};
+use mechi_core::effect::{Effect, RoleKind};
+use mechi_core::entry::Entry;
+use mechi_core::entry::LogTail;
+use mechi_core::feature;
 use mechi_core::input::{Input, Ticket};
 use mechi_core::member::{Member, MemberConfig};
 use mechi_core::outcome::{Error, Response};
-use mechi_core::replica::{LogTail, ReplicaConfig};
+use mechi_core::raft::ReplicaConfig;
 use mechi_core::store::{Blocks, mem::MemStore};
 use mechi_core::types::{Index, MemberId, MonoMillis, Term};
 use mechi_core::wal::record::Record;
-use mechi_core::{feature, limits};
 use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mechipb::{Command, GuardedRemove, MemberAdd, command::Request};
 use std::collections::BTreeMap;
@@ -42,16 +44,8 @@ impl Process {
         for entry in &durable.entries[..durable.hard_state.commit as usize] {
             apply(&mut state, entry, own, &Blocks(&MemStore::default()), &mut Outcomes::default()).expect("applies");
         }
-        let replica = ReplicaConfig {
-            member: MemberId(own.member),
-            conf: state.conf.clone(),
-            boot: own.boot,
-            seed,
-            tick_ms: TICK_MS,
-            heartbeat_ticks: 1,
-            election_ticks: 10,
-            log_memory_bytes: limits::LOG_MEMORY_BYTES_MAX,
-        };
+        let replica = ReplicaConfig::new(MemberId(own.member), state.conf.clone(), TICK_MS);
+        let replica = ReplicaConfig { boot: own.boot, seed, ..replica };
         let core = Member::new(MemberConfig {
             replica,
             tail: durable.clone(),

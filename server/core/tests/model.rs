@@ -1,7 +1,7 @@
 //! Random commands into the applier and into the plain model: every answer, read and sum must agree.
 
 #[allow(unreachable_pub, dead_code)]
-#[path = "../../../tests/src/model.rs"]
+#[path = "../../../tests/sim/src/model.rs"]
 mod model;
 
 use bytes::Bytes;
@@ -9,7 +9,7 @@ use mechi_core as tested_core;
 use mechi_core::apply::state::State;
 use mechi_core::apply::{AnswerTo, Outcomes, apply, kv, txn};
 use mechi_core::command::{RequestLimits, check, encode, is_read_only};
-use mechi_core::effect::Entry;
+use mechi_core::entry::Entry;
 use mechi_core::outcome::{Error, Fatal, Response};
 use mechi_core::record::Record;
 use mechi_core::store::Values;

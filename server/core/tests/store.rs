@@ -1,4 +1,4 @@
-//! The working store and the snapshots under process crashes: after any batch, replaying the log restores the state.
+//! The database and the snapshots under process crashes: after any batch, replaying the log restores the state.
 
 #![allow(clippy::unwrap_used)] // A failed call is a failed test.
 
@@ -8,14 +8,14 @@ use mechi_core::apply::{AnswerTo, Outcomes, apply};
 use mechi_core::command;
 use mechi_core::disk::sim::SimDisk;
 use mechi_core::disk::{self, Disk};
-use mechi_core::effect::{Entry, EntryKind};
+use mechi_core::entry::{Entry, EntryKind};
+use mechi_core::flush::{Flush, Flusher};
 use mechi_core::mvcc::HashJob;
 use mechi_core::outcome::Fatal;
+use mechi_core::restore::{rebuild, restore};
 use mechi_core::snapshot::{self, build};
 use mechi_core::store::applied::Applied;
-use mechi_core::store::flush::{Flush, Flusher};
 use mechi_core::store::mem::MemStore;
-use mechi_core::store::restore::{rebuild, restore};
 use mechi_core::store::{Batch, Blocks, Store};
 use mechi_core::types::{KeyRange, Revision};
 use mechi_proto::etcdserverpb as pb;

@@ -4,9 +4,7 @@
 //! each request's content type decides.
 
 mod backlog;
-pub mod bodies;
 mod bind;
-mod certified;
 mod gathered;
 mod greet;
 mod greetings;
@@ -18,10 +16,8 @@ mod preface;
 mod refusals;
 pub mod routes;
 pub mod streams;
-pub mod unfinished;
 
 pub use backlog::Backlog;
-pub use certified::CertifiedName;
 pub use greet::{Remote, Security};
 pub use library::Upgrades;
 pub use slots::Slots;

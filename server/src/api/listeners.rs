@@ -3,12 +3,13 @@
 mod descriptors;
 
 use crate::api::http::{Shared, client_router, metrics_router, peer_router};
-use crate::api::listen::{Handlers, Http2, Limits, Listener, Security, Slots, serve, unfinished};
+use crate::api::listen::{Handlers, Http2, Limits, Listener, Security, Slots, serve};
 use crate::config::urls::Url;
 use crate::config::{Config, SocketOptions};
 use crate::failpoint;
 use crate::limits::PEER_STREAMS_MAX;
 use crate::tls::{Sides, Tls};
+use crate::unfinished;
 use axum::Router;
 use descriptors::Shares;
 use std::sync::Arc;

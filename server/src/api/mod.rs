@@ -4,3 +4,5 @@ pub mod listeners;
 pub mod listen;
 pub mod http;
 pub mod grpc;
+pub mod current;
+pub mod join;

@@ -2,13 +2,14 @@
 //!
 //! In reading order: [`Credentials`] (what a call brings), [`tokens`], [`jwt`], [`passwords`], [`turns`].
 
+pub mod certified;
 pub mod jwt;
 pub mod passwords;
 pub mod secret;
 pub mod tokens;
 pub mod turns;
 
-use crate::api::listen::CertifiedName;
+use crate::auth::certified::CertifiedName;
 use crate::config::AuthToken;
 use crate::limits::TOKEN_BYTES_MAX;
 use http::{HeaderMap, HeaderName, HeaderValue};

@@ -99,7 +99,7 @@ impl Content {
         self.later = later.map(|change| block::Entry::new(change.revision, change.tombstone, change.head)).collect();
         if bump > 0 {
             ensure!(bump < i64::MAX - index.revision(), "--bump-revision is too high");
-            index.raise(bump);
+            index.bump_revision(bump);
             index.compact(index.revision())?;
         }
         while !index.sweep(i64::MAX, SLICE_KEYS_MAX).done {}

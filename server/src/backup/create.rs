@@ -9,7 +9,7 @@ use crate::storage::recovery::identity::Identity;
 use crate::storage::recovery::{LOCK, SNAP_DIR, WAL_DIR, folder, founders, pair};
 use anyhow::{Context, Result, bail};
 use mechi_core::disk::{self, Disk};
-use mechi_core::effect::HardState;
+use mechi_core::entry::HardState;
 use mechi_core::snapshot::build::Builder;
 use mechi_core::wal::record::Record;
 use mechi_core::wal::{Wal, WalOptions};
@@ -80,7 +80,7 @@ impl Place {
         let disk = RealDisk::new(folder).with_log_in(self.wal_dir.clone());
         folder::ensure(&disk, folder, "the folder")?;
         if let Some(log) = &self.wal_dir {
-            folder::ensure(&disk, log, "the log's directory")?;
+            folder::ensure(&disk, log, "the WAL's directory")?;
         }
         for path in ["member", SNAP_DIR] {
             disk::ensure_dir(&disk, path).with_context(|| format!("create {path}"))?;

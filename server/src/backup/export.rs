@@ -1,11 +1,11 @@
 //! A snapshot as etcd's database, made part by part as a client takes it.
 
 use super::buckets;
+use crate::keeper::Keeper;
 use crate::limits::EXPORT_PART_BYTES;
-use crate::peer::pins::Held;
 use crate::storage::disk::RealDisk;
+use crate::storage::pins::Held;
 use crate::storage::recovery::SNAP_DIR;
-use crate::storage::store::keeper::Keeper;
 use anyhow::Result;
 use mechi_bulk::give_way;
 use mechi_core::outcome::Fatal;

@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 pub struct Wanted {
     /// A snapshot file, or a data directory.
     pub path: PathBuf,
-    /// The folder of etcd's WAL, if it is not in the data directory.
+    /// The directory of etcd's WAL, if it is not in the data directory.
     pub wal_dir: Option<PathBuf>,
     /// The number of members of the new cluster.
     pub members: usize,
@@ -146,7 +146,7 @@ fn with_directory(wanted: &Wanted, content: &mut Content, installed: Index) -> R
     let member = tail.members_at_end.label(tail.member);
     let mut notes = Vec::new();
     if wanted.without_wal {
-        notes.extend((tail.requests() > 0).then(|| format!("lost: the last {} requests in the log", tail.requests())));
+        notes.extend((tail.requests() > 0).then(|| format!("lost: the last {} requests in the WAL", tail.requests())));
         content.members = tail.members_at_end;
     } else {
         notes = apply_tail(wanted, content, tail)?;
@@ -191,7 +191,7 @@ fn apply_tail(wanted: &Wanted, content: &mut Content, tail: Tail) -> Result<Vec<
     content.members = members;
     let mut notes = Vec::new();
     if wanted.uncommitted == Some(Uncommitted::Drop) {
-        notes.extend((open > 0).then(|| format!("lost: the last {open} requests in the log, if they were committed")));
+        notes.extend((open > 0).then(|| format!("lost: the last {open} requests in the WAL, if they were committed")));
     } else {
         let before = content.meta();
         apply(content, uncommitted)?;
@@ -206,7 +206,7 @@ fn apply_tail(wanted: &Wanted, content: &mut Content, tail: Tail) -> Result<Vec<
             wanted.path.display()
         );
     }
-    notes.extend((applied > 0).then(|| format!("{applied} later requests from its log are applied")));
+    notes.extend((applied > 0).then(|| format!("{applied} later requests from its WAL are applied")));
     Ok(notes)
 }
 
@@ -218,13 +218,13 @@ fn check_members(wanted: &Wanted, members: &Members) -> Result<()> {
     }
     ensure!(
         old > 0,
-        "it is not known how many members the cluster of {shown} has: if all of them are stopped for good, add --fewer-members"
+        "it is not known how many members the cluster of {shown} has: if all of them are stopped permanently, add --fewer-members"
     );
     ensure!(
         old <= new,
         "the cluster of {shown} has {old} members, --initial-cluster has {new}, and it is not known whether the others still \
          run: two clusters would then take writes. Stop all {old} and keep them stopped. Then import on each machine, with \
-         --initial-cluster={} and its own --name and --initial-advertise-peer-urls; or, to go on with {new}, add \
+         --initial-cluster={} and its own --name and --initial-advertise-peer-urls; or, to continue with {new}, add \
          --fewer-members",
         members.flag()
     );

@@ -17,11 +17,11 @@ mod requests;
 mod source;
 mod tail;
 
+use crate::keeper::Keeper;
 use crate::limits::{EXPORT_ATTEMPTS_MAX, EXPORTS_MAX};
-use crate::peer::Pins;
 use crate::storage::disk::RealDisk;
+use crate::storage::pins::Pins;
 use crate::storage::recovery::SNAP_DIR;
-use crate::storage::store::keeper::Keeper;
 use anyhow::{Context, Result, bail, ensure};
 use export::Export;
 use mechi_core::snapshot;
@@ -68,7 +68,7 @@ impl Exports {
             // A newer snapshot may replace this one before it is held, or because it is damaged.
             (1..EXPORT_ATTEMPTS_MAX)
                 .fold(attempt(), |made, _| made.or_else(|_| attempt()))?
-                .context("the disk has no room for a snapshot: see the member's log")
+                .context("the disk has no space for a snapshot: see the member's log")
         };
         tokio::task::spawn_blocking(make).await.context("this member stops")?
     }

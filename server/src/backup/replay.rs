@@ -13,7 +13,7 @@ use mechi_core::apply::state::State;
 use mechi_core::apply::{self, AnswerTo, Outcomes};
 use mechi_core::auth::{Caller, ROOT, permit};
 use mechi_core::command;
-use mechi_core::effect::{Entry, EntryKind};
+use mechi_core::entry::{Entry, EntryKind};
 use mechi_core::outcome::Error;
 use mechi_core::types::{Index, KeyRange, LeaseId};
 use mechi_proto::etcdserverpb::alarm_request::AlarmAction;

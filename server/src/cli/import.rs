@@ -1,8 +1,10 @@
 //! `mechi import`: makes a member's data directory from a snapshot, or from the data directory of an etcd that is stopped.
 
+use super::action;
+use super::action::Action;
 use crate::backup::create::Place;
 use crate::backup::import::{Import, Uncommitted, Wanted};
-use crate::config::{self, Action, Config};
+use crate::config::Config;
 use crate::member::bootstrap::Bootstrap;
 use anyhow::{Context, Result, bail};
 use clap::Parser;
@@ -29,7 +31,7 @@ struct Arguments {
     /// The new data directory, which must be empty or missing ['${name}.etcd' in the working directory]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// The folder for the log alone, if the member will have a --wal-dir
+    /// The WAL directory, if the member will have a --wal-dir
     #[arg(long, value_name = "DIR")]
     wal_dir: Option<PathBuf>,
     /// This member's name
@@ -38,23 +40,23 @@ struct Arguments {
     /// All members of the new cluster with their peer URLs: name=url,... [only this member]
     #[arg(long, value_name = "MEMBERS")]
     initial_cluster: Option<String>,
-    /// Tells clusters of the same URLs apart; choose another one to import the same source again
+    /// Distinguishes clusters with the same URLs; choose another one to import the same source again
     #[arg(long, value_name = "TOKEN", default_value = "etcd-cluster")]
     initial_cluster_token: String,
     /// This member's peer URLs
     #[arg(long, value_name = "URLS", default_value = "http://localhost:2380")]
     initial_advertise_peer_urls: String,
-    /// Raise the revision by so much and compact all older ones, so that clients that know later revisions than a backup read
+    /// Bump the revision by this amount and compact all older ones, so that clients that know later revisions than a backup read
     /// everything again
     #[arg(long, value_name = "N", default_value_t = 0, value_parser = clap::value_parser!(i64).range(0..))]
     bump_revision: i64,
     /// Import a file without a checksum, as one that was copied from a data directory
     #[arg(long)]
     skip_hash_check: bool,
-    /// Do without etcd's WAL, and lose the last acknowledged writes that are only there
+    /// Ignore etcd's WAL, and lose the last acknowledged writes that are only there
     #[arg(long)]
     without_log: bool,
-    /// The folder of etcd's WAL, if it has a --wal-dir
+    /// The directory of etcd's WAL, if it has a --wal-dir
     #[arg(long, value_name = "DIR")]
     etcd_wal_dir: Option<PathBuf>,
     /// What to do with the last writes in the WAL of one of several members, if it does not say whether they were committed
@@ -132,7 +134,7 @@ fn config(arguments: &Arguments) -> Result<Config> {
     if urls.contains("https://") {
         flags.push("--peer-auto-tls".into());
     }
-    match config::action(&flags, &[]) {
+    match action::action(&flags, &[]) {
         Action::Run(config, _) => Ok(*config),
         Action::Refuse(reasons, _) => bail!("{}", reasons.join("; ")),
         Action::Print(text) | Action::Usage(text) => bail!("{}", text.lines().next().unwrap_or_default()),

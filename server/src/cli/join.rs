@@ -1,10 +1,11 @@
 //! `mechi join`: asks a cluster to add this machine, keeps the answer in the data directory, and starts the member.
 
+use super::action;
+use super::action::Action;
 use crate::auth::tokens::hash;
 use crate::config::flags::Flags;
-use crate::config::reading::{self, Defaults, Invocation};
+use crate::config::reading::{Defaults, Invocation};
 use crate::config::urls::{self, Url};
-use crate::config::{self, Action};
 use crate::limits::JOIN_TIMEOUT;
 use crate::member::ask::exchange;
 use crate::member::join::admit::{self, Admission, ByRole, Certificates, Request};
@@ -65,9 +66,9 @@ pub fn run(args: &[String], env: &[(String, String)]) -> Result<Action> {
     }
     let line = CommandLine::parse(args, env)?;
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
-    let flags = match reading::read_with(&line.member, env, &[("name".into(), host)].into()) {
+    let flags = match action::read(&line.member, env, &[("name".into(), host)].into()) {
         Invocation::Member(reading) if reading.findings.malformed.is_empty() => reading.flags,
-        _ => return Ok(config::action(&line.member, env)),
+        _ => return Ok(action::action(&line.member, env)),
     };
     let data_dir = flags.data_dir();
     // Before the token is used.
@@ -88,9 +89,9 @@ pub fn run(args: &[String], env: &[(String, String)]) -> Result<Action> {
         files::make_folder(&data_dir)?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let joined = runtime.block_on(async { tokio::time::timeout(JOIN_TIMEOUT, line.join(&flags, &folder)).await });
-        joined.with_context(|| format!("{} gave no answer within {JOIN_TIMEOUT:?}", line.url))??;
+        joined.with_context(|| format!("{} did not respond within {JOIN_TIMEOUT:?}", line.url))??;
     }
-    Ok(config::action_with(&line.member, env, &stored_flags(&folder)?))
+    Ok(action::action_with(&line.member, env, &stored_flags(&folder)?))
 }
 
 struct CommandLine<'a> {
@@ -163,7 +164,7 @@ impl<'a> CommandLine<'a> {
             exchange(stream, admit::PATH, &serde_json::to_string(&request)?).await?
         };
         let Admission { initial_cluster, certificates } = match code {
-            200 => serde_json::from_slice(&answer).with_context(|| format!("read the answer of {url}"))?,
+            200 => serde_json::from_slice(&answer).with_context(|| format!("read the response of {url}"))?,
             404 => bail!("{url} is not a peer URL of a member that machines can join through"),
             _ => bail!("{url} refuses: {}", String::from_utf8_lossy(&answer).trim()),
         };
@@ -181,7 +182,7 @@ impl<'a> CommandLine<'a> {
 
     /// The TLS and the local address of a member that needs no certificate from the cluster.
     fn own_transport(&self, defaults: &Defaults) -> Result<(Sides, Option<IpAddr>)> {
-        match config::action_with(&self.member, self.env, defaults) {
+        match action::action_with(&self.member, self.env, defaults) {
             Action::Run(config, _) => Ok((Sides::load(&config)?, config.peer_source)),
             Action::Refuse(reasons, _) => bail!("{}", reasons.join("; ")),
             Action::Print(text) | Action::Usage(text) => bail!("{text}"),
@@ -215,15 +216,17 @@ fn advertised(lists: &Defaults, flag: &str) -> Result<Vec<String>> {
 
 /// What the flags of a member ask for. If `mechi join` made its data directory, the flags that it stored are the defaults.
 pub(super) fn member_action(args: &[String], env: &[(String, String)]) -> Result<Action> {
-    let Invocation::Member(reading) = reading::read(args, env) else { return Ok(config::action(args, env)) };
+    let Invocation::Member(reading) = action::read(args, env, &Defaults::new()) else {
+        return Ok(action::action(args, env));
+    };
     let folder = reading.flags.data_dir().join(FOLDER);
     // The start reports a data directory that cannot be read.
     let defaults = if folder.is_dir() { stored_flags(&folder)? } else { Defaults::new() };
-    Ok(config::action_with(args, env, &defaults))
+    Ok(action::action_with(args, env, &defaults))
 }
 
 fn exists(folder: &Path) -> Result<bool> {
-    folder.try_exists().with_context(|| format!("look for {}", folder.display()))
+    folder.try_exists().with_context(|| format!("stat {}", folder.display()))
 }
 
 /// The flags of a member that has joined. Paths are not stored, so that the data directory can move.

@@ -1,9 +1,24 @@
-//! The `mechi` program: its start, and its commands beside running a member.
+//! The `mechi` program: its subcommands, and the start of a member.
 
-pub mod program;
+pub mod commands;
+pub mod action;
+mod start;
 pub mod local;
 pub mod dump;
 pub mod certs;
+pub mod config;
 pub mod import;
 pub mod recover;
 pub mod join;
+
+use crate::member::allocator;
+use crate::telemetry::logs;
+use std::process::ExitCode;
+
+/// The program without its allocator; returns the process's exit code.
+pub fn main() -> ExitCode {
+    allocator::configure(0);
+    let code = commands::run(&std::env::args_os().skip(1).collect::<Vec<_>>());
+    logs::flush();
+    code
+}

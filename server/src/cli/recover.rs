@@ -1,8 +1,9 @@
 //! `mechi recover`: after the loss of a majority, begins a new cluster with the data of one member.
 
+use super::action::Action;
 use super::join;
 use crate::backup::RESTORE_BUMP;
-use crate::config::{Action, Config};
+use crate::config::Config;
 use crate::member::bootstrap::Bootstrap;
 use crate::member::recover::{Reach, Stopped};
 use crate::storage::disk::RealDisk;
@@ -16,7 +17,7 @@ use std::process::ExitCode;
 const NEW_CLUSTER: &str = "--new-cluster";
 
 const HELP: &str = "\
-When a majority of a cluster's members is lost for good, the others cannot go on. This command begins a new cluster with the data
+When a majority of a cluster's members is lost permanently, the others have no quorum. This command starts a new cluster with the data
 of one of them. Writes that only other members hold are lost. While a majority still runs, use `mechictl member replace` instead.
 
 1. Stop the members that are left.
@@ -73,7 +74,7 @@ fn recover(args: &[String], env: &[(String, String)]) -> Result<String> {
         let stopped = Stopped::open(&config, &bootstrap)?;
         let text = describe(&config, &stopped);
         if own.is_empty() {
-            return Ok(text + "nothing was changed: `mechi recover --help` says how to choose the member to go on with\n--new-cluster would lose the writes that only other members hold\n");
+            return Ok(text + "nothing was changed: `mechi recover --help` says how to choose the member to continue with\n--new-cluster would lose the writes that only other members hold\n");
         }
         ensure!(
             !stopped.is_alone(&config)?,
@@ -88,7 +89,7 @@ fn describe(config: &Config, stopped: &Stopped) -> String {
     let Reach { term, last, committed } = stopped.reach();
     let open = last - committed;
     format!(
-        "{}: the log ends at term {term}, entry {last}; {open} of its entries may not have been acknowledged\n",
+        "{}: the WAL ends at term {term}, entry {last}; {open} of its entries may not have been acknowledged\n",
         config.data_dir.display()
     )
 }

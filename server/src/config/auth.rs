@@ -1,7 +1,7 @@
 //! `--auth-token`: how users prove their identity.
 
 use super::value::parse_duration;
-use crate::auth::jwt;
+use mechi_pki::jwt;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;

@@ -34,8 +34,8 @@ const KEEPALIVE_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// - Errors: they go to `findings`, each naming its flag, and its line if a config file sets it; in etcd's words where
 ///   etcd refuses too.
 /// - Source: etcd `server/embed/config.go`, `Validate`.
-pub fn config(flags: &Flags, findings: &mut Findings) -> Option<Config> {
-    let mut read = Reader { flags, findings, is_tls_refused: false };
+pub fn config(flags: &Flags, findings: &mut Findings, check_tls: tls::Check) -> Option<Config> {
+    let mut read = Reader { flags, findings, check_tls, is_tls_refused: false };
     read.effects();
     let data_dir = flags.data_dir();
     let (client_tls, peer_tls) = read.tls(&data_dir);
@@ -155,6 +155,7 @@ pub fn config(flags: &Flags, findings: &mut Findings) -> Option<Config> {
 struct Reader<'a> {
     flags: &'a Flags,
     findings: &'a mut Findings,
+    check_tls: tls::Check,
     is_tls_refused: bool,
 }
 
@@ -231,7 +232,7 @@ impl Reader<'_> {
         }
         let mut checked = |read: Result<Option<Tls>, tls::Fault>| {
             let checked = read.and_then(|tls| match &tls {
-                Some(settings) => crate::tls::check(settings).map(|()| tls),
+                Some(settings) => (self.check_tls)(settings).map(|()| tls),
                 None => Ok(None),
             });
             checked.unwrap_or_else(|(flag, reason)| {
@@ -278,7 +279,7 @@ impl Reader<'_> {
             "--insecure-peers allows peer URLs without certificates: every machine that reaches such a URL can act as a \
              member, and so read and change all data, also while authentication is on",
         );
-        self.findings.notices.push(notice.with("urls", addresses::join(urls)));
+        self.findings.notices.push(if urls.is_empty() { notice } else { notice.with("urls", addresses::join(urls)) });
     }
 
     /// The local address of connections to other members, if a feature gate asks for one.

@@ -7,11 +7,13 @@
 use super::findings::Findings;
 use super::flags::{Flags, Source};
 use super::limits::{CAUSE_LINES_MAX, FILE_BYTES_MAX};
+use super::limits::{FILE_DEPTH_MAX, FILE_VALUES_MAX};
 use super::notice::Notice;
 use super::table::{self, Effect, Flag};
-use super::text::{self, Flaw};
+use super::text;
 use super::value::{Kind, parse_any_bool, yaml_number};
-use super::yaml::{self, Entry, Node, Value};
+use mechi_text::encoding::{Flaw, decode};
+use mechi_text::yaml::{self, Bounds, Entry, Node, Value};
 use std::collections::BTreeMap;
 use std::io::Read;
 
@@ -118,7 +120,8 @@ struct Setting<'a> {
 
 /// Reads a file's bytes into `flags`; returns everything that is wrong with them.
 fn parse(bytes: &[u8], flags: &mut Flags, notices: &mut Vec<Notice>) -> Vec<Flaw> {
-    let read = text::decode(bytes).and_then(|text| yaml::parse(&text).map_err(|flaw| explained(flaw, &text)));
+    let bounds = Bounds { depth: FILE_DEPTH_MAX, values: FILE_VALUES_MAX, aliases: true };
+    let read = decode(bytes).and_then(|text| yaml::parse(&text, bounds).map_err(|flaw| explained(flaw, &text)));
     let document = match read {
         Ok(document) => document,
         Err(flaw) => return vec![flaw],

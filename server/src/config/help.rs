@@ -1,4 +1,4 @@
-//! The texts of `--version`, `--help` and of the usage that follows a malformed flag.
+//! The texts of `--version` and of the flags in `--help`.
 
 use super::ETCD_VERSION;
 use super::table::{FLAGS, Group};
@@ -18,50 +18,10 @@ pub fn version() -> String {
     )
 }
 
-/// How the program is called.
-pub fn usage() -> String {
-    "Usage:
-
-  mechi [flags]
-    Start a member of a Mechi cluster, which speaks etcd's API.
-
-  mechi local [--members N] [--dir DIR]
-    Run a whole cluster on this machine; mechi local --help says more.
-
-  mechi dump [--data-dir DIR]
-    Print what a stopped member's files hold; mechi dump --help says more.
-
-  mechi import SOURCE [--data-dir DIR]
-    Make a data directory from a snapshot or from etcd's data directory; mechi import --help says more.
-
-  mechi join URL --token TOKEN [flags]
-    Add this machine to a running cluster, and start its member; mechi join --help says more.
-
-  mechi recover [flags] [--new-cluster]
-    Go on with one member after a majority is lost; mechi recover --help says more.
-
-  mechi certs COMMAND
-    Make and renew the TLS certificates of members and clients; mechi certs --help says more.
-
-  mechi config [flags]
-    Print the settings that a member would start with, or all that is wrong with them.
-
-  mechi --version
-    Show the version of etcd that it stands for, and its own.
-
-  mechi -h | --help
-    Show all flags.
-
-  mechi --config-file PATH
-    Read the configuration from a YAML or JSON file; all other flags and ETCD_* variables are then ignored.
-"
-    .into()
-}
-
-/// The usage and all flags by group.
-pub fn help() -> String {
-    let mut text = usage();
-    text.push_str("\nEvery flag has a variable: --data-dir is ETCD_DATA_DIR. Setting both is an error.\n");
+/// All flags by group.
+pub fn flags() -> String {
+    let mut text =
+        String::from("\nEvery flag has a variable: --data-dir is ETCD_DATA_DIR. Setting both is an error.\n");
     for (group, title) in [
         (Group::Member, "Member"),
         (Group::Clustering, "Clustering"),

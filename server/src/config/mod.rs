@@ -1,7 +1,7 @@
 //! The member's configuration: flags, variables or a file go in, one checked [`Config`] comes out.
 //!
-//! In reading order: [`table`] (every flag), [`reading`], [`flags`] (the command line), [`env`], [`file`], [`cross`]
-//! (typed values and invalid combinations), [`show`] (`mechi config`).
+//! In reading order: [`table`] (every flag), [`reading`], [`flags`] (the command line), [`env`](mod@env), [`file`](mod@file), [`cross`]
+//! (typed values and invalid combinations).
 
 pub mod addresses;
 mod auth;
@@ -17,18 +17,14 @@ pub mod logs;
 pub mod memory;
 pub mod notice;
 pub mod reading;
-pub mod show;
 pub mod startup;
 pub mod table;
 pub mod text;
 pub mod tls;
 pub mod urls;
 pub mod value;
-pub mod yaml;
 
 pub use auth::{AuthToken, JwtOptions};
-use notice::Notice;
-use reading::Invocation;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -52,7 +48,7 @@ pub struct Config {
     pub wal_dir: Option<PathBuf>,
     /// Time between a leader's heartbeats.
     pub heartbeat_interval: Duration,
-    /// Time without a leader after which a member stands for election.
+    /// Time without a leader after which a member starts an election.
     pub election_timeout: Duration,
     /// The listen URLs for peers; addresses other than loopback use mutual TLS, unless `insecure_peers` is set.
     pub listen_peer_urls: Vec<Url>,
@@ -132,7 +128,7 @@ pub struct Config {
     pub traces: Option<Traces>,
     /// Bytes of memory to stay within.
     pub memory_limit: u64,
-    /// How long a change may wait until it is in the working store.
+    /// How long a change may wait until it is in the database.
     pub store_flush_interval: Duration,
     /// Bytes of log that trigger a snapshot; as many are kept in memory for members that lag.
     pub snapshot_log_bytes: u64,
@@ -223,7 +219,9 @@ impl Allowed {
     pub fn allows(&self, item: &str) -> bool {
         match self {
             Self::All => true,
-            Self::Only(items) => items.iter().any(|allowed| allowed == item || allowed == "*"),
+            Self::Only(items) => items
+                .iter()
+                .any(|allowed| allowed == item || allowed.trim_matches(['[', ']']) == item || allowed == "*"),
         }
     }
 }
@@ -233,7 +231,7 @@ impl Allowed {
 pub struct Log {
     /// The least severe level that is written.
     pub level: tracing::level_filters::LevelFilter,
-    /// Lines for people instead of JSON.
+    /// Plain text instead of JSON.
     pub console: bool,
     /// Where lines go; never empty.
     pub outputs: Vec<LogOutput>,
@@ -285,46 +283,7 @@ pub enum LogOutput {
     File(PathBuf),
 }
 
-/// What the command line asks for.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Action {
-    /// Start a member; the notices are to be logged first.
-    Run(Box<Config>, Vec<Notice>),
-    /// Print this to stdout and exit with 0.
-    Print(String),
-    /// Print this to stderr and exit with 2.
-    Usage(String),
-    /// Log the notices and these errors, and exit with 1.
-    Refuse(Vec<String>, Vec<Notice>),
-}
-
-/// Decides what the arguments (after the program's name) and the environment ask for.
-///
-/// - Errors: none; an invalid configuration is an [`Action`] too, with the texts and the exit code that etcd has for
-///   it.
-pub fn action(args: &[String], env: &[(String, String)]) -> Action {
-    action_with(args, env, &reading::Defaults::new())
-}
-
-/// Like [`action`], with `defaults` for flags that are not set.
-pub fn action_with(args: &[String], env: &[(String, String)], defaults: &reading::Defaults) -> Action {
-    let reading = match reading::read_with(args, env, defaults) {
-        Invocation::Help => return Action::Print(help::help()),
-        Invocation::Version => return Action::Print(help::version()),
-        Invocation::Member(reading) => *reading,
-    };
-    let findings = reading.findings;
-    match reading.config {
-        Some(config) => Action::Run(Box::new(config), findings.notices),
-        None if findings.malformed.is_empty() => Action::Refuse(findings.refused, findings.notices),
-        None => {
-            let errors: Vec<_> = findings.errors().collect();
-            Action::Usage(format!("{}\n{}", errors.join("\n"), help::usage()))
-        }
-    }
-}
-
 #[cfg(test)]
-mod samples;
+mod sample_tests;
 #[cfg(test)]
-mod tests;
+pub(crate) mod testing;

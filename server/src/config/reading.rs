@@ -4,7 +4,7 @@ use super::findings::Findings;
 use super::flags::{Flags, Source};
 use super::notice::Notice;
 use super::value::parse_bool;
-use super::{Config, cross, env, file, table};
+use super::{Config, cross, env, file, table, tls};
 use std::collections::BTreeMap;
 
 /// What the arguments ask for.
@@ -29,18 +29,13 @@ pub struct Reading {
     pub findings: Findings,
 }
 
-/// Reads the arguments (after the program's name) and the environment.
-///
-/// - Errors: all of them are in the reading's findings.
-pub fn read(args: &[String], env: &[(String, String)]) -> Invocation {
-    read_with(args, env, &Defaults::new())
-}
-
 /// Values by the name of their flag.
 pub type Defaults = BTreeMap<String, String>;
 
-/// Like [`read`], with `defaults` for flags that are not set.
-pub fn read_with(args: &[String], env: &[(String, String)], defaults: &Defaults) -> Invocation {
+/// Reads the arguments (after the program's name) and the environment; `defaults` are for flags that are not set.
+///
+/// - Errors: all of them are in the reading's findings.
+pub fn read(args: &[String], env: &[(String, String)], defaults: &Defaults, check_tls: tls::Check) -> Invocation {
     let mut findings = Findings::default();
     if let Some(name @ ("gateway" | "grpc-proxy")) = args.first().map(String::as_str) {
         findings.refused.push(format!(
@@ -72,6 +67,6 @@ pub fn read_with(args: &[String], env: &[(String, String)], defaults: &Defaults)
             findings.refused.extend(flags.set(flag, value, Source::Flag).err());
         }
     }
-    let config = cross::config(&flags, &mut findings);
+    let config = cross::config(&flags, &mut findings, check_tls);
     Invocation::Member(Box::new(Reading { flags, config, findings }))
 }

@@ -6,6 +6,9 @@ use super::urls::Url;
 use super::value::{parse_bool, parse_uint};
 use std::path::{Path, PathBuf};
 
+/// Loads the files that the settings name, so that their errors are reported together with those of the flags.
+pub type Check = fn(&Tls) -> Result<(), Fault>;
+
 /// A file, and the flag that names it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct File {

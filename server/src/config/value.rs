@@ -1,6 +1,7 @@
 //! Parses flag values, with the error texts of Go's `flag` package.
 
 use super::urls;
+use mechi_text::number;
 use std::time::Duration;
 
 /// The kind of a flag's value.
@@ -48,13 +49,9 @@ impl Kind {
             Self::Bool => parse_bool(value).map(drop).ok_or_else(|| "parse error".into()),
             Self::Int => parse_int(value).map(drop),
             Self::Uint => parse_uint(value).map(drop),
-            Self::Uint32 => match parse_uint(value) {
-                Ok(number) if u32::try_from(number).is_ok() => Ok(()),
-                Ok(_) => Err(format!("strconv.ParseUint: parsing {value:?}: value out of range")),
-                Err(reason) => {
-                    let reason = if reason == "parse error" { "invalid syntax" } else { &reason };
-                    Err(format!("strconv.ParseUint: parsing {value:?}: {reason}"))
-                }
+            Self::Uint32 => match u32::try_from(number::parse_uint(value, 0)?) {
+                Ok(_) => Ok(()),
+                Err(_) => Err(format!("strconv.ParseUint: parsing {value:?}: {}", number::RANGE)),
             },
             Self::Duration => parse_duration(value).map(drop).ok_or_else(|| "parse error".into()),
             Self::Text | Self::Strings => Ok(()),
@@ -115,11 +112,7 @@ impl Kind {
 
 /// Reads a boolean in one of Go's spellings.
 pub fn parse_bool(value: &str) -> Option<bool> {
-    match value {
-        "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
-        "0" | "f" | "F" | "false" | "FALSE" | "False" => Some(false),
-        _ => None,
-    }
+    number::parse_bool(value).ok()
 }
 
 /// Reads a boolean as people and templates write it in variables and files: also `yes`, `no`, `on` and `off`, which YAML
@@ -155,81 +148,22 @@ pub fn yaml_number(value: &str) -> Option<String> {
 ///
 /// - Errors: `parse error` or `value out of range`.
 pub fn parse_uint(value: &str) -> Result<u64, String> {
-    let number = magnitude(value)?;
-    u64::try_from(number).map_err(|_| "value out of range".into())
+    number::parse_uint(value, 0).map_err(flag_error)
 }
 
 /// Reads a signed number; see [`parse_uint`].
 pub fn parse_int(value: &str) -> Result<i64, String> {
-    let (negative, digits) = match value.as_bytes().first() {
-        Some(b'-') => (true, &value[1..]),
-        Some(b'+') => (false, &value[1..]),
-        _ => (false, value),
-    };
-    let number = i128::try_from(magnitude(digits)?).map_err(|_| "value out of range".to_string())?;
-    i64::try_from(if negative { -number } else { number }).map_err(|_| "value out of range".into())
+    number::parse_int(value, 0).map_err(flag_error)
 }
 
-fn magnitude(text: &str) -> Result<u128, String> {
-    let lower = text.to_ascii_lowercase();
-    let (radix, digits, prefixed) = match lower.as_bytes() {
-        [b'0', b'x', ..] => (16, &lower[2..], true),
-        [b'0', b'o', ..] => (8, &lower[2..], true),
-        [b'0', b'b', ..] => (2, &lower[2..], true),
-        [b'0', _, ..] => (8, &lower[1..], true),
-        _ => (10, &lower[..], false),
-    };
-    // Go allows an underscore only between digits, or between the prefix and a digit.
-    let doubled = digits.contains("__") || digits.ends_with('_') || (digits.starts_with('_') && !prefixed);
-    let bare: String = digits.chars().filter(|c| *c != '_').collect();
-    if doubled || bare.is_empty() || !bare.chars().all(|c| c.is_digit(radix)) {
-        return Err("parse error".into());
-    }
-    u128::from_str_radix(&bare, radix).map_err(|_| "value out of range".into())
+/// Shortens an error of `strconv` as Go's `flag` does.
+fn flag_error(error: String) -> String {
+    if error.ends_with(number::RANGE) { number::RANGE } else { "parse error" }.into()
 }
 
 /// Reads Go's duration (`300ms`, `-1.5h`, `1h30m`, `0`), in nanoseconds.
 pub fn parse_duration(value: &str) -> Option<i64> {
-    let (sign, mut rest) = match value.as_bytes().first()? {
-        b'-' => (-1, &value[1..]),
-        b'+' => (1, &value[1..]),
-        _ => (1, value),
-    };
-    if rest == "0" {
-        return Some(0);
-    }
-    if rest.is_empty() {
-        return None;
-    }
-    let mut total: i128 = 0;
-    while !rest.is_empty() {
-        let number_end = rest.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(rest.len());
-        let (number, tail) = rest.split_at(number_end);
-        let unit_end = tail.find(|c: char| c.is_ascii_digit() || c == '.').unwrap_or(tail.len());
-        let (unit, tail) = tail.split_at(unit_end);
-        let scale: i128 = match unit {
-            "ns" => 1,
-            "us" | "µs" | "μs" => 1_000,
-            "ms" => 1_000_000,
-            "s" => 1_000_000_000,
-            "m" => 60_000_000_000,
-            "h" => 3_600_000_000_000,
-            _ => return None,
-        };
-        let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-        if whole.is_empty() && fraction.is_empty() || fraction.contains('.') {
-            return None;
-        }
-        let whole: i128 = if whole.is_empty() { 0 } else { whole.parse().ok()? };
-        total = total.checked_add(whole.checked_mul(scale)?)?;
-        let mut place = scale;
-        for digit in fraction.bytes() {
-            place /= 10;
-            total += i128::from(digit - b'0') * place;
-        }
-        rest = tail;
-    }
-    i64::try_from(sign * total).ok()
+    mechi_text::duration::parse(value).ok()
 }
 
 /// Reads a duration that cannot be negative.
@@ -274,47 +208,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_read_as_go_reads_them() {
-        for (text, nanos) in [
-            ("0", Some(0)),
-            ("0s", Some(0)),
-            ("300ms", Some(300_000_000)),
-            ("1h30m", Some(5_400_000_000_000)),
-            ("1.5s", Some(1_500_000_000)),
-            ("-.5s", Some(-500_000_000)),
-            ("1us", Some(1_000)),
-            ("5", None),
-            ("", None),
-            ("-", None),
-            ("s", None),
-            ("1.2.3s", None),
-            ("1d", None),
-            ("9999999999h", None),
-        ] {
-            assert_eq!(parse_duration(text), nanos, "{text:?}");
-        }
-    }
-
-    #[test]
-    fn numbers_read_as_go_reads_them() {
-        for (text, number) in [
-            ("0", Ok(0)),
-            ("0x10", Ok(16)),
-            ("010", Ok(8)),
-            ("0b11", Ok(3)),
-            ("1_000", Ok(1000)),
-            ("18446744073709551615", Ok(u64::MAX)),
-            ("18446744073709551616", Err("value out of range")),
-            ("", Err("parse error")),
-            ("-1", Err("parse error")),
-            ("1__0", Err("parse error")),
-            ("_1", Err("parse error")),
-            ("09", Err("parse error")),
-            ("x", Err("parse error")),
-        ] {
-            assert_eq!(parse_uint(text), number.map_err(String::from), "{text:?}");
-        }
-        assert_eq!(parse_int("-9223372036854775808"), Ok(i64::MIN));
+    fn errors_of_numbers_are_those_of_gos_flags() {
+        assert_eq!(parse_uint("-1"), Err("parse error".into()));
         assert_eq!(parse_int("9223372036854775808"), Err("value out of range".into()));
     }
 

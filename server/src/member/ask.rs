@@ -5,12 +5,7 @@ use crate::config::urls::Url;
 use crate::limits::KNOWN_ANSWER_BYTES_MAX;
 use crate::peer::Transport;
 use anyhow::{Error, Result};
-use bytes::Bytes;
-use http::header::{CONNECTION, HOST};
-use http::{Method, Request};
-use http_body_util::{BodyExt, Full, Limited};
-use hyper::client::conn::http1;
-use hyper_util::rt::TokioIo;
+use mechi_net::http;
 use serde::de::DeserializeOwned;
 use std::io::ErrorKind;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -49,27 +44,12 @@ pub(super) async fn json<T: DeserializeOwned>(url: &Url, transport: Transport<'_
     serde_json::from_slice(&body).ok()
 }
 
-/// One HTTP exchange on its own connection, a POST if there is a `body`. Returns the answer's code and body.
+/// One HTTP exchange on its own connection, a POST if there is a `body`. Returns the response's status and body.
 pub(crate) async fn exchange(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     path: &str,
     body: &str,
 ) -> Result<(u16, Vec<u8>)> {
-    let method = if body.is_empty() { Method::GET } else { Method::POST };
-    let request = Request::builder().method(method).uri(path).header(HOST, "peer").header(CONNECTION, "close");
-    let request = request.body(Full::new(Bytes::copy_from_slice(body.as_bytes())))?;
-    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-    let exchanged = async move {
-        let (head, body) = sender.send_request(request).await?.into_parts();
-        let body = Limited::new(body, KNOWN_ANSWER_BYTES_MAX).collect().await.map_err(Error::from_boxed)?;
-        Ok((head.status.as_u16(), body.to_bytes().to_vec()))
-    };
-    tokio::pin!(exchanged);
-    // etcd may keep the connection open after its response.
-    tokio::select! {
-        biased;
-        // The connection's error has the cause, such as a TLS alert.
-        ended = connection => exchanged.await.map_err(|error| ended.err().map_or(error, Error::from)),
-        exchanged = &mut exchanged => exchanged,
-    }
+    let response = http::send(stream, http::request("peer", path), body.to_owned(), KNOWN_ANSWER_BYTES_MAX).await;
+    response.map(|(status, body)| (status, body.into())).map_err(Error::from_boxed)
 }

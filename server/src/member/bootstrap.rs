@@ -1,12 +1,12 @@
 //! The start of a cluster: the members' ids, the check whether this member is new, and the first entries.
 
-pub(super) mod advice;
+pub(crate) mod advice;
 mod claims;
 mod discovery;
 mod join;
 mod known;
 pub(super) mod moved;
-pub(super) mod notes;
+pub(crate) mod notes;
 pub mod outdated;
 pub(super) mod succession;
 
@@ -242,10 +242,7 @@ impl Bootstrap {
         let is_told = match new_urls {
             None => true,
             Some(peer_ur_ls) => {
-                tracing::info!(
-                    urls = peer_ur_ls.join(","),
-                    "this member has new peer URLs, and tells them to the cluster"
-                );
+                tracing::info!(urls = peer_ur_ls.join(","), "this member has new peer URLs, and publishes them");
                 let update = Request::MemberUpdate(pb::MemberUpdateRequest { id: own, peer_ur_ls });
                 // Right after an upgrade, the leader is about to raise the feature level.
                 let deadline = Instant::now() + config.election_timeout * 2;
@@ -295,7 +292,7 @@ impl Bootstrap {
 }
 
 /// Logs the line by which start scripts for etcd learn that they must add the member again.
-pub(super) fn log_removal() {
+pub(crate) fn log_removal() {
     tracing::warn!(error = "the member has been permanently removed from the cluster", "server error");
 }
 

@@ -1,7 +1,7 @@
-//! What a member does when its state differs from the majority's: it keeps its store for people to look at, and restores
-//! the state from its own snapshot and log.
+//! What a member does when its state differs from the majority's: it keeps its store for inspection, and restores
+//! the state from its own snapshot and WAL.
 //!
-//! That repairs errors of the store and of memory. If the state differs again, the snapshot, the log or the program is
+//! That repairs errors of the store and of memory. If the state differs again, the snapshot, the WAL or the program is
 //! wrong, and the member stops.
 
 use crate::limits::DIVERGED_AGAIN_TIME;
@@ -17,7 +17,7 @@ pub struct Divergences {
 }
 
 impl Divergences {
-    /// Keeps the store for people to look at after a divergence at `index`; the next start restores the state without it.
+    /// Keeps the store for inspection after a divergence at `index`; the next start restores the state without it.
     ///
     /// - Shape: the member is stopped.
     /// - Errors: it diverged before, in this process or within [`DIVERGED_AGAIN_TIME`]; the sentence says what to do.
@@ -27,7 +27,7 @@ impl Divergences {
         if self.diverged_at.is_some() || young.is_some() {
             bail!(
                 "this member's state differs from the majority's again, at index {index}, after it was rebuilt from its \
-                 own snapshot and log: they cannot be trusted. Keep {} for the developers, then remove the directory's \
+                 own snapshot and WAL: they cannot be trusted. Keep {} for the developers, then remove the directory's \
                  contents and add the member to the cluster as a new one",
                 data_dir.display()
             );
@@ -37,7 +37,7 @@ impl Divergences {
         tracing::error!(
             index,
             kept = kept.map(|path| path.display().to_string()),
-            "this member's state differs from the majority's; it is rebuilt from its own snapshot and log"
+            "this member's state differs from the majority's; it is rebuilt from its own snapshot and WAL"
         );
         Ok(())
     }

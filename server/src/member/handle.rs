@@ -5,15 +5,16 @@ use crate::backup::Exports;
 use crate::backup::export::Export;
 use crate::config::limits::HEALTH_READ_TIMEOUT;
 use crate::fairness::Queues;
+use crate::keeper::Keeper;
+use crate::member::quota::QuotaGuard;
 use crate::peer::Peers;
 use crate::pipeline::apply::Progress;
 use crate::pipeline::driver::DriverHandle;
 pub use crate::read::view::{Chunk, Kvs, RangeReply, Reader};
 use crate::read::view::{Reads, View, list_seat};
-use crate::storage::quota::QuotaGuard;
-use crate::storage::store::keeper::Keeper;
 use crate::storage::store::sled::SledStore;
 use crate::telemetry::metrics::Metrics;
+use crate::telemetry::status::Status;
 use crate::tls::Tls;
 use crate::watch::Watches;
 pub use crate::watch::{WatchMessage, WatchStream};
@@ -75,7 +76,7 @@ pub struct Inner {
     pub keeper: Arc<Keeper>,
     /// Snapshots for clients.
     pub exports: Exports,
-    /// The working store.
+    /// The database.
     pub store: Arc<SledStore>,
     /// The metrics.
     pub metrics: Arc<Metrics>,
@@ -85,29 +86,6 @@ pub struct Inner {
     pub peers: Arc<Peers>,
     /// Becomes true when the member stops.
     pub stopping: watch::Receiver<bool>,
-}
-
-/// The status for `Maintenance.Status`, `/health` and the metrics.
-#[derive(Clone, Debug, Default)]
-#[allow(missing_docs)]
-pub struct Status {
-    pub leader: u64,
-    pub is_learner: bool,
-    pub term: u64,
-    pub committed_index: u64,
-    pub applied_index: u64,
-    /// Live plus unreclaimed bytes; never 0.
-    pub db_size: i64,
-    /// Bytes of all revisions that are not compacted.
-    pub db_size_in_use: i64,
-    /// The quota in force, in bytes.
-    pub quota: i64,
-    pub revision: i64,
-    pub compact_revision: i64,
-    pub auth_revision: u64,
-    pub keys: u64,
-    /// The replicated alarms, and NOSPACE for this member while it refuses growth because of its own full disk.
-    pub alarms: Vec<pb::AlarmMember>,
 }
 
 /// The reported size of an empty store: some tools divide by it.

@@ -16,7 +16,7 @@ use crate::storage::recovery::{self, Opened, founders};
 use crate::tls::Tls;
 use anyhow::{Context, Result, ensure};
 use mechi_core::command;
-use mechi_core::effect::{Entry, EntryKind, HardState};
+use mechi_core::entry::{Entry, EntryKind, HardState};
 use mechi_core::feature;
 use mechi_core::types::{Index, Term};
 use mechi_core::wal::record::Record;
@@ -141,7 +141,9 @@ pub async fn forced(config: &Config, bootstrap: Bootstrap, tls: Option<&Tls>) ->
     }
     let stopped = Stopped::open(config, &bootstrap)?;
     if stopped.is_alone(config)? {
-        tracing::warn!("--force-new-cluster: this member is the only one of its cluster already, and goes on as it is");
+        tracing::warn!(
+            "--force-new-cluster: this member is the only one of its cluster already, and continues as it is"
+        );
         return Ok(bootstrap);
     }
     stopped.check_lost(config, &bootstrap, tls).await.context("--force-new-cluster is refused")?;

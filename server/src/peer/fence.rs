@@ -51,7 +51,7 @@ pub(super) fn check(shared: &Shared, metadata: &MetadataMap) -> Result<(), Statu
     } else {
         (shared.local.outranked)(cluster);
     }
-    Err(Status::unavailable(format!("this member stops, since cluster {cluster:x} goes on instead of its own")))
+    Err(Status::unavailable(format!("this member stops, since cluster {cluster:x} continues instead of its own")))
 }
 
 /// Calls the addresses of the replaced clusters until this member stops.

@@ -6,12 +6,12 @@
 
 use super::arrivals::Arrivals;
 use super::offer;
-use super::pins::PART;
 use super::pull::Puller;
 use super::shared::{Member, Shared};
 use crate::failpoint::failpoint;
+use crate::fatal::end_process;
 use crate::limits::PEER_MANIFEST_BYTES_MAX;
-use crate::pipeline::wal_thread::end_process;
+use crate::storage::pins::PART;
 use crate::storage::recovery::preload::Preloaded;
 use mechi_core::disk::{self, Disk, File, join};
 use mechi_core::outcome::Fatal;

@@ -70,7 +70,7 @@ pub struct Hello {
 pub struct Caller {
     /// The member that calls.
     pub from: MemberId,
-    /// Its release, for people.
+    /// Its release, for display.
     pub version: String,
     /// The connection that it calls on, where it matters.
     pub lane: Lane,
@@ -176,7 +176,7 @@ pub(super) fn members(metadata: &MetadataMap) -> u64 {
 /// The refusal of a member whose cluster must give way to `own`, which was made from the same one.
 pub(super) fn outranking(own: u64) -> Status {
     let mut refusal =
-        Status::failed_precondition(format!("cluster {own:x} was made from the same cluster, and goes on"));
+        Status::failed_precondition(format!("cluster {own:x} was made from the same cluster, and continues"));
     refusal.metadata_mut().insert(RIVAL_KEY, hexadecimal(&[own]));
     refusal
 }

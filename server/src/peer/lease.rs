@@ -2,7 +2,7 @@
 
 use super::hello::Lane;
 use super::shared::Shared;
-use mechi_core::lease::lessor::Remaining;
+use mechi_core::lease::Remaining;
 use mechi_core::outcome::Error;
 use mechi_core::types::{LeaseId, MemberId};
 use mechi_proto::mechipeerpb::peer_client::PeerClient;

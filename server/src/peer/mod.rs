@@ -2,7 +2,7 @@
 //!
 //! Each direction between two members has two connections, one for urgent messages and one for the rest; files of
 //! snapshots are pulled over a third. docs/formats.md has the messages. In reading order: [`peers`] (the handle),
-//! [`hello`] (the handshake), `timeouts`, `dial`, `queue`, `outbound`, `inbound`, `lease`, `fence`; and for snapshots [`pins`], `offer` and
+//! [`hello`] (the handshake), `timeouts`, `dial`, `queue`, `outbound`, `inbound`, `lease`, `fence`; and for snapshots `offer` and
 //! `serve` on the sender's side, `fetch`, `pull` and `arrivals` on the receiver's.
 
 mod arrivals;
@@ -15,7 +15,6 @@ mod lease;
 mod offer;
 mod outbound;
 pub mod peers;
-pub mod pins;
 mod pull;
 mod queue;
 mod serve;
@@ -27,14 +26,13 @@ pub(crate) use dial::host;
 pub use fence::Fence;
 pub use hello::{History, Lane, Removal};
 pub use peers::{PeerStatus, Peers, PeersConfig};
-pub use pins::Pins;
 pub use timeouts::Timeouts;
 
 use crate::storage::recovery::preload::Preloaded;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use mechi_core::input::Input;
-use mechi_core::lease::lessor::Remaining;
+use mechi_core::lease::Remaining;
 use mechi_core::outcome::Error;
 use mechi_core::types::{Index, LeaseId, MemberId, Term};
 
@@ -56,7 +54,7 @@ pub enum Outgoing {
         boot: u64,
         /// The batch's number, or 0.
         number: u64,
-        /// The reason, for people.
+        /// The reason, for display.
         why: String,
     },
     /// This member's chain digest.

@@ -85,7 +85,7 @@ async fn greet(shared: &Shared, member: &Member, lane: Lane, url: &Url, channel:
     let request = shared.dialer.request(feed, member.id, lane);
     let call = client.messages((shared.local.history)(member.id).tell(request));
     let patience = shared.dialer.timeouts.first_response(url);
-    let late = |_| format!("{url}: no answer to the handshake within {patience:?}");
+    let late = |_| format!("{url}: no response to the handshake within {patience:?}");
     let answer = timeout(patience, call).await.map_err(late)?;
     let answers = answer.map_err(|status| {
         if let Some(removal) = Removal::of(&status) {

@@ -57,7 +57,7 @@ impl Puller {
             if attempts >= PEER_FETCH_ATTEMPTS_MAX {
                 return Err(FetchError::Failed(why));
             }
-            tracing::info!(name, at, why, "the fetch of a snapshot's file was cut and goes on");
+            tracing::info!(name, at, why, "the fetch of a snapshot's file was interrupted and resumes");
             // The next attempt makes a new connection.
             self.client = None;
             self.unless_given_up(sleep(PEER_DIAL_PAUSE_MAX)).await?;

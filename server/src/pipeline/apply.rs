@@ -7,16 +7,16 @@ use crate::pipeline::driver::{Committed, DriverHandle};
 use crate::pipeline::fast;
 use crate::pipeline::pending::Pending;
 use crate::pipeline::stage::{Next, Worker};
-use crate::storage::store::keeper::Keeper;
 use crate::storage::store::sled::SledStore;
 use crate::telemetry::gauges;
 use crate::telemetry::metrics::Metrics;
 use crate::watch::Watches;
 use mechi_core::apply::state::State;
-use mechi_core::apply::{self, AnswerTo, LeaseEvent, Outcomes};
+use mechi_core::apply::{self, AnswerTo, Outcomes};
 use mechi_core::command;
-use mechi_core::effect::{Entry, EntryKind};
+use mechi_core::entry::{Entry, EntryKind};
 use mechi_core::input::Input;
+use mechi_core::lease::LeaseEvent;
 use mechi_core::outcome::Fatal;
 use parking_lot::RwLock;
 use std::sync::Arc;
@@ -91,8 +91,10 @@ pub struct Applier {
     pub driver: DriverHandle,
     /// Shows how far this member is.
     pub progress: Arc<Progress>,
-    /// Makes apply wait while memory is far above its budget.
-    pub keeper: Arc<Keeper>,
+    /// Blocks while memory is far above its budget, at most for the given time.
+    pub wait_for_memory: Box<dyn Fn(Duration) + Send>,
+    /// Called after a compaction, whose revisions can then be removed.
+    pub compacted: Box<dyn Fn() + Send>,
     /// The watch hub.
     pub watches: Watches,
     /// Learns of granted and void tokens before their clients do.
@@ -130,7 +132,7 @@ impl Applier {
         self.progress.committed_term.store(last.term, Ordering::Relaxed);
         // The fast path must not wait. It stops applying once memory is short enough for the store to be used.
         if !fast::is_current() {
-            self.keeper.wait_for_room(ROOM_TIMEOUT);
+            (self.wait_for_memory)(ROOM_TIMEOUT);
         }
         failpoint!("apply_before");
         let mut out = Outcomes::default();
@@ -163,7 +165,7 @@ impl Applier {
             self.watches.wake();
         }
         if out.compaction.is_some() {
-            self.keeper.wake();
+            (self.compacted)();
         }
         gauges::outcomes(&self.metrics, &out, batch_began.elapsed().as_secs_f64());
         let Outcomes { lease_events, digests, conf_changes, members_changed, feature_level, answers, .. } = out;

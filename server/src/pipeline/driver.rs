@@ -1,4 +1,4 @@
-//! The stage that owns the [`Member`]: it hands in all waiting inputs, settles, and begins the effects in their order.
+//! The stage that owns the [`Member`]: it feeds inputs to the core and runs its effects.
 
 mod handle;
 mod postponed;
@@ -16,7 +16,8 @@ use crate::pipeline::replies::{AnswerSender, Replies, Reply};
 use crate::pipeline::stage::{Kinds, Next, Stage, Worker};
 use crate::pipeline::wal_thread::{Request, WalHandle};
 use handle::{COMMANDS, READS};
-use mechi_core::effect::{Effect, Entry, Role, RoleKind};
+use mechi_core::effect::{Effect, Role, RoleKind};
+use mechi_core::entry::Entry;
 use mechi_core::input::{Input, Token};
 use mechi_core::limits::{DRIVER_TICK_MS, LEASE_PAUSE_MS};
 use mechi_core::member::Member;

@@ -1,12 +1,12 @@
-//! The fast path: one task of the runtime that runs the brief turns of driver, log and apply.
+//! The fast path: one tokio task that runs the brief turns of the driver, WAL and apply stages.
 //!
-//! The runtime runs a woken task on the thread that woke it. So on an idle member, the thread that received a write also
-//! proposes, syncs, applies and answers it. Longer turns go to the stages' own threads.
+//! On an idle member, the thread that received a write also proposes, fsyncs, applies and answers it. Longer turns go
+//! to the stages' own threads. `docs/design/fast-path.md` lists what this assumes of tokio.
 
 use super::driver::{Committed, Event};
-use super::eager;
 use super::stage::Stage;
 use super::wal_thread;
+use crate::eager;
 use std::cell::Cell;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, OnceLock};
@@ -33,7 +33,7 @@ pub(super) fn note_wake() {
 pub(super) struct FastPath {
     runtime: OnceLock<Handle>,
     work: Notify,
-    /// The task blocks its thread in a turn of the log.
+    /// The task blocks its thread in a turn of the WAL.
     waits_for_disk: AtomicBool,
     has_ended: AtomicBool,
 }
@@ -79,12 +79,12 @@ impl FastPath {
         self.runtime.get_or_init(Handle::current).clone().spawn(async move {
             while !self.has_ended.load(SeqCst) {
                 let connections = eager::collect(|| {
-                    help(&driver);
-                    help(&apply);
-                    help(&driver);
+                    run_inline(&driver);
+                    run_inline(&apply);
+                    run_inline(&driver);
                 });
                 let has_woken = HAS_WOKEN.replace(false);
-                if connections.is_empty() && !log.needs_help() && !driver.needs_help() && !apply.needs_help() {
+                if connections.is_empty() && !log.needs_turn() && !driver.needs_turn() && !apply.needs_turn() {
                     self.work.notified().await;
                     continue;
                 }
@@ -96,12 +96,12 @@ impl FastPath {
                 if !connections.run() {
                     tokio::task::yield_now().await;
                 }
-                if log.needs_help() {
+                if log.needs_turn() {
                     self.waits_for_disk.store(true, SeqCst);
                     // Waiting work of the other stages must not wait for the disk.
                     leave_to_thread(&driver);
                     leave_to_thread(&apply);
-                    help(&log);
+                    run_inline(&log);
                     self.waits_for_disk.store(false, SeqCst);
                 }
             }
@@ -109,14 +109,17 @@ impl FastPath {
     }
 }
 
-fn help<T: Send + 'static>(stage: &Stage<T>) {
+fn run_inline<T: Send + 'static>(stage: &Stage<T>) {
     IS_CURRENT.set(true);
-    stage.help();
+    stage.run_inline();
     IS_CURRENT.set(false);
 }
 
 fn leave_to_thread<T: Send + 'static>(stage: &Stage<T>) {
-    if stage.needs_help() {
+    if stage.needs_turn() {
         stage.wake();
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -5,7 +5,6 @@
 
 pub mod stage;
 pub mod fast;
-pub mod eager;
 pub mod pending;
 pub mod driver;
 pub mod wal_thread;

@@ -4,7 +4,7 @@
 //! The worker is stored in the queue and taken out together with the messages, so turns never overlap and keep the order of
 //! the messages, whichever thread runs them.
 
-use crate::member::panics;
+use crate::fatal;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -118,7 +118,7 @@ impl<T: Send + 'static> Stage<T> {
         self.wake();
     }
 
-    /// Queues a message. Returns whether the caller must schedule a turn, by [`Stage::help`] or [`Stage::wake`].
+    /// Queues a message. Returns whether the caller must schedule a turn, by [`Stage::run_inline`] or [`Stage::wake`].
     ///
     /// - Errors: `bound` messages wait already, or the stage has ended.
     pub fn offer(&self, message: T, kind: Kinds, bound: usize) -> Result<bool, Refused> {
@@ -143,14 +143,14 @@ impl<T: Send + 'static> Stage<T> {
     }
 
     /// Whether there is work that the thread will not do by itself.
-    pub fn needs_help(&self) -> bool {
+    pub fn needs_turn(&self) -> bool {
         let state = self.0.state.lock();
         state.has_work() && state.worker.is_some() && !state.is_woken
     }
 
     /// Runs a turn on the caller's thread if it is brief, and else wakes the stage's thread. The caller repeats this while
-    /// [`Stage::needs_help`].
-    pub fn help(&self) {
+    /// [`Stage::needs_turn`].
+    pub fn run_inline(&self) {
         let mut state = self.0.state.lock();
         match &state.worker {
             Some(_) if state.is_woken || !state.has_work() => return,
@@ -188,7 +188,7 @@ impl<T: Send + 'static> Stage<T> {
         let mut worker = state.worker.take().expect("no other turn runs");
         let spare = std::mem::take(&mut state.spare);
         let mut messages = std::mem::replace(&mut state.messages, spare);
-        state.next = MutexGuard::unlocked(state, || panics::essential(self.0.name, || worker.turn(&mut messages)));
+        state.next = MutexGuard::unlocked(state, || fatal::essential(self.0.name, || worker.turn(&mut messages)));
         state.is_woken |= state.next == Next::Never;
         (state.worker, state.spare) = (Some(worker), messages);
     }
@@ -230,7 +230,7 @@ mod tests {
                 if n % 37 == 0 {
                     stage.send(n);
                 } else if stage.offer(n, Kinds::NONE, 10).unwrap() {
-                    stage.help();
+                    stage.run_inline();
                 }
             }
             for (wanted, (n, thread)) in (first..first + 10).zip(&all) {

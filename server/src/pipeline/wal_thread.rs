@@ -1,6 +1,7 @@
 //! The stage that owns the write-ahead log: it writes all waiting records at once and makes them durable by one fsync.
 
 use crate::failpoint::failpoint;
+use crate::fatal::end_process;
 use crate::limits::{FAST_PATH_BYTES_MAX, FAST_PATH_DISK_TIME};
 use crate::pipeline::driver::DriverHandle;
 use crate::pipeline::stage::{Next, Stage, Worker};
@@ -22,21 +23,12 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
-/// Reports an error that this member cannot survive and ends the process.
-///
-/// After a failed fsync the content of the disk is unknown (Rebello et al., ATC '20); only a restart can find out.
-pub fn end_process(error: &Fatal) -> ! {
-    tracing::error!(%error, "the member stops: it can no longer be trusted");
-    crate::telemetry::logs::flush();
-    std::process::exit(70)
-}
-
 /// Whether the process is stopping.
 static PROCESS_ENDS: AtomicBool = AtomicBool::new(false);
 
-/// Lets a stopping log exit on a full disk without its last records, which are not acknowledged. Only for process
+/// Lets a stopping WAL exit on a full disk without its last records, which are not acknowledged. Only for process
 /// shutdown: a member that is being reopened waits for space instead of failing to open.
-pub fn end_without_room() {
+pub fn allow_exit_on_full_disk() {
     PROCESS_ENDS.store(true, Ordering::Relaxed);
 }
 
@@ -45,15 +37,15 @@ pub fn end_without_room() {
 pub(crate) enum Request {
     /// Write records, and tell [`Input::Persisted`] once they are durable; without `sync` nothing waits for them.
     Persist { ticket: Ticket, records: Vec<Record>, sync: bool },
-    /// Note how far the log is durable. The driver asks for it when writes pause.
+    /// Note how far the WAL is durable. The driver asks for it when writes pause.
     Mark,
     /// Note durably that a verified snapshot ends with this entry.
     Snapshot { index: Index, term: Term },
-    /// Free the log below this index, as far as a noted snapshot covers it.
+    /// Free the WAL below this index, as far as a noted snapshot covers it.
     Trim(Index),
     /// Check and repair the file `vouched`, and list the segments for the scrubber.
     Survey(SyncSender<Survey>),
-    /// Take a segment that has failed a check out of the log.
+    /// Take a segment that has failed a check out of the WAL.
     Retire(u64, SyncSender<Retired>),
     /// Note an orderly stop with the store's applied index, then end.
     CloseClean { applied: Index, done: oneshot::Sender<()> },
@@ -61,7 +53,7 @@ pub(crate) enum Request {
     Stop,
 }
 
-/// The log's files, for the scrubber.
+/// The WAL's files, for the scrubber.
 #[derive(Debug)]
 pub struct Survey {
     /// A check for each segment, oldest first.
@@ -114,8 +106,8 @@ pub fn wal_queue() -> (WalHandle, WalQueue) {
 }
 
 impl WalQueue {
-    /// Shows the handles how many bytes the log has, and how many since its newest snapshot.
-    pub(crate) fn show(&self, bytes: u64, snapshot: Index, since_snapshot: u64) {
+    /// Shows the handles how many bytes the WAL has, and how many since its newest snapshot.
+    pub(crate) fn publish_gauges(&self, bytes: u64, snapshot: Index, since_snapshot: u64) {
         self.gauges.bytes.store(bytes, Ordering::Relaxed);
         self.gauges.since_snapshot.store(since_snapshot, Ordering::Relaxed);
         self.gauges.snapshot.store(snapshot, Ordering::Release);
@@ -123,24 +115,24 @@ impl WalQueue {
 }
 
 impl WalHandle {
-    /// Notes durably that a verified snapshot ends with this entry; the log up to there may be trimmed.
+    /// Notes durably that a verified snapshot ends with this entry; the WAL up to there may be trimmed.
     pub fn snapshot(&self, index: Index, term: Term) {
         self.requests.send(Request::Snapshot { index, term });
     }
 
-    /// Frees the log below `index`, as far as [`WalHandle::snapshot`] noted that it is covered.
+    /// Frees the WAL below `index`, as far as [`WalHandle::snapshot`] noted that it is covered.
     pub fn trim(&self, index: Index) {
         self.requests.send(Request::Trim(index));
     }
 
-    /// Asks for the log's files, without waiting: on a full disk the thread may wait for the caller.
+    /// Asks for the WAL's files, without waiting: on a full disk the thread may wait for the caller.
     pub fn survey(&self) -> Receiver<Survey> {
         let (done, response) = sync_channel(1);
         self.requests.send(Request::Survey(done));
         response
     }
 
-    /// Asks to take a segment that has failed a check out of the log, without waiting.
+    /// Asks to take a segment that has failed a check out of the WAL, without waiting.
     pub fn retire(&self, segment: u64) -> Receiver<Retired> {
         let (done, response) = sync_channel(1);
         self.requests.send(Request::Retire(segment, done));
@@ -162,12 +154,12 @@ impl WalHandle {
         self.requests.send(Request::Stop);
     }
 
-    /// Bytes that the log holds on disk, as of its last write.
+    /// Bytes that the WAL holds on disk, as of its last write.
     pub fn bytes(&self) -> u64 {
         self.gauges.bytes.load(Ordering::Relaxed)
     }
 
-    /// Bytes logged since the snapshot at `index`, the newest one, as of the last write. Returns 0 until the log has
+    /// Bytes logged since the snapshot at `index`, the newest one, as of the last write. Returns 0 until the WAL has
     /// noted that snapshot: it still counts from an older one, which would make the next snapshot due at once.
     pub fn bytes_since_snapshot(&self, index: Index) -> u64 {
         let counted_from = self.gauges.snapshot.load(Ordering::Acquire);
@@ -182,7 +174,7 @@ impl WalHandle {
 
 /// What the thread works with.
 pub struct WalThread {
-    /// The open log.
+    /// The open WAL.
     pub wal: Wal<RealDisk>,
     /// The snapshot that this start began with; 0 if there was none.
     pub snapshot: Index,
@@ -228,7 +220,7 @@ impl Worker<Request> for Running {
     fn turn(&mut self, requests: &mut Vec<Request>) -> Next {
         let next = self.serve(requests).unwrap_or_else(|error| end_process(&error));
         let WalThread { queue, wal, snapshot, .. } = &self.log;
-        queue.show(wal.bytes(), *snapshot, wal.bytes_since(*snapshot));
+        queue.publish_gauges(wal.bytes(), *snapshot, wal.bytes_since(*snapshot));
         next
     }
 
@@ -261,14 +253,14 @@ impl Running {
 }
 
 impl WalThread {
-    /// Starts the thread. An error of the log ends the process.
+    /// Starts the thread. An error of the WAL ends the process.
     ///
     /// - Errors: the operating system gives no thread.
     pub fn spawn(self) -> std::io::Result<JoinHandle<()>> {
         self.queue.requests.clone().spawn(Running { log: self, disk_time: Duration::MAX })
     }
 
-    /// Does what a round asks for; returns whether the log is still open.
+    /// Does what a round asks for; returns whether the WAL is still open.
     fn write(&mut self, round: Round) -> Result<bool, Fatal> {
         if !round.records.is_empty() {
             failpoint!("wal_before_append");
@@ -316,17 +308,17 @@ impl WalThread {
     }
 
     /// Writes records, and waits for room while the disk is full: the records are not acknowledged, and the deletes and
-    /// compactions that would free space need the log as well. Returns false if there is no room and the process stops
-    /// ([`end_without_room`]).
+    /// compactions that would free space need the WAL as well. Returns false if there is no room and the process stops
+    /// ([`allow_exit_on_full_disk`]).
     fn append(&mut self, records: &[Record]) -> Result<bool, Fatal> {
         let gauges = self.queue.gauges.clone();
         while !self.try_append(records)? {
             if gauges.ends.load(Ordering::Relaxed) && PROCESS_ENDS.load(Ordering::Relaxed) {
-                tracing::warn!("the disk is full: the log ends without its last records, which are not acknowledged");
+                tracing::warn!("the disk is full: the WAL ends without its last records, which are not acknowledged");
                 return Ok(false);
             }
             if !gauges.full.swap(true, Ordering::Relaxed) {
-                tracing::error!("the disk is full: the log waits for space");
+                tracing::error!("the disk is full: the WAL waits for space");
             }
             self.space.give_up();
             std::thread::sleep(Duration::from_millis(DISK_FULL_RETRY_MS));
@@ -337,7 +329,7 @@ impl WalThread {
         Ok(true)
     }
 
-    /// Returns false if the disk is full; the log is then as before.
+    /// Returns false if the disk is full; the WAL is then as before.
     fn try_append(&mut self, records: &[Record]) -> Result<bool, Fatal> {
         let (began, before) = (Instant::now(), self.wal.bytes_since(0));
         let written = self.wal.append(records);
@@ -361,7 +353,7 @@ impl WalThread {
         synced
     }
 
-    /// Trims the log. The last close of a removed file frees its blocks, which is slow, so another thread does that.
+    /// Trims the WAL. The last close of a removed file frees its blocks, which is slow, so another thread does that.
     fn trim(&mut self, index: Index) -> Result<(), Fatal> {
         let files = self.wal.open_trimmable(index);
         self.wal.trim(index)?;
@@ -372,7 +364,7 @@ impl WalThread {
         Ok(())
     }
 
-    /// Notes how far the log is durable.
+    /// Notes how far the WAL is durable.
     fn mark(&mut self) -> Result<(), Fatal> {
         match self.wal.mark() {
             // A mark only helps recovery to tell damage from a torn tail; the next write says the same.
@@ -386,7 +378,7 @@ impl WalThread {
             Ok(()) => Ok(()),
             Err(wal::Error::Full(error)) => {
                 // Without the note the next start rebuilds the store: slower, and as safe.
-                tracing::warn!(%error, "no room to note the orderly stop");
+                tracing::warn!(%error, "no disk space to record the clean shutdown");
                 Ok(())
             }
             Err(wal::Error::Fatal(error)) => Err(error),
@@ -434,5 +426,5 @@ fn saves_hard_state(round: &Round) -> bool {
 /// A failed fsync.
 #[cfg(feature = "failpoints")]
 fn unsynced(why: String) -> Fatal {
-    Fatal::Io { context: "sync log".to_owned(), source: std::io::Error::other(why) }
+    Fatal::Io { context: "sync WAL".to_owned(), source: std::io::Error::other(why) }
 }

@@ -1,30 +1,17 @@
-//! Damaged files: their kinds, which errors are evidence of damage, and how it is reported.
+//! Damaged files: which errors are evidence of damage, and how it is reported.
 
+use crate::telemetry::metrics::FILE_KINDS;
 use crate::telemetry::metrics::Metrics;
 use mechi_core::outcome::Fatal;
 use mechi_core::snapshot::Damage;
 use rustix::io::Errno;
 use std::io;
 
-/// The kinds of files, as the metric's label has them, and how the name of each begins or ends.
-pub const KINDS: [(&str, &str); 10] = [
-    ("chunk", ".chunk"),
-    ("manifest", ".snap"),
-    ("segment", ".wal"),
-    ("vouched", "vouched"),
-    ("identity", "identity"),
-    ("founders", "founders"),
-    ("pair", "pair"),
-    ("advertised", "advertised"),
-    ("store", "store-"),
-    ("folder", ""),
-];
-
 /// Logs and counts a failed check.
 pub fn report(metrics: &Metrics, damage: &Damage) {
     let name = damage.path.rsplit('/').next().unwrap_or_default();
     let is_kind = |(_, part): &&(&str, &str)| name.ends_with(part) || name.starts_with(part);
-    let (kind, _) = KINDS.iter().find(is_kind).expect("the last kind matches every name");
+    let (kind, _) = FILE_KINDS.iter().find(is_kind).expect("the last kind matches every name");
     tracing::error!(file = damage.path, kind, error = %damage.error, "a file is damaged: check the disk");
     metrics.mechi.damaged_files_total.with_label_values(&[kind]).inc();
 }

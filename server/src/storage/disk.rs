@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 /// NFS renames a file that is removed while it is open; the new name begins so and is gone once the file is closed.
 const REMOVED_ON_NFS: &str = ".nfs";
 
-/// The directory tree below one real directory; the log may be in a folder of its own. Clones may be used by several threads.
+/// The directory tree below one real directory; the WAL may be in a folder of its own. Clones may be used by several threads.
 #[derive(Clone, Debug)]
 pub struct RealDisk {
     tree: Arc<Tree>,
@@ -27,7 +27,7 @@ pub struct RealDisk {
 #[derive(Clone, Debug)]
 struct Tree {
     root: PathBuf,
-    /// The log's folder, if it is not below the root (`--wal-dir`); it stands for [`WAL_DIR`].
+    /// The WAL's folder, if it is not below the root (`--wal-dir`); it stands for [`WAL_DIR`].
     log: Option<PathBuf>,
     /// Whether a sync waits for the disk; with `--unsafe-no-fsync` it does nothing.
     syncs: bool,
@@ -38,7 +38,7 @@ struct Tree {
 #[derive(Debug)]
 pub struct RealFile {
     file: File,
-    /// For a segment of the log: the offset up to which [`RealFile::write_ahead`] has nothing to do.
+    /// For a segment of the WAL: the offset up to which [`RealFile::write_ahead`] has nothing to do.
     prepared: Option<AtomicU64>,
     steps: Arc<Steps>,
     path: String,
@@ -80,7 +80,7 @@ impl RealDisk {
         self.tree.syncs
     }
 
-    /// Whether the log has a folder of its own outside the root.
+    /// Whether the WAL has a folder of its own outside the root.
     pub fn has_log_elsewhere(&self) -> bool {
         self.tree.log.is_some()
     }
@@ -110,11 +110,11 @@ impl RealDisk {
         }
     }
 
-    /// Opens a file whose reads cache only the pages that they ask for. Cached pages behind the end of the log would make its
+    /// Opens a file whose reads cache only the pages that they ask for. Cached pages behind the end of the WAL would make its
     /// small writes slower.
     pub fn open_without_readahead(&self, path: &str) -> io::Result<RealFile> {
         let opened = self.open(path)?;
-        // Without it the log is only slower.
+        // Without it the WAL is only slower.
         let _ = fadvise(&opened.file, 0, None, Advice::Random);
         Ok(opened)
     }
@@ -252,7 +252,7 @@ impl disk::File for RealFile {
             return Ok(());
         }
         match retry_on_intr(|| fallocate(&self.file, FallocateFlags::empty(), 0, bytes)) {
-            // Without fallocate, reserve the space by writing; otherwise the disk could fill in the middle of the log.
+            // Without fallocate, reserve the space by writing; otherwise the disk could fill in the middle of the WAL.
             Err(Errno::OPNOTSUPP | Errno::NOSYS) => self.fill(old, bytes),
             other => other.map_err(io::Error::from),
         }
@@ -319,7 +319,7 @@ fn full(why: String) -> io::Error {
 mod tests {
     use super::*;
     use mechi_core::disk::File as _;
-    use mechi_core::effect::{Entry, EntryKind};
+    use mechi_core::entry::{Entry, EntryKind};
     use mechi_core::wal::record::Record;
     use mechi_core::wal::{Wal, WalOptions};
     use std::os::unix::fs::PermissionsExt;
@@ -425,7 +425,7 @@ mod tests {
             wal.append(&[entry(index)]).unwrap();
             wal.sync().unwrap();
         }
-        // The log may be closed by another thread than the one that opened it.
+        // The WAL may be closed by another thread than the one that opened it.
         let closed = std::thread::spawn(move || wal.close_clean(10)).join().unwrap();
         closed.unwrap();
         let (_wal, recovered) = Wal::open(disk, "wal", options, None).unwrap();

@@ -5,4 +5,4 @@ pub mod damage;
 pub mod recovery;
 pub mod store;
 pub mod space;
-pub mod quota;
+pub mod pins;

@@ -10,10 +10,10 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
-/// On a small disk, the log's segments and the ballast each take this part (1/n).
+/// On a small disk, the WAL's segments and the ballast each take this part (1/n).
 const DISK_PART: u64 = 64;
 
-/// Smallest size of the ballast, if the disk allows it: room for the log of deletes and compactions. The ballast grows with the
+/// Smallest size of the ballast, if the disk allows it: room for the WAL of deletes and compactions. The ballast grows with the
 /// data, because a snapshot of what is left has to fit into it.
 const BALLAST_BYTES_MIN: u64 = 4 << 20;
 
@@ -26,7 +26,7 @@ const FAILURE_LOG_PAUSE: Duration = Duration::from_secs(60);
 /// Below this many ballasts of free bytes nothing is flushed: the store does not survive a full disk.
 const FLUSH_BALLASTS: u64 = 2;
 
-/// Free space, in ballasts, that has to be left beside a snapshot: for the log of deletes, compactions and revokes, and for the
+/// Free space, in ballasts, that has to be left beside a snapshot: for the WAL of deletes, compactions and revokes, and for the
 /// flush that follows them.
 const UPKEEP_BALLASTS: u64 = 5;
 
@@ -40,7 +40,7 @@ pub fn part_bytes(total: u64) -> u64 {
     ((total / DISK_PART) >> 20 << 20).clamp(DISK_PART_BYTES_MIN, DISK_PART_BYTES_MAX)
 }
 
-/// The largest log segment on a disk of `total` bytes: half a ballast, since the log is trimmed by whole segments and some are
+/// The largest WAL segment on a disk of `total` bytes: half a ballast, since the WAL is trimmed by whole segments and some are
 /// kept in reserve.
 pub fn segment_bytes(total: u64) -> u64 {
     part_bytes(total) / 2
@@ -87,7 +87,7 @@ impl Space {
     /// Watches the disk of a data directory that holds `live` bytes of data, of which `snapshotted` are in a snapshot, and
     /// writes its ballast. The ballast grows with the data up to `ballast_bytes`.
     pub fn new(disk: RealDisk, ballast_bytes: u64, live: u64, snapshotted: u64) -> Self {
-        // A small disk for the log alone fills sooner than the data directory's.
+        // A small disk for the WAL alone fills sooner than the data directory's.
         let log_part = disk_bytes(&disk.resolve(WAL_DIR)).map_or(ballast_bytes, |(total, _)| part_bytes(total));
         let space = Self {
             disk,
@@ -108,7 +108,7 @@ impl Space {
 
     /// Bytes that are free.
     fn free_bytes(&self) -> Result<u64> {
-        let (_, free) = disk_bytes(self.disk.root()).context("ask for the disk's free bytes")?;
+        let (_, free) = disk_bytes(self.disk.root()).context("query the disk's free space")?;
         Ok(free)
     }
 
@@ -180,7 +180,7 @@ impl Space {
         }
         if !self.log_has_room(false)? {
             self.tight.store(true, Relaxed);
-            tracing::warn!("the disk of --wal-dir is almost full: growth is refused, deletes and compactions go on");
+            tracing::warn!("the disk of --wal-dir is almost full: growth is refused, deletes and compactions continue");
             return Ok(());
         }
         if stands && free >= needed {
@@ -197,23 +197,23 @@ impl Space {
             Err(error) => self.log_failure(&error),
         }
         self.tight.store(true, Relaxed);
-        tracing::warn!(free, needed, "the disk is almost full: growth is refused, deletes and compactions go on");
+        tracing::warn!(free, needed, "the disk is almost full: growth is refused, deletes and compactions continue");
         Ok(())
     }
 
-    /// Whether a log on a disk of its own has enough free space for deletes and compactions. With `to_grow_again` it needs an
+    /// Whether a WAL on a disk of its own has enough free space for deletes and compactions. With `to_grow_again` it needs an
     /// eighth more.
     fn log_has_room(&self, to_grow_again: bool) -> Result<bool> {
         if !self.disk.has_log_elsewhere() {
             return Ok(true);
         }
         let (total, free) =
-            disk_bytes(&self.disk.resolve(WAL_DIR)).context("ask for the free bytes of the log's disk")?;
+            disk_bytes(&self.disk.resolve(WAL_DIR)).context("query the free space of the WAL's disk")?;
         let needed = part_bytes(total) * UPKEEP_BALLASTS;
         Ok(free >= if to_grow_again { needed + needed / 8 } else { needed })
     }
 
-    /// Deletes one thing that the member can do without; call it again if the disk is still full. The keeper trims the log.
+    /// Deletes one thing that the member can do without; call it again if the disk is still full. The keeper trims the WAL.
     pub fn give_up(&self) {
         let _one = self.changing.lock();
         self.tight.store(true, Relaxed);
@@ -240,7 +240,7 @@ impl Space {
         let mut failure_logged = self.failure_logged.lock();
         if failure_logged.is_none_or(|at| at.elapsed() >= FAILURE_LOG_PAUSE) {
             *failure_logged = Some(Instant::now());
-            tracing::warn!(error = format!("{error:#}"), "cannot look at the disk's free space, or free some");
+            tracing::warn!(error = format!("{error:#}"), "cannot query or free disk space");
         }
     }
 }

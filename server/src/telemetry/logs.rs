@@ -1,6 +1,6 @@
 //! The process's log: events become lines in the shape of etcd's, and each output has a thread that writes them.
 //!
-//! In reading order: [`line`](mod@line) (an event's text), `output` (where lines go), `rotation` (a file that is replaced
+//! In reading order: `line`(mod@line) (an event's text), `output` (where lines go), `rotation` (a file that is replaced
 //! when it is full) and `old_files` (what becomes of the full ones).
 
 mod line;
@@ -26,7 +26,7 @@ static WRITERS: OnceLock<Vec<Writer>> = OnceLock::new();
 /// Whether [`flush`] has timed out.
 static IS_BLOCKED: AtomicBool = AtomicBool::new(false);
 
-/// Opens the outputs and installs the process's log; panics are logged too.
+/// Opens the outputs and installs the process's log.
 ///
 /// - Errors: an output that cannot be opened, with its path; a log that is installed already.
 pub fn install(log: &Log) -> anyhow::Result<()> {
@@ -34,7 +34,6 @@ pub fn install(log: &Log) -> anyhow::Result<()> {
     let lines = Lines { level: log.level, console: log.console, writers: writers.clone() };
     tracing::subscriber::set_global_default(tracing_subscriber::registry().with(lines))?;
     WRITERS.get_or_init(|| writers);
-    crate::member::panics::install();
     Ok(())
 }
 

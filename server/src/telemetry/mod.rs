@@ -4,3 +4,4 @@ pub mod logs;
 pub mod metrics;
 pub mod gauges;
 pub mod traces;
+pub mod status;

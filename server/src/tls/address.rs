@@ -3,7 +3,7 @@
 use crate::limits::{CERTIFICATE_HOSTS_MAX, CERTIFICATE_LOOKUPS_MAX};
 use futures_util::future::{Either, ready};
 use futures_util::{StreamExt, stream};
-use mechi_etcd::discovery;
+use mechi_net::discovery;
 use mechi_pki::Certificate;
 use std::net::IpAddr;
 use tokio::task::spawn_blocking;
@@ -58,9 +58,9 @@ mod tests {
     use crate::tls::testing::{Authority, Wanted};
 
     async fn is_accepted(hosts: &[&str], from: &str, members: &[&str]) -> bool {
-        let made = Authority::new("ca").issue(Wanted { hosts, ..Wanted::default() });
+        let made = Authority::new("ca").issue_with(Wanted { hosts, ..Wanted::default() });
         let members: Vec<_> = members.iter().map(ToString::to_string).collect();
-        check(&Certificate::parse(&made.der()).unwrap(), from.parse().unwrap(), &members).await.is_ok()
+        check(&Certificate::parse(&made.der).unwrap(), from.parse().unwrap(), &members).await.is_ok()
     }
 
     #[tokio::test]

@@ -60,7 +60,7 @@ mod tests {
     #[test]
     fn files_are_read_however_they_were_saved() {
         let authority = Authority::new("ca");
-        let made = authority.issue(Wanted::default());
+        let made = authority.issue_with(Wanted::default());
         let (chain, private) = (certificates(made.certificate.as_bytes()).unwrap(), key(made.key.as_bytes()).unwrap());
         for saved in [
             format!("\u{feff}{}", made.certificate),
@@ -75,12 +75,12 @@ mod tests {
         assert_eq!(key(&mechi_pki::file::blocks(made.key.as_bytes())[0].der).unwrap(), private, "DER");
         let crl = authority.revoke(&[&made]);
         assert_eq!(revoked(crl.as_bytes()).unwrap().len(), 1);
-        assert_eq!(revoked(&authority.revoke_der(&[&made])).unwrap(), revoked(crl.as_bytes()).unwrap());
+        assert_eq!(revoked(&mechi_pki::file::blocks(crl.as_bytes())[0].der).unwrap(), revoked(crl.as_bytes()).unwrap());
     }
 
     #[test]
     fn a_file_of_the_wrong_kind_is_refused_and_its_kind_is_named() {
-        let made = Authority::new("ca").issue(Wanted::default());
+        let made = Authority::new("ca").issue_with(Wanted::default());
         let (certificate, private) = (made.certificate.as_bytes(), made.key.as_bytes());
         let encrypted = made.key.replace("PRIVATE KEY", "ENCRYPTED PRIVATE KEY");
         for (error, wanted) in [
@@ -90,7 +90,7 @@ mod tests {
             (certificates(b"hello").unwrap_err(), "the file has no certificate"),
             (
                 key(encrypted.as_bytes()).unwrap_err(),
-                "the private key is encrypted, and there is no one to ask for its password: store it decrypted",
+                "the private key is encrypted, and no password can be entered here: store it decrypted",
             ),
         ] {
             assert_eq!(error, wanted);

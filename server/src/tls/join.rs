@@ -1,6 +1,6 @@
 //! TLS for a machine that joins without a certificate.
 //!
-//! The machine asks for [`PROTOCOL`] on a peer URL. A member with the CA's key then needs no client certificate, and appends
+//! The machine asks for `PROTOCOL` on a peer URL. A member with the CA's key then needs no client certificate, and appends
 //! the CA's certificate to its own. The machine recognises the CA by the hash in its token, before it sends the secret.
 
 use super::Tls;
@@ -111,5 +111,5 @@ pub async fn connect(host: &str, socket: TcpStream, hashes: &[CaHash]) -> Result
     let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
     let mut config = config.dangerous().with_custom_certificate_verifier(Arc::new(verifier)).with_no_client_auth();
     config.alpn_protocols = vec![PROTOCOL.to_vec()];
-    Ok(TlsConnector::from(Arc::new(config)).connect(ServerName::try_from(host.to_owned())?, socket).await?)
+    Ok(TlsConnector::from(Arc::new(config)).connect(mechi_pki::server_name(host)?, socket).await?)
 }

@@ -33,7 +33,7 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_rustls::rustls::HandshakeKind;
-use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
+use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::server::Acceptor;
 use tokio_rustls::{LazyConfigAcceptor, TlsConnector};
 use tokio_rustls::{client, server};
@@ -197,8 +197,7 @@ impl Tls {
         let dialling = self.current.borrow().dialling.clone();
         let connector =
             TlsConnector::from(dialling.ok_or_else(|| refusal("these TLS settings are for listeners alone"))?);
-        let name =
-            ServerName::try_from(host.to_owned()).map_err(|_| refusal(&format!("{host:?} is no host's name")))?;
+        let name = mechi_pki::server_name(host).map_err(|_| refusal(&format!("{host:?} is no host's name")))?;
         connector.with_alpn(vec![protocol.to_vec()]).connect(name, io).await
     }
 }
@@ -213,7 +212,7 @@ fn now() -> i64 {
     i64::try_from(now.as_secs()).unwrap_or(i64::MAX)
 }
 
-/// A Unix time for people.
+/// Formats a Unix time.
 fn shown(seconds: i64) -> String {
     jiff::Timestamp::from_second(seconds).map_or_else(|_| format!("{seconds} s"), |time| time.to_string())
 }
@@ -226,7 +225,7 @@ mod tests {
     /// Two members that trust one CA; `other` has signed the certificate of the second.
     fn members(authority: &Authority, other: &Authority, wanted: Wanted<'_>) -> (Ends, Ends) {
         let (ours, theirs) = (Ends::peer(authority), Ends::peer(authority));
-        let made = other.issue(wanted);
+        let made = other.issue_with(wanted);
         theirs.write("cert.pem", &made.certificate);
         theirs.write("key.pem", &made.key);
         (ours, theirs)
@@ -283,7 +282,7 @@ mod tests {
             ends.write(name, &before);
             reason.strip_prefix(&format!("--{flag}={}: ", ends.path(name).display())).unwrap().to_owned()
         };
-        let other = authority.issue(Wanted::default());
+        let other = authority.issue_with(Wanted::default());
         assert_eq!(refusal("key.pem", &other.key), "the key does not belong to the certificate of --peer-cert-file");
         assert_eq!(refusal("cert.pem", ""), "the file is empty");
         assert_eq!(refusal("ca.pem", &other.key), "the file has a private key and no certificate");

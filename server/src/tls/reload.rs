@@ -166,7 +166,7 @@ mod tests {
         assert!(mine.current.borrow().authorities.len() == 1 && side.former.len() == 1);
 
         // A certificate without its key changes nothing.
-        let made = new.issue(Wanted::default());
+        let made = new.issue_with(Wanted::default());
         ours.write("cert.pem", &made.certificate);
         look(&mut side);
         shake(&mine, &other).await.unwrap();

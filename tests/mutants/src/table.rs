@@ -73,7 +73,7 @@ pub const TABLE: &[Mutant] = &[
     by_simulator(
         "sync_error_ignored",
         "a failed fsync is taken for a finished one",
-        &[instead("wal/writer.rs", r#"return Err(self.poison("sync log", error));"#, "return Ok(());")],
+        &[instead("wal/writer.rs", r#"return Err(self.poison("sync WAL", error));"#, "return Ok(());")],
     ),
     by_simulator(
         "log_sums_skipped",

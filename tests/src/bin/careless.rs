@@ -2,9 +2,9 @@
 
 use anyhow::{Result, ensure};
 use clap::Parser;
-use mechi_tests::arguments::Seeds;
+use mechi_harness::arguments::Seeds;
+use mechi_harness::oracle;
 use mechi_tests::careless::{Plan, mutants, run_all};
-use mechi_tests::oracle;
 use std::path::{Path, PathBuf};
 
 const EXAMPLE: &str = "\

@@ -2,9 +2,9 @@
 
 use anyhow::{Context, Result, bail};
 use clap::{Parser, Subcommand};
+use mechi_harness::rng::Rng;
 use mechi_tests::fuzz::corpus::{self, MADE};
 use mechi_tests::fuzz::{TARGETS, mutate, target};
-use mechi_tests::rng::Rng;
 use std::time::{Duration, Instant};
 
 const EXAMPLES: &str = "\

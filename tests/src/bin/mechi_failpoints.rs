@@ -3,5 +3,5 @@
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    mechi_server::cli::program::run()
+    mechi_server::cli::main()
 }

@@ -3,8 +3,8 @@
 use super::Slip;
 use super::operator::Operator;
 use super::site::FORCE;
-use crate::oracle;
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
+use mechi_harness::oracle;
 use std::path::Path;
 
 impl Operator {
@@ -113,7 +113,7 @@ impl Operator {
 
     /// Lets all units start etcd.
     pub(super) fn install_etcd(&mut self) -> Result<()> {
-        let etcd = oracle::etcd_3_7("etcd").context("etcd 3.7.4 is missing: run tests/oracles.sh with Go")?;
+        let etcd = oracle::etcd_3_7("etcd");
         self.site.machines.iter_mut().for_each(|machine| machine.program.clone_from(&etcd));
         Ok(())
     }

@@ -13,8 +13,8 @@ pub mod mutants;
 mod operator;
 pub mod site;
 
-use crate::rng::Rng;
 use anyhow::{Context, Result};
+use mechi_harness::rng::Rng;
 use operator::Operator;
 use std::path::Path;
 use std::sync::Mutex;

@@ -1,7 +1,7 @@
 //! Builds of `mechi` in which one guard is taken out; the campaign must find each.
 //!
 //! The guards are in the server, so the patches are applied to a copy of the whole tree. One build has them all, and the
-//! variable [`VARIABLE`] switches one on.
+//! variable `VARIABLE` switches one on.
 
 use super::{Plan, Procedure, Slip};
 use anyhow::{Context, Result, ensure};

@@ -3,8 +3,8 @@
 use super::judge::Judge;
 use super::site::{FORCE, MUST_MAX, Site};
 use super::{Plan, Procedure};
-use crate::rng::Rng;
 use anyhow::{Result, ensure};
+use mechi_harness::rng::Rng;
 use std::path::Path;
 use std::time::{Duration, Instant};
 

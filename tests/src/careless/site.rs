@@ -1,12 +1,12 @@
 //! A few machines on loopback, as their operator sees them: units with flags, data directories, and commands.
 
-use crate::certificates::Authority;
-use crate::client::Client;
-use crate::oracle;
-use crate::port::Port;
-use crate::process::{Kind, Server, http_get};
 use anyhow::{Context, Result, bail, ensure};
 use futures_util::future::join_all;
+use mechi_harness::certificates::Authority;
+use mechi_harness::client::Client;
+use mechi_harness::oracle;
+use mechi_harness::port::Port;
+use mechi_harness::process::{Kind, Server, http_get};
 use mechi_proto::etcdserverpb as pb;
 use std::path::{Path, PathBuf};
 use std::process::Command;

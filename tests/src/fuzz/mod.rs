@@ -1,8 +1,8 @@
 //! Fuzzing targets: functions of arbitrary bytes that panic if a reader does, or if it returns something impossible.
 //! Fuzzers and ordinary tests call them.
 //!
-//! In reading order: [`wal`] (the log on disk), [`snapshot`] (snapshot files), [`peer`] (messages of other members),
-//! [`request`] (calls of clients), [`token`], [`gateway`] (JSON), [`certificate`] and [`key`] (files of TLS),
+//! In reading order: [`wal()`] (the log on disk), [`snapshot()`] (snapshot files), [`peer()`] (messages of other members),
+//! [`request()`] (calls of clients), [`token()`], [`gateway()`] (JSON), [`certificate`] and [`key`] (files of TLS),
 //! [`corpus`] (initial inputs), [`mutate`] (random inputs without a fuzzer).
 //! `tests/fuzz/README.md` says how to fuzz.
 

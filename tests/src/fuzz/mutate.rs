@@ -2,7 +2,7 @@
 //! on stable Rust, and the seed repeats a failure.
 
 use super::Target;
-use crate::rng::Rng;
+use mechi_harness::rng::Rng;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 /// The largest number of changes of one input.

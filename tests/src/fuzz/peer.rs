@@ -5,11 +5,11 @@ use bytes::Bytes;
 use mechi_core::apply::state::State;
 use mechi_core::apply::{AnswerTo, Outcomes, apply};
 use mechi_core::conf::Configuration;
-use mechi_core::effect::{Effect, Entry, RoleKind};
+use mechi_core::effect::{Effect, RoleKind};
+use mechi_core::entry::Entry;
 use mechi_core::input::Input;
-use mechi_core::limits::LOG_MEMORY_BYTES_MAX;
 use mechi_core::member::{Member, MemberConfig};
-use mechi_core::replica::{LogTail, ReplicaConfig};
+use mechi_core::raft::ReplicaConfig;
 use mechi_core::store::AllInMemory;
 use mechi_core::types::{Index, MemberId, MonoMillis};
 use mechi_core::wal::record::Record;
@@ -132,25 +132,8 @@ struct One {
 impl One {
     fn new(id: u64) -> Self {
         let conf = Configuration::founding((1..=3).map(MemberId));
-        let config = MemberConfig {
-            replica: ReplicaConfig {
-                member: MemberId(id),
-                conf,
-                boot: 1,
-                seed: 1,
-                tick_ms: TICK_MS,
-                heartbeat_ticks: 1,
-                election_ticks: 10,
-                log_memory_bytes: LOG_MEMORY_BYTES_MAX,
-            },
-            tail: LogTail::default(),
-            applied: 0,
-            snapshot: (0, 0),
-            leases: Vec::new(),
-            lease_checkpoint_ms: 300_000,
-            feature_level: 0,
-            roster: Default::default(),
-        };
+        let config =
+            MemberConfig { feature_level: 0, ..MemberConfig::empty(ReplicaConfig::new(MemberId(id), conf, TICK_MS)) };
         let mut state = State::empty();
         state.found((1..=3).map(MemberId));
         let member = Member::new(config).expect("an empty log contradicts nothing");
@@ -187,7 +170,7 @@ impl One {
         let Some(fields) = Fields::read(message) else { return false };
         match fields.kind {
             HEARTBEAT => fields.commit > self.last,
-            APPEND => fields.entries.iter().any(|index| *index <= self.commit),
+            APPEND => fields.entries.iter().any(|entry| entry.index <= self.commit),
             _ => false,
         }
     }
@@ -257,57 +240,24 @@ const APPEND: u64 = 3;
 const HEARTBEAT: u64 = 8;
 
 /// The fields of a raft message that decide whether it is skipped.
-#[derive(Default)]
+#[derive(prost::Message)]
 struct Fields {
+    #[prost(uint64, tag = "1")]
     kind: u64,
+    #[prost(message, repeated, tag = "7")]
+    entries: Vec<EntryFields>,
+    #[prost(uint64, tag = "8")]
     commit: u64,
-    /// The indices of its entries.
-    entries: Vec<u64>,
+}
+
+#[derive(prost::Message)]
+struct EntryFields {
+    #[prost(uint64, tag = "3")]
+    index: u64,
 }
 
 impl Fields {
     fn read(message: &[u8]) -> Option<Self> {
-        let mut fields = Self::default();
-        walk(message, |number, value, bytes| match number {
-            1 => fields.kind = value,
-            8 => fields.commit = value,
-            7 => {
-                let mut index = 0;
-                // A malformed entry makes the whole message malformed.
-                let _ = walk(bytes, |number, value, _| {
-                    if number == 3 {
-                        index = value
-                    }
-                });
-                fields.entries.push(index);
-            }
-            _ => {}
-        })?;
-        Some(fields)
+        prost::Message::decode(message).ok()
     }
-}
-
-/// Visits the fields of a protobuf message: number, value, and the bytes if it has a length.
-fn walk(mut bytes: &[u8], mut visit: impl FnMut(u64, u64, &[u8])) -> Option<()> {
-    while !bytes.is_empty() {
-        let tag = prost::encoding::decode_varint(&mut bytes).ok()?;
-        match tag & 7 {
-            0 => visit(tag >> 3, prost::encoding::decode_varint(&mut bytes).ok()?, &[]),
-            1 => drop(take(&mut bytes, 8)?),
-            2 => {
-                let length = prost::encoding::decode_varint(&mut bytes).ok()?;
-                let taken = take(&mut bytes, length)?;
-                visit(tag >> 3, length, taken);
-            }
-            5 => drop(take(&mut bytes, 4)?),
-            _ => return None,
-        }
-    }
-    Some(())
-}
-
-fn take<'a>(bytes: &mut &'a [u8], length: u64) -> Option<&'a [u8]> {
-    let (taken, rest) = bytes.split_at_checked(usize::try_from(length).ok()?)?;
-    *bytes = rest;
-    Some(taken)
 }

@@ -8,7 +8,7 @@ use mechi_core::apply::state::State;
 use mechi_core::apply::{AnswerTo, Outcomes, apply};
 use mechi_core::auth::access::Accesses;
 use mechi_core::command::{self, BatchId, RequestLimits};
-use mechi_core::effect::{Entry, EntryKind};
+use mechi_core::entry::{Entry, EntryKind};
 use mechi_core::limits::{GRPC_OVERHEAD_BYTES, REQUEST_BYTES_MAX};
 use mechi_core::store::AllInMemory;
 use mechi_core::types::MonoMillis;

@@ -8,13 +8,13 @@ use mechi_core::disk::{Disk, File, join};
 use mechi_core::mvcc::{Export, Mvcc};
 use mechi_core::outcome::Fatal;
 use mechi_core::record::Record;
+use mechi_core::restore;
 use mechi_core::snapshot;
 use mechi_core::snapshot::build::Builder;
 use mechi_core::snapshot::chunk::{self, Chunk};
 use mechi_core::snapshot::manifest::Manifest;
 use mechi_core::store::applied::Tally;
 use mechi_core::store::block::Entry;
-use mechi_core::store::restore;
 use mechi_core::types::Revision;
 
 /// The largest number of chunks in one input.

@@ -4,7 +4,7 @@ use super::parts::{REPAIRED, split};
 use bytes::Bytes;
 use mechi_core::disk::sim::SimDisk;
 use mechi_core::disk::{Disk, File};
-use mechi_core::effect::{Entry, EntryKind};
+use mechi_core::entry::{Entry, EntryKind};
 use mechi_core::outcome::Fatal;
 use mechi_core::types::{Index, Term};
 use mechi_core::wal::record::Record;

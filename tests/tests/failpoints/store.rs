@@ -1,7 +1,7 @@
-//! A working store that hangs: the member continues without it, in the same process, from snapshot and log.
+//! A database that hangs: the member continues without it, in the same process, from snapshot and log.
 
 use crate::{set, start};
-use mechi_tests::client::Client;
+use mechi_harness::client::Client;
 use std::time::{Duration, Instant};
 
 /// The places in a reading thread and in the writing thread where a call hangs.

@@ -1,8 +1,8 @@
 //! The rules of `ARCHITECTURE.md`, checked in the sources: which names may occur where, and no unused files or
 //! dependencies.
 
-use mechi_tests::oracle;
-use mechi_tests::usage::words_in;
+use mechi_harness::oracle;
+use mechi_harness::usage::words_in;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -19,7 +19,10 @@ fn sources() -> BTreeMap<String, String> {
     fn walk(folder: &Path, root: &Path, found: &mut BTreeMap<String, String>) {
         for entry in fs::read_dir(folder).expect("a source folder is readable") {
             let path = entry.expect("a source folder is readable").path();
-            if path.is_dir() {
+            // These are not in the workspace.
+            if ["tests/clients", "tests/fuzz", "tests/released"].iter().any(|folder| path.ends_with(folder)) {
+                continue;
+            } else if path.is_dir() {
                 walk(&path, root, found);
             } else if path.extension().is_some_and(|kind| kind == "rs") {
                 let name = path.strip_prefix(root).expect("found below it").display().to_string();
@@ -29,29 +32,7 @@ fn sources() -> BTreeMap<String, String> {
     }
     let root = root();
     let mut found = BTreeMap::new();
-    let folders = [
-        "proto/src",
-        "server/src",
-        "server/etcd/src",
-        "server/logging/src",
-        "server/net/src",
-        "pki/src",
-        "server/core/src",
-        "server/core/tests",
-        "client/src",
-        "client/examples",
-        "jepsen/src",
-        "jepsen/tests",
-        "jepsen/checker/src",
-        "jepsen/checker/tests",
-        "tests/src",
-        "tests/mutants/src",
-        "tests/tests",
-        "benches/src",
-        "benches/tests",
-        "controller/src",
-        "controller/tests",
-    ];
+    let folders = ["benches", "client", "common", "controller", "jepsen", "proto", "server", "tests"];
     for folder in folders {
         walk(&root.join(folder), &root, &mut found);
     }
@@ -129,17 +110,9 @@ fn the_core_has_no_clock_thread_lock_or_io() {
     let banned =
         ["Instant", "SystemTime", "HashMap", "HashSet", "Mutex", "RwLock", "Condvar", "thread_rng", "tokio", "rand"];
     let parts = ["std::thread", "std::net", "std::env", "std::process"];
-    for (file, text) in sources.iter().filter(|(file, _)| file.starts_with("server/core/src/")) {
-        for (number, line) in text.lines().enumerate() {
-            let line = code(line);
-            let found = banned.iter().find(|word| names(line, word, false));
-            let found = found.or(parts.iter().find(|part| line.contains(*part)));
-            assert_eq!(found, None, "{file}:{}: {line}", number + 1);
-        }
-    }
-    // The checkers too: equal histories get equal verdicts. Their measurements, which are ignored tests, read a clock.
-    let banned = ["SystemTime", "HashMap", "HashSet", "Mutex", "RwLock", "thread_rng", "tokio", "rand"];
-    for (file, text) in sources.iter().filter(|(file, _)| file.starts_with("jepsen/checker/src/")) {
+    // The checkers too: equal histories get equal verdicts.
+    let is_pure = |file: &str| file.starts_with("server/core/src/") || file.starts_with("jepsen/checker/src/");
+    for (file, text) in sources.iter().filter(|(file, _)| is_pure(file)) {
         for (number, line) in text.lines().enumerate() {
             let line = code(line);
             let found = banned.iter().find(|word| names(line, word, false));
@@ -173,7 +146,9 @@ fn every_file_begins_with_its_purpose() {
 fn bounds_are_in_limits_files_and_used() {
     let sources = sources();
     let source = |file: &str| {
-        ["server/", "client/src/", "jepsen/checker/src/"].iter().any(|folder| file.starts_with(folder))
+        ["server/", "common/", "proto/etcd/", "client/src/", "jepsen/checker/src/"]
+            .iter()
+            .any(|folder| file.starts_with(folder))
             && !file.contains("/tests")
     };
     let sources: Vec<_> = sources.iter().filter(|(file, _)| source(file)).collect();
@@ -298,35 +273,78 @@ fn dependencies<'a>(manifest: &'a str, heading: &str) -> Vec<&'a str> {
     names
 }
 
+/// The manifest of each crate, by its folder.
+fn crates(sources: &BTreeMap<String, String>) -> BTreeMap<&str, String> {
+    let folders = sources.keys().filter_map(|file| file.strip_suffix("src/lib.rs"));
+    folders
+        .map(|folder| (folder, fs::read_to_string(root().join(folder).join("Cargo.toml")).expect("a manifest")))
+        .collect()
+}
+
+#[test]
+fn crates_depend_only_on_those_below_them_in_the_drawing() {
+    let page = fs::read_to_string(root().join("ARCHITECTURE.md")).expect("the page is there");
+    let drawing = page.split("```").nth(1).expect("the first drawing");
+    let sources = sources();
+    let crates = crates(&sources);
+    let row = |folder: &str| {
+        let row = drawing.lines().position(|row| row.split_whitespace().any(|word| word == folder));
+        row.unwrap_or_else(|| panic!("the drawing lacks {folder}"))
+    };
+    for (folder, manifest) in &crates {
+        for name in dependencies(manifest, "[dependencies]") {
+            let is_named = |text: &String| text.contains(&format!("[package]\nname = \"{name}\""));
+            let Some((other, _)) = crates.iter().find(|(_, text)| is_named(text)) else { continue };
+            assert!(row(folder) < row(other), "{folder} depends on {other}, which is not below it");
+            let is_apart = ["client/", "controller/", "jepsen/", "benches/", "tests/harness/"].contains(folder);
+            assert!(!(is_apart && other.starts_with("server/")), "{folder} depends on {other}");
+        }
+    }
+}
+
+#[test]
+fn modules_import_only_those_that_are_listed_before_them() {
+    let sources = sources();
+    for folder in ["server/src/", "server/core/src/"] {
+        let listed =
+            sources[&format!("{folder}lib.rs")].lines().filter_map(|line| line.split_once("mod ")?.1.strip_suffix(';'));
+        let order: Vec<&str> = listed.collect();
+        let mut imports = 0;
+        for (file, text) in sources.iter().filter(|(file, _)| file.starts_with(folder) && !file.contains("test")) {
+            let path = &file[folder.len()..];
+            let Some(own) = order.iter().position(|module| path.split(['/', '.']).next() == Some(module)) else {
+                continue;
+            };
+            // Tests may use any module. `super` leaves a module only through the crate's root.
+            let source = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
+            let source = source.lines().map(code).collect::<Vec<_>>().join(" ");
+            let depth = path.trim_end_matches("/mod.rs").split('/').count();
+            for rest in source.replace(&"super::".repeat(depth), "crate::").split("crate::").skip(1) {
+                let named = if rest.starts_with('{') {
+                    rest.split(';').next()
+                } else {
+                    rest.split(|letter| !is_word(letter)).next()
+                };
+                let later = order[own + 1..].iter().find(|module| names(named.unwrap_or_default(), module, false));
+                assert_eq!(later, None, "{file} imports a module that lib.rs lists after its own");
+                imports += 1;
+            }
+        }
+        assert!(imports > 300, "only {imports} imports found in {folder}");
+    }
+}
+
 #[test]
 fn every_listed_dependency_is_used() {
     let root = root();
     let manifest = |path: &str| fs::read_to_string(root.join(path)).expect("a manifest");
-    let crates: [(&str, &[&str]); 14] = [
-        ("proto/", &["proto/build.rs"]),
-        // Its tests include tests/src/model.rs.
-        ("server/core/", &["server/core/src/", "server/core/tests/", "tests/src/model.rs"]),
-        ("server/etcd/", &["server/etcd/src/"]),
-        ("server/logging/", &["server/logging/src/"]),
-        ("server/net/", &["server/net/src/"]),
-        ("server/", &["server/src/"]),
-        ("pki/", &["pki/src/"]),
-        ("client/", &["client/src/", "client/examples/"]),
-        ("jepsen/", &["jepsen/src/", "jepsen/tests/"]),
-        ("jepsen/checker/", &["jepsen/checker/src/", "jepsen/checker/tests/"]),
-        ("tests/", &["tests/src/", "tests/tests/"]),
-        // Its build script copies the core.
-        ("tests/mutants/", &["server/core/src/"]),
-        ("benches/", &["benches/src/", "benches/tests/"]),
-        ("controller/", &["controller/src/", "controller/tests/"]),
-    ];
-    // Used by code that build.rs generates.
+    // Code that a crate includes from elsewhere, and crates that generated code uses.
+    let included = [("server/core/", "tests/sim/src/model.rs"), ("tests/mutants/", "server/core/src/")];
     let generated = ["bytes", "prost", "tonic", "tonic-prost"];
-    let mut sources = sources();
-    sources.insert("proto/build.rs".into(), manifest("proto/build.rs"));
-    let mut listed = Vec::new();
-    for (folder, places) in crates {
-        let text = manifest(&format!("{folder}Cargo.toml"));
+    let (sources, mut listed) = (sources(), Vec::new());
+    for (folder, text) in crates(&sources) {
+        let mut places = Vec::from(["src/", "tests/", "examples/", "build.rs"].map(|place| format!("{folder}{place}")));
+        places.extend(included.iter().filter(|(by, _)| *by == folder).map(|(_, place)| place.to_string()));
         for heading in ["[dependencies]", "[dev-dependencies]", "[build-dependencies]"] {
             for name in dependencies(&text, heading) {
                 let word = name.replace('-', "_");

@@ -3,12 +3,12 @@
 mod remote;
 
 use mechi_client::{Client, Config, Error, Kind as Why, Tls, WatchOptions};
+use mechi_harness::certificates::{Authority, replace};
+use mechi_harness::cluster::{Cluster, NO_ELECTIONS};
+use mechi_harness::port::Port;
+use mechi_harness::process::{Kind, Server};
 use mechi_proto::authpb::{Permission, permission::Type};
 use mechi_proto::etcdserverpb as pb;
-use mechi_tests::certificates::{Authority, replace};
-use mechi_tests::cluster::{Cluster, NO_ELECTIONS};
-use mechi_tests::port::Port;
-use mechi_tests::process::{Kind, Server};
 use pb::auth_client::AuthClient;
 use pb::kv_client::KvClient;
 use std::path::{Path, PathBuf};

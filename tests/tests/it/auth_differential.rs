@@ -2,13 +2,13 @@
 //! ways around their permissions.
 
 use bytes::Bytes;
+use mechi_harness::client::Client;
+use mechi_harness::cluster::Cluster;
+use mechi_harness::oracle;
+use mechi_harness::process::Kind;
+use mechi_harness::rng::Rng;
 use mechi_proto::authpb::Permission;
 use mechi_proto::etcdserverpb as pb;
-use mechi_tests::client::Client;
-use mechi_tests::cluster::Cluster;
-use mechi_tests::oracle;
-use mechi_tests::process::Kind;
-use mechi_tests::rng::Rng;
 use pb::auth_client::AuthClient;
 use pb::compare::TargetUnion;
 use pb::request_op::Request as Op;
@@ -289,7 +289,7 @@ impl Side {
 async fn users_have_the_permissions_that_etcd_gives_them() {
     let number = |name, default| std::env::var(name).ok().and_then(|n| n.parse().ok()).unwrap_or(default);
     let (first, seeds) = (number("MECHI_DIFF_FIRST", 1), number("MECHI_DIFF_SEEDS", SEEDS));
-    let Some(program) = oracle::etcd_3_7("etcd") else { return println!("skipped: no etcd 3.7.4") };
+    let program = oracle::etcd_3_7("etcd");
     let (mut equal, mut denied) = (0, 0);
     for seed in first..first + seeds {
         let (mut mechi, mut etcd) =

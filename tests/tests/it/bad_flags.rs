@@ -1,7 +1,7 @@
 //! Invalid flags, each on Mechi and on a real etcd 3.5.1.
 
-use mechi_tests::oracle;
-use mechi_tests::process::{Kind, Server, http};
+use mechi_harness::oracle;
+use mechi_harness::process::{Kind, Server, http};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};

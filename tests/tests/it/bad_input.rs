@@ -1,10 +1,10 @@
 //! Invalid requests, each on Mechi and on a real etcd 3.5.1; for invalid flags see `bad_flags.rs`.
 
 use bytes::Bytes;
+use mechi_harness::client::Client;
+use mechi_harness::cluster::NO_ELECTIONS;
+use mechi_harness::process::{Kind, Server};
 use mechi_proto::etcdserverpb as pb;
-use mechi_tests::client::Client;
-use mechi_tests::cluster::NO_ELECTIONS;
-use mechi_tests::process::{Kind, Server};
 use mechi_tests::raw;
 use pb::request_op::Request as Op;
 use prost::Message;
@@ -365,7 +365,7 @@ fn masked(path: &str, message: &Bytes) -> Vec<u8> {
 
 async fn ask(client: &Client, Row(path, message, metadata, _): &Row) -> Answer {
     let call = raw::call(client.channel.clone(), path, message.clone(), metadata);
-    let late = || Err(tonic::Status::deadline_exceeded("no answer in time"));
+    let late = || Err(tonic::Status::deadline_exceeded("timed out"));
     match tokio::time::timeout(ANSWER_MAX, call).await.unwrap_or_else(|_| late()) {
         Ok(message) => (0, String::new(), masked(path, &message)),
         Err(status) => (status.code() as i32, status.message().to_owned(), Vec::new()),

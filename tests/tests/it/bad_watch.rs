@@ -1,9 +1,9 @@
 //! Invalid watch requests, response by response as a real etcd 3.5.1.
 
+use mechi_harness::client::Client;
+use mechi_harness::process::{Kind, Server};
+use mechi_harness::wire::{Watching, range};
 use mechi_proto::etcdserverpb as pb;
-use mechi_tests::client::Client;
-use mechi_tests::process::{Kind, Server};
-use mechi_tests::wire::{Watching, range};
 use pb::watch_request::RequestUnion;
 
 /// One step: a request (`None` is an empty one), the number of its responses, and, where etcd 3.5.1 differs, its number

@@ -1,10 +1,10 @@
 //! Certificates from `mechi certs` in use: by servers, `etcdctl`, `mechictl` and openssl, and while they are renewed.
 
 use mechi_client::{Client, Tls};
-use mechi_tests::fixtures::config;
-use mechi_tests::oracle;
-use mechi_tests::port::Port;
-use mechi_tests::process::{Kind, Server};
+use mechi_harness::fixtures::config;
+use mechi_harness::oracle;
+use mechi_harness::port::Port;
+use mechi_harness::process::{Kind, Server};
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -140,10 +140,6 @@ fn members_and_clients_work(kind: Kind) {
 
 #[test]
 fn openssl_accepts_each_certificate_for_its_role_only() {
-    if Command::new("openssl").arg("version").output().is_err() {
-        println!("not checked, since there is no openssl");
-        return;
-    }
     let home = tempfile::tempdir().expect("a folder");
     let dir = home.path().join("certs");
     for line in ["init", "add-member m1 --hosts 10.0.0.1,*.example.com", "add-client root", "renew --all"] {

@@ -2,11 +2,11 @@
 
 use mechi_client::{Client, Config, pb};
 use mechi_client::{Code, Compare, Delete, Error, Get, Keys, Kind as Why, Outcome, Put, SortOrder, SortTarget, Txn};
-use mechi_tests::cluster::{Cluster, NO_ELECTIONS};
-use mechi_tests::fixtures::{client, client_of, config, revision};
-use mechi_tests::on_both;
-use mechi_tests::port::Port;
-use mechi_tests::process::{Kind, Server};
+use mechi_harness::cluster::{Cluster, NO_ELECTIONS};
+use mechi_harness::fixtures::{client, client_of, config, revision};
+use mechi_harness::on_both;
+use mechi_harness::port::Port;
+use mechi_harness::process::{Kind, Server};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 

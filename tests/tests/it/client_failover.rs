@@ -2,11 +2,11 @@
 //! write is applied twice.
 
 use mechi_client::{Client, Error, Get, Outcome};
-use mechi_tests::cluster::Cluster;
-use mechi_tests::fixtures::{CALL_MAX, COMES_MAX, client_of, config};
-use mechi_tests::on_both;
-use mechi_tests::port::Port;
-use mechi_tests::process::Kind;
+use mechi_harness::cluster::Cluster;
+use mechi_harness::fixtures::{CALL_MAX, COMES_MAX, client_of, config};
+use mechi_harness::on_both;
+use mechi_harness::port::Port;
+use mechi_harness::process::Kind;
 use std::time::Duration;
 
 on_both!(

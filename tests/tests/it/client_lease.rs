@@ -1,11 +1,11 @@
 //! The client library's lease keepers, on Mechi and on etcd.
 
 use mechi_client::{Error, LeaseEnd, Put};
-use mechi_tests::cluster::Cluster;
-use mechi_tests::fixtures::{COMES_MAX, client, client_of};
-use mechi_tests::on_both;
-use mechi_tests::process::{Kind, Server};
-use mechi_tests::wire::until;
+use mechi_harness::cluster::Cluster;
+use mechi_harness::fixtures::{COMES_MAX, client, client_of};
+use mechi_harness::on_both;
+use mechi_harness::process::{Kind, Server};
+use mechi_harness::wire::until;
 use std::time::Duration;
 
 on_both!(

@@ -1,11 +1,11 @@
 //! The client library over TLS, with Mechi and with etcd.
 
 use mechi_client::{Client, Error, Tls, WatchOptions};
-use mechi_tests::certificates::{Authority, replace};
-use mechi_tests::fixtures::config;
-use mechi_tests::on_both;
-use mechi_tests::port::Port;
-use mechi_tests::process::{Kind, Server};
+use mechi_harness::certificates::{Authority, replace};
+use mechi_harness::fixtures::config;
+use mechi_harness::on_both;
+use mechi_harness::port::Port;
+use mechi_harness::process::{Kind, Server};
 
 /// Starts a server that also listens for TLS; returns that endpoint.
 fn start(

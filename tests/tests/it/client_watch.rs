@@ -2,11 +2,11 @@
 
 use futures_util::future::join_all;
 use mechi_client::{Compare, Delete, Error, Get, Put, Txn, Watch, WatchOptions, proto::mvccpb};
-use mechi_tests::cluster::Cluster;
-use mechi_tests::fixtures::{COMES_MAX, client, client_of, revision};
-use mechi_tests::on_both;
-use mechi_tests::process::{Kind, Server};
-use mechi_tests::wire::counts;
+use mechi_harness::cluster::Cluster;
+use mechi_harness::fixtures::{COMES_MAX, client, client_of, revision};
+use mechi_harness::on_both;
+use mechi_harness::process::{Kind, Server};
+use mechi_harness::wire::counts;
 
 on_both!(
     a_watch_gets_the_requested_events,

@@ -1,12 +1,12 @@
 //! Clusters of three processes: any member serves any request, and acknowledged writes survive.
 
+use mechi_harness::client::Client;
+use mechi_harness::cluster::{Cluster, NO_ELECTIONS, Setup};
+use mechi_harness::fill::churn;
+use mechi_harness::oracle;
+use mechi_harness::process::{Kind, http_get};
+use mechi_harness::wire;
 use mechi_proto::etcdserverpb as pb;
-use mechi_tests::client::Client;
-use mechi_tests::cluster::{Cluster, NO_ELECTIONS, Setup};
-use mechi_tests::fill::churn;
-use mechi_tests::oracle;
-use mechi_tests::process::{Kind, http_get};
-use mechi_tests::wire;
 use std::process::Command;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;

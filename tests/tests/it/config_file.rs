@@ -1,10 +1,10 @@
 //! Config files and environment variables in the forms that editors and templates produce.
 
+use mechi_harness::client::{Client, revision};
+use mechi_harness::oracle;
+use mechi_harness::process::{Kind, Server};
+use mechi_harness::wire::{Watching, prefix};
 use mechi_proto::etcdserverpb as pb;
-use mechi_tests::client::{Client, revision};
-use mechi_tests::oracle;
-use mechi_tests::process::{Kind, Server};
-use mechi_tests::wire::{Watching, prefix};
 use serde_json::Value;
 use std::path::Path;
 use std::process::{Command, Output};

@@ -6,9 +6,9 @@ use mechi_controller::kv::{Error, Etcd, Guard, Kv, Local, Range, Txn, Watch as _
 use mechi_controller::types::node::Namespace;
 use mechi_controller::types::pod::Pod;
 use mechi_controller::types::time::Time;
-use mechi_tests::fixtures::client;
-use mechi_tests::on_both;
-use mechi_tests::process::{Kind, Server};
+use mechi_harness::fixtures::client;
+use mechi_harness::on_both;
+use mechi_harness::process::{Kind, Server};
 use std::time::Duration;
 
 on_both!(the_store_in_memory_equals_a_real_one);

@@ -1,8 +1,8 @@
 //! Which data directories a member accepts. It refuses others with the reason and changes nothing in them.
 
-use mechi_tests::client::Client;
-use mechi_tests::cluster::Cluster;
-use mechi_tests::process::{Kind, Server};
+use mechi_harness::client::Client;
+use mechi_harness::cluster::Cluster;
+use mechi_harness::process::{Kind, Server};
 use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -237,7 +237,7 @@ fn a_file_as_data_directory_is_refused() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_successor_of_a_first_member_at_its_url_starts_from_an_older_snapshot_and_restarts() {
     let cluster = Cluster::start(Kind::Mechi, 3, &["--snapshot-log-bytes=1MiB"]).expect("they start");
-    mechi_tests::fill::churn(&cluster.members[0].endpoint(), 4, 1).await;
+    mechi_harness::fill::churn(&cluster.members[0].endpoint(), 4, 1).await;
     cluster.kill(2).expect("ends");
     fs::remove_dir_all(cluster.data_dir(2)).expect("ours");
     cluster.replace(2).await.expect("the others accept it");

@@ -5,16 +5,16 @@
 //! are compared, too. In clusters of three, each operation goes to the same member of both clusters.
 
 use bytes::Bytes;
+use mechi_harness::arguments::from_env;
+use mechi_harness::client::Client;
+use mechi_harness::cluster::{Cluster, NO_ELECTIONS};
+use mechi_harness::generate::{self, Known, Op};
+use mechi_harness::process::{Kind, Server};
+use mechi_harness::rng::Rng;
+use mechi_harness::run::{Answer, run};
+use mechi_harness::wire::{Watching, range};
 use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mvccpb::Event;
-use mechi_tests::arguments::from_env;
-use mechi_tests::client::Client;
-use mechi_tests::cluster::{Cluster, NO_ELECTIONS};
-use mechi_tests::generate::{self, Known, Op};
-use mechi_tests::process::{Kind, Server};
-use mechi_tests::rng::Rng;
-use mechi_tests::run::{Answer, run};
-use mechi_tests::wire::{Watching, range};
 use pb::watch_create_request::FilterType;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -301,7 +301,7 @@ async fn end_of_history(ours: &mut Client, theirs: &mut Client) -> i64 {
         client.put(LAST, "now").await.expect("a put");
         let delete = pb::DeleteRangeRequest { key: Bytes::from_static(LAST), ..Default::default() };
         let deleted = client.kv.delete_range(delete).await.expect("a delete").into_inner();
-        ends.push(mechi_tests::client::revision(deleted.header));
+        ends.push(mechi_harness::client::revision(deleted.header));
     }
     assert_eq!(ends[0], ends[1], "both histories are at the same revision");
     ends[0]

@@ -3,11 +3,11 @@
 //!
 //! The disk is a small tmpfs in its own mount namespace, which needs no root.
 
+use mechi_harness::client::Client;
+use mechi_harness::process::{Kind, Server};
+use mechi_harness::rng::Rng;
+use mechi_harness::small_disk::{DISK_MIB, SmallDisk};
 use mechi_proto::etcdserverpb as pb;
-use mechi_tests::client::Client;
-use mechi_tests::process::{Kind, Server};
-use mechi_tests::rng::Rng;
-use mechi_tests::small_disk::{DISK_MIB, SmallDisk};
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Write;
@@ -119,7 +119,7 @@ async fn a_log_on_a_small_disk_of_its_own_refuses_growth_until_a_snapshot_frees_
         refused > 0 && log.contains("the disk of --wal-dir is almost full"),
         "the disk had room for all; log:\n{log}"
     );
-    assert!(!log.contains("the log waits for space"), "every write waited for the log's disk; log:\n{log}");
+    assert!(!log.contains("the WAL waits for space"), "every write waited for the WAL's disk; log:\n{log}");
 }
 
 /// Takes all free space of a disk until it is dropped.
@@ -165,7 +165,7 @@ async fn a_member_with_a_full_disk_stops_in_time_and_loses_nothing() {
     let filler = Filler::start(&disk);
     let client = Client::connect(&server.endpoint()).await.expect("answers");
     let deadline = Instant::now() + Duration::from_secs(120);
-    while !server.log().contains("the log waits for space") {
+    while !server.log().contains("the WAL waits for space") {
         assert!(Instant::now() < deadline, "the log has room; log:\n{}", server.log());
         // A full disk accepts deletes; each of these needs 1 MiB of log.
         let delete = pb::DeleteRangeRequest { key: vec![b'x'; 1 << 20].into(), ..Default::default() };

@@ -3,10 +3,10 @@
 //! by an older copy of itself.
 
 use mechi_core::limits::DIGEST_EVERY;
+use mechi_harness::client::Client;
+use mechi_harness::cluster::{Cluster, NO_ELECTIONS};
+use mechi_harness::process::Kind;
 use mechi_proto::etcdserverpb as pb;
-use mechi_tests::client::Client;
-use mechi_tests::cluster::{Cluster, NO_ELECTIONS};
-use mechi_tests::process::Kind;
 use mechi_tests::tamper;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};

@@ -1,10 +1,10 @@
 //! `mechi dump` prints the content of a stopped member's files, also of damaged ones, and changes nothing.
 
 use mechi_client::{Compare, Put, Txn};
-use mechi_tests::fixtures::client;
-use mechi_tests::oracle;
-use mechi_tests::process::{Kind, Server};
-use mechi_tests::wire::until;
+use mechi_harness::fixtures::client;
+use mechi_harness::oracle;
+use mechi_harness::process::{Kind, Server};
+use mechi_harness::wire::until;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::fs;

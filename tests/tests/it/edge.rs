@@ -1,10 +1,10 @@
 //! Unusual HTTP and gRPC requests get etcd's answers.
 
 use http::{Method, Request};
+use mechi_harness::client::Client;
+use mechi_harness::process::{Kind, Server};
+use mechi_harness::wire::{self, metric};
 use mechi_proto::etcdserverpb as pb;
-use mechi_tests::client::Client;
-use mechi_tests::process::{Kind, Server};
-use mechi_tests::wire::{self, metric};
 use prost::Message;
 use tokio::net::TcpStream;
 use tonic::{Code, Status};

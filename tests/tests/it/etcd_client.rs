@@ -1,9 +1,9 @@
 //! The test suite of the crate `etcd-client`, run on one Mechi process and on a cluster whose members its clients use
 //! in turn.
 
-use mechi_tests::cluster::{Cluster, NO_ELECTIONS};
-use mechi_tests::oracle;
-use mechi_tests::process::{Kind, Server};
+use mechi_harness::cluster::{Cluster, NO_ELECTIONS};
+use mechi_harness::oracle;
+use mechi_harness::process::{Kind, Server};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};

@@ -2,9 +2,9 @@
 //! member and with three.
 
 use crate::mask::mask;
-use mechi_tests::cluster::{Cluster, NO_ELECTIONS};
-use mechi_tests::oracle;
-use mechi_tests::process::{Kind, Server};
+use mechi_harness::cluster::{Cluster, NO_ELECTIONS};
+use mechi_harness::oracle;
+use mechi_harness::process::{Kind, Server};
 use std::io::Write;
 use std::path::Path;
 use std::process::{Command, Stdio};

@@ -2,9 +2,9 @@
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use mechi_harness::cluster::Cluster;
+use mechi_harness::process::Kind;
 use mechi_proto::etcdserverpb as pb;
-use mechi_tests::cluster::Cluster;
-use mechi_tests::process::Kind;
 use std::time::Duration;
 use tonic_types::StatusExt;
 

@@ -3,10 +3,10 @@
 mod unfinished;
 
 use mechi_client::{Client, Tls};
-use mechi_tests::certificates::Authority;
-use mechi_tests::fixtures::config;
-use mechi_tests::port::Port;
-use mechi_tests::process::{Kind, Server};
+use mechi_harness::certificates::Authority;
+use mechi_harness::fixtures::config;
+use mechi_harness::port::Port;
+use mechi_harness::process::{Kind, Server};
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};

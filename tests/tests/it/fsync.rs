@@ -1,8 +1,8 @@
 //! A write is acknowledged only after its fsync. A preloaded library delays fsyncs and lets them fail.
 
-use mechi_tests::client::Client;
-use mechi_tests::cluster::{Cluster, Setup};
-use mechi_tests::process::Kind;
+use mechi_harness::client::Client;
+use mechi_harness::cluster::{Cluster, Setup};
+use mechi_harness::process::Kind;
 use std::time::{Duration, Instant};
 use tokio::task::block_in_place;
 

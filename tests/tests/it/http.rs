@@ -3,11 +3,11 @@
 pub(crate) mod gateway;
 
 use bytes::Bytes;
+use mechi_harness::client::Client;
+use mechi_harness::port::Port;
+use mechi_harness::process::{Kind, Server, http, http_get};
+use mechi_harness::wire::{self, Watching, metric, prefix, put_op};
 use mechi_proto::etcdserverpb as pb;
-use mechi_tests::client::Client;
-use mechi_tests::port::Port;
-use mechi_tests::process::{Kind, Server, http, http_get};
-use mechi_tests::wire::{self, Watching, metric, prefix, put_op};
 use prost::Message;
 use std::io::Write;
 use std::time::Duration;

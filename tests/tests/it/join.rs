@@ -1,9 +1,9 @@
 //! Members find their cluster without `--initial-cluster`: with a join token, or in DNS.
 
-use mechi_tests::fixtures::COMES_MAX;
-use mechi_tests::oracle;
-use mechi_tests::port::Port;
-use mechi_tests::process::{Kind, Server};
+use mechi_harness::fixtures::COMES_MAX;
+use mechi_harness::oracle;
+use mechi_harness::port::Port;
+use mechi_harness::process::{Kind, Server};
 use simple_dns::rdata::{RData, SRV};
 use simple_dns::{CLASS, Name, Packet, PacketFlag, ResourceRecord};
 use std::io::{Read, Write};

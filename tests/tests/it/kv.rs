@@ -1,10 +1,10 @@
 //! Ranges: streams, large responses, pages at one revision, and compaction.
 
 use bytes::Bytes;
+use mechi_harness::client::{Client, revision};
+use mechi_harness::process::{Kind, Server};
+use mechi_harness::wire::{self, put_all, span, until};
 use mechi_proto::etcdserverpb as pb;
-use mechi_tests::client::{Client, revision};
-use mechi_tests::process::{Kind, Server};
-use mechi_tests::wire::{self, put_all, span, until};
 use pb::range_request::{SortOrder, SortTarget};
 use prost::Message;
 use std::sync::Arc;

@@ -1,11 +1,11 @@
 //! Leases: they expire through the log together with their keys, and never early.
 
 use bytes::Bytes;
+use mechi_harness::client::{Client, revision};
+use mechi_harness::process::{Kind, Server};
+use mechi_harness::wire::{SOON, Watching, counts, metric, prefix, span, until};
 use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mvccpb::event::EventType;
-use mechi_tests::client::{Client, revision};
-use mechi_tests::process::{Kind, Server};
-use mechi_tests::wire::{SOON, Watching, counts, metric, prefix, span, until};
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 use tonic::Streaming;

@@ -1,8 +1,9 @@
 //! `mechi local` starts a cluster, restarts killed members, stops in order, and reuses its data.
 
-use mechi_tests::client::Client;
-use mechi_tests::oracle;
-use mechi_tests::port::Port;
+use mechi_harness::client::Client;
+use mechi_harness::oracle;
+use mechi_harness::port::Port;
+use mechi_harness::process::send_signal;
 use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
@@ -68,7 +69,7 @@ impl Local {
     }
 
     fn interrupt(&mut self) -> ExitStatus {
-        signal(self.child.id(), "INT");
+        send_signal(self.child.id(), 2).expect("the process is there");
         self.end()
     }
 }
@@ -79,11 +80,6 @@ impl Drop for Local {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
-}
-
-fn signal(pid: u32, signal: &str) {
-    let status = Command::new("kill").arg(format!("-{signal}")).arg(pid.to_string()).status().expect("kill runs");
-    assert!(status.success());
 }
 
 /// The process with this data directory in its arguments.
@@ -118,7 +114,7 @@ async fn a_local_cluster_keeps_its_data_over_restarts() {
     assert!(second.said().contains("a local cluster runs in"), "{}", second.said());
 
     // A killed member is restarted.
-    signal(pid_of(&dir.join("m2")), "KILL");
+    send_signal(pid_of(&dir.join("m2")), 9).expect("the process is there");
     let said = local.wait_for("m2 serves again");
     assert!(said.contains("m2 ended (signal: 9 (SIGKILL)) and is started again"), "{said}");
     let got = Client::connect(&endpoints[1]).await.expect("answers").get("key").await.expect("gets");

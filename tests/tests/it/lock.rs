@@ -1,12 +1,12 @@
 //! The Lock and Election services with several clients. `tests/clients` compares single calls with etcd.
 
+use mechi_harness::client::{Client, revision};
+use mechi_harness::cluster::{Cluster, NO_ELECTIONS};
+use mechi_harness::fixtures::COMES_MAX;
+use mechi_harness::process::{Kind, Server};
 use mechi_proto::etcdserverpb as pb;
 use mechi_proto::v3electionpb::{self as election, election_client::ElectionClient};
 use mechi_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, lock_client::LockClient};
-use mechi_tests::client::{Client, revision};
-use mechi_tests::cluster::{Cluster, NO_ELECTIONS};
-use mechi_tests::fixtures::COMES_MAX;
-use mechi_tests::process::{Kind, Server};
 use tokio::task::JoinSet;
 
 async fn lock(client: Client, lease: i64) -> Result<LockResponse, tonic::Status> {

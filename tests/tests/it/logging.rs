@@ -1,7 +1,7 @@
 //! Log outputs that block, rotate or are reopened never delay a member.
 
-use mechi_tests::client::Client;
-use mechi_tests::process::{Kind, Server, http_get};
+use mechi_harness::client::Client;
+use mechi_harness::process::{Kind, Server, http_get};
 use serde_json::Value;
 use std::fs::{self, File, OpenOptions};
 use std::io::{BufRead, BufReader, Read, Write};

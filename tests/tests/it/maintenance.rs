@@ -1,10 +1,10 @@
 //! Maintenance calls to one member: status, alarms, hashes, and unsupported calls.
 
 use bytes::Bytes;
+use mechi_harness::client::{Client, revision};
+use mechi_harness::process::{Kind, Server, http_get};
+use mechi_harness::wire::put_op;
 use mechi_proto::etcdserverpb as pb;
-use mechi_tests::client::{Client, revision};
-use mechi_tests::process::{Kind, Server, http_get};
-use mechi_tests::wire::put_op;
 use pb::alarm_request::AlarmAction;
 use tonic::{Code, Status};
 

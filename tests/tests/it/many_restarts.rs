@@ -4,10 +4,10 @@
 //! CI starts the member a few times with one key. `MECHI_RESTARTS=1000` sets the number of starts, `MECHI_DATA_MIB=1024` the
 //! size of the data.
 
-use mechi_tests::arguments::from_env;
-use mechi_tests::client::Client;
-use mechi_tests::fill::fill;
-use mechi_tests::process::{Kind, Server};
+use mechi_harness::arguments::from_env;
+use mechi_harness::client::Client;
+use mechi_harness::fill::fill;
+use mechi_harness::process::{Kind, Server};
 use std::time::{Duration, Instant};
 
 const MIB: u64 = 1 << 20;

@@ -4,14 +4,14 @@
 //! CI runs 20 lists of 72 MiB on one member with a limit of 64. `MECHI_MEMORY_MIB=2048` runs 100 lists of 2 GiB on three
 //! members, whose leader has default flags and a cgroup of half that size.
 
+use mechi_harness::arguments::from_env;
+use mechi_harness::client::Client;
+use mechi_harness::cluster::Cluster;
+use mechi_harness::fill::fill;
+use mechi_harness::memory_group::MemoryGroup;
+use mechi_harness::process::{Kind, Server};
+use mechi_harness::writers::p99;
 use mechi_proto::etcdserverpb as pb;
-use mechi_tests::arguments::from_env;
-use mechi_tests::client::Client;
-use mechi_tests::cluster::Cluster;
-use mechi_tests::fill::fill;
-use mechi_tests::memory_group::MemoryGroup;
-use mechi_tests::process::{Kind, Server};
-use mechi_tests::writers::p99;
 use prost::Message;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,10 +1,10 @@
 //! File descriptors, signals and the service manager's socket at a process's limits.
 
+use mechi_harness::client::Client;
+use mechi_harness::cluster::{Cluster, Setup};
+use mechi_harness::oracle;
+use mechi_harness::process::{Kind, Server, http_get};
 use mechi_proto::etcdserverpb as pb;
-use mechi_tests::client::Client;
-use mechi_tests::cluster::{Cluster, Setup};
-use mechi_tests::oracle;
-use mechi_tests::process::{Kind, Server, http_get};
 use std::io::Write;
 use std::net::TcpStream;
 use std::os::unix::net::UnixDatagram;
@@ -151,7 +151,7 @@ fn members_of_a_local_cluster_ignore_the_service_manager() {
         assert!(Instant::now() < deadline && local.try_wait().expect("waits").is_none(), "{}", said());
         std::thread::sleep(Duration::from_millis(20));
     }
-    mechi_tests::process::send_signal(local.id(), 2).expect("runs");
+    mechi_harness::process::send_signal(local.id(), 2).expect("runs");
     assert!(local.wait().expect("ends").success(), "{}", said());
     socket.set_nonblocking(true).expect("an option");
     assert!(socket.recv(&mut [0; 1]).is_err(), "nothing was sent");

@@ -2,12 +2,12 @@
 //! space never are.
 
 use bytes::Bytes;
+use mechi_harness::client::{Client, revision};
+use mechi_harness::cluster::{Cluster, NO_ELECTIONS};
+use mechi_harness::process::{Kind, Server, http_get};
+use mechi_harness::small_disk::SmallDisk;
+use mechi_harness::wire::{metric, put_op, until};
 use mechi_proto::etcdserverpb as pb;
-use mechi_tests::client::{Client, revision};
-use mechi_tests::cluster::{Cluster, NO_ELECTIONS};
-use mechi_tests::process::{Kind, Server, http_get};
-use mechi_tests::small_disk::SmallDisk;
-use mechi_tests::wire::{metric, put_op, until};
 use pb::alarm_request::AlarmAction;
 use pb::request_op::Request as Op;
 use tonic::{Code, Status};

@@ -1,11 +1,11 @@
 //! Restarts: a trusted store is reused, others are rebuilt from snapshot and log; and the log stays bounded.
 
+use mechi_harness::arguments::from_env;
+use mechi_harness::client::Client;
+use mechi_harness::fill::churn;
+use mechi_harness::process::{Kind, Server};
+use mechi_harness::rng::Rng;
 use mechi_proto::etcdserverpb as pb;
-use mechi_tests::arguments::from_env;
-use mechi_tests::client::Client;
-use mechi_tests::fill::churn;
-use mechi_tests::process::{Kind, Server};
-use mechi_tests::rng::Rng;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -219,8 +219,8 @@ async fn under_load(flags: &[&str]) {
     server.kill().expect("runs");
     remove_store(&server, flags);
     let began = Instant::now();
-    server.spawn().expect("mechi starts from snapshot and log");
-    println!("rebuilt from snapshot and log in {:.1?}", began.elapsed());
+    server.spawn().expect("mechi starts from snapshot and WAL");
+    println!("rebuilt from snapshot and WAL in {:.1?}", began.elapsed());
     assert_eq!(rebuilt(&server), !flags.is_empty(), "only a store that should be there is missed: {}", server.log());
     assert_eq!(look(&server.endpoint()).await, before);
 }

@@ -1,11 +1,11 @@
 //! Many leases, watchers and connections take bounded memory. CI runs 2 % of each; `MECHI_SCALE_PERCENT=100` runs all.
 
 use futures_util::{StreamExt, stream};
+use mechi_harness::arguments::from_env;
+use mechi_harness::client::Client;
+use mechi_harness::process::{Kind, Server};
+use mechi_harness::writers::p99;
 use mechi_proto::etcdserverpb as pb;
-use mechi_tests::arguments::from_env;
-use mechi_tests::client::Client;
-use mechi_tests::process::{Kind, Server};
-use mechi_tests::writers::p99;
 use pb::watch_request::RequestUnion;
 use std::time::{Duration, Instant};
 use tokio::time::{sleep, timeout};

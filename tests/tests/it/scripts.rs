@@ -1,9 +1,9 @@
 //! What start scripts, templates and tools for etcd rely on: log lines, lists, spellings of addresses, and probes.
 
+use mechi_harness::oracle;
+use mechi_harness::port::Port;
+use mechi_harness::process::{Kind, Server, http_get};
 use mechi_tests::careless::site::{EXISTING, Site};
-use mechi_tests::oracle;
-use mechi_tests::port::Port;
-use mechi_tests::process::{Kind, Server, http_get};
 use std::io::Write;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
@@ -84,7 +84,7 @@ fn an_initial_cluster_may_end_in_a_comma_and_spell_an_address_differently() {
 #[test]
 fn mechictl_takes_the_endpoints_that_etcdctl_takes() {
     let server = Server::start(Kind::Mechi, &[]).expect("it starts");
-    let etcdctl = oracle::etcd_3_7("etcdctl").expect("etcdctl 3.7.4 is missing: run tests/oracles.sh with Go");
+    let etcdctl = oracle::etcd_3_7("etcdctl");
     for form in ["@,", ",@", "@, @", "HTTP://@", "http://@/v3", ":PORT"] {
         let endpoints = form.replace('@', &server.endpoint()).replace("PORT", &server.client_port.to_string());
         for program in [&etcdctl, &oracle::mechictl()] {
@@ -145,7 +145,7 @@ fn etcdutl_finds_a_version_in_a_snapshot() {
     let site = Site::founded(1, 1, false).expect("the member starts");
     let backup = site.path("backup.db").display().to_string();
     assert!(site.mechictl(0, &["snapshot", "save", &backup]).is_done);
-    let etcdutl = oracle::etcd_3_7("etcdutl").expect("etcdutl 3.7.4 is missing: run tests/oracles.sh with Go");
+    let etcdutl = oracle::etcd_3_7("etcdutl");
     let (_, status) = output(&etcdutl, &["snapshot", "status", "--write-out=json", &backup]);
     assert!(status.contains(r#""version":"3.6.0""#), "{status}");
 }

@@ -4,12 +4,12 @@
 //! CI runs one restart in 256 MiB. `MECHI_GROUP_MIB=1024 MECHI_RESTARTS=20` runs 20 in 1 GiB, and `MECHI_VALUE_BYTES=4096`
 //! uses small values.
 
+use mechi_harness::arguments::from_env;
+use mechi_harness::client::Client;
+use mechi_harness::memory_group::MemoryGroup;
+use mechi_harness::process::{Kind, Server};
+use mechi_harness::rng::Rng;
 use mechi_proto::etcdserverpb as pb;
-use mechi_tests::arguments::from_env;
-use mechi_tests::client::Client;
-use mechi_tests::memory_group::MemoryGroup;
-use mechi_tests::process::{Kind, Server};
-use mechi_tests::rng::Rng;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
@@ -92,7 +92,7 @@ async fn a_member_with_twice_as_much_data_as_its_cgroup_has_memory_is_never_kill
     let value_bytes = from_env("MECHI_VALUE_BYTES", 50_000) as usize;
     let group = match MemoryGroup::make("small", mib << 20) {
         Ok(group) => group,
-        Err(error) => return println!("skipped: this machine lets the test make no memory cgroup: {error:#}"),
+        Err(error) => return mechi_harness::oracle::skip(&format!("no memory cgroup can be created: {error:#}")),
     };
     let home = tempfile::tempdir().expect("a folder");
     let mut server = Server::at(Kind::Mechi, home.path(), &["--quota-backend-bytes=-1"]);

@@ -1,16 +1,16 @@
 //! What a member accepts at its start: flags, ports, a separate disk for its log, and the command lines of test suites
 //! that start an etcd.
 
+use mechi_harness::client::Client;
+use mechi_harness::cluster::{Cluster, Setup};
+use mechi_harness::oracle;
+use mechi_harness::port::Port;
+use mechi_harness::process::{Kind, Server};
+use mechi_harness::wire::until;
 use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mechi::v1::HistoryRequest;
 use mechi_proto::mechi::v1::audit_client::AuditClient;
-use mechi_tests::client::Client;
-use mechi_tests::cluster::{Cluster, Setup};
-use mechi_tests::oracle;
-use mechi_tests::port::Port;
-use mechi_tests::process::{Kind, Server};
 use mechi_tests::released::{DIRECTORIES, DOWNGRADED, JOINS, MEMBERS, PEER_URL, RECOVERED, SECOND, STAMPS, USERS};
-use mechi_tests::wire::until;
 use std::collections::BTreeSet;
 use std::fs;
 use std::net::TcpListener;
@@ -363,7 +363,7 @@ fn data_of_the_second_release_opens_whole() {
     SECOND.unpack(&server.data_dir()).expect("unpacks");
     server.spawn().expect("it opens the data");
     let flags = [format!("--endpoints={}", server.endpoint()), format!("--rev={}", SECOND.revision)];
-    let mut mechictl = std::process::Command::new(mechi_tests::oracle::mechictl());
+    let mut mechictl = std::process::Command::new(mechi_harness::oracle::mechictl());
     mechictl
         .args(["--user=root:root", "--command-timeout=60s", "--dial-timeout=60s", "endpoint", "hashkv"])
         .args(flags);

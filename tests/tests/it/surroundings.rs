@@ -1,11 +1,11 @@
 //! Three members under load while the log output, the disk or the process of one of them fails: no acknowledged write
 //! is lost, the other two serve, and SIGTERM ends every process.
 
+use mechi_harness::client::Client;
+use mechi_harness::cluster::{Cluster, Setup};
+use mechi_harness::process::{Kind, http_get};
+use mechi_harness::small_disk::{DISK_MIB, SmallDisk};
 use mechi_proto::etcdserverpb as pb;
-use mechi_tests::client::Client;
-use mechi_tests::cluster::{Cluster, Setup};
-use mechi_tests::process::{Kind, http_get};
-use mechi_tests::small_disk::{DISK_MIB, SmallDisk};
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions};
 use std::io::Write;

@@ -5,12 +5,12 @@ mod differential;
 mod kinds;
 
 use mechi_client::{Client, Tls};
-use mechi_tests::certificates::{Authority, Made, replace};
-use mechi_tests::cluster::NO_ELECTIONS;
-use mechi_tests::fixtures::config;
-use mechi_tests::oracle;
-use mechi_tests::port::Port;
-use mechi_tests::process::{Kind, Server, http, http_get};
+use mechi_harness::certificates::{Authority, Made, replace};
+use mechi_harness::cluster::NO_ELECTIONS;
+use mechi_harness::fixtures::config;
+use mechi_harness::oracle;
+use mechi_harness::port::Port;
+use mechi_harness::process::{Kind, Server, http, http_get};
 use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;

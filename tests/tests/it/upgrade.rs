@@ -1,10 +1,10 @@
 //! Members of the first released version are upgraded one by one under load, and downgraded again.
 
-use mechi_tests::client::Client;
-use mechi_tests::cluster::{Cluster, NO_ELECTIONS};
-use mechi_tests::fill::churn;
-use mechi_tests::oracle;
-use mechi_tests::process::{Kind, Server};
+use mechi_harness::client::Client;
+use mechi_harness::cluster::{Cluster, NO_ELECTIONS};
+use mechi_harness::fill::churn;
+use mechi_harness::oracle;
+use mechi_harness::process::{Kind, Server};
 use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
@@ -48,7 +48,7 @@ fn replace(cluster: &mut Cluster, n: usize, program: &Path) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_released_cluster_is_upgraded_and_downgraded_under_load_and_loses_nothing() {
-    let Some(released) = oracle::released_mechi() else { return println!("skipped: see tests/oracles.sh") };
+    let Some(released) = oracle::released_mechi() else { return };
     let mechi = oracle::mechi();
     let mut cluster = Cluster::direct(Kind::Mechi, Some(&released), 3, &NO_ELECTIONS).expect("the old version starts");
     let endpoints = cluster.members.iter().map(|member| member.endpoint()).collect();
@@ -94,7 +94,7 @@ async fn a_released_cluster_is_upgraded_and_downgraded_under_load_and_loses_noth
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_released_version_names_the_format_when_it_refuses_a_newer_snapshot() {
-    let Some(released) = oracle::released_mechi() else { return println!("skipped: see tests/oracles.sh") };
+    let Some(released) = oracle::released_mechi() else { return };
     let mut server = Server::start(Kind::Mechi, &["--snapshot-log-bytes=1MiB"]).expect("it starts");
     server.log_with(LEVEL_ROSE);
     churn(&server.endpoint(), 4, 1).await;
@@ -123,10 +123,10 @@ async fn until_it_succeeds(endpoints: &str, line: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn after_downgrade_enable_the_released_version_takes_over_under_load() {
-    let Some(released) = oracle::released_mechi() else { return println!("skipped: see tests/oracles.sh") };
+    let Some(released) = oracle::released_mechi() else { return };
     let flags = [&NO_ELECTIONS[..], &["--snapshot-log-bytes=1MiB"]].concat();
     let mut cluster = Cluster::direct(Kind::Mechi, None, 3, &flags).expect("it starts");
-    // One member has a working store.
+    // One member has a database.
     cluster.members[1].flags.push("--store-flush-interval=100ms".into());
     replace(&mut cluster, 1, &oracle::mechi());
     let all = cluster.endpoints();

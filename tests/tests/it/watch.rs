@@ -1,14 +1,14 @@
 //! Watch streams: the same responses as etcd's, many and slow watchers, and the order of progress notifications.
 
 use bytes::Bytes;
-use mechi_proto::etcdserverpb as pb;
-use mechi_proto::mvccpb;
-use mechi_tests::client::{Client, revision};
-use mechi_tests::cluster::{Cluster, NO_ELECTIONS};
-use mechi_tests::process::{Kind, Server};
-use mechi_tests::wire::{
+use mechi_harness::client::{Client, revision};
+use mechi_harness::cluster::{Cluster, NO_ELECTIONS};
+use mechi_harness::process::{Kind, Server};
+use mechi_harness::wire::{
     SOON, Watching, call, counts, create, frame, metric, prefix, put_all, put_op, range, span, until,
 };
+use mechi_proto::etcdserverpb as pb;
+use mechi_proto::mvccpb;
 use pb::watch_create_request::FilterType;
 use pb::watch_request::RequestUnion;
 use prost::Message;

@@ -66,7 +66,7 @@ impl Call {
         if self.flags.changed("endpoints") {
             return Err(bad_args("--discovery-srv and --endpoints exclude each other"));
         }
-        let found = mechi_etcd::discovery::urls("etcd-client", self.flags.text("discovery-srv-name"), &domain);
+        let found = mechi_net::discovery::urls("etcd-client", self.flags.text("discovery-srv-name"), &domain);
         let mut urls = found.map_err(|why| Exit::new(ERROR, why.to_string()))?;
         // DNS is not authenticated. A record must neither turn TLS off, nor name a foreign host that a public CA vouches for.
         let has = |flag| !self.flags.bytes(flag).is_empty();

@@ -2,7 +2,7 @@
 
 use crate::call::Call;
 use crate::cli::environment;
-use crate::exit::{BAD_ARGS, BAD_CONNECTION, ERROR, Exit};
+use crate::exit::{BAD_ARGS, BAD_CONNECTION, ERROR, Exit, bad_args};
 use crate::log;
 use crate::output::complain;
 use crate::password;
@@ -40,7 +40,11 @@ impl Session {
         let timeout = call.flags.duration("command-timeout");
         let config = config.request_timeout(timeout);
         let program = call.program.clone();
-        let lazy = Client::lazy(config.clone()).map_err(|error| Exit::new(BAD_CONNECTION, words(&error)))?;
+        let lazy = Client::lazy(config.clone()).map_err(|error| match &error {
+            // For etcdctl, an unusable TLS file is a bad argument.
+            Error::Config(why) if !why.starts_with("endpoint ") => bad_args(words(&error)),
+            _ => Exit::new(BAD_CONNECTION, words(&error)),
+        })?;
         let client = if has_user {
             // Wrong credentials have an exit code of their own.
             match Client::connect(config).await {

@@ -41,7 +41,7 @@ pub(crate) async fn run<K: Kv>(
     out: &mut impl Write,
 ) -> Result<Report> {
     let range = Range { key: ROOT.into(), end: prefix_end(ROOT).into(), limit: 1, revision: 0 };
-    let now = kv.range(range).await.context("ask the store where it is")?;
+    let now = kv.range(range).await.context("query the store's revision")?;
     format::check(kv).await.context("find the control plane's data")?;
     let mut audit = begin(kv, now.cluster_id, now.revision).await?;
     while follow || audit.report.through < now.revision {

@@ -22,7 +22,7 @@ impl Clock {
 
     /// The monotonic and the wall clock's time.
     pub(crate) fn now(&self) -> Now {
-        Now { ms: self.begun.elapsed().as_millis() as u64 + AHEAD.load(Relaxed) * 1_000, time: today() }
+        Now { ms: self.begun.elapsed().as_millis() as u64 + AHEAD.load(Relaxed) * 1_000, time: now() }
     }
 
     /// Converts milliseconds of this clock.
@@ -32,7 +32,7 @@ impl Clock {
 }
 
 /// The wall clock's time.
-pub(crate) fn today() -> Time {
+pub(crate) fn now() -> Time {
     let seconds = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
     Time(i64::try_from(seconds + AHEAD.load(Relaxed)).unwrap_or(0))
 }
@@ -40,7 +40,7 @@ pub(crate) fn today() -> Time {
 /// Moves all clocks of this process forward. The roles notice it within a second; the store's leases do not.
 pub(crate) fn advance(seconds: u64) -> Time {
     AHEAD.fetch_add(seconds, Relaxed);
-    today()
+    now()
 }
 
 /// Returns to the machine's time. No [`Clock`] may be in use.

@@ -3,9 +3,14 @@
 use crate::limits::{REQUEST_BYTES_MAX, SCRAPE_MAX, SCRAPES_MAX};
 use crate::metrics::Metrics;
 use anyhow::{Context as _, Result, ensure};
+use hyper::body::Incoming;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper::{Request, Response};
+use hyper_util::rt::TokioIo;
+use std::future::ready;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
@@ -39,36 +44,26 @@ pub(crate) async fn serve(address: SocketAddr, metrics: Arc<Metrics>) -> Result<
     Ok((bound, task))
 }
 
-async fn answer(mut stream: TcpStream, metrics: &Metrics) -> Result<()> {
-    let mut request = Vec::new();
-    while !request.windows(4).any(|end| end == b"\r\n\r\n") {
-        ensure!(request.len() < REQUEST_BYTES_MAX, "the request is too long");
-        let mut part = [0; 1024];
-        let count = stream.read(&mut part).await?;
-        ensure!(count > 0, "the request has no end");
-        request.extend_from_slice(&part[..count]);
-    }
-    let line = String::from_utf8_lossy(&request);
-    let mut words = line.split_whitespace();
-    let (status, body) = match (words.next(), words.next()) {
-        (Some("GET"), Some("/metrics")) => ("200 OK", metrics.text()),
-        (Some("GET"), Some("/healthz")) => ("200 OK", "ok".to_owned()),
-        (Some("GET"), _) => ("404 Not Found", "there are /metrics and /healthz\n".to_owned()),
-        _ => ("405 Method Not Allowed", "only GET\n".to_owned()),
-    };
-    let head = format!(
-        "HTTP/1.1 {status}\r\nContent-Type: text/plain; version=0.0.4; charset=utf-8\r\nContent-Length: {}\r\nConnection: close\r\n\r\n",
-        body.len()
-    );
-    stream.write_all(head.as_bytes()).await?;
-    stream.write_all(body.as_bytes()).await?;
-    stream.shutdown().await?;
-    Ok(())
+async fn answer(stream: TcpStream, metrics: &Metrics) -> hyper::Result<()> {
+    let service = service_fn(|request: Request<Incoming>| {
+        let (status, body) = match (request.method().as_str(), request.uri().path()) {
+            ("GET", "/metrics") => (200, metrics.text()),
+            ("GET", "/healthz") => (200, "ok".to_owned()),
+            ("GET", _) => (404, "there are /metrics and /healthz\n".to_owned()),
+            _ => (405, "only GET\n".to_owned()),
+        };
+        let response = Response::builder().status(status);
+        ready(response.header("content-type", "text/plain; version=0.0.4; charset=utf-8").body(body))
+    });
+    let mut http = http1::Builder::new();
+    http.keep_alive(false).half_close(true).max_buf_size(REQUEST_BYTES_MAX);
+    http.serve_connection(TokioIo::new(stream), service).await
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     async fn ask(address: SocketAddr, request: &str) -> String {
         let mut stream = TcpStream::connect(address).await.expect("it listens");

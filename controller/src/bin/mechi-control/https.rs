@@ -2,19 +2,16 @@
 
 use crate::limits::ANSWER_BYTES_MAX;
 use anyhow::{Context as _, Result, ensure};
-use axum::body::{Body, to_bytes};
-use axum::http::{Request, Uri};
+use axum::http::{StatusCode, Uri};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use hyper_util::rt::TokioIo;
+use mechi_net::{Connector, http};
 use mechi_pki::{Certificate, Roots, Verifier, file};
 use serde_json::Value;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::ClientConfig;
-use tokio_rustls::rustls::pki_types::ServerName;
 
 /// A server, and how to trust it.
 pub(crate) struct Target<'a> {
@@ -38,7 +35,7 @@ impl Target<'_> {
     pub(crate) async fn send(&self, body: Option<&Value>) -> Result<Value> {
         let answer = tokio::time::timeout(self.timeout, self.exchange(body)).await;
         answer
-            .with_context(|| format!("no answer within {:?}", self.timeout))
+            .with_context(|| format!("no response within {:?}", self.timeout))
             .and_then(|answer| answer)
             .with_context(|| self.url.to_owned())
     }
@@ -50,27 +47,21 @@ impl Target<'_> {
         let host = authority.host().trim_matches(['[', ']']);
         let verifier = Arc::new(Verifier::new(Arc::new(roots(&BASE64_STANDARD.decode(self.authority)?)?)));
         let tls = ClientConfig::builder().dangerous().with_custom_certificate_verifier(verifier);
-        let stream = TcpStream::connect((host, authority.port_u16().unwrap_or(443))).await?;
-        stream.set_nodelay(true)?;
+        let stream = Connector::new(self.timeout)
+            .connect_to(&format!("{}:{}", authority.host(), authority.port_u16().unwrap_or(443)))
+            .await?;
         let connector = TlsConnector::from(Arc::new(tls.with_no_client_auth()));
-        let stream = connector.connect(ServerName::try_from(host.to_owned())?, stream).await?;
-        let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-        // It ends when the sender and the response are dropped.
-        tokio::spawn(connection);
-        let mut request = Request::builder()
-            .method(if body.is_some() { "POST" } else { "GET" })
-            // envtest's URLs begin their path with two slashes, which Go's client joins.
-            .uri(url.path_and_query().map_or("/", |path| path.as_str()).replace("//", "/"))
-            .header("host", authority.as_str())
-            .header("content-type", "application/json");
+        let stream = connector.connect(mechi_pki::server_name(host)?, stream).await?;
+        // envtest's URLs begin their path with two slashes, which Go's client joins.
+        let path = url.path_and_query().map_or("/", |path| path.as_str()).replace("//", "/");
+        let mut request = http::request(authority.as_str(), &path).header("content-type", "application/json");
         if let Some(token) = self.token {
             request = request.header("authorization", format!("Bearer {token}"));
         }
-        let response = sender.send_request(request.body(body.map(Value::to_string).unwrap_or_default())?).await?;
-        let status = response.status();
-        let answer = to_bytes(Body::new(response.into_body()), ANSWER_BYTES_MAX).await?;
-        let answer = serde_json::from_slice::<Value>(&answer);
-        ensure!(status == 200, "{status} {}", answer.unwrap_or_default()["message"].as_str().unwrap_or_default());
-        answer.context("the answer is not JSON")
+        let response = http::send(stream, request, body.map(Value::to_string).unwrap_or_default(), ANSWER_BYTES_MAX);
+        let (status, body) = response.await.map_err(anyhow::Error::from_boxed)?;
+        let (status, body) = (StatusCode::from_u16(status)?, serde_json::from_slice::<Value>(&body));
+        ensure!(status == 200, "{status} {}", body.unwrap_or_default()["message"].as_str().unwrap_or_default());
+        body.context("the response is not JSON")
     }
 }

@@ -1,9 +1,9 @@
 //! Reads and changes objects of any kind as JSON. A path names fields within each other, such as `spec.replicas`.
 
 use crate::limits::JSON_DEPTH_MAX;
+use mechi_text::yaml::{self, Bounds};
 use saphyr::Scalar;
-use saphyr_parser::{Event, Parser};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 /// A missing value, or one of another type, reads as empty.
 pub(crate) trait Json {
@@ -120,45 +120,28 @@ pub(crate) fn from_yaml(text: &str) -> Result<Value, String> {
     if let Ok(value) = serde_json::from_str(text) {
         return Ok(value);
     }
-    // The items of each unfinished list; a mapping's are its keys and values in turn.
-    let mut open: Vec<Vec<Value>> = Vec::new();
-    for event in Parser::new_from_str(text) {
-        let value = match event.map_err(|error| error.to_string())?.0 {
-            Event::SequenceStart(..) | Event::MappingStart(..) if open.len() >= JSON_DEPTH_MAX => {
-                return Err(format!("the document is more than {JSON_DEPTH_MAX} levels deep"));
-            }
-            Event::SequenceStart(..) | Event::MappingStart(..) => {
-                open.push(Vec::new());
-                continue;
-            }
-            Event::SequenceEnd => open.pop().into(),
-            Event::MappingEnd => mapping(open.pop().unwrap_or_default()),
-            Event::Scalar(text, style, _, tag) => {
-                match Scalar::parse_from_cow_and_metadata(text, style, tag.as_ref()) {
-                    Some(Scalar::Boolean(value)) => value.into(),
-                    Some(Scalar::Integer(value)) => value.into(),
-                    Some(Scalar::FloatingPoint(value)) => value.0.into(),
-                    Some(Scalar::String(value)) => value.into(),
-                    Some(Scalar::Null) | None => Value::Null,
-                }
-            }
-            Event::Alias(_) => return Err("aliases of YAML are not supported".to_owned()),
-            _ => continue,
-        };
-        match open.last_mut() {
-            Some(items) => items.push(value),
-            None => return Ok(value),
-        }
-    }
-    Ok(Value::Null)
+    // The size of the text bounds the number of values.
+    let document = yaml::parse(text, Bounds { depth: JSON_DEPTH_MAX, values: usize::MAX, aliases: false });
+    Ok(document.map_err(|flaw| format!("line {}: {}", flaw.line, flaw.reason))?.root.map_or(Value::Null, from_node))
 }
 
-fn mapping(keys_and_values: Vec<Value>) -> Value {
-    let (mut fields, mut rest) = (Map::new(), keys_and_values.into_iter());
-    while let Some((key, value)) = rest.next().zip(rest.next()) {
-        fields.insert(shown(&key), value);
+fn from_node(node: yaml::Node) -> Value {
+    match node.value {
+        yaml::Value::List(items) => items.into_iter().map(from_node).collect(),
+        yaml::Value::Mapping(mut entries) => {
+            // A mapping's own keys replace merged ones.
+            entries.sort_by_key(|entry| !entry.merged);
+            entries.into_iter().map(|entry| (entry.key, from_node(entry.node))).collect()
+        }
+        yaml::Value::Scalar { text, plain: false } => text.into(),
+        yaml::Value::Scalar { text, plain: true } => match Scalar::parse_from_cow(text.into()) {
+            Scalar::Boolean(value) => value.into(),
+            Scalar::Integer(value) => value.into(),
+            Scalar::FloatingPoint(value) => value.0.into(),
+            Scalar::String(value) => value.into(),
+            Scalar::Null => Value::Null,
+        },
     }
-    fields.into()
 }
 
 /// A string without its quotes, nothing for null, and any other value as JSON.

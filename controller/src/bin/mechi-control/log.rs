@@ -57,7 +57,7 @@ impl Output for StandardError {
     }
 
     fn report(&self, dropped: u64) -> Vec<u8> {
-        let now = crate::clock::today();
+        let now = crate::clock::now();
         format!("{now} {:<5} {dropped} log lines were dropped, since standard error did not take them\n", Level::WARN)
             .into_bytes()
     }
@@ -80,7 +80,7 @@ impl Subscriber for Lines {
         event.record(&mut fields);
         let level = event.metadata().level();
         let Fields { message, others } = fields;
-        let line = format!("{} {level:<5} {message}{others}\n", crate::clock::today());
+        let line = format!("{} {level:<5} {message}{others}\n", crate::clock::now());
         self.writer.push(line.into_bytes().into());
     }
 

@@ -6,6 +6,7 @@
 //! `audit`, `demo`, `local` (everything in one process), `apiserver` with `backend`, `json` and `https`, `metrics` and
 //! `http`, `log`, `clock`, `memory`, `limits`.
 
+mod address;
 mod limits;
 mod memory;
 mod clock;
@@ -73,7 +74,7 @@ enum Command {
     Failing {
         #[command(flatten)]
         remote: Remote,
-        /// Form of the output
+        /// Output format
         #[arg(long, short, value_enum, default_value = "table")]
         output: Output,
         /// Exits with 1 if the list is not empty
@@ -196,7 +197,7 @@ impl NodeShape {
 #[derive(clap::Args, Debug)]
 struct Serve {
     /// Serves metrics at this address; loopback only
-    #[arg(long, value_name = "ADDRESS")]
+    #[arg(long, value_name = "ADDRESS", value_parser = address::parse)]
     listen_metrics: Option<SocketAddr>,
     /// Stops when its standard input ends
     #[arg(long, hide = true)]
@@ -217,10 +218,10 @@ fn quantity(text: &str) -> Result<Quantity, String> {
 fn main() -> ExitCode {
     memory::keep_small();
     if std::env::args_os().next().is_some_and(|program| Path::new(&program).ends_with(envtest::NAME)) {
-        let server = envtest::KubeApiserver::parse();
+        let server = mechi_text::arguments::parse::<envtest::KubeApiserver>();
         return begin(Level::INFO, async { server.run(stop_signal(false)?).await.map(|()| ExitCode::SUCCESS) });
     }
-    let mut command = Arguments::parse().command;
+    let mut command = mechi_text::arguments::parse::<Arguments>().command;
     if let Some(Err(why)) = command.store().map(|store| store.complete(|name| std::env::var(name).ok())) {
         Arguments::command().error(ErrorKind::MissingRequiredArgument, why).exit();
     }

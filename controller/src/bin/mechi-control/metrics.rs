@@ -24,7 +24,7 @@ static FAMILIES: [(&str, Type, &str); 24] = [
     (
         "mechi_control_cache_lag_revisions",
         Type::Gauge,
-        "Revisions that the copy is behind what the store has answered.",
+        "Revisions that the cache is behind the store's latest response.",
     ),
     ("mechi_control_cache_lag_seconds", Type::Gauge, "Since when it is behind."),
     ("mechi_control_cache_revision", Type::Gauge, "The revision of the copy."),
@@ -37,17 +37,17 @@ static FAMILIES: [(&str, Type, &str); 24] = [
     ("mechi_control_relists_total", Type::Counter, "How often everything was listed again, by cause."),
     ("mechi_control_stages_total", Type::Counter, "Stages of fake pods that were written."),
     ("mechi_control_txn_conflicts_total", Type::Counter, "Guards that did not hold, by guard."),
-    ("mechi_control_txn_duration_seconds", Type::Histogram(SECONDS), "Time to an answer."),
+    ("mechi_control_txn_duration_seconds", Type::Histogram(SECONDS), "Latency of requests."),
     ("mechi_control_txn_guards", Type::Histogram(SIZES), "Guards of a transaction."),
     ("mechi_control_txn_writes", Type::Histogram(SIZES), "Writes of a transaction."),
     ("mechi_control_txns_total", Type::Counter, "Transactions, by what became of them."),
     ("scheduler_pending_pods", Type::Gauge, "Pods that wait, by queue."),
     ("scheduler_pod_scheduling_sli_duration_seconds", Type::Histogram(SECONDS), "From seen to bound."),
-    ("scheduler_preemption_attempts_total", Type::Counter, "Pods that others were told to go for."),
-    ("scheduler_preemption_victims", Type::Histogram(SIZES), "Pods that were told to go for another one."),
+    ("scheduler_preemption_attempts_total", Type::Counter, "Pods that preempted others."),
+    ("scheduler_preemption_victims", Type::Histogram(SIZES), "Pods that were preempted."),
     ("scheduler_schedule_attempts_total", Type::Counter, "Pods that were tried, by result."),
     ("scheduler_scheduling_algorithm_duration_seconds", Type::Histogram(SHORT), "Time to place one batch of pods."),
-    ("workqueue_depth", Type::Gauge, "Keys that wait to be looked at."),
+    ("workqueue_depth", Type::Gauge, "Keys in the work queue."),
 ];
 
 /// The handles of one metric, one for each combination of labels.

@@ -112,7 +112,7 @@ fn measure(fleet: &Fleet, metrics: &Metrics) {
 
 /// Keeps a group of nodes' lease alive, and gets a new one when it was lost.
 async fn keep<K: Kv>(kv: K, group: usize, offset: Duration, tell: mpsc::Sender<(usize, LeaseId)>) {
-    let late = |_| Error::Unavailable("no answer in time".to_owned());
+    let late = |_| Error::Unavailable("timed out".to_owned());
     let mut wait = RENEW.saturating_sub(offset);
     loop {
         let granted = timeout(HEARTBEAT_ANSWER_MAX, kv.grant(Duration::from_millis(HEARTBEAT_TTL_MS))).await;

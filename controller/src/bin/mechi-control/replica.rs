@@ -144,7 +144,7 @@ impl<K: Kv, R: Role> Replica<K, R> {
         if let Some(ask) = ask {
             self.is_electing = true;
             let (kv, asked_ms, patience) = (self.kv.clone(), now.ms, self.patience);
-            let late = |_| Error::Unknown("no answer in time".to_owned());
+            let late = |_| Error::Unknown("timed out".to_owned());
             self.jobs.spawn(async move {
                 match ask {
                     elect::Request::Grant(ttl_ms) => {

@@ -4,6 +4,7 @@ use anyhow::{Context as _, Result};
 use clap::Args;
 use mechi_client::{Client, Config, Tls};
 use mechi_controller::kv::Etcd;
+use mechi_text::number::parse_bool;
 use std::fmt;
 use std::path::PathBuf;
 
@@ -27,10 +28,10 @@ pub(crate) struct Store {
     #[arg(long, value_name = "FILE")]
     key: Option<PathBuf>,
     /// With =false, addresses without http:// or https:// use TLS, as they do with a certificate
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = parse_bool)]
     insecure_transport: Option<bool>,
     /// Accepts any server certificate, for tests only
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = parse_bool)]
     insecure_skip_tls_verify: Option<bool>,
     /// User of the store
     #[arg(long, value_name = "NAME[:PASSWORD]")]
@@ -78,7 +79,7 @@ impl Store {
         let variable = |name: &str| variable(&format!("ETCDCTL_{name}")).filter(|value| !value.is_empty());
         if self.endpoints.is_empty() {
             let endpoints = variable("ENDPOINTS").unwrap_or_else(|| ENDPOINT.to_owned());
-            self.endpoints = endpoints.split(',').map(|endpoint| endpoint.trim().to_owned()).collect();
+            self.endpoints = mechi_text::list(&endpoints).map(str::to_owned).collect();
         }
         for (file, name) in [(&mut self.cacert, "CACERT"), (&mut self.cert, "CERT"), (&mut self.key, "KEY")] {
             *file = file.take().or_else(|| variable(name).map(PathBuf::from));
@@ -89,10 +90,10 @@ impl Store {
         ];
         for (switch, name) in switches {
             if let (None, Some(value)) = (&switch, variable(name)) {
-                *switch = Some(value.parse().map_err(|_| format!("ETCDCTL_{name} must be true or false"))?);
+                *switch = Some(parse_bool(&value).map_err(|_| format!("ETCDCTL_{name} must be true or false"))?);
             }
         }
-        self.user = self.user.take().or_else(|| variable("USER").map(Hidden));
+        self.user = self.user.take().or_else(|| variable("USER").map(Hidden)).filter(|user| !user.0.is_empty());
         if self.password_file.is_none() {
             self.password = self.password.take().or_else(|| variable("PASSWORD").map(Hidden));
         }

@@ -1,6 +1,6 @@
 //! The whole control plane in one process, on the store in memory: everything but the network.
 
-use crate::clock::today;
+use crate::clock;
 use crate::controllers::Controllers;
 use crate::metrics::Metrics;
 use crate::scheduler::Scheduler;
@@ -113,10 +113,10 @@ async fn a_deployment_is_created_scaled_and_deleted_across_changes_of_the_leader
     let kv = Local::new(7);
     let api = Api::new(kv.clone());
     let namespace = json!({"metadata": {"name": "default"}}).to_string();
-    api.create(read::<Namespace>(namespace.as_bytes(), true).expect("a namespace"), today()).await.expect("made");
+    api.create(read::<Namespace>(namespace.as_bytes(), true).expect("a namespace"), clock::now()).await.expect("made");
     let (one, two) = (Replica::start(&kv, "one"), Replica::start(&kv, "two"));
     let (stop_nodes, nodes) = fleet(&kv, 10);
-    api.create(deployment(40), today()).await.expect("made");
+    api.create(deployment(40), clock::now()).await.expect("made");
     available(&api, 40).await;
 
     // After the leader was killed, the other replica takes over when the lease has expired.
@@ -148,7 +148,7 @@ async fn a_deployment_is_created_scaled_and_deleted_across_changes_of_the_leader
     // History is compacted, and a key outside the watch changes.
     kv.with(|store| store.compact(store.revision()));
     kv.txn(&Txn::new().guard(Guard::Absent { key: "/other".into() }).put("/other", "x")).await.expect("written");
-    api.delete::<Deployment>("default", "web", &Deletion::default(), today()).await.expect("deleted");
+    api.delete::<Deployment>("default", "web", &Deletion::default(), clock::now()).await.expect("deleted");
     comes("the end", async || api.list::<Pod>("default").await.expect("a list").is_empty().then_some(())).await;
     let ready = api.list::<Node>("").await.expect("a list").iter().filter(|node| node.is_ready()).count();
     assert_eq!(ready, 10);

@@ -180,14 +180,14 @@ impl<K: Kv, M: ReflectorCache + Default> Watcher<K, M> {
             tracing::info!(cache = self.name, revision, "history was compacted, listing everything again");
         } else if !self.is_lost {
             self.is_lost = true;
-            tracing::warn!(cache = self.name, %error, "the store does not answer");
+            tracing::warn!(cache = self.name, %error, "the store does not respond");
         }
         self.rest_until = Instant::now() + READ_RETRY;
     }
 
     fn answered(&mut self) {
         if std::mem::take(&mut self.is_lost) {
-            tracing::info!(cache = self.name, "the store answers again");
+            tracing::info!(cache = self.name, "the store responds again");
         }
     }
 
@@ -198,7 +198,7 @@ impl<K: Kv, M: ReflectorCache + Default> Watcher<K, M> {
         let answer = self.kv.range(range).await;
         self.received_at = Instant::now();
         if answer.is_ok_and(|page| page.cluster_id != self.cache.cluster_id()) {
-            tracing::warn!(cache = self.name, "another cluster answers, listing everything again");
+            tracing::warn!(cache = self.name, "another cluster responds, listing everything again");
             self.relist("cluster");
         }
     }

@@ -119,18 +119,3 @@ fn placements_are_feasible_optimal_and_independent_of_node_order() {
         }
     });
 }
-
-/// How long one placement takes: `cargo test --release -p mechi-controller -- --ignored --nocapture
-/// placements_a_second`.
-#[test]
-#[ignore = "a measurement"]
-fn placements_a_second() {
-    for count in [1_000, 5_000, 20_000] {
-        let nodes: Vec<_> = (0..count).map(|n| node(&format!("n{n}"), n + 1, "32", "128Gi", 110)).collect();
-        let mut table = table(&nodes);
-        let begun = std::time::Instant::now();
-        let spec = spec("100m", "128Mi");
-        let placed = (0..20_000).filter(|seed| put(&mut table, &spec, *seed).is_some()).count();
-        println!("{count} nodes: {:.0} placements/s", placed as f64 / begun.elapsed().as_secs_f64());
-    }
-}

@@ -108,7 +108,7 @@ fn transaction(register: &Register) -> Edn {
 
 /// Reads a history.
 ///
-/// - Shape: a plain file of [`write`], or one of Jepsen's. Lines without `:index` are numbered. A `read` without `:key` reads the
+/// - Shape: a plain file of [`write()`], or one of Jepsen's. Lines without `:index` are numbered. A `read` without `:key` reads the
 ///   set if the history has an `add`, otherwise register 0.
 /// - Errors: those of the file; [`io::ErrorKind::InvalidData`] for an invalid history.
 pub fn read(input: impl BufRead) -> io::Result<History> {

@@ -4,6 +4,7 @@
 
 pub mod value;
 pub mod store;
+pub mod codec;
 pub mod file;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -4,10 +4,11 @@ use super::{Logged, check, check_watched};
 use crate::history::store::{Request, Response};
 use crate::history::value::Value;
 use crate::history::{History, Kind, Op, Process};
-use crate::testing::{Rng, Shape, get, key, put, store};
+use crate::testing::{Shape, get, key, put, store};
 use crate::verdict::Verdict;
 use crate::watch::{Event, Received, Stream};
 use bytes::Bytes;
+use mechi_harness::rng::Rng;
 use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mvccpb::KeyValue;
 
@@ -108,7 +109,7 @@ fn events_identify_unknown_writers() {
 fn one_wrong_answer_is_found() {
     let mut found = std::collections::BTreeMap::new();
     for seed in 0..800 {
-        let mut rng = Rng(seed);
+        let mut rng = Rng::new(seed);
         let (history, log) = store(seed, &Shape { unknown_percent: seed % 2 * 10, ..SMALL });
         let mut ops = history.ops().to_vec();
         let place = rng.below(ops.len() as u64) as usize;
@@ -251,22 +252,6 @@ fn a_logged_change_without_a_request_is_a_finding() {
     log.last_mut().unwrap().changes.clear();
     let verdict = check(&history, Some(&log)).unwrap().verdict;
     assert!(verdict.findings().iter().any(|finding| finding.rule == "A1"), "{verdict:?}");
-}
-
-/// `cargo test --release -p mechi-checker -- --ignored --nocapture million`
-#[test]
-#[ignore = "a measurement"]
-fn a_million_operations() {
-    for operations in [2_000, 10_000, 50_000, 1_000_000] {
-        let shape = Shape { operations, clients: 20, keys: 2_000, unknown_percent: 1, everything: false };
-        let (history, log) = store(1, &shape);
-        for log in [Some(&log[..]), None] {
-            let start = std::time::Instant::now();
-            let replay = check(&history, log).unwrap();
-            let took = start.elapsed();
-            println!("{operations} operations, log {}: {:?} in {took:?}", log.is_some(), replay.verdict);
-        }
-    }
 }
 
 #[test]

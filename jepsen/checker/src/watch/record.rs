@@ -1,7 +1,7 @@
 //! A watcher's request and responses, and their lines in `watch.edn`.
 
 use crate::edn::{Edn, read_lines};
-use crate::history::store::{bytes_edn, bytes_of, kv_edn, kv_of};
+use crate::history::codec::Codec;
 use bytes::Bytes;
 use mechi_proto::mvccpb::KeyValue;
 use std::collections::BTreeMap;
@@ -112,8 +112,8 @@ pub fn request_line(stream: &Stream) -> Edn {
         ("time", request.asked_ns.into()),
         ("type", Edn::keyword("request")),
         ("node", Edn::text(&stream.node)),
-        ("key", bytes_edn(&request.key)),
-        ("end", bytes_edn(&request.range_end)),
+        ("key", request.key.write()),
+        ("end", request.range_end.write()),
         ("start", request.start_revision.into()),
     ];
     let flags = [
@@ -155,16 +155,16 @@ pub fn closed_line(id: u64, at_ns: u64) -> Edn {
 
 fn event_edn(event: &Event) -> Edn {
     let kind = if event.delete { "delete" } else { "put" };
-    let prev = event.prev_kv.iter().map(|kv| ("prev", kv_edn(kv)));
-    Edn::map([("type", Edn::keyword(kind)), ("kv", kv_edn(&event.kv))].into_iter().chain(prev))
+    let prev = event.prev_kv.iter().map(|kv| ("prev", kv.write()));
+    Edn::map([("type", Edn::keyword(kind)), ("kv", event.kv.write())].into_iter().chain(prev))
 }
 
 fn event_of(edn: &Edn) -> Result<Event, String> {
     let prev_kv = match edn.get("prev") {
         Edn::Nil => None,
-        prev => Some(kv_of(prev)?),
+        prev => Some(Codec::read(prev)?),
     };
-    Ok(Event { delete: edn.get("type").name() == Some("delete"), kv: kv_of(edn.get("kv"))?, prev_kv })
+    Ok(Event { delete: edn.get("type").name() == Some("delete"), kv: Codec::read(edn.get("kv"))?, prev_kv })
 }
 
 /// Reads streams, whose lines may be interleaved.
@@ -185,8 +185,8 @@ fn take(line: &Edn, streams: &mut BTreeMap<u64, Stream>) -> Result<(), String> {
     if kind == "request" {
         let request = Request {
             asked_ns: at,
-            key: bytes_of(line.get("key"))?,
-            range_end: if line.get("end") == &Edn::Nil { Bytes::new() } else { bytes_of(line.get("end"))? },
+            key: Codec::read(line.get("key"))?,
+            range_end: if line.get("end") == &Edn::Nil { Bytes::new() } else { Codec::read(line.get("end"))? },
             start_revision: int("start"),
             prev_kv: flag("prev-kv"),
             no_put: flag("no-put"),

@@ -1,8 +1,8 @@
 //! Checks of a txn or a put against the state before it: compares, leases, keys and revisions.
 
 use super::kv::{fields, read_revision};
-use super::lease::Leases;
 use super::txn::{Plan, Step};
+use crate::lease::Leases;
 use crate::mvcc::{Item, Mvcc};
 use crate::outcome::{Error, Fatal};
 use crate::store::Values;

@@ -1,7 +1,7 @@
 //! Range, put and delete, as single requests, in txns, and on the read path.
 
 use super::Answered;
-use super::lease::Leases;
+use crate::lease::Leases;
 use crate::mvcc::{Item, Mvcc, Write};
 use crate::outcome::{Error, Fatal};
 use crate::record::{Fields, Record};

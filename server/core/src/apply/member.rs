@@ -7,7 +7,7 @@ use super::state::State;
 use super::{AnswerTo, Outcomes, link, status_code};
 use crate::conf::{AppliedChange, Author, ConfChange, Configuration};
 use crate::digest::Link;
-use crate::effect::Entry;
+use crate::entry::Entry;
 use crate::limits::{MEMBERS_MAX, PREDECESSORS_MAX};
 use crate::outcome::{Error, Response};
 use crate::types::{Index, MemberId};
@@ -187,7 +187,7 @@ pub(super) fn reset(
     state.conf = Configuration::founding([MemberId(reset.member_id)]);
     (state.cluster_id, state.begins_at) = (reset.cluster_id, index);
     if reset.bump_revision > 0 {
-        state.mvcc.raise(reset.bump_revision);
+        state.mvcc.bump_revision(reset.bump_revision);
         let revision = state.mvcc.revision();
         state.mvcc.compact(revision)?;
         out.compaction = Some(revision);

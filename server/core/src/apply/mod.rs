@@ -7,7 +7,7 @@ mod compact;
 pub mod dedupe;
 mod join;
 pub mod kv;
-pub mod lease;
+mod lease;
 pub mod level;
 mod member;
 pub mod state;
@@ -15,12 +15,15 @@ pub mod txn;
 
 use crate::auth::{Caller, TokenEvent, permit};
 use crate::command::decode;
-use crate::conf::{AppliedChange, ConfChange};
+use crate::conf::AppliedChange;
 use crate::digest::{Link, chain};
-use crate::effect::{Entry, EntryKind};
+use crate::entry::{Entry, EntryKind};
 use crate::feature;
+use crate::feature::{auth_request, cluster_request};
+use crate::lease::LeaseEvent;
 use crate::limits::DIGEST_EVERY;
 use crate::outcome::{Error, Fatal, Response};
+use crate::raft::decode_change;
 use crate::stamp::Stamp;
 use crate::store::Values;
 use crate::types::{Index, LeaseId};
@@ -112,36 +115,6 @@ impl Counts {
     }
 }
 
-/// A change of leases.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LeaseEvent {
-    /// The lease was granted.
-    Granted {
-        /// The lease.
-        id: LeaseId,
-        /// Its time to live in seconds.
-        ttl: i64,
-        /// The entry that granted it.
-        grant_index: Index,
-    },
-    /// The lease ended, by a revoke or by its expiry.
-    Revoked {
-        /// The lease.
-        id: LeaseId,
-        /// The entry that granted it.
-        grant_index: Index,
-    },
-    /// The lease got a checkpoint, or its checkpoint was cleared.
-    Checkpointed {
-        /// The lease.
-        id: LeaseId,
-        /// The entry that granted it.
-        grant_index: Index,
-        /// Seconds left; 0 after a clearing.
-        remaining_ttl: i64,
-    },
-}
-
 /// Applies one committed entry.
 ///
 /// - Shape: entries come in order without a gap; an empty normal entry only advances.
@@ -190,7 +163,7 @@ pub fn apply(
             }
         }
     }
-    if let Some(change) = ConfChange::decode(entry)? {
+    if let Some(change) = decode_change(entry)? {
         digest = chain(digest, &member::configure(state, entry, change, answer, out));
     }
     state.chain_digest = digest;
@@ -336,33 +309,7 @@ fn refused_while_corrupt(request: &Request) -> bool {
         | Request::LeaseGrant(_)
         | Request::LeaseRevoke(_)
         | Request::LeaseExpire(_) => true,
-        Request::LeaseCheckpoint(_)
-        | Request::Alarm(_)
-        | Request::MemberPublish(_)
-        | Request::ClusterInit(_)
-        | Request::FeatureLevel(_)
-        | Request::Downgrade(_)
-        | Request::TokenGrant(_)
-        | Request::AuthEnable(_)
-        | Request::AuthDisable(_)
-        | Request::UserAdd(_)
-        | Request::UserChangePassword(_)
-        | Request::UserDelete(_)
-        | Request::UserGrantRole(_)
-        | Request::UserRevokeRole(_)
-        | Request::RoleAdd(_)
-        | Request::RoleDelete(_)
-        | Request::RoleGrantPermission(_)
-        | Request::RoleRevokePermission(_)
-        | Request::MemberAdd(_)
-        | Request::MemberRemove(_)
-        | Request::GuardedRemove(_)
-        | Request::MemberUpdate(_)
-        | Request::MemberPromote(_)
-        | Request::JoinToken(_)
-        | Request::Join(_)
-        | Request::JoinExpire(_)
-        | Request::ClusterReset(_) => false,
+        Request::LeaseCheckpoint(_) | Request::Alarm(_) | auth_request!() | cluster_request!() => false,
     }
 }
 

@@ -2,11 +2,11 @@
 
 use super::alarm::Alarms;
 use super::dedupe::Windows;
-use super::lease::Leases;
 use crate::auth::access::Accesses;
 use crate::auth::users::Auth;
 use crate::auth::{self, Caller};
 use crate::conf::{Configuration, Roster};
+use crate::lease::Leases;
 use crate::mvcc::Mvcc;
 use crate::outcome::{Error, Fatal};
 use crate::stamp::Authors;

@@ -2,8 +2,10 @@
 
 use super::*;
 use crate::command::{RequestLimits, check, encode, is_read_only};
+use crate::conf::ConfChange;
 use crate::conf::{Author, Configuration, Step};
-use crate::lease::deadlines::{Deadlines, Renewal};
+use crate::lessor::deadlines::{Deadlines, Renewal};
+use crate::raft::encode_change;
 use crate::store::AllInMemory;
 use crate::types::{MemberId, MonoMillis};
 use goldenscript::{Argument, Command, Context as Line, Runner};
@@ -435,7 +437,7 @@ fn an_empty_entry_only_advances() {
 /// Applies a membership change of `steps`, proposed as command `id` by `author`.
 fn configured(script: &mut Script, steps: &[Step], author: AnswerTo, id: u64) -> Outcomes {
     let AnswerTo { member, boot } = author;
-    let data = ConfChange { author: Author { member, boot, id }, steps: steps.to_vec() }.encode(5);
+    let data = encode_change(&ConfChange { author: Author { member, boot, id }, steps: steps.to_vec() }, 5);
     let entry = Entry { kind: EntryKind::ConfChangeV2, ..script.entry(data) };
     let mut out = Outcomes::default();
     apply(&mut script.state, &entry, ME, &AllInMemory, &mut out).unwrap();

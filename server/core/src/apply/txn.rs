@@ -2,9 +2,9 @@
 
 use super::check::Before;
 use super::kv;
-use super::lease::Leases;
 use super::state::State;
 use super::{Answered, header};
+use crate::lease::Leases;
 use crate::mvcc::{Mvcc, Write};
 use crate::outcome::Fatal;
 use crate::store::Values;
@@ -74,7 +74,7 @@ pub(super) fn txn(
 
 /// Serves a txn for which `command::is_read_only` holds. The caller has waited for the read point.
 ///
-/// - Errors: as [`txn`], and [`Fatal::Bug`] if the txn writes.
+/// - Errors: as `txn`, and [`Fatal::Bug`] if the txn writes.
 pub fn read(state: &State, request: &pb::TxnRequest, values: &dyn Values) -> Answered<pb::TxnResponse> {
     let before = Before { mvcc: &state.mvcc, leases: &state.leases, values };
     let plan = Plan::new(request, before)?;

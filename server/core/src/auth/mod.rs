@@ -1,12 +1,12 @@
 //! Authentication's replicated part: users, roles, and the authorization of requests.
 //!
-//! In reading order: [`access`] (what each request accesses), [`rights`] (what a user may access), [`users`] (the state).
+//! In reading order: [`access`] (what each request accesses), `rights` (what a user may access), [`users`] (the state).
 
 pub mod access;
 mod rights;
 pub mod users;
 
-use crate::apply::lease::Leases;
+use crate::lease::Leases;
 use crate::outcome::Error;
 use access::Accesses;
 use bytes::Bytes;

@@ -3,8 +3,8 @@
 use super::access::Access;
 use super::users::{Auth, Role, User};
 use super::{Caller, ROOT};
-use crate::apply::lease::Leases;
 use crate::key_set::KeySet;
+use crate::lease::Leases;
 use crate::outcome::Error;
 use crate::types::KeyRange;
 use bytes::Bytes;

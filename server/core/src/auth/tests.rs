@@ -4,7 +4,7 @@ use super::*;
 use crate::apply::state::State;
 use crate::apply::{AnswerTo, Outcomes, apply};
 use crate::command::encode;
-use crate::effect::Entry;
+use crate::entry::Entry;
 use crate::mvcc::Mvcc;
 use crate::outcome::Response;
 use crate::store::AllInMemory;

@@ -1,6 +1,6 @@
 //! Committed entries that are not yet applied; while they are many, new commands are refused.
 
-use crate::effect::Entry;
+use crate::entry::Entry;
 use crate::limits::APPLY_BACKLOG_BYTES_MAX;
 use crate::types::Index;
 use std::collections::VecDeque;

@@ -13,12 +13,14 @@ mod tests;
 use crate::agree::{Agreement, Verdict};
 use crate::conf::{Configuration, Roster};
 use crate::effect::{Answer, Effect, Role, RoleKind};
+use crate::entry::LogTail;
 use crate::input::{Input, Token};
-use crate::lease::lessor::Lessor;
+use crate::lessor::Lessor;
 use crate::limits::LEASE_PAUSE_MS;
 use crate::outcome::{Error, Fatal};
 use crate::propose::OWN_COMMANDS;
-use crate::replica::{LogTail, Replica, ReplicaConfig};
+use crate::raft::ReplicaConfig;
+use crate::replica::Replica;
 use crate::types::{Index, LeaseId, MemberId, MonoMillis, Term};
 use backlog::Backlog;
 use changes::{Changes, Move};
@@ -49,6 +51,15 @@ pub struct MemberConfig {
     pub feature_level: u32,
     /// The members that the replicated state lists.
     pub roster: Roster,
+}
+
+impl MemberConfig {
+    /// A member without data, at the highest feature level.
+    pub fn empty(replica: ReplicaConfig) -> Self {
+        let (tail, leases, roster) = Default::default();
+        let (lease_checkpoint_ms, feature_level) = (300_000, crate::feature::LEVEL);
+        Self { replica, tail, applied: 0, snapshot: (0, 0), leases, lease_checkpoint_ms, feature_level, roster }
+    }
 }
 
 /// One member; see the module's documentation.

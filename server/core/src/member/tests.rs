@@ -1,11 +1,11 @@
 //! What a member decides beside raft: leases, answers to clients, and differing digests.
 
 use super::*;
-use crate::apply::LeaseEvent;
 use crate::command::decode;
 use crate::conf::{AppliedChange, Step};
-use crate::effect::Entry;
-use crate::limits::{DIGEST_EVERY, LEASE_PAUSE_GRACE_MS, LOG_MEMORY_BYTES_MAX};
+use crate::entry::Entry;
+use crate::lease::LeaseEvent;
+use crate::limits::{DIGEST_EVERY, LEASE_PAUSE_GRACE_MS};
 use crate::types::LeaseId;
 use mechi_proto::etcdserverpb::LeaseCheckpoint;
 
@@ -25,25 +25,8 @@ struct One {
 const TICK: u64 = 10;
 
 fn config(voters: u64, leases: Vec<mechipb::Lease>) -> MemberConfig {
-    MemberConfig {
-        replica: ReplicaConfig {
-            member: MemberId(1),
-            conf: Configuration::founding((1..=voters).map(MemberId)),
-            boot: 1,
-            seed: 1,
-            tick_ms: TICK,
-            heartbeat_ticks: 1,
-            election_ticks: 10,
-            log_memory_bytes: LOG_MEMORY_BYTES_MAX,
-        },
-        tail: LogTail::default(),
-        applied: 0,
-        snapshot: (0, 0),
-        leases,
-        lease_checkpoint_ms: 300_000,
-        feature_level: crate::feature::LEVEL,
-        roster: Default::default(),
-    }
+    let conf = Configuration::founding((1..=voters).map(MemberId));
+    MemberConfig { leases, ..MemberConfig::empty(ReplicaConfig::new(MemberId(1), conf, TICK)) }
 }
 
 fn lease(id: i64, ttl: i64, remaining_ttl: i64) -> mechipb::Lease {

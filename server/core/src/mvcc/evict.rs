@@ -16,7 +16,7 @@ const BATCH_KEYS: usize = 64;
 
 /// The hand of the clock algorithm, which goes round all keys.
 #[derive(Default)]
-pub(super) struct Hand {
+pub(super) struct EvictionCursor {
     key: Box<[u8]>,
     /// Keys visited since the last eviction.
     idle: usize,
@@ -39,13 +39,13 @@ impl Mvcc {
     /// Continues where the last call stopped. Returns whether the target is reached or a full round evicted nothing.
     /// Readers load evicted values through [`crate::store::Values`].
     pub fn evict(&mut self, flushed: i64, target_resident: u64, budget_keys: usize) -> bool {
-        if self.hand.flushed != flushed {
-            self.hand.flushed = flushed;
-            self.hand.idle = 0;
+        if self.eviction_cursor.flushed != flushed {
+            self.eviction_cursor.flushed = flushed;
+            self.eviction_cursor.idle = 0;
         }
         let mut left = budget_keys;
         while self.resident_bytes() > target_resident {
-            if self.hand.idle >= self.keys.len() {
+            if self.eviction_cursor.idle >= self.keys.len() {
                 return true;
             }
             if left == 0 {
@@ -58,12 +58,12 @@ impl Mvcc {
 
     fn evict_batch(&mut self, flushed: i64, max: usize) -> usize {
         let (mut visited, mut evicted, mut saved) = (0, Vec::new(), 0);
-        let next = self.keys.visit_mut(&self.hand.key, max, &mut |entry| {
+        let next = self.keys.visit_mut(&self.eviction_cursor.key, max, &mut |entry| {
             visited += 1;
             saved += evict_entry(entry, flushed, &mut evicted);
         });
-        self.hand.idle = if evicted.is_empty() { self.hand.idle + visited } else { 0 };
-        self.hand.key = next.unwrap_or_default();
+        self.eviction_cursor.idle = if evicted.is_empty() { self.eviction_cursor.idle + visited } else { 0 };
+        self.eviction_cursor.key = next.unwrap_or_default();
         self.record_bytes -= saved;
         for (revision, stub) in evicted {
             self.log.evict(revision, &stub);

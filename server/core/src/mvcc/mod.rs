@@ -1,7 +1,7 @@
 //! Multi-version keys: etcd's generations over an order-statistic index.
 //!
-//! [`Mvcc`] keeps every retained version of every key in two orders: by key in a [`tree`] that also counts, and by
-//! revision in a [`log`] for watches, for the store and for sweeps. Both share one allocation per record.
+//! [`Mvcc`] keeps every retained version of every key in two orders: by key in a `tree` that also counts, and by
+//! revision in a `log` for watches, for the store and for sweeps. Both share one allocation per record.
 //!
 //! Only the compact revision decides which versions are retained, not the progress of the sweep. A put is garbage once
 //! a later version of its key is at or below the compact revision. A tombstone is garbage once it is below the compact
@@ -35,7 +35,7 @@ use crate::stamp::Stamp;
 use crate::store::Values;
 use crate::types::Revision;
 use compact::Sweeper;
-use evict::Hand;
+use evict::EvictionCursor;
 use hash::CompactionHashes;
 use key_index::KeyEntry;
 use log::Log;
@@ -144,7 +144,7 @@ pub struct Mvcc {
     older_versions: u64,
     sweeper: Sweeper,
     hashes: CompactionHashes,
-    hand: Hand,
+    eviction_cursor: EvictionCursor,
     /// The stamp of new changes.
     stamp: Stamp,
 }
@@ -172,7 +172,7 @@ impl Mvcc {
             older_versions: 0,
             sweeper: Sweeper::new(-1),
             hashes: CompactionHashes::default(),
-            hand: Hand::default(),
+            eviction_cursor: EvictionCursor::default(),
             stamp: Stamp::default(),
         }
     }
@@ -184,7 +184,7 @@ impl Mvcc {
 
     /// Raises the newest revision without a change, so that clients of an earlier cluster notice that their data is
     /// stale.
-    pub fn raise(&mut self, by: i64) {
+    pub fn bump_revision(&mut self, by: i64) {
         self.revision = self.revision.saturating_add(by);
     }
 

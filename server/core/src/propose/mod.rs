@@ -9,7 +9,8 @@ mod forwarded;
 mod open;
 
 use crate::command::{self, BatchId};
-use crate::effect::{Effect, Entry, EntryKind};
+use crate::effect::Effect;
+use crate::entry::{Entry, EntryKind};
 use crate::limits::PENDING_REQUESTS_MAX;
 use crate::outcome::Error;
 use crate::types::{MemberId, MonoMillis, Term};

@@ -1,9 +1,13 @@
 //! Conversions between raft-rs's protobuf types and the core's.
 
-use crate::conf::{Configuration, Step};
-use crate::effect::{Entry, EntryKind, HardState, RoleKind};
+use crate::conf::{Author, ConfChange, Configuration, Step};
+use crate::effect::RoleKind;
+use crate::entry::{Entry, EntryKind, HardState};
+use crate::outcome::Fatal;
 use crate::types::MemberId;
 use bytes::Bytes;
+use mechi_proto::mechipb::MoveContext;
+use prost::Message as _;
 use protobuf::Message as _;
 use raft::StateRole;
 use raft::eraftpb as pb;
@@ -85,15 +89,26 @@ pub(super) fn raft_change(steps: &[Step], context: Vec<u8>) -> pb::ConfChangeV2 
     change
 }
 
-/// Encodes a configuration change as the data of its entry.
-pub(crate) fn encode_change(steps: &[Step], context: Vec<u8>) -> Bytes {
-    let change = raft_change(steps, context);
-    change.write_to_bytes().expect("a change has no required fields").into()
+/// Encodes a configuration change as the data of its entry; `wall_ms` is the leader's wall clock, for dumps.
+pub fn encode_change(change: &ConfChange, wall_ms: i64) -> Bytes {
+    let Author { member, boot, id } = change.author;
+    let context = MoveContext { member, boot, id, wall_ms }.encode_to_vec();
+    raft_change(&change.steps, context).write_to_bytes().expect("a change has no required fields").into()
 }
 
-/// Decodes steps and context of a configuration change; `None` for one that [`raft_change`] does not make.
-pub(crate) fn decode_change(data: &Bytes) -> Option<(Vec<Step>, Vec<u8>)> {
-    let change = pb::ConfChangeV2::parse_from_bytes(data).ok()?;
+/// Decodes the configuration change of an entry; `None` if the entry holds none.
+///
+/// - Errors: [`Fatal::Bug`] for one that this version does not know: a member that cannot apply an entry must stop.
+pub fn decode_change(entry: &Entry) -> Result<Option<ConfChange>, Fatal> {
+    if entry.kind == EntryKind::Normal {
+        return Ok(None);
+    }
+    let unknown = || Fatal::Bug(format!("entry {} holds a membership change unknown to this version", entry.index));
+    // Mechi writes only version 2, with automatic transitions.
+    let change = pb::ConfChangeV2::parse_from_bytes(&entry.data).map_err(|_| unknown())?;
+    if entry.kind != EntryKind::ConfChangeV2 || change.get_transition() != pb::ConfChangeTransition::Auto {
+        return Err(unknown());
+    }
     let step = |single: &pb::ConfChangeSingle| {
         let member = MemberId(single.node_id);
         match single.get_change_type() {
@@ -102,9 +117,9 @@ pub(crate) fn decode_change(data: &Bytes) -> Option<(Vec<Step>, Vec<u8>)> {
             pb::ConfChangeType::RemoveNode => Step::Remove(member),
         }
     };
+    let MoveContext { member, boot, id, .. } = MoveContext::decode(change.get_context()).map_err(|_| unknown())?;
     let steps = change.get_changes().iter().map(step).collect();
-    let plain = change.get_transition() == pb::ConfChangeTransition::Auto;
-    plain.then(|| (steps, change.get_context().to_vec()))
+    Ok(Some(ConfChange { author: Author { member, boot, id }, steps }))
 }
 
 /// Converts raft's role.

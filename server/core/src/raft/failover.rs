@@ -4,7 +4,7 @@
 //! each remaining voter a rank, and it waits that many times [`FAILOVER_RANK_MS`]; if there is a leader by then, it
 //! stays a follower. A round without a winner is followed by another one with other ranks.
 
-use super::timeout::mix;
+use crate::digest::mix;
 use crate::limits::{FAILOVER_RANK_MS, FAILOVER_ROUNDS_MAX};
 use crate::types::{MemberId, MonoMillis, Term};
 

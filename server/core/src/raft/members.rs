@@ -6,9 +6,11 @@
 
 use super::{Node, convert};
 use crate::conf::{AppliedChange, Author, ConfChange, Configuration, Step};
-use crate::effect::{Effect, Entry, EntryKind, Reached};
+use crate::effect::{Effect, Reached};
+use crate::entry::{Entry, EntryKind};
 use crate::limits::REQUEST_TIMEOUT_MS;
 use crate::outcome::Error;
+use crate::raft::encode_change;
 use crate::types::{Index, MemberId, MonoMillis, Term};
 use raft::eraftpb::{self, EntryType, MessageType};
 use raft::{INVALID_ID, StateRole};
@@ -62,7 +64,7 @@ impl Node {
         let change = ConfChange { author, steps: steps.to_vec() };
         let mut entry = eraftpb::Entry::default();
         entry.set_entry_type(EntryType::EntryConfChangeV2);
-        entry.data = change.encode(wall_ms);
+        entry.data = encode_change(&change, wall_ms);
         let mut message = eraftpb::Message::default();
         message.set_msg_type(MessageType::MsgPropose);
         message.from = self.config.member.0;

@@ -1,4 +1,5 @@
 //! raft-rs, wrapped: none of its types leaves this folder.
+mod config;
 mod convert;
 mod log;
 mod members;
@@ -9,17 +10,19 @@ mod timeout;
 mod pins;
 mod failover;
 
-pub(crate) use convert::{decode_change, encode_change};
+pub use config::ReplicaConfig;
+pub use convert::{decode_change, encode_change};
 
 use crate::conf::AppliedChange;
-use crate::effect::{Answer, Effect, Entry, HardState, Role};
+use crate::effect::{Answer, Effect, Role};
+use crate::entry::LogTail;
+use crate::entry::{Entry, HardState};
 use crate::input::{Ticket, Token};
 use crate::limits::{
     COMMITTED_BYTES_PER_READY_MAX, LOG_MEMORY_BYTES_MAX, LOG_MEMORY_PINNED_BYTES_MAX, PEER_MESSAGE_BYTES_MAX,
     RAFT_INFLIGHT_MAX, RAFT_MESSAGE_BYTES_MAX, RAFT_NUMBER_MAX, RAFT_UNCOMMITTED_BYTES_MAX, READ_TIMEOUT_MS,
 };
 use crate::outcome::{Error, Fatal};
-use crate::replica::{LogTail, ReplicaConfig};
 use crate::types::{Index, MemberId, MonoMillis, Term};
 use bytes::Bytes;
 use failover::Failover;

@@ -11,7 +11,8 @@
 
 use super::convert;
 use super::log::Log;
-use crate::effect::{Effect, Entry, EntryKind, HardState};
+use crate::effect::Effect;
+use crate::entry::{Entry, EntryKind, HardState};
 use crate::input::Ticket;
 use crate::types::{Index, MemberId};
 use crate::wal::record::Record;

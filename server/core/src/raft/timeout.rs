@@ -1,5 +1,6 @@
 //! Raft ticks from milliseconds, and election timeouts that a seed reproduces.
 
+use crate::digest::mix;
 use crate::types::{MemberId, MonoMillis, Term};
 
 /// Turns monotonic time into ticks.
@@ -54,14 +55,6 @@ pub(super) fn election_timeout(
         hash = mix(hash ^ part);
     }
     election_ticks + (hash % election_ticks as u64) as usize
-}
-
-/// The finalizer of splitmix64.
-pub(super) fn mix(value: u64) -> u64 {
-    let value = value.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    let value = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    let value = (value ^ (value >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    value ^ (value >> 31)
 }
 
 #[cfg(test)]

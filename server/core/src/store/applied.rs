@@ -217,7 +217,7 @@ pub fn drop_unknown(store: &impl Store, applied: Option<&Applied>) -> Result<(),
 }
 
 /// Removes the keys of a range in batches of bounded size, except the state of index `keep`.
-pub(super) fn remove_range(store: &impl Store, from: &[u8], to: &[u8], keep: Option<Index>) -> Result<(), Fatal> {
+pub(crate) fn remove_range(store: &impl Store, from: &[u8], to: &[u8], keep: Option<Index>) -> Result<(), Fatal> {
     let mut from = from.to_vec();
     loop {
         let (mut batch, mut seen) = (Batch::default(), 0);

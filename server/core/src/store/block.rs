@@ -7,7 +7,7 @@
 use super::keys::{self, Key};
 use crate::limits::{BLOCK_BYTES_MAX, ENTRY_HEAD_BYTES_MAX};
 use crate::outcome::Fatal;
-use crate::record::Record;
+use crate::record::{Record, put_varint, read_varint};
 use crate::stamp::Stamp;
 use crate::types::Revision;
 
@@ -258,27 +258,6 @@ pub(crate) fn decode_entry(base: Revision, payload: &[u8], at: usize, is_stamped
     let main = base.main.checked_add(i64::try_from(delta).ok()?)?;
     let revision = Revision::new(main, u32::try_from(sub).ok()?);
     Some((Entry { revision, tombstone: length & 1 == 1, record: Record::from_wire(wire), stamp }, end))
-}
-
-fn put_varint(out: &mut Vec<u8>, mut number: u64) {
-    while number >= 0x80 {
-        out.push(number as u8 | 0x80);
-        number >>= 7;
-    }
-    out.push(number as u8);
-}
-
-fn read_varint(bytes: &[u8], mut at: usize) -> Option<(u64, usize)> {
-    let mut number = 0u64;
-    for shift in (0..64).step_by(7) {
-        let byte = *bytes.get(at)?;
-        at += 1;
-        number |= u64::from(byte & 0x7f) << shift;
-        if byte < 0x80 {
-            return Some((number, at));
-        }
-    }
-    None
 }
 
 fn u32_at(bytes: &[u8], at: usize) -> u32 {

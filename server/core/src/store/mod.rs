@@ -1,16 +1,13 @@
-//! The working store: values that do not fit into memory. It is not durable and can be lost at any time.
+//! The database (sled): values that do not fit into memory. It is not durable and can be lost at any time.
 //!
-//! In reading order: [`keys`] and [`block`] (formats), [`applied`] (up to which entry it is complete), [`scan`] (reads all
-//! records), [`flush`] (writes changes), [`restore`] (reads the state back), [`usable`] (whether it can be trusted at open),
-//! [`mem`] (in memory, for tests), [`fmt`] (as text).
+//! In reading order: [`keys`] and [`block`] (formats), [`applied`] (up to which entry it is complete), [`scan`] (reads
+//! all records), [`usable`] (whether it can be trusted at open), [`mem`] (in memory, for tests). [`crate::flush`] writes
+//! the state's changes, and [`crate::restore`] reads the state back.
 
 pub mod applied;
 pub mod block;
-pub mod flush;
-pub mod fmt;
 pub mod keys;
 pub mod mem;
-pub mod restore;
 pub mod scan;
 pub mod usable;
 
@@ -35,7 +32,7 @@ impl Batch {
     }
 }
 
-/// An ordered key-value store (get, scan, commit). It is not durable; the log and the snapshots are.
+/// An ordered key-value store (get, scan, commit). It is not durable; the WAL and the snapshots are.
 ///
 /// A server whose threads share a store also requires `Send + Sync`.
 pub trait Store {
@@ -52,22 +49,7 @@ pub trait Store {
     fn commit(&self, batch: Batch) -> Result<(), Fatal>;
 }
 
-impl<S: Store + ?Sized> Store for &S {
-    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Fatal> {
-        (**self).get(key)
-    }
-    fn last(&self, from: &[u8], to: &[u8]) -> Result<Option<(Bytes, Bytes)>, Fatal> {
-        (**self).last(from, to)
-    }
-    fn scan(&self, from: &[u8], to: &[u8], visit: &mut dyn FnMut(&[u8], &[u8]) -> bool) -> Result<(), Fatal> {
-        (**self).scan(from, to, visit)
-    }
-    fn commit(&self, batch: Batch) -> Result<(), Fatal> {
-        (**self).commit(batch)
-    }
-}
-
-impl<S: Store + ?Sized> Store for std::sync::Arc<S> {
+impl<P: std::ops::Deref<Target: Store>> Store for P {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Fatal> {
         (**self).get(key)
     }

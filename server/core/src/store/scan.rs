@@ -57,7 +57,7 @@ impl RecordScan {
 }
 
 /// Decodes neighbouring blocks, which must have all parts of a large record.
-pub(super) fn entries(pairs: &[(Vec<u8>, Vec<u8>)]) -> Result<Vec<Entry>, Fatal> {
+pub(crate) fn entries(pairs: &[(Vec<u8>, Vec<u8>)]) -> Result<Vec<Entry>, Fatal> {
     let mut entries = Vec::new();
     let mut pairs = pairs.iter().peekable();
     while let Some((key, value)) = pairs.next() {

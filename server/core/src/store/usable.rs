@@ -1,8 +1,8 @@
-//! Decides at open whether the working store can be used.
+//! Decides at open whether the database can be used.
 //!
 //! The store never calls fsync. After a process crash it is complete, since the operating system still writes its data. After a
 //! power cut anything may be missing, even without an error. So it can be used only if the machine was not restarted since, or
-//! if the log records that the store was closed and all its files were synced.
+//! if the WAL records that the store was closed and all its files were synced.
 
 use super::applied::Applied;
 use crate::types::Index;
@@ -15,7 +15,7 @@ pub struct Folder<'a> {
     pub made_in: &'a str,
     /// The machine's current boot.
     pub boot: &'a str,
-    /// The applied index at which the store was closed, if that is the log's last record.
+    /// The applied index at which the store was closed, if that is the WAL's last record.
     pub clean: Option<Index>,
 }
 
@@ -28,25 +28,25 @@ pub enum Unusable {
     OtherBoot,
     /// It has no applied record.
     Empty,
-    /// It lacks entries that are no longer in the log.
+    /// It lacks entries that are no longer in the WAL.
     Behind {
         /// The store's applied index.
         applied: Index,
-        /// The first index in the log.
+        /// The first index in the WAL.
         first: Index,
     },
-    /// It was closed at another index than the log says, so it is another store.
+    /// It was closed at another index than the WAL says, so it is another store.
     NotAsClosed {
         /// The store's applied index.
         applied: Index,
-        /// The index in the log.
+        /// The index in the WAL.
         clean: Index,
     },
-    /// It contains entries that neither the log nor a snapshot has.
+    /// It contains entries that neither the WAL nor a snapshot has.
     Ahead {
         /// The store's applied index.
         applied: Index,
-        /// The last index in the log and the snapshots.
+        /// The last index in the WAL and the snapshots.
         last: Index,
     },
     /// It cannot be read, or its records do not have the expected sums.
@@ -57,14 +57,16 @@ impl fmt::Display for Unusable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Absent => write!(f, "there is no store"),
-            Self::OtherBoot => write!(f, "the machine was restarted and the store had not been closed"),
-            Self::Empty => write!(f, "the store holds no applied record"),
-            Self::Behind { applied, first } => write!(f, "the store is at index {applied}, the log begins at {first}"),
-            Self::NotAsClosed { applied, clean } => {
-                write!(f, "the store is at index {applied}, the log says it was closed at {clean}")
+            Self::OtherBoot => write!(f, "the machine was restarted and the database had not been closed"),
+            Self::Empty => write!(f, "the database holds no applied record"),
+            Self::Behind { applied, first } => {
+                write!(f, "the database is at index {applied}, the WAL begins at {first}")
             }
-            Self::Ahead { applied, last } => write!(f, "the store is at index {applied}, the log ends at {last}"),
-            Self::Damaged(detail) => write!(f, "the store is damaged: {detail}"),
+            Self::NotAsClosed { applied, clean } => {
+                write!(f, "the database is at index {applied}, the WAL says it was closed at {clean}")
+            }
+            Self::Ahead { applied, last } => write!(f, "the database is at index {applied}, the WAL ends at {last}"),
+            Self::Damaged(detail) => write!(f, "the database is damaged: {detail}"),
         }
     }
 }
@@ -74,9 +76,9 @@ pub fn folder(folder: &Folder<'_>) -> Result<(), Unusable> {
     if folder.made_in == folder.boot || folder.clean.is_some() { Ok(()) } else { Err(Unusable::OtherBoot) }
 }
 
-/// Checks whether the opened store fits the log, whose entries are `first` to `last`.
+/// Checks whether the opened store fits the WAL, whose entries are `first` to `last`.
 ///
-/// `last` is the last index of the log, or that of the newest snapshot if it is higher.
+/// `last` is the last index of the WAL, or that of the newest snapshot if it is higher.
 pub fn applied(store: Option<&Applied>, clean: Option<Index>, first: Index, last: Index) -> Result<Applied, Unusable> {
     let store = store.ok_or(Unusable::Empty)?;
     let applied = store.index;

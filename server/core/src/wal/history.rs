@@ -1,4 +1,4 @@
-//! Which entries below the snapshot stay in memory while the log is read.
+//! Which entries below the snapshot stay in memory while the WAL is read.
 //!
 //! Only members that lag a little need these entries. Their segments stay on disk until the older of the two snapshots is
 //! removed, and may hold half as much as the data: keeping all of them in memory could take more than the member needs to run.
@@ -39,7 +39,7 @@ mod tests {
     use super::super::{Wal, WalOptions, recover};
     use super::*;
     use crate::disk::sim::SimDisk;
-    use crate::effect::{Entry, EntryKind};
+    use crate::entry::{Entry, EntryKind};
 
     #[test]
     fn a_log_below_a_snapshot_is_read_without_its_oldest_entries() {

@@ -1,10 +1,10 @@
-//! Shows the content of the log's files to a person. It changes nothing, and reports damage instead of stopping at it.
+//! Shows the content of the WAL's files to a person. It changes nothing, and reports damage instead of stopping at it.
 
 use super::record::{Logged, Record};
 use super::segment::{self, HEADER_BYTES, Header, Position};
 use super::{Cut, Wal, recover, vouch};
 use crate::disk::{self, Disk, File};
-use crate::effect::HardState;
+use crate::entry::HardState;
 use crate::outcome::Fatal;
 use crate::types::{Index, Term};
 use std::io;
@@ -20,7 +20,7 @@ pub struct SeenSegment {
     pub file: String,
     /// The file's length in bytes.
     pub bytes: u64,
-    /// The place in an older segment from which on this segment continues the log; `None` if its first batch is damaged.
+    /// The place in an older segment from which on this segment continues the WAL; `None` if its first batch is damaged.
     pub base: Option<Position>,
     /// The length that the file was made with; 0 if that is not known.
     pub made_bytes: u64,
@@ -37,7 +37,7 @@ pub struct SeenBatch {
     pub end: Position,
     /// The boot that wrote it.
     pub boot: u64,
-    /// The log's last entry after it.
+    /// The WAL's last entry after it.
     pub last: (Index, Term),
     /// Everything before this place was durable when the batch was written.
     pub durable: Position,
@@ -47,7 +47,7 @@ pub struct SeenBatch {
     pub records: Option<Vec<Record>>,
 }
 
-/// The result of opening the log.
+/// The result of opening the WAL.
 #[derive(Debug)]
 pub struct Judged {
     /// Everything before this place is known to be durable: damage there is corruption, damage behind it a torn tail.
@@ -62,7 +62,7 @@ pub struct Judged {
     pub clean: Option<Index>,
     /// The torn tail that an open would cut.
     pub cut: Option<Cut>,
-    /// The segments that make up the log, ascending. Each has the offset at which the next one takes over; `None` for the
+    /// The segments that make up the WAL, ascending. Each has the offset at which the next one takes over; `None` for the
     /// newest.
     pub segments: Vec<(u64, Option<u64>)>,
 }
@@ -99,7 +99,7 @@ pub fn read<D: Disk>(disk: &D, dir: &str, id: u64) -> io::Result<SeenSegment> {
     Ok(SeenSegment { id, file, bytes: bytes.len() as u64, base, made_bytes, batches: batches.collect() })
 }
 
-/// Reads how far the log in `dir` is durable, by the file beside its segments.
+/// Reads how far the WAL in `dir` is durable, by the file beside its segments.
 pub fn said<D: Disk>(disk: &D, dir: &str) -> io::Result<Position> {
     vouch::read(disk, dir)
 }
@@ -109,19 +109,19 @@ pub fn name(segment: u64) -> String {
     segment::name(segment)
 }
 
-/// Checks the file `vouched` of a log that is not open.
+/// Checks the file `vouched` of a WAL that is not open.
 ///
 /// - Errors: [`Fatal::Corrupt`]; [`Fatal::Io`], also if it is missing.
 pub fn check_vouched<D: Disk>(disk: &D, dir: &str) -> Result<(), Fatal> {
     vouch::check(disk, dir, Position::default())
 }
 
-/// Checks that a log that was opened before shows any sign of that. One that was wiped, with its file `vouched`, would pass for
+/// Checks that a WAL that was opened before shows any sign of that. One that was wiped, with its file `vouched`, would pass for
 /// a new one.
 ///
 /// - Errors: [`Fatal::Corrupt`]; [`Fatal::Io`].
 pub fn check_begun<D: Disk>(disk: &D, dir: &str) -> Result<(), Fatal> {
-    let unread = || disk::fatal("read log");
+    let unread = || disk::fatal("read WAL");
     if said(disk, dir).map_err(unread())? > Position::default() {
         return Ok(());
     }
@@ -137,12 +137,12 @@ pub fn check_begun<D: Disk>(disk: &D, dir: &str) -> Result<(), Fatal> {
     Err(recover::corrupt(at, "wanted a batch header, found none that is intact".into()))
 }
 
-/// Reads which snapshot the log in `dir` has recorded last.
+/// Reads which snapshot the WAL in `dir` has recorded last.
 pub fn recorded_snapshot<D: Disk>(disk: &D, dir: &str) -> Result<Option<(Index, Term)>, Fatal> {
     Ok(recover::recorded_snapshot(&Wal::read(disk, dir, 0, 0)?.1))
 }
 
-/// Computes the result of opening the log in `dir` with the given snapshot.
+/// Computes the result of opening the WAL in `dir` with the given snapshot.
 ///
 /// - Errors: [`Fatal::Corrupt`] if opening it would fail; [`Fatal::Io`].
 pub fn judge<D: Disk>(disk: &D, dir: &str, snapshot: Option<(Index, Term)>) -> Result<Judged, Fatal> {

@@ -1,11 +1,11 @@
-//! The write-ahead log. Until a verified snapshot covers an entry, the log is its only durable copy.
+//! The write-ahead log. Until a verified snapshot covers an entry, the WAL is its only durable copy.
 //!
-//! The log is a chain of segments: files that are allocated ahead and reused. [`Wal::append`] writes a batch of records with
-//! one contiguous, sector-aligned write, and [`Wal::sync`] makes it durable. Each batch records how far the log was durable
+//! The WAL is a chain of segments: files that are allocated ahead and reused. [`Wal::append`] writes a batch of records with
+//! one contiguous, sector-aligned write, and [`Wal::sync`] makes it durable. Each batch records how far the WAL was durable
 //! when it was written, and so does the file `vouched` when there is nothing left to write. Recovery needs that to tell a torn
 //! tail ([`Recovered::cut`]) from corruption ([`Fatal::Corrupt`]).
 //!
-//! Opening the log never appends to a segment of an earlier process: its tail may have been read from the page cache, and be
+//! Opening the WAL never appends to a segment of an earlier process: its tail may have been read from the page cache, and be
 //! gone after the next power cut. It begins a new segment with a durable copy of all batches that are not known to be durable,
 //! and of the whole newest segment if that fits.
 //!
@@ -32,7 +32,7 @@ pub use segment::Position;
 pub use unread::Unread;
 
 use crate::disk::{self, Disk, File as _};
-use crate::effect::{Entry, HardState};
+use crate::entry::{Entry, HardState};
 use crate::limits;
 use crate::outcome::Fatal;
 use crate::types::{Index, Term};
@@ -46,7 +46,7 @@ use takeover::{First, Takeover};
 use thiserror::Error as ThisError;
 use vouch::Vouch;
 
-/// How a log is laid out and read; it may change from one open to the next.
+/// How a WAL is laid out and read; it may change from one open to the next.
 #[derive(Clone, Copy, Debug)]
 pub struct WalOptions {
     /// The largest size of a segment, a multiple of 512 and at least 4 KiB. The first segments are smaller.
@@ -71,18 +71,18 @@ impl Default for WalOptions {
 /// Why an append failed.
 #[derive(Debug, ThisError)]
 pub enum Error {
-    /// The disk is full. The log is unchanged and usable: once there is space, append the same records again.
-    #[error("log is full: {0}")]
+    /// The disk is full. The WAL is unchanged and usable: once there is space, append the same records again.
+    #[error("WAL is full: {0}")]
     Full(io::Error),
-    /// The log can no longer be trusted; the process must end.
+    /// The WAL can no longer be trusted; the process must end.
     #[error(transparent)]
     Fatal(#[from] Fatal),
 }
 
-/// The content of a log that was opened.
+/// The content of a WAL that was opened.
 #[derive(Clone, Debug, Default)]
 pub struct Recovered {
-    /// The first entries of a log that is longer than [`WalOptions::memory_bytes`]; their data is on disk only.
+    /// The first entries of a WAL that is longer than [`WalOptions::memory_bytes`]; their data is on disk only.
     pub unread: Unread,
     /// The entries after those. Together they are durable and have no gap from `first_index` on. The first ones may be below
     /// the snapshot.
@@ -101,11 +101,11 @@ pub struct Recovered {
     pub clean: Option<Index>,
     /// The torn tail that was cut.
     pub cut: Option<Cut>,
-    /// The snapshot that the log recorded last. It was durable then, so it is damaged or missing if the open got an older one.
+    /// The snapshot that the WAL recorded last. It was durable then, so it is damaged or missing if the open got an older one.
     pub recorded_snapshot: Option<(Index, Term)>,
 }
 
-/// An open log with one owner.
+/// An open WAL with one owner.
 pub struct Wal<D: Disk> {
     disk: D,
     dir: String,
@@ -128,15 +128,15 @@ pub struct Wal<D: Disk> {
     /// Whether something was written since the last sync.
     dirty: bool,
     last: (Index, Term),
-    /// The first index of each term in the log, ascending.
+    /// The first index of each term in the WAL, ascending.
     terms: Vec<(Index, Term)>,
     hard_state: HardState,
-    /// The newest snapshot with a record in the log.
+    /// The newest snapshot with a record in the WAL.
     snapshot: Option<(Index, Term)>,
-    /// The newest snapshot whose record is durable: only the log up to it may be trimmed.
+    /// The newest snapshot whose record is durable: only the WAL up to it may be trimmed.
     verified: Index,
     older: VecDeque<Segment>,
-    /// The log's last entries, as far as they are not committed: no snapshot can stand for them if their segment is damaged.
+    /// The WAL's last entries, as far as they are not committed: no snapshot can stand for them if their segment is damaged.
     /// Raft bounds them, and shares their data.
     uncommitted: VecDeque<Entry>,
     /// Segments below this number may be damaged, so their files are not used again; see [`Wal::retire`].
@@ -155,12 +155,12 @@ pub struct Wal<D: Disk> {
 const FREE_SUFFIX: &str = ".free";
 
 impl<D: Disk> Wal<D> {
-    /// Opens the log in `dir`, or creates it. Everything that it returns is durable.
+    /// Opens the WAL in `dir`, or creates it. Everything that it returns is durable.
     ///
     /// - Shape: `snapshot` is the newest one that was verified, *and whose files and directory were synced after that*: one
-    ///   that was only read from the page cache may be gone after the next power cut, but the log relies on it at once. A log
+    ///   that was only read from the page cache may be gone after the next power cut, but the WAL relies on it at once. A WAL
     ///   that does not contain the snapshot's last entry is dropped.
-    /// - Errors: [`Fatal::Corrupt`] if damage may hide acknowledged data, or if the log is older than what the member has
+    /// - Errors: [`Fatal::Corrupt`] if damage may hide acknowledged data, or if the WAL is older than what the member has
     ///   acknowledged; then nothing was changed on disk. [`Fatal::Io`] for all others; opening may be tried again.
     pub fn open(
         disk: D,
@@ -170,9 +170,9 @@ impl<D: Disk> Wal<D> {
     ) -> Result<(Self, Recovered), Fatal> {
         let whole = options.segment_bytes.is_multiple_of(disk::SECTOR_BYTES as u64) && options.segment_bytes >= 4096;
         if !whole {
-            return Err(Fatal::Bug(format!("a log segment of {} bytes", options.segment_bytes)));
+            return Err(Fatal::Bug(format!("a WAL segment of {} bytes", options.segment_bytes)));
         }
-        disk::ensure_dir(&disk, dir).map_err(disk::fatal("create log"))?;
+        disk::ensure_dir(&disk, dir).map_err(disk::fatal("create WAL"))?;
         let covered = snapshot.map_or(0, |(index, _)| index);
         let (names, found, said) = Self::read(&disk, dir, covered, options.memory_bytes)?;
         let log = recover::recover(&found, said, snapshot)?;
@@ -187,7 +187,7 @@ impl<D: Disk> Wal<D> {
             // the same boot counter must never be in it.
             Err(error) if disk::is_full(&error) => {
                 Reserve::give_up(&disk, &mut free)?;
-                disk.sync_dir(dir).map_err(disk::fatal("sync log directory"))?;
+                disk.sync_dir(dir).map_err(disk::fatal("sync WAL directory"))?;
                 first = First::new(Takeover::least(&log), options);
                 create(&disk, &path, first.length)
             }
@@ -198,7 +198,7 @@ impl<D: Disk> Wal<D> {
         file.write_at(&buffer, 0).map_err(disk::fatal("write a new segment"))?;
         file.sync().map_err(disk::fatal("sync a new segment"))?;
         let vouch = Vouch::open(&disk, dir)?;
-        disk.sync_dir(dir).map_err(disk::fatal("sync log directory"))?;
+        disk.sync_dir(dir).map_err(disk::fatal("sync WAL directory"))?;
 
         let takeover = first.takeover;
         let last_index = takeover.entries.last().map_or(0, |entry| entry.index);
@@ -259,9 +259,9 @@ impl<D: Disk> Wal<D> {
         Ok((wal, recovered))
     }
 
-    /// Whether the log in `dir` has no entry, term or vote, as after an interrupted first start. Changes nothing on disk.
+    /// Whether the WAL in `dir` has no entry, term or vote, as after an interrupted first start. Changes nothing on disk.
     ///
-    /// - Errors: [`Fatal::Corrupt`] if the log is damaged or its beginning is missing: then it had content.
+    /// - Errors: [`Fatal::Corrupt`] if the WAL is damaged or its beginning is missing: then it had content.
     pub fn is_blank(disk: &D, dir: &str) -> Result<bool, Fatal> {
         let (_, found, said) = Self::read(disk, dir, 0, 0)?;
         let log = recover::recover(&found, said, None)?;
@@ -269,24 +269,24 @@ impl<D: Disk> Wal<D> {
     }
 
     /// Reads all segments. Returns the names of all files in `dir`, the segments, and how far the file `vouched` says that the
-    /// log is durable. About `memory_bytes` of the newest entries stay in memory, and fewer of those up to `covered`.
+    /// WAL is durable. About `memory_bytes` of the newest entries stay in memory, and fewer of those up to `covered`.
     fn read(
         disk: &D,
         dir: &str,
         covered: Index,
         memory_bytes: u64,
     ) -> Result<(Vec<String>, Vec<Scanned>, Position), Fatal> {
-        let names = disk.list(dir).map_err(disk::fatal("list log"))?;
+        let names = disk.list(dir).map_err(disk::fatal("list WAL"))?;
         let mut found = Vec::new();
         for id in names.iter().filter_map(|name| segment::parse_name(name)) {
             let path = disk::join(dir, &segment::name(id));
-            let bytes = disk::read(disk, &path).map_err(disk::fatal("read log"))?;
+            let bytes = disk::read(disk, &path).map_err(disk::fatal("read WAL"))?;
             found.push(Scanned { id, length: bytes.len() as u64, batches: segment::scan(id, &bytes), kept: Kept::All });
             drop(bytes);
             history::forget(&mut found, covered, memory_bytes.min(limits::LOG_MEMORY_BYTES_MAX as u64));
             unread::leave(&mut found, memory_bytes);
         }
-        let said = vouch::read(disk, dir).map_err(disk::fatal("read the log's file `vouched`"))?;
+        let said = vouch::read(disk, dir).map_err(disk::fatal("read the WAL's file `vouched`"))?;
         Ok((names, found, said))
     }
 
@@ -294,7 +294,7 @@ impl<D: Disk> Wal<D> {
     ///
     /// Recovery ignores a segment with a damaged first batch unless it is known to be durable. So before the segments that this
     /// one `replaces` are removed, that must be recorded durably, and in two places: one damaged page must not destroy both the
-    /// log and this record.
+    /// WAL and this record.
     fn vouch_for_head(&mut self, replaces: bool) -> Result<bool, Fatal> {
         match self.say_durable() {
             Err(Error::Fatal(fatal)) => return Err(fatal),
@@ -308,7 +308,7 @@ impl<D: Disk> Wal<D> {
         }
     }
 
-    /// Counts the bytes of the log that was found, for [`Wal::bytes_since`]: those of the segments that stay, and of the
+    /// Counts the bytes of the WAL that was found, for [`Wal::bytes_since`]: those of the segments that stay, and of the
     /// entries that were copied into the new segment.
     fn count_found(&mut self, found: &[Scanned], copied: &[Entry], header: Header) {
         let kept = |id: u64| self.older.iter().any(|segment| segment.id == id);
@@ -324,7 +324,7 @@ impl<D: Disk> Wal<D> {
         self.logged += header.batch_bytes();
     }
 
-    /// Index of the last entry written, or of the snapshot that replaced the log.
+    /// Index of the last entry written, or of the snapshot that replaced the WAL.
     pub fn last_index(&self) -> Index {
         self.last.0
     }
@@ -339,12 +339,12 @@ impl<D: Disk> Wal<D> {
         self.end
     }
 
-    /// Bytes of disk that the log's files take, the reserve included.
+    /// Bytes of disk that the WAL's files take, the reserve included.
     pub fn bytes(&self) -> u64 {
         self.older.iter().map(|segment| segment.length).sum::<u64>() + self.head.length + self.reserve.bytes()
     }
 
-    /// Bytes of log written for entries above `index`, to about 64 KiB: the bytes that a new snapshot would free.
+    /// Bytes of WAL written for entries above `index`, to about 64 KiB: the bytes that a new snapshot would free.
     pub fn bytes_since(&self, index: Index) -> u64 {
         let passed = self.notes.partition_point(|(noted, _)| *noted <= index);
         let before = passed.checked_sub(1).map_or(0, |note| self.notes[note].1);

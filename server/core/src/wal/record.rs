@@ -1,18 +1,18 @@
-//! The records of the log: entries, hard states, and facts that recovery needs.
+//! The records of the WAL: entries, hard states, and facts that recovery needs.
 
 use super::segment::Position;
-use crate::effect::{Entry, EntryKind, HardState};
+use crate::entry::{Entry, EntryKind, HardState};
 use crate::types::{Index, Term};
 use bytes::Bytes;
 
-/// One record of the log.
+/// One record of the WAL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Record {
-    /// A raft entry. If the log has an entry of this index and another term, this one replaces it and all later ones.
+    /// A raft entry. If the WAL has an entry of this index and another term, this one replaces it and all later ones.
     Entry(Entry),
     /// Term, vote and commit; the last one counts.
     HardState(HardState),
-    /// There is a verified snapshot with this last entry. The log may begin after it, and does if it lacks this entry.
+    /// There is a verified snapshot with this last entry. The WAL may begin after it, and does if it lacks this entry.
     Snapshot {
         /// Index of the last entry in the snapshot.
         index: Index,
@@ -31,10 +31,10 @@ pub enum Record {
     },
 }
 
-/// The first record of each segment: how the log goes on from an older one.
+/// The first record of each segment: how the WAL goes on from an older one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Start {
-    /// The whole log is the log up to this place, followed by this segment. Segment 0 stands for the place before the first
+    /// The whole WAL is the WAL up to this place, followed by this segment. Segment 0 stands for the place before the first
     /// one.
     pub(super) base: Position,
     /// Bytes of this segment's file. They are durable before its first batch is written, so a shorter file was truncated. 0 in
@@ -47,7 +47,7 @@ pub(super) struct Start {
 pub(super) enum Logged {
     /// The first record of a segment, and of no other batch.
     Start(Start),
-    /// A record that the owner of the log has written.
+    /// A record that the owner of the WAL has written.
     Record(Record),
 }
 
@@ -202,6 +202,7 @@ mod tests {
     use super::*;
     use crate::conf::{Author, ConfChange, Step};
     use crate::disk::sim::SimDisk;
+    use crate::raft::{decode_change, encode_change};
     use crate::types::MemberId;
     use crate::wal::{Wal, WalOptions};
 
@@ -213,7 +214,7 @@ mod tests {
         [
             entry(1, EntryKind::Normal, Bytes::from_static(b"batch")),
             entry(2, EntryKind::ConfChange, Bytes::new()),
-            entry(3, EntryKind::ConfChangeV2, change.encode(5)),
+            entry(3, EntryKind::ConfChangeV2, encode_change(&change, 5)),
         ]
     }
 
@@ -243,6 +244,6 @@ mod tests {
             assert_eq!(recovered.entries, entries());
         }
         let [.., change] = entries();
-        assert_eq!(ConfChange::decode(&change).unwrap().unwrap().encode(5), change.data);
+        assert_eq!(encode_change(&decode_change(&change).unwrap().unwrap(), 5), change.data);
     }
 }

@@ -1,6 +1,6 @@
-//! Computes the log, or the place of its damage, from the segments on disk. Does no I/O.
+//! Computes the WAL, or the place of its damage, from the segments on disk. Does no I/O.
 //!
-//! Each header records the place up to which the log was durable when it was written; the file `vouched` beside the segments
+//! Each header records the place up to which the WAL was durable when it was written; the file `vouched` beside the segments
 //! does, too. Everything before the highest of these places is known to be durable (`vouched` in the code). Damage behind it is
 //! a torn tail: nothing there was acknowledged, and it is cut. Damage before it is corruption, which is tolerated only if a
 //! verified snapshot and a later, intact HardState cover everything that it may hide.
@@ -11,7 +11,7 @@
 use super::record::{Logged, Record, Start};
 use super::segment::{self, Batch, Position};
 use crate::disk::SECTOR_BYTES;
-use crate::effect::{Entry, HardState};
+use crate::entry::{Entry, HardState};
 use crate::outcome::Fatal;
 use crate::types::{Index, Term};
 
@@ -42,13 +42,13 @@ pub(super) enum Kept {
 pub struct Cut {
     /// The segment's file name.
     pub file: String,
-    /// Where the log ends now.
+    /// Where the WAL ends now.
     pub offset: u64,
     /// Batches with intact headers that were cut with it.
     pub batches: usize,
 }
 
-/// A segment of the log, as far as trimming needs it.
+/// A segment of the WAL, as far as trimming needs it.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Segment {
     pub(super) id: u64,
@@ -60,7 +60,7 @@ pub(super) struct Segment {
     pub(super) end: u64,
 }
 
-/// The log in the segments.
+/// The WAL in the segments.
 #[derive(Debug, Default)]
 pub(super) struct Log {
     /// Each entry with the place of its batch.
@@ -78,13 +78,13 @@ pub(super) struct Log {
     /// The newest segment that a new one must not copy, so that it stays with all before it: a snapshot covers damage in it,
     /// its entries are not in memory, or all of it was cut. 0 if there is none.
     pub(super) stays: u64,
-    /// The segments that make up the log, ascending.
+    /// The segments that make up the WAL, ascending.
     pub(super) segments: Vec<Segment>,
 }
 
-/// Computes the log from all segments, ascending by id. `said` is the place in the file `vouched`.
+/// Computes the WAL from all segments, ascending by id. `said` is the place in the file `vouched`.
 ///
-/// - Errors: [`Fatal::Corrupt`] with the file and offset of the first damage or gap, or if the log records that it lacks
+/// - Errors: [`Fatal::Corrupt`] with the file and offset of the first damage or gap, or if the WAL records that it lacks
 ///   acknowledged entries.
 pub(super) fn recover(found: &[Scanned], said: Position, snapshot: Option<(Index, Term)>) -> Result<Log, Fatal> {
     let headers = || found.iter().flat_map(|segment| segment.batches.iter().map(|batch| &batch.header));
@@ -101,7 +101,7 @@ pub(super) fn recover(found: &[Scanned], said: Position, snapshot: Option<(Index
     let (chain, base_missing) = chain_of(found, vouched);
     let Some(&(head, _)) = chain.last() else {
         if let Some((index, _)) = snapshot {
-            let detail = format!("wanted a log that goes on from the snapshot at entry {index}, found none");
+            let detail = format!("wanted a WAL that goes on from the snapshot at entry {index}, found none");
             return Err(corrupt(Position { segment: found.last().map_or(1, |last| last.id), offset: 0 }, detail));
         }
         return Ok(Log { boot, ..Log::default() });
@@ -117,7 +117,7 @@ pub(super) fn recover(found: &[Scanned], said: Position, snapshot: Option<(Index
     for &(scanned, limit) in &chain {
         replay.segment(scanned, limit, scanned.id == head.id)?;
     }
-    // With the snapshot that the log was trimmed for, a gap is no result of trimming.
+    // With the snapshot that the WAL was trimmed for, a gap is no result of trimming.
     if recorded_snapshot(found) <= snapshot {
         replay.lost = start(chain[0].0).map(|start| start.base).filter(|base| base.segment > 0);
     }
@@ -154,7 +154,7 @@ fn is_whole(newest: &Scanned) -> Result<(), Fatal> {
     Ok(())
 }
 
-/// Finds the segments that make up the log, ascending, each with the offset at which the next one takes over. The flag tells
+/// Finds the segments that make up the WAL, ascending, each with the offset at which the next one takes over. The flag tells
 /// whether the segment before the oldest one is missing.
 pub(super) fn chain_of(found: &[Scanned], vouched: Position) -> (Vec<(&Scanned, u64)>, bool) {
     // A segment with a damaged first batch contains nothing acknowledged, unless it is known to be durable.
@@ -312,7 +312,7 @@ impl Replay {
         Ok(0)
     }
 
-    /// Checks that the log and the snapshot have no gap between them.
+    /// Checks that the WAL and the snapshot have no gap between them.
     fn finish(mut self, snapshot: Option<(Index, Term)>, base_missing: bool) -> Result<Log, Fatal> {
         let (covered, _) = snapshot.unwrap_or_default();
         let oldest = self.oldest.unwrap_or_default();
@@ -332,7 +332,7 @@ impl Replay {
         if !joins {
             let gap = if base_missing { "its beginning was trimmed" } else { "it has no beginning" };
             let starts = first.unwrap_or(self.log.last.0 + 1);
-            let detail = format!("wanted entry {}, found the log to start at {starts}: {gap}", covered + 1);
+            let detail = format!("wanted entry {}, found the WAL to start at {starts}: {gap}", covered + 1);
             return Err(corrupt(oldest, detail));
         }
         if let Some((index, term)) = snapshot {
@@ -348,7 +348,7 @@ impl Replay {
         if let Some((entry, _)) = self.log.entries.last() {
             self.log.last = (entry.index, entry.term);
         }
-        // Raft has recorded that the member acknowledged entries that this log lacks; see `Wal::append`.
+        // Raft has recorded that the member acknowledged entries that this WAL lacks; see `Wal::append`.
         let (acknowledged, last) = (self.log.hard_state.commit, self.log.last.0);
         if acknowledged > last {
             let at = Position { segment: self.log.segments.last().map_or(1, |head| head.id), offset: 0 };
@@ -385,5 +385,5 @@ fn term_at(entries: &[(Entry, Position)], index: Index) -> Option<Term> {
 }
 
 pub(super) fn corrupt(at: Position, detail: String) -> Fatal {
-    Fatal::Corrupt { what: "log", file: segment::name(at.segment), offset: at.offset, detail }
+    Fatal::Corrupt { what: "WAL", file: segment::name(at.segment), offset: at.offset, detail }
 }

@@ -1,4 +1,4 @@
-//! Allocates the files of future segments, so that a full disk is noticed before the log is written, and chooses their size.
+//! Allocates the files of future segments, so that a full disk is noticed before the WAL is written, and chooses their size.
 //!
 //! The first segments are small, and each full one makes the next four times as large, up to a bound. So a member that writes
 //! little uses little disk, and one that writes much has few files.
@@ -30,7 +30,7 @@ pub(super) struct Reserve {
 }
 
 impl Reserve {
-    /// Starts without files. The first batch of the log has `bytes` bytes.
+    /// Starts without files. The first batch of the WAL has `bytes` bytes.
     pub(super) fn new(options: WalOptions, bytes: u64) -> Self {
         let mut reserve = Self {
             options,
@@ -68,7 +68,7 @@ impl Reserve {
             let number = number.and_then(|number| u64::from_str_radix(number, 16).ok()).unwrap_or_default();
             self.next_number = self.next_number.max(number.saturating_add(1));
             let length = disk.open(&path).and_then(|file| file.len());
-            let length = length.map_err(disk::fatal("open the log's reserve"))?;
+            let length = length.map_err(disk::fatal("open the WAL's reserve"))?;
             let is_wanted = (self.least_bytes()..=self.segment_bytes).contains(&length)
                 && length.is_multiple_of(disk::SECTOR_BYTES as u64);
             if is_wanted && self.spares.len() < self.spares_max() {
@@ -83,7 +83,7 @@ impl Reserve {
     /// Removes the files of an earlier process, to free disk space.
     pub(super) fn give_up<D: Disk>(disk: &D, paths: &mut Vec<String>) -> Result<(), Fatal> {
         for path in paths.drain(..) {
-            disk.unlink(&path).map_err(disk::fatal("free the log's reserve"))?;
+            disk.unlink(&path).map_err(disk::fatal("free the WAL's reserve"))?;
         }
         Ok(())
     }
@@ -163,7 +163,7 @@ impl Reserve {
     }
 }
 
-/// Renames a file whose bytes mean nothing; returns whether it was there. If it was deleted, the log does without it.
+/// Renames a file whose bytes mean nothing; returns whether it was there. If it was deleted, the WAL does without it.
 fn rename<D: Disk>(disk: &D, from: &str, to: &str) -> io::Result<bool> {
     match disk.rename(from, to) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),

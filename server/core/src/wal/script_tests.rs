@@ -1,10 +1,10 @@
-//! Runs the scripts in testscripts/wal: commands on a log on a simulated disk, with their output.
+//! Runs the scripts in testscripts/wal: commands on a WAL on a simulated disk, with their output.
 
 use super::record::Record;
 use super::{Recovered, Wal, WalOptions, segment};
 use crate::disk::sim::{Fate, Fault, SimDisk};
 use crate::disk::{self, Disk, File};
-use crate::effect::{Entry, EntryKind, HardState};
+use crate::entry::{Entry, EntryKind, HardState};
 use crate::types::{Index, Term};
 use std::error::Error;
 use std::fmt::Write as _;
@@ -24,7 +24,7 @@ impl goldenscript::Runner for Script {
         let mut args = command.consume_args();
         let mut out = String::new();
         match command.name.as_str() {
-            // open [segment=BYTES] [reserve=N]: opens the log, like a new process.
+            // open [segment=BYTES] [reserve=N]: opens the WAL, like a new process.
             "open" => {
                 self.wal = None;
                 let options = WalOptions {
@@ -57,7 +57,7 @@ impl goldenscript::Runner for Script {
             }
             "sync" => self.wal()?.sync()?,
             "mark" => self.wal()?.mark()?,
-            // snapshot INDEX TERM: a snapshot is verified, which the log records durably.
+            // snapshot INDEX TERM: a snapshot is verified, which the WAL records durably.
             "snapshot" => {
                 let index = args.next_pos().ok_or("want an index")?.parse()?;
                 let term = args.next_pos().ok_or("want a term")?.parse()?;
@@ -118,7 +118,7 @@ impl goldenscript::Runner for Script {
                 let extra = args.take_key("extra").map(str::parse::<u64>).transpose()?;
                 self.disk.set_capacity(extra.map(|extra| self.disk.used() + extra));
             }
-            // stats INDEX..: size on disk, and bytes of log above each index.
+            // stats INDEX..: size on disk, and bytes of WAL above each index.
             "stats" => {
                 let wal = self.wal()?;
                 writeln!(out, "{} bytes on disk", wal.bytes())?;

@@ -1,6 +1,6 @@
-//! Checks the files of an open log, and takes a damaged segment out of it.
+//! Checks the files of an open WAL, and takes a damaged segment out of it.
 //!
-//! A segment is never repaired in place. The log goes on in a new one, which gets the hard state and a copy of the entries that
+//! A segment is never repaired in place. The WAL goes on in a new one, which gets the hard state and a copy of the entries that
 //! are not committed yet. A snapshot stands for all other entries, and then the older segments are trimmed. No step removes
 //! anything before its replacement is durable.
 
@@ -9,13 +9,13 @@ use super::recover::corrupt;
 use super::segment::{self, HEADER_BYTES, Header, Position};
 use super::{Error, Wal, vouch};
 use crate::disk::{self, Disk, File, SECTOR_BYTES};
-use crate::effect::Entry;
+use crate::entry::Entry;
 use crate::limits::FILE_PIECE_BYTES;
 use crate::outcome::Fatal;
 use crate::types::Index;
 use std::io;
 
-/// Checks one segment piece by piece. Its batches never change while it is part of the log, so writes may go on meanwhile.
+/// Checks one segment piece by piece. Its batches never change while it is part of the WAL, so writes may go on meanwhile.
 #[derive(Clone, Debug)]
 pub struct SegmentCheck {
     /// The next sector.
@@ -51,8 +51,8 @@ impl SegmentCheck {
     /// - Errors: [`Fatal::Corrupt`], [`Fatal::Io`]. If the segment was trimmed meanwhile, that is no damage.
     pub fn step(&mut self, file: &impl File) -> Result<(), Fatal> {
         let mut piece = vec![0; self.bytes_left().min(FILE_PIECE_BYTES as u64) as usize];
-        let read = file.read_at(&mut piece, self.at.offset).map_err(disk::fatal("read log"))?;
-        let length = file.len().map_err(disk::fatal("read log"))?;
+        let read = file.read_at(&mut piece, self.at.offset).map_err(disk::fatal("read WAL"))?;
+        let length = file.len().map_err(disk::fatal("read WAL"))?;
         if length < self.length || read < piece.len() {
             let detail = format!("wanted a file of {} bytes or more, found one that ends here", self.length);
             return Err(corrupt(Position { offset: length, ..self.at }, detail));
@@ -103,10 +103,10 @@ impl<D: Disk> Wal<D> {
         .collect()
     }
 
-    /// Makes the log independent of a `damaged` segment and all before it, but for committed entries.
+    /// Makes the WAL independent of a `damaged` segment and all before it, but for committed entries.
     ///
     /// - Returns: the index that a snapshot must reach so that [`Wal::trim`] removes those segments; `None` if the segment is
-    ///   no part of the log any more.
+    ///   no part of the WAL any more.
     /// - Errors: as of [`Wal::append`]; after [`Error::Full`] it may be called again.
     pub fn retire(&mut self, damaged: u64) -> Result<Option<Index>, Error> {
         self.check_usable()?;
@@ -129,7 +129,7 @@ impl<D: Disk> Wal<D> {
         let copy: Vec<_> = self.uncommitted.iter().cloned().map(Record::Entry).collect();
         self.rotate(segment::batch_bytes(copy.iter().map(Record::encoded_bytes).sum()) + segment::batch_bytes(0))?;
         if !copy.is_empty() {
-            // One batch, however large: after damage, recovery would take a part of the copy for the end of the log.
+            // One batch, however large: after damage, recovery would take a part of the copy for the end of the WAL.
             self.append_batch(&copy)?;
             self.head.last_index = self.last.0;
         }
@@ -158,14 +158,14 @@ impl<D: Disk> Wal<D> {
 
     /// Checks the file `vouched`.
     ///
-    /// - Errors: [`Fatal::Corrupt`], [`Fatal::Io`]; the log stays usable.
+    /// - Errors: [`Fatal::Corrupt`], [`Fatal::Io`]; the WAL stays usable.
     pub fn check_vouched(&self) -> Result<(), Fatal> {
         self.vouch.said().map_or(Ok(()), |said| vouch::check(&self.disk, &self.dir, said))
     }
 
     /// Replaces the file `vouched` by a new one.
     ///
-    /// - Errors: the disk's; the log stays usable.
+    /// - Errors: the disk's; the WAL stays usable.
     pub fn rewrite_vouched(&mut self) -> io::Result<()> {
         self.vouch.rewrite(&self.disk, &self.dir, self.durable)
     }
@@ -176,7 +176,7 @@ mod tests {
     use super::*;
     use crate::disk::images::{Numbers, power_cuts};
     use crate::disk::sim::SimDisk;
-    use crate::effect::HardState;
+    use crate::entry::HardState;
     use crate::wal::WalOptions;
 
     const OPTIONS: WalOptions = WalOptions { segment_bytes: 8192, reserve_segments: 1, memory_bytes: u64::MAX };
@@ -186,7 +186,7 @@ mod tests {
         Entry { index, term: 1, data: vec![index as u8; 1_000].into(), ..Entry::default() }
     }
 
-    /// A log of twelve entries in several segments; the last three are not committed.
+    /// A WAL of twelve entries in several segments; the last three are not committed.
     fn written(disk: &SimDisk) -> Wal<SimDisk> {
         let (mut wal, _) = Wal::open(disk.clone(), "wal", OPTIONS, None).unwrap();
         for index in 1..=12 {

@@ -1,7 +1,7 @@
 //! What the first segment of a new process copies from older segments.
 //!
 //! It must copy all entries that are not known to be durable. If they fit into one segment, it also copies those of the newest
-//! segment, and of segments before it that are mostly empty. These are then removed, so that neither the log's size nor the
+//! segment, and of segments before it that are mostly empty. These are then removed, so that neither the WAL's size nor the
 //! time to open it grows with the number of starts.
 
 use super::WalOptions;
@@ -9,14 +9,14 @@ use super::record::{Record, Start};
 use super::recover::{self, Log, Scanned, Segment};
 use super::reserve::Reserve;
 use super::segment::{self, Header, Position};
-use crate::effect::Entry;
+use crate::entry::Entry;
 use crate::types::{Index, Term};
 use std::cmp::Ordering;
 
 /// The place at which a new segment takes over, and the entries that it copies.
 #[derive(Debug)]
 pub(super) struct Takeover {
-    /// The whole log is the log up to this place, followed by the new segment.
+    /// The whole WAL is the WAL up to this place, followed by the new segment.
     pub(super) base: Position,
     /// The chain sum there.
     pub(super) chain: u32,
@@ -61,7 +61,7 @@ impl Takeover {
         most
     }
 
-    /// The part of an older segment that still belongs to the log; `None` if the segment is replaced.
+    /// The part of an older segment that still belongs to the WAL; `None` if the segment is replaced.
     pub(super) fn remainder(&self, segment: Segment) -> Option<Segment> {
         let end = match segment.id.cmp(&self.base.segment) {
             Ordering::Less => segment.end,

@@ -1,11 +1,11 @@
-//! The entries of a log that is larger than memory: opening it checks the older segments, and each is read again when its
+//! The entries of a WAL that is larger than memory: opening it checks the older segments, and each is read again when its
 //! entries are applied.
 
 use super::record::{Logged, Record};
 use super::recover::{Kept, Scanned};
 use super::segment::{self, Position};
 use crate::disk::{self, Disk};
-use crate::effect::Entry;
+use crate::entry::Entry;
 use crate::outcome::Fatal;
 use crate::types::{Index, Term};
 use bytes::Bytes;
@@ -13,7 +13,7 @@ use std::collections::VecDeque;
 
 /// Drops the data of the oldest entries, segment by segment. About `memory_bytes` of newer ones stay.
 ///
-/// Segments that are not known to be durable as a whole stay in memory, since opening the log copies them.
+/// Segments that are not known to be durable as a whole stay in memory, since opening the WAL copies them.
 pub(super) fn leave(found: &mut [Scanned], memory_bytes: u64) {
     if memory_bytes == u64::MAX {
         return;
@@ -51,7 +51,7 @@ struct Place {
 }
 
 impl Unread {
-    /// Splits the log's entries into those whose data is on disk only, and all later ones.
+    /// Splits the WAL's entries into those whose data is on disk only, and all later ones.
     pub(super) fn split(dir: &str, found: &[Scanned], mut entries: Vec<(Entry, Position)>) -> (Self, Vec<Entry>) {
         let left = found.iter().filter(|scanned| scanned.kept == Kept::Places).map(|scanned| scanned.id).max();
         // Entries are in the order in which they were written.
@@ -80,11 +80,11 @@ impl Unread {
 
     /// Reads the entries of the next segment; none if all were read.
     ///
-    /// - Errors: [`Fatal::Io`]; [`Fatal::Corrupt`] if the segment has changed since the log was opened.
+    /// - Errors: [`Fatal::Io`]; [`Fatal::Corrupt`] if the segment has changed since the WAL was opened.
     pub fn read_some<D: Disk>(&mut self, disk: &D) -> Result<Vec<Entry>, Fatal> {
         let Some(first) = self.places.front().copied() else { return Ok(Vec::new()) };
         let path = disk::join(&self.dir, &segment::name(first.at.segment));
-        let bytes = disk::read(disk, &path).map_err(disk::fatal("read log"))?;
+        let bytes = disk::read(disk, &path).map_err(disk::fatal("read WAL"))?;
         let mut entries = Vec::new();
         for batch in segment::scan(first.at.segment, &bytes) {
             for logged in batch.logged.into_iter().flatten() {
@@ -100,10 +100,10 @@ impl Unread {
         match self.places.front().filter(|place| place.at.segment == first.at.segment) {
             None => Ok(entries),
             Some(Place { index, at, .. }) => Err(Fatal::Corrupt {
-                what: "log",
+                what: "WAL",
                 file: segment::name(at.segment),
                 offset: at.offset,
-                detail: format!("entry {index} was there when the log was opened, and is gone"),
+                detail: format!("entry {index} was there when the WAL was opened, and is gone"),
             }),
         }
     }
@@ -114,7 +114,7 @@ mod tests {
     use super::super::{Wal, WalOptions};
     use super::*;
     use crate::disk::sim::SimDisk;
-    use crate::effect::EntryKind;
+    use crate::entry::EntryKind;
 
     fn options(memory_bytes: u64) -> WalOptions {
         WalOptions { segment_bytes: 4096, reserve_segments: 0, memory_bytes }

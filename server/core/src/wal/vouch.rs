@@ -1,8 +1,8 @@
-//! The file `vouched` beside the segments, which records how far the log is durable.
+//! The file `vouched` beside the segments, which records how far the WAL is durable.
 //!
 //! The mark behind the last batch records the same. But damage to the end of the newest segment can destroy both the batch and
 //! its mark, and the rest looks like a torn tail. So the place is also written to this file, in turns to two slots, after the
-//! log was synced up to it. The file itself is synced only at a clean stop: after a power cut it may contain an older place,
+//! WAL was synced up to it. The file itself is synced only at a clean stop: after a power cut it may contain an older place,
 //! but never one that is too high.
 
 use super::segment::Position;
@@ -25,7 +25,7 @@ const MAGIC: [u8; 4] = *b"MWV1";
 
 /// The open file.
 pub(super) struct Vouch<F> {
-    /// `None` if the disk had no space for it: then only the log's headers record the place.
+    /// `None` if the disk had no space for it: then only the WAL's headers record the place.
     file: Option<F>,
     slot: u64,
     said: Position,
@@ -42,7 +42,7 @@ impl<F: File> Vouch<F> {
         let file = match opened.and_then(|file| file.allocate(SLOTS * SLOT_BYTES).map(|()| file)) {
             Ok(file) => Some(file),
             Err(error) if disk::is_full(&error) => None,
-            Err(error) => return Err(disk::fatal("open the log's file `vouched`")(error)),
+            Err(error) => return Err(disk::fatal("open the WAL's file `vouched`")(error)),
         };
         // The slot with the lower place is written next.
         let said = |slot: u64| file.as_ref().and_then(|file| read_slot(file, slot).ok()).flatten();
@@ -82,10 +82,10 @@ impl<F: File> Vouch<F> {
 
 /// Checks that each slot is intact or unused, and that one has `said` or a later place.
 pub(super) fn check<D: Disk>(disk: &D, dir: &str, said: Position) -> Result<(), Fatal> {
-    let corrupt = |offset, detail| Fatal::Corrupt { what: "log", file: NAME.into(), offset, detail };
+    let corrupt = |offset, detail| Fatal::Corrupt { what: "WAL", file: NAME.into(), offset, detail };
     let mut bytes = [0; (SLOTS * SLOT_BYTES) as usize];
     let read = disk.open(&disk::join(dir, NAME)).and_then(|file| file.read_at(&mut bytes, 0));
-    let read = read.map_err(disk::fatal("read the log's file `vouched`"))?;
+    let read = read.map_err(disk::fatal("read the WAL's file `vouched`"))?;
     if read < bytes.len() {
         return Err(corrupt(read as u64, format!("wanted a file of {} bytes, found one that ends here", bytes.len())));
     }
@@ -104,7 +104,7 @@ pub(super) fn check<D: Disk>(disk: &D, dir: &str, said: Position) -> Result<(), 
     Ok(())
 }
 
-/// The highest place in the file; the beginning of the log if there is no intact slot.
+/// The highest place in the file; the beginning of the WAL if there is no intact slot.
 pub(super) fn read<D: Disk>(disk: &D, dir: &str) -> io::Result<Position> {
     let file = match disk.open(&disk::join(dir, NAME)) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Position::default()),

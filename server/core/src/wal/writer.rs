@@ -1,4 +1,4 @@
-//! Appends, syncs, rotates and trims. Recovery can read the log after every single step.
+//! Appends, syncs, rotates and trims. Recovery can read the WAL after every single step.
 
 use super::record::{Record, Start};
 use super::recover::Segment;
@@ -16,8 +16,8 @@ impl<D: Disk> Wal<D> {
     /// [`Wal::sync`] returns.
     ///
     /// - Shape: the first entry is at most one above [`Wal::last_index`], and there is no gap between entries.
-    /// - Errors: [`Error::Full`] leaves the log unchanged; the same records may be appended again. After [`Error::Fatal`] the
-    ///   log is unusable. That includes [`Fatal::Outdated`], for a commit index above the last entry.
+    /// - Errors: [`Error::Full`] leaves the WAL unchanged; the same records may be appended again. After [`Error::Fatal`] the
+    ///   WAL is unusable. That includes [`Fatal::Outdated`], for a commit index above the last entry.
     pub fn append(&mut self, records: &[Record]) -> Result<(), Error> {
         self.check_usable()?;
         let mut rest = records;
@@ -36,7 +36,7 @@ impl<D: Disk> Wal<D> {
 
     /// Makes all appended records durable.
     ///
-    /// - Errors: after a failed sync the log is unusable, since the kernel may have dropped the pages, and the next sync would
+    /// - Errors: after a failed sync the WAL is unusable, since the kernel may have dropped the pages, and the next sync would
     ///   succeed without them (Rebello et al., ATC '20).
     pub fn sync(&mut self) -> Result<(), Fatal> {
         self.check_usable()?;
@@ -44,7 +44,7 @@ impl<D: Disk> Wal<D> {
             return Ok(());
         }
         if let Err(error) = self.file.sync() {
-            return Err(self.poison("sync log", error));
+            return Err(self.poison("sync WAL", error));
         }
         self.dirty = false;
         self.durable = self.end;
@@ -72,10 +72,10 @@ impl<D: Disk> Wal<D> {
         if let Err(error) = self.vouch.say(self.durable)
             && !disk::is_full(&error)
         {
-            return Err(self.poison("write the log's file `vouched`", error).into());
+            return Err(self.poison("write the WAL's file `vouched`", error).into());
         }
         let room = self.head.length - self.end.offset;
-        // A mark vouches only for batches with records, not for marks; otherwise an idle log would grow. It never
+        // A mark vouches only for batches with records, not for marks; otherwise an idle WAL would grow. It never
         // begins a new segment, whose first batch would record the same.
         if self.vouched >= speaks_for || room < segment::batch_bytes(0) {
             return Ok(());
@@ -85,7 +85,7 @@ impl<D: Disk> Wal<D> {
 
     /// Trims all segments whose entries are below `below`, as far as a durable [`Record::Snapshot`] covers them.
     ///
-    /// - Errors: [`Fatal::Io`]; the log is still complete, and trimming can be repeated.
+    /// - Errors: [`Fatal::Io`]; the WAL is still complete, and trimming can be repeated.
     pub fn trim(&mut self, below: Index) -> Result<(), Fatal> {
         self.check_usable()?;
         let bound = self.trim_bound(below);
@@ -100,7 +100,7 @@ impl<D: Disk> Wal<D> {
         }
         if trimmed {
             // Recovery does not need this sync. It makes sure that the space is still free after a crash.
-            self.disk.sync_dir(&self.dir).map_err(disk::fatal("sync log directory"))?;
+            self.disk.sync_dir(&self.dir).map_err(disk::fatal("sync WAL directory"))?;
             let oldest = self.notes.partition_point(|(index, _)| *index + 1 < bound);
             self.notes.drain(..oldest.saturating_sub(1));
         }
@@ -120,7 +120,7 @@ impl<D: Disk> Wal<D> {
         self.sync()?;
         self.mark()?;
         match self.vouch.sync() {
-            Err(error) if !disk::is_full(&error) => Err(self.poison("sync the log's file `vouched`", error).into()),
+            Err(error) if !disk::is_full(&error) => Err(self.poison("sync the WAL's file `vouched`", error).into()),
             _ => Ok(()),
         }
     }
@@ -138,7 +138,7 @@ impl<D: Disk> Wal<D> {
         for record in records {
             match record {
                 Record::Entry(entry) if entry.index == 0 || entry.index > last.0 + 1 => {
-                    let bug = format!("entry {} appended to a log that ends at {}", entry.index, last.0);
+                    let bug = format!("entry {} appended to a WAL that ends at {}", entry.index, last.0);
                     return Err(Fatal::Bug(bug).into());
                 }
                 // A retry writes the same entry again, which replaces nothing.
@@ -151,8 +151,8 @@ impl<D: Disk> Wal<D> {
                 Record::HardState(state) => hard_state = *state,
                 Record::Snapshot { index, term } => {
                     snapshot = Some((*index, *term));
-                    // A snapshot that covers a part of the log changes nothing. One whose last entry the log lacks replaces the
-                    // log.
+                    // A snapshot that covers a part of the WAL changes nothing. One whose last entry the WAL lacks replaces the
+                    // WAL.
                     if *index > last.0 || term_at(&terms, *index).is_some_and(|held| held != *term) {
                         last = (*index, *term);
                         terms.clear();
@@ -177,7 +177,7 @@ impl<D: Disk> Wal<D> {
             _ => None,
         }));
         // The leader's commit index shows that this log lacks entries that the member has acknowledged. The hard state stays in
-        // the log, so that the next start is refused, too.
+        // the WAL, so that the next start is refused, too.
         if self.hard_state.commit > self.last.0 {
             self.sync()?;
             self.say_durable()?;
@@ -193,7 +193,7 @@ impl<D: Disk> Wal<D> {
         let header = segment::finish(&mut buffer, Header { boot, at, last, durable, previous, ..Header::default() });
         self.dirty = true;
         if let Err(error) = self.file.write_at(&buffer, at.offset) {
-            return Err(self.full_or_poison("write log", error));
+            return Err(self.full_or_poison("write WAL", error));
         }
         self.end = header.end();
         self.chain = header.chain;
@@ -220,7 +220,7 @@ impl<D: Disk> Wal<D> {
         // The name must be durable before the first byte. Otherwise the file could reappear under its old name, with bytes that
         // are valid for a reused number.
         if let Err(error) = self.disk.sync_dir(&self.dir) {
-            return Err(self.poison("sync log directory", error).into());
+            return Err(self.poison("sync WAL directory", error).into());
         }
         let mut buffer = segment::begin(payload);
         Start { base, length }.encode(&mut buffer);
@@ -292,7 +292,7 @@ impl<D: Disk> Wal<D> {
         match &self.failed {
             None => Ok(()),
             Some(why) => {
-                Err(Fatal::Io { context: "use a log that failed before".into(), source: io::Error::other(why.clone()) })
+                Err(Fatal::Io { context: "use a WAL that failed before".into(), source: io::Error::other(why.clone()) })
             }
         }
     }

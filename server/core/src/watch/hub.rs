@@ -4,9 +4,9 @@ use super::encode::{Header, Prefixes, WatchMessage};
 use super::filter::{DUPLICATE_ID, EMPTY_RANGE, Filter, refusal};
 use super::interval::{Index, Slot};
 use super::progress::{Dues, Wanted};
-use crate::apply::lease::Leases;
 use crate::auth::users::Auth;
 use crate::auth::{Caller, permit};
+use crate::lease::Leases;
 use crate::limits::{
     GRPC_OVERHEAD_BYTES, REQUEST_BYTES_MAX, WATCH_CHECKS_PER_SLICE_MAX, WATCH_REQUESTS_PER_SLICE_MAX,
     WATCH_RESPONSE_BYTES_TARGET, WATCH_SLICE_CHANGES_MAX, WATCH_STREAM_BYTES_MAX,

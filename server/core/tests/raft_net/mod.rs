@@ -2,10 +2,13 @@
 
 use mechi_core::command::{decode, encode};
 use mechi_core::conf::{AppliedChange, ConfChange, Configuration, Step};
-use mechi_core::effect::{Answer, Effect, Entry, HardState};
+use mechi_core::effect::{Answer, Effect};
+use mechi_core::entry::LogTail;
+use mechi_core::entry::{Entry, HardState};
 use mechi_core::input::{Ticket, Token};
-use mechi_core::limits::LOG_MEMORY_BYTES_MAX;
-use mechi_core::replica::{LogTail, Replica, ReplicaConfig};
+use mechi_core::raft::ReplicaConfig;
+use mechi_core::raft::decode_change;
+use mechi_core::replica::Replica;
 use mechi_core::types::{Index, MemberId, MonoMillis, Term};
 use mechi_core::wal::record::Record;
 use mechi_proto::etcdserverpb::PutRequest;
@@ -98,16 +101,7 @@ impl Net {
             }
         }
         let conf = self.confs.range(..=base.0).next_back().expect("the first stands at 0").1.clone();
-        let config = ReplicaConfig {
-            member: MemberId(id),
-            conf: conf.clone(),
-            boot,
-            seed: self.seed,
-            tick_ms: TICK_MS,
-            heartbeat_ticks: 1,
-            election_ticks: 10,
-            log_memory_bytes: LOG_MEMORY_BYTES_MAX,
-        };
+        let config = ReplicaConfig { boot, seed: self.seed, ..ReplicaConfig::new(MemberId(id), conf.clone(), TICK_MS) };
         tail.hard_state.commit = tail.hard_state.commit.max(base.0);
         let mut replica = Replica::new(config, tail, base.0).expect("a disk that was written in order");
         replica.tick(self.now, 0);
@@ -321,7 +315,7 @@ impl Net {
             assert_eq!(entry.index, member.applied + 1, "committed entries come in order, without gap or repeat");
             member.applied = entry.index;
             let mut conf_changes = Vec::new();
-            if let Some(ConfChange { author, steps }) = ConfChange::decode(&entry).expect("a change") {
+            if let Some(ConfChange { author, steps }) = decode_change(&entry).expect("a change") {
                 member.conf = member.conf.after(&steps).expect("a leader proposes what fits");
                 let known = self.confs.entry(entry.index).or_insert_with(|| member.conf.clone());
                 assert_eq!(*known, member.conf, "the same configuration everywhere");
@@ -445,7 +439,7 @@ fn show_record(record: &Record) -> String {
 
 fn show_entry(entry: &Entry) -> String {
     let place = format!("{}@{}", entry.index, entry.term);
-    if let Some(change) = ConfChange::decode(entry).expect("a change") {
+    if let Some(change) = decode_change(entry).expect("a change") {
         return format!("{place} {}", show_steps(&change.steps));
     }
     if entry.data.is_empty() {

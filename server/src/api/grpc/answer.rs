@@ -1,6 +1,5 @@
 //! Sends a call's response (one message, an error status, or a stream of pieces) and counts it in the metrics.
 
-use crate::api::grpc::frame::PREFIX_BYTES;
 use crate::api::grpc::status::{self, Status};
 use crate::telemetry::metrics::grpc::{Counted, Frames, Method};
 use bytes::Bytes;
@@ -9,6 +8,7 @@ use h2::server::SendResponse;
 use h2::{Reason, SendStream};
 use http::Response;
 use mechi_core::outcome::Error;
+use mechi_proto::PREFIX_BYTES;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -143,7 +143,7 @@ impl Answer {
                     continue;
                 }
                 Next::Last(Some(Err(End::Reset(why)))) => {
-                    tracing::debug!(why, "answer broken off");
+                    tracing::debug!(why, "response aborted");
                     stream.send_reset(Reason::INTERNAL_ERROR);
                     return;
                 }

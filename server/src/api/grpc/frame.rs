@@ -4,21 +4,19 @@ use crate::api::grpc::limits::ANSWER_BYTES_MAX;
 use crate::api::grpc::metadata::{ENCODING, Kind};
 use crate::api::grpc::origin::Origin;
 use crate::api::grpc::status::Status;
-use crate::api::listen::unfinished::{CLIENTS, Unfinished};
 use crate::config::limits::UNFINISHED_SMALL_BYTES;
 use crate::telemetry::metrics::grpc::Method;
+use crate::unfinished::{CLIENTS, Unfinished};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use flate2::read::MultiGzDecoder;
 use h2::{Reason, RecvStream};
 use http::HeaderMap;
 use mechi_core::auth::access::Accesses;
+use mechi_proto::PREFIX_BYTES;
 use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint, key_len};
 use std::io::Read;
 use std::sync::Arc;
-
-/// Bytes before each message: one of flags, four of length.
-pub const PREFIX_BYTES: usize = 5;
 
 /// The prefix's flag of a message that is compressed.
 const COMPRESSED: u8 = 1;

@@ -186,7 +186,7 @@ fn next_keys(keys: usize, bytes: usize, target_bytes: usize) -> usize {
 fn stream_message(kvs: &[u8], last: &[u8]) -> Result<Bytes, Status> {
     let inner = (kvs.len() + last.len()) as u64;
     let outer = 1 + encoded_len_varint(inner) as u64 + inner;
-    let mut message = BytesMut::with_capacity(frame::PREFIX_BYTES + outer as usize);
+    let mut message = BytesMut::with_capacity(mechi_proto::PREFIX_BYTES + outer as usize);
     frame::put_prefix(&mut message, outer)?;
     message.extend_from_slice(&[0x0a]);
     encode_varint(inner, &mut message);
@@ -232,7 +232,7 @@ mod tests {
         messages
             .into_iter()
             .map(|mut message| {
-                let prefix = message.split_to(frame::PREFIX_BYTES);
+                let prefix = message.split_to(mechi_proto::PREFIX_BYTES);
                 assert_eq!(&prefix[1..], (message.len() as u32).to_be_bytes());
                 pb::RangeStreamResponse::decode(message).unwrap().range_response.expect("every chunk has one")
             })

@@ -7,7 +7,7 @@ use crate::api::grpc::limits::SNAPSHOT_PART_BYTES;
 use crate::api::grpc::status::Status;
 use crate::api::grpc::{Server, Session};
 use crate::backup::export::Export;
-use crate::member::handle;
+use crate::telemetry;
 use bytes::Bytes;
 use futures_util::{TryStreamExt, stream};
 use mechi_core::outcome::{Error, Response};
@@ -67,7 +67,7 @@ pub async fn status(server: Arc<Server>, _: pb::StatusRequest) -> Result<pb::Sta
     Ok(response)
 }
 
-fn status_response(header: pb::ResponseHeader, status: handle::Status) -> pb::StatusResponse {
+fn status_response(header: pb::ResponseHeader, status: telemetry::status::Status) -> pb::StatusResponse {
     let no_leader = (status.leader == 0).then(|| Error::NoLeader.to_string());
     pb::StatusResponse {
         header: Some(header),
@@ -179,10 +179,10 @@ mod tests {
 
     #[test]
     fn status_lists_the_members_errors() {
-        let status = handle::Status { alarms: alarms(), ..Default::default() };
+        let status = telemetry::status::Status { alarms: alarms(), ..Default::default() };
         let response = status_response(pb::ResponseHeader::default(), status);
         assert_eq!(response.errors, ["etcdserver: no leader", "memberID:7 alarm:NOSPACE", "memberID:9 alarm:CORRUPT"]);
-        let led = handle::Status { leader: 7, ..Default::default() };
+        let led = telemetry::status::Status { leader: 7, ..Default::default() };
         assert!(status_response(pb::ResponseHeader::default(), led).errors.is_empty());
     }
 

@@ -3,12 +3,11 @@
 use crate::api::grpc::limits::TIMEOUT_DIGITS_MAX;
 use crate::api::grpc::status::Status;
 use crate::member::handle::MemberHandle;
+use crate::telemetry::metrics::grpc::CLIENT_API_VERSION;
 use http::{HeaderMap, HeaderName};
 use mechi_core::outcome::Error;
 use std::time::{Duration, Instant};
 
-/// The header in which etcd's clients send their API version.
-pub const CLIENT_API_VERSION: HeaderName = HeaderName::from_static("client-api-version");
 /// The header that names the compression of messages.
 pub const ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");

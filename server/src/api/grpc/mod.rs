@@ -28,12 +28,12 @@ pub mod slow;
 pub mod status;
 pub mod watch;
 
+use crate::api::current::CurrentMember;
 use crate::api::listen::{self, Http2, Limits, Remote};
 use crate::api::listen::{routes, streams};
 use crate::auth::Credentials;
 use crate::fairness::{Class, Queues, Scheduler};
 use crate::limits::SEAT_BYTES;
-use crate::member::current::CurrentMember;
 use crate::member::handle::MemberHandle;
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::metrics::grpc::{Calls, Client};

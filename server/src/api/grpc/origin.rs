@@ -1,8 +1,8 @@
 //! The client at the other end of one connection.
 
 use crate::api::grpc::limits::ABANDONED_CALLS_MAX;
-use crate::api::listen::CertifiedName;
 use crate::auth::Credentials;
+use crate::auth::certified::CertifiedName;
 use crate::fairness::{Identity, Queues, Scheduler};
 use futures_util::task::AtomicWaker;
 use http::HeaderMap;

@@ -70,7 +70,7 @@ pub fn put_kv(buffer: &mut BytesMut, kv: &[u8]) {
 
 fn whole(head: &[u8], kvs: &[Bytes], tail: &[u8]) -> Result<Bytes, Status> {
     let bytes = head.len() + kvs.iter().map(|kv| framed_len(kv.len())).sum::<usize>() + tail.len();
-    let mut buffer = BytesMut::with_capacity(frame::PREFIX_BYTES + bytes);
+    let mut buffer = BytesMut::with_capacity(mechi_proto::PREFIX_BYTES + bytes);
     frame::put_prefix(&mut buffer, bytes as u64)?;
     buffer.extend_from_slice(head);
     for kv in kvs {
@@ -92,7 +92,7 @@ pub fn chunks(reader: Reader) -> Chunks {
 
 /// The message's prefix and head, then the chunks, then the tail.
 fn lazy(head: &[u8], list: List, tail_bytes: usize) -> Result<Pieces, Status> {
-    let mut first = BytesMut::with_capacity(frame::PREFIX_BYTES + head.len());
+    let mut first = BytesMut::with_capacity(mechi_proto::PREFIX_BYTES + head.len());
     frame::put_prefix(&mut first, head.len() as u64 + list.left + tail_bytes as u64)?;
     first.extend_from_slice(head);
     let rest = stream::try_unfold(list, async |mut list| Ok::<_, End>(list.next().await?.map(|pieces| (pieces, list))));
@@ -168,7 +168,7 @@ mod tests {
     }
 
     fn decode(mut message: Bytes) -> pb::RangeResponse {
-        let prefix = message.split_to(frame::PREFIX_BYTES);
+        let prefix = message.split_to(mechi_proto::PREFIX_BYTES);
         assert_eq!(&prefix[1..], (message.len() as u32).to_be_bytes());
         pb::RangeResponse::decode(message).unwrap()
     }

@@ -4,8 +4,8 @@
 //! documentation says otherwise (see [`code`]).
 
 use crate::api::grpc::limits::ANSWER_BYTES_MAX;
-use crate::api::listen::unfinished::Abandoned;
 use crate::fairness::{Overload, RETRY_AFTER};
+use crate::unfinished::Abandoned;
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 use mechi_core::outcome::Error;
 use std::fmt;

@@ -152,7 +152,7 @@ impl Framer {
     fn push(&mut self, message: WatchMessage) -> Result<(), Status> {
         let bytes = message.pieces.iter().map(Bytes::len).sum::<usize>();
         frame::put_prefix(&mut self.buffer, bytes as u64)?;
-        self.bytes += frame::PREFIX_BYTES + bytes;
+        self.bytes += mechi_proto::PREFIX_BYTES + bytes;
         for piece in message.pieces {
             if piece.len() <= COPY_BYTES_MAX {
                 self.buffer.extend_from_slice(&piece);
@@ -212,7 +212,7 @@ mod tests {
         }
         let mut sent = outgoing.next().await.unwrap().unwrap();
         for response in &responses {
-            let prefix = sent.split_to(frame::PREFIX_BYTES);
+            let prefix = sent.split_to(mechi_proto::PREFIX_BYTES);
             let bytes = u32::from_be_bytes(prefix[1..].try_into().unwrap());
             assert_eq!(&WatchResponse::decode(sent.split_to(bytes as usize)).unwrap(), response);
         }
@@ -260,9 +260,16 @@ mod tests {
         let source = Box::new(|look: &mut dyn FnMut(&Mvcc, &Auth, u64)| look(&Mvcc::new(), &Auth::default(), 1));
         let values = Arc::new(AllInMemory);
         let fatal = Box::new(|fatal| panic!("{fatal}"));
-        let (watches, thread) =
-            Watches::spawn(Default::default(), Default::default(), 1, source, values, Default::default(), fatal)
-                .unwrap();
+        let (watches, thread) = Watches::spawn(
+            Default::default(),
+            Default::default(),
+            1,
+            source,
+            values,
+            Box::new(crate::watch::deliver_inline),
+            fatal,
+        )
+        .unwrap();
         let mut stream = watches.open();
         let create = WatchCreateRequest { key: "k".into(), ..Default::default() };
         let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };

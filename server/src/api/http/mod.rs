@@ -10,8 +10,8 @@ pub mod info;
 
 use crate::config::{Allowed, Config};
 use crate::member::cluster::{ClusterInfo, Progress};
-use crate::member::handle::Status;
 use crate::telemetry::metrics::Metrics;
+use crate::telemetry::status::Status;
 use axum::Router;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};

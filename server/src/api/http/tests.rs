@@ -1,7 +1,6 @@
 //! Requests to the routers, with their exact answers.
 
 use super::*;
-use crate::config::{Action, action};
 use crate::member::cluster::ClusterInfo;
 use axum::body::Body;
 use axum::http::{HeaderMap, Request};
@@ -45,9 +44,7 @@ fn led() -> Status {
 }
 
 fn shared(fake: Fake, args: &[&str]) -> Shared {
-    let Action::Run(config, _) = action(&args.iter().map(ToString::to_string).collect::<Vec<_>>(), &[]) else {
-        panic!("refused")
-    };
+    let config = crate::config::testing::of_flags(args);
     Shared::new(fake.into(), Arc::new(Metrics::new(&config, 1)), &config)
 }
 

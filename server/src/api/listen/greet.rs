@@ -1,7 +1,7 @@
 //! The beginning of a connection: TLS if the URL asks for it, and the first bytes, which tell the version of HTTP.
 
-use super::certified::CertifiedName;
 use super::preface::{Protocol, Rewound, sniff};
+use crate::auth::certified::CertifiedName;
 use crate::config::limits::{FAREWELL_TIMEOUT, HANDSHAKE_TIMEOUT, HEADER_TIMEOUT};
 use crate::tls::{Socket, Tls};
 use h2::Reason;

@@ -2,12 +2,12 @@
 
 use super::header_blocks::HeaderBlocks;
 use super::metered::Metered;
-use super::unfinished::{CLIENTS, PEERS};
 use super::{Backlog, Error, Http2, Limits, Remote, stopped};
 use crate::config::limits::{
     CONNECTION_WINDOW_BYTES, HEADER_LIST_BYTES_MAX, HEADER_TIMEOUT, PENDING_RESETS_MAX, SEND_BUFFER_BYTES,
     STREAM_WINDOW_BYTES,
 };
+use crate::unfinished::{CLIENTS, PEERS};
 use axum::Router;
 use axum::body::Body;
 use futures_util::future::BoxFuture;

@@ -1,6 +1,6 @@
 //! A connection that reports the unfinished input which a library holds for it, and fails when that is given up.
 
-use super::unfinished::{Abandoned, Budget, Unfinished};
+use crate::unfinished::{Abandoned, Budget, Unfinished};
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -66,27 +66,5 @@ impl<I: AsyncRead + Unpin, G: Gauge> AsyncRead for Metered<I, G> {
 }
 
 impl<I: AsyncWrite + Unpin, G: Gauge> AsyncWrite for Metered<I, G> {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.io).poll_write(cx, data)
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        slices: &[IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.io).poll_write_vectored(cx, slices)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.io.is_write_vectored()
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.io).poll_flush(cx)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.io).poll_shutdown(cx)
-    }
+    super::preface::forward_writes!();
 }

@@ -6,11 +6,11 @@
 use super::gathered::{Gathered, Gathering, gather};
 use super::header_blocks::HeaderBlocks;
 use super::metered::Metered;
-use super::unfinished::CLIENTS;
 use super::{Error, Limits, stopped};
 use crate::api::grpc::limits::HEADER_BYTES_MAX;
 use crate::config::Keepalive;
 use crate::config::limits::{CONNECTION_WINDOW_BYTES, PENDING_RESETS_MAX, SEND_BUFFER_BYTES, STREAM_WINDOW_BYTES};
+use crate::unfinished::CLIENTS;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Either};

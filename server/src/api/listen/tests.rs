@@ -1,6 +1,7 @@
 //! Real connections over loopback and unix sockets.
 
 use super::*;
+use crate::auth::certified::CertifiedName;
 use crate::tls::testing::{Authority, Ends};
 use axum::routing::any;
 use http::Request;
@@ -166,7 +167,7 @@ async fn a_client_without_tls_is_refused_in_its_own_protocol() {
 async fn a_member_that_connects_from_another_address_than_its_certificate_names_is_refused() {
     let authority = Authority::new("ca");
     let (ours, theirs) = (Ends::peer(&authority), Ends::peer(&authority));
-    let made = authority.issue(crate::tls::testing::Wanted { hosts: &["10.0.0.1"], ..Default::default() });
+    let made = authority.issue_with(crate::tls::testing::Wanted { hosts: &["10.0.0.1"], ..Default::default() });
     theirs.write("cert.pem", &made.certificate);
     theirs.write("key.pem", &made.key);
     let rig = start_secured("http://127.0.0.1:0", Security::Tls(ours.load()), Some(says("one")), None);

@@ -1,6 +1,9 @@
 //! Each method signs what it verifies, and nothing else is accepted.
 
 use super::*;
+use base64::Engine;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD as BASE64;
+use ring::hmac;
 use std::path::PathBuf;
 
 /// A token that OpenSSL has signed with the RSA key, valid until 2100.
@@ -98,7 +101,7 @@ fn keys_that_do_not_fit_are_refused_with_the_reason() {
         ("ES256", Some("rsa.pub"), None, "the file has a public key and no private key"),
         ("ES256", None, Some("rsa.key"), "pub-key holds no public key"),
         ("ES384", Some("ec.key"), None, "the key is for another signature method"),
-        ("HS256", None, Some("rsa.pub"), "priv-key must name the file with the common secret"),
+        ("HS256", None, Some("rsa.pub"), "priv-key must name the file with the shared secret"),
         ("EdDSA", Some("missing"), None, "missing"),
         ("ES224", Some("ec.key"), None, "the signature method ES224 is not known"),
     ] {
@@ -109,5 +112,8 @@ fn keys_that_do_not_fit_are_refused_with_the_reason() {
 
 #[test]
 fn a_key_is_never_printed() {
-    assert_eq!(format!("{:?}", load("HS256", Some("rsa.key"), None).unwrap()), "Jwt(HS256, (hidden))");
+    assert_eq!(
+        format!("{:?}", load("HS256", Some("rsa.key"), None).unwrap()),
+        "Jwt { keys: Keys(HS256, (hidden)), ttl: 300s }"
+    );
 }

@@ -6,7 +6,7 @@ use clap::{Parser, Subcommand, ValueEnum};
 use std::path::PathBuf;
 
 const EXAMPLES: &str = "\
-The folder belongs on a machine that only administrators use: with ca/ one can make certificates for any member and user.
+Keep the directory on a machine that only administrators use: the keys in ca/ can issue certificates for any member and user.
 
 Examples:
   mechi certs init
@@ -21,10 +21,10 @@ pub(super) struct Arguments {
     /// What to do.
     #[command(subcommand)]
     pub(super) command: Command,
-    /// The folder with all certificates
+    /// Directory with all certificates
     #[arg(long, global = true, default_value = "certs")]
     pub(super) dir: PathBuf,
-    /// The form of the output: for people or for programs
+    /// Output format
     #[arg(
         short,
         long,
@@ -40,13 +40,13 @@ pub(super) struct Arguments {
 /// What to do.
 #[derive(Clone, Debug, PartialEq, Eq, Subcommand)]
 pub(super) enum Command {
-    /// Make the folder with two CAs: one signs the certificates of members, one those of clients
+    /// Create the directory with two CAs: one signs the certificates of members, one those of clients
     Init {
-        /// How many days the CAs are valid
+        /// Validity of the CAs, in days
         #[arg(long, value_name = "N", default_value_t = 3650, value_parser = days())]
         days: u32,
     },
-    /// Make the certificates of a member
+    /// Issue the certificates of a member
     AddMember {
         /// The member's name, as in --name
         #[arg(value_parser = name)]
@@ -54,25 +54,25 @@ pub(super) enum Command {
         /// Host names and addresses by which clients and other members reach it; those of loopback are added
         #[arg(long, required = true, value_name = "HOST,...", value_delimiter = ',')]
         hosts: Vec<Host>,
-        /// How many days the certificates are valid
+        /// Validity of the certificates, in days
         #[arg(long, value_name = "N", default_value_t = 365, value_parser = days())]
         days: u32,
     },
-    /// Make the certificate of a client
+    /// Issue the certificate of a client
     AddClient {
         /// The user as whom the client acts, if the cluster has users
         #[arg(value_parser = name)]
         name: String,
-        /// How many days the certificate is valid
+        /// Validity of the certificate, in days
         #[arg(long, value_name = "N", default_value_t = 365, value_parser = days())]
         days: u32,
     },
-    /// Renew the certificates that end soon, for as long as they were valid before; keys stay the same
+    /// Renew the certificates that expire soon, with the same validity and keys
     Renew {
         /// Renew all
         #[arg(long)]
         all: bool,
-        /// Renew those that end within so many days
+        /// Renew those that expire within this many days
         #[arg(long, value_name = "N", default_value_t = 30, value_parser = days(), conflicts_with = "all")]
         within: u32,
     },

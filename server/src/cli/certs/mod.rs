@@ -19,7 +19,6 @@ use anyhow::{Context, Result, bail};
 use arguments::{Arguments, Command, Form};
 use authority::{Authority, Ca};
 use certificate::{Certificate, Period, Role};
-use clap::Parser;
 use rcgen::KeyPair;
 use std::ffi::OsString;
 use std::io::Write;
@@ -45,7 +44,7 @@ enum Done {
 ///
 /// - Shape: exit code 1 after an error. `--help` and invalid arguments (exit code 2) exit the process at once.
 pub fn run(args: &[OsString]) -> ExitCode {
-    let arguments = Arguments::parse_from(args);
+    let arguments = mechi_text::arguments::parse_from::<Arguments>(args);
     match execute(&arguments) {
         Ok(done) => {
             let text = match arguments.output {

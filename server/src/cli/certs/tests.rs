@@ -1,6 +1,7 @@
 //! The folder of `mechi certs`: what it holds, its renewal, and damaged folders.
 
 use super::*;
+use clap::Parser;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use tempfile::TempDir;

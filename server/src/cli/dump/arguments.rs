@@ -5,41 +5,41 @@ use std::path::PathBuf;
 
 const EXAMPLES: &str = "\
 Nothing is written to the data directory. Damage is printed with its place, and makes the exit code 1.
-The store's own library cannot read without writing, so the store is first copied to the temporary folder (TMPDIR).
+sled writes when it opens a database, so the database is first copied to the temporary directory (TMPDIR).
 
 Examples:
   mechi dump --data-dir default.etcd
   mechi dump --data-dir default.etcd --wal --from-index 1000 --limit 20 -w json";
 
-/// Print what the files of a stopped member hold: its log, its snapshots and its working store
+/// Print what the files of a stopped member hold: its WAL, its snapshots and its database
 #[derive(Clone, Debug, PartialEq, Eq, Parser)]
 #[command(bin_name = "mechi dump", no_binary_name = true, allow_negative_numbers = true, after_help = EXAMPLES)]
 pub(super) struct Arguments {
     /// The member's data directory
     #[arg(long, value_name = "DIR", default_value = "default.etcd")]
     pub(super) data_dir: PathBuf,
-    /// Where the member keeps its log, if not in the data directory
+    /// The member's WAL directory, if it is not in the data directory
     #[arg(long, value_name = "DIR")]
     pub(super) wal_dir: Option<PathBuf>,
-    /// Print the log; of --wal, --snapshots and --store what is named, and all three if none is
+    /// Print the WAL. Default: all three of --wal, --snapshots and --store
     #[arg(long)]
     wal: bool,
     /// Print the snapshots
     #[arg(long)]
     snapshots: bool,
-    /// Print the working store
+    /// Print the sled database
     #[arg(long)]
     store: bool,
-    /// List the newest version of each key, of the snapshot and of the store
+    /// List the newest version of each key, in the snapshot and in the database
     #[arg(long)]
     pub(super) keys: bool,
-    /// Leave out the log's entries before the one with this index
+    /// Skip WAL entries before this index
     #[arg(long, value_name = "INDEX", default_value_t = 0)]
     pub(super) from_index: u64,
-    /// Print at most so many entries of the log, and keys of each list; 0 for all
+    /// Maximum number of WAL entries, and of keys in each list; 0 for all
     #[arg(long, value_name = "N", default_value_t = 0)]
     limit: u64,
-    /// For a person, or JSON with whole commands (in hex)
+    /// Output format; JSON includes whole commands, in hex
     #[arg(short = 'w', long, value_name = "FORM", default_value = "simple")]
     write_out: Form,
 }
@@ -51,7 +51,7 @@ enum Form {
 }
 
 impl Arguments {
-    /// Whether the log is to be printed.
+    /// Whether the WAL is to be printed.
     pub(super) fn wal(&self) -> bool {
         self.wal || self.names_no_part()
     }
@@ -61,7 +61,7 @@ impl Arguments {
         self.snapshots || self.names_no_part()
     }
 
-    /// Whether the working store is to be printed.
+    /// Whether the database is to be printed.
     pub(super) fn store(&self) -> bool {
         self.store || self.names_no_part()
     }

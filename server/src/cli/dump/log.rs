@@ -1,4 +1,4 @@
-//! Prints the log, segment by segment, and whether a member could open it.
+//! Prints the WAL, segment by segment, and whether a member could open it.
 
 use super::arguments::Arguments;
 use super::disk::ReadOnly;
@@ -7,7 +7,7 @@ use super::line;
 use crate::telemetry::logs;
 use anyhow::Result;
 use mechi_core::command;
-use mechi_core::effect::{Entry, EntryKind};
+use mechi_core::entry::{Entry, EntryKind};
 use mechi_core::outcome::Fatal;
 use mechi_core::snapshot::manifest;
 use mechi_core::types::{Index, Term};
@@ -20,10 +20,10 @@ use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::time::{Duration, UNIX_EPOCH};
 
-/// The log's folder below the member's.
+/// The WAL's folder below the member's.
 pub(super) const FOLDER: &str = "wal";
 
-/// Prints the log; `snapshot` is the newest intact one, the base of the log, and `recorded` the one that the log names last.
+/// Prints the WAL; `snapshot` is the newest intact one, the base of the WAL, and `recorded` the one that the WAL names last.
 pub(super) fn dump(
     disk: &ReadOnly,
     arguments: &Arguments,
@@ -50,7 +50,7 @@ pub(super) fn dump(
     }
     let mut walk = Walk { arguments, judged: judged.as_ref(), out, entries: 0, used: BTreeMap::new() };
     for &id in &segments {
-        // One segment at a time: the log may be larger than memory.
+        // One segment at a time: the WAL may be larger than memory.
         match inspect::read(disk, FOLDER, id) {
             Ok(segment) => {
                 walk.ends(&segment, &segments)?;
@@ -66,7 +66,7 @@ fn path(segment: u64) -> String {
     format!("{FOLDER}/{}", inspect::name(segment))
 }
 
-/// Prints whether a member would start on the log; returns the log unless it is damaged itself.
+/// Prints whether a member would start on the WAL; returns the WAL unless it is damaged itself.
 fn judge(
     disk: &ReadOnly,
     snapshot: Option<(Index, Term)>,
@@ -136,11 +136,11 @@ struct Walk<'a> {
 
 /// How recovery treats the bytes at a position.
 enum Worth {
-    /// Part of the log.
+    /// Part of the WAL.
     Log,
     /// In the torn tail, where nothing was acknowledged.
     Tail,
-    /// Abandoned: the log continues in another segment from an earlier position.
+    /// Abandoned: the WAL continues in another segment from an earlier position.
     GivenUp,
 }
 
@@ -203,7 +203,7 @@ impl Walk<'_> {
         Ok(())
     }
 
-    /// Reports invalid bytes: as damage within the log, else as a note.
+    /// Reports invalid bytes: as damage within the WAL, else as a note.
     fn wrong(&mut self, segment: &SeenSegment, offset: u64, what: &str) -> Result<()> {
         let file = format!("{FOLDER}/{}", segment.file);
         let note = match self.worth(Position { segment: segment.id, offset }) {

@@ -63,7 +63,7 @@ fn dump(arguments: &Arguments, out: &mut Out) -> Result<()> {
         check_log(&disk, arguments, out)?;
     }
     small::dump(&disk, out)?;
-    // If the log cannot be read, that is reported with the log.
+    // If the WAL cannot be read, that is reported with the WAL.
     let recorded = inspect::recorded_snapshot(&disk, log::FOLDER).ok().flatten();
     // Damage is reported later, with the snapshots.
     let newest = snapshot::newest_verified(&disk, "snap").map_or(None, |(newest, _)| newest);
@@ -85,7 +85,7 @@ fn dump(arguments: &Arguments, out: &mut Out) -> Result<()> {
     Ok(())
 }
 
-/// Refuses the log of another member. If the log is missing, the error names its last location. Reports damage of the
+/// Refuses the WAL of another member. If the WAL is missing, the error names its last location. Reports damage of the
 /// files `pair`.
 fn check_log(disk: &ReadOnly, arguments: &Arguments, out: &mut Out) -> Result<()> {
     let (data, log) = (arguments.data_dir.display(), disk.resolve(log::FOLDER));
@@ -95,10 +95,10 @@ fn check_log(disk: &ReadOnly, arguments: &Arguments, out: &mut Out) -> Result<()
             .or_else(|error| out.damage(&join(dir, pair::FILE), None, &format!("{error:#}")).map(|()| None))
     };
     let (own, its) = (read("")?, read(log::FOLDER)?);
-    // A folder that cannot be listed is reported with the log.
+    // A folder that cannot be listed is reported with the WAL.
     if !pair::has_log(disk, log::FOLDER).unwrap_or(true) {
         if let Some(last) = own.map(|tie| tie.other).filter(|last| *last != here) {
-            bail!("the log of data directory {data} was last in {last}, and is not in {here}: add --wal-dir={last}");
+            bail!("the WAL of data directory {data} was last in {last}, and is not in {here}: add --wal-dir={last}");
         }
         if arguments.wal_dir.is_some() {
             bail!("{here} holds no log");
@@ -110,7 +110,7 @@ fn check_log(disk: &ReadOnly, arguments: &Arguments, out: &mut Out) -> Result<()
         return Ok(());
     }
     if !Tie::may_be_damaged(own.as_ref(), its.as_ref(), &place, &here) {
-        bail!("the log in {} is not that of data directory {data}", log.display());
+        bail!("the WAL in {} is not that of data directory {data}", log.display());
     }
     let what = "it does not match the file pair of the data directory: one is damaged or missing, or this is another member's log";
     out.damage(&join(log::FOLDER, pair::FILE), None, what)?;

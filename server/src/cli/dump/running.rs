@@ -15,7 +15,7 @@ pub(super) fn holder(path: &Path) -> Result<Option<String>> {
     let found = match fs::metadata(path) {
         Ok(found) => found,
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(error).with_context(|| format!("look at {}", path.display())),
+        Err(error) => return Err(error).with_context(|| format!("stat {}", path.display())),
     };
     let table = fs::read_to_string(TABLE).with_context(|| format!("read {TABLE}, to see whether a member runs"))?;
     Ok(held(&table, found.ino()).map(|pid| match pid {

@@ -27,7 +27,7 @@ pub struct Arguments {
         long,
         value_name = "N",
         value_parser = RangedU64ValueParser::<usize>::new().range(1..=MEMBERS_MAX as u64),
-        help = format!("How many members, 1 to {MEMBERS_MAX} [default: {MEMBERS}]")
+        help = format!("Number of members, 1 to {MEMBERS_MAX} [default: {MEMBERS}]")
     )]
     pub members: Option<usize>,
     /// Where data and logs are kept [default: a temporary folder, removed at the end]
@@ -40,7 +40,7 @@ pub struct Arguments {
         help = format!("The first of two ports per member, 0 for any free ones [default: {BASE_PORT}]")
     )]
     pub base_port: Option<u16>,
-    /// Given to every member as they are: `mechi --help` lists them
+    /// Flags for every member; `mechi --help` lists them
     #[arg(last = true)]
     pub flags: Vec<String>,
 }

@@ -2,7 +2,9 @@
 
 use super::plan::Plan;
 use crate::limits::LOCAL_ANSWER_BYTES_MAX;
+use crate::run::notify::FOLLOWS_PARENT;
 use anyhow::{Context, Result};
+use mechi_net::http;
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs::OpenOptions;
 use std::os::unix::fs::OpenOptionsExt;
@@ -10,12 +12,8 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
-
-/// Set for a member's process: it shuts down gracefully when its parent exits.
-pub const FOLLOWS_PARENT: &str = "MECHI_LOCAL_MEMBER";
 
 /// How long a member may take to answer a question.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -85,7 +83,7 @@ impl Member {
     /// Looks whether the process has ended; returns its status once.
     pub fn ended(&mut self) -> Result<Option<ExitStatus>> {
         let Some(process) = &mut self.process else { return Ok(None) };
-        let status = process.try_wait().with_context(|| format!("look after {}", self.name))?;
+        let status = process.try_wait().with_context(|| format!("poll {}", self.name))?;
         if status.is_some() {
             self.process = None;
         }
@@ -106,9 +104,9 @@ impl Member {
         }
     }
 
-    /// Whether clients are served: `/health` answers, whatever it says.
+    /// Whether clients are served: `/health` returns 200.
     pub async fn serves(&self) -> bool {
-        self.get("/health").await.is_some_and(|answer| answer.contains(" 200 "))
+        self.get("/health").await.is_some()
     }
 
     /// Whether it leads, by its own metrics.
@@ -117,14 +115,12 @@ impl Member {
     }
 
     async fn get(&self, path: &str) -> Option<String> {
-        let exchange = async {
-            let mut stream = TcpStream::connect(&self.endpoint).await?;
-            stream.write_all(format!("GET {path} HTTP/1.0\r\nHost: {}\r\n\r\n", self.endpoint).as_bytes()).await?;
-            let mut answer = Vec::new();
-            stream.take(LOCAL_ANSWER_BYTES_MAX).read_to_end(&mut answer).await?;
-            std::io::Result::Ok(String::from_utf8_lossy(&answer).into_owned())
+        let get = async {
+            let stream = TcpStream::connect(&self.endpoint).await?;
+            http::send(stream, http::request(&self.endpoint, path), String::new(), LOCAL_ANSWER_BYTES_MAX).await
         };
-        timeout(ANSWER_TIMEOUT, exchange).await.ok()?.ok()
+        let (status, body) = timeout(ANSWER_TIMEOUT, get).await.ok()?.ok()?;
+        (status == 200).then(|| String::from_utf8_lossy(&body).into_owned())
     }
 }
 

@@ -20,7 +20,7 @@ const PORTS_EACH: u16 = 2;
 /// One member's ports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ports {
-    /// Where clients come.
+    /// Client port.
     pub client: u16,
     /// Where the other members come.
     pub peer: u16,
@@ -122,7 +122,7 @@ fn free_ports(count: usize) -> Result<Vec<Ports>> {
     let mut held = Vec::new();
     let mut ports = BTreeSet::new();
     while ports.len() < count * usize::from(PORTS_EACH) {
-        let listener = TcpListener::bind("127.0.0.1:0").context("ask for a free port")?;
+        let listener = TcpListener::bind("127.0.0.1:0").context("find a free port")?;
         ports.insert(listener.local_addr()?.port());
         held.push(listener);
     }

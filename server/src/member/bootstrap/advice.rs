@@ -3,7 +3,7 @@
 use crate::config::Config;
 
 /// How a member whose data is lost or outdated gets a new place in its cluster.
-pub(in crate::member) fn replace(config: &Config, member: u64) -> String {
+pub(crate) fn replace(config: &Config, member: u64) -> String {
     format!(
         "If --data-dir is wrong or its volume is not mounted, correct that. Otherwise start the other members, run `mechictl \
          member replace {member:x}` against them, move {} aside, and start this member with the initial cluster and its state \
@@ -13,7 +13,7 @@ pub(in crate::member) fn replace(config: &Config, member: u64) -> String {
 }
 
 /// How a machine that is not on the cluster's list becomes a member.
-pub(in crate::member) fn add(config: &Config) -> String {
+pub(crate) fn add(config: &Config) -> String {
     format!(
         "run `mechictl member add {} --peer-urls={}` against a running member, and start this one with the initial cluster and \
          its state as that command prints them",
@@ -23,7 +23,7 @@ pub(in crate::member) fn add(config: &Config) -> String {
 }
 
 /// The same for a machine that still has the data of a former member.
-pub(in crate::member) fn add_again(config: &Config) -> String {
+pub(crate) fn add_again(config: &Config) -> String {
     format!(
         "move {} aside, {}. If the cluster still lists this machine, use `mechictl member replace` instead of `member add`",
         config.data_dir.display(),
@@ -40,7 +40,7 @@ pub(super) fn beside_etcd(url: &impl std::fmt::Display) -> String {
 }
 
 /// The addition to a `refusal` that would move the certificates of a member away which `mechi join` has added.
-pub(in crate::member) fn for_joined(config: &Config, refusal: &str) -> &'static str {
+pub(crate) fn for_joined(config: &Config, refusal: &str) -> &'static str {
     match refusal.contains(" aside") && config.data_dir.join("join").is_dir() {
         true => {
             ". `mechi join` has added this member, and keeps its flags and certificates in the data directory. So instead of \

@@ -10,7 +10,7 @@ use std::net::{SocketAddr, ToSocketAddrs};
 /// Returns `config` with the initial cluster that the SRV records name. Blocks.
 pub(super) fn resolve(config: Config) -> Result<Config> {
     let Some(Discovery { domain, suffix }) = &config.discovery else { return Ok(config) };
-    let found = mechi_etcd::discovery::urls("etcd-server", suffix, domain).map_err(Error::from_boxed);
+    let found = mechi_net::discovery::urls("etcd-server", suffix, domain).map_err(Error::from_boxed);
     let found = found.with_context(|| format!("--discovery-srv={domain}"))?;
     let own: Vec<SocketAddr> = config.advertise_peer_urls.iter().flat_map(socket_addresses).collect();
     let mut cluster = BTreeMap::new();

@@ -113,7 +113,6 @@ async fn newest<'a>(config: &Config, replies: &'a [Reply]) -> Option<(&'a Cluste
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{Action, action};
     use crate::member::cluster::Known;
 
     fn info(client_urls: &[&str]) -> ClusterInfo {
@@ -136,7 +135,7 @@ mod tests {
             format!("--initial-advertise-peer-urls={own}"),
             format!("--initial-cluster=a=http://127.0.0.1:1,b={own}"),
         ];
-        let Action::Run(config, _) = action(&flags, &[]) else { panic!("refused") };
+        let config = crate::config::testing::of_flags(&flags);
         tokio::runtime::Builder::new_current_thread().build()?.block_on(Bootstrap::listed(&config, info(client_urls)))
     }
 

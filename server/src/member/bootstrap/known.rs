@@ -25,7 +25,7 @@ impl Bootstrap {
     /// Waits until it is known that the cluster which this member is to found does not exist yet. `caller` returns a
     /// member that has called this process.
     ///
-    /// - Shape: call it before the member opens, without data or with [`Note::Unconfirmed`]. The own peer URLs must be served already: the
+    /// - Shape: call it before the member opens, without data or with `Note::Unconfirmed`. The own peer URLs must be served already: the
     ///   members of a new cluster all ask each other.
     /// - Errors: the cluster exists; with what to do.
     pub async fn refuse_known(

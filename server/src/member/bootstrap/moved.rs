@@ -20,18 +20,18 @@ const PATH: &str = "member/advertised";
 
 /// The peer URLs in `--initial-cluster`, by the members' names.
 #[derive(Clone, Debug)]
-pub(in crate::member) struct Addresses(BTreeMap<String, Vec<Url>>);
+pub(crate) struct Addresses(BTreeMap<String, Vec<Url>>);
 
 impl Addresses {
     /// Reads them from the flags; a member with data starts without them if they are wrong.
-    pub(in crate::member) fn new(config: &Config) -> Self {
+    pub(crate) fn new(config: &Config) -> Self {
         let mut named = config.initial_cluster.clone().unwrap_or_default();
         named.remove(&config.name);
         Self(named)
     }
 
     /// Where another member may be: at its URLs in the list of members, or at those of its name in the flags.
-    pub(in crate::member) fn of(&self, member: &pb::Member) -> Vec<Url> {
+    pub(crate) fn of(&self, member: &pb::Member) -> Vec<Url> {
         joined(survey::listed_urls(member), self.0.get(&member.name).map_or(&[], Vec::as_slice))
     }
 }
@@ -43,7 +43,7 @@ pub(super) fn advertised(config: &Config) -> Option<&[Url]> {
 }
 
 /// The listed URLs of this member that its flags no longer have.
-pub(in crate::member) fn former_urls(config: &Config, own: &pb::Member) -> Vec<Url> {
+pub(crate) fn former_urls(config: &Config, own: &pb::Member) -> Vec<Url> {
     let Some(advertised) = advertised(config) else { return Vec::new() };
     survey::listed_urls(own).into_iter().filter(|url| !advertised.contains(url)).collect()
 }
@@ -55,7 +55,7 @@ fn joined(mut first: Vec<Url>, more: &[Url]) -> Vec<Url> {
 
 impl Bootstrap {
     /// Refuses a copy of a data directory while the original runs at the member's former address.
-    pub(in crate::member) fn refuse_twin(&self, config: &Config, replies: &[Reply]) -> Result<()> {
+    pub(crate) fn refuse_twin(&self, config: &Config, replies: &[Reply]) -> Result<()> {
         let (cluster, own) = (self.identity.cluster_id, self.identity.member_id);
         let is_twin = |reply: &&Reply| {
             // An older version does not name itself, so the address must be the member's.

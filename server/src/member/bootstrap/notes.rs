@@ -7,7 +7,7 @@ use std::path::Path;
 
 /// A fact about a data directory.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::member) enum Note {
+pub(crate) enum Note {
     /// `--force-new-cluster` has acted, and every start since had the flag.
     Forced,
     /// The member was told that it was removed. Its own log may never say so.
@@ -26,19 +26,19 @@ impl Note {
     }
 
     /// Whether the directory has the note.
-    pub(in crate::member) fn is_in(self, data_dir: &Path) -> Result<bool> {
+    pub(crate) fn is_in(self, data_dir: &Path) -> Result<bool> {
         let path = data_dir.join(self.path());
-        path.try_exists().with_context(|| format!("look for {}", path.display()))
+        path.try_exists().with_context(|| format!("stat {}", path.display()))
     }
 
-    /// Writes the note with a line for people; durable when it returns.
-    pub(in crate::member) fn write(self, data_dir: &Path, line: &str) -> Result<()> {
+    /// Writes the note with a line for operators; durable when it returns.
+    pub(crate) fn write(self, data_dir: &Path, line: &str) -> Result<()> {
         disk::write_atomic(&RealDisk::new(data_dir), self.path(), format!("{line}\n").as_bytes())
             .with_context(|| format!("write {} in {}", self.path(), data_dir.display()))
     }
 
     /// Removes the note if it is there; durable when it returns.
-    pub(in crate::member) fn remove(self, data_dir: &Path) -> Result<()> {
+    pub(crate) fn remove(self, data_dir: &Path) -> Result<()> {
         if !self.is_in(data_dir)? {
             return Ok(());
         }

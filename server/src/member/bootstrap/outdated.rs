@@ -72,7 +72,7 @@ impl Bootstrap {
     }
 
     /// Notes that the directory is outdated, and returns the refusal.
-    pub(in crate::member) fn outdated(&self, config: &Config, own: Position, known: Position) -> Error {
+    pub(crate) fn outdated(&self, config: &Config, own: Position, known: Position) -> Error {
         // The start is refused in any case.
         let _ = std::fs::write(config.data_dir.join(REFUSED_PATH), format!("{} {}", own.last, own.boot));
         let member = self.identity.member_id;
@@ -93,7 +93,7 @@ impl Bootstrap {
 }
 
 /// The position with the boot of the first refused start, if this log was refused before.
-pub(in crate::member) fn as_first_refused(config: &Config, own: Position) -> Result<Position> {
+pub(crate) fn as_first_refused(config: &Config, own: Position) -> Result<Position> {
     let noted = match std::fs::read(config.data_dir.join(REFUSED_PATH)) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(own),
         read => read.with_context(|| format!("read {REFUSED_PATH} in {}", config.data_dir.display()))?,

@@ -18,7 +18,7 @@ use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mechipb::Predecessor;
 
 /// The clusters that the one of `state` has replaced, and the addresses to tell; `None` if it has no predecessor.
-pub(in crate::member) fn fence(state: &State, founders: &[pb::Member]) -> Option<Fence> {
+pub(crate) fn fence(state: &State, founders: &[pb::Member]) -> Option<Fence> {
     let taken: Vec<Url> = state.members.values().flat_map(listed_urls).collect();
     // Only the first URLs count: a separate copy that later gets a retired address of its source must not stop that.
     let first: Vec<Url> = founders.iter().flat_map(listed_urls).collect();
@@ -109,8 +109,8 @@ impl Bootstrap {
         ensure!(
             !reply.info().is_some_and(|info| info.cluster_id == own && state.was_founded_apart(info.founding)),
             "the member at {} belongs to a cluster that was founded again with the same flags, and so has this one's id {own:x}, \
-             but none of its writes. To go on with this member's data, stop the members of that cluster, move their data \
-             directories aside, and follow `mechi recover --help` here; writes to that cluster are lost. To go on with that \
+             but none of its writes. To continue with this member's data, stop the members of that cluster, move their data \
+             directories aside, and follow `mechi recover --help` here; writes to that cluster are lost. To continue with that \
              cluster and lose this data, {}",
             reply.url,
             advice::add_again(config)
@@ -139,7 +139,7 @@ impl Bootstrap {
         bail!(
             "cluster {other:x} at {url} and this member's cluster {own:x} were both made from the same cluster, and only one \
              of them may accept writes; those that only the other holds are lost. That one has {} members and revision {}, \
-             this one {} and {}. To go on with that one, {}. To go on with this one instead, stop that one for good, and \
+             this one {} and {}. To continue with that one, {}. To continue with this one instead, stop that one permanently, and \
              start this member again",
             info.members.len(),
             info.revision,

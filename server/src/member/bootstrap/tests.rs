@@ -1,7 +1,6 @@
 //! A member's identity: from its flags at the first start, from its data later.
 
 use super::*;
-use crate::config::{Action, action};
 use std::path::Path;
 
 const CLUSTER: &str = "--initial-cluster=a=http://127.0.0.1:1,b=http://127.0.0.1:2,c=http://127.0.0.1:3";
@@ -9,8 +8,7 @@ const CLUSTER: &str = "--initial-cluster=a=http://127.0.0.1:1,b=http://127.0.0.1
 fn config(data_dir: &Path, args: &[&str]) -> Config {
     let data_dir = format!("--data-dir={}", data_dir.display());
     let args: Vec<String> = args.iter().copied().chain([&data_dir[..]]).map(str::to_owned).collect();
-    let Action::Run(config, _) = action(&args, &[]) else { panic!("refused") };
-    *config
+    crate::config::testing::of_flags(&args)
 }
 
 fn found(config: &Config) -> Result<Bootstrap> {

@@ -1,24 +1,15 @@
 //! Answers a machine that asks to join: checks its token, signs its keys, and adds it to the list of members.
 
 use super::{now_ms, token};
-use crate::api::listen::bodies;
 use crate::config::reading::Defaults;
 use crate::config::urls::Url;
-use crate::limits::{CERTIFICATE_NAME_CHARS_MAX, JOIN_REQUEST_BYTES_MAX};
-use crate::member::current::CurrentMember;
+use crate::limits::CERTIFICATE_NAME_CHARS_MAX;
 use crate::member::handle::MemberHandle;
 use crate::tls::Sides;
 use crate::tls::issue::certificate::Role;
 use crate::tls::issue::host::Host;
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use axum::Router;
-use axum::extract::DefaultBodyLimit;
-use axum::middleware::map_request;
-use axum::routing::post;
-use bytes::Bytes;
-use http::StatusCode;
 use mechi_core::auth::Caller;
-use mechi_core::outcome::Error;
 use mechi_proto::mechipb::{self, command};
 use serde::{Deserialize, Serialize};
 
@@ -71,23 +62,10 @@ pub struct Certificates {
     pub rules: Defaults,
 }
 
-/// The route that answers requests to join.
-pub fn router(current: CurrentMember, tls: Sides) -> Router {
-    let answer = move |body: Bytes| async move {
-        let admitted = async {
-            let request = serde_json::from_slice(&body).context("read the request")?;
-            let admission = admit(&current.handle().ok_or(Error::Stopped)?, &tls, &request).await?;
-            anyhow::Ok(serde_json::to_string(&admission)?)
-        };
-        admitted.await.map_err(|error| (StatusCode::FORBIDDEN, format!("{error:#}\n")))
-    };
-    Router::new()
-        .route(PATH, post(answer))
-        .layer(DefaultBodyLimit::max(JOIN_REQUEST_BYTES_MAX))
-        .layer(map_request(bodies::bound))
-}
-
-async fn admit(member: &MemberHandle, tls: &Sides, request: &Request) -> Result<Admission> {
+/// Adds the machine as a learner.
+///
+/// - Errors: why it is refused.
+pub async fn admit(member: &MemberHandle, tls: &Sides, request: &Request) -> Result<Admission> {
     // The token comes first: without one, a caller learns nothing and causes no entry in the log.
     let token_hash = token::stored(&request.secret);
     member.linearize().await?;

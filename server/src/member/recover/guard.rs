@@ -68,7 +68,7 @@ impl Stopped {
             bail!(
                 "cannot tell whether the old cluster still runs ({}). If it does, two clusters would accept writes. If the \
                  members use TLS, repeat the command with this member's --peer-cert-file, --peer-key-file and \
-                 --peer-trusted-ca-file. If you have made sure that these members are stopped for good, add {}",
+                 --peer-trusted-ca-file. If you have made sure that these members are stopped permanently, add {}",
                 survey::describe(unknown()),
                 survey::override_flag(config, unknown())
             );
@@ -79,7 +79,7 @@ impl Stopped {
         ensure!(
             !is_removed || unnamed.is_empty(),
             "this member was removed from its cluster, and lacks all later writes; it cannot tell where that cluster runs now. \
-             Recover a current member instead. If all of them are lost for good, add {}",
+             Recover a current member instead. If all of them are lost permanently, add {}",
             survey::override_flag(config, unnamed)
         );
         Ok(())

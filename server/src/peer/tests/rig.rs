@@ -1,11 +1,12 @@
 //! Members for the tests of connections, and a link that can be cut.
 
 use super::super::peers::message_bytes_max;
-use super::super::{LocalMember, Outgoing, Peers, PeersConfig, Pins};
+use super::super::{LocalMember, Outgoing, Peers, PeersConfig};
 use crate::api::listen::{Handlers, Limits, Listener, serve};
 use crate::config::urls::Url;
 use crate::config::{Keepalive, SocketOptions};
 use crate::storage::disk::RealDisk;
+use crate::storage::pins::Pins;
 use crate::telemetry::metrics::names::Network;
 use axum::Router;
 use bytes::Bytes;
@@ -13,7 +14,7 @@ use mechi_core::apply::state::State;
 use mechi_core::disk;
 use mechi_core::disk::images::Numbers;
 use mechi_core::input::Input;
-use mechi_core::lease::lessor::Remaining;
+use mechi_core::lease::Remaining;
 use mechi_core::mvcc::Mvcc;
 use mechi_core::outcome::Error;
 use mechi_core::record::Record;

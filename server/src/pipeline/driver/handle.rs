@@ -8,7 +8,7 @@ use crate::pipeline::stage::{Kinds, Refused, Stage};
 use mechi_core::auth::Caller;
 use mechi_core::effect::{Answer, Reached, Role};
 use mechi_core::input::{Input, Token};
-use mechi_core::lease::lessor::Remaining;
+use mechi_core::lease::Remaining;
 use mechi_core::limits::DRIVER_EVENTS_MAX;
 use mechi_core::outcome::{Error, Response};
 use mechi_core::types::{Index, LeaseId, MemberId};

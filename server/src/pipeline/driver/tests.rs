@@ -3,14 +3,13 @@
 use super::*;
 use crate::pipeline::stage::Each;
 use crate::pipeline::wal_thread::{Request as WalRequest, wal_queue};
-use mechi_core::apply::LeaseEvent;
 use mechi_core::auth::Caller;
 use mechi_core::conf::Configuration;
 use mechi_core::effect::RoleKind;
-use mechi_core::limits::LOG_MEMORY_BYTES_MAX;
+use mechi_core::lease::LeaseEvent;
 use mechi_core::member::MemberConfig;
 use mechi_core::outcome::{Error, Response};
-use mechi_core::replica::{LogTail, ReplicaConfig};
+use mechi_core::raft::ReplicaConfig;
 use mechi_core::types::LeaseId;
 use mechi_core::wal::record::Record;
 use mechi_proto::etcdserverpb::PutRequest;
@@ -68,25 +67,8 @@ fn start_single(leases: Vec<mechipb::Lease>) -> Fixture {
 
 /// Starts member 1 of a cluster, as [`start_single`] does.
 fn start_of(voters: impl IntoIterator<Item = MemberId>, leases: Vec<mechipb::Lease>) -> Fixture {
-    let config = MemberConfig {
-        replica: ReplicaConfig {
-            member: MemberId(1),
-            conf: Configuration::founding(voters),
-            boot: 1,
-            seed: 1,
-            tick_ms: 10,
-            heartbeat_ticks: 1,
-            election_ticks: 10,
-            log_memory_bytes: LOG_MEMORY_BYTES_MAX,
-        },
-        tail: LogTail::default(),
-        applied: 0,
-        snapshot: (0, 0),
-        leases,
-        lease_checkpoint_ms: 300_000,
-        feature_level: mechi_core::feature::LEVEL,
-        roster: Default::default(),
-    };
+    let replica = ReplicaConfig::new(MemberId(1), Configuration::founding(voters), 10);
+    let config = MemberConfig { leases, ..MemberConfig::empty(replica) };
     let pending = Pending::default();
     let (handle, queue) = queue(pending.clone(), Duration::from_secs(20));
     let (wal, wal_queue) = wal_queue();

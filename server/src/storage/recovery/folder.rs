@@ -37,9 +37,7 @@ pub fn ensure(disk: &RealDisk, folder: &Path, what: &str) -> Result<()> {
     match fs::metadata(folder) {
         Ok(found) if found.is_dir() => Ok(()),
         Ok(_) => bail!("{what} {shown} is not a directory"),
-        Err(error) if error.kind() != ErrorKind::NotFound => {
-            Err(error).with_context(|| format!("look at {what} {shown}"))
-        }
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(error).with_context(|| format!("stat {what} {shown}")),
         Err(_) if fs::symlink_metadata(folder).is_ok() => {
             bail!("{what} {shown} is a link to a folder that is not there")
         }
@@ -85,14 +83,14 @@ pub fn refuse_foreign(disk: &RealDisk) -> Result<()> {
     if is_own(disk).with_context(look)? {
         ensure!(
             !is_in_named,
-            "{folder} holds etcd's own log, which is never touched: start without --wal-dir, or with the one that data \
+            "{folder} holds etcd's own WAL, which is never touched: start without --wal-dir, or with the one that data \
              directory {data_dir} was made with"
         );
         return tolerate_leftovers(disk, is_in_usual.then_some(usual.as_path()));
     }
     ensure!(
         has_database,
-        "{folder} holds etcd's own log, which is never touched, and data directory {data_dir} has no database for it. To use \
+        "{folder} holds etcd's own WAL, which is never touched, and data directory {data_dir} has no database for it. To use \
          etcd's data, see `mechi import --help`; for a member that has none yet, give an empty --data-dir and --wal-dir"
     );
     let (wal_flag, new_wal) = match is_in_named {
@@ -151,7 +149,7 @@ fn has_etcd_wal(folder: &Path) -> Result<bool> {
 fn is_there(path: &Path) -> Result<bool> {
     match fs::symlink_metadata(path) {
         Err(error) if is_absence(&error) => Ok(false),
-        found => found.map(|_| true).with_context(|| format!("look at {}", path.display())),
+        found => found.map(|_| true).with_context(|| format!("stat {}", path.display())),
     }
 }
 
@@ -253,14 +251,14 @@ pub fn diverged(member: &Path) -> Result<Vec<(PathBuf, Duration)>> {
     for path in entries(member)? {
         if path.file_name().and_then(|name| name.to_str()).is_some_and(|name| name.starts_with(DIVERGED)) {
             let changed = fs::metadata(&path).and_then(|found| found.modified());
-            let changed = changed.with_context(|| format!("look at {}", path.display()))?;
+            let changed = changed.with_context(|| format!("stat {}", path.display()))?;
             found.push((path, changed.elapsed().unwrap_or_default()));
         }
     }
     Ok(found)
 }
 
-/// Keeps the store of a member that differed from the majority at `index`, for people to look at, and removes an older one of
+/// Keeps the store of a member that differed from the majority at `index`, for inspection, and removes an older one of
 /// these. Durable when it returns; `None` if there is no store.
 pub fn keep_diverged(member: &Path, index: u64) -> Result<Option<PathBuf>> {
     remove_diverged(member)?;

@@ -1,8 +1,8 @@
 //! Opens a data directory after a clean stop, a crash or a power cut, and restores the member's state from it.
 //!
-//! `<data-dir>/member/` holds `identity`, `founders`, `wal/`, `snap/`, `ballast` and one `store-<machine boot>/`. The log may
-//! have a folder of its own instead. Only the log and the snapshots are durable. The store is used if it passes the checks in
-//! [`usable`]; else it is set aside and the state is restored from the newest snapshot and the log.
+//! `<data-dir>/member/` holds `identity`, `founders`, `wal/`, `snap/`, `ballast` and one `store-<machine boot>/`. The WAL may
+//! have a folder of its own instead. Only the WAL and the snapshots are durable. The store is used if it passes the checks in
+//! [`usable`]; else it is set aside and the state is restored from the newest snapshot and the WAL.
 
 pub mod folder;
 pub mod founders;
@@ -27,14 +27,14 @@ use anyhow::{Context, Result, bail};
 use identity::Identity;
 use mechi_core::apply::state::State;
 use mechi_core::disk::{self, Disk};
+use mechi_core::entry::LogTail;
+use mechi_core::flush::Flusher;
 use mechi_core::outcome::Fatal;
 use mechi_core::recovery::{Base, Tail, catch_up, open_base, term_at};
-use mechi_core::replica::LogTail;
+use mechi_core::restore;
 use mechi_core::snapshot::manifest::Manifest;
 use mechi_core::snapshot::{self, Damage};
 use mechi_core::store::applied::Applied;
-use mechi_core::store::flush::Flusher;
-use mechi_core::store::restore;
 use mechi_core::store::usable::{self, Folder, Unusable};
 use mechi_core::types::{Index, MemberId, Term};
 use mechi_core::wal::{Wal, WalOptions, inspect};
@@ -46,7 +46,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The log's folder in the data directory; `--wal-dir` may replace it.
+/// The WAL's folder in the data directory; `--wal-dir` may replace it.
 pub const WAL_DIR: &str = "member/wal";
 
 /// The snapshots' folder in the data directory.
@@ -66,7 +66,7 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 pub struct Settings {
     /// The data directory; it is created if it is missing.
     pub data_dir: PathBuf,
-    /// The log's folder, if it is not in the data directory.
+    /// The WAL's folder, if it is not in the data directory.
     pub wal_dir: Option<PathBuf>,
     /// Whether syncs wait for the disk; if not, a power cut may lose data.
     pub syncs: bool,
@@ -74,7 +74,7 @@ pub struct Settings {
     pub identity: Identity,
     /// The cluster's first members, written down at the first start.
     pub founders: Vec<pb::Member>,
-    /// The log's layout.
+    /// The WAL's layout.
     pub wal: WalOptions,
     /// Bytes of the store's own cache.
     pub cache_bytes: u64,
@@ -98,17 +98,17 @@ pub struct Opened {
     pub is_first_start: bool,
     /// This start's counter, durable and never used before.
     pub boot: u64,
-    /// Applied up to [`HardState::commit`].
+    /// Applied up to `HardState::commit`.
     pub state: State,
     /// The store; it may lack the newest changes of [`Opened::state`].
     pub store: Arc<SledStore>,
     /// Knows which changes the store holds, and writes the others.
     pub flusher: Flusher,
-    /// Why the store that was expected could not be used; the state came from snapshot and log then.
+    /// Why the store that was expected could not be used; the state came from snapshot and WAL then.
     pub rebuilt: Option<Unusable>,
     /// The snapshots on disk, oldest first; the last one is verified.
     pub snapshots: Vec<Manifest>,
-    /// The log.
+    /// The WAL.
     pub wal: Wal<RealDisk>,
     /// Index and term of the last entry applied.
     pub applied: (Index, Term),
@@ -157,8 +157,8 @@ pub fn open_with(settings: &Settings, preloaded: Option<Preloaded>) -> Result<Op
         None => owner::refuse_used(&disk)?,
     }
     if let Some(log) = &settings.wal_dir {
-        folder::ensure(&disk, log, "the log's directory")?;
-        locks.push(lock(&disk, LOG_LOCK, log, "the log's directory")?);
+        folder::ensure(&disk, log, "the WAL's directory")?;
+        locks.push(lock(&disk, LOG_LOCK, log, "the WAL's directory")?);
     }
     open_files(settings, disk, locks, preloaded, known)
         .with_context(|| format!("open data directory {}", dir.display()))
@@ -173,7 +173,7 @@ fn lock(disk: &RealDisk, path: &str, folder: &Path, what: &str) -> Result<<RealD
     }
 }
 
-/// Opens log, snapshots and store. A first start writes the identity last, once everything before it is durable.
+/// Opens WAL, snapshots and store. A first start writes the identity last, once everything before it is durable.
 fn open_files(
     settings: &Settings,
     disk: RealDisk,
@@ -209,7 +209,7 @@ fn open_files(
         tracing::warn!(%error, "a snapshot cannot be used");
     }
     if let Some(cut) = &base.recovered.cut {
-        tracing::info!(file = %cut.file, offset = cut.offset, batches = cut.batches, "removed an incomplete write from the end of the log");
+        tracing::info!(file = %cut.file, offset = cut.offset, batches = cut.batches, "removed an incomplete write from the end of the WAL");
     }
     pair::tie(&disk, is_first_start)?;
     if is_first_start {
@@ -224,20 +224,20 @@ fn open_files(
     let mut opened = restored.map_err(|error| refusal::advise(error, member))?;
     if matches!(opened.rebuilt, Some(Unusable::Damaged(_))) {
         let path = folder::store_path(Path::new("member"), &settings.machine_boot).display().to_string();
-        repaired.push(Damage { path, error: Fatal::EngineLost("the store has failed its checks".into()) });
+        repaired.push(Damage { path, error: Fatal::EngineLost("the database has failed its checks".into()) });
     }
     let small_files = small::files(&opened.disk, settings, known.as_ref().unwrap_or(&settings.identity), &opened.state);
     opened.audit = Audit { repaired, snapshots, small_files };
     Ok(opened)
 }
 
-/// The damage of the file `vouched`, which opening the log overwrites.
+/// The damage of the file `vouched`, which opening the WAL overwrites.
 fn vouched_damage(disk: &RealDisk) -> Option<Damage> {
     let error = inspect::check_vouched(disk, WAL_DIR).err().filter(damage::is_evidence)?;
     Some(Damage { path: disk::join(WAL_DIR, inspect::VOUCHED), error })
 }
 
-/// The damage that has made the start fall back to an older snapshot, or to the log alone.
+/// The damage that has made the start fall back to an older snapshot, or to the WAL alone.
 fn snapshot_damage(disk: &RealDisk, base: &Base<RealDisk>) -> Result<Vec<Damage>> {
     let recorded = base.recovered.recorded_snapshot;
     if base.damaged.is_empty() && recorded.is_none_or(|(index, _)| index <= base.snapshot_index()) {
@@ -268,7 +268,7 @@ fn restore_state(
         Ok(restored) => (restored, None),
         Err(why) => {
             if why != Unusable::Absent {
-                tracing::warn!(%why, "the store is rebuilt from snapshot and log");
+                tracing::warn!(%why, "the database is rebuilt from snapshot and WAL");
             }
             // Unless changes are flushed by age, a member whose data fits into memory has no store.
             let missed = why != Unusable::Absent || settings.expects_store;
@@ -316,7 +316,7 @@ fn lacks_memory(records: u64, memory_bytes: u64) -> Option<String> {
     })
 }
 
-/// Sets every store of a stopped member aside, so that the next start restores the state from snapshot and log.
+/// Sets every store of a stopped member aside, so that the next start restores the state from snapshot and WAL.
 pub fn set_stores_aside(data_dir: &Path) -> Result<()> {
     let disk = RealDisk::new(data_dir);
     folder::stores(&disk.resolve("member"))?.iter().try_for_each(|(_, path)| folder::set_aside(&disk, path))
@@ -359,7 +359,7 @@ fn reuse(settings: &Settings, disk: &RealDisk, base: &Base<RealDisk>) -> Result<
     }
 }
 
-/// Opens a store, compares it with the log, and restores the state from it.
+/// Opens a store, compares it with the WAL, and restores the state from it.
 fn restore_from(settings: &Settings, folder: &Path, base: &Base<RealDisk>) -> Result<Restored, Unusable> {
     let damaged = |error: Fatal| Unusable::Damaged(error.to_string());
     let store = open_store(settings, folder).map_err(damaged)?;
@@ -367,7 +367,7 @@ fn restore_from(settings: &Settings, folder: &Path, base: &Base<RealDisk>) -> Re
     let applied = Applied::load(&store).map_err(damaged)?;
     let applied = usable::applied(applied.as_ref(), recovered.clean, recovered.first_index, base.last_index())?;
     if let Some(term) = term_at(recovered, applied.index).filter(|term| *term != applied.term) {
-        let detail = format!("its entry {} has term {}, the log's has term {term}", applied.index, applied.term);
+        let detail = format!("its entry {} has term {}, the WAL's has term {term}", applied.index, applied.term);
         return Err(Unusable::Damaged(detail));
     }
     let (state, flusher) = restore::restore(&store, &applied, settings.resident_bytes).map_err(damaged)?;
@@ -385,7 +385,7 @@ fn rebuild(
 ) -> Result<Restored> {
     base.check_meets()?;
     // Stores that were set aside are kept until the member runs, unless the new store may need their space.
-    let (_, free) = crate::storage::space::disk_bytes(&settings.data_dir).context("ask for the disk's free bytes")?;
+    let (_, free) = crate::storage::space::disk_bytes(&settings.data_dir).context("query the disk's free space")?;
     let aside: u64 = folder::aside(member)?.iter().map(|path| folder::bytes(path)).sum();
     if free < aside.saturating_mul(2) {
         folder::remove_aside(member)?;

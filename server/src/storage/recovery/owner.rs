@@ -29,7 +29,7 @@ pub fn is_blank(data_dir: &Path) -> Result<bool> {
     Ok(owner(data_dir)?.is_none())
 }
 
-/// Like [`owner`]; it does not look at the log of `--wal-dir`, unless the directory names it.
+/// Like [`owner`]; it does not look at the WAL of `--wal-dir`, unless the directory names it.
 pub(super) fn read(disk: &RealDisk) -> Result<Option<Identity>> {
     let disk = &RealDisk::new(disk.root());
     match Identity::load(disk) {
@@ -40,13 +40,13 @@ pub(super) fn read(disk: &RealDisk) -> Result<Option<Identity>> {
     }
 }
 
-/// Refuses a first start if the log's folder or that of the snapshots is in use, since it is not known whose they are.
+/// Refuses a first start if the WAL's folder or that of the snapshots is in use, since it is not known whose they are.
 ///
-/// This check comes before the log is opened, because opening writes to it.
+/// This check comes before the WAL is opened, because opening writes to it.
 pub(super) fn refuse_used(disk: &RealDisk) -> Result<()> {
     if disk.has_log_elsewhere() && holds_log(disk)? {
         bail!(
-            "data directory {} holds no data, but {} holds the log of a member{}: give that member's --data-dir, or an \
+            "data directory {} holds no data, but {} holds the WAL of a member{}: give that member's --data-dir, or an \
              empty --wal-dir",
             disk.root().display(),
             disk.resolve(WAL_DIR).display(),
@@ -68,7 +68,7 @@ fn holds_data(disk: &RealDisk) -> Result<bool> {
         name.ends_with(chunk::SUFFIX)
             || name.ends_with(manifest::SUFFIX) && snapshot::read_manifest(disk, &join(SNAP_DIR, name)).is_ok()
     };
-    let is_advertised = disk.resolve(ADVERTISED).try_exists().with_context(|| format!("look at {ADVERTISED}"))?;
+    let is_advertised = disk.resolve(ADVERTISED).try_exists().with_context(|| format!("stat {ADVERTISED}"))?;
     if is_advertised || snapshot_files(disk)?.iter().any(is_own) || holds_log(disk)? {
         return Ok(true);
     }
@@ -76,7 +76,7 @@ fn holds_data(disk: &RealDisk) -> Result<bool> {
     holds_log(&disk.clone().with_log_in(Some(tie.other.into())))
 }
 
-/// Whether the log has content. An interrupted first start leaves an empty log, which may be used.
+/// Whether the WAL has content. An interrupted first start leaves an empty WAL, which may be used.
 fn holds_log(disk: &RealDisk) -> Result<bool> {
     if !pair::has_log(disk, WAL_DIR)? {
         return Ok(false);

@@ -1,8 +1,8 @@
-//! Ties a data directory to its log when that is in the folder of `--wal-dir`, so that neither is ever used with the other half
+//! Ties a data directory to its WAL when that is in the folder of `--wal-dir`, so that neither is ever used with the other half
 //! of another member.
 //!
 //! Both folders then hold a file `pair` with the same random name and with the path of the other folder at the last start. A
-//! log in the data directory needs no such file, since both are always moved together.
+//! WAL in the data directory needs no such file, since both are always moved together.
 
 use super::{WAL_DIR, folder, refusal};
 use crate::storage::disk::RealDisk;
@@ -40,7 +40,7 @@ impl Tie {
 
     fn write(&self, disk: &RealDisk, dir: &str) -> Result<()> {
         let text = format!("{}\n{}\n", self.name, self.other);
-        disk::write_atomic(disk, &join(dir, FILE), text.as_bytes()).context("tie the log to its data directory")
+        disk::write_atomic(disk, &join(dir, FILE), text.as_bytes()).context("tie the WAL to its data directory")
     }
 
     /// Whether both halves belong together; `here` is the path of the data directory.
@@ -61,7 +61,7 @@ impl Tie {
     }
 }
 
-/// Whether a folder holds a log; a missing folder does not.
+/// Whether a folder holds a WAL; a missing folder does not.
 pub fn has_log<D: Disk>(disk: &D, dir: &str) -> Result<bool> {
     match inspect::segments(disk, dir) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
@@ -72,7 +72,7 @@ pub fn has_log<D: Disk>(disk: &D, dir: &str) -> Result<bool> {
 /// Checks that the log is in the folder that the flags name, and belongs to this data directory, which is not empty. Writes
 /// nothing.
 ///
-/// - Errors: a sentence that says where the log is, if that is known, and what to do.
+/// - Errors: a sentence that says where the WAL is, if that is known, and what to do.
 pub fn check(disk: &RealDisk, member: u64) -> Result<()> {
     let read = |dir: &str| {
         Tie::read(disk, dir).map_err(|error| {
@@ -85,10 +85,10 @@ pub fn check(disk: &RealDisk, member: u64) -> Result<()> {
     let own = read("member")?;
     let is_there = has_log(disk, WAL_DIR)?;
     let usual = place(&disk.root().join(WAL_DIR));
-    // Without a file `pair` the log is in the data directory, whatever is in the folder that the flag names.
+    // Without a file `pair` the WAL is in the data directory, whatever is in the folder that the flag names.
     if usual != log && !(is_there && own.is_some()) && has_log(&RealDisk::new(disk.root()), WAL_DIR)? {
         bail!(
-            "the log of data directory {data} is in {usual}, and not in {log}: start without --wal-dir, or move all of its \
+            "the WAL of data directory {data} is in {usual}, and not in {log}: start without --wal-dir, or move all of its \
              files to {log}"
         );
     }
@@ -96,13 +96,13 @@ pub fn check(disk: &RealDisk, member: u64) -> Result<()> {
         if let Some(tie) = own.filter(|tie| tie.other != log) {
             let last = tie.other;
             bail!(
-                "the log of data directory {data} was last in {last}, and is not in {log}: start with --wal-dir={last}, or \
+                "the WAL of data directory {data} was last in {last}, and is not in {log}: start with --wal-dir={last}, or \
                  move all of its files to {log}"
             );
         }
         let what = format!(
-            "the log of data directory {data} is missing in {log}: without its .wal files this member could vote twice and \
-             forget what it acknowledged. If the log's disk is not mounted, mount it and start again; otherwise the log is lost"
+            "the WAL of data directory {data} is missing in {log}: without its .wal files this member could vote twice and \
+             forget what it acknowledged. If the WAL's disk is not mounted, mount it and start again; otherwise the WAL is lost"
         );
         return Err(refusal::damaged(what, Some(member)));
     }
@@ -112,13 +112,13 @@ pub fn check(disk: &RealDisk, member: u64) -> Result<()> {
     }
     if Tie::may_be_damaged(own.as_ref(), its.as_ref(), &data, &log) {
         let what = format!(
-            "the log in {log} is not that of data directory {data}, or one of the files {data}/member/{FILE} and {log}/{FILE} \
+            "the WAL in {log} is not that of data directory {data}, or one of the files {data}/member/{FILE} and {log}/{FILE} \
              is damaged or missing. If the disk of another member is mounted, mount this member's and start again"
         );
         return Err(refusal::damaged(what, Some(member)));
     }
     bail!(
-        "the log in {log} is not that of data directory {data}{}: with another's log this member could vote twice and \
+        "the WAL in {log} is not that of data directory {data}{}: with another's WAL this member could vote twice and \
          forget what it acknowledged; give the --wal-dir of its last start{}",
         its.map(|tie| format!(" but of {}", tie.other)).unwrap_or_default(),
         own.map(|tie| format!(", {}", tie.other)).unwrap_or_default(),
@@ -132,7 +132,7 @@ pub fn tie(disk: &RealDisk, is_first_start: bool) -> Result<()> {
         return Ok(());
     }
     let name = own.filter(|_| !is_first_start).map_or_else(folder::unique_name, |tie| tie.name);
-    // The log's file is written first: see `Tie::fits`.
+    // The WAL's file is written first: see `Tie::fits`.
     for (dir, other) in [(WAL_DIR, disk.root().to_owned()), ("member", disk.resolve(WAL_DIR))] {
         let tie = Tie { name: name.clone(), other: place(&other) };
         if Tie::read(disk, dir)?.as_ref() != Some(&tie) {

@@ -1,4 +1,4 @@
-//! Restores the state from a snapshot before the open needs it: at a start on all cores, while the log is still being read;
+//! Restores the state from a snapshot before the open needs it: at a start on all cores, while the WAL is still being read;
 //! during a fetch, while later chunks are still arriving. It only reads, and leaves every error to the open.
 
 use super::{SNAP_DIR, Settings, folder};
@@ -7,10 +7,10 @@ use crate::storage::disk::RealDisk;
 use crate::storage::store::budget::MemoryBudget;
 use mechi_core::apply::state::State;
 use mechi_core::outcome::Fatal;
+use mechi_core::restore;
 use mechi_core::snapshot::manifest::Manifest;
 use mechi_core::snapshot::{self, read_chunk};
 use mechi_core::store::block::Entry;
-use mechi_core::store::restore;
 use std::sync::mpsc::sync_channel;
 use std::{fmt, thread};
 
@@ -58,7 +58,7 @@ impl fmt::Debug for Preloaded {
     }
 }
 
-/// Whether the snapshot's state fits into the budget without a working store, beside `used` bytes.
+/// Whether the snapshot's state fits into the budget without a database, beside `used` bytes.
 pub fn fits(manifest: &Manifest, budget: MemoryBudget, used: u64) -> bool {
     let bytes = manifest.tally.records.saturating_mul(INDEX_RECORD_BYTES).saturating_add(manifest.tally.bytes);
     bytes.saturating_add(used) <= budget.near()

@@ -17,9 +17,9 @@ const BALLAST: &str = "member/ballast";
 /// What was deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Freed {
-    /// Stores that had been set aside or kept for people; the freed bytes.
+    /// Stores that had been set aside or kept for operators; the freed bytes.
     Aside(u64),
-    /// The snapshots older than the newest undamaged one. The log below `trim` is not needed any more.
+    /// The snapshots older than the newest undamaged one. The WAL below `trim` is not needed any more.
     Older {
         /// The freed bytes.
         bytes: u64,
@@ -45,7 +45,7 @@ impl fmt::Display for Freed {
 
 /// Deletes the next thing on the list of [`Freed`]; call it again if that was not enough.
 ///
-/// - Shape: called by the log's owner when an append says that the disk is full. After [`Freed::Older`] it trims the log.
+/// - Shape: called by the WAL's owner when an append says that the disk is full. After [`Freed::Older`] it trims the WAL.
 /// - Errors: the operating system's, for removing files.
 pub fn free_space(disk: &RealDisk, snapshots: &str) -> Result<Freed> {
     match free_spare(disk, snapshots)? {
@@ -60,7 +60,7 @@ pub fn free_spare(disk: &RealDisk, snapshots: &str) -> Result<Freed> {
     if freed > 0 {
         return Ok(Freed::Aside(freed));
     }
-    // The store of a member that differed is kept for people only, so it goes first.
+    // The store of a member that differed is kept for operators only, so it goes first.
     let freed = folder::remove_diverged(&disk.resolve("member"))?;
     if freed > 0 {
         return Ok(Freed::Aside(freed));
@@ -81,7 +81,7 @@ fn held(disk: &RealDisk) -> Result<Option<u64>> {
     match fs::metadata(disk.resolve(BALLAST)) {
         Ok(found) => Ok(Some(found.len())),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(error).context("look at the ballast"),
+        Err(error) => Err(error).context("stat the ballast file"),
     }
 }
 

@@ -3,7 +3,7 @@
 use super::*;
 use mechi_core::command;
 use mechi_core::conf::Configuration;
-use mechi_core::effect::{Entry, EntryKind, HardState};
+use mechi_core::entry::{Entry, EntryKind, HardState};
 use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mechipb::{self, command::Request};
 
@@ -86,7 +86,7 @@ fn assert_holds(opened: &Opened, count: u32) {
     assert!(opened.state.applied_index <= opened.tail.hard_state.commit);
 }
 
-/// Writes 60 keys, which are then spread over a store, two snapshots and the log.
+/// Writes 60 keys, which are then spread over a store, two snapshots and the WAL.
 fn run(dir: &Path) -> Opened {
     let mut opened = open(&settings(dir, "boot-1")).unwrap();
     assert!(opened.is_first_start && opened.boot == 1);
@@ -102,7 +102,7 @@ fn run(dir: &Path) -> Opened {
     opened
 }
 
-/// Closes a member as a clean stop does: it closes the store, syncs all of its files, and writes to the log that it did.
+/// Closes a member as a clean stop does: it closes the store, syncs all of its files, and writes to the WAL that it did.
 fn close(opened: &mut Opened) {
     opened.store.close().unwrap();
     folder::sync_all(opened.store.folder()).unwrap();
@@ -235,13 +235,13 @@ fn another_members_directory_is_refused() {
     other.identity.cluster_id = 9;
     assert!(refused(&other).contains("belongs to cluster 1"));
     fs::remove_dir_all(own.data_dir.join("member/wal")).unwrap();
-    assert!(refused(&own).contains("log"));
+    assert!(refused(&own).contains("WAL"));
     fs::remove_file(own.data_dir.join("member/identity")).unwrap();
     fs::write(own.data_dir.join("member/snap/db"), b"bbolt").unwrap();
     assert!(refused(&own).contains("etcd's own database"));
     fs::write(dir.path().join("0000000000000000-0000000000000000.wal"), b"etcd's").unwrap();
     let elsewhere = Settings { data_dir: dir.path().join("new"), wal_dir: Some(dir.path().into()), ..own };
-    assert!(refused(&elsewhere).contains("holds etcd's own log"));
+    assert!(refused(&elsewhere).contains("holds etcd's own WAL"));
 }
 
 #[test]
@@ -288,7 +288,7 @@ fn a_log_in_a_folder_of_its_own_is_opened_with_its_data_alone() {
     assert!(!own.data_dir.join("member/wal").exists());
     drop(open(&own).unwrap());
 
-    // Without the flag and with another folder, the start is refused; it must not begin an empty log.
+    // Without the flag and with another folder, the start is refused; it must not begin an empty WAL.
     let last = own.wal_dir.as_ref().unwrap().canonicalize().unwrap();
     for wal_dir in [None, log("another")] {
         let sentence = refused(&Settings { wal_dir, ..own.clone() });
@@ -303,9 +303,9 @@ fn a_log_in_a_folder_of_its_own_is_opened_with_its_data_alone() {
     assert!(sentence.contains("is not that of data directory"), "{sentence}");
     let empty = Settings { data_dir: dir.path().join("empty"), ..own.clone() };
     let sentence = refused(&empty);
-    assert!(sentence.contains("holds no data, but") && sentence.contains("holds the log of a member"), "{sentence}");
+    assert!(sentence.contains("holds no data, but") && sentence.contains("holds the WAL of a member"), "{sentence}");
 
-    // The log may be moved by hand, also back into the data directory.
+    // The WAL may be moved by hand, also back into the data directory.
     fs::rename(dir.path().join("log"), dir.path().join("moved")).unwrap();
     let mut opened = open(&Settings { wal_dir: log("moved"), ..own.clone() }).unwrap();
     assert_holds(&opened, 5);
@@ -329,7 +329,7 @@ fn a_log_that_was_never_tied_may_be_moved_out_of_the_data_directory() {
     put(&mut opened, 0..5);
     drop(opened);
     assert!(!usual.data_dir.join("member/pair").exists());
-    // The log of another member, without a file `pair` either.
+    // The WAL of another member, without a file `pair` either.
     let other = Settings { data_dir: dir.path().join("other"), ..usual.clone() };
     drop(open(&other).unwrap());
     let crossed = Settings { wal_dir: Some(other.data_dir.join("member/wal")), ..usual.clone() };
@@ -370,7 +370,7 @@ fn after_a_power_cut_without_syncs_a_hole_in_the_log_is_explained() {
     let mut opened = open(&fast).unwrap();
     put(&mut opened, 0..60);
     drop(opened);
-    // The disk lost a part of the log that the member took for durable.
+    // The disk lost a part of the WAL that the member took for durable.
     let segments = fs::read_dir(fast.data_dir.join("member/wal")).unwrap().map(|entry| entry.unwrap().path());
     let oldest = segments.filter(|path| path.extension().is_some_and(|kind| kind == "wal")).min().unwrap();
     let mut bytes = fs::read(&oldest).unwrap();
@@ -379,7 +379,7 @@ fn after_a_power_cut_without_syncs_a_hole_in_the_log_is_explained() {
     for syncs in [false, true] {
         let later = Settings { syncs, machine_boot: "boot-2".into(), ..fast.clone() };
         let refused = format!("{:#}", open(&later).err().unwrap());
-        assert!(refused.contains("ran with --unsafe-no-fsync") && refused.contains("corrupt log"), "{refused}");
+        assert!(refused.contains("ran with --unsafe-no-fsync") && refused.contains("corrupt WAL"), "{refused}");
     }
 }
 

@@ -1,7 +1,6 @@
-//! The store of a running member: sled with time limits, and the thread that writes to it.
+//! The store of a running member: sled with time limits.
 
 pub mod budget;
-pub mod keeper;
 mod readers;
 pub mod sled;
 

@@ -2,12 +2,12 @@
 //!
 //! sled panics, and may hang, where other libraries return errors. So one thread makes all its writes, a few others read, and
 //! every caller waits for a limited time. After the first failure of any kind every call fails, and the next start restores the
-//! state from snapshot and log.
+//! state from snapshot and WAL.
 
 use super::readers::Readers;
 use crate::failpoint::failpoint;
+use crate::fatal::guarded;
 use crate::limits::{STORE_CACHE_BYTES_MAX, STORE_LOAD_RECORDS, STORE_WALK_BYTES};
-use crate::member::panics::guarded;
 use bytes::Bytes;
 use mechi_core::outcome::Fatal;
 use mechi_core::record::Record;
@@ -104,7 +104,7 @@ impl SledStore {
                 Err(error) => drop(opened.send(Err(error))),
             }
         });
-        spawned.map_err(|source| Fatal::Io { context: "spawn the store's thread".into(), source })?;
+        spawned.map_err(|source| Fatal::Io { context: "spawn sled's thread".into(), source })?;
         let lost = |detail: String| Fatal::EngineLost(format!("open {}: {detail}", folder.display()));
         match result.recv_timeout(timeout) {
             Ok(Ok(db)) => {
@@ -113,7 +113,7 @@ impl SledStore {
                 Ok(())
             }
             Ok(Err(error)) => Err(lost(error)),
-            Err(RecvTimeoutError::Timeout) => Err(lost(format!("no answer in {} s", timeout.as_secs()))),
+            Err(RecvTimeoutError::Timeout) => Err(lost(format!("no response in {} s", timeout.as_secs()))),
             Err(RecvTimeoutError::Disconnected) => Err(lost("its thread died".into())),
         }
     }
@@ -148,13 +148,13 @@ impl SledStore {
 
     fn wait(&self, sent: bool, result: &Receiver<Result<(), String>>, timeout: Duration) -> Result<(), Fatal> {
         if !sent {
-            return Err(self.lose("the store's thread died".into()));
+            return Err(self.lose("sled's thread died".into()));
         }
         match result.recv_timeout(timeout) {
             Ok(Ok(())) => Ok(()),
             Ok(Err(error)) => Err(self.lose(error)),
             Err(RecvTimeoutError::Timeout) => Err(self.lose(format!("a write took over {} s", timeout.as_secs()))),
-            Err(RecvTimeoutError::Disconnected) => Err(self.lose("the store's thread died".into())),
+            Err(RecvTimeoutError::Disconnected) => Err(self.lose("sled's thread died".into())),
         }
     }
 
@@ -197,7 +197,7 @@ impl Drop for SledStore {
 }
 
 fn closed() -> Fatal {
-    Fatal::EngineLost("the store is closed".into())
+    Fatal::EngineLost("the database is closed".into())
 }
 
 /// How long an empty store may take to open.
@@ -236,7 +236,7 @@ fn write(db: Arc<sled::Db>, queue: &Receiver<Job>, folder: &Path) {
 }
 
 /// Waits until no thread of sled has the files open. Dropping the last handle does not wait for them, and they could write
-/// after the caller's fsync, while the log says that the store was closed.
+/// after the caller's fsync, while the WAL says that the store was closed.
 pub(crate) fn released(folder: &Path) -> Result<(), String> {
     let path = folder.join(LOCKED);
     // On NFS only a writable file can be locked.

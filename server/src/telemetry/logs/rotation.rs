@@ -58,7 +58,7 @@ impl Rotated {
         let bytes = line.len() as u64;
         if self.bytes > 0 && self.bytes.saturating_add(bytes) > self.full_bytes {
             if let Err(error) = self.replace() {
-                tracing::warn!(error = format!("{error:#}"), "the full log file is not replaced and grows on");
+                tracing::warn!(error = format!("{error:#}"), "the full log file is not rotated and keeps growing");
             }
             // Reset after a failure too, so that the next attempt comes after another full size, not with each line.
             self.bytes = 0;

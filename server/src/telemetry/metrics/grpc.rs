@@ -4,15 +4,18 @@
 //! handles are looked up once: what a call costs here is a few additions.
 
 use super::names::{Network, Server};
-use crate::api::grpc::metadata::CLIENT_API_VERSION;
 use crate::config::limits::CLIENT_VERSIONS_MAX;
 use crate::telemetry::traces::Span;
 use http::HeaderMap;
+use http::HeaderName;
 use parking_lot::Mutex;
 use prometheus::{Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, Opts, Registry};
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
+
+/// The header in which etcd's clients send their API version.
+pub const CLIENT_API_VERSION: HeaderName = HeaderName::from_static("client-api-version");
 
 /// gRPC's status codes by number.
 const CODES: [&str; 17] = [

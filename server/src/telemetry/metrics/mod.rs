@@ -9,9 +9,23 @@ pub mod process;
 
 use crate::config::table::GATES;
 use crate::config::{CLUSTER_VERSION, Config, ETCD_VERSION};
-use crate::member::handle::Status;
+use crate::telemetry::status::Status;
 use names::{Disk, Lease, Mechi, Mvcc, Network, Scrapes, Server};
 use prometheus::{Encoder, Registry, TextEncoder};
+
+/// The labels of the metric of damaged files, and how the name of each begins or ends.
+pub const FILE_KINDS: [(&str, &str); 10] = [
+    ("chunk", ".chunk"),
+    ("manifest", ".snap"),
+    ("segment", ".wal"),
+    ("vouched", "vouched"),
+    ("identity", "identity"),
+    ("founders", "founders"),
+    ("pair", "pair"),
+    ("advertised", "advertised"),
+    ("store", "store-"),
+    ("folder", ""),
+];
 
 /// All metrics; the fields of its parts are the handles that other modules set.
 #[derive(Debug)]
@@ -62,7 +76,7 @@ impl Metrics {
         for code in ["200", "500", "503"] {
             metrics.scrapes.requests_total.with_label_values(&[code]).inc_by(0);
         }
-        for (kind, _) in crate::storage::damage::KINDS {
+        for (kind, _) in FILE_KINDS {
             metrics.mechi.damaged_files_total.with_label_values(&[kind]).inc_by(0);
         }
         // etcd counts a member among its own known peers.
@@ -105,7 +119,7 @@ impl Metrics {
         server.alarms.reset();
         for alarm in &status.alarms {
             let (member, kind) = (format!("{:x}", alarm.member_id), alarm.alarm().as_str_name());
-            server.alarms.with_label_values(&[&member, kind]).set(1);
+            server.alarms.with_label_values(&[member.as_str(), kind]).set(1);
         }
         // Before the first change it is 1.
         server.auth_revision.set(count(status.auth_revision.max(1)));
@@ -126,7 +140,7 @@ mod tests {
     use mechi_proto::etcdserverpb as pb;
 
     fn metrics() -> Metrics {
-        let crate::config::Action::Run(config, _) = crate::config::action(&[], &[]) else { panic!("refused") };
+        let config = crate::config::testing::of_flags(&[""; 0]);
         Metrics::new(&config, 0xa1)
     }
 

@@ -30,7 +30,7 @@ metrics! {
         is_leader: IntGauge = gauge("etcd_server_is_leader", "Whether or not this member is a leader. 1 if is, 0 otherwise.");
         is_learner: IntGauge = gauge("etcd_server_is_learner", "Whether or not this member is a learner. 1 if is, 0 otherwise.");
         leader_changes_seen_total: IntCounter = counter("etcd_server_leader_changes_seen_total", "The number of leader changes seen.");
-        learner_promote_successes: IntCounter = counter("etcd_server_learner_promote_successes", "Successful learner promotions that this member was asked for.");
+        learner_promote_successes: IntCounter = counter("etcd_server_learner_promote_successes", "Successful learner promotions requested of this member.");
         heartbeat_send_failures_total: IntCounter = counter("etcd_server_heartbeat_send_failures_total", "Heartbeats that this leader sent more than an interval late.");
         slow_apply_total: IntCounter = counter("etcd_server_slow_apply_total", "Slow apply requests (likely overloaded from slow disk).");
         slow_read_indexes_total: IntCounter = counter("etcd_server_slow_read_indexes_total", "Pending read indexes not in sync with leader's or timed out read index requests.");
@@ -41,7 +41,7 @@ metrics! {
         proposals_pending: IntGauge = gauge("etcd_server_proposals_pending", "Pending proposals to commit.");
         snapshot_apply_in_progress_total: IntGauge = gauge("etcd_server_snapshot_apply_in_progress_total", "1 if the server is applying the incoming snapshot. 0 if none.");
         quota_backend_bytes: IntGauge = gauge("etcd_server_quota_backend_bytes", "Current storage quota size in bytes.");
-        learner_promote_failures: IntCounterVec = counters("etcd_server_learner_promote_failures", "Failed learner promotions that this member was asked for.", &["Reason"]);
+        learner_promote_failures: IntCounterVec = counters("etcd_server_learner_promote_failures", "Failed learner promotions requested of this member.", &["Reason"]);
         version: IntGaugeVec = gauges("etcd_server_version", "Which version is running. 1 for 'server_version' label with current version.", &["server_version"]);
         cluster_version: IntGaugeVec = gauges("etcd_cluster_version", "Which version is running. 1 for 'cluster_version' label with current cluster version.", &["cluster_version"]);
         go_version: IntGaugeVec = gauges("etcd_server_go_version", "Which Go version server is running with; none.", &["server_go_version"]);
@@ -59,7 +59,7 @@ metrics! {
         lease_expired_total: IntCounter = counter("etcd_debugging_server_lease_expired_total", "Expired leases.");
         alarms: IntGaugeVec = gauges("etcd_debugging_server_alarms", "Alarms for every member in cluster. 1 for 'server_id' label with current ID.", &["server_id", "alarm_type"]);
         watch_send_loop_watch_stream_duration_seconds: Histogram = histogram("etcd_debugging_server_watch_send_loop_watch_stream_duration_seconds", "Time of one watch batch in the send loop.", (0.001, 14));
-        watch_send_loop_control_stream_duration_seconds: Histogram = histogram("etcd_debugging_server_watch_send_loop_control_stream_duration_seconds", "Time of one control answer in the send loop.", (0.001, 14));
+        watch_send_loop_control_stream_duration_seconds: Histogram = histogram("etcd_debugging_server_watch_send_loop_control_stream_duration_seconds", "Time of one control response in the send loop.", (0.001, 14));
         watch_send_loop_progress_duration_seconds: Histogram = histogram("etcd_debugging_server_watch_send_loop_progress_duration_seconds", "Time of one progress notification in the send loop.", (0.001, 14));
     }
 }
@@ -96,10 +96,10 @@ metrics! {
 metrics! {
     /// `etcd_disk_*` and `etcd_snap_*`: each field is named as the metric; its help says what it counts.
     Disk {
-        wal_fsync_duration_seconds: Histogram = histogram("etcd_disk_wal_fsync_duration_seconds", "Latency of the log's fsync.", (0.001, 14));
-        wal_write_duration_seconds: Histogram = histogram("etcd_disk_wal_write_duration_seconds", "Latency of the log's writes.", (0.001, 14));
-        wal_write_bytes_total: IntGauge = gauge("etcd_disk_wal_write_bytes_total", "Bytes written to the log.");
-        backend_commit_duration_seconds: Histogram = histogram("etcd_disk_backend_commit_duration_seconds", "Latency of the store's commits.", (0.001, 14));
+        wal_fsync_duration_seconds: Histogram = histogram("etcd_disk_wal_fsync_duration_seconds", "Latency of the WAL's fsync.", (0.001, 14));
+        wal_write_duration_seconds: Histogram = histogram("etcd_disk_wal_write_duration_seconds", "Latency of the WAL's writes.", (0.001, 14));
+        wal_write_bytes_total: IntGauge = gauge("etcd_disk_wal_write_bytes_total", "Bytes written to the WAL.");
+        backend_commit_duration_seconds: Histogram = histogram("etcd_disk_backend_commit_duration_seconds", "Latency of sled's commits.", (0.001, 14));
         backend_defrag_duration_seconds: Histogram = histogram("etcd_disk_backend_defrag_duration_seconds", "Latency of defragmentations.", (0.1, 13));
         backend_snapshot_duration_seconds: Histogram = histogram("etcd_disk_backend_snapshot_duration_seconds", "Latency of snapshots.", (0.01, 17));
         defrag_inflight: IntGauge = gauge("etcd_disk_defrag_inflight", "Whether or not defrag is active. 1 means active, 0 means not.");

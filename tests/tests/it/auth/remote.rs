@@ -2,9 +2,9 @@
 
 use super::{ANN, ROOT, add_users, config};
 use mechi_client::{Client, Error, Kind as Why, Tls, WatchOptions};
-use mechi_tests::certificates::Authority;
-use mechi_tests::process::{Kind, Server};
-use mechi_tests::wire::{SOON, until};
+use mechi_harness::certificates::Authority;
+use mechi_harness::process::{Kind, Server};
+use mechi_harness::wire::{SOON, until};
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};

@@ -2,6 +2,7 @@
 
 use super::rig::*;
 use super::*;
+use mechi_harness::oracle::etcd_3_7;
 
 /// Starts a server that must end by itself; returns its log.
 fn refused(server: &Server) -> String {

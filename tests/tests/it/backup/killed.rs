@@ -176,7 +176,7 @@ impl History {
             }
             Op::Range(_) | Op::TimeToLive(_) | Op::Leases | Op::HashKv(_) => return,
         };
-        self.known.revision = self.known.revision.max(mechi_tests::client::revision(header.ok().flatten()));
+        self.known.revision = self.known.revision.max(mechi_harness::client::revision(header.ok().flatten()));
     }
 
     /// A guarded transaction. After a failed guard, the next one expects the revision that was found.
@@ -185,7 +185,7 @@ impl History {
         let Ok(done) = self.client.kv.txn(by(token, txn)).await.map(tonic::Response::into_inner) else { return };
         self.guard = match &done.responses[0].response {
             Some(pb::response_op::Response::ResponseRange(found)) => found.kvs.first().map_or(0, |kv| kv.mod_revision),
-            _ => mechi_tests::client::revision(done.header),
+            _ => mechi_harness::client::revision(done.header),
         };
     }
 

@@ -11,14 +11,14 @@ mod round_trip;
 mod save;
 mod wal;
 
+use mechi_harness::arguments::from_env;
+use mechi_harness::client::Client;
+use mechi_harness::fill::fill;
+use mechi_harness::generate::{self, Known};
+use mechi_harness::oracle;
+use mechi_harness::process::{Kind, Server};
+use mechi_harness::rng::Rng;
 use mechi_proto::{authpb, etcdserverpb as pb};
-use mechi_tests::arguments::from_env;
-use mechi_tests::client::Client;
-use mechi_tests::fill::fill;
-use mechi_tests::generate::{self, Known};
-use mechi_tests::oracle;
-use mechi_tests::process::{Kind, Server};
-use mechi_tests::rng::Rng;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -79,14 +79,14 @@ fn restored(kind: Kind, source: &Path, with: &[&str]) -> (tempfile::TempDir, Ser
         format!("--initial-advertise-peer-urls={peer}"),
         format!("--data-dir={}", server.data_dir().display()),
     ];
-    let (program, words): (PathBuf, Vec<&str>) = match (kind, oracle::etcd_3_7("etcdutl")) {
-        (Kind::Mechi, _) => (oracle::mechi(), vec!["import"]),
+    let (program, words): (PathBuf, Vec<&str>) = match kind {
+        Kind::Mechi => (oracle::mechi(), vec!["import"]),
         // Its databases need an etcd of the same version.
-        (Kind::Etcd, Some(etcdutl)) if with.contains(&"3.7") => {
-            server.program = oracle::etcd_3_7("etcd");
-            (etcdutl, vec!["snapshot", "restore"])
+        Kind::Etcd if with.contains(&"3.7") => {
+            server.program = Some(oracle::etcd_3_7("etcd"));
+            (oracle::etcd_3_7("etcdutl"), vec!["snapshot", "restore"])
         }
-        (Kind::Etcd, _) => (oracle::etcdctl_3_5(), vec!["snapshot", "restore"]),
+        Kind::Etcd => (oracle::etcdctl_3_5(), vec!["snapshot", "restore"]),
     };
     let with = with.iter().copied().filter(|word| word.starts_with('-'));
     let source = source.to_str().expect("text");

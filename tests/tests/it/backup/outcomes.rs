@@ -9,13 +9,13 @@ async fn guarded_transactions_in_the_wal_run_before_the_bump() {
     let (old, mut client, mut revision) = (etcd.database(), etcd.client().await, 0);
     for count in 1..=300 {
         let done = client.kv.txn(guarded("k", revision, &count.to_string())).await.expect("runs").into_inner();
-        revision = mechi_tests::client::revision(done.header);
+        revision = mechi_harness::client::revision(done.header);
     }
     etcd.kill_with(&old);
     let import = Import::of(&etcd.dir(), &["--bump-revision=1000"]);
     let found = import.serve().await.get("k").await.expect("reads");
     assert_eq!((&found.kvs[0].value[..], found.kvs[0].mod_revision), (&b"300"[..], 301));
-    assert_eq!(mechi_tests::client::revision(found.header), 1_301);
+    assert_eq!(mechi_harness::client::revision(found.header), 1_301);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,6 +1,7 @@
 //! An etcd to import from, an import to look at, and the requests that several tests send.
 
 use super::*;
+use mechi_harness::oracle::etcd_3_7;
 use mechi_proto::mechipb::{Predecessor, StateMeta};
 use mechi_server::storage::disk::RealDisk;
 use tempfile::TempDir;
@@ -63,7 +64,7 @@ impl Etcd {
         self.server.spawn_only().expect("etcd starts");
         answering(&self.server).await;
         let deadline = Instant::now() + WAIT_MAX;
-        let version = || mechi_tests::process::http_get(&self.server.endpoint(), "/version").expect("a version").1;
+        let version = || mechi_harness::process::http_get(&self.server.endpoint(), "/version").expect("a version").1;
         while !version().contains(r#""etcdcluster":"3.7"#) {
             assert!(Instant::now() < deadline, "the cluster has no version:\n{}", self.server.log());
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -113,10 +114,6 @@ impl Etcd {
         self.kill();
         fs::write(self.dir().join("member/snap/db"), old).expect("written");
     }
-}
-
-pub(super) fn etcd_3_7(program: &str) -> PathBuf {
-    oracle::etcd_3_7(program).expect("etcd 3.7.4 is missing: install Go, and run tests/oracles.sh")
 }
 
 pub(super) fn initial_cluster(members: &[Etcd]) -> String {

@@ -1,7 +1,7 @@
 //! Random histories go from etcd to Mechi and back by snapshots.
 
 use super::*;
-use mechi_tests::run::run;
+use mechi_harness::run::run;
 use tokio::task::JoinSet;
 
 /// Random histories in continuous integration; `MECHI_BACKUP_ROUNDS` sets another number.
@@ -66,9 +66,9 @@ async fn data_goes_from_etcd_to_mechi_and_back_with_equal_hashes_leases_and_user
 async fn there_and_back(round: u64) -> [usize; 3] {
     let mut rng = Rng::new(round);
     let (mut known, files) = (Known { revision: 1, compacted: 0 }, tempfile::tempdir().expect("a folder"));
-    // A round goes from one of the versions to the other, if both are there.
+    // A round goes from one of the versions to the other.
     let (from, to) = if round.is_multiple_of(2) { ("3.5", "3.7") } else { ("3.7", "3.5") };
-    let first = match oracle::etcd_3_7("etcd").filter(|_| from == "3.7") {
+    let first = match (from == "3.7").then(|| oracle::etcd_3_7("etcd")) {
         None => Server::start(Kind::Etcd, &["--unsafe-no-fsync"]).expect("etcd starts"),
         Some(program) => {
             let mut server = Server::at(Kind::Etcd, files.path(), &["--unsafe-no-fsync"]);
@@ -90,7 +90,7 @@ async fn there_and_back(round: u64) -> [usize; 3] {
     apply(&mut [&mut ours, &mut theirs], &mut rng, &mut known).await;
     let path = files.path().join("mechi.db");
     let text = path.to_str().expect("text");
-    let etcdctl_3_7 = oracle::etcd_3_7("etcdctl").unwrap_or_else(oracle::mechictl);
+    let etcdctl_3_7 = oracle::etcd_3_7("etcdctl");
     let savers = [oracle::mechictl(), oracle::etcdctl_3_5(), etcdctl_3_7];
     ran(&savers[round as usize % 3], &["--endpoints", &mechi.endpoint(), "snapshot", "save", text]);
     // A restart ends the hash of the last compaction, as a restore does.
@@ -99,9 +99,7 @@ async fn there_and_back(round: u64) -> [usize; 3] {
     let wanted = Facts::of(&mut connect(&mechi).await).await;
     let (_home, back) = restored(Kind::Etcd, &path, &[to]);
     assert_eq!(Facts::of(&mut connect(&back).await).await, wanted, "round {round}: to etcd {to}");
-    if let Some(etcdutl) = oracle::etcd_3_7("etcdutl") {
-        let status = |program: &Path| ran(program, &["-w", "json", "snapshot", "status", text]);
-        assert_eq!(status(&oracle::mechictl()), status(&etcdutl), "round {round}");
-    }
+    let status = |program: &Path| ran(program, &["-w", "json", "snapshot", "status", text]);
+    assert_eq!(status(&oracle::mechictl()), status(&oracle::etcd_3_7("etcdutl")), "round {round}");
     [known.revision as usize, wanted.leases.len(), wanted.users.len()]
 }

@@ -1,14 +1,14 @@
 //! What saving a snapshot costs, and what a kill leaves of it.
 
 use super::*;
-use mechi_tests::writers::{idle_p99, p99};
+use mechi_harness::writers::{idle_p99, p99};
 
 /// `MECHI_SAVE_MIB=1024` saves a GiB, and also shows what a real etcd needs for it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn saving_a_snapshot_needs_little_memory() {
     let mib = from_env("MECHI_SAVE_MIB", 96);
     let files = tempfile::tempdir().expect("a folder");
-    let etcd = oracle::etcd_3_7("etcd").filter(|_| mib > 96);
+    let etcd = (mib > 96).then(|| oracle::etcd_3_7("etcd"));
     for program in [None].into_iter().chain(etcd.map(Some)) {
         let kind = if program.is_some() { Kind::Etcd } else { Kind::Mechi };
         let home = tempfile::tempdir().expect("a folder");
@@ -21,8 +21,7 @@ async fn saving_a_snapshot_needs_little_memory() {
         fs::write(format!("/proc/{}/clear_refs", server.pid().expect("it runs")), "5").expect("own process");
         let (before, began) = (server.memory_mib("VmRSS"), Instant::now());
         let path = files.path().join("saved.db");
-        let saver =
-            if kind == Kind::Etcd { oracle::etcd_3_7("etcdctl") } else { None }.unwrap_or_else(oracle::mechictl);
+        let saver = if kind == Kind::Etcd { oracle::etcd_3_7("etcdctl") } else { oracle::mechictl() };
         let mut saving = tokio::process::Command::new(saver);
         saving.args(["--endpoints", &server.endpoint(), "snapshot", "save"]).arg(&path);
         let (mut took, endpoint) = (Duration::ZERO, server.endpoint());

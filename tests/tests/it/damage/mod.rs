@@ -3,12 +3,12 @@
 mod running;
 mod stopped;
 
+use mechi_harness::client::Client;
+use mechi_harness::oracle;
+use mechi_harness::process::{Kind, Server, http_get};
+use mechi_harness::rng::Rng;
+use mechi_harness::wire::until;
 use mechi_proto::mvccpb::KeyValue;
-use mechi_tests::client::Client;
-use mechi_tests::oracle;
-use mechi_tests::process::{Kind, Server, http_get};
-use mechi_tests::rng::Rng;
-use mechi_tests::wire::until;
 use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};

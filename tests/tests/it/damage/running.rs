@@ -1,8 +1,8 @@
 //! Damage under a running member.
 
 use super::*;
-use mechi_tests::cluster::Cluster;
-use mechi_tests::fill::churn;
+use mechi_harness::cluster::Cluster;
+use mechi_harness::fill::churn;
 use tokio::runtime::Runtime;
 
 /// Runs all cases at the same time, since each mostly waits for the scrubber.
@@ -133,7 +133,7 @@ async fn a_new_member_catches_up_from_members_with_a_damaged_chunk() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_without_a_quorum_keeps_its_uncommitted_entry_when_its_segment_is_replaced() {
-    let cluster = Cluster::start(Kind::Mechi, 2, &mechi_tests::cluster::NO_ELECTIONS).expect("they start");
+    let cluster = Cluster::start(Kind::Mechi, 2, &mechi_harness::cluster::NO_ELECTIONS).expect("they start");
     put(&cluster.members[0], "committed", b"1".to_vec()).await;
     let leads = |member: &Server| metric(member, "etcd_server_is_leader") == 1;
     let place = cluster.members.iter().position(leads).expect("a leader");
@@ -179,6 +179,6 @@ async fn a_member_whose_directory_was_moved_ends_and_leaves_another_in_its_place
     fs::write(&identity, "of another member").expect("writes");
     server.thaw().expect("runs");
     server.log_with("the data directory was moved or removed");
-    assert_eq!(server.wait_exit(mechi_tests::process::STOP_MAX).expect("it ends").code(), Some(70));
+    assert_eq!(server.wait_exit(mechi_harness::process::STOP_MAX).expect("it ends").code(), Some(70));
     assert_eq!(fs::read_to_string(&identity).expect("reads"), "of another member");
 }

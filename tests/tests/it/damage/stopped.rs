@@ -1,7 +1,7 @@
 //! Damage in the directory of a stopped member: what a start and a dump say.
 
 use super::*;
-use mechi_tests::cluster::Cluster;
+use mechi_harness::cluster::Cluster;
 use std::collections::BTreeMap;
 use std::time::Duration;
 

@@ -1,10 +1,10 @@
 //! Clients that stop in the middle of a head, a frame, a body or a message.
 
 use super::{CONTINUATION, END_HEADERS, HEADERS, SETTINGS, WAIT_MAX, WATCH, frame};
-use mechi_tests::client::Client;
-use mechi_tests::port::Port;
-use mechi_tests::process::{Kind, Server};
-use mechi_tests::wire::until;
+use mechi_harness::client::Client;
+use mechi_harness::port::Port;
+use mechi_harness::process::{Kind, Server};
+use mechi_harness::wire::until;
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
 
@@ -185,7 +185,7 @@ async fn connections_that_keep_too_much_memory_of_earlier_input_are_closed() {
 async fn unfinished_input_ends_at_its_deadline_and_an_idle_stream_does_not() {
     let (_server, [clients, peers, metrics], _port) = start();
     let mut client = Client::connect(&clients).await.expect("answers");
-    let mut watch = mechi_tests::wire::Watching::on(&mut client, mechi_tests::wire::prefix("k")).await;
+    let mut watch = mechi_harness::wire::Watching::on(&mut client, mechi_harness::wire::prefix("k")).await;
     let create = r#"{"create_request":{"key":"aw=="}}"#;
     let mut websocket = crate::http::gateway::WebSocket::open(&clients, "watch");
     websocket.send(create);

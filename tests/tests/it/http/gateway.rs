@@ -1,9 +1,9 @@
 //! The JSON gateway beside etcd's: the forms of a request, WebSockets, and web pages.
 
 use mechi_client::{Client, Config};
-use mechi_tests::oracle;
-use mechi_tests::process::{Kind, Server, http};
-use mechi_tests::wire::SOON;
+use mechi_harness::oracle;
+use mechi_harness::process::{Kind, Server, http};
+use mechi_harness::wire::SOON;
 use serde_json::Value;
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -80,16 +80,14 @@ impl WebSocket {
     }
 }
 
-/// Checks Mechi, and confirms the expectation with etcd 3.7 where that is built. The gateway of 3.5 has other rules.
+/// Checks Mechi, and confirms the expectation with etcd 3.7. The gateway of 3.5 has other rules.
 fn check_with_both(check: impl Fn(&Server)) {
     check(&Server::start(Kind::Mechi, &[]).expect("starts"));
-    if let Some(program) = oracle::etcd_3_7("etcd") {
-        let home = tempfile::tempdir().expect("a folder");
-        let mut server = Server::at(Kind::Etcd, home.path(), &[]);
-        server.program = Some(program);
-        server.spawn().expect("starts");
-        check(&server);
-    }
+    let home = tempfile::tempdir().expect("a folder");
+    let mut server = Server::at(Kind::Etcd, home.path(), &[]);
+    server.program = Some(oracle::etcd_3_7("etcd"));
+    server.spawn().expect("starts");
+    check(&server);
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! Prints a protobuf message without its schema, with masked ids.
 
+use prost::encoding::decode_varint;
 use std::fmt::Write;
 
 /// Larger varints are ids.
@@ -18,16 +19,16 @@ pub(super) fn dump(bytes: &[u8]) -> Option<String> {
 fn fields(mut bytes: &[u8]) -> Option<String> {
     let mut out = String::new();
     while !bytes.is_empty() {
-        let tag = varint(&mut bytes)?;
+        let tag = decode_varint(&mut bytes).ok()?;
         let field = tag >> 3;
         match tag & 7 {
             0 => {
-                let number = varint(&mut bytes)?;
+                let number = decode_varint(&mut bytes).ok()?;
                 let text = if number > NUMBER_MAX { "NUMBER".to_owned() } else { number.to_string() };
                 writeln!(out, "{field}: {text}").expect("a string takes all writes");
             }
             2 => {
-                let length = usize::try_from(varint(&mut bytes)?).ok()?;
+                let length = usize::try_from(decode_varint(&mut bytes).ok()?).ok()?;
                 let (inner, rest) = bytes.split_at_checked(length)?;
                 bytes = rest;
                 match dump(inner).filter(|_| !inner.is_empty()) {
@@ -43,17 +44,4 @@ fn fields(mut bytes: &[u8]) -> Option<String> {
         }
     }
     Some(out)
-}
-
-fn varint(bytes: &mut &[u8]) -> Option<u64> {
-    let mut number = 0u64;
-    for shift in (0..64).step_by(7) {
-        let (&byte, rest) = bytes.split_first()?;
-        *bytes = rest;
-        number |= u64::from(byte & 0x7f) << shift;
-        if byte < 0x80 {
-            return Some(number);
-        }
-    }
-    None
 }

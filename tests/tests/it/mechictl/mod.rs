@@ -8,9 +8,9 @@ mod script;
 mod secrets;
 
 use crate::mask::{digits, mask};
-use mechi_tests::cluster::{Cluster, NO_ELECTIONS};
-use mechi_tests::oracle;
-use mechi_tests::process::{Kind, Server};
+use mechi_harness::cluster::{Cluster, NO_ELECTIONS};
+use mechi_harness::oracle;
+use mechi_harness::process::{Kind, Server};
 use script::{Call, Differs};
 use std::ffi::OsStr;
 use std::io::{Read, Write};
@@ -200,9 +200,8 @@ fn run_as(name: &str, tool: Tool, endpoint: &str, call: &Call) -> Ended {
         if in_time.is_err() {
             let _ = child.kill();
         } else if lines.is_some() {
-            // SIGINT, as from a terminal: a lock is then released at once, and not later when its lease expires.
-            let ended = Command::new("kill").arg("-TERM").arg(child.id().to_string()).status();
-            assert!(ended.expect("kill runs").success(), "{} has ended before its output was read", call.name);
+            // After SIGTERM a lock is then released at once, and not later when its lease expires.
+            mechi_harness::process::send_signal(child.id(), 15).expect("the process is there");
         }
         let mut err = err.join().expect("the reader ends");
         if in_time.is_err() {

@@ -1,8 +1,8 @@
 //! Commands that etcdctl does not have.
 
-use mechi_tests::fill::fill;
-use mechi_tests::oracle;
-use mechi_tests::process::{Kind, Server};
+use mechi_harness::fill::fill;
+use mechi_harness::oracle;
+use mechi_harness::process::{Kind, Server};
 use std::process::Command;
 
 fn mechictl(server: &Server, line: &str) -> String {

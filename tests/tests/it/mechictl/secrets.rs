@@ -2,8 +2,8 @@
 
 use super::script::Call;
 use super::{Tool, run_as};
-use mechi_tests::cluster::NO_ELECTIONS;
-use mechi_tests::process::{Kind, Server};
+use mechi_harness::cluster::NO_ELECTIONS;
+use mechi_harness::process::{Kind, Server};
 
 const SECRET: &str = "hunter2";
 

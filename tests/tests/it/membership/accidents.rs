@@ -1,7 +1,7 @@
 //! Accidents that cost clusters of etcd their quorum, each with its result in Mechi.
 
 use super::*;
-use mechi_tests::port::Port;
+use mechi_harness::port::Port;
 
 /// Runs `mechictl` against these members; returns whether it succeeded, and all that it printed.
 fn mechictl(cluster: &Changing, arguments: &[&str]) -> (bool, String) {

@@ -1,9 +1,9 @@
 //! A slice of the campaign of the careless operator, and helpers for the tests of single slips.
 
+use mechi_harness::oracle;
 use mechi_proto::etcdserverpb as pb;
 use mechi_tests::careless::site::{Ran, Site};
 use mechi_tests::careless::{Plan, run_all};
-use mechi_tests::oracle;
 
 /// The sequences that `./test` runs; `target/debug/careless` runs more.
 const SEEDS: std::ops::Range<u64> = 0..16;

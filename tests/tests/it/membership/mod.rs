@@ -7,16 +7,16 @@ mod recovery;
 mod restore;
 mod starts;
 
+use mechi_harness::arguments::from_env;
+use mechi_harness::client::Client;
+use mechi_harness::cluster::Cluster;
+use mechi_harness::fill::fill;
+use mechi_harness::oracle;
+use mechi_harness::process::{Kind, Server};
+use mechi_harness::rng::Rng;
+use mechi_harness::writers::{idle_p99, p99};
 use mechi_proto::etcdserverpb as pb;
-use mechi_tests::arguments::from_env;
-use mechi_tests::client::Client;
-use mechi_tests::cluster::Cluster;
-use mechi_tests::fill::fill;
-use mechi_tests::oracle;
-use mechi_tests::process::{Kind, Server};
 use mechi_tests::released;
-use mechi_tests::rng::Rng;
-use mechi_tests::writers::{idle_p99, p99};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -337,7 +337,7 @@ fn procedures(kind: Kind, program: Option<&Path>, etcdctl: &Path) -> Vec<Vec<Str
 
 #[test]
 fn etcdctl_prints_the_same_as_with_etcd_while_members_change() {
-    let etcdctl = oracle::etcd_3_7("etcdctl").unwrap_or_else(oracle::etcdctl_3_5);
-    let etcd = procedures(Kind::Etcd, oracle::etcd_3_7("etcd").as_deref(), &etcdctl);
+    let etcdctl = oracle::etcd_3_7("etcdctl");
+    let etcd = procedures(Kind::Etcd, Some(&oracle::etcd_3_7("etcd")), &etcdctl);
     assert_eq!(procedures(Kind::Mechi, None, &etcdctl), etcd);
 }

@@ -1,8 +1,8 @@
 //! Starts with wrong flags, new addresses, and empty, copied or outdated data directories.
 
 use super::careless::*;
+use mechi_harness::oracle;
 use mechi_tests::careless::site::{EXISTING, Site};
-use mechi_tests::oracle;
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
 

@@ -1,6 +1,6 @@
 //! Members on difficult networks. Each test is a script that runs in namespaces of its own, after `common.sh`.
 
-use mechi_tests::oracle;
+use mechi_harness::oracle;
 use std::path::Path;
 use std::process::Command;
 

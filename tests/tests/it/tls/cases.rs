@@ -1,8 +1,9 @@
 //! Certificates of many kinds, made by the Go program in `pki/`, and members that use them.
 
-use mechi_tests::oracle;
-use mechi_tests::port::Port;
-use mechi_tests::process::{Kind, Server};
+use mechi_harness::oracle;
+use mechi_harness::oracle::etcd_3_7;
+use mechi_harness::port::Port;
+use mechi_harness::process::{Kind, Server};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::LazyLock;
@@ -33,10 +34,6 @@ pub(super) fn pki() -> Command {
         program
     });
     Command::new(&*PROGRAM)
-}
-
-pub(super) fn etcd_3_7(program: &str) -> PathBuf {
-    oracle::etcd_3_7(program).expect("etcd 3.7.4 is there: tests/oracles.sh builds it with Go")
 }
 
 /// A folder with `ca.pem`, `cert.pem` and `key.pem`.

@@ -1,11 +1,12 @@
 //! Mechi and etcd 3.7.4 judge the same certificates, as those of a client, of a member and of a server.
 
-use super::cases::{Case, Member, etcd_3_7, keys, pki, run};
+use super::cases::{Case, Member, keys, pki, run};
 use mechi_client::{Client, Tls};
-use mechi_tests::certificates::replace;
-use mechi_tests::fixtures::config;
-use mechi_tests::oracle;
-use mechi_tests::process::Kind;
+use mechi_harness::certificates::replace;
+use mechi_harness::fixtures::config;
+use mechi_harness::oracle;
+use mechi_harness::oracle::etcd_3_7;
+use mechi_harness::process::Kind;
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 

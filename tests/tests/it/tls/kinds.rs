@@ -1,13 +1,14 @@
 //! Unusual certificates and keys in a member's own hands, and what it says about them.
 
-use super::cases::{Case, Member, etcd_3_7, keys, pki, run};
+use super::cases::{Case, Member, keys, pki, run};
 use super::{Cluster, address};
 use mechi_client::{Client, Tls};
-use mechi_tests::certificates::{Authority, replace};
-use mechi_tests::fixtures::config;
-use mechi_tests::oracle;
-use mechi_tests::port::Port;
-use mechi_tests::process::{Kind, Server};
+use mechi_harness::certificates::{Authority, replace};
+use mechi_harness::fixtures::config;
+use mechi_harness::oracle;
+use mechi_harness::oracle::etcd_3_7;
+use mechi_harness::port::Port;
+use mechi_harness::process::{Kind, Server};
 use simple_dns::rdata::{PTR, RData};
 use simple_dns::{CLASS, Name, Packet, ResourceRecord};
 use std::net::UdpSocket;
@@ -77,7 +78,7 @@ fn a_token_that_is_signed_with_an_unusual_key_is_accepted_by_etcd() {
             "POST /v3/auth/authenticate HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{login}",
             login.len()
         );
-        let (_, answer) = mechi_tests::process::http(&mechi.server.endpoint(), &request).expect("it answers");
+        let (_, answer) = mechi_harness::process::http(&mechi.server.endpoint(), &request).expect("it answers");
         let token = answer.split('"').find(|part| part.starts_with("ey")).unwrap_or_else(|| panic!("{answer}"));
         for member in [&mechi, &etcd] {
             let mut etcdctl = Command::new(etcd_3_7("etcdctl"));

@@ -26,7 +26,7 @@ pub(crate) fn find(root: &'static Command, program: &str, words: &[Vec<u8>]) -> 
                 rest.remove(at);
             }
             None if path.len() == 1 => {
-                let quoted = crate::go::quote::quote(name);
+                let quoted = mechi_text::quote::quote(name);
                 let name = String::from_utf8_lossy(name);
                 return Err(format!("unknown command {quoted} for \"{program}\"{}", suggestions(here, &name)));
             }

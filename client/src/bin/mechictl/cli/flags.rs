@@ -1,10 +1,10 @@
 //! Flags, parsed by pflag's rules and with its messages.
 
 use super::secret;
-use crate::go::duration;
-use crate::go::number::{parse_bool, parse_int};
-use crate::go::quote::quote;
 use mechi_client::without_password;
+use mechi_text::duration;
+use mechi_text::number::{parse_bool, parse_int};
+use mechi_text::quote::quote;
 
 /// The type of a flag, with its default.
 #[derive(Clone, Copy, Debug)]

@@ -4,9 +4,10 @@ use super::command::Command;
 use super::find::Path;
 use super::flags::{Flag, Kind};
 use super::table::HELP_FLAG;
-use crate::go::quote::quote;
-use crate::go::{duration, tabwriter};
+use crate::go::tabwriter;
 use crate::program::Program;
+use mechi_text::duration;
+use mechi_text::quote::quote;
 use std::fmt::Write;
 
 /// The help of the path's last command.

@@ -2,9 +2,9 @@
 
 use crate::call::Call;
 use crate::exit::{ERROR, Exit, bad_args};
-use crate::go::number::parse_int;
 use crate::output::say;
 use crate::session::Session;
+use mechi_text::number::parse_int;
 
 pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {
     if call.args().len() != 1 {

@@ -2,12 +2,12 @@
 
 use crate::call::Call;
 use crate::exit::{ERROR, Exit};
-use crate::go::duration;
 use crate::output::complain;
 use crate::printers::{Health, Reply};
 use crate::session::{Session, words};
 use mechi_client::pb::AlarmType;
 use mechi_client::{Get, Kind};
+use mechi_text::duration;
 use std::time::Instant;
 use tokio::task::JoinSet;
 

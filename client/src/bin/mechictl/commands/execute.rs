@@ -1,6 +1,6 @@
 //! Runs programs for `lock` and `watch`, and describes their end like Go.
 
-use crate::go::quote::quote;
+use mechi_text::quote::quote;
 use std::ffi::OsString;
 use std::io::Error;
 use std::os::unix::ffi::OsStringExt;

@@ -5,13 +5,13 @@ use crate::call::Call;
 use crate::cli::flags::Flags;
 use crate::decode;
 use crate::exit::{BAD_FEATURE, Exit, bad_args};
-use crate::go::quote::quote;
 use crate::output::say;
 use crate::printers::{Format, Reply};
 use crate::session::Session;
 use mechi_client::pb::RangeRequest;
 use mechi_client::pb::range_request::{SortOrder, SortTarget};
 use mechi_client::{FROM_KEY, prefix_end};
+use mechi_text::quote::quote;
 
 pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {
     let request = request(&call.flags)?;

@@ -2,11 +2,11 @@
 
 use crate::call::Call;
 use crate::exit::{BAD_CONNECTION, ERROR, Exit, bad_args};
-use crate::go::number::parse_int;
 use crate::output::say;
 use crate::printers::{Format, Reply};
 use crate::session::Session;
 use mechi_client::Error;
+use mechi_text::number::parse_int;
 
 pub(super) async fn grant(call: &mut Call) -> Result<(), Exit> {
     if call.args().len() != 1 {

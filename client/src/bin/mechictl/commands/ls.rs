@@ -3,10 +3,10 @@
 use super::get::range;
 use crate::call::Call;
 use crate::exit::{Exit, bad_args};
-use crate::go::quote::quote;
 use crate::output::say;
 use crate::session::Session;
 use mechi_client::pb::RangeRequest;
+use mechi_text::quote::quote;
 
 /// Keys of one request. The next request skips the rest of the last folder, however large it is.
 const PAGE_KEYS: i64 = 500;

@@ -3,13 +3,13 @@
 use crate::call::Call;
 use crate::exit::{ERROR, Exit, bad_args};
 use crate::go::json::Object;
-use crate::go::number::parse_uint;
-use crate::go::quote::quote;
 use crate::output::{complain, say};
 use crate::printers::{Format, Reply};
 use crate::session::Session;
 use mechi_client::pb::MemberAddResponse;
 use mechi_client::without_password;
+use mechi_text::number::parse_uint;
+use mechi_text::quote::quote;
 
 pub(super) async fn add(call: &mut Call) -> Result<(), Exit> {
     let name = match call.args() {
@@ -25,10 +25,10 @@ pub(super) async fn add(call: &mut Call) -> Result<(), Exit> {
         }
     };
     let given = call.flags.text("peer-urls").to_owned();
-    if given.is_empty() {
+    if mechi_text::list(&given).next().is_none() {
         return Err(bad_args("member peer urls not provided"));
     }
-    let urls: Vec<String> = given.split(',').map(str::to_owned).collect();
+    let urls: Vec<String> = mechi_text::list(&given).map(str::to_owned).collect();
     let session = Session::open(call).await?;
     check_urls(&urls)?;
     let response = session.done(session.client.member_add(urls, call.flags.on("learner"))).await?;
@@ -126,7 +126,7 @@ pub(super) async fn update(call: &mut Call) -> Result<(), Exit> {
     if call.flags.text("peer-urls").is_empty() {
         return Err(bad_args("member peer urls not provided"));
     }
-    let urls: Vec<String> = call.flags.text("peer-urls").split(',').map(str::to_owned).collect();
+    let urls: Vec<String> = mechi_text::list(call.flags.text("peer-urls")).map(str::to_owned).collect();
     let session = Session::open(call).await?;
     check_urls(&urls)?;
     let response = session.done(session.client.member_update(id, urls)).await?;

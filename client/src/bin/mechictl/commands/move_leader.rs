@@ -2,9 +2,9 @@
 
 use crate::call::Call;
 use crate::exit::{Exit, bad_args};
-use crate::go::number::parse_uint;
 use crate::printers::Reply;
 use crate::session::Session;
+use mechi_text::number::parse_uint;
 
 /// Finds the leader among the endpoints, and sends it the request.
 pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {

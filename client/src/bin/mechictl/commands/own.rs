@@ -3,8 +3,8 @@
 use crate::call::Call;
 use crate::cli::{complete, find, usage};
 use crate::exit::{ERROR, Exit, bad_args};
-use crate::go::quote::backquoted;
 use crate::output::{complain, out, say};
+use mechi_text::quote::backquoted;
 
 pub(super) fn version(call: &Call) -> Result<(), Exit> {
     let program = &call.program;

@@ -3,12 +3,12 @@
 use crate::call::Call;
 use crate::cli::flags::Flags;
 use crate::exit::{Exit, bad_args};
-use crate::go::number::parse_int;
 use crate::limits::VALUE_BYTES_MAX;
 use crate::printers::Reply;
 use crate::session::Session;
 use mechi_client::Put;
 use mechi_client::pb::PutRequest;
+use mechi_text::number::parse_int;
 use std::io::Read;
 
 pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {

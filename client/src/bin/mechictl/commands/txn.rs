@@ -6,8 +6,6 @@ use crate::cli::command::Command;
 use crate::cli::flags::{Flags, Malformed};
 use crate::cli::table::{DEL, GET, HELP_FLAG, PUT};
 use crate::exit::{Exit, INVALID_INPUT, bad_args};
-use crate::go::number::parse_int;
-use crate::go::quote::quote;
 use crate::go::scan::{comparison, words};
 use crate::limits::LINE_BYTES_MAX;
 use crate::output::say;
@@ -17,6 +15,8 @@ use mechi_client::Txn;
 use mechi_client::pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use mechi_client::pb::request_op::Request;
 use mechi_client::pb::{Compare, RequestOp, TxnRequest};
+use mechi_text::number::parse_int;
+use mechi_text::quote::quote;
 use std::io::{BufRead, Read};
 
 pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {

@@ -5,7 +5,6 @@ use super::watch_args::{FromEnvironment, Words, of_command_line, of_line};
 use crate::call::Call;
 use crate::cli::flags::Flags;
 use crate::exit::{BAD_ARGS, ERROR, Exit, INTERRUPTED, INVALID_INPUT, bad_args};
-use crate::go::quote::quote;
 use crate::go::scan::words;
 use crate::limits::LINE_BYTES_MAX;
 use crate::output::{complain, say};
@@ -15,6 +14,7 @@ use mechi_client::pb::{WatchCreateRequest, WatchResponse};
 use mechi_client::proto::mvccpb::Event;
 use mechi_client::proto::mvccpb::event::EventType;
 use mechi_client::{Batch, Error, Watch, WatchOptions, prefix_end};
+use mechi_text::quote::quote;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 
 const CANCELED: &str = "watch is canceled by the server";

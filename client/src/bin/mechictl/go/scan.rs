@@ -1,6 +1,6 @@
 //! Parses comparisons like `fmt.Sscanf("%q) %s %q")`, and splits lines into words.
 
-use super::quote::unquote;
+use mechi_text::quote::unquote;
 
 /// The parts of a comparison after its target; missing ones are empty.
 #[derive(Debug, Default, PartialEq, Eq)]

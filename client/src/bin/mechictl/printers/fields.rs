@@ -1,12 +1,12 @@
 //! `-w fields`: one line for each field, with strings quoted like Go.
 
 use super::{Reply, header};
-use crate::go::quote::quote;
 use mechi_proto::authpb::permission::Type;
 use mechi_proto::etcdserverpb::response_op::Response;
 use mechi_proto::etcdserverpb::{self as pb, AlarmType};
 use mechi_proto::mvccpb::KeyValue;
 use mechi_proto::mvccpb::event::EventType;
+use mechi_text::quote::quote;
 use std::fmt::Display;
 
 /// Formats a reply; `None` if etcdctl does not support it.

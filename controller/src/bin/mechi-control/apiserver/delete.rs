@@ -88,7 +88,7 @@ fn terminating(resource: &Resource, old: &Value, options: &Value) -> Result<Valu
     let grace = if kind == "Pod" { grace_seconds(old, options) } else { 0 };
     // Another deletion may shorten the grace period, and never extends it.
     if !old.is_terminating() || grace < old.int(GRACE) {
-        new.set("metadata.deletionTimestamp", Time(clock::today().0.saturating_add(grace)).to_string());
+        new.set("metadata.deletionTimestamp", Time(clock::now().0.saturating_add(grace)).to_string());
         new.set(GRACE, Some(grace).filter(|_| !matches!(kind, "Namespace" | "CustomResourceDefinition")));
     }
     if old.is_terminating() {

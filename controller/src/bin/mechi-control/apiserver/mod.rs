@@ -40,8 +40,8 @@ use call::Call;
 use faults::Faults;
 use mechi_controller::api::defaults::PRIORITY_CLASSES;
 use mechi_controller::kv::Revision;
+use mechi_pki::jwt;
 use resources::Resource;
-use ring::hmac;
 use serde_json::{Value, json};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -58,7 +58,7 @@ pub(crate) struct ApiServer {
     /// Whether controllers, a scheduler and nodes act on the objects. Under envtest none do.
     has_controllers: bool,
     service_addresses: kinds::services::Addresses,
-    token_key: hmac::Key,
+    token_keys: jwt::Keys,
     /// The parsed definitions by key.
     definitions: Mutex<HashMap<Bytes, Defined>>,
     watches: Arc<Semaphore>,
@@ -79,12 +79,13 @@ impl ApiServer {
         nodes: Option<mpsc::Sender<String>>,
         faults: Faults,
     ) -> anyhow::Result<Arc<Self>> {
-        let token_key = hmac::Key::generate(hmac::HMAC_SHA256, &ring::rand::SystemRandom::new());
+        let secret = ring::rand::generate::<[u8; 32]>(&ring::rand::SystemRandom::new());
+        let secret = secret.map_err(|_| anyhow::anyhow!("the system gives no random numbers"))?.expose();
         let api = Self {
             kv,
             has_controllers: nodes.is_some(),
             service_addresses,
-            token_key: token_key.map_err(|_| anyhow::anyhow!("the system gives no random numbers"))?,
+            token_keys: jwt::Keys::new("HS256", Some(&secret), None).map_err(anyhow::Error::msg)?,
             definitions: Mutex::default(),
             watches: Arc::new(Semaphore::new(WATCHES_MAX)),
             evictions: Default::default(),

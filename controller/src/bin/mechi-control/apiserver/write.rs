@@ -57,8 +57,8 @@ impl ApiServer {
                 let name = generated(given.text("metadata.generateName"), RandomState::new().hash_one(0));
                 object.set("metadata.name", name);
             }
-            object.set("metadata.uid", identity::drawn());
-            object.set("metadata.creationTimestamp", clock::today().to_string());
+            object.set("metadata.uid", identity::random_uid());
+            object.set("metadata.creationTimestamp", clock::now().to_string());
             object.set("metadata.generation", kinds::has_generation(resource).then_some(1));
             let (name, key) = (object.name().to_owned(), resource.key(&call.namespace, object.name()));
             let txn = self.guard_place(call, &name).await?;

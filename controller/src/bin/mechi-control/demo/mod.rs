@@ -5,7 +5,7 @@ mod process;
 mod view;
 
 use crate::audit;
-use crate::clock::today;
+use crate::clock;
 use crate::limits::STORE_START_MAX;
 use crate::metrics::Metrics;
 use crate::store::Store;
@@ -161,14 +161,14 @@ async fn show(
     let mut watcher: Watcher<Etcd, Cache> = Watcher::new(kv.clone(), "demo", Arc::new(Metrics::default()));
     let api = Api::new(kv.clone());
     let namespace = serde_json::json!({"metadata": {"name": NAMESPACE}}).to_string();
-    api.create(read::<Namespace>(namespace.as_bytes(), true)?, today()).await?;
+    api.create(read::<Namespace>(namespace.as_bytes(), true)?, clock::now()).await?;
     let mut made: Option<Instant> = None;
     loop {
         // Only once nodes and leaders are there, so that the time does not include the start of the processes.
         let counts = Counts::of(&watcher.cache, NAMESPACE, NAME);
         let is_led = counts.scheduler != "nobody" && counts.controllers != "nobody";
         if made.is_none() && counts.nodes_ready == demo.nodes as usize && is_led {
-            api.create(deployment(demo)?, today()).await?;
+            api.create(deployment(demo)?, clock::now()).await?;
             made = Some(Instant::now());
         }
         let desired = demo.pods as usize;

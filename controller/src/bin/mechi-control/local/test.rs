@@ -23,7 +23,7 @@ pub(crate) struct Test {
     /// Injects the faults of this seed
     #[arg(long)]
     seed: Option<u32>,
-    /// Runs the command with so many seeds, from --seed or 1 on, until a run fails
+    /// Runs the command with this many seeds, from --seed or 1 on, until a run fails
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     seeds: Option<u32>,
     /// The kinds of faults that seeds inject [default: all]

@@ -13,7 +13,7 @@ pub(crate) struct Up {
     #[command(flatten)]
     nodes: Nodes,
     /// Address of the API; any but a loopback address needs the three files below
-    #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:0")]
+    #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:0", value_parser = crate::address::parse)]
     listen: SocketAddr,
     /// File with the API's certificate, followed by its CA's [default: a new one]
     #[arg(long, value_name = "FILE", requires = "tls_key")]

@@ -172,7 +172,7 @@ async fn a_reset_ends_an_idle_stream() {
 
 #[tokio::test]
 async fn messages_and_ends_are_counted() {
-    let crate::config::Action::Run(config, _) = crate::config::action(&[], &[]) else { panic!("refused") };
+    let config = crate::config::testing::of_flags(&[""; 0]);
     let metrics = Arc::new(Metrics::new(&config, 1));
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();

@@ -36,7 +36,7 @@ impl Budget {
         let Ok(permit) = self.free.clone().try_acquire_many_owned(u32::try_from(bytes).unwrap_or(u32::MAX)) else {
             let limit = self.bytes;
             return Err(Status::resource_exhausted(format!(
-                "the gateway's unread answers would exceed {limit} bytes (see --memory-limit): read in pages, or try again"
+                "the gateway's unread responses would exceed {limit} bytes (see --memory-limit): read in pages, or try again"
             )));
         };
         charge.permits.push(permit);

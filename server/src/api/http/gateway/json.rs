@@ -15,7 +15,7 @@ pub fn from_protobuf(kind: MessageDescriptor, message: Bytes) -> Result<String, 
             .serialize_with_options(&mut out, &SerializeOptions::new().use_proto_field_name(true))?;
         anyhow::Ok(String::from_utf8(out.into_inner())?)
     };
-    translate().map_err(|error| Status::internal(format!("write the answer as JSON: {error}")))
+    translate().map_err(|error| Status::internal(format!("encode the response as JSON: {error}")))
 }
 
 /// The error of a call with one answer. Clients of etcd up to 3.5 read `error`, later ones `message`.

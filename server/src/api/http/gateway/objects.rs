@@ -1,6 +1,6 @@
 //! Cuts a body, or the messages of a WebSocket, into JSON objects: one for each request.
 
-use crate::api::listen::unfinished::{Abandoned, CLIENTS, Unfinished};
+use crate::unfinished::{Abandoned, CLIENTS, Unfinished};
 use bytes::{Buf, Bytes, BytesMut};
 use futures_util::{Stream, StreamExt, stream};
 use tonic::Status;

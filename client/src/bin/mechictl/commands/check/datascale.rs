@@ -4,10 +4,10 @@ use super::load::Load;
 use super::{bar, compact, defragment, delete, load, memory, model, say_errors};
 use crate::call::Call;
 use crate::exit::{ERROR, Exit, INVALID_INPUT};
-use crate::go::quote::quote;
 use crate::output::say;
 use crate::session::Session;
 use mechi_client::Get;
+use mechi_text::quote::quote;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 

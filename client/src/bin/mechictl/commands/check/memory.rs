@@ -1,8 +1,8 @@
 //! Reads a server's memory from its metrics.
 
 use crate::limits::METRICS_BYTES_MAX;
+use mechi_net::{Connector, http};
 use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
 const METRIC: &str = "process_resident_memory_bytes ";
@@ -15,18 +15,14 @@ pub(super) async fn resident(endpoint: &str) -> Result<f64, String> {
         return Err(format!("fetch error: metrics are read over plain HTTP only, not from {endpoint}"));
     }
     let text = timeout(TIMEOUT, fetch(host.trim_end_matches('/'))).await;
-    let text =
-        text.map_err(|_| "fetch error: no answer in time".to_owned())?.map_err(|why| format!("fetch error: {why}"))?;
+    let text = text.map_err(|_| "fetch error: timed out".to_owned())?.map_err(|why| format!("fetch error: {why}"))?;
     let value = text.lines().find_map(|line| line.strip_prefix(METRIC));
     let value = value.ok_or_else(|| format!("could not find: {}", METRIC.trim_end()))?;
     value.trim().parse().map_err(|why| format!("parse error: {why}"))
 }
 
-async fn fetch(host: &str) -> std::io::Result<String> {
-    let mut stream = mechi_net::Connector::new(TIMEOUT).connect_to(host).await?;
-    // With HTTP/1.0 the response is not chunked and ends with the connection.
-    stream.write_all(format!("GET /metrics HTTP/1.0\r\nHost: {host}\r\n\r\n").as_bytes()).await?;
-    let mut answer = Vec::new();
-    stream.take(METRICS_BYTES_MAX).read_to_end(&mut answer).await?;
-    Ok(String::from_utf8_lossy(&answer).into_owned())
+async fn fetch(host: &str) -> Result<String, http::Error> {
+    let stream = Connector::new(TIMEOUT).connect_to(host).await?;
+    let (_, body) = http::send(stream, http::request(host, "/metrics"), String::new(), METRICS_BYTES_MAX).await?;
+    Ok(String::from_utf8_lossy(&body).into_owned())
 }

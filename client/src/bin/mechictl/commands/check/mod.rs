@@ -7,10 +7,10 @@ mod perf;
 
 use super::bar;
 use crate::exit::{BAD_FEATURE, ERROR, Exit};
-use crate::go::quote::quote;
 use crate::output::say;
 use crate::session::Session;
 use mechi_client::{Client, Delete};
+use mechi_text::quote::quote;
 use std::time::Duration;
 
 pub(super) use datascale::run as datascale;

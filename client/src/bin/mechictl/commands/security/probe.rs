@@ -11,7 +11,6 @@ use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::client::ResolvesClientCert;
 use tokio_rustls::rustls::crypto::ring;
-use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::rustls::sign::CertifiedKey;
 use tokio_rustls::rustls::{ClientConfig, ProtocolVersion, SignatureScheme};
 
@@ -58,7 +57,7 @@ pub(super) async fn secure(address: &str, host: &str, patience: Duration) -> io:
         .with_custom_certificate_verifier(any.clone())
         .with_client_cert_resolver(asked.clone());
     config.alpn_protocols = vec![b"h2".to_vec()];
-    let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
+    let name = mechi_pki::server_name(host).map_err(io::Error::other)?;
     let connected = timeout(patience, TlsConnector::from(Arc::new(config)).connect(name, stream)).await?;
     let asks = asked.0.load(Ordering::Relaxed);
     let (version, serves_anyone) = match connected {

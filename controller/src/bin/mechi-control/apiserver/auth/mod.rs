@@ -10,9 +10,6 @@ use super::{ApiServer, resources};
 use crate::clock;
 use crate::json::Json;
 use axum::http::HeaderMap;
-use base64::Engine;
-use base64::prelude::BASE64_URL_SAFE_NO_PAD as BASE64;
-use ring::hmac;
 use serde_json::{Value, json};
 
 /// The group that may do everything.
@@ -67,18 +64,14 @@ impl ApiServer {
 
     /// Makes a JSON Web Token. The key is drawn at each start.
     fn sign(&self, claims: &Value) -> String {
-        let signed =
-            [json!({"alg": "HS256"}).to_string(), claims.to_string()].map(|part| BASE64.encode(part)).join(".");
-        format!("{signed}.{}", BASE64.encode(hmac::sign(&self.token_key, signed.as_bytes())))
+        self.token_keys.sign(claims).expect("a shared secret signs")
     }
 
     async fn user_of_token(&self, token: &str) -> Option<User> {
-        let (signed, signature) = token.rsplit_once('.')?;
-        hmac::verify(&self.token_key, signed.as_bytes(), &BASE64.decode(signature).ok()?).ok()?;
-        let claims: Value = serde_json::from_slice(&BASE64.decode(signed.split_once('.')?.1).ok()?).ok()?;
+        let claims: Value = serde_json::from_slice(&self.token_keys.verify(token)?).ok()?;
         if let Some((namespace, name)) = service_account(claims.text("sub")) {
             let account = self.read(&resources::named("serviceaccounts"), namespace, name).await.ok()??.object;
-            if *account.at("metadata.uid") != claims["uid"] || claims.int("exp") <= clock::today().0 {
+            if *account.at("metadata.uid") != claims["uid"] || claims.int("exp") <= clock::now().0 {
                 return None;
             }
         }

@@ -51,7 +51,7 @@ impl ApiServer {
     pub(crate) async fn request_token(&self, call: &Call, mut request: Value) -> Result<Value> {
         let uid = self.get(call).await?.object.at("metadata.uid").clone();
         request.fill("spec.expirationSeconds", TOKEN_SECONDS);
-        let expires = clock::today().0.saturating_add(request.int("spec.expirationSeconds"));
+        let expires = clock::now().0.saturating_add(request.int("spec.expirationSeconds"));
         let token = self.sign(
             &json!({"sub": format!("{SERVICE_ACCOUNT}{}:{}", call.namespace, call.name), "uid": uid, "exp": expires}),
         );

@@ -188,7 +188,7 @@ impl Graph<'_> {
         let condition = |(r#type, reason, text, names): (&str, &str, &str, String)| {
             let since = entry.namespace.condition(r#type)["lastTransitionTime"]
                 .as_str()
-                .map_or(clock::today().to_string(), str::to_owned);
+                .map_or(clock::now().to_string(), str::to_owned);
             json!({"type": r#type, "status": "True", "reason": reason, "message": format!("{text}: {names}"), "lastTransitionTime": since})
         };
         let conditions: Vec<Value> =

@@ -21,7 +21,7 @@ pub(super) fn establish(definition: &mut Value) {
         ("Established", "InitialNamesAccepted", "the initial names have been accepted"),
     ] {
         if definition.condition(r#type).is_null() {
-            let now = clock::today().to_string();
+            let now = clock::now().to_string();
             let condition = json!({"type": r#type, "status": "True", "reason": reason, "message": message, "lastTransitionTime": now});
             definition.push("status.conditions", condition);
         }

@@ -64,7 +64,7 @@ impl ApiServer {
             let why = format!("pod {} is already assigned to node {:?}", call.name, pod.text("spec.nodeName"));
             return Err(Status::conflict(&call.resource, &call.name, &why));
         }
-        let now = clock::today().to_string();
+        let now = clock::now().to_string();
         let scheduled = json!({"type": "PodScheduled", "status": "True", "lastTransitionTime": now, "reason": null, "message": null});
         let mut patch = json!({"spec": {"nodeName": node}, "status": {"conditions": [scheduled]}});
         patch.copy("metadata.resourceVersion", &pod);

@@ -46,7 +46,7 @@ impl Manager {
 
     fn touch(&mut self, call: &Call) {
         self.entry.set("apiVersion", call.resource.api_version());
-        self.entry.set("time", clock::today().to_string());
+        self.entry.set("time", clock::now().to_string());
     }
 
     fn store(mut all: Vec<Self>, object: &mut Value) {

@@ -103,7 +103,7 @@ fn cells(resource: &Resource, object: &Value) -> Vec<(String, Value)> {
 
 /// The seconds since a timestamp.
 pub(crate) fn seconds_since(time: &Value) -> Option<i64> {
-    time.as_str()?.parse::<Time>().ok().map(|time| (clock::today().0 - time.0).max(0))
+    time.as_str()?.parse::<Time>().ok().map(|time| (clock::now().0 - time.0).max(0))
 }
 
 fn age(time: &Value) -> String {

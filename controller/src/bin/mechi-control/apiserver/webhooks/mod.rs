@@ -20,7 +20,7 @@ async fn call(
 ) -> anyhow::Result<Value> {
     let url = client["url"].as_str().context("no pod runs here that could serve a Service: set clientConfig.url")?;
     let mut review = json!({"apiVersion": api_version, "kind": kind, "request": request});
-    review.set("request.uid", identity::drawn());
+    review.set("request.uid", identity::random_uid());
     let mut answer =
         Target { url, authority: client.text("caBundle"), token: None, timeout }.send(Some(&review)).await?;
     ensure!(answer.at("response.uid") == review.at("request.uid"), "response.uid is not the request's");

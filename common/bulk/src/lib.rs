@@ -1,0 +1,12 @@
+//! Moves large amounts of data with less delay for requests on the same machine: [`give_way()`] shares the processor, [`Steps`]
+//! share the disk.
+
+mod give_way;
+mod limits;
+mod steps;
+
+pub use give_way::give_way;
+pub use steps::Steps;
+
+/// Bytes to copy or hash between two calls of [`give_way()`].
+pub const PIECE_BYTES: usize = 128 << 10;

@@ -1,0 +1,16 @@
+//! Parsers of what users type and save, for all programs: Go's values, lists, file encodings and YAML.
+
+pub mod arguments;
+pub mod duration;
+pub mod encoding;
+pub mod number;
+pub mod quote;
+pub mod yaml;
+
+/// The items of a comma-separated list, without the whitespace and double quotes around them, and without empty ones.
+pub fn list(text: &str) -> impl Iterator<Item = &str> {
+    let items = text.split(',').map(str::trim);
+    items
+        .map(|item| item.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')).unwrap_or(item))
+        .filter(|item| !item.is_empty())
+}

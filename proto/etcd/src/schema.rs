@@ -1,0 +1,111 @@
+//! The buckets of etcd's database, and the forms of their keys. Values are messages of `mechi_proto` unless noted.
+
+/// Every change, by its revision.
+pub const KEY: &[u8] = b"key";
+/// Single facts, by the names in [`meta`].
+pub const META: &[u8] = b"meta";
+/// Leases, by their id (8 bytes, big-endian).
+pub const LEASE: &[u8] = b"lease";
+/// Alarms: the key is the message, and the value empty.
+pub const ALARM: &[u8] = b"alarm";
+/// What all members agreed on: the cluster's version.
+pub const CLUSTER: &[u8] = b"cluster";
+/// Members as JSON, by their id (hexadecimal).
+pub const MEMBERS: &[u8] = b"members";
+/// Ids of removed members.
+pub const MEMBERS_REMOVED: &[u8] = b"members_removed";
+/// Whether permissions are enforced, and the auth revision, by the names in [`auth`].
+pub const AUTH: &[u8] = b"auth";
+/// Users, by their name.
+pub const AUTH_USERS: &[u8] = b"authUsers";
+/// Roles, by their name.
+pub const AUTH_ROLES: &[u8] = b"authRoles";
+
+/// The keys of the bucket `meta`.
+pub mod meta {
+    /// Index of the last request in the database (8 bytes, big-endian).
+    pub const INDEX: &[u8] = b"consistent_index";
+    /// Its term, likewise; from etcd 3.5 on.
+    pub const TERM: &[u8] = b"term";
+    /// The voters and learners as JSON; from etcd 3.5 on.
+    pub const CONF_STATE: &[u8] = b"confState";
+    /// The oldest etcd that can use the database, as text; from etcd 3.6 on.
+    pub const STORAGE_VERSION: &[u8] = b"storageVersion";
+    /// The revision of the last compaction, in the form of a [revision](super::Revision).
+    pub const COMPACTION: &[u8] = b"scheduledCompactRev";
+    /// The same, once its old revisions are removed.
+    pub const FINISHED_COMPACTION: &[u8] = b"finishedCompactRev";
+}
+
+/// The key of the bucket `cluster` that has the version of the oldest member as text, with 0 as its third number.
+pub const CLUSTER_VERSION: &[u8] = b"clusterVersion";
+
+/// The keys of the bucket `auth`.
+pub mod auth {
+    /// 1 or 0 (one byte).
+    pub const ENABLED: &[u8] = b"authEnabled";
+    /// 8 bytes, big-endian.
+    pub const REVISION: &[u8] = b"authRevision";
+}
+
+/// A key of the bucket [`KEY`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Revision {
+    /// The store's revision.
+    pub main: i64,
+    /// The number of the change within that revision.
+    pub sub: i64,
+    /// Whether it is a deletion.
+    pub tombstone: bool,
+}
+
+const MARK: u8 = b'_';
+const TOMBSTONE: u8 = b't';
+
+impl Revision {
+    /// Decodes a key; `None` if it has another form.
+    pub fn decode(key: &[u8]) -> Option<Self> {
+        let (tombstone, key) = match key {
+            [key @ .., TOMBSTONE] if key.len() == 17 => (true, key),
+            key => (false, key),
+        };
+        let (main, rest) = key.split_first_chunk()?;
+        let (mark, sub) = rest.split_first()?;
+        let revision =
+            Self { main: i64::from_be_bytes(*main), sub: i64::from_be_bytes(sub.try_into().ok()?), tombstone };
+        (*mark == MARK).then_some(revision)
+    }
+
+    /// Encodes the key.
+    pub fn encode(&self) -> Vec<u8> {
+        let mut key = Vec::with_capacity(18);
+        key.extend_from_slice(&self.main.to_be_bytes());
+        key.push(MARK);
+        key.extend_from_slice(&self.sub.to_be_bytes());
+        if self.tombstone {
+            key.push(TOMBSTONE);
+        }
+        key
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn revisions_keep_their_order_and_come_back() {
+        let revision = |main, sub, tombstone| Revision { main, sub, tombstone };
+        let all = [revision(2, 0, false), revision(2, 1, true), revision(300, 0, false), revision(i64::MAX, 9, true)];
+        let keys: Vec<_> = all.iter().map(Revision::encode).collect();
+        assert!(keys.is_sorted());
+        assert_eq!(keys[1], b"\0\0\0\0\0\0\0\x02_\0\0\0\0\0\0\0\x01t");
+        assert!(keys.iter().zip(all).all(|(key, revision)| Revision::decode(key) == Some(revision)));
+        // A revision's last byte may equal the tombstone mark.
+        let ends_so = revision(2, i64::from(b't'), false);
+        assert_eq!(Revision::decode(&ends_so.encode()), Some(ends_so));
+        for key in [&b""[..], b"short", &keys[0][..16], &[0; 17], &[keys[1].clone(), vec![0]].concat()] {
+            assert_eq!(Revision::decode(key), None, "{key:?}");
+        }
+    }
+}

@@ -1,0 +1,34 @@
+//! The identity and timing of a raft node.
+
+use crate::conf::Configuration;
+use crate::types::MemberId;
+
+/// The settings of a [`crate::replica::Replica`].
+#[derive(Clone, Debug)]
+pub struct ReplicaConfig {
+    /// This member; not 0.
+    pub member: MemberId,
+    /// The applied configuration, or that of the new cluster.
+    pub conf: Configuration,
+    /// The boot counter, which is durable.
+    pub boot: u64,
+    /// Spreads election timeouts; the same seed and inputs give the same effects.
+    pub seed: u64,
+    /// Milliseconds per raft tick.
+    pub tick_ms: u64,
+    /// Ticks between a leader's heartbeats.
+    pub heartbeat_ticks: usize,
+    /// The minimum of the election timeout in ticks; the maximum is just below twice that.
+    pub election_ticks: usize,
+    /// Bytes of applied entries kept in memory for members that lag a little; at most
+    /// [`crate::limits::LOG_MEMORY_BYTES_MAX`].
+    pub log_memory_bytes: usize,
+}
+
+impl ReplicaConfig {
+    /// The first boot of a member, with an election timeout of ten ticks.
+    pub fn new(member: MemberId, conf: Configuration, tick_ms: u64) -> Self {
+        let log_memory_bytes = crate::limits::LOG_MEMORY_BYTES_MAX;
+        Self { member, conf, boot: 1, seed: 1, tick_ms, heartbeat_ticks: 1, election_ticks: 10, log_memory_bytes }
+    }
+}

@@ -1,0 +1,114 @@
+//! The table of subcommands, and the usage that is made from it.
+
+use super::{certs, config, dump, import, join, local, recover, start};
+use anyhow::Context;
+use std::ffi::OsString;
+use std::process::ExitCode;
+
+/// A subcommand of `mechi`.
+pub(super) struct Command {
+    pub(super) name: &'static str,
+    arguments: &'static str,
+    summary: &'static str,
+    /// Runs it with the arguments after its name.
+    pub(super) run: fn(&[OsString]) -> ExitCode,
+}
+
+/// All subcommands, in the order of the usage.
+pub(super) const COMMANDS: [Command; 8] = [
+    Command {
+        name: "local",
+        arguments: "[--members N] [--dir DIR]",
+        summary: "Run a cluster on this machine.",
+        run: local::run,
+    },
+    Command {
+        name: "dump",
+        arguments: "[--data-dir DIR]",
+        summary: "Print the WAL, snapshots and database of a stopped member.",
+        run: dump::run,
+    },
+    Command {
+        name: "import",
+        arguments: "SOURCE [--data-dir DIR]",
+        summary: "Create a data directory from a snapshot or from etcd's data directory.",
+        run: import::run,
+    },
+    Command {
+        name: "join",
+        arguments: "URL --token TOKEN [flags]",
+        summary: "Add this machine to a running cluster, and start its member.",
+        run: |args| start::perform(join::run(&texts(args), &environment()).context("mechi join")),
+    },
+    Command {
+        name: "recover",
+        arguments: "[flags] [--new-cluster]",
+        summary: "Recover from the loss of a majority with one member.",
+        run: |args| recover::run(&texts(args), &environment()),
+    },
+    Command {
+        name: "certs",
+        arguments: "COMMAND",
+        summary: "Create and renew the TLS certificates of members and clients.",
+        run: certs::run,
+    },
+    Command {
+        name: "config",
+        arguments: "[flags]",
+        summary: "Print the effective configuration, or all of its errors.",
+        run: |args| config::run(&texts(args), &environment()),
+    },
+    Command { name: "help", arguments: "[COMMAND]", summary: "Print the help of a command.", run: help },
+];
+
+/// Runs the subcommand that `args` begin with, or else a member with these flags.
+pub fn run(args: &[OsString]) -> ExitCode {
+    match args.first().and_then(find) {
+        Some(command) => (command.run)(&args[1..]),
+        None => start::perform(join::member_action(&texts(args), &environment()).context("mechi")),
+    }
+}
+
+fn find(name: &OsString) -> Option<&'static Command> {
+    COMMANDS.iter().find(|command| name == command.name)
+}
+
+fn help(args: &[OsString]) -> ExitCode {
+    if let Some(name) = args.first().filter(|name| find(name).is_none() && !name.as_encoded_bytes().starts_with(b"-")) {
+        eprint!("mechi help: unknown command {name:?}\n{}", usage());
+        return ExitCode::from(start::USAGE);
+    }
+    run(&[args, &["--help".into()]].concat())
+}
+
+/// Invalid UTF-8 becomes the replacement character, which is refused in every value.
+fn texts(args: &[OsString]) -> Vec<String> {
+    args.iter().map(|arg| arg.to_string_lossy().into_owned()).collect()
+}
+
+fn environment() -> Vec<(String, String)> {
+    let text = |text: OsString| text.to_string_lossy().into_owned();
+    std::env::vars_os().map(|(name, value)| (text(name), text(value))).collect()
+}
+
+/// How the program is called.
+pub(super) fn usage() -> String {
+    let commands = COMMANDS.iter().map(|it| format!("  mechi {} {}\n    {}\n\n", it.name, it.arguments, it.summary));
+    format!(
+        "Usage:
+
+  mechi [flags]
+    Start a member of a Mechi cluster, which speaks etcd's API.
+
+{}  mechi --version
+    Print the etcd version that clients see, and Mechi's own.
+
+  mechi -h | --help
+    Print all flags.
+
+  mechi --config-file PATH
+    Read the configuration from a YAML or JSON file; all other flags and ETCD_* variables are then ignored.
+",
+        commands.collect::<String>()
+    )
+}

@@ -1,0 +1,282 @@
+//! `mechi config`: the effective settings, each with its source, or everything that is wrong with them. It starts nothing
+//! and looks at no data.
+
+use super::action;
+use crate::config::addresses::join_cluster;
+use crate::config::flags::{Flags, Source};
+use crate::config::reading::{Defaults, Invocation, Reading};
+use crate::config::table::{self, Effect, FLAGS, Flag, Group};
+use crate::config::value::{Kind, shown_bytes};
+use crate::config::{Config, help};
+use serde_json::{Value, json};
+use std::io::{self, Write};
+use std::path::Path;
+use std::process::ExitCode;
+
+const HELP: &str = "\
+Print the settings that a member would start with, each with its source, and all errors at once
+
+Usage: mechi config [FLAGS] [OPTIONS]
+
+FLAGS are those of a member (mechi --help lists them); its ETCD_* variables and its config file are read as well.
+No member is started, and no data is looked at.
+
+Options:
+  -w, --write-out <FORM>  Output format [default: simple]
+                          [possible values: simple, json]
+  -h, --help              Print help
+
+The exit code is 0 if a member would start with these settings, and 1 if something is wrong with them.
+
+Examples:
+  mechi config --name=node-1 --data-dir=/var/lib/mechi
+  mechi config --config-file=mechi.conf.yml -w json
+";
+
+/// Prints the configuration that results from `args` (those after `config`) and the environment.
+///
+/// - Shape: settings go to standard output, warnings and errors to standard error; all of them go to standard output in
+///   JSON. The exit code is 0 or 1.
+pub fn run(args: &[String], env: &[(String, String)]) -> ExitCode {
+    let (is_json, args) = match form(args) {
+        Ok(read) => read,
+        Err(reason) => {
+            eprintln!("error: {reason}\n\nFor more information, try 'mechi config --help'.");
+            return ExitCode::FAILURE;
+        }
+    };
+    let reading = match action::read(&args, env, &Defaults::new()) {
+        Invocation::Help => return print(HELP, ExitCode::SUCCESS),
+        Invocation::Version => return print(&help::version(), ExitCode::SUCCESS),
+        Invocation::Member(reading) => Shown::new(&reading),
+    };
+    let code = if reading.errors.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE };
+    if is_json {
+        return print(&format!("{:#}\n", reading.json()), code);
+    }
+    for warning in &reading.warnings {
+        eprintln!("warning: {warning}");
+    }
+    for error in &reading.errors {
+        eprintln!("error: {error}");
+    }
+    print(&reading.table(), code)
+}
+
+fn print(text: &str, code: ExitCode) -> ExitCode {
+    // A reader that closed the pipe has seen enough.
+    match io::stdout().lock().write_all(text.as_bytes()) {
+        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => ExitCode::FAILURE,
+        _ => code,
+    }
+}
+
+/// Takes the one option of this command out of the member's flags.
+fn form(args: &[String]) -> Result<(bool, Vec<String>), String> {
+    let mut is_json = false;
+    let mut flags = Vec::new();
+    let mut args = args.iter();
+    while let Some(arg) = args.next() {
+        let body = arg.strip_prefix('-').map(|body| body.strip_prefix('-').unwrap_or(body)).unwrap_or_default();
+        let (name, value) = body.split_once('=').map_or((body, None), |(name, value)| (name, Some(value)));
+        if matches!(name, "w" | "write-out") {
+            is_json = match value.or_else(|| args.next().map(String::as_str)) {
+                Some("json") => true,
+                Some("simple") => false,
+                form => {
+                    let form = form.unwrap_or_default();
+                    return Err(format!(
+                        "invalid value '{form}' for '--write-out <FORM>'\n  [possible values: simple, json]"
+                    ));
+                }
+            };
+            continue;
+        }
+        flags.push(arg.clone());
+        // The next word is this flag's value, whatever it looks like.
+        let has_value = table::find(name).is_some_and(|flag| flag.target().kind != Kind::Bool);
+        if has_value && value.is_none() {
+            flags.extend(args.next().cloned());
+        }
+    }
+    Ok((is_json, flags))
+}
+
+/// What is printed.
+struct Shown {
+    settings: Vec<Setting>,
+    warnings: Vec<String>,
+    errors: Vec<String>,
+}
+
+struct Setting {
+    name: &'static str,
+    value: String,
+    source: String,
+    acts: bool,
+}
+
+impl Shown {
+    fn new(reading: &Reading) -> Self {
+        let findings = &reading.findings;
+        let warnings = findings.notices.iter().filter(|notice| notice.warning).map(ToString::to_string);
+        let mut errors: Vec<String> = findings.errors().map(str::to_string).collect();
+        let mut settings = Vec::new();
+        if let Some(config) = &reading.config {
+            settings.extend(FLAGS.iter().filter_map(|flag| Setting::new(flag, &reading.flags, config)));
+            // A member that has data starts all the same.
+            let error = config.initial_cluster.as_ref().err();
+            errors.extend(error.map(|reason| format!("{reason} (this matters at a member's first start only)")));
+        }
+        Self { settings, warnings: warnings.collect(), errors }
+    }
+
+    fn table(&self) -> String {
+        let width =
+            |text: fn(&Setting) -> &str| self.settings.iter().map(|s| text(s).chars().count()).max().unwrap_or(0);
+        let (names, sources) = (width(|setting| setting.name), width(|setting| &setting.source));
+        let line = |Setting { name, value, source, .. }: &Setting| {
+            format!("{name:names$}  {source:sources$}  {value}").trim_end().to_string() + "\n"
+        };
+        self.settings.iter().map(line).collect()
+    }
+
+    fn json(&self) -> Value {
+        let settings = self.settings.iter().map(|Setting { name, value, source, acts }| {
+            json!({ "name": name, "value": value, "source": source, "acts": acts })
+        });
+        json!({
+            "settings": settings.collect::<Vec<_>>(),
+            "warnings": self.warnings,
+            "errors": self.errors,
+        })
+    }
+}
+
+impl Setting {
+    /// The flag's setting; `None` if the flag is unset and has no effect.
+    fn new(flag: &'static Flag, flags: &Flags, config: &Config) -> Option<Self> {
+        let source = flags.source(flag.name);
+        let acts = flag.effect == Effect::Acts;
+        if matches!(flag.name, "config-file" | "version")
+            || (source.is_none() && (!acts || flag.group == Group::Hidden))
+        {
+            return None;
+        }
+        let mut text = match source {
+            None => "default".to_string(),
+            Some((typed_as, Source::Flag)) => format!("flag --{typed_as}"),
+            Some((_, Source::Variable(name))) => format!("variable {name}"),
+            Some((_, Source::File(line))) => {
+                let path = Path::new(flags.file().unwrap_or_default());
+                format!("{}:{line}", path.file_name().unwrap_or_default().display())
+            }
+        };
+        if !acts {
+            text.push_str(" (has no effect)");
+        }
+        Some(Self { name: flag.name, value: effective(flag, flags, config), source: text, acts })
+    }
+}
+
+/// The effective value, if it differs from the given one.
+fn effective(flag: &Flag, flags: &Flags, config: &Config) -> String {
+    match flag.name {
+        "data-dir" => config.data_dir.display().to_string(),
+        "memory-limit" => shown_bytes(config.memory_limit),
+        "watch-progress-notify-interval" => format!("{:?}", config.watch_progress_interval),
+        "warning-unary-request-duration" => format!("{:?}", config.slow_request),
+        "grpc-keepalive-interval" => format!("{:?}", config.keepalive.interval.unwrap_or_default()),
+        "initial-cluster" => match &config.initial_cluster {
+            Ok(cluster) => join_cluster(cluster),
+            Err(_) => flag.shown(flags.get(flag.name)),
+        },
+        name => flag.shown(&flag.kind.plain(flags.get(name))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn shown(args: &[&str], env: &[(&str, &str)]) -> Shown {
+        let args: Vec<_> = args.iter().map(ToString::to_string).collect();
+        let env: Vec<_> = env.iter().map(|(name, value)| (name.to_string(), value.to_string())).collect();
+        let Invocation::Member(reading) = action::read(&args, &env, &Defaults::new()) else { panic!("no member") };
+        Shown::new(&reading)
+    }
+
+    fn row(shown: &Shown, name: &str) -> (String, String) {
+        let setting = shown.settings.iter().find(|setting| setting.name == name);
+        setting.map(|setting| (setting.value.clone(), setting.source.clone())).unwrap_or_default()
+    }
+
+    #[test]
+    fn every_effective_value_comes_with_its_source() {
+        let shown = shown(
+            &["--name=a", "--experimental-watch-progress-notify-interval=1ms", "--snapshot-count=0x10"],
+            &[("ETCD_MAX_TXN_OPS", "0100"), ("ETCD_MEMORY_LIMIT", "1024M")],
+        );
+        for (name, value, source) in [
+            ("name", "a", "flag --name"),
+            ("data-dir", "a.etcd", "default"),
+            ("initial-cluster", "a=http://localhost:2380", "default"),
+            ("max-txn-ops", "64", "variable ETCD_MAX_TXN_OPS"),
+            ("memory-limit", "1GiB", "variable ETCD_MEMORY_LIMIT"),
+            ("grpc-keepalive-interval", "7200s", "default"),
+            ("watch-progress-notify-interval", "100ms", "flag --experimental-watch-progress-notify-interval"),
+            ("snapshot-count", "16", "flag --snapshot-count (has no effect)"),
+            // Unset, and without effect.
+            ("max-wals", "", ""),
+        ] {
+            assert_eq!(row(&shown, name), (value.into(), source.into()), "{name}");
+        }
+        assert_eq!(shown.errors, [""; 0]);
+        let line = format!("{:30}", "name");
+        assert!(shown.table().lines().any(|row| row.starts_with(&line) && row.ends_with("  a")), "{}", shown.table());
+    }
+
+    #[test]
+    fn all_errors_are_shown_at_once_and_secrets_never() {
+        let shown = shown(
+            &["--max-txn-ops=many", "--election-timeout=1", "--cert-file=a", "--discovery-user=root:hunter2"],
+            &[("ETCD_HEARTBEAT_INTERVAL", "soon"), ("ETCD_ROOT_PASSWORD", "hunter2")],
+        );
+        assert_eq!(
+            shown.errors,
+            [
+                "invalid value \"many\" for flag -max-txn-ops: parse error",
+                "invalid value \"soon\" for ETCD_HEARTBEAT_INTERVAL: parse error",
+                "--discovery-user is refused: a discovery service is not supported: use --initial-cluster, \
+                 --discovery-srv or mechi join",
+                "--cert-file needs --key-file",
+            ]
+        );
+        assert_eq!(shown.warnings, ["unrecognized environment variable environment-variable=ETCD_ROOT_PASSWORD"]);
+        assert!(shown.settings.is_empty());
+    }
+
+    #[test]
+    fn a_wrong_initial_cluster_is_an_error_beside_the_settings() {
+        let shown = shown(&["--initial-cluster=b=http://localhost:1"], &[]);
+        assert_eq!(
+            shown.errors,
+            [
+                "couldn't find local name \"default\" in the initial cluster configuration (this matters at a member's first \
+              start only)"
+            ]
+        );
+        assert_eq!(row(&shown, "initial-cluster").0, "b=http://localhost:1");
+    }
+
+    #[test]
+    fn the_output_format_is_found_among_the_members_flags() {
+        let read = |args: &[&str]| form(&args.iter().map(ToString::to_string).collect::<Vec<_>>());
+        let name = vec!["--name".to_string(), "-w".into()];
+        assert_eq!(read(&["--name", "-w"]), Ok((false, name.clone())));
+        assert_eq!(read(&["-w", "json", "--name", "-w"]), Ok((true, name.clone())));
+        assert_eq!(read(&["--name", "-w", "--write-out=json"]), Ok((true, name)));
+        let error = read(&["-w", "yaml"]).unwrap_err();
+        assert_eq!(error, "invalid value 'yaml' for '--write-out <FORM>'\n  [possible values: simple, json]");
+    }
+}

@@ -1,0 +1,272 @@
+//! The scrubber: reads all durable files from the disk again and again, at a bounded rate, so that damage is found while memory
+//! and store still have the data.
+//!
+//! It runs on the keeper's thread, so no snapshot is replaced under it. The WAL is trimmed by another thread, which therefore
+//! has the last word on whether a segment that failed its check is damaged or just gone.
+
+use super::rest::Rest;
+use super::work::{LOOK, Work};
+use crate::limits::{SCRUB_BYTES_PER_SECOND, SCRUB_PAUSE, SCRUB_STEP_BYTES_MIN};
+use crate::pipeline::wal_thread::{Retired, Survey};
+use crate::storage::damage::{self, is_evidence};
+use crate::storage::recovery::small::SmallFile;
+use crate::storage::recovery::{Audit, WAL_DIR, identity};
+use mechi_core::disk::{self, Disk, join};
+use mechi_core::limits::FILE_PIECE_BYTES;
+use mechi_core::outcome::Fatal;
+use mechi_core::snapshot::chunk::Chunk;
+use mechi_core::snapshot::manifest::Manifest;
+use mechi_core::snapshot::{self, Damage};
+use mechi_core::wal::SegmentCheck;
+use mechi_core::wal::inspect::VOUCHED;
+use std::collections::{BTreeSet, VecDeque};
+use std::os::unix::fs::MetadataExt;
+use std::sync::mpsc::{Receiver, TryRecvError};
+use std::time::Duration;
+
+/// The folder with all files of a member.
+const MEMBER: &str = "member";
+
+/// The scrubber's progress.
+#[derive(Default)]
+pub(super) struct Scrubber {
+    /// The pause before its next step; there is none before [`Work::begin_scrubbing`].
+    pub(super) rest: Rest,
+    pub(super) small_files: Vec<SmallFile>,
+    /// Device and inode of the member's folder; `None` while the scrubber is off.
+    folder: Option<(u64, u64)>,
+    /// The rest of this pass.
+    steps: VecDeque<Step>,
+}
+
+enum Step {
+    Small(SmallFile),
+    Manifest(String),
+    Chunk(Chunk),
+    AskForSegments,
+    AwaitSegments(Receiver<Survey>),
+    UncacheSegment(SegmentCheck),
+    Segment(SegmentCheck),
+    /// A segment has failed its check.
+    AwaitRetired(Damage, Receiver<Retired>),
+    End,
+}
+
+impl Work {
+    /// Reports the damage that the start has found, and plans the first pass.
+    pub(super) fn begin_scrubbing(&mut self, audit: Audit) {
+        self.scrubber.small_files.extend(audit.small_files);
+        self.scrubber.folder = self.member_folder().ok();
+        if self.scrubber.folder.is_some() {
+            self.scrubber.rest.begin(SCRUB_PAUSE);
+        }
+        self.show_unrepaired();
+        for damage in audit.repaired {
+            damage::report(&self.hooks.metrics, &damage);
+            self.repaired(&damage.path);
+        }
+        audit.snapshots.into_iter().for_each(|damage| self.replace_by_snapshot(damage, 0));
+    }
+
+    /// Does one step, unless it is too early. While apply waits for memory (`is_pressed`) it only pauses.
+    pub(super) fn step_scrub(&mut self, is_pressed: bool) {
+        if self.scrubber.folder.is_none() || self.scrubber.rest.is_on() {
+            return;
+        }
+        let time = |bytes: u64| {
+            Duration::from_secs_f64(bytes.max(SCRUB_STEP_BYTES_MIN) as f64 / SCRUB_BYTES_PER_SECOND as f64)
+        };
+        let pause = if is_pressed || !self.owns_folder() {
+            LOOK
+        } else {
+            match self.scrubber.steps.pop_front() {
+                None => {
+                    self.plan_pass();
+                    time(0)
+                }
+                Some(step @ Step::End) => time(self.scrub(step)) + SCRUB_PAUSE,
+                Some(step) => time(self.scrub(step)),
+            }
+        };
+        self.scrubber.rest.begin(pause);
+    }
+
+    fn plan_pass(&mut self) {
+        let steps = &mut self.scrubber.steps;
+        steps.extend(self.scrubber.small_files.iter().cloned().map(Step::Small));
+        let mut planned = BTreeSet::new();
+        for manifest in self.snapshots.iter().rev() {
+            steps.push_back(Step::Manifest(manifest.name()));
+            steps.extend(manifest.chunks.iter().filter(|chunk| planned.insert(chunk.name())).copied().map(Step::Chunk));
+        }
+        steps.extend([Step::AskForSegments, Step::End]);
+    }
+
+    /// Does a step; returns the bytes that it has read.
+    fn scrub(&mut self, step: Step) -> u64 {
+        let disk = self.config.disk.clone();
+        match step {
+            Step::Small(file) => self.scrub_small(&file),
+            Step::Manifest(name) => {
+                self.check_manifest(&name);
+            }
+            Step::Chunk(chunk) => {
+                self.check_chunk(&chunk);
+                return chunk.file_bytes.into();
+            }
+            Step::AskForSegments => {
+                // The WAL's thread checks this file, and then finds it in the page cache instead of waiting for the disk.
+                let path = join(WAL_DIR, VOUCHED);
+                disk.uncache(&path);
+                let _ = disk.open(&path).and_then(|file| disk::File::read_at(&file, &mut vec![0; FILE_PIECE_BYTES], 0));
+                self.restore_folder(WAL_DIR);
+                self.scrubber.steps.push_front(Step::AwaitSegments(self.hooks.wal.survey()));
+            }
+            Step::AwaitSegments(response) => match response.try_recv() {
+                Ok(survey) => self.surveyed(survey),
+                Err(TryRecvError::Empty) => self.scrubber.steps.push_front(Step::AwaitSegments(response)),
+                Err(TryRecvError::Disconnected) => {}
+            },
+            Step::UncacheSegment(check) => {
+                disk.uncache_beginning(&join(WAL_DIR, &check.name()), check.bytes_left());
+                self.scrubber.steps.push_front(Step::Segment(check));
+            }
+            Step::Segment(check) => return self.scrub_segment(check),
+            Step::AwaitRetired(damage, response) => match response.try_recv() {
+                Ok(Retired::NeedsSnapshot(index)) => self.replace_by_snapshot(damage, index),
+                Ok(Retired::Full(error)) => self.not_repaired(&damage, &error),
+                Ok(Retired::Trimmed) | Err(TryRecvError::Disconnected) => {}
+                Err(TryRecvError::Empty) => self.scrubber.steps.push_front(Step::AwaitRetired(damage, response)),
+            },
+            Step::End => self.hooks.metrics.mechi.scrub_passes_total.inc(),
+        }
+        0
+    }
+
+    fn scrub_small(&mut self, file: &SmallFile) {
+        let error = match file.check(&self.config.disk) {
+            Ok(()) => return self.forget_damage(|path| path == file.path),
+            Err(error) if is_evidence(&error) => error,
+            Err(_) => return,
+        };
+        self.restore_folder(disk::parent(&file.path));
+        let written = file.rewrite(&self.config.disk);
+        if let Some(newest) = self.snapshots.last().filter(|_| file.path == identity::PATH) {
+            identity::mark_level(&self.config.disk, newest.meta.feature_level);
+        }
+        self.rewritten(&Damage { path: file.path.clone(), error }, written);
+    }
+
+    fn surveyed(&mut self, survey: Survey) {
+        // A segment that could not be retired may have been trimmed since.
+        let mut failing: BTreeSet<_> = survey.segments.iter().map(|check| join(WAL_DIR, &check.name())).collect();
+        failing.extend(self.scrubber.small_files.iter().map(|file| file.path.clone()));
+        if let Some((error, written)) = survey.vouched {
+            let path = join(WAL_DIR, VOUCHED);
+            failing.insert(path.clone());
+            self.rewritten(&Damage { path, error }, written);
+        }
+        self.forget_damage(|path| path.starts_with(WAL_DIR) && !failing.contains(path));
+        // The newest first: only there can damage hide entries that no snapshot has.
+        survey.segments.into_iter().for_each(|check| self.scrubber.steps.push_front(Step::UncacheSegment(check)));
+    }
+
+    fn scrub_segment(&mut self, mut check: SegmentCheck) -> u64 {
+        let (path, before) = (join(WAL_DIR, &check.name()), check.bytes_left());
+        if self.repairs.awaits_snapshot(&path) {
+            return 0;
+        }
+        let file = self.config.disk.open_without_readahead(&path).map_err(disk::fatal("read WAL"));
+        let checked = file.and_then(|file| check.step(&file));
+        let bytes = before - check.bytes_left();
+        match checked {
+            Ok(()) if check.bytes_left() > 0 => self.scrubber.steps.push_front(Step::Segment(check)),
+            Err(error) if is_evidence(&error) => {
+                self.restore_folder(WAL_DIR);
+                let response = self.hooks.wal.retire(check.segment());
+                self.scrubber.steps.push_front(Step::AwaitRetired(Damage { path, error }, response));
+            }
+            Ok(()) | Err(_) => {}
+        }
+        bytes
+    }
+
+    /// Checks a file of a snapshot that a reader has found damaged, if the snapshot is still kept.
+    pub(super) fn check_suspect(&mut self, name: &str) {
+        let mut chunks = self.snapshots.iter().flat_map(|manifest| &manifest.chunks);
+        match chunks.find(|chunk| chunk.name() == name).copied() {
+            Some(chunk) => self.check_chunk(&chunk),
+            None => self.check_manifest(name),
+        };
+    }
+
+    /// Checks all files of the newest snapshot; returns whether it is known to be intact.
+    pub(super) fn check_newest(&mut self) -> bool {
+        let Some(newest) = self.snapshots.last().cloned() else { return false };
+        self.check_manifest(&newest.name()) && newest.chunks.iter().all(|chunk| self.check_chunk(chunk))
+    }
+
+    /// Checks the manifest of a kept snapshot, and plans its repair; returns whether it is known to be intact.
+    pub(super) fn check_manifest(&mut self, name: &str) -> bool {
+        let path = join(&self.config.snapshots, name);
+        self.config.disk.uncache(&path);
+        let checked = snapshot::read_manifest(&self.config.disk, &path).map(drop);
+        self.judge(path, checked, |manifest| manifest.name() == name)
+    }
+
+    /// The same for a chunk.
+    fn check_chunk(&mut self, chunk: &Chunk) -> bool {
+        let checked = snapshot::scrub_chunk(&self.config.disk, &self.config.snapshots, chunk);
+        self.judge(join(&self.config.snapshots, &chunk.name()), checked, |manifest| manifest.chunks.contains(chunk))
+    }
+
+    /// Plans a repair if a check has failed and a snapshot that is still kept `needs` the file; returns whether it has passed.
+    fn judge(&mut self, path: String, checked: Result<(), Fatal>, needs: impl Fn(&Manifest) -> bool) -> bool {
+        let Err(error) = checked else { return true };
+        // On a full disk other threads remove older snapshots, the manifest first.
+        if self.hooks.space.has_deleted_files() {
+            let (folder, newest) = (self.config.disk.resolve(&self.config.snapshots), self.snapshots.pop());
+            self.snapshots.retain(|older| folder.join(older.name()).try_exists().unwrap_or(true));
+            self.snapshots.extend(newest);
+        }
+        if is_evidence(&error) && self.snapshots.iter().any(needs) {
+            self.replace_by_snapshot(Damage { path, error }, 0);
+        }
+        false
+    }
+
+    /// Whether the member's folder is still the one that was opened. After it was moved, its path may lead to the files of another
+    /// member, which must not be repaired; the process ends then.
+    fn owns_folder(&mut self) -> bool {
+        let error = match self.member_folder() {
+            Ok(found) if Some(found) == self.scrubber.folder => {
+                self.forget_damage(|path| path == MEMBER);
+                return true;
+            }
+            Ok(_) => std::io::Error::other("another folder has taken its place"),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => error,
+            Err(error) => {
+                let damage =
+                    Damage { path: MEMBER.to_owned(), error: disk::fatal("list the member's directory")(error) };
+                self.not_repaired(&damage, &std::io::Error::other("check disk, mount and permissions"));
+                return false;
+            }
+        };
+        // The next start would not find the writes that this member acknowledged from here on.
+        (self.hooks.fatal)(&disk::fatal("the data directory was moved or removed; if it was moved, move it back")(
+            error,
+        ));
+        false
+    }
+
+    fn member_folder(&self) -> std::io::Result<(u64, u64)> {
+        std::fs::metadata(self.config.disk.resolve(MEMBER)).map(|found| (found.dev(), found.ino()))
+    }
+
+    /// Creates a folder of the member again if it was deleted. If that fails, so does the repair that needs it.
+    pub(super) fn restore_folder(&self, path: &str) {
+        if self.config.disk.resolve(path).try_exists().is_ok_and(|exists| !exists) {
+            let _ = disk::ensure_dir(&self.config.disk, path);
+        }
+    }
+}

@@ -1,0 +1,106 @@
+//! Reads a member's data directory.
+
+use super::Surroundings;
+use super::bootstrap::Bootstrap;
+use super::bootstrap::moved::Addresses;
+use super::bootstrap::outdated::{self, Position};
+use crate::config::urls::Url;
+use crate::config::{Config, memory};
+use crate::limits::STORE_CACHE_BYTES_MAX;
+use crate::storage::recovery::preload::Preloaded;
+use crate::storage::recovery::{self, Opened, Settings, folder};
+use crate::storage::space;
+use anyhow::{Context, Result};
+use mechi_core::apply::state::State;
+use mechi_core::limits::WAL_RESERVE_SEGMENTS;
+use mechi_core::types::MemberId;
+use mechi_core::wal::WalOptions;
+use mechi_proto::etcdserverpb as pb;
+
+/// The share of the memory limit that values in memory may take.
+const RESIDENT_SHARE: u64 = 2;
+
+/// The share that the WAL's entries may take, during an open and for members that lag.
+pub(super) const LOG_SHARE: u64 = 4;
+
+/// The largest share of a WAL segment, which is read whole.
+const SEGMENT_SHARE: u64 = 8;
+
+/// The share of sled's cache.
+const CACHE_SHARE: u64 = 8;
+
+/// A data directory that is read, and whose member does not take part yet.
+pub struct Loaded {
+    pub(super) settings: Settings,
+    pub(super) opened: Opened,
+    /// How far its WAL reaches, and the number of this start.
+    pub position: Position,
+}
+
+impl Loaded {
+    /// Opens the data directory, and checks the flags against it. `preloaded` is the state of a received snapshot.
+    ///
+    /// - Errors: a sentence for the person who starts the member.
+    pub fn open(
+        config: &Config,
+        bootstrap: &Bootstrap,
+        around: &Surroundings,
+        preloaded: Option<Preloaded>,
+    ) -> Result<Self> {
+        let settings = settings(config, bootstrap)?;
+        let opened = recovery::open_with(&settings, preloaded)?;
+        tracing::info!(
+            boot = opened.boot,
+            applied = opened.applied.0,
+            revision = opened.state.mvcc.revision(),
+            rebuilt = opened.rebuilt.as_ref().map(ToString::to_string),
+            "opened the data directory"
+        );
+        bootstrap.check(config, &opened.state)?;
+        recovery::space::tidy(&settings.data_dir)?;
+        if let Some(tls) = &around.tls {
+            let others = reachable(&Addresses::new(config), bootstrap.peers(&opened.state));
+            tls.set_members(others.iter().flat_map(|(_, urls)| urls));
+        }
+        let Opened { boot, tail, .. } = &opened;
+        let last = tail.entries.last().map_or(tail.before.0, |entry| entry.index);
+        let position = outdated::as_first_refused(config, Position { boot: *boot, last, term: tail.hard_state.term })?;
+        Ok(Self { settings, opened, position })
+    }
+
+    /// The replicated state.
+    pub fn state(&self) -> &State {
+        &self.opened.state
+    }
+}
+
+/// These members, and where to reach them.
+pub(super) fn reachable<'a>(
+    addresses: &Addresses,
+    members: impl Iterator<Item = &'a pb::Member>,
+) -> Vec<(MemberId, Vec<Url>)> {
+    members.map(|member| (MemberId(member.id), addresses.of(member))).collect()
+}
+
+/// What opening the data directory needs.
+pub fn settings(config: &Config, bootstrap: &Bootstrap) -> Result<Settings> {
+    let log = config.wal_dir.as_ref().unwrap_or(&config.data_dir);
+    let (total, _) = space::disk_bytes(log).context("query the disk's size")?;
+    Ok(Settings {
+        data_dir: config.data_dir.clone(),
+        wal_dir: config.wal_dir.clone(),
+        syncs: !config.unsafe_no_fsync,
+        identity: bootstrap.identity.clone(),
+        founders: bootstrap.members.clone(),
+        wal: WalOptions {
+            segment_bytes: space::segment_bytes(total).min((config.memory_limit / SEGMENT_SHARE) >> 20 << 20),
+            reserve_segments: WAL_RESERVE_SEGMENTS,
+            memory_bytes: config.memory_limit / LOG_SHARE,
+        },
+        cache_bytes: (config.memory_limit / CACHE_SHARE).min(STORE_CACHE_BYTES_MAX),
+        resident_bytes: config.memory_limit / RESIDENT_SHARE,
+        memory_bytes: memory::total(),
+        expects_store: !config.store_flush_interval.is_zero(),
+        machine_boot: folder::machine_boot(),
+    })
+}

@@ -1,0 +1,409 @@
+//! Starts the threads of a member, and connects them.
+
+use super::bootstrap::Bootstrap;
+use super::bootstrap::moved::Addresses;
+use super::bootstrap::outdated::Position;
+use super::handle::{Inner, MemberHandle};
+use super::load::{LOG_SHARE, Loaded, reachable};
+use super::local::local_member;
+use super::quota::{self, QuotaGuard};
+use super::{Member, Reopen, Surroundings, Threads};
+use crate::auth::Authenticator;
+use crate::backup::Exports;
+use crate::config::{Config, Quota};
+use crate::fatal::end_process;
+use crate::keeper::{Hooks, Keeper, KeeperConfig};
+use crate::limits::DISK_PART_BYTES_MAX;
+use crate::peer::{Peers, PeersConfig, Removal, Timeouts, peers};
+use crate::pipeline::apply::{Applier, Progress};
+use crate::pipeline::driver::{self, Committed, Driver, DriverHandle, DriverQueue};
+use crate::pipeline::pending::Pending;
+use crate::pipeline::replies::{Replies, Reply};
+use crate::pipeline::stage::Stage;
+use crate::pipeline::wal_thread::{WalHandle, WalThread, wal_queue};
+use crate::read::view::{Reads, Views};
+use crate::storage::disk::RealDisk;
+use crate::storage::pins::Pins;
+use crate::storage::recovery::{self, Opened, Settings, preload};
+use crate::storage::space::{self, Space};
+use crate::storage::store::budget::MemoryBudget;
+use crate::storage::store::sled::SledStore;
+use crate::watch::{self, Watches};
+use anyhow::{Context, Result};
+use mechi_core::apply::AnswerTo;
+use mechi_core::apply::state::State;
+use mechi_core::auth::users::Auth;
+use mechi_core::entry::LogTail;
+use mechi_core::flush::Flusher;
+use mechi_core::input::Input;
+use mechi_core::limits::GRPC_OVERHEAD_BYTES;
+use mechi_core::member::{Member as Core, MemberConfig};
+use mechi_core::mvcc::Mvcc;
+use mechi_core::outcome::Fatal;
+use mechi_core::raft::ReplicaConfig;
+use mechi_core::snapshot::manifest::Manifest;
+use mechi_core::types::{Index, MemberId, Term};
+use parking_lot::RwLock;
+use std::collections::BTreeSet;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::thread::JoinHandle;
+use std::time::Duration;
+use tokio::sync::{mpsc, watch as signals};
+
+/// The share of the memory limit that all reads together may hold.
+const READS_SHARE: u64 = 8;
+
+const SPAWN: &str = "start a thread";
+
+/// What a thread calls when it cannot go on.
+type OnFatal = Arc<dyn Fn(&Fatal) + Send + Sync>;
+
+impl Member {
+    /// Starts every thread of the member.
+    ///
+    /// - Errors: the disk cannot be queried, or a thread cannot be started.
+    pub fn open(config: &Config, bootstrap: &Bootstrap, around: &Surroundings, loaded: Loaded) -> Result<Self> {
+        let Loaded { settings, opened, position } = loaded;
+        let Opened { disk, locks, boot, state, store, flusher, snapshots, wal: log, applied, tail, audit, .. } = opened;
+        let (space, quota) = measure_disk(config, &disk, &state, snapshots.last())?;
+
+        // The threads feed each other, so all queues come before the first thread.
+        let replies = Replies::start();
+        let pending = Pending::new(replies.clone());
+        let (driver, driver_queue) = driver::queue(pending.clone(), request_timeout(config));
+        let (wal, queue) = wal_queue();
+        let (stopping, stopped) = signals::channel(false);
+        let fatal = on_fatal(store.clone(), pending.clone(), around.reopen.clone());
+        let (progress, state) = (Arc::new(Progress::at(&state)), Arc::new(RwLock::new(state)));
+        let (views, pins) = Default::default();
+        #[rustfmt::skip]
+        let parts = Parts {
+            config, bootstrap, around, settings, boot, disk, space, store, state, progress, views, pins, replies,
+            pending, driver, wal, fatal,
+        };
+
+        let (term, snapshot) = (tail.hard_state.term, snapshots.last().map_or(0, Manifest::index));
+        let core = parts.core(tail, applied.0, snapshots.last())?;
+        let (watches, watch) = parts.start_watches(term).context(SPAWN)?;
+        let keeper = Arc::new(parts.start_keeper(flusher, snapshots, watches.clone()).context(SPAWN)?);
+        keeper.scrub(audit);
+        let peers = Arc::new(parts.start_peers(keeper.clone(), position));
+        let handle = parts.handle(quota, &watches, &keeper, &peers, stopped);
+        // The core refuses proposals while too many committed bytes wait (`APPLY_BACKLOG_BYTES_MAX`).
+        let stage = Stage::new("apply");
+        let apply = stage.spawn(parts.applier(&handle, &keeper, &peers)).context(SPAWN)?;
+        let (driver, space, metrics) = (parts.driver.clone(), parts.space.clone(), around.metrics.clone());
+        let wal = WalThread { wal: log, snapshot, queue, driver, space, metrics }.spawn().context(SPAWN)?;
+        // With the driver, the member begins to take part in its cluster.
+        let driver = parts.driver(core, driver_queue, stage, keeper.clone(), peers.clone()).spawn().context(SPAWN)?;
+
+        let threads = Threads { driver, apply, watch, wal };
+        let Parts { disk, space, pending, driver, wal, store, .. } = parts;
+        let syncs = disk.syncs();
+        Ok(Self { handle, space, pending, keeper, driver, wal, peers, store, threads, stopping, syncs, _locks: locks })
+    }
+}
+
+/// What the threads of a member share.
+struct Parts<'a> {
+    config: &'a Config,
+    bootstrap: &'a Bootstrap,
+    around: &'a Surroundings,
+    settings: Settings,
+    /// The number of this start.
+    boot: u64,
+    disk: RealDisk,
+    space: Arc<Space>,
+    store: Arc<SledStore>,
+    state: Arc<RwLock<State>>,
+    progress: Arc<Progress>,
+    views: Arc<Views>,
+    pins: Arc<Pins>,
+    replies: Replies,
+    pending: Pending,
+    driver: DriverHandle,
+    wal: WalHandle,
+    fatal: OnFatal,
+}
+
+impl Parts<'_> {
+    fn id(&self) -> u64 {
+        self.settings.identity.member_id
+    }
+
+    fn core(&self, tail: LogTail, applied: Index, newest: Option<&Manifest>) -> Result<Core> {
+        let (config, state) = (self.config, self.state.read());
+        // A snapshot of an earlier cluster is not offered to new members.
+        let snapshot = newest.filter(|manifest| manifest.index() >= state.begins_at);
+        let core = Core::new(MemberConfig {
+            replica: replica_config(config, self.id(), self.boot, &state),
+            tail,
+            applied,
+            snapshot: snapshot.map_or((0, 0), |manifest| (manifest.index(), manifest.term())),
+            leases: state.leases.to_meta(),
+            lease_checkpoint_ms: millis(config.lease_checkpoint_interval),
+            feature_level: state.feature_level,
+            roster: state.roster(),
+        })?;
+        if state.downgraded_at != 0 {
+            tracing::warn!(
+                feature_level = state.feature_level,
+                "a downgrade is enabled: `mechictl downgrade cancel` ends it"
+            );
+            self.driver.feed(Input::Downgraded(state.feature_level));
+        }
+        Ok(core)
+    }
+
+    fn start_watches(&self, raft_term: Term) -> io::Result<(Watches, JoinHandle<()>)> {
+        let config = watch::Config {
+            fragment_bytes: self.config.max_request_bytes.saturating_add(GRPC_OVERHEAD_BYTES),
+            progress_interval_ms: millis(self.config.watch_progress_interval),
+            ..watch::Config::default()
+        };
+        let header = watch::Header { cluster_id: self.settings.identity.cluster_id, member_id: self.id(), raft_term };
+        let revision = self.state.read().mvcc.revision();
+        let (state, progress, driver) = (self.state.clone(), self.progress.clone(), self.driver.clone());
+        let source = Box::new(move |visit: &mut dyn FnMut(&Mvcc, &Auth, u64)| {
+            let state = state.read();
+            visit(&state.mvcc, &state.auth, progress.term(&driver));
+        });
+        let (replies, fatal) = (self.replies.clone(), self.fatal.clone());
+        let deliver = Box::new(move |batch: Vec<_>| {
+            replies.send(batch.into_iter().map(|(slot, message)| Reply::Watch(slot, message)).collect());
+        });
+        let on_fatal = Box::new(move |error| fatal(&error));
+        Watches::spawn(config, header, revision, source, self.store.clone(), deliver, on_fatal)
+    }
+
+    fn start_keeper(&self, flusher: Flusher, snapshots: Vec<Manifest>, watches: Watches) -> io::Result<Keeper> {
+        let (views, space) = (self.views.clone(), self.space.clone());
+        let hooks = Hooks {
+            floor: Box::new(move || views.floor().min(watches.dispatched())),
+            may_flush: Box::new(move |bytes| space.may_flush(bytes)),
+            fatal: self.fatal.clone(),
+            space: self.space.clone(),
+            wal: self.wal.clone(),
+            driver: self.driver.clone(),
+            metrics: self.around.metrics.clone(),
+            pins: self.pins.clone(),
+        };
+        let config = KeeperConfig {
+            disk: self.disk.clone(),
+            snapshots: recovery::SNAP_DIR.to_owned(),
+            member: self.id(),
+            budget: MemoryBudget { limit: self.settings.resident_bytes },
+            flush_age: self.config.store_flush_interval,
+            snapshot_log_bytes: self.config.snapshot_log_bytes,
+        };
+        Keeper::start(config, self.state.clone(), self.store.clone(), flusher, snapshots, hooks)
+    }
+
+    fn start_peers(&self, keeper: Arc<Keeper>, position: Position) -> Peers {
+        let Self { config, bootstrap, around, .. } = self;
+        let (state, weak, progress) = (self.state.read(), Arc::downgrade(&self.state), self.progress.clone());
+        let budget = MemoryBudget { limit: self.settings.resident_bytes };
+        let founders = bootstrap.members.clone();
+        let local =
+            local_member(&self.driver, progress.clone(), weak.clone(), (self.boot, position), &around.reopen, founders);
+        let peers = PeersConfig {
+            cluster_id: self.settings.identity.cluster_id,
+            own: MemberId(self.id()),
+            own_urls: bootstrap.own_urls(config, &state),
+            others: reachable(&Addresses::new(config), bootstrap.peers(&state)),
+            removed: removed(&state),
+            tls: around.tls.clone(),
+            source: config.peer_source,
+            disk: self.disk.clone(),
+            snapshots: recovery::SNAP_DIR.to_owned(),
+            pins: self.pins.clone(),
+            repair: Arc::new(move |name| keeper.repair(name)),
+            applied: Arc::new(move || progress.applied_index.load(Relaxed)),
+            may_preload: Arc::new(move |manifest| {
+                weak.upgrade().is_some_and(|state| preload::fits(manifest, budget, state.read().mvcc.resident_bytes()))
+            }),
+            election_timeout: config.election_timeout,
+            message_bytes_max: peers::message_bytes_max(config.max_request_bytes),
+            snapshot_silence: Timeouts::snapshot_silence(config.election_timeout),
+            reserve_bytes: DISK_PART_BYTES_MAX,
+            metrics: around.metrics.network.clone(),
+        };
+        drop(state);
+        Peers::start(peers, local)
+    }
+
+    fn handle(
+        &self,
+        quota: u64,
+        watches: &Watches,
+        keeper: &Arc<Keeper>,
+        peers: &Arc<Peers>,
+        stopping: signals::Receiver<bool>,
+    ) -> MemberHandle {
+        let Self { config, around, .. } = self;
+        let (budget, on_error) = (config.memory_limit / READS_SHARE, unreadable(stopping.clone(), self.fatal.clone()));
+        let reads = Reads::new(self.state.clone(), self.store.clone(), self.views.clone(), budget, on_error);
+        let authenticator =
+            Authenticator::new(&config.auth_token, around.jwt.clone(), config.auth_token_ttl, config.bcrypt_cost);
+        MemberHandle::new(Inner {
+            member_id: self.id(),
+            cluster_id: self.settings.identity.cluster_id,
+            founders: self.settings.identity.voters.clone(),
+            strict_changes: config.strict_changes,
+            learners_max: config.learners_max,
+            peer_tls: around.tls.clone(),
+            peer_source: config.peer_source,
+            election_timeout: config.election_timeout,
+            driver: self.driver.clone(),
+            quota: QuotaGuard::new(quota, self.id(), reads.clone(), self.space.clone()),
+            reads,
+            watches: watches.clone(),
+            progress: self.progress.clone(),
+            authenticator: Arc::new(authenticator),
+            keeper: keeper.clone(),
+            exports: Exports::new(self.disk.clone(), keeper.clone(), self.pins.clone()),
+            store: self.store.clone(),
+            metrics: around.metrics.clone(),
+            request_timeout: request_timeout(config),
+            peers: peers.clone(),
+            stopping,
+        })
+    }
+
+    fn applier(&self, handle: &MemberHandle, keeper: &Arc<Keeper>, peers: &Arc<Peers>) -> Applier {
+        let (id, addresses, tls) = (self.id(), Addresses::new(self.config), self.around.tls.clone());
+        let (peers, driver, reopen) = (peers.clone(), self.driver.clone(), self.around.reopen.clone());
+        let members_changed = Box::new(move |state: &State| {
+            let others = reachable(&addresses, state.members.values().filter(|member| member.id != id));
+            if let Some(tls) = &tls {
+                tls.set_members(others.iter().flat_map(|(_, urls)| urls));
+            }
+            peers.set_members(others, removed(state));
+            driver.feed(Input::Members(state.roster()));
+            if state.left(MemberId(id)) {
+                let _ = reopen.try_send(Reopen::Removed(Removal::Removed));
+            }
+        });
+        let (evicting, sweeping) = (keeper.clone(), keeper.clone());
+        Applier {
+            members_changed,
+            state: self.state.clone(),
+            values: self.store.clone(),
+            answer: AnswerTo { member: id, boot: self.boot },
+            pending: self.pending.clone(),
+            driver: self.driver.clone(),
+            progress: self.progress.clone(),
+            wait_for_memory: Box::new(move |timeout| evicting.wait_for_room(timeout)),
+            compacted: Box::new(move || sweeping.wake()),
+            watches: handle.watches().clone(),
+            authenticator: handle.0.authenticator.clone(),
+            metrics: self.around.metrics.clone(),
+            fatal: self.fatal.clone(),
+        }
+    }
+
+    fn driver(
+        &self,
+        member: Core,
+        queue: DriverQueue,
+        apply: Stage<Committed>,
+        keeper: Arc<Keeper>,
+        peers: Arc<Peers>,
+    ) -> Driver {
+        let late_heartbeats = self.around.metrics.server.heartbeat_send_failures_total.clone();
+        let (interval, reopen) = (self.config.heartbeat_interval, self.around.reopen.clone());
+        Driver {
+            id: MemberId(self.id()),
+            member,
+            queue,
+            pending: self.pending.clone(),
+            replies: self.replies.clone(),
+            wal: self.wal.clone(),
+            apply,
+            send: Box::new(move |to, outgoing| peers.send(to, outgoing)),
+            build_snapshot: Box::new(move || keeper.want_snapshot()),
+            leader_ticked: Box::new(move |delay| late_heartbeats.inc_by((delay > interval).into())),
+            // A request to reopen that waits already serves this one too.
+            diverged: Box::new(move |index| drop(reopen.try_send(Reopen::Diverged { index }))),
+        }
+    }
+}
+
+/// Returns the disk's space, and the quota in bytes; 0 for none.
+fn measure_disk(
+    config: &Config,
+    disk: &RealDisk,
+    state: &State,
+    newest: Option<&Manifest>,
+) -> Result<(Arc<Space>, u64)> {
+    let (total, free) = space::disk_bytes(disk.root()).context("query the disk's size")?;
+    let snapshotted = newest.map_or(0, |manifest| manifest.tally.bytes);
+    let space = Space::new(disk.clone(), space::part_bytes(total), state.mvcc.live_bytes(), snapshotted);
+    let quota = match config.quota {
+        Quota::Unlimited => 0,
+        Quota::Bytes(bytes) => u64::try_from(bytes).unwrap_or(0),
+        Quota::FromDisk => quota::from_disk(total, free, disk.root()),
+    };
+    Ok((Arc::new(space), quota))
+}
+
+fn request_timeout(config: &Config) -> Duration {
+    Duration::from_secs(5) + config.election_timeout * 2
+}
+
+/// The core's identity and timing.
+fn replica_config(config: &Config, own: u64, boot: u64, state: &State) -> ReplicaConfig {
+    let tick = config.heartbeat_interval;
+    ReplicaConfig {
+        member: MemberId(own),
+        conf: state.conf.clone(),
+        boot,
+        seed: own ^ boot.rotate_left(32),
+        tick_ms: millis(tick),
+        heartbeat_ticks: 1,
+        election_ticks: ticks(config.election_timeout, tick),
+        log_memory_bytes: usize::try_from(config.snapshot_log_bytes.min(config.memory_limit / LOG_SHARE))
+            .unwrap_or(usize::MAX),
+    }
+}
+
+/// The function for an error that this member cannot go on from. If only the database is lost, the program starts
+/// again without it, else the process ends.
+fn on_fatal(store: Arc<SledStore>, pending: Pending, reopen: mpsc::Sender<Reopen>) -> OnFatal {
+    Arc::new(move |error| match error {
+        Fatal::EngineLost(why) => {
+            // This comes first: from here on no reader and no snapshot uses a state that was changed in part.
+            let _ = store.lose(why.clone());
+            pending.stop();
+            // A request to reopen that waits already serves this one too.
+            if reopen.try_send(Reopen::StoreLost).is_ok() {
+                tracing::error!(why, "the sled database is lost");
+            }
+        }
+        error => end_process(error),
+    })
+}
+
+/// The function for a store that fails under a read. While the member stops, a read that is still open finds the store
+/// closed, which is no damage.
+fn unreadable(stopped: signals::Receiver<bool>, fatal: OnFatal) -> OnFatal {
+    Arc::new(move |error| match *stopped.borrow() {
+        true => tracing::warn!(%error, "a read is cut off, since the member stops"),
+        false => fatal(error),
+    })
+}
+
+/// Former members.
+fn removed(state: &State) -> BTreeSet<MemberId> {
+    state.members_removed.iter().copied().map(MemberId).collect()
+}
+
+fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+}
+
+fn ticks(timeout: Duration, tick: Duration) -> usize {
+    usize::try_from(timeout.as_millis() / tick.as_millis().max(1)).unwrap_or(usize::MAX)
+}

@@ -1,0 +1,26 @@
+//! A summary of a member.
+
+use mechi_proto::etcdserverpb as pb;
+
+/// The status for `Maintenance.Status`, `/health` and the metrics.
+#[derive(Clone, Debug, Default)]
+#[allow(missing_docs)]
+pub struct Status {
+    pub leader: u64,
+    pub is_learner: bool,
+    pub term: u64,
+    pub committed_index: u64,
+    pub applied_index: u64,
+    /// Live plus unreclaimed bytes; never 0.
+    pub db_size: i64,
+    /// Bytes of all revisions that are not compacted.
+    pub db_size_in_use: i64,
+    /// The quota in force, in bytes.
+    pub quota: i64,
+    pub revision: i64,
+    pub compact_revision: i64,
+    pub auth_revision: u64,
+    pub keys: u64,
+    /// The replicated alarms, and NOSPACE for this member while it refuses growth because of its own full disk.
+    pub alarms: Vec<pb::AlarmMember>,
+}

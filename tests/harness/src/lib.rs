@@ -1,0 +1,20 @@
+//! Real processes, clusters, clients and random requests, for tests, fault injection and benchmarks.
+
+pub mod process;
+pub mod cluster;
+pub mod port;
+pub mod small_disk;
+pub mod memory_group;
+pub mod oracle;
+pub mod client;
+pub mod certificates;
+pub mod wire;
+pub mod rng;
+pub mod fill;
+pub mod generate;
+pub mod run;
+pub mod fixtures;
+pub mod writers;
+pub mod arguments;
+pub mod usage;
+pub mod progress;

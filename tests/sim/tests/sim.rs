@@ -1,0 +1,120 @@
+//! Many seeds of the simulator keep every promise, a seed always gives the same run, and known bugs are found.
+
+use mechi_harness::usage::{helps, refuses};
+use mechi_sim::campaign::{across, campaign};
+use mechi_sim::{Keep, Plan, run};
+use std::path::Path;
+use std::process::Command;
+
+/// Seeds in each run of the tests; `cargo sim --seeds A..B` runs any others.
+const SEEDS: u64 = 50;
+
+/// The number of these seeds that are run again in another process.
+const SEEDS_TWICE: u64 = 4;
+
+fn threads() -> usize {
+    std::thread::available_parallelism().map_or(1, std::num::NonZero::get)
+}
+
+#[test]
+fn every_promise_is_kept_with_every_seed() {
+    let sums = campaign(0..SEEDS, threads(), &Plan::default(), |body| body(), |_, _| {});
+    println!("{sums}");
+    let broken: Vec<_> =
+        sums.broken.iter().map(|(seed, text)| format!("{text}\n  again: cargo sim --seed {seed}")).collect();
+    assert!(broken.is_empty(), "{} of {SEEDS} seeds are broken:\n{}", broken.len(), broken.join("\n"));
+    // A kind of fault without any effect was not tested.
+    let quiet: Vec<_> = Plan::classes().into_iter().filter(|class| !sums.all.by_kind.contains_key(class)).collect();
+    assert!(quiet.is_empty(), "no seed felt {quiet:?}");
+}
+
+/// The hash is over every event of the run, so equal hashes are equal runs.
+#[test]
+fn a_seed_gives_the_same_run_in_another_process() {
+    across(0..SEEDS_TWICE, threads(), |seed| {
+        let here = run(seed, Keep::Nothing);
+        let output = Command::new(env!("CARGO_BIN_EXE_sim")).args(["--seed", &seed.to_string()]).output();
+        let output = output.expect("the simulator's own program");
+        let text = String::from_utf8_lossy(&output.stdout);
+        let wanted = here.stats.to_string();
+        assert!(text.contains(&wanted), "seed {seed} went another way: wanted {wanted}, got {text}");
+        true
+    });
+}
+
+#[cfg(feature = "mutants")]
+mod mutants {
+    use super::threads;
+    use mechi_sim::mutants::{SEEDS_MAX, hunt_known, known};
+    use mechi_sim::tested_core::mutants::with;
+    use mechi_sim::{Keep, Plan, run, run_by, shrink};
+
+    /// Written by `cargo mutants-table`. If it is out of date, the tests take longer and find the same.
+    const TABLE: &str = include_str!("../../../docs/mutants.md");
+
+    /// The largest number of runs for shrinking a failure.
+    const RUNS_MAX: u64 = 40;
+
+    #[test]
+    fn each_known_bug_is_caught() {
+        // A panic of raft counts as a finding; its message would only interrupt the list.
+        std::panic::set_hook(Box::new(|_| {}));
+        let hunts = hunt_known(&known(TABLE), threads(), &mut |hunt| println!("{hunt}"));
+        let _ = std::panic::take_hook();
+        let missed: Vec<_> = hunts.iter().filter(|hunt| hunt.found.is_none()).map(|hunt| hunt.bug.name).collect();
+        assert!(missed.is_empty(), "nobody noticed within {SEEDS_MAX} seeds: {missed:?}");
+    }
+
+    /// A bug is found, its run is shrunk without losing it, and drawn.
+    #[test]
+    fn a_failing_run_is_made_smaller() {
+        let name = "batch_applied_twice";
+        std::panic::set_hook(Box::new(|_| {}));
+        let finds = |seed: &u64| with(name, || run(*seed, Keep::Nothing)).finding().is_some();
+        let seed = known(TABLE).get(name).copied().into_iter().chain(0..SEEDS_MAX).find(finds);
+        let seed = seed.expect("the hunts find it, too");
+        let whole = with(name, || run(seed, Keep::Nothing));
+        let shrunk = with(name, || shrink::shrink(seed, &Plan::default(), RUNS_MAX, &mut |_| {})).expect("it fails");
+        let again = with(name, || run_by(seed, &shrunk.plan, Keep::Nothing, true));
+        let _ = std::panic::take_hook();
+        assert_eq!(again.broken, shrunk.report.broken, "what is left fails in the same way each time");
+        let kinds = [&whole, &again].map(|report| report.finding().map(shrink::kind));
+        assert_eq!(kinds[0], kinds[1]);
+        let (before, after) = (whole.stats.operations, again.stats.operations);
+        assert!(again.faults.len() < whole.faults.len() || after < before, "{} operations are left", after);
+        let drawn = mechi_sim::page::page(&again, &shrunk.plan, "cargo sim").expect("it was traced");
+        let text = again.finding().expect("it fails");
+        assert!(drawn.contains(&text.replace('"', "\\\"")), "the page does not say {text}");
+        // The only address is the name of a format.
+        assert_eq!(drawn.matches("://").count(), 1, "the page needs the network");
+    }
+}
+
+#[test]
+fn the_simulator_helps_and_refuses() {
+    let sim = Path::new(env!("CARGO_BIN_EXE_sim"));
+    let options =
+        ["Usage: cargo sim", "--seed <N>", "--seeds <A..B|N>", "[default: 0..10]", "--verbose", "--threads <N>"];
+    let parts =
+        ["--shrink", "--page <FILE>", "--without <CLASS,...>", "--from <MS>", "--until <MS>", "--faults <LIST>"];
+    helps(sim, &[], &[&options[..], &parts].concat());
+    refuses(
+        sim,
+        &[
+            ("--seed x", "invalid value 'x' for '--seed <N>'"),
+            ("--seed 18446744073709551615", "invalid value '18446744073709551615' for '--seed <N>'"),
+            ("--seeds 5..3", "invalid value '5..3' for '--seeds <A..B|N>': it must be A..B with A below B"),
+            ("--seeds 0", "invalid value '0' for '--seeds <A..B|N>': it must be A..B with A below B"),
+            ("--seed 1 --seeds 1..2", "the argument '--seed <N>' cannot be used with '--seeds <A..B|N>'"),
+            ("--seeds 3 --shrink", "the argument '--seeds <A..B|N>' cannot be used with '--shrink'"),
+            (
+                "--seed 1 --without Meteor",
+                "invalid value 'Meteor' for '--without <CLASS,...>': there are Kill, PowerCut",
+            ),
+            ("--seed 1 --faults 5..1", "invalid value '5..1' for '--faults <LIST>': it must be \"none\" or a list"),
+            ("--seed 1 --until x", "invalid value 'x' for '--until <MS>'"),
+            ("--threads 0", "invalid value '0' for '--threads <N>': 0 is not in 1..=1024"),
+            ("--mutant no_such_bug", "invalid value 'no_such_bug' for '--mutant <NAME>': "),
+        ],
+    );
+}
