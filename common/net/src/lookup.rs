@@ -23,7 +23,8 @@ pub async fn lookup(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
         return Ok(vec![SocketAddr::new(address, port)]);
     }
     let resolve = |host: &str| (host, 0).to_socket_addrs().map(Iterator::collect);
-    let mut addresses = LOOKUPS.get(host, resolve).await?;
+    // In a URL, the `%` before the zone of an IPv6 address is escaped (RFC 6874).
+    let mut addresses = LOOKUPS.get(&host.replacen("%25", "%", 1), resolve).await?;
     addresses.iter_mut().for_each(|address| address.set_port(port));
     Ok(addresses)
 }
@@ -113,5 +114,10 @@ mod tests {
             hanging.push(answer);
         }
         assert!(lookups.get("a", |_| Ok(address(1))).await.is_err());
+    }
+
+    #[tokio::test]
+    async fn the_zone_of_an_ipv6_address_may_be_escaped_as_in_a_url() {
+        assert_eq!(lookup("fe80::1%251", 7).await.unwrap(), ["[fe80::1%1]:7".parse().unwrap()]);
     }
 }

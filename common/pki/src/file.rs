@@ -30,8 +30,8 @@ pub struct Block {
 pub fn blocks(bytes: &[u8]) -> Vec<Block> {
     let text = String::from_utf8_lossy(bytes);
     let (mut blocks, mut open) = (Vec::new(), None);
-    // Some editors begin a file with a byte order mark.
-    for line in text.trim_start_matches('\u{feff}').split(['\n', '\r']).map(str::trim_ascii_end) {
+    // Some editors begin a file with a byte order mark, and a bundle is several such files.
+    for line in text.split(['\n', '\r']).map(|line| line.trim_start_matches('\u{feff}').trim_ascii_end()) {
         if let Some(rest) = line.strip_prefix(BEGIN) {
             open = rest.strip_suffix("-----").map(|label| (label, String::new(), label.contains("ENCRYPTED")));
         } else if let Some(rest) = line.strip_prefix("-----END ") {
@@ -54,7 +54,10 @@ pub fn blocks(bytes: &[u8]) -> Vec<Block> {
 /// A chain or a bundle of certificates; never empty.
 pub fn certificates(bytes: &[u8]) -> Result<Vec<Certificate>, String> {
     let parse = |(at, block): (usize, &Block)| {
-        Certificate::parse(&block.der).map_err(|why| format!("certificate {} of the file is invalid: {why}", at + 1))
+        let advice = "it has OpenSSL's trust settings: remove them with `openssl x509 -in FILE`";
+        let parsed = Certificate::parse(&block.der);
+        let parsed = parsed.map_err(|why| if block.label.starts_with("TRUSTED") { advice.into() } else { why });
+        parsed.map_err(|why| format!("certificate {} of the file is invalid: {why}", at + 1))
     };
     find(bytes, &[CERTIFICATE], "certificate")?.iter().enumerate().map(parse).collect()
 }
@@ -62,10 +65,11 @@ pub fn certificates(bytes: &[u8]) -> Result<Vec<Certificate>, String> {
 /// The first private key. Its content tells its format, since tools do not agree on the labels.
 pub fn private_key(bytes: &[u8]) -> Result<PrivateKey, String> {
     let block = &find(bytes, &[PRIVATE_KEY], "private key")?[0];
+    if block.label.starts_with("OPENSSH") {
+        return Err("the private key has OpenSSH's format, and not PKCS #1, PKCS #8 or SEC 1".into());
+    }
     if block.is_encrypted {
-        return Err(
-            "the private key is encrypted, and there is no one to ask for its password: store it decrypted".into()
-        );
+        return Err("the private key is encrypted, and no password can be entered here: store it decrypted".into());
     }
     PrivateKey::parse(&block.der)
 }
@@ -91,6 +95,9 @@ fn find(bytes: &[u8], labels: &[&str], wanted: &str) -> Result<Vec<Block>, Strin
     if !found.is_empty() {
         return Ok(found);
     }
+    if let Some(format) = foreign_format(bytes) {
+        return Err(format!("the file has no {wanted} in PEM or DER: it is {format}"));
+    }
     let mut rest = Reader(bytes);
     if others.is_empty() && rest.take(SEQUENCE).is_some() {
         let der = bytes[..bytes.len() - rest.0.len()].to_vec();
@@ -111,4 +118,19 @@ fn find(bytes: &[u8], labels: &[&str], wanted: &str) -> Result<Vec<Block>, Strin
         }
         None => format!("the file has no {wanted}"),
     })
+}
+
+/// Names a format that other tools write, and how to convert it.
+fn foreign_format(bytes: &[u8]) -> Option<&'static str> {
+    const PKCS7: &str = "PKCS #7, which `openssl pkcs7 -print_certs` converts";
+    match (bytes, Reader(bytes).take(SEQUENCE)) {
+        ([0xff, 0xfe, ..] | [0xfe, 0xff, ..], _) => Some("UTF-16, and must be saved as UTF-8"),
+        // It begins with its version, 3.
+        (_, Some([2, 1, 3, ..])) => Some("PKCS #12, which `openssl pkcs12` converts"),
+        // It begins with the OID of its content type.
+        (_, Some([6, 9, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1, 7, ..])) => Some(PKCS7),
+        _ if blocks(bytes).iter().any(|block| block.label == "PKCS7") => Some(PKCS7),
+        _ if bytes.starts_with(b"LS0tLS1CRUdJT") => Some("PEM in base64, which `base64 -d` converts"),
+        _ => None,
+    }
 }

@@ -60,7 +60,10 @@ impl Certificate {
 
     /// Both, for a message.
     pub fn hosts(&self) -> Vec<String> {
-        let names = self.host_names().map(|name| name.escape_debug().to_string());
+        let names = self.host_names().map(|name| match name.parse::<IpAddr>() {
+            Ok(_) => format!("DNS:{name} (an address must be written IP:{name})"),
+            Err(_) => name.escape_debug().to_string(),
+        });
         self.addresses().map(|address| address.to_string()).chain(names).collect()
     }
 }

@@ -123,6 +123,12 @@ impl Flags {
     /// - Errors: the reason why the value is not of the flag's kind; the flag then has its default.
     pub fn set(&mut self, flag: &'static Flag, value: &str, source: Source) -> Result<(), String> {
         let target = flag.target();
+        // etcd trims URLs, and takes an empty value of these two flags for their default.
+        let value = match (target.name, target.kind) {
+            ("initial-cluster", _) | (_, Kind::Urls) => value.trim_ascii(),
+            ("log-format" | "metrics", _) if value.is_empty() => target.default,
+            _ => value,
+        };
         // JSON may have line breaks between its values.
         let stray = text::stray(value).filter(|_| target.name != "log-rotation-config-json");
         let read = stray.map_or_else(|| target.kind.read(value), Err);

@@ -137,8 +137,10 @@ impl Url {
         if self == other || self.socket_path().is_some() || (self.scheme, self.port()) != (other.scheme, other.port()) {
             return self == other;
         }
-        let addresses =
-            |url: &Self| (url.host(), url.port()).to_socket_addrs().into_iter().flatten().collect::<Vec<_>>();
+        let addresses = |url: &Self| {
+            let found = (url.host(), 0).to_socket_addrs().into_iter().flatten();
+            found.map(|address| address.ip().to_canonical()).collect::<Vec<_>>()
+        };
         self.host.eq_ignore_ascii_case(&other.host) || {
             let own = addresses(self);
             addresses(other).iter().any(|address| own.contains(address))
@@ -180,10 +182,7 @@ pub fn name_same_addresses(one: &[Url], other: &[Url]) -> bool {
 
 /// Reads a list separated by commas; sorted and without repeats, as etcd keeps it. Empty text is an empty list.
 pub fn parse_list(text: &str) -> Result<Vec<Url>, String> {
-    if text.is_empty() {
-        return Ok(Vec::new());
-    }
-    let mut urls = text.split(',').map(Url::parse).collect::<Result<Vec<_>, _>>()?;
+    let mut urls = mechi_text::list(text).map(Url::parse).collect::<Result<Vec<_>, _>>()?;
     urls.sort();
     urls.dedup();
     Ok(urls)

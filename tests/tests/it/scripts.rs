@@ -149,3 +149,44 @@ fn etcdutl_finds_a_version_in_a_snapshot() {
     let (_, status) = output(&etcdutl, &["snapshot", "status", "--write-out=json", &backup]);
     assert!(status.contains(r#""version":"3.6.0""#), "{status}");
 }
+
+#[test]
+fn values_from_templates_are_read_by_a_member_as_by_etcd() {
+    for flags in [
+        &["--log-format=", "--metrics="][..],
+        &["--listen-client-urls=http://127.0.0.1:1\r", "--advertise-client-urls=http://127.0.0.1:1,"],
+        &[
+            "--initial-advertise-peer-urls=http://[::ffff:127.0.0.1]:2",
+            "--initial-cluster=default=http://127.0.0.1:2\r",
+        ],
+    ] {
+        let (is_valid, said) = output(&oracle::mechi(), &[&["config"], flags].concat());
+        assert!(is_valid, "{flags:?}: {said}");
+    }
+    let folder = tempfile::tempdir().expect("a folder");
+    for line in [&["init"][..], &["add-member", "m", "--hosts", "10.0.0.1, a.example.,"]] {
+        let dir = format!("--dir={}", folder.path().join("certs").display());
+        let (is_done, said) = output(&oracle::mechi(), &[&["certs"], line, &[&dir]].concat());
+        assert!(is_done, "{said}");
+    }
+}
+
+#[test]
+fn mechi_control_takes_the_lists_booleans_and_addresses_that_etcdctl_takes() {
+    let server = Server::start(Kind::Mechi, &[]).expect("starts");
+    let endpoints = format!("--endpoints=\"{0}\", http://{0}\r,", server.endpoint());
+    let (is_done, said) =
+        output(&oracle::mechi_control(), &["audit", &endpoints, "--insecure-transport=True", "--user="]);
+    assert!(is_done, "{said}");
+    // The last flag is refused only if those before it are valid.
+    let (_, said) =
+        output(&oracle::mechi_control(), &["run", "--roles", "scheduler,", "--listen-metrics=localhost:0", "--cert=a"]);
+    assert!(said.contains("--cert needs --key"), "{said}");
+}
+
+#[test]
+fn a_whitelisted_ipv6_address_may_stand_in_brackets() {
+    let server = Server::start(Kind::Mechi, &["--host-whitelist=[::1],127.0.0.1"]).expect("starts");
+    let request = "GET /health HTTP/1.1\r\nHost: [::1]\r\nConnection: close\r\n\r\n";
+    assert_eq!(mechi_harness::process::http(&server.endpoint(), request).expect("responds").0, 200);
+}

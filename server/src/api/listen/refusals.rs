@@ -24,6 +24,8 @@ impl Refusals {
     pub(super) fn log(&self, callers: &str, listener: &str, remote: Option<SocketAddr>, error: &io::Error) {
         let Some(silent) = self.0.lock().next(Instant::now()) else { return };
         let remote = remote.map(|remote| remote.to_string());
+        let sni = "the caller's TLS server name (SNI) is no DNS name; a proxy must send it without the port";
+        let error = error.to_string().replace("peer misbehaved: ServerNameMustContainOneHostName", sni);
         tracing::warn!(listener, remote, %error, not_logged_before = silent, "rejected connection on {callers} endpoint");
     }
 }

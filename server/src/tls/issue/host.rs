@@ -39,6 +39,8 @@ impl FromStr for Host {
             let is_letter = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
             (1..=63).contains(&label.len()) && label.chars().all(is_letter)
         };
+        // A certificate has no final dot.
+        let text = text.strip_suffix('.').unwrap_or(text);
         let labels = text.strip_prefix("*.").unwrap_or(text);
         if text.len() > 253 || !labels.split('.').all(is_label) {
             return Err("it must be a host name or an IP address, without scheme and port".to_owned());

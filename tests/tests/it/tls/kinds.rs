@@ -208,3 +208,31 @@ fn the_control_plane_judges_client_certificates_as_a_member_does() {
         run(pki().args(["peer", &format!("127.0.0.1:{port}"), "127.0.0.1"]).args(cases.iter().map(|case| &case.0)));
     assert_eq!(verdicts.lines().collect::<Vec<_>>(), cases.each_ref().map(|case| case.read("verdict")));
 }
+
+#[test]
+fn a_file_in_another_format_is_refused_by_its_name_with_etcdctls_exit_code() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let folder = folder.path();
+    openssl(
+        folder,
+        "req -x509 -newkey rsa:2048 -nodes -subj /CN=a -keyout key -out cert -addext subjectAltName=DNS:127.0.0.1",
+    );
+    openssl(folder, "pkcs12 -export -in cert -inkey key -passout pass: -out p12");
+    openssl(folder, "crl2pkcs7 -nocrl -certfile cert -out p7");
+    openssl(folder, "crl2pkcs7 -nocrl -certfile cert -outform der -out p7der");
+    openssl(folder, "x509 -in cert -trustout -addtrust serverAuth -out trusted");
+    openssl(folder, "base64 -in cert -out base64");
+    let pem = std::fs::read_to_string(folder.join("cert")).expect("is text");
+    let utf16: Vec<u8> = format!("\u{feff}{pem}").encode_utf16().flat_map(u16::to_le_bytes).collect();
+    std::fs::write(folder.join("utf16"), utf16).expect("writes");
+    let formats = [("p12", "PKCS #12"), ("p7", "PKCS #7"), ("p7der", "PKCS #7"), ("trusted", "trust settings")];
+    for (file, format) in formats.into_iter().chain([("base64", "PEM in base64"), ("utf16", "UTF-16")]) {
+        let flags = ["--endpoints=https://127.0.0.1:1", "--key=key", "--cert", file, "get", "a"];
+        let ran = Command::new(oracle::mechictl()).current_dir(folder).args(flags).output().expect("runs");
+        let said = String::from_utf8_lossy(&ran.stderr);
+        assert!(ran.status.code() == Some(128) && said.contains(format), "{file}: {}: {said}", ran.status);
+    }
+    let bundle = mechi_pki::file::certificates(format!("\u{feff}{pem}").repeat(2).as_bytes()).expect("is valid");
+    assert_eq!(bundle.len(), 2, "a byte order mark hides the second certificate");
+    assert_eq!(bundle[0].hosts(), ["DNS:127.0.0.1 (an address must be written IP:127.0.0.1)"]);
+}
