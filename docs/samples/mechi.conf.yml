@@ -111,7 +111,7 @@ client-transport-security:
   # CAs of clients: with them every client needs a certificate of one of these.
   trusted-ca-file:
 
-  # Take the common name of a client's certificate for its user; needs trusted-ca-file.
+  # Use the common name of a client's certificate as its user name; needs trusted-ca-file.
   client-cert-auth: false
 
   # CRL of client certificates, in PEM or DER.
@@ -169,7 +169,7 @@ tls-min-version: TLS1.2
 # Maximum version of TLS; the newest if empty.
 tls-max-version:
 
-# Origins from which browsers may call, separated by commas; '*' allows all, but not to use the JSON gateway.
+# Origins from which browsers may call, separated by commas; '*' allows all, but the JSON gateway needs explicit origins.
 cors: '*'
 
 # Host names that HTTP clients may use, separated by commas; '*' allows all.
@@ -221,13 +221,13 @@ watch-progress-notify-interval: 0s
 
 ## Mechi's own
 
-# Memory for values, caches and reads, such as 512MiB or 2GiB; if not set, what keeps the process within its cgroup or machine.
+# Memory for values, caches and reads, such as 512MiB or 2GiB; by default derived from the cgroup's limit or the machine's RAM.
 memory-limit:
 
 # Maximum time before a change is written to sled; with 0s, sled is used once the data does not fit into memory.
 store-flush-interval: 0s
 
-# Size of the WAL at which a snapshot is taken; a member that lags by more is sent a snapshot.
+# Minimum size of the WAL before a snapshot is taken; a member that lags by more is sent a snapshot.
 snapshot-log-bytes: 64MiB
 
 # Time between two automatic compactions by revision.

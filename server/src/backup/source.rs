@@ -93,7 +93,7 @@ fn lock(data_dir: &Path) -> Result<File> {
     match directory::lock(&data_dir.join(directory::DATABASE)) {
         Ok(lock) => Ok(lock),
         Err(error) if error.kind() == ErrorKind::NotFound => {
-            bail!("{shown} is no data directory of etcd: it has no file {}", directory::DATABASE)
+            bail!("{shown} is not a data directory of etcd: it has no file {}", directory::DATABASE)
         }
         Err(error) if error.kind() == ErrorKind::WouldBlock => {
             bail!("an etcd runs on {shown}: stop all members of its cluster first, and keep them stopped")

@@ -22,9 +22,9 @@ FLAGS are those of a member (mechi --help lists them); its ETCD_* variables and 
 No member is started, and no data is looked at.
 
 Options:
-  -w, --write-out <FORM>  Output format [default: simple]
-                          [possible values: simple, json]
-  -h, --help              Print help
+  -w, --write-out <FORMAT>  Output format [default: simple]
+                            [possible values: simple, json]
+  -h, --help                Print help
 
 The exit code is 0 if a member would start with these settings, and 1 if something is wrong with them.
 
@@ -86,7 +86,7 @@ fn form(args: &[String]) -> Result<(bool, Vec<String>), String> {
                 form => {
                     let form = form.unwrap_or_default();
                     return Err(format!(
-                        "invalid value '{form}' for '--write-out <FORM>'\n  [possible values: simple, json]"
+                        "invalid value '{form}' for '--write-out <FORMAT>'\n  [possible values: simple, json]"
                     ));
                 }
             };
@@ -277,6 +277,6 @@ mod tests {
         assert_eq!(read(&["-w", "json", "--name", "-w"]), Ok((true, name.clone())));
         assert_eq!(read(&["--name", "-w", "--write-out=json"]), Ok((true, name)));
         let error = read(&["-w", "yaml"]).unwrap_err();
-        assert_eq!(error, "invalid value 'yaml' for '--write-out <FORM>'\n  [possible values: simple, json]");
+        assert_eq!(error, "invalid value 'yaml' for '--write-out <FORMAT>'\n  [possible values: simple, json]");
     }
 }

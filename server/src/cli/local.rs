@@ -222,7 +222,7 @@ async fn look_after(member: &mut Member) -> Result<()> {
 fn table(members: &[Member]) -> String {
     let mut text = String::new();
     let mut line = |name: &str, endpoint: &str, data: &Path, log: &Path| {
-        writeln!(text, "{name:<8}{endpoint:<24}{:<32}{}", data.display(), log.display())
+        writeln!(text, "{name:<8}{endpoint:<24}{:<31} {}", data.display(), log.display())
             .expect("writing to a string does not fail");
     };
     line("member", "clients", Path::new("data"), Path::new("log"));

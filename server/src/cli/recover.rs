@@ -22,7 +22,7 @@ of one of them. Writes that only other members hold are lost. While a majority s
 
 1. Stop the members that are left.
 2. On each, run `mechi recover` with the flags of the member. It shows how far the member's WAL reaches, and changes no data.
-3. Choose the member with the highest term, and among these the one with the last entry. Only there, run the command again with
+3. Choose the member with the highest term, and among these the one with the highest index. Only there, run the command with
    --new-cluster.
 4. Start that member as before. Then add the others with `mechictl member add`, each with an empty data directory.
 

@@ -45,7 +45,7 @@ impl AuthToken {
         for part in parts {
             let option = part.split_once('=').filter(|(_, value)| !value.contains('='));
             let (name, value) =
-                option.ok_or_else(|| format!("--auth-token: {part:?} is no option of the form name=value"))?;
+                option.ok_or_else(|| format!("--auth-token: {part:?} is not an option of the form name=value"))?;
             if options.insert(name, value).is_some() {
                 return Err(format!("--auth-token has the option {name} twice"));
             }
@@ -86,7 +86,7 @@ impl JwtOptions {
                 let nanos = parse_duration(text).and_then(|nanos| u64::try_from(nanos).ok()).filter(|nanos| *nanos > 0);
                 nanos
                     .map(Duration::from_nanos)
-                    .ok_or_else(|| format!("--auth-token: ttl={text} is no positive duration"))?
+                    .ok_or_else(|| format!("--auth-token: ttl={text} is not a positive duration"))?
             }
         };
         let (public_key, private_key) = (take("pub-key").map(PathBuf::from), take("priv-key").map(PathBuf::from));
@@ -118,9 +118,9 @@ mod tests {
             ("simpel", "must be 'simple' or begin with 'jwt'"),
             ("jwt", "needs sign-method=METHOD"),
             ("jwt,sign-method=none", "set to \"none\""),
-            ("jwt,sign-method", "is no option of the form name=value"),
+            ("jwt,sign-method", "is not an option of the form name=value"),
             ("jwt,ttl=1m,ttl=2m", "has the option ttl twice"),
-            ("jwt,sign-method=ES256,ttl=-1s", "is no positive duration"),
+            ("jwt,sign-method=ES256,ttl=-1s", "is not a positive duration"),
         ] {
             let refused = AuthToken::read(text).unwrap_err();
             assert!(refused.contains(wanted), "{text}: {refused}");

@@ -38,7 +38,7 @@ pub fn flags() -> String {
         write!(text, "\n{title}:\n").expect("writing to a string does not fail");
         for flag in FLAGS.iter().filter(|flag| flag.group == group) {
             let note = match flag.effect {
-                super::table::Effect::Inert => " (accepted, does not act)",
+                super::table::Effect::Inert => " (ignored)",
                 super::table::Effect::Refused(_) => " (refused)",
                 _ => "",
             };

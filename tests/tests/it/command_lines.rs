@@ -12,14 +12,14 @@ fn the_commands_of_mechi_help_and_refuse() {
         &["local"],
         &["--members <N>", "[default: 3]", "--dir <DIR>", "--base-port <PORT>", "[default: 2379]"],
     );
-    helps(&mechi, &["config"], &["-w, --write-out <FORM>", "[default: simple]", "mechi config --config-file="]);
+    helps(&mechi, &["config"], &["-w, --write-out <FORMAT>", "[default: simple]", "mechi config --config-file="]);
     let options = ["--data-dir <DIR>", "[default: default.etcd]", "--wal", "--snapshots", "--store", "--keys"];
     helps(
         &mechi,
         &["dump"],
-        &[&options[..], &["--from-index <INDEX>", "--limit <N>", "-w, --write-out <FORM>"]].concat(),
+        &[&options[..], &["--from-index <INDEX>", "--limit <N>", "-w, --write-out <FORMAT>"]].concat(),
     );
-    let options = ["init", "add-member", "add-client", "renew", "--dir <DIR>", "[default: certs]", "--output <FORM>"];
+    let options = ["init", "add-member", "add-client", "renew", "--dir <DIR>", "[default: certs]", "--output <FORMAT>"];
     helps(&mechi, &["certs"], &options);
     refuses(
         &mechi,
@@ -35,7 +35,7 @@ fn the_commands_of_mechi_help_and_refuse() {
             ("local --log-level=debug", "unexpected argument '--log-level' found"),
             ("dump --limit many", "invalid value 'many' for '--limit <N>'"),
             ("dump --nonsense", "unexpected argument '--nonsense' found"),
-            ("dump -w yaml", "invalid value 'yaml' for '--write-out <FORM>'\n  [possible values: simple, json]"),
+            ("dump -w yaml", "invalid value 'yaml' for '--write-out <FORMAT>'\n  [possible values: simple, json]"),
         ],
     );
 }

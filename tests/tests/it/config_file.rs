@@ -102,5 +102,5 @@ fn mechi_config_reports_all_errors_at_once() {
     let ran = config(&["-w", "yaml"], &[]);
     let err = String::from_utf8_lossy(&ran.stderr);
     assert_eq!(ran.status.code(), Some(1), "{err}");
-    assert!(err.starts_with("error: invalid value 'yaml' for '--write-out <FORM>'"), "{err}");
+    assert!(err.starts_with("error: invalid value 'yaml' for '--write-out <FORMAT>'"), "{err}");
 }

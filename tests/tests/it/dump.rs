@@ -214,5 +214,5 @@ fn a_dump_of_another_directory_is_refused() {
     let home = tempfile::tempdir().expect("a folder");
     let ran = Command::new(oracle::mechi()).args(["dump", "--data-dir"]).arg(home.path()).output().expect("runs");
     let text = String::from_utf8_lossy(&ran.stderr).into_owned();
-    assert!(ran.status.code() == Some(1) && text.contains("is no data directory of a member"), "{text}");
+    assert!(ran.status.code() == Some(1) && text.contains("is not a data directory of a member"), "{text}");
 }

@@ -89,7 +89,7 @@ enum Command {
         #[arg(value_name = "DURATION", value_parser = remote::seconds)]
         seconds: u64,
     },
-    /// Lets a simulated node of `up` or `test` die: its heartbeat ends, and its pods never stop
+    /// Kills a simulated node of `up` or `test`: its heartbeat ends, and its pods never stop
     KillNode {
         #[command(flatten)]
         remote: Remote,

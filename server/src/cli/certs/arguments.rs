@@ -31,7 +31,7 @@ pub(super) struct Arguments {
         short_alias = 'w',
         alias = "write-out",
         global = true,
-        value_name = "FORM",
+        value_name = "FORMAT",
         default_value = "simple"
     )]
     pub(super) output: Form,

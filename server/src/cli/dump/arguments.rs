@@ -40,7 +40,7 @@ pub(super) struct Arguments {
     #[arg(long, value_name = "N", default_value_t = 0)]
     limit: u64,
     /// Output format; JSON includes whole commands, in hex
-    #[arg(short = 'w', long, value_name = "FORM", default_value = "simple")]
+    #[arg(short = 'w', long, value_name = "FORMAT", default_value = "simple")]
     write_out: Form,
 }
 
@@ -111,7 +111,7 @@ mod tests {
             ("--limit", "a value is required for '--limit <N>'"),
             ("--limit=a", "invalid value 'a' for '--limit <N>'"),
             ("--from-index -1", "invalid value '-1' for '--from-index <INDEX>'"),
-            ("-w yaml", "invalid value 'yaml' for '--write-out <FORM>'\n  [possible values: simple, json]"),
+            ("-w yaml", "invalid value 'yaml' for '--write-out <FORMAT>'\n  [possible values: simple, json]"),
             ("--wal=1", "unexpected value '1' for '--wal' found"),
         ] {
             let error = parse(line).unwrap_err();

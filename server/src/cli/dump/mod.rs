@@ -53,7 +53,7 @@ fn dump(arguments: &Arguments, out: &mut Out) -> Result<()> {
     let shown = arguments.data_dir.display();
     let member = arguments.data_dir.join("member");
     if !member.is_dir() {
-        bail!("{shown} is no data directory of a member: it has no folder member/");
+        bail!("{shown} is not a data directory of a member: it has no folder member/");
     }
     if let Some(holder) = running::holder(&arguments.data_dir.join("lock"))? {
         bail!("a member runs on {shown} ({holder}): stop it first, or dump a snapshot of its file system");

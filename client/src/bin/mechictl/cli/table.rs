@@ -333,7 +333,7 @@ static MEMBER_PROMOTE: Command =
 static MEMBER_REPLACE: Command = Command::new(
     "replace",
     "replace <memberName|memberID>",
-    "Gives a member that lost its data a new place in the cluster",
+    "Replaces a member that has lost its data",
     Action::MemberReplace,
 )
 .long(

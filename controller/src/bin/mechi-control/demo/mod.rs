@@ -35,10 +35,10 @@ const LOOK: Duration = Duration::from_millis(200);
 /// The command's options.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Demo {
-    /// The store's program, mechi or etcd; mechi beside this program, if it is not said
+    /// The store's program, mechi or etcd [default: mechi beside this program]
     #[arg(long, value_name = "PATH")]
     server: Option<PathBuf>,
-    /// Fake nodes
+    /// Number of simulated nodes
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=5_000))]
     nodes: u32,
     /// Pods of the Deployment
