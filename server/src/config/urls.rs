@@ -183,6 +183,9 @@ pub fn name_same_addresses(one: &[Url], other: &[Url]) -> bool {
 /// Reads a list separated by commas; sorted and without repeats, as etcd keeps it. Empty text is an empty list.
 pub fn parse_list(text: &str) -> Result<Vec<Url>, String> {
     let mut urls = mechi_text::list(text).map(Url::parse).collect::<Result<Vec<_>, _>>()?;
+    if urls.is_empty() && !text.is_empty() {
+        return Err(format!("the list {text:?} has no URL"));
+    }
     urls.sort();
     urls.dedup();
     Ok(urls)
@@ -191,6 +194,12 @@ pub fn parse_list(text: &str) -> Result<Vec<Url>, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_list_of_only_commas_is_refused_and_an_empty_one_is_not() {
+        assert_eq!(parse_list(","), Err("the list \",\" has no URL".into()));
+        assert_eq!(parse_list(""), Ok(Vec::new()));
+    }
 
     #[test]
     fn refused_urls_are_refused_in_etcds_words() {
