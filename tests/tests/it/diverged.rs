@@ -35,6 +35,8 @@ async fn value(cluster: &Cluster, n: usize) -> bytes::Bytes {
 
 /// Stops member `n`, changes a value in its store, and starts it again.
 async fn tamper(cluster: &mut Cluster, n: usize) {
+    // A put is acknowledged before a follower has applied it.
+    cluster.wait_until_equal().await.expect("all members have the key");
     assert!(cluster.stop(n).expect("it ends").success());
     tamper::change_value(&cluster.members[n].data_dir(), KEY.as_bytes(), b"wrong").expect("tampers");
     cluster.spawn(n).expect("it serves: nothing at its open can notice");
