@@ -61,11 +61,11 @@ MECHI_BIN=$dist MECHI_SCALE_PERCENT=100 RUST_TEST_THREADS=1 campaign scale 30 ./
 campaign mutants 60 cargo mutants-check
 campaign cluster-mutants 60 cargo mutants-sim
 campaign failpoints 30 cargo failpoints
+MECHI_STORE_KILLS=300 MECHI_STORE_SECONDS=3600 campaign database 120 cargo failpoints generations::
 campaign simulator 120 cargo sim --seeds 0..10000
 campaign fuzzing 45 cargo fuzz-long run --seconds 2400
 # Every workload under every fault: 55 s each, which is ten minutes of each kind of fault.
 campaign faults 330 target/release/jepsen matrix --seconds 55 --out "$out/faults"
-campaign faults-with-store 180 target/release/jepsen matrix --seconds 35 --server tests/with-store --out "$out/faults-with-store"
 campaign failpoints-under-load 30 target/release/jepsen matrix --seconds 55 --server target/debug/mechi-failpoints \
   --cells "$(target/release/jepsen list | sed -n 's/^workloads: //p' | sed 's/\(, \|$\)/\/failpoint,/g; s/,$//')" \
   --out "$out/failpoints"

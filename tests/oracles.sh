@@ -138,9 +138,10 @@ fetch_python() {
 }
 
 fetch_release() { # fetch_release COMMIT
-  git -C "$top" archive "$1" | tar x
-  cargo build --locked -p mechi-server --bin mechi --target-dir target
-  mv target/debug/mechi "$out"
+  git -C "$top" archive "$1" | tar xm
+  # The releases share the builds of their dependencies.
+  cargo build --locked -p mechi-server --bin mechi --target-dir "$tmp/releases"
+  cp "$tmp/releases/debug/mechi" "$out"
 }
 
 names=()
@@ -173,8 +174,10 @@ want protoc bin/protoc fetch_protoc
 want etcd-client-0.21.1 Cargo.toml fetch_etcd_client
 want python 'bin/python etcd3-0.12.0' fetch_python
 want etcd-3.7.4 'etcd etcdctl etcdutl' fetch_etcd_3_7
-# Without the history, the tests of an upgrade report that they lack this program.
-if git cat-file -e 891b699 2>/dev/null; then want mechi-891b699 '' fetch_release 891b699; fi
+# Without the history, the tests of an upgrade report that they lack these programs.
+for release in 891b699 22d1609; do
+  if git cat-file -e $release 2>/dev/null; then want mechi-$release '' fetch_release $release; fi
+done
 
 name=
 finish() {

@@ -106,6 +106,25 @@ pub static METRICS: &[Metric] = &[
     less("stream_bytes", "memory per watch stream, 10 k streams", "KB"),
     less("watch_bytes", "memory per 100 k watches on 10 streams", "MB"),
     less("failover", "kill -9 of the leader to the next acknowledged write, three members", "ms"),
+    less("empty_start", "start of an empty member, until it leads", "ms"),
+    less("empty_rss", "its RSS", "MB"),
+    less("empty_disk", "its disk space", "MB"),
+    less("restart_1g", "restart after kill -9 with 1 GiB in values of 4 KiB, to the first read", "ms"),
+    less("restart_1g_cpu", "CPU of that restart", "ms"),
+    less("restart_1g_settled_cpu", "the same with the next 15 s, in which Mechi loads its cache", "ms"),
+    less(
+        "steady_anonymous",
+        "peak of anonymous memory: 30 k keys of 2 KiB, 1,000 puts/s, compactions keep a minute",
+        "MB",
+    ),
+    less("steady_files", "peak of the database's files there, against that of the uncompacted bytes", "times"),
+    less("steady_5_anonymous", "peak of anonymous memory if compactions keep five minutes", "MB"),
+    less("steady_5_revision", "of that, for each further retained revision", "B"),
+    less("steady_5_files", "peak of the database's files there, against that of the uncompacted bytes", "times"),
+    less("huge_put_cpu", "CPU per put of the last quarter of 5 million keys and 8 GiB, in a cgroup of 2 GiB", "µs"),
+    less("huge_put_growth", "the same against the first quarter", "times"),
+    less("huge_get_cpu", "CPU of a lone client's random get there", "µs"),
+    less("huge_anonymous", "anonymous memory there", "MB"),
 ];
 
 /// The figure of this name.

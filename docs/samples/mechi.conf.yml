@@ -224,7 +224,7 @@ watch-progress-notify-interval: 0s
 # Memory for values, caches and reads, such as 512MiB or 2GiB; by default derived from the cgroup's limit or the machine's RAM.
 memory-limit:
 
-# Maximum time before a change is written to sled; with 0s, sled is used once the data does not fit into memory.
+# Age of a change at which it is flushed to sled; 0s and values above 5s mean 5s.
 store-flush-interval: 0s
 
 # Minimum size of the WAL before a snapshot is taken; a member that lags by more is sent a snapshot.

@@ -42,7 +42,7 @@ pub struct Needs {
     pub shim: bool,
     /// A small disk for each member.
     pub small_disks: bool,
-    /// A database, although all data fits into memory.
+    /// Frequent flushes to the database.
     pub store: bool,
     /// A short log, so that there are snapshots.
     pub snapshots: bool,

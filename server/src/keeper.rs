@@ -1,11 +1,13 @@
-//! The keeper: the thread that makes snapshots, removes compacted revisions, flushes changes to the store, evicts values
-//! from memory, and checks and repairs files, in small slices.
+//! The keeper: the thread that flushes changes to the database, evicts values from memory, makes snapshots, removes
+//! compacted revisions, merges generations, and checks and repairs files, in small slices.
 //!
-//! All of this is done by one thread because the order matters after a crash: nothing is removed from memory during a flush,
-//! nothing is removed from the store while a snapshot reads it, and a value is evicted only after its flush.
+//! One thread does all of this because the order matters: nothing is swept during a flush, no generation is merged while a
+//! snapshot reads it, and a value is evicted only after its flush.
 
+mod caching;
 mod flushing;
 mod hooks;
+mod merging;
 mod repairs;
 mod rest;
 mod scrubbing;
@@ -14,19 +16,18 @@ mod snapshots;
 mod sweeping;
 mod work;
 
-use crate::limits::KEEPER_ASKS_MAX;
+use crate::limits::{FLUSH_BYTES, KEEPER_ASKS_MAX, UNFLUSHED_BYTES_MAX};
 use crate::storage::disk::RealDisk;
 use crate::storage::recovery::Audit;
 use crate::storage::recovery::small::SmallFile;
+use crate::storage::store::Database;
 use crate::storage::store::budget::MemoryBudget;
-use crate::storage::store::sled::SledStore;
 pub use hooks::Hooks;
 use mechi_core::apply::state::State;
-use mechi_core::flush::Flusher;
 use mechi_core::snapshot::manifest::Manifest;
 use parking_lot::{Condvar, Mutex, RwLock};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
@@ -42,7 +43,9 @@ pub struct KeeperConfig {
     pub member: u64,
     /// The limit on the memory that values take.
     pub budget: MemoryBudget,
-    /// How long a change may wait for its flush; with zero, the store is used only for data that does not fit into memory.
+    /// The most that sled's caches may hold.
+    pub cache_bytes: u64,
+    /// How long a change may wait for its flush.
     pub flush_age: Duration,
     /// No snapshot is made before the WAL has this many bytes.
     pub snapshot_log_bytes: u64,
@@ -50,13 +53,12 @@ pub struct KeeperConfig {
 
 enum Ask {
     Wake,
-    Flush(SyncSender<()>),
     Snapshot(SyncSender<()>),
     Sweep(SyncSender<()>),
     Scrub(Audit),
     Guard(SmallFile),
     Repair(String, SyncSender<()>),
-    Stop(SyncSender<Flusher>),
+    Stop(SyncSender<Option<u64>>),
 }
 
 /// A handle to the keeper's thread; dropping it stops the thread without a last flush.
@@ -68,19 +70,18 @@ pub struct Keeper {
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
+/// What the keeper's thread shows to others.
+#[derive(Default)]
 struct Room {
     /// The last entry of the newest snapshot.
     snapshot_index: AtomicU64,
-    gate: Mutex<Gate>,
-    changed: Condvar,
-}
-
-/// Whether apply has to wait.
-struct Gate {
     /// Apply waits above this many bytes of records in memory.
-    ceiling: u64,
+    ceiling: AtomicU64,
     /// The keeper cannot free any memory now, so apply goes on.
-    helpless: bool,
+    helpless: Mutex<bool>,
+    changed: Condvar,
+    /// Apply has woken the keeper for a flush that has not ended.
+    is_woken: AtomicBool,
 }
 
 impl Keeper {
@@ -90,32 +91,39 @@ impl Keeper {
     pub fn start(
         config: KeeperConfig,
         state: Arc<RwLock<State>>,
-        store: Arc<SledStore>,
-        flusher: Flusher,
+        database: Arc<Database>,
         snapshots: Vec<Manifest>,
         hooks: Hooks,
     ) -> std::io::Result<Self> {
         let (asks, queue) = sync_channel(KEEPER_ASKS_MAX);
-        let gate = Gate { ceiling: config.budget.ceiling(), helpless: false };
-        let room = Arc::new(Room { gate: Mutex::new(gate), changed: Condvar::new(), snapshot_index: 0.into() });
+        let room = Arc::new(Room { ceiling: config.budget.ceiling().into(), ..Room::default() });
         let (disk, seen, work_room) = (config.disk.clone(), state.clone(), room.clone());
-        let work = Work::new(config, state, store, flusher, snapshots, hooks, work_room);
+        let work = Work::new(config, state, database, snapshots, hooks, work_room);
         let thread = thread::Builder::new().name("keeper".into()).spawn(move || work.run(&queue))?;
         Ok(Self { asks, disk, state: seen, room, thread: Mutex::new(Some(thread)) })
     }
 
-    /// Waits while values in memory are far above the budget and the keeper can free some. Apply calls it before each batch of
-    /// entries; after `timeout` it goes on in any case.
+    /// Waits while memory is far above its budget or the flush lags, and the keeper can change that. Apply calls it before each
+    /// batch of entries; after `timeout` it goes on in any case.
     pub fn wait_for_room(&self, timeout: Duration) {
         let deadline = Instant::now() + timeout;
-        let mut gate = self.room.gate.lock();
+        if self.state.read().mvcc.unflushed_bytes() >= FLUSH_BYTES && !self.room.is_woken.swap(true, Relaxed) {
+            self.wake();
+        }
+        let mut helpless = self.room.helpless.lock();
         // Measured here too: the keeper may be busy with a snapshot while memory fills.
-        while !gate.helpless && self.state.read().mvcc.resident_bytes() > gate.ceiling {
-            let _ = self.asks.try_send(Ask::Wake);
-            if self.room.changed.wait_until(&mut gate, deadline).timed_out() {
+        while !*helpless && !self.has_room(&self.state.read()) {
+            self.wake();
+            if self.room.changed.wait_until(&mut helpless, deadline).timed_out() {
                 return;
             }
         }
+    }
+
+    /// Whether apply need not wait for memory or for a flush.
+    pub fn has_room(&self, state: &State) -> bool {
+        let mvcc = &state.mvcc;
+        mvcc.resident_bytes() <= self.room.ceiling.load(Relaxed) && mvcc.unflushed_bytes() <= UNFLUSHED_BYTES_MAX
     }
 
     /// The last entry of the newest snapshot.
@@ -126,11 +134,6 @@ impl Keeper {
     /// Wakes the keeper, as after a compaction.
     pub fn wake(&self) {
         let _ = self.asks.try_send(Ask::Wake);
-    }
-
-    /// Flushes all changes applied so far; returns once they are in the store.
-    pub fn flush(&self) {
-        self.ask(Ask::Flush);
     }
 
     /// Makes a snapshot of all changes applied so far; returns once it is durable, or has failed on a full disk.
@@ -144,7 +147,7 @@ impl Keeper {
         let _ = self.asks.try_send(Ask::Snapshot(done));
     }
 
-    /// Returns once all compacted revisions are removed from memory and store, except those that open views need.
+    /// Returns once all compacted revisions are removed from memory, except those that open views need.
     pub fn sweep(&self) {
         self.ask(Ask::Sweep);
     }
@@ -167,15 +170,15 @@ impl Keeper {
         self.ask(|done| Ask::Repair(name.to_owned(), done));
     }
 
-    /// Ends the thread after a last flush; `None` if the thread had failed. The flusher knows what the store holds.
-    pub fn stop(&self) -> Option<Flusher> {
+    /// Ends the thread after a last checkpoint, and returns its index; `None` if there is none.
+    pub fn stop(&self) -> Option<u64> {
         let (done, result) = sync_channel(1);
         let sent = self.asks.send(Ask::Stop(done)).is_ok();
-        let flusher = if sent { result.recv().ok() } else { None };
+        let index = if sent { result.recv().ok().flatten() } else { None };
         if let Some(thread) = self.thread.lock().take() {
             let _ = thread.join();
         }
-        flusher
+        index
     }
 
     fn ask(&self, ask: impl FnOnce(SyncSender<()>) -> Ask) {

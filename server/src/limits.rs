@@ -101,20 +101,36 @@ pub const DISK_PART_BYTES_MIN: u64 = 1 << 20;
 /// times their bytes in the store's and the allocator's per-thread memory, and to be no faster.
 pub const STORE_READS_MAX: usize = 4;
 
-/// Threads that read from the database; more reads wait for their turn.
-pub const STORE_READERS: usize = 8;
+/// Threads that call sled; more calls wait for their turn.
+pub const STORE_WORKERS: usize = 6;
 
-/// Reads from the database that wait for a thread; with more the store counts as lost, since each caller has one
-/// under way and a process has fewer threads.
-pub const STORE_READS_WAITING_MAX: usize = 1_024;
+/// Calls that wait for such a thread; with more the database counts as lost, since each caller has one under way and a
+/// process has fewer threads.
+pub const STORE_CALLS_WAITING_MAX: usize = 1_024;
 
-/// Bytes that a walk over the database reads at once.
-pub const STORE_WALK_BYTES: usize = 64 << 10;
+/// A read or write of sled that takes longer counts as a hang, and the database as lost.
+pub const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Records that are loaded from the database at once; the time limit of a read holds for these.
-pub const STORE_LOAD_RECORDS: usize = 64;
+/// The same for the open, the seal and the close of one generation.
+pub const STORE_OPEN_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A process that loses its database within this time of its start exits; after it, the process restarts itself.
+/// Records that are loaded from the database under one lock of its catalog; the keeper waits for these at most.
+pub const STORE_LOAD_RECORDS: usize = 256;
+
+/// Bytes of changes at which a flush begins.
+pub const FLUSH_BYTES: u64 = 4 << 20;
+
+/// Bytes of changes that are not flushed; above this apply waits for the keeper.
+pub const UNFLUSHED_BYTES_MAX: u64 = 16_000_000;
+
+/// The age of a change at which a flush begins, unless `--store-flush-interval` is shorter.
+pub const FLUSH_AGE_MAX: Duration = Duration::from_secs(5);
+
+/// Free bytes that a write to the database needs beside its records; with fewer it waits, since sled does not survive a
+/// full disk.
+pub const STORE_SPARE_BYTES: u64 = 2 << 20;
+
+/// A process exits if it loses a database that it has just rebuilt, within this time of its start; else it restarts itself.
 pub const STORE_LOST_SOON: Duration = Duration::from_secs(10);
 
 /// Other members that one member knows, including those whose removal it has not learned of. Beyond, callers that are
@@ -268,9 +284,17 @@ pub const PEER_FETCH_ATTEMPTS_MAX: u32 = 5;
 /// The least time that the next part of a file may take; then the connection is made anew.
 pub const PEER_PART_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Bytes of the database's own cache: values that fit into memory are there already, and a cache without a bound of
-/// its own would hold all of them a second time (300 bytes of a key with 256).
+/// Bytes of blocks that sled's caches may always hold.
+pub const STORE_CACHE_BYTES_MIN: u64 = 8 << 20;
+
+/// Above that, the fullest cache is emptied once in this time; that takes 9 ms.
+pub const STORE_CACHE_TRIM_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Above this many bytes it is emptied at once.
 pub const STORE_CACHE_BYTES_MAX: u64 = 64 << 20;
+
+/// That bound is this part of the database (1/n) if that is more, but at most an eighth of `--memory-limit`.
+pub const STORE_CACHE_FRACTION: u64 = 64;
 
 /// How long a request to join may take, from its connection to its answer; then the connection is closed.
 pub const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -292,9 +316,6 @@ pub const EAGER_ROUNDS_MAX: usize = 4;
 
 /// Revisions by which a watch hub without streams may lag; then its thread is woken.
 pub const IDLE_HUB_REVISIONS_MAX: i64 = 256;
-
-/// Bytes of the memory budget for each thread that decodes a snapshot at a start; a smaller budget gets fewer threads.
-pub const PRELOAD_THREAD_BYTES: u64 = 128 << 20;
 
 /// The memory limit at and above which freed pages are kept for a moment; below it the system gets them back at once.
 pub const KEEPS_PAGES_BYTES_MIN: u64 = 1 << 30;

@@ -1,9 +1,10 @@
 //! The `mechi` program.
 
+use mechi_server::member::allocator::Allocator;
 use std::process::ExitCode;
 
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: Allocator = Allocator;
 
 fn main() -> ExitCode {
     mechi_server::cli::main()

@@ -26,8 +26,8 @@ use crate::member::{allocator, recover};
 use crate::peer::Removal;
 use crate::pipeline::pending::Pending;
 use crate::storage::disk::RealDisk;
+use crate::storage::recovery;
 use crate::storage::recovery::folder::refuse_foreign;
-use crate::storage::recovery::{self, preload::Preloaded};
 use crate::storage::space::Space;
 use crate::telemetry::logs;
 use crate::telemetry::metrics::Metrics;
@@ -116,6 +116,7 @@ async fn run_member(config: &Config, mut signals: Signals) -> Result<()> {
         began: Instant::now(),
         has_consulted: false,
         has_served: false,
+        has_rebuilt: false,
         traces: config.traces.as_ref().map(Traces::start).transpose()?.map(Arc::new),
     };
     let is_blank = recovery::is_blank(&config.data_dir)?;
@@ -135,8 +136,7 @@ async fn run_member(config: &Config, mut signals: Signals) -> Result<()> {
     if config.forces_new_cluster && !is_blank {
         run.bootstrap = recover::forced(config, run.bootstrap, tls.as_deref()).await?;
     }
-    let mut preloaded = None;
-    while let Some(why) = run.open_and_serve(preloaded).await? {
+    while let Some(why) = run.open_and_serve().await? {
         if let Reopen::Removed(removal) = why {
             // Without the note, the members of a replaced cluster could form a quorum at their next start.
             Note::Removed.write(&config.data_dir, &why.to_string())?;
@@ -152,7 +152,7 @@ async fn run_member(config: &Config, mut signals: Signals) -> Result<()> {
         if run.signals.has_stop() {
             break;
         }
-        preloaded = run.prepare(why)?;
+        run.prepare(why)?;
     }
     run.traces.inspect(|traces| traces.stop());
     Ok(())
@@ -173,6 +173,8 @@ struct Run<'a> {
     /// Whether the other members were asked if this one may take part.
     has_consulted: bool,
     has_served: bool,
+    /// Whether this process has rebuilt the database.
+    has_rebuilt: bool,
     traces: Option<Arc<Traces>>,
 }
 
@@ -184,10 +186,11 @@ enum End {
 
 impl Run<'_> {
     /// Opens the member, serves, and stops it. Returns the reason to open it again, or `None` to end.
-    async fn open_and_serve(&mut self, preloaded: Option<Preloaded>) -> Result<Option<Reopen>> {
+    async fn open_and_serve(&mut self) -> Result<Option<Reopen>> {
         // This opening also serves earlier requests to reopen.
         while self.reopens.try_recv().is_ok() {}
-        let loaded = Loaded::open(self.config, &self.bootstrap, &self.around, preloaded)?;
+        let loaded = Loaded::open(self.config, &self.bootstrap, &self.around)?;
+        self.has_rebuilt |= loaded.is_rebuilt();
         if !std::mem::replace(&mut self.has_consulted, true) {
             recover::note_flag(self.config)?;
             let (identity, tls) = (&self.bootstrap.identity, self.around.tls.as_deref());
@@ -250,9 +253,6 @@ impl Run<'_> {
             hand_over(&handle, self.config.election_timeout.min(HAND_OVER_MAX)).await;
         }
         drop(handle);
-        if matches!(end, End::Reopen(Reopen::Diverged { .. })) {
-            member.fill_store().await?;
-        }
         let for_good = !matches!(&end, End::Reopen(why) if !why.is_final());
         self.stop(member, &tasks, for_good).await?;
         Ok(match end {
@@ -299,20 +299,20 @@ impl Run<'_> {
         stopped
     }
 
-    /// Prepares the next opening; returns the state of a received snapshot, if it is in memory.
-    fn prepare(&mut self, why: Reopen) -> Result<Option<Preloaded>> {
+    /// Prepares the next opening.
+    fn prepare(&mut self, why: Reopen) -> Result<()> {
         match why {
             // Opening uses the newest verified snapshot.
-            Reopen::SnapshotReceived { preloaded, .. } => {
+            Reopen::SnapshotReceived { .. } => {
                 failpoint!("snap_before_apply");
                 self.around.metrics.server.snapshot_apply_in_progress_total.set(1);
-                Ok(preloaded.map(|preloaded| *preloaded))
+                Ok(())
             }
-            Reopen::Diverged { index } => self.divergences.set_aside(&self.config.data_dir, index).map(|()| None),
+            Reopen::Diverged { index } => self.divergences.set_aside(&self.config.data_dir, index),
             Reopen::StoreLost => {
                 recovery::set_stores_aside(&self.config.data_dir)?;
-                if self.began.elapsed() < STORE_LOST_SOON {
-                    bail!("the sled database was lost right after the start: check the disk");
+                if self.has_rebuilt && self.began.elapsed() < STORE_LOST_SOON {
+                    bail!("the sled database was lost right after it was rebuilt: check the disk");
                 }
                 Err(restart_program())
             }

@@ -16,7 +16,7 @@ use mechi_core::outcome::Fatal;
 use mechi_core::store::Values;
 use mechi_core::types::MonoMillis;
 pub use mechi_core::watch::{Config, Header};
-use mechi_core::watch::{Input, Out, StreamId, WatchHub};
+use mechi_core::watch::{Input, Load, Out, StreamId, WatchHub};
 use mechi_proto::etcdserverpb as pb;
 use parking_lot::{Condvar, Mutex};
 use std::collections::BTreeMap;
@@ -103,6 +103,8 @@ struct Inbox {
     asked: Vec<(StreamId, Asked)>,
     credited: Vec<Arc<Line>>,
     closed: Vec<StreamId>,
+    /// The result of the open load of history.
+    loaded: Option<Result<Load, Fatal>>,
     /// There is something new for the thread.
     poked: bool,
     stopping: bool,
@@ -338,13 +340,22 @@ struct Worker {
 
 impl Worker {
     fn run(mut self, on_fatal: Box<dyn FnOnce(Fatal) + Send>) {
+        let served = self.serve();
+        self.end();
+        served.unwrap_or_else(on_fatal);
+    }
+
+    fn serve(&mut self) -> Result<(), Fatal> {
         let (start, mut out) = (Instant::now(), Out::new());
         loop {
             let now = MonoMillis(start.elapsed().as_millis() as u64);
             self.hub.feed(Input::Tick(now));
-            let inbox = self.wait(now);
+            let mut inbox = self.wait(now);
             if inbox.stopping {
-                return self.end();
+                return Ok(());
+            }
+            if let Some(loaded) = inbox.loaded.take() {
+                self.hub.feed(Input::Loaded(loaded?));
             }
             self.feed(inbox);
             failpoint!(if self.hub.counters().slow_watchers > 0, "watch_before_sync");
@@ -353,16 +364,31 @@ impl Worker {
             (self.source)(&mut |mvcc, auth, term| {
                 self.header.raft_term = self.header.raft_term.max(term);
                 self.hub.feed(Input::Header(self.header));
-                settled = self.hub.settle(mvcc, auth, &*self.values, &mut out);
+                settled = self.hub.settle(mvcc, auth, &mut out);
             });
             self.shared.dispatched.store(self.hub.cursor(), SeqCst);
-            if let Err(fatal) = settled {
-                self.end();
-                return on_fatal(fatal);
-            }
+            settled?;
             self.send(&mut out);
             self.count();
+            self.hub.take_loads().into_iter().try_for_each(|load| self.load(load))?;
         }
+    }
+
+    /// Loads values for synced watchers at once, and history on another thread, so that they do not wait for it.
+    fn load(&mut self, load: Load) -> Result<(), Fatal> {
+        if !load.is_history {
+            self.hub.feed(Input::Loaded(load.run(&*self.values)?));
+            return Ok(());
+        }
+        let (shared, values) = (Arc::clone(&self.shared), Arc::clone(&self.values));
+        let run = move || {
+            let loaded = load.run(&*values);
+            let mut inbox = shared.inbox.lock();
+            inbox.loaded = Some(loaded);
+            shared.poke(&mut inbox);
+        };
+        let spawned = std::thread::Builder::new().name("watch-load".to_owned()).spawn(run);
+        spawned.map(drop).map_err(|source| Fatal::Io { context: "start a thread for a watcher".into(), source })
     }
 
     /// Takes the inbox; waits for something new if the hub has no work.

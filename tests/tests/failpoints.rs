@@ -1,6 +1,8 @@
-//! Members that end at named places in their code: a panic in each of their threads, and kills during the transfer of a
-//! snapshot. `cargo failpoints` runs these tests; `jepsen run --nemesis failpoint` runs all failpoints under load.
+//! Members that end at named places in their code: a panic in each of their threads, and kills in the database and
+//! during the transfer of a snapshot. `cargo failpoints` runs these tests; `jepsen run --nemesis failpoint` runs all failpoints under load.
 
+#[path = "failpoints/generations.rs"]
+mod generations;
 #[path = "failpoints/store.rs"]
 mod store;
 

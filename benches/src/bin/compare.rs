@@ -9,7 +9,7 @@ use clap::Parser;
 use clap::builder::PossibleValuesParser;
 use mechi_benches::arguments::BothPrograms;
 use mechi_benches::results::{Results, Run, median, order, server};
-use mechi_benches::scenario::{SCENARIOS, Scale, Scenario, Setting};
+use mechi_benches::scenario::{LONG, SCENARIOS, Scale, Scenario, Setting};
 use mechi_benches::{plot, process, table};
 use mechi_harness::arguments;
 use std::path::{Path, PathBuf};
@@ -24,10 +24,10 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 struct Options {
     #[command(flatten)]
     programs: BothPrograms,
-    /// Rounds; each runs all scenarios once with each server, in about 9 minutes on two cores
+    /// Rounds; each runs all scenarios once with each server, in about 12 minutes on two cores
     #[arg(long, value_name = "N", default_value = "5", value_parser = arguments::rounds())]
     rounds: usize,
-    /// Run only these scenarios, listed below [default: all]
+    /// Run only these scenarios, listed below [default: all but steady, steady_5 and huge]
     #[arg(
         long,
         value_name = "NAME,...",
@@ -112,5 +112,5 @@ fn write(results: &Results, out: &Path, path: &Path) -> Result<()> {
 }
 
 fn is_selected(only: &[String], name: &str) -> bool {
-    only.is_empty() || only.iter().any(|only| only == name)
+    only.is_empty() && !LONG.contains(&name) || only.iter().any(|only| only == name)
 }

@@ -127,7 +127,13 @@ pub enum Keys {
     New(u64),
     /// Random keys with a number below this one.
     Random(u64),
+    /// Each of `keys` keys once, in a scattered order, from its place `next` on.
+    #[allow(missing_docs)]
+    Shuffled { next: u64, keys: u64 },
 }
+
+/// A prime above every number of keys, so that its multiples reach each key once.
+const SCATTER: u64 = 2_654_435_761;
 
 impl Keys {
     /// The number of the next key; `None` if it is always the same.
@@ -136,6 +142,7 @@ impl Keys {
             Self::One => None,
             Self::New(next) => Some(std::mem::replace(next, *next + 1)),
             Self::Random(keys) => Some(rng.below(*keys)),
+            Self::Shuffled { next, keys } => Some(std::mem::replace(next, *next + 1) * SCATTER % *keys),
         }
     }
 }

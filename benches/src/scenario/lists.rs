@@ -22,7 +22,7 @@ const RESTART_MAX: Duration = Duration::from_secs(120);
 /// Pause between two attempts to read while a server starts.
 const RESTART_PAUSE: Duration = Duration::from_millis(5);
 
-const MB: f64 = 1e6;
+pub(super) const MB: f64 = 1e6;
 
 pub(super) fn list_300k(setting: &Setting, kind: Kind) -> Result<Vec<Sample>> {
     let servers = Servers::start(&setting.programs, kind, 1, &[])?;
@@ -78,7 +78,7 @@ fn memory(name: &str, memory: Memory) -> Vec<Sample> {
 
 /// Restarts the only member; returns the time and CPU time from the start of its process to the first linearizable
 /// read.
-fn restart(servers: &mut Servers) -> Result<(Duration, Duration)> {
+pub(super) fn restart(servers: &mut Servers) -> Result<(Duration, Duration)> {
     let began = Instant::now();
     servers.cluster.spawn_only(0)?;
     let member = &servers.cluster.members[0];

@@ -4,6 +4,7 @@ mod lists;
 mod neighbour;
 mod throughput;
 mod single;
+mod storage;
 mod tls;
 mod watching;
 
@@ -33,6 +34,14 @@ pub struct Scale {
     pub many_keys: u64,
     /// Idle time before a server's memory is read.
     pub settle: Duration,
+    /// Keys of the steady load, and the length of one of its minutes.
+    pub objects: u64,
+    pub minute: Duration,
+    /// Values of 4 KiB in the scenario `gibibyte`.
+    pub large_values: u64,
+    /// Keys of the scenario `huge`, and the memory of its cgroup.
+    pub huge_keys: u64,
+    pub huge_memory: Option<u64>,
     pub watchers: usize,
     pub idle_streams: usize,
     pub idle_watches: usize,
@@ -49,6 +58,11 @@ impl Scale {
         some_keys: 300_000,
         many_keys: 1_000_000,
         settle: Duration::from_secs(15),
+        objects: 30_000,
+        minute: Duration::from_secs(60),
+        large_values: 1 << 18,
+        huge_keys: 5_000_000,
+        huge_memory: Some(2 << 30),
         watchers: 1_000,
         idle_streams: 10_000,
         idle_watches: 100_000,
@@ -63,6 +77,11 @@ impl Scale {
         some_keys: 1_200,
         many_keys: 3_000,
         settle: Duration::ZERO,
+        objects: 100,
+        minute: Duration::from_millis(200),
+        large_values: 300,
+        huge_keys: 2_000,
+        huge_memory: None,
         watchers: 20,
         idle_streams: 100,
         idle_watches: 100,
@@ -145,7 +164,15 @@ pub const SCENARIOS: &[Scenario] = &[
     Scenario { name: "streams", run: watching::streams },
     Scenario { name: "watches", run: watching::watches },
     Scenario { name: "failover", run: failover },
+    Scenario { name: "empty", run: storage::empty },
+    Scenario { name: "gibibyte", run: storage::gibibyte },
+    Scenario { name: "steady", run: storage::steady },
+    Scenario { name: "steady_5", run: storage::steady_5 },
+    Scenario { name: "huge", run: storage::huge },
 ];
+
+/// The scenarios that take many minutes, and run only if they are named.
+pub const LONG: [&str; 3] = ["steady", "steady_5", "huge"];
 
 /// Measures the time from the death of a leader to the next acknowledged write, with three members.
 fn failover(setting: &Setting, kind: Kind) -> Result<Vec<Sample>> {

@@ -201,11 +201,12 @@ fn ops(txn: &pb::TxnRequest) -> impl Iterator<Item = Option<&Op>> {
     txn.success.iter().chain(&txn.failure).map(|op| op.request.as_ref())
 }
 
-/// Whether a batch holds only puts, deletes and txns of single keys: the time to apply it then depends on its size alone.
+/// Whether a batch holds only puts, deletes and txns of single keys at the newest revision: the time to apply it then
+/// depends on its size alone.
 pub fn writes_single_keys(data: &Bytes) -> bool {
     let is_single = |op: &pb::RequestOp| match &op.request {
         Some(Op::RequestPut(_)) => true,
-        Some(Op::RequestRange(range)) => range.range_end.is_empty(),
+        Some(Op::RequestRange(range)) => range.range_end.is_empty() && range.revision == 0,
         Some(Op::RequestDeleteRange(delete)) => delete.range_end.is_empty(),
         Some(Op::RequestTxn(_)) | None => false,
     };

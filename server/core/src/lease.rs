@@ -1,9 +1,7 @@
 //! The replicated leases, with their attached keys. Their deadlines are in [`crate::lessor`].
 
-use crate::mvcc::Mvcc;
 use crate::outcome::Fatal;
-use crate::store::Values;
-use crate::types::{Index, KeyRange, LeaseId};
+use crate::types::{Index, LeaseId};
 use bytes::Bytes;
 use mechi_proto::mechipb;
 use std::collections::{BTreeMap, BTreeSet};
@@ -111,32 +109,6 @@ impl Leases {
         {
             lease.keys.remove(key);
         }
-    }
-
-    /// Attaches every live key again, and loads the values that are not in memory: for a restore that does not see the
-    /// leases while it reads the records.
-    pub fn attach_from_mvcc(&mut self, mvcc: &Mvcc, values: &dyn Values) -> Result<(), Fatal> {
-        if self.leases.is_empty() {
-            return Ok(());
-        }
-        let mut failed = Ok(());
-        mvcc.scan(&KeyRange::all(), mvcc.revision(), &mut |item| {
-            let attach = item.record(values).and_then(|record| match record.fields() {
-                Some(fields) => {
-                    self.attach(fields.key, LeaseId(fields.lease));
-                    Ok(())
-                }
-                None => Err(Fatal::Bug(format!("record of revision {} is malformed", item.mod_revision))),
-            });
-            match attach {
-                Ok(()) => true,
-                Err(fatal) => {
-                    failed = Err(fatal);
-                    false
-                }
-            }
-        });
-        failed
     }
 
     /// The stored form, without the attached keys, which the records contain.

@@ -14,7 +14,7 @@ pub const TXN_OPS_MAX: usize = 128;
 /// Txns nested in each other, the outer one counted; above: `too many operations in txn request`.
 pub const TXN_DEPTH_MAX: usize = 32;
 
-/// Bytes before a record's wire form in a block: three varints and a stamp. A block reserves room for them.
+/// Bytes before a record's wire form in a frame or a chunk: three varints and a stamp. Both reserve room for them.
 pub const ENTRY_HEAD_BYTES_MAX: usize = 38;
 
 /// Members of a cluster. Above, a larger `--initial-cluster` and another member are refused: each write waits for more
@@ -149,34 +149,39 @@ pub const WATCH_STREAM_REQUESTS_MAX: usize = 64;
 /// Messages of one watch stream beyond those that its byte bound allows: answers to the requests under way, fragments.
 pub const WATCH_MESSAGES_SPARE: usize = 4_096;
 
-/// Bytes of one value in the working store; a record that is larger is cut into parts. Above 7.5 KiB the store was
-/// found to deadlock.
-pub const BLOCK_BYTES_MAX: usize = 4 << 10;
+/// Bytes of values that one load for lagging watchers asks for; the revision that crosses it is still loaded whole.
+pub const WATCH_LOAD_BYTES_MAX: usize = 1 << 20;
 
-/// Parts of one record in the working store; more are taken for damage.
-pub const RECORD_PARTS_MAX: usize = 1 << 16;
+/// Bytes of one block of the database; a larger frame is cut into several. sled was found to deadlock with leaves of
+/// 120 KiB.
+pub const BLOCK_BYTES_MAX: usize = 32 << 10;
 
-/// Bytes of one batch for the working store, a multiple of `BLOCK_BYTES_MAX`; what is beyond waits for the next batch.
-/// A batch blocks every reader of the store.
-pub const STORE_BATCH_BYTES: usize = 256 << 10;
+/// Bytes of records at which a generation of a small database is full; then a checkpoint seals it.
+pub const GENERATION_BYTES_MIN: u64 = 32 << 20;
+
+/// A generation of a larger database is full at this part of it (1/n).
+pub const GENERATION_FRACTION: u64 = 8;
+
+/// Bytes at which a generation of any database is full. A seal reads it once, and a start may replay as much WAL.
+pub const GENERATION_BYTES_MAX: u64 = 256 << 20;
+
+/// Bytes of records in one slice of a flush, a merge or a snapshot; the rest waits for the next slice.
+pub const STORE_SLICE_BYTES: usize = 256 << 10;
+
+/// Bytes of values that are loaded for requests before the state is locked; further ones are loaded under the lock.
+pub const PREFETCH_BYTES_MAX: u64 = 64 << 20;
+
+/// Keys that the search for those values visits; further values are loaded under the lock.
+pub const PREFETCH_KEYS_MAX: usize = 100_000;
 
 /// Changes that a flush clones under the state's lock at once; the rest waits for the next slice.
 pub const FLUSH_SLICE_CHANGES: usize = 4_096;
 
-/// Versions that one pass of an export gathers (some 40 bytes each); all of them if there are fewer.
-pub const EXPORT_ROWS_MIN: usize = 1 << 18;
-
 /// Owners of one record's bytes; beyond, the process panics, since an overflowing count would free the bytes too early.
 pub const RECORD_OWNERS_MAX: u32 = u32::MAX / 2;
 
-/// Passes of an export over a large index, each gathering as much of it (1/n).
-pub const EXPORT_PASSES: usize = 16;
-
 /// Bytes of the state beside keys and values; beyond it the member stops (some 40 million leases).
 pub const STATE_BYTES_MAX: usize = 1 << 30;
-
-/// Revisions that wait for their removal from the working store; beyond it the sweep of old revisions waits.
-pub const REMOVALS_MAX: usize = 1 << 20;
 
 /// Bytes of records in one snapshot chunk, before compression; the record that crosses it still belongs to it.
 pub const SNAPSHOT_CHUNK_BYTES: usize = 4 << 20;

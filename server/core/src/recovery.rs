@@ -1,18 +1,19 @@
 //! Computes a member's state from its files, without knowing machine, clock or folder.
 //!
-//! It starts with the database if that can be used, else with the newest verified snapshot, else with nothing. Then it
+//! It starts with the database's checkpoint if that can be used, else with the newest verified snapshot, else with nothing. Then it
 //! applies the WAL up to the commit index.
 
 use crate::apply::state::State;
 use crate::apply::{AnswerTo, Outcomes, apply};
 use crate::disk::Disk;
 use crate::entry::{Entry, HardState};
-use crate::flush::Flusher;
+use crate::flush::{evict_all, flush_all};
 use crate::limits::{LOG_MEMORY_BYTES_MAX, REPLAY_ENTRIES_PER_LOOK, REPLAY_LOOKS_PER_BUDGET};
 use crate::outcome::Fatal;
 use crate::snapshot;
 use crate::snapshot::manifest::Manifest;
-use crate::store::{Blocks, Store};
+use crate::store::Store;
+use crate::store::catalog::{Catalog, Stored};
 use crate::types::{Index, Term};
 use crate::wal::{Recovered, Wal, WalOptions};
 
@@ -28,8 +29,8 @@ pub struct Base<D: Disk> {
     pub recovered: Recovered,
 }
 
-/// Verifies the snapshots, makes the newest one durable, and opens the WAL. For `decoded`, see
-/// [`snapshot::verify_unless_decoded`].
+/// Verifies the snapshots, makes the newest one durable, and opens the WAL. The chunks of a snapshot at or
+/// below the database's `checkpoint` are not read: the start does not need them, and the scrubber checks them later.
 ///
 /// - Errors: [`Fatal::Corrupt`] if the WAL has more damage than a torn tail, or entries are missing between snapshot and WAL.
 pub fn open_base<D: Disk>(
@@ -37,9 +38,9 @@ pub fn open_base<D: Disk>(
     wal: &str,
     snapshots: &str,
     options: WalOptions,
-    decoded: Option<&Manifest>,
+    checkpoint: Index,
 ) -> Result<Base<D>, Fatal> {
-    let (snapshot, damaged) = snapshot::newest_verified_or_decoded(disk, snapshots, decoded)?;
+    let (snapshot, damaged) = snapshot::newest_verified_above(disk, snapshots, checkpoint)?;
     if let Some(manifest) = &snapshot {
         // The WAL relies on the snapshot at once, and may be trimmed up to it.
         snapshot::make_durable(disk, snapshots, manifest)?;
@@ -50,11 +51,6 @@ pub fn open_base<D: Disk>(
 }
 
 impl<D: Disk> Base<D> {
-    /// The last index in the WAL and the snapshots.
-    pub fn last_index(&self) -> Index {
-        self.recovered.last_index.max(self.snapshot_index())
-    }
-
     /// The newest verified snapshot's index; 0 without one.
     pub fn snapshot_index(&self) -> Index {
         self.snapshot.as_ref().map_or(0, Manifest::index)
@@ -97,15 +93,6 @@ impl Tail {
     }
 }
 
-/// The term of the WAL's entry at `index`; `None` without such an entry.
-pub fn term_at(recovered: &Recovered, index: Index) -> Option<Term> {
-    let in_memory = || {
-        let place = usize::try_from(index.checked_sub(recovered.entries.first()?.index)?).ok()?;
-        recovered.entries.get(place).map(|entry| entry.term)
-    };
-    recovered.unread.term_at(index).or_else(in_memory)
-}
-
 /// Applies the WAL up to the commit index, and returns the part that raft needs.
 ///
 /// Entries whose data is on disk only are read and applied one segment at a time.
@@ -113,7 +100,7 @@ pub fn term_at(recovered: &Recovered, index: Index) -> Option<Term> {
 pub fn catch_up<D: Disk>(
     state: &mut State,
     store: &impl Store,
-    flusher: &mut Flusher,
+    catalog: &mut Catalog,
     disk: &D,
     mut recovered: Recovered,
     resident_bytes: u64,
@@ -122,13 +109,13 @@ pub fn catch_up<D: Disk>(
     let (commit, mut uncommitted) = (recovered.hard_state.commit, Vec::new());
     while !recovered.unread.is_empty() {
         let mut entries = recovered.unread.read_some(disk)?;
-        replay(state, store, flusher, &entries, commit, resident_bytes)?;
+        replay(state, store, catalog, &entries, commit, resident_bytes)?;
         entries.retain(|entry| entry.index > state.applied_index);
         uncommitted.append(&mut entries);
     }
     recovered.entries.splice(..0, uncommitted);
     let tail = tail(recovered, state.applied_index, state.applied_term)?;
-    replay(state, store, flusher, &tail.entries, tail.hard_state.commit, resident_bytes)?;
+    replay(state, store, catalog, &tail.entries, tail.hard_state.commit, resident_bytes)?;
     Ok(tail.since(state.begins_at))
 }
 
@@ -186,7 +173,7 @@ fn forget_history(entries: &mut Vec<Entry>, base: (Index, Term)) -> (Index, Term
 pub fn replay(
     state: &mut State,
     store: &impl Store,
-    flusher: &mut Flusher,
+    catalog: &mut Catalog,
     entries: &[Entry],
     commit: Index,
     resident_bytes: u64,
@@ -197,15 +184,13 @@ pub fn replay(
     let committed = entries.iter().filter(|entry| base < entry.index && entry.index <= commit);
     let (mut limit, mut since) = (resident_bytes, 0);
     for (number, entry) in committed.enumerate() {
-        apply(state, entry, nobody, &Blocks(store), &mut out)?;
+        apply(state, entry, nobody, &Stored(catalog, store), &mut out)?;
         // Entries may be large: a few hundred of them may exceed a small memory limit.
         since += entry.data.len() as u64;
         let is_time = number % REPLAY_ENTRIES_PER_LOOK == 0 || since > resident_bytes / REPLAY_LOOKS_PER_BUDGET;
         if is_time && state.mvcc.resident_bytes() > limit {
-            flusher.flush_all(store, &state.mvcc, state.to_meta())?;
-            let flushed = flusher.flushed();
-            state.mvcc.set_flushed(flushed);
-            while !state.mvcc.evict(flushed, resident_bytes / 2, crate::limits::SLICE_KEYS_MAX) {}
+            flush_all(&mut state.mvcc, None, catalog, store)?;
+            evict_all(&mut state.mvcc, resident_bytes / 2, catalog, store)?;
             // A part of the state, such as the index, cannot leave memory. Without a higher limit, every entry would cause a
             // flush.
             limit = resident_bytes.max(state.mvcc.resident_bytes().saturating_add(resident_bytes / 4));

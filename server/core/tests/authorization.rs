@@ -206,7 +206,7 @@ impl Member {
                 let request = Some(RequestUnion::CreateRequest(create.clone()));
                 hub.feed(Input::Request(StreamId(1), pb::WatchRequest { request_union: request }));
                 let mut out = Out::new();
-                while hub.settle(&state.mvcc, &state.auth, &AllInMemory, &mut out).expect("all is in memory") {}
+                while hub.settle(&state.mvcc, &state.auth, &mut out).expect("all is in memory") {}
                 Ok(format!("{out:?}"))
             }
         }

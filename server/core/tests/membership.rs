@@ -16,7 +16,7 @@ use mechi_core::input::{Input, Ticket};
 use mechi_core::member::{Member, MemberConfig};
 use mechi_core::outcome::{Error, Response};
 use mechi_core::raft::ReplicaConfig;
-use mechi_core::store::{Blocks, mem::MemStore};
+use mechi_core::store::AllInMemory;
 use mechi_core::types::{Index, MemberId, MonoMillis, Term};
 use mechi_core::wal::record::Record;
 use mechi_proto::etcdserverpb as pb;
@@ -42,7 +42,7 @@ impl Process {
         state.members.insert(1, pb::Member { id: 1, ..Default::default() });
         state.found([MemberId(1)]);
         for entry in &durable.entries[..durable.hard_state.commit as usize] {
-            apply(&mut state, entry, own, &Blocks(&MemStore::default()), &mut Outcomes::default()).expect("applies");
+            apply(&mut state, entry, own, &AllInMemory, &mut Outcomes::default()).expect("applies");
         }
         let replica = ReplicaConfig::new(MemberId(own.member), state.conf.clone(), TICK_MS);
         let replica = ReplicaConfig { boot: own.boot, seed, ..replica };
@@ -186,7 +186,7 @@ impl Cluster {
             Effect::Apply(entries) => {
                 let mut out = Outcomes::default();
                 for entry in &entries {
-                    apply(state, entry, *own, &Blocks(&MemStore::default()), &mut out).expect("applies");
+                    apply(state, entry, *own, &AllInMemory, &mut out).expect("applies");
                     assert_eq!(*self.digests.entry(entry.index).or_insert(state.chain_digest), state.chain_digest);
                 }
                 let Outcomes { answers, lease_events, digests, conf_changes, .. } = out;

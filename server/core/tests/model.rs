@@ -12,7 +12,8 @@ use mechi_core::command::{RequestLimits, check, encode, is_read_only};
 use mechi_core::entry::Entry;
 use mechi_core::outcome::{Error, Fatal, Response};
 use mechi_core::record::Record;
-use mechi_core::store::Values;
+use mechi_core::store::entry::Head;
+use mechi_core::store::{self, Values};
 use mechi_core::types::{KeyRange, Revision};
 use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mechipb::{Batch, Command, command::Request};
@@ -27,8 +28,8 @@ use std::collections::BTreeMap;
 struct AllRecords(BTreeMap<Revision, Record>);
 
 impl Values for AllRecords {
-    fn load(&self, revision: Revision) -> Result<Record, Fatal> {
-        self.0.get(&revision).cloned().ok_or_else(|| Fatal::EngineLost(format!("no record of {revision}")))
+    fn find_all(&self, revisions: &[Revision]) -> Result<Vec<Option<Record>>, Fatal> {
+        Ok(revisions.iter().map(|revision| self.0.get(revision).cloned()).collect())
     }
 }
 
@@ -64,7 +65,10 @@ impl Member {
     fn evict(&mut self) {
         let revision = self.state.mvcc.revision();
         self.state.mvcc.set_flushed(revision);
-        self.state.mvcc.evict(revision, 0, usize::MAX);
+        let records = self.values.0.range(self.state.mvcc.cached_from()..);
+        let heads: Vec<Head> =
+            records.map(|(at, record)| store::entry::Entry::new(*at, false, record.clone()).into()).collect();
+        self.state.mvcc.evict(&heads, 0);
     }
 }
 
@@ -218,11 +222,9 @@ proptest! {
         let ids: Vec<_> = leases.iter().map(|(id, lease)| (id.0, lease.ttl)).collect();
         prop_assert_eq!(ids, model.leases().clone().into_iter().collect::<Vec<_>>());
 
-        // What was stored comes back the same, attachments too.
+        // What was stored comes back the same.
         let meta = proposer.state.to_meta();
-        let mut restored = State::from_meta(meta.clone(), proposer.state.mvcc).unwrap();
-        restored.attach_from_mvcc(&proposer.values).unwrap();
-        prop_assert_eq!(&restored.leases, &leases);
+        let restored = State::from_meta(meta.clone(), proposer.state.mvcc).unwrap();
         prop_assert_eq!(restored.to_meta(), meta);
         let mut seen = 0;
         restored.mvcc.scan(&KeyRange::all(), restored.mvcc.revision(), &mut |_| { seen += 1; true });

@@ -9,10 +9,10 @@ use anyhow::{Context, Result, bail, ensure};
 use mechi_core::apply::state::State;
 use mechi_core::feature;
 use mechi_core::limits::{SLICE_KEYS_MAX, SNAPSHOT_CHUNK_BYTES};
-use mechi_core::mvcc::Mvcc;
+use mechi_core::mvcc::{Mvcc, Restored};
 use mechi_core::outcome::Fatal;
 use mechi_core::record::Record;
-use mechi_core::store::{Values, block};
+use mechi_core::store::{Values, entry};
 use mechi_core::types::{Index, Revision, Term};
 use mechi_etcd::database::{Bucket, Database, Entries, Seen};
 use mechi_etcd::schema::{self, auth, meta};
@@ -38,7 +38,7 @@ pub struct Content {
     pub(super) version: String,
     pub(super) stored: Stored,
     /// The changes after those of the database; [`Content::finish`] gathers them.
-    later: Vec<block::Entry>,
+    later: Vec<entry::Entry>,
 }
 
 /// The changes in a database.
@@ -63,11 +63,11 @@ impl Content {
         let newest = database.last_key(&keys)?.as_deref().and_then(schema::Revision::decode);
         let revision = newest.map_or(1, |newest| newest.main).max(stored.compact_revision).max(1);
         let mut changes = Changes::new(&database, &keys, seen);
-        let records = changes.by_ref().map(|entry| (entry, false));
-        let restored = Mvcc::restore_with_leases(revision, stored.compact_revision, records);
+        let records = changes.by_ref().map(|entry| entry::Head::from(entry).without_value());
+        let restored = Mvcc::restore(revision, stored.compact_revision, records);
         // Report a read error first: to the restore it looked like the end of the changes.
         changes.failed.map_or(Ok(()), Err)?;
-        let (index, attachments) = restored.context("it is damaged")?;
+        let Restored { mvcc: index, attachments, .. } = restored.context("it is damaged")?;
         let stored = StateMeta { revision, content_sum: index.content_sum(), feature_level: feature::LEVEL, ..stored };
         let mut state = State::from_meta(stored, index).context("it is damaged")?;
         attachments.into_iter().for_each(|(key, lease)| state.leases.attach(&key, lease));
@@ -96,7 +96,7 @@ impl Content {
     pub(super) fn finish(&mut self, bump: i64) -> Result<()> {
         let index = &mut self.state.mvcc;
         let later = index.changes(self.stored.revision + 1);
-        self.later = later.map(|change| block::Entry::new(change.revision, change.tombstone, change.head)).collect();
+        self.later = later.map(|change| entry::Entry::new(change.revision, change.tombstone, change.head)).collect();
         if bump > 0 {
             ensure!(bump < i64::MAX - index.revision(), "--bump-revision is too high");
             index.bump_revision(bump);
@@ -135,7 +135,7 @@ impl Content {
     }
 
     /// Passes all changes that are not compacted to `add`, in the order of their revisions, a few at a time.
-    pub(super) fn changes(&self, mut add: impl FnMut(Vec<block::Entry>) -> Result<()>) -> Result<()> {
+    pub(super) fn changes(&self, mut add: impl FnMut(Vec<entry::Entry>) -> Result<()>) -> Result<()> {
         let mut changes = Changes::new(&self.stored.database, &self.stored.keys, Seen::default());
         let all = changes.by_ref().chain(self.later.iter().cloned());
         let (mut some, mut bytes) = (Vec::new(), 0);
@@ -153,13 +153,16 @@ impl Content {
 }
 
 impl Values for Stored {
-    fn load(&self, at: Revision) -> Result<Record, Fatal> {
-        let key = schema::Revision { main: at.main, sub: at.sub.into(), tombstone: false }.encode();
-        match self.database.get(&self.keys, &key) {
-            Ok(Some(wire)) => Ok(Record::from_wire(&wire)),
-            Ok(None) => Err(Fatal::EngineLost(format!("the database has no revision {at}"))),
-            Err(why) => Err(Fatal::EngineLost(format!("read revision {at}: {why}"))),
-        }
+    fn find_all(&self, revisions: &[Revision]) -> Result<Vec<Option<Record>>, Fatal> {
+        let find = |at: &Revision| {
+            let key = schema::Revision { main: at.main, sub: at.sub.into(), tombstone: false }.encode();
+            let wire = self.database.get(&self.keys, &key);
+            Ok(wire
+                .map_err(|why| Fatal::EngineLost(format!("read revision {at}: {why}")))?
+                .as_deref()
+                .map(Record::from_wire))
+        };
+        revisions.iter().map(find).collect()
     }
 }
 
@@ -271,21 +274,21 @@ impl<'a> Changes<'a> {
         Self { entries: database.entries(keys), seen, failed: None }
     }
 
-    fn read(&mut self) -> Result<Option<block::Entry>> {
+    fn read(&mut self) -> Result<Option<entry::Entry>> {
         let Some(entry) = self.entries.next(&mut self.seen)? else { return Ok(None) };
         let Some(schema::Revision { main, sub, tombstone }) = schema::Revision::decode(entry.key) else {
             bail!("{:?} is no revision", entry.key)
         };
         let sub = u32::try_from(sub).with_context(|| format!("revision {main} has a change {sub}"))?;
         ensure!(main > 0, "there is no revision {main}");
-        Ok(Some(block::Entry::new(Revision::new(main, sub), tombstone, Record::from_wire(entry.value))))
+        Ok(Some(entry::Entry::new(Revision::new(main, sub), tombstone, Record::from_wire(entry.value))))
     }
 }
 
 impl Iterator for Changes<'_> {
-    type Item = block::Entry;
+    type Item = entry::Entry;
 
-    fn next(&mut self) -> Option<block::Entry> {
+    fn next(&mut self) -> Option<entry::Entry> {
         if self.failed.is_some() {
             return None;
         }

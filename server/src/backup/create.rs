@@ -85,7 +85,7 @@ impl Place {
         for path in ["member", SNAP_DIR] {
             disk::ensure_dir(&disk, path).with_context(|| format!("create {path}"))?;
         }
-        let mut builder = Builder::new(disk.clone(), SNAP_DIR, identity.member_id, None, state.clone(), None);
+        let mut builder = Builder::new(disk.clone(), SNAP_DIR, identity.member_id, state.clone(), None);
         content.changes(|entries| Ok(builder.add(entries)?))?;
         builder.end()?;
         let manifest = builder.finish()?;

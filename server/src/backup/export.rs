@@ -11,7 +11,7 @@ use mechi_bulk::give_way;
 use mechi_core::outcome::Fatal;
 use mechi_core::snapshot::manifest::Manifest;
 use mechi_core::snapshot::read_chunk;
-use mechi_core::store::block::Entry;
+use mechi_core::store::entry::Entry;
 use mechi_etcd::database::{Layout, Writer};
 use mechi_etcd::schema::{self, Revision};
 use mechi_etcd::snapshot::Sum;

@@ -221,7 +221,7 @@ pub static FLAGS: &[Flag] = &[
     flag(Features, "max-learners", Int, "1", Acts, "Maximum number of learners in the cluster."),
 
     flag(Mechi, "memory-limit", Bytes, "", Acts, "Memory for values, caches and reads, such as 512MiB or 2GiB; by default derived from the cgroup's limit or the machine's RAM."),
-    flag(Mechi, "store-flush-interval", Duration, "0s", Acts, "Maximum time before a change is written to sled; with 0s, sled is used once the data does not fit into memory."),
+    flag(Mechi, "store-flush-interval", Duration, "0s", Acts, "Age of a change at which it is flushed to sled; 0s and values above 5s mean 5s."),
     flag(Mechi, "snapshot-log-bytes", Bytes, "64MiB", Acts, "Minimum size of the WAL before a snapshot is taken; a member that lags by more is sent a snapshot."),
     flag(Mechi, "auto-compaction-revision-interval", Duration, "5m0s", Acts, "Time between two automatic compactions by revision."),
     flag(Mechi, "lease-checkpoint-interval", Duration, "5m0s", Acts, "Interval of checkpoints of each lease's remaining TTL; after a restart a lease resumes from the last one."),

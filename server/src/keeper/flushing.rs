@@ -1,75 +1,98 @@
-//! Writes changes to the store, and evicts values from memory that are in it.
+//! Appends changes to the database, and makes checkpoints.
 
-use super::work::Work;
+use super::work::{Look, Work};
+use crate::limits::FLUSH_BYTES;
+use mechi_core::flush::Flush;
 use mechi_core::outcome::Fatal;
-use mechi_core::store::Store;
-use parking_lot::RwLockWriteGuard;
+use mechi_core::store::checkpoint::Checkpoint;
 use std::time::Instant;
 
 impl Work {
-    pub(super) fn step_flush(&mut self) -> Result<bool, Fatal> {
-        if self.flush.is_none() && (self.wanted.flush || self.wanted.snapshot && !self.is_store_idle()) {
-            self.wanted.flush = false;
-            let unflushed = {
-                let mvcc = &self.state.read().mvcc;
-                match self.flusher.applied() {
-                    Some(applied) => mvcc.bytes_since(applied.revision),
-                    None => mvcc.live_bytes() + mvcc.unreclaimed_bytes(),
-                }
-            };
-            // A flush begins only if the disk has room for it.
-            if !(self.hooks.may_flush)(unflushed) {
-                self.no_room = true;
-                self.wanted.snapshot &= self.is_store_idle();
+    /// Begins a flush if one is due, and writes one slice; returns whether it has.
+    ///
+    /// Snapshots and merges get a slice in each step, too. So they keep pace with writes, which wait for the flush.
+    pub(super) fn step_flush(&mut self, look: &Look) -> Result<bool, Fatal> {
+        if self.flush.is_none() {
+            let catalog = self.database.catalog.read();
+            let with_checkpoint = self.wants_snapshot
+                || catalog.wants_checkpoint()
+                || self.repairs.generations.iter().any(|id| catalog.is_open(*id));
+            drop(catalog);
+            if !(self.is_flush_due(look) || with_checkpoint) || !self.begin_flush(with_checkpoint) {
                 return Ok(false);
             }
-            let meta = self.state.read().to_meta();
-            self.flush = self.flusher.begin(meta);
         }
-        let Some(flush) = &mut self.flush else { return Ok(false) };
-        let slice = flush.slice(&self.state.read().mvcc)?;
-        if let Some(entries) = slice {
-            let batch = flush.batch(&entries);
-            if !batch.is_empty() {
-                let began = Instant::now();
-                self.store.commit(batch)?;
-                self.hooks.committed(began.elapsed());
-            }
-            return Ok(true);
-        }
-        if let Some(flush) = self.flush.take() {
-            let finished = flush.finish(&self.flusher)?;
-            for batch in finished.batches {
-                let began = Instant::now();
-                self.store.commit(batch)?;
-                self.hooks.committed(began.elapsed());
-            }
-            self.flusher.flushed_with(&*self.store, finished.ended)?;
-            self.state.write().mvcc.set_flushed(self.flusher.flushed());
-            self.dirty_since = None;
-            self.hooks.space.flushed();
+        if let Some(checkpoint) = self.flush_slice()?
+            && self.wants_snapshot
+            && checkpoint.meta.applied_index >= self.snapshot_wanted_at
+        {
+            self.begin_snapshot(checkpoint, look)?;
         }
         Ok(true)
     }
 
-    /// Evicts a slice; returns whether memory is within its limit or nothing more can be evicted.
-    pub(super) fn step_evict(&mut self) -> Result<bool, Fatal> {
-        // A snapshot that is made from memory needs its values there.
-        if self.export.is_some() || self.state.read().mvcc.resident_bytes() <= self.budget().limit {
-            return Ok(true);
+    fn is_flush_due(&mut self, look: &Look) -> bool {
+        if !look.is_dirty {
+            self.hooks.space.nothing_to_flush();
+            return false;
         }
-        let flushed = self.flusher.flushed();
-        let target = self.config.budget.target();
-        let mut state = self.state.write();
-        let began = Instant::now();
-        let done = state.mvcc.evict(flushed, target, self.evict_size.keys());
-        self.evict_size.took(began.elapsed());
-        if done && self.flush.is_none() && self.floor_at != flushed {
-            let left = state.mvcc.resident_bytes();
-            self.floor = if left > target { left.saturating_sub(state.mvcc.bytes_since(flushed)) } else { 0 };
-            self.floor_at = flushed;
+        let since = *self.dirty_since.get_or_insert_with(Instant::now);
+        since.elapsed() >= self.config.flush_age || look.unflushed >= FLUSH_BYTES || look.resident > self.budget().limit
+    }
+
+    /// Begins a flush if the disk has room for it; returns whether it has.
+    fn begin_flush(&mut self, with_checkpoint: bool) -> bool {
+        let unflushed = self.state.read().mvcc.unflushed_bytes();
+        self.no_room = !(self.hooks.has_room)(unflushed);
+        if self.no_room {
+            self.wants_snapshot = false;
+            return false;
         }
-        RwLockWriteGuard::unlock_fair(state);
-        Ok(done)
+        self.hooks.space.flush_begins();
+        let state = self.state.read();
+        self.flush = Some(Flush::begin(&state.mvcc, with_checkpoint.then(|| state.to_meta())));
+        self.dirty_since = None;
+        true
+    }
+
+    /// Writes one slice of the flush in progress. Returns its checkpoint once that is committed.
+    fn flush_slice(&mut self) -> Result<Option<Checkpoint>, Fatal> {
+        let Some(mut flush) = self.flush.take() else { return Ok(None) };
+        let (database, began) = (&*self.database, Instant::now());
+        let slice = flush.slice(&self.state.read().mvcc);
+        if let Some(entries) = slice {
+            database.catalog.write().append(&database.store, &entries)?;
+            self.hooks.committed(began.elapsed());
+            self.flush = Some(flush);
+            mechi_bulk::give_way();
+            return Ok(None);
+        }
+        let revision = flush.revision();
+        let checkpoint = flush.finish(&mut database.catalog.write(), &database.store)?;
+        let newest = database.catalog.read().generations().next_back().map(|generation| generation.id());
+        match &checkpoint {
+            Some(checkpoint) => checkpoint.commit(&database.store)?,
+            None => newest.into_iter().try_for_each(|id| database.store.flush(id))?,
+        }
+        self.hooks.committed(began.elapsed());
+        self.state.write().mvcc.set_flushed(revision);
+        self.hooks.space.flushed();
+        Ok(checkpoint)
+    }
+
+    /// Makes a checkpoint of all applied changes, and returns its index; `None` if the disk has no room for it.
+    pub(super) fn last_checkpoint(&mut self) -> Result<Option<u64>, Fatal> {
+        // A flush in progress began with an older state.
+        self.finish_flush()?;
+        self.begin_flush(true);
+        Ok(self.finish_flush()?.map(|checkpoint| checkpoint.meta.applied_index))
+    }
+
+    fn finish_flush(&mut self) -> Result<Option<Checkpoint>, Fatal> {
+        let mut checkpoint = None;
+        while self.flush.is_some() {
+            checkpoint = self.flush_slice()?;
+        }
+        Ok(checkpoint)
     }
 }

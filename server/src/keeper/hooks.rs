@@ -13,11 +13,12 @@ use std::time::Duration;
 
 /// The parts of the member that the keeper uses.
 pub struct Hooks {
-    /// Returns the oldest revision that an open view or a watcher still needs; it and all newer ones are kept.
+    /// Returns the oldest revision that an open view still needs; it and all newer ones are kept.
     pub floor: Box<dyn Fn() -> i64 + Send>,
-    /// Returns whether the disk has room for a flush of so many bytes; if so, the flush counts as begun. The store does not
-    /// survive a full disk.
-    pub may_flush: Box<dyn Fn(u64) -> bool + Send>,
+    /// Returns the revision up to which synced watchers have their events.
+    pub dispatched: Box<dyn Fn() -> i64 + Send>,
+    /// Returns whether the disk has room for so many more bytes in the database.
+    pub has_room: Box<dyn Fn(u64) -> bool + Send>,
     /// Ends the member: its state or its disk can no longer be trusted.
     pub fatal: Arc<dyn Fn(&Fatal) + Send + Sync>,
     /// The disk's free space.

@@ -1,11 +1,14 @@
 //! Keeps track of damaged files until they are repaired.
 //!
 //! Small files are written again at once. Chunks, manifests and segments are all repaired in one way: a new snapshot is made
-//! from memory or store, every chunk of it is checked, and then all older snapshots and the log that it covers are removed.
+//! from the database, every chunk of it is checked, and then all older snapshots and the log that it covers are removed.
+//! A merge replaces a damaged generation of the database.
 
 use super::work::Work;
 use crate::storage::damage::report;
+use mechi_core::outcome::Fatal;
 use mechi_core::snapshot::Damage;
+use mechi_core::store::generation::Generation;
 use mechi_core::types::Index;
 use std::collections::BTreeSet;
 use std::io;
@@ -21,6 +24,8 @@ pub(super) struct Repairs {
     is_building: bool,
     /// Files whose repair has failed; the scrubber's next pass tries again.
     failed: BTreeSet<String>,
+    /// Generations of the database that a merge replaces.
+    pub(super) generations: BTreeSet<u64>,
 }
 
 impl Repairs {
@@ -94,6 +99,30 @@ impl Work {
         }
     }
 
+    /// Reports the generations in which reads have met damage, and those that a merge has replaced since.
+    pub(super) fn note_damaged_generations(&mut self) {
+        let found = self.database.store.take_damaged();
+        if found.is_empty() && self.repairs.generations.is_empty() {
+            return;
+        }
+        let present: BTreeSet<u64> = self.database.catalog.read().generations().map(Generation::id).collect();
+        for id in found.intersection(&present) {
+            self.merge_damaged(*id, Fatal::EngineLost(format!("a block of generation {id} is damaged")));
+        }
+        for id in &self.repairs.generations - &present {
+            self.repairs.generations.remove(&id);
+            self.repaired(self.database.store.dir());
+        }
+    }
+
+    /// Reports a damaged generation, once, and plans its merge.
+    pub(super) fn merge_damaged(&mut self, id: u64, error: Fatal) {
+        if self.repairs.generations.insert(id) {
+            report(&self.hooks.metrics, &Damage { path: self.database.store.dir().to_owned(), error });
+            self.show_unrepaired();
+        }
+    }
+
     /// Forgets failed repairs that are not needed any more.
     pub(super) fn forget_damage(&mut self, is_over: impl Fn(&str) -> bool) {
         self.repairs.failed.retain(|path| !is_over(path));
@@ -106,7 +135,7 @@ impl Work {
     }
 
     pub(super) fn show_unrepaired(&self) {
-        let files = self.repairs.by_snapshot.len() + self.repairs.failed.len();
+        let files = self.repairs.by_snapshot.len() + self.repairs.failed.len() + self.repairs.generations.len();
         self.hooks.metrics.mechi.unrepaired_files.set(i64::try_from(files).unwrap_or(i64::MAX));
     }
 }

@@ -1,5 +1,5 @@
-//! The scrubber: reads all durable files from the disk again and again, at a bounded rate, so that damage is found while memory
-//! and store still have the data.
+//! The scrubber: reads all files again and again, at a bounded rate, so that damage is found while another file still
+//! has the data.
 //!
 //! It runs on the keeper's thread, so no snapshot is replaced under it. The WAL is trimmed by another thread, which therefore
 //! has the last word on whether a segment that failed its check is damaged or just gone.
@@ -27,6 +27,9 @@ use std::time::Duration;
 /// The folder with all files of a member.
 const MEMBER: &str = "member";
 
+/// Frames of the database that one step checks.
+const STEP_FRAMES: usize = 8;
+
 /// The scrubber's progress.
 #[derive(Default)]
 pub(super) struct Scrubber {
@@ -49,6 +52,8 @@ enum Step {
     Segment(SegmentCheck),
     /// A segment has failed its check.
     AwaitRetired(Damage, Receiver<Retired>),
+    /// A generation of the database, from this frame on.
+    Generation(u64, usize),
     End,
 }
 
@@ -69,9 +74,9 @@ impl Work {
     }
 
     /// Does one step, unless it is too early. While apply waits for memory (`is_pressed`) it only pauses.
-    pub(super) fn step_scrub(&mut self, is_pressed: bool) {
+    pub(super) fn step_scrub(&mut self, is_pressed: bool) -> Result<(), Fatal> {
         if self.scrubber.folder.is_none() || self.scrubber.rest.is_on() {
-            return;
+            return Ok(());
         }
         let time = |bytes: u64| {
             Duration::from_secs_f64(bytes.max(SCRUB_STEP_BYTES_MIN) as f64 / SCRUB_BYTES_PER_SECOND as f64)
@@ -84,11 +89,12 @@ impl Work {
                     self.plan_pass();
                     time(0)
                 }
-                Some(step @ Step::End) => time(self.scrub(step)) + SCRUB_PAUSE,
-                Some(step) => time(self.scrub(step)),
+                Some(step @ Step::End) => time(self.scrub(step)?) + SCRUB_PAUSE,
+                Some(step) => time(self.scrub(step)?),
             }
         };
         self.scrubber.rest.begin(pause);
+        Ok(())
     }
 
     fn plan_pass(&mut self) {
@@ -99,11 +105,33 @@ impl Work {
             steps.push_back(Step::Manifest(manifest.name()));
             steps.extend(manifest.chunks.iter().filter(|chunk| planned.insert(chunk.name())).copied().map(Step::Chunk));
         }
-        steps.extend([Step::AskForSegments, Step::End]);
+        steps.push_back(Step::AskForSegments);
+        steps.extend(self.database.catalog.read().generations().map(|generation| Step::Generation(generation.id(), 0)));
+        steps.push_back(Step::End);
+    }
+
+    /// Checks some frames of a generation, unless a merge has replaced it; returns their bytes.
+    fn scrub_generation(&mut self, id: u64, first: usize) -> Result<u64, Fatal> {
+        let database = self.database.clone();
+        let catalog = database.catalog.read();
+        let Some(generation) = catalog.generations().find(|generation| generation.id() == id) else { return Ok(0) };
+        let mut bytes = 0;
+        for frame in first..first + STEP_FRAMES {
+            match generation.check(&database.store, frame)? {
+                Some(Ok(checked)) => bytes += checked,
+                Some(Err(error)) => {
+                    self.merge_damaged(id, error);
+                    return Ok(bytes);
+                }
+                None => return Ok(bytes),
+            }
+        }
+        self.scrubber.steps.push_front(Step::Generation(id, first + STEP_FRAMES));
+        Ok(bytes)
     }
 
     /// Does a step; returns the bytes that it has read.
-    fn scrub(&mut self, step: Step) -> u64 {
+    fn scrub(&mut self, step: Step) -> Result<u64, Fatal> {
         let disk = self.config.disk.clone();
         match step {
             Step::Small(file) => self.scrub_small(&file),
@@ -112,7 +140,7 @@ impl Work {
             }
             Step::Chunk(chunk) => {
                 self.check_chunk(&chunk);
-                return chunk.file_bytes.into();
+                return Ok(chunk.file_bytes.into());
             }
             Step::AskForSegments => {
                 // The WAL's thread checks this file, and then finds it in the page cache instead of waiting for the disk.
@@ -131,16 +159,17 @@ impl Work {
                 disk.uncache_beginning(&join(WAL_DIR, &check.name()), check.bytes_left());
                 self.scrubber.steps.push_front(Step::Segment(check));
             }
-            Step::Segment(check) => return self.scrub_segment(check),
+            Step::Segment(check) => return Ok(self.scrub_segment(check)),
             Step::AwaitRetired(damage, response) => match response.try_recv() {
                 Ok(Retired::NeedsSnapshot(index)) => self.replace_by_snapshot(damage, index),
                 Ok(Retired::Full(error)) => self.not_repaired(&damage, &error),
                 Ok(Retired::Trimmed) | Err(TryRecvError::Disconnected) => {}
                 Err(TryRecvError::Empty) => self.scrubber.steps.push_front(Step::AwaitRetired(damage, response)),
             },
+            Step::Generation(id, frame) => return self.scrub_generation(id, frame),
             Step::End => self.hooks.metrics.mechi.scrub_passes_total.inc(),
         }
-        0
+        Ok(0)
     }
 
     fn scrub_small(&mut self, file: &SmallFile) {

@@ -1,17 +1,16 @@
-//! Making snapshots, from memory or from the store, and removing old ones.
+//! Makes snapshots from checkpoints of the database, and removes old ones.
 
 use super::KeeperConfig;
 use super::work::{Look, Work};
 use crate::failpoint::failpoint;
 use crate::storage::recovery::identity;
 use mechi_core::limits::WAL_SEGMENT_BYTES;
-use mechi_core::mvcc::Export;
 use mechi_core::outcome::Fatal;
 use mechi_core::snapshot::build::Builder;
 use mechi_core::snapshot::manifest::Manifest;
 use mechi_core::snapshot::{self, Damage, Error};
+use mechi_core::store::checkpoint::Checkpoint;
 use mechi_core::types::Index;
-use parking_lot::RwLockReadGuard;
 use std::io::ErrorKind;
 use std::time::{Duration, Instant};
 
@@ -60,46 +59,26 @@ impl Work {
         self.log_between.map_or_else(|| self.hooks.wal.bytes(), |between| between + look.log_since)
     }
 
+    pub(super) fn begin_snapshot(&mut self, checkpoint: Checkpoint, look: &Look) -> Result<(), Fatal> {
+        (self.wants_snapshot, self.retry_after) = (false, None);
+        self.restore_folder(&self.config.snapshots);
+        self.make_room(look)?;
+        self.repairs.snapshot_begins(checkpoint.meta.applied_index);
+        failpoint!("snap_before_write");
+        let KeeperConfig { disk, snapshots, member, .. } = &self.config;
+        self.building_since = Instant::now();
+        self.builder =
+            Some(Builder::of_checkpoint(disk.clone(), snapshots, *member, checkpoint, self.snapshots.last()));
+        Ok(())
+    }
+
     pub(super) fn step_snapshot(&mut self, look: &Look) -> Result<bool, Fatal> {
-        if self.builder.is_none() && self.wanted.snapshot && self.flush.is_none() {
-            self.retry_after = None;
-            let (tally, meta) = match self.flusher.applied() {
-                Some(applied) => (Some(applied.tally), applied.state(&*self.store)?),
-                None if self.is_store_idle() => {
-                    let state = self.state.read();
-                    let meta = state.to_meta();
-                    self.export = Some(Export::of_retained(&state.mvcc));
-                    (None, meta)
-                }
-                None => return Ok(false),
-            };
-            self.restore_folder(&self.config.snapshots);
-            self.make_room(look)?;
-            self.repairs.snapshot_begins(meta.applied_index);
-            failpoint!("snap_before_write");
-            let KeeperConfig { disk, snapshots, member, .. } = &self.config;
-            let previous = self.snapshots.last();
-            self.building_since = Instant::now();
-            self.builder = Some(Builder::new(disk.clone(), snapshots, *member, tally, meta, previous));
-            self.wanted.snapshot = false;
-        }
         if self.builder.is_some() && self.is_snapshot_resting(look) {
             return Ok(false);
         }
         let Some(builder) = &mut self.builder else { return Ok(false) };
         let begun = Instant::now();
-        let stepped = match &mut self.export {
-            None => builder.step(&*self.store),
-            Some(export) => {
-                let state = self.state.read();
-                let slice = export.slice(&state.mvcc);
-                RwLockReadGuard::unlock_fair(state);
-                match slice? {
-                    Some(entries) => builder.add(entries).map(|()| true),
-                    None => builder.end().map(|()| false),
-                }
-            }
-        };
+        let stepped = builder.step(&self.database.store);
         builder.take_damaged().into_iter().for_each(|damage| self.replaced_by_builder(damage));
         let result = match stepped {
             Ok(true) => {
@@ -117,7 +96,6 @@ impl Work {
                 Err(error)
             }
         };
-        self.export = None;
         self.snapshot_rest.end();
         match result {
             Ok(manifest) => {

@@ -1,9 +1,8 @@
-//! Removes compacted revisions from memory and store.
+//! Removes compacted revisions from the index, and marks them as dead in the database.
 
 use super::work::{Look, Work};
 use crate::failpoint::failpoint;
 use mechi_core::limits::SNAPSHOT_LOG_BYTES_MIN;
-use mechi_core::mvcc::Export;
 use mechi_core::outcome::Fatal;
 use parking_lot::{RwLockReadGuard, RwLockWriteGuard};
 use std::time::Instant;
@@ -55,19 +54,18 @@ impl Work {
                 }
             };
             if !more && let Some(job) = self.hash.take() {
-                let hash = job.finish(&*self.store)?;
+                let hash = job.finish()?;
                 self.state.write().mvcc.remember_hash(hash);
             }
             return Ok(Swept::default());
         }
-        // During a flush, or with too many removals waiting, the sweep stops here; they wake the keeper when they are done.
+        // During a flush the sweep stops here.
         let mut swept = Swept { finished: true, nothing_left: false };
-        if self.flush.is_none() && !self.flusher.is_full() {
+        if self.flush.is_none() {
             // The lock is taken first: a view that was opened before is seen here, and a later one reads only what is left.
             let mut state = self.state.write();
             let began = Instant::now();
-            let exported = self.export.as_ref().map_or(i64::MAX, Export::floor);
-            let floor = (self.hooks.floor)().min(exported);
+            let floor = (self.hooks.floor)().min((self.hooks.dispatched)());
             let compacted = state.mvcc.compact_revision();
             let sweep = state.mvcc.sweep(floor, self.sweep_size.keys());
             self.sweep_size.took(began.elapsed());
@@ -75,7 +73,7 @@ impl Work {
             // An open view holds the sweep back. Trying again at once would only take the lock from others.
             let held_back = floor < compacted && sweep.removed.is_empty() && sweep.hash.is_none();
             swept.finished = sweep.done || held_back;
-            swept.nothing_left = sweep.done || held_back && self.export.is_none();
+            swept.nothing_left = swept.finished;
             if !sweep.removed.is_empty() {
                 self.hooks.swept(sweep.removed.len(), began.elapsed());
                 self.sweeping_since.get_or_insert(began);
@@ -90,13 +88,11 @@ impl Work {
                 tracing::info!("compact-revision" = compacted, "finished scheduled compaction");
             }
             self.hash = sweep.hash;
-            self.flusher.removed(compacted, sweep.removed);
+            if !sweep.removed.is_empty() {
+                self.database.catalog.write().remove(&sweep.removed);
+                failpoint!(if sweep.done, "compact_after_finish");
+            }
         }
-        if self.builder.is_none() && self.flusher.remove_some(&*self.store)? {
-            failpoint!(if self.flusher.waiting() == 0, "compact_after_finish");
-            swept.finished = false;
-        }
-        swept.nothing_left &= self.flusher.waiting() == 0;
         Ok(swept)
     }
 }

@@ -11,28 +11,27 @@ use crate::peer::Peers;
 use crate::pipeline::apply::Progress;
 use crate::pipeline::driver::DriverHandle;
 pub use crate::read::view::{Chunk, Kvs, RangeReply, Reader};
-use crate::read::view::{Reads, View, list_seat};
-use crate::storage::store::sled::SledStore;
+use crate::read::view::{Reads, list_seat};
+use crate::storage::store::Database;
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::status::Status;
 use crate::tls::Tls;
 use crate::watch::Watches;
 pub use crate::watch::{WatchMessage, WatchStream};
+use mechi_core::apply::cold;
 use mechi_core::apply::{Counts, txn};
 use mechi_core::auth::Caller;
 use mechi_core::auth::access::{Access, Accesses, Checked};
 use mechi_core::effect::RoleKind;
 use mechi_core::mvcc::{HashJob, Item};
 use mechi_core::outcome::{Error, Fatal, Response};
-use mechi_core::record::Record;
 use mechi_core::stamp::Stamp;
-use mechi_core::store::Values;
-use mechi_core::types::{KeyRange, LeaseId, MemberId, Revision};
+use mechi_core::store::Prefetched;
+use mechi_core::types::{KeyRange, LeaseId, MemberId};
 use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mechi::v1::{Change, HistoryRequest, HistoryResponse};
 use mechi_proto::mechipb::command::Request;
 use prost::Message;
-use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
@@ -77,7 +76,7 @@ pub struct Inner {
     /// Snapshots for clients.
     pub exports: Exports,
     /// The database.
-    pub store: Arc<SledStore>,
+    pub database: Arc<Database>,
     /// The metrics.
     pub metrics: Arc<Metrics>,
     /// How long a client waits for an answer (etcd: 5 s and two election timeouts).
@@ -267,12 +266,14 @@ impl MemberHandle {
         let _held = self.0.reads.reserve(held).await;
         let reads = self.0.reads.clone();
         let read = move || {
+            let cold = cold::of_txn(&reads.state.read().mvcc, &request);
+            let values = Prefetched::new(&*reads.values, &cold)?;
             let state = reads.state.read();
             // Again, since permissions may have changed meanwhile.
             if let Err(refused) = state.permit(&caller, &request) {
                 return Ok(Err(refused));
             }
-            txn::read(&state, &request, &*reads.values)
+            txn::read(&state, &request, &values)
         };
         let response = self.blocking(read).await??;
         let mut counts = Counts::default();
@@ -451,11 +452,7 @@ impl MemberHandle {
                         Err(error) => return Ok(Err(error)),
                     }
                 }
-                let values = Pinned { values: &*reads.values, view: &view, lost: Cell::new(false) };
-                match job.finish(&values) {
-                    Err(_) if values.lost.get() => Ok(Err(Error::Compacted)),
-                    hash => hash.map(Ok),
-                }
+                job.finish().map(Ok)
             })
             .await??;
         self.0.metrics.mvcc.hash_rev_duration_seconds.observe(began.elapsed().as_secs_f64());
@@ -603,29 +600,11 @@ impl MemberHandle {
 
     /// Returns `read`, unless the store was lost meanwhile: an entry that needed it may have been applied in part.
     fn unless_store_lost<T>(&self, read: T) -> Result<T, Error> {
-        self.0.store.check().map(|()| read).map_err(|_| Error::Stopped)
+        self.0.database.store.check().map(|()| read).map_err(|_| Error::Stopped)
     }
 
     fn bug(&self, text: String) -> Error {
         self.0.reads.fail(Fatal::Bug(text));
         Error::Stopped
-    }
-}
-
-/// Values under a view. Each load extends the view. If the view was given up, a missing value is no damage: a
-/// compaction may have removed it.
-struct Pinned<'a> {
-    values: &'a dyn Values,
-    view: &'a View,
-    lost: Cell<bool>,
-}
-
-impl Values for Pinned<'_> {
-    fn load(&self, revision: Revision) -> Result<Record, Fatal> {
-        self.lost.set(self.view.touch().is_err());
-        if self.lost.get() {
-            return Err(Fatal::Bug(format!("the view that needed revision {revision} was given up")));
-        }
-        self.values.load(revision)
     }
 }

@@ -6,13 +6,11 @@ use super::bootstrap::moved::Addresses;
 use super::bootstrap::outdated::{self, Position};
 use crate::config::urls::Url;
 use crate::config::{Config, memory};
-use crate::limits::STORE_CACHE_BYTES_MAX;
-use crate::storage::recovery::preload::Preloaded;
 use crate::storage::recovery::{self, Opened, Settings, folder};
 use crate::storage::space;
 use anyhow::{Context, Result};
 use mechi_core::apply::state::State;
-use mechi_core::limits::WAL_RESERVE_SEGMENTS;
+use mechi_core::limits::{LOG_MEMORY_BYTES_MAX, WAL_RESERVE_SEGMENTS};
 use mechi_core::types::MemberId;
 use mechi_core::wal::WalOptions;
 use mechi_proto::etcdserverpb as pb;
@@ -26,9 +24,6 @@ pub(super) const LOG_SHARE: u64 = 4;
 /// The largest share of a WAL segment, which is read whole.
 const SEGMENT_SHARE: u64 = 8;
 
-/// The share of sled's cache.
-const CACHE_SHARE: u64 = 8;
-
 /// A data directory that is read, and whose member does not take part yet.
 pub struct Loaded {
     pub(super) settings: Settings,
@@ -38,17 +33,12 @@ pub struct Loaded {
 }
 
 impl Loaded {
-    /// Opens the data directory, and checks the flags against it. `preloaded` is the state of a received snapshot.
+    /// Opens the data directory, and checks the flags against it.
     ///
     /// - Errors: a sentence for the person who starts the member.
-    pub fn open(
-        config: &Config,
-        bootstrap: &Bootstrap,
-        around: &Surroundings,
-        preloaded: Option<Preloaded>,
-    ) -> Result<Self> {
+    pub fn open(config: &Config, bootstrap: &Bootstrap, around: &Surroundings) -> Result<Self> {
         let settings = settings(config, bootstrap)?;
-        let opened = recovery::open_with(&settings, preloaded)?;
+        let opened = recovery::open(&settings)?;
         tracing::info!(
             boot = opened.boot,
             applied = opened.applied.0,
@@ -66,6 +56,11 @@ impl Loaded {
         let last = tail.entries.last().map_or(tail.before.0, |entry| entry.index);
         let position = outdated::as_first_refused(config, Position { boot: *boot, last, term: tail.hard_state.term })?;
         Ok(Self { settings, opened, position })
+    }
+
+    /// Whether the database was rebuilt from snapshot and WAL.
+    pub fn is_rebuilt(&self) -> bool {
+        self.opened.rebuilt.is_some()
     }
 
     /// The replicated state.
@@ -95,12 +90,10 @@ pub fn settings(config: &Config, bootstrap: &Bootstrap) -> Result<Settings> {
         wal: WalOptions {
             segment_bytes: space::segment_bytes(total).min((config.memory_limit / SEGMENT_SHARE) >> 20 << 20),
             reserve_segments: WAL_RESERVE_SEGMENTS,
-            memory_bytes: config.memory_limit / LOG_SHARE,
+            memory_bytes: (config.memory_limit / LOG_SHARE).min(LOG_MEMORY_BYTES_MAX as u64),
         },
-        cache_bytes: (config.memory_limit / CACHE_SHARE).min(STORE_CACHE_BYTES_MAX),
         resident_bytes: config.memory_limit / RESIDENT_SHARE,
         memory_bytes: memory::total(),
-        expects_store: !config.store_flush_interval.is_zero(),
         machine_boot: folder::machine_boot(),
     })
 }

@@ -53,10 +53,10 @@ pub(super) fn local_member(
             Ok(())
         }),
         input: Box::new(move |input| inputs.feed(input)),
-        snapshot_received: Box::new(move |index, term, preloaded| {
+        snapshot_received: Box::new(move |index, term| {
             // The log may have brought the member there meanwhile.
             if progress.applied_index.load(Relaxed) < index {
-                let _ = reopen.try_send(Reopen::SnapshotReceived { index, term, preloaded: preloaded.map(Box::new) });
+                let _ = reopen.try_send(Reopen::SnapshotReceived { index, term });
             }
         }),
         keep_alive: Box::new(move |id| {

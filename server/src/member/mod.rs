@@ -33,9 +33,9 @@ use crate::peer::Peers;
 use crate::pipeline::driver::DriverHandle;
 use crate::pipeline::pending::Pending;
 use crate::pipeline::wal_thread::WalHandle;
-use crate::storage::recovery::{self, folder};
+use crate::storage::recovery;
 use crate::storage::space::Space;
-use crate::storage::store::sled::SledStore;
+use crate::storage::store::Database;
 use crate::telemetry::metrics::Metrics;
 use crate::tls::Tls;
 use anyhow::Result;
@@ -70,11 +70,9 @@ pub struct Member {
     driver: DriverHandle,
     wal: WalHandle,
     peers: Arc<Peers>,
-    store: Arc<SledStore>,
+    database: Arc<Database>,
     threads: Threads,
     stopping: signals::Sender<bool>,
-    /// Whether an orderly stop makes the store durable.
-    syncs: bool,
     _locks: recovery::Locks,
 }
 
@@ -108,12 +106,6 @@ impl Member {
         self.handle.watches().stop();
     }
 
-    /// Writes the whole state to the store, even if it fits into memory, so that people can look at it later.
-    pub async fn fill_store(&self) -> Result<()> {
-        let keeper = self.keeper.clone();
-        Ok(tokio::task::spawn_blocking(move || keeper.flush()).await?)
-    }
-
     /// Stops every thread in the order in which they feed each other, and notes the orderly stop in the WAL.
     pub async fn stop(self) -> Result<()> {
         self.end_streams();
@@ -124,16 +116,10 @@ impl Member {
         join(self.threads.apply).await?;
         join(self.threads.watch).await?;
         let keeper = self.keeper.clone();
-        let flusher = tokio::task::spawn_blocking(move || keeper.stop()).await?;
-        let (store, syncs) = (self.store.clone(), self.syncs);
-        let closed = tokio::task::spawn_blocking(move || -> Result<()> {
-            store.close()?;
-            failpoint!("ckpt_after_flush_before_fsync");
-            if syncs { folder::sync_all(store.folder()) } else { Ok(()) }
-        });
-        // A store that is not durable must not be called cleanly closed: the next boot of the machine would trust it.
-        let flushed = flusher.as_ref().and_then(|flusher| flusher.applied()).filter(|_| syncs);
-        match (closed.await?, flushed.map(|applied| applied.index)) {
+        let checkpoint = tokio::task::spawn_blocking(move || keeper.stop()).await?;
+        let database = self.database.clone();
+        let closed = tokio::task::spawn_blocking(move || database.store.close());
+        match (closed.await?, checkpoint) {
             (Ok(()), Some(applied)) => {
                 failpoint!("ckpt_after_fsync_before_record");
                 self.wal.close_clean(applied).await;
@@ -141,10 +127,7 @@ impl Member {
             }
             (closed, _) => {
                 if let Err(error) = closed {
-                    tracing::warn!(
-                        error = format!("{error:#}"),
-                        "the database is not closed cleanly and will be rebuilt"
-                    );
+                    tracing::warn!(%error, "the database is not closed cleanly");
                 }
                 self.wal.stop();
             }

@@ -13,7 +13,7 @@ use crate::backup::Exports;
 use crate::config::{Config, Quota};
 use crate::fatal::end_process;
 use crate::keeper::{Hooks, Keeper, KeeperConfig};
-use crate::limits::DISK_PART_BYTES_MAX;
+use crate::limits::{DISK_PART_BYTES_MAX, FLUSH_AGE_MAX};
 use crate::peer::{Peers, PeersConfig, Removal, Timeouts, peers};
 use crate::pipeline::apply::{Applier, Progress};
 use crate::pipeline::driver::{self, Committed, Driver, DriverHandle, DriverQueue};
@@ -24,17 +24,16 @@ use crate::pipeline::wal_thread::{WalHandle, WalThread, wal_queue};
 use crate::read::view::{Reads, Views};
 use crate::storage::disk::RealDisk;
 use crate::storage::pins::Pins;
-use crate::storage::recovery::{self, Opened, Settings, preload};
+use crate::storage::recovery::{self, Opened, Settings};
 use crate::storage::space::{self, Space};
+use crate::storage::store::Database;
 use crate::storage::store::budget::MemoryBudget;
-use crate::storage::store::sled::SledStore;
 use crate::watch::{self, Watches};
 use anyhow::{Context, Result};
 use mechi_core::apply::AnswerTo;
 use mechi_core::apply::state::State;
 use mechi_core::auth::users::Auth;
 use mechi_core::entry::LogTail;
-use mechi_core::flush::Flusher;
 use mechi_core::input::Input;
 use mechi_core::limits::GRPC_OVERHEAD_BYTES;
 use mechi_core::member::{Member as Core, MemberConfig};
@@ -55,6 +54,9 @@ use tokio::sync::{mpsc, watch as signals};
 /// The share of the memory limit that all reads together may hold.
 const READS_SHARE: u64 = 8;
 
+/// The largest share of sled's caches.
+const CACHE_SHARE: u64 = 8;
+
 const SPAWN: &str = "start a thread";
 
 /// What a thread calls when it cannot go on.
@@ -66,7 +68,7 @@ impl Member {
     /// - Errors: the disk cannot be queried, or a thread cannot be started.
     pub fn open(config: &Config, bootstrap: &Bootstrap, around: &Surroundings, loaded: Loaded) -> Result<Self> {
         let Loaded { settings, opened, position } = loaded;
-        let Opened { disk, locks, boot, state, store, flusher, snapshots, wal: log, applied, tail, audit, .. } = opened;
+        let Opened { disk, locks, boot, state, database, snapshots, wal: log, applied, tail, audit, .. } = opened;
         let (space, quota) = measure_disk(config, &disk, &state, snapshots.last())?;
 
         // The threads feed each other, so all queues come before the first thread.
@@ -75,19 +77,19 @@ impl Member {
         let (driver, driver_queue) = driver::queue(pending.clone(), request_timeout(config));
         let (wal, queue) = wal_queue();
         let (stopping, stopped) = signals::channel(false);
-        let fatal = on_fatal(store.clone(), pending.clone(), around.reopen.clone());
+        let fatal = on_fatal(database.clone(), pending.clone(), around.reopen.clone());
         let (progress, state) = (Arc::new(Progress::at(&state)), Arc::new(RwLock::new(state)));
         let (views, pins) = Default::default();
         #[rustfmt::skip]
         let parts = Parts {
-            config, bootstrap, around, settings, boot, disk, space, store, state, progress, views, pins, replies,
+            config, bootstrap, around, settings, boot, disk, space, database, state, progress, views, pins, replies,
             pending, driver, wal, fatal,
         };
 
         let (term, snapshot) = (tail.hard_state.term, snapshots.last().map_or(0, Manifest::index));
         let core = parts.core(tail, applied.0, snapshots.last())?;
         let (watches, watch) = parts.start_watches(term).context(SPAWN)?;
-        let keeper = Arc::new(parts.start_keeper(flusher, snapshots, watches.clone()).context(SPAWN)?);
+        let keeper = Arc::new(parts.start_keeper(snapshots, watches.clone()).context(SPAWN)?);
         keeper.scrub(audit);
         let peers = Arc::new(parts.start_peers(keeper.clone(), position));
         let handle = parts.handle(quota, &watches, &keeper, &peers, stopped);
@@ -100,9 +102,8 @@ impl Member {
         let driver = parts.driver(core, driver_queue, stage, keeper.clone(), peers.clone()).spawn().context(SPAWN)?;
 
         let threads = Threads { driver, apply, watch, wal };
-        let Parts { disk, space, pending, driver, wal, store, .. } = parts;
-        let syncs = disk.syncs();
-        Ok(Self { handle, space, pending, keeper, driver, wal, peers, store, threads, stopping, syncs, _locks: locks })
+        let Parts { space, pending, driver, wal, database, .. } = parts;
+        Ok(Self { handle, space, pending, keeper, driver, wal, peers, database, threads, stopping, _locks: locks })
     }
 }
 
@@ -116,7 +117,7 @@ struct Parts<'a> {
     boot: u64,
     disk: RealDisk,
     space: Arc<Space>,
-    store: Arc<SledStore>,
+    database: Arc<Database>,
     state: Arc<RwLock<State>>,
     progress: Arc<Progress>,
     views: Arc<Views>,
@@ -175,14 +176,15 @@ impl Parts<'_> {
             replies.send(batch.into_iter().map(|(slot, message)| Reply::Watch(slot, message)).collect());
         });
         let on_fatal = Box::new(move |error| fatal(&error));
-        Watches::spawn(config, header, revision, source, self.store.clone(), deliver, on_fatal)
+        Watches::spawn(config, header, revision, source, self.database.clone(), deliver, on_fatal)
     }
 
-    fn start_keeper(&self, flusher: Flusher, snapshots: Vec<Manifest>, watches: Watches) -> io::Result<Keeper> {
+    fn start_keeper(&self, snapshots: Vec<Manifest>, watches: Watches) -> io::Result<Keeper> {
         let (views, space) = (self.views.clone(), self.space.clone());
         let hooks = Hooks {
-            floor: Box::new(move || views.floor().min(watches.dispatched())),
-            may_flush: Box::new(move |bytes| space.may_flush(bytes)),
+            floor: Box::new(move || views.floor()),
+            dispatched: Box::new(move || watches.dispatched()),
+            has_room: Box::new(move |bytes| space.has_room(bytes)),
             fatal: self.fatal.clone(),
             space: self.space.clone(),
             wal: self.wal.clone(),
@@ -195,19 +197,21 @@ impl Parts<'_> {
             snapshots: recovery::SNAP_DIR.to_owned(),
             member: self.id(),
             budget: MemoryBudget { limit: self.settings.resident_bytes },
-            flush_age: self.config.store_flush_interval,
+            cache_bytes: self.config.memory_limit / CACHE_SHARE,
+            flush_age: match self.config.store_flush_interval {
+                Duration::ZERO => FLUSH_AGE_MAX,
+                interval => interval.min(FLUSH_AGE_MAX),
+            },
             snapshot_log_bytes: self.config.snapshot_log_bytes,
         };
-        Keeper::start(config, self.state.clone(), self.store.clone(), flusher, snapshots, hooks)
+        Keeper::start(config, self.state.clone(), self.database.clone(), snapshots, hooks)
     }
 
     fn start_peers(&self, keeper: Arc<Keeper>, position: Position) -> Peers {
         let Self { config, bootstrap, around, .. } = self;
         let (state, weak, progress) = (self.state.read(), Arc::downgrade(&self.state), self.progress.clone());
-        let budget = MemoryBudget { limit: self.settings.resident_bytes };
         let founders = bootstrap.members.clone();
-        let local =
-            local_member(&self.driver, progress.clone(), weak.clone(), (self.boot, position), &around.reopen, founders);
+        let local = local_member(&self.driver, progress.clone(), weak, (self.boot, position), &around.reopen, founders);
         let peers = PeersConfig {
             cluster_id: self.settings.identity.cluster_id,
             own: MemberId(self.id()),
@@ -221,9 +225,6 @@ impl Parts<'_> {
             pins: self.pins.clone(),
             repair: Arc::new(move |name| keeper.repair(name)),
             applied: Arc::new(move || progress.applied_index.load(Relaxed)),
-            may_preload: Arc::new(move |manifest| {
-                weak.upgrade().is_some_and(|state| preload::fits(manifest, budget, state.read().mvcc.resident_bytes()))
-            }),
             election_timeout: config.election_timeout,
             message_bytes_max: peers::message_bytes_max(config.max_request_bytes),
             snapshot_silence: Timeouts::snapshot_silence(config.election_timeout),
@@ -244,7 +245,7 @@ impl Parts<'_> {
     ) -> MemberHandle {
         let Self { config, around, .. } = self;
         let (budget, on_error) = (config.memory_limit / READS_SHARE, unreadable(stopping.clone(), self.fatal.clone()));
-        let reads = Reads::new(self.state.clone(), self.store.clone(), self.views.clone(), budget, on_error);
+        let reads = Reads::new(self.state.clone(), self.database.clone(), self.views.clone(), budget, on_error);
         let authenticator =
             Authenticator::new(&config.auth_token, around.jwt.clone(), config.auth_token_ttl, config.bcrypt_cost);
         MemberHandle::new(Inner {
@@ -264,7 +265,7 @@ impl Parts<'_> {
             authenticator: Arc::new(authenticator),
             keeper: keeper.clone(),
             exports: Exports::new(self.disk.clone(), keeper.clone(), self.pins.clone()),
-            store: self.store.clone(),
+            database: self.database.clone(),
             metrics: around.metrics.clone(),
             request_timeout: request_timeout(config),
             peers: peers.clone(),
@@ -286,16 +287,17 @@ impl Parts<'_> {
                 let _ = reopen.try_send(Reopen::Removed(Removal::Removed));
             }
         });
-        let (evicting, sweeping) = (keeper.clone(), keeper.clone());
+        let (evicting, measuring, sweeping) = (keeper.clone(), keeper.clone(), keeper.clone());
         Applier {
             members_changed,
             state: self.state.clone(),
-            values: self.store.clone(),
+            values: self.database.clone(),
             answer: AnswerTo { member: id, boot: self.boot },
             pending: self.pending.clone(),
             driver: self.driver.clone(),
             progress: self.progress.clone(),
             wait_for_memory: Box::new(move |timeout| evicting.wait_for_room(timeout)),
+            has_memory: Box::new(move |state| measuring.has_room(state)),
             compacted: Box::new(move || sweeping.wake()),
             watches: handle.watches().clone(),
             authenticator: handle.0.authenticator.clone(),
@@ -371,11 +373,11 @@ fn replica_config(config: &Config, own: u64, boot: u64, state: &State) -> Replic
 
 /// The function for an error that this member cannot go on from. If only the database is lost, the program starts
 /// again without it, else the process ends.
-fn on_fatal(store: Arc<SledStore>, pending: Pending, reopen: mpsc::Sender<Reopen>) -> OnFatal {
+fn on_fatal(database: Arc<Database>, pending: Pending, reopen: mpsc::Sender<Reopen>) -> OnFatal {
     Arc::new(move |error| match error {
         Fatal::EngineLost(why) => {
             // This comes first: from here on no reader and no snapshot uses a state that was changed in part.
-            let _ = store.lose(why.clone());
+            let _ = database.store.lose(why.clone());
             pending.stop();
             // A request to reopen that waits already serves this one too.
             if reopen.try_send(Reopen::StoreLost).is_ok() {

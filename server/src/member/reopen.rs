@@ -2,7 +2,6 @@
 
 use super::bootstrap::outdated::Position;
 use crate::peer::Removal;
-use crate::storage::recovery::preload::Preloaded;
 use mechi_core::types::{Index, Term};
 use std::fmt;
 
@@ -15,8 +14,6 @@ pub enum Reopen {
         index: Index,
         /// Its term.
         term: Term,
-        /// Its state, if that was restored during the fetch.
-        preloaded: Option<Box<Preloaded>>,
     },
     /// An agreeing majority has another digest: the database is not what the WAL says.
     Diverged {
@@ -56,7 +53,7 @@ impl Reopen {
 impl fmt::Display for Reopen {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::SnapshotReceived { index, term, .. } => {
+            Self::SnapshotReceived { index, term } => {
                 write!(f, "received a snapshot up to index {index} of term {term}")
             }
             Self::Diverged { index } => {

@@ -4,7 +4,6 @@
 //! member has already are not fetched: equal names mean equal bytes. Writes continue meanwhile; opening the member
 //! again installs the snapshot. If memory allows, its state is restored while the chunks arrive.
 
-use super::arrivals::Arrivals;
 use super::offer;
 use super::pull::Puller;
 use super::shared::{Member, Shared};
@@ -12,7 +11,6 @@ use crate::failpoint::failpoint;
 use crate::fatal::end_process;
 use crate::limits::PEER_MANIFEST_BYTES_MAX;
 use crate::storage::pins::PART;
-use crate::storage::recovery::preload::Preloaded;
 use mechi_core::disk::{self, Disk, File, join};
 use mechi_core::outcome::Fatal;
 use mechi_core::snapshot;
@@ -24,7 +22,6 @@ use mechi_proto::mechipeerpb::peer_message::Message;
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
-use std::sync::mpsc::SyncSender;
 use std::time::Instant;
 use thiserror::Error as ThisError;
 use tokio::task::spawn_blocking;
@@ -117,13 +114,13 @@ async fn take(shared: &Arc<Shared>, member: &Member, offer: &Offer) -> bool {
     let result = taking.run(member).await;
     network.snapshot_receive_inflights_total.with_label_values(&label).dec();
     match result {
-        Ok((bytes, preloaded)) => {
+        Ok(bytes) => {
             tracing::info!(from = member.label, index, term, bytes, "received and saved database snapshot");
             network.snapshot_receive_success.with_label_values(&label).inc();
             let took = began.elapsed().as_secs_f64();
             network.snapshot_receive_total_duration_seconds.with_label_values(&label).observe(took);
             network.snap_db_save_total_duration_seconds.observe(took);
-            (shared.local.snapshot_received)(index, term, preloaded);
+            (shared.local.snapshot_received)(index, term);
             true
         }
         Err(FetchError::Unsynced(error)) => end_process(&error),
@@ -146,13 +143,13 @@ struct Taking {
 }
 
 impl Taking {
-    /// Returns the number of fetched bytes, and the snapshot's state if it was restored meanwhile.
-    async fn run(&mut self, member: &Member) -> Result<(u64, Option<Preloaded>), FetchError> {
+    /// Returns the number of fetched bytes.
+    async fn run(&mut self, member: &Member) -> Result<u64, FetchError> {
         let Offer { index, term, .. } = self.offer;
         let name = offer::name(index, term);
         self.shared.config.pins.fetch_manifest(&name);
         if self.is_there(&name).await? {
-            return Ok((0, None));
+            return Ok(0);
         }
         let mut puller = Puller::new(self.shared.clone(), member.id, self.offer.clone());
         // Manifests of different members differ, so a part of one is not continued.
@@ -165,29 +162,12 @@ impl Taking {
         self.fetched.extend(missing.iter().map(|chunk| part(&chunk.name())));
         self.check_room(&missing)?;
         self.fetched.extend(missing.iter().map(Chunk::name));
-        let (arrived, arrivals) = Arrivals::of(&missing);
-        let whole = manifest.clone();
-        let preloading = self.on_disk(move |shared| Ok(arrivals.preload(shared, &whole)));
-        let (fetched, preloaded) = tokio::join!(self.fetch_chunks(&mut puller, &missing, arrived), preloading);
-        let preloaded = fetched.and(preloaded)?;
-        let _timer = self.shared.config.metrics.snap_db_fsync_duration_seconds.start_timer();
-        self.finish(manifest, preloaded.as_ref().map(Preloaded::manifest).cloned()).await?;
-        Ok((puller.bytes, preloaded))
-    }
-
-    /// Fetches chunks in their order, and reports each to `arrived`.
-    async fn fetch_chunks(
-        &self,
-        puller: &mut Puller,
-        chunks: &[Chunk],
-        arrived: SyncSender<Chunk>,
-    ) -> Result<(), FetchError> {
-        for chunk in chunks {
-            self.fetch_chunk(puller, chunk).await?;
-            // There is no receiver if the state is not restored.
-            let _ = arrived.try_send(*chunk);
+        for chunk in &missing {
+            self.fetch_chunk(&mut puller, chunk).await?;
         }
-        Ok(())
+        let _timer = self.shared.config.metrics.snap_db_fsync_duration_seconds.start_timer();
+        self.finish(manifest).await?;
+        Ok(puller.bytes)
     }
 
     /// Runs disk accesses on a blocking thread.
@@ -303,9 +283,8 @@ impl Taking {
         .await
     }
 
-    /// Makes the names of the chunks durable, then gives the manifest its name, then reads all chunks back, unless they were
-    /// just `decoded`.
-    async fn finish(&self, manifest: Manifest, decoded: Option<Manifest>) -> Result<(), FetchError> {
+    /// Makes the names of the chunks durable, then gives the manifest its name, then reads all chunks back.
+    async fn finish(&self, manifest: Manifest) -> Result<(), FetchError> {
         self.on_disk(move |shared| {
             let (disk, dir) = (&shared.config.disk, &shared.config.snapshots);
             let (path, temporary) = (join(dir, &manifest.name()), join(dir, &part(&manifest.name())));
@@ -314,7 +293,7 @@ impl Taking {
             sync_names()?;
             disk.rename(&temporary, &path)?;
             sync_names()?;
-            if let Err(error) = snapshot::verify_unless_decoded(disk, dir, &manifest, decoded.as_ref()) {
+            if let Err(error) = snapshot::verify(disk, dir, &manifest) {
                 // A manifest must not exist without its chunks.
                 disk.unlink(&path)?;
                 sync_names()?;

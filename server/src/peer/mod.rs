@@ -3,9 +3,8 @@
 //! Each direction between two members has two connections, one for urgent messages and one for the rest; files of
 //! snapshots are pulled over a third. docs/formats.md has the messages. In reading order: [`peers`] (the handle),
 //! [`hello`] (the handshake), `timeouts`, `dial`, `queue`, `outbound`, `inbound`, `lease`, `fence`; and for snapshots `offer` and
-//! `serve` on the sender's side, `fetch`, `pull` and `arrivals` on the receiver's.
+//! `serve` on the sender's side, `fetch` and `pull` on the receiver's.
 
-mod arrivals;
 mod dial;
 mod fence;
 mod fetch;
@@ -28,7 +27,6 @@ pub use hello::{History, Lane, Removal};
 pub use peers::{PeerStatus, Peers, PeersConfig};
 pub use timeouts::Timeouts;
 
-use crate::storage::recovery::preload::Preloaded;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use mechi_core::input::Input;
@@ -77,7 +75,7 @@ pub enum Outgoing {
 type AskLessor<T> = Box<dyn Fn(LeaseId) -> BoxFuture<'static, Result<T, Error>> + Send + Sync>;
 
 /// The function of [`LocalMember`] that takes a fetched snapshot.
-type SnapshotReceived = Box<dyn Fn(Index, Term, Option<Preloaded>) + Send + Sync>;
+type SnapshotReceived = Box<dyn Fn(Index, Term) + Send + Sync>;
 
 /// The member of this process, as its connections use it. No function may block.
 pub struct LocalMember {

@@ -22,7 +22,6 @@ use mechi_core::input::Input;
 use mechi_core::lease::Remaining;
 use mechi_core::limits::{ENTRY_BYTES_MAX, RAFT_MESSAGE_BYTES_MAX, READ_TIMEOUT_MS};
 use mechi_core::outcome::Error;
-use mechi_core::snapshot::manifest::Manifest;
 use mechi_core::types::{Index, LeaseId, MemberId};
 use mechi_proto::mechipeerpb::PeerProbe;
 use mechi_proto::mechipeerpb::peer_client::PeerClient;
@@ -62,8 +61,6 @@ pub struct PeersConfig {
     pub repair: Arc<dyn Fn(&str) + Send + Sync>,
     /// Returns this member's applied index; older snapshots are not fetched.
     pub applied: Arc<dyn Fn() -> Index + Send + Sync>,
-    /// Whether there is memory to restore a snapshot's state while it is fetched; may wait for the state's lock.
-    pub may_preload: Arc<dyn Fn(&Manifest) -> bool + Send + Sync>,
     /// The [`Timeouts`] of connections follow it.
     pub election_timeout: Duration,
     /// Bytes of one message; [`message_bytes_max`] except in tests.

@@ -7,17 +7,18 @@ use crate::pipeline::driver::{Committed, DriverHandle};
 use crate::pipeline::fast;
 use crate::pipeline::pending::Pending;
 use crate::pipeline::stage::{Next, Worker};
-use crate::storage::store::sled::SledStore;
+use crate::storage::store::Database;
 use crate::telemetry::gauges;
 use crate::telemetry::metrics::Metrics;
 use crate::watch::Watches;
 use mechi_core::apply::state::State;
-use mechi_core::apply::{self, AnswerTo, Outcomes};
+use mechi_core::apply::{self, AnswerTo, Outcomes, cold};
 use mechi_core::command;
 use mechi_core::entry::{Entry, EntryKind};
 use mechi_core::input::Input;
 use mechi_core::lease::LeaseEvent;
 use mechi_core::outcome::Fatal;
+use mechi_core::store::Prefetched;
 use parking_lot::RwLock;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
@@ -82,7 +83,7 @@ pub struct Applier {
     /// The replicated state.
     pub state: Arc<RwLock<State>>,
     /// The values that have left memory.
-    pub values: Arc<SledStore>,
+    pub values: Arc<Database>,
     /// This member and boot, whose clients' commands are answered.
     pub answer: AnswerTo,
     /// The waiting clients.
@@ -93,6 +94,8 @@ pub struct Applier {
     pub progress: Arc<Progress>,
     /// Blocks while memory is far above its budget, at most for the given time.
     pub wait_for_memory: Box<dyn Fn(Duration) + Send>,
+    /// Whether memory is within that bound.
+    pub has_memory: Box<dyn Fn(&State) -> bool + Send>,
     /// Called after a compaction, whose revisions can then be removed.
     pub compacted: Box<dyn Fn() + Send>,
     /// The watch hub.
@@ -114,13 +117,15 @@ impl Worker<Committed> for Applier {
         if committed.drain(..).all(goes_on) { Next::Message } else { Next::Never }
     }
 
-    /// A few writes of single keys are brief, unless they may have to wait for the store or for a reader.
+    /// A few writes of single keys are brief, unless they may have to wait for the database, for memory or for a reader.
     fn is_brief(&self, committed: &[Committed]) -> bool {
         let [Committed::Entries(entries)] = committed else { return false };
         entries.iter().map(|entry| entry.data.len()).sum::<usize>() <= FAST_PATH_BYTES_MAX
-            && !self.values.is_in_use()
             && !self.state.is_locked()
             && entries.iter().all(|entry| entry.kind == EntryKind::Normal && command::writes_single_keys(&entry.data))
+            && self.state.try_read().is_some_and(|state| {
+                (self.has_memory)(&state) && cold::of_entries(&state.mvcc, entries, self.answer.member).is_empty()
+            })
     }
 }
 
@@ -130,10 +135,13 @@ impl Applier {
         let Some(last) = entries.last() else { return Ok(()) };
         self.progress.committed_index.fetch_max(last.index, Ordering::Relaxed);
         self.progress.committed_term.store(last.term, Ordering::Relaxed);
-        // The fast path must not wait. It stops applying once memory is short enough for the store to be used.
+        // The fast path must not wait, and takes only entries that need neither memory nor the database.
+        let mut cold = Vec::new();
         if !fast::is_current() {
             (self.wait_for_memory)(ROOM_TIMEOUT);
+            cold = cold::of_entries(&self.state.read().mvcc, entries, self.answer.member);
         }
+        let values = Prefetched::new(&*self.values, &cold).inspect_err(|fatal| (self.fatal)(fatal))?;
         failpoint!("apply_before");
         let mut out = Outcomes::default();
         let (mut revision, mut auth_revision, mut live) = (0, 0, 0);
@@ -143,7 +151,7 @@ impl Applier {
             let began = Instant::now();
             let mut state = self.state.write();
             let before = state.mvcc.revision();
-            let applied = apply::apply(&mut state, entry, self.answer, &*self.values, &mut out);
+            let applied = apply::apply(&mut state, entry, self.answer, &values, &mut out);
             applied.inspect_err(|fatal| (self.fatal)(fatal))?;
             (revision, auth_revision, live) = (state.mvcc.revision(), state.auth.enforced(), state.mvcc.live_bytes());
             gauges::entry(&self.metrics, &state.mvcc, before + 1, began.elapsed().as_secs_f64());

@@ -1,6 +1,6 @@
 //! Disk space: what is reserved, what is deleted on a full disk, and when requests that need more space are refused.
 
-use crate::limits::{DISK_PART_BYTES_MAX, DISK_PART_BYTES_MIN};
+use crate::limits::{DISK_PART_BYTES_MAX, DISK_PART_BYTES_MIN, STORE_SPARE_BYTES};
 use crate::storage::disk::RealDisk;
 use crate::storage::recovery::space::{self, Freed};
 use crate::storage::recovery::{SNAP_DIR, WAL_DIR};
@@ -22,9 +22,6 @@ const BALLAST_STEP_BYTES: u64 = 1 << 20;
 
 /// Failures to look at the disk or to free space are logged at most once in this time.
 const FAILURE_LOG_PAUSE: Duration = Duration::from_secs(60);
-
-/// Below this many ballasts of free bytes nothing is flushed: the store does not survive a full disk.
-const FLUSH_BALLASTS: u64 = 2;
 
 /// Free space, in ballasts, that has to be left beside a snapshot: for the WAL of deletes, compactions and revokes, and for the
 /// flush that follows them.
@@ -56,9 +53,9 @@ pub fn disk_bytes(path: &Path) -> std::io::Result<(u64, u64)> {
     Ok((fs.f_blocks.saturating_mul(fs.f_frsize), fs.f_bavail.saturating_mul(fs.f_frsize)))
 }
 
-/// The size in the store of `bytes` of records: measured at 1.65 times for values of 32 KiB.
+/// The size in the database of `bytes` of records that do not compress.
 fn stored(bytes: u64) -> u64 {
-    bytes.saturating_add(bytes / 4 * 3)
+    bytes.saturating_add(bytes / 4)
 }
 
 /// Watches the free space of the data directory's disk.
@@ -128,10 +125,9 @@ impl Space {
         before / self.look_bytes != (before + bytes) / self.look_bytes
     }
 
-    /// Whether the disk has room for a flush of `bytes`; if so, the flush counts as begun.
-    pub fn may_flush(&self, bytes: u64) -> bool {
-        self.flushing.store(self.admitted.load(Relaxed), Relaxed);
-        let needed = stored(bytes).saturating_add(self.ballast_bytes * FLUSH_BALLASTS);
+    /// Whether the disk has room for `bytes` more of records in the database.
+    pub fn has_room(&self, bytes: u64) -> bool {
+        let needed = stored(bytes).saturating_add(STORE_SPARE_BYTES);
         match self.free_bytes() {
             Ok(free) => free >= needed,
             // A failed check does not count as a full disk.
@@ -140,6 +136,11 @@ impl Space {
                 true
             }
         }
+    }
+
+    /// Call this when a flush begins.
+    pub fn flush_begins(&self) {
+        self.flushing.store(self.admitted.load(Relaxed), Relaxed);
     }
 
     /// Call this when the flush that began last is in the store.
@@ -266,7 +267,7 @@ mod tests {
         std::fs::write(dir.path().join("member"), "").unwrap();
         space.look(0);
         assert!(!space.is_tight(), "the disk did not say that it is full");
-        assert!(space.may_flush(0));
+        assert!(space.has_room(0));
         // A disk that was full counts as full until a look succeeds.
         space.give_up();
         space.look(0);
@@ -300,7 +301,7 @@ mod tests {
         space.admitted(space.free_bytes().unwrap());
         space.look(0);
         assert!(space.is_tight());
-        assert!(space.may_flush(0));
+        space.flush_begins();
         space.flushed();
         space.look(0);
         assert!(!space.is_tight());

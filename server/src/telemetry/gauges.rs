@@ -1,9 +1,11 @@
-//! Counts applied entries and their outcomes.
+//! Counts applied entries and their outcomes, and shows what the database and memory hold.
 
 use crate::telemetry::metrics::Metrics;
 use mechi_core::apply::{Counts, Outcomes};
 use mechi_core::lease::LeaseEvent;
 use mechi_core::mvcc::Mvcc;
+use mechi_core::store::catalog::Catalog;
+use mechi_core::store::generation::Generation;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 /// Seconds above which an entry counts as slowly applied (etcd: 100 ms).
@@ -51,4 +53,27 @@ pub fn outcomes(metrics: &Metrics, out: &Outcomes, seconds: f64) {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         metrics.mvcc.db_compaction_last.set(i64::try_from(now.as_secs()).unwrap_or(i64::MAX));
     }
+}
+
+/// Shows what the database holds, and counts its `reads` since the last call.
+pub fn database(metrics: &Metrics, catalog: &Catalog, reads: u64) {
+    let sum = |of: fn(&Generation) -> u64| gauge(catalog.generations().map(of).sum());
+    metrics.mechi.store_generations.set(sum(|_| 1));
+    metrics.mechi.store_records.set(sum(|generation| generation.live_records().into()));
+    metrics.mechi.store_stored_bytes.set(sum(Generation::stored_bytes));
+    metrics.mechi.store_live_bytes.set(sum(Generation::live_bytes));
+    metrics.mechi.store_dead_bytes.set(sum(Generation::dead_bytes));
+    metrics.mechi.store_reads_total.inc_by(reads);
+}
+
+/// Shows what memory holds, and what the database lacks.
+pub fn memory(metrics: &Metrics, mvcc: &Mvcc) {
+    metrics.mechi.store_flushed_revision.set(mvcc.flushed());
+    metrics.mechi.store_unflushed_bytes.set(gauge(mvcc.unflushed_bytes()));
+    metrics.mechi.resident_bytes.set(gauge(mvcc.resident_bytes()));
+    metrics.mechi.cold_keys.set(gauge(mvcc.cold_keys()));
+}
+
+fn gauge(number: u64) -> i64 {
+    i64::try_from(number).unwrap_or(i64::MAX)
 }

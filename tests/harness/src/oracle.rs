@@ -37,11 +37,11 @@ pub fn proxies() -> PathBuf {
     need("proxies")
 }
 
-/// The first released version of Mechi; `None`, after a [`skip`], if the repository's history is missing.
-pub fn released_mechi() -> Option<PathBuf> {
-    let path = dir().join("mechi-891b699");
+/// The released version of Mechi at `commit`; `None`, after a [`skip`], if the repository's history is missing.
+pub fn released_mechi(commit: &str) -> Option<PathBuf> {
+    let path = dir().join(format!("mechi-{commit}"));
     if !path.exists() {
-        skip("no build of 891b699: the repository's history is missing");
+        skip(&format!("no build of {commit}: the repository's history is missing"));
     }
     path.exists().then_some(path)
 }

@@ -142,9 +142,9 @@ pub const TABLE: &[Mutant] = &[
     ),
     // Opening.
     by_both(
-        "use_sled_after_power_cut",
-        "the store is used after a power cut",
-        &[instead("store/usable.rs", "folder.made_in == folder.boot || folder.clean.is_some()", "true")],
+        "checkpoint_without_seal",
+        "a checkpoint names generations that are not sealed",
+        &[instead("store/checkpoint.rs", "self.unsealed.iter().try_for_each(|id| store.seal(*id))?;", "")],
     ),
     by_both(
         "applied_above_commit_at_open",
@@ -314,9 +314,13 @@ pub const TABLE: &[Mutant] = &[
         &[instead("mvcc/key_index.rs", "self.main < compact", "self.main <= compact")],
     ),
     by_simulator(
-        "swept_under_export",
-        "old versions are swept while a snapshot reads them",
-        &[instead("mvcc/export.rs", "self.compacted.unwrap_or(-1)", "i64::MAX")],
+        "merge_misses_a_sweep",
+        "records that die during a merge stay alive in its copy",
+        &[instead(
+            "store/catalog.rs",
+            "self.merge.as_mut().map(|merge| &mut merge.writer.generation)",
+            "None::<&mut Generation>",
+        )],
     ),
     by_simulator(
         "watch_cursor_reset_by_snapshot",

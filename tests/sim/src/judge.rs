@@ -370,7 +370,7 @@ impl Replay<'_> {
             }
             let mut job = HashJob::new(&state.mvcc, 0).map_err(|error| format!("H1: {id}: {error}"))?;
             while job.step(&state.mvcc).map_err(|error| format!("H1: {id}: {error}"))? {}
-            let hash = job.finish(&values).map_err(|error| format!("H1: {id}: {error}"))?;
+            let hash = job.finish().map_err(|error| format!("H1: {id}: {error}"))?;
             let seen = (hash.hash, state.to_meta());
             match &first {
                 None => first = Some(seen),

@@ -3,12 +3,8 @@
 use super::damage::Damage;
 use super::shadow::Shadow;
 use crate::tested_core::disk::sim::{Fate, Pending, SimDisk};
-use crate::tested_core::outcome::Fatal;
 use crate::tested_core::store::mem::MemStore;
-use crate::tested_core::store::{Batch, Store};
-use bytes::Bytes;
 use mechi_harness::rng::Rng;
-use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
@@ -18,100 +14,11 @@ pub(super) const WAL_DIR: &str = "wal";
 /// The snapshots' directory.
 pub(super) const SNAP_DIR: &str = "snap";
 
-/// The number of earlier states of a store to which a crash can revert it.
-const PAST_MAX: usize = 5;
-
-/// One of this many commits is kept as an earlier state.
-const PAST_EVERY: u64 = 7;
-
-/// The database: a map that keeps some of its earlier states.
-#[derive(Clone, Default)]
-pub(super) struct SimStore(Rc<RefCell<Versions>>);
-
-#[derive(Default)]
-struct Versions {
-    now: MemStore,
-    past: Vec<MemStore>,
-    commits: u64,
-    /// After a power cut, lookups of single keys may differ from a scan.
-    misled: bool,
-}
-
-impl Store for SimStore {
-    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Fatal> {
-        self.0.borrow().now.get(key)
-    }
-    fn last(&self, from: &[u8], to: &[u8]) -> Result<Option<(Bytes, Bytes)>, Fatal> {
-        let versions = self.0.borrow();
-        if versions.misled { Ok(None) } else { versions.now.last(from, to) }
-    }
-    fn scan(&self, from: &[u8], to: &[u8], visit: &mut dyn FnMut(&[u8], &[u8]) -> bool) -> Result<(), Fatal> {
-        self.0.borrow().now.scan(from, to, visit)
-    }
-    fn commit(&self, batch: Batch) -> Result<(), Fatal> {
-        let mut versions = self.0.borrow_mut();
-        versions.commits += 1;
-        if versions.commits.is_multiple_of(PAST_EVERY) {
-            let copy = versions.now.clone();
-            versions.past.push(copy);
-            if versions.past.len() > PAST_MAX {
-                let place = versions.commits as usize / PAST_EVERY as usize % PAST_MAX;
-                versions.past.remove(place);
-            }
-        }
-        versions.now.commit(batch)
-    }
-}
-
-impl SimStore {
-    fn of(map: MemStore) -> Self {
-        Self(Rc::new(RefCell::new(Versions { now: map, ..Versions::default() })))
-    }
-
-    /// A copy of the current store, as after an orderly stop.
-    pub(super) fn closed(&self) -> Self {
-        Self::of(self.0.borrow().now.clone())
-    }
-
-    /// The store after a crash: any earlier state, or the last.
-    fn after_kill(&self, rng: &mut Rng) -> Self {
-        let versions = self.0.borrow();
-        let choice = rng.below(2 * versions.past.len() as u64 + 2) as usize;
-        Self::of(versions.past.get(choice).unwrap_or(&versions.now).clone())
-    }
-
-    /// The store with a flipped bit in one value; `None` if it is empty.
-    fn damaged(&self, rng: &mut Rng) -> Option<Self> {
-        let map = self.0.borrow().now.clone();
-        let mut pairs = Vec::new();
-        map.scan(&[], &[0xff; 16], &mut |key, value| {
-            pairs.push((key.to_vec(), value.to_vec()));
-            true
-        })
-        .expect("a map in memory can be read");
-        pairs.retain(|(_, value)| !value.is_empty());
-        let mut pair = (!pairs.is_empty()).then(|| rng.pick(&pairs).clone())?;
-        let place = rng.below(pair.1.len() as u64) as usize;
-        pair.1[place] ^= 1 << rng.below(8);
-        map.commit(Batch { puts: vec![pair], removes: Vec::new() }).expect("a map in memory can be written");
-        Some(Self::of(map))
-    }
-}
-
-/// The directory of a store, with the boot of the machine in its name.
-#[derive(Clone)]
-pub(super) struct StoreFolder {
-    /// Its content.
-    pub(super) store: SimStore,
-    /// The boot of the machine in which it was created.
-    pub(super) made_in: String,
-}
-
 /// The damage that a crash does to a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum StoreLoss {
-    /// It reverts to any state since it was last closed.
-    Older,
+    /// The generations that are not sealed are lost.
+    Unsealed,
     /// It is gone.
     Gone,
     /// It is there and empty.
@@ -126,12 +33,10 @@ pub(super) enum StoreLoss {
 pub(super) struct Machine {
     /// The disk.
     pub(super) disk: SimDisk,
-    /// The store's folder, if there is one.
-    pub(super) folder: Option<StoreFolder>,
-    /// The number of boots of the machine.
-    pub(super) boot: u64,
-    /// Whether the store was closed and synced, and not opened since.
-    pub(super) closed: bool,
+    /// The database, if there is one.
+    pub(super) store: Option<Rc<MemStore>>,
+    /// Whether a fault has damaged or replaced it since the last open.
+    pub(super) is_store_spoilt: bool,
     /// What the log must hold.
     pub(super) shadow: Shadow,
     /// Damaged places, by fault.
@@ -149,9 +54,8 @@ impl Machine {
         disk.keep_overwritten();
         Self {
             disk,
-            folder: None,
-            boot: 1,
-            closed: false,
+            store: None,
+            is_store_spoilt: false,
             shadow: Shadow::default(),
             damages: Vec::new(),
             sync_error: None,
@@ -176,27 +80,29 @@ impl Machine {
         }
     }
 
-    /// The machine's boot in the form that a directory's name has.
-    pub(super) fn boot_name(&self) -> String {
-        format!("boot-{}", self.boot)
-    }
-
     /// The process is killed.
     pub(super) fn kill(&mut self, loss: StoreLoss, rng: &mut Rng) {
-        if !self.closed {
-            self.lose(loss, rng);
-        }
+        let Some(store) = self.store.take().map(|store| store.crashed()) else { return };
+        self.is_store_spoilt |= loss != StoreLoss::Unsealed;
+        self.store = match loss {
+            // The caller replaces a foreign store, since it knows the other members.
+            StoreLoss::Unsealed | StoreLoss::Foreign => Some(Rc::new(store)),
+            StoreLoss::Gone => None,
+            StoreLoss::Empty => Some(Rc::default()),
+            StoreLoss::Damaged => {
+                let generations: Vec<_> = store.generations().into_iter().filter(|(_, blocks)| *blocks > 0).collect();
+                if !generations.is_empty() {
+                    let (id, blocks) = *rng.pick(&generations);
+                    store.damage(id, rng.below(blocks.into()) as u32);
+                }
+                Some(Rc::new(store))
+            }
+        };
     }
 
     /// The machine loses power; any part of what was not synced is lost.
     pub(super) fn power_cut(&mut self, loss: StoreLoss, rng: &mut Rng) {
-        if !self.closed {
-            self.lose(loss, rng);
-            if let Some(folder) = &self.folder {
-                folder.store.0.borrow_mut().misled = true;
-            }
-        }
-        self.boot += 1;
+        self.kill(loss, rng);
         // A planned failure of an fsync did not happen.
         self.sync_error = None;
         // Usually almost everything or almost nothing survives, since the kernel had or had not written it yet.
@@ -209,29 +115,5 @@ impl Machine {
             },
             _ => Fate::Applied,
         });
-    }
-
-    /// The store was closed in order, so its content is on disk.
-    pub(super) fn close(&mut self) {
-        self.closed = true;
-        if let Some(folder) = &mut self.folder {
-            folder.store = folder.store.closed();
-        }
-    }
-
-    fn lose(&mut self, loss: StoreLoss, rng: &mut Rng) {
-        let Some(folder) = &mut self.folder else { return };
-        match loss {
-            StoreLoss::Older => folder.store = folder.store.after_kill(rng),
-            StoreLoss::Gone => self.folder = None,
-            StoreLoss::Empty => folder.store = SimStore::default(),
-            StoreLoss::Damaged => {
-                if let Some(damaged) = folder.store.damaged(rng) {
-                    folder.store = damaged;
-                }
-            }
-            // The caller replaces the store, since it knows the other members.
-            StoreLoss::Foreign => {}
-        }
     }
 }

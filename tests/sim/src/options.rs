@@ -42,8 +42,8 @@ pub struct Options {
     pub snapshots_kept: usize,
     /// Entries after which a member flushes into its store.
     pub flush_entries: u64,
-    /// Index from which on members use their stores; before, all data is in memory alone.
-    pub store_from: u64,
+    /// Bytes at which a generation of the database is full.
+    pub generation_bytes: u64,
     /// How long a message takes.
     pub latency: Span,
     /// Messages lost, in a thousand, while nothing is wrong.
@@ -100,7 +100,7 @@ impl Options {
             operator,
             density,
             weights,
-            store_from: *store.pick(&[0, 0, 150, u64::MAX, u64::MAX]),
+            generation_bytes: *store.pick(&[512, 2 << 10, 16 << 10]),
             tick_ms,
             election_ticks: *rng.pick(&[8, 10, 10]),
             segment_bytes: *rng.pick(&[4 << 10, 8 << 10, 16 << 10, 64 << 10]),
@@ -172,11 +172,7 @@ impl fmt::Display for Options {
         let ms = |us: u64| us as f64 / 1_000.0;
         let span = |span: &Span| format!("{:.2} to {:.2} ms", ms(span.min), ms(span.max));
         let election = ms(self.election_us());
-        let store = match self.store_from {
-            0 => "from the beginning".to_owned(),
-            u64::MAX => "never: all data is in memory".to_owned(),
-            index => format!("from index {index} on"),
-        };
+        let store = format!("generations of {} bytes", self.generation_bytes);
         let operator = match self.operator {
             0 => "nobody".to_owned(),
             pause => format!("somebody, every {:.0} ms on the average", pause as f64 * election),

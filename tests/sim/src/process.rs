@@ -8,7 +8,7 @@ mod log;
 mod open;
 
 use super::ledger::Ledger;
-use super::machine::{Machine, SNAP_DIR, SimStore, StoreFolder, WAL_DIR};
+use super::machine::{Machine, SNAP_DIR, WAL_DIR};
 use super::options::Options;
 use super::work::{Ask, Outcome};
 use crate::tested_core::apply::state::State;
@@ -20,31 +20,33 @@ use crate::tested_core::effect::{Answer, Effect, Role};
 use crate::tested_core::entry::Entry;
 use crate::tested_core::entry::LogTail;
 use crate::tested_core::feature;
-use crate::tested_core::flush::{Flush, Flusher};
+use crate::tested_core::flush::{Flush, evict_all, flush_all};
 use crate::tested_core::input::{Input, Ticket, Token};
 use crate::tested_core::limits::SLICE_KEYS_MAX;
 use crate::tested_core::member::{Member, MemberConfig};
-use crate::tested_core::mvcc::{Export, HashJob};
+use crate::tested_core::mvcc::HashJob;
 use crate::tested_core::outcome::{Error, Fatal};
 use crate::tested_core::raft::ReplicaConfig;
-use crate::tested_core::recovery::{Base, open_base, replay, tail, term_at};
+use crate::tested_core::recovery::{Base, open_base, replay, tail};
 use crate::tested_core::restore;
 use crate::tested_core::snapshot::build::Builder;
 use crate::tested_core::snapshot::manifest::Manifest;
 use crate::tested_core::snapshot::{self};
-use crate::tested_core::store::applied::Applied;
-use crate::tested_core::store::usable::{self, Folder, Unusable};
-use crate::tested_core::store::{Blocks, Store};
+use crate::tested_core::store::catalog::{Catalog, Sizes, Stored};
+use crate::tested_core::store::checkpoint::Checkpoint;
+use crate::tested_core::store::mem::MemStore;
+use crate::tested_core::store::usable::{self, Unusable};
 use crate::tested_core::types::{Index, LeaseId, MemberId, MonoMillis, Term};
 use crate::tested_core::wal::record::Record;
 use crate::tested_core::wal::{self, Wal, WalOptions};
-use crate::tested_core::watch::{Config, Header, Input as HubInput, StreamId, WatchHub};
+use crate::tested_core::watch::{Config, Header, Input as HubInput, Load, StreamId, WatchHub};
 use bytes::Bytes;
 use log::{Round, WalAsk, Writing};
 use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mechipb::Command;
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
+use std::rc::Rc;
 
 /// Messages between members.
 #[derive(Clone, Debug)]
@@ -120,8 +122,13 @@ pub(super) struct Process {
     core: Member,
     disk: SimDisk,
     wal: Wal<SimDisk>,
-    store: SimStore,
-    flusher: Flusher,
+    store: Rc<MemStore>,
+    catalog: Catalog,
+    /// The applied index at the beginning of the last flush, and that of the last checkpoint.
+    flushed_at: Index,
+    checkpoint_at: Index,
+    /// The hub's loads, which its next step ends.
+    loads: Vec<Load>,
     snapshots: Vec<Manifest>,
     wal_queue: Vec<WalAsk>,
     /// Records for which the disk had no space.
@@ -137,8 +144,6 @@ pub(super) struct Process {
     caught_up: bool,
     flush: Option<Flush>,
     builder: Option<Builder<SimDisk>>,
-    /// Where `builder` gets its records while the store is not used.
-    export: Option<Export>,
     wants_snapshot: bool,
     /// Steps until a snapshot is tried again after the disk was full.
     patience: u64,
@@ -147,7 +152,6 @@ pub(super) struct Process {
     hash: Option<HashJob>,
     evictions: u64,
     flush_entries: u64,
-    store_from: u64,
     snapshot_entries: u64,
     snapshots_kept: usize,
     effects: Vec<Effect>,
@@ -242,7 +246,8 @@ impl Process {
 
     fn range(&self, range: &pb::RangeRequest) -> Result<Outcome, String> {
         let revision = self.state.mvcc.revision();
-        let result = kv::range(&self.state.mvcc, range, revision, &Blocks(&self.store)).map_err(say("range"))?;
+        let result =
+            kv::range(&self.state.mvcc, range, revision, &Stored(&self.catalog, &*self.store)).map_err(say("range"))?;
         Ok(Outcome::Read { at: self.state.applied_index, revision, result })
     }
 
@@ -355,7 +360,8 @@ impl Process {
             let Some(entry) = self.to_apply.pop_front() else { break };
             let mut out = Outcomes::default();
             let answer = apply::AnswerTo { member: self.id, boot: self.boot };
-            apply::apply(&mut self.state, &entry, answer, &Blocks(&self.store), &mut out).map_err(say("apply"))?;
+            apply::apply(&mut self.state, &entry, answer, &Stored(&self.catalog, &*self.store), &mut out)
+                .map_err(say("apply"))?;
             ledger.applies(self.id, at, &self.state)?;
             conf_changes.append(&mut out.conf_changes);
             feature_level = out.feature_level.or(feature_level);
@@ -381,10 +387,13 @@ impl Process {
     /// Does a bounded part of the watches' work; returns whether there is more.
     pub(super) fn watch(&mut self, acts: &mut Vec<Act>) -> Result<bool, String> {
         let mut out = Vec::new();
-        let more = self
-            .hub
-            .settle(&self.state.mvcc, &self.state.auth, &Blocks(&self.store), &mut out)
-            .map_err(say("watch"))?;
+        for load in std::mem::take(&mut self.loads) {
+            let loaded = load.run(&self.values()).map_err(say("load"))?;
+            self.hub.feed(HubInput::Loaded(loaded));
+        }
+        let more = self.hub.settle(&self.state.mvcc, &self.state.auth, &mut out).map_err(say("watch"))?;
+        self.loads = self.hub.take_loads();
+        let more = more || !self.loads.is_empty();
         for (stream, message) in out {
             let cost = message.cost();
             acts.push(Act::Watch { stream: stream.0, message: message.pieces.concat().into(), cost });
@@ -403,13 +412,13 @@ impl Process {
     }
 
     /// Where values that are not in memory are read from.
-    pub(super) fn values(&self) -> Blocks<SimStore> {
-        Blocks(self.store.clone())
+    pub(super) fn values(&self) -> Stored<'_, MemStore> {
+        Stored(&self.catalog, &self.store)
     }
 
-    /// The index up to which the store has been written.
+    /// The index of the last checkpoint.
     pub(super) fn in_store(&self) -> Index {
-        self.flusher.applied().map_or(0, |applied| applied.index)
+        self.checkpoint_at
     }
 
     /// The snapshot at `index`, if it exists.

@@ -124,7 +124,7 @@ impl World {
 
     /// Stops a process and opens it again, as after a transfer.
     pub(super) fn reopen(&mut self, member: u64) -> Result<(), String> {
-        let how = if self.now.is_multiple_of(3) { End::Kill(StoreLoss::Older) } else { End::Close };
+        let how = if self.now.is_multiple_of(3) { End::Kill(StoreLoss::Unsealed) } else { End::Close };
         self.stop(member, how)?;
         let life = self.nodes[&member].life;
         let delay = self.options.fsync.max;

@@ -144,8 +144,7 @@ impl Place {
         self.hub.feed(Input::Tick(MonoMillis(self.now)));
         for _ in 0..TURNS_MAX {
             let mut out = Out::new();
-            let more =
-                self.hub.settle(&self.state.mvcc, &self.state.auth, &AllInMemory, &mut out).expect("all is in memory");
+            let more = self.hub.settle(&self.state.mvcc, &self.state.auth, &mut out).expect("all is in memory");
             for (stream, message) in out.drain(..) {
                 let bytes: Vec<u8> = message.pieces.concat();
                 pb::WatchResponse::decode(&bytes[..]).expect("a client can read what it is sent");

@@ -5,16 +5,18 @@ use super::parts::{REPAIRED, split};
 use mechi_core::apply::state::State;
 use mechi_core::disk::sim::SimDisk;
 use mechi_core::disk::{Disk, File, join};
-use mechi_core::mvcc::{Export, Mvcc};
+use mechi_core::mvcc::Mvcc;
 use mechi_core::outcome::Fatal;
 use mechi_core::record::Record;
 use mechi_core::restore;
 use mechi_core::snapshot;
-use mechi_core::snapshot::build::Builder;
+use mechi_core::snapshot::build;
 use mechi_core::snapshot::chunk::{self, Chunk};
 use mechi_core::snapshot::manifest::Manifest;
-use mechi_core::store::applied::Tally;
-use mechi_core::store::block::Entry;
+use mechi_core::store::catalog::{Catalog, Sizes};
+use mechi_core::store::entry::Entry;
+use mechi_core::store::mem::MemStore;
+use mechi_core::store::tally::Tally;
 use mechi_core::types::Revision;
 
 /// The largest number of chunks in one input.
@@ -56,28 +58,25 @@ pub fn snapshot(input: &[u8]) {
     }
     put(&disk, &manifest.name(), &manifest.encode());
     let verified = snapshot::newest_verified(&disk, DIR).expect("the folder is there").0;
-    let state = match restore::from_snapshot(&disk, DIR, &manifest) {
-        Ok(state) => state,
+    let store = MemStore::default();
+    let (state, catalog) = match restore::rebuild(&store, &disk, DIR, &manifest, Sizes::default()) {
+        Ok(restored) => restored,
         Err(Fatal::Corrupt { .. } | Fatal::EngineLost(_) | Fatal::Bug(_)) => return,
         // The manifest names a chunk that the input lacks.
         Err(Fatal::Io { .. }) if files.len() < manifest.chunks.len() => return,
         Err(other) => panic!("a snapshot is damaged or it is not, but {other}"),
     };
     assert_eq!(verified.as_ref(), Some(&manifest), "what is restored was verified");
-    come_back(&disk, &state, &manifest);
+    come_back(&disk, &store, &state, catalog, &manifest);
 }
 
 /// Writes the state as a new snapshot and reads that.
-fn come_back(disk: &SimDisk, state: &State, manifest: &Manifest) {
+fn come_back(disk: &SimDisk, store: &MemStore, state: &State, mut catalog: Catalog, manifest: &Manifest) {
     // The state may be one that no member can have; it must be restored all the same.
-    let mut builder = Builder::new(disk.clone(), DIR, 9, None, state.to_meta(), Some(manifest));
-    let mut export = Export::of_retained(&state.mvcc);
-    while let Some(entries) = export.slice(&state.mvcc).expect("all is in memory") {
-        builder.add(entries).expect("the disk has room");
-    }
-    builder.end().expect("the disk has room");
-    let made = builder.finish().expect("what was written is read back");
-    let again = restore::from_snapshot(disk, DIR, &made).expect("a snapshot that was made can be read");
+    let checkpoint = catalog.checkpoint(store, state.to_meta(), state.mvcc.tally()).expect("the store works");
+    let made = build::build(disk, DIR, 9, store, checkpoint, Some(manifest)).expect("what was written is read back");
+    let again = restore::rebuild(&MemStore::default(), disk, DIR, &made, Sizes::default());
+    let (again, _) = again.expect("a snapshot that was made can be read");
     assert_eq!(again.mvcc.recompute_content_sum(), state.mvcc.recompute_content_sum());
     assert_eq!((again.mvcc.revision(), again.mvcc.live_keys()), (state.mvcc.revision(), state.mvcc.live_keys()));
     assert_eq!(again.to_meta(), state.to_meta());
@@ -115,9 +114,8 @@ fn build(manifest: &mut Manifest, files: &mut Vec<Vec<u8>>) {
     }
     (manifest.chunks, manifest.tally) = (chunks, tally);
     let rows = files.iter().flat_map(|part| records(part));
-    let rows = rows.map(|entry| (entry, true));
-    if let Ok(mvcc) = Mvcc::restore(manifest.meta.revision, manifest.meta.compact_revision, rows) {
-        manifest.meta.content_sum = mvcc.content_sum();
+    if let Ok(restored) = Mvcc::restore(manifest.meta.revision, manifest.meta.compact_revision, rows) {
+        manifest.meta.content_sum = restored.mvcc.content_sum();
     }
     *files = made;
 }

@@ -1,10 +1,12 @@
-//! A database that hangs: the member continues without it, in the same process, from snapshot and log.
+//! A database that hangs: cached keys are served meanwhile, and the member then rebuilds it in the same process.
 
 use crate::{set, start};
 use mechi_harness::client::Client;
+use mechi_harness::wire::{Watching, metric, prefix, until};
+use mechi_proto::etcdserverpb as pb;
 use std::time::{Duration, Instant};
 
-/// The places in a reading thread and in the writing thread where a call hangs.
+/// The places where a read and a write hang.
 const SITES: &[&str] = &["engine_read", "engine_write"];
 
 /// More than the smallest memory limit leaves in memory.
@@ -50,9 +52,40 @@ async fn a_store_that_hangs_is_replaced_in_the_same_process() {
             let found = client.get(key(n)).await.expect("reads");
             assert!(found.kvs[0].value == vec![n as u8; VALUE_BYTES], "{site}: key {n}");
         }
-        println!("{site}: the store hung, and the member served everything without it after {:.1?}", began.elapsed());
+        println!("{site}: the store hung, and the member served everything again after {:.1?}", began.elapsed());
     }
     assert_eq!(server.pid(), pid);
     let stopped = tokio::task::block_in_place(|| server.stop()).expect("it ends at SIGTERM");
     assert!(stopped.success(), "{stopped}:\n{}", server.log());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn while_reads_of_history_wait_for_sled_cached_keys_are_read_written_and_watched() {
+    let cluster = start(1, &["--store-flush-interval=50ms"]);
+    let server = &cluster.members[0];
+    let mut client = Client::connect(&server.endpoint()).await.expect("answers");
+    let old = client.put("key", vec![1; VALUE_BYTES]).await.expect("writes");
+    let cached = client.put("key", "cached").await.expect("writes");
+    let resident = || metric(&server.endpoint(), "mechi_resident_bytes");
+    let is_flushed = || metric(&server.endpoint(), "mechi_store_flushed_revision") == Some(cached as f64);
+    let is_evicted = || is_flushed() && resident().is_some_and(|bytes| bytes < VALUE_BYTES as f64);
+    until("the old version is evicted", async || is_evicted().then_some(())).await;
+
+    set(server, "engine_read", "pause");
+    let from = |start_revision| pb::WatchCreateRequest { start_revision, ..prefix("key") };
+    let mut lagging = Watching::on(&mut client, from(old)).await;
+    let (mut reader, range) =
+        (client.clone(), pb::RangeRequest { key: "key".into(), revision: old, ..Default::default() });
+    let read = tokio::spawn(async move { reader.kv.range(range).await });
+    let mut current = Watching::on(&mut client, from(cached)).await;
+    let put = pb::PutRequest { key: "key".into(), value: "new".into(), prev_kv: true, ..Default::default() };
+    assert_eq!(client.kv.put(put).await.expect("writes").into_inner().prev_kv.expect("it was there").value, "cached");
+    assert_eq!(client.get("key").await.expect("reads").kvs[0].value, "new");
+    current.events(2).await;
+    assert!(!read.is_finished());
+
+    set(server, "engine_read", "off");
+    assert!(read.await.expect("no panic").expect("reads").get_ref().kvs[0].value == vec![1; VALUE_BYTES]);
+    lagging.events(3).await;
+    assert!(!server.log().contains("is lost"), "{}", server.log());
 }

@@ -70,7 +70,7 @@ async fn write_until(cluster: &mut Cluster, through: &[usize], what: &str, mut s
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_diverged_member_is_rebuilt_once_then_stops() {
-    let mut cluster = Cluster::start(Kind::Mechi, 3, &["--store-flush-interval=1m"]).expect("the members start");
+    let mut cluster = Cluster::start(Kind::Mechi, 3, &[]).expect("the members start");
     let leader = cluster.leader().await.expect("a leader");
     let mut client = Client::connect(&cluster.members[leader].endpoint()).await.expect("answers");
     client.put(KEY, "right").await.expect("puts");
@@ -120,7 +120,7 @@ async fn a_diverged_member_is_rebuilt_once_then_stops() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_diverged_members_raise_corrupt_and_stay_unchanged() {
-    let mut cluster = Cluster::start(Kind::Mechi, 2, &["--store-flush-interval=1m"]).expect("the members start");
+    let mut cluster = Cluster::start(Kind::Mechi, 2, &[]).expect("the members start");
     let leader = cluster.leader().await.expect("a leader");
     let mut client = Client::connect(&cluster.members[leader].endpoint()).await.expect("answers");
     client.put(KEY, "right").await.expect("puts");

@@ -64,8 +64,7 @@ fn damage(path: &Path, offset: u64) {
 /// A stopped member with entries of many kinds in its log.
 async fn filled(flags: &[&str]) -> Server {
     // Forces a store to be written, although all data fits into memory.
-    let flags: Vec<&str> = ["--store-flush-interval=1m"].iter().chain(flags).copied().collect();
-    let server = Server::start(Kind::Mechi, &flags).expect("starts");
+    let server = Server::start(Kind::Mechi, flags).expect("starts");
     let client = client(&server).await;
     client.lease_grant(600, 0xabc).await.expect("grants");
     client.put_with(Put::new("a\n", "with a lease").lease(0xabc)).await.expect("writes");

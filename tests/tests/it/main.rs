@@ -8,6 +8,7 @@ mod diverged;
 mod disk_full;
 mod fsync;
 mod memory;
+mod sizing;
 mod small_memory;
 mod many_restarts;
 mod upgrade;

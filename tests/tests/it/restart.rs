@@ -1,4 +1,4 @@
-//! Restarts: a trusted store is reused, others are rebuilt from snapshot and log; and the log stays bounded.
+//! Restarts: the database is reused, or rebuilt from snapshot and WAL if it is lost; and the WAL stays bounded.
 
 use mechi_harness::arguments::from_env;
 use mechi_harness::client::Client;
@@ -6,15 +6,13 @@ use mechi_harness::fill::churn;
 use mechi_harness::process::{Kind, Server};
 use mechi_harness::rng::Rng;
 use mechi_proto::etcdserverpb as pb;
+use mechi_server::storage::recovery::folder::STORE_DIR;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
-
-/// Forces a store to be written, although all data fits into memory.
-const WITH_STORE: [&str; 1] = ["--store-flush-interval=200ms"];
 
 /// MiB of each step of a load: more than the 64 MiB of log after which a snapshot is due.
 const STEP_MIB: u64 = 72;
@@ -43,11 +41,8 @@ fn names(dir: &Path, part: &str) -> Vec<PathBuf> {
     found.flatten().map(|entry| entry.path()).filter(named).collect()
 }
 
-/// Removes the store of a member with these flags; without flags, there must be none.
-fn remove_store(server: &Server, flags: &[&str]) {
-    let stores = names(&member(server), "store-");
-    assert_eq!(stores.len(), usize::from(!flags.is_empty()), "store folders with {flags:?}");
-    stores.iter().for_each(|store| fs::remove_dir_all(store).expect("removable"));
+fn remove_store(server: &Server) {
+    fs::remove_dir_all(server.data_dir().join(STORE_DIR)).expect("there is a database");
 }
 
 /// Whether the last start had to create a new store.
@@ -78,7 +73,7 @@ async fn look(endpoint: &str) -> Seen {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_store_survives_stops_and_kills_and_is_rebuilt_if_lost() {
-    let server = Server::start(Kind::Mechi, &WITH_STORE).expect("mechi starts");
+    let server = Server::start(Kind::Mechi, &[]).expect("mechi starts");
     churn(&server.endpoint(), 4, 1).await;
     let before = look(&server.endpoint()).await;
 
@@ -87,38 +82,34 @@ async fn the_store_survives_stops_and_kills_and_is_rebuilt_if_lost() {
     assert!(!rebuilt(&server), "after a clean stop the store is used:\n{}", server.log());
     assert_eq!(look(&server.endpoint()).await, before);
 
-    // After a kill without a reboot of the machine, the store is complete.
-    tokio::time::sleep(Duration::from_millis(500)).await;
     server.kill().expect("runs");
     server.spawn().expect("mechi starts again");
     assert!(!rebuilt(&server), "after a kill the store is used:\n{}", server.log());
     assert_eq!(look(&server.endpoint()).await, before);
 
-    server.kill().expect("runs");
-    remove_store(&server, &WITH_STORE);
+    assert!(server.stop().expect("stops").success(), "{}", server.log());
+    remove_store(&server);
     server.spawn().expect("mechi starts again");
     assert!(rebuilt(&server), "{}", server.log());
     assert_eq!(look(&server.endpoint()).await, before);
+}
 
-    // After a reboot of the machine, a store that was not closed is not trusted; one that was closed is used.
-    for clean in [false, true] {
-        // A removed store is written again at the next flush.
-        let deadline = Instant::now() + Duration::from_secs(60);
-        while names(&member(&server), "store-").is_empty() {
-            assert!(Instant::now() < deadline, "nothing is flushed:\n{}", server.log());
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-        if clean {
-            assert!(server.stop().expect("stops").success(), "{}", server.log());
-        } else {
-            server.kill().expect("runs");
-        }
-        let stores = names(&member(&server), "store-");
-        fs::rename(&stores[0], stores[0].with_file_name("store-another-boot")).expect("renames");
-        server.spawn().expect("mechi starts again");
-        assert_eq!(rebuilt(&server), !clean, "clean: {clean}\n{}", server.log());
-        assert_eq!(look(&server.endpoint()).await, before);
-    }
+/// Only the WAL has the value: the member restarts itself, and rebuilds its database.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_damaged_value_that_no_snapshot_has_is_never_served() {
+    let server = Server::start(Kind::Mechi, &[]).expect("mechi starts");
+    churn(&server.endpoint(), 4, 1).await;
+    let before = look(&server.endpoint()).await;
+    assert!(server.stop().expect("stops").success(), "{}", server.log());
+    let log = server.data_dir().join(STORE_DIR).join("00000001/db");
+    let (mut bytes, value) = (fs::read(&log).expect("readable"), &before.kvs[0].1[1_000..1_064]);
+    let at = bytes.windows(value.len()).position(|window| window == value).expect("the value is in sled");
+    bytes[at] ^= 1;
+    fs::write(log, bytes).expect("writable");
+    server.spawn_only().expect("mechi starts again");
+    assert!(server.log_with(r#""boot":3"#).contains("the sled database is lost"));
+    server.wait_ready().expect("it serves");
+    assert_eq!(look(&server.endpoint()).await, before);
 }
 
 /// Log files and snapshots in a member's directory, and the number of snapshots since its start.
@@ -170,16 +161,7 @@ fn trickle(endpoint: String) -> (Arc<AtomicBool>, JoinHandle<u64>) {
 /// its speed. Each step therefore makes one more snapshot due, and waits until the bounds hold.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_log_stays_bounded_under_load() {
-    under_load(&[]).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn the_log_stays_bounded_under_load_with_a_store() {
-    under_load(&WITH_STORE).await;
-}
-
-async fn under_load(flags: &[&str]) {
-    let server = Server::start(Kind::Mechi, flags).expect("mechi starts");
+    let server = Server::start(Kind::Mechi, &[]).expect("mechi starts");
     let (stop, putting) = trickle(server.endpoint());
     let mut client = Client::connect(&server.endpoint()).await.expect("answers");
     for step in 1..=STEPS {
@@ -217,26 +199,17 @@ async fn under_load(flags: &[&str]) {
     // Snapshot and log are sufficient.
     let before = look(&server.endpoint()).await;
     server.kill().expect("runs");
-    remove_store(&server, flags);
+    remove_store(&server);
     let began = Instant::now();
     server.spawn().expect("mechi starts from snapshot and WAL");
     println!("rebuilt from snapshot and WAL in {:.1?}", began.elapsed());
-    assert_eq!(rebuilt(&server), !flags.is_empty(), "only a store that should be there is missed: {}", server.log());
+    assert!(rebuilt(&server), "{}", server.log());
     assert_eq!(look(&server.endpoint()).await, before);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_kill_during_a_snapshot_loses_nothing() {
-    kill_in_a_snapshot(&[]).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_kill_during_a_snapshot_from_the_store_loses_nothing() {
-    kill_in_a_snapshot(&WITH_STORE).await;
-}
-
-async fn kill_in_a_snapshot(flags: &[&str]) {
-    let server = Server::start(Kind::Mechi, flags).expect("mechi starts");
+    let server = Server::start(Kind::Mechi, &[]).expect("mechi starts");
     let mut rng = Rng::new(11);
     let (mut half_written, mut newest) = (0, 0);
     let rounds = from_env("MECHI_KILL_ROUNDS", 2);
@@ -257,7 +230,7 @@ async fn kill_in_a_snapshot(flags: &[&str]) {
         server.kill().expect("runs");
         half_written += u64::from(!names(&snap, ".tmp").is_empty());
         if rng.chance(50) {
-            remove_store(&server, flags);
+            remove_store(&server);
         }
         server.spawn().expect("mechi starts again");
         let after = look(&server.endpoint()).await;
@@ -274,16 +247,7 @@ async fn kill_in_a_snapshot(flags: &[&str]) {
 /// last tombstones decreased it.
 #[tokio::test(flavor = "multi_thread")]
 async fn reg_17780_revision_after_compaction_crash() {
-    compaction_crash(&["--store-flush-interval=50ms"]).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn reg_17780_revision_after_compaction_crash_without_a_store() {
-    compaction_crash(&[]).await;
-}
-
-async fn compaction_crash(flags: &[&str]) {
-    let server = Server::start(Kind::Mechi, flags).expect("mechi starts");
+    let server = Server::start(Kind::Mechi, &["--store-flush-interval=50ms"]).expect("mechi starts");
     let mut rng = Rng::new(17_780);
     let mut newest = 1;
     for round in 0..10 {
@@ -316,63 +280,4 @@ async fn compaction_crash(flags: &[&str]) {
         let delete = pb::DeleteRangeRequest { key: "next".into(), ..Default::default() };
         client.kv.delete_range(delete).await.expect("deletes");
     }
-}
-
-/// The smallest allowed memory limit; half of it is for values, and the store is written above three quarters of that.
-const LITTLE_MEMORY: &str = "--memory-limit=64MiB";
-
-/// Bytes of each value of [`fill_until_killed`].
-const FILL_BYTES: usize = 64 << 10;
-
-/// Puts new keys, deletes older ones and compacts until the server is gone; returns the number of acknowledged puts.
-/// Key n is deleted after put n + 25 if n is a multiple of 50.
-async fn fill_until_killed(endpoint: String) -> u64 {
-    let mut client = Client::connect(&endpoint).await.expect("answers");
-    let value = vec![7u8; FILL_BYTES];
-    let mut count = 0;
-    loop {
-        let Ok(revision) = client.put(format!("fill/{count:05}"), value.clone()).await else { return count };
-        count += 1;
-        if count % 50 == 26 {
-            let gone = pb::DeleteRangeRequest { key: format!("fill/{:05}", count - 26).into(), ..Default::default() };
-            let compact = pb::CompactionRequest { revision, physical: false };
-            if client.kv.delete_range(gone).await.is_err() || client.kv.compact(compact).await.is_err() {
-                return count;
-            }
-        }
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_kill_during_the_first_flush_loses_nothing() {
-    let mut rng = Rng::new(41);
-    let mut unfinished = 0;
-    for round in 0..6 {
-        let server = Server::start(Kind::Mechi, &[LITTLE_MEMORY]).expect("mechi starts");
-        let filling = tokio::spawn(fill_until_killed(server.endpoint()));
-        let deadline = Instant::now() + SOON;
-        while names(&member(&server), "store-").is_empty() {
-            assert!(Instant::now() < deadline, "memory runs short and the store is not used:\n{}", server.log());
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
-        std::thread::sleep(Duration::from_millis(rng.below(600)));
-        server.kill().expect("runs");
-        let acknowledged = filling.await.expect("no panic");
-        server.spawn().expect("mechi starts again");
-        unfinished += u64::from(rebuilt(&server));
-        let all = Client::connect(&server.endpoint()).await.expect("answers").all().await.expect("reads");
-        let found: Vec<u64> = all.kvs.iter().map(|kv| number(&kv.key)).collect();
-        // One more put, and the last delete, may have been applied without an answer.
-        let lives = |n: &u64| !n.is_multiple_of(50) || n + 26 > acknowledged;
-        let maybe = |n: &u64| *n == acknowledged || n + 26 == acknowledged;
-        let sure = |ns: &mut dyn Iterator<Item = u64>| ns.filter(|n| !maybe(n)).collect::<Vec<_>>();
-        let wanted = sure(&mut (0..acknowledged).filter(lives));
-        assert!(sure(&mut found.iter().copied()) == wanted, "round {round}: {acknowledged} acknowledged, {found:?}");
-        assert!(all.kvs.iter().all(|kv| kv.value.len() == FILL_BYTES && kv.value.iter().all(|byte| *byte == 7)));
-    }
-    println!("kill in the first fill: 6 rounds, {unfinished} with a store that was not yet whole");
-}
-
-fn number(key: &[u8]) -> u64 {
-    String::from_utf8_lossy(key).trim_start_matches("fill/").parse().expect("a key of fill_until_killed")
 }

@@ -1,10 +1,11 @@
-//! Members of the first released version are upgraded one by one under load, and downgraded again.
+//! Members of the released versions are upgraded one by one under load, and downgraded again.
 
 use mechi_harness::client::Client;
 use mechi_harness::cluster::{Cluster, NO_ELECTIONS};
 use mechi_harness::fill::churn;
 use mechi_harness::oracle;
 use mechi_harness::process::{Kind, Server};
+use mechi_server::storage::recovery::folder::STORE_DIR;
 use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
@@ -48,7 +49,7 @@ fn replace(cluster: &mut Cluster, n: usize, program: &Path) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_released_cluster_is_upgraded_and_downgraded_under_load_and_loses_nothing() {
-    let Some(released) = oracle::released_mechi() else { return };
+    let Some(released) = oracle::released_mechi("891b699") else { return };
     let mechi = oracle::mechi();
     let mut cluster = Cluster::direct(Kind::Mechi, Some(&released), 3, &NO_ELECTIONS).expect("the old version starts");
     let endpoints = cluster.members.iter().map(|member| member.endpoint()).collect();
@@ -93,8 +94,42 @@ async fn a_released_cluster_is_upgraded_and_downgraded_under_load_and_loses_noth
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_of_22d1609_is_upgraded_and_goes_back_one_member_at_a_time() {
+    let Some(released) = oracle::released_mechi("22d1609") else { return };
+    let flags = [&NO_ELECTIONS[..], &["--snapshot-log-bytes=1MiB"]].concat();
+    let mut cluster = Cluster::direct(Kind::Mechi, Some(&released), 3, &flags).expect("the old version starts");
+    // One member of the old version has a database.
+    cluster.members[1].flags.push("--store-flush-interval=100ms".into());
+    replace(&mut cluster, 1, &released);
+    let stop = Arc::new(AtomicBool::new(false));
+    let writer = tokio::spawn(write(cluster.members.iter().map(Server::endpoint).collect(), stop.clone()));
+    for (round, program) in [oracle::mechi(), released, oracle::mechi()].iter().enumerate() {
+        churn(&cluster.members[0].endpoint(), 4, round as u64).await;
+        if round == 1 {
+            let endpoints = cluster.members.iter().map(Server::endpoint).collect::<Vec<_>>().join(",");
+            until_it_succeeds(&endpoints, "downgrade enable 5").await;
+            until_it_succeeds(&endpoints, "downgrade status").await;
+        }
+        // One member goes on after a kill.
+        cluster.members[2].kill().expect("it runs");
+        cluster.members[2].program = Some(program.clone());
+        tokio::task::block_in_place(|| cluster.members[2].spawn()).expect("the other version starts");
+        (0..2).for_each(|n| replace(&mut cluster, n, program));
+        let is_left = cluster.members.iter().any(|member| member.data_dir().join(STORE_DIR).exists());
+        assert_eq!(is_left, round != 1, "the old version removes the database of the new one");
+    }
+    stop.store(true, Relaxed);
+    let written = writer.await.expect("no panic");
+    cluster.wait_until_equal().await.expect("all members hold the same");
+    for n in 0..3 {
+        let kvs = cluster.connect(n).await.expect("answers").all().await.expect("reads").kvs;
+        assert!(written > 0 && kvs.len() as u64 >= written + 32, "member {n}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_released_version_names_the_format_when_it_refuses_a_newer_snapshot() {
-    let Some(released) = oracle::released_mechi() else { return };
+    let Some(released) = oracle::released_mechi("891b699") else { return };
     let mut server = Server::start(Kind::Mechi, &["--snapshot-log-bytes=1MiB"]).expect("it starts");
     server.log_with(LEVEL_ROSE);
     churn(&server.endpoint(), 4, 1).await;
@@ -123,12 +158,9 @@ async fn until_it_succeeds(endpoints: &str, line: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn after_downgrade_enable_the_released_version_takes_over_under_load() {
-    let Some(released) = oracle::released_mechi() else { return };
+    let Some(released) = oracle::released_mechi("891b699") else { return };
     let flags = [&NO_ELECTIONS[..], &["--snapshot-log-bytes=1MiB"]].concat();
     let mut cluster = Cluster::direct(Kind::Mechi, None, 3, &flags).expect("it starts");
-    // One member has a database.
-    cluster.members[1].flags.push("--store-flush-interval=100ms".into());
-    replace(&mut cluster, 1, &oracle::mechi());
     let all = cluster.endpoints();
     until_it_succeeds(&all, "role add app").await;
     churn(&cluster.members[0].endpoint(), 4, 1).await;

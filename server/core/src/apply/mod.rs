@@ -3,6 +3,7 @@
 pub mod alarm;
 mod auth;
 mod check;
+pub mod cold;
 mod compact;
 pub mod dedupe;
 mod join;

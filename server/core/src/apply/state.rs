@@ -10,7 +10,6 @@ use crate::lease::Leases;
 use crate::mvcc::Mvcc;
 use crate::outcome::{Error, Fatal};
 use crate::stamp::Authors;
-use crate::store::Values;
 use crate::types::{Index, LeaseId, MemberId, Term};
 use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mechipb;
@@ -150,7 +149,7 @@ impl State {
     }
 
     /// Restores a state from its stored form and the restored keys. No key is attached to its lease yet: call
-    /// [`State::attach`] with all live records, or [`State::attach_from_mvcc`].
+    /// [`State::attach`] with all live records.
     ///
     /// - Errors: [`Fatal::EngineLost`] if the keys are not those that `meta` was stored with;
     ///   [`Fatal::Bug`] if a list in `meta` is malformed.
@@ -189,10 +188,5 @@ impl State {
     /// Attaches a live key to the lease in its newest record (0: none), during a restore.
     pub fn attach(&mut self, key: &[u8], lease: i64) {
         self.leases.attach(key, LeaseId(lease));
-    }
-
-    /// Attaches every live key to its lease by reading the records, from memory or else from `values`.
-    pub fn attach_from_mvcc(&mut self, values: &dyn Values) -> Result<(), Fatal> {
-        self.leases.attach_from_mvcc(&self.mvcc, values)
     }
 }

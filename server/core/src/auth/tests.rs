@@ -437,7 +437,7 @@ impl Watching {
     fn settle(&mut self, member: &Member) -> Vec<pb::WatchResponse> {
         self.hub.feed(Input::Advance(member.state.mvcc.revision()));
         let mut out = Out::new();
-        while self.hub.settle(&member.state.mvcc, &member.state.auth, &AllInMemory, &mut out).unwrap() {}
+        while self.hub.settle(&member.state.mvcc, &member.state.auth, &mut out).unwrap() {}
         out.iter().map(|(_, message)| pb::WatchResponse::decode(&message.pieces.concat()[..]).unwrap()).collect()
     }
 }

@@ -2,9 +2,10 @@
 
 use super::Mvcc;
 use super::hash::HashJob;
-use super::key_index::revision_bytes;
+use super::key_index::{Version, revision_bytes};
 use crate::outcome::Error;
 use crate::record::Record;
+use crate::store::entry::Summary;
 use crate::types::Revision;
 
 /// The result of one call of [`Mvcc::sweep`].
@@ -12,8 +13,8 @@ use crate::types::Revision;
 pub struct Sweep {
     /// Whether nothing is left to do up to the compact revision.
     pub done: bool,
-    /// Versions that left memory and may now leave the store, once a compaction that covers them is in it.
-    pub removed: Vec<Revision>,
+    /// Versions that left the index, for [`crate::store::catalog::Catalog::remove`].
+    pub removed: Vec<Summary>,
     /// The compaction's hash, which must be computed before the sweep continues: step the job to its end, finish it,
     /// and pass the result to [`Mvcc::remember_hash`]. Without the hash the sweep continues when the job is dropped.
     pub hash: Option<HashJob>,
@@ -86,7 +87,7 @@ impl Mvcc {
         target: i64,
         from: Revision,
         budget: &mut usize,
-        removed: &mut Vec<Revision>,
+        removed: &mut Vec<Summary>,
     ) -> Option<Revision> {
         let end = Revision::new(target + 1, 0);
         let (makers, next) = self.log.makers(from, end, *budget);
@@ -119,7 +120,7 @@ impl Mvcc {
         self.sweeper.progress.map_or(self.sweeper.swept, |(target, _)| target.max(self.sweeper.swept))
     }
 
-    fn prune(&mut self, key: &[u8], target: i64, max: usize) -> Vec<Revision> {
+    fn prune(&mut self, key: &[u8], target: i64, max: usize) -> Vec<Summary> {
         let mut pruned = Vec::new();
         let dead = self.keys.update(key, |entry| {
             entry.prune(target, max, &mut pruned);
@@ -134,29 +135,18 @@ impl Mvcc {
         for version in &pruned {
             self.unreclaimed_bytes -= version.size();
             self.record_bytes -= version.record_bytes();
-            // The store still needs the change, but not its record.
-            if self.flushed.is_some_and(|flushed| version.main > flushed) {
-                self.log.evict(version.revision(), &Record::key_only(key));
+            self.tally.remove(version.summary());
+            // The flush skips a change without its record.
+            if version.main > self.flushed {
+                self.log.replace(version.revision(), &Record::key_only(key), false);
+                self.unflushed.remove(version.main, version.size());
             }
         }
-        pruned.iter().map(|version| version.revision()).collect()
-    }
-
-    /// The store has every change up to `revision`. From now on the log drops only changes that are swept and in the
-    /// store; without a store it drops all that are swept.
-    pub fn set_flushed(&mut self, revision: i64) {
-        self.flushed = self.flushed.max(Some(revision));
-        self.trim(crate::limits::SLICE_KEYS_MAX);
-    }
-
-    /// The revision of the last [`Mvcc::set_flushed`]; 0 before.
-    pub fn flushed(&self) -> i64 {
-        self.flushed.unwrap_or(0)
+        pruned.iter().map(Version::summary).collect()
     }
 
     /// Drops up to `max` changes of the log that are swept and flushed; returns whether none is left.
     pub(super) fn trim(&mut self, max: usize) -> bool {
-        let wanted = self.flushed.map_or(i64::MAX, |flushed| flushed.saturating_add(1));
-        self.log.trim(self.sweeper.swept.min(wanted), max)
+        self.log.trim(self.sweeper.swept.min(self.flushed.saturating_add(1)), max)
     }
 }

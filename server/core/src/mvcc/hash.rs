@@ -2,7 +2,7 @@
 //!
 //! The hashed revisions depend only on the compact revision and the requested one, not on the progress of the sweep.
 //! The hash of a compaction also covers the revisions that it removes. It is kept for later requests, as in etcd, since
-//! members compare it.
+//! members compare it. It is combined from the CRCs in the index, so it reads no value.
 //!
 //! - Source: etcd `server/storage/mvcc/hash.go`, `key_index.go` (`keep`).
 
@@ -11,11 +11,10 @@ use super::key_index::Version;
 use super::tree::Entry;
 use crate::limits::{COMPACTION_HASH_BYTES_MAX, COMPACTION_HASHES_MAX, SLICE_KEYS_MAX};
 use crate::outcome::{Error, Fatal};
-use crate::record::Record;
-use crate::store::Values;
+use crate::store::entry::Summary;
 use crate::types::Revision;
 use bytes::Bytes;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Weak};
 
 /// The answer to `HashKV`.
@@ -58,19 +57,12 @@ pub struct HashJob {
     /// The first key of the next slice.
     next: Option<Bytes>,
     /// Revisions above the compact revision, and older ones that a reader at `revision` sees.
-    found: Vec<Piece>,
+    found: Vec<Summary>,
     /// Other retained revisions; they count only if there are no other ones.
-    spare: Vec<Piece>,
+    spare: Vec<Summary>,
     any_kept: bool,
     known: Option<HashKv>,
     claim: Option<Arc<()>>,
-}
-
-struct Piece {
-    revision: Revision,
-    tombstone: bool,
-    resident: bool,
-    head: Record,
 }
 
 impl HashJob {
@@ -109,8 +101,7 @@ impl HashJob {
         }
     }
 
-    /// The floor for [`Mvcc::sweep`] while this job lives, also after the last step: [`HashJob::finish`] reads evicted
-    /// values, which a sweep would remove from the store.
+    /// The floor for [`Mvcc::sweep`] until the last step.
     pub fn floor(&self) -> i64 {
         if self.known.is_some() { i64::MAX } else { self.compact_revision }
     }
@@ -136,14 +127,14 @@ impl HashJob {
             // Of the compacted versions only the newest is retained, and tombstones among them do not count.
             if let Some(version) = entry.at(self.compact_revision.min(self.revision)) {
                 if kept == Some(version.revision()) {
-                    self.found.push(version.into());
+                    self.found.push(version.summary());
                 } else if !self.any_kept {
-                    self.spare.push(version.into());
+                    self.spare.push(version.summary());
                 }
             }
             let above = entry.versions().rev().skip_while(|version| version.main > self.revision);
             let above = above.take_while(|version| version.main > self.compact_revision);
-            self.found.extend(above.map(Piece::from));
+            self.found.extend(above.map(Version::summary));
         }
         if self.any_kept {
             self.spare = Vec::new();
@@ -153,8 +144,8 @@ impl HashJob {
 
     /// Computes the hash of the gathered revisions; needs no lock.
     ///
-    /// - Errors: those of `values`; [`Fatal::Bug`] if steps are missing.
-    pub fn finish(mut self, values: &dyn Values) -> Result<HashKv, Fatal> {
+    /// - Errors: [`Fatal::Bug`] if steps are missing.
+    pub fn finish(mut self) -> Result<HashKv, Fatal> {
         if let Some(known) = self.known {
             return Ok(known);
         }
@@ -164,28 +155,35 @@ impl HashJob {
         let mut pieces = self.found;
         pieces.append(&mut self.spare);
         pieces.sort_unstable_by_key(|piece| piece.revision);
-        let mut hash = crc32c::crc32c(b"key");
+        let (mut hash, mut shifts) = (crc32c::crc32c(b"key"), BTreeMap::new());
         for piece in pieces {
             hash = crc32c::crc32c_append(hash, &revision_key(piece.revision));
             if piece.tombstone {
                 hash = crc32c::crc32c_append(hash, b"t");
             }
-            let record = if piece.resident { piece.head } else { values.load(piece.revision)? };
-            hash = crc32c::crc32c_append(hash, record.wire());
+            let shift = shifts.entry(piece.wire_len).or_insert_with(|| shift(piece.wire_len));
+            hash = multiply(hash, *shift) ^ piece.crc;
         }
         Ok(HashKv { hash, compact_revision: self.compact_revision, hash_revision: self.revision, claim: self.claim })
     }
 }
 
-impl From<&Version> for Piece {
-    fn from(version: &Version) -> Self {
-        Self {
-            revision: version.revision(),
-            tombstone: version.tombstone,
-            resident: version.resident,
-            head: version.head.clone(),
-        }
+/// The polynomial by which appending `len` bytes multiplies a CRC. The library computes it anew for each pair of CRCs,
+/// which takes longer than hashing the bytes.
+fn shift(len: u32) -> u32 {
+    const ONE: u32 = 1 << 31;
+    crc32c::crc32c_combine(ONE, 0, len as usize)
+}
+
+/// Multiplies two polynomials modulo that of CRC-32C; the highest bit is the coefficient of x^0.
+fn multiply(left: u32, mut right: u32) -> u32 {
+    const POLYNOMIAL: u32 = 0x82f6_3b78;
+    let mut product = 0;
+    for bit in (0..32).rev() {
+        product ^= right * (left >> bit & 1);
+        right = right >> 1 ^ POLYNOMIAL * (right & 1);
     }
+    product
 }
 
 /// etcd's key of a revision in its `key` bucket, without the mark of tombstones.

@@ -6,6 +6,7 @@ use crate::digest;
 use crate::record::Record;
 use crate::shared::HEADER_BYTES;
 use crate::stamp::Stamp;
+use crate::store::entry::Summary;
 use crate::types::Revision;
 use std::collections::VecDeque;
 
@@ -50,6 +51,16 @@ impl Version {
             head: self.head.clone(),
             resident: self.resident,
         }
+    }
+
+    pub(super) fn summary(&self) -> Summary {
+        Summary { revision: self.revision(), tombstone: self.tombstone, crc: self.crc, wire_len: self.wire_len }
+    }
+
+    /// Replaces the record by its stub, or the reverse; returns what it had.
+    pub(super) fn replace(&mut self, head: Record, resident: bool) -> Record {
+        self.resident = resident;
+        std::mem::replace(&mut self.head, head)
     }
 
     /// Its summand in the content sum.
@@ -124,8 +135,19 @@ impl KeyEntry {
         self.older().chain([&self.latest])
     }
 
-    pub(super) fn versions_mut(&mut self) -> impl Iterator<Item = &mut Version> {
-        self.older.iter_mut().flat_map(|older| older.iter_mut()).chain([&mut self.latest])
+    /// The version before the one at `revision`.
+    pub(super) fn before_mut(&mut self, revision: Revision) -> Option<&mut Version> {
+        let older = self.older.as_deref_mut()?;
+        older.get_mut(older.partition_point(|version| version.revision() < revision).checked_sub(1)?)
+    }
+
+    /// The version at exactly `revision`.
+    pub(super) fn exact_mut(&mut self, revision: Revision) -> Option<&mut Version> {
+        if self.latest.revision() == revision {
+            return Some(&mut self.latest);
+        }
+        let older = self.older.as_deref_mut()?;
+        older.get_mut(older.binary_search_by_key(&revision, Version::revision).ok()?)
     }
 
     /// The newest version at or below `at`, tombstone or not.

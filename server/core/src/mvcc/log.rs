@@ -160,13 +160,13 @@ impl Log {
         self.garbage_before(end) - at_main.filter(|change| change.tombstone).map(tombstone_bytes).sum::<u64>()
     }
 
-    /// Replaces the record of `revision` by a stub, if the log still has it.
-    pub(super) fn evict(&mut self, revision: Revision, stub: &Record) {
+    /// Replaces the record or stub of `revision`, if the log still has it.
+    pub(super) fn replace(&mut self, revision: Revision, head: &Record, resident: bool) {
         let (at, row) = self.find(revision);
         let Some(chunk) = self.chunks.get_mut(at) else { return };
         if chunk.rows.get(row).is_some_and(|row| chunk.revision(row) == revision) {
-            chunk.rows[row].head = stub.clone();
-            chunk.rows[row].resident = false;
+            chunk.rows[row].head = head.clone();
+            chunk.rows[row].resident = resident;
         }
     }
 
@@ -212,7 +212,7 @@ mod tests {
             let kept = all.get(trimmed..).unwrap_or_default();
             assert!(log.iter_from(Revision::default()).map(|change| change.revision).eq(kept.iter().map(|row| row.0)));
             for &(revision, garbage) in kept {
-                log.evict(revision, &Record::key_only(b"k"));
+                log.replace(revision, &Record::key_only(b"k"), false);
                 let found = log.iter_from(revision).next().unwrap();
                 assert_eq!((found.revision, found.resident, log.garbage_before(revision)), (revision, false, garbage));
             }

@@ -7,40 +7,42 @@
 //! a later version of its key is at or below the compact revision. A tombstone is garbage once it is below the compact
 //! revision; the one at it stays, so that a watch from there still sees the DELETE.
 //!
-//! In reading order: `tree`, `key_index`, `log`, `read`, `write`, `compact`, `hash`, `evict`, `restore`, `export`.
+//! In reading order: `tree`, `key_index`, `log`, `read`, `write`, `compact`, `hash`, `unflushed`, `cache`,
+//! `restore`.
 
+mod cache;
 mod compact;
-mod evict;
-mod export;
 mod hash;
 mod key_index;
 mod log;
 mod read;
 mod restore;
 mod tree;
+mod unflushed;
 mod write;
 
 #[cfg(test)]
 mod tests;
 
 pub use compact::Sweep;
-pub use export::Export;
 pub use hash::{HashJob, HashKv};
-pub use restore::Attachment;
+pub use restore::{Attachment, Restore, Restored};
 pub use write::Write;
 
 use crate::outcome::Fatal;
 use crate::record::Record;
 use crate::stamp::Stamp;
 use crate::store::Values;
+use crate::store::tally::Tally;
 use crate::types::Revision;
+use cache::Cache;
 use compact::Sweeper;
-use evict::EvictionCursor;
 use hash::CompactionHashes;
 use key_index::KeyEntry;
 use log::Log;
 use std::ops::{Add, Sub};
 use tree::Tree;
+use unflushed::Unflushed;
 
 /// One version of a key as a reader sees it.
 #[derive(Clone, Debug)]
@@ -91,11 +93,6 @@ impl Change {
     pub fn key(&self) -> &[u8] {
         self.head.key()
     }
-
-    /// The whole record, from memory or else from `values`.
-    pub fn record(&self, values: &dyn Values) -> Result<Record, Fatal> {
-        if self.resident { Ok(self.head.clone()) } else { values.load(self.revision) }
-    }
 }
 
 /// Keys and bytes of a range.
@@ -129,9 +126,11 @@ pub struct Mvcc {
     log: Log,
     revision: i64,
     compact_revision: i64,
-    /// The store has all changes up to this revision. The log keeps later ones, even if they are swept. `None` without
-    /// a store.
-    flushed: Option<i64>,
+    /// The database has all retained changes up to this revision. The log keeps later ones, even if they are swept.
+    flushed: i64,
+    unflushed: Unflushed,
+    /// Of all versions in the index.
+    tally: Tally,
     /// Sum over the newest versions of the live keys, see [`crate::digest::content`].
     content_sum: u64,
     live_bytes: u64,
@@ -144,7 +143,7 @@ pub struct Mvcc {
     older_versions: u64,
     sweeper: Sweeper,
     hashes: CompactionHashes,
-    eviction_cursor: EvictionCursor,
+    cache: Cache,
     /// The stamp of new changes.
     stamp: Stamp,
 }
@@ -163,7 +162,9 @@ impl Mvcc {
             log: Log::default(),
             revision: 1,
             compact_revision: -1,
-            flushed: None,
+            flushed: 1,
+            unflushed: Unflushed::default(),
+            tally: Tally::default(),
             content_sum: 0,
             live_bytes: 0,
             unreclaimed_bytes: 0,
@@ -172,7 +173,7 @@ impl Mvcc {
             older_versions: 0,
             sweeper: Sweeper::new(-1),
             hashes: CompactionHashes::default(),
-            eviction_cursor: EvictionCursor::default(),
+            cache: Cache::default(),
             stamp: Stamp::default(),
         }
     }
@@ -207,6 +208,11 @@ impl Mvcc {
     /// Bytes, counted in the same way, of revisions that are compacted and not yet swept.
     pub fn unreclaimed_bytes(&self) -> u64 {
         self.unreclaimed_bytes
+    }
+
+    /// The tally of all versions that are not swept.
+    pub fn tally(&self) -> Tally {
+        self.tally
     }
 
     /// The sum over the newest version of every live key, in any order; compaction does not change it.

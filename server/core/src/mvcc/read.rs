@@ -95,44 +95,15 @@ impl Mvcc {
         self.log.iter_from(Revision::new(from, 0))
     }
 
-    /// Bytes of the records after `revision` that are in memory, in O(changes).
-    pub fn bytes_since(&self, revision: i64) -> u64 {
-        self.changes(revision + 1).filter(|change| change.resident).map(|change| change.head.wire().len() as u64).sum()
-    }
-
     /// Whether the version of `key` at exactly `revision` is not swept yet.
     pub fn holds(&self, key: &[u8], revision: Revision) -> bool {
-        let version = self.keys.get(key).and_then(|entry| entry.versions().find(|v| v.revision() == revision));
-        version.is_some()
-    }
-
-    /// The stamp of the version of `key` at exactly `revision`, if it is not swept yet.
-    pub fn stamp(&self, key: &[u8], revision: Revision) -> Stamp {
-        let version = self.keys.get(key).and_then(|entry| entry.versions().find(|v| v.revision() == revision));
-        version.map_or(Stamp::default(), |version| version.stamp)
+        self.keys.get(key).is_some_and(|entry| entry.versions().any(|version| version.revision() == revision))
     }
 
     /// All versions of `key` that are not swept, the newest last.
     pub fn versions(&self, key: &[u8]) -> Vec<(Item, Stamp)> {
         let versions = self.keys.get(key).into_iter().flat_map(KeyEntry::versions);
         versions.map(|version| (version.item(), version.stamp)).collect()
-    }
-
-    /// Visits all versions of up to `max_keys` keys from `from` on, ascending by key and then by revision, with
-    /// tombstones and with compacted versions that are not swept. Returns the next key; `None` at the end.
-    ///
-    /// To read one state in many slices, skip versions that are newer than the first slice, and use the compact
-    /// revision at that time as the floor of [`Mvcc::sweep`].
-    pub fn versions_slice(&self, from: &[u8], max_keys: usize, visit: &mut dyn FnMut(Change)) -> Option<Bytes> {
-        for (visited, entry) in self.keys.iter_from(from).enumerate() {
-            if visited == max_keys {
-                return Some(Bytes::copy_from_slice(entry.key()));
-            }
-            for version in entry.versions() {
-                visit(version.change());
-            }
-        }
-        None
     }
 
     pub(super) fn entries<'a>(&'a self, range: &'a KeyRange) -> impl Iterator<Item = &'a KeyEntry> {

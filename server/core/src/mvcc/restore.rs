@@ -5,7 +5,7 @@ use super::compact::Sweeper;
 use super::key_index::{KeyEntry, Version};
 use super::tree::Tree;
 use crate::outcome::Fatal;
-use crate::store::block::Entry;
+use crate::store::entry::{Head, Summary};
 use crate::types::{LeaseId, Revision};
 use bytes::Bytes;
 
@@ -18,52 +18,75 @@ struct Row {
     lease: i64,
 }
 
+/// Gathers the records of a state in revision order.
+pub struct Restore {
+    revision: i64,
+    compact_revision: i64,
+    rows: Vec<Row>,
+}
+
+/// The result of a [`Restore`].
+pub struct Restored {
+    /// The keys. The revision log begins at the compact revision, and every change counts as flushed.
+    pub mvcc: Mvcc,
+    /// The live keys with a lease, ascending.
+    pub attachments: Vec<Attachment>,
+    /// The records that the last compaction made garbage, which are not in the index.
+    pub compacted: Vec<Summary>,
+}
+
 impl Mvcc {
-    /// Builds the state from all retained records, each with whether it stays in memory; if not, only its key does.
-    ///
-    /// Drops the garbage of the compaction to `compact_revision`. The revision log begins there, and no change counts
-    /// as flushed ([`Mvcc::set_flushed`]).
-    ///
-    /// - Shape: revisions strictly ascending, at most `revision`.
-    /// - Errors: [`Fatal::EngineLost`] if no store can have contained these records.
+    /// Restores a state from all its records; errors: see [`Restore::push`].
     pub fn restore(
         revision: i64,
         compact_revision: i64,
-        records: impl IntoIterator<Item = (Entry, bool)>,
-    ) -> Result<Self, Fatal> {
-        Self::restore_with_leases(revision, compact_revision, records).map(|(mvcc, _)| mvcc)
+        records: impl IntoIterator<Item: Into<Head>>,
+    ) -> Result<Restored, Fatal> {
+        let mut restore = Restore::new(revision, compact_revision)?;
+        records.into_iter().try_for_each(|record| restore.push(record.into()))?;
+        restore.finish()
     }
+}
 
-    /// Like [`Mvcc::restore`], but also returns the live keys with a lease, ascending.
-    pub fn restore_with_leases(
-        revision: i64,
-        compact_revision: i64,
-        records: impl IntoIterator<Item = (Entry, bool)>,
-    ) -> Result<(Self, Vec<Attachment>), Fatal> {
-        if revision < 1 || compact_revision > revision {
+impl Restore {
+    /// Begins the state at `revision`; errors: see [`Restore::push`].
+    pub fn new(revision: i64, compact_revision: i64) -> Result<Self, Fatal> {
+        if !(1..i64::MAX).contains(&revision) || compact_revision > revision {
             return Err(lost(format!("revision {revision} with compact revision {compact_revision}")));
         }
-        let mut rows: Vec<Row> = Vec::new();
-        let mut last = Revision::default();
-        for (entry, resident) in records {
-            let at = entry.revision;
-            if at <= last || at.main > revision {
-                return Err(lost(format!("revision {at} after {last}, the newest being {revision}")));
-            }
-            last = at;
-            rows.push(read_row(entry, resident)?);
+        Ok(Self { revision, compact_revision, rows: Vec::new() })
+    }
+
+    /// Takes the next record.
+    ///
+    /// - Errors: [`Fatal::EngineLost`] if no state can have had these records.
+    pub fn push(&mut self, head: Head) -> Result<(), Fatal> {
+        let (at, last) =
+            (head.summary.revision, self.rows.last().map(|row| row.version.revision()).unwrap_or_default());
+        if at <= last || at.main > self.revision {
+            return Err(lost(format!("revision {at} after {last}, the newest being {}", self.revision)));
         }
-        let mut mvcc = Self::new();
+        self.rows.push(read_row(head)?);
+        Ok(())
+    }
+
+    /// Builds the index; errors: see [`Restore::push`].
+    pub fn finish(self) -> Result<Restored, Fatal> {
+        let Self { revision, compact_revision, rows } = self;
+        let mut mvcc = Mvcc::new();
         mvcc.revision = revision;
         mvcc.compact_revision = compact_revision;
         mvcc.sweeper = Sweeper::new(compact_revision);
+        mvcc.flushed = mvcc.revision;
+        mvcc.cache.history_from = Revision::new(revision + 1, 0);
+        mvcc.cache.cached_from = mvcc.cache.history_from;
         // Positions are sorted instead of rows, which are larger and stay in the order of the revision log.
         let mut by_key: Vec<(&[u8], usize)> = rows.iter().map(|row| row.version.head.key()).zip(0..).collect();
         by_key.sort();
         let (mut garbage, mut attachments) = (vec![None; rows.len()], Vec::new());
-        let mut failed = None;
+        let (mut compacted, mut failed) = (Vec::new(), None);
         let entries = by_key.chunk_by(|a, b| a.0 == b.0).filter_map(|positions| {
-            let entry = mvcc.restore_key(&rows, positions, &mut garbage, &mut attachments);
+            let entry = mvcc.restore_key(&rows, positions, &mut garbage, &mut attachments, &mut compacted);
             entry.unwrap_or_else(|error| {
                 failed.get_or_insert(error);
                 None
@@ -76,9 +99,11 @@ impl Mvcc {
                 mvcc.log.push(row.version.change(), garbage.into());
             }
         }
-        failed.map_or(Ok((mvcc, attachments)), Err)
+        failed.map_or(Ok(Restored { mvcc, attachments, compacted }), Err)
     }
+}
 
+impl Mvcc {
     /// Makes the entry of the rows at `positions`, unless all are compacted. For each row that belongs into the revision log, sets
     /// the `garbage` of a compaction to it.
     fn restore_key(
@@ -87,17 +112,20 @@ impl Mvcc {
         positions: &[(&[u8], usize)],
         garbage: &mut [Option<u32>],
         attachments: &mut Vec<Attachment>,
+        compacted: &mut Vec<Summary>,
     ) -> Result<Option<KeyEntry>, Fatal> {
         let compact = self.compact_revision;
         let (mut entry, mut lease) = (None::<KeyEntry>, 0);
         for (n, &(_, at)) in positions.iter().enumerate() {
             let version = &rows[at].version;
             if version.is_garbage(positions.get(n + 1).map(|&(_, next)| &rows[next].version), compact) {
+                compacted.push(version.summary());
                 continue;
             }
             let previous = entry.as_ref().map(|entry| &entry.latest);
             check_generation(previous, version, compact)?;
             self.live_bytes += version.size();
+            self.tally.add(version.summary());
             self.record_bytes += version.record_bytes();
             self.older_versions += u64::from(previous.is_some());
             if version.main >= compact {
@@ -113,6 +141,7 @@ impl Mvcc {
         }
         if let Some(latest) = entry.as_ref().map(|entry| &entry.latest).filter(|latest| !latest.tombstone) {
             self.content_sum = self.content_sum.wrapping_add(latest.content());
+            self.cache.cold_keys += u64::from(!latest.resident);
             if lease != 0 {
                 attachments.push((Bytes::copy_from_slice(latest.head.key()), LeaseId(lease)));
             }
@@ -121,26 +150,26 @@ impl Mvcc {
     }
 }
 
-fn read_row(entry: Entry, resident: bool) -> Result<Row, Fatal> {
-    let Entry { revision: at, tombstone, record, stamp } = entry;
-    let fields = record.fields().ok_or_else(|| lost(format!("record {at} is not a KeyValue")))?;
-    let wire_len = u32::try_from(record.wire().len()).map_err(|_| lost(format!("record {at} is too large")))?;
-    // An etcd restore with a raised revision leaves one put with an empty record.
-    let is_empty = record.wire().is_empty();
+fn read_row(Head { summary, record: head, lease, stamp }: Head) -> Result<Row, Fatal> {
+    let Summary { revision: at, tombstone, crc, wire_len } = summary;
+    let fields = head.fields().ok_or_else(|| lost(format!("record {at} is not a KeyValue")))?;
+    // A stub is shorter than its record, since it lacks at least the revision.
+    let resident = head.wire().len() == wire_len as usize;
     let fits = match tombstone {
-        true => (fields.create_revision, fields.mod_revision, fields.version, fields.lease) == (0, 0, 0, 0),
-        false => is_empty || fields.mod_revision == at.main && (1..=at.main).contains(&fields.create_revision),
+        true => resident && (fields.create_revision, fields.mod_revision, fields.version, lease) == (0, 0, 0, 0),
+        // An etcd restore with a raised revision leaves one put with an empty record.
+        false if wire_len == 0 => resident,
+        false => {
+            (!resident || fields.mod_revision == at.main)
+                && (1..=at.main).contains(&fields.create_revision)
+                && fields.version >= 1
+        }
     };
-    if !fits || !tombstone && !is_empty && fields.version < 1 {
-        return Err(lost(format!("record {at} holds {fields:?}, tombstone: {tombstone}")));
+    if !fits {
+        return Err(lost(format!("record {at} has the wrong revisions or version, tombstone: {tombstone}")));
     }
-    let lease = fields.lease;
-    let crc = crc32c::crc32c(record.wire());
-    let resident = resident || tombstone;
-    let head = if resident { record } else { record.stub() };
     let Revision { main, sub } = at;
-    let version = Version { head, main, sub, crc, wire_len, stamp, resident, tombstone };
-    Ok(Row { version, lease })
+    Ok(Row { version: Version { head, main, sub, crc, wire_len, stamp, resident, tombstone }, lease })
 }
 
 /// Checks that a put continues the generation before it or begins a new one. Only versions at or below the compact

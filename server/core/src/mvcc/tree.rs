@@ -195,13 +195,6 @@ impl<E: Entry> Tree<E> {
             }
         }
     }
-
-    /// Calls `visit` with up to `max` entries from `from` on, ascending; it must change neither key nor weight.
-    /// Returns the key of the next entry, `None` at the end.
-    pub(super) fn visit_mut(&mut self, from: &[u8], max: usize, visit: &mut dyn FnMut(&mut E)) -> Option<Box<[u8]>> {
-        let mut left = max;
-        self.root.visit_mut(from, &mut left, visit)
-    }
 }
 
 impl<E: Entry> Node<E> {
@@ -328,26 +321,6 @@ impl<E: Entry> Node<E> {
                 left.children.append(&mut inner.children);
             }
             _ => unreachable!("all leaves have one depth"),
-        }
-    }
-
-    fn visit_mut(&mut self, from: &[u8], left: &mut usize, visit: &mut dyn FnMut(&mut E)) -> Option<Box<[u8]>> {
-        match self {
-            Self::Leaf(entries) => {
-                let start = entries.partition_point(|entry| entry.key() < from);
-                for entry in &mut entries[start..] {
-                    if *left == 0 {
-                        return Some(entry.key().into());
-                    }
-                    *left -= 1;
-                    visit(entry);
-                }
-                None
-            }
-            Self::Inner(inner) => {
-                let start = inner.route(from);
-                inner.children[start..].iter_mut().find_map(|child| child.visit_mut(from, left, visit))
-            }
         }
     }
 }
@@ -552,15 +525,5 @@ mod tests {
             let Node::Leaf(entries) = leaf else { panic!("one level of leaves") };
             assert_eq!(entries.capacity(), FANOUT);
         }
-    }
-
-    #[test]
-    fn slices_have_neither_gaps_nor_overlaps() {
-        let mut tree = Tree::from_sorted((0..1_000u32).map(|n| Pair(n.to_be_bytes().to_vec(), n.into())));
-        let (mut seen, mut from) = (Vec::new(), Some(Box::default()));
-        while let Some(at) = from {
-            from = tree.visit_mut(&at, 33, &mut |pair| seen.push(pair.1));
-        }
-        assert_eq!(seen, (0..1_000).collect::<Vec<u64>>());
     }
 }

@@ -92,6 +92,8 @@ impl Mvcc {
     fn add(&mut self, new: Version, is_indexed: bool) {
         self.live_bytes += new.size();
         self.record_bytes += new.record_bytes();
+        self.tally.add(new.summary());
+        self.unflushed.add(new.main, new.stamp, new.size());
         // The garbage of a compaction to this change (for a tombstone: beyond it).
         let mut garbage = if new.tombstone { new.size() } else { 0 };
         if !new.tombstone {
@@ -101,6 +103,7 @@ impl Mvcc {
         if is_indexed {
             let replaced = self.keys.update(change.key(), |entry: &mut KeyEntry| {
                 let live = (!entry.latest.tombstone).then(|| (entry.latest.content(), entry.latest.size()));
+                self.cache.cold_keys -= u64::from(!entry.latest.resident);
                 entry.push(new);
                 live
             });

@@ -1,18 +1,20 @@
-//! Makes a snapshot from memory or from the store, chunk by chunk. Unchanged chunks are shared with its predecessor,
+//! Makes a snapshot from records in revision order, chunk by chunk. Unchanged chunks are shared with its predecessor,
 //! if their files pass a check.
 
 use super::chunk::{self, Chunk};
 use super::manifest::Manifest;
-use super::{Damage, Error, scrub_chunk, verify};
+use super::{Damage, Error, scrub_chunk, verify_lengths};
 use crate::disk::{self, Disk, File, join};
 use crate::feature;
-use crate::limits::{SNAPSHOT_CHUNK_BYTES, STORE_BATCH_BYTES};
+use crate::limits::SNAPSHOT_CHUNK_BYTES;
 use crate::outcome::Fatal;
 use crate::stamp::Stamp;
 use crate::store::Store;
-use crate::store::applied::{Applied, Tally};
-use crate::store::block::Entry;
-use crate::store::scan::RecordScan;
+use crate::store::checkpoint::{Checkpoint, Scan};
+use crate::store::entry::Entry;
+use crate::store::generation::Generation;
+use crate::store::tally::Tally;
+use crate::types::Revision;
 use mechi_proto::mechipb::StateMeta;
 use std::collections::VecDeque;
 use std::io::ErrorKind;
@@ -26,8 +28,9 @@ pub struct Builder<D> {
     author: u64,
     /// The expected tally of the records, if they come from the store.
     wanted: Option<Tally>,
-    /// The scan of the store.
-    scan: RecordScan,
+    /// The checkpoint's generations, and the position in them.
+    generations: Vec<Generation>,
+    scan: Scan,
     read_all: bool,
     /// The next chunks of the predecessor.
     previous: VecDeque<Chunk>,
@@ -41,27 +44,25 @@ pub struct Builder<D> {
 }
 
 impl<D: Disk> Builder<D> {
-    /// Starts a snapshot. `meta` is the state beside keys and values. `wanted` is the tally of the store's applied
-    /// record, or `None` if the records come from memory.
+    /// Starts a snapshot of a checkpoint, for [`Builder::step`]. No merge may go on until it is finished.
+    pub fn of_checkpoint(disk: D, dir: &str, author: u64, checkpoint: Checkpoint, previous: Option<&Manifest>) -> Self {
+        let Checkpoint { meta, tally, generations, .. } = checkpoint;
+        Self { wanted: Some(tally), generations, ..Self::new(disk, dir, author, meta, previous) }
+    }
+
+    /// Starts a snapshot of the records that [`Builder::add`] gets. `meta` is the state beside keys and values.
     ///
-    /// Until the snapshot is finished, changes may be flushed into the store, but none removed.
     /// - Shape: `previous` is a snapshot whose files are in `dir`.
-    pub fn new(
-        disk: D,
-        dir: &str,
-        author: u64,
-        wanted: Option<Tally>,
-        meta: StateMeta,
-        previous: Option<&Manifest>,
-    ) -> Self {
+    pub fn new(disk: D, dir: &str, author: u64, meta: StateMeta, previous: Option<&Manifest>) -> Self {
         // After a downgrade, the former chunks may have a format that the older version cannot read.
         let previous = previous.filter(|previous| previous.meta.feature_level <= meta.feature_level);
         Self {
             disk,
             dir: dir.to_string(),
             author,
-            wanted,
-            scan: RecordScan::through(meta.revision),
+            wanted: None,
+            generations: Vec::new(),
+            scan: Scan::default(),
             meta,
             read_all: false,
             previous: previous.map(|manifest| manifest.chunks.iter().copied().collect()).unwrap_or_default(),
@@ -79,11 +80,34 @@ impl<D: Disk> Builder<D> {
         if self.read_all {
             return Ok(false);
         }
-        match self.scan.next_slice(store, STORE_BATCH_BYTES)? {
+        match self.scan.next_slice(&self.generations, store)? {
             Some(slice) => self.add(slice)?,
             None => self.end()?,
         }
+        self.skip_unchanged();
         Ok(!self.read_all)
+    }
+
+    /// Shares the old chunk that the pending records begin, without reading the rest of its records from the store, if
+    /// none of them is dead. Records never change, and [`Builder::finish`] compares the tally.
+    fn skip_unchanged(&mut self) {
+        let first = self.pending.first().map(|entry| entry.revision);
+        let Some(old) = self.previous.front().copied().filter(|old| Some(old.first) == first) else { return };
+        let end = Revision::new(old.last.main, old.last.sub + 1);
+        let live: u64 = self.generations.iter().map(|generation| generation.count_live(old.first..end)).sum();
+        // `pass` repairs a damaged chunk.
+        if live == old.tally.records && scrub_chunk(&self.disk, &self.dir, &old).is_ok() {
+            self.previous.pop_front();
+            self.share(old);
+            self.scan.skip_to(end);
+        }
+    }
+
+    /// Takes an old chunk in place of the pending records.
+    fn share(&mut self, old: Chunk) {
+        self.pending.clear();
+        self.pending_bytes = 0;
+        self.chunks.push(old);
     }
 
     /// Takes the next records and writes the full chunks.
@@ -134,11 +158,7 @@ impl<D: Disk> Builder<D> {
         }
         // The log will be trimmed in favour of this chunk, however long ago it was written.
         match scrub_chunk(&self.disk, &self.dir, &old) {
-            Ok(()) => {
-                self.pending.clear();
-                self.pending_bytes = 0;
-                self.chunks.push(old);
-            }
+            Ok(()) => self.share(old),
             Err(error) => {
                 self.damaged.push(Damage { path: join(&self.dir, &old.name()), error });
                 // Equal records give an equal name, so this repairs the predecessor, too.
@@ -148,7 +168,8 @@ impl<D: Disk> Builder<D> {
         Ok(true)
     }
 
-    /// Writes the pending records as one chunk: temporary name, sync, rename. The directory is synced at the end.
+    /// Writes the pending records as one chunk: temporary name, sync, rename, read back. The directory is
+    /// synced at the end.
     fn write(&mut self) -> Result<(), Error> {
         if self.pending.is_empty() {
             return Ok(());
@@ -168,11 +189,11 @@ impl<D: Disk> Builder<D> {
         self.disk.rename(&temporary, &path)?;
         self.chunks.push(chunk);
         self.written.push(chunk);
-        Ok(())
+        Ok(chunk::check_file(&chunk, &self.disk, &path)?)
     }
 
     /// Finishes the snapshot after [`Builder::end`], or once [`Builder::step`] returned false: syncs the directory,
-    /// reads the written chunks back, and writes the manifest.
+    /// and writes the manifest.
     ///
     /// - Returns: the manifest, durable and read back; the log below its index may now be trimmed.
     /// - Errors: [`Fatal::EngineLost`] if the records of the store have another tally.
@@ -187,7 +208,7 @@ impl<D: Disk> Builder<D> {
         self.disk.sync_dir(&self.dir)?;
         let written =
             Manifest { meta: self.meta.clone(), tally: found, author: self.author, chunks: self.written.clone() };
-        verify(&self.disk, &self.dir, &written)?;
+        verify_lengths(&self.disk, &self.dir, &written)?;
         let manifest = Manifest { chunks: self.chunks, ..written };
         let path = join(&self.dir, &manifest.name());
         disk::write_atomic(&self.disk, &path, &manifest.encode())?;
@@ -215,11 +236,10 @@ pub fn build<D: Disk>(
     dir: &str,
     author: u64,
     store: &impl Store,
-    meta: StateMeta,
-    applied: &Applied,
+    checkpoint: Checkpoint,
     previous: Option<&Manifest>,
 ) -> Result<Manifest, Error> {
-    let mut builder = Builder::new(disk.clone(), dir, author, Some(applied.tally), meta, previous);
+    let mut builder = Builder::of_checkpoint(disk.clone(), dir, author, checkpoint, previous);
     while builder.step(store)? {}
     builder.finish()
 }
@@ -228,7 +248,7 @@ fn tally(entries: &[Entry], disk: &impl Disk) -> Tally {
     let mut tally = Tally::default();
     for entry in entries {
         disk.give_way();
-        tally.add(entry);
+        tally.add(entry.summary());
     }
     tally
 }

@@ -3,8 +3,8 @@
 use crate::disk::{self, Disk, File};
 use crate::limits::{ENTRY_HEAD_BYTES_MAX, FILE_PIECE_BYTES, LZ4_RATIO_MAX};
 use crate::outcome::Fatal;
-use crate::store::applied::Tally;
-use crate::store::block::{self, Entry};
+use crate::store::entry::{self, Entry};
+use crate::store::tally::Tally;
 use crate::types::Revision;
 
 /// The suffix of a chunk's file name.
@@ -91,8 +91,8 @@ pub(super) fn encode_with(entries: &[Entry], between: impl Fn()) -> (Chunk, Vec<
     let is_stamped = entries.iter().any(|entry| entry.stamp.is_known());
     for entry in entries {
         between();
-        tally.add(entry);
-        block::encode_entry(first, entry, is_stamped, &mut file);
+        tally.add(entry.summary());
+        entry::encode_entry(first, entry, is_stamped, &mut file);
     }
     let raw_bytes = file.len() - HEADER_BYTES;
     let packed = lz4_flex::block::compress(&file[HEADER_BYTES..]);
@@ -208,9 +208,10 @@ pub(super) fn decode_with(chunk: &Chunk, file: &[u8], path: &str, between: impl 
     let (mut entries, mut at, mut tally) = (Vec::new(), 0, Tally::default());
     while at < raw.len() {
         between();
-        let (entry, next) = block::decode_entry(chunk.first, raw, at, file[8] == FORMAT_STAMPS)
+        let (entry, next) = entry::decode_entry(chunk.first, raw, at, file[8] == FORMAT_STAMPS)
             .ok_or_else(|| corrupt(path, HEADER_BYTES, format!("no record at raw byte {at}")))?;
-        tally.add(&entry);
+        let entry = entry.entry();
+        tally.add(entry.summary());
         entries.push(entry);
         at = next;
     }

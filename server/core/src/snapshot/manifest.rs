@@ -3,7 +3,7 @@
 use super::chunk::{Chunk, DESCRIPTION_BYTES};
 use crate::feature;
 use crate::outcome::Fatal;
-use crate::store::applied::Tally;
+use crate::store::tally::Tally;
 use crate::types::{Index, Term};
 use mechi_proto::mechipb::StateMeta;
 use prost::Message;

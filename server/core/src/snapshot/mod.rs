@@ -1,9 +1,8 @@
 //! Snapshot files: the durable base below the log.
 //!
-//! A snapshot is a [`manifest`] with immutable, compressed [`chunk`]s in revision order. [`build`] makes one from
-//! memory, or, if the working store is in use, from the store right after a flush. Meanwhile later flushes only add
-//! newer records, and removals wait, so the store has a consistent view. Unchanged chunks are shared with the
-//! predecessor after a check. Every file is written under a temporary name, synced, renamed and read back; the manifest comes last.
+//! A snapshot is a [`manifest`] with immutable, compressed [`chunk`]s in revision order. [`build`] makes one from a
+//! checkpoint of the database, while writes go on. Unchanged chunks are shared with the predecessor after a check. Every
+//! file is written under a temporary name, synced, renamed and read back; the manifest comes last.
 
 pub mod build;
 pub mod chunk;
@@ -12,11 +11,12 @@ pub mod manifest;
 use crate::disk::{self, Disk, File, join};
 use crate::limits;
 use crate::outcome::Fatal;
-use crate::store::block::Entry;
-use crate::types::{Index, Term};
+use crate::store::entry::Entry;
+use crate::types::{Index, Revision, Term};
 use manifest::Manifest;
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
+use std::ops::RangeInclusive;
 use thiserror::Error as ThisError;
 
 /// The reason why no snapshot was made.
@@ -115,18 +115,19 @@ pub fn check_file<D: Disk>(disk: &D, path: &str) -> Result<(), Fatal> {
 
 /// Finds the newest snapshot without a damaged chunk. Also returns an error for each damaged file.
 pub fn newest_verified<D: Disk>(disk: &D, dir: &str) -> Result<(Option<Manifest>, Vec<Fatal>), Fatal> {
-    newest_verified_or_decoded(disk, dir, None)
+    newest_verified_above(disk, dir, 0)
 }
 
-/// Like [`newest_verified`]; `decoded` is as for [`verify_unless_decoded`].
-pub(crate) fn newest_verified_or_decoded<D: Disk>(
+/// Like [`newest_verified`], but of a snapshot at or below `index` it checks only that the files exist.
+pub(crate) fn newest_verified_above<D: Disk>(
     disk: &D,
     dir: &str,
-    decoded: Option<&Manifest>,
+    index: Index,
 ) -> Result<(Option<Manifest>, Vec<Fatal>), Fatal> {
     let (manifests, mut damaged) = list(disk, dir)?;
     for manifest in manifests.into_iter().rev() {
-        match verify_unless_decoded(disk, dir, &manifest, decoded) {
+        let check = if manifest.index() > index { verify } else { verify_lengths };
+        match check(disk, dir, &manifest) {
             Ok(()) => return Ok((Some(manifest), damaged)),
             Err(error) => damaged.push(error),
         }
@@ -141,17 +142,8 @@ pub fn verify<D: Disk>(disk: &D, dir: &str, manifest: &Manifest) -> Result<(), F
     manifest.chunks.iter().try_for_each(|chunk| chunk::check_file(chunk, disk, &join(dir, &chunk.name())))
 }
 
-/// Like [`verify`], unless `manifest` is the `decoded` one: the caller has just passed each of its chunks through
-/// [`read_chunk`], which checks the CRC and more. Then this checks only that each file still exists with its length.
-pub fn verify_unless_decoded<D: Disk>(
-    disk: &D,
-    dir: &str,
-    manifest: &Manifest,
-    decoded: Option<&Manifest>,
-) -> Result<(), Fatal> {
-    if decoded != Some(manifest) {
-        return verify(disk, dir, manifest);
-    }
+/// Like [`verify`], but checks only that each file exists with its length.
+fn verify_lengths<D: Disk>(disk: &D, dir: &str, manifest: &Manifest) -> Result<(), Fatal> {
     manifest.chunks.iter().try_for_each(|chunk| chunk::check_presence(chunk, disk, &join(dir, &chunk.name())))
 }
 
@@ -198,6 +190,18 @@ pub fn read_chunk<D: Disk>(disk: &D, dir: &str, chunk: &chunk::Chunk) -> Result<
     let path = join(dir, &chunk.name());
     let bytes = disk::read(disk, &path).map_err(disk::fatal(format!("read {path}")))?;
     chunk::decode_with(chunk, &bytes, &path, || disk.give_way())
+}
+
+/// Reads the records among `revisions` from the newest snapshot that has them intact; none if there is no such snapshot.
+pub fn salvage<D: Disk>(disk: &D, dir: &str, revisions: RangeInclusive<Revision>) -> Vec<Entry> {
+    let read = |manifest: &Manifest| {
+        let chunks = manifest.chunks.iter();
+        let chunks = chunks.filter(|chunk| chunk.first <= *revisions.end() && *revisions.start() <= chunk.last);
+        chunks.map(|chunk| read_chunk(disk, dir, chunk)).collect::<Result<Vec<_>, _>>().ok()
+    };
+    let manifests = list(disk, dir).map(|(manifests, _)| manifests).unwrap_or_default();
+    let entries = manifests.iter().rev().find_map(read).into_iter().flatten().flatten();
+    entries.filter(|entry| revisions.contains(&entry.revision)).collect()
 }
 
 /// Removes every file of `dir` that no manifest in `keep` needs, temporary ones included.

@@ -1,112 +1,105 @@
-//! The database (sled): values that do not fit into memory. It is not durable and can be lost at any time.
+//! The database: every retained revision, in append-only generations. The server keeps each generation in sled.
 //!
-//! In reading order: [`keys`] and [`block`] (formats), [`applied`] (up to which entry it is complete), [`scan`] (reads
-//! all records), [`usable`] (whether it can be trusted at open), [`mem`] (in memory, for tests). [`crate::flush`] writes
-//! the state's changes, and [`crate::restore`] reads the state back.
+//! It can be rebuilt from snapshot and WAL at any time. In reading order: [`entry`] (a record), [`tally`] (a sum over
+//! records), `frame` (records in blocks), [`generation`] (where a record is), `writer` (fills a generation), [`catalog`]
+//! (all generations), `merge` (frees space), [`checkpoint`] (what survives the process), [`usable`] (whether a
+//! checkpoint fits the WAL), [`mem`] (a store in memory, for tests).
 
-pub mod applied;
-pub mod block;
-pub mod keys;
+pub mod catalog;
+pub mod checkpoint;
+pub mod entry;
+mod frame;
+pub mod generation;
 pub mod mem;
-pub mod scan;
+mod merge;
+pub mod tally;
 pub mod usable;
+mod writer;
 
 use crate::outcome::Fatal;
 use crate::record::Record;
 use crate::types::Revision;
-use bytes::Bytes;
+use entry::Entry;
+use std::collections::BTreeMap;
+use std::ops::{Range, RangeInclusive};
 
-/// An atomic batch: after a process crash, the store has all of it or nothing.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Batch {
-    /// Pairs to set, in any order.
-    pub puts: Vec<(Vec<u8>, Vec<u8>)>,
-    /// Keys to remove. No key is in both lists.
-    pub removes: Vec<Vec<u8>>,
-}
-
-impl Batch {
-    /// Whether the batch changes nothing.
-    pub fn is_empty(&self) -> bool {
-        self.puts.is_empty() && self.removes.is_empty()
-    }
-}
-
-/// An ordered key-value store (get, scan, commit). It is not durable; the WAL and the snapshots are.
+/// Generations of numbered blocks, and one checkpoint. Only sealed generations and the checkpoint survive the process.
 ///
-/// A server whose threads share a store also requires `Send + Sync`.
+/// Every error is [`Fatal::EngineLost`].
 pub trait Store {
-    /// Returns the value of `key`.
-    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Fatal>;
+    /// Appends blocks to a generation, numbered from `first` on. Block 0 creates the generation.
+    fn append(&self, generation: u64, first: u32, blocks: Vec<Vec<u8>>) -> Result<(), Fatal>;
 
-    /// Returns the last pair with `from <= key <= to`, in key order.
-    fn last(&self, from: &[u8], to: &[u8]) -> Result<Option<(Bytes, Bytes)>, Fatal>;
+    /// Returns the blocks, concatenated; `None` if one is missing or unreadable.
+    fn read(&self, generation: u64, blocks: Range<u32>) -> Result<Option<Vec<u8>>, Fatal>;
 
-    /// Calls `visit` with each pair with `from <= key < to`, ascending, until it returns false.
-    fn scan(&self, from: &[u8], to: &[u8], visit: &mut dyn FnMut(&[u8], &[u8]) -> bool) -> Result<(), Fatal>;
+    /// Makes a generation durable. Nothing is appended to it afterwards.
+    fn seal(&self, generation: u64) -> Result<(), Fatal>;
 
-    /// Applies `batch` atomically.
-    fn commit(&self, batch: Batch) -> Result<(), Fatal>;
-}
+    /// Removes all generations except `kept`.
+    fn retain(&self, kept: &[u64]) -> Result<(), Fatal>;
 
-impl<P: std::ops::Deref<Target: Store>> Store for P {
-    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Fatal> {
-        (**self).get(key)
-    }
-    fn last(&self, from: &[u8], to: &[u8]) -> Result<Option<(Bytes, Bytes)>, Fatal> {
-        (**self).last(from, to)
-    }
-    fn scan(&self, from: &[u8], to: &[u8], visit: &mut dyn FnMut(&[u8], &[u8]) -> bool) -> Result<(), Fatal> {
-        (**self).scan(from, to, visit)
-    }
-    fn commit(&self, batch: Batch) -> Result<(), Fatal> {
-        (**self).commit(batch)
-    }
+    /// Returns the checkpoint, if there is one.
+    fn checkpoint(&self) -> Result<Option<Vec<u8>>, Fatal>;
+
+    /// Replaces the checkpoint, atomically and durably.
+    fn set_checkpoint(&self, bytes: &[u8]) -> Result<(), Fatal>;
+
+    /// Reports damage in a generation, and returns the records among `revisions` that a snapshot has.
+    fn salvage(&self, generation: u64, revisions: RangeInclusive<Revision>) -> Vec<Entry>;
 }
 
 /// Loads values that are not in memory.
 pub trait Values {
-    /// Returns the record written at `revision`; errors: [`Fatal::EngineLost`] if it is missing or damaged.
-    fn load(&self, revision: Revision) -> Result<Record, Fatal>;
+    /// Returns the records written at `revisions`, in the same order; `None` for one that compaction has removed.
+    fn find_all(&self, revisions: &[Revision]) -> Result<Vec<Option<Record>>, Fatal>;
 
-    /// Returns the records written at `revisions`, in the same order; errors: see [`Values::load`].
+    /// Like [`Values::find_all`], for retained records; a missing one is [`Fatal::EngineLost`].
     fn load_all(&self, revisions: &[Revision]) -> Result<Vec<Record>, Fatal> {
-        revisions.iter().map(|revision| self.load(*revision)).collect()
+        let found = self.find_all(revisions)?.into_iter().zip(revisions);
+        found.map(|(record, revision)| record.ok_or_else(|| missing(*revision))).collect()
     }
+
+    /// Loads one retained record.
+    fn load(&self, revision: Revision) -> Result<Record, Fatal> {
+        self.find_all(&[revision])?.pop().flatten().ok_or_else(|| missing(revision))
+    }
+}
+
+/// The error for a retained record that the database lacks.
+pub(crate) fn missing(revision: Revision) -> Fatal {
+    Fatal::EngineLost(format!("record {revision} is missing"))
 }
 
 /// For a state with all values in memory; loading one is a bug.
 pub struct AllInMemory;
 
 impl Values for AllInMemory {
-    fn load(&self, revision: Revision) -> Result<Record, Fatal> {
-        Err(Fatal::Bug(format!("value of revision {revision} is not in memory")))
+    fn find_all(&self, revisions: &[Revision]) -> Result<Vec<Option<Record>>, Fatal> {
+        match revisions {
+            [] => Ok(Vec::new()),
+            [revision, ..] => Err(Fatal::Bug(format!("value of revision {revision} is not in memory"))),
+        }
     }
 }
 
-/// Finds records in a store's blocks by revision.
-#[derive(Clone, Debug)]
-pub struct Blocks<S>(pub S);
+/// Values that were loaded before the state was locked, in front of their source.
+pub struct Prefetched<'a> {
+    records: BTreeMap<Revision, Record>,
+    source: &'a dyn Values,
+}
 
-impl<S: Store> Values for Blocks<S> {
-    fn load(&self, revision: Revision) -> Result<Record, Fatal> {
-        let missing = || Fatal::EngineLost(format!("record {revision} is missing"));
-        let (first, key) = (keys::record(Revision::new(0, 0)), keys::record(revision));
-        let (key, value) = self.0.last(&first, &key)?.ok_or_else(missing)?;
-        match block::decode(&key, &value)? {
-            block::Block::Run(run) => {
-                for entry in run.entries() {
-                    let entry = entry?;
-                    if entry.revision >= revision {
-                        return if entry.revision == revision { Ok(entry.record) } else { Err(missing()) };
-                    }
-                }
-                Err(missing())
-            }
-            block::Block::Part(part) if part.revision == revision && part.number == 0 => {
-                Ok(scan::joined(&self.0, revision)?.record)
-            }
-            block::Block::Part(_) => Err(missing()),
-        }
+impl<'a> Prefetched<'a> {
+    /// Loads `revisions` from `source`.
+    pub fn new(source: &'a dyn Values, revisions: &[Revision]) -> Result<Self, Fatal> {
+        let found = revisions.iter().zip(source.find_all(revisions)?);
+        Ok(Self { records: found.filter_map(|(revision, record)| Some((*revision, record?))).collect(), source })
+    }
+}
+
+impl Values for Prefetched<'_> {
+    fn find_all(&self, revisions: &[Revision]) -> Result<Vec<Option<Record>>, Fatal> {
+        let found: Vec<_> = revisions.iter().map(|revision| self.records.get(revision).cloned()).collect();
+        if found.iter().all(Option::is_some) { Ok(found) } else { self.source.find_all(revisions) }
     }
 }

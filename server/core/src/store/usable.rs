@@ -1,32 +1,18 @@
-//! Decides at open whether the database can be used.
-//!
-//! The store never calls fsync. After a process crash it is complete, since the operating system still writes its data. After a
-//! power cut anything may be missing, even without an error. So it can be used only if the machine was not restarted since, or
-//! if the WAL records that the store was closed and all its files were synced.
+//! Decides at open whether the database's checkpoint fits the WAL.
 
-use super::applied::Applied;
-use crate::types::Index;
+use crate::types::{Index, Term};
+use crate::wal::Recovered;
+use mechi_proto::mechipb::StateMeta;
 use std::fmt;
-
-/// Facts about a store's folder, before it is opened.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Folder<'a> {
-    /// The machine's boot in which it was created, from its name.
-    pub made_in: &'a str,
-    /// The machine's current boot.
-    pub boot: &'a str,
-    /// The applied index at which the store was closed, if that is the WAL's last record.
-    pub clean: Option<Index>,
-}
 
 /// Why a store is not used and is rebuilt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Unusable {
     /// There is no store.
     Absent,
-    /// The machine was restarted, and the store had not been closed.
-    OtherBoot,
-    /// It has no applied record.
+    /// Another version wrote it, in another format.
+    OtherFormat,
+    /// It has no checkpoint.
     Empty,
     /// It lacks entries that are no longer in the WAL.
     Behind {
@@ -57,8 +43,8 @@ impl fmt::Display for Unusable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Absent => write!(f, "there is no store"),
-            Self::OtherBoot => write!(f, "the machine was restarted and the database had not been closed"),
-            Self::Empty => write!(f, "the database holds no applied record"),
+            Self::OtherFormat => write!(f, "another version wrote the database"),
+            Self::Empty => write!(f, "the database has no checkpoint"),
             Self::Behind { applied, first } => {
                 write!(f, "the database is at index {applied}, the WAL begins at {first}")
             }
@@ -71,49 +57,53 @@ impl fmt::Display for Unusable {
     }
 }
 
-/// Checks whether the store may be opened.
-pub fn folder(folder: &Folder<'_>) -> Result<(), Unusable> {
-    if folder.made_in == folder.boot || folder.clean.is_some() { Ok(()) } else { Err(Unusable::OtherBoot) }
-}
-
-/// Checks whether the opened store fits the WAL, whose entries are `first` to `last`.
-///
-/// `last` is the last index of the WAL, or that of the newest snapshot if it is higher.
-pub fn applied(store: Option<&Applied>, clean: Option<Index>, first: Index, last: Index) -> Result<Applied, Unusable> {
-    let store = store.ok_or(Unusable::Empty)?;
-    let applied = store.index;
+/// Checks that the WAL continues the checkpoint with the state `meta`. `snapshot` is the index of the newest snapshot.
+pub fn check(meta: &StateMeta, wal: &Recovered, snapshot: Index) -> Result<(), Unusable> {
+    let (applied, first, last) = (meta.applied_index, wal.first_index, wal.last_index.max(snapshot));
     if applied + 1 < first {
         return Err(Unusable::Behind { applied, first });
     }
-    if let Some(clean) = clean.filter(|clean| *clean != applied) {
+    if let Some(clean) = wal.clean.filter(|clean| *clean != applied) {
         return Err(Unusable::NotAsClosed { applied, clean });
     }
     if applied > last {
         return Err(Unusable::Ahead { applied, last });
     }
-    Ok(*store)
+    match term_at(wal, applied).filter(|term| *term != meta.applied_term) {
+        Some(term) => {
+            let detail = format!("its entry {applied} has term {}, the WAL's has term {term}", meta.applied_term);
+            Err(Unusable::Damaged(detail))
+        }
+        None => Ok(()),
+    }
+}
+
+/// The term of the WAL's entry at `index`; `None` without such an entry.
+fn term_at(wal: &Recovered, index: Index) -> Option<Term> {
+    let in_memory = || {
+        let place = usize::try_from(index.checked_sub(wal.entries.first()?.index)?).ok()?;
+        wal.entries.get(place).map(|entry| entry.term)
+    };
+    wal.unread.term_at(index).or_else(in_memory)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::entry::Entry;
 
     #[test]
-    fn a_store_is_usable_only_within_its_boot_or_after_a_clean_close() {
-        let boots = |made_in, clean| Folder { made_in, boot: "b", clean };
-        assert_eq!(folder(&boots("b", None)), Ok(()));
-        assert_eq!(folder(&boots("a", Some(7))), Ok(()));
-        assert_eq!(folder(&boots("a", None)), Err(Unusable::OtherBoot));
-    }
-
-    #[test]
-    fn a_store_behind_or_ahead_of_the_log_is_unusable() {
-        let at = |index| Applied { index, ..Default::default() };
-        assert_eq!(applied(None, None, 1, 9), Err(Unusable::Empty));
-        assert_eq!(applied(Some(&at(4)), None, 5, 9), Ok(at(4)));
-        assert_eq!(applied(Some(&at(3)), None, 5, 9), Err(Unusable::Behind { applied: 3, first: 5 }));
-        assert_eq!(applied(Some(&at(9)), None, 5, 9), Ok(at(9)));
-        assert_eq!(applied(Some(&at(10)), None, 5, 9), Err(Unusable::Ahead { applied: 10, last: 9 }));
-        assert_eq!(applied(Some(&at(8)), Some(9), 5, 9), Err(Unusable::NotAsClosed { applied: 8, clean: 9 }));
+    fn a_checkpoint_behind_ahead_of_or_beside_the_wal_is_unusable() {
+        let entries: Vec<_> = (5..=9).map(|index| Entry { index, term: 1, ..Entry::default() }).collect();
+        let at = |applied_index, applied_term, clean| {
+            let wal =
+                Recovered { first_index: 5, last_index: 9, clean, entries: entries.clone(), ..Default::default() };
+            check(&StateMeta { applied_index, applied_term, ..Default::default() }, &wal, 0)
+        };
+        assert_eq!((at(4, 1, None), at(9, 1, Some(9))), (Ok(()), Ok(())));
+        assert_eq!(at(3, 1, None), Err(Unusable::Behind { applied: 3, first: 5 }));
+        assert_eq!(at(10, 1, None), Err(Unusable::Ahead { applied: 10, last: 9 }));
+        assert_eq!(at(8, 1, Some(9)), Err(Unusable::NotAsClosed { applied: 8, clean: 9 }));
+        assert!(matches!(at(8, 2, None), Err(Unusable::Damaged(_))));
     }
 }

@@ -1,12 +1,12 @@
 //! Sends slices of history to watchers: new changes to the synced ones, old changes to the lagging ones.
 
-use super::hub::{Out, StreamId, WatchHub};
+use super::hub::{Out, WatchHub};
 use super::interval::{Index, Slot};
+use super::load::{HistoryLoad, Loaded};
 use super::slice::{Event, Slice};
 use crate::limits::{WATCH_GROUP_MAX, WATCH_GROUP_PER_STREAM_MAX};
 use crate::mvcc::Mvcc;
 use crate::outcome::Fatal;
-use crate::store::Values;
 use bytes::Bytes;
 use mechi_proto::etcdserverpb as pb;
 
@@ -15,21 +15,15 @@ use mechi_proto::etcdserverpb as pb;
 struct Group {
     from: Option<i64>,
     slots: Vec<Slot>,
-    streams: Vec<StreamId>,
     /// Watchers whose next revision is compacted.
     overtaken: Vec<Slot>,
 }
 
 impl WatchHub {
     /// Sends one slice of the changes above the cursor to the synced watchers, and moves the cursor.
-    pub(super) fn dispatch(
-        &mut self,
-        through: i64,
-        mvcc: &Mvcc,
-        values: &dyn Values,
-        out: &mut Out,
-    ) -> Result<(), Fatal> {
-        if self.cursor >= through {
+    pub(super) fn dispatch(&mut self, through: i64, mvcc: &Mvcc, out: &mut Out) -> Result<(), Fatal> {
+        let loaded = std::mem::take(&mut self.loads.for_dispatch);
+        if self.cursor >= through || self.loads.is_dispatch_waiting {
             return Ok(());
         }
         if self.cursor + 1 < mvcc.history_from() {
@@ -46,7 +40,11 @@ impl WatchHub {
         }
         let range = (self.cursor + 1, through);
         // Synced watchers also get events that were compacted since they were applied.
-        let slice = self.read(range, mvcc.history_from(), &self.index, mvcc, values)?;
+        let mut slice = self.read(range, mvcc.history_from(), &self.index, mvcc, &loaded)?;
+        if let Some((revisions, _)) = slice.cold.take() {
+            self.loads.is_dispatch_waiting = true;
+            self.loads.ask(false, revisions);
+        }
         self.cursor = slice.end;
         for matches in slice.matches.chunk_by(|a, b| a.0 == b.0) {
             let slot = matches[0].0;
@@ -59,32 +57,68 @@ impl WatchHub {
 
     /// Lets one group of lagging watchers catch up by one slice.
     ///
-    /// The first watcher in line decides where the slice begins. All take turns, so that each makes progress.
-    pub(super) fn catch_up(&mut self, mvcc: &Mvcc, values: &dyn Values, out: &mut Out) -> Result<(), Fatal> {
+    /// Watchers whose values have arrived go first. Else the first watcher in line decides where the slice begins. All
+    /// take turns, so that each makes progress.
+    pub(super) fn catch_up(&mut self, mvcc: &Mvcc, out: &mut Out) -> Result<(), Fatal> {
+        if let Some(HistoryLoad { mut slots, through, records }) =
+            self.loads.history.take_if(|load| load.records.is_some())
+        {
+            slots.retain(|&slot| self.watchers.lags(slot) && self.watchers.get(slot).next >= mvcc.compact_revision());
+            let from = slots.iter().map(|&slot| self.watchers.get(slot).next).min();
+            let group = Group { from, slots, overtaken: Vec::new() };
+            let slice = self.read_history(&group, through, mvcc, &records.unwrap_or_default())?;
+            self.advance_group(&group, &slice, out);
+            return Ok(());
+        }
         let group = self.next_group(mvcc.compact_revision());
-        let slice = match group.from {
-            // A watcher that starts right above the cursor has nothing to read.
-            Some(from) if from <= self.cursor => {
-                let mut index = Index::default();
-                group.slots.iter().for_each(|&slot| index.insert(&self.watchers.get(slot).filter, slot));
-                // Clients must not notice the progress of the sweep, so history ends at the compact revision.
-                self.read((from, self.cursor), mvcc.compact_revision(), &index, mvcc, values)?
-            }
-            _ => Slice { end: self.cursor, ..Slice::default() },
-        };
-        for slot in group.overtaken {
+        let mut slice = self.read_history(&group, self.cursor, mvcc, &Loaded::new())?;
+        for &slot in &group.overtaken {
             let (stream, id) = (self.watchers.get(slot).stream, self.watchers.get(slot).id);
             if self.has_room(stream) {
                 self.forget(slot);
                 self.tell_compacted(stream, id, mvcc, out);
             }
         }
+        self.advance_group(&group, &slice, out);
+        self.loads.is_history_stalled = group.slots.is_empty() && group.overtaken.is_empty();
+        if let Some((revisions, through)) = slice.cold.take() {
+            let mut slots = group.slots;
+            slots.retain(|&slot| {
+                self.watchers.lags(slot) && (slice.end + 1..=through).contains(&self.watchers.get(slot).next)
+            });
+            slots.iter().for_each(|&slot| self.watchers.get_mut(slot).awaits = Some(self.loads.round));
+            if self.loads.history.is_none() {
+                self.loads.history = Some(HistoryLoad { slots, through, records: None });
+                self.loads.ask(true, revisions);
+            }
+        }
+        Ok(())
+    }
+
+    fn read_history(&self, group: &Group, through: i64, mvcc: &Mvcc, loaded: &Loaded) -> Result<Slice, Fatal> {
+        // A watcher that starts right above the cursor has nothing to read.
+        let Some(from) = group.from.filter(|from| *from <= through) else {
+            return Ok(Slice { end: through, ..Slice::default() });
+        };
+        let mut index = Index::default();
+        group.slots.iter().for_each(|&slot| index.insert(&self.watchers.get(slot).filter, slot));
+        // Clients must not notice the progress of the sweep, so history ends at the compact revision.
+        self.read((from, through), mvcc.compact_revision(), &index, mvcc, loaded)
+    }
+
+    /// Sends the slice to the watchers that it reaches, which then go to the end of the line. The others keep their places.
+    fn advance_group(&mut self, group: &Group, slice: &Slice, out: &mut Out) {
+        let mut streams = Vec::new();
         for &slot in &group.slots {
+            let (stream, before) = (self.watchers.get(slot).stream, self.watchers.get(slot).next);
+            if before > slice.end + 1 && before <= self.cursor {
+                continue;
+            }
             let begin = slice.matches.partition_point(|(other, _)| *other < slot);
             let len = slice.matches[begin..].partition_point(|(other, _)| *other == slot);
             // As in etcd, a response from history has the store's revision, even if more events follow.
-            let missed = self.deliver(slot, &slice.matches[begin..begin + len], &slice, Some(self.cursor), out);
-            let next = missed.unwrap_or(slice.end + 1).max(self.watchers.get(slot).next);
+            let missed = self.deliver(slot, &slice.matches[begin..begin + len], slice, Some(self.cursor), out);
+            let next = missed.unwrap_or(slice.end + 1).max(before);
             if next > self.cursor {
                 self.unlag(slot);
                 let watcher = self.watchers.get_mut(slot);
@@ -93,30 +127,27 @@ impl WatchHub {
             } else {
                 self.lag(slot, next);
             }
+            streams.push(stream);
         }
-        group.streams.into_iter().for_each(|stream| self.rotate(stream));
-        Ok(())
+        streams.dedup();
+        streams.into_iter().for_each(|stream| self.rotate(stream));
     }
 
     fn next_group(&self, compact_revision: i64) -> Group {
-        let mut group = Group::default();
-        for stream in self.ring.values().take(WATCH_GROUP_MAX) {
-            let mut taken = false;
-            for &slot in self.streams[stream].lagging.values().take(WATCH_GROUP_PER_STREAM_MAX) {
+        let (mut group, mut streams) = (Group::default(), 0);
+        let is_ready = |slot: &&Slot| self.watchers.get(**slot).awaits != Some(self.loads.round);
+        for stream in self.ring.values() {
+            let mut ready = self.streams[stream].lagging.values().filter(is_ready).peekable();
+            streams += usize::from(ready.peek().is_some());
+            for &slot in ready.take(WATCH_GROUP_PER_STREAM_MAX) {
                 let next = self.watchers.get(slot).next;
                 if next < compact_revision {
                     group.overtaken.push(slot);
                 } else if next >= *group.from.get_or_insert(next) {
                     group.slots.push(slot);
-                } else {
-                    continue;
                 }
-                taken = true;
             }
-            if taken {
-                group.streams.push(*stream);
-            }
-            if group.slots.len() + group.overtaken.len() >= WATCH_GROUP_MAX {
+            if streams.max(group.slots.len() + group.overtaken.len()) >= WATCH_GROUP_MAX {
                 break;
             }
         }

@@ -1,9 +1,8 @@
 //! The wire form of watch responses: a small prefix and shared events, each encoded once.
 
 use crate::limits::WATCH_MESSAGE_OVERHEAD_BYTES;
-use crate::mvcc::{Change, Mvcc};
-use crate::outcome::Fatal;
-use crate::store::Values;
+use crate::mvcc::{Change, Item, Mvcc};
+use crate::record::{Fields, Record};
 use bytes::{BufMut, Bytes, BytesMut};
 use mechi_proto::etcdserverpb as pb;
 use prost::Message;
@@ -88,30 +87,22 @@ const EVENT_KV: u8 = 2 << 3 | 2;
 /// Tag of `Event.prev_kv`, length-delimited.
 const EVENT_PREV_KV: u8 = 3 << 3 | 2;
 
-/// Encodes `change` as one element of `WatchResponse.events`, tag and length included.
-///
-/// With `prev_kv`, it contains the previous version, unless the change created the key; that version must be retained.
-/// - Errors: [`Fatal`] if a value that is not in memory cannot be read.
-/// - Source: etcd `server/etcdserver/api/v3rpc/watch.go`, `sendLoop`.
-pub(super) fn event(change: &Change, prev_kv: bool, mvcc: &Mvcc, values: &dyn Values) -> Result<Bytes, Fatal> {
-    let loaded = match change.resident || change.tombstone {
-        true => change.head.clone(),
-        false => values.load(change.revision)?,
-    };
+/// The version before `change`, unless the change created the key; that version must be retained.
+pub(super) fn previous(change: &Change, mvcc: &Mvcc) -> Option<Item> {
     let main = change.revision.main;
-    let tombstone = change.tombstone.then(|| {
-        crate::record::Record::encode(&crate::record::Fields {
-            key: change.head.key(),
-            mod_revision: main,
-            ..Default::default()
-        })
-    });
-    let kv = tombstone.as_ref().unwrap_or(&loaded).wire();
-    let previous = match prev_kv && may_have_previous(change, &loaded)? {
-        true => mvcc.get(change.head.key(), main - 1).map(|item| item.record(values)).transpose()?,
-        false => None,
-    };
-    let previous = previous.as_ref().map(crate::record::Record::wire);
+    let is_creation = !change.tombstone && change.head.fields().is_some_and(|fields| fields.create_revision == main);
+    if is_creation { None } else { mvcc.get(change.head.key(), main - 1) }
+}
+
+/// Encodes `change`, whose whole record is `record`, as one element of `WatchResponse.events`, tag and length included.
+///
+/// - Source: etcd `server/etcdserver/api/v3rpc/watch.go`, `sendLoop`.
+pub(super) fn event(change: &Change, record: &Record, previous: Option<&Record>) -> Bytes {
+    let main = change.revision.main;
+    let tombstone = change
+        .tombstone
+        .then(|| Record::encode(&Fields { key: change.head.key(), mod_revision: main, ..Default::default() }));
+    let (kv, previous) = (tombstone.as_ref().unwrap_or(record).wire(), previous.map(Record::wire));
 
     let framed = |bytes: &[u8]| 1 + prost::length_delimiter_len(bytes.len()) + bytes.len();
     let body = if change.tombstone { 2 } else { 0 } + framed(kv) + previous.map_or(0, framed);
@@ -127,16 +118,5 @@ pub(super) fn event(change: &Change, prev_kv: bool, mvcc: &Mvcc, values: &dyn Va
         encode_varint(bytes.len() as u64, &mut out);
         out.put_slice(bytes);
     }
-    Ok(out.freeze())
-}
-
-/// Whether a version before `change` can exist: always for a deletion, for a put unless it created the key.
-fn may_have_previous(change: &Change, record: &crate::record::Record) -> Result<bool, Fatal> {
-    if change.tombstone {
-        return Ok(true);
-    }
-    match record.fields() {
-        Some(fields) => Ok(fields.create_revision != fields.mod_revision),
-        None => Err(Fatal::Bug(format!("the record of revision {} cannot be decoded", change.revision))),
-    }
+    out.freeze()
 }

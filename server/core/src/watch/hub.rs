@@ -3,6 +3,7 @@
 use super::encode::{Header, Prefixes, WatchMessage};
 use super::filter::{DUPLICATE_ID, EMPTY_RANGE, Filter, refusal};
 use super::interval::{Index, Slot};
+use super::load::{Load, Loads};
 use super::progress::{Dues, Wanted};
 use crate::auth::users::Auth;
 use crate::auth::{Caller, permit};
@@ -13,7 +14,6 @@ use crate::limits::{
 };
 use crate::mvcc::Mvcc;
 use crate::outcome::Fatal;
-use crate::store::Values;
 use crate::types::MonoMillis;
 use bytes::Bytes;
 use mechi_proto::etcdserverpb as pb;
@@ -78,6 +78,8 @@ pub enum Input {
     Tick(MonoMillis),
     /// The headers of later responses.
     Header(Header),
+    /// The result of a load from [`WatchHub::take_loads`].
+    Loaded(Load),
 }
 
 /// Numbers for the metrics.
@@ -114,6 +116,8 @@ pub(super) struct Watcher {
     pub(super) quiet: bool,
     /// Its turn among its stream's lagging watchers, if it lags.
     pub(super) lag: Option<u64>,
+    /// The round of loads whose end it waits for, since its next event needs a value that is not in memory.
+    pub(super) awaits: Option<u64>,
 }
 
 /// One client.
@@ -163,6 +167,11 @@ impl Watchers {
 
     pub(super) fn get_mut(&mut self, slot: Slot) -> &mut Watcher {
         self.table[slot as usize].as_mut().expect("slots in use are those of living watchers")
+    }
+
+    /// Whether a lagging watcher has this slot.
+    pub(super) fn lags(&self, slot: Slot) -> bool {
+        self.table[slot as usize].as_ref().is_some_and(|watcher| watcher.lag.is_some())
     }
 
     fn insert(&mut self, watcher: Watcher) -> Slot {
@@ -222,6 +231,7 @@ pub struct WatchHub {
     lagging: usize,
     pub(super) wanting: BTreeSet<StreamId>,
     pub(super) dues: Dues,
+    pub(super) loads: Loads,
     events_sent: u64,
     /// The enforced auth revision ([`Auth::enforced`]) at which the watchers are permitted.
     permitted_at: u64,
@@ -254,6 +264,7 @@ impl WatchHub {
             lagging: 0,
             wanting: BTreeSet::new(),
             dues: Dues::default(),
+            loads: Loads::default(),
             events_sent: 0,
             permitted_at: 0,
             unchecked: None,
@@ -274,6 +285,7 @@ impl WatchHub {
             Input::Credit(stream, cost) => self.credit(stream, cost),
             Input::Tick(now) => self.dues.now = self.dues.now.max(now),
             Input::Header(header) => self.header = header,
+            Input::Loaded(load) => self.loads.arrived(load),
         }
     }
 
@@ -281,8 +293,8 @@ impl WatchHub {
     ///
     /// Returns whether there is more work; then call it again, and release the lock on `mvcc` and `auth`, which belong to
     /// one state, in between.
-    /// - Errors: [`Fatal`] if an evicted value cannot be read, or `mvcc` lacks an announced revision.
-    pub fn settle(&mut self, mvcc: &Mvcc, auth: &Auth, values: &dyn Values, out: &mut Out) -> Result<bool, Fatal> {
+    /// - Errors: [`Fatal`] if the database lacks a retained value, or `mvcc` lacks an announced revision.
+    pub fn settle(&mut self, mvcc: &Mvcc, auth: &Auth, out: &mut Out) -> Result<bool, Fatal> {
         if mvcc.revision() < self.advanced {
             let (have, announced) = (mvcc.revision(), self.advanced);
             return Err(Fatal::Bug(format!("the watch hub was told of revision {announced} but sees {have}")));
@@ -295,8 +307,8 @@ impl WatchHub {
             let Some((stream, asked)) = self.requests.pop_front() else { break };
             self.answer(stream, asked, mvcc, auth, out);
         }
-        self.dispatch(self.advanced, mvcc, values, out)?;
-        self.catch_up(mvcc, values, out)?;
+        self.dispatch(self.advanced, mvcc, out)?;
+        self.catch_up(mvcc, out)?;
         self.notify_progress(out);
         self.answer_progress(out);
         Ok(self.has_work())
@@ -304,7 +316,10 @@ impl WatchHub {
 
     /// Whether [`WatchHub::settle`] has work; a tick alone does not count.
     pub fn has_work(&self) -> bool {
-        !self.requests.is_empty() || self.cursor < self.advanced || !self.ring.is_empty() || self.unchecked.is_some()
+        !self.requests.is_empty()
+            || self.cursor < self.advanced && !self.loads.is_dispatch_waiting
+            || !self.ring.is_empty() && !self.loads.is_history_stalled
+            || self.unchecked.is_some()
     }
 
     /// Whether `stream` has room; while it has none, the server takes no requests from it.
@@ -404,6 +419,7 @@ impl WatchHub {
             fragment: request.fragment,
             quiet: true,
             lag: None,
+            awaits: None,
         };
         self.insert(watcher);
     }
@@ -514,6 +530,7 @@ impl WatchHub {
     /// Puts a stream into the ring if it has room and lagging watchers, at the end of the line; else takes it out.
     pub(super) fn place_in_ring(&mut self, stream: StreamId) {
         let Some(state) = self.streams.get_mut(&stream) else { return };
+        self.loads.is_history_stalled = false;
         match (state.has_room() && !state.lagging.is_empty(), state.turn) {
             (true, None) => {
                 self.turns += 1;

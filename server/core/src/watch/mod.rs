@@ -10,6 +10,7 @@ mod encode;
 mod filter;
 mod hub;
 mod interval;
+mod load;
 mod progress;
 mod slice;
 
@@ -23,3 +24,4 @@ mod testing;
 pub use encode::{Header, WatchMessage};
 pub use filter::refusal;
 pub use hub::{Config, Counters, Input, Out, StreamId, WatchHub};
+pub use load::Load;

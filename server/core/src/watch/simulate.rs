@@ -24,6 +24,7 @@ enum Op {
     /// Compacts so many revisions below the newest one.
     Compact(i64),
     Sweep,
+    Evict,
     /// Stream, key, end, start relative to the newest revision (none: 0), prev_kv, no_put, no_delete, fragment.
     Watch(u64, usize, Option<usize>, Option<i64>, [bool; 4]),
     Cancel(u64, i64),
@@ -41,6 +42,7 @@ fn op() -> impl Strategy<Value = Op> {
         8 => prop::collection::vec(change, 1..4).prop_map(Op::Write),
         1 => (0i64..10).prop_map(Op::Compact),
         1 => Just(Op::Sweep),
+        2 => Just(Op::Evict),
         4 => (0..STREAMS, 0..KEYS.len(), end, start, any::<[bool; 4]>())
             .prop_map(|(stream, key, end, start, flags)| Op::Watch(stream, key, end, start, flags)),
         1 => (0..STREAMS, 0i64..6).prop_map(|(stream, id)| Op::Cancel(stream, id)),
@@ -213,6 +215,7 @@ fn run(config: Config, ops: Vec<Op>) -> usize {
                 // The compaction may be refused.
                 let _ = world.mvcc.compact(world.mvcc.revision() - back);
             }
+            Op::Evict => world.evict(),
             Op::Sweep => {
                 world.mvcc.sweep(i64::MAX, 1_000);
             }
@@ -315,4 +318,29 @@ fn many_lagging_watchers_do_not_starve_another_one() {
         steps += 1;
         assert!(steps < 1_000, "the one watcher got {got} events in {steps} slices");
     }
+}
+
+#[test]
+fn while_history_is_being_loaded_the_hub_rests_and_other_watchers_get_their_events() {
+    let (mut world, value) = (World::new(Config::default()), "v".repeat(500));
+    let cold = world.write(&[("a", Some(&value))]);
+    world.evict();
+    let warm = world.write(&[("a", Some(&value))]);
+    world.settle();
+    world.holds_history = true;
+    for (stream, start_revision) in [(0, cold), (1, warm), (2, 0)] {
+        world.open(stream);
+        world.ask(stream, RequestUnion::CreateRequest(pb::WatchCreateRequest { start_revision, ..create("a", "") }));
+    }
+    let events = |world: &mut World| {
+        let mut counts = [0; 3];
+        world.settle().iter().for_each(|(stream, response)| counts[*stream as usize] += response.events.len());
+        counts
+    };
+    let mut got = events(&mut world);
+    world.write(&[("a", Some(&value))]);
+    got.iter_mut().zip(events(&mut world)).for_each(|(got, more)| *got += more);
+    assert_eq!(got, [0, 2, 1]);
+    world.holds_history = false;
+    assert_eq!(events(&mut world), [3, 0, 0]);
 }

@@ -3,10 +3,12 @@
 use super::encode;
 use super::hub::WatchHub;
 use super::interval::{Index, Slot};
-use crate::limits::{WATCH_SLICE_BYTES_MAX, WATCH_SLICE_MATCHES_MAX};
-use crate::mvcc::Mvcc;
+use super::load::Loaded;
+use crate::limits::{WATCH_LOAD_BYTES_MAX, WATCH_SLICE_BYTES_MAX, WATCH_SLICE_MATCHES_MAX};
+use crate::mvcc::{Change, Mvcc};
 use crate::outcome::Fatal;
-use crate::store::Values;
+use crate::record::Record;
+use crate::types::Revision;
 use bytes::Bytes;
 
 /// Some whole revisions of history, matched and encoded.
@@ -18,6 +20,50 @@ pub(super) struct Slice {
     pub(super) events: Vec<Event>,
     /// (watcher, index into `events`), ascending.
     pub(super) matches: Vec<(Slot, u32)>,
+    /// If the slice ends early at a value that is not in memory: the values of the next revisions, and the last revision
+    /// that needs one.
+    pub(super) cold: Option<(Vec<Revision>, i64)>,
+}
+
+/// The values of the revisions from some point on that are not in memory.
+#[derive(Default)]
+struct Cold {
+    revisions: Vec<Revision>,
+    bytes: usize,
+    /// The last revision that needs one of them.
+    through: i64,
+    /// One of them is not loaded.
+    is_lacking: bool,
+}
+
+impl Cold {
+    /// Encodes the event of `change`; `None` once a value is lacking.
+    fn event(&mut self, change: &Change, prev_kv: bool, mvcc: &Mvcc, loaded: &Loaded) -> Result<Option<Bytes>, Fatal> {
+        let known = self.revisions.len();
+        let record = match change.resident || change.tombstone {
+            true => Some(change.head.clone()),
+            false => {
+                let bytes = mvcc.get(change.key(), change.revision.main).map_or(0, |item| item.wire_len);
+                self.record(change.revision, bytes, loaded)?
+            }
+        };
+        let previous = match prev_kv.then(|| encode::previous(change, mvcc)).flatten() {
+            Some(item) if !item.resident => self.record(item.mod_revision, item.wire_len, loaded)?,
+            item => item.map(|item| item.head),
+        };
+        if self.revisions.len() > known {
+            self.through = change.revision.main;
+        }
+        Ok(record.filter(|_| !self.is_lacking).map(|record| encode::event(change, &record, previous.as_ref())))
+    }
+
+    fn record(&mut self, revision: Revision, bytes: u32, loaded: &Loaded) -> Result<Option<Record>, Fatal> {
+        self.revisions.push(revision);
+        self.bytes += bytes as usize;
+        let record = loaded.get(&revision).map(|record| record.clone().ok_or_else(|| crate::store::missing(revision)));
+        self.is_lacking |= record.is_none();
+        record.transpose()
+    }
 }
 
 /// One event, encoded in the forms that its watchers need.
@@ -47,10 +93,12 @@ impl WatchHub {
         kept_from: i64,
         index: &Index,
         mvcc: &Mvcc,
-        values: &dyn Values,
+        loaded: &Loaded,
     ) -> Result<Slice, Fatal> {
         let mut slice = Slice { end: through, ..Slice::default() };
         let (mut changes, mut bytes, mut revision, mut hits) = (0, 0, from, Vec::new());
+        // The last revision without a lacking value.
+        let (mut cold, mut complete) = (Cold::default(), from - 1);
         for change in mvcc.changes(from) {
             let main = change.revision.main;
             if main > through {
@@ -58,17 +106,21 @@ impl WatchHub {
             }
             let full = changes >= self.config.slice_changes_max
                 || bytes >= WATCH_SLICE_BYTES_MAX
+                || cold.bytes >= WATCH_LOAD_BYTES_MAX
                 || slice.matches.len() >= WATCH_SLICE_MATCHES_MAX;
-            if full && main != revision {
+            if full && main != revision && changes > 0 {
                 slice.end = main - 1;
                 break;
+            }
+            if main != revision && !cold.is_lacking {
+                (cold, complete) = (Cold::default(), main - 1);
             }
             revision = main;
             changes += 1;
             index.matching(change.head.key(), &mut |slot| hits.push(slot));
             let mut event = Event { revision: main, ..Event::default() };
             let place = slice.events.len() as u32;
-            let before = slice.matches.len();
+            let (before, mut is_tried) = (slice.matches.len(), [false; 2]);
             for slot in hits.drain(..) {
                 let watcher = self.watchers.get(slot);
                 if main < watcher.next || !watcher.filter.wants(&change) {
@@ -76,16 +128,20 @@ impl WatchHub {
                 }
                 slice.matches.push((slot, place));
                 let prev_kv = watcher.filter.prev_kv;
-                let form = if prev_kv { &mut event.with_prev_kv } else { &mut event.plain };
-                if form.is_none() && self.has_room(watcher.stream) {
-                    let encoded = encode::event(&change, prev_kv && main > kept_from, mvcc, values)?;
-                    bytes += encoded.len();
-                    *form = Some(encoded);
+                if !is_tried[usize::from(prev_kv)] && self.has_room(watcher.stream) {
+                    is_tried[usize::from(prev_kv)] = true;
+                    let encoded = cold.event(&change, prev_kv && main > kept_from, mvcc, loaded)?;
+                    bytes += encoded.as_ref().map_or(0, Bytes::len);
+                    *if prev_kv { &mut event.with_prev_kv } else { &mut event.plain } = encoded;
                 }
             }
             if slice.matches.len() > before {
                 slice.events.push(event);
             }
+        }
+        if cold.is_lacking {
+            (slice.cold, slice.end) = (Some((cold.revisions, cold.through)), complete);
+            slice.matches.retain(|(_, place)| slice.events[*place as usize].revision <= complete);
         }
         slice.matches.sort_unstable();
         Ok(slice)

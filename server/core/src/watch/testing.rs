@@ -4,8 +4,12 @@ use super::*;
 use crate::auth::users::Auth;
 use crate::limits::WATCH_STREAM_BYTES_MAX;
 use crate::mvcc::Mvcc;
-use crate::store::AllInMemory;
+use crate::outcome::Fatal;
+use crate::record::Record;
+use crate::store::Values;
+use crate::store::entry::{Entry, Head};
 use crate::types::MonoMillis;
+use crate::types::Revision;
 use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mvccpb::event::EventType;
 use mechi_proto::mvccpb::{Event, KeyValue};
@@ -24,6 +28,19 @@ pub(super) struct World {
     pub(super) stalled: BTreeSet<StreamId>,
     /// Changes are applied, but not announced to the hub.
     pub(super) quiet: bool,
+    /// The evicted records, and the loads that the next step ends, unless history is held.
+    database: Evicted,
+    loads: Vec<Load>,
+    pub(super) holds_history: bool,
+}
+
+#[derive(Default)]
+struct Evicted(BTreeMap<Revision, Record>);
+
+impl Values for Evicted {
+    fn find_all(&self, revisions: &[Revision]) -> Result<Vec<Option<Record>>, Fatal> {
+        Ok(revisions.iter().map(|revision| self.0.get(revision).cloned()).collect())
+    }
 }
 
 impl World {
@@ -31,7 +48,18 @@ impl World {
         let header = Header { cluster_id: 1, member_id: 2, raft_term: 3 };
         let hub = WatchHub::new(config, header, 1);
         let (owed, stalled) = (BTreeMap::new(), BTreeSet::new());
-        Self { mvcc: Mvcc::new(), auth: Auth::default(), hub, owed, stalled, quiet: false }
+        let (mvcc, auth, database, loads) = (Mvcc::new(), Auth::default(), Evicted::default(), Vec::new());
+        Self { mvcc, auth, hub, owed, stalled, quiet: false, database, loads, holds_history: false }
+    }
+
+    /// Moves all values that are long enough to the database.
+    pub(super) fn evict(&mut self) {
+        let changes = self.mvcc.changes(self.mvcc.flushed() + 1).filter(|change| change.resident);
+        let heads: Vec<Head> =
+            changes.map(|change| Entry::new(change.revision, change.tombstone, change.head).into()).collect();
+        self.database.0.extend(heads.iter().map(|head| (head.summary.revision, head.record.clone())));
+        self.mvcc.set_flushed(self.mvcc.revision());
+        self.mvcc.evict(&heads, 0);
     }
 
     /// One transaction: `key=value` puts, a bare key deletes.
@@ -71,7 +99,13 @@ impl World {
     /// Calls `settle` once; the messages cost until they are taken.
     pub(super) fn step(&mut self) -> (bool, Vec<(u64, pb::WatchResponse)>) {
         let mut out = Out::new();
-        let more = self.hub.settle(&self.mvcc, &self.auth, &AllInMemory, &mut out).unwrap();
+        let is_due = |load: &Load| !(load.is_history && self.holds_history);
+        for load in self.loads.extract_if(.., |load| is_due(load)) {
+            self.hub.feed(Input::Loaded(load.run(&self.database).unwrap()));
+        }
+        let more = self.hub.settle(&self.mvcc, &self.auth, &mut out).unwrap();
+        self.loads.extend(self.hub.take_loads());
+        let more = more || self.loads.iter().any(is_due);
         let mut responses = Vec::new();
         for (stream, message) in out {
             *self.owed.entry(stream).or_default() += message.cost();

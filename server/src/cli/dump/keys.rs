@@ -4,7 +4,7 @@ use super::arguments::Arguments;
 use super::fact::Out;
 use super::line;
 use anyhow::Result;
-use mechi_core::store::block::Entry;
+use mechi_core::store::entry::Entry;
 use serde_json::json;
 use std::collections::BTreeMap;
 

@@ -75,8 +75,8 @@ fn dump(arguments: &Arguments, out: &mut Out) -> Result<()> {
     }
     if arguments.store() {
         let stores = folder::stores(&member).unwrap_or_default();
-        for (boot, path) in &stores {
-            store::dump(boot, path, arguments, out)?;
+        for path in &stores {
+            store::dump(path, arguments, out)?;
         }
         if stores.is_empty() {
             out.head("store", &[("found", "none".into())])?;

@@ -9,7 +9,7 @@ use mechi_core::disk::{self, join};
 use mechi_core::outcome::Fatal;
 use mechi_core::snapshot::manifest::{self, Manifest};
 use mechi_core::snapshot::{self, Reader, chunk};
-use mechi_core::store::applied::Tally;
+use mechi_core::store::tally::Tally;
 use mechi_core::types::{Index, Term};
 use mechi_proto::mechipb::StateMeta;
 use serde_json::json;

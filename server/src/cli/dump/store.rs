@@ -1,96 +1,132 @@
-//! Prints the working store: its applied index, and whether its contents match its sums.
+//! Prints the database: its checkpoint, its generations, and whether their records match its sums.
 //!
-//! sled cannot open without writing (it cuts torn tails and leaves files of its own), so a copy is opened.
+//! sled cannot open without writing, so a copy is opened.
 
 use super::arguments::Arguments;
 use super::fact::Out;
 use super::keys::Keys;
 use super::snapshots;
-use crate::storage::store::sled::SledStore;
+use crate::storage::disk::RealDisk;
+use crate::storage::recovery::folder::{self, STORE_DIR};
+use crate::storage::store::SledStore;
 use anyhow::{Context, Result, bail};
-use mechi_core::store::applied::{Applied, Tally};
-use mechi_core::store::scan::RecordScan;
+use mechi_core::store::checkpoint::{Checkpoint, Scan};
+use mechi_core::store::entry::Entry;
+use mechi_core::store::generation::visit_unsealed;
+use mechi_core::store::tally::Tally;
 use serde_json::json;
 use std::fs::{self, DirBuilder};
 use std::io::ErrorKind;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
-/// Bytes of sled's cache.
-const CACHE_BYTES: u64 = 64 << 20;
-
-/// How long the store may take to open: it reads all of its files.
-const OPEN_MAX: Duration = Duration::from_secs(300);
-
-/// Bytes of records that are looked at together.
-const SLICE_BYTES: usize = 4 << 20;
-
-/// Prints the store in `folder`, made in the machine's boot `boot`.
-pub(super) fn dump(boot: &str, folder: &Path, arguments: &Arguments, out: &mut Out) -> Result<()> {
-    let name = folder.file_name().unwrap_or_default().to_string_lossy().into_owned();
-    let now = crate::storage::recovery::folder::machine_boot();
-    let age = if boot == now { "this boot of the machine" } else { "an earlier boot of the machine" };
+/// Prints the database in `path`.
+pub(super) fn dump(path: &Path, arguments: &Arguments, out: &mut Out) -> Result<()> {
+    let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+    let age = fs::metadata(path).and_then(|found| found.modified()).ok().and_then(|changed| changed.elapsed().ok());
+    let is_recent = age.is_none_or(|age| age.as_secs() <= rustix::system::sysinfo().uptime.unsigned_abs());
+    let boot = if is_recent { "this boot of the machine" } else { "an earlier boot of the machine" };
     out.head(
         "store",
-        &[
-            ("folder", name.clone().into()),
-            ("made in", age.into()),
-            ("bytes", json!(crate::storage::recovery::folder::bytes(folder))),
-        ],
+        &[("folder", name.clone().into()), ("made in", boot.into()), ("bytes", json!(folder::bytes(path)))],
     )?;
-    let copy = Copy::make(folder).with_context(|| format!("copy {} to read it", folder.display()))?;
-    let read = SledStore::open(&copy.0, CACHE_BYTES, OPEN_MAX).map_err(anyhow::Error::from).and_then(|store| {
-        let read = contents(&store, arguments, out);
-        // Ignore errors: the copy is removed anyway.
-        let _ = store.close();
-        read
-    });
+    if !path.ends_with(STORE_DIR) {
+        return Ok(out.part("format", &[("found", "that of another version: the next start rebuilds it".into())])?);
+    }
+    let copy = Copy::make(path).with_context(|| format!("copy {} to read it", path.display()))?;
+    // The copy has no snapshots, so that damage shows.
+    let store = SledStore::new(RealDisk::new(&copy.0), ".", "none");
+    let read = contents(&store, arguments, out);
+    // Ignore errors: the copy is removed anyway.
+    let _ = store.close();
     match read {
-        Ok(()) => Ok(()),
-        // The working store is rebuilt from the log and the snapshots: nothing is lost with it.
+        // The database is rebuilt from the WAL and the snapshots: nothing is lost with it.
         Err(error) if error.is::<mechi_core::outcome::Fatal>() => Ok(out.damage(&name, None, &error.to_string())?),
-        Err(error) => Err(error),
+        read => read,
     }
 }
 
 fn contents(store: &SledStore, arguments: &Arguments, out: &mut Out) -> Result<()> {
-    let Some(applied) = Applied::load(&store)? else {
-        out.part("applied record", &[("found", "none: a flush has never ended".into())])?;
-        return Ok(());
+    let mut keys = Keys::default();
+    let mut visit = |entry: &Entry| {
+        if arguments.keys {
+            keys.add(entry)
+        }
     };
-    snapshots::state(&applied.state(&store)?, out)?;
-    snapshots::tally(&applied.tally, out)?;
-    let (mut scan, mut tally, mut beyond, mut keys) = (RecordScan::all(), Tally::default(), 0u64, Keys::default());
-    while let Some(entries) = scan.next_slice(&store, SLICE_BYTES)? {
-        for entry in &entries {
-            if entry.revision.main > applied.revision {
-                beyond += 1;
-                continue;
-            }
-            tally.add(entry);
-            if arguments.keys {
-                keys.add(entry);
-            }
+    let (mut unsealed, mut tally, mut wanted, mut revision) = (store.list()?, Tally::default(), Tally::default(), 0);
+    match Checkpoint::load(store)? {
+        None => out.part("applied record", &[("found", "none: there is no checkpoint yet".into())])?,
+        Some(mut checkpoint) => {
+            unsealed.retain(|id| checkpoint.generations.iter().all(|generation| generation.id() != *id));
+            (wanted, revision) = (checkpoint.tally, checkpoint.meta.revision);
+            tally = sealed(store, &mut checkpoint, &mut visit, out)?;
         }
     }
-    let is_right = tally == applied.tally;
+    let mut beyond = 0u64;
+    for id in unsealed {
+        let (before, first) = (beyond, revision + 1);
+        // A kill may have left a generation that sled cannot open; the next start removes it anyway.
+        let _ = visit_unsealed(store, id, &mut |entry| {
+            // Older records are copies of an unfinished merge.
+            if entry.revision.main >= first {
+                (beyond, revision) = (beyond + 1, entry.revision.main);
+                visit(&entry);
+            }
+        });
+        let facts = [("number", json!(id)), ("sealed", json!(false)), ("records", json!(beyond - before))];
+        out.part("generation", &facts)?;
+    }
     out.part(
         "found",
         &[
             ("records", json!(tally.records)),
-            ("sum", if is_right { "right" } else { "WRONG" }.into()),
+            ("sum", if tally == wanted { "right" } else { "WRONG" }.into()),
             ("of a flush that did not end", json!(beyond)),
+            ("newest revision", json!(revision)),
         ],
     )?;
-    if !is_right {
-        out.damage("store", None, &format!("{:?} wanted, {tally:?} found", applied.tally))?;
+    if tally != wanted {
+        out.damage("store", None, &format!("{wanted:?} wanted, {tally:?} found"))?;
     }
     if arguments.keys {
         out.head("keys", &[("of", "the store".into()), ("count", json!(keys.len()))])?;
         keys.print(arguments, out)?;
     }
     Ok(())
+}
+
+/// Prints a checkpoint and its generations, and visits their live records; returns the tally of those.
+fn sealed(
+    store: &SledStore,
+    checkpoint: &mut Checkpoint,
+    visit: &mut dyn FnMut(&Entry),
+    out: &mut Out,
+) -> Result<Tally> {
+    snapshots::state(&checkpoint.meta, out)?;
+    snapshots::tally(&checkpoint.tally, out)?;
+    checkpoint.read_keys(store, &mut |_| Ok(()))?;
+    for generation in &checkpoint.generations {
+        out.part(
+            "generation",
+            &[
+                ("number", json!(generation.id())),
+                ("sealed", json!(true)),
+                ("records", json!(generation.live_records())),
+                ("compacted", json!(generation.records() - generation.live_records())),
+                ("first", generation.first().to_string().into()),
+                ("last", generation.last().to_string().into()),
+                ("bytes", json!(generation.stored_bytes())),
+            ],
+        )?;
+    }
+    let (mut scan, mut tally) = (Scan::default(), Tally::default());
+    while let Some(entries) = scan.next_slice(&checkpoint.generations, store)? {
+        for entry in &entries {
+            tally.add(entry.summary());
+            visit(entry);
+        }
+    }
+    Ok(tally)
 }
 
 /// A copy of a folder in the temporary one; removed when dropped.

@@ -20,8 +20,8 @@ use mechi_core::outcome::Error;
 use mechi_core::record::Record;
 use mechi_core::snapshot::chunk;
 use mechi_core::snapshot::manifest::Manifest;
-use mechi_core::store::applied::Tally;
-use mechi_core::store::block::Entry;
+use mechi_core::store::entry::Entry;
+use mechi_core::store::tally::Tally;
 use mechi_core::types::{Index, LeaseId, MemberId, Revision, Term};
 use mechi_proto::mechipb::StateMeta;
 use mechi_proto::mvccpb::KeyValue;
@@ -51,8 +51,6 @@ pub(super) enum Heard {
     Unreachable(MemberId),
     Reset(MemberId),
     Sent(MemberId, bool),
-    /// Comes before `Received` if the state was restored during the fetch.
-    Preloaded,
     Received(Index, Term),
 }
 
@@ -107,10 +105,7 @@ fn local(heard: Sender<Heard>, gate: Arc<Gate>) -> LocalMember {
             }
             drop(heard.send(input.into()));
         }),
-        snapshot_received: Box::new(move |index, term, preloaded| {
-            let calls = preloaded.map(|_| Heard::Preloaded).into_iter().chain([Heard::Received(index, term)]);
-            calls.for_each(|call| drop(received.send(call)));
-        }),
+        snapshot_received: Box::new(move |index, term| drop(received.send(Heard::Received(index, term)))),
         removed: Box::new(|_| panic!("no member is removed")),
         fence: Box::new(|| None),
         outranked: Box::new(|_| panic!("there is one cluster")),
@@ -168,7 +163,6 @@ impl Place {
             pins: Arc::default(),
             repair: Arc::new(|_| {}),
             applied: Arc::new(|| 0),
-            may_preload: Arc::new(|_| false),
             // A busy machine may stand still for seconds.
             election_timeout: DEADLINE,
             message_bytes_max: message_bytes_max(1 << 20),
@@ -338,13 +332,13 @@ pub(super) fn snapshot(dir: &std::path::Path, index: Index, term: Term, seeds: &
         let record = Record::from_wire(&record.encode_to_vec());
         let entry = Entry::new(Revision::new(main, 0), false, record);
         let (chunk, file) = chunk::encode(std::slice::from_ref(&entry));
-        entries.push((entry, true));
+        entries.push(entry);
         disk::write_atomic(&disk, &format!("snap/{}", chunk.name()), &file).unwrap();
         tally.merge(&chunk.tally);
         chunks.push(chunk);
     }
     let revision = 1 + seeds.len() as i64;
-    let content_sum = Mvcc::restore(revision, -1, entries).unwrap().content_sum();
+    let content_sum = Mvcc::restore(revision, -1, entries).unwrap().mvcc.content_sum();
     let meta =
         StateMeta { applied_index: index, applied_term: term, revision, content_sum, ..State::empty().to_meta() };
     let manifest = Manifest { meta, tally, author: 1, chunks };

@@ -72,18 +72,6 @@ fn only_missing_chunks_of_a_snapshot_are_sent() {
 }
 
 #[test]
-fn with_enough_memory_the_state_is_restored_during_the_fetch() {
-    let ends = cluster(2, |config| config.may_preload = Arc::new(|manifest| manifest.index() != 30));
-    let (a, b) = (&ends[0], &ends[1]);
-    // All chunks are missing; then one is; then the memory is short.
-    for (index, last, calls) in [(10, 6, vec![Heard::Preloaded]), (20, 7, vec![Heard::Preloaded]), (30, 8, vec![])] {
-        offer(a, b, &snapshot(a.dir.path(), index, 2, &[1, 2, 3, 4, 5, last]));
-        assert_eq!(b.until(&Heard::Received(index, 2)), calls);
-        assert_eq!(a.next(), Heard::Sent(b.id, true));
-    }
-}
-
-#[test]
 fn an_applied_snapshot_is_not_fetched() {
     let ends = cluster(2, |config| config.applied = Arc::new(|| 10));
     let (a, b) = (&ends[0], &ends[1]);
@@ -115,18 +103,19 @@ fn an_interrupted_fetch_continues() {
 fn an_offer_whose_fetch_has_begun_outlasts_a_broken_connection() {
     let (a, b) = (Place::new(10), Place::new(11));
     let link = Link::new(&b.url(), u64::MAX);
-    let (to_b, mut to_a) = (a.config(&[(b.id, link.url.clone())]), b.config(&[(a.id, a.url())]));
-    // The first fetch stands still behind the manifest, between two meetings with this thread.
-    let meeting = Arc::new(std::sync::Barrier::new(2));
-    let (met, first) = (meeting.clone(), std::sync::Once::new());
-    to_a.may_preload = Arc::new(move |_| {
-        first.call_once(|| {
-            met.wait();
-            met.wait();
-        });
-        false
-    });
+    let (mut to_b, to_a) = (a.config(&[(b.id, link.url.clone())]), b.config(&[(a.id, a.url())]));
     let manifest = snapshot(a.dir.path(), 10, 2, &[1, 2, 3]);
+    // The fetch waits for the repair of its first chunk, between two meetings with this thread.
+    let chunk = a.dir.path().join("snap").join(manifest.chunks[0].name());
+    let intact = std::fs::read(&chunk).unwrap();
+    std::fs::write(&chunk, "damaged").unwrap();
+    let meeting = Arc::new(std::sync::Barrier::new(2));
+    let met = meeting.clone();
+    to_b.repair = Arc::new(move |_| {
+        met.wait();
+        met.wait();
+        std::fs::write(&chunk, &intact).unwrap();
+    });
     let ends = [a.start(to_b), b.start(to_a)];
     connected(&ends);
     let [a, b] = &ends;
@@ -165,7 +154,7 @@ fn files_of_a_killed_process_are_used_if_they_are_right_and_else_removed() {
 
 #[test]
 fn a_missing_file_fails_the_offer_and_the_next_offer_works() {
-    let ends = cluster(2, |config| config.may_preload = Arc::new(|_| true));
+    let ends = cluster(2, |_| {});
     let (a, b) = (&ends[0], &ends[1]);
     let manifest = snapshot(a.dir.path(), 10, 2, &[1, 2]);
     std::fs::remove_file(a.dir.path().join("snap").join(manifest.chunks[1].name())).unwrap();
@@ -185,7 +174,7 @@ fn a_missing_file_fails_the_offer_and_the_next_offer_works() {
     assert_eq!(a.next(), Heard::Sent(b.id, false), "there is no such snapshot");
     let again = snapshot(a.dir.path(), 10, 2, &[1, 2]);
     offer(a, b, &again);
-    assert_eq!([b.next(), b.next(), a.next()], [Heard::Preloaded, Heard::Received(10, 2), Heard::Sent(b.id, true)]);
+    assert_eq!([b.next(), a.next()], [Heard::Received(10, 2), Heard::Sent(b.id, true)]);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! The data directory and the store's folders in it: creating, protecting, renaming and syncing them.
+//! The data directory and the store's folders in it: creating, protecting and renaming them.
 
 use super::{WAL_DIR, identity, pair};
 use crate::failpoint::failpoint;
@@ -13,8 +13,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Once;
 use std::time::{Duration, SystemTime};
 
-/// Prefix of a store's folder; the machine's boot id follows.
+/// Prefix of a database's folder. Released versions remove such a folder unless they have made it.
 const STORE: &str = "store-";
+
+/// The folder of this version's database in the data directory.
+pub const STORE_DIR: &str = "member/store-v3";
 
 /// Prefix of a store's folder that is not used any more.
 const ASIDE: &str = "aside-";
@@ -182,7 +185,7 @@ pub fn protect(member: &Path) {
 
 /// The id of this boot of the machine.
 ///
-/// If the system has none, the id is a new one for each call, so that no store is trusted after a restart.
+/// If the system has none, the id is a new one for each call.
 pub fn machine_boot() -> String {
     system_id("boot_id")
 }
@@ -203,20 +206,10 @@ fn system_id(kind: &str) -> String {
     }
 }
 
-/// The folder of the store that belongs to this boot.
-pub fn store_path(member: &Path, boot: &str) -> PathBuf {
-    member.join(format!("{STORE}{boot}"))
-}
-
-/// Lists the stores: the boot that each belongs to, and its folder.
-pub fn stores(member: &Path) -> Result<Vec<(String, PathBuf)>> {
-    let mut found = Vec::new();
-    for path in entries(member)? {
-        let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-        if let Some(boot) = name.strip_prefix(STORE) {
-            found.push((boot.to_string(), path.clone()));
-        }
-    }
+/// Lists the folders of databases, of any version.
+pub fn stores(member: &Path) -> Result<Vec<PathBuf>> {
+    let mut found = entries(member)?;
+    found.retain(|path| path.file_name().and_then(|name| name.to_str()).is_some_and(|name| name.starts_with(STORE)));
     found.sort();
     Ok(found)
 }
@@ -262,7 +255,7 @@ pub fn diverged(member: &Path) -> Result<Vec<(PathBuf, Duration)>> {
 /// these. Durable when it returns; `None` if there is no store.
 pub fn keep_diverged(member: &Path, index: u64) -> Result<Option<PathBuf>> {
     remove_diverged(member)?;
-    let Some((_, store)) = stores(member)?.pop() else { return Ok(None) };
+    let Some(store) = stores(member)?.pop() else { return Ok(None) };
     let to = member.join(format!("{DIVERGED}{index}"));
     fs::rename(&store, &to).with_context(|| format!("set {} aside", store.display()))?;
     // A rename does not change the folder's time, from which its age is counted.
@@ -308,26 +301,6 @@ pub fn bytes(folder: &Path) -> u64 {
         Err(_) => 0,
     };
     found.flatten().map(size).sum()
-}
-
-/// Makes everything below a store's folder durable, and the folder itself, if it exists.
-pub fn sync_all(folder: &Path) -> Result<()> {
-    if !folder.exists() {
-        return Ok(());
-    }
-    for path in entries(folder)? {
-        if path.is_dir() {
-            sync_all(&path)?;
-            continue;
-        }
-        match File::open(&path).and_then(|file| file.sync_all()) {
-            // On NFS: the file was removed while it was open, and has just been closed.
-            Err(error) if error.kind() == ErrorKind::NotFound => {}
-            synced => synced.with_context(|| format!("sync {}", path.display()))?,
-        }
-    }
-    sync_dir(folder)?;
-    folder.parent().map_or(Ok(()), sync_dir)
 }
 
 fn sync_dir(dir: &Path) -> Result<()> {

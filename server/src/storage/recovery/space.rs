@@ -68,7 +68,8 @@ pub fn free_spare(disk: &RealDisk, snapshots: &str) -> Result<Freed> {
     Ok(drop_older(disk, snapshots)?.unwrap_or(Freed::Nothing))
 }
 
-fn free_ballast(disk: &RealDisk) -> Result<Freed> {
+/// Removes the ballast.
+pub(super) fn free_ballast(disk: &RealDisk) -> Result<Freed> {
     let Some(bytes) = held(disk)? else { return Ok(Freed::Nothing) };
     disk.unlink(BALLAST).context("remove the ballast")?;
     disk.sync_dir("member").context("sync member")?;

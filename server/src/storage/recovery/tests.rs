@@ -7,9 +7,8 @@ use mechi_core::entry::{Entry, EntryKind, HardState};
 use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mechipb::{self, command::Request};
 
-use mechi_core::limits::SLICE_KEYS_MAX;
+use mechi_core::flush::{evict_all, flush_all};
 use mechi_core::snapshot::build;
-use mechi_core::store::Blocks;
 use mechi_core::wal::record::Record;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -23,10 +22,8 @@ fn settings(dir: &Path, machine_boot: &str) -> Settings {
         founders: Vec::new(),
         // Sealed segments are read again from the disk when their entries are applied.
         wal: WalOptions { segment_bytes: 64 << 10, reserve_segments: 1, memory_bytes: 0 },
-        cache_bytes: 16 << 20,
         resident_bytes: 1 << 20,
         memory_bytes: u64::MAX,
-        expects_store: true,
         machine_boot: machine_boot.into(),
     }
 }
@@ -48,22 +45,19 @@ fn put(opened: &mut Opened, numbers: std::ops::Range<u32>) {
         opened.wal.append(&[Record::Entry(entry.clone()), Record::HardState(hard_state)]).unwrap();
         opened.wal.sync().unwrap();
         let nobody = mechi_core::apply::AnswerTo { member: 0, boot: 0 };
-        let values = Blocks(&*opened.store);
-        mechi_core::apply::apply(&mut opened.state, &entry, nobody, &values, &mut Default::default()).unwrap();
+        mechi_core::apply::apply(&mut opened.state, &entry, nobody, &*opened.database, &mut Default::default())
+            .unwrap();
     }
 }
 
-fn flush(opened: &mut Opened) {
-    let state = &opened.state;
-    opened.flusher.flush_all(&*opened.store, &state.mvcc, state.to_meta()).unwrap();
-    opened.state.mvcc.set_flushed(opened.flusher.flushed());
+fn flush(Opened { state, database, .. }: &mut Opened, with_checkpoint: bool) -> Option<Checkpoint> {
+    let meta = with_checkpoint.then(|| state.to_meta());
+    flush_all(&mut state.mvcc, meta, &mut database.catalog.write(), &database.store).unwrap()
 }
 
 fn snapshot(opened: &mut Opened) {
-    flush(opened);
-    let applied = *opened.flusher.applied().unwrap();
-    let meta = applied.state(&*opened.store).unwrap();
-    let made = build::build(&opened.disk, SNAP_DIR, 2, &*opened.store, meta, &applied, opened.snapshots.last());
+    let checkpoint = flush(opened, true).unwrap();
+    let made = build::build(&opened.disk, SNAP_DIR, 2, &opened.database.store, checkpoint, opened.snapshots.last());
     let made = made.unwrap();
     opened.wal.append(&[Record::Snapshot { index: made.index(), term: made.term() }]).unwrap();
     opened.wal.sync().unwrap();
@@ -71,22 +65,17 @@ fn snapshot(opened: &mut Opened) {
     opened.snapshots.push(made);
 }
 
-fn preloaded(opened: &Opened, manifest: &Manifest) -> Preloaded {
-    let chunks = manifest.chunks.iter().map(|chunk| snapshot::read_chunk(&opened.disk, SNAP_DIR, chunk));
-    Preloaded::from_chunks(manifest, chunks).unwrap()
-}
-
 fn assert_holds(opened: &Opened, count: u32) {
     assert_eq!(opened.state.mvcc.live_keys(), u64::from(count));
     for number in 0..count {
         let item = opened.state.mvcc.get(format!("key-{number}").as_bytes(), opened.state.mvcc.revision()).unwrap();
-        let record = item.record(&Blocks(&*opened.store)).unwrap();
+        let record = item.record(&*opened.database).unwrap();
         assert_eq!(record.fields().unwrap().value, vec![number as u8; 300]);
     }
     assert!(opened.state.applied_index <= opened.tail.hard_state.commit);
 }
 
-/// Writes 60 keys, which are then spread over a store, two snapshots and the WAL.
+/// Writes 60 keys, which are then spread over two snapshots, a checkpoint, an open generation and the WAL.
 fn run(dir: &Path) -> Opened {
     let mut opened = open(&settings(dir, "boot-1")).unwrap();
     assert!(opened.is_first_start && opened.boot == 1);
@@ -95,126 +84,73 @@ fn run(dir: &Path) -> Opened {
     snapshot(&mut opened);
     put(&mut opened, 20..40);
     snapshot(&mut opened);
-    put(&mut opened, 40..50);
-    flush(&mut opened);
-    while !opened.state.mvcc.evict(opened.flusher.flushed(), 0, SLICE_KEYS_MAX) {}
+    put(&mut opened, 40..45);
+    flush(&mut opened, true);
+    put(&mut opened, 45..50);
+    flush(&mut opened, false);
+    evict_all(&mut opened.state.mvcc, 0, &opened.database.catalog.read(), &opened.database.store).unwrap();
     put(&mut opened, 50..60);
     opened
 }
 
-/// Closes a member as a clean stop does: it closes the store, syncs all of its files, and writes to the WAL that it did.
-fn close(opened: &mut Opened) {
-    opened.store.close().unwrap();
-    folder::sync_all(opened.store.folder()).unwrap();
-    opened.wal.sync().unwrap();
-    opened.wal.close_clean(opened.flusher.applied().unwrap().index).unwrap();
+/// Ends a member without a checkpoint; returns the folder of its database.
+fn kill(opened: Opened) -> PathBuf {
+    opened.database.store.close().unwrap();
+    opened.disk.resolve(folder::STORE_DIR)
 }
 
-/// Ends a member without closing anything, as a kill does. Unlike after a kill, sled's threads go on for a moment and then
-/// close its files.
-fn kill(opened: Opened) {
-    let folder = opened.store.folder().to_owned();
-    drop(opened);
-    crate::storage::store::sled::released(&folder).unwrap();
+/// Flips bits all over a file.
+fn garble(file: &Path) {
+    let mut bytes = fs::read(file).unwrap();
+    bytes.iter_mut().skip(40).step_by(97).for_each(|byte| *byte ^= 0x55);
+    fs::write(file, bytes).unwrap();
 }
 
 #[test]
-fn a_killed_process_finds_its_store_and_replays_the_rest() {
-    let dir = tempfile::tempdir().unwrap();
-    kill(run(dir.path()));
-    let opened = open(&settings(dir.path(), "boot-1")).unwrap();
-    assert_eq!((opened.rebuilt.as_ref(), opened.boot, opened.is_first_start), (None, 2, false));
-    assert_eq!(opened.flusher.applied().unwrap().index, 50);
-    assert_holds(&opened, 60);
-}
-
-#[test]
-fn after_a_restart_of_the_machine_the_store_is_rebuilt() {
-    let dir = tempfile::tempdir().unwrap();
-    drop(run(dir.path()));
-    let opened = open(&settings(dir.path(), "boot-2")).unwrap();
-    assert_eq!(opened.rebuilt, Some(Unusable::OtherBoot));
-    assert!(opened.flusher.applied().is_none(), "the snapshot's data fits into memory");
-    assert_holds(&opened, 60);
-    assert!(space::tidy(&settings(dir.path(), "").data_dir).unwrap() > 0);
-}
-
-#[test]
-fn a_preloaded_state_leads_to_the_same_data_whichever_snapshot_it_is_of() {
-    for snapshot in 0..2 {
+fn after_a_kill_or_a_power_cut_only_the_open_generation_is_dropped_and_no_value_is_loaded() {
+    for boot in ["boot-1", "boot-2"] {
         let dir = tempfile::tempdir().unwrap();
-        let opened = run(dir.path());
-        let manifest = &opened.snapshots[snapshot];
-        let preloaded = preloaded(&opened, manifest);
-        assert!(Preloaded::from_chunks(manifest, std::iter::empty()).is_none(), "its chunks are missing");
-        drop(opened);
-        assert_holds(&open_with(&settings(dir.path(), "boot-2"), Some(preloaded)).unwrap(), 60);
-    }
-}
-
-#[test]
-fn a_preloaded_snapshot_that_lost_a_chunk_or_its_end_is_not_used() {
-    let damages: [fn(&Path); 2] = [|path| fs::remove_file(path).unwrap(), |path| fs::write(path, "MCHK").unwrap()];
-    for damage in damages {
-        let dir = tempfile::tempdir().unwrap();
-        let opened = run(dir.path());
-        let (older, newest) = (opened.snapshots[0].clone(), &opened.snapshots[1]);
-        let preloaded = preloaded(&opened, newest);
-        let own = newest.chunks.iter().find(|chunk| !older.chunks.contains(chunk)).unwrap();
-        damage(&opened.disk.resolve(SNAP_DIR).join(own.name()));
-        drop(opened);
-        let opened = open_with(&settings(dir.path(), "boot-2"), Some(preloaded)).unwrap();
-        assert_eq!(opened.snapshots, [older]);
+        garble(&kill(run(dir.path())).join("00000004/db"));
+        let opened = open(&settings(dir.path(), boot)).unwrap();
+        assert_eq!((opened.rebuilt.as_ref(), opened.boot, opened.is_first_start), (None, 2, false));
+        assert_eq!((opened.state.mvcc.cold_keys(), opened.database.store.list().unwrap()), (45, vec![1, 2, 3]));
+        assert_eq!(opened.database.store.take_reads(), 3, "one key frame of each generation");
         assert_holds(&opened, 60);
     }
 }
 
 #[test]
-fn a_cleanly_closed_store_is_trusted_for_one_reboot_only() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut opened = run(dir.path());
-    flush(&mut opened);
-    close(&mut opened);
-    drop(opened);
-    let opened = open(&settings(dir.path(), "boot-2")).unwrap();
-    assert_eq!(opened.rebuilt, None);
-    assert_holds(&opened, 60);
-    drop(opened);
-    // This time it was not closed, so the store is not trusted.
-    let opened = open(&settings(dir.path(), "boot-3")).unwrap();
-    assert_eq!(opened.rebuilt, Some(Unusable::OtherBoot));
-    assert_holds(&opened, 60);
-}
-
-#[test]
-fn a_damaged_store_is_rebuilt() {
+fn a_damaged_database_is_rebuilt() {
     type Damage = fn(&Path);
-    let damages: [(&str, Damage); 4] = [
+    let damages: [(&str, Damage); 7] = [
         ("deleted", |store| fs::remove_dir_all(store).unwrap()),
-        ("truncated", |store| fs::File::options().write(true).open(store.join("db")).unwrap().set_len(4096).unwrap()),
-        ("emptied", |store| {
-            fs::remove_dir_all(store).unwrap();
-            fs::create_dir(store).unwrap();
-        }),
-        ("garbage", |store| {
-            let db = store.join("db");
-            let mut bytes = fs::read(&db).unwrap();
-            bytes.iter_mut().skip(100).step_by(97).for_each(|byte| *byte ^= 0x55);
-            fs::write(&db, bytes).unwrap();
-        }),
+        ("of another version", |store| fs::rename(store, store.with_file_name("store-a-boot")).unwrap()),
+        ("without its checkpoint", |store| fs::remove_file(store.join("checkpoint")).unwrap()),
+        ("garbled checkpoint", |store| garble(&store.join("checkpoint"))),
+        ("without a generation", |store| fs::remove_dir_all(store.join("00000002")).unwrap()),
+        ("truncated", |store| fs::write(store.join("00000002/db"), "").unwrap()),
+        ("garbled", |store| garble(&store.join("00000002/db"))),
     ];
     for (name, damage) in damages {
         let dir = tempfile::tempdir().unwrap();
-        let mut opened = run(dir.path());
-        flush(&mut opened);
-        opened.store.close().unwrap();
-        let store = opened.store.folder().to_owned();
-        drop(opened);
-        damage(&store);
+        damage(&kill(run(dir.path())));
         let opened = open(&settings(dir.path(), "boot-1")).unwrap();
         assert!(opened.rebuilt.is_some(), "{name}");
         assert_holds(&opened, 60);
     }
+}
+
+#[test]
+fn with_a_damaged_database_and_a_damaged_newest_snapshot_the_older_snapshot_is_used() {
+    let dir = tempfile::tempdir().unwrap();
+    let opened = run(dir.path());
+    let (older, newest) = (opened.snapshots[0].clone(), &opened.snapshots[1]);
+    let own = newest.chunks.iter().find(|chunk| !older.chunks.contains(chunk)).unwrap();
+    garble(&opened.disk.resolve(SNAP_DIR).join(own.name()));
+    garble(&kill(opened).join("00000002/db"));
+    let opened = open(&settings(dir.path(), "boot-1")).unwrap();
+    assert_eq!((&opened.snapshots[..], opened.audit.snapshots.len()), (&[older][..], 1));
+    assert_holds(&opened, 60);
 }
 
 #[test]
@@ -247,7 +183,7 @@ fn another_members_directory_is_refused() {
 #[test]
 fn files_are_deleted_in_the_order_of_the_list() {
     let dir = tempfile::tempdir().unwrap();
-    drop(run(dir.path()));
+    fs::remove_file(kill(run(dir.path())).join("checkpoint")).unwrap();
     let opened = open(&settings(dir.path(), "boot-2")).unwrap();
     assert!(space::hold_ballast(&opened.disk, 1 << 20).unwrap());
     let free = || Some(space::free_space(&opened.disk, SNAP_DIR).unwrap());

@@ -8,8 +8,8 @@ pub struct MemoryBudget {
 }
 
 impl MemoryBudget {
-    /// Above this many bytes a store is begun if there is none: the limit is near, and filling the store takes a while.
-    pub fn near(&self) -> u64 {
+    /// Values are loaded into memory up to this many bytes: well below the limit, so that they are not evicted at once.
+    pub fn warm(&self) -> u64 {
         self.limit / 4 * 3
     }
 

@@ -1,389 +1,170 @@
-//! The store over sled 0.34.7; no other file uses sled's types.
+//! One generation as a database of sled 0.34.7; no other file uses sled's types.
 //!
-//! sled panics, and may hang, where other libraries return errors. So one thread makes all its writes, a few others read, and
-//! every caller waits for a limited time. After the first failure of any kind every call fails, and the next start restores the
-//! state from snapshot and WAL.
+//! Each block gets a leaf of its own, which is split off while it is still empty. So sled writes a block once, and reads
+//! no other block with it. Only speed and memory rest on the constants of the pinned version.
 
-use super::readers::Readers;
-use crate::failpoint::failpoint;
-use crate::fatal::guarded;
-use crate::limits::{STORE_CACHE_BYTES_MAX, STORE_LOAD_RECORDS, STORE_WALK_BYTES};
-use bytes::Bytes;
-use mechi_core::outcome::Fatal;
-use mechi_core::record::Record;
-use mechi_core::store::{Batch, Blocks, Store, Values};
-use mechi_core::types::Revision;
-use parking_lot::{Mutex, RwLock};
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::{Errno, retry_on_intr};
-use std::fs::File;
-use std::path::{Path, PathBuf};
-use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
-use std::sync::{Arc, OnceLock};
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::ops::Range;
+use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// A read or write that takes longer counts as a hang.
-pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+/// Keys that stay in a leaf when ascending keys split it.
+const LEAF_KEYS: u32 = 9;
 
-/// A store in one folder.
-#[derive(Debug)]
-pub struct SledStore {
-    folder: PathBuf,
-    cache_bytes: u64,
-    db: RwLock<Handle>,
-    writer: Mutex<Option<SyncSender<Job>>>,
-    readers: Readers,
-    lost: OnceLock<String>,
-}
+/// Leaves that must follow a leaf before it has its final keys.
+const LEAVES_AHEAD: u32 = 2;
 
-/// The state of the database.
-#[derive(Debug)]
-enum Handle {
-    /// Nothing was ever written, so there is no folder.
-    Absent,
-    Open(Arc<sled::Db>),
-    Closed,
-}
+/// Empty leaves before the first block: at least one for each of the 256 shards of sled's cache.
+const EMPTY_LEAVES: u32 = 264;
 
-type Done = SyncSender<Result<(), String>>;
+/// Accesses to a shard after which sled evicts all its pages but the last one used.
+const SHARD_ACCESSES: usize = 65;
 
-enum Job {
-    Commit(Box<Batch>, Done),
-    Close(Done),
-}
+/// The smallest cache that sled accepts.
+const CACHE_BYTES: u64 = 256;
 
-impl SledStore {
-    /// Opens or creates the store in `folder`, on a thread of its own; gives up after `timeout`.
-    ///
-    /// - Units: `cache_bytes` bounds sled's page cache.
-    /// - Errors: [`Fatal::EngineLost`] for an error, a panic or a hang.
-    pub fn open(folder: &Path, cache_bytes: u64, timeout: Duration) -> Result<Self, Fatal> {
-        let store = Self::when_needed(folder, cache_bytes);
-        store.open_now(&mut store.writer.lock(), timeout)?;
-        Ok(store)
+/// sled's log. It is locked as long as any of sled's threads uses it.
+const LOG: &str = "db";
+
+/// How long sled's threads may take to close the log, and the time between two checks.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
+const CLOSE_POLL: Duration = Duration::from_millis(1);
+
+/// An open database; clones share it. Every call may panic or hang.
+#[derive(Clone, Debug)]
+pub(super) struct Sled(sled::Db);
+
+impl Sled {
+    /// Creates a database in a new folder.
+    pub(super) fn create(folder: &Path) -> io::Result<Self> {
+        fs::create_dir(folder)?;
+        let created = Self::start(folder)?;
+        created.add_leaves(0..EMPTY_LEAVES + LEAVES_AHEAD)?;
+        Ok(created)
     }
 
-    /// An empty store; the first commit creates its folder.
-    pub fn when_needed(folder: &Path, cache_bytes: u64) -> Self {
-        Self {
-            folder: folder.to_owned(),
-            cache_bytes,
-            db: RwLock::new(Handle::Absent),
-            writer: Mutex::new(None),
-            readers: Readers::default(),
-            lost: OnceLock::new(),
-        }
-    }
-
-    /// Whether values may have left memory for this store. Never waits.
-    pub fn is_in_use(&self) -> bool {
-        self.db.try_read().is_none_or(|db| !matches!(*db, Handle::Absent))
-    }
-
-    fn open_now(&self, writer: &mut Option<SyncSender<Job>>, timeout: Duration) -> Result<(), Fatal> {
-        let (folder, cache_bytes) = (&self.folder, self.cache_bytes);
-        let config = sled::Config::default()
-            .path(folder)
-            .cache_capacity(cache_bytes)
-            // The keeper decides when something is written. sled's own flushing would also ignore I/O errors.
-            .flush_every_ms(None);
-        let (opened, result) = sync_channel(1);
-        let (jobs, queue) = sync_channel(1);
-        let files = folder.clone();
-        let spawned = thread::Builder::new().name("store".into()).spawn(move || {
-            let db = guarded(|| config.open()).map_err(|_| "it panicked".to_string());
-            match db.and_then(|db| db.map_err(|error| error.to_string())) {
-                Ok(db) => {
-                    let db = Arc::new(db);
-                    // If this fails, the caller has stopped waiting.
-                    if opened.send(Ok(db.clone())).is_ok() {
-                        write(db, &queue, &files);
-                    }
-                }
-                Err(error) => drop(opened.send(Err(error))),
-            }
-        });
-        spawned.map_err(|source| Fatal::Io { context: "spawn sled's thread".into(), source })?;
-        let lost = |detail: String| Fatal::EngineLost(format!("open {}: {detail}", folder.display()));
-        match result.recv_timeout(timeout) {
-            Ok(Ok(db)) => {
-                *self.db.write() = Handle::Open(db);
-                *writer = Some(jobs);
-                Ok(())
-            }
-            Ok(Err(error)) => Err(lost(error)),
-            Err(RecvTimeoutError::Timeout) => Err(lost(format!("no response in {} s", timeout.as_secs()))),
-            Err(RecvTimeoutError::Disconnected) => Err(lost("its thread died".into())),
-        }
-    }
-
-    /// The store's folder.
-    pub fn folder(&self) -> &Path {
-        &self.folder
-    }
-
-    /// Writes everything to the operating system and closes the store; then the caller syncs the files.
-    ///
-    /// After this every call fails. Errors: [`Fatal::EngineLost`], also if closing takes too long.
-    pub fn close(&self) -> Result<(), Fatal> {
-        self.check()?;
-        let writer = self.writer.lock().take();
-        // Then the writer has the last handle; it waits until sled's own threads have closed the files too.
-        drop(std::mem::replace(&mut *self.db.write(), Handle::Closed));
-        let Some(jobs) = writer else { return Ok(()) };
-        let (done, result) = sync_channel(1);
-        self.wait(jobs.send(Job::Close(done)).is_ok(), &result, CLOSE_TIMEOUT)
-    }
-
-    /// Whether the store still works; errors: [`Fatal::EngineLost`].
-    pub fn check(&self) -> Result<(), Fatal> {
-        self.lost.get().map_or(Ok(()), |why| Err(Fatal::EngineLost(why.clone())))
-    }
-
-    /// Marks the store as failed; every later call fails with the first reason given.
-    pub fn lose(&self, why: String) -> Fatal {
-        Fatal::EngineLost(self.lost.get_or_init(|| why).clone())
-    }
-
-    fn wait(&self, sent: bool, result: &Receiver<Result<(), String>>, timeout: Duration) -> Result<(), Fatal> {
-        if !sent {
-            return Err(self.lose("sled's thread died".into()));
-        }
-        match result.recv_timeout(timeout) {
-            Ok(Ok(())) => Ok(()),
-            Ok(Err(error)) => Err(self.lose(error)),
-            Err(RecvTimeoutError::Timeout) => Err(self.lose(format!("a write took over {} s", timeout.as_secs()))),
-            Err(RecvTimeoutError::Disconnected) => Err(self.lose("sled's thread died".into())),
-        }
-    }
-
-    /// Runs `read` on a reader's thread. An error, a panic or a hang marks the store as failed. `None` if nothing was ever
-    /// written.
-    fn read<T: Send + 'static>(
-        &self,
-        read: impl FnOnce(&Direct) -> Result<T, Fatal> + Send + 'static,
-    ) -> Result<Option<T>, Fatal> {
-        self.check()?;
-        let db = match &*self.db.read() {
-            Handle::Absent => return Ok(None),
-            Handle::Open(db) => Direct { db: db.clone(), saves_memory: self.cache_bytes < STORE_CACHE_BYTES_MAX },
-            Handle::Closed => return Err(closed()),
-        };
-        let read = move || {
-            guarded(move || {
-                failpoint!("engine_read");
-                read(&db)
-            })
-        };
-        match self.readers.run(ANSWER_TIMEOUT, read) {
-            Some(Ok(Ok(found))) => Ok(Some(found)),
-            Some(Ok(Err(Fatal::EngineLost(why)))) => Err(self.lose(why)),
-            Some(Ok(Err(error))) => Err(error),
-            Some(Err(_)) => Err(self.lose("a read panicked".into())),
-            None => Err(self.lose(format!("a read took over {} s", ANSWER_TIMEOUT.as_secs()))),
-        }
-    }
-}
-
-impl Drop for SledStore {
-    /// If sled hangs, dropping it may hang too.
-    fn drop(&mut self) {
-        if self.lost.get().is_some() {
-            let db = std::mem::replace(self.db.get_mut(), Handle::Closed);
-            let _ = thread::Builder::new().name("store-drop".into()).spawn(move || drop(db));
-        }
-    }
-}
-
-fn closed() -> Fatal {
-    Fatal::EngineLost("the database is closed".into())
-}
-
-/// How long an empty store may take to open.
-const FIRST_OPEN_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// Time for closing, which writes what is in sled's cache.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(120);
-
-/// Milliseconds between two checks whether sled has closed its files.
-const CLOSE_POLL_MS: u64 = 1;
-
-/// sled holds a lock on this file as long as any of its threads uses it.
-const LOCKED: &str = "db";
-
-/// Makes all writes, in order, until the store is closed or dropped. A panic ends it too, which callers notice.
-fn write(db: Arc<sled::Db>, queue: &Receiver<Job>, folder: &Path) {
-    while let Ok(job) = queue.recv() {
-        match job {
-            Job::Commit(batch, done) => {
-                failpoint!("engine_write");
-                let mut writes = sled::Batch::default();
-                batch.removes.into_iter().for_each(|key| writes.remove(key));
-                batch.puts.into_iter().for_each(|(key, value)| writes.insert(key, value));
-                let result = db.apply_batch(writes).map_err(|error| error.to_string());
-                // If this fails, the caller has given up and marked the store as failed.
-                let _ = done.send(result);
-            }
-            Job::Close(done) => {
-                let flushed = db.flush().map(|_| ()).map_err(|error| error.to_string());
-                drop(db);
-                let _ = done.send(flushed.and_then(|()| released(folder)));
-                return;
+    /// Opens an existing database.
+    pub(super) fn open(folder: &Path) -> io::Result<Self> {
+        for file in fs::read_dir(folder)? {
+            // A kill during an open leaves this file, which sled would take for its damaged page table.
+            let path = file?.path();
+            if path.extension().is_some_and(|suffix| suffix == "generating") {
+                fs::remove_file(path)?;
             }
         }
+        // This also fails without a log, where sled would create an empty one.
+        wait_until_closed(folder)?;
+        Self::start(folder)
+    }
+
+    fn start(folder: &Path) -> io::Result<Self> {
+        // sled's own flushing would take a thread for each database, and ignores I/O errors.
+        Ok(Self(sled::Config::default().path(folder).cache_capacity(CACHE_BYTES).flush_every_ms(None).open()?))
+    }
+
+    /// Appends blocks from number `first` on.
+    pub(super) fn append(&self, first: u32, blocks: Vec<Vec<u8>>) -> io::Result<()> {
+        for (leaf, block) in (EMPTY_LEAVES + first..).zip(blocks) {
+            self.add_leaves(leaf + LEAVES_AHEAD..leaf + LEAVES_AHEAD + 1)?;
+            self.0.insert(key(leaf), block)?;
+        }
+        Ok(())
+    }
+
+    fn add_leaves(&self, leaves: Range<u32>) -> io::Result<()> {
+        let mut keys = leaves.start * LEAF_KEYS..leaves.end * LEAF_KEYS;
+        Ok(keys.try_for_each(|key| self.0.insert(key.to_be_bytes(), &[]).map(drop))?)
+    }
+
+    /// Reads and concatenates blocks; fails if one is missing.
+    pub(super) fn read(&self, blocks: Range<u32>) -> io::Result<Vec<u8>> {
+        let mut bytes = Vec::new();
+        for block in blocks {
+            let found = self.0.get(key(EMPTY_LEAVES.saturating_add(block)))?.filter(|found| !found.is_empty());
+            bytes.extend_from_slice(&found.ok_or(ErrorKind::NotFound)?);
+        }
+        Ok(bytes)
+    }
+
+    /// Writes sled's buffer to its log, without an fsync.
+    pub(super) fn flush(&self) -> io::Result<()> {
+        Ok(self.0.flush().map(drop)?)
+    }
+
+    /// Evicts every block from sled's cache, which otherwise keeps thousands of pages, whatever its capacity.
+    pub(super) fn empty_cache(&self) -> io::Result<()> {
+        let mut accesses = (0..EMPTY_LEAVES).flat_map(|leaf| std::iter::repeat_n(key(leaf), SHARD_ACCESSES));
+        Ok(accesses.try_for_each(|key| self.0.contains_key(key).map(drop))?)
     }
 }
 
-/// Waits until no thread of sled has the files open. Dropping the last handle does not wait for them, and they could write
-/// after the caller's fsync, while the WAL says that the store was closed.
-pub(crate) fn released(folder: &Path) -> Result<(), String> {
-    let path = folder.join(LOCKED);
+/// The key of a leaf's block.
+fn key(leaf: u32) -> [u8; 4] {
+    leaf.saturating_mul(LEAF_KEYS).to_be_bytes()
+}
+
+/// Waits until no thread of sled has the database open; dropping the last handle does not wait for them.
+pub(super) fn wait_until_closed(folder: &Path) -> io::Result<()> {
     // On NFS only a writable file can be locked.
-    let file = File::options().read(true).write(true).open(&path);
-    let file = file.map_err(|error| format!("open {}: {error}", path.display()))?;
+    let log = File::options().read(true).write(true).open(folder.join(LOG))?;
     let deadline = Instant::now() + CLOSE_TIMEOUT;
     loop {
-        match retry_on_intr(|| flock(&file, FlockOperation::NonBlockingLockExclusive)) {
-            Ok(()) => return Ok(()),
-            Err(Errno::WOULDBLOCK) if Instant::now() < deadline => {
-                thread::sleep(Duration::from_millis(CLOSE_POLL_MS));
-            }
-            Err(error) => return Err(format!("lock {}: {error}", path.display())),
+        match retry_on_intr(|| flock(&log, FlockOperation::NonBlockingLockExclusive)) {
+            // Explicitly, since a child process that is being started may share the descriptor.
+            Ok(()) => return Ok(flock(&log, FlockOperation::Unlock)?),
+            Err(Errno::WOULDBLOCK) if Instant::now() < deadline => thread::sleep(CLOSE_POLL),
+            Err(error) => return Err(error.into()),
         }
     }
 }
 
-impl Store for SledStore {
-    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Fatal> {
-        let key = key.to_vec();
-        Ok(self.read(move |db| db.get(&key))?.flatten())
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use mechi_core::limits::BLOCK_BYTES_MAX;
+
+    const BLOCKS: u32 = 600;
+
+    fn filled(folder: &Path) -> Sled {
+        let sled = Sled::create(folder).unwrap();
+        (0..BLOCKS).for_each(|block| sled.append(block, vec![vec![block as u8; BLOCK_BYTES_MAX]]).unwrap());
+        sled.flush().unwrap();
+        sled
     }
 
-    fn last(&self, from: &[u8], to: &[u8]) -> Result<Option<(Bytes, Bytes)>, Fatal> {
-        let (from, to) = (from.to_vec(), to.to_vec());
-        Ok(self.read(move |db| db.last(&from, &to))?.flatten())
+    #[test]
+    fn a_block_is_written_once() {
+        let dir = tempfile::tempdir().unwrap();
+        let sled = filled(&dir.path().join("1"));
+        let blocks = u64::from(BLOCKS) * BLOCK_BYTES_MAX as u64;
+        assert!(sled.0.size_on_disk().unwrap() < blocks + blocks / 6);
+        assert_eq!(sled.read(7..9).unwrap(), [vec![7; BLOCK_BYTES_MAX], vec![8; BLOCK_BYTES_MAX]].concat());
+        assert!(sled.read(BLOCKS..BLOCKS + 1).is_err());
     }
 
-    fn scan(&self, from: &[u8], to: &[u8], visit: &mut dyn FnMut(&[u8], &[u8]) -> bool) -> Result<(), Fatal> {
-        let mut next = Some(from.to_vec());
-        while let Some(from) = next {
-            let to = to.to_vec();
-            let walked = self.read(move |db| db.walk(from, &to))?;
-            let (pairs, behind) = walked.unwrap_or_default();
-            let goes_on = pairs.iter().all(|(key, value)| visit(key, value));
-            next = behind.filter(|_| goes_on);
-        }
-        Ok(())
+    #[test]
+    fn after_the_cache_is_emptied_every_block_comes_from_the_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let folder = dir.path().join("1");
+        let sled = filled(&folder);
+        sled.empty_cache().unwrap();
+        File::options().write(true).open(folder.join(LOG)).unwrap().set_len(0).unwrap();
+        let cached = |block: &u32| crate::fatal::guarded(|| sled.read(*block..*block + 1).is_ok()).unwrap_or(false);
+        assert_eq!((0..BLOCKS).filter(cached).count(), 0);
     }
 
-    fn commit(&self, batch: Batch) -> Result<(), Fatal> {
-        self.check()?;
-        let mut writer = self.writer.lock();
-        if writer.is_none() && matches!(*self.db.read(), Handle::Absent) {
-            self.open_now(&mut writer, FIRST_OPEN_TIMEOUT)?;
-        }
-        let jobs = writer.as_ref().ok_or_else(closed)?;
-        failpoint!("engine_before_commit", |why| Err(self.lose(why)));
-        let (done, result) = sync_channel(1);
-        self.wait(jobs.send(Job::Commit(Box::new(batch), done)).is_ok(), &result, ANSWER_TIMEOUT)?;
-        failpoint!("engine_after_commit", |why| Err(self.lose(why)));
-        Ok(())
-    }
-}
-
-impl Values for SledStore {
-    fn load(&self, revision: Revision) -> Result<Record, Fatal> {
-        let mut found = self.load_all(&[revision])?;
-        Ok(found.pop().expect("as many as asked for"))
-    }
-
-    fn load_all(&self, revisions: &[Revision]) -> Result<Vec<Record>, Fatal> {
-        let mut records = Vec::with_capacity(revisions.len());
-        for revisions in revisions.chunks(STORE_LOAD_RECORDS) {
-            let revisions = revisions.to_vec();
-            // A missing record is no failure: compaction may have removed it.
-            let load = move |db: &Direct| Ok(revisions.iter().map(|at| Blocks(db).load(*at)).collect());
-            let loaded: Option<Result<Vec<_>, _>> = self.read(load)?;
-            records.extend(loaded.ok_or_else(|| Fatal::EngineLost("nothing was ever written".into()))??);
-        }
-        Ok(records)
-    }
-}
-
-/// What a reader's thread needs to read.
-struct Direct {
-    db: Arc<sled::Db>,
-    /// Memory is short: see [`ACCESSES`].
-    saves_memory: bool,
-}
-
-type Pair = (Bytes, Bytes);
-
-impl Direct {
-    /// Tells sled that a key's page was used, if memory is short; see [`ACCESSES`].
-    fn access(&self, key: &[u8], times: usize) -> Result<(), Fatal> {
-        let times = if self.saves_memory { times } else { 0 };
-        (0..times).try_for_each(|_| self.db.contains_key(key).map(drop)).map_err(lost)
-    }
-
-    /// Reads the pairs from `from` up to `to`, at most [`STORE_WALK_BYTES`]; if it stops early, it returns where to go on.
-    fn walk(&self, from: Vec<u8>, to: &[u8]) -> Result<(Vec<Pair>, Option<Vec<u8>>), Fatal> {
-        let (mut pairs, mut bytes) = (Vec::new(), 0);
-        self.scan(&from, to, &mut |key, value| {
-            bytes += key.len() + value.len();
-            pairs.push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
-            bytes < STORE_WALK_BYTES
-        })?;
-        // The smallest key after the last one.
-        let behind = pairs.last().filter(|_| bytes >= STORE_WALK_BYTES).map(|(key, _)| [key, &[0][..]].concat());
-        Ok((pairs, behind))
-    }
-}
-
-/// How often a page is marked as used after a read, where memory is short.
-///
-/// sled evicts a page only after 64 such marks in its queue, one of 256, whatever the size of its cache. With one mark for each
-/// read, 16,000 pages of up to 64 KiB would stay in memory. Where there is room for them, they make reads faster.
-const ACCESSES: usize = 8;
-
-fn lost(error: sled::Error) -> Fatal {
-    Fatal::EngineLost(error.to_string())
-}
-
-impl Store for Direct {
-    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Fatal> {
-        self.access(key, ACCESSES)?;
-        Ok(self.db.get(key).map_err(lost)?.map(|value| Bytes::copy_from_slice(&value)))
-    }
-
-    fn last(&self, from: &[u8], to: &[u8]) -> Result<Option<Pair>, Fatal> {
-        if from > to {
-            return Ok(None);
-        }
-        let last = self.db.range(from..=to).next_back().transpose().map_err(lost)?;
-        if let Some((key, _)) = &last {
-            self.access(key, ACCESSES)?;
-        }
-        Ok(last.map(|(key, value)| (Bytes::copy_from_slice(&key), Bytes::copy_from_slice(&value))))
-    }
-
-    fn scan(&self, from: &[u8], to: &[u8], visit: &mut dyn FnMut(&[u8], &[u8]) -> bool) -> Result<(), Fatal> {
-        if from >= to {
-            return Ok(());
-        }
-        for found in self.db.range(from..to) {
-            let (key, value) = found.map_err(lost)?;
-            // A page holds up to 16 such keys.
-            self.access(&key, 1)?;
-            if !visit(&key, &value) {
-                break;
-            }
-        }
-        Ok(())
-    }
-
-    fn commit(&self, _: Batch) -> Result<(), Fatal> {
-        Err(Fatal::Bug("a reader writes".into()))
+    #[test]
+    fn a_database_opens_after_a_kill_during_its_open_but_not_without_its_log() {
+        let dir = tempfile::tempdir().unwrap();
+        let folder = dir.path().join("1");
+        drop(filled(&folder));
+        fs::write(folder.join("snap.7FFFFFFFFFFFFFFF.generating"), "").unwrap();
+        assert_eq!(Sled::open(&folder).unwrap().read(0..1).unwrap().len(), BLOCK_BYTES_MAX);
+        fs::remove_file(folder.join(LOG)).unwrap();
+        assert!(Sled::open(&folder).is_err());
     }
 }

@@ -160,7 +160,17 @@ metrics! {
         refused_requests_total: IntCounterVec = counters("mechi_refused_requests_total", "Requests that were refused because they got no seats.", &["class"]);
         damaged_files_total: IntCounterVec = counters("mechi_damaged_files_total", "Files of the data directory that were found damaged, missing or unreadable.", &["kind"]);
         unrepaired_files: IntGauge = gauge("mechi_unrepaired_files", "Damaged files that are not repaired yet.");
-        scrub_passes_total: IntCounter = counter("mechi_scrub_passes_total", "Finished passes of the scrubber over all durable files.");
+        scrub_passes_total: IntCounter = counter("mechi_scrub_passes_total", "Finished passes of the scrubber over all files.");
+        store_generations: IntGauge = gauge("mechi_store_generations", "Generations of the database; each is one sled database.");
+        store_records: IntGauge = gauge("mechi_store_records", "Revisions in the database that are not compacted.");
+        store_live_bytes: IntGauge = gauge("mechi_store_live_bytes", "Bytes of those revisions, before compression.");
+        store_dead_bytes: IntGauge = gauge("mechi_store_dead_bytes", "Bytes of compacted revisions that no merge has removed yet, before compression.");
+        store_stored_bytes: IntGauge = gauge("mechi_store_stored_bytes", "Bytes of all blocks in the database, after compression.");
+        store_flushed_revision: IntGauge = gauge("mechi_store_flushed_revision", "The newest revision in the database.");
+        store_unflushed_bytes: IntGauge = gauge("mechi_store_unflushed_bytes", "Bytes of the revisions that wait for a flush to the database.");
+        store_reads_total: IntCounter = counter("mechi_store_reads_total", "Frames that were read from the database, also for snapshots, merges and scrubbing.");
+        resident_bytes: IntGauge = gauge("mechi_resident_bytes", "Bytes of the key index and of the values in memory.");
+        cold_keys: IntGauge = gauge("mechi_cold_keys", "Keys whose newest value is only in the database.");
         quota_used_ratio: Gauge = Gauge::new("mechi_quota_used_ratio", "Live bytes as a part of the quota; warn at 0.8, growth is refused at 1.").expect(WELL_FORMED);
     }
 }

@@ -1,7 +1,7 @@
 //! The beginning of faults: their kind, their targets, and their immediate effects.
 
 use super::*;
-use crate::machine::{StoreFolder, StoreLoss};
+use crate::machine::StoreLoss;
 use crate::network::Link;
 use crate::options::Span;
 use crate::tested_core::command::decode;
@@ -68,8 +68,8 @@ impl World {
         let loss = *Rng::new(detail).pick(&[StoreLoss::Gone, StoreLoss::Empty, StoreLoss::Damaged, StoreLoss::Foreign]);
         let mut hit = vec![target];
         match kind {
-            FaultKind::Kill => self.end(target, fault, End::Kill(StoreLoss::Older))?,
-            FaultKind::PowerCut => self.end(target, fault, End::PowerCut(StoreLoss::Older))?,
+            FaultKind::Kill => self.end(target, fault, End::Kill(StoreLoss::Unsealed))?,
+            FaultKind::PowerCut => self.end(target, fault, End::PowerCut(StoreLoss::Unsealed))?,
             FaultKind::StoreLost => self.end(target, fault, End::Kill(loss))?,
             FaultKind::Restart => {
                 duration /= 4;
@@ -78,7 +78,7 @@ impl World {
             FaultKind::PowerCutAll => {
                 duration /= 2;
                 for member in &members {
-                    self.end(*member, fault, End::PowerCut(StoreLoss::Older))?;
+                    self.end(*member, fault, End::PowerCut(StoreLoss::Unsealed))?;
                 }
                 hit = members;
             }
@@ -194,18 +194,19 @@ impl World {
             return Ok(());
         }
         // A paused process cannot stop in order.
-        let how =
-            if self.nodes[&member].stopped.is_some() && how == End::Close { End::Kill(StoreLoss::Older) } else { how };
+        let how = if self.nodes[&member].stopped.is_some() && how == End::Close {
+            End::Kill(StoreLoss::Unsealed)
+        } else {
+            how
+        };
         self.stop(member, how)?;
         if how == End::Kill(StoreLoss::Foreign) {
             // The one that is furthest shows most.
             let others = self.nodes.values().filter_map(|node| node.process.as_ref());
             let other = others.max_by_key(|process| process.in_store());
-            let store = other.map(|process| process.values().0.closed());
-            let machine = &mut self.node(member).machine;
-            if let (Some(store), false) = (store, machine.closed) {
-                let made_in = machine.boot_name();
-                machine.folder = Some(StoreFolder { store, made_in });
+            if let Some(store) = other.map(|process| process.values().1.crashed()) {
+                let machine = &mut self.node(member).machine;
+                (machine.store, machine.is_store_spoilt) = (Some(store.into()), true);
             }
         }
         self.chaos.had_effect(fault);

@@ -56,8 +56,8 @@ impl World {
     fn harm(&mut self, target: u64, fault: u64, harm: Harm, rng: &mut Rng) -> Result<(), String> {
         let end = match rng.below(4) {
             0 => None,
-            1 => Some(End::PowerCut(StoreLoss::Older)),
-            _ => Some(End::Kill(StoreLoss::Older)),
+            1 => Some(End::PowerCut(StoreLoss::Unsealed)),
+            _ => Some(End::Kill(StoreLoss::Unsealed)),
         };
         if let Some(how) = end
             && self.nodes[&target].process.is_some()

@@ -1,90 +1,70 @@
-//! The thread for store and snapshots in small steps: it flushes, makes snapshots, sweeps and evicts.
+//! The thread for store and snapshots in small steps: it flushes, makes snapshots, sweeps, merges, evicts and warms.
 
 use super::*;
 
 /// After the disk was full, no snapshot is tried for this many steps.
 const FULL_PAUSE: u64 = 10;
 
-/// Versions in one pass of an export; a small number, so that other work comes in between.
-const EXPORT_PASS: usize = 5;
-
 impl Process {
     /// Does one step; returns whether there is more to do at once.
     pub(crate) fn keep(&mut self) -> Result<bool, String> {
         let applied = self.state.applied_index;
-        let in_store = self.flusher.applied().map_or(0, |applied| applied.index);
         let newest = self.snapshots.last().map_or(0, Manifest::index);
         self.patience = self.patience.saturating_sub(1);
         if self.builder.is_none() && !self.fetching && self.patience == 0 && applied >= newest + self.snapshot_entries {
             self.wants_snapshot = true;
         }
-        let mut more = !self.is_store_idle() && self.step_flush(applied, in_store)?;
-        more |= self.step_snapshot(newest)?;
+        let mut more = self.step_flush()?;
+        more |= self.step_snapshot()?;
         more |= self.step_sweep()?;
-        self.evictions += 1;
-        // An export finds its values in memory.
-        if self.evictions.is_multiple_of(8) && self.export.is_none() {
-            self.state.mvcc.evict(self.flusher.flushed(), 0, SLICE_KEYS_MAX);
+        if self.builder.is_none() && self.catalog.begin_merge(&Default::default(), |_| true) {
+            self.catalog.step_merge(&*self.store).map_err(say("merge"))?;
         }
+        self.step_cache().map_err(say("cache"))?;
         Ok(more)
     }
 
-    /// Whether all data is in memory and the store is empty.
-    pub(super) fn is_store_idle(&self) -> bool {
-        self.flusher.applied().is_none() && self.flush.is_none() && self.state.applied_index < self.store_from
+    fn step_cache(&mut self) -> Result<(), Fatal> {
+        let mvcc = &mut self.state.mvcc;
+        self.evictions += 1;
+        if self.evictions.is_multiple_of(8) {
+            return evict_all(mvcc, 0, &self.catalog, &*self.store);
+        }
+        mvcc.evict_history(self.hub.cursor(), SLICE_KEYS_MAX);
+        mvcc.warm(self.catalog.entries_below(&*self.store, mvcc.cached_from())?);
+        Ok(())
     }
 
-    pub(super) fn step_flush(&mut self, applied: Index, in_store: Index) -> Result<bool, String> {
-        let due = applied >= in_store + self.flush_entries || self.flusher.waiting() > 0 || self.wants_snapshot;
-        if self.flush.is_none() && applied > in_store && due {
-            self.flush = self.flusher.begin(self.state.to_meta());
+    pub(super) fn step_flush(&mut self) -> Result<bool, String> {
+        let applied = self.state.applied_index;
+        let with_checkpoint = self.wants_snapshot && !self.fetching || self.catalog.wants_checkpoint();
+        if self.flush.is_none() && (with_checkpoint || applied >= self.flushed_at + self.flush_entries) {
+            self.flush = Some(Flush::begin(&self.state.mvcc, with_checkpoint.then(|| self.state.to_meta())));
+            self.flushed_at = applied;
         }
-        let Some(flush) = &mut self.flush else { return Ok(false) };
-        if let Some(entries) = flush.slice(&self.state.mvcc).map_err(say("flush"))? {
-            let batch = flush.batch(&entries);
-            if !batch.is_empty() {
-                self.store.commit(batch).map_err(say("flush"))?;
-            }
+        let Some(mut flush) = self.flush.take() else { return Ok(false) };
+        if let Some(entries) = flush.slice(&self.state.mvcc) {
+            self.catalog.append(&*self.store, &entries).map_err(say("flush"))?;
+            self.flush = Some(flush);
             return Ok(true);
         }
-        if let Some(flush) = self.flush.take() {
-            let finished = flush.finish(&self.flusher).map_err(say("flush"))?;
-            for batch in finished.batches {
-                self.store.commit(batch).map_err(say("flush"))?;
+        let revision = flush.revision();
+        if let Some(checkpoint) = flush.finish(&mut self.catalog, &*self.store).map_err(say("flush"))? {
+            checkpoint.commit(&*self.store).map_err(say("checkpoint"))?;
+            self.checkpoint_at = checkpoint.meta.applied_index;
+            let previous = self.snapshots.last();
+            let is_newer = self.checkpoint_at > previous.map_or(0, Manifest::index);
+            if !self.fetching && std::mem::take(&mut self.wants_snapshot) && self.builder.is_none() && is_newer {
+                self.builder = Some(Builder::of_checkpoint(self.disk.clone(), SNAP_DIR, self.id, checkpoint, previous));
             }
-            self.flusher.flushed_with(&self.store, finished.ended).map_err(say("flush"))?;
-            self.state.mvcc.set_flushed(self.flusher.flushed());
         }
+        self.state.mvcc.set_flushed(revision);
         Ok(true)
     }
 
-    pub(super) fn step_snapshot(&mut self, newest: Index) -> Result<bool, String> {
-        if self.builder.is_none() && self.wants_snapshot && self.flush.is_none() && !self.fetching {
-            self.wants_snapshot = false;
-            let (tally, meta) = match self.flusher.applied() {
-                Some(applied) if applied.index > newest => {
-                    (Some(applied.tally), applied.state(&self.store).map_err(say("snapshot"))?)
-                }
-                None if self.is_store_idle() => {
-                    let meta = self.state.to_meta();
-                    self.export = Some(Export::of_retained(&self.state.mvcc).in_passes_of(EXPORT_PASS));
-                    (None, meta)
-                }
-                _ => return Ok(false),
-            };
-            let previous = self.snapshots.last();
-            self.builder = Some(Builder::new(self.disk.clone(), SNAP_DIR, self.id, tally, meta, previous));
-        }
+    fn step_snapshot(&mut self) -> Result<bool, String> {
         let Some(builder) = &mut self.builder else { return Ok(false) };
-        let slice = match &mut self.export {
-            Some(export) => export.slice(&self.state.mvcc).map_err(say("export"))?.map(Some),
-            None => Some(None),
-        };
-        let stepped = match slice {
-            Some(Some(entries)) => builder.add(entries).map(|()| true),
-            Some(None) => builder.step(&self.store),
-            None => builder.end().map(|()| false),
-        };
+        let stepped = builder.step(&*self.store);
         let result = match stepped {
             Ok(true) => return Ok(true),
             Ok(false) => self.builder.take().expect("it was there above").finish(),
@@ -93,7 +73,6 @@ impl Process {
                 Err(error)
             }
         };
-        self.export = None;
         let manifest = match result {
             Ok(manifest) => manifest,
             Err(snapshot::Error::Fatal(fatal)) => return Err(say("snapshot")(fatal)),
@@ -128,7 +107,7 @@ impl Process {
                 Ok(true) => {}
                 Ok(false) => {
                     let job = self.hash.take().expect("it was there above");
-                    let hash = job.finish(&Blocks(&self.store)).map_err(say("hash"))?;
+                    let hash = job.finish().map_err(say("hash"))?;
                     self.state.mvcc.remember_hash(hash);
                 }
                 // Compacted meanwhile, so its hash is not needed any more.
@@ -136,18 +115,12 @@ impl Process {
             }
             return Ok(true);
         }
-        let mut more = false;
-        if self.flush.is_none() && !self.flusher.is_full() {
-            let compacted = self.state.mvcc.compact_revision();
-            let exported = self.export.as_ref().map_or(i64::MAX, Export::floor);
-            let sweep = self.state.mvcc.sweep(self.hub.cursor().min(exported), SLICE_KEYS_MAX);
-            more = !sweep.removed.is_empty() && !sweep.done;
-            self.hash = sweep.hash;
-            self.flusher.removed(compacted, sweep.removed);
+        if self.flush.is_some() {
+            return Ok(false);
         }
-        if self.builder.is_none() {
-            more |= self.flusher.remove_some(&self.store).map_err(say("sweep"))?;
-        }
-        Ok(more)
+        let sweep = self.state.mvcc.sweep(self.hub.cursor(), SLICE_KEYS_MAX);
+        self.hash = sweep.hash;
+        self.catalog.remove(&sweep.removed);
+        Ok(!sweep.removed.is_empty() && !sweep.done)
     }
 }

@@ -109,22 +109,14 @@ impl Process {
         }
         self.wal.sync().map_err(say("sync"))?;
         machine.shadow.sync();
-        let in_store = self.flusher.applied().map_or(0, |applied| applied.index);
         while self.flush.is_some() {
-            self.step_flush(in_store, in_store)?;
+            self.step_flush()?;
         }
-        if !self.is_store_idle() {
-            let meta = self.state.to_meta();
-            self.flusher.flush_all(&self.store, &self.state.mvcc, meta).map_err(say("last flush"))?;
+        let meta = Some(self.state.to_meta());
+        flush_all(&mut self.state.mvcc, meta, &mut self.catalog, &*self.store).map_err(say("last flush"))?;
+        match self.wal.close_clean(self.state.applied_index) {
+            Ok(()) | Err(wal::Error::Full(_)) => Ok(()),
+            Err(wal::Error::Fatal(fatal)) => Err(say("close")(fatal)),
         }
-        if let Some(applied) = self.flusher.applied() {
-            machine.close();
-            match self.wal.close_clean(applied.index) {
-                // Without the note the next start may rebuild the store: slower, and as safe.
-                Ok(()) | Err(wal::Error::Full(_)) => {}
-                Err(wal::Error::Fatal(fatal)) => return Err(say("close")(fatal)),
-            }
-        }
-        Ok(())
     }
 }

@@ -2,6 +2,9 @@
 
 use super::*;
 
+/// A few records fill a frame of the database.
+const FRAME_BYTES: usize = 256;
+
 /// The result of a start.
 pub(crate) struct Opened {
     /// The process.
@@ -28,7 +31,7 @@ impl Process {
             crate::tested_core::disk::ensure_dir(&disk, path).map_err(say_io("create a directory"))?;
         }
         let layout = WalOptions { segment_bytes: options.segment_bytes, reserve_segments: 1, ..WalOptions::default() };
-        let base = open_base(&disk, WAL_DIR, SNAP_DIR, layout, None).map_err(say("D1: open"))?;
+        let base = open_base(&disk, WAL_DIR, SNAP_DIR, layout, 0).map_err(say("D1: open"))?;
         if let Some(damaged) = base.damaged.first().filter(|_| machine.damages.is_empty()) {
             return Err(format!("D2: a snapshot is damaged: {damaged}"));
         }
@@ -41,30 +44,25 @@ impl Process {
             ledger.appends(id, entry)?;
         }
 
-        let boot_name = machine.boot_name();
-        let (restored, rebuilt) = match reuse(machine.folder.take(), &boot_name, &base) {
-            Ok((store, state, flusher)) => ((store, state, flusher), None),
+        let sizes = Sizes { frame_bytes: FRAME_BYTES, generation_bytes: options.generation_bytes };
+        let is_spoilt = std::mem::take(&mut machine.is_store_spoilt);
+        let (restored, rebuilt) = match reuse(machine.store.take(), &base, sizes) {
+            Ok(restored) => (restored, None),
+            Err(Unusable::Damaged(why)) if !is_spoilt => return Err(format!("D2: the database is damaged: {why}")),
             Err(why) => {
                 base.check_meets().map_err(say("D1: rebuild"))?;
-                let store = SimStore::default();
-                let (state, flusher) = match &base.snapshot {
-                    None => (State::empty(), Flusher::new(None)),
-                    Some(manifest) if manifest.index() < options.store_from => {
-                        let state = restore::from_snapshot(&disk, SNAP_DIR, manifest).map_err(say("D1: restore"))?;
-                        (state, Flusher::new(None))
-                    }
+                let store = Rc::new(MemStore::default());
+                let (state, catalog) = match &base.snapshot {
+                    None => (State::empty(), Catalog::new(sizes)),
                     Some(manifest) => {
-                        let applied =
-                            restore::rebuild(&store, &disk, SNAP_DIR, manifest).map_err(say("D1: rebuild"))?;
-                        restore::restore(&store, &applied, u64::MAX).map_err(say("D1: restore"))?
+                        restore::rebuild(&*store, &disk, SNAP_DIR, manifest, sizes).map_err(say("D1: rebuild"))?
                     }
                 };
-                ((store, state, flusher), Some(why))
+                ((store, state, catalog), Some(why))
             }
         };
-        let (store, mut state, mut flusher) = restored;
-        machine.folder = Some(StoreFolder { store: store.clone(), made_in: boot_name });
-        machine.closed = false;
+        let (store, mut state, mut catalog) = restored;
+        machine.store = Some(store.clone());
         // The cluster's initial configuration counts only for an empty state.
         state.found((1..=options.members).map(MemberId));
         ledger.applies(id, now, &state)?;
@@ -83,7 +81,7 @@ impl Process {
             ledger.commits((id, hard_state.term), now, entry, |_| true)?;
         }
         let replayed = hard_state.commit.saturating_sub(state.applied_index);
-        replay(&mut state, &store, &mut flusher, &entries, hard_state.commit, u64::MAX).map_err(say("replay"))?;
+        replay(&mut state, &*store, &mut catalog, &entries, hard_state.commit, u64::MAX).map_err(say("replay"))?;
         if state.applied_index > hard_state.commit {
             return Err(format!("R9: applied {} above commit {}", state.applied_index, hard_state.commit));
         }
@@ -130,7 +128,10 @@ impl Process {
             disk,
             wal,
             store,
-            flusher,
+            catalog,
+            flushed_at: base,
+            checkpoint_at: base,
+            loads: Vec::new(),
             snapshots,
             wal_queue: Vec::new(),
             unwritten: None,
@@ -147,9 +148,7 @@ impl Process {
             fetching: false,
             hash: None,
             evictions: 0,
-            export: None,
             flush_entries: options.flush_entries,
-            store_from: options.store_from,
             snapshot_entries: options.snapshot_entries,
             snapshots_kept: options.snapshots_kept,
             effects: Vec::new(),
@@ -162,19 +161,19 @@ impl Process {
 
 /// The state in an existing store, if it may be used.
 fn reuse(
-    folder: Option<StoreFolder>,
-    boot: &str,
+    store: Option<Rc<MemStore>>,
     base: &Base<SimDisk>,
-) -> Result<(SimStore, State, Flusher), Unusable> {
+    sizes: Sizes,
+) -> Result<(Rc<MemStore>, State, Catalog), Unusable> {
     let damaged = |error: Fatal| Unusable::Damaged(error.to_string());
-    let found = folder.ok_or(Unusable::Absent)?;
-    let recovered = &base.recovered;
-    usable::folder(&Folder { made_in: &found.made_in, boot, clean: recovered.clean })?;
-    let applied = Applied::load(&found.store).map_err(damaged)?;
-    let applied = usable::applied(applied.as_ref(), recovered.clean, recovered.first_index, base.last_index())?;
-    if let Some(term) = term_at(recovered, applied.index).filter(|term| *term != applied.term) {
-        return Err(Unusable::Damaged(format!("its term {} is not the log's {term}", applied.term)));
+    let store = store.ok_or(Unusable::Absent)?;
+    let checkpoint = Checkpoint::load(&*store).map_err(damaged)?.ok_or(Unusable::Empty)?;
+    usable::check(&checkpoint.meta, &base.recovered, base.snapshot_index())?;
+    let (state, catalog) = restore::restore(&*store, checkpoint, sizes).map_err(damaged)?;
+    // The server finds a damaged value later, and then starts again without the database.
+    for generation in catalog.generations() {
+        let mut checks = (0..).map_while(|frame| generation.check(&*store, frame).expect("the store works"));
+        checks.try_for_each(|checked| checked.map(drop)).map_err(damaged)?;
     }
-    let (state, flusher) = restore::restore(&found.store, &applied, u64::MAX).map_err(damaged)?;
-    Ok((found.store, state, flusher))
+    Ok((store, state, catalog))
 }

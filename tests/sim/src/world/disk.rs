@@ -132,7 +132,7 @@ impl World {
         self.excused(member, &text)?;
         let rng = &mut self.disk;
         let node = self.nodes.get_mut(&member).expect("a member");
-        node.machine.kill(StoreLoss::Older, rng);
+        node.machine.kill(StoreLoss::Unsealed, rng);
         node.killed = false;
         Ok(())
     }

@@ -345,7 +345,7 @@ impl World {
             }
             End::Broken => {
                 drop(process);
-                node.machine.kill(StoreLoss::Older, rng);
+                node.machine.kill(StoreLoss::Unsealed, rng);
                 node.killed = false;
             }
             End::Close => self.close(member, process)?,

@@ -80,7 +80,7 @@ impl World {
         if !self.is_alive(member, life) || !self.busy {
             return Ok(());
         }
-        let loss = StoreLoss::Older;
+        let loss = StoreLoss::Unsealed;
         let how = if self.operator.chance(50) { End::Kill(loss) } else { End::PowerCut(loss) };
         self.stop(member, how)?;
         let life = self.nodes[&member].life;

@@ -1,7 +1,7 @@
 //! Stops a member at every operation, and checks what each stop may leave on its disk.
 
 use crate::harness::Counts;
-use crate::member::{FOUNDERS, Life, Member, Run, Seen, StoreFolder, Working};
+use crate::member::{FOUNDERS, Life, Member, Run, Seen};
 use mechi_sim::tested_core::apply::state::State;
 use mechi_sim::tested_core::apply::{AnswerTo, Outcomes, apply};
 use mechi_sim::tested_core::disk;
@@ -9,7 +9,7 @@ use mechi_sim::tested_core::disk::images::{self, Numbers};
 use mechi_sim::tested_core::disk::sim::{Fate, SimDisk};
 use mechi_sim::tested_core::entry::Entry;
 use mechi_sim::tested_core::snapshot::{self, chunk::Chunk};
-use mechi_sim::tested_core::store::{AllInMemory, Batch, Blocks, Store, keys};
+use mechi_sim::tested_core::store::{AllInMemory, catalog::Stored, mem::MemStore};
 
 /// Images per stop: every subset of the unsynced writes up to this number, otherwise as many samples.
 const IMAGES_PER_STOP: u64 = 16;
@@ -53,13 +53,12 @@ pub(crate) fn judge_life(life: &Life, counts: &mut Counts) -> Result<(), String>
         let at = |how: &str, why: String| format!("{how} at operation {stop} ({}): {why}", run.kind);
         judge_killed(&run, &expected, &mut numbers).map_err(|why| at("killed", why))?;
         let (mut result, mut again) = (Ok(()), None);
-        let mut seeds = numbers.clone();
         images::power_cuts(&disk, &mut numbers, IMAGES_PER_STOP, TORN_PER_STOP, &mut |image| {
             if result.is_ok() && counts.add(run.kind, &image) {
                 if stop.is_multiple_of(RECOVERIES_EACH) && again.is_none() {
                     again = Some(image.fork());
                 }
-                result = judge(&run, &expected, &image, after_power_cut(&run, &mut seeds));
+                result = judge(&run, &expected, &image, run.store.clone());
             }
         });
         result.map_err(|why| at("power cut", why))?;
@@ -73,15 +72,15 @@ pub(crate) fn judge_life(life: &Life, counts: &mut Counts) -> Result<(), String>
 /// The process is killed, and the next one reads the page cache, with the store or without. It trims its WAL as far as it can;
 /// then the power is cut. Everything that it read must still be there.
 fn judge_killed(run: &Run, expected: &Expected, numbers: &mut Numbers) -> Result<(), String> {
-    for store in [run.folder.clone(), None] {
-        let (disk, mut folder) = (run.disk.fork(), store);
-        let mut member = open(run, expected, &disk, &mut folder, "boot")?;
+    for store in [run.store.clone(), MemStore::default()] {
+        let disk = run.disk.fork();
+        let mut member = open(run, expected, &disk, store)?;
         Run::trim_all(&mut member).map_err(|fatal| fatal.to_string())?;
         let index = member.state.applied_index;
         for image in
             [disk.power_cut(|_| Fate::Lost), images::torn_power_cut(&disk, numbers), disk.power_cut(|_| Fate::Applied)]
         {
-            let found = open(run, expected, &image, &mut None, "boot")
+            let found = open(run, expected, &image, MemStore::default())
                 .map_err(|why| format!("its successor was killed by a power cut: {why}"))?;
             if found.state.applied_index < index || found.boot <= member.boot {
                 return Err(format!(
@@ -103,16 +102,16 @@ fn judge_recovery(
     numbers: &mut Numbers,
 ) -> Result<(), String> {
     let whole = image.fork();
-    open(run, expected, &whole, &mut None, "next boot")?;
+    open(run, expected, &whole, MemStore::default())?;
     for stop in 0..=whole.operations() {
         let disk = image.fork();
         disk.halt_at(stop);
         // The open must fail here.
-        let _ = Member::open(&disk, &mut None, "next boot");
+        let _ = Member::open(&disk, &mut MemStore::default());
         disk.heal();
         for image in [disk.power_cut(|_| Fate::Lost), images::torn_power_cut(&disk, numbers), disk.fork()] {
             if counts.add("during recovery", &image) {
-                judge(run, expected, &image, None).map_err(|why| format!("stopped at {stop}: {why}"))?;
+                judge(run, expected, &image, MemStore::default()).map_err(|why| format!("stopped at {stop}: {why}"))?;
             }
         }
     }
@@ -120,10 +119,10 @@ fn judge_recovery(
 }
 
 /// Opens an image after a reboot of the machine and checks it, then cuts the power again and checks what is left.
-fn judge(run: &Run, expected: &Expected, image: &SimDisk, mut folder: Option<StoreFolder>) -> Result<(), String> {
-    let member = open(run, expected, image, &mut folder, "next boot")?;
+fn judge(run: &Run, expected: &Expected, image: &SimDisk, store: MemStore) -> Result<(), String> {
+    let member = open(run, expected, image, store)?;
     let cut = image.power_cut(|_| Fate::Lost);
-    let again = open(run, expected, &cut, &mut None, "third boot").map_err(|why| format!("second cut: {why}"))?;
+    let again = open(run, expected, &cut, MemStore::default()).map_err(|why| format!("second cut: {why}"))?;
     if again.boot <= member.boot || again.state.applied_index < member.state.applied_index {
         let (was, is) = (member.state.applied_index, again.state.applied_index);
         return Err(format!("boot {} stood at index {was}, and boot {} at {is}", member.boot, again.boot));
@@ -132,14 +131,8 @@ fn judge(run: &Run, expected: &Expected, image: &SimDisk, mut folder: Option<Sto
 }
 
 /// Opens a member and compares its whole state with the expected one at its index.
-fn open(
-    run: &Run,
-    expected: &Expected,
-    disk: &SimDisk,
-    folder: &mut Option<StoreFolder>,
-    boot: &'static str,
-) -> Result<Member, String> {
-    let member = Member::open(disk, folder, boot).map_err(|fatal| fatal.to_string())?;
+fn open(run: &Run, expected: &Expected, disk: &SimDisk, mut store: MemStore) -> Result<Member, String> {
+    let member = Member::open(disk, &mut store).map_err(|fatal| fatal.to_string())?;
     let index = member.state.applied_index;
     if member.boot <= run.boot {
         return Err(format!("boot {} was given again", member.boot));
@@ -148,8 +141,7 @@ fn open(
         let (from, to) = (run.acknowledged, run.appended);
         return Err(format!("{from} was acknowledged and {to} appended, index {index} came back"));
     }
-    let store = &folder.as_ref().expect("an open member has a store").store;
-    let seen = Seen::of(&member.state, &Blocks(store)).map_err(|fatal| fatal.to_string())?;
+    let seen = Seen::of(&member.state, &Stored(&member.catalog, &store)).map_err(|fatal| fatal.to_string())?;
     let wanted = &expected.0[index as usize];
     if seen != *wanted {
         return Err(format!("at index {index} {seen:?} came back instead of {wanted:?}"));
@@ -167,33 +159,7 @@ pub(crate) fn judge_damaged_snapshot(life: &Life) -> Result<(), String> {
     for name in own.chain([newest.name()]) {
         let image = run.disk.fork();
         image.damage(&disk::join("snap", &name), 32, b"damage");
-        judge(&run, &expected, &image, None).map_err(|why| format!("{name} damaged: {why}"))?;
+        judge(&run, &expected, &image, MemStore::default()).map_err(|why| format!("{name} damaged: {why}"))?;
     }
     Ok(())
-}
-
-/// The store after a power cut. If it was closed and synced, it is intact; otherwise it is empty, has lost writes, or no longer
-/// finds single keys.
-fn after_power_cut(run: &Run, numbers: &mut Numbers) -> Option<StoreFolder> {
-    if let Some(closed) = &run.closed {
-        return Some(StoreFolder { store: closed.clone(), made_in: "boot" });
-    }
-    let store = run.folder.as_ref()?.store.clone();
-    let store = match numbers.below(3) {
-        0 => Working::default(),
-        1 => {
-            let mut lost = Batch::default();
-            let all = (keys::record(Default::default()), keys::records_end());
-            let _ = store.scan(&all.0, &all.1, &mut |key, _| {
-                if numbers.below(3) == 0 {
-                    lost.removes.push(key.to_vec());
-                }
-                true
-            });
-            let _ = store.commit(lost);
-            store
-        }
-        _ => Working { misled: true, ..store },
-    };
-    Some(StoreFolder { store, made_in: "boot" })
 }

@@ -14,7 +14,7 @@ use mechi_sim::tested_core::disk::images::Numbers;
 use mechi_sim::tested_core::disk::sim::SimDisk;
 use mechi_sim::tested_core::disk::{self, Disk};
 use mechi_sim::tested_core::entry::{Entry, EntryKind, HardState};
-use mechi_sim::tested_core::flush::Flusher;
+use mechi_sim::tested_core::flush::{evict_all, flush_all};
 use mechi_sim::tested_core::limits::SLICE_KEYS_MAX;
 use mechi_sim::tested_core::mvcc::HashJob;
 use mechi_sim::tested_core::outcome::Fatal;
@@ -24,11 +24,11 @@ use mechi_sim::tested_core::restore;
 use mechi_sim::tested_core::snapshot::build::Builder;
 use mechi_sim::tested_core::snapshot::manifest::Manifest;
 use mechi_sim::tested_core::snapshot::{self, Error as SnapshotError};
-use mechi_sim::tested_core::store::applied::Applied;
+use mechi_sim::tested_core::store::catalog::{Catalog, Sizes, Stored};
+use mechi_sim::tested_core::store::checkpoint::Checkpoint;
 use mechi_sim::tested_core::store::mem::MemStore;
-use mechi_sim::tested_core::store::usable::{self, Folder};
-use mechi_sim::tested_core::store::{Batch, Blocks, Store, Values};
-use mechi_sim::tested_core::types::{Index, LeaseId, MemberId};
+use mechi_sim::tested_core::store::{Values, usable};
+use mechi_sim::tested_core::types::{Index, KeyRange, LeaseId, MemberId};
 use mechi_sim::tested_core::wal::record::Record;
 use mechi_sim::tested_core::wal::{Error as WalError, Wal, WalOptions};
 
@@ -45,35 +45,7 @@ const MOVE_EVERY: u64 = 6;
 
 const IDENTITY: &str = "identity";
 
-/// A store as the page cache or a power cut has left it.
-#[derive(Clone, Default)]
-pub(crate) struct Working {
-    pub(crate) map: MemStore,
-    /// After a power cut, a lookup of single keys may find nothing while a scan finds them.
-    pub(crate) misled: bool,
-}
-
-impl Store for Working {
-    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Fatal> {
-        self.map.get(key)
-    }
-    fn last(&self, from: &[u8], to: &[u8]) -> Result<Option<(Bytes, Bytes)>, Fatal> {
-        if self.misled { Ok(None) } else { self.map.last(from, to) }
-    }
-    fn scan(&self, from: &[u8], to: &[u8], visit: &mut dyn FnMut(&[u8], &[u8]) -> bool) -> Result<(), Fatal> {
-        self.map.scan(from, to, visit)
-    }
-    fn commit(&self, batch: Batch) -> Result<(), Fatal> {
-        self.map.commit(batch)
-    }
-}
-
-/// A store's folder, with the boot of the machine that its name contains.
-#[derive(Clone, Default)]
-pub(crate) struct StoreFolder {
-    pub(crate) store: Working,
-    pub(crate) made_in: &'static str,
-}
+const SIZES: Sizes = Sizes { frame_bytes: 1_024, generation_bytes: 4_096 };
 
 /// One step of a member.
 #[derive(Clone, Debug)]
@@ -82,9 +54,9 @@ pub(crate) enum Step {
     Write(u64),
     /// Syncs and applies the entries, which are then acknowledged.
     Sync,
+    Checkpoint,
     Flush,
-    /// Writes a part of a flush that is never completed.
-    HalfFlush,
+    /// Sweeps, and merges generations.
     Sweep,
     Evict,
     /// Flushes, makes a snapshot, removes unneeded files, records the snapshot in the WAL and trims the WAL. Keeps so many
@@ -115,8 +87,8 @@ impl Life {
                 0 => Step::Kill { store: true },
                 1 => Step::Kill { store: false },
                 2 => Step::Close,
-                3 => Step::Flush,
-                4 => Step::HalfFlush,
+                3 => Step::Checkpoint,
+                4 => Step::Flush,
                 5 | 6 => Step::Sweep,
                 7 => Step::Evict,
                 8..=10 => Step::Snapshot(1 + numbers.below(2) as usize),
@@ -139,6 +111,7 @@ impl Life {
 pub(crate) struct Seen {
     meta: StateMeta,
     hash: u32,
+    values: Vec<Vec<u8>>,
     live_keys: u64,
     live_bytes: u64,
     content_sum: u64,
@@ -150,9 +123,15 @@ impl Seen {
     pub(crate) fn of(state: &State, values: &dyn Values) -> Result<Self, Fatal> {
         let mut job = HashJob::new(&state.mvcc, 0).map_err(|error| Fatal::Bug(error.to_string()))?;
         while job.step(&state.mvcc).map_err(|error| Fatal::Bug(error.to_string()))? {}
+        let mut records = Vec::new();
+        state.mvcc.scan(&KeyRange::all(), state.mvcc.revision(), &mut |item| {
+            records.push(item.record(values).map(|record| record.wire().to_vec()));
+            true
+        });
         Ok(Self {
             meta: state.to_meta(),
-            hash: job.finish(values)?.hash,
+            hash: job.finish()?.hash,
+            values: records.into_iter().collect::<Result<_, _>>()?,
             live_keys: state.mvcc.live_keys(),
             live_bytes: state.mvcc.live_bytes(),
             content_sum: state.mvcc.recompute_content_sum(),
@@ -166,7 +145,7 @@ pub(crate) struct Member {
     disk: SimDisk,
     wal: Wal<SimDisk>,
     pub(crate) state: State,
-    flusher: Flusher,
+    pub(crate) catalog: Catalog,
     pub(crate) boot: u64,
     snapshots: Vec<Manifest>,
     hard_state: HardState,
@@ -175,8 +154,8 @@ pub(crate) struct Member {
 }
 
 impl Member {
-    /// Opens a data directory as the server does. `folder` is the existing store; afterwards it is the one in use.
-    pub(crate) fn open(disk: &SimDisk, folder: &mut Option<StoreFolder>, boot: &'static str) -> Result<Self, Fatal> {
+    /// Opens a data directory as the server does. `store` is the existing one; afterwards it is the one in use.
+    pub(crate) fn open(disk: &SimDisk, store: &mut MemStore) -> Result<Self, Fatal> {
         for path in ["wal", "snap"] {
             disk::ensure_dir(disk, path).map_err(disk::fatal("create"))?;
         }
@@ -184,7 +163,10 @@ impl Member {
         if known && disk.list("wal").map_err(disk::fatal("list"))?.is_empty() {
             return Err(Fatal::Bug("an identity without a log".into()));
         }
-        let base = open_base(disk, "wal", "snap", OPTIONS, None)?;
+        *store = store.crashed();
+        let checkpoint = Checkpoint::load(store)?;
+        let index = checkpoint.as_ref().map_or(0, |checkpoint| checkpoint.meta.applied_index);
+        let base = open_base(disk, "wal", "snap", OPTIONS, index)?;
         if !known {
             let held = &base.recovered;
             if held.first_index <= held.last_index || held.hard_state.term > 0 || base.snapshot.is_some() {
@@ -192,34 +174,25 @@ impl Member {
             }
             disk::write_atomic(disk, IDENTITY, b"member 1").map_err(disk::fatal("write identity"))?;
         }
-        // A store that cannot be used is dropped.
-        let (found, restored) = match folder.take() {
-            None => (None, None),
-            Some(found) => {
-                let restored = Self::restore_from(&found, boot, &base);
-                (Some(found), restored)
-            }
-        };
-        let (store, restored) = match (found, restored) {
-            (Some(found), Some(restored)) => (found.store, restored),
-            _ => {
+        let fits = |found: &Checkpoint| usable::check(&found.meta, &base.recovered, base.snapshot_index()).is_ok();
+        let (mut state, mut catalog) = match checkpoint.filter(fits) {
+            Some(checkpoint) => restore::restore(store, checkpoint, SIZES)?,
+            None => {
                 base.check_meets()?;
-                let store = Working::default();
-                let restored = match &base.snapshot {
-                    None => (State::empty(), Flusher::new(None)),
-                    Some(manifest) => restore::restore(&store, &restore::rebuild(&store, disk, "snap", manifest)?, 0)?,
-                };
-                (store, restored)
+                *store = MemStore::default();
+                match &base.snapshot {
+                    None => (State::empty(), Catalog::new(SIZES)),
+                    Some(manifest) => restore::rebuild(store, disk, "snap", manifest, SIZES)?,
+                }
             }
         };
-        let (mut state, mut flusher) = restored;
         state.found(FOUNDERS);
         let newest = base.snapshot_index();
         let (mut snapshots, _) = snapshot::list(disk, "snap")?;
         snapshots.retain(|manifest| manifest.index() <= newest);
         let Base { wal, recovered, .. } = base;
         let boot_counter = recovered.boot;
-        let tail = catch_up(&mut state, &store, &mut flusher, disk, recovered, 0)?;
+        let tail = catch_up(&mut state, store, &mut catalog, disk, recovered, 0)?;
         let (entries, hard_state) = (tail.entries, tail.hard_state);
         if state.applied_index > hard_state.commit {
             // raft-rs would panic at every start.
@@ -228,29 +201,17 @@ impl Member {
         }
         // The only voter commits everything in its WAL.
         for entry in entries.iter().filter(|entry| entry.index > hard_state.commit) {
-            apply(&mut state, entry, NOBODY, &Blocks(&store), &mut Outcomes::default())?;
+            apply(&mut state, entry, NOBODY, &Stored(&catalog, store), &mut Outcomes::default())?;
         }
-        *folder = Some(StoreFolder { store, made_in: boot });
         let (disk, pending) = (disk.clone(), Vec::new());
-        Ok(Self { disk, wal, state, flusher, boot: boot_counter, snapshots, hard_state, pending })
-    }
-
-    /// The state in an existing store, if it may be used.
-    fn restore_from(found: &StoreFolder, boot: &str, base: &Base<SimDisk>) -> Option<(State, Flusher)> {
-        let clean = base.recovered.clean;
-        usable::folder(&Folder { made_in: found.made_in, boot, clean }).ok()?;
-        let applied = Applied::load(&found.store).ok()?;
-        let applied = usable::applied(applied.as_ref(), clean, base.recovered.first_index, base.last_index()).ok()?;
-        restore::restore(&found.store, &applied, 0).ok()
+        Ok(Self { disk, wal, state, catalog, boot: boot_counter, snapshots, hard_state, pending })
     }
 }
 
 /// The state of a member's disk and store when it ended or was stopped.
 pub(crate) struct Run {
     pub(crate) disk: SimDisk,
-    pub(crate) folder: Option<StoreFolder>,
-    /// The store, if it was closed and synced and not opened since.
-    pub(crate) closed: Option<Working>,
+    pub(crate) store: MemStore,
     /// The newest acknowledged entry, and the newest appended one.
     pub(crate) acknowledged: Index,
     pub(crate) appended: Index,
@@ -267,8 +228,7 @@ impl Run {
     pub(crate) fn new(life: &Life, disk: &SimDisk) -> (Self, Result<Member, WalError>) {
         let mut run = Self {
             disk: disk.clone(),
-            folder: None,
-            closed: None,
+            store: MemStore::default(),
             acknowledged: 0,
             appended: 0,
             boot: 0,
@@ -286,40 +246,28 @@ impl Run {
             match step {
                 Step::Write(count) => self.write(&mut member, *count)?,
                 Step::Sync => self.sync(&mut member)?,
-                Step::Flush => self.flush(&mut member)?,
-                Step::HalfFlush => {
-                    if let Some(mut flush) = member.flusher.begin(member.state.to_meta()) {
-                        // The first slice may only collect records.
-                        for _ in 0..2 {
-                            let entries = flush.slice(&member.state.mvcc)?.unwrap_or_default();
-                            self.store().commit(flush.batch(&entries))?;
-                        }
+                Step::Checkpoint => drop(self.flush(&mut member, true)?),
+                Step::Flush => drop(self.flush(&mut member, false)?),
+                Step::Sweep => {
+                    member.catalog.remove(&member.state.mvcc.sweep(i64::MAX, SLICE_KEYS_MAX).removed);
+                    while member.catalog.begin_merge(&Default::default(), |_| true) {
+                        member.catalog.step_merge(&self.store)?;
                     }
                 }
-                Step::Sweep => {
-                    let sweep = member.state.mvcc.sweep(i64::MAX, SLICE_KEYS_MAX);
-                    member.flusher.removed(member.state.mvcc.compact_revision(), sweep.removed);
-                    while member.flusher.remove_some(self.store())? {}
-                }
-                Step::Evict => {
-                    member.state.mvcc.evict(member.flusher.flushed(), 0, SLICE_KEYS_MAX);
-                }
+                Step::Evict => evict_all(&mut member.state.mvcc, 0, &member.catalog, &self.store)?,
                 Step::Snapshot(keep) => self.snapshot(&mut member, *keep)?,
                 Step::Kill { store } => {
                     drop(member);
                     if !store {
-                        self.folder = None;
+                        self.store = MemStore::default();
                     }
                     member = self.open()?;
                 }
                 Step::Close => {
                     self.sync(&mut member)?;
-                    self.flush(&mut member)?;
-                    if let Some(applied) = member.flusher.applied() {
-                        self.kind = "close";
-                        self.closed = Some(self.store().clone());
-                        member.wal.close_clean(applied.index)?;
-                    }
+                    self.flush(&mut member, true)?;
+                    self.kind = "close";
+                    member.wal.close_clean(member.state.applied_index)?;
                     drop(member);
                     member = self.open()?;
                 }
@@ -328,17 +276,11 @@ impl Run {
         Ok(member)
     }
 
-    fn store(&self) -> &Working {
-        &self.folder.as_ref().expect("an open member has a store").store
-    }
-
     fn open(&mut self) -> Result<Member, WalError> {
         if self.boot > 0 {
             self.kind = "reopen";
         }
-        let mut member = Member::open(&self.disk, &mut self.folder, "boot")?;
-        // From here on, the WAL records that the store is in use again.
-        self.closed = None;
+        let mut member = Member::open(&self.disk, &mut self.store)?;
         assert_eq!(member.state.applied_index, self.appended, "a process that was killed loses nothing");
         (self.boot, self.acknowledged) = (member.boot, self.appended);
         // Like a new leader: a new term, with an empty entry.
@@ -417,37 +359,32 @@ impl Run {
         member.wal.sync()?;
         // Durable entries are committed, and applied ones acknowledged.
         self.acknowledged = self.appended;
-        let store = self.store();
+        let values = Stored(&member.catalog, &self.store);
         for entry in member.pending.drain(..) {
-            apply(&mut member.state, &entry, NOBODY, &Blocks(store), &mut Outcomes::default())?;
+            apply(&mut member.state, &entry, NOBODY, &values, &mut Outcomes::default())?;
         }
         member.wal.mark()
     }
 
-    fn flush(&mut self, member: &mut Member) -> Result<(), Fatal> {
-        let meta = member.state.to_meta();
-        member.flusher.flush_all(self.store(), &member.state.mvcc, meta)?;
-        member.state.mvcc.set_flushed(member.flusher.flushed());
-        Ok(())
+    fn flush(&self, member: &mut Member, with_checkpoint: bool) -> Result<Option<Checkpoint>, Fatal> {
+        let meta = with_checkpoint.then(|| member.state.to_meta());
+        flush_all(&mut member.state.mvcc, meta, &mut member.catalog, &self.store)
     }
 
     fn snapshot(&mut self, member: &mut Member, keep: usize) -> Result<(), WalError> {
-        self.flush(member)?;
         let newest = member.snapshots.last().map_or(0, Manifest::index);
-        let Some(applied) = member.flusher.applied().copied().filter(|applied| applied.index > newest) else {
+        let Some(checkpoint) = self.flush(member, true)?.filter(|made| made.meta.applied_index > newest) else {
             return Ok(());
         };
-        let meta = applied.state(self.store())?;
         self.kind = "snapshot";
-        let mut builder =
-            Builder::new(self.disk.clone(), "snap", 1, Some(applied.tally), meta, member.snapshots.last());
+        let mut builder = Builder::of_checkpoint(self.disk.clone(), "snap", 1, checkpoint, member.snapshots.last());
         // Meanwhile the member writes and flushes; the snapshot does not contain that.
         let mut beside = keep == 2;
-        while builder.step(self.store()).map_err(log_error)? {
+        while builder.step(&self.store).map_err(log_error)? {
             if std::mem::take(&mut beside) {
                 self.write(member, 1)?;
                 self.sync(member)?;
-                self.flush(member)?;
+                self.flush(member, true)?;
                 self.kind = "snapshot";
             }
         }

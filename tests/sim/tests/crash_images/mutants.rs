@@ -52,7 +52,7 @@ const CAUGHT_BY: &[Row] = &[
     ("midlog_damage_as_tail", damaged_middle, ""),
     ("trim_before_snapshot_durable", hunt, ""),
     ("unsynced_tail_taken_for_durable", hunt, ""),
-    ("use_sled_after_power_cut", hunt_lives, "power cut"),
+    ("checkpoint_without_seal", hunt_lives, "is damaged"),
     ("applied_above_commit_at_open", hunt_lives, "above the commit index"),
 ];
 

@@ -2,6 +2,7 @@
 
 use super::*;
 use mechi_harness::cluster::Cluster;
+use mechi_server::storage::recovery::folder::STORE_DIR;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -62,6 +63,8 @@ async fn with_one_snapshot() -> (Single, Vec<KeyValue>) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_start_that_fails_names_the_file_and_the_next_step_and_changes_nothing() {
     let (single, before) = with_one_snapshot().await;
+    // With its database, the start would need no chunk.
+    fs::remove_dir_all(single.server.data_dir().join(STORE_DIR)).expect("removes");
     let intact = contents(&single);
     let mut files = single.files();
     files.retain(|(kind, _)| !["vouched", "founders", "advertised"].contains(kind));
@@ -110,6 +113,16 @@ async fn a_start_that_can_do_without_a_damaged_file_reports_and_repairs_it() {
     assert!(single.dump().status.success());
     single.server.spawn().expect("starts");
     assert!(all(&single.server).await[..7] == before[..7], "the data differs");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_damaged_chunk_of_the_only_snapshot_is_repaired_from_the_database_after_the_start() {
+    let (single, before) = with_one_snapshot().await;
+    let (kind, path) = single.files().into_iter().find(|(kind, _)| *kind == "chunk").expect("there is one");
+    Harm::Flip.apply(&path);
+    single.server.spawn().expect("starts");
+    repaired(&single.server, kind, &path).await;
+    assert!(all(&single.server).await == before, "the data differs");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -7,8 +7,7 @@ mod script;
 use super::*;
 use crate::limits::{COMPACTION_HASHES_MAX, COUNT_CORRECTION_MAX};
 use crate::outcome::Error;
-use crate::store::AllInMemory;
-use crate::store::block::Entry;
+use crate::store::entry::Entry;
 use crate::types::KeyRange;
 use model::Model;
 
@@ -17,7 +16,7 @@ fn sweep_all(mvcc: &mut Mvcc) -> Vec<Revision> {
     let mut removed = Vec::new();
     loop {
         let sweep = mvcc.sweep(i64::MAX, 3);
-        removed.extend(sweep.removed);
+        removed.extend(sweep.removed.iter().map(|record| record.revision));
         if let Some(job) = sweep.hash {
             let hash = finish(mvcc, job);
             mvcc.remember_hash(hash);
@@ -30,7 +29,7 @@ fn sweep_all(mvcc: &mut Mvcc) -> Vec<Revision> {
 
 fn finish(mvcc: &Mvcc, mut job: HashJob) -> HashKv {
     while job.step(mvcc).expect("the sweep honours the floor") {}
-    job.finish(&AllInMemory).expect("all in memory")
+    job.finish().unwrap()
 }
 
 fn hash(mvcc: &Mvcc, revision: i64) -> (u32, i64, i64) {
@@ -112,7 +111,7 @@ fn hash_kv_refuses_compacted_and_future_revisions() {
     mvcc.compact(6).unwrap();
     assert_eq!(HashJob::new(&mvcc, 5).err(), Some(Error::Compacted));
     assert_eq!(HashJob::new(&mvcc, 13).err(), Some(Error::FutureRevision));
-    assert!(HashJob::new(&mvcc, 0).unwrap().finish(&AllInMemory).is_err(), "steps are missing");
+    assert!(HashJob::new(&mvcc, 0).unwrap().finish().is_err(), "steps are missing");
 }
 
 #[test]
@@ -154,14 +153,6 @@ fn a_job_fails_if_the_sweep_passes_its_floor() {
     mvcc.compact(8).unwrap();
     sweep_all(&mut mvcc);
     assert_eq!(job.step(&mvcc), Err(Error::Compacted));
-}
-
-#[test]
-fn a_job_keeps_its_floor_until_it_is_finished() {
-    let mvcc = etcd_history();
-    let mut job = HashJob::new(&mvcc, 12).unwrap();
-    while job.step(&mvcc).unwrap() {}
-    assert_eq!(job.floor(), -1, "values that left memory are read by finish");
 }
 
 #[test]
@@ -248,94 +239,51 @@ fn the_log_keeps_changes_that_are_not_flushed_or_not_swept() {
     assert_eq!(mvcc.log.len(), 1_002);
 }
 
-#[test]
-fn without_a_store_the_log_keeps_changes_that_are_not_swept() {
-    let mut mvcc = Mvcc::new();
-    for n in 0..5_000 {
-        put(&mut mvcc, "k", &n.to_string());
+/// Puts 100 keys of 500 bytes so many times.
+fn overwritten(rounds: usize) -> (Model, Mvcc) {
+    let (mut model, mut mvcc) = (Model::default(), Mvcc::new());
+    for n in 0..100 * rounds {
+        model.txn(&mut mvcc, &[(format!("key-{:03}", n % 100).into_bytes(), Some(vec![b'x'; 500]))]);
     }
-    mvcc.compact(4_000).unwrap();
-    while !mvcc.sweep(i64::MAX, 1_000).done {}
-    assert_eq!({ mvcc.changes(0).next().unwrap().revision.main }, 4_000);
+    (model, mvcc)
 }
 
-/// The versions that a compaction has left, swept or not, in the order of their revisions.
-fn retained(mvcc: &Mvcc) -> Vec<Revision> {
-    let compacted = mvcc.compact_revision();
-    let mut found = Vec::new();
-    for entry in mvcc.keys.iter_from(&[]) {
-        let versions: Vec<_> = entry.versions().collect();
-        let kept = |n: &usize| !versions[*n].is_garbage(versions.get(n + 1).copied(), compacted);
-        found.extend((0..versions.len()).filter(kept).map(|n| versions[n].revision()));
-    }
-    found.sort_unstable();
-    found
-}
-
-/// Many slices and passes, between which the state is written, compacted and swept.
-#[test]
-fn an_export_contains_the_versions_that_were_retained_at_its_start() {
-    let mut mvcc = Mvcc::new();
-    for n in 0..20_000u32 {
-        let key = format!("k{}", n * 7_919 % 6_000);
-        if n % 5 == 0 {
-            mvcc.write().delete(key.as_bytes());
-        } else {
-            put(&mut mvcc, &key, &n.to_string());
-        }
-    }
-    for (rows_max, compact) in [(1_000, 9_000), (700, 15_000), (1 << 20, 15_500)] {
-        mvcc.compact(compact).unwrap();
-        mvcc.sweep(i64::MAX, 500);
-        let (wanted, revision) = (retained(&mvcc), mvcc.revision());
-        let mut export = Export::of_retained(&mvcc).in_passes_of(rows_max);
-        let (mut found, mut n) = (Vec::new(), 0);
-        while let Some(entries) = export.slice(&mvcc).unwrap() {
-            found.extend(entries.into_iter().map(|entry| (entry, true)));
-            n += 1;
-            put(&mut mvcc, &format!("k{n}"), "later");
-            mvcc.sweep(export.floor(), 300);
-        }
-        assert!(found.iter().map(|(entry, _)| &entry.revision).eq(&wanted), "{rows_max} versions a pass");
-        let restored = Mvcc::restore(revision, compact, found).unwrap();
-        assert!(retained(&restored) == wanted);
-    }
+fn evicted(mvcc: &Mvcc) -> Vec<i64> {
+    mvcc.changes(0).filter(|change| !change.resident).map(|change| change.revision.main).collect()
 }
 
 #[test]
-fn an_export_fails_at_a_value_with_a_wrong_checksum() {
-    let mut mvcc = Mvcc::new();
-    put(&mut mvcc, "a", "1");
-    put(&mut mvcc, "b", "2");
-    mvcc.keys.update(b"b", |entry| entry.latest.crc ^= 1);
-    let mut export = Export::of_retained(&mvcc);
-    assert!(export.slice(&mvcc).unwrap().is_some_and(|entries| entries.is_empty()), "gathers");
-    let error = export.slice(&mvcc).unwrap_err().to_string();
-    assert!(error.contains("the record of revision 3.0 has another CRC"), "{error}");
+fn a_version_leaves_memory_once_its_successor_is_flushed_and_dispatched() {
+    let (_, mut mvcc) = overwritten(3);
+    mvcc.set_flushed(251);
+    while !mvcc.evict_history(201, 7) {}
+    assert_eq!(evicted(&mvcc), (2..=101).collect::<Vec<_>>());
+    while !mvcc.evict_history(i64::MAX, 7) {}
+    assert_eq!((evicted(&mvcc), mvcc.cold_keys()), ((2..=151).collect(), 0));
 }
 
 #[test]
-fn only_flushed_values_are_evicted_and_their_keys_stay() {
-    let mut model = Model::default();
-    let mut mvcc = Mvcc::new();
-    for n in 0..200 {
-        let (key, value) = (format!("key-{n:03}"), "x".repeat(500));
-        model.txn(&mut mvcc, &[(key.into_bytes(), Some(value.into_bytes()))]);
-    }
+fn newest_values_leave_oldest_first_once_flushed_and_return_newest_first() {
+    let (model, mut mvcc) = overwritten(1);
     let full = mvcc.resident_bytes();
-    assert!(!mvcc.evict(101, 0, 50), "the budget was too small for a round");
-    while !mvcc.evict(101, 0, 50) {}
-    assert!(mvcc.resident_bytes() < full - 100 * 400);
-    for n in 0..200 {
-        let item = mvcc.get(format!("key-{n:03}").as_bytes(), 0x7fff).unwrap();
-        assert_eq!(item.resident, n >= 100, "{n}");
-        assert_eq!(item.record(&model).unwrap().fields().unwrap().value.len(), 500);
-    }
-    assert_eq!(mvcc.changes(0).filter(|change| !change.resident).count(), 100, "the log lets go, too");
-    let target = mvcc.resident_bytes() - 10_000;
-    assert!(mvcc.evict(201, target, 200));
-    assert!(mvcc.resident_bytes() <= target);
-    assert!(mvcc.get(b"key-199", 300).unwrap().resident, "no more than the target asks for");
+    mvcc.set_flushed(51);
+    assert!(mvcc.evict(&model.heads(&mvcc), full - 1));
+    assert_eq!(evicted(&mvcc), [2], "no more than the target asks for");
+    assert!(mvcc.evict(&model.heads(&mvcc), 0) && !mvcc.evict(&model.heads(&mvcc), 0));
+    assert_eq!((evicted(&mvcc), mvcc.cold_keys()), ((2..=51).collect(), 50));
+    assert!(mvcc.resident_bytes() < full - 50 * 400);
+    mvcc.warm(model.entries().skip(10).take(40).collect());
+    assert_eq!(evicted(&mvcc), (2..=11).collect::<Vec<_>>());
+    mvcc.warm(model.entries().take(10).collect());
+    assert_eq!((mvcc.resident_bytes(), mvcc.cold_keys()), (full, 0));
+}
+
+#[test]
+fn a_retained_version_of_a_short_key_costs_less_than_100_bytes() {
+    let (_, mut mvcc) = overwritten(51);
+    mvcc.set_flushed(mvcc.revision());
+    while !mvcc.evict_history(i64::MAX, 1_000) {}
+    assert!(mvcc.resident_bytes() - overwritten(1).1.resident_bytes() < 5_000 * 100);
 }
 
 #[test]
@@ -361,8 +309,8 @@ fn restore_refuses_impossible_records() {
     };
     let at = Revision::new;
     let restore = |compact, records: Vec<(Revision, bool, Record)>| {
-        let records = records.into_iter().map(|(at, tombstone, record)| (Entry::new(at, tombstone, record), true));
-        Mvcc::restore(9, compact, records).map(|mvcc| mvcc.live_keys())
+        let records = records.into_iter().map(|(at, tombstone, record)| Entry::new(at, tombstone, record));
+        Mvcc::restore(9, compact, records).map(|restored| restored.mvcc.live_keys())
     };
     let cases = [
         ("descending", -1, vec![(at(3, 0), false, first(b"a", 3)), (at(2, 0), false, first(b"b", 2))]),
@@ -388,9 +336,9 @@ fn restore_returns_the_leases_of_live_keys() {
     let mvcc = etcd_history();
     let records = |upto: i64| {
         let changes: Vec<_> = mvcc.changes(0).filter(|change| change.revision.main <= upto).collect();
-        changes.into_iter().map(|change| (Entry::new(change.revision, change.tombstone, change.head), true))
+        changes.into_iter().map(|change| Entry::new(change.revision, change.tombstone, change.head))
     };
-    let leases = |upto| Mvcc::restore_with_leases(upto, -1, records(upto)).unwrap().1;
+    let leases = |upto| Mvcc::restore(upto, -1, records(upto)).unwrap().attachments;
     assert_eq!(leases(7), [("c".into(), crate::types::LeaseId(0x2935_a1ff_f3ce_9e09))]);
     assert_eq!(leases(12), [], "the key with the lease was deleted");
 }

@@ -4,6 +4,7 @@ use super::super::{Change, Item, Mvcc, Totals};
 use crate::outcome::Fatal;
 use crate::record::{Fields, Record};
 use crate::store::Values;
+use crate::store::entry::{Entry, Head};
 use crate::types::{KeyRange, Revision};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,13 +25,23 @@ pub(super) struct Model {
 }
 
 impl Values for Model {
-    fn load(&self, revision: Revision) -> Result<Record, Fatal> {
-        let event = self.history.iter().find(|event| event.at == revision);
-        event.map(|event| event.record.clone()).ok_or_else(|| Fatal::EngineLost(format!("no record {revision}")))
+    fn find_all(&self, revisions: &[Revision]) -> Result<Vec<Option<Record>>, Fatal> {
+        let find = |at: &Revision| self.history.iter().find(|event| event.at == *at).map(|event| event.record.clone());
+        Ok(revisions.iter().map(find).collect())
     }
 }
 
 impl Model {
+    /// All records ever written, as the database has them.
+    pub(super) fn entries(&self) -> impl DoubleEndedIterator<Item = Entry> {
+        self.history.iter().map(|event| Entry::new(event.at, event.tombstone, event.record.clone()))
+    }
+
+    /// The heads that eviction has not passed.
+    pub(super) fn heads(&self, mvcc: &Mvcc) -> Vec<Head> {
+        self.entries().filter(|entry| entry.revision >= mvcc.cached_from()).map(Head::from).collect()
+    }
+
     pub(super) fn revision(&self) -> i64 {
         self.history.last().map_or(1, |event| event.at.main)
     }
@@ -155,6 +166,6 @@ impl Model {
     pub(super) fn check_change(&self, change: &Change, event: &Event) {
         assert_eq!((change.revision, change.tombstone), (event.at, event.tombstone));
         assert_eq!(change.key(), event.key);
-        assert_eq!(change.record(self).expect("the model has every record"), event.record);
+        assert!(!change.resident || change.head == event.record);
     }
 }

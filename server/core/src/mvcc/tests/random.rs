@@ -1,9 +1,10 @@
 //! Compares random histories with the model, with compactions, sweeps, evictions and restarts in between.
 
 use super::super::key_index::Version;
-use super::super::{HashJob, Mvcc, Totals};
+use super::super::{HashJob, Mvcc};
 use super::model::Model;
-use crate::store::block::Entry;
+use crate::store::entry::{Entry, Head};
+use crate::store::tally::Tally;
 use crate::types::{Bound, KeyRange, Revision};
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -19,8 +20,11 @@ enum Step {
     View(u8),
     Close,
     Flush(u8),
-    Evict(usize),
-    /// Rebuilds the state from the retained records, with this share of them in memory.
+    EvictHistory(usize),
+    Evict,
+    /// Loads so many records.
+    Warm(usize),
+    /// Rebuilds the state from the retained records, and those that were compacted from this share on.
     Restart(u8),
     Hash(u8),
 }
@@ -49,7 +53,9 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         1 => any::<u8>().prop_map(Step::View),
         1 => Just(Step::Close),
         2 => any::<u8>().prop_map(Step::Flush),
-        2 => (1usize..40).prop_map(Step::Evict),
+        2 => (1usize..40).prop_map(Step::EvictHistory),
+        1 => Just(Step::Evict),
+        2 => (1usize..40).prop_map(Step::Warm),
         1 => any::<u8>().prop_map(Step::Restart),
         2 => any::<u8>().prop_map(Step::Hash),
     ];
@@ -86,8 +92,15 @@ impl Run {
             Step::View(share) => self.view = Some(between(compact.max(1), revision, share)),
             Step::Close => self.view = None,
             Step::Flush(share) => self.mvcc.set_flushed(between(self.mvcc.flushed(), revision, share)),
-            Step::Evict(budget) => {
-                while !self.mvcc.evict(self.mvcc.flushed(), 0, budget) {}
+            Step::EvictHistory(budget) => drop(self.mvcc.evict_history(i64::MAX, budget)),
+            Step::Warm(count) => {
+                let below = self.model.entries().rev().filter(|entry| entry.revision < self.mvcc.cached_from());
+                let mut entries: Vec<_> = below.take(count).collect();
+                entries.reverse();
+                self.mvcc.warm(entries);
+            }
+            Step::Evict => {
+                self.mvcc.evict(&self.model.heads(&self.mvcc), 0);
                 let flushed = self.mvcc.flushed();
                 let big = |version: &Version| version.resident && !version.tombstone && version.wire_len > 120;
                 let left = self.mvcc.keys.iter_from(&[]).flat_map(|entry| entry.versions());
@@ -101,7 +114,7 @@ impl Run {
     fn sweep(&mut self, budget: usize, hash: Hash) {
         let before = self.mvcc.unreclaimed_bytes();
         let sweep = self.mvcc.sweep(self.view.unwrap_or(i64::MAX), budget);
-        let removed: u64 = sweep.removed.iter().map(|at| self.size(*at)).sum();
+        let removed: u64 = sweep.removed.iter().map(|record| self.size(record.revision)).sum();
         assert_eq!(self.mvcc.unreclaimed_bytes(), before - removed);
         assert!(sweep.removed.len() <= budget + 1);
         self.held = sweep.hash.or(self.held.take());
@@ -122,7 +135,7 @@ impl Run {
 
     fn finish(&self, mut job: HashJob) -> super::HashKv {
         while job.step(&self.mvcc).expect("the sweep honours the floor") {}
-        job.finish(&self.model).expect("the model has every record")
+        job.finish().unwrap()
     }
 
     fn size(&self, at: Revision) -> u64 {
@@ -147,18 +160,12 @@ impl Run {
 
     fn restart(&mut self, share: u8) {
         let (revision, compact) = (self.model.revision(), self.model.compact_revision());
-        let flushed = self.mvcc.flushed();
         // With some of the garbage, which a store may still contain.
         let garbage_from = between(0, revision, share);
         let retained: Vec<Revision> = self.model.retained(compact).iter().map(|event| event.at).collect();
-        let stored =
-            self.model.history.iter().filter(|event| event.at.main >= garbage_from || retained.contains(&event.at));
-        let records = stored.map(|event| {
-            let entry = Entry::new(event.at, event.tombstone, event.record.clone());
-            (entry, event.at.main > flushed || event.at.sub == 0)
-        });
-        self.mvcc = Mvcc::restore(revision, compact, records).expect("what the model holds is sound");
-        self.mvcc.set_flushed(flushed);
+        let is_stored = |entry: &Entry| entry.revision.main >= garbage_from || retained.contains(&entry.revision);
+        let heads = self.model.entries().filter(is_stored).map(|entry| Head::from(entry).without_value());
+        self.mvcc = Mvcc::restore(revision, compact, heads).expect("what the model holds is sound").mvcc;
         (self.view, self.held) = (None, None);
     }
 
@@ -223,21 +230,17 @@ impl Run {
         assert_eq!(mvcc.live_bytes(), Model::bytes(&model.retained(compact)));
         assert_eq!(mvcc.content_sum(), mvcc.recompute_content_sum());
         assert_eq!(mvcc.live_keys(), model.list(&KeyRange::all(), model.revision()).len() as u64);
-        let (mut all, mut count) = (Totals::default(), 0);
-        let mut versions = 0;
-        let next = mvcc.versions_slice(&[], usize::MAX, &mut |change| {
-            versions += 1;
-            all.framed_bytes += self.size(change.revision);
-        });
-        assert_eq!(next, None);
-        assert_eq!(all.framed_bytes, mvcc.live_bytes() + mvcc.unreclaimed_bytes(), "live and unreclaimed are all");
-        let mut record_bytes = 0;
-        for entry in mvcc.keys.iter_from(&[]) {
-            count += entry.older().count() as u64;
-            record_bytes += entry.versions().map(Version::record_bytes).sum::<u64>();
-        }
-        assert_eq!((mvcc.older_versions, mvcc.record_bytes), (count, record_bytes));
-        assert_eq!(versions, count + mvcc.keys.len() as u64);
+        let versions = || mvcc.keys.iter_from(&[]).flat_map(|entry| entry.versions());
+        let bytes =
+            |from: i64| versions().filter(|one| one.main >= from).map(|one| self.size(one.revision())).sum::<u64>();
+        assert_eq!(bytes(0), mvcc.live_bytes() + mvcc.unreclaimed_bytes(), "live and unreclaimed are all");
+        assert_eq!(bytes(mvcc.flushed() + 1), mvcc.unflushed_bytes());
+        assert_eq!(mvcc.record_bytes, versions().map(Version::record_bytes).sum::<u64>());
+        assert_eq!(versions().count() as u64, mvcc.older_versions + mvcc.keys.len() as u64);
+        assert_eq!(mvcc.cold_keys(), mvcc.keys.iter_from(&[]).filter(|entry| !entry.latest.resident).count() as u64);
+        let mut tally = Tally::default();
+        versions().for_each(|version| tally.add(version.summary()));
+        assert_eq!(mvcc.tally(), tally);
     }
 }
 

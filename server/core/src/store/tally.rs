@@ -1,0 +1,45 @@
+//! A sum over records that does not depend on their order.
+
+use super::entry::Summary;
+
+/// Equal tallies mean equal sets of records.
+///
+/// The index keeps one, and every start and every snapshot compares it with that of the records in the database. So a
+/// record that the database has lost without an error is noticed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Tally {
+    /// The number of records.
+    pub records: u64,
+    /// Bytes of their wire forms.
+    pub bytes: u64,
+    /// The wrapping sum of one hash per record.
+    pub sum: u64,
+}
+
+impl Tally {
+    /// Adds a record.
+    pub fn add(&mut self, record: Summary) {
+        self.merge(&Self { records: 1, bytes: record.wire_len.into(), sum: mixed(record) });
+    }
+
+    /// Removes a record.
+    pub fn remove(&mut self, record: Summary) {
+        self.records = self.records.wrapping_sub(1);
+        self.bytes = self.bytes.wrapping_sub(record.wire_len.into());
+        self.sum = self.sum.wrapping_sub(mixed(record));
+    }
+
+    /// Adds the records of another tally.
+    pub fn merge(&mut self, other: &Tally) {
+        self.records = self.records.wrapping_add(other.records);
+        self.bytes = self.bytes.wrapping_add(other.bytes);
+        self.sum = self.sum.wrapping_add(other.sum);
+    }
+}
+
+/// A hash of revision, tombstone flag and record.
+fn mixed(Summary { revision, tombstone, crc, .. }: Summary) -> u64 {
+    let parts = [u64::from(revision.sub) << 1 | u64::from(tombstone), u64::from(crc)];
+    let start = (revision.main as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    parts.into_iter().fold(start, |hash, part| crate::digest::mix(hash ^ part))
+}
