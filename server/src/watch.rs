@@ -307,6 +307,15 @@ impl Watches {
         self.0.dispatched.load(SeqCst)
     }
 
+    /// Like [`Watches::dispatched`], and wakes a hub that lags: without streams, nothing else may do so for a long time.
+    pub fn catch_up(&self) -> i64 {
+        let dispatched = self.dispatched();
+        if dispatched < self.0.advanced.load(SeqCst) && !self.0.has_streams.load(SeqCst) {
+            self.wake();
+        }
+        dispatched
+    }
+
     /// The numbers for the metrics.
     pub fn metrics(&self) -> &Metrics {
         &self.0.metrics

@@ -183,7 +183,7 @@ impl Parts<'_> {
         let (views, space) = (self.views.clone(), self.space.clone());
         let hooks = Hooks {
             floor: Box::new(move || views.floor()),
-            dispatched: Box::new(move || watches.dispatched()),
+            dispatched: Box::new(move || watches.catch_up()),
             has_room: Box::new(move |bytes| space.has_room(bytes)),
             fatal: self.fatal.clone(),
             space: self.space.clone(),

@@ -112,6 +112,26 @@ async fn a_damaged_value_that_no_snapshot_has_is_never_served() {
     assert_eq!(look(&server.endpoint()).await, before);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn the_database_of_another_cluster_or_a_file_in_its_place_is_rebuilt() {
+    let start = |token| Server::start(Kind::Mechi, &[token]).expect("mechi starts");
+    let [own, other] = ["--initial-cluster-token=own", "--initial-cluster-token=other"].map(start);
+    for server in [&own, &other] {
+        Client::connect(&server.endpoint()).await.expect("answers").put("key", server.endpoint()).await.expect("puts");
+    }
+    let before = look(&own.endpoint()).await;
+    other.stop().expect("stops");
+    let (store, file) = (own.data_dir().join(STORE_DIR), own.home.join("file"));
+    fs::write(&file, "").expect("writable");
+    for stray in [other.data_dir().join(STORE_DIR), file] {
+        own.stop().expect("stops");
+        fs::remove_dir_all(&store).expect("removes");
+        fs::rename(stray, &store).expect("moves");
+        own.spawn().expect("mechi starts again");
+        assert_eq!(look(&own.endpoint()).await, before);
+    }
+}
+
 /// Log files and snapshots in a member's directory, and the number of snapshots since its start.
 #[derive(Debug)]
 struct Kept {

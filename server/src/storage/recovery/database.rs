@@ -33,6 +33,7 @@ pub(super) fn restore(
     store: SledStore,
     checkpoint: Result<Option<Checkpoint>, Fatal>,
     base: &mut Base<RealDisk>,
+    cluster_id: u64,
 ) -> Result<Restored> {
     let (own, mut others) = (disk.resolve(STORE_DIR), folder::stores(&disk.resolve("member"))?);
     others.retain(|path| *path != own);
@@ -42,6 +43,9 @@ pub(super) fn restore(
     let has_checkpoint = matches!(checkpoint, Ok(Some(_)));
     let damaged = |error: Fatal| Unusable::Damaged(error.to_string());
     let restored = checkpoint.map_err(damaged).and_then(|checkpoint| match checkpoint {
+        Some(checkpoint) if is_foreign(&checkpoint, cluster_id, base) => {
+            Err(Unusable::Damaged("it belongs to another cluster".into()))
+        }
         Some(checkpoint) => {
             usable::check(&checkpoint.meta, &base.recovered, base.snapshot_index())?;
             restore::restore(&store, checkpoint, Sizes::default()).map_err(damaged)
@@ -76,6 +80,13 @@ pub(super) fn restore(
         None => (State::empty(), Catalog::new(Sizes::default())),
     };
     Ok(Restored { state, store, catalog, rebuilt: Some(why) })
+}
+
+/// Whether the checkpoint has another cluster id than the member, or another founding than the snapshot.
+fn is_foreign(checkpoint: &Checkpoint, cluster_id: u64, base: &Base<RealDisk>) -> bool {
+    let differ = |one: u64, other: u64| one != 0 && other != 0 && one != other;
+    let founding = base.snapshot.as_ref().map_or(0, |manifest| manifest.meta.founding);
+    differ(checkpoint.meta.cluster_id, cluster_id) || differ(checkpoint.meta.founding.into(), founding.into())
 }
 
 /// Deletes the databases that were set aside, and then the ballast, while the disk may lack room for `bytes` of records.

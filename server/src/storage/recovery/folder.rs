@@ -235,7 +235,8 @@ pub fn set_aside(disk: &RealDisk, folder: &Path) -> Result<()> {
 
 /// Removes the folders that [`set_aside`] renamed; returns the bytes that were freed.
 pub fn remove_aside(member: &Path) -> Result<u64> {
-    remove(aside(member)?, |path| fs::remove_dir_all(path))
+    // A file or a link may have had the database's name.
+    remove(aside(member)?, |path| if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) })
 }
 
 /// Lists the stores that [`keep_diverged`] kept, with their age.

@@ -199,7 +199,8 @@ fn open_files(settings: &Settings, disk: RealDisk, known: Option<Identity>) -> R
         lacks_memory(manifest.tally.records, settings.memory_bytes).inspect(|why| tracing::warn!("{why}"));
     }
     let advise = |error| refusal::advise(error, member);
-    let restored = database::restore(&disk, store, checkpoint, &mut base).map_err(advise)?;
+    let cluster_id = known.as_ref().unwrap_or(&settings.identity).cluster_id;
+    let restored = database::restore(&disk, store, checkpoint, &mut base, cluster_id).map_err(advise)?;
     for error in &base.damaged {
         tracing::warn!(%error, "a snapshot cannot be used");
     }
