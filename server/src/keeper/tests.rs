@@ -259,7 +259,8 @@ fn compacted_revisions_leave_the_disk_once_no_view_needs_them() {
     kept.keeper.sweep();
     assert!(files(&kept) > 5 * 40 * 50_000, "a view at revision 1 is open");
     kept.ends.floor.store(i64::MAX, Ordering::SeqCst);
-    kept.until("a merge", |kept| files(kept) < 2 * 40 * 50_000);
+    // Depending on where flushes have ended, half of a generation stays dead; each also has sled's 0.5 MB.
+    kept.until("a merge", |kept| files(kept) < 2 * 40 * 50_000 + 3_000_000);
     let whole = kept.shown();
     assert_eq!(kept.restarted(0, |_| {}).shown(), whole);
 }

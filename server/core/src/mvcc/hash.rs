@@ -181,7 +181,7 @@ fn multiply(left: u32, mut right: u32) -> u32 {
     let mut product = 0;
     for bit in (0..32).rev() {
         product ^= right * (left >> bit & 1);
-        right = right >> 1 ^ POLYNOMIAL * (right & 1);
+        right = (right >> 1) ^ (POLYNOMIAL * (right & 1));
     }
     product
 }
