@@ -61,6 +61,10 @@ pub const SECOND: Released =
 pub const RECOVERED: Released =
     Released { archive: "level-6-145c74b.tar.xz", name: "recovered", revision: 1_000_000_004, hash: 3_150_805_221 };
 
+/// A directory whose database has format 3: two generations, with compacted, deleted and compressed records.
+pub const GENERATIONS: Released =
+    Released { archive: "database-3-35f4d79.tar.xz", name: "generations", revision: 10, hash: 1_145_944_626 };
+
 impl Released {
     /// Unpacks the directory to `to`, which must not exist, with the system's `tar` and `xz`.
     pub fn unpack(&self, to: &Path) -> Result<()> {

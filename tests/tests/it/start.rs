@@ -10,7 +10,9 @@ use mechi_harness::wire::until;
 use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mechi::v1::HistoryRequest;
 use mechi_proto::mechi::v1::audit_client::AuditClient;
-use mechi_tests::released::{DIRECTORIES, DOWNGRADED, JOINS, MEMBERS, PEER_URL, RECOVERED, SECOND, STAMPS, USERS};
+use mechi_tests::released::{
+    DIRECTORIES, DOWNGRADED, GENERATIONS, JOINS, MEMBERS, PEER_URL, RECOVERED, SECOND, STAMPS, USERS,
+};
 use std::collections::BTreeSet;
 use std::fs;
 use std::net::TcpListener;
@@ -345,8 +347,8 @@ async fn data_with_users_opens_whole() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn data_of_feature_levels_4_to_6_opens_whole() {
-    for data in [JOINS, DOWNGRADED, RECOVERED] {
+async fn data_of_feature_levels_4_to_6_and_of_database_format_3_opens_whole() {
+    for data in [JOINS, DOWNGRADED, RECOVERED, GENERATIONS] {
         let home = tempfile::tempdir().expect("a folder");
         let server = Server::at(Kind::Mechi, home.path(), &[]);
         data.unpack(&server.data_dir()).expect("unpacks");
