@@ -27,6 +27,10 @@ pub const EVENTS: &str = "/mechi-control-events/";
 /// The key with the format of the stored data.
 pub const FORMAT: &str = "/mechi-control/_coord/format";
 
+/// Written together with a pod or a ReplicaSet that a client of the API server writes. Kubernetes allows users what the
+/// auditor forbids controllers, such as more pods than the owner wants.
+pub(crate) const BY_USER: &str = "/mechi-control/_coord/by-user";
+
 const COORD: &str = "/mechi-control/_coord/";
 
 /// A kind of object.

@@ -12,6 +12,8 @@
 //! the history), `released` (deprecated names).
 
 pub mod limits;
+#[doc(hidden)]
+pub mod json;
 pub mod types;
 mod digest;
 pub mod identity;
@@ -22,10 +24,13 @@ pub mod migrate;
 pub mod cache;
 pub mod queue;
 pub mod elect;
+mod objects;
 pub mod api;
 pub mod control;
 pub mod events;
 pub mod sched;
 pub mod fake;
 pub mod audit;
+#[cfg(feature = "api-server")]
+pub mod apiserver;
 mod released;

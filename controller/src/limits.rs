@@ -161,3 +161,12 @@ pub const NODES_PER_LEASE: usize = 42;
 
 /// The longest time in a simulated pod's script: a day.
 pub const SCRIPT_DELAY_MS_MAX: u64 = 86_400_000;
+
+/// Bytes of an object on which no built-in controller acts: a transaction's limit, less its guards.
+pub(crate) const STORED_BYTES_MAX: usize = 1_390_000;
+
+/// Invalid or unknown fields that an error names.
+pub(crate) const FIELD_ERRORS_MAX: usize = 100;
+
+/// Bytes that the marks of a deletion may add to an object of the largest size.
+pub(crate) const DELETION_BYTES_MAX: usize = 4 << 10;

@@ -5,27 +5,9 @@ use crate::types::percent::IntOrPercent;
 use crate::types::pod::{Container, Pod, PodSpec, Probe, Toleration};
 use crate::types::workload::{Deployment, PodTemplateSpec, ReplicaSet, RollingUpdate};
 
-/// The scheduler of pods that name none.
-pub const SCHEDULER: &str = "default-scheduler";
-
-/// Seconds that a pod stays on a node that is not ready or unreachable.
-pub const TOLERATION_SECONDS: i64 = 300;
-
-/// The taint of a node whose condition Ready is False.
-pub const NOT_READY: &str = "node.kubernetes.io/not-ready";
-
-/// The taint of a node whose condition Ready is Unknown.
-pub const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
-
-/// The label that holds a namespace's name.
-pub const NAMESPACE_NAME: &str = "kubernetes.io/metadata.name";
-
-/// The finalizer that keeps a namespace until it is empty.
-pub const NAMESPACE_FINALIZER: &str = "kubernetes";
-
-/// The built-in priority classes.
-pub const PRIORITY_CLASSES: [(&str, i32); 2] =
-    [("system-cluster-critical", 2_000_000_000), ("system-node-critical", 2_000_001_000)];
+pub use crate::objects::defaults::{
+    NAMESPACE_FINALIZER, NAMESPACE_NAME, NOT_READY, PRIORITY_CLASSES, SCHEDULER, TOLERATION_SECONDS, UNREACHABLE,
+};
 
 /// An object with defaults.
 pub trait Defaults {

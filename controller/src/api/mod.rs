@@ -4,10 +4,11 @@
 //! the calls, which read, write, and retry after conflicts.
 
 pub mod status;
-pub mod names;
 pub mod defaults;
 pub mod validate;
 pub mod change;
+
+pub use crate::objects::names;
 
 use crate::identity;
 use crate::keys::{Kind, ObjectKey, prefix_end};

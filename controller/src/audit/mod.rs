@@ -15,7 +15,7 @@ pub mod queues;
 
 use crate::cache::{Cache, Change, Object, ReflectorCache};
 use crate::format;
-use crate::keys::{FORMAT, ObjectKey};
+use crate::keys::{BY_USER, FORMAT, ObjectKey};
 use crate::kv::{Batch, KeyValue, Revision, WatchEvent};
 use crate::limits::FINDINGS_MAX;
 use std::collections::BTreeMap;
@@ -104,12 +104,19 @@ impl Auditor {
         }
         // The author of the revision relied on the state before it.
         let before = rules::Before::of(&self.cache, &batch);
+        let is_by_user = batch.events.iter().any(|event| event.key() == BY_USER);
         let changes = self.cache.apply(batch);
         self.revisions += 1;
         self.objects += changes.objects.len() as u64;
         let mut found = Vec::new();
         for change in &changes.objects {
             rules::object(change, &mut found);
+            rules::in_active_namespace(&self.cache, change, &mut found);
+        }
+        // Kubernetes lets its users break the other rules: create a pod on a full node, for example.
+        let for_all = found.len();
+        for change in &changes.objects {
+            rules::begins_unbound(change, &mut found);
             self.observe(change, &mut found);
         }
         rules::placements(&self.cache, &before, &changes, &mut found);
@@ -117,6 +124,9 @@ impl Auditor {
         nodes::check(&self.cache, &before, &changes, &mut found);
         preemptions::check(&changes, &mut found);
         self.rollouts.see(&self.cache, &changes, &mut found);
+        if is_by_user {
+            found.truncate(for_all);
+        }
         for (rule, key, text) in found {
             if self.findings.len() < FINDINGS_MAX {
                 self.findings.push(Finding { rule, revision, key, text });

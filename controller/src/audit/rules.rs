@@ -73,8 +73,32 @@ pub(super) fn object(change: &Change, found: &mut Vec<Found>) {
     let (was, is) = (node(old.filter(same)), node(new));
     if !was.is_empty() && new.is_some() && was != is {
         found.push(("S1", key, format!("nodeName changes from {was:?} to {is:?}")));
-    } else if old.filter(same).is_none() && !is.is_empty() {
-        found.push(("S1", key, format!("it begins with nodeName {is:?}: it was bound before it was there")));
+    }
+}
+
+/// S1: a pod is created without a node.
+pub(super) fn begins_unbound(change: &Change, found: &mut Vec<Found>) {
+    let pod = change.new.as_ref().filter(|_| is_creation(change)).and_then(Pod::of);
+    if let Some(node) = pod.map(|pod| &pod.spec.node_name).filter(|node| !node.is_empty()) {
+        let text = format!("it begins with nodeName {node:?}: it was bound before it was there");
+        found.push(("S1", change.key.to_string(), text));
+    }
+}
+
+fn is_creation(change: &Change) -> bool {
+    change.new.as_ref().is_some_and(|new| change.old.as_ref().is_none_or(|old| old.created() != new.created()))
+}
+
+/// S4: an object is created in an active namespace.
+pub(super) fn in_active_namespace(cache: &Cache, change: &Change, found: &mut Vec<Found>) {
+    let (name, is_new) =
+        (change.key.namespace(), is_creation(change) && change.new.as_ref().and_then(Object::meta).is_some());
+    if is_new && !name.is_empty() && !cache.get::<Namespace>("", name).is_some_and(|namespace| namespace.is_active()) {
+        found.push((
+            "S4",
+            change.key.to_string(),
+            format!("it is made in namespace {name:?}, which takes nothing new"),
+        ));
     }
 }
 
@@ -176,7 +200,7 @@ pub(super) fn owners(cache: &Cache, changes: &Changes, found: &mut Vec<Found>) {
     let mut deployments = BTreeSet::new();
     for change in &changes.objects {
         let Some(new) = &change.new else { continue };
-        let is_new = change.old.as_ref().is_none_or(|old| old.created() != new.created());
+        let is_new = is_creation(change);
         let Some(meta) = new.meta() else { continue };
         if is_new && change.key.kind.is_namespaced() {
             created(cache, &change.key, meta, found);
@@ -228,16 +252,8 @@ pub(super) fn owners(cache: &Cache, changes: &Changes, found: &mut Vec<Found>) {
     }
 }
 
-/// S4: when an object is created, its controlling owner exists, and its namespace is active.
+/// S4: when an object is created, its controlling owner exists.
 fn created(cache: &Cache, key: &ObjectKey, meta: &ObjectMeta, found: &mut Vec<Found>) {
-    let namespace = cache.get::<Namespace>("", key.namespace());
-    if !namespace.is_some_and(|namespace| namespace.is_active()) {
-        found.push((
-            "S4",
-            key.to_string(),
-            format!("it is made in namespace {:?}, which takes nothing new", key.namespace()),
-        ));
-    }
     let Some(owner) = meta.controller() else { return };
     let Some(kind) = Kind::of_name(&owner.kind) else { return };
     let owner_key = ObjectKey::new(kind, &meta.namespace, &owner.name);

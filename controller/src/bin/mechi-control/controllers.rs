@@ -5,7 +5,7 @@ use crate::limits::{KEYS_MAX, PLANS_MAX, UNREADABLE_NAMED_MAX};
 use crate::metrics::Metrics;
 use crate::role::{Next, Role, TxnRequest};
 use mechi_controller::cache::{Cache, Change, Changes, Object};
-use mechi_controller::control::manager::{Controller, Manager, PlanResult, Work};
+use mechi_controller::control::manager::{Manager, PlanResult, Work};
 use mechi_controller::control::{Event, Now};
 use mechi_controller::keys::{self, Kind};
 use mechi_controller::kv::{Error, KeyValue, Outcome, Revision, Txn};
@@ -25,8 +25,6 @@ pub(crate) struct Controllers {
     next: u64,
     /// [`KEYS_MAX`] keys in a row needed no write, and there may be more.
     is_hurried: bool,
-    /// Whether it collects garbage and empties namespaces.
-    collects: bool,
     events: Events,
     metrics: Arc<Metrics>,
 }
@@ -47,7 +45,6 @@ impl Controllers {
             plans: BTreeMap::new(),
             next: 0,
             is_hurried: false,
-            collects: true,
             events: Events::default(),
             metrics,
         }
@@ -56,11 +53,6 @@ impl Controllers {
     /// Reports its events.
     pub(crate) fn reporting(self, events: Events) -> Self {
         Self { events, ..self }
-    }
-
-    /// Leaves garbage and namespaces to the API server's collector, which knows all kinds.
-    pub(crate) fn without_collection(self) -> Self {
-        Self { collects: false, ..self }
     }
 }
 
@@ -124,10 +116,7 @@ impl Role for Controllers {
         }
         for _ in 0..KEYS_MAX {
             let begun = Instant::now();
-            let (work, mut plan) = self.manager.next(cache, now)?;
-            if !self.collects && matches!(work.0, Controller::Collector | Controller::Namespace) {
-                plan = Default::default();
-            }
+            let (work, plan) = self.manager.next(cache, now)?;
             let labels = [("controller", work.0.name())];
             self.metrics.observe("mechi_control_reconcile_duration_seconds", &labels, begun.elapsed().as_secs_f64());
             for note in &plan.notes {

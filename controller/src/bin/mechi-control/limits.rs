@@ -77,89 +77,6 @@ pub(crate) const STOP_MAX: Duration = Duration::from_secs(10);
 /// How long the demonstration's store may take to start.
 pub(crate) const STORE_START_MAX: Duration = Duration::from_secs(60);
 
-// The API server, and the control plane in one process.
-
-/// Open connections of the API; further ones wait to be accepted.
-pub(crate) const CONNECTIONS_MAX: usize = 1_000;
-
-/// Timeout of a TLS handshake.
-pub(crate) const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
-
-/// Bytes of a request's body, as in Kubernetes; a larger one is refused.
-pub(crate) const BODY_BYTES_MAX: usize = 3 << 20;
-
-/// Timeout for a request's body.
-pub(crate) const BODY_WAIT_MAX: Duration = Duration::from_secs(60);
-
-/// Bytes of an object on which no built-in controller acts: a transaction's limit, less its guards.
-pub(crate) const STORED_BYTES_MAX: usize = 1_390_000;
-
-/// Lists and objects within each other; the parser of JSON reads 128.
-pub(crate) const JSON_DEPTH_MAX: usize = 100;
-
-/// Operations of a JSON patch, as in Kubernetes.
-pub(crate) const PATCH_OPERATIONS_MAX: usize = 10_000;
-
-/// Stored bytes of one answer to a list; a longer list needs pages.
-pub(crate) const LIST_BYTES_MAX: usize = 256 << 20;
-
-/// Attempts of a write that other writes overtake; then it fails with 409.
-pub(crate) const WRITE_TRIES_MAX: usize = 64;
-
-/// Invalid or unknown fields that an error names.
-pub(crate) const FIELD_ERRORS_MAX: usize = 100;
-
-/// Warnings of one answer; further ones are dropped.
-pub(crate) const WARNINGS_MAX: usize = 50;
-
-/// Bytes of an expression in CEL.
-pub(crate) const RULE_BYTES_MAX: usize = 16 << 10;
-
-/// Compiled expressions, and also patterns; beyond, their cache is cleared.
-pub(crate) const COMPILED_CACHED_MAX: usize = 10_000;
-
-/// Parsed definitions of custom resources; beyond, their cache is cleared.
-pub(crate) const DEFINITIONS_CACHED_MAX: usize = 2_000;
-
-/// Open watches; further ones get 429.
-pub(crate) const WATCHES_MAX: usize = 10_000;
-
-/// Events that wait for a watch's client; then the watch reads no more from the store.
-pub(crate) const WATCH_LINES_MAX: usize = 16;
-
-/// After so long a watch ends, and its client starts another.
-pub(crate) const WATCH_SECONDS_MAX: u64 = 3_600;
-
-/// Interval of a watch's bookmarks, and of its check of a custom resource's definition.
-pub(crate) const BOOKMARK_EVERY: Duration = Duration::from_secs(5);
-
-/// The longest timeout of a webhook, as in Kubernetes.
-pub(crate) const WEBHOOK_SECONDS_MAX: u64 = 30;
-
-/// Bytes of an answer from a webhook or a control plane.
-pub(crate) const ANSWER_BYTES_MAX: usize = 64 << 20;
-
-/// Timeout of a command that asks a running control plane.
-pub(crate) const REMOTE_ANSWER_MAX: Duration = Duration::from_secs(60);
-
-/// The shortest pause between two passes of the garbage collector.
-pub(crate) const COLLECT_PAUSE_MIN: Duration = Duration::from_millis(10);
-
-/// The garbage collector's pause after a step that was refused.
-pub(crate) const COLLECT_RETRY: Duration = Duration::from_secs(1);
-
-/// How long a fault delays an event or a write.
-pub(crate) const FAULT_DELAY: Duration = Duration::from_millis(300);
-
-/// A seed has faults only for an object's first events and writes, so that a correct program can finish.
-pub(crate) const FAULT_STEPS_MAX: u64 = 20;
-
-/// Objects whose steps are counted; further ones get no faults.
-pub(crate) const FAULT_OBJECTS_MAX: usize = 100_000;
-
-/// How far one request moves the clock: ten years.
-pub(crate) const CLOCK_STEP_SECONDS_MAX: i64 = 10 * 365 * 86_400;
-
 /// Nodes that wait to be killed; further orders are dropped and logged.
 pub(crate) const KILLS_MAX: usize = 1_000;
 
@@ -177,3 +94,6 @@ pub(crate) const REVISIONS_KEPT: i64 = 10_000;
 
 /// The stack of a thread: the parser of CEL recurses deeply.
 pub(crate) const STACK_BYTES: usize = 32 << 20;
+
+/// Timeout of a command that asks a running control plane.
+pub(crate) const REMOTE_ANSWER_MAX: Duration = Duration::from_secs(60);

@@ -3,13 +3,12 @@
 //! In reading order: the command line here, `store` (connects to the store), `migrate` (checks and migrates the stored
 //! data), `watcher` (keeps a cache up to date), `role`, `election` and `replica` (a replica that takes part in an
 //! election), `scheduler` and `controllers` (the roles), `nodes` (simulated nodes) and their `journal`, `events`,
-//! `audit`, `demo`, `local` (everything in one process), `apiserver` with `backend`, `json` and `https`, `metrics` and
-//! `http`, `log`, `clock`, `memory`, `limits`.
+//! `audit`, `demo`, `local` (everything in one process), `metrics` and
+//! `http`, `log`, `memory`, `limits`.
 
 mod address;
 mod limits;
 mod memory;
-mod clock;
 mod log;
 mod store;
 mod migrate;
@@ -25,10 +24,6 @@ mod events;
 mod audit;
 mod demo;
 mod local;
-mod apiserver;
-mod backend;
-mod json;
-mod https;
 mod metrics;
 mod http;
 #[cfg(test)]
@@ -42,6 +37,7 @@ use events::Events;
 use limits::{NODES_MAX, STACK_BYTES};
 use local::envtest;
 use local::remote::{self, Output, Remote};
+use mechi_controller::apiserver::clock;
 use mechi_controller::fake::script::Script;
 use mechi_controller::fake::{Fleet, NodeTemplate};
 use mechi_controller::types::quantity::Quantity;

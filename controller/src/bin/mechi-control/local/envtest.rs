@@ -1,12 +1,9 @@
 //! Stands in for the programs that controller-runtime's envtest starts. The command `envtest` makes a folder of links,
 //! and under the name `kube-apiserver` this program serves the API without controllers, as those tests expect.
 
-use super::credentials::Credentials;
-use crate::apiserver::faults::Faults;
-use crate::apiserver::{self, ApiServer, SERVICE_NETWORK, collector, listener};
-use crate::backend::Backend;
 use crate::store::Store;
 use anyhow::{Context as _, Result, ensure};
+use mechi_controller::apiserver::{ApiServer, Credentials, Options, SERVICE_NETWORK};
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use tokio::net::TcpListener;
@@ -50,20 +47,16 @@ pub(crate) struct KubeApiserver {
 
 impl KubeApiserver {
     pub(crate) async fn run(self, mut stop: watch::Receiver<bool>) -> Result<()> {
-        let network = &self.service_cluster_ip_range;
-        let services = apiserver::service_addresses(network);
-        let services = services
-            .with_context(|| format!("--service-cluster-ip-range={network} is no IPv4 network of /8 to /30"))?;
         let (chain, key) = (self.cert_dir.join("apiserver.crt"), self.cert_dir.join("apiserver.key"));
-        let tls = Credentials::read(&chain, &key, Some(&self.client_ca_file))?.tls;
+        let credentials = Credentials::read(&chain, &key, Some(&self.client_ca_file))?;
         let address = SocketAddr::new(self.bind_address, self.secure_port);
         let socket = TcpListener::bind(address).await.with_context(|| format!("listen on {address}"))?;
-        let kv = Backend::Etcd(Store::at(self.etcd_servers).open()?);
-        let api = ApiServer::start(kv, services, None, Faults::new(None)).await.context("write the first objects")?;
+        let mut options = Options::default();
+        options.service_network = self.service_cluster_ip_range;
+        let api = ApiServer::start(Store::at(self.etcd_servers).open()?, options).await?;
         tracing::info!(%address, "serves the API without controllers");
         tokio::select! {
-            () = listener::serve(api.clone(), socket, tls) => {}
-            () = collector::run(api) => {}
+            () = api.serve(socket, credentials) => {}
             _ = stop.changed() => {}
         }
         Ok(())

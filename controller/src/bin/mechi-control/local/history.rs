@@ -1,11 +1,10 @@
 //! Audits every revision of the store in memory, and compacts the old ones afterwards.
 
-use crate::apiserver::BY_USER;
 use crate::limits::REVISIONS_KEPT;
 use anyhow::Result;
 use mechi_client::FROM_KEY as ALL;
 use mechi_controller::audit::Auditor;
-use mechi_controller::kv::{Batch, Local, Revision};
+use mechi_controller::kv::{Local, Revision};
 
 pub(super) struct History {
     kv: Local,
@@ -22,17 +21,12 @@ impl History {
     pub(super) fn audit(&mut self) -> Result<()> {
         let batch = self.kv.with(|store| store.events(&ALL, &ALL, self.audited + 1, usize::MAX))?;
         let known = self.auditor.findings().len();
-        for events in batch.events.chunk_by(|one, next| one.revision() == next.revision()) {
-            let revision = Batch { events: events.to_vec(), through: events[0].revision() };
-            match events.iter().any(|event| event.key() == BY_USER) {
-                true => self.auditor.accept(revision),
-                false => self.auditor.see(revision),
-            }
-        }
+        let through = batch.through;
+        self.auditor.see(batch);
         for finding in &self.auditor.findings()[known..] {
             tracing::error!(%finding, "the auditor found a violation");
         }
-        self.audited = batch.through;
+        self.audited = through;
         // In steps, since a compaction visits every key.
         self.kv.with(|store| store.compact((self.audited / REVISIONS_KEPT - 1) * REVISIONS_KEPT));
         Ok(())

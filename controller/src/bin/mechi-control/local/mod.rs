@@ -4,16 +4,13 @@
 //! In reading order: [`Plane`] here, `credentials`, `history` (audit and compaction), and the commands: `up`, `test`,
 //! `envtest`, `remote` (`failing`, `advance`, `kill-node`).
 
-mod credentials;
+mod files;
 mod history;
 pub(crate) mod up;
 pub(crate) mod test;
 pub(crate) mod envtest;
 pub(crate) mod remote;
 
-use crate::apiserver::faults::{Faults, Plan, TESTED_USER};
-use crate::apiserver::{self, ApiServer, SERVICE_NETWORK, collector, listener};
-use crate::backend::Backend;
 use crate::controllers::Controllers;
 use crate::election::Election;
 use crate::events::Events;
@@ -22,8 +19,9 @@ use crate::metrics::Metrics;
 use crate::scheduler::Scheduler;
 use crate::{NodeShape, nodes, replica};
 use anyhow::{Context as _, Result, bail};
-use credentials::Credentials;
 use history::History;
+use mechi_controller::apiserver::faults::{Faults, Plan, TESTED_USER};
+use mechi_controller::apiserver::{ApiServer, Credentials, Options};
 use mechi_controller::keys::{Kind, ObjectKey};
 use mechi_controller::kv::Local;
 use std::net::SocketAddr;
@@ -60,11 +58,11 @@ impl Plane {
     async fn start(nodes: &Nodes, address: SocketAddr, credentials: Credentials, faults: Option<Plan>) -> Result<Self> {
         let socket = TcpListener::bind(address).await.with_context(|| format!("listen on {address}"))?;
         let (kv, (kills, killed)) = (Local::new(1), mpsc::channel(KILLS_MAX));
-        let services = apiserver::service_addresses(SERVICE_NETWORK).expect("the default is a network");
-        let api = ApiServer::start(Backend::Local(kv.clone()), services, Some(kills), Faults::new(faults)).await?;
+        let mut options = Options::default();
+        (options.has_controllers, options.nodes, options.faults) = (true, Some(kills), Faults::new(faults));
+        let api = ApiServer::start(kv.clone(), options).await?;
         let (address, mut tasks) = (socket.local_addr()?, JoinSet::new());
-        tasks.spawn(listener::serve(api.clone(), socket, credentials.tls.clone()));
-        tasks.spawn(collector::run(api.clone()));
+        tasks.spawn(api.clone().serve(socket, credentials.clone()));
         let (running, stop) = watch::channel(false);
         let (metrics, identity) = (Arc::new(Metrics::default()), crate::identity_of_process());
         let events = Events::start(kv.clone(), &identity);
@@ -77,7 +75,7 @@ impl Plane {
             metrics.clone(),
             stop.clone(),
         ));
-        let controllers = Controllers::new(metrics.clone()).reporting(events).without_collection();
+        let controllers = Controllers::new(metrics.clone()).reporting(events);
         tasks.spawn(replica::run(
             kv.clone(),
             controllers,

@@ -1,10 +1,10 @@
 //! The commands that talk to a control plane of `up` or `test`: `failing`, `advance` and `kill-node`.
 
-use crate::apiserver::shown_duration;
-use crate::https::Target;
-use crate::json::{self, Json};
 use crate::limits::REMOTE_ANSWER_MAX;
 use anyhow::{Context as _, Result};
+use mechi_controller::apiserver::https::Target;
+use mechi_controller::apiserver::{shown_duration, yaml};
+use mechi_controller::json::Json;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 use std::io::Write as _;
@@ -29,7 +29,7 @@ impl Remote {
         let file = file.context("set KUBECONFIG or --kubeconfig to the path that `mechi-control up` printed")?;
         let text = std::fs::read_to_string(&file).with_context(|| format!("read {}", file.display()))?;
         let config =
-            json::from_yaml(&text).map_err(anyhow::Error::msg).with_context(|| format!("parse {}", file.display()))?;
+            yaml::to_json(&text).map_err(anyhow::Error::msg).with_context(|| format!("parse {}", file.display()))?;
         let find =
             |list, name: &str| config.items(list).iter().find(|one| one.text("name") == name).unwrap_or(&Value::Null);
         let context = &find("contexts", config.text("current-context"))["context"];

@@ -1,11 +1,12 @@
 //! The command `test`: runs a command against a new control plane, perhaps under faults, and removes everything.
 
-use super::credentials::{Credentials, write_new};
+use super::files::write_new;
 use super::{Nodes, Plane};
-use crate::apiserver::faults::{Fault, Kind, Plan};
 use crate::limits::STOP_MAX;
 use crate::{clock, log};
 use anyhow::{Context as _, Result};
+use mechi_controller::apiserver::Credentials;
+use mechi_controller::apiserver::faults::{Fault, Kind, Plan};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use std::ffi::OsString;
 use std::io::IsTerminal as _;

@@ -1,8 +1,9 @@
 //! The command `up`: runs a control plane until it is stopped.
 
-use super::credentials::{Credentials, write_new};
+use super::files::write_new;
 use super::{Nodes, Plane};
 use anyhow::{Context as _, Result, ensure};
+use mechi_controller::apiserver::Credentials;
 use std::io::Write as _;
 use std::net::SocketAddr;
 use std::path::PathBuf;

@@ -1,0 +1,46 @@
+//! What the server does for single kinds beyond the rules in `objects`, mostly because it needs the store for it.
+//!
+//! In reading order: the two steps here, `pods`, `services`.
+
+mod pods;
+pub(crate) mod services;
+
+use super::call::Call;
+use super::{ApiServer, custom};
+use crate::json::Json;
+use crate::kv::Txn;
+use crate::objects::FieldError;
+use crate::objects::resources::Resource;
+use crate::objects::status::Result;
+use serde_json::Value;
+
+impl ApiServer {
+    /// Adds to an object what depends on other objects. Returns the guards and writes that go with it.
+    pub(crate) async fn prepare(&self, call: &Call, new: &mut Value, old: Option<&Value>) -> Result<Txn> {
+        match call.resource.builtin_kind() {
+            "Pod" => self.prepare_pod(call, new, old).await?,
+            "Service" => return self.prepare_service(call, new, old).await,
+            "CustomResourceDefinition" => custom::crd::establish(new),
+            kind @ ("ValidatingAdmissionPolicy" | "MutatingAdmissionPolicy") => {
+                call.warn(format!("mechi-control stores a {kind}, and does not enforce it"));
+            }
+            _ => {}
+        }
+        Ok(Txn::new())
+    }
+
+    /// Validates what `objects` does not: custom resources, CRDs, and what the built-in controllers cannot do.
+    pub(crate) fn more_rules(&self, resource: &Resource, new: &Value, old: Option<&Value>) -> Vec<FieldError> {
+        const NODE: &str = "spec.template.spec.nodeName";
+        let mut errors = Vec::new();
+        match resource.builtin_kind() {
+            "" => return custom::validate::validate(resource.schema(), new, old),
+            "CustomResourceDefinition" => custom::crd::validate(new, &mut errors),
+            "Deployment" | "ReplicaSet" if self.has_controllers && new.has(NODE) => {
+                errors.push(FieldError::forbidden(NODE, "only a bind sets it"));
+            }
+            _ => {}
+        }
+        errors
+    }
+}

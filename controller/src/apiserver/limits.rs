@@ -1,0 +1,72 @@
+//! The API server's bounds.
+
+use std::time::Duration;
+
+/// Wait before another attempt to accept a connection, or to reach the store.
+pub(crate) const READ_RETRY: Duration = Duration::from_millis(200);
+
+/// Open connections of the API; further ones wait to be accepted.
+pub(crate) const CONNECTIONS_MAX: usize = 1_000;
+
+/// Timeout of a TLS handshake.
+pub(crate) const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
+
+/// Bytes of a request's body, as in Kubernetes; a larger one is refused.
+pub(crate) const BODY_BYTES_MAX: usize = 3 << 20;
+
+/// Timeout for a request's body.
+pub(crate) const BODY_WAIT_MAX: Duration = Duration::from_secs(60);
+
+/// Lists and objects within each other; the parser of JSON reads 128.
+pub(crate) const JSON_DEPTH_MAX: usize = 100;
+
+/// Operations of a JSON patch, as in Kubernetes.
+pub(crate) const PATCH_OPERATIONS_MAX: usize = 10_000;
+
+/// Stored bytes of one answer to a list; a longer list needs pages.
+pub(crate) const LIST_BYTES_MAX: usize = 256 << 20;
+
+/// Attempts of a write that other writes overtake; then it fails with 409.
+pub(crate) const WRITE_TRIES_MAX: usize = 64;
+
+/// Warnings of one answer; further ones are dropped.
+pub(crate) const WARNINGS_MAX: usize = 50;
+
+/// Bytes of an expression in CEL.
+pub(crate) const RULE_BYTES_MAX: usize = 16 << 10;
+
+/// Compiled expressions, and also patterns; beyond, their cache is cleared.
+pub(crate) const COMPILED_CACHED_MAX: usize = 10_000;
+
+/// Parsed definitions of custom resources; beyond, their cache is cleared.
+pub(crate) const DEFINITIONS_CACHED_MAX: usize = 2_000;
+
+/// Open watches; further ones get 429.
+pub(crate) const WATCHES_MAX: usize = 10_000;
+
+/// Events that wait for a watch's client; then the watch reads no more from the store.
+pub(crate) const WATCH_LINES_MAX: usize = 16;
+
+/// After so long a watch ends, and its client starts another.
+pub(crate) const WATCH_SECONDS_MAX: u64 = 3_600;
+
+/// Interval of a watch's bookmarks, and of its check of a custom resource's definition.
+pub(crate) const BOOKMARK_EVERY: Duration = Duration::from_secs(5);
+
+/// The longest timeout of a webhook, as in Kubernetes.
+pub(crate) const WEBHOOK_SECONDS_MAX: u64 = 30;
+
+/// Bytes of an answer from a webhook or a control plane.
+pub(crate) const ANSWER_BYTES_MAX: usize = 64 << 20;
+
+/// How long a fault delays an event or a write.
+pub(crate) const FAULT_DELAY: Duration = Duration::from_millis(300);
+
+/// A seed has faults only for an object's first events and writes, so that a correct program can finish.
+pub(crate) const FAULT_STEPS_MAX: u64 = 20;
+
+/// Objects whose steps are counted; further ones get no faults.
+pub(crate) const FAULT_OBJECTS_MAX: usize = 100_000;
+
+/// How far one request moves the clock: ten years.
+pub(crate) const CLOCK_STEP_SECONDS_MAX: i64 = 10 * 365 * 86_400;

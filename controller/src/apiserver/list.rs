@@ -1,0 +1,98 @@
+//! Lists objects in pages. All pages of a list are of one revision.
+
+use super::ApiServer;
+use super::call::Call;
+use super::selector::Selector;
+use super::storage::{after, check_list_size};
+use crate::json::Json;
+use crate::kv::Revision;
+use crate::objects::status::{Result, Status};
+use base64::Engine;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use serde_json::{Value, json};
+
+/// A page of a list.
+pub(crate) struct List {
+    pub(crate) objects: Vec<Value>,
+    pub(crate) revision: Revision,
+    /// The key at which the next page begins.
+    pub(crate) next: Option<Vec<u8>>,
+}
+
+impl List {
+    pub(crate) fn metadata(&self) -> Value {
+        let mut metadata = json!({"resourceVersion": self.revision.to_string()});
+        let token = |next: &Vec<u8>| BASE64_URL_SAFE_NO_PAD.encode([&self.revision.to_be_bytes(), &next[..]].concat());
+        metadata.set("continue", self.next.as_ref().map(token));
+        metadata
+    }
+}
+
+impl ApiServer {
+    /// Reads the page that a call asks for.
+    pub(crate) async fn list(&self, call: &Call) -> Result<List> {
+        let is_exact = call.query.get("resourceVersionMatch") == "Exact";
+        let (revision, from) = match call.query.get("continue") {
+            "" => (if is_exact { call.query.number("resourceVersion")? } else { 0 }, None),
+            token => {
+                let token = BASE64_URL_SAFE_NO_PAD.decode(token).unwrap_or_default();
+                let (revision, from) = token.split_first_chunk().ok_or_else(invalid_token)?;
+                (Revision::from_be_bytes(*revision), Some(from.to_vec()))
+            }
+        };
+        let limit = Some(call.query.number("limit")? as usize).filter(|limit| *limit > 0);
+        self.page(call, revision, from, limit.unwrap_or(usize::MAX)).await
+    }
+
+    /// Reads up to `limit` selected objects, from the key `from` on.
+    pub(crate) async fn page(
+        &self,
+        call: &Call,
+        revision: Revision,
+        from: Option<Vec<u8>>,
+        limit: usize,
+    ) -> Result<List> {
+        let (selector, prefix) = (Selector::of(call)?, call.resource.prefix(&call.namespace));
+        let from = from.unwrap_or_else(|| prefix.clone().into_bytes());
+        // A client must not reach other resources or namespaces with a token that it made up.
+        if !from.starts_with(prefix.as_bytes()) {
+            return Err(invalid_token());
+        }
+        let (mut list, mut bytes) = (List { objects: Vec::new(), revision, next: Some(from) }, 0);
+        while let Some(from) = list.next.take() {
+            let page = self.read_page(&prefix, from, list.revision).await?;
+            list.revision = page.revision;
+            for (item, object) in page.items.iter().zip(self.decode_all(&call.resource, &page.items).await?) {
+                if !selector.matches(&object) {
+                    continue;
+                }
+                if list.objects.len() == limit {
+                    list.next = Some(item.key.to_vec());
+                    return Ok(list);
+                }
+                bytes += item.value.len();
+                list.objects.push(object);
+            }
+            check_list_size(&call.resource.plural, bytes)?;
+            list.next = page.items.last().filter(|_| page.more).map(|last| after(&last.key));
+        }
+        Ok(list)
+    }
+
+    /// Deletes the selected objects one at a time, and returns them.
+    pub(crate) async fn delete_collection(&self, call: &Call, options: &Value) -> Result<List> {
+        let list = self.page(call, 0, None, usize::MAX).await?;
+        for object in &list.objects {
+            let one = Call { namespace: object.namespace().to_owned(), name: object.name().to_owned(), ..call.clone() };
+            match self.delete(&one, options).await {
+                Err(status) if status.code != 404 => return Err(status),
+                _ => {}
+            }
+        }
+        Ok(list)
+    }
+}
+
+fn invalid_token() -> Status {
+    Status::bad_request("the continue token is not one of this list")
+}

@@ -1,0 +1,78 @@
+//! Accepts connections: TLS, perhaps a client certificate, then HTTP/1.1 or HTTP/2.
+
+use super::auth::User;
+use super::{ApiServer, route};
+use crate::apiserver::https;
+use crate::apiserver::limits::{CONNECTIONS_MAX, HANDSHAKE_MAX, READ_RETRY};
+use anyhow::{Context as _, Error, Result};
+use axum::body::Body;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::server::conn::auto;
+use mechi_pki::{Verifier, file};
+use std::convert::Infallible;
+use std::sync::Arc;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
+use tokio_rustls::TlsAcceptor;
+use tokio_rustls::rustls::ServerConfig;
+use tokio_rustls::rustls::server::NoServerSessionStorage;
+use tokio_rustls::rustls::sign::SingleCertAndKey;
+
+/// Configures TLS from PEM texts. With `client_ca`, a client may show a certificate instead of a token.
+pub(crate) fn tls(chain: &[u8], key: &[u8], client_ca: Option<&[u8]>) -> Result<TlsAcceptor> {
+    let config = match client_ca {
+        None => ServerConfig::builder().with_no_client_auth(),
+        Some(pem) => {
+            let roots = Arc::new(https::roots(pem).context("read the clients' CA")?);
+            let verifier = Verifier::new(roots.clone()).naming(&roots).optional();
+            ServerConfig::builder().with_client_cert_verifier(Arc::new(verifier))
+        }
+    };
+    let chain = file::certificates(chain).map_err(Error::msg).context("read the certificate")?;
+    let key = file::private_key(key).map_err(Error::msg).context("read the certificate's key")?;
+    let presented = mechi_pki::certified_key(&chain, key).context("the key does not belong to the certificate")?;
+    let mut config = config.with_cert_resolver(Arc::new(SingleCertAndKey::from(presented)));
+    // A resumed session would skip the check of a certificate that has expired since.
+    config.session_storage = Arc::new(NoServerSessionStorage {});
+    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+    Ok(Arc::new(config).into())
+}
+
+/// Serves until it is dropped. At [`CONNECTIONS_MAX`], new connections wait in the kernel's queue.
+pub(crate) async fn serve(api: Arc<ApiServer>, listener: TcpListener, tls: TlsAcceptor) {
+    let mut connections = JoinSet::new();
+    loop {
+        tokio::select! {
+            Some(_) = connections.join_next() => {}
+            accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
+                Ok((stream, _)) => drop(connections.spawn(connection(api.clone(), stream, tls.clone()))),
+                Err(error) => {
+                    tracing::warn!(%error, "no connection can be accepted");
+                    tokio::time::sleep(READ_RETRY).await;
+                }
+            },
+        }
+    }
+}
+
+async fn connection(api: Arc<ApiServer>, stream: TcpStream, tls: TlsAcceptor) {
+    // Without it, answers only take longer.
+    let _ = stream.set_nodelay(true);
+    let stream = match tokio::time::timeout(HANDSHAKE_MAX, tls.accept(stream)).await {
+        Ok(Ok(stream)) => stream,
+        Ok(Err(error)) => return tracing::debug!(%error, "a TLS handshake failed"),
+        Err(_) => return,
+    };
+    let certified = stream.get_ref().1.peer_certificates().and_then(|chain| User::of_certificate(chain.first()?));
+    let mut restarts = api.restarts.subscribe();
+    let service = service_fn(move |request: hyper::Request<hyper::body::Incoming>| {
+        let (api, certified) = (api.clone(), certified.clone());
+        async move { Ok::<_, Infallible>(route::answer(&api, request.map(Body::new), certified).await) }
+    });
+    let http = auto::Builder::new(TokioExecutor::new());
+    tokio::select! {
+        _ = http.serve_connection(TokioIo::new(stream), service) => {}
+        _ = restarts.changed() => {}
+    }
+}

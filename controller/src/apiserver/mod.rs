@@ -1,0 +1,186 @@
+//! Kubernetes' API over any store, for programs and for tests that embed it.
+//!
+//! ```
+//! use mechi_controller::apiserver::{ApiServer, Credentials, Options};
+//! use mechi_controller::kv::Local;
+//!
+//! # tokio::runtime::Runtime::new()?.block_on(async {
+//! let api = ApiServer::start(Local::new(1), Options::default()).await?;
+//! let socket = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
+//! let address = socket.local_addr()?;
+//! let credentials = Credentials::generate(address)?;
+//! let kubeconfig = credentials.kubeconfig(address, "admin", &api.administrator_token("admin"));
+//! let server = tokio::spawn(api.serve(socket, credentials));
+//! // Any client of Kubernetes connects with `kubeconfig`.
+//! server.abort();
+//! # assert!(kubeconfig.contains("token"));
+//! # anyhow::Ok(()) })?;
+//! # anyhow::Ok(())
+//! ```
+//!
+//! The way of a request: `listener` (TLS), `route` (the path), `auth`, `served` (which kind), `call`, `verbs`; then
+//! `list`, `watch`, `write` or `delete`, which use `patch`, `custom`, `kinds`, `webhooks` and the rules of the module
+//! `objects`; and `storage`. Beside requests: `faults` (for tests), `failing` (what is not as desired).
+
+mod limits;
+#[doc(hidden)]
+pub mod clock;
+#[doc(hidden)]
+pub mod yaml;
+#[doc(hidden)]
+pub mod https;
+mod backend;
+mod credentials;
+mod listener;
+mod route;
+mod auth;
+mod served;
+mod call;
+mod verbs;
+mod list;
+mod watch;
+mod write;
+mod delete;
+mod scale;
+mod selector;
+mod patch;
+mod custom;
+mod kinds;
+mod webhooks;
+mod storage;
+mod print;
+mod discovery;
+mod openapi;
+#[doc(hidden)]
+pub mod faults;
+mod failing;
+
+pub use credentials::Credentials;
+#[doc(hidden)]
+pub use print::duration as shown_duration;
+
+use crate::kv::{Kv, Revision};
+use crate::objects::defaults::PRIORITY_CLASSES;
+use crate::objects::resources::{self, Resource};
+use crate::objects::status;
+use anyhow::Context as _;
+use axum::body::Body;
+use axum::http::{Request, Response};
+use backend::Backend;
+use bytes::Bytes;
+use call::Call;
+use faults::Faults;
+use limits::WATCHES_MAX;
+use mechi_pki::jwt;
+use serde_json::{Value, json};
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex};
+use tokio::net::TcpListener;
+use tokio::sync::{Semaphore, mpsc};
+
+/// The addresses of services, unless [`Options`] name others.
+pub const SERVICE_NETWORK: &str = "10.0.0.0/16";
+
+/// The versions of a custom resource, with the revision of their CRD.
+type Defined = (Revision, Vec<Arc<Resource>>);
+
+/// The settings of an [`ApiServer`].
+#[non_exhaustive]
+pub struct Options {
+    /// The IPv4 network of services, /8 to /30.
+    pub service_network: String,
+    /// Whether controllers, a scheduler and nodes act on the objects. By default none do, as under envtest: nothing
+    /// collects garbage, and a deleted namespace stays terminating.
+    pub has_controllers: bool,
+    /// Takes the names of simulated nodes that are to die.
+    #[doc(hidden)]
+    pub nodes: Option<mpsc::Sender<String>>,
+    #[doc(hidden)]
+    pub faults: Faults,
+}
+
+impl Default for Options {
+    fn default() -> Self {
+        let service_network = SERVICE_NETWORK.to_owned();
+        Self { service_network, has_controllers: false, nodes: None, faults: Faults::new(None) }
+    }
+}
+
+/// Serves Kubernetes' API. It keeps no object in memory, so any number of them can serve one store.
+pub struct ApiServer {
+    kv: Box<dyn Backend>,
+    has_controllers: bool,
+    service_addresses: kinds::services::Addresses,
+    token_keys: jwt::Keys,
+    /// The parsed CRDs by key.
+    definitions: Mutex<HashMap<Bytes, Defined>>,
+    watches: Arc<Semaphore>,
+    #[doc(hidden)]
+    pub faults: Faults,
+    /// A change closes all connections.
+    restarts: tokio::sync::watch::Sender<()>,
+    nodes: Option<mpsc::Sender<String>>,
+}
+
+impl ApiServer {
+    /// Makes a server, and creates the objects that every cluster has unless they exist.
+    ///
+    /// - Errors: an option is invalid; the store does not answer.
+    pub async fn start(kv: impl Kv, options: Options) -> anyhow::Result<Arc<Self>> {
+        Self::start_on(Box::new(kv), options).await
+    }
+
+    /// Serves HTTPS until the future is dropped.
+    pub async fn serve(self: Arc<Self>, socket: TcpListener, credentials: Credentials) {
+        listener::serve(self, socket, credentials.tls).await;
+    }
+
+    /// Answers one request without a connection. Its header `Authorization` needs a bearer token.
+    pub async fn handle(self: &Arc<Self>, request: Request<Body>) -> Response<Body> {
+        route::answer(self, request, None).await
+    }
+
+    async fn start_on(kv: Box<dyn Backend>, options: Options) -> anyhow::Result<Arc<Self>> {
+        let Options { service_network, has_controllers, nodes, faults } = options;
+        let service_addresses = kinds::services::addresses(&service_network)
+            .with_context(|| format!("the network of services, {service_network}, is no IPv4 network of /8 to /30"))?;
+        let secret = ring::rand::generate::<[u8; 32]>(&ring::rand::SystemRandom::new());
+        let secret = secret.map_err(|_| anyhow::anyhow!("the system gives no random numbers"))?.expose();
+        let api = Self {
+            kv,
+            has_controllers,
+            service_addresses,
+            token_keys: jwt::Keys::new("HS256", Some(&secret), None).map_err(anyhow::Error::msg)?,
+            definitions: Mutex::default(),
+            watches: Arc::new(Semaphore::new(WATCHES_MAX)),
+            faults,
+            restarts: Default::default(),
+            nodes,
+        };
+        for name in ["default", "kube-node-lease", "kube-public", "kube-system"] {
+            api.ensure("namespaces", "", name, json!({})).await?;
+        }
+        for (name, value) in PRIORITY_CLASSES {
+            api.ensure("priorityclasses.scheduling.k8s.io", "", name, json!({"value": value})).await?;
+        }
+        let role = json!({"rules": auth::rbac::everything()});
+        api.ensure("clusterroles.rbac.authorization.k8s.io", "", "cluster-admin", role).await?;
+        let service = json!({"spec": {"ports": [{"name": "https", "port": 443}]}});
+        api.ensure("services", "default", "kubernetes", service).await?;
+        Ok(Arc::new(api))
+    }
+
+    /// Creates a built-in object unless it exists.
+    async fn ensure(&self, resource: &str, namespace: &str, name: &str, object: Value) -> status::Result<()> {
+        match self.create(&Call::own(resources::named(resource), namespace, name), object).await {
+            Err(status) if status.reason != "AlreadyExists" => Err(status),
+            _ => Ok(()),
+        }
+    }
+
+    fn kill_node(&self, name: &str) {
+        if self.nodes.as_ref().is_none_or(|nodes| nodes.try_send(name.to_owned()).is_err()) {
+            tracing::warn!(node = name, "the simulated nodes did not take the order to die");
+        }
+    }
+}

@@ -1,0 +1,150 @@
+//! Reads objects from the store and writes them to it. The server keeps no cache, so every read is linearizable.
+
+use super::ApiServer;
+use super::call::Call;
+use super::limits::LIST_BYTES_MAX;
+use crate::identity;
+use crate::json::Json;
+use crate::keys::{BY_USER, prefix_end};
+use crate::kv::{KeyValue, Outcome, Page, Range, Revision, Txn};
+use crate::limits::API_PAGE;
+use crate::objects::resources::Resource;
+use crate::objects::schema::decode;
+use crate::objects::status::{Result, Status};
+use crate::objects::write::{Change, Stored};
+use serde_json::Value;
+
+impl ApiServer {
+    /// Reads a key at a revision; 0 is the newest.
+    pub(crate) async fn read_key(&self, key: &str, revision: Revision) -> Result<Option<KeyValue>> {
+        let range = Range { key: key.to_owned().into(), end: format!("{key}\0").into(), limit: 1, revision };
+        Ok(self.kv.read(range).await?.items.pop())
+    }
+
+    /// Reads the next keys of a prefix, beginning with `from`. The page has the revision that was read.
+    pub(crate) async fn read_page(&self, prefix: &str, from: Vec<u8>, revision: Revision) -> Result<Page> {
+        let range = Range { key: from.into(), end: prefix_end(prefix).into(), limit: API_PAGE, revision };
+        let page = self.kv.read(range).await?;
+        Ok(Page { revision: if revision == 0 { page.revision } else { revision }, ..page })
+    }
+
+    /// Reads all keys of a prefix at one revision, and returns that revision, too.
+    pub(crate) async fn read_prefix_at(&self, prefix: &str) -> Result<(Vec<KeyValue>, Revision)> {
+        let mut all = self.read_page(prefix, prefix.into(), 0).await?;
+        while let Some(last) = all.items.last().filter(|_| all.more) {
+            check_list_size(prefix, all.items.iter().map(|item| item.value.len()).sum())?;
+            let page = self.read_page(prefix, after(&last.key), all.revision).await?;
+            all.more = page.more;
+            all.items.extend(page.items);
+        }
+        Ok((all.items, all.revision))
+    }
+
+    pub(crate) async fn read_prefix(&self, prefix: &str) -> Result<Vec<KeyValue>> {
+        Ok(self.read_prefix_at(prefix).await?.0)
+    }
+
+    pub(crate) async fn read(&self, resource: &Resource, namespace: &str, name: &str) -> Result<Option<Stored>> {
+        let Some(item) = self.read_key(&resource.key(namespace, name), 0).await? else { return Ok(None) };
+        Ok(Some(Stored { object: self.decode(resource, &item).await?, modified: item.modified, lease: item.lease }))
+    }
+
+    /// Reads the object of a call.
+    ///
+    /// - Errors: it does not exist.
+    pub(crate) async fn get(&self, call: &Call) -> Result<Stored> {
+        let found = self.read(&call.resource, &call.namespace, &call.name).await?;
+        found.ok_or_else(|| Status::not_found(&call.resource, &call.name))
+    }
+
+    /// Reads all objects of a resource in a namespace, or in all if `namespace` is empty.
+    pub(crate) async fn read_all(&self, resource: &Resource, namespace: &str) -> Result<Vec<Value>> {
+        self.decode_all(resource, &self.read_prefix(&resource.prefix(namespace)).await?).await
+    }
+
+    pub(crate) async fn decode(&self, resource: &Resource, item: &KeyValue) -> Result<Value> {
+        Ok(self.decode_all(resource, std::slice::from_ref(item)).await?.remove(0))
+    }
+
+    /// Turns stored values into objects of the resource's version, with defaults and a resource version.
+    pub(crate) async fn decode_all(&self, resource: &Resource, items: &[KeyValue]) -> Result<Vec<Value>> {
+        let parse = |item: &KeyValue| {
+            let object = serde_json::from_slice(&item.value).ok().filter(Value::is_object);
+            object.ok_or_else(|| Status::internal(format!("{} holds no object", String::from_utf8_lossy(&item.key))))
+        };
+        let mut objects = items.iter().map(parse).collect::<Result<Vec<Value>>>()?;
+        self.convert_stored(resource, &mut objects).await?;
+        for (object, item) in objects.iter_mut().zip(items) {
+            object.set("metadata.resourceVersion", item.modified.to_string());
+            // The built-in controllers store events without a uid.
+            if !object.has("metadata.uid") {
+                object.set("metadata.uid", identity::assumed(&item.key, item.created));
+            }
+        }
+        Ok(objects)
+    }
+
+    /// Gives stored objects the defaults of their version, converts them to the resource's, and completes them.
+    async fn convert_stored(&self, resource: &Resource, objects: &mut [Value]) -> Result<()> {
+        let api_version = resource.api_version();
+        for object in objects.iter_mut().filter(|object| object["apiVersion"] != api_version) {
+            if let Some(schema) = resource.custom_schema(object.text("apiVersion")) {
+                decode::complete(schema, object);
+            }
+        }
+        self.convert(resource, objects, &api_version).await?;
+        for object in objects {
+            // The schema of a custom resource may have changed since.
+            if resource.custom.is_some() {
+                decode::prune(resource.schema(), object).map_err(Status::internal)?;
+            }
+            crate::objects::complete_stored(resource, object);
+        }
+        Ok(())
+    }
+
+    /// An object that was written, as a read would return it.
+    pub(crate) async fn as_read(&self, resource: &Resource, object: Value) -> Result<Value> {
+        let (mut objects, stored_version) = ([object], resource.stored_version());
+        if resource.custom.is_some() && stored_version != resource.api_version() {
+            self.convert(resource, &mut objects, &stored_version).await?;
+            self.convert_stored(resource, &mut objects).await?;
+        }
+        let [object] = objects;
+        Ok(object)
+    }
+
+    /// Commits a change together with `more`, except in a dry run, and gives the object its new resource version.
+    /// Returns whether the guards held.
+    ///
+    /// - Errors: the object is too large; the outcome is unknown.
+    pub(crate) async fn commit(&self, call: &Call, change: Change, more: Txn, object: &mut Value) -> Result<bool> {
+        let (resource, mut stored) = (&call.resource, [object.clone()]);
+        if !change.removes {
+            self.convert(resource, &mut stored, &resource.stored_version()).await?;
+        }
+        let [stored] = stored;
+        let mut txn = change.txn(resource, stored)?.and(more);
+        if matches!(resource.builtin_kind(), "Pod" | "ReplicaSet") {
+            txn = txn.put(BY_USER, "");
+        }
+        if call.is_dry_run() {
+            return Ok(true);
+        }
+        let Outcome::Committed(revision) = self.kv.write(&txn).await? else { return Ok(false) };
+        object.set("metadata.resourceVersion", revision.to_string());
+        Ok(true)
+    }
+}
+
+/// The smallest larger key.
+pub(crate) fn after(key: &[u8]) -> Vec<u8> {
+    [key, &[0]].concat()
+}
+
+pub(crate) fn check_list_size(what: &str, bytes: usize) -> Result<()> {
+    if bytes > LIST_BYTES_MAX {
+        return Err(Status::too_large(format!("the list of {what} has more than {LIST_BYTES_MAX} bytes: set a limit")));
+    }
+    Ok(())
+}

@@ -1,0 +1,171 @@
+//! The resources that are served: built-in ones from a table, and custom ones from their definitions.
+
+use super::schema::{Schema, builtin};
+use crate::json::Json;
+use crate::keys::{EVENTS, Kind, ROOT};
+use crate::kv::Revision;
+use serde_json::Value;
+use std::sync::{Arc, LazyLock};
+
+/// The resource that defines custom resources.
+pub(crate) const DEFINITIONS: &str = "customresourcedefinitions.apiextensions.k8s.io";
+
+/// The group of roles and their bindings.
+pub(crate) const RBAC: &str = "rbac.authorization.k8s.io";
+
+/// One version of a resource.
+#[derive(Debug)]
+pub(crate) struct Resource {
+    pub(crate) group: String,
+    pub(crate) version: String,
+    pub(crate) plural: String,
+    pub(crate) singular: String,
+    pub(crate) kind: String,
+    pub(crate) is_namespaced: bool,
+    /// Its objects are questions, which are answered and not stored.
+    pub(crate) is_review: bool,
+    pub(crate) short_names: Vec<String>,
+    pub(crate) categories: Vec<String>,
+    pub(crate) subresources: Vec<String>,
+    pub(crate) custom: Option<Custom>,
+}
+
+/// Where a custom resource comes from.
+#[derive(Debug)]
+pub(crate) struct Custom {
+    pub(crate) definition: Arc<Value>,
+    /// The definition's last change.
+    pub(crate) modified: Revision,
+    /// This version's entry in the definition.
+    pub(crate) version: Value,
+}
+
+pub(crate) static BUILTIN: LazyLock<Vec<Arc<Resource>>> = LazyLock::new(|| {
+    let lines = include_str!("resources.txt").lines().filter(|line| !line.starts_with('#'));
+    lines.map(|line| Arc::new(Resource::of_line(line).expect("a line of the table has seven words"))).collect()
+});
+
+/// The built-in resource of this name, such as `pods` or `deployments.apps`.
+pub(crate) fn find_builtin(qualified: &str) -> Option<Arc<Resource>> {
+    let (plural, group) = qualified.split_once('.').unwrap_or((qualified, ""));
+    BUILTIN.iter().find(|resource| resource.plural == plural && resource.group == group).cloned()
+}
+
+/// A built-in resource that the code names.
+pub(crate) fn named(qualified: &str) -> Arc<Resource> {
+    find_builtin(qualified).expect("the table has the resources that the code names")
+}
+
+impl Resource {
+    fn of_line(line: &str) -> Option<Self> {
+        let [api_version, plural, kind, scope, short_names, categories, subresources] =
+            line.split(' ').collect::<Vec<_>>().try_into().ok()?;
+        let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
+        let list = |words: &str| words.split(',').filter(|word| *word != "-").map(str::to_owned).collect();
+        Some(Self {
+            group: group.to_owned(),
+            version: version.to_owned(),
+            plural: plural.to_owned(),
+            singular: kind.to_lowercase(),
+            kind: kind.to_owned(),
+            is_namespaced: scope == "namespaced",
+            is_review: scope == "review",
+            short_names: list(short_names),
+            categories: list(categories),
+            subresources: list(subresources),
+            custom: None,
+        })
+    }
+
+    pub(crate) fn of_definition(definition: &Arc<Value>, modified: Revision, version: &Value) -> Self {
+        let names = definition.at("spec.names");
+        let list = |path| names.texts(path).into_iter().map(str::to_owned).collect();
+        let mut version = version.clone();
+        // The root has a kind and metadata, whether or not the schema says so.
+        version.set("schema.openAPIV3Schema.x-kubernetes-embedded-resource", true);
+        Self {
+            group: definition.text("spec.group").to_owned(),
+            version: version.text("name").to_owned(),
+            plural: names.text("plural").to_owned(),
+            singular: names.text("singular").to_owned(),
+            kind: names.text("kind").to_owned(),
+            is_namespaced: definition.text("spec.scope") == "Namespaced",
+            is_review: false,
+            short_names: list("shortNames"),
+            categories: list("categories"),
+            subresources: version.entries("subresources").map(|(name, _)| name.clone()).collect(),
+            custom: Some(Custom { definition: definition.clone(), modified, version }),
+        }
+    }
+
+    /// The value of `apiVersion` in its objects.
+    pub(crate) fn api_version(&self) -> String {
+        if self.group.is_empty() { self.version.clone() } else { format!("{}/{}", self.group, self.version) }
+    }
+
+    /// The plural with the group, as in messages.
+    pub(crate) fn qualified(&self) -> String {
+        if self.group.is_empty() { self.plural.clone() } else { format!("{}.{}", self.plural, self.group) }
+    }
+
+    /// The kind of a built-in resource. It is empty for a custom one, which may have the same kind.
+    pub(crate) fn builtin_kind(&self) -> &str {
+        if self.custom.is_some() { "" } else { &self.kind }
+    }
+
+    pub(crate) fn list_kind(&self) -> String {
+        match &self.custom {
+            Some(custom) => custom.definition.text("spec.names.listKind").to_owned(),
+            None => format!("{}List", self.kind),
+        }
+    }
+
+    pub(crate) fn has(&self, subresource: &str) -> bool {
+        self.subresources.iter().any(|name| name == subresource)
+    }
+
+    pub(crate) fn is_served(&self) -> bool {
+        self.custom.as_ref().is_none_or(|custom| custom.version.is("served"))
+    }
+
+    /// The `apiVersion` of its objects in the store.
+    pub(crate) fn stored_version(&self) -> String {
+        let Some(custom) = &self.custom else {
+            return if self.kind == "Event" { "v1".to_owned() } else { self.api_version() };
+        };
+        let stored = custom.definition.items("spec.versions").iter().find(|version| version.is("storage"));
+        format!("{}/{}", self.group, stored.map_or(&*self.version, |version| version.text("name")))
+    }
+
+    pub(crate) fn schema(&self) -> Schema<'_> {
+        match &self.custom {
+            Some(custom) => Schema::new(custom.version.at("schema.openAPIV3Schema")),
+            None => builtin::schema(&format!("{}.{}", self.api_version(), self.kind)),
+        }
+    }
+
+    /// The schema of any version of a custom resource.
+    pub(crate) fn custom_schema(&self, api_version: &str) -> Option<Schema<'_>> {
+        let (versions, (_, name)) =
+            (self.custom.as_ref()?.definition.items("spec.versions"), api_version.split_once('/')?);
+        versions
+            .iter()
+            .find(|version| version["name"] == name)
+            .map(|version| Schema::new(version.at("schema.openAPIV3Schema")))
+    }
+
+    /// The prefix of its keys in a namespace, or in all if `namespace` is empty.
+    pub(crate) fn prefix(&self, namespace: &str) -> String {
+        let all = match Kind::of_name(self.builtin_kind()) {
+            Some(kind) => kind.prefix(),
+            // Both groups of events have the same objects.
+            None if self.builtin_kind() == "Event" => EVENTS.to_owned(),
+            None => format!("{ROOT}{}/", self.qualified()),
+        };
+        if self.is_namespaced && !namespace.is_empty() { format!("{all}{namespace}/") } else { all }
+    }
+
+    pub(crate) fn key(&self, namespace: &str, name: &str) -> String {
+        self.prefix(namespace) + name
+    }
+}

@@ -1,0 +1,100 @@
+//! The schemas of all kinds, in OpenAPI's form.
+//!
+//! In reading order: [`Schema`] here, `builtin` (the schemas of Kubernetes' own kinds), `decode` (what decoding and
+//! encoding do to an object).
+
+pub(crate) mod builtin;
+pub(crate) mod decode;
+
+use serde_json::{Value, json};
+use std::sync::LazyLock;
+
+/// Marks a value whose fields are kept, whatever they are.
+pub(crate) const PRESERVE: &str = "x-kubernetes-preserve-unknown-fields";
+
+static ANY: LazyLock<Value> = LazyLock::new(|| json!({PRESERVE: true}));
+static TEXT: LazyLock<Value> = LazyLock::new(|| json!({"type": "string"}));
+
+/// The schema of a value.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Schema<'a> {
+    /// What the field says.
+    own: &'a Value,
+    /// The built-in type to which the field refers.
+    target: &'a Value,
+}
+
+impl<'a> Schema<'a> {
+    pub(crate) fn new(own: &'a Value) -> Self {
+        Self { own, target: own["$ref"].as_str().and_then(builtin::message).unwrap_or(&Value::Null) }
+    }
+
+    /// The value of a keyword.
+    pub(crate) fn get(self, keyword: &str) -> &'a Value {
+        self.own.get(keyword).unwrap_or_else(|| &self.target[keyword])
+    }
+
+    pub(crate) fn text(self, keyword: &str) -> &'a str {
+        self.get(keyword).as_str().unwrap_or_default()
+    }
+
+    /// The schema of an object's field or a map's value; `None` if the field is unknown.
+    pub(crate) fn field(self, name: &str) -> Option<Self> {
+        if self.get("x-kubernetes-embedded-resource") == true {
+            match name {
+                "metadata" => return Some(builtin::schema("meta.k8s.io/v1.ObjectMeta")),
+                "apiVersion" | "kind" => return Some(Self::new(&TEXT)),
+                _ => {}
+            }
+        }
+        match (self.get("properties").get(name), self.get("additionalProperties")) {
+            (Some(schema), _) | (None, schema @ Value::Object(_)) => Some(Self::new(schema)),
+            (None, others) => (others == true || self.get(PRESERVE) == true).then(Self::any),
+        }
+    }
+
+    pub(crate) fn field_or_any(self, name: &str) -> Self {
+        self.field(name).unwrap_or_else(Self::any)
+    }
+
+    /// The schema of a list's items.
+    pub(crate) fn item(self) -> Self {
+        Some(self.get("items")).filter(|items| items.is_object()).map_or_else(Self::any, Self::new)
+    }
+
+    pub(crate) fn any() -> Self {
+        Self::new(&ANY)
+    }
+
+    /// What identifies an item of this list: its key fields, or in a set the item itself. `None` if the list is only
+    /// replaced as a whole.
+    pub(crate) fn identity(self, item: &Value) -> Option<Value> {
+        match self.text("x-kubernetes-list-type") {
+            "set" => Some(item.clone()),
+            "map" => {
+                let keys = self.get("x-kubernetes-list-map-keys").as_array()?.iter().filter_map(Value::as_str);
+                let value = |key: &str| item.get(key).unwrap_or(self.item().field_or_any(key).get("default")).clone();
+                Some(keys.map(|key| (key, value(key))).filter(|(_, value)| !value.is_null()).collect())
+            }
+            _ => None,
+        }
+    }
+}
+
+/// The path of a field, for messages.
+pub(crate) fn join(path: &str, name: &str) -> String {
+    if path.is_empty() { name.to_owned() } else { format!("{path}.{name}") }
+}
+
+/// The name of a value's type in OpenAPI.
+pub(crate) fn type_of(value: &Value) -> &'static str {
+    match value {
+        Value::Null => "null",
+        Value::Bool(_) => "boolean",
+        Value::Number(number) if number.as_f64().is_some_and(|number| number.fract() == 0.0) => "integer",
+        Value::Number(_) => "number",
+        Value::String(_) => "string",
+        Value::Array(_) => "array",
+        Value::Object(_) => "object",
+    }
+}

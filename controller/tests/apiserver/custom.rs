@@ -1,0 +1,1 @@
+//! CRDs, custom resources and YAML bodies.

@@ -1,0 +1,64 @@
+//! An API server on a store in memory, and a client without a connection.
+
+use axum::body::{Body, to_bytes};
+use axum::http::Request;
+use mechi_controller::apiserver::{ApiServer, Options};
+use mechi_controller::kv::Local;
+use serde_json::Value;
+use std::sync::Arc;
+
+#[derive(Clone)]
+pub(crate) struct Client {
+    pub(crate) api: Arc<ApiServer>,
+    pub(crate) kv: Local,
+    pub(crate) token: String,
+    /// Further headers of each request.
+    pub(crate) headers: Vec<(&'static str, String)>,
+}
+
+impl Client {
+    /// The administrator of a new server without controllers.
+    pub(crate) async fn start() -> Self {
+        Self::start_on(Local::new(1), Options::default()).await
+    }
+
+    pub(crate) async fn start_on(kv: Local, options: Options) -> Self {
+        let api = ApiServer::start(kv.clone(), options).await.unwrap();
+        Self { token: api.administrator_token("admin"), api, kv, headers: Vec::new() }
+    }
+
+    /// Returns the status code and the body.
+    pub(crate) async fn send(&self, method: &str, path: &str, media_type: &str, body: impl Into<Body>) -> (u16, Value) {
+        let mut request = Request::builder().method(method).uri(path).header("content-type", media_type);
+        for (name, value) in &self.headers {
+            request = request.header(*name, value);
+        }
+        let request = request.header("authorization", format!("Bearer {}", self.token));
+        let (head, body) = self.api.handle(request.body(body.into()).unwrap()).await.into_parts();
+        (head.status.as_u16(), serde_json::from_slice(&to_bytes(body, usize::MAX).await.unwrap()).unwrap_or_default())
+    }
+
+    pub(crate) async fn get(&self, path: &str) -> (u16, Value) {
+        self.send("GET", path, "", "").await
+    }
+
+    pub(crate) async fn post(&self, path: &str, object: Value) -> (u16, Value) {
+        self.send("POST", path, "application/json", object.to_string()).await
+    }
+
+    /// Sends a merge patch.
+    pub(crate) async fn patch(&self, path: &str, patch: Value) -> (u16, Value) {
+        self.send("PATCH", path, "application/merge-patch+json", patch.to_string()).await
+    }
+
+    pub(crate) async fn delete(&self, path: &str) -> (u16, Value) {
+        self.send("DELETE", path, "", "").await
+    }
+
+    /// Creates an object, which must succeed.
+    pub(crate) async fn create(&self, path: &str, object: Value) -> Value {
+        let (code, created) = self.post(path, object).await;
+        assert_eq!(code, 201, "{created}");
+        created
+    }
+}

@@ -1,0 +1,1 @@
+//! Writes, lists, events, and several servers on one store.
