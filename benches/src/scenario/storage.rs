@@ -122,7 +122,9 @@ pub(super) fn gibibyte(setting: &Setting, kind: Kind) -> Result<Vec<Sample>> {
 
 /// Puts shuffled keys into a server whose cgroup has a quarter of their bytes, and then reads random ones.
 pub(super) fn huge(setting: &Setting, kind: Kind) -> Result<Vec<Sample>> {
-    let group = setting.scale.huge_memory.map(|bytes| MemoryGroup::make("huge", bytes)).transpose()?;
+    // etcd's index does not fit: the kernel kills it before it has three quarters of the keys. So it gets more.
+    let share = if kind == Kind::Mechi { 1 } else { 2 };
+    let group = setting.scale.huge_memory.map(|bytes| MemoryGroup::make("huge", bytes * share)).transpose()?;
     let mut servers = Servers::start(&setting.programs, kind, 1, &["--quota-backend-bytes=34359738368"])?;
     if let Some(group) = &group {
         servers.cluster.stop(0)?;
