@@ -3,6 +3,7 @@
 //! ```text
 //! /mechi-control/<resource>/<name>             namespaces, nodes
 //! /mechi-control/<resource>/<namespace>/<name> pods, replicasets, deployments
+//! /mechi-control/<resource>[.<group>]/…        likewise for all other kinds
 //! /mechi-control/_coord/format                 the format of the data: see `format`
 //! /mechi-control/_coord/election/<component>   under a lease; its creation revision is the fencing token
 //! /mechi-control/_coord/node/<name>            under a lease: a node's heartbeat
@@ -27,9 +28,12 @@ pub const EVENTS: &str = "/mechi-control-events/";
 /// The key with the format of the stored data.
 pub const FORMAT: &str = "/mechi-control/_coord/format";
 
-/// Written together with a pod or a ReplicaSet that a client of the API server writes. Kubernetes allows users what the
-/// auditor forbids controllers, such as more pods than the owner wants.
+/// Written together with a pod, ReplicaSet, namespace or CRD that a client of the API server writes. Kubernetes allows
+/// users what the auditor forbids controllers, such as more pods than the owner wants.
 pub(crate) const BY_USER: &str = "/mechi-control/_coord/by-user";
+
+/// Begins the path of an object whose kind is no [`Kind`].
+const OTHER: char = '\0';
 
 const COORD: &str = "/mechi-control/_coord/";
 
@@ -105,9 +109,11 @@ impl Kind {
 /// Clones share their text: there are several for each pod.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ObjectKey {
-    /// Its kind.
+    /// Its kind. The garbage collector's work may also name an object of a kind that [`Kind`] lacks; this is then
+    /// `Namespace`, and only [`ObjectKey::resource`] tells the kind.
     pub kind: Kind,
-    /// `namespace/name`, or `name` if the kind has no namespaces.
+    /// `namespace/name`, or `name` if the kind has no namespaces; for the other kinds [`OTHER`] and
+    /// `namespace/resource/name`, so that the objects of a namespace are neighbours.
     path: Arc<str>,
 }
 
@@ -116,6 +122,48 @@ impl ObjectKey {
     pub fn new(kind: Kind, namespace: &str, name: &str) -> Self {
         let path = if kind.is_namespaced() { format!("{namespace}/{name}").into() } else { name.into() };
         Self { kind, path }
+    }
+
+    /// The name of an object of any kind. `resource` is as in the store's keys; `namespace` is empty if it has none.
+    pub(crate) fn of_resource(resource: &str, namespace: &str, name: &str) -> Self {
+        match Kind::ALL.into_iter().find(|kind| kind.resource() == resource) {
+            Some(kind) => Self::new(kind, namespace, name),
+            None => Self { kind: Kind::Namespace, path: format!("{OTHER}{namespace}/{resource}/{name}").into() },
+        }
+    }
+
+    /// Parses the key of an object whose kind is no [`Kind`].
+    pub(crate) fn parse_other(key: &[u8]) -> Option<Self> {
+        let (resource, path) = std::str::from_utf8(key).ok()?.strip_prefix(ROOT)?.split_once('/')?;
+        let (namespace, name) = path.split_once('/').unwrap_or(("", path));
+        let is_whole = !resource.is_empty() && !resource.starts_with('_') && !name.is_empty() && !path.starts_with('/');
+        is_whole.then(|| Self::of_resource(resource, namespace, name)).filter(Self::is_other)
+    }
+
+    /// Less than the names of all such objects in a namespace.
+    pub(crate) fn below_others(namespace: &str) -> Self {
+        Self { kind: Kind::Namespace, path: format!("{OTHER}{namespace}/").into() }
+    }
+
+    pub(crate) fn is_other(&self) -> bool {
+        self.other_parts().is_some()
+    }
+
+    /// Namespace, resource and name.
+    fn other_parts(&self) -> Option<(&str, &str, &str)> {
+        let path = self.path.strip_prefix(OTHER).filter(|_| self.kind == Kind::Namespace)?;
+        let (namespace, rest) = path.split_once('/')?;
+        rest.split_once('/').map(|(resource, name)| (namespace, resource, name))
+    }
+
+    /// The resource as in the store's keys: `deployments`, `secrets`, `widgets.example.com`.
+    pub fn resource(&self) -> &str {
+        self.other_parts().map_or(self.kind.resource(), |(_, resource, _)| resource)
+    }
+
+    /// The resource with its group.
+    pub(crate) fn qualified(&self) -> String {
+        if self.is_other() { self.resource().to_owned() } else { self.kind.qualified() }
     }
 
     /// Less than all names of a kind, including invalid ones that other programs wrote.
@@ -134,6 +182,9 @@ impl ObjectKey {
     }
 
     fn parts(&self) -> (&str, &str) {
+        if let Some((namespace, _, name)) = self.other_parts() {
+            return (namespace, name);
+        }
         self.path.split_once('/').filter(|_| self.kind.is_namespaced()).unwrap_or(("", &self.path))
     }
 
@@ -151,7 +202,11 @@ impl ObjectKey {
 /// Formats the key in the store.
 impl fmt::Display for ObjectKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{ROOT}{}/{}", self.kind.resource(), self.path)
+        match self.other_parts() {
+            None => write!(f, "{ROOT}{}/{}", self.kind.resource(), self.path),
+            Some(("", resource, name)) => write!(f, "{ROOT}{resource}/{name}"),
+            Some((namespace, resource, name)) => write!(f, "{ROOT}{resource}/{namespace}/{name}"),
+        }
     }
 }
 

@@ -170,3 +170,6 @@ pub(crate) const FIELD_ERRORS_MAX: usize = 100;
 
 /// Bytes that the marks of a deletion may add to an object of the largest size.
 pub(crate) const DELETION_BYTES_MAX: usize = 4 << 10;
+
+/// Interval at which the garbage collector checks a finalizer whose condition no change announces.
+pub(crate) const FINALIZER_RECHECK_MS: u64 = 250;

@@ -1,21 +1,29 @@
-//! Builds the transaction that creates, updates or deletes an object that was read.
+//! Builds the transaction that creates, updates or deletes a typed object that was read. The rules and the guards are
+//! those of the API server: this module converts the object to JSON and calls them.
 //!
-//! Each transaction guards everything that it was computed from. So no object is created in a terminating namespace or
-//! for an owner that is gone, and no update overwrites one that its author has not seen.
+//! It is stricter in three points. A new object's owners must exist, and the transaction guards them; a pod is created
+//! without a node; and it has a built-in priority class, or none.
 
-use super::defaults::Defaults;
+use super::defaults::{Defaults, PRIORITY_CLASSES};
 use super::status::{FieldError, Status};
 use super::validate::Validate;
 use crate::digest::letters;
-use crate::keys::{self, Kind, ObjectKey};
+use crate::json::Json;
+use crate::keys::ObjectKey;
 use crate::kv::{Guard, Revision, Txn};
-use crate::limits::{NAME_BEGIN_CHARS_MAX, OBJECT_BYTES_MAX};
+use crate::limits::NAME_BEGIN_CHARS_MAX;
+use crate::objects::resources::{self, Resource as Served};
+use crate::objects::{self, delete, write};
 use crate::types::meta::ObjectMeta;
 use crate::types::node::{Namespace, Node};
 use crate::types::pod::Pod;
-use crate::types::resource::{Resource, Stored};
+use crate::types::resource::{Resource, Stored, to_json};
 use crate::types::time::Time;
 use crate::types::workload::{Deployment, ReplicaSet};
+use serde_json::{Value, json};
+use std::sync::Arc;
+
+pub use crate::objects::delete::ORPHAN;
 
 /// What differs between kinds when an object is created, updated or deleted.
 pub trait Rules: Resource + Defaults + Validate {
@@ -52,10 +60,11 @@ pub trait Rules: Resource + Defaults + Validate {
 
     /// Marks it as terminating. Returns whether it stays until a node or a finalizer is done with it.
     fn begin_deletion(&mut self, grace: Option<i64>, now: Time) -> bool {
-        let meta = self.meta_mut();
-        meta.deletion_timestamp.get_or_insert(Time(now.0 + grace.unwrap_or(0)));
-        meta.deletion_grace_period_seconds = Some(grace.unwrap_or(0));
-        !meta.finalizers.is_empty()
+        let mut object = to_json(self);
+        delete::mark(Self::KIND.name(), &mut object, &json!({"gracePeriodSeconds": grace}), now)
+            .expect("only a propagation policy can be invalid");
+        *self = Self::deserialize(&object).expect("the marks of a deletion have the right types");
+        write::is_held(&served::<Self>(), &object)
     }
 
     /// The name of [`Rules::begin_deletion`] in version 0.1.0.
@@ -92,20 +101,6 @@ impl Rules for Pod {
         let is_bound = !self.spec.node_name.is_empty();
         is_bound.then(|| FieldError::forbidden("spec.nodeName", "only a bind sets it"))
     }
-
-    fn begin_deletion(&mut self, grace: Option<i64>, now: Time) -> bool {
-        let own = self.spec.termination_grace_period_seconds.unwrap_or(30);
-        let grace = grace.unwrap_or(own).max(0);
-        // Without a node there are no containers to stop.
-        let runs = !self.spec.node_name.is_empty() && !self.has_ended() && grace > 0;
-        let meta = &mut self.metadata;
-        let until = Time(now.0 + if runs { grace } else { 0 });
-        // Another deletion may shorten the time, and never extends it.
-        meta.deletion_timestamp = Some(meta.deletion_timestamp.map_or(until, |earlier| earlier.min(until)));
-        let left = meta.deletion_grace_period_seconds.map_or(grace, |left| left.min(grace));
-        meta.deletion_grace_period_seconds = Some(if runs { left } else { 0 });
-        runs || !meta.finalizers.is_empty()
-    }
 }
 
 impl Rules for ReplicaSet {
@@ -118,12 +113,6 @@ impl Rules for Deployment {
 
 impl Rules for Namespace {
     spec_and_status!(forgets);
-
-    fn begin_deletion(&mut self, _: Option<i64>, now: Time) -> bool {
-        self.metadata.deletion_timestamp.get_or_insert(now);
-        "Terminating".clone_into(&mut self.status.phase);
-        !self.spec.finalizers.is_empty() || !self.metadata.finalizers.is_empty()
-    }
 }
 
 impl Rules for Node {
@@ -135,20 +124,29 @@ impl Rules for Node {
     /// Rewrites the node's allocation key, so that binds which were computed from an older state of the node are
     /// refused.
     fn add_related_writes(&self, txn: Txn) -> Txn {
-        txn.put(keys::alloc(&self.metadata.name), "{}")
+        write::change_allocation(txn, &self.metadata.name)
     }
 }
 
-fn checked<T: Rules>(object: &T, errors: &[FieldError]) -> Result<(), Status> {
-    if errors.is_empty() {
-        let bytes = object.to_stored().len();
-        if bytes > OBJECT_BYTES_MAX {
-            let why = format!("the object has {bytes} bytes, and may have {OBJECT_BYTES_MAX} at most");
-            return Err(Status::too_large(why));
-        }
-        return Ok(());
+fn served<T: Resource>() -> Arc<Served> {
+    resources::named(&T::KIND.qualified())
+}
+
+fn as_read<T: Resource>(old: &Stored<T>) -> write::Stored {
+    write::Stored { object: to_json(&**old), modified: old.modified, lease: 0 }
+}
+
+/// Refuses what only the API server can handle, unless the old object has it, too.
+fn typed_rules(new: &Value, old: Option<&Value>) -> Vec<FieldError> {
+    let changed =
+        |path| Some(new.text(path)).filter(|text| !text.is_empty() && old.is_none_or(|old| old.text(path) != *text));
+    let nodes = ["spec.nodeName", "spec.template.spec.nodeName"].into_iter().filter(|path| changed(path).is_some());
+    let mut errors: Vec<_> = nodes.map(|path| FieldError::forbidden(path, "only a bind sets it")).collect();
+    const CLASS: &str = "spec.priorityClassName";
+    if let Some(name) = changed(CLASS).filter(|name| PRIORITY_CLASSES.iter().all(|(known, _)| known != name)) {
+        errors.push(FieldError::forbidden(CLASS, &format!("no PriorityClass with name {name} was found")));
     }
-    Err(Status::invalid(&object.key(), errors))
+    errors
 }
 
 /// An owner as it was read.
@@ -218,32 +216,18 @@ fn made<T: Rules>(
     owners: Option<&[Owner]>,
     now: Time,
 ) -> Result<(T, Txn), Status> {
-    let meta = object.meta_mut();
     if !T::KIND.is_namespaced() {
-        meta.namespace.clear();
+        object.meta_mut().namespace.clear();
     }
-    meta.uid = uid;
-    (meta.creation_timestamp, meta.generation) = (Some(now), 1);
-    (meta.deletion_timestamp, meta.deletion_grace_period_seconds) = (None, None);
     object.clear_status();
-    object.fill_in();
-    let key = object.key();
-    let mut errors = object.check();
-    errors.extend(object.check_new());
-    checked(&object, &errors)?;
-    let mut txn = Txn::new().guard(Guard::Absent { key: key.to_string().into() });
-    if T::KIND.is_namespaced() {
-        let room = ObjectKey::new(Kind::Namespace, "", key.namespace());
-        let Some(namespace) = namespace else {
-            return Err(Status::not_found(&room));
-        };
-        if !namespace.is_active() {
-            return Err(Status::terminating(&key));
-        }
-        txn = txn.guard(Guard::Seen { key: room.to_string().into(), modified: namespace.modified });
-    }
-    let txn = guard_owners(&key, object.meta(), owners, txn)?;
-    let txn = object.add_related_writes(txn.put(key.to_string(), object.to_stored()));
+    let (resource, mut json) = (served::<T>(), to_json(&object));
+    objects::complete(&resource, &mut json);
+    let namespace = namespace.map(|found| write::Namespace { modified: found.modified, is_active: found.is_active() });
+    let change = write::create(&resource, &mut json, &uid, now, namespace, &typed_rules)?;
+    // Unlike Kubernetes, this layer has always counted the generations of nodes and namespaces.
+    json.set("metadata.generation", 1);
+    let object = T::deserialize(&json).map_err(|why| Status::unreadable(T::KIND, &why.to_string()))?;
+    let txn = guard_owners(&object.key(), object.meta(), owners, change.txn(&resource, json)?)?;
     Ok((object, txn))
 }
 
@@ -270,49 +254,22 @@ impl UpdateScope {
 /// Builds the transaction that updates an object that was read; `None` if nothing changes.
 ///
 /// - Errors: the new object is invalid.
-pub fn update<T: Rules>(old: &Stored<T>, mut new: T, scope: UpdateScope) -> Result<Option<Txn>, Status> {
-    if scope == UpdateScope::Status {
-        let mut object = old.to_object();
-        object.keep_status(&new);
-        new = object;
-    } else {
-        new.keep_status(old);
-    }
-    let (uid, version) = (old.meta().uid.clone(), old.meta().resource_version.clone());
-    let meta = new.meta_mut();
-    (meta.uid, meta.resource_version) = (uid, version);
-    meta.generation = old.meta().generation;
-    if scope == UpdateScope::Spec {
-        meta.deletion_grace_period_seconds = old.meta().deletion_grace_period_seconds;
-        new.fill_in();
-        checked(&new, &new.check_update(old))?;
-        if new.spec_differs(old) {
-            new.meta_mut().generation += 1;
+pub fn update<T: Rules>(old: &Stored<T>, new: T, scope: UpdateScope) -> Result<Option<Txn>, Status> {
+    let (resource, mut old, mut new) = (served::<T>(), as_read(old), to_json(&new));
+    let subresource = match scope {
+        UpdateScope::Status => {
+            let given = std::mem::replace(&mut new, old.object.clone());
+            new.copy("status", &given);
+            "status"
         }
-    }
-    let key = new.key().to_string();
-    let txn = Txn::new().guard(Guard::Seen { key: key.clone().into(), modified: old.modified });
-    // An update that removes the last finalizer of a terminating object deletes it.
-    let stays = |object: &T| object.clone_object().begin_deletion(None, Time(0));
-    if old.meta().is_terminating() && stays(old) && !stays(&new) {
-        return Ok(Some(new.add_related_writes(txn.delete(key))));
-    }
-    let stored = new.to_stored();
-    if stored == old.to_stored() {
-        return Ok(None);
-    }
-    let txn = txn.put(key, stored);
-    // A node's status that leaves its allocatable resources as they are must not refuse binds that are in flight.
-    Ok(Some(if scope == UpdateScope::Spec || room_differs(&new, old) { new.add_related_writes(txn) } else { txn }))
-}
-
-/// Whether a node's allocatable resources differ.
-fn room_differs<T: Rules>(new: &T, old: &Stored<T>) -> bool {
-    let allocatable = |object: &T| {
-        let object = serde_json::to_value(object).unwrap_or_default();
-        object.pointer("/status/allocatable").cloned()
+        UpdateScope::Spec => {
+            ["status", "metadata.name", "metadata.namespace"].iter().for_each(|path| new.copy(path, &old.object));
+            [&mut old.object, &mut new].into_iter().for_each(|object| objects::complete(&resource, object));
+            ""
+        }
     };
-    T::KIND == Kind::Node && allocatable(new) != allocatable(old)
+    let change = write::update(&resource, subresource, &old, &mut new, &typed_rules)?;
+    Ok(change.map(|change| change.txn(&resource, new)).transpose()?)
 }
 
 /// Options and preconditions of a deletion.
@@ -336,9 +293,6 @@ impl Deletion {
     }
 }
 
-/// The finalizer of an object whose dependents stay: the garbage collector first removes them from their owner.
-pub const ORPHAN: &str = "orphan";
-
 /// Builds the transaction that deletes an object that was read. The object stays, terminating, until its node has
 /// stopped it and its finalizers are removed. `None` if it is terminating already and nothing changes.
 ///
@@ -348,17 +302,10 @@ pub fn delete<T: Rules>(old: &Stored<T>, how: &Deletion, now: Time) -> Result<Op
     if !how.means(&meta.uid, &meta.resource_version) {
         return Err(Status::conflict(&old.key()));
     }
-    let key = old.key().to_string();
-    let txn = Txn::new().guard(Guard::Seen { key: key.clone().into(), modified: old.modified });
-    let mut object = old.to_object();
-    if how.orphans && !meta.is_terminating() && !meta.finalizers.iter().any(|finalizer| finalizer == ORPHAN) {
-        object.meta_mut().finalizers.push(ORPHAN.to_owned());
-    }
-    if !object.begin_deletion(how.grace, now) {
-        return Ok(Some(object.add_related_writes(txn.delete(key))));
-    }
-    let stored = object.to_stored();
-    Ok((stored != old.to_stored()).then(|| object.add_related_writes(txn.put(key, stored))))
+    let (resource, options) =
+        (served::<T>(), json!({"gracePeriodSeconds": how.grace, "orphanDependents": how.orphans}));
+    let (new, change) = delete::delete(&resource, &as_read(old), &options, now)?;
+    Ok(change.map(|change| change.txn(&resource, new)).transpose()?)
 }
 
 /// Builds the transaction that deletes an object that cannot be parsed: at once, since its finalizers are unknown.

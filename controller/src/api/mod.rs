@@ -174,7 +174,7 @@ impl<K: Kv> Api<K> {
                 Done::Refused(guards) => {
                     let is_there = guards.iter().any(|guard| matches!(guard, Guard::Absent { .. }));
                     // An earlier attempt whose response was lost may have created it.
-                    let own = self.find(&key).await?.item.filter(|item| item.value == made.to_stored());
+                    let own = self.find(&key).await?.item.filter(|item| fields::uid_of(item) == uid);
                     if let Some(own) = own.filter(|_| is_there) {
                         return Stored::read(found.cluster_id, &own).map_err(|why| Status::unreadable(T::KIND, &why));
                     }

@@ -96,3 +96,12 @@ impl Status {
         Self::new(413, "RequestEntityTooLarge", why)
     }
 }
+
+impl From<crate::objects::status::Status> for Status {
+    fn from(status: crate::objects::status::Status) -> Self {
+        const REASONS: [&str; 6] =
+            ["BadRequest", "Forbidden", "NotFound", "Conflict", "RequestEntityTooLarge", "Invalid"];
+        let reason = REASONS.into_iter().find(|reason| *reason == status.reason);
+        Self::new(status.code, reason.unwrap_or("InternalError"), status.message)
+    }
+}

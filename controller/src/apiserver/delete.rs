@@ -8,6 +8,7 @@ use crate::json::Json;
 use crate::kv::Txn;
 use crate::objects::delete::delete;
 use crate::objects::status::{self, Result, Status};
+use crate::objects::write::unchanged;
 use serde_json::{Value, json};
 
 impl ApiServer {
@@ -34,6 +35,9 @@ impl ApiServer {
         }
         let Some(change) = change else { return Ok(Some(new)) };
         let stays = !change.removes;
+        if kind == "Namespace" && self.has_controllers && !call.is_dry_run() {
+            self.drop_events(&call.name, unchanged(call.key(), old.modified)).await?;
+        }
         if !self.commit(call, change, more, &mut new).await? {
             return Ok(None);
         }

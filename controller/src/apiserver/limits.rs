@@ -8,6 +8,21 @@ pub(crate) const READ_RETRY: Duration = Duration::from_millis(200);
 /// Open connections of the API; further ones wait to be accepted.
 pub(crate) const CONNECTIONS_MAX: usize = 1_000;
 
+/// A connection without a request for so long is closed, as in Kubernetes.
+pub(crate) const IDLE_MAX: Duration = Duration::from_secs(90);
+
+/// How long an idle connection may take to close in order.
+pub(crate) const CLOSE_MAX: Duration = Duration::from_secs(5);
+
+/// Requests in progress, without open watches; further ones get 429.
+pub(crate) const REQUESTS_MAX: usize = 600;
+
+/// After so long a request gets 504, as in Kubernetes. Its write may still be applied.
+pub(crate) const REQUEST_MAX: Duration = Duration::from_secs(60);
+
+/// How long `/readyz` waits for the store.
+pub(crate) const READY_WAIT_MAX: Duration = Duration::from_secs(2);
+
 /// Timeout of a TLS handshake.
 pub(crate) const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
 
@@ -15,7 +30,7 @@ pub(crate) const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
 pub(crate) const BODY_BYTES_MAX: usize = 3 << 20;
 
 /// Timeout for a request's body.
-pub(crate) const BODY_WAIT_MAX: Duration = Duration::from_secs(60);
+pub(crate) const BODY_WAIT_MAX: Duration = Duration::from_secs(50);
 
 /// Lists and objects within each other; the parser of JSON reads 128.
 pub(crate) const JSON_DEPTH_MAX: usize = 100;

@@ -5,7 +5,8 @@ use super::call::Call;
 use super::selector::Selector;
 use super::storage::{after, check_list_size};
 use crate::json::Json;
-use crate::kv::Revision;
+use crate::keys::prefix_end;
+use crate::kv::{Page, Range, Revision};
 use crate::objects::status::{Result, Status};
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
@@ -52,7 +53,11 @@ impl ApiServer {
         from: Option<Vec<u8>>,
         limit: usize,
     ) -> Result<List> {
-        let (selector, prefix) = (Selector::of(call)?, call.resource.prefix(&call.namespace));
+        let selector = Selector::of(call)?;
+        let selected = selector.required("metadata.namespace").filter(|name| !name.contains('/'));
+        let namespace = Some(&*call.namespace).filter(|name| !name.is_empty()).or(selected).unwrap_or_default();
+        let prefix = call.resource.prefix(namespace);
+        let is_across_namespaces = call.resource.is_namespaced && namespace.is_empty();
         let from = from.unwrap_or_else(|| prefix.clone().into_bytes());
         // A client must not reach other resources or namespaces with a token that it made up.
         if !from.starts_with(prefix.as_bytes()) {
@@ -60,8 +65,17 @@ impl ApiServer {
         }
         let (mut list, mut bytes) = (List { objects: Vec::new(), revision, next: Some(from) }, 0);
         while let Some(from) = list.next.take() {
-            let page = self.read_page(&prefix, from, list.revision).await?;
+            let (mut page, next) = match selector.required("metadata.name") {
+                Some(name) if is_across_namespaces => self.next_named(&prefix, from, name, list.revision).await?,
+                Some(name) => (self.read_one(format!("{prefix}{name}").as_bytes(), list.revision).await?, None),
+                None => {
+                    let page = self.read_page(&prefix, from, list.revision).await?;
+                    let next = page.items.last().filter(|_| page.more).map(|last| after(&last.key));
+                    (page, next)
+                }
+            };
             list.revision = page.revision;
+            page.items.retain(|item| selector.may_match(item));
             for (item, object) in page.items.iter().zip(self.decode_all(&call.resource, &page.items).await?) {
                 if !selector.matches(&object) {
                     continue;
@@ -74,9 +88,32 @@ impl ApiServer {
                 list.objects.push(object);
             }
             check_list_size(&call.resource.plural, bytes)?;
-            list.next = page.items.last().filter(|_| page.more).map(|last| after(&last.key));
+            list.next = next;
+            // A store in memory never makes the task wait.
+            tokio::task::yield_now().await;
         }
         Ok(list)
+    }
+
+    /// Reads the object of this name in the next namespace that has objects from the key `from` on. Also returns where
+    /// the namespaces behind that one begin.
+    async fn next_named(
+        &self,
+        prefix: &str,
+        from: Vec<u8>,
+        name: &str,
+        revision: Revision,
+    ) -> Result<(Page, Option<Vec<u8>>)> {
+        let first =
+            self.read_range(Range { key: from.into(), end: prefix_end(prefix).into(), limit: 1, revision }).await?;
+        let Some(item) = first.items.first() else { return Ok((first, None)) };
+        let Some(length) = item.key[prefix.len()..].iter().position(|at| *at == b'/') else {
+            return Ok((Page { items: Vec::new(), ..first }, Some(after(&item.key))));
+        };
+        let namespace = &item.key[..prefix.len() + length];
+        let page = self.read_one(&[namespace, b"/", name.as_bytes()].concat(), first.revision).await?;
+        // The digit follows the slash.
+        Ok((page, Some([namespace, b"0"].concat())))
     }
 
     /// Deletes the selected objects one at a time, and returns them.

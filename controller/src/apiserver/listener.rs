@@ -1,11 +1,14 @@
 //! Accepts connections: TLS, perhaps a client certificate, then HTTP/1.1 or HTTP/2.
 
 use super::auth::User;
+use super::idle::Activity;
 use super::{ApiServer, route};
 use crate::apiserver::https;
-use crate::apiserver::limits::{CONNECTIONS_MAX, HANDSHAKE_MAX, READ_RETRY};
+use crate::apiserver::limits::{CLOSE_MAX, CONNECTIONS_MAX, HANDSHAKE_MAX, READ_RETRY};
 use anyhow::{Context as _, Error, Result};
 use axum::body::Body;
+use futures_util::StreamExt as _;
+use hyper::body::Body as _;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
@@ -66,13 +69,27 @@ async fn connection(api: Arc<ApiServer>, stream: TcpStream, tls: TlsAcceptor) {
     };
     let certified = stream.get_ref().1.peer_certificates().and_then(|chain| User::of_certificate(chain.first()?));
     let mut restarts = api.restarts.subscribe();
-    let service = service_fn(move |request: hyper::Request<hyper::body::Incoming>| {
-        let (api, certified) = (api.clone(), certified.clone());
-        async move { Ok::<_, Infallible>(route::answer(&api, request.map(Body::new), certified).await) }
+    let activity = Activity::default();
+    let service = service_fn(|request: hyper::Request<hyper::body::Incoming>| {
+        let (api, certified, busy) = (api.clone(), certified.clone(), activity.begin());
+        async move {
+            let response = route::answer(&api, request.map(Body::new), certified).await;
+            Ok::<_, Infallible>(response.map(|body| match body.size_hint().exact() {
+                Some(_) => body,
+                // A watch keeps its connection busy.
+                None => Body::from_stream(body.into_data_stream().inspect(move |_| _ = &busy)),
+            }))
+        }
     });
     let http = auto::Builder::new(TokioExecutor::new());
+    let mut serving = std::pin::pin!(http.serve_connection(TokioIo::new(stream), service));
     tokio::select! {
-        _ = http.serve_connection(TokioIo::new(stream), service) => {}
+        _ = serving.as_mut() => {}
+        () = activity.idle() => {
+            serving.as_mut().graceful_shutdown();
+            // The connection is dropped whether or not the client takes part.
+            let _ = tokio::time::timeout(CLOSE_MAX, serving).await;
+        }
         _ = restarts.changed() => {}
     }
 }

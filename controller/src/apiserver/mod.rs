@@ -1,14 +1,14 @@
 //! Kubernetes' API over any store, for programs and for tests that embed it.
 //!
 //! ```
-//! use mechi_controller::apiserver::{ApiServer, Credentials, Options};
+//! use mechi_controller::apiserver::{ApiServer, Options};
 //! use mechi_controller::kv::Local;
 //!
 //! # tokio::runtime::Runtime::new()?.block_on(async {
 //! let api = ApiServer::start(Local::new(1), Options::default()).await?;
 //! let socket = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
 //! let address = socket.local_addr()?;
-//! let credentials = Credentials::generate(address)?;
+//! let credentials = api.credentials(address)?;
 //! let kubeconfig = credentials.kubeconfig(address, "admin", &api.administrator_token("admin"));
 //! let server = tokio::spawn(api.serve(socket, credentials));
 //! // Any client of Kubernetes connects with `kubeconfig`.
@@ -20,7 +20,7 @@
 //!
 //! The way of a request: `listener` (TLS), `route` (the path), `auth`, `served` (which kind), `call`, `verbs`; then
 //! `list`, `watch`, `write` or `delete`, which use `patch`, `custom`, `kinds`, `webhooks` and the rules of the module
-//! `objects`; and `storage`. Beside requests: `faults` (for tests), `failing` (what is not as desired).
+//! `objects`; and `storage`. Beside requests: `cleanup` (of deleted CRDs), `faults` (for tests), `failing` (what is not as desired).
 
 mod limits;
 #[doc(hidden)]
@@ -31,6 +31,7 @@ pub mod yaml;
 pub mod https;
 mod backend;
 mod credentials;
+mod idle;
 mod listener;
 mod route;
 mod auth;
@@ -54,12 +55,13 @@ mod openapi;
 #[doc(hidden)]
 pub mod faults;
 mod failing;
+mod cleanup;
 
 pub use credentials::Credentials;
 #[doc(hidden)]
 pub use print::duration as shown_duration;
 
-use crate::kv::{Kv, Revision};
+use crate::kv::{Kv, LeaseId, Revision};
 use crate::objects::defaults::PRIORITY_CLASSES;
 use crate::objects::resources::{self, Resource};
 use crate::objects::status;
@@ -69,14 +71,18 @@ use axum::http::{Request, Response};
 use backend::Backend;
 use bytes::Bytes;
 use call::Call;
+use credentials::SharedKeys;
 use faults::Faults;
-use limits::WATCHES_MAX;
+use limits::{REQUESTS_MAX, WATCHES_MAX};
 use mechi_pki::jwt;
 use serde_json::{Value, json};
 use std::collections::HashMap;
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
+use std::time::Instant;
 use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, mpsc};
+use tokio::task::JoinSet;
 
 /// The addresses of services, unless [`Options`] name others.
 pub const SERVICE_NETWORK: &str = "10.0.0.0/16";
@@ -92,6 +98,8 @@ pub struct Options {
     /// Whether controllers, a scheduler and nodes act on the objects. By default none do, as under envtest: nothing
     /// collects garbage, and a deleted namespace stays terminating.
     pub has_controllers: bool,
+    /// Whether other processes share the store, or later ones will. Its clock then cannot be moved.
+    pub is_durable: bool,
     /// Takes the names of simulated nodes that are to die.
     #[doc(hidden)]
     pub nodes: Option<mpsc::Sender<String>>,
@@ -102,19 +110,26 @@ pub struct Options {
 impl Default for Options {
     fn default() -> Self {
         let service_network = SERVICE_NETWORK.to_owned();
-        Self { service_network, has_controllers: false, nodes: None, faults: Faults::new(None) }
+        Self { service_network, has_controllers: false, is_durable: false, nodes: None, faults: Faults::new(None) }
     }
 }
 
 /// Serves Kubernetes' API. It keeps no object in memory, so any number of them can serve one store.
 pub struct ApiServer {
-    kv: Box<dyn Backend>,
+    kv: Arc<dyn Backend>,
     has_controllers: bool,
+    is_durable: bool,
+    shared_keys: SharedKeys,
     service_addresses: kinds::services::Addresses,
     token_keys: jwt::Keys,
     /// The parsed CRDs by key.
     definitions: Mutex<HashMap<Bytes, Defined>>,
+    requests: Semaphore,
     watches: Arc<Semaphore>,
+    /// The lease of new events, and when it was requested.
+    event_lease: tokio::sync::Mutex<Option<(LeaseId, Instant)>>,
+    /// They end with the server.
+    _tasks: JoinSet<()>,
     #[doc(hidden)]
     pub faults: Faults,
     /// A change closes all connections.
@@ -127,7 +142,14 @@ impl ApiServer {
     ///
     /// - Errors: an option is invalid; the store does not answer.
     pub async fn start(kv: impl Kv, options: Options) -> anyhow::Result<Arc<Self>> {
-        Self::start_on(Box::new(kv), options).await
+        Self::start_on(Arc::new(kv), options).await
+    }
+
+    /// Issues a certificate for an address, from the CA that all servers of this store share.
+    ///
+    /// - Errors: the stored CA is invalid.
+    pub fn credentials(&self, address: SocketAddr) -> anyhow::Result<Credentials> {
+        self.shared_keys.issue(address)
     }
 
     /// Serves HTTPS until the future is dropped.
@@ -140,17 +162,26 @@ impl ApiServer {
         route::answer(self, request, None).await
     }
 
-    async fn start_on(kv: Box<dyn Backend>, options: Options) -> anyhow::Result<Arc<Self>> {
-        let Options { service_network, has_controllers, nodes, faults } = options;
+    async fn start_on(kv: Arc<dyn Backend>, options: Options) -> anyhow::Result<Arc<Self>> {
+        let Options { service_network, has_controllers, is_durable, nodes, faults } = options;
         let service_addresses = kinds::services::addresses(&service_network)
             .with_context(|| format!("the network of services, {service_network}, is no IPv4 network of /8 to /30"))?;
-        let secret = ring::rand::generate::<[u8; 32]>(&ring::rand::SystemRandom::new());
-        let secret = secret.map_err(|_| anyhow::anyhow!("the system gives no random numbers"))?.expose();
+        let shared_keys = SharedKeys::load_or_create(&*kv).await.context("read the shared credentials")?;
+        let mut tasks = JoinSet::new();
+        if !has_controllers {
+            tasks.spawn(cleanup::run(kv.clone()));
+        }
         let api = Self {
             kv,
             has_controllers,
+            is_durable,
             service_addresses,
-            token_keys: jwt::Keys::new("HS256", Some(&secret), None).map_err(anyhow::Error::msg)?,
+            token_keys: jwt::Keys::new("HS256", Some(shared_keys.token_key.as_bytes()), None)
+                .map_err(anyhow::Error::msg)?,
+            shared_keys,
+            requests: Semaphore::new(REQUESTS_MAX),
+            event_lease: Default::default(),
+            _tasks: tasks,
             definitions: Mutex::default(),
             watches: Arc::new(Semaphore::new(WATCHES_MAX)),
             faults,
@@ -172,7 +203,12 @@ impl ApiServer {
 
     /// Creates a built-in object unless it exists.
     async fn ensure(&self, resource: &str, namespace: &str, name: &str, object: Value) -> status::Result<()> {
-        match self.create(&Call::own(resources::named(resource), namespace, name), object).await {
+        let call = Call::own(resources::named(resource), namespace, name);
+        // A webhook that is down must not keep the server from starting.
+        if self.read_key(&call.key(), 0).await?.is_some() {
+            return Ok(());
+        }
+        match self.create(&call, object).await {
             Err(status) if status.reason != "AlreadyExists" => Err(status),
             _ => Ok(()),
         }

@@ -5,7 +5,9 @@ use super::auth::rbac::Access;
 use super::call::{Call, Query};
 use super::{ApiServer, discovery, openapi, verbs};
 use crate::apiserver::clock;
-use crate::apiserver::limits::{BODY_BYTES_MAX, BODY_WAIT_MAX, CLOCK_STEP_SECONDS_MAX};
+use crate::apiserver::limits::{
+    BODY_BYTES_MAX, BODY_WAIT_MAX, CLOCK_STEP_SECONDS_MAX, READY_WAIT_MAX, REQUEST_MAX, REQUESTS_MAX,
+};
 use crate::json::Json;
 use crate::objects::resources;
 use crate::objects::status::{self, Result, Status};
@@ -20,7 +22,9 @@ use std::sync::Arc;
 
 pub(super) async fn answer(api: &Arc<ApiServer>, request: Request, certified: Option<User>) -> Response {
     let (method, path) = (request.method().clone(), request.uri().path().to_owned());
-    let response = route(api, request, certified).await.unwrap_or_else(failure);
+    let late = |_| Err(Status::new(504, "Timeout", format!("the request did not complete within {REQUEST_MAX:?}")));
+    let response = tokio::time::timeout(REQUEST_MAX, route(api, request, certified)).await;
+    let response = response.unwrap_or_else(late).unwrap_or_else(failure);
     // Neither bodies nor messages are logged: they may hold a Secret's data.
     tracing::debug!(%method, path, status = response.status().as_u16(), "answered");
     response
@@ -44,10 +48,16 @@ async fn route(api: &Arc<ApiServer>, request: Request, certified: Option<User>) 
     let parts = head.uri.path().split('/').filter(|part| !part.is_empty());
     let parts: Vec<_> = parts.map(|part| percent_decode_str(part).decode_utf8_lossy()).collect();
     let path: Vec<&str> = parts.iter().map(|part| &**part).collect();
-    if let ["healthz" | "livez" | "readyz"] = path[..] {
-        return Ok("ok".into_response());
+    match path[..] {
+        ["livez"] => return Ok("ok".into_response()),
+        ["healthz" | "readyz"] => return Ok(readiness(api).await),
+        _ => {}
     }
     let user = api.authenticate(&head.headers, certified).await?;
+    let Ok(_permit) = api.requests.try_acquire() else {
+        let status = Status::new(429, "TooManyRequests", format!("{REQUESTS_MAX} requests are in progress already"));
+        return Ok(([("retry-after", "1")], failure(status)).into_response());
+    };
     // Names become parts of keys.
     if let Some(part) = path.iter().find(|part| part.contains(['/', '\0'])) {
         return Err(Status::bad_request(format!("{part:?} in the path is no valid name")));
@@ -77,6 +87,14 @@ async fn route(api: &Arc<ApiServer>, request: Request, certified: Option<User>) 
         );
     }
     Ok(response)
+}
+
+/// Whether the store answers. Clients without credentials ask, so the response gives no reason.
+async fn readiness(api: &ApiServer) -> Response {
+    match tokio::time::timeout(READY_WAIT_MAX, api.revision()).await {
+        Ok(Ok(_)) => "ok".into_response(),
+        _ => (StatusCode::INTERNAL_SERVER_ERROR, "[-]etcd failed: reason withheld\n").into_response(),
+    }
 }
 
 /// The version in a path, and what the request wants.
@@ -132,6 +150,10 @@ async fn without_resource(
             openapi::answer(&discovery::by_version(&mut api.resources().await?), rest)
         }
         ("get", ["mechi", "failing"]) => Some(json!({"items": api.failing().await?})),
+        ("post", ["mechi", "clock" | "dead-nodes", ..]) if api.is_durable => {
+            let why = "advance and kill-node need a control plane in memory: `up` without --data-dir and --endpoints";
+            return Err(Status::bad_request(why));
+        }
         ("post", ["mechi", "clock"]) => match query.number("seconds")? {
             seconds @ ..=CLOCK_STEP_SECONDS_MAX => {
                 Some(json!({"now": clock::advance(seconds.unsigned_abs()).to_string()}))

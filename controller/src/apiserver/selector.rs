@@ -3,6 +3,7 @@
 use super::call::Call;
 use crate::apiserver::custom::rules::pattern;
 use crate::json::{self, Json};
+use crate::kv::KeyValue;
 use crate::objects::resources::Resource;
 use crate::objects::status::{Result, Status};
 use crate::types::selector::{LabelSelector, Labels, Requirement};
@@ -20,6 +21,21 @@ pub(crate) struct Selector {
     labels: LabelSelector,
     /// A path, a value, and whether the two must be equal.
     fields: Vec<(String, String, bool)>,
+    is_custom: bool,
+    /// Whether an object's labels are those in the store: a webhook may change them, and a namespace gets one.
+    has_stored_labels: bool,
+}
+
+/// The part of a stored object that a label selector reads.
+#[derive(Deserialize)]
+struct Labelled {
+    metadata: OnlyLabels,
+}
+
+#[derive(Deserialize)]
+struct OnlyLabels {
+    #[serde(default)]
+    labels: Labels,
 }
 
 impl Selector {
@@ -30,7 +46,42 @@ impl Selector {
         if !call.name.is_empty() {
             fields.push(("metadata.name".to_owned(), call.name.clone(), true));
         }
-        Ok(Self { labels: LabelSelector { match_expressions, ..Default::default() }, fields })
+        let crd = call.resource.custom.as_ref().map(|custom| &*custom.definition);
+        let is_converted = crd.is_some_and(|crd| crd.text("spec.conversion.strategy") == "Webhook");
+        let has_stored_labels = !is_converted && call.resource.builtin_kind() != "Namespace";
+        let labels = LabelSelector { match_expressions, ..Default::default() };
+        Ok(Self { labels, fields, is_custom: crd.is_some(), has_stored_labels })
+    }
+
+    /// The value that a field must have.
+    pub(crate) fn required(&self, path: &str) -> Option<&str> {
+        self.fields.iter().find(|(field, _, is_equal)| field == path && *is_equal).map(|(_, value, _)| &**value)
+    }
+
+    /// False only if the object at this key is not selected.
+    pub(crate) fn may_match_key(&self, key: &[u8]) -> bool {
+        self.required("metadata.name").is_none_or(|name| key.rsplit(|at| *at == b'/').next() == Some(name.as_bytes()))
+    }
+
+    /// False only if a stored object is not selected. This costs a fraction of decoding it.
+    pub(crate) fn may_match(&self, item: &KeyValue) -> bool {
+        if self.is_empty() {
+            return true;
+        }
+        let Ok(text) = std::str::from_utf8(&item.value) else { return true };
+        // These fields have no default, and their valid values need no escapes in JSON.
+        let is_plain = |value: &&str| value.bytes().all(|at| at.is_ascii_alphanumeric() || b"-.".contains(&at));
+        let mut literal = ["spec.nodeName", "involvedObject.name", "involvedObject.uid"]
+            .into_iter()
+            .filter(|_| !self.is_custom)
+            .filter_map(|path| self.required(path).filter(is_plain));
+        let has_labels = || match serde_json::from_str::<Labelled>(text) {
+            Ok(object) => self.labels.matches(&object.metadata.labels),
+            Err(_) => true,
+        };
+        self.may_match_key(&item.key)
+            && literal.all(|value| text.contains(value))
+            && (self.labels.is_empty() || !self.has_stored_labels || has_labels())
     }
 
     pub(crate) fn is_empty(&self) -> bool {

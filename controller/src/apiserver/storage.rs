@@ -15,17 +15,30 @@ use crate::objects::write::{Change, Stored};
 use serde_json::Value;
 
 impl ApiServer {
-    /// Reads a key at a revision; 0 is the newest.
+    /// Reads a range. The page has the revision that was read.
+    pub(crate) async fn read_range(&self, range: Range) -> Result<Page> {
+        let revision = range.revision;
+        let page = self.kv.read(range).await?;
+        Ok(Page { revision: if revision == 0 { page.revision } else { revision }, ..page })
+    }
+
+    /// Reads a key as a page, at a revision; 0 is the newest.
+    pub(crate) async fn read_one(&self, key: &[u8], revision: Revision) -> Result<Page> {
+        self.read_range(Range { key: key.to_vec().into(), end: after(key).into(), limit: 1, revision }).await
+    }
+
     pub(crate) async fn read_key(&self, key: &str, revision: Revision) -> Result<Option<KeyValue>> {
-        let range = Range { key: key.to_owned().into(), end: format!("{key}\0").into(), limit: 1, revision };
-        Ok(self.kv.read(range).await?.items.pop())
+        Ok(self.read_one(key.as_bytes(), revision).await?.items.pop())
+    }
+
+    /// The store's revision.
+    pub(crate) async fn revision(&self) -> Result<Revision> {
+        Ok(self.read_one(BY_USER.as_bytes(), 0).await?.revision)
     }
 
     /// Reads the next keys of a prefix, beginning with `from`. The page has the revision that was read.
     pub(crate) async fn read_page(&self, prefix: &str, from: Vec<u8>, revision: Revision) -> Result<Page> {
-        let range = Range { key: from.into(), end: prefix_end(prefix).into(), limit: API_PAGE, revision };
-        let page = self.kv.read(range).await?;
-        Ok(Page { revision: if revision == 0 { page.revision } else { revision }, ..page })
+        self.read_range(Range { key: from.into(), end: prefix_end(prefix).into(), limit: API_PAGE, revision }).await
     }
 
     /// Reads all keys of a prefix at one revision, and returns that revision, too.
@@ -124,8 +137,10 @@ impl ApiServer {
             self.convert(resource, &mut stored, &resource.stored_version()).await?;
         }
         let [stored] = stored;
+        let expires = resource.builtin_kind() == "Event" && !change.removes && !call.is_dry_run();
+        let change = if expires { change.leased(self.event_lease().await?) } else { change };
         let mut txn = change.txn(resource, stored)?.and(more);
-        if matches!(resource.builtin_kind(), "Pod" | "ReplicaSet") {
+        if matches!(resource.builtin_kind(), "Pod" | "ReplicaSet" | "Namespace" | "CustomResourceDefinition") {
             txn = txn.put(BY_USER, "");
         }
         if call.is_dry_run() {

@@ -11,7 +11,7 @@ use super::selector::Selector;
 use crate::apiserver::limits::{BOOKMARK_EVERY, FAULT_DELAY, WATCH_LINES_MAX, WATCH_SECONDS_MAX, WATCHES_MAX};
 use crate::json::Json;
 use crate::keys::prefix_end;
-use crate::kv::{Revision, WatchEvent};
+use crate::kv::{KeyValue, Revision, WatchEvent};
 use crate::limits::API_PAGE;
 use crate::objects::status::{Result, Status};
 use axum::body::Body;
@@ -40,7 +40,7 @@ pub(crate) async fn start(api: &Arc<ApiServer>, call: Call, form: Form) -> Resul
     let lists =
         if call.query.get("sendInitialEvents").is_empty() { asked == 0 } else { call.query.is("sendInitialEvents") };
     // The revision is fixed before the response begins, so the client misses no change that it makes afterwards.
-    let from = if lists || asked == 0 { api.read_page("/none/", "/none/".into(), 0).await?.revision } else { asked };
+    let from = if lists || asked == 0 { api.revision().await? } else { asked };
     let (lines, mut received) = mpsc::channel(WATCH_LINES_MAX);
     let watch = Watch { api: api.clone(), selector: Selector::of(&call)?, call, form, lines };
     tokio::spawn(async move {
@@ -105,8 +105,11 @@ impl Watch {
 
     /// What a change means for this watch. An object that enters or leaves the selection is added or deleted.
     async fn event(&self, event: &WatchEvent) -> Result<Option<(&'static str, Value)>> {
+        if !self.selector.may_match_key(event.key()) {
+            return Ok(None);
+        }
         let (new, is_created) = match event {
-            WatchEvent::Put(item) => (Some(self.api.decode(&self.call.resource, item).await?), item.version == 1),
+            WatchEvent::Put(item) => (self.selected(item).await?, item.version == 1),
             WatchEvent::Delete { .. } => (None, false),
         };
         if !is_created && new.is_some() && self.selector.is_empty() {
@@ -114,11 +117,10 @@ impl Watch {
         }
         let key = String::from_utf8_lossy(event.key());
         let old = match if is_created { None } else { self.api.read_key(&key, event.revision() - 1).await? } {
-            Some(item) => Some(self.api.decode(&self.call.resource, &item).await?),
+            Some(item) => self.selected(&item).await?,
             None => None,
         };
-        let selected = |object: Option<Value>| object.filter(|object| self.selector.matches(object));
-        Ok(match (selected(old), selected(new)) {
+        Ok(match (old, new) {
             (old, Some(new)) => Some((if old.is_some() { "MODIFIED" } else { "ADDED" }, new)),
             (Some(mut old), None) => {
                 old.set("metadata.resourceVersion", event.revision().to_string());
@@ -126,6 +128,13 @@ impl Watch {
             }
             (None, None) => None,
         })
+    }
+
+    async fn selected(&self, item: &KeyValue) -> Result<Option<Value>> {
+        if !self.selector.may_match(item) {
+            return Ok(None);
+        }
+        Ok(Some(self.api.decode(&self.call.resource, item).await?).filter(|object| self.selector.matches(object)))
     }
 
     /// Sends an event, under the fault that is planned for it.
@@ -152,7 +161,7 @@ impl Watch {
         let Some(watched) = &self.call.resource.custom else { return std::future::pending().await };
         loop {
             sleep(BOOKMARK_EVERY).await;
-            let versions = self.api.versions(&self.call.resource.qualified()).await.unwrap_or_default();
+            let Ok(versions) = self.api.versions(&self.call.resource.qualified()).await else { continue };
             let now = versions.first().and_then(|version| version.custom.as_ref());
             if now.is_none_or(|now| now.modified != watched.modified) {
                 return;

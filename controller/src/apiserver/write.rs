@@ -59,6 +59,10 @@ impl ApiServer {
                 Some(_) => return Err(Status::already_exists(resource, object.name())),
                 None => {}
             }
+            if resource.builtin_kind() == "Namespace" && !call.is_dry_run() {
+                // Controllers may have reported about an earlier namespace of this name while they emptied it.
+                self.drop_events(object.name(), write::unchanged(resource.key("", object.name()), 0)).await?;
+            }
             if self.commit(call, change, more, &mut object).await? {
                 return self.as_read(resource, object).await;
             }

@@ -1,4 +1,4 @@
-//! The auditor: replays the store's history and checks the control plane's rules (S0 to S13) at every revision.
+//! The auditor: replays the store's history and checks the control plane's rules (S0 to S14) at every revision.
 //!
 //! It uses the history alone, and trusts no component. `rules` checks single objects, placements and owners, `nodes`
 //! the eviction of pods, `preemptions` the preemption of pods, and `rollouts` the pods of Deployments over time. Three
@@ -111,6 +111,9 @@ impl Auditor {
         let mut found = Vec::new();
         for change in &changes.objects {
             rules::object(change, &mut found);
+        }
+        for change in self.cache.any_changes(&changes) {
+            rules::life(change, &mut found);
             rules::in_active_namespace(&self.cache, change, &mut found);
         }
         // Kubernetes lets its users break the other rules: create a pod on a full node, for example.
@@ -119,6 +122,7 @@ impl Auditor {
             rules::begins_unbound(change, &mut found);
             self.observe(change, &mut found);
         }
+        self.cache.any_changes(&changes).for_each(|change| rules::leaves_nothing(&self.cache, change, &mut found));
         rules::placements(&self.cache, &before, &changes, &mut found);
         rules::owners(&self.cache, &changes, &mut found);
         nodes::check(&self.cache, &before, &changes, &mut found);

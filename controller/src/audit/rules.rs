@@ -1,14 +1,17 @@
-//! The rules for single objects, placements and owners: S0 to S8.
+//! The rules for single objects, placements and owners: S0 to S8, and S14.
 
-use crate::cache::{Cache, Cached as _, Change, Changes, Object};
+use crate::api::defaults::Defaults;
+use crate::cache::{Any, AnyChange, Cache, Cached as _, Change, Changes, Object};
 use crate::control::node::Brake;
 use crate::keys::{self, Coord, Kind, ObjectKey};
 use crate::kv::{Batch, Revision};
+use crate::objects::resources::{DEFINITIONS, find_builtin};
 use crate::sched::amounts::Amounts;
 use crate::sched::table::Needs;
 use crate::types::meta::ObjectMeta;
 use crate::types::node::{Namespace, Node};
 use crate::types::pod::Pod;
+use crate::types::resource::{Resource, Stored};
 use crate::types::workload::{Deployment, ReplicaSet};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -41,8 +44,7 @@ impl Before {
     }
 }
 
-/// Checks one object: S0 (it can be parsed), S1 (a bound pod stays on its node), S7 (finalizers and deletion), S8
-/// (generation).
+/// Checks one object: S0 (it can be parsed), S1 (a bound pod stays on its node), S8 (generation).
 pub(super) fn object(change: &Change, found: &mut Vec<Found>) {
     let key = change.key.to_string();
     if let Some(Object::Broken { why, .. }) = &change.new {
@@ -50,24 +52,8 @@ pub(super) fn object(change: &Change, found: &mut Vec<Found>) {
     }
     let (old, new) = (change.old.as_ref(), change.new.as_ref());
     let same = |old: &&Object| new.is_some_and(|new| new.created() == old.created());
-    if let (Some(old_meta), Some(new_meta)) = (old.filter(same).and_then(Object::meta), new.and_then(Object::meta)) {
-        life(&key, old_meta, new_meta, found);
-        if let (Some(old), Some(new)) = (old, new) {
-            generation(&key, old, new, found);
-        }
-    }
-    let replaced = old.filter(|old| !same(old));
-    if let Some(meta) = replaced.and_then(Object::meta)
-        && let finalizers = meta
-            .finalizers
-            .iter()
-            .chain(replaced.and_then(Namespace::of).iter().flat_map(|of| &of.spec.finalizers))
-            .collect::<Vec<_>>()
-        && !finalizers.is_empty()
-        && !meta.is_terminating()
-    {
-        let text = format!("it disappears with finalizers {finalizers:?}, and nobody told it to go");
-        found.push(("S7", key.clone(), text));
+    if let (Some(old), Some(new)) = (old.filter(same), new) {
+        generation(&key, old, new, found);
     }
     let node = |object: Option<&Object>| object.and_then(Pod::of).map_or("", |pod| &pod.spec.node_name).to_owned();
     let (was, is) = (node(old.filter(same)), node(new));
@@ -89,35 +75,73 @@ fn is_creation(change: &Change) -> bool {
     change.new.as_ref().is_some_and(|new| change.old.as_ref().is_none_or(|old| old.created() != new.created()))
 }
 
-/// S4: an object is created in an active namespace.
-pub(super) fn in_active_namespace(cache: &Cache, change: &Change, found: &mut Vec<Found>) {
-    let (name, is_new) =
-        (change.key.namespace(), is_creation(change) && change.new.as_ref().and_then(Object::meta).is_some());
-    if is_new && !name.is_empty() && !cache.get::<Namespace>("", name).is_some_and(|namespace| namespace.is_active()) {
-        found.push((
-            "S4",
-            change.key.to_string(),
-            format!("it is made in namespace {name:?}, which takes nothing new"),
-        ));
+/// S4: an object of any kind is created in an active namespace, and not for a terminating CRD.
+pub(super) fn in_active_namespace(cache: &Cache, change: AnyChange<'_>, found: &mut Vec<Found>) {
+    if change.added().and_then(Any::meta).is_none() {
+        return;
+    }
+    let (key, name) = (change.key, change.key.namespace());
+    if !name.is_empty() && !cache.get::<Namespace>("", name).is_some_and(|namespace| namespace.is_active()) {
+        found.push(("S4", key.to_string(), format!("it is made in namespace {name:?}, which takes nothing new")));
+    }
+    if key.resource().contains('.') && find_builtin(key.resource()).is_none() {
+        let crd = cache.any(&ObjectKey::of_resource(DEFINITIONS, "", key.resource()));
+        if crd.is_none_or(|crd| crd.meta().is_some_and(ObjectMeta::is_terminating)) {
+            found.push(("S4", key.to_string(), "it is created, and its CRD is terminating or gone".to_owned()));
+        }
     }
 }
 
-fn life(key: &str, old: &ObjectMeta, new: &ObjectMeta, found: &mut Vec<Found>) {
-    if old.is_terminating() && !new.is_terminating() {
-        found.push(("S7", key.to_owned(), "deletionTimestamp is taken back".to_owned()));
+/// S14: a namespace or a CRD is removed only after all its objects.
+pub(super) fn leaves_nothing(cache: &Cache, change: AnyChange<'_>, found: &mut Vec<Found>) {
+    let name = change.key.name();
+    let left = match change.key.resource() {
+        _ if change.removed().and_then(Any::meta).is_none() => None,
+        "namespaces" => cache.contents(name).next(),
+        DEFINITIONS => cache.others().find(|(key, _)| key.resource() == name),
+        _ => None,
+    };
+    found.extend(left.map(|(left, _)| ("S14", change.key.to_string(), format!("it is removed, and {left} remains"))));
+}
+
+/// Checks an object of any kind: S7 (finalizers and deletion), S8 (its generation never falls).
+pub(super) fn life(change: AnyChange<'_>, found: &mut Vec<Found>) {
+    let Some(old) = change.old.and_then(Any::meta) else { return };
+    let mut report = |rule, text: String| found.push((rule, change.key.to_string(), text));
+    if change.removed().is_some() {
+        let namespace = if let Some(Any::Typed(object)) = change.old { Namespace::of(object) } else { None };
+        let of_spec = namespace.into_iter().flat_map(|namespace| &namespace.spec.finalizers);
+        let finalizers: Vec<_> = old.finalizers.iter().chain(of_spec).collect();
+        if !finalizers.is_empty() && !old.is_terminating() {
+            report("S7", format!("it disappears with finalizers {finalizers:?}, and nobody told it to go"));
+        }
+    } else if let Some(new) = change.new.and_then(Any::meta) {
+        if old.is_terminating() && !new.is_terminating() {
+            report("S7", "deletionTimestamp is taken back".to_owned());
+        }
+        if new.generation < old.generation {
+            report("S8", format!("generation falls from {} to {}", old.generation, new.generation));
+        }
     }
-    if new.generation < old.generation {
-        let text = format!("generation falls from {} to {}", old.generation, new.generation);
-        found.push(("S8", key.to_owned(), text));
-    }
+}
+
+/// An earlier version may have stored the object with fewer defaults.
+fn with_defaults<T: Resource + Defaults>(object: &Stored<T>) -> T {
+    let mut object = object.to_object();
+    object.fill_in();
+    object
 }
 
 /// S8: `generation` rises exactly when the spec changes, and `observedGeneration` never exceeds it. A bind changes
 /// neither.
 fn generation(key: &str, old: &Object, new: &Object, found: &mut Vec<Found>) {
     let differs = match (old, new) {
-        (Object::ReplicaSet(old), Object::ReplicaSet(new)) => old.spec != new.spec,
-        (Object::Deployment(old), Object::Deployment(new)) => old.spec != new.spec,
+        (Object::ReplicaSet(old), Object::ReplicaSet(new)) => {
+            old.spec != new.spec && with_defaults(old).spec != with_defaults(new).spec
+        }
+        (Object::Deployment(old), Object::Deployment(new)) => {
+            old.spec != new.spec && with_defaults(old).spec != with_defaults(new).spec
+        }
         _ => return,
     };
     let (Some(was), Some(is)) = (old.meta(), new.meta()) else { return };
@@ -238,7 +262,7 @@ pub(super) fn owners(cache: &Cache, changes: &Changes, found: &mut Vec<Found>) {
         let Some(deployment) = deployment.filter(|deployment| deployment.metadata.uid == uid) else { continue };
         let sets = cache.owned_by::<ReplicaSet>(&uid);
         // Pods count until the ReplicaSet has deleted them.
-        let has = |set: &crate::types::resource::Stored<ReplicaSet>| {
+        let has = |set: &Stored<ReplicaSet>| {
             let pods = crate::control::replica_set::owned(cache, set).filter(|pod| pod.is_active()).count();
             (pods as i64).max(i64::from(set.desired_replicas()))
         };

@@ -1,13 +1,15 @@
 //! A local copy of all objects at one revision, with the indexes that reconcilers need.
 //!
-//! In reading order: the cache, and `reflector` (fills it and keeps it up to date).
+//! In reading order: the cache, `other` (the kinds without a struct), and `reflector` (fills it and keeps it up to date).
 //!
 //! Invariants: the cache has all changes of a revision or none; an object is in its indexes exactly as long as it is in
 //! the cache. An object is identified by its key and its creation, so an object that replaced another of the same name
 //! is a different one.
 
+mod other;
 mod reflector;
 
+pub(crate) use other::{Any, AnyChange};
 #[allow(deprecated, reason = "programs written against version 0.1.0 use them")]
 pub use reflector::{Ask, Feed};
 pub use reflector::{Reflector, ReflectorCache, ReflectorCache as Mirror, Request};
@@ -19,7 +21,9 @@ use crate::types::pod::Pod;
 use crate::types::resource::{Resource, Stored};
 use crate::types::workload::{Deployment, ReplicaSet};
 use bytes::Bytes;
+use other::{Other, OtherChange};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 /// An object of any kind.
 #[derive(Clone, Debug)]
@@ -72,6 +76,13 @@ macro_rules! cached {
                 }
             }
 
+            fn to_json(&self) -> Option<serde_json::Value> {
+                match self {
+                    $(Object::$type(held) => Some(crate::types::resource::to_json(&**held)),)*
+                    Object::Broken { .. } => None,
+                }
+            }
+
             /// The revision of its creation.
             pub fn created(&self) -> Revision {
                 match self {
@@ -119,6 +130,9 @@ pub struct Cache {
     cluster_id: u64,
     at: Revision,
     objects: BTreeMap<ObjectKey, Object>,
+    others: BTreeMap<ObjectKey, Arc<Other>>,
+    /// What the last update did to `others`. The released [`Changes`] has no place for it.
+    changed_others: Vec<OtherChange>,
     coords: BTreeMap<Bytes, KeyValue>,
     /// Objects by the uid of each of their owners.
     by_owner: BTreeMap<String, BTreeSet<ObjectKey>>,
@@ -170,9 +184,9 @@ impl Cache {
         self.dependents_of(uid).filter_map(|key| self.objects.get(key).and_then(T::of))
     }
 
-    /// The keys of all objects whose owner references have this uid.
+    /// The keys of all objects of a [`Kind`] whose owner references have this uid.
     pub fn dependents_of<'a>(&'a self, uid: &str) -> impl Iterator<Item = &'a ObjectKey> + use<'a> {
-        self.by_owner.get(uid).into_iter().flatten()
+        self.any_dependents(uid).filter(|key| !key.is_other())
     }
 
     /// All objects of a kind that name an existing owner which was created at this revision.
@@ -249,6 +263,7 @@ impl Cache {
 #[derive(Debug, Default)]
 pub struct Staged {
     objects: Vec<(ObjectKey, Object)>,
+    others: BTreeMap<ObjectKey, Arc<Other>>,
     coords: Vec<KeyValue>,
 }
 
@@ -274,7 +289,15 @@ impl ReflectorCache for Cache {
                     let object = known.cloned().unwrap_or_else(|| Object::read(key.kind, cluster_id, &item));
                     staged.objects.push((key, object));
                 }
-                None => staged.coords.push(item),
+                None => match ObjectKey::parse_other(&item.key) {
+                    Some(key) => {
+                        let known = self.others.get(&key).filter(|_| cluster_id == self.cluster_id);
+                        let known = known.filter(|known| Any::Other(known).modified() == item.modified);
+                        let other = known.cloned().unwrap_or_else(|| Other::read(&key, &item));
+                        staged.others.insert(key, other);
+                    }
+                    None => staged.coords.push(item),
+                },
             }
         }
     }
@@ -294,6 +317,14 @@ impl ReflectorCache for Cache {
                 self.put(key, object, &mut changes);
             }
         }
+        self.changed_others = Vec::new();
+        let gone: Vec<ObjectKey> = self.others.keys().filter(|key| !staged.others.contains_key(key)).cloned().collect();
+        gone.into_iter().for_each(|key| self.set_other(key, None));
+        for (key, other) in staged.others {
+            if !is_known(self.any(&key).map(Any::modified), Any::Other(&other).modified()) {
+                self.set_other(key, Some(other));
+            }
+        }
         for item in staged.coords {
             if !is_known(deleted_coords.remove(&item.key), item.modified) {
                 self.put_coord(item, &mut changes);
@@ -307,12 +338,18 @@ impl ReflectorCache for Cache {
 
     fn apply(&mut self, batch: Batch) -> Changes {
         let mut changes = Changes::default();
+        self.changed_others = Vec::new();
         for event in batch.events {
             // A new watch may repeat known events.
             if event.revision() <= self.at {
                 continue;
             }
             let key = ObjectKey::parse(event.key());
+            if let Some(key) = key.is_none().then(|| ObjectKey::parse_other(event.key())).flatten() {
+                let new = if let WatchEvent::Put(now) = &event { Some(Other::read(&key, now)) } else { None };
+                self.set_other(key, new);
+                continue;
+            }
             match (event, key) {
                 (WatchEvent::Put(now), Some(key)) => {
                     let object = Object::read(key.kind, self.cluster_id, &now);

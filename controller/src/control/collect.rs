@@ -1,89 +1,214 @@
-//! The garbage collector: deletes objects whose owners are gone, and releases the dependents of owners that are deleted
-//! with the option to orphan them.
+//! The garbage collector, for objects of every kind. It deletes objects whose owners are gone, and does the work of
+//! Kubernetes' own finalizers: it orphans or awaits dependents, empties CRDs, and releases unused volumes.
 
 use super::{Now, Plan};
-use crate::api::change::{Deletion, ORPHAN, delete, seen};
-use crate::cache::{Cache, Cached, Object};
+use crate::cache::{Any, Cache};
+use crate::json::Json;
 use crate::keys::ObjectKey;
 use crate::kv::{Guard, Txn};
-use crate::limits::ORPHANS_BATCH_MAX;
-use crate::types::meta::OwnerReference;
+use crate::limits::{EMPTY_BATCH_MAX, FINALIZER_RECHECK_MS, ORPHANS_BATCH_MAX};
+use crate::objects::FINALIZERS;
+use crate::objects::delete::{self, CLEANUP, FOREGROUND, ORPHAN};
+use crate::objects::resources::{DEFINITIONS, Resource};
+use crate::objects::write::{Change, unchanged};
+use crate::types::meta::{ObjectMeta, OwnerReference};
 use crate::types::pod::Pod;
-use crate::types::resource::{Resource, Stored};
-use crate::types::workload::{Deployment, ReplicaSet};
+use serde_json::{Value, json};
 
-/// Reconciles an object: as a dependent, or as an owner that orphans its dependents.
+/// The finalizer of a claim that pods may still use.
+const CLAIM_PROTECTION: &str = "kubernetes.io/pvc-protection";
+
+/// The finalizer of a volume that may still be bound.
+const VOLUME_PROTECTION: &str = "kubernetes.io/pv-protection";
+
+/// Reconciles an object: as one that a finalizer holds, and as a dependent.
 pub fn reconcile(cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
-    match cache.object(key) {
-        Some(Object::Pod(pod)) => collect_object(cache, pod, now),
-        Some(Object::ReplicaSet(set)) => collect_object(cache, set, now),
-        Some(Object::Deployment(deployment)) => collect_object(cache, deployment, now),
-        // Nodes and namespaces have no owners. The owners of an object that cannot be parsed are unknown.
-        _ => Plan::default(),
-    }
-}
-
-fn collect_object<T: Cached + crate::api::change::Rules>(cache: &Cache, object: &Stored<T>, now: Now) -> Plan {
     let mut plan = Plan::default();
-    let meta = object.meta();
-    if meta.is_terminating() {
-        if meta.finalizers.iter().any(|finalizer| finalizer == ORPHAN) {
-            plan.txns.extend(orphan(cache, object));
-        }
-        return plan;
-    }
-    if meta.owner_references.is_empty() || meta.owner_references.iter().any(|owner| is_there(cache, object, owner)) {
-        return plan;
-    }
-    // All owners are gone from this cache. The guards check that they are gone from the store.
-    let gone = meta.owner_references.iter().filter_map(|owner| owner_key(object, owner));
-    let Ok(Some(txn)) = delete(object, &Deletion::default(), now.time) else { return plan };
-    let txn = gone.fold(txn, |txn, key| match cache.object(&key) {
-        // The name belongs to another object now; the owner is still gone.
-        Some(other) => txn.guard(Guard::Alive { key: key.to_string().into(), created: other.created() }),
-        None => txn.guard(Guard::Absent { key: key.to_string().into() }),
-    });
-    plan.txns.push(txn);
+    // The owners and finalizers of an object that cannot be parsed are unknown.
+    let Some((object, meta)) = cache.any(key).and_then(|object| Some((object, object.meta()?))) else { return plan };
+    let mut finalizers = meta.finalizers.iter().filter(|_| meta.is_terminating());
+    let step = finalizers.find_map(|finalizer| finalize(cache, key, meta, finalizer, now, &mut plan));
+    plan.txns.extend(step.or_else(|| follow_owners(cache, key, object, meta, now)));
     plan
 }
 
-fn owner_key<T: Resource>(object: &Stored<T>, owner: &OwnerReference) -> Option<ObjectKey> {
-    owner.key(&object.meta().namespace)
+/// Does the next step of a finalizer's work, and at last removes it. `None` if it has to wait, or is not the collector's.
+fn finalize(cache: &Cache, key: &ObjectKey, meta: &ObjectMeta, name: &str, now: Now, plan: &mut Plan) -> Option<Txn> {
+    let is_needed = match (name, key.resource()) {
+        (ORPHAN, _) => match orphan(cache, &meta.uid) {
+            None => false,
+            step => return step,
+        },
+        // The dependents delete themselves, and each change of one queues its owner.
+        (FOREGROUND, _) if is_blocked(cache, key, &meta.uid) => return None,
+        (FOREGROUND, _) => false,
+        (CLEANUP, DEFINITIONS) if has_resources(cache, key) => return delete_resources(cache, key, now),
+        // Once the CRD is gone, an owner of its kind cannot be looked up.
+        (CLEANUP, DEFINITIONS) => has_dependents(cache, key),
+        (CLAIM_PROTECTION, "persistentvolumeclaims") => is_mounted(cache, key),
+        (VOLUME_PROTECTION, "persistentvolumes") => {
+            cache.any(key)?.to_stored(key)?.object["status"]["phase"] == "Bound"
+        }
+        _ => return None,
+    };
+    if is_needed {
+        plan.requeue_at(now.ms + FINALIZER_RECHECK_MS);
+        return None;
+    }
+    without_finalizer(cache, key, name)
 }
 
-/// Whether the named owner exists. An owner of an unknown kind, or one that cannot be parsed, counts as existing: its
-/// dependents stay until a user has repaired or deleted it.
-fn is_there<T: Resource>(cache: &Cache, object: &Stored<T>, owner: &OwnerReference) -> bool {
-    let Some(key) = owner_key(object, owner) else { return true };
-    cache.object(&key).is_some_and(|found| found.meta().is_none_or(|meta| meta.uid == owner.uid))
+/// The next step of each terminating CRD, where no controllers run: dependents are not collected there.
+#[cfg(feature = "api-server")]
+pub(crate) fn empty_crds(cache: &Cache, now: Now) -> Vec<Txn> {
+    let held = cache.crds().filter(|(_, crd)| Any::Other(crd).meta().is_some_and(|meta| waits_for(meta, CLEANUP)));
+    let step = |key| match has_resources(cache, key) {
+        true => delete_resources(cache, key, now),
+        false => without_finalizer(cache, key, CLEANUP),
+    };
+    held.filter_map(|(key, _)| step(key)).collect()
 }
 
-/// Removes the owner from its dependents, and the finalizer from the owner once it has none.
-fn orphan<T: Cached + crate::api::change::Rules>(cache: &Cache, owner: &Stored<T>) -> Option<Txn> {
-    let uid = &owner.meta().uid;
-    let mut txn = Txn::new();
-    for key in cache.dependents_of(uid).take(ORPHANS_BATCH_MAX) {
-        let more = match cache.object(key) {
-            Some(Object::Pod(dependent)) => released::<Pod>(dependent, uid),
-            Some(Object::ReplicaSet(dependent)) => released::<ReplicaSet>(dependent, uid),
-            Some(Object::Deployment(dependent)) => released::<Deployment>(dependent, uid),
-            _ => continue,
-        };
+fn has_resources(cache: &Cache, crd: &ObjectKey) -> bool {
+    cache.others().any(|(key, _)| key.resource() == crd.name())
+}
+
+fn delete_resources(cache: &Cache, crd: &ObjectKey, now: Now) -> Option<Txn> {
+    delete_all(cache.others().filter(|(key, _)| key.resource() == crd.name()), now)
+}
+
+/// Whether an object that is not terminating still names an owner of the CRD's kind.
+fn has_dependents(cache: &Cache, crd: &ObjectKey) -> bool {
+    cache.everything().any(|(key, object)| {
+        let owners = object.meta().filter(|meta| !meta.is_terminating()).into_iter();
+        let mut keys =
+            owners.flat_map(|meta| &meta.owner_references).flat_map(|one| cache.owner_key(one, key.namespace()));
+        keys.any(|owner| owner.resource() == crd.name())
+    })
+}
+
+fn is_mounted(cache: &Cache, claim: &ObjectKey) -> bool {
+    let running = cache.in_namespace::<Pod>(claim.namespace()).filter(|pod| !pod.spec.node_name.is_empty());
+    let mut volumes = running.filter_map(|pod| pod.spec.extra.get("volumes")).flat_map(|all| all.items(""));
+    volumes.any(|volume| volume.text("persistentVolumeClaim.claimName") == claim.name())
+}
+
+/// Whether a foreground deletion has to wait: a dependent blocks it, or has not been deleted yet.
+fn is_blocked(cache: &Cache, owner: &ObjectKey, uid: &str) -> bool {
+    cache.any_dependents(uid).any(|key| {
+        let Some(meta) = cache.any(key).and_then(Any::meta) else { return false };
+        meta.owner_references.iter().any(|named| {
+            let is_owner = named.uid == uid && cache.owner_key(named, key.namespace()).as_ref() == Some(owner);
+            is_owner && (named.block_owner_deletion || !meta.is_terminating())
+        })
+    })
+}
+
+/// Removes an owner from some of its dependents; `None` if it has none.
+fn orphan(cache: &Cache, uid: &str) -> Option<Txn> {
+    let released = cache.any_dependents(uid).filter_map(|key| without_owners(key, cache.any(key)?, &[uid]));
+    batch(released.take(ORPHANS_BATCH_MAX))
+}
+
+/// Deletes an object that no owner keeps, or removes the references to the owners that do not keep it.
+fn follow_owners(cache: &Cache, key: &ObjectKey, object: Any<'_>, meta: &ObjectMeta, now: Now) -> Option<Txn> {
+    let (mut guards, mut lost, mut is_awaited) = (Txn::new(), Vec::new(), false);
+    for named in &meta.owner_references {
+        match owner(cache, named, key.namespace()) {
+            Owner::Keeps => continue,
+            Owner::Waits => is_awaited = true,
+            Owner::Gone(guard) => guards = guards.guard(guard),
+        }
+        lost.push(&*named.uid);
+    }
+    let txn = match lost.len() {
+        0 => None,
+        count if count < meta.owner_references.len() => without_owners(key, object, &lost),
+        _ if meta.is_terminating() => None,
+        _ => {
+            let has_dependents = cache.any_dependents(&meta.uid).next().is_some();
+            delete(key, object, if is_awaited && has_dependents { "Foreground" } else { "Background" }, now)
+        }
+    }?;
+    // The guards are a second line of defence, so an object with more owners than they allow does without.
+    Some(if txn.fits_with(&guards) { txn.and(guards) } else { txn })
+}
+
+/// What an owner means for its dependent.
+enum Owner {
+    Keeps,
+    /// It is deleted in the foreground.
+    Waits,
+    /// With the guard that it is gone from the store, too.
+    Gone(Guard),
+}
+
+/// An owner of an unknown kind, or one that cannot be parsed, counts as existing: its dependents stay until a user has
+/// repaired or deleted it.
+fn owner(cache: &Cache, named: &OwnerReference, namespace: &str) -> Owner {
+    let Some(key) = cache.owner_key(named, namespace) else { return Owner::Keeps };
+    let Some(found) = cache.any(&key) else { return Owner::Gone(Guard::Absent { key: key.to_string().into() }) };
+    match found.meta() {
+        // The name belongs to another object now.
+        Some(meta) if meta.uid != named.uid => {
+            Owner::Gone(Guard::Alive { key: key.to_string().into(), created: found.created() })
+        }
+        Some(meta) if waits_for(meta, FOREGROUND) && !waits_for(meta, ORPHAN) => Owner::Waits,
+        _ => Owner::Keeps,
+    }
+}
+
+/// Whether an object is terminating, and held by this finalizer.
+pub(super) fn waits_for(meta: &ObjectMeta, finalizer: &str) -> bool {
+    meta.is_terminating() && meta.finalizers.iter().any(|own| own == finalizer)
+}
+
+/// Deletes some of the objects that are not terminating yet; `None` if there are none.
+pub(super) fn delete_all<'a>(objects: impl Iterator<Item = (&'a ObjectKey, Any<'a>)>, now: Now) -> Option<Txn> {
+    let live = objects.filter(|(_, object)| !object.meta().is_some_and(ObjectMeta::is_terminating));
+    batch(live.filter_map(|(key, object)| delete(key, object, "Background", now)).take(EMPTY_BATCH_MAX))
+}
+
+/// Joins as many transactions as fit into one.
+fn batch(mut parts: impl Iterator<Item = Txn>) -> Option<Txn> {
+    let mut txn = parts.next()?;
+    for more in parts {
         if !txn.fits_with(&more) {
             break;
         }
         txn = txn.and(more);
     }
-    if !txn.is_empty() {
-        return Some(txn);
-    }
-    let mut new = owner.to_object();
-    new.meta_mut().finalizers.retain(|finalizer| finalizer != ORPHAN);
-    crate::api::change::update(owner, new, crate::api::change::UpdateScope::Spec).ok().flatten()
+    Some(txn)
 }
 
-fn released<T: Resource>(dependent: &Stored<T>, uid: &str) -> Txn {
-    let mut new = dependent.to_object();
-    new.meta_mut().owner_references.retain(|owner| owner.uid != uid);
-    Txn::new().guard(seen(dependent)).put(dependent.key().to_string(), new.to_stored())
+/// An object that cannot be parsed is removed at once, since its finalizers are unknown.
+fn delete(key: &ObjectKey, object: Any<'_>, policy: &str, now: Now) -> Option<Txn> {
+    let Some(old) = object.to_stored(key) else {
+        return Some(unchanged(key.to_string(), object.modified()).delete(key.to_string()));
+    };
+    let resource = Resource::of_key(key);
+    let (new, change) = delete::delete(&resource, &old, &json!({"propagationPolicy": policy}), now.time).ok()?;
+    change?.txn(&resource, new).ok()
+}
+
+fn without_finalizer(cache: &Cache, key: &ObjectKey, name: &str) -> Option<Txn> {
+    edit(key, cache.any(key)?, |object| retain(object, FINALIZERS, |finalizer| finalizer != name))
+}
+
+fn without_owners(key: &ObjectKey, object: Any<'_>, uids: &[&str]) -> Option<Txn> {
+    edit(key, object, |object| retain(object, "metadata.ownerReferences", |owner| !uids.contains(&owner.text("uid"))))
+}
+
+/// Removes items of a list, and the list once it is empty.
+pub(super) fn retain(object: &mut Value, path: &str, keeps: impl Fn(&Value) -> bool) {
+    let kept: Vec<Value> = object.items(path).iter().filter(|item| keeps(item)).cloned().collect();
+    object.set(path, Some(kept).filter(|kept| !kept.is_empty()));
+}
+
+/// Changes an object without validation, so that an invalid one is collected, too. `None` if nothing changes.
+pub(super) fn edit(key: &ObjectKey, object: Any<'_>, change: impl FnOnce(&mut Value)) -> Option<Txn> {
+    let (resource, old) = (Resource::of_key(key), object.to_stored(key)?);
+    let mut new = old.object.clone();
+    change(&mut new);
+    (new != old.object).then(|| Change::of(&resource, &old, &new).txn(&resource, new).ok())?
 }

@@ -1,10 +1,12 @@
 //! Maps changes in the cache to the keys that each controller has to reconcile, and queues them.
 
 use super::{InvolvedObject, Now, Plan, collect, deployment, namespace, node, replica_set};
-use crate::cache::{Cache, Cached as _, Change, Changes, Object};
+use crate::cache::{Any, AnyChange, Cache, Cached as _, Change, Changes, Object};
 use crate::keys::{Coord, Kind, ObjectKey};
 use crate::kv::{Outcome, Revision};
 use crate::limits::HEARTBEAT_MS;
+use crate::objects::delete::FOREGROUND;
+use crate::objects::resources::DEFINITIONS;
 use crate::queue::{Priority, Queue};
 use crate::types::meta::ObjectMeta;
 use crate::types::node::Node;
@@ -98,10 +100,19 @@ pub struct Manager {
 }
 
 impl Manager {
-    /// Queues everything that the changes affect.
+    /// Queues everything that the cache's last update affects. A review also queues the objects of the kinds that
+    /// `changes` cannot name.
     pub fn changed(&mut self, cache: &Cache, changes: &Changes, priority: Priority) {
         for change in &changes.objects {
             self.object(cache, change, priority);
+        }
+        for change in cache.any_changes(changes) {
+            self.garbage(cache, change, priority);
+        }
+        if priority == Priority::Review {
+            for (key, _) in cache.others().filter(|(_, object)| may_be_garbage(*object)) {
+                self.queue.add((Controller::Collector, key.clone()), priority);
+            }
         }
         for coord in &changes.coords {
             match coord {
@@ -182,34 +193,37 @@ impl Manager {
                 self.adopters(cache, key, meta, priority);
             }
         }
-        if key.kind.is_namespaced() {
-            let room = ObjectKey::new(Kind::Namespace, "", key.namespace());
-            self.queue.add((Controller::Namespace, room), priority);
-            let has_to_look = |meta: &ObjectMeta| !meta.owner_references.is_empty() || meta.is_terminating();
-            if change.new.as_ref().and_then(Object::meta).is_some_and(has_to_look) {
-                self.queue.add((Controller::Collector, key.clone()), priority);
-            }
-        }
-        // The dependents of a deleted owner are garbage.
-        let is_other = |old: &&Object| change.new.as_ref().is_none_or(|new| new.created() != old.created());
-        match change.old.as_ref().filter(is_other).map(Object::meta) {
-            Some(Some(deleted)) => {
-                for dependent in cache.dependents_of(&deleted.uid) {
-                    self.queue.add((Controller::Collector, dependent.clone()), priority);
-                }
-            }
-            Some(None) => self.dependents_by_name(cache, key, priority),
-            None => {}
-        }
     }
 
-    /// Queues the dependents of a deleted owner that could not be parsed, whose uid is unknown.
-    fn dependents_by_name(&mut self, cache: &Cache, owner: &ObjectKey, priority: Priority) {
-        for kind in Kind::ALL.into_iter().filter(|kind| kind.is_namespaced()) {
-            for (key, object) in cache.keys(kind) {
-                let mut owners = object.meta().into_iter().flat_map(|meta| &meta.owner_references);
-                if owners.any(|named| named.key(key.namespace()).as_ref() == Some(owner)) {
-                    self.queue.add((Controller::Collector, key.clone()), priority);
+    /// Queues the work of the garbage collector and the namespace controller.
+    fn garbage(&mut self, cache: &Cache, change: AnyChange<'_>, priority: Priority) {
+        let AnyChange { key, old, new } = change;
+        if !key.namespace().is_empty() {
+            self.queue.add((Controller::Namespace, ObjectKey::new(Kind::Namespace, "", key.namespace())), priority);
+        }
+        let mut collect = |key: &ObjectKey| self.queue.add((Controller::Collector, key.clone()), priority);
+        if new.is_some_and(may_be_garbage) {
+            collect(key);
+        }
+        // A terminating owner or CRD may have waited for this change.
+        let named = old.into_iter().chain(new).filter_map(Any::meta).flat_map(|meta| &meta.owner_references);
+        let owners = named.filter_map(|owner| cache.owner_key(owner, key.namespace()));
+        let crd = key.is_other().then(|| ObjectKey::of_resource(DEFINITIONS, "", key.resource()));
+        let is_terminating =
+            |key: &ObjectKey| cache.any(key).and_then(Any::meta).is_some_and(ObjectMeta::is_terminating);
+        owners.chain(crd).filter(is_terminating).for_each(|key| collect(&key));
+        let awaits = new.and_then(Any::meta).filter(|meta| collect::waits_for(meta, FOREGROUND));
+        for owner in change.removed().and_then(Any::meta).into_iter().chain(awaits) {
+            cache.any_dependents(&owner.uid).for_each(&mut collect);
+        }
+        // The uid of an owner that could not be parsed is unknown, and a new CRD makes owners of its kind known.
+        let is_new_crd = key.resource() == DEFINITIONS && change.added().is_some();
+        if is_new_crd || old.is_some_and(|old| old.meta().is_none()) {
+            for (dependent, object) in cache.everything() {
+                let named = object.meta().into_iter().flat_map(|meta| &meta.owner_references);
+                let mut owners = named.filter_map(|owner| cache.owner_key(owner, dependent.namespace()));
+                if owners.any(|owner| owner == *key || is_new_crd && owner.resource() == key.name()) {
+                    collect(dependent);
                 }
             }
         }
@@ -230,14 +244,12 @@ impl Manager {
     fn owners(&mut self, key: &ObjectKey, meta: &ObjectMeta, priority: Priority) {
         for owner in &meta.owner_references {
             let Some(kind) = Kind::of_name(&owner.kind) else { continue };
-            let owner = ObjectKey::new(kind, key.namespace(), &owner.name);
-            match kind {
-                Kind::ReplicaSet => self.queue.add((Controller::ReplicaSet, owner.clone()), priority),
-                Kind::Deployment => self.queue.add((Controller::Deployment, owner.clone()), priority),
-                _ => {}
-            }
-            // An owner that orphans its dependents may have none left.
-            self.queue.add((Controller::Collector, owner), priority);
+            let controller = match kind {
+                Kind::ReplicaSet => Controller::ReplicaSet,
+                Kind::Deployment => Controller::Deployment,
+                _ => continue,
+            };
+            self.queue.add((controller, ObjectKey::new(kind, key.namespace(), &owner.name)), priority);
         }
     }
 
@@ -299,4 +311,8 @@ impl Manager {
     pub fn waiting(&self) -> usize {
         self.queue.waiting()
     }
+}
+
+fn may_be_garbage(object: Any<'_>) -> bool {
+    object.meta().is_some_and(|meta| !meta.owner_references.is_empty() || meta.is_terminating())
 }

@@ -1,54 +1,81 @@
-//! The namespace controller: deletes everything in a terminating namespace, then removes its finalizer.
+//! The namespace controller: gives an active namespace its default ServiceAccount; deletes everything in a terminating
+//! one, then removes its finalizer.
 
+use super::collect::{delete_all, edit, retain};
 use super::{Now, Plan};
-use crate::api::change::{Deletion, Rules, UpdateScope, delete, delete_unreadable, update};
-use crate::api::defaults::NAMESPACE_FINALIZER;
-use crate::cache::{Cache, Cached};
+use crate::cache::Cache;
+use crate::identity::derived;
+use crate::json::Json;
 use crate::keys::ObjectKey;
 use crate::kv::Txn;
-use crate::limits::EMPTY_BATCH_MAX;
+use crate::objects::defaults::NAMESPACE_FINALIZER;
+use crate::objects::{resources, write};
 use crate::types::node::Namespace;
-use crate::types::pod::Pod;
-use crate::types::workload::{Deployment, ReplicaSet};
+use crate::types::resource::Stored;
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+
+const ACCOUNTS: &str = "serviceaccounts";
 
 /// Reconciles a namespace.
 pub fn reconcile(cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
-    let mut plan = Plan::default();
-    let Some(namespace) =
-        cache.get::<Namespace>("", key.name()).filter(|namespace| namespace.metadata.is_terminating())
-    else {
-        return plan;
-    };
-    // Owners first: they would replace deleted pods.
-    let mut left = empty::<Deployment>(cache, key.name(), now, &mut plan);
-    left += empty::<ReplicaSet>(cache, key.name(), now, &mut plan);
-    left += empty::<Pod>(cache, key.name(), now, &mut plan);
-    let keeps = |finalizer: &String| finalizer != NAMESPACE_FINALIZER;
-    if left == 0 && !namespace.spec.finalizers.iter().all(keeps) {
-        let mut new = namespace.to_object();
-        new.spec.finalizers.retain(keeps);
-        plan.txns.extend(update(namespace, new, UpdateScope::Spec).ok().flatten());
-    }
-    plan
+    let txn = cache.get::<Namespace>("", key.name()).and_then(|namespace| match namespace.metadata.is_terminating() {
+        true => delete_all(cache.contents(key.name()), now).or_else(|| finish(cache, key, now)),
+        false => default_account(cache, namespace, now),
+    });
+    Plan { txns: txn.into_iter().collect(), ..Plan::default() }
 }
 
-/// Deletes the namespace's objects of a kind. Returns how many were there.
-fn empty<T: Cached + Rules>(cache: &Cache, namespace: &str, now: Now, plan: &mut Plan) -> usize {
-    let mut txn = Txn::new();
-    let mut count = 0;
-    for (key, object) in cache.keys_in_namespace(T::KIND, namespace) {
-        count += 1;
-        let more = match T::of(object) {
-            Some(object) => delete(object, &Deletion::default(), now.time).ok().flatten(),
-            None => Some(delete_unreadable::<T>(key, object.modified())),
-        };
-        let Some(more) = more else { continue };
-        if txn.writes().len() < EMPTY_BATCH_MAX && txn.fits_with(&more) {
-            txn = txn.and(more);
+fn default_account(cache: &Cache, namespace: &Stored<Namespace>, now: Now) -> Option<Txn> {
+    let meta = &namespace.metadata;
+    if cache.any(&ObjectKey::of_resource(ACCOUNTS, &meta.name, "default")).is_some() {
+        return None;
+    }
+    let metadata = json!({"name": "default", "namespace": meta.name});
+    let mut account = json!({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": metadata});
+    // An account that was deleted is created again from a later revision.
+    let uid = derived(&meta.uid, crate::cache::ReflectorCache::at(cache), now.time, ACCOUNTS);
+    let place = write::Namespace { modified: namespace.modified, is_active: namespace.is_active() };
+    let resource = resources::named(ACCOUNTS);
+    let change = write::create(&resource, &mut account, &uid, now.time, Some(place), &|_, _| Vec::new()).ok()?;
+    change.txn(&resource, account).ok()
+}
+
+/// Removes the finalizer of an empty namespace. Until then its conditions say what remains.
+fn finish(cache: &Cache, key: &ObjectKey, now: Now) -> Option<Txn> {
+    let contents = || cache.contents(key.name());
+    let resources = counted(contents().map(|(key, _)| key.qualified()), "has");
+    let metadata = contents().filter_map(|(_, object)| object.meta());
+    let finalizers = counted(metadata.flat_map(|meta| meta.finalizers.iter().cloned()), "in");
+    edit(key, cache.any(key)?, |namespace| {
+        if resources.is_empty() {
+            retain(namespace, "spec.finalizers", |finalizer| finalizer != NAMESPACE_FINALIZER);
         }
-    }
-    if !txn.is_empty() {
-        plan.txns.push(txn);
-    }
-    count
+        let conditions = [
+            ("NamespaceContentRemaining", "SomeResourcesRemain", "Some resources are remaining", resources),
+            (
+                "NamespaceFinalizersRemaining",
+                "SomeFinalizersRemain",
+                "Some content in the namespace has finalizers remaining",
+                finalizers,
+            ),
+        ];
+        let condition = |(r#type, reason, text, names): (&str, &str, &str, String)| {
+            let mut condition = json!({"type": r#type, "status": "True", "reason": reason});
+            condition.set("message", format!("{text}: {names}"));
+            condition.copy("lastTransitionTime", namespace.condition(r#type));
+            condition.fill("lastTransitionTime", now.time.to_string());
+            condition
+        };
+        let all: Vec<Value> = conditions.into_iter().filter(|(.., names)| !names.is_empty()).map(condition).collect();
+        namespace.set("status.conditions", Some(all).filter(|all| !all.is_empty()));
+    })
+}
+
+/// Each name with its count, as in a namespace's conditions.
+fn counted(names: impl Iterator<Item = String>, word: &str) -> String {
+    let mut counts = BTreeMap::<_, usize>::new();
+    names.for_each(|name| *counts.entry(name).or_default() += 1);
+    let parts = counts.iter().map(|(name, count)| format!("{name} {word} {count} resource instances"));
+    parts.collect::<Vec<_>>().join(", ")
 }

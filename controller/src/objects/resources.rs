@@ -2,7 +2,7 @@
 
 use super::schema::{Schema, builtin};
 use crate::json::Json;
-use crate::keys::{EVENTS, Kind, ROOT};
+use crate::keys::{EVENTS, Kind, ObjectKey, ROOT};
 use crate::kv::Revision;
 use serde_json::Value;
 use std::sync::{Arc, LazyLock};
@@ -14,7 +14,7 @@ pub(crate) const DEFINITIONS: &str = "customresourcedefinitions.apiextensions.k8
 pub(crate) const RBAC: &str = "rbac.authorization.k8s.io";
 
 /// One version of a resource.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Resource {
     pub(crate) group: String,
     pub(crate) version: String,
@@ -57,6 +57,14 @@ pub(crate) fn named(qualified: &str) -> Arc<Resource> {
 }
 
 impl Resource {
+    /// The resource of a stored object. Of a custom one it knows only the keys, which is enough to delete the object.
+    pub(crate) fn of_key(key: &ObjectKey) -> Arc<Self> {
+        let plural = key.qualified();
+        let is_namespaced = !key.namespace().is_empty();
+        let builtin = find_builtin(&plural).filter(|builtin| builtin.is_namespaced == is_namespaced);
+        builtin.unwrap_or_else(|| Arc::new(Self { plural, is_namespaced, ..Self::default() }))
+    }
+
     fn of_line(line: &str) -> Option<Self> {
         let [api_version, plural, kind, scope, short_names, categories, subresources] =
             line.split(' ').collect::<Vec<_>>().try_into().ok()?;

@@ -54,7 +54,7 @@ pub(crate) struct Change {
 
 impl Change {
     /// Replaces an object that was read, or removes it if it is terminating and nothing holds it.
-    pub(super) fn of(resource: &Resource, old: &Stored, new: &Value) -> Self {
+    pub(crate) fn of(resource: &Resource, old: &Stored, new: &Value) -> Self {
         let (key, removes) = (key_of(resource, new), new.is_terminating() && !is_held(resource, new));
         let mut txn = unchanged(key.clone(), old.modified);
         // A node's heartbeats and annotations must not refuse the binds that are in flight.

@@ -44,6 +44,13 @@ pub trait Resource: Field + Send + Sync + 'static {
     fn clone_object(&self) -> Self;
 }
 
+/// An object as JSON, with `apiVersion` and `kind`.
+pub(crate) fn to_json<T: Resource>(object: &T) -> serde_json::Value {
+    let mut json = serde_json::to_value(object).expect("objects have text as keys");
+    (json["apiVersion"], json["kind"]) = (T::KIND.api_version().into(), T::KIND.name().into());
+    json
+}
+
 macro_rules! resources {
     ($($type:ident),*) => {$(
         impl Resource for $type {

@@ -1,7 +1,8 @@
 //! What the server does for single kinds beyond the rules in `objects`, mostly because it needs the store for it.
 //!
-//! In reading order: the two steps here, `pods`, `services`.
+//! In reading order: the two steps here, `events`, `pods`, `services`.
 
+mod events;
 mod pods;
 pub(crate) mod services;
 

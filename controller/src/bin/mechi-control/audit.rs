@@ -152,7 +152,7 @@ async fn show<K: Kv>(kv: &K, finding: &Finding, events: &[WatchEvent], out: &mut
     let end = [finding.key.as_bytes(), &[0]].concat().into();
     let range = Range { key: finding.key.clone().into(), end, limit: 1, revision: finding.revision - 1 };
     let before = match kv.range(range).await {
-        Ok(page) => page.items.first().map_or("absent".to_owned(), |item| text(&item.value)),
+        Ok(page) => page.items.first().map_or("absent".to_owned(), text),
         Err(error) => format!("not to be had any more: {error}"),
     };
     writeln!(out, "  before: {} {before}", finding.key)?;
@@ -165,7 +165,7 @@ async fn show<K: Kv>(kv: &K, finding: &Finding, events: &[WatchEvent], out: &mut
                 now.modified,
                 now.created,
                 now.version,
-                text(&now.value)
+                text(now)
             )?,
             WatchEvent::Delete { revision, .. } => writeln!(out, "  revision {revision} delete {key}")?,
         }
@@ -173,7 +173,10 @@ async fn show<K: Kv>(kv: &K, finding: &Finding, events: &[WatchEvent], out: &mut
     Ok(())
 }
 
-fn text(value: &[u8]) -> String {
+fn text(KeyValue { key, value, .. }: &KeyValue) -> String {
+    if key.starts_with(format!("{ROOT}secrets/").as_bytes()) {
+        return format!("(a Secret of {} bytes)", value.len());
+    }
     let shown = String::from_utf8_lossy(&value[..value.len().min(SHOWN_BYTES_MAX)]).into_owned();
     if value.len() > SHOWN_BYTES_MAX { format!("{shown}… ({} bytes)", value.len()) } else { shown }
 }

@@ -55,13 +55,19 @@ struct Plane {
 
 impl Plane {
     /// Returns once the API answers and all nodes are ready.
-    async fn start(nodes: &Nodes, address: SocketAddr, credentials: Credentials, faults: Option<Plan>) -> Result<Self> {
+    async fn start(
+        nodes: &Nodes,
+        address: SocketAddr,
+        credentials: Option<Credentials>,
+        faults: Option<Plan>,
+    ) -> Result<Self> {
         let socket = TcpListener::bind(address).await.with_context(|| format!("listen on {address}"))?;
         let (kv, (kills, killed)) = (Local::new(1), mpsc::channel(KILLS_MAX));
         let mut options = Options::default();
         (options.has_controllers, options.nodes, options.faults) = (true, Some(kills), Faults::new(faults));
         let api = ApiServer::start(kv.clone(), options).await?;
         let (address, mut tasks) = (socket.local_addr()?, JoinSet::new());
+        let credentials = credentials.map_or_else(|| api.credentials(address), Ok)?;
         tasks.spawn(api.clone().serve(socket, credentials.clone()));
         let (running, stop) = watch::channel(false);
         let (metrics, identity) = (Arc::new(Metrics::default()), crate::identity_of_process());

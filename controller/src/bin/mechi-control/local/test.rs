@@ -5,7 +5,6 @@ use super::{Nodes, Plane};
 use crate::limits::STOP_MAX;
 use crate::{clock, log};
 use anyhow::{Context as _, Result};
-use mechi_controller::apiserver::Credentials;
 use mechi_controller::apiserver::faults::{Fault, Kind, Plan};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use std::ffi::OsString;
@@ -68,7 +67,7 @@ impl Test {
     async fn once(&self, plan: Option<Plan>, stop: &mut watch::Receiver<bool>) -> Result<(u8, Vec<Fault>)> {
         clock::reset();
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-        let mut plane = Plane::start(&self.nodes, address, Credentials::generate(address)?, plan).await?;
+        let mut plane = Plane::start(&self.nodes, address, None, plan).await?;
         let folder = tempfile::Builder::new().prefix("mechi-control-").tempdir().context("make a temporary folder")?;
         let mut command = Command::new(&self.command[0]);
         // kubectl would otherwise leave a cache for each port in the user's home.

@@ -40,8 +40,8 @@ impl Up {
             self.listen
         );
         let credentials = match self.tls_cert.as_ref().zip(self.tls_key.as_ref()) {
-            Some((chain, key)) => Credentials::read(chain, key, self.client_ca.as_deref())?,
-            None => Credentials::generate(self.listen)?,
+            Some((chain, key)) => Some(Credentials::read(chain, key, self.client_ca.as_deref())?),
+            None => None,
         };
         let mut plane = Plane::start(&self.nodes, self.listen, credentials, None).await?;
         let folder = tempfile::Builder::new().prefix("mechi-control-").tempdir().context("make a temporary folder")?;
