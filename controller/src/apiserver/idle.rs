@@ -1,6 +1,6 @@
 //! Tells when a connection is idle.
 
-use super::limits::{IDLE_MAX, WATCH_SECONDS_MAX};
+use super::limits::WATCH_SECONDS_MAX;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -18,12 +18,12 @@ impl Activity {
         Busy(self.clone())
     }
 
-    /// Waits until there was no request for [`IDLE_MAX`], or until a client has not read a watch that is long over.
-    pub(super) async fn idle(&self) {
+    /// Waits until there was no request for so long, or until a client has not read a watch that is long over.
+    pub(super) async fn idle(&self, wait: Duration) {
         let mut count = self.0.subscribe();
         loop {
             let busy_seconds = if *count.borrow_and_update() == 0 { 0 } else { WATCH_SECONDS_MAX };
-            if timeout(IDLE_MAX + Duration::from_secs(busy_seconds), count.changed()).await.is_err() {
+            if timeout(wait.saturating_add(Duration::from_secs(busy_seconds)), count.changed()).await.is_err() {
                 return;
             }
         }

@@ -85,7 +85,7 @@ async fn connection(api: Arc<ApiServer>, stream: TcpStream, tls: TlsAcceptor) {
     let mut serving = std::pin::pin!(http.serve_connection(TokioIo::new(stream), service));
     tokio::select! {
         _ = serving.as_mut() => {}
-        () = activity.idle() => {
+        () = activity.idle(api.idle_timeout) => {
             serving.as_mut().graceful_shutdown();
             // The connection is dropped whether or not the client takes part.
             let _ = tokio::time::timeout(CLOSE_MAX, serving).await;

@@ -73,13 +73,13 @@ use bytes::Bytes;
 use call::Call;
 use credentials::SharedKeys;
 use faults::Faults;
-use limits::{REQUESTS_MAX, WATCHES_MAX};
+use limits::{IDLE_MAX, REQUESTS_MAX, WATCHES_MAX};
 use mechi_pki::jwt;
 use serde_json::{Value, json};
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
@@ -100,6 +100,8 @@ pub struct Options {
     pub has_controllers: bool,
     /// Whether other processes share the store, or later ones will. Its clock then cannot be moved.
     pub is_durable: bool,
+    /// A connection without a request for so long is closed.
+    pub idle_timeout: Duration,
     /// Takes the names of simulated nodes that are to die.
     #[doc(hidden)]
     pub nodes: Option<mpsc::Sender<String>>,
@@ -110,7 +112,14 @@ pub struct Options {
 impl Default for Options {
     fn default() -> Self {
         let service_network = SERVICE_NETWORK.to_owned();
-        Self { service_network, has_controllers: false, is_durable: false, nodes: None, faults: Faults::new(None) }
+        Self {
+            service_network,
+            has_controllers: false,
+            is_durable: false,
+            idle_timeout: IDLE_MAX,
+            nodes: None,
+            faults: Faults::new(None),
+        }
     }
 }
 
@@ -119,6 +128,7 @@ pub struct ApiServer {
     kv: Arc<dyn Backend>,
     has_controllers: bool,
     is_durable: bool,
+    idle_timeout: Duration,
     shared_keys: SharedKeys,
     service_addresses: kinds::services::Addresses,
     token_keys: jwt::Keys,
@@ -163,7 +173,7 @@ impl ApiServer {
     }
 
     async fn start_on(kv: Arc<dyn Backend>, options: Options) -> anyhow::Result<Arc<Self>> {
-        let Options { service_network, has_controllers, is_durable, nodes, faults } = options;
+        let Options { service_network, has_controllers, is_durable, idle_timeout, nodes, faults } = options;
         let service_addresses = kinds::services::addresses(&service_network)
             .with_context(|| format!("the network of services, {service_network}, is no IPv4 network of /8 to /30"))?;
         let shared_keys = SharedKeys::load_or_create(&*kv).await.context("read the shared credentials")?;
@@ -175,6 +185,7 @@ impl ApiServer {
             kv,
             has_controllers,
             is_durable,
+            idle_timeout,
             service_addresses,
             token_keys: jwt::Keys::new("HS256", Some(shared_keys.token_key.as_bytes()), None)
                 .map_err(anyhow::Error::msg)?,

@@ -29,6 +29,13 @@ impl Etcd {
     pub fn new(client: Client) -> Self {
         Self { client }
     }
+
+    /// Drops the history of all keys before a revision.
+    ///
+    /// - Errors: [`Error::Compacted`] if that was done before.
+    pub async fn compact(&self, revision: Revision) -> Result<(), Error> {
+        self.client.compact(revision).await.map(drop).map_err(failed)
+    }
 }
 
 /// Converts the error of a read.

@@ -75,13 +75,19 @@ const ABLATIONS: &[Ablation] = &[
         name: "Namespace: the versions of the objects that it deletes",
         rules: &["S1", "S4", "S7", "S8"],
         why: "an old state is written, or an object appears again in a terminating namespace",
-        without: Without::Guard(|part| part.by == "namespace" && part.kind() != Some(Kind::Namespace)),
+        without: Without::Guard(|part| part.guards("namespace", "seen") && part.kind() != Some(Kind::Namespace)),
     },
     Ablation {
         name: "Namespace: its own version, when its finalizer is removed",
         rules: &["S7"],
         why: "a new namespace of the same name is deleted with its contents",
-        without: Without::Guard(|part| part.is("namespace", "seen", Kind::Namespace)),
+        without: Without::Guard(|part| part.is("namespace", "seen", Kind::Namespace) && part.writes()),
+    },
+    Ablation {
+        name: "Namespace: its own version, when it creates the default ServiceAccount",
+        rules: &["S4"],
+        why: "an account is created in a terminating namespace, and returns with the next one of that name",
+        without: Without::Guard(|part| part.is("namespace", "seen", Kind::Namespace) && !part.writes()),
     },
     Ablation {
         name: "Garbage collector: the version of an object that it deletes",
@@ -114,6 +120,12 @@ const ABLATIONS: &[Ablation] = &[
         rules: &["S4"],
         why: "an object is created in a terminating namespace",
         without: Without::Guard(|part| part.is("user", "seen", Kind::Namespace) && !part.writes()),
+    },
+    Ablation {
+        name: "API: the CRD's version, when a custom resource is created",
+        rules: &["S4"],
+        why: "a custom resource outlives its CRD",
+        without: Without::Guard(|part| part.guards("user", "seen") && part.is_crd() && !part.writes()),
     },
     Ablation {
         name: "API: the existence of a new object's owner",

@@ -7,6 +7,7 @@
 mod simulation;
 #[path = "../simulation/nodes.rs"]
 mod nodes;
+mod http;
 mod ablations;
 
 use mechi_controller::api::change::{Deletion, UpdateScope, attempt, generated};
@@ -56,6 +57,7 @@ impl Replica {
 struct Controllers {
     fixture: Fixture,
     machines: Machines,
+    kubectl: http::Users,
     created: u64,
     replicas: Vec<Replica>,
     /// Names of all ReplicaSets so far.
@@ -201,6 +203,7 @@ impl Controllers {
 
     /// A user removes the finalizer of a terminating object.
     fn release_held(&mut self) {
+        self.kubectl.release_held(&mut self.fixture);
         let is_held =
             |meta: &ObjectMeta| meta.is_terminating() && meta.finalizers.iter().any(|finalizer| finalizer == HOLD);
         if let Some(set) = self.fixture.all::<ReplicaSet>().into_iter().find(|set| is_held(&set.metadata)) {
@@ -298,7 +301,14 @@ impl Simulation for Controllers {
     fn new(setting: Setting) -> Self {
         let replicas = (0..REPLICAS as u64).map(Replica::new).collect();
         let (fixture, machines) = (Fixture::new(setting), Machines::new());
-        Self { fixture, machines, created: REPLICAS as u64, replicas, names: BTreeSet::new() }
+        Self {
+            fixture,
+            machines,
+            kubectl: http::Users::new(),
+            created: REPLICAS as u64,
+            replicas,
+            names: BTreeSet::new(),
+        }
     }
 
     fn fixture(&mut self) -> &mut Fixture {
@@ -309,7 +319,8 @@ impl Simulation for Controllers {
         let n = self.fixture.rng.below(REPLICAS as u64) as usize;
         let ms = self.fixture.rng.below(20);
         self.fixture.tick(ms);
-        match self.fixture.rng.below(100) {
+        match self.fixture.rng.below(104) {
+            100.. => self.kubectl.act(&mut self.fixture),
             0..6 => self.user(),
             6..8 => self.fixture.arrive(),
             8..18 => {
@@ -376,6 +387,7 @@ impl Simulation for Controllers {
     fn check_final_state(&mut self) {
         self.machines.check_final_state(&self.fixture);
         self.check_events();
+        http::check_final_state(&self.fixture.store);
         let pods = self.fixture.all::<Pod>();
         for deployment in self.fixture.all::<Deployment>() {
             let name = &deployment.metadata.name;

@@ -69,6 +69,11 @@ impl Part<'_> {
         self.key.starts_with(b"/mechi-control/_coord/alloc/")
     }
 
+    /// Whether its key is a CRD's.
+    pub(crate) fn is_crd(&self) -> bool {
+        self.key.starts_with(b"/mechi-control/customresourcedefinitions.")
+    }
+
     /// Whether its key is a node's heartbeat.
     pub(crate) fn is_heartbeat(&self) -> bool {
         self.key.starts_with(b"/mechi-control/_coord/node/")

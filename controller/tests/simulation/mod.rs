@@ -267,7 +267,7 @@ impl Fixture {
     }
 
     /// Sends a transaction of a user or a node; some are delayed.
-    fn send(&mut self, txn: Txn) {
+    pub(crate) fn send(&mut self, txn: Txn) {
         if !self.quiet && self.late.len() < LATE_MAX && self.rng.below(4) == 0 {
             self.late.push(txn);
         } else {

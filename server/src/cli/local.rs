@@ -24,6 +24,13 @@ use std::time::Duration;
 use tokio::signal::unix::{Signal as Listener, SignalKind, signal};
 use tokio::time::{Instant, sleep};
 
+/// Prints a line. The members are supervised and stopped in order even if its reader is gone.
+macro_rules! say {
+    ($($text:tt)*) => {
+        _ = std::io::Write::write_all(&mut std::io::stdout(), (format!($($text)*) + "\n").as_bytes())
+    };
+}
+
 /// Time between two polls of the processes.
 const LOOK_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -57,9 +64,20 @@ async fn cluster(arguments: &Arguments) -> Result<()> {
         terminate: signal(SignalKind::terminate()).context("listen for SIGTERM")?,
         interrupt: signal(SignalKind::interrupt()).context("listen for SIGINT")?,
     };
-    let ran = cluster.run().await;
+    let ran = tokio::select! {
+        ran = cluster.run() => ran,
+        () = end_of_input(), if arguments.with_parent => Ok(()),
+    };
     let stopped = cluster.stop().await;
     ran.and(stopped)
+}
+
+/// Waits until standard input ends, as it does when the parent exits.
+async fn end_of_input() {
+    let (ended, end) = tokio::sync::oneshot::channel::<()>();
+    // The runtime would wait for a read of its own at the exit.
+    std::thread::spawn(move || drop((std::io::copy(&mut std::io::stdin(), &mut std::io::sink()), ended)));
+    let _ = end.await;
 }
 
 /// The members share the memory that one alone would take.
@@ -135,7 +153,7 @@ impl Cluster {
             }
             if !is_told && self.members.iter().all(|member| member.served) {
                 is_told = true;
-                print!("{}", table(&self.members));
+                say!("{}", table(&self.members).trim_end());
             }
         }
     }
@@ -155,11 +173,11 @@ impl Cluster {
         }
         let left: Vec<usize> = (0..self.members.len()).filter(|n| self.members[*n].runs()).collect();
         for n in &left {
-            println!("{} did not stop in time and is killed", self.members[*n].name);
+            say!("{} did not stop in time and is killed", self.members[*n].name);
             self.members[*n].signal(Signal::KILL);
         }
         self.wait_for(&left, Instant::now() + LOCAL_STOP_MAX).await?;
-        println!("all members have stopped");
+        say!("all members have stopped");
         Ok(())
     }
 
@@ -201,7 +219,7 @@ async fn look_after(member: &mut Member) -> Result<()> {
         }
         let wait = LOCAL_BACKOFF_MIN.saturating_mul(1 << (member.failures - 1)).min(LOCAL_BACKOFF_MAX);
         member.due = Some(Instant::now() + wait);
-        println!(
+        say!(
             "{} ended ({status}) and is started again in {wait:.0?}; its log is {}",
             member.name,
             member.log.display()
@@ -213,7 +231,7 @@ async fn look_after(member: &mut Member) -> Result<()> {
     if member.runs() && !member.served {
         member.served = member.serves().await;
         if member.served && member.failures > 0 {
-            println!("{} serves again", member.name);
+            say!("{} serves again", member.name);
         }
     }
     Ok(())

@@ -97,3 +97,24 @@ pub(crate) const STACK_BYTES: usize = 32 << 20;
 
 /// Timeout of a command that asks a running control plane.
 pub(crate) const REMOTE_ANSWER_MAX: Duration = Duration::from_secs(60);
+
+/// Members of the store in a `--data-dir`: as many as Mechi allows.
+pub(crate) const MEMBERS_MAX: i64 = 7;
+
+/// How long these members may take to start.
+pub(crate) const MEMBERS_START_MAX: Duration = Duration::from_secs(300);
+
+/// How long they may take to stop.
+pub(crate) const MEMBERS_STOP_MAX: Duration = Duration::from_secs(60);
+
+/// Interval at which a start checks whether the members of an earlier start have stopped.
+pub(crate) const MEMBERS_RESTART_PAUSE: Duration = Duration::from_secs(1);
+
+/// The default interval of compactions, as in Kubernetes.
+pub(crate) const COMPACTION_SECONDS: u64 = 300;
+
+/// Interval at which a start on a real store checks whether the simulated nodes have registered.
+pub(crate) const DURABLE_NODES_LOOK: Duration = Duration::from_millis(20);
+
+/// How long it waits for them.
+pub(crate) const DURABLE_NODES_WAIT_MAX: Duration = Duration::from_secs(30);

@@ -62,7 +62,7 @@ struct Arguments {
 
 #[derive(Subcommand, Debug)]
 enum Command {
-    /// Runs a whole control plane for kubectl in this process, prints the path of its kubeconfig, and waits for Ctrl-C
+    /// Runs a whole control plane for kubectl, in memory or on a store, prints the path of its kubeconfig, and waits for Ctrl-C
     Up(Box<local::up::Up>),
     /// Runs a command against a new control plane, perhaps under faults, and removes everything afterwards
     Test(Box<local::test::Test>),
@@ -140,6 +140,8 @@ impl Command {
         match self {
             Self::Run { store, .. } | Self::Audit { store, .. } => Some(store),
             Self::Nodes(arguments) => Some(&mut arguments.store),
+            // Only the flag, not a variable, takes `up` out of memory.
+            Self::Up(up) if up.store.has_endpoints() => Some(&mut up.store),
             Self::Migrate(migrate) => Some(&mut migrate.store),
             _ => None,
         }
@@ -221,9 +223,12 @@ fn main() -> ExitCode {
     if let Some(Err(why)) = command.store().map(|store| store.complete(|name| std::env::var(name).ok())) {
         Arguments::command().error(ErrorKind::MissingRequiredArgument, why).exit();
     }
-    if let Command::Run { election, .. } = &command
-        && let Err(why) = election.check()
-    {
+    let election = match &command {
+        Command::Run { election, .. } => *election,
+        Command::Up(up) => up.election,
+        _ => Election::default(),
+    };
+    if let Err(why) = election.check() {
         Arguments::command().error(ErrorKind::ValueValidation, why).exit();
     }
     match command {

@@ -112,6 +112,10 @@ impl Store {
         }
     }
 
+    pub(crate) fn has_endpoints(&self) -> bool {
+        !self.endpoints.is_empty()
+    }
+
     /// Whether any server certificate is accepted.
     pub(crate) fn skips_verification(&self) -> bool {
         self.insecure_skip_tls_verify == Some(true)

@@ -40,6 +40,9 @@ pub struct Arguments {
         help = format!("The first of two ports per member, 0 for any free ones [default: {BASE_PORT}]")
     )]
     pub base_port: Option<u16>,
+    /// Stops when its standard input ends
+    #[arg(long, hide = true)]
+    pub with_parent: bool,
     /// Flags for every member; `mechi --help` lists them
     #[arg(last = true)]
     pub flags: Vec<String>,
@@ -53,7 +56,8 @@ mod tests {
     fn arguments_are_read_in_both_forms_and_those_behind_two_dashes_are_the_members() {
         let both = ["--members", "5", "--dir=/d", "--base-port", "0", "--", "--log-level=debug", "--help"];
         let flags = vec!["--log-level=debug".to_owned(), "--help".to_owned()];
-        let wanted = Arguments { members: Some(5), dir: Some("/d".into()), base_port: Some(0), flags };
+        let wanted =
+            Arguments { members: Some(5), dir: Some("/d".into()), base_port: Some(0), flags, ..Arguments::default() };
         assert_eq!(Arguments::try_parse_from(both).unwrap(), wanted);
         assert_eq!(Arguments::try_parse_from([""; 0]).unwrap(), Arguments::default());
     }

@@ -1,6 +1,7 @@
 //! Stands in for the programs that controller-runtime's envtest starts. The command `envtest` makes a folder of links,
 //! and under the name `kube-apiserver` this program serves the API without controllers, as those tests expect.
 
+use super::members::find_program;
 use crate::store::Store;
 use anyhow::{Context as _, Result, ensure};
 use mechi_controller::apiserver::{ApiServer, Credentials, Options, SERVICE_NETWORK};
@@ -66,16 +67,10 @@ impl KubeApiserver {
 /// Fills a folder for `KUBEBUILDER_ASSETS`, and prints its path.
 pub(crate) fn link(folder: &Path) -> Result<()> {
     let own = std::env::current_exe().context("find this program")?;
-    let search_path = std::env::var_os("PATH").unwrap_or_default();
-    let find = |name| {
-        let mut places =
-            [own.with_file_name(name)].into_iter().chain(std::env::split_paths(&search_path).map(|at| at.join(name)));
-        places.find(|path| path.is_file()).and_then(|path| path.canonicalize().ok())
-    };
-    let store = find("mechi").context("the program mechi is neither beside this one nor in PATH")?;
+    let store = find_program("mechi").context("the program mechi is neither beside this one nor in PATH")?;
     std::fs::create_dir_all(folder).with_context(|| format!("create {}", folder.display()))?;
     // Only some suites need kubectl.
-    for (name, target) in [("etcd", Some(store)), (NAME, Some(own.clone())), ("kubectl", find("kubectl"))] {
+    for (name, target) in [("etcd", Some(store)), (NAME, Some(own.clone())), ("kubectl", find_program("kubectl"))] {
         let (Some(target), link) = (target, folder.join(name)) else { continue };
         if link.canonicalize().ok().as_ref() != Some(&target) {
             ensure!(

@@ -1,11 +1,13 @@
-//! A whole control plane in this process, for tests: a store in memory, the API, controllers, a scheduler, simulated
-//! nodes, and the auditor.
+//! A whole control plane in this process: the API, controllers, a scheduler and simulated nodes.
 //!
-//! In reading order: [`Plane`] here, `credentials`, `history` (audit and compaction), and the commands: `up`, `test`,
-//! `envtest`, `remote` (`failing`, `advance`, `kill-node`).
+//! In reading order: [`Plane`] here (on a store in memory) with `history` (its audit and compaction), `durable` (on a
+//! real store) with `members`, `files`, and the commands: `up`, `test`, `envtest`, `remote` (`failing`, `advance`,
+//! `kill-node`).
 
-mod files;
 mod history;
+mod durable;
+mod members;
+mod files;
 pub(crate) mod up;
 pub(crate) mod test;
 pub(crate) mod envtest;
@@ -23,7 +25,7 @@ use history::History;
 use mechi_controller::apiserver::faults::{Faults, Plan, TESTED_USER};
 use mechi_controller::apiserver::{ApiServer, Credentials, Options};
 use mechi_controller::keys::{Kind, ObjectKey};
-use mechi_controller::kv::Local;
+use mechi_controller::kv::{Kv, Local};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use tokio::net::TcpListener;
@@ -41,6 +43,28 @@ pub(crate) struct Nodes {
     count: u32,
     #[command(flatten)]
     shape: NodeShape,
+}
+
+impl Nodes {
+    fn names(&self) -> Vec<String> {
+        (0..self.count).map(|n| format!("node-{n}")).collect()
+    }
+}
+
+/// Starts a replica of the scheduler and one of the controllers.
+fn spawn_roles(
+    tasks: &mut JoinSet<()>,
+    kv: &impl Kv,
+    election: Election,
+    metrics: &Arc<Metrics>,
+    stop: &watch::Receiver<bool>,
+) {
+    let identity = crate::identity_of_process();
+    let events = Events::start(kv.clone(), &identity);
+    let scheduler = Scheduler::new(metrics.clone()).reporting(events.clone());
+    tasks.spawn(replica::run(kv.clone(), scheduler, identity.clone(), election, metrics.clone(), stop.clone()));
+    let controllers = Controllers::new(metrics.clone()).reporting(events);
+    tasks.spawn(replica::run(kv.clone(), controllers, identity, election, metrics.clone(), stop.clone()));
 }
 
 /// A running control plane. Dropping it ends all its tasks.
@@ -70,27 +94,9 @@ impl Plane {
         let credentials = credentials.map_or_else(|| api.credentials(address), Ok)?;
         tasks.spawn(api.clone().serve(socket, credentials.clone()));
         let (running, stop) = watch::channel(false);
-        let (metrics, identity) = (Arc::new(Metrics::default()), crate::identity_of_process());
-        let events = Events::start(kv.clone(), &identity);
-        let scheduler = Scheduler::new(metrics.clone()).reporting(events.clone());
-        tasks.spawn(replica::run(
-            kv.clone(),
-            scheduler,
-            identity.clone(),
-            Election::default(),
-            metrics.clone(),
-            stop.clone(),
-        ));
-        let controllers = Controllers::new(metrics.clone()).reporting(events);
-        tasks.spawn(replica::run(
-            kv.clone(),
-            controllers,
-            identity,
-            Election::default(),
-            metrics.clone(),
-            stop.clone(),
-        ));
-        let names: Vec<String> = (0..nodes.count).map(|n| format!("node-{n}")).collect();
+        let metrics = Arc::new(Metrics::default());
+        spawn_roles(&mut tasks, &kv, Election::default(), &metrics, &stop);
+        let names = nodes.names();
         tasks.spawn(nodes::run(kv.clone(), nodes.shape.fleet(names.clone()), None, Some(killed), metrics, stop));
         for name in names {
             let key = ObjectKey::new(Kind::Node, "", &name).to_string();
