@@ -43,6 +43,7 @@ RUSTC_WRAPPER='' campaign build-dist 60 cargo build --profile dist --locked --wo
 MECHI_DIFF_SEEDS=100 MECHI_DIFF_OPERATIONS=2500 MECHI_CRASH_SEEDS=192 MECHI_KILL_ROUNDS=12 campaign tests 120 ./test
 MECHI_CONTROL_SEEDS=50000 campaign control-seeds 60 ./test converge_under_faults
 MECHI_OPERATOR_SEEDS=200 MECHI_REPLAYS=10 campaign operators 40 tests/clients/run -s -k faults_find
+MECHI_CONTROL_FAULT_SECONDS=600 campaign durable-control-plane 20 tests/clients/run -s -k kills_and_pauses
 campaign controller-libraries 40 tests/clients/kubernetes/libraries.sh
 MECHI_BACKUP_ROUNDS=1000 campaign backups 30 ./test data_goes_from_etcd
 MECHI_IMPORT_ROUNDS=200 campaign imports 30 ./test random_histories_of_a_killed_etcd

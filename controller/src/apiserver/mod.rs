@@ -57,6 +57,7 @@ pub mod faults;
 mod failing;
 mod cleanup;
 
+pub use axum::{body, http};
 pub use credentials::Credentials;
 #[doc(hidden)]
 pub use print::duration as shown_duration;

@@ -2,7 +2,7 @@
 //! killed, paused and cut off, and the history is compacted, while users change Deployments, pods and nodes.
 //!
 //! In reading order: `trace` (the log of a run), `record` (the store's history, audited as it comes), `watchers` (clients whose
-//! events are compared with it), `plane` (the processes), `users`, `faults`, `progress` (a line every ten seconds), `settle`
+//! events are compared with it), `plane` (the processes), `users`, `tenant`, `faults`, `progress` (a line every ten seconds), `settle`
 //! and `end` (whether the desired state is reached), `report`. This file runs them.
 
 mod trace;
@@ -10,6 +10,7 @@ mod record;
 mod watchers;
 mod plane;
 mod users;
+mod tenant;
 mod faults;
 mod progress;
 mod settle;
@@ -25,6 +26,7 @@ use anyhow::{Context, Result, bail, ensure};
 use faults::Context as Faults;
 use mechi_client::{Client, Config};
 use mechi_controller::api::Api;
+use mechi_controller::apiserver::{self, ApiServer};
 use mechi_controller::kv::Etcd;
 use mechi_controller::types::node::Node;
 use mechi_harness::cluster::Cluster;
@@ -174,8 +176,11 @@ impl<'a> Run<'a> {
         let mut watchers = self.watch()?;
         self.wait_for_nodes().await?;
         let through_proxies = self.cluster.addresses().iter().map(|member| member.endpoint.clone()).collect();
-        let api = Api::new(Etcd::new(client(through_proxies)?));
+        let kv = Etcd::new(client(through_proxies)?);
+        let (api, mut options, mut tenant) = (Api::new(kv.clone()), apiserver::Options::default(), JoinSet::new());
         users::prepare(&api).await?;
+        options.has_controllers = true;
+        tenant.spawn(tenant::run(ApiServer::start(kv, options).await?, self.trace.clone()));
         let (stop, stopped) = watch::channel(false);
         let mut users = JoinSet::new();
         for number in 0..self.options.users {
@@ -192,6 +197,7 @@ impl<'a> Run<'a> {
         let healed = Instant::now();
         self.trace.say("healed");
         stop.send_replace(true);
+        tenant.shutdown().await;
         let mut users = users.join_all().await;
         end::catch_up(&self.store, &self.record).await?;
         end::final_requests(&mut users, &self.record, &self.trace).await;
