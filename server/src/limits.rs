@@ -290,8 +290,11 @@ pub const STORE_CACHE_BYTES_MIN: u64 = 8 << 20;
 /// Above that, the fullest cache is emptied once in this time; that takes 9 ms.
 pub const STORE_CACHE_TRIM_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Above this many bytes it is emptied at once.
-pub const STORE_CACHE_BYTES_MAX: u64 = 64 << 20;
+/// Above this part of the database (1/n), within [`STORE_CACHE_BYTES`], it is emptied at once.
+pub const STORE_CACHE_SMALL_FRACTION: u64 = 16;
+
+/// The range of that bound. A merge fills the caches up to it.
+pub const STORE_CACHE_BYTES: std::ops::RangeInclusive<u64> = 16 << 20..=64 << 20;
 
 /// That bound is this part of the database (1/n) if that is more, but at most an eighth of `--memory-limit`.
 pub const STORE_CACHE_FRACTION: u64 = 64;

@@ -12,6 +12,7 @@ use mechi_benches::results::{Results, Run, median, order, server};
 use mechi_benches::scenario::{LONG, SCENARIOS, Scale, Scenario, Setting};
 use mechi_benches::{plot, process, table};
 use mechi_harness::arguments;
+use mechi_harness::process::Kind;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
@@ -42,6 +43,9 @@ struct Options {
     /// Continue the comparison in --out, with the same programs on the same machine
     #[arg(long)]
     resume: bool,
+    /// Leave out the runs of etcd; --resume without this flag adds them later
+    #[arg(long)]
+    without_etcd: bool,
 }
 
 /// Scenario names in one line of the help.
@@ -76,7 +80,7 @@ fn main() -> Result<()> {
         println!("round {round} of {}; load average {:?}", options.rounds, process::load_average());
         for scenario in &scenarios {
             for kind in order(round) {
-                if results.has(round, scenario.name, server(kind)) {
+                if results.has(round, scenario.name, server(kind)) || options.without_etcd && kind == Kind::Etcd {
                     skipped += 1;
                     continue;
                 }

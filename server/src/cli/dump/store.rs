@@ -33,6 +33,9 @@ pub(super) fn dump(path: &Path, arguments: &Arguments, out: &mut Out) -> Result<
     if !path.ends_with(STORE_DIR) {
         return Ok(out.part("format", &[("found", "that of another version: the next start rebuilds it".into())])?);
     }
+    if !path.is_dir() {
+        return Ok(out.damage(&name, None, "it is not a directory")?);
+    }
     let copy = Copy::make(path).with_context(|| format!("copy {} to read it", path.display()))?;
     // The copy has no snapshots, so that damage shows.
     let store = SledStore::new(RealDisk::new(&copy.0), ".", "none");
@@ -41,7 +44,10 @@ pub(super) fn dump(path: &Path, arguments: &Arguments, out: &mut Out) -> Result<
     let _ = store.close();
     match read {
         // The database is rebuilt from the WAL and the snapshots: nothing is lost with it.
-        Err(error) if error.is::<mechi_core::outcome::Fatal>() => Ok(out.damage(&name, None, &error.to_string())?),
+        Err(error) if error.is::<mechi_core::outcome::Fatal>() => {
+            let of_original = error.to_string().replace(&*copy.0.to_string_lossy(), &path.to_string_lossy());
+            Ok(out.damage(&name, None, &of_original)?)
+        }
         read => read,
     }
 }
