@@ -56,6 +56,33 @@ pub(crate) const COMPILED_CACHED_MAX: usize = 10_000;
 /// Parsed definitions of custom resources; beyond, their cache is cleared.
 pub(crate) const DEFINITIONS_CACHED_MAX: usize = 2_000;
 
+/// The shortest life of a service account's token, as in Kubernetes.
+pub(crate) const TOKEN_SECONDS_MIN: i64 = 600;
+
+/// The longest life of a service account's token, as in Kubernetes.
+pub(crate) const TOKEN_SECONDS_MAX: i64 = 1 << 32;
+
+/// How long a token is valid before its start, and after its object's `deletionTimestamp`, as in Kubernetes.
+pub(crate) const TOKEN_LEEWAY_SECONDS: i64 = 60;
+
+/// Headers of an impersonation; each needs a decision.
+pub(crate) const IMPERSONATION_HEADERS_MAX: usize = 1_000;
+
+/// Groups of the user in a review of access; all bindings are searched for each.
+pub(crate) const REVIEW_GROUPS_MAX: usize = 1_000;
+
+/// Remembered names of bindings that allowed a request; beyond, they are cleared.
+pub(crate) const BINDING_HINTS_MAX: usize = 10_000;
+
+/// Comparisons of strings between the rules of a role and those of the user who writes or binds it.
+pub(crate) const RULE_COMPARISONS_MAX: usize = 10_000_000;
+
+/// Permissions that the refusal of an escalation names; further ones are left out.
+pub(crate) const MISSING_PERMISSIONS_MAX: usize = 1_000;
+
+/// Comparisons of a selector with a ClusterRole in one aggregation.
+pub(crate) const AGGREGATION_STEPS_MAX: usize = 1_000_000;
+
 /// Open watches; further ones get 429.
 pub(crate) const WATCHES_MAX: usize = 10_000;
 

@@ -136,6 +136,7 @@ pub struct ApiServer {
     /// The parsed CRDs by key.
     definitions: Mutex<HashMap<Bytes, Defined>>,
     requests: Semaphore,
+    binding_hints: auth::rbac::Hints,
     watches: Arc<Semaphore>,
     /// The lease of new events, and when it was requested.
     event_lease: tokio::sync::Mutex<Option<(LeaseId, Instant)>>,
@@ -195,6 +196,7 @@ impl ApiServer {
             event_lease: Default::default(),
             _tasks: tasks,
             definitions: Mutex::default(),
+            binding_hints: Default::default(),
             watches: Arc::new(Semaphore::new(WATCHES_MAX)),
             faults,
             restarts: Default::default(),
@@ -206,8 +208,7 @@ impl ApiServer {
         for (name, value) in PRIORITY_CLASSES {
             api.ensure("priorityclasses.scheduling.k8s.io", "", name, json!({"value": value})).await?;
         }
-        let role = json!({"rules": auth::rbac::everything()});
-        api.ensure("clusterroles.rbac.authorization.k8s.io", "", "cluster-admin", role).await?;
+        api.ensure_default_roles().await?;
         let service = json!({"spec": {"ports": [{"name": "https", "port": 443}]}});
         api.ensure("services", "default", "kubernetes", service).await?;
         Ok(Arc::new(api))

@@ -1,7 +1,7 @@
 //! Finds what a request asks for, authorizes it, and passes it on.
 
 use super::auth::User;
-use super::auth::rbac::Access;
+use super::auth::rules::Access;
 use super::call::{Call, Query};
 use super::{ApiServer, discovery, openapi, verbs};
 use crate::apiserver::clock;
@@ -64,7 +64,7 @@ async fn route(api: &Arc<ApiServer>, request: Request, certified: Option<User>) 
     }
     let (query, method) = (Query::parse(head.uri.query().unwrap_or_default()), head.method.as_str().to_lowercase());
     let (version, access) = access(&method, &path, &query);
-    api.authorize(&user, &Access { path: head.uri.path(), ..access }).await?;
+    api.authorize(&user, &access.needed(head.uri.path(), &query)).await?;
     let body = read(body).await?;
     if access.resource.is_empty() {
         return without_resource(api, &method, &path, &head.headers, &query).await;
@@ -79,7 +79,9 @@ async fn route(api: &Arc<ApiServer>, request: Request, certified: Option<User>) 
     }
     let (agent, subresource) = (header(&head.headers, "user-agent").to_owned(), access.subresource.to_owned());
     let mut call = Call { subresource, user, query, agent, ..Call::own(resource, access.namespace, access.name) };
+    api.aggregate_if(method == "get", &call).await;
     let mut response = verbs::perform(api, &mut call, access.verb, &head.headers, &body).await.unwrap_or_else(failure);
+    api.aggregate_if(method != "get", &call).await;
     for warning in call.warnings.lock().expect("no thread panics while it has the lock").iter() {
         let quoted = warning.replace('\\', "\\\\").replace('"', "\\\"").replace(char::is_control, " ");
         response.headers_mut().extend(
@@ -120,7 +122,7 @@ fn access<'a>(method: &'a str, path: &[&'a str], query: &Query) -> (&'a str, Acc
         "get" | "patch" | "delete" => method,
         _ => "",
     };
-    (version, Access { verb, group, resource, subresource, namespace, name, path: "" })
+    (version, Access { verb, group, resource, subresource, namespace, name, path: None })
 }
 
 async fn read(body: Body) -> Result<Bytes> {

@@ -65,7 +65,7 @@ impl Resource {
         builtin.unwrap_or_else(|| Arc::new(Self { plural, is_namespaced, ..Self::default() }))
     }
 
-    fn of_line(line: &str) -> Option<Self> {
+    pub(crate) fn of_line(line: &str) -> Option<Self> {
         let [api_version, plural, kind, scope, short_names, categories, subresources] =
             line.split(' ').collect::<Vec<_>>().try_into().ok()?;
         let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
@@ -76,8 +76,8 @@ impl Resource {
             plural: plural.to_owned(),
             singular: kind.to_lowercase(),
             kind: kind.to_owned(),
-            is_namespaced: scope == "namespaced",
-            is_review: scope == "review",
+            is_namespaced: scope.starts_with("namespaced"),
+            is_review: scope.ends_with("review"),
             short_names: list(short_names),
             categories: list(categories),
             subresources: list(subresources),

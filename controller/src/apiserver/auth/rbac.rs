@@ -1,119 +1,243 @@
-//! What a user may do, by roles and their bindings. [`ApiServer::authorize`] decides for every request.
+//! Which rules a user has, by roles and their bindings. [`ApiServer::authorize`] decides for every request.
+//!
+//! Every decision comes from what the store holds now. An allowed request usually reads only the binding that allowed
+//! the last one of its sort, and that binding's role. Any other searches all bindings, and parses those that mention
+//! its user.
 
-use super::{MASTERS, SERVICE_ACCOUNT, User};
+use super::rules::Access;
+use super::{MASTERS, Mentions, SERVICE_ACCOUNT, User, parse, undecided};
 use crate::apiserver::ApiServer;
 use crate::apiserver::call::Call;
+use crate::apiserver::limits::BINDING_HINTS_MAX;
 use crate::json::Json;
-use crate::objects::resources;
+use crate::objects::resources::{self, RBAC, Resource};
 use crate::objects::status::{Result, Status};
-use serde_json::{Value, json};
+use serde_json::Value;
+use std::collections::{HashMap, HashSet};
+use std::hash::{BuildHasher as _, RandomState};
+use std::sync::{Arc, Mutex, MutexGuard};
 
-/// What a request wants: a verb on a resource, or if `resource` is empty, on a path.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Access<'a> {
-    pub(crate) verb: &'a str,
-    pub(crate) group: &'a str,
-    pub(crate) resource: &'a str,
-    pub(crate) subresource: &'a str,
-    pub(crate) namespace: &'a str,
-    pub(crate) name: &'a str,
-    pub(crate) path: &'a str,
+/// The names of the bindings that allowed earlier requests, by a hash of the user and the access. A hint says only
+/// where to look first, so a wrong or old one costs time and nothing else.
+#[derive(Default)]
+pub(crate) struct Hints {
+    hasher: RandomState,
+    names: Mutex<HashMap<u64, String>>,
 }
 
-impl Access<'_> {
-    /// The resource as a rule names it: `pods`, or `pods/status`.
-    fn full_resource(&self) -> String {
-        format!("{}/{}", self.resource, self.subresource).trim_end_matches('/').to_owned()
+impl Hints {
+    fn key(&self, user: &User, access: &Access<'_>, scope: &str) -> u64 {
+        self.hasher.hash_one((&user.name, Access { namespace: scope, name: "", ..*access }))
     }
 
-    pub(super) fn is_allowed_by(&self, rule: &Value) -> bool {
-        let lists = |field, value: &str| rule.items(field).iter().any(|listed| listed == "*" || listed == value);
-        if self.resource.is_empty() {
-            let covers =
-                |url: &&str| url.strip_suffix('*').map_or(*url == self.path, |prefix| self.path.starts_with(prefix));
-            return lists("verbs", self.verb) && rule.texts("nonResourceURLs").iter().any(covers);
-        }
-        let names = rule.texts("resourceNames");
-        lists("verbs", self.verb)
-            && lists("apiGroups", self.group)
-            && (lists("resources", &self.full_resource()) || lists("resources", &format!("*/{}", self.subresource)))
-            && (names.is_empty() || names.contains(&self.name))
+    fn lock(&self) -> MutexGuard<'_, HashMap<u64, String>> {
+        self.names.lock().expect("no thread panics while it has the lock")
     }
 
-    fn refusal(&self, user: &User) -> Status {
-        let Self { verb, group, name, path, namespace, .. } = self;
-        let cannot = format!("User {:?} cannot {verb}", user.name);
-        if self.resource.is_empty() {
-            return Status::new(403, "Forbidden", format!("forbidden: {cannot} path {path:?}"));
-        }
-        let qualified = format!("{}.{group}", self.resource);
-        let object = if name.is_empty() { String::new() } else { format!(" {name:?}") };
-        let place = if namespace.is_empty() {
-            "at the cluster scope".to_owned()
-        } else {
-            format!("in the namespace {namespace:?}")
-        };
-        let (qualified, resource) = (qualified.trim_end_matches('.'), self.full_resource());
-        let message =
-            format!("{qualified}{object} is forbidden: {cannot} resource {resource:?} in API group {group:?} {place}");
-        Status::new(403, "Forbidden", message).about(group, self.resource, name)
+    fn get(&self, key: u64) -> Option<String> {
+        self.lock().get(&key).cloned()
     }
+
+    fn set(&self, key: u64, name: &str) {
+        let mut names = self.lock();
+        if names.len() >= BINDING_HINTS_MAX {
+            names.clear();
+        }
+        names.insert(key, name.to_owned());
+    }
+}
+
+/// Whether a user may do something.
+pub(super) struct Decision {
+    pub(super) is_allowed: bool,
+    /// The binding that allows it, or the bound roles that do not exist; it may be empty.
+    pub(super) reason: String,
+}
+
+/// All that a user may do in a namespace.
+#[derive(Default)]
+pub(super) struct Held {
+    pub(super) rules: Vec<Value>,
+    /// A message for each bound role that does not exist.
+    pub(super) errors: Vec<String>,
 }
 
 impl ApiServer {
     pub(crate) async fn authorize(&self, user: &User, access: &Access<'_>) -> Result<()> {
-        let is_allowed = self.rules(user, access.namespace).await?.iter().any(|rule| access.is_allowed_by(rule));
-        if is_allowed { Ok(()) } else { Err(access.refusal(user)) }
+        let decision = self.decide(user, access).await?;
+        if decision.is_allowed { Ok(()) } else { Err(refusal(user, access, &decision.reason)) }
     }
 
     /// An apply that creates its object needs this permission, too.
     pub(crate) async fn authorize_creation(&self, call: &Call) -> Result<()> {
-        let Call { resource, namespace, name, .. } = call;
-        let (group, resource) = (&resource.group, &resource.plural);
-        self.authorize(&call.user, &Access { verb: "create", group, resource, namespace, name, ..Default::default() })
-            .await
+        self.authorize(&call.user, &access_of(call, "create")).await
+    }
+
+    pub(super) async fn decide(&self, user: &User, access: &Access<'_>) -> Result<Decision> {
+        if user.is_in(MASTERS) {
+            return Ok(Decision { is_allowed: true, reason: String::new() });
+        }
+        for scope in scopes(access.namespace) {
+            if let Some(name) = self.binding_hints.get(self.binding_hints.key(user, access, scope))
+                && let Some(binding) = self.evidence(&bindings(scope).key(scope, &name)).await?
+                && subject(user, &binding).is_some()
+                && self.bound_rules(&binding).await?.is_some_and(|rules| access.is_allowed_by(&rules))
+            {
+                return Ok(allowed_by(user, &binding));
+            }
+        }
+        let mut errors = Vec::new();
+        for scope in scopes(access.namespace) {
+            for binding in self.bindings_of(user, scope).await? {
+                match self.bound_rules(&binding).await? {
+                    Some(rules) if access.is_allowed_by(&rules) => {
+                        self.binding_hints.set(self.binding_hints.key(user, access, scope), binding.name());
+                        return Ok(allowed_by(user, &binding));
+                    }
+                    Some(_) => {}
+                    None => errors.push(no_role(&binding)),
+                }
+            }
+        }
+        let reason = match &errors[..] {
+            [] => String::new(),
+            [error] => format!("RBAC: {error}"),
+            _ => format!("RBAC: [{}]", errors.join(", ")),
+        };
+        Ok(Decision { is_allowed: false, reason })
     }
 
     /// The rules that hold for a user in a namespace; with an empty one, those that hold everywhere.
-    pub(super) async fn rules(&self, user: &User, namespace: &str) -> Result<Vec<Value>> {
-        if user.groups.iter().any(|group| group == MASTERS) {
-            return Ok(everything());
+    pub(super) async fn held(&self, user: &User, namespace: &str) -> Result<Held> {
+        let mut held = Held::default();
+        for scope in scopes(namespace) {
+            for binding in self.bindings_of(user, scope).await? {
+                match self.bound_rules(&binding).await? {
+                    Some(rules) => held.rules.extend(rules),
+                    None => held.errors.push(no_role(&binding)),
+                }
+            }
         }
-        let named = |plural| resources::named(&format!("{plural}.rbac.authorization.k8s.io"));
-        let mut rules = vec![
-            json!({"verbs": ["get"], "nonResourceURLs": ["/api", "/api/*", "/apis", "/apis/*", "/openapi/*", "/version"]}),
-            json!({"verbs": ["create"], "apiGroups": ["authentication.k8s.io"], "resources": ["selfsubjectreviews"]}),
-            json!({"verbs": ["create"], "apiGroups": ["authorization.k8s.io"], "resources": ["selfsubjectaccessreviews", "selfsubjectrulesreviews"]}),
-        ];
-        let mut bindings = self.read_all(&named("clusterrolebindings"), "").await?;
-        if !namespace.is_empty() {
-            bindings.extend(self.read_all(&named("rolebindings"), namespace).await?);
+        Ok(held)
+    }
+
+    /// The bindings of a user in a scope, one for each role.
+    async fn bindings_of(&self, user: &User, scope: &str) -> Result<Vec<Value>> {
+        let mut names: Vec<_> = user.groups.iter().chain([&user.name]).map(|name| Mentions::of([&**name])).collect();
+        let account = user.name.strip_prefix(SERVICE_ACCOUNT).and_then(|account| account.split_once(':'));
+        names.extend(account.map(|(namespace, name)| Mentions::of([name, namespace])));
+        let (mut found, mut roles) = (Vec::new(), HashSet::new());
+        for item in self.read_prefix(&bindings(scope).prefix(scope)).await.map_err(undecided)? {
+            if names.iter().any(|name| name.are_in(&item)) {
+                let binding = parse(&item)?;
+                if subject(user, &binding).is_some() && roles.insert(binding["roleRef"].to_string()) {
+                    found.push(binding);
+                }
+            }
         }
-        for binding in bindings.iter().filter(|binding| is_subject(user, binding)) {
-            let roles = named(if binding.text("roleRef.kind") == "Role" { "roles" } else { "clusterroles" });
-            let role = self.read(&roles, binding.namespace(), binding.text("roleRef.name")).await?;
-            rules.extend(role.iter().flat_map(|role| role.object.items("rules")).cloned());
-        }
-        Ok(rules)
+        Ok(found)
+    }
+
+    /// The rules of a binding's role; `None` if there is no such role.
+    pub(super) async fn bound_rules(&self, binding: &Value) -> Result<Option<Vec<Value>>> {
+        let Some(roles) = bound_resource(binding) else { return Ok(None) };
+        let key = roles.key(binding.namespace(), binding.text("roleRef.name"));
+        let Some(mut role) = self.evidence(&key).await? else { return Ok(None) };
+        Ok(Some(match role["rules"].take() {
+            _ if role.has("aggregationRule") => self.aggregated_rules(&role).await?,
+            Value::Array(rules) => rules,
+            _ => Vec::new(),
+        }))
     }
 }
 
-/// The rules of `cluster-admin`.
-pub(crate) fn everything() -> Vec<Value> {
-    vec![
-        json!({"verbs": ["*"], "apiGroups": ["*"], "resources": ["*"]}),
-        json!({"verbs": ["*"], "nonResourceURLs": ["*"]}),
-    ]
+/// A resource of the group of roles and bindings.
+pub(super) fn resource(plural: &str) -> Arc<Resource> {
+    resources::named(&format!("{plural}.{RBAC}"))
 }
 
-fn is_subject(user: &User, binding: &Value) -> bool {
-    binding.items("subjects").iter().any(|subject| match (subject.text("kind"), subject.text("name")) {
+/// The resource of a binding's role; `None` if the reference is invalid.
+pub(super) fn bound_resource(binding: &Value) -> Option<Arc<Resource>> {
+    match binding.text("roleRef.kind") {
+        "ClusterRole" => Some(resource("clusterroles")),
+        "Role" if !binding.namespace().is_empty() => Some(resource("roles")),
+        _ => None,
+    }
+}
+
+/// Another verb on the object of a call.
+pub(super) fn access_of<'a>(call: &'a Call, verb: &'a str) -> Access<'a> {
+    let Call { resource, namespace, name, .. } = call;
+    Access { verb, group: &resource.group, resource: &resource.plural, namespace, name, ..Default::default() }
+}
+
+/// Where the bindings for a namespace are: in the cluster, whose scope is empty, and in the namespace.
+fn scopes(namespace: &str) -> impl Iterator<Item = &str> {
+    ["", namespace].into_iter().take(if namespace.is_empty() { 1 } else { 2 })
+}
+
+fn bindings(scope: &str) -> Arc<Resource> {
+    resource(if scope.is_empty() { "clusterrolebindings" } else { "rolebindings" })
+}
+
+/// The subject of a binding that stands for a user.
+fn subject<'a>(user: &User, binding: &'a Value) -> Option<&'a Value> {
+    binding.items("subjects").iter().find(|subject| match (subject.text("kind"), subject.text("name")) {
         ("User", name) => user.name == name,
-        ("Group", name) => user.groups.iter().any(|group| group == name),
-        ("ServiceAccount", name) => {
-            user.name
-                == format!("{SERVICE_ACCOUNT}{}:{name}", subject["namespace"].as_str().unwrap_or(binding.namespace()))
-        }
+        ("Group", name) => user.is_in(name),
+        ("ServiceAccount", name) => match account_namespace(subject, binding) {
+            "" => false,
+            namespace => user.name == format!("{SERVICE_ACCOUNT}{namespace}:{name}"),
+        },
         _ => false,
     })
+}
+
+fn account_namespace<'a>(subject: &'a Value, binding: &'a Value) -> &'a str {
+    Some(subject.text("namespace")).filter(|own| !own.is_empty()).unwrap_or(binding.namespace())
+}
+
+fn allowed_by(user: &User, binding: &Value) -> Decision {
+    let subject = subject(user, binding).unwrap_or(&Value::Null);
+    let named = |kind: &str, name: &str, namespace: &str| match namespace {
+        "" => format!("{kind} {name:?}"),
+        _ => format!("{kind} {:?}", format!("{name}/{namespace}")),
+    };
+    let is_account = subject["kind"] == "ServiceAccount";
+    let reason = format!(
+        "RBAC: allowed by {} of {} to {}",
+        named(binding.text("kind"), binding.name(), binding.namespace()),
+        named(binding.text("roleRef.kind"), binding.text("roleRef.name"), ""),
+        named(
+            subject.text("kind"),
+            subject.text("name"),
+            if is_account { account_namespace(subject, binding) } else { "" }
+        ),
+    );
+    Decision { is_allowed: true, reason }
+}
+
+fn no_role(binding: &Value) -> String {
+    format!("{}.{RBAC} {:?} not found", binding.text("roleRef.kind").to_lowercase(), binding.text("roleRef.name"))
+}
+
+fn refusal(user: &User, access: &Access<'_>, reason: &str) -> Status {
+    let Access { verb, group, name, namespace, .. } = access;
+    let cannot = format!("User {:?} cannot {verb}", user.name);
+    let reason = if reason.is_empty() { String::new() } else { format!(": {reason}") };
+    if let Some(path) = access.path {
+        return Status::new(403, "Forbidden", format!("forbidden: {cannot} path {path:?}{reason}"));
+    }
+    let qualified = format!("{}.{group}", access.resource);
+    let object = if name.is_empty() { String::new() } else { format!(" {name:?}") };
+    let place = if namespace.is_empty() {
+        "at the cluster scope".to_owned()
+    } else {
+        format!("in the namespace {namespace:?}")
+    };
+    let (qualified, resource) = (qualified.trim_end_matches('.'), access.full_resource());
+    let message = format!(
+        "{qualified}{object} is forbidden: {cannot} resource {resource:?} in API group {group:?} {place}{reason}"
+    );
+    Status::new(403, "Forbidden", message).about(group, access.resource, name)
 }

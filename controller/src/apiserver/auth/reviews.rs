@@ -1,17 +1,14 @@
-//! Answers questions about users and permissions, and makes tokens for service accounts.
+//! Answers questions about users and permissions.
 
-use super::rbac::Access;
-use super::{SERVICE_ACCOUNT, User};
+use super::User;
+use super::rules::Access;
 use crate::apiserver::call::Call;
-use crate::apiserver::clock;
+use crate::apiserver::limits::REVIEW_GROUPS_MAX;
 use crate::apiserver::{ApiServer, write};
 use crate::json::Json;
+use crate::objects::FieldError;
 use crate::objects::status::{Result, Status};
-use crate::types::time::Time;
 use serde_json::{Value, json};
-
-/// How long a service account's token lasts, unless the request says otherwise.
-const TOKEN_SECONDS: i64 = 3_600;
 
 impl ApiServer {
     /// Returns a review with the answer as its status.
@@ -20,18 +17,12 @@ impl ApiServer {
         let spec = &review["spec"];
         let status = match &*call.resource.kind {
             "SelfSubjectReview" => json!({"userInfo": call.user.to_json()}),
-            "TokenReview" => match self.user_of_token(spec.text("token")).await {
-                Some(user) => json!({"authenticated": true, "user": user.to_json()}),
-                None => json!({"error": "invalid bearer token"}),
-            },
-            "SelfSubjectRulesReview" => {
-                let rules = self.rules(&call.user, spec.text("namespace")).await?;
-                let (paths, resources): (Vec<_>, Vec<_>) =
-                    rules.into_iter().partition(|rule| rule.has("nonResourceURLs"));
-                json!({"resourceRules": resources, "nonResourceRules": paths})
+            "TokenReview" => self.review_token(spec).await?,
+            "SelfSubjectRulesReview" => self.review_rules(&call.user, spec.text("namespace")).await?,
+            "SelfSubjectAccessReview" => self.review_access(call, &call.user, &review).await?,
+            "SubjectAccessReview" | "LocalSubjectAccessReview" => {
+                self.review_access(call, &User::exact(spec.text("user"), &spec.texts("groups")), &review).await?
             }
-            "SelfSubjectAccessReview" => self.decide(&call.user, spec).await?,
-            "SubjectAccessReview" => self.decide(&User::new(spec.text("user"), &spec.texts("groups")), spec).await?,
             _ => return Err(Status::no_such_path()),
         };
         review.set("status", status);
@@ -39,23 +30,71 @@ impl ApiServer {
         Ok(review)
     }
 
-    async fn decide(&self, user: &User, spec: &Value) -> Result<Value> {
-        let asked = spec.get("resourceAttributes").unwrap_or(&spec["nonResourceAttributes"]);
-        let [verb, group, resource, subresource, namespace, name, path] =
-            ["verb", "group", "resource", "subresource", "namespace", "name", "path"].map(|field| asked.text(field));
-        let access = Access { verb, group, resource, subresource, namespace, name, path };
-        Ok(json!({"allowed": self.rules(user, namespace).await?.iter().any(|rule| access.is_allowed_by(rule))}))
+    async fn review_token(&self, spec: &Value) -> Result<Value> {
+        if spec.text("token").is_empty() {
+            return Err(Status::bad_request("token is required for TokenReview in authentication"));
+        }
+        Ok(match self.verify(spec.text("token"), &spec.texts("audiences")).await? {
+            Ok(token) => json!({"authenticated": true, "user": token.user.to_json(), "audiences": token.audiences}),
+            Err(why) => json!({"error": why}),
+        })
     }
 
-    /// Answers a `TokenRequest`. The token ends early if its account is deleted.
-    pub(crate) async fn request_token(&self, call: &Call, mut request: Value) -> Result<Value> {
-        let uid = self.get(call).await?.object.at("metadata.uid").clone();
-        request.fill("spec.expirationSeconds", TOKEN_SECONDS);
-        let expires = clock::now().0.saturating_add(request.int("spec.expirationSeconds"));
-        let token = self.sign(
-            &json!({"sub": format!("{SERVICE_ACCOUNT}{}:{}", call.namespace, call.name), "uid": uid, "exp": expires}),
-        );
-        request.set("status", json!({"token": token, "expirationTimestamp": Time(expires).to_string()}));
-        Ok(request)
+    async fn review_rules(&self, user: &User, namespace: &str) -> Result<Value> {
+        if namespace.is_empty() {
+            return Err(Status::bad_request("no namespace on request"));
+        }
+        let held = self.held(user, namespace).await?;
+        let (paths, resources): (Vec<_>, Vec<_>) = held.rules.into_iter().partition(|rule| rule.has("nonResourceURLs"));
+        Ok(json!({"resourceRules": resources, "nonResourceRules": paths, "evaluationError": held.errors.join(", ")}))
     }
+
+    async fn review_access(&self, call: &Call, user: &User, review: &Value) -> Result<Value> {
+        if let Some(error) = mistake(call, user, review) {
+            return Err(Status::invalid(&call.resource, "", &[error]));
+        }
+        let (of_resource, of_path) = (review.at("spec.resourceAttributes"), review.at("spec.nonResourceAttributes"));
+        let access = if of_path.is_null() {
+            let [verb, group, resource, subresource, namespace, name] =
+                ["verb", "group", "resource", "subresource", "namespace", "name"].map(|field| of_resource.text(field));
+            Access { verb, group, resource, subresource, namespace, name, path: None }
+        } else {
+            Access { verb: of_path.text("verb"), path: Some(of_path.text("path")), ..Default::default() }
+        };
+        let decision = self.decide(user, &access).await?;
+        Ok(json!({"allowed": decision.is_allowed, "reason": decision.reason}))
+    }
+}
+
+/// What is wrong with a question about access.
+fn mistake(call: &Call, user: &User, review: &Value) -> Option<FieldError> {
+    let metadata = &review["metadata"];
+    let is_set = |field: &&str| !metadata.text(field).is_empty() || metadata.entries(field).next().is_some();
+    if ["name", "generateName", "labels", "annotations"].iter().any(is_set) {
+        return Some(FieldError::invalid("metadata", metadata, "must be empty"));
+    }
+    let spec = &review["spec"];
+    let (path, namespace) = (&spec["nonResourceAttributes"], spec.text("resourceAttributes.namespace"));
+    let (field, value, detail) = match (spec.has("resourceAttributes"), !path.is_null()) {
+        (true, true) => {
+            ("nonResourceAttributes", path.clone(), "cannot be specified in combination with resourceAttributes")
+        }
+        (false, false) => {
+            let detail = "exactly one of nonResourceAttributes or resourceAttributes must be specified";
+            ("resourceAttributes", Value::Null, detail)
+        }
+        _ if user.name.is_empty() && user.groups.is_empty() => {
+            ("user", json!(""), "at least one of user or group must be specified")
+        }
+        _ if spec.items("groups").len() > REVIEW_GROUPS_MAX => {
+            let detail = format!("must have at most {REVIEW_GROUPS_MAX} items");
+            return Some(FieldError::invalid("spec.groups", user.groups.len(), &detail));
+        }
+        // The permission for a local review holds only for its namespace.
+        _ if !call.resource.is_namespaced => return None,
+        (_, true) => ("nonResourceAttributes", path.clone(), "disallowed on this kind of request"),
+        _ if namespace == call.namespace => return None,
+        _ => ("resourceAttributes.namespace", json!(namespace), "must match metadata.namespace"),
+    };
+    Some(FieldError::invalid(format!("spec.{field}"), value, detail))
 }

@@ -20,6 +20,10 @@ impl ApiServer {
     pub(crate) async fn prepare(&self, call: &Call, new: &mut Value, old: Option<&Value>) -> Result<Txn> {
         match call.resource.builtin_kind() {
             "Pod" => self.prepare_pod(call, new, old).await?,
+            "Role" | "ClusterRole" | "RoleBinding" | "ClusterRoleBinding" => {
+                self.prevent_escalation(call, new, old).await?
+            }
+            "CertificateSigningRequest" => self.prepare_signing_request(call, new, old).await?,
             "Service" => return self.prepare_service(call, new, old).await,
             "CustomResourceDefinition" => custom::crd::establish(new),
             kind @ ("ValidatingAdmissionPolicy" | "MutatingAdmissionPolicy") => {
