@@ -23,7 +23,8 @@ type Objects = BTreeMap<String, Vec<(Bytes, Bytes)>>;
 
 impl ApiServer {
     pub(crate) async fn ensure_default_roles(&self) -> Result<()> {
-        let objects = objects();
+        // Most of the table is for the parts of kube-controller-manager, and would slow the start of every test.
+        let objects = objects(self.is_durable || !self.has_controllers);
         for _ in 0..WRITE_TRIES_MAX {
             let mut is_done = true;
             for txn in self.missing_defaults(&objects).await? {
@@ -87,10 +88,13 @@ fn restored(item: &KeyValue, default: &[u8]) -> Option<Bytes> {
     (new != old).then(|| new.to_string().into())
 }
 
-/// Reads the table.
-fn objects() -> Objects {
+/// Reads the table, with or without its end: the roles of single controllers.
+fn objects(has_controller_roles: bool) -> Objects {
     let mut roles: Vec<(&str, Vec<Vec<&str>>)> = Vec::new();
     for line in include_str!("default_roles.txt").lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
+        if !has_controller_roles && line.starts_with("system:controller:") {
+            break;
+        }
         let (Some(entry), Some((_, entries))) = (line.strip_prefix("  "), roles.last_mut()) else {
             roles.push((line, Vec::new()));
             continue;
@@ -151,17 +155,28 @@ fn rule(verbs: &str, groups: &str, targets: &[&str]) -> String {
         }
     }
     all.sort_unstable();
-    let strings = |field: &str, words: &[&str]| format!(r#""{field}":["{}"]"#, words.join(r#"",""#));
-    let mut fields = vec![strings("verbs", &all)];
+    let mut text = String::from("{");
+    let mut add = |field: &str, words: &[&str]| {
+        let mut separator = r#"":[""#;
+        text.push_str(if text.len() == 1 { "\"" } else { ",\"" });
+        text.push_str(field);
+        for word in words {
+            text.push_str(separator);
+            text.push_str(if *word == "core" { "" } else { word });
+            separator = r#"",""#;
+        }
+        text.push_str("\"]");
+    };
+    add("verbs", &all);
     if groups == "paths" {
-        fields.push(strings("nonResourceURLs", targets));
+        add("nonResourceURLs", targets);
     } else {
-        let groups: Vec<&str> = groups.split(',').map(|group| if group == "core" { "" } else { group }).collect();
-        fields.push(strings("apiGroups", &groups));
-        let lists = ["resources", "resourceNames"].into_iter().zip(targets.split(|word| *word == "="));
-        fields.extend(lists.map(|(field, words)| strings(field, words)));
+        add("apiGroups", &groups.split(',').collect::<Vec<_>>());
+        for (field, words) in ["resources", "resourceNames"].into_iter().zip(targets.split(|word| *word == "=")) {
+            add(field, words);
+        }
     }
-    format!("{{{}}}", fields.join(","))
+    text + "}"
 }
 
 fn subject(word: &str) -> String {

@@ -66,6 +66,18 @@ async fn every_default_object_is_valid_and_a_second_start_writes_nothing() {
 }
 
 #[tokio::test]
+async fn beside_built_in_controllers_only_a_durable_store_gets_the_roles_of_single_controllers() {
+    for (is_durable, code) in [(false, 404), (true, 200)] {
+        let mut options = Options::default();
+        (options.has_controllers, options.is_durable) = (true, is_durable);
+        let admin = Client::start_on(Local::new(1), options).await;
+        assert_eq!(admin.get(&format!("{CLUSTER_ROLES}/system:controller:job-controller")).await.0, code);
+        let reader = ROLES.replace("default", "kube-system") + "/extension-apiserver-authentication-reader";
+        assert_eq!(admin.get(&reader).await.0, 200);
+    }
+}
+
+#[tokio::test]
 async fn a_start_restores_the_defaults_unless_autoupdate_is_off() {
     let admin = Client::start().await;
     let [discovery, basic, node] =
