@@ -290,11 +290,15 @@ pub const STORE_CACHE_BYTES_MIN: u64 = 8 << 20;
 /// Above that, the fullest cache is emptied once in this time; that takes 9 ms.
 pub const STORE_CACHE_TRIM_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Above this part of the database (1/n), within [`STORE_CACHE_BYTES`], it is emptied at once.
-pub const STORE_CACHE_SMALL_FRACTION: u64 = 16;
+/// Above this many bytes it is emptied at once if that pays, as during a merge or a snapshot, which read one generation
+/// after the other.
+pub const STORE_CACHE_SCAN_BYTES_MAX: u64 = 12 << 20;
 
-/// The range of that bound. A merge fills the caches up to it.
-pub const STORE_CACHE_BYTES: std::ops::RangeInclusive<u64> = 16 << 20..=64 << 20;
+/// It pays if the cache has so many bytes. Random reads spread over all generations, and fill none that far.
+pub const STORE_CACHE_TRIM_BYTES_MIN: u64 = 4 << 20;
+
+/// Above this many bytes it is emptied at once in any case.
+pub const STORE_CACHE_BYTES_MAX: u64 = 64 << 20;
 
 /// That bound is this part of the database (1/n) if that is more, but at most an eighth of `--memory-limit`.
 pub const STORE_CACHE_FRACTION: u64 = 64;

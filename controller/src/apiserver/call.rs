@@ -66,7 +66,9 @@ pub(crate) struct Query(HashMap<String, String>);
 
 impl Query {
     pub(crate) fn parse(text: &str) -> Self {
-        Self(form_urlencoded::parse(text.as_bytes()).into_owned().collect())
+        // Of repeated parameters the first counts, as in Kubernetes.
+        let pairs: Vec<_> = form_urlencoded::parse(text.as_bytes()).into_owned().collect();
+        Self(pairs.into_iter().rev().collect())
     }
 
     /// A parameter; empty if it is missing.

@@ -5,7 +5,7 @@ use super::rest::Rest;
 use super::scrubbing::Scrubber;
 use super::slice::Slice;
 use super::{Ask, Hooks, KeeperConfig, Room};
-use crate::limits::{STORE_CACHE_BYTES, STORE_CACHE_FRACTION, STORE_CACHE_SMALL_FRACTION};
+use crate::limits::{STORE_CACHE_BYTES_MAX, STORE_CACHE_FRACTION};
 use crate::storage::disk::RealDisk;
 use crate::storage::store::Database;
 use crate::storage::store::budget::MemoryBudget;
@@ -263,8 +263,7 @@ impl Work {
     fn publish(&mut self, more: bool) {
         let (Database { catalog, store }, metrics) = (&*self.database, &self.hooks.metrics);
         let stored: u64 = catalog.read().generations().map(Generation::stored_bytes).sum();
-        let least = (stored / STORE_CACHE_SMALL_FRACTION).clamp(*STORE_CACHE_BYTES.start(), *STORE_CACHE_BYTES.end());
-        store.tend_caches((stored / STORE_CACHE_FRACTION).max(least).min(self.config.cache_bytes));
+        store.tend_caches((stored / STORE_CACHE_FRACTION).max(STORE_CACHE_BYTES_MAX).min(self.config.cache_bytes));
         gauges::database(metrics, &catalog.read(), store.take_reads());
         gauges::memory(metrics, &self.state.read().mvcc);
         if self.flush.is_none() && !self.no_room {

@@ -7,7 +7,10 @@ use super::sled::{Sled, wait_until_closed};
 use super::workers::Workers;
 use crate::failpoint::failpoint;
 use crate::fatal::guarded;
-use crate::limits::{STORE_CACHE_BYTES_MIN, STORE_CACHE_TRIM_INTERVAL, STORE_OPEN_TIMEOUT, STORE_TIMEOUT};
+use crate::limits::{
+    STORE_CACHE_BYTES_MIN, STORE_CACHE_SCAN_BYTES_MAX, STORE_CACHE_TRIM_BYTES_MIN, STORE_CACHE_TRIM_INTERVAL,
+    STORE_OPEN_TIMEOUT, STORE_TIMEOUT,
+};
 use crate::storage::disk::RealDisk;
 use mechi_core::disk::{self, Disk, join};
 use mechi_core::outcome::Fatal;
@@ -204,13 +207,14 @@ impl SledStore {
         self.trim_caches(self.cache_bytes.load(Relaxed));
     }
 
-    /// Lets a worker empty the fullest cache, if all together have more than `bytes`.
+    /// Lets a worker empty the fullest cache, if all together have more than `bytes`, or less if that frees much.
     fn trim_caches(&self, bytes: u64) {
         let generations = self.generations.lock();
         let cached = |generation: &&Arc<Generation>| generation.cached.load(Relaxed);
-        if generations.values().map(|generation| cached(&generation)).sum::<u64>() > bytes
-            && let Some(fullest) = generations.values().max_by_key(cached)
-        {
+        let Some(fullest) = generations.values().max_by_key(cached) else { return };
+        let pays = cached(&fullest) >= STORE_CACHE_TRIM_BYTES_MIN;
+        let bytes = if pays { bytes.min(STORE_CACHE_SCAN_BYTES_MAX) } else { bytes };
+        if generations.values().map(|generation| cached(&generation)).sum::<u64>() > bytes {
             fullest.cached.store(0, Relaxed);
             // A generation that is being sealed gets an empty cache anyway.
             if let Some(sled) = fullest.sled.try_read().and_then(|sled| sled.clone()) {
