@@ -168,6 +168,15 @@ pub(crate) const STORED_BYTES_MAX: usize = 1_390_000;
 /// Invalid or unknown fields that an error names.
 pub(crate) const FIELD_ERRORS_MAX: usize = 100;
 
+/// Bytes of one name in the path of a field in a message; the rest is cut.
+pub(crate) const PATH_NAME_BYTES_MAX: usize = 512;
+
+/// Bytes that defaults add to an object; with more it could not be stored, and is refused before they are set.
+pub(crate) const DEFAULTS_BYTES_MAX: usize = STORED_BYTES_MAX;
+
+/// Fields of a schema that are tried for a default, over all parts of an object; an object with more is refused.
+pub(crate) const DEFAULTS_STEPS_MAX: usize = 5_000_000;
+
 /// Bytes that the marks of a deletion may add to an object of the largest size.
 pub(crate) const DELETION_BYTES_MAX: usize = 4 << 10;
 

@@ -11,8 +11,10 @@ pub struct Bounds {
     pub depth: usize,
     /// Values, those of aliases counted each time.
     pub values: usize,
-    /// Whether aliases are allowed. Each copies a value, whatever its size.
-    pub aliases: bool,
+    /// Bytes that anchors and aliases copy in all.
+    pub copied_bytes: usize,
+    /// Whether a scalar may have a tag other than those of strings, numbers, booleans and null.
+    pub other_tags: bool,
 }
 
 /// A value and the line on which it begins.
@@ -33,6 +35,8 @@ pub enum Value {
         text: String,
         /// Whether it is unquoted, so that `~` and `null` mean null.
         plain: bool,
+        /// Whether its tag says that the text is base64.
+        binary: bool,
     },
     /// Several values.
     List(Vec<Node>),
@@ -45,6 +49,8 @@ pub enum Value {
 pub struct Entry {
     /// The key.
     pub key: String,
+    /// Whether the key is unquoted.
+    pub plain: bool,
     /// The key's line.
     pub line: usize,
     /// Whether it comes from another mapping, by the merge key `<<`.
@@ -66,25 +72,41 @@ impl Node {
     /// Whether it is YAML's null.
     pub fn is_null(&self) -> bool {
         match &self.value {
-            Value::Scalar { text, plain: true } => matches!(&text[..], "" | "~" | "null" | "Null" | "NULL"),
+            Value::Scalar { text, plain: true, .. } => matches!(&text[..], "" | "~" | "null" | "Null" | "NULL"),
             _ => false,
         }
     }
 
-    fn count(&self) -> usize {
-        1 + match &self.value {
-            Value::Scalar { .. } => 0,
-            Value::List(items) => items.iter().map(Node::count).sum(),
-            Value::Mapping(entries) => entries.iter().map(|entry| entry.node.count()).sum(),
+    fn size(&self) -> Size {
+        let own = |bytes| Size { values: 1, bytes: bytes + SEPARATOR_BYTES, depth: 0 };
+        let add = |sum: Size, (key, node): (&str, &Node)| {
+            let Size { values, bytes, depth } = node.size();
+            Size { values: sum.values + values, bytes: sum.bytes + key.len() + bytes, depth: sum.depth.max(depth + 1) }
+        };
+        match &self.value {
+            Value::Scalar { text, .. } => own(text.len()),
+            Value::List(items) => items.iter().map(|item| ("", item)).fold(own(0), add),
+            Value::Mapping(entries) => entries.iter().map(|entry| (&entry.key[..], &entry.node)).fold(own(0), add),
         }
     }
+}
+
+/// What a value counts beyond its text, so that empty ones count too.
+const SEPARATOR_BYTES: usize = 2;
+
+/// The size of a node with everything in it.
+struct Size {
+    values: usize,
+    bytes: usize,
+    depth: usize,
 }
 
 /// Reads a file's first document; etcd ignores further ones too.
 ///
 /// - Errors: invalid YAML or an exceeded bound, with the line.
 pub fn parse(text: &str, bounds: Bounds) -> Result<Document, Flaw> {
-    let mut builder = Builder { events: Parser::new_from_str(text), anchors: BTreeMap::new(), nodes: 0, bounds };
+    let mut builder =
+        Builder { events: Parser::new_from_str(text), anchors: BTreeMap::new(), nodes: 0, copied_bytes: 0, bounds };
     let mut root = None;
     loop {
         match builder.next()? {
@@ -100,6 +122,7 @@ struct Builder<'a> {
     events: Parser<'a, StrInput<'a>>,
     anchors: BTreeMap<usize, Node>,
     nodes: usize,
+    copied_bytes: usize,
     bounds: Bounds,
 }
 
@@ -114,25 +137,23 @@ impl<'a> Builder<'a> {
 
     /// Builds the node that begins with `event`.
     fn node(&mut self, event: Event<'a>, line: usize, depth: usize) -> Result<Node, Flaw> {
-        if depth > self.bounds.depth {
-            return Err(Flaw::new(
-                line,
-                format!("more than {} lists and mappings within each other", self.bounds.depth),
-            ));
-        }
+        self.check_depth(depth, line)?;
         let (value, anchor) = match event {
-            Event::Alias(_) if !self.bounds.aliases => {
-                return Err(Flaw::new(line, "aliases of YAML are not supported"));
-            }
             Event::Alias(anchor) => {
-                let named = self.anchors.get(&anchor).cloned();
-                let named = named.ok_or_else(|| Flaw::new(line, "an alias of a value that it is part of"))?;
-                self.count(named.count(), line)?;
-                return Ok(Node { line, value: named.value });
+                let size = self.anchors.get(&anchor).map(Node::size);
+                let size = size.ok_or_else(|| Flaw::new(line, "an alias of a value that it is part of"))?;
+                self.check_depth(depth + size.depth, line)?;
+                self.count(size.values, line)?;
+                self.count_copy(size.bytes, line)?;
+                return Ok(Node { line, value: self.anchors[&anchor].value.clone() });
             }
             Event::Scalar(text, style, anchor, tag) => {
-                let plain = is_plain(style, tag.as_deref()).map_err(|reason| Flaw::new(line, reason))?;
-                (Value::Scalar { text: text.into_owned(), plain }, anchor)
+                let plain = match is_plain(style, tag.as_deref()) {
+                    Err(_) if self.bounds.other_tags => false,
+                    plain => plain.map_err(|reason| Flaw::new(line, reason))?,
+                };
+                let binary = tag.is_some_and(|tag| tag.is_yaml_core_schema() && tag.suffix == "binary");
+                (Value::Scalar { text: text.into_owned(), plain, binary }, anchor)
             }
             Event::SequenceStart(anchor, _) => {
                 let mut items = Vec::new();
@@ -148,10 +169,28 @@ impl<'a> Builder<'a> {
         };
         let node = Node { line, value };
         self.count(1, line)?;
-        if anchor > 0 && self.bounds.aliases {
+        if anchor > 0 {
+            self.count_copy(node.size().bytes, line)?;
             self.anchors.insert(anchor, node.clone());
         }
         Ok(node)
+    }
+
+    fn check_depth(&self, depth: usize, line: usize) -> Result<(), Flaw> {
+        let most = self.bounds.depth;
+        match depth > most {
+            true => Err(Flaw::new(line, format!("more than {most} lists and mappings within each other"))),
+            false => Ok(()),
+        }
+    }
+
+    fn count_copy(&mut self, bytes: usize, line: usize) -> Result<(), Flaw> {
+        self.copied_bytes += bytes;
+        let most = self.bounds.copied_bytes;
+        match self.copied_bytes > most {
+            true => Err(Flaw::new(line, format!("anchors and aliases copy more than {most} bytes"))),
+            false => Ok(()),
+        }
     }
 
     fn count(&mut self, nodes: usize, line: usize) -> Result<(), Flaw> {
@@ -169,7 +208,7 @@ impl<'a> Builder<'a> {
                 (Event::MappingEnd, _) => return Ok(entries),
                 (event, line) => (self.node(event, line, depth + 1)?, line),
             };
-            let Value::Scalar { text: key, plain } = key.value else {
+            let Value::Scalar { text: key, plain, .. } = key.value else {
                 return Err(Flaw::new(line, "a key that is a list or a mapping"));
             };
             let (event, value_line) = self.next()?;
@@ -177,7 +216,7 @@ impl<'a> Builder<'a> {
             if plain && key == "<<" {
                 entries.extend(merged(node)?);
             } else {
-                entries.push(Entry { key, line, merged: false, node });
+                entries.push(Entry { key, plain, line, merged: false, node });
             }
         }
     }
@@ -217,14 +256,14 @@ mod tests {
     use super::*;
 
     fn parse(text: &str) -> Result<Document, Flaw> {
-        super::parse(text, Bounds { depth: 16, values: 10_000, aliases: true })
+        super::parse(text, Bounds { depth: 16, values: 10_000, copied_bytes: 100_000, other_tags: false })
     }
 
     /// A tree in one line, with the lines of its keys.
     fn shown(node: &Node) -> String {
         match &node.value {
-            Value::Scalar { text, plain: true } => text.clone(),
-            Value::Scalar { text, plain: false } => format!("{text:?}"),
+            Value::Scalar { text, plain: true, .. } => text.clone(),
+            Value::Scalar { text, plain: false, .. } => format!("{text:?}"),
             Value::List(items) => format!("[{}]", items.iter().map(shown).collect::<Vec<_>>().join(", ")),
             Value::Mapping(entries) => {
                 let pairs = entries.iter().map(|entry| format!("{}@{}: {}", entry.key, entry.line, shown(&entry.node)));
@@ -265,7 +304,14 @@ mod tests {
             let alias = vec![format!("*a{}", n - 1); 10].join(",");
             bomb.push_str(&format!("a{n}: &a{n} [{alias}]\n"));
         }
+        let long = format!("a: &a {}\nb: [*a, *a]\n", "x".repeat(40_000));
         for (text, line, reason) in [
+            (&long[..], 2, "anchors and aliases copy more than 100000 bytes"),
+            (
+                "a: &a [[[[[[[[[1]]]]]]]]]\nb: [[[[[[[[*a]]]]]]]]\n",
+                2,
+                "more than 16 lists and mappings within each other",
+            ),
             (&nested[..], 1, "more than 16 lists and mappings within each other"),
             (&bomb, 4, "more than 10000 values"),
             ("a: 1\nb: &x [*x]\n", 2, "an alias of a value that it is part of"),

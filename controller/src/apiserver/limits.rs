@@ -47,11 +47,62 @@ pub(crate) const WRITE_TRIES_MAX: usize = 64;
 /// Warnings of one answer; further ones are dropped.
 pub(crate) const WARNINGS_MAX: usize = 50;
 
+/// Bytes of YAML that are parsed again to allow for missing indentation; then the body is refused at that line.
+pub(crate) const YAML_REPARSED_BYTES_MAX: usize = 1 << 20;
+
 /// Bytes of an expression in CEL.
 pub(crate) const RULE_BYTES_MAX: usize = 16 << 10;
 
-/// Compiled expressions, and also patterns; beyond, their cache is cleared.
-pub(crate) const COMPILED_CACHED_MAX: usize = 10_000;
+/// Operations within each other in an expression, and values within each other in its results, as in Kubernetes.
+pub(crate) const RULE_DEPTH_MAX: usize = 250;
+
+/// Cost of one evaluation of an expression, as in Kubernetes. A unit is about one operation, or ten bytes.
+pub(crate) const RULE_COST_MAX: u64 = 1_000_000;
+
+/// Cost of all `matchConditions` of a webhook, as in Kubernetes.
+pub(crate) const CONDITIONS_COST_MAX: u64 = 2_500_000;
+
+/// Cost of all rules of an object, as in Kubernetes. Also of its schema's other checks, and of the check of a CRD.
+pub(crate) const OBJECT_COST_MAX: u64 = 10_000_000;
+
+/// Estimated cost of a rule on the largest object that its schema allows, as in Kubernetes; its CRD is refused.
+pub(crate) const RULE_ESTIMATE_MAX: u64 = 10_000_000;
+
+/// The same for all rules of a schema.
+pub(crate) const SCHEMA_ESTIMATE_MAX: u64 = 100_000_000;
+
+/// Cost of a check on a thread that serves requests; before a more expensive one, another thread takes over its tasks.
+pub(crate) const INLINE_COST_MAX: u64 = 50_000;
+
+/// Bytes of a regular expression.
+pub(crate) const PATTERN_BYTES_MAX: usize = 32 << 10;
+
+/// Bytes of a compiled regular expression.
+pub(crate) const PATTERN_COMPILED_BYTES_MAX: usize = 32 << 20;
+
+/// The count of a repetition in a regular expression, also of several within each other, as in Go.
+pub(crate) const PATTERN_REPEATS_MAX: u32 = 1_000;
+
+/// Groups within each other in a regular expression, as in Go.
+pub(crate) const PATTERN_DEPTH_MAX: usize = 1_000;
+
+/// Stack of the thread that compiles an expression or a pattern: enough for the deepest within the bounds above.
+pub(crate) const COMPILER_STACK_BYTES: usize = 128 << 20;
+
+/// Cost of the cached expressions, and also patterns, at about 16 bytes a unit; beyond, their cache is cleared.
+pub(crate) const COMPILED_CACHED_MAX: u64 = 10_000_000;
+
+/// Bytes of a value or an expression that a message repeats; the rest is cut.
+pub(crate) const QUOTED_BYTES_MAX: usize = 5 << 10;
+
+/// Selectable fields of a version of a CRD, as in Kubernetes.
+pub(crate) const SELECTABLE_FIELDS_MAX: usize = 8;
+
+/// Bytes of the warning of a CRD's deprecated version, as in Kubernetes.
+pub(crate) const DEPRECATION_BYTES_MAX: usize = 256;
+
+/// Bytes of the JSONPath of a CRD's column.
+pub(crate) const JSON_PATH_BYTES_MAX: usize = 1 << 10;
 
 /// Parsed definitions of custom resources; beyond, their cache is cleared.
 pub(crate) const DEFINITIONS_CACHED_MAX: usize = 2_000;

@@ -84,7 +84,7 @@ impl ApiServer {
                     list.next = Some(item.key.to_vec());
                     return Ok(list);
                 }
-                bytes += item.value.len();
+                bytes += crate::objects::schema::size(&object);
                 list.objects.push(object);
             }
             check_list_size(&call.resource.plural, bytes)?;

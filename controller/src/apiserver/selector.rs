@@ -1,7 +1,6 @@
 //! The label and field selectors of lists, watches and deletions.
 
 use super::call::Call;
-use crate::apiserver::custom::rules::pattern;
 use crate::json::{self, Json};
 use crate::kv::KeyValue;
 use crate::objects::resources::Resource;
@@ -111,7 +110,9 @@ fn requirements(selector: &str) -> Result<Vec<Requirement>> {
     let (mut all, mut rest) = (Vec::new(), selector.trim());
     while !rest.is_empty() {
         let malformed = || Status::bad_request(format!("unable to parse requirement: {rest:?} of the label selector"));
-        let found = pattern(REQUIREMENT).map_err(Status::internal)?.captures(rest).ok_or_else(malformed)?;
+        static PATTERN: std::sync::LazyLock<regex::Regex> =
+            std::sync::LazyLock::new(|| regex::Regex::new(REQUIREMENT).expect("the pattern is valid"));
+        let found = PATTERN.captures(rest).ok_or_else(malformed)?;
         let part = |one, other| found.get(one).or(found.get(other)).map_or("", |part| part.as_str());
         let operator = match part(3, 5) {
             "" if found.get(1).is_some() => "DoesNotExist",

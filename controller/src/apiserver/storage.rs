@@ -9,7 +9,7 @@ use crate::keys::{BY_USER, prefix_end};
 use crate::kv::{KeyValue, Outcome, Page, Range, Revision, Txn};
 use crate::limits::API_PAGE;
 use crate::objects::resources::Resource;
-use crate::objects::schema::decode;
+use crate::objects::schema::{Schema, decode, growth};
 use crate::objects::status::{Result, Status};
 use crate::objects::write::{Change, Stored};
 use serde_json::Value;
@@ -99,17 +99,23 @@ impl ApiServer {
 
     /// Gives stored objects the defaults of their version, converts them to the resource's, and completes them.
     async fn convert_stored(&self, resource: &Resource, objects: &mut [Value]) -> Result<()> {
-        let api_version = resource.api_version();
+        let (api_version, mut added) = (resource.api_version(), 0);
+        // The schema of a custom resource may have changed since it was stored.
+        let mut fit = |schema: Schema<'_>, object: &mut Value| {
+            decode::prune_custom(schema, object).map_err(Status::internal)?;
+            added += growth::check(schema, object).map_err(Status::too_large)?;
+            check_list_size(&resource.plural, added)
+        };
         for object in objects.iter_mut().filter(|object| object["apiVersion"] != api_version) {
             if let Some(schema) = resource.custom_schema(object.text("apiVersion")) {
+                fit(schema, object)?;
                 decode::complete(schema, object);
             }
         }
         self.convert(resource, objects, &api_version).await?;
         for object in objects {
-            // The schema of a custom resource may have changed since.
             if resource.custom.is_some() {
-                decode::prune(resource.schema(), object).map_err(Status::internal)?;
+                fit(resource.schema(), object)?;
             }
             crate::objects::complete_stored(resource, object);
         }

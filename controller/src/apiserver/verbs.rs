@@ -85,7 +85,7 @@ fn decode(media_type: &str, body: &[u8]) -> Result<Value> {
     let decoded = match FORMATS.iter().position(|format| *format == media_type) {
         None if !media_type.is_empty() => return Err(Status::unknown_format(&FORMATS)),
         None | Some(0) => serde_json::from_slice(body).map_err(|error| error.to_string()),
-        Some(1) => crate::apiserver::yaml::to_json(&String::from_utf8_lossy(body)),
+        Some(1) => crate::apiserver::yaml::to_json(body),
         Some(_) => mechi_kubernetes::decode(body.strip_prefix(mechi_kubernetes::MAGIC).unwrap_or_default()),
     };
     decoded.map_err(|why| Status::bad_request(format!("the body cannot be decoded: {why}")))

@@ -10,7 +10,6 @@ use crate::api::change::generated;
 use crate::identity;
 use crate::json::{Json, depth};
 use crate::kv::Txn;
-use crate::limits::FIELD_ERRORS_MAX;
 use crate::objects::delete::check_precondition;
 use crate::objects::resources::{self, Resource};
 use crate::objects::schema::decode;
@@ -148,7 +147,8 @@ pub(crate) fn accept(call: &Call, object: &mut Value) -> Result<()> {
         return Err(unreadable(format!("it must be an object, at most {JSON_DEPTH_MAX} levels deep")));
     }
     let unknown = decode::prune(call.resource.schema(), object).map_err(unreadable)?;
-    let unknown = unknown.iter().take(FIELD_ERRORS_MAX).map(|path| format!("unknown field {path:?}"));
+    objects::schema::growth::check(call.resource.schema(), object).map_err(Status::too_large)?;
+    let unknown = unknown.iter().map(|path| format!("unknown field {path:?}"));
     match call.query.get("fieldValidation") {
         "Strict" if unknown.len() > 0 => {
             return Err(unreadable(format!("strict decoding error: {}", unknown.collect::<Vec<_>>().join(", "))));

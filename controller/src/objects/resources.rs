@@ -56,6 +56,12 @@ pub(crate) fn named(qualified: &str) -> Arc<Resource> {
     find_builtin(qualified).expect("the table has the resources that the code names")
 }
 
+/// The names under which a CRD is served: a name that another CRD of its group had first is not among them.
+fn accepted_names(definition: &Value) -> &Value {
+    let is_accepted = !definition.text("status.acceptedNames.kind").is_empty();
+    definition.at(if is_accepted { "status.acceptedNames" } else { "spec.names" })
+}
+
 impl Resource {
     /// The resource of a stored object. Of a custom one it knows only the keys, which is enough to delete the object.
     pub(crate) fn of_key(key: &ObjectKey) -> Arc<Self> {
@@ -86,7 +92,7 @@ impl Resource {
     }
 
     pub(crate) fn of_definition(definition: &Arc<Value>, modified: Revision, version: &Value) -> Self {
-        let names = definition.at("spec.names");
+        let names = accepted_names(definition);
         let list = |path| names.texts(path).into_iter().map(str::to_owned).collect();
         let mut version = version.clone();
         // The root has a kind and metadata, whether or not the schema says so.
@@ -94,7 +100,7 @@ impl Resource {
         Self {
             group: definition.text("spec.group").to_owned(),
             version: version.text("name").to_owned(),
-            plural: names.text("plural").to_owned(),
+            plural: definition.text("spec.names.plural").to_owned(),
             singular: names.text("singular").to_owned(),
             kind: names.text("kind").to_owned(),
             is_namespaced: definition.text("spec.scope") == "Namespaced",
@@ -123,7 +129,7 @@ impl Resource {
 
     pub(crate) fn list_kind(&self) -> String {
         match &self.custom {
-            Some(custom) => custom.definition.text("spec.names.listKind").to_owned(),
+            Some(custom) => accepted_names(&custom.definition).text("listKind").to_owned(),
             None => format!("{}List", self.kind),
         }
     }
@@ -133,7 +139,8 @@ impl Resource {
     }
 
     pub(crate) fn is_served(&self) -> bool {
-        self.custom.as_ref().is_none_or(|custom| custom.version.is("served"))
+        let is_established = |custom: &Custom| custom.definition.condition("Established")["status"] != "False";
+        self.custom.as_ref().is_none_or(|custom| custom.version.is("served") && is_established(custom))
     }
 
     /// The `apiVersion` of its objects in the store.

@@ -7,7 +7,7 @@
 use super::findings::Findings;
 use super::flags::{Flags, Source};
 use super::limits::{CAUSE_LINES_MAX, FILE_BYTES_MAX};
-use super::limits::{FILE_DEPTH_MAX, FILE_VALUES_MAX};
+use super::limits::{FILE_COPIED_BYTES_MAX, FILE_DEPTH_MAX, FILE_VALUES_MAX};
 use super::notice::Notice;
 use super::table::{self, Effect, Flag};
 use super::text;
@@ -120,7 +120,12 @@ struct Setting<'a> {
 
 /// Reads a file's bytes into `flags`; returns everything that is wrong with them.
 fn parse(bytes: &[u8], flags: &mut Flags, notices: &mut Vec<Notice>) -> Vec<Flaw> {
-    let bounds = Bounds { depth: FILE_DEPTH_MAX, values: FILE_VALUES_MAX, aliases: true };
+    let bounds = Bounds {
+        depth: FILE_DEPTH_MAX,
+        values: FILE_VALUES_MAX,
+        copied_bytes: FILE_COPIED_BYTES_MAX,
+        other_tags: false,
+    };
     let read = decode(bytes).and_then(|text| yaml::parse(&text, bounds).map_err(|flaw| explained(flaw, &text)));
     let document = match read {
         Ok(document) => document,

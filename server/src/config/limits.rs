@@ -107,6 +107,9 @@ pub const FILE_DEPTH_MAX: usize = 16;
 /// memory.
 pub const FILE_VALUES_MAX: usize = 10_000;
 
+/// Bytes that the anchors and aliases of a config file copy; a file that copies more is refused.
+pub const FILE_COPIED_BYTES_MAX: usize = 64 << 20;
+
 /// Lines before a syntax error in which its cause is looked for.
 pub const CAUSE_LINES_MAX: usize = 10;
 

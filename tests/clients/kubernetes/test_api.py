@@ -231,7 +231,7 @@ def test_bad_input_is_refused_with_its_limit_and_no_secret_is_logged(plane: Plan
         (plane.api("PATCH", f"{SECRETS}/s", {"data": {"a": "hunter2!"}}), 400, "illegal base64 data in data.a"),
         (plane.api("PATCH", f"{SECRETS}/s", doubling, "json-patch+json"), 413, "3145728 bytes at most"),
         (plane.api("PATCH", f"{SECRETS}/s", {"stringData": {"a": "x" * 2_000_000}}), 413, "1390000 at most"),
-        (plane.api("POST", MAPS, None, "yaml", data="a: &a [1]\nb: *a"), 400, "aliases"),
+        (plane.api("POST", MAPS, None, "yaml", data="a: &a [*a]"), 400, "an alias of a value that it is part of"),
         (plane.api("POST", MAPS, None, "vnd.kubernetes.protobuf", data=b"k8s\0\x0a\x7f"), 400, "malformed protobuf"),
         (plane.api("POST", MAPS, [1]), 400, "must be an object"),
         (plane.api("GET", f"{MAPS}/a%2Fb"), 400, "no valid name"),

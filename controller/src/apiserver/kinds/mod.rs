@@ -25,7 +25,7 @@ impl ApiServer {
             }
             "CertificateSigningRequest" => self.prepare_signing_request(call, new, old).await?,
             "Service" => return self.prepare_service(call, new, old).await,
-            "CustomResourceDefinition" => custom::crd::establish(new),
+            "CustomResourceDefinition" => self.establish(call, new).await?,
             kind @ ("ValidatingAdmissionPolicy" | "MutatingAdmissionPolicy") => {
                 call.warn(format!("mechi-control stores a {kind}, and does not enforce it"));
             }
@@ -40,7 +40,7 @@ impl ApiServer {
         let mut errors = Vec::new();
         match resource.builtin_kind() {
             "" => return custom::validate::validate(resource.schema(), new, old),
-            "CustomResourceDefinition" => custom::crd::validate(new, &mut errors),
+            "CustomResourceDefinition" => custom::crd::validate(new, old, &mut errors),
             "Deployment" | "ReplicaSet" if self.has_controllers && new.has(NODE) => {
                 errors.push(FieldError::forbidden(NODE, "only a bind sets it"));
             }

@@ -44,7 +44,7 @@ impl Patch {
             return serde_json::from_slice(body).map(Self::Json).map_err(|error| malformed(error.to_string()));
         }
         let patch = match media_type {
-            APPLY => crate::apiserver::yaml::to_json(&String::from_utf8_lossy(body)).map_err(malformed)?,
+            APPLY => crate::apiserver::yaml::to_json(body).map_err(malformed)?,
             _ => serde_json::from_slice(body).map_err(|_| Status::bad_request("invalid JSON patch"))?,
         };
         match media_type {

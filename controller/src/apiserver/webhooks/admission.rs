@@ -51,12 +51,10 @@ impl ApiServer {
             _ => Err(Status::internal(format!("failed calling webhook {}: {why}", hook["name"]))),
         };
         let variables = [("object", &request["object"]), ("oldObject", &request["oldObject"]), ("request", &request)];
-        for condition in hook.items("matchConditions") {
-            match rules::holds(condition.text("expression"), &variables) {
-                Ok(true) => {}
-                Ok(false) => return Ok(()),
-                Err(why) => return failed(why),
-            }
+        match rules::conditions_hold(hook.items("matchConditions"), &variables) {
+            Ok(true) => {}
+            Ok(false) => return Ok(()),
+            Err(why) => return failed(why),
         }
         let timeout = Duration::from_secs((hook.int("timeoutSeconds") as u64).min(WEBHOOK_SECONDS_MAX));
         let response =

@@ -4,6 +4,7 @@ use crate::apiserver::ApiServer;
 use crate::apiserver::limits::WEBHOOK_SECONDS_MAX;
 use crate::json::Json;
 use crate::objects::resources::Resource;
+use crate::objects::schema::decode;
 use crate::objects::status::{Result, Status};
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -41,6 +42,9 @@ impl ApiServer {
                 }
             }
             object.set("apiVersion", api_version);
+            if let Some(schema) = resource.custom_schema(api_version) {
+                decode::prune_custom(schema, object).map_err(Status::internal)?;
+            }
         }
         Ok(())
     }

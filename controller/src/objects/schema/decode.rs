@@ -1,29 +1,39 @@
 //! What Kubernetes' decoder and encoder do to an object: wrong types are refused, unknown fields are dropped, defaults
 //! are set, and Go writes some empty fields and omits others.
 
-use super::builtin::{GO_TYPE, GO_ZERO};
-use super::{PRESERVE, Schema, join};
+use super::builtin::{self, GO_TYPE, GO_ZERO};
+use super::{PRESERVE, Path, Schema};
 use crate::json::shown;
+use crate::limits::FIELD_ERRORS_MAX;
 use crate::types::quantity::Quantity;
 use crate::types::time::Time;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use serde_json::{Value, json};
 
-/// Removes unknown fields and nulls, and returns the paths of the unknown ones.
+/// Removes unknown fields and nulls, and returns the paths of the first unknown ones.
 ///
 /// - Errors: a field of a built-in type has the wrong type. The message never has a Secret's data.
 pub(crate) fn prune(schema: Schema<'_>, object: &mut Value) -> Result<Vec<String>, String> {
     let mut unknown = Vec::new();
-    prune_at(schema, object, "", "", &mut unknown)?;
+    prune_at(schema, object, &Path::Root(""), "", &mut unknown)?;
     Ok(unknown)
+}
+
+/// Prunes a custom resource by the schema of one of its versions, which need not declare its kind and metadata.
+pub(crate) fn prune_custom(schema: Schema<'_>, object: &mut Value) -> Result<(), String> {
+    let Some(fields) = object.as_object_mut() else { return Ok(()) };
+    let kept = ["apiVersion", "kind", "metadata"].map(|name| fields.remove_entry(name));
+    let pruned = prune(schema, object);
+    kept.into_iter().flatten().for_each(|(name, value)| object[name] = value);
+    pruned.map(drop)
 }
 
 /// `within` is the innermost Go struct. Outside of any, the types are a matter of validation.
 fn prune_at(
     schema: Schema<'_>,
     value: &mut Value,
-    path: &str,
+    path: &Path<'_>,
     within: &str,
     unknown: &mut Vec<String>,
 ) -> Result<(), String> {
@@ -35,18 +45,27 @@ fn prune_at(
     match value {
         Value::Array(items) => {
             for (n, item) in items.iter_mut().enumerate() {
-                prune_at(schema.item(), item, &format!("{path}[{n}]"), within, unknown)?;
+                prune_at(schema.item(), item, &Path::Item(path, n), within, unknown)?;
             }
         }
         Value::Object(fields) => {
             for (name, mut value) in std::mem::take(fields) {
-                let Some(field) = schema.field(&name) else {
-                    unknown.push(join(path, &name));
+                let Some(mut field) = schema.field(&name) else {
+                    if unknown.len() < FIELD_ERRORS_MAX {
+                        unknown.push(path.join(&name));
+                    }
                     continue;
                 };
+                // The table has no type for these two, since each may also be something other than a schema.
+                if go_type == "JSONSchemaProps"
+                    && matches!(&*name, "items" | "additionalProperties")
+                    && value.is_object()
+                {
+                    field = builtin::schema("apiextensions.k8s.io/v1.JSONSchemaProps");
+                }
                 if !value.is_null() {
-                    prune_at(field, &mut value, &join(path, &name), within, unknown)?;
-                } else if field.get("nullable") != true && field.get(PRESERVE) != true {
+                    prune_at(field, &mut value, &Path::Field(path, &name), within, unknown)?;
+                } else if !keeps_null(schema, field, within) {
                     continue;
                 }
                 fields.insert(name, value);
@@ -57,8 +76,19 @@ fn prune_at(
     Ok(())
 }
 
+/// In a map whose values have a default, a null stays until that replaces it.
+fn keeps_null(parent: Schema<'_>, field: Schema<'_>, within: &str) -> bool {
+    let is_raw = field.is_any() || !within.is_empty() && field.get(PRESERVE) == true;
+    is_raw || field.get("nullable") == true || !parent.get("additionalProperties")["default"].is_null()
+}
+
+/// The default that replaces a null among the items of a list or the values of a map.
+pub(super) fn default_of_null(item: Schema<'_>) -> Option<&Value> {
+    Some(item.get("default")).filter(|default| !default.is_null() && item.get("nullable") != true)
+}
+
 /// Checks a value's type as Go does, and gives times, quantities and bytes their canonical text.
-fn check_type(schema: Schema<'_>, value: &mut Value, path: &str, within: &str) -> Result<(), String> {
+fn check_type(schema: Schema<'_>, value: &mut Value, path: &Path<'_>, within: &str) -> Result<(), String> {
     let is_int32 = value.as_i64().is_some_and(|number| i32::try_from(number).is_ok());
     let (fits, expected) = match (schema.text(GO_TYPE), schema.text("type"), schema.text("format")) {
         ("Quantity", ..) if value.is_string() || value.is_number() => {
@@ -101,13 +131,24 @@ fn check_type(schema: Schema<'_>, value: &mut Value, path: &str, within: &str) -
 /// Sets the schema's defaults, writes the fields that Go always writes, and removes the empty ones that it omits.
 pub(crate) fn complete(schema: Schema<'_>, value: &mut Value) {
     match value {
-        Value::Array(items) => items.iter_mut().for_each(|item| complete(schema.item(), item)),
+        Value::Array(items) => {
+            let schema = schema.item();
+            for item in items {
+                if let Some(default) = item.is_null().then(|| default_of_null(schema)).flatten() {
+                    *item = default.clone();
+                }
+                complete(schema, item);
+            }
+        }
         Value::Object(fields) => {
             for (name, field) in schema.get("properties").as_object().into_iter().flatten() {
                 let default = field.get("default");
                 if (default.is_some() || field[GO_ZERO] == "written") && !fields.contains_key(name) {
                     fields.insert(name.clone(), default.cloned().unwrap_or_else(|| zero(Schema::new(field))));
                 }
+            }
+            for (name, value) in fields.iter_mut().filter(|(_, value)| value.is_null()) {
+                *value = default_of_null(schema.field_or_any(name)).cloned().unwrap_or_default();
             }
             fields.retain(|name, value| !(is_zero(value) && schema.field_or_any(name).text(GO_ZERO) == "omitted"));
             // The managers' sets of fields are large, and have nothing to complete.
@@ -132,7 +173,7 @@ fn is_zero(value: &Value) -> bool {
     }
 }
 
-fn zero(schema: Schema<'_>) -> Value {
+pub(super) fn zero(schema: Schema<'_>) -> Value {
     match (schema.text(GO_TYPE), schema.text("type")) {
         ("Time" | "MicroTime" | "RawExtension", _) => Value::Null,
         ("Quantity", _) => "0".into(),

@@ -1,12 +1,16 @@
 //! The schemas of all kinds, in OpenAPI's form.
 //!
 //! In reading order: [`Schema`] here, `builtin` (the schemas of Kubernetes' own kinds), `decode` (what decoding and
-//! encoding do to an object).
+//! encoding do to an object), `growth` (the bound on defaults).
 
 pub(crate) mod builtin;
 pub(crate) mod decode;
+pub(crate) mod growth;
 
+use crate::limits::PATH_NAME_BYTES_MAX;
 use serde_json::{Value, json};
+use std::borrow::Cow;
+use std::fmt;
 use std::sync::LazyLock;
 
 /// Marks a value whose fields are kept, whatever they are.
@@ -49,8 +53,18 @@ impl<'a> Schema<'a> {
         }
         match (self.get("properties").get(name), self.get("additionalProperties")) {
             (Some(schema), _) | (None, schema @ Value::Object(_)) => Some(Self::new(schema)),
-            (None, others) => (others == true || self.get(PRESERVE) == true).then(Self::any),
+            (None, others) => (others == true || self.get(PRESERVE) == true || self.allows_no_fields()).then(Self::any),
         }
+    }
+
+    /// Whether any field is an error, rather than pruned.
+    pub(crate) fn allows_no_fields(self) -> bool {
+        self.get("additionalProperties") == false && self.get("properties").is_null()
+    }
+
+    /// Whether no schema describes the value.
+    fn is_any(self) -> bool {
+        std::ptr::eq(self.own, &*ANY)
     }
 
     pub(crate) fn field_or_any(self, name: &str) -> Self {
@@ -81,9 +95,50 @@ impl<'a> Schema<'a> {
     }
 }
 
-/// The path of a field, for messages.
-pub(crate) fn join(path: &str, name: &str) -> String {
-    if path.is_empty() { name.to_owned() } else { format!("{path}.{name}") }
+/// The path of a value, for messages. A step copies nothing, however long the names above it are.
+#[derive(Clone, Copy)]
+pub(crate) enum Path<'a> {
+    Root(&'a str),
+    Field(&'a Path<'a>, &'a str),
+    Key(&'a Path<'a>, &'a str),
+    Item(&'a Path<'a>, usize),
+}
+
+impl Path<'_> {
+    /// The path of a field of this value, as text.
+    pub(crate) fn join(&self, name: &str) -> String {
+        Path::Field(self, name).to_string()
+    }
+}
+
+impl fmt::Display for Path<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match *self {
+            Self::Root(name) | Self::Field(Self::Root(""), name) => f.write_str(&cut(name, PATH_NAME_BYTES_MAX)),
+            Self::Field(above, name) => write!(f, "{above}.{}", cut(name, PATH_NAME_BYTES_MAX)),
+            Self::Key(above, name) => write!(f, "{above}[{}]", cut(name, PATH_NAME_BYTES_MAX)),
+            Self::Item(above, n) => write!(f, "{above}[{n}]"),
+        }
+    }
+}
+
+/// A text for a message, with an ellipsis in place of what exceeds `bytes_max`.
+pub(crate) fn cut(text: &str, bytes_max: usize) -> Cow<'_, str> {
+    if text.len() <= bytes_max {
+        return text.into();
+    }
+    let end = (0..=bytes_max).rev().find(|at| text.is_char_boundary(*at)).unwrap_or_default();
+    format!("{}…", &text[..end]).into()
+}
+
+/// About the bytes of a value as JSON, and never more.
+pub(crate) fn size(value: &Value) -> usize {
+    match value {
+        Value::String(text) => text.len() + 2,
+        Value::Array(items) => 1 + items.iter().map(|item| size(item) + 1).sum::<usize>(),
+        Value::Object(fields) => 1 + fields.iter().map(|(name, value)| name.len() + size(value) + 4).sum::<usize>(),
+        Value::Null | Value::Bool(_) | Value::Number(_) => 1,
+    }
 }
 
 /// The name of a value's type in OpenAPI.
