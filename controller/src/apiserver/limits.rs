@@ -155,6 +155,9 @@ pub(crate) const ANSWER_BYTES_MAX: usize = 64 << 20;
 /// How long a fault delays an event or a write.
 pub(crate) const FAULT_DELAY: Duration = Duration::from_millis(300);
 
+/// How long the node of the fault `dead-node` stays away.
+pub(crate) const FAULT_OUTAGE: Duration = Duration::from_secs(1);
+
 /// A seed has faults only for an object's first events and writes, so that a correct program can finish.
 pub(crate) const FAULT_STEPS_MAX: u64 = 20;
 

@@ -1,6 +1,7 @@
 //! Accepts connections: TLS, perhaps a client certificate, then HTTP/1.1 or HTTP/2.
 
 use super::auth::User;
+use super::faults::Peer;
 use super::idle::Activity;
 use super::{ApiServer, route};
 use crate::apiserver::https;
@@ -68,9 +69,11 @@ async fn connection(api: Arc<ApiServer>, stream: TcpStream, tls: TlsAcceptor) {
         Err(_) => return,
     };
     let certified = stream.get_ref().1.peer_certificates().and_then(|chain| User::of_certificate(chain.first()?));
-    let mut restarts = api.restarts.subscribe();
+    let peer = Arc::new(Peer::default());
+    let restart = api.restart_of(peer.clone());
     let activity = Activity::default();
-    let service = service_fn(|request: hyper::Request<hyper::body::Incoming>| {
+    let service = service_fn(|mut request: hyper::Request<hyper::body::Incoming>| {
+        request.extensions_mut().insert(peer.clone());
         let (api, certified, busy) = (api.clone(), certified.clone(), activity.begin());
         async move {
             let response = route::answer(&api, request.map(Body::new), certified).await;
@@ -90,6 +93,6 @@ async fn connection(api: Arc<ApiServer>, stream: TcpStream, tls: TlsAcceptor) {
             // The connection is dropped whether or not the client takes part.
             let _ = tokio::time::timeout(CLOSE_MAX, serving).await;
         }
-        _ = restarts.changed() => {}
+        () = restart => {}
     }
 }

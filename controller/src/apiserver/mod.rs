@@ -73,7 +73,7 @@ use backend::Backend;
 use bytes::Bytes;
 use call::Call;
 use credentials::SharedKeys;
-use faults::Faults;
+use faults::{Faults, Outage};
 use limits::{IDLE_MAX, REQUESTS_MAX, WATCHES_MAX};
 use mechi_pki::jwt;
 use serde_json::{Value, json};
@@ -103,9 +103,9 @@ pub struct Options {
     pub is_durable: bool,
     /// A connection without a request for so long is closed.
     pub idle_timeout: Duration,
-    /// Takes the names of simulated nodes that are to die.
+    /// Takes the orders for simulated nodes to die.
     #[doc(hidden)]
-    pub nodes: Option<mpsc::Sender<String>>,
+    pub nodes: Option<mpsc::Sender<Outage>>,
     #[doc(hidden)]
     pub faults: Faults,
 }
@@ -144,9 +144,9 @@ pub struct ApiServer {
     _tasks: JoinSet<()>,
     #[doc(hidden)]
     pub faults: Faults,
-    /// A change closes all connections.
+    /// A change closes the connections of the tested user.
     restarts: tokio::sync::watch::Sender<()>,
-    nodes: Option<mpsc::Sender<String>>,
+    nodes: Option<mpsc::Sender<Outage>>,
 }
 
 impl ApiServer {
@@ -227,8 +227,8 @@ impl ApiServer {
         }
     }
 
-    fn kill_node(&self, name: &str) {
-        if self.nodes.as_ref().is_none_or(|nodes| nodes.try_send(name.to_owned()).is_err()) {
+    fn kill_node(&self, name: &str, duration: Option<Duration>) {
+        if self.nodes.as_ref().is_none_or(|nodes| nodes.try_send(Outage { node: name.to_owned(), duration }).is_err()) {
             tracing::warn!(node = name, "the simulated nodes did not take the order to die");
         }
     }

@@ -79,6 +79,7 @@ async fn route(api: &Arc<ApiServer>, request: Request, certified: Option<User>) 
     }
     let (agent, subresource) = (header(&head.headers, "user-agent").to_owned(), access.subresource.to_owned());
     let mut call = Call { subresource, user, query, agent, ..Call::own(resource, access.namespace, access.name) };
+    super::faults::Peer::note(&head.extensions, &call);
     api.aggregate_if(method == "get", &call).await;
     let mut response = verbs::perform(api, &mut call, access.verb, &head.headers, &body).await.unwrap_or_else(failure);
     api.aggregate_if(method != "get", &call).await;
@@ -167,7 +168,7 @@ async fn without_resource(
             }
         },
         ("post", ["mechi", "dead-nodes", name]) if api.has_controllers => {
-            api.kill_node(api.get(&Call::own(resources::named("nodes"), "", name)).await?.object.name());
+            api.kill_node(api.get(&Call::own(resources::named("nodes"), "", name)).await?.object.name(), None);
             Some(status::success())
         }
         _ => None,

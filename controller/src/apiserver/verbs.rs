@@ -2,24 +2,21 @@
 //! always JSON, which every client also reads.
 
 use super::call::Call;
-use super::faults::Kind as Fault;
 use super::patch::Patch;
 use super::print::Form;
 use super::route::{header, respond};
 use super::{ApiServer, scale, watch};
-use crate::apiserver::limits::FAULT_DELAY;
 use crate::json::Json;
 use crate::objects::status::{self, Result, Status};
 use axum::http::HeaderMap;
 use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
 use std::sync::Arc;
-use tokio::time::sleep;
 
 const FORMATS: [&str; 3] = ["application/json", "application/yaml", "application/vnd.kubernetes.protobuf"];
 
 /// A write, with its body.
-enum Write {
+pub(crate) enum Write {
     Create(Value),
     Update(Patch),
     Delete(Value),
@@ -59,7 +56,10 @@ pub(super) async fn perform(
         "delete" => Write::Delete(delete_options(call, media_type, body)?),
         _ => return Err(Status::not_allowed()),
     };
-    let (code, object) = under_faults(api, call, write).await?;
+    let fault = api.before_write(call, verb, &write).await?;
+    let done = execute(api, call, write).await;
+    api.after_write(fault).await;
+    let (code, object) = done?;
     Ok(respond(code, &form.object(call, view(call, object))))
 }
 
@@ -102,26 +102,6 @@ fn delete_options(call: &mut Call, media_type: &str, body: &[u8]) -> Result<Valu
         call.query.set("dryRun", "All");
     }
     Ok(options)
-}
-
-async fn under_faults(api: &ApiServer, call: &Call, write: Write) -> Result<(u16, Value)> {
-    let fault = match &write {
-        Write::Create(object) => api.faults.for_write(call, object, false),
-        Write::Update(patch) => api.faults.for_write(call, &Value::Null, patch.is_conditional()),
-        Write::Delete(_) => api.faults.for_write(call, &Value::Null, false),
-    };
-    match fault {
-        Some(Fault::Conflict) => return Err(Status::modified(&call.resource, &call.name)),
-        Some(Fault::Stall) => sleep(FAULT_DELAY).await,
-        _ => {}
-    }
-    let done = execute(api, call, write).await;
-    if fault == Some(Fault::Restart) {
-        api.restarts.send_replace(());
-        // The connection closes meanwhile.
-        sleep(FAULT_DELAY).await;
-    }
-    done
 }
 
 async fn execute(api: &ApiServer, call: &Call, write: Write) -> Result<(u16, Value)> {

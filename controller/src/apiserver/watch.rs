@@ -5,10 +5,9 @@
 
 use super::ApiServer;
 use super::call::Call;
-use super::faults::Kind as Fault;
 use super::print::Form;
 use super::selector::Selector;
-use crate::apiserver::limits::{BOOKMARK_EVERY, FAULT_DELAY, WATCH_LINES_MAX, WATCH_SECONDS_MAX, WATCHES_MAX};
+use crate::apiserver::limits::{BOOKMARK_EVERY, WATCH_LINES_MAX, WATCH_SECONDS_MAX, WATCHES_MAX};
 use crate::json::Json;
 use crate::keys::prefix_end;
 use crate::kv::{KeyValue, Revision, WatchEvent};
@@ -45,7 +44,9 @@ pub(crate) async fn start(api: &Arc<ApiServer>, call: Call, form: Form) -> Resul
     let watch = Watch { api: api.clone(), selector: Selector::of(&call)?, call, form, lines };
     tokio::spawn(async move {
         tokio::select! {
-            Err(status) = watch.run(from, lists) => watch.send("ERROR", status.to_json()).await,
+            ended = watch.run(from, lists) => if let Err(status) = ended {
+                watch.send(line("ERROR", &status.to_json())).await;
+            },
             () = watch.lines.closed() => {}
             () = watch.redefined() => {}
             () = sleep(duration) => {}
@@ -58,7 +59,7 @@ pub(crate) async fn start(api: &Arc<ApiServer>, call: Call, form: Form) -> Resul
 }
 
 impl Watch {
-    async fn run(&self, mut through: Revision, lists: bool) -> Result<Infallible> {
+    async fn run(&self, mut through: Revision, lists: bool) -> Result<()> {
         if lists {
             self.send_all(through).await?;
         }
@@ -70,9 +71,9 @@ impl Watch {
             tokio::select! {
                 batch = changes.batch() => {
                     let batch = batch?;
-                    for event in &batch.events {
-                        if let Some((kind, object)) = self.event(event).await? {
-                            self.deliver(kind, object, event.revision()).await?;
+                    for changes in batch.events.chunk_by(|one, next| one.revision() == next.revision()) {
+                        if let Some(end) = self.deliver(changes).await? {
+                            return end;
                         }
                     }
                     through = batch.through;
@@ -137,23 +138,20 @@ impl Watch {
         Ok(Some(self.api.decode(&self.call.resource, item).await?).filter(|object| self.selector.matches(object)))
     }
 
-    /// Sends an event, under the fault that is planned for it.
-    async fn deliver(&self, kind: &str, object: Value, revision: Revision) -> Result<()> {
-        let expired = || Err(Status::new(410, "Expired", format!("too old resource version: {revision}")));
-        let fault = self.api.faults.for_event(&self.call, &object, revision);
-        match fault {
-            Some(Fault::Delay) => sleep(FAULT_DELAY).await,
-            Some(Fault::Repeat) => self.send_object(kind, object.clone()).await,
-            Some(Fault::DeadNode) => self.api.kill_node(object.text("spec.nodeName")),
-            Some(Fault::Lose) => {
-                // Kubernetes never skips an event silently: the client has to list, and sees only the result.
-                sleep(FAULT_DELAY).await;
-                return expired();
-            }
-            _ => {}
+    /// Sends the events of one revision, under their faults. Returns how a fault ends the watch, if one does.
+    ///
+    /// They are sent in one piece: a client whose watch ended between them would resume behind all of them.
+    async fn deliver(&self, changes: &[WatchEvent]) -> Result<Option<Result<()>>> {
+        let (mut lines, mut end) = (String::new(), None);
+        for change in changes {
+            let Some((kind, object)) = self.event(change).await? else { continue };
+            end = end.or(self.api.before_event(&self.call, kind, &object, change.revision()).await?);
+            lines += &line(kind, &self.form.object(&self.call, object));
         }
-        self.send_object(kind, object).await;
-        if fault == Some(Fault::Compact) { expired() } else { Ok(()) }
+        if !lines.is_empty() {
+            self.send(lines).await;
+        }
+        Ok(end)
     }
 
     /// Waits until the definition of the watched custom resource has changed, or is gone.
@@ -177,11 +175,15 @@ impl Watch {
     }
 
     async fn send_object(&self, kind: &str, object: Value) {
-        self.send(kind, self.form.object(&self.call, object)).await;
+        self.send(line(kind, &self.form.object(&self.call, object))).await;
     }
 
-    async fn send(&self, kind: &str, object: Value) {
+    async fn send(&self, lines: String) {
         // If the client is gone, the task is about to end.
-        let _ = self.lines.send(format!("{{\"type\":\"{kind}\",\"object\":{object}}}\n")).await;
+        let _ = self.lines.send(lines).await;
     }
+}
+
+fn line(kind: &str, object: &Value) -> String {
+    format!("{{\"type\":\"{kind}\",\"object\":{object}}}\n")
 }

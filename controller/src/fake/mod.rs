@@ -22,7 +22,7 @@ use crate::limits::{FAKE_BATCH_MAX, IN_FLIGHT_MAX, NODES_PER_LEASE};
 use crate::queue::{Priority, Queue};
 use crate::types::node::Node;
 use crate::types::pod::{Pod, Resources};
-use crate::types::resource::Stored;
+use crate::types::resource::{Resource as _, Stored};
 use journal::Journal;
 use pod::Stage;
 use script::Script;
@@ -96,6 +96,8 @@ enum NextStep {
 pub struct Fleet {
     template: NodeTemplate,
     members: BTreeMap<String, Member>,
+    /// The nodes that are dead and will return, with that time in milliseconds.
+    absent: BTreeMap<String, (Member, u64)>,
     leases: Vec<Option<LeaseId>>,
     queue: Queue<ObjectKey>,
     timers: BTreeMap<ObjectKey, Timer>,
@@ -156,7 +158,31 @@ impl Fleet {
     /// Ends a node as a loss of power does: it writes nothing any more. Returns the transaction that deletes its
     /// heartbeat, since other nodes keep their shared lease alive; `None` if the fleet has no such node.
     pub fn kill(&mut self, name: &str) -> Option<Txn> {
-        self.members.remove(name).map(|_| Txn::new().delete(crate::keys::heartbeat(name)))
+        let member = self.members.remove(name).or(self.absent.remove(name).map(|(member, _)| member));
+        member.map(|_| Txn::new().delete(crate::keys::heartbeat(name)))
+    }
+
+    /// As [`Fleet::kill`], but the node returns at `until_ms` and continues with its pods; `None` if it is dead
+    /// already.
+    pub fn kill_until(&mut self, name: &str, until_ms: u64) -> Option<Txn> {
+        let member = *self.members.get(name)?;
+        let txn = self.kill(name);
+        self.absent.insert(name.to_owned(), (member, until_ms));
+        txn
+    }
+
+    /// Brings back the nodes whose time has come. They have missed changes, so they look at all their pods.
+    fn revive(&mut self, cache: &Cache, now_ms: u64) {
+        self.absent.retain(|name, (member, until_ms)| {
+            if *until_ms <= now_ms {
+                self.members.insert(name.clone(), *member);
+                self.queue.add(ObjectKey::new(Kind::Node, "", name), Priority::Change);
+                for pod in cache.on_node(name) {
+                    self.queue.add(pod.key(), Priority::Change);
+                }
+            }
+            *until_ms > now_ms
+        });
     }
 
     /// Takes the changes of the cache.
@@ -194,6 +220,7 @@ impl Fleet {
         if self.in_flight.len() >= IN_FLIGHT_MAX {
             return None;
         }
+        self.revive(cache, now.ms);
         let (mut txn, mut keys) = (Txn::new(), Vec::new());
         while keys.len() < FAKE_BATCH_MAX {
             let Some(key) = self.queue.take(now.ms) else { break };
@@ -334,7 +361,8 @@ impl Fleet {
 
     /// When to plan again, if nothing changes before.
     pub fn due_ms(&self) -> Option<u64> {
-        self.queue.next_due_ms().filter(|_| self.in_flight.len() < IN_FLIGHT_MAX)
+        let returns = self.absent.values().map(|(_, until_ms)| *until_ms);
+        returns.chain(self.queue.next_due_ms()).min().filter(|_| self.in_flight.len() < IN_FLIGHT_MAX)
     }
 
     /// The counters.

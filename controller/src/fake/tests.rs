@@ -10,7 +10,6 @@ use crate::kv::memory::Memory;
 use crate::types::meta::ObjectMeta;
 use crate::types::node::Namespace;
 use crate::types::quantity::Quantity;
-use crate::types::resource::Resource as _;
 use crate::types::time::Time;
 use serde_json::json;
 
@@ -149,6 +148,31 @@ fn a_node_replaces_a_lost_lease_and_becomes_ready_again() {
     world.pass(50);
     assert!(world.cache.coord(&keys::heartbeat("n1")).is_some());
     assert!(world.cache.get::<Node>("", "n1").is_some_and(|node| node.is_ready()));
+}
+
+#[test]
+fn a_node_returns_at_its_time_and_starts_the_pods_that_it_missed_unless_it_was_killed_for_good() {
+    let mut world = World::new(3, "start=0ms,ready=0ms");
+    world.pass(50);
+    let until_ms = world.ms + 1_000;
+    let kills = [
+        world.fleet.kill_until("n0", until_ms),
+        world.fleet.kill_until("n1", until_ms),
+        world.fleet.kill("n1"),
+        world.fleet.kill("n2"),
+    ];
+    for txn in kills {
+        world.store.txn(&txn.expect("the node exists")).expect("written");
+    }
+    assert!(world.fleet.kill_until("n2", until_ms).is_none());
+    let nodes = ["n0", "n1", "n2"];
+    nodes.iter().for_each(|node| world.bind(node, node, None));
+    let alive =
+        |world: &World| nodes.map(|node| (world.cache.coord(&keys::heartbeat(node)).is_some(), world.phase(node).1));
+    world.pass(900);
+    assert_eq!((alive(&world), world.fleet.due_ms()), ([(false, false); 3], Some(until_ms)));
+    world.pass(200);
+    assert_eq!(alive(&world), [(true, true), (false, false), (false, false)]);
 }
 
 #[test]

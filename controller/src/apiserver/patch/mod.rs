@@ -68,13 +68,13 @@ impl Patch {
         Ok(object)
     }
 
-    /// Whether it names the resource version that the object must have.
-    pub(crate) fn is_conditional(&self) -> bool {
+    /// The resource version that the object must have; empty if it names none.
+    pub(crate) fn resource_version(&self) -> &str {
         match self {
             Self::Replace(new) | Self::Merge(new) | Self::Strategic(new) | Self::Apply(new) => {
-                new["metadata"]["resourceVersion"].is_string()
+                new["metadata"]["resourceVersion"].as_str().unwrap_or_default()
             }
-            Self::Json(_) => false,
+            Self::Json(_) => "",
         }
     }
 }

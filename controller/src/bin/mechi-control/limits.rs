@@ -95,6 +95,24 @@ pub(crate) const REVISIONS_KEPT: i64 = 10_000;
 /// The stack of a thread: the parser of CEL recurses deeply.
 pub(crate) const STACK_BYTES: usize = 32 << 20;
 
+/// Runs of a command that shrink the faults of one seed.
+pub(crate) const SHRINK_RUNS_MAX: u32 = 120;
+
+/// Rounds in a row without progress that end the shrinking, if every replay has failed.
+pub(crate) const SHRINK_ROUNDS_MAX: u32 = 2;
+
+/// The same if a replay has passed: a run that passes then says little.
+pub(crate) const SHRINK_UNSTEADY_ROUNDS_MAX: u32 = 8;
+
+/// A rerun is stopped when it has taken so many times as long as the failed run.
+pub(crate) const RERUN_FACTOR_MAX: u32 = 10;
+
+/// But it is not stopped before this time.
+pub(crate) const RERUN_MIN: Duration = Duration::from_secs(60);
+
+/// Faults that a report tells in sentences; the file has all.
+pub(crate) const FAULTS_TOLD_MAX: usize = 10;
+
 /// Timeout of a command that asks a running control plane.
 pub(crate) const REMOTE_ANSWER_MAX: Duration = Duration::from_secs(60);
 

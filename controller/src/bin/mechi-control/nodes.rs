@@ -6,6 +6,7 @@ use crate::journal::Journal;
 use crate::limits::{HEARTBEAT_ANSWER_MAX, MEASURE_MS};
 use crate::metrics::Metrics;
 use crate::watcher::Watcher;
+use mechi_controller::apiserver::faults::Outage;
 use mechi_controller::cache::Cache;
 use mechi_controller::fake::{Fleet, HEARTBEAT_TTL_MS};
 use mechi_controller::kv::{Error, Kv, LeaseId};
@@ -25,12 +26,12 @@ const RETRY: Duration = Duration::from_millis(500);
 const LEASES_QUEUE: usize = 64;
 
 /// Runs a fleet until `stop`, or until its journal cannot be written. The objects stay in the store, and the heartbeats
-/// expire. The nodes whose names come from `killed` die.
+/// expire. The nodes that come from `killed` die.
 pub(crate) async fn run<K: Kv>(
     kv: K,
     mut fleet: Fleet,
     mut journal: Option<Journal>,
-    mut killed: Option<mpsc::Receiver<String>>,
+    mut killed: Option<mpsc::Receiver<Outage>>,
     metrics: Arc<Metrics>,
     mut stop: watch::Receiver<bool>,
 ) {
@@ -80,11 +81,15 @@ pub(crate) async fn run<K: Kv>(
                 }
             }
             Some((group, lease)) = leases.recv() => fleet.leased(group, lease),
-            Some(name) = async { killed.as_mut()?.recv().await } => {
-                if let Some(txn) = fleet.kill(&name)
+            Some(Outage { node, duration }) = async { killed.as_mut()?.recv().await } => {
+                let txn = match duration {
+                    Some(duration) => fleet.kill_until(&node, clock.now().ms + duration.as_millis() as u64),
+                    None => fleet.kill(&node),
+                };
+                if let Some(txn) = txn
                     && let Err(error) = kv.txn(&txn).await
                 {
-                    tracing::warn!(node = name, %error, "a killed node keeps its heartbeat");
+                    tracing::warn!(node, %error, "a killed node keeps its heartbeat");
                 }
             }
             Some(done) = jobs.join_next() => {

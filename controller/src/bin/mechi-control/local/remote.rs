@@ -24,6 +24,15 @@ pub(crate) enum Output {
 }
 
 impl Remote {
+    pub(super) fn of(kubeconfig: PathBuf) -> Self {
+        Self { kubeconfig: Some(kubeconfig) }
+    }
+
+    /// What `failing` prints.
+    pub(super) async fn failing_table(&self) -> Result<String> {
+        Ok(table(self.send("failing", None).await?.items("items")))
+    }
+
     async fn send(&self, path: &str, body: Option<&Value>) -> Result<Value> {
         let file = self.kubeconfig.clone().or_else(|| std::env::split_paths(&std::env::var_os("KUBECONFIG")?).next());
         let file = file.context("set KUBECONFIG or --kubeconfig to the path that `mechi-control up` printed")?;
@@ -48,7 +57,6 @@ impl Remote {
         let answer = self.send("failing", None).await?;
         let text = match (output, answer.items("items")) {
             (Output::Json, _) => format!("{answer:#}\n"),
-            (Output::Table, []) => "All objects are in their desired state.\n".to_owned(),
             (Output::Table, items) => table(items),
         };
         std::io::stdout().write_all(text.as_bytes())?;
@@ -68,6 +76,9 @@ impl Remote {
 }
 
 fn table(items: &[Value]) -> String {
+    if items.is_empty() {
+        return "All objects are in their desired state.\n".to_owned();
+    }
     let row = |item: &Value| {
         let namespace = Some(item.text("namespace")).filter(|name| !name.is_empty()).unwrap_or("-");
         // A controller's message must not steer the terminal.
