@@ -42,7 +42,7 @@ RUSTC_WRAPPER='' campaign build-dist 60 cargo build --profile dist --locked --wo
 # The tests of continuous integration, with more rounds where a test draws its input.
 MECHI_DIFF_SEEDS=100 MECHI_DIFF_OPERATIONS=2500 MECHI_CRASH_SEEDS=192 MECHI_KILL_ROUNDS=12 campaign tests 120 ./test
 MECHI_CONTROL_SEEDS=50000 campaign control-seeds 60 ./test converge_under_faults
-MECHI_OPERATOR_SEEDS=200 MECHI_REPLAYS=10 campaign operators 40 tests/clients/run -s -k faults_find
+MECHI_OPERATOR_SEEDS=200 MECHI_REPLAYS=10 campaign operators 60 tests/clients/run -s kubernetes/test_faults.py -k example
 MECHI_CONTROL_FAULT_SECONDS=600 campaign durable-control-plane 20 tests/clients/run -s -k kills_and_pauses
 campaign controller-libraries 40 tests/clients/kubernetes/libraries.sh
 MECHI_BACKUP_ROUNDS=1000 campaign backups 30 ./test data_goes_from_etcd

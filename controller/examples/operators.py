@@ -1,12 +1,16 @@
-"""Five operators, each with a typical bug and its test. All pass without faults. Needs the package requests.
+"""Operators with their tests: five with a typical bug, and three correct ones in different styles.
 
-mechi-control test --nodes 0 --seeds 200 -- python3 operators.py lost-update
-mechi-control test --nodes 0 --seeds 200 -- python3 operators.py lost-update --fixed
+All pass without faults. Each bug's docstring says how to provoke it on real Kubernetes. Needs the package requests.
+
+mechi-control test --seeds 200 -- python3 operators.py lost-update
+mechi-control test --seeds 200 -- python3 operators.py lost-update --fixed
+mechi-control test --seeds 200 -- python3 operators.py work-queue
 """
 
 import base64
 import json
 import os
+import queue
 import sys
 import threading
 import time
@@ -19,15 +23,18 @@ import requests
 
 Object = dict[str, Any]
 MAPS, SECRETS = "/api/v1/namespaces/default/configmaps", "/api/v1/namespaces/default/secrets"
+PODS, DEPLOYMENTS = "/api/v1/namespaces/default/pods", "/apis/apps/v1/namespaces/default/deployments"
+SITES = "/apis/example.com/v1/namespaces/default/sites"
 FIXED = "--fixed" in sys.argv
 # Longer than a request takes, and shorter than a fault's delay.
-STEP_SECONDS = 0.12
+STEP_SECONDS = 0.15
 
 
 class Api:
-    """A client that sends a request again if its connection breaks."""
+    """A client that sends a request again if its connection breaks, up to `tries` times in all."""
 
-    def __init__(self, kubeconfig: str) -> None:
+    def __init__(self, kubeconfig: str, tries: int = 20) -> None:
+        self.tries = tries
         config = json.loads(Path(kubeconfig).read_text())
         cluster, self.token = config["clusters"][0]["cluster"], config["users"][0]["user"]["token"]
         self.server, self.authority = cluster["server"], Path(kubeconfig + ".crt")
@@ -37,7 +44,7 @@ class Api:
         media = media or ("merge-patch+json" if method == "PATCH" else "json")
         headers = {"Authorization": f"Bearer {self.token}", "Content-Type": f"application/{media}"}
         options = {"json": body, "headers": headers, "verify": str(self.authority), "timeout": 120} | options
-        for _ in range(20):
+        for _ in range(self.tries):
             with suppress(requests.ConnectionError):
                 return requests.request(method, self.server + path, **options)
         raise ConnectionError(self.server)
@@ -47,14 +54,19 @@ class Api:
         return ((event["type"], event["object"]) for event in map(json.loads, lines))
 
 
+def start(work: Callable[..., Any], *arguments: Any) -> None:
+    threading.Thread(target=work, args=arguments, daemon=True).start()
+
+
 def inform(api: Api, path: str, changed: Callable[[Object], Any], sees_gaps: bool = True) -> dict[str, Object]:
-    """Returns a cache that a thread keeps up to date. Without `sees_gaps` only events remove objects from it."""
+    """Returns a cache that a thread keeps up to date, and calls `changed` in a new thread for each listed or written
+    object. Without `sees_gaps` only events remove objects from the cache."""
     cache: dict[str, Object] = {}
     listed = threading.Event()
 
     def put(item: Object) -> None:
         cache[item["metadata"]["name"]] = item
-        threading.Thread(target=changed, args=[item], daemon=True).start()
+        start(changed, item)
 
     def list_and_watch() -> None:
         page = api("GET", path).json()
@@ -75,18 +87,33 @@ def inform(api: Api, path: str, changed: Callable[[Object], Any], sees_gaps: boo
             with suppress(requests.RequestException):
                 list_and_watch()
 
-    threading.Thread(target=run, daemon=True).start()
+    start(run)
     listed.wait()
     return cache
 
 
 def until(what: str, holds: Callable[[], Any]) -> Any:
-    deadline = time.monotonic() + (60 if FIXED else 2)
+    deadline = time.monotonic() + (60 if FIXED or sys.argv[1] in CORRECT else 2)
     while not (found := holds()):
         if time.monotonic() > deadline:
             sys.exit(f"failed: {what}")
-        time.sleep(0.02)
+        time.sleep(0.05)
     return found
+
+
+def awaited(test: Api, path: str, what: str, holds: Callable[[dict[str, Object]], Any]) -> None:
+    """Waits with a single watch, which nothing may disturb, until a condition holds for a collection."""
+    page = test("GET", path).json()
+    items = {item["metadata"]["name"]: item for item in page["items"]}
+    if holds(items):
+        return
+    for kind, item in test.events(path, resourceVersion=page["metadata"]["resourceVersion"], timeoutSeconds="60"):
+        items[item["metadata"]["name"]] = item
+        if kind == "DELETED":
+            del items[item["metadata"]["name"]]
+        if holds(items):
+            return
+    sys.exit(f"failed: {what}")
 
 
 def named(name: str, **fields: Any) -> Object:
@@ -94,7 +121,11 @@ def named(name: str, **fields: Any) -> Object:
 
 
 def stale_cache(api: Api, test: Api) -> None:
-    """Answers an order with a Secret's version. The bug: it reads the Secret from a cache that may lag behind."""
+    """Answers an order with a Secret's version. The bug: it reads the Secret from a cache that may lag behind.
+
+    On Kubernetes: two watches have no common order. Flood the namespace with large Secrets, so that their watch falls
+    behind, and then create the Secret and the order.
+    """
     secrets = inform(api, SECRETS, lambda _: None)
 
     def answer(order: Object) -> None:
@@ -110,7 +141,11 @@ def stale_cache(api: Api, test: Api) -> None:
 
 
 def missed_deletion(api: Api, test: Api) -> None:
-    """Keeps a route for each ConfigMap. The bug: only an event removes a route, and a new list does not."""
+    """Keeps a route for each ConfigMap. The bug: only an event removes a route, and a new list does not.
+
+    On Kubernetes: cut the operator's network, delete the ConfigMap, restart kube-apiserver so that its watch cache
+    forgets the event, and restore the network.
+    """
     routes = inform(api, MAPS, lambda _: None, sees_gaps=FIXED)
     test("POST", MAPS, named("route"))
     until("the route exists", lambda: "route" in routes)
@@ -119,7 +154,10 @@ def missed_deletion(api: Api, test: Api) -> None:
 
 
 def lost_update(api: Api, test: Api) -> None:
-    """Enters each Secret into a register. The bug: it writes the register without the version that it read."""
+    """Enters each Secret into a register. The bug: it writes the register without the version that it read.
+
+    On Kubernetes: create both Secrets with one `kubectl apply`, or give the register a slow admission webhook.
+    """
 
     def enter(secret: Object) -> None:
         status = 409
@@ -141,7 +179,10 @@ def lost_update(api: Api, test: Api) -> None:
 
 
 def duplicate_creation(api: Api, test: Api) -> None:
-    """Creates a Secret for an order. The bug: the name is generated, so a repeated request creates a second one."""
+    """Creates a Secret for an order. The bug: the name is generated, so a repeated request creates a second one.
+
+    On Kubernetes: kill kube-apiserver, or a load balancer before it, between the commit and the response.
+    """
     once, done = threading.Lock(), threading.Event()
 
     def create(_: Object) -> None:
@@ -155,13 +196,20 @@ def duplicate_creation(api: Api, test: Api) -> None:
 
 
 def stuck_finalizer(api: Api, test: Api) -> None:
-    """Removes its finalizer from a terminating object. The bug: it does not try again after a conflict."""
+    """Cleans up after a terminating object, and removes its finalizer. The bug: it notes the object as done before its
+    write has succeeded, so after a 409 it ignores all further events.
+
+    On Kubernetes: run `kubectl label --overwrite` on the object in a loop while you delete it.
+    """
+    done: set[str] = set()
+    one_at_a_time = threading.Lock()
 
     def release(item: Object) -> None:
-        while "deletionTimestamp" in item["metadata"]:
-            if api("PUT", f"{MAPS}/held", item | {"metadata": item["metadata"] | {"finalizers": []}}).ok or not FIXED:
-                return
-            item = api("GET", f"{MAPS}/held").json()
+        with one_at_a_time:
+            if "deletionTimestamp" in item["metadata"] and item["metadata"]["uid"] not in done:
+                response = api("PUT", f"{MAPS}/held", item | {"metadata": item["metadata"] | {"finalizers": []}})
+                if response.ok or not FIXED:
+                    done.add(item["metadata"]["uid"])
 
     inform(api, MAPS, release)
     test("POST", MAPS, {"metadata": {"name": "held", "finalizers": ["example.com/hold"]}})
@@ -169,10 +217,172 @@ def stuck_finalizer(api: Api, test: Api) -> None:
     until("the object is gone", lambda: test("GET", f"{MAPS}/held").status_code == 404)
 
 
-OPERATORS = {
-    operator.__name__.replace("_", "-"): operator
-    for operator in [stale_cache, missed_deletion, lost_update, duplicate_creation, stuck_finalizer]
-}
+def every_event(api: Api, test: Api) -> None:
+    """Keeps the double of a number in each ConfigMap. It has no cache and no queue, acts on every event, and after a
+    409 just waits for the next one."""
+
+    def act(item: Object) -> None:
+        double = str(2 * int(item["data"]["number"]))
+        if item["data"].get("double") != double:
+            api("PUT", f"{MAPS}/{item['metadata']['name']}", item | {"data": item["data"] | {"double": double}})
+
+    def run() -> None:
+        version = ""
+        while True:
+            with suppress(requests.RequestException):
+                if not version:
+                    page = api("GET", MAPS).json()
+                    for item in page["items"]:
+                        act(item)
+                    version = page["metadata"]["resourceVersion"]
+                for kind, item in api.events(MAPS, resourceVersion=version):
+                    if kind in ("ADDED", "MODIFIED"):
+                        act(item)
+                    version = "" if kind == "ERROR" else item["metadata"]["resourceVersion"]
+
+    def are_doubled(maps: dict[str, Object]) -> bool:
+        return all(one["data"].get("double") == str(2 * int(one["data"]["number"])) for one in maps.values())
+
+    start(run)
+    for number in "123":
+        for name in "ab":
+            body = named(name, apiVersion="v1", kind="ConfigMap", data={"number": number})
+            test("PATCH", f"{MAPS}/{name}?fieldManager=test&force=true", body, "apply-patch+yaml").raise_for_status()
+        awaited(test, MAPS, f"{number} is doubled", are_doubled)
+
+
+def deployment_of(site: Object) -> Object:
+    name, spec = site["metadata"]["name"], site["spec"]
+    owner = {key: site[key] for key in ["apiVersion", "kind"]} | {"name": name, "uid": site["metadata"]["uid"]}
+    pod = {"metadata": {"labels": {"site": name}}, "spec": {"containers": [{"name": "web", "image": spec["image"]}]}}
+    return {
+        "metadata": {"name": name, "ownerReferences": [owner | {"controller": True}]},
+        "spec": {"replicas": spec["replicas"], "selector": {"matchLabels": {"site": name}}, "template": pod},
+    }
+
+
+def is_ready(pod: Object) -> bool:
+    conditions = {one["type"]: one["status"] for one in pod["status"].get("conditions", [])}
+    return conditions.get("Ready") == "True" and "deletionTimestamp" not in pod["metadata"]
+
+
+def work_queue(api: Api, test: Api) -> None:
+    """Runs a Deployment for each Site, and reports the images of its ready pods. As in controller-runtime, informers
+    fill caches and a queue, and a worker reads only the caches and retries what fails."""
+    work: queue.SimpleQueue[str] = queue.SimpleQueue()
+
+    def reconcile(name: str) -> None:
+        if (site := sites.get(name)) is None:
+            return
+        desired, found = deployment_of(site), deployments.get(name)
+        if found is None:
+            api("POST", DEPLOYMENTS, desired).raise_for_status()
+        elif site["spec"] != {"replicas": found["spec"]["replicas"], "image": image_of(found["spec"]["template"])}:
+            api("PUT", f"{DEPLOYMENTS}/{name}", found | {"spec": desired["spec"]}).raise_for_status()
+        own = [pod for pod in pods.copy().values() if pod["metadata"]["labels"]["site"] == name]
+        status = {"ready": sorted(image_of(pod) for pod in own if is_ready(pod))}
+        if site.get("status") != status:
+            api("PUT", f"{SITES}/{name}/status", site | {"status": status}).raise_for_status()
+
+    def image_of(pod: Object) -> str:
+        return str(pod["spec"]["containers"][0]["image"])
+
+    def run() -> None:
+        while True:
+            try:
+                names = [work.get(timeout=0.5)]
+            except queue.Empty:
+                # A resync: these informers do not report deletions.
+                names = list(sites)
+            for name in names:
+                try:
+                    reconcile(name)
+                except requests.RequestException:
+                    start(retry, name)
+
+    def retry(name: str) -> None:
+        time.sleep(STEP_SECONDS)
+        work.put(name)
+
+    def check(replicas: int, image: str) -> None:
+        ready = [image] * replicas
+        awaited(
+            test, PODS, "the pods run", lambda now: [is_ready(one) and image_of(one) for one in now.values()] == ready
+        )
+        awaited(test, SITES, "the Site is ready", lambda now: now["shop"].get("status") == {"ready": ready})
+
+    schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
+    version = {"name": "v1", "served": True, "storage": True, "schema": schema, "subresources": {"status": {}}}
+    spec = {"group": "example.com", "scope": "Namespaced", "names": {"plural": "sites", "kind": "Site"}}
+    crd = named("sites.example.com", spec=spec | {"versions": [version]})
+    test("POST", "/apis/apiextensions.k8s.io/v1/customresourcedefinitions", crd).raise_for_status()
+    sites = inform(api, SITES, lambda site: work.put(site["metadata"]["name"]))
+    deployments = inform(api, DEPLOYMENTS, lambda deployment: work.put(deployment["metadata"]["name"]))
+    pods = inform(api, PODS, lambda pod: work.put(pod["metadata"]["labels"]["site"]))
+    start(run)
+    site = named("shop", apiVersion="example.com/v1", kind="Site", spec={"replicas": 1, "image": "shop:1"})
+    test("POST", SITES, site).raise_for_status()
+    check(1, "shop:1")
+    test("PATCH", f"{SITES}/shop", {"spec": {"replicas": 2, "image": "shop:2"}}).raise_for_status()
+    check(2, "shop:2")
+    test("DELETE", f"{SITES}/shop").raise_for_status()
+    awaited(test, PODS, "the pods are gone", lambda now: not now)
+
+
+def polling_finalizer(api: Api, test: Api) -> None:
+    """Mirrors each ConfigMap into a Secret with server-side apply, and deletes the Secret under a finalizer. It has no
+    watch: it polls, and leaves what fails to the next round."""
+    finalizer = "example.com/mirror"
+
+    def encoded(data: dict[str, str]) -> dict[str, str]:
+        return {key: base64.b64encode(value.encode()).decode() for key, value in data.items()}
+
+    def set_finalizers(metadata: Object, finalizers: list[str]) -> None:
+        patch = {"metadata": {"resourceVersion": metadata["resourceVersion"], "finalizers": finalizers}}
+        api("PATCH", f"{MAPS}/{metadata['name']}", patch)
+
+    def reconcile(item: Object) -> None:
+        metadata, finalizers = item["metadata"], item["metadata"].get("finalizers", [])
+        path = f"{SECRETS}/{metadata['name']}"
+        if "deletionTimestamp" in metadata:
+            if finalizer in finalizers and api("DELETE", path).status_code in (200, 404):
+                set_finalizers(metadata, [other for other in finalizers if other != finalizer])
+        elif finalizer not in finalizers:
+            set_finalizers(metadata, [*finalizers, finalizer])
+        elif api("GET", path).json().get("data") != encoded(item["data"]):
+            secret = named(metadata["name"], apiVersion="v1", kind="Secret", data=encoded(item["data"]))
+            api("PATCH", f"{path}?fieldManager=mirror&force=true", secret, "apply-patch+yaml")
+
+    def run() -> None:
+        while True:
+            with suppress(requests.RequestException):
+                for item in api("GET", MAPS).json()["items"]:
+                    reconcile(item)
+            time.sleep(0.05)
+
+    def check(text: str) -> None:
+        mirrors = [encoded({"text": text})] * 2
+        awaited(test, SECRETS, f"{text} is mirrored", lambda now: [one["data"] for one in now.values()] == mirrors)
+
+    start(run)
+    for name in "ab":
+        test("POST", MAPS, named(name, data={"text": "one"})).raise_for_status()
+    check("one")
+    for name in "ab":
+        test("PATCH", f"{MAPS}/{name}", {"data": {"text": "two"}}).raise_for_status()
+    check("two")
+    test("DELETE", MAPS).raise_for_status()
+    awaited(test, MAPS, "the ConfigMaps are gone", lambda now: not now)
+    if test("GET", SECRETS).json()["items"]:
+        sys.exit("failed: the Secrets go before their ConfigMaps")
+
+
+def by_name(*operators: Callable[[Api, Api], None]) -> dict[str, Callable[[Api, Api], None]]:
+    return {operator.__name__.replace("_", "-"): operator for operator in operators}
+
+
+BUGGY = by_name(stale_cache, missed_deletion, lost_update, duplicate_creation, stuck_finalizer)
+CORRECT = by_name(every_event, work_queue, polling_finalizer)
 
 if __name__ == "__main__":
-    OPERATORS[sys.argv[1]](Api(os.environ["KUBECONFIG"]), Api(os.environ["MECHI_OBSERVER_KUBECONFIG"]))
+    (BUGGY | CORRECT)[sys.argv[1]](Api(os.environ["KUBECONFIG"]), Api(os.environ["MECHI_OBSERVER_KUBECONFIG"], tries=1))

@@ -13,9 +13,7 @@ trap 'rm -rf "$work"' EXIT
 cargo clippy --quiet --locked --manifest-path kube-rs/Cargo.toml -- -D warnings
 cargo build --quiet --locked --manifest-path kube-rs/Cargo.toml
 mechi-control test -- "$CARGO_TARGET_DIR/debug/kube-rs-operator"
-# A restart would also end the test's own watches.
-mechi-control test --seeds 3 --faults delay,lose,repeat,compact,conflict,stall --faults-to "$work/faults" \
-  -- "$CARGO_TARGET_DIR/debug/kube-rs-operator"
+mechi-control test --seeds 3 --faults-to "$work/faults" -- "$CARGO_TARGET_DIR/debug/kube-rs-operator"
 
 cd "$work"
 KUBEBUILDER_ASSETS=$(mechi-control envtest assets)

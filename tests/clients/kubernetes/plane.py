@@ -16,6 +16,13 @@ CONTROL = PROGRAMS / "mechi-control"
 ENVIRONMENT = os.environ | {"PATH": f"{PROGRAMS}:{ORACLES}/kubectl-1.37:{os.environ['PATH']}", "TZ": "UTC"}
 
 
+def control(folder: Path, *words: str | Path) -> subprocess.CompletedProcess[str]:
+    """Runs a command of mechi-control to its end."""
+    variables = ENVIRONMENT | {"TMPDIR": str(folder)}
+    options = {"stdin": subprocess.DEVNULL, "capture_output": True, "text": True, "timeout": 20 * WAIT_SECONDS}
+    return subprocess.run([CONTROL, *words], cwd=folder, env=variables, **options)
+
+
 @dataclass
 class Plane:
     api: Api

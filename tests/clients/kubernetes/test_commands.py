@@ -1,27 +1,14 @@
-"""`mechi-control test` with faults, the stand-in for envtest, and the tutorial."""
+"""`mechi-control test` without faults, the stand-in for envtest, and the tutorial."""
 
-import os
 import re
 import subprocess
-import sys
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
 from pathlib import Path
 
 import requests
-from operators import OPERATORS
-from plane import CONTROL, ENVIRONMENT
+from plane import ENVIRONMENT, control
 
 from conftest import PROGRAMS, TOP, WAIT_SECONDS, eventually, free_port, running
-
-# tests/long.sh sets more of both.
-SEEDS_OF_FIXED, REPLAYS = int(os.environ.get("MECHI_OPERATOR_SEEDS", 2)), int(os.environ.get("MECHI_REPLAYS", 0))
-
-
-def control(folder: Path, *words: str | Path) -> subprocess.CompletedProcess[str]:
-    variables = ENVIRONMENT | {"TMPDIR": str(folder)}
-    options = {"stdin": subprocess.DEVNULL, "capture_output": True, "text": True, "timeout": 10 * WAIT_SECONDS}
-    return subprocess.run([CONTROL, *words], cwd=folder, env=variables, **options)
 
 
 def test_parallel_runs_are_separate_return_the_exit_code_and_leave_nothing(tmp_path: Path) -> None:
@@ -30,34 +17,6 @@ def test_parallel_runs_are_separate_return_the_exit_code_and_leave_nothing(tmp_p
         runs = list(pool.map(lambda _: control(tmp_path, "test", "--", "sh", "-c", script), range(3)))
     assert [(run.returncode, run.stdout) for run in runs] == [(7, "namespace/only-once created\n")] * 3
     assert "violations: 0" in runs[0].stderr and not list(tmp_path.iterdir())
-
-
-def hunt(folder: Path, name: str) -> None:
-    command, file = ["--nodes=0", "--", sys.executable, TOP / "controller/examples/operators.py", name], f"{name}.jsonl"
-    found = control(folder, "test", "--seeds=200", f"--faults-to={file}", *command)
-    assert found.returncode == 1 and "failed: " in found.stderr, found.stderr
-    # On a busy machine, a delay of the program itself may hide a bug or show it. CI therefore runs no replays.
-    if REPLAYS:
-        repeated = sum(control(folder, "test", f"--replay={file}", *command).returncode for _ in range(REPLAYS))
-        print(f"{name}: {re.findall(r'seed [0-9]+', found.stderr)[0]}; found again in {repeated} of {REPLAYS} replays")
-        assert repeated >= 0.9 * REPLAYS and control(folder, "test", *command).returncode == 0
-    fixed = control(folder, "test", f"--seeds={SEEDS_OF_FIXED}", *command, "--fixed")
-    assert fixed.returncode == 0, fixed.stderr
-
-
-def test_faults_find_the_bug_of_each_example_and_none_in_its_fix(tmp_path: Path) -> None:
-    with ThreadPoolExecutor(1 if REPLAYS else 5) as pool:
-        list(pool.map(partial(hunt, tmp_path), OPERATORS))
-
-
-def test_a_replay_injects_the_faults_of_its_file_however_it_was_saved(tmp_path: Path) -> None:
-    fault = '{"fault": "restart", "object": "configmaps/default/a", "nth": 1}'
-    (tmp_path / "faults").write_text(f"\ufeff{fault}\r\n\r\n")
-    script = "kubectl create configmap a || KUBECONFIG=$MECHI_OBSERVER_KUBECONFIG kubectl get configmap a -o name"
-    run = control(tmp_path, "test", "--replay=faults", "--", "sh", "-c", script)
-    assert (run.returncode, run.stdout, "faults: 1;" in run.stderr) == (0, "configmap/a\n", True), run.stderr
-    (tmp_path / "faults").write_text(f"{fault}\n{fault.replace('restart', 'fire')}")
-    assert "faults, line 2: unknown variant `fire`" in control(tmp_path, "test", "--replay=faults", "--", "true").stderr
 
 
 def test_under_the_name_kube_apiserver_it_takes_envtests_flags_and_runs_no_controller(tmp_path: Path) -> None:
@@ -97,7 +56,9 @@ def test_the_tutorials_commands_print_what_it_says(tmp_path: Path) -> None:
         ENVIRONMENT | {"HOME": str(tmp_path)},
     )
     output = subprocess.check_output(
-        ["bash", "-ec", script], cwd=tmp_path, env=variables, timeout=WAIT_SECONDS, text=True
+        ["bash", "-ec", script], cwd=tmp_path, env=variables, timeout=WAIT_SECONDS, text=True, stderr=subprocess.STDOUT
     )
     for text in ["3 Insufficient cpu", "All objects are in their desired state", "web:2", 'namespace "shop" deleted']:
         assert text in output
+    assert "The 1st write of configmaps/default/invoice-* (create) was processed" in output
+    assert output.endswith("no seed failed\n")
