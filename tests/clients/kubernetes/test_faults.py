@@ -50,10 +50,10 @@ def replay(folder: Path, faults: list[tuple[str, str, int]], program: str) -> No
 
 def hunt(folder: Path, name: str) -> None:
     command, file = ["--nodes=0", "--", sys.executable, EXAMPLES / "operators.py", name], folder / f"{name}.jsonl"
-    # Two bugs are races, which a busy machine can provoke without any fault. Then no seed is blamed, rightly.
+    # Two bugs are races, which a busy machine can provoke without any fault. The report then says so.
     for _ in range(5):
         found = control(folder, "test", "--seeds=200", f"--faults-to={file}", *command)
-        if "no seed is to blame" not in found.stderr:
+        if not re.search("no seed is to blame|but in none of", found.stderr):
             break
     assert found.returncode == 1 and "failed: " in found.stderr and file.exists(), found.stderr
     assert 1 <= len(faults_in(file)) == found.stderr.count("\n  - ") <= 3, found.stderr
