@@ -19,8 +19,8 @@ impl fmt::Display for Injected {
             ),
             Kind::Lose => write!(
                 f,
-                "The {step} and those behind it never arrived, and the watch ended with 410: list again, act on every \
-                 listed object, and treat those that are missing as deleted."
+                "The {step} and those behind it never arrived, and {FAULT_DELAY:?} later the watch ended with 410: \
+                 expect a stale cache until then, list again, and treat objects that the list lacks as deleted."
             ),
             Kind::Close => write!(
                 f,
