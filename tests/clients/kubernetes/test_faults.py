@@ -50,9 +50,11 @@ def replay(folder: Path, faults: list[tuple[str, str, int]], program: str) -> No
 
 def hunt(folder: Path, name: str) -> None:
     command, file = ["--nodes=0", "--", sys.executable, EXAMPLES / "operators.py", name], folder / f"{name}.jsonl"
+    # To save time, CI skips the seeds that have no fault at the one step that matters here.
+    first = 20 if name == "stale-cache" and not REPLAYS else 1
     # Two bugs are races, which a busy machine can provoke without any fault. The report then says so.
     for _ in range(5):
-        found = control(folder, "test", "--seeds=200", f"--faults-to={file}", *command)
+        found = control(folder, "test", f"--seed={first}", "--seeds=200", f"--faults-to={file}", *command)
         if not re.search("no seed is to blame|but in none of", found.stderr):
             break
     assert found.returncode == 1 and "failed: " in found.stderr and file.exists(), found.stderr
