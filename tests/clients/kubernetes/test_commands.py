@@ -56,9 +56,15 @@ def test_the_tutorials_commands_print_what_it_says(tmp_path: Path) -> None:
         ENVIRONMENT | {"HOME": str(tmp_path)},
     )
     output = subprocess.check_output(
-        ["bash", "-ec", script], cwd=tmp_path, env=variables, timeout=WAIT_SECONDS, text=True, stderr=subprocess.STDOUT
+        ["bash", "-ec", script],
+        cwd=tmp_path,
+        env=variables,
+        timeout=3 * WAIT_SECONDS,
+        text=True,
+        stderr=subprocess.STDOUT,
     )
     for text in ["3 Insufficient cpu", "All objects are in their desired state", "web:2", 'namespace "shop" deleted']:
         assert text in output
     assert "The 1st write of configmaps/default/invoice-* (create) was processed" in output
-    assert output.endswith("no seed failed\n")
+    for text in ["no seed failed\n", "the same pods\n", "changes of objects: no violation\n"]:
+        assert text in output

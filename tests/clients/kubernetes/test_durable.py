@@ -88,7 +88,9 @@ class Kubectl:
             is_right = web and len(pods) == web["spec"]["replicas"] == web["status"].get("availableReplicas")
             for pod in pods:
                 image = web["spec"]["template"]["spec"]["containers"][0]["image"]
-                is_ready = any(c["type"] == "Ready" and c["status"] == "True" for c in pod["status"].get("conditions", []))
+                is_ready = any(
+                    c["type"] == "Ready" and c["status"] == "True" for c in pod["status"].get("conditions", [])
+                )
                 is_right &= is_ready and pod["spec"]["containers"][0]["image"] == image
                 is_right &= "deletionTimestamp" not in pod["metadata"]
             return is_right and [(pod["metadata"]["uid"], pod["spec"]["nodeName"]) for pod in pods]
@@ -177,7 +179,9 @@ class User:
         name = f"item-{self.count}"
         secret = f"{{apiVersion: v1, kind: Secret, metadata: {{name: {name}}}}}"
         both = f"---\n{secret}\n---\n{WIDGET % name}"
-        self.contents |= set(self.attempt("create", "-nshop", "-f-", "-oname", "--validate=false", text=both).stdout.split())
+        self.contents |= set(
+            self.attempt("create", "-nshop", "-f-", "-oname", "--validate=false", text=both).stdout.split()
+        )
         assert not self.deleted & set(self.attempt("get", "secrets,widgets", "-A", "-oname").stdout.split())
         self.attempt("delete", "namespace", "shop", "--wait=false")
 
@@ -223,7 +227,10 @@ def test_two_control_planes_on_three_members_lose_nothing_under_kills_and_pauses
         kubectl("apply", "-f-", text="---\n" + WIDGET % "one")
 
         user, stop, faults = User(kubectl, [f"https://{address}" for address in addresses]), threading.Event(), []
-        nemesis, until = threading.Thread(target=disturb, args=(store, planes, stop, faults)), time.time() + FAULT_SECONDS
+        nemesis, until = (
+            threading.Thread(target=disturb, args=(store, planes, stop, faults)),
+            time.time() + FAULT_SECONDS,
+        )
         nemesis.start()
         try:
             while time.time() < until or not user.namespaces:
