@@ -36,6 +36,18 @@ pub const CONTAINERS_MAX: usize = 1_000;
 /// Bytes of an object's annotations together.
 pub const ANNOTATIONS_BYTES_MAX: usize = 256 << 10;
 
+/// Bytes of the values of a ConfigMap or a Secret together, as in Kubernetes.
+pub(crate) const DATA_BYTES_MAX: usize = 1 << 20;
+
+/// Parameters of a StorageClass, as in Kubernetes.
+pub(crate) const PARAMETERS_MAX: usize = 512;
+
+/// Bytes of the parameters of a StorageClass together, as in Kubernetes.
+pub(crate) const PARAMETERS_BYTES_MAX: usize = 256 << 10;
+
+/// Errors that the validation of one object collects.
+pub(crate) const FINDINGS_MAX: usize = 10_000;
+
 /// Attempts of an operation that conflicts with others, or whose outcome is unknown.
 pub const TRIES_MAX: usize = 16;
 

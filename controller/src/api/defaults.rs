@@ -1,9 +1,13 @@
-//! Fills in Kubernetes' defaults.
+//! Fills in Kubernetes' defaults: those of `objects`, for typed objects.
 
-use crate::types::node::Namespace;
-use crate::types::percent::IntOrPercent;
-use crate::types::pod::{Container, Pod, PodSpec, Probe, Toleration};
-use crate::types::workload::{Deployment, PodTemplateSpec, ReplicaSet, RollingUpdate};
+use crate::json::Json;
+use crate::objects::schema::{builtin, decode};
+use crate::objects::{defaults, prepare};
+use crate::types::node::{Namespace, Node};
+use crate::types::object::Field;
+use crate::types::pod::{Container, Pod, PodSpec, Probe};
+use crate::types::workload::{Deployment, PodTemplateSpec, ReplicaSet};
+use serde_json::Value;
 
 pub use crate::objects::defaults::{
     NAMESPACE_FINALIZER, NAMESPACE_NAME, NOT_READY, PRIORITY_CLASSES, SCHEDULER, TOLERATION_SECONDS, UNREACHABLE,
@@ -15,118 +19,58 @@ pub trait Defaults {
     fn fill_in(&mut self);
 }
 
-fn set(text: &mut String, default: &str) {
-    if text.is_empty() {
-        default.clone_into(text);
+/// Changes a typed value as JSON.
+fn as_json<T: Field>(typed: &mut T, change: impl FnOnce(&mut Value)) {
+    let mut value = serde_json::to_value(&*typed).expect("objects have text as keys");
+    change(&mut value);
+    // This fails only if `extra` repeats a known field with another type. Validation still sees such a value.
+    if let Ok(changed) = serde_json::from_value(value) {
+        *typed = changed;
     }
 }
 
-fn set_number(number: &mut i32, default: i32) {
-    if *number == 0 {
-        *number = default;
-    }
+/// Gives a message its defaults. Its metadata and its status keep the form in which the types write them.
+fn fill(message: &str, value: &mut Value) {
+    let kept = ["metadata", "status"].map(|name| (name, value.get_mut(name).map(Value::take)));
+    decode::complete(builtin::schema(message), value);
+    kept.into_iter().for_each(|(name, part)| value.set(name, part));
+    defaults::fill_message(message, value);
 }
 
-impl Defaults for PodSpec {
-    fn fill_in(&mut self) {
-        set(&mut self.restart_policy, "Always");
-        set(&mut self.scheduler_name, SCHEDULER);
-        self.termination_grace_period_seconds.get_or_insert(30);
-        self.init_containers.iter_mut().chain(&mut self.containers).for_each(Container::fill_in);
-    }
-}
-
-impl Defaults for Container {
-    fn fill_in(&mut self) {
-        for port in &mut self.ports {
-            set(&mut port.protocol, "TCP");
-        }
-        // Without a request the limit is requested.
-        for (name, limit) in &self.resources.limits {
-            self.resources.requests.entry(name.clone()).or_insert_with(|| limit.clone());
-        }
-        let probes = [&mut self.liveness_probe, &mut self.readiness_probe, &mut self.startup_probe];
-        probes.into_iter().flatten().for_each(Probe::fill_in);
-    }
-}
-
-impl Defaults for Probe {
-    fn fill_in(&mut self) {
-        set_number(&mut self.timeout_seconds, 1);
-        set_number(&mut self.period_seconds, 10);
-        set_number(&mut self.success_threshold, 1);
-        set_number(&mut self.failure_threshold, 3);
-    }
-}
-
-impl Defaults for Pod {
-    fn fill_in(&mut self) {
-        self.spec.fill_in();
-        set(&mut self.status.phase, "Pending");
-        let named = PRIORITY_CLASSES.iter().find(|(name, _)| *name == self.spec.priority_class_name);
-        self.spec.priority.get_or_insert(named.map_or(0, |(_, priority)| *priority));
-        for key in [NOT_READY, UNREACHABLE] {
-            let is_said = |toleration: &Toleration| {
-                (toleration.key == key || toleration.key.is_empty())
-                    && (toleration.effect == "NoExecute" || toleration.effect.is_empty())
-            };
-            if !self.spec.tolerations.iter().any(is_said) {
-                self.spec.tolerations.push(Toleration {
-                    key: key.to_owned(),
-                    operator: "Exists".to_owned(),
-                    effect: "NoExecute".to_owned(),
-                    toleration_seconds: Some(TOLERATION_SECONDS),
-                    ..Default::default()
-                });
+macro_rules! defaults {
+    ($($type:ident: $fill:expr;)*) => {$(
+        impl Defaults for $type {
+            fn fill_in(&mut self) {
+                as_json(self, $fill);
             }
         }
-    }
+    )*};
 }
 
-impl Defaults for PodTemplateSpec {
-    fn fill_in(&mut self) {
-        self.spec.fill_in();
-    }
-}
-
-impl Defaults for ReplicaSet {
-    fn fill_in(&mut self) {
-        self.spec.replicas.get_or_insert(1);
-        self.spec.template.fill_in();
-    }
-}
-
-impl Defaults for Deployment {
-    fn fill_in(&mut self) {
-        self.spec.replicas.get_or_insert(1);
-        self.spec.template.fill_in();
-        self.spec.revision_history_limit.get_or_insert(10);
-        self.spec.progress_deadline_seconds.get_or_insert(600);
-        set(&mut self.spec.strategy.r#type, "RollingUpdate");
-        if self.spec.strategy.r#type == "RollingUpdate" {
-            let bounds = self.spec.strategy.rolling_update.get_or_insert_with(RollingUpdate::default);
-            let quarter = || IntOrPercent::Text("25%".to_owned());
-            bounds.max_unavailable.get_or_insert_with(quarter);
-            bounds.max_surge.get_or_insert_with(quarter);
+defaults! {
+    Pod: |pod| {
+        fill("v1.Pod", pod);
+        prepare::admit_pod(pod);
+    };
+    // A spec gets the defaults of a pod, so it equals one that was stored with requests for its limits.
+    PodSpec: |spec| {
+        let mut pod = Value::from_iter([("spec", spec.take())]);
+        fill("v1.Pod", &mut pod);
+        *spec = pod["spec"].take();
+    };
+    Container: |container| {
+        fill("v1.Container", container);
+        defaults::request_limits(container);
+    };
+    Probe: |probe| fill("v1.Probe", probe);
+    PodTemplateSpec: |template| fill("v1.PodTemplateSpec", template);
+    ReplicaSet: |set| fill("apps/v1.ReplicaSet", set);
+    Deployment: |deployment| fill("apps/v1.Deployment", deployment);
+    Node: |node| fill("v1.Node", node);
+    Namespace: |namespace| {
+        fill("v1.Namespace", namespace);
+        if !namespace.is_terminating() {
+            prepare::prepare("Namespace", namespace, None);
         }
-    }
-}
-
-impl Defaults for Namespace {
-    fn fill_in(&mut self) {
-        set(&mut self.status.phase, "Active");
-        self.metadata.labels.insert(NAMESPACE_NAME.to_owned(), self.metadata.name.clone());
-        let finalizers = &mut self.spec.finalizers;
-        if !self.metadata.is_terminating() && !finalizers.iter().any(|finalizer| finalizer == NAMESPACE_FINALIZER) {
-            finalizers.push(NAMESPACE_FINALIZER.to_owned());
-        }
-    }
-}
-
-impl Defaults for crate::types::node::Node {
-    fn fill_in(&mut self) {
-        if self.status.allocatable.is_empty() {
-            self.status.allocatable = self.status.capacity.clone();
-        }
-    }
+    };
 }

@@ -1,8 +1,12 @@
-//! The defaults of built-in kinds that their schemas do not state.
+//! The defaults of built-in kinds that their schemas do not state: `defaults.txt`, and the functions that it names.
 
 use super::resources::RBAC;
+use super::table::{Row, Step, Table, by_name};
+use super::quantities;
 use crate::json::Json;
+use crate::types::quantity::Quantity;
 use serde_json::{Value, json};
+use std::sync::LazyLock;
 
 /// The scheduler of pods that name none.
 pub const SCHEDULER: &str = "default-scheduler";
@@ -26,148 +30,202 @@ pub const NAMESPACE_FINALIZER: &str = "kubernetes";
 pub const PRIORITY_CLASSES: [(&str, i32); 2] =
     [("system-cluster-critical", 2_000_000_000), ("system-node-critical", 2_000_001_000)];
 
+static TABLE: LazyLock<Table<Rule>> = LazyLock::new(|| Table::new(&[include_str!("defaults.txt")], |text, _| parse(text)));
+
+type Function = fn(&mut Value);
+
+const FUNCTIONS: &[(&str, Function)] = by_name! {
+    pod_only service_account image_pull_policy volume_pull_policy thousandths empty_dir template_labels traffic
+    target_port name_label node claim_kinds job policy_types role_group custom_names
+};
+
+enum Rule {
+    /// A default, perhaps only if a field has a text.
+    Value(Value, Option<(&'static str, &'static str)>),
+    Function(Function),
+}
+
+fn parse(text: &'static str) -> Option<Rule> {
+    if let Some((_, function)) = FUNCTIONS.iter().find(|(name, _)| *name == text) {
+        return Some(Rule::Function(*function));
+    }
+    let (condition, value) = text.strip_prefix("if=").and_then(|rest| rest.split_once(' ')).unwrap_or(("", text));
+    Some(Rule::Value(serde_json::from_str(value).ok()?, condition.split_once(':')))
+}
+
 /// Sets the missing values of an object. Idempotent.
 pub(crate) fn fill(kind: &str, object: &mut Value) {
-    let rolling = json!({"type": "RollingUpdate"});
-    let defaults = match kind {
-        "Deployment" => {
-            json!({"spec": {"replicas": 1, "revisionHistoryLimit": 10, "progressDeadlineSeconds": 600, "strategy": rolling}})
-        }
-        "ReplicaSet" | "ReplicationController" => json!({"spec": {"replicas": 1}}),
-        "DaemonSet" => json!({"spec": {"revisionHistoryLimit": 10, "updateStrategy": rolling}}),
-        "StatefulSet" => json!({"spec": {
-            "replicas": 1, "revisionHistoryLimit": 10, "podManagementPolicy": "OrderedReady", "updateStrategy": rolling,
-            "persistentVolumeClaimRetentionPolicy": {"whenDeleted": "Retain", "whenScaled": "Retain"},
-        }}),
-        "Job" => json!({"spec": {
-            "completions": (!object.has("spec.parallelism")).then_some(1), "parallelism": 1, "backoffLimit": 6,
-            "completionMode": "NonIndexed", "suspend": false, "manualSelector": false,
-            "podReplacementPolicy": if object.has("spec.podFailurePolicy") { "Failed" } else { "TerminatingOrFailed" },
-        }}),
-        "CronJob" => json!({"spec": {
-            "concurrencyPolicy": "Allow", "suspend": false, "successfulJobsHistoryLimit": 3, "failedJobsHistoryLimit": 1,
-        }}),
-        "Pod" => json!({"spec": {"enableServiceLinks": true}, "status": {"phase": "Pending"}}),
-        "Service" => json!({"spec": {"type": "ClusterIP", "sessionAffinity": "None"}}),
-        "Secret" => json!({"type": "Opaque"}),
-        "Namespace" => json!({"status": {"phase": "Active"}}),
-        "Node" => json!({"status": {"allocatable": object.at("status.capacity")}}),
-        "PersistentVolumeClaim" | "PersistentVolume" => {
-            json!({"spec": {"volumeMode": "Filesystem"}, "status": {"phase": "Pending"}})
-        }
-        "HorizontalPodAutoscaler" => json!({"spec": {"minReplicas": 1}}),
-        "PriorityClass" => json!({"preemptionPolicy": "PreemptLowerPriority"}),
-        "CustomResourceDefinition" => {
-            let kind = object.text("spec.names.kind");
-            let names = json!({"singular": kind.to_lowercase(), "listKind": format!("{kind}List")});
-            json!({"spec": {"names": names, "conversion": {"strategy": "None"}}})
-        }
-        _ => Value::Null,
-    };
-    fill_from(object, &defaults);
-    fill_parts(kind, object);
+    apply(TABLE.of_kind(kind), object);
 }
 
-/// Copies the values that an object lacks.
-fn fill_from(object: &mut Value, defaults: &Value) {
-    for (name, default) in defaults.entries("") {
-        match object.get_mut(name) {
-            Some(part) if part.is_object() => fill_from(part, default),
-            Some(part) if !part.is_null() => {}
-            // A name may have dots.
-            _ if !default.is_null() => object[name] = default.clone(),
-            _ => {}
-        }
+/// Like [`fill`], for a part of an object, such as a `v1.Probe`.
+pub(crate) fn fill_message(name: &str, part: &mut Value) {
+    apply(TABLE.of_message(name), part);
+}
+
+fn apply(rows: &[Row<Rule>], message: &mut Value) {
+    if !message.is_object() {
+        return;
     }
-}
-
-fn fill_each(object: &mut Value, list: &str, defaults: &Value) {
-    object.items_mut(list).iter_mut().for_each(|item| fill_from(item, defaults));
-}
-
-/// Sets the defaults that depend on other values, and those within lists.
-fn fill_parts(kind: &str, object: &mut Value) {
-    let mut rolling = |path: &str, bounds: Value| {
-        if let Some(strategy) = object.at_mut(path).filter(|strategy| strategy["type"] == "RollingUpdate") {
-            fill_from(strategy, &json!({"rollingUpdate": bounds}));
-        }
-    };
-    match kind {
-        "Deployment" => rolling("spec.strategy", json!({"maxSurge": "25%", "maxUnavailable": "25%"})),
-        "DaemonSet" => rolling("spec.updateStrategy", json!({"maxSurge": 0, "maxUnavailable": 1})),
-        "StatefulSet" => rolling("spec.updateStrategy", json!({"partition": 0, "maxUnavailable": 1})),
-        "Namespace" if !object.name().is_empty() => object["metadata"]["labels"][NAMESPACE_NAME] = object.name().into(),
-        "Service" => {
-            for port in object.items_mut("spec.ports").iter_mut().filter(|port| port["targetPort"] == 0) {
-                port["targetPort"] = port["port"].clone();
+    for Row { path, step } in rows {
+        match step {
+            Step::Rule(Rule::Value(value, condition)) => {
+                if !message.has(path) && condition.is_none_or(|(other, text)| message.text(other) == text) {
+                    message.set(path, value.clone());
+                }
             }
+            Step::Rule(Rule::Function(function)) => message.at_mut(path).into_iter().for_each(function),
+            Step::Within(rows) => match message.at_mut(path) {
+                Some(Value::Array(items)) => items.iter_mut().for_each(|item| apply(rows, item)),
+                Some(part) => apply(rows, part),
+                None => {}
+            },
         }
-        "RoleBinding" | "ClusterRoleBinding" => {
-            if object.text("roleRef.apiGroup").is_empty() {
-                object.set("roleRef.apiGroup", RBAC);
-            }
-            let people = object.items_mut("subjects").iter_mut().filter(|subject| subject["kind"] != "ServiceAccount");
-            people.for_each(|subject| subject.fill("apiGroup", RBAC));
-        }
-        "MutatingWebhookConfiguration" | "ValidatingWebhookConfiguration" => {
-            let defaults = json!({
-                "failurePolicy": "Fail", "matchPolicy": "Equivalent", "timeoutSeconds": 10, "namespaceSelector": {},
-                "objectSelector": {}, "reinvocationPolicy": kind.starts_with("Mutating").then_some("Never"),
-            });
-            fill_each(object, "webhooks", &defaults);
-            object.items_mut("webhooks").iter_mut().for_each(|hook| fill_each(hook, "rules", &json!({"scope": "*"})));
-        }
-        _ => {}
-    }
-    let pod_spec = match kind {
-        "Pod" => "spec",
-        "PodTemplate" => "template.spec",
-        "CronJob" => "spec.jobTemplate.spec.template.spec",
-        "Deployment" | "ReplicaSet" | "ReplicationController" | "DaemonSet" | "StatefulSet" | "Job" => {
-            "spec.template.spec"
-        }
-        _ => return,
-    };
-    if let Some(spec) = object.at_mut(pod_spec) {
-        fill_pod_spec(spec, kind == "Pod");
     }
 }
 
-fn fill_pod_spec(spec: &mut Value, is_pod: bool) {
-    let defaults = json!({
-        "restartPolicy": "Always", "dnsPolicy": "ClusterFirst", "schedulerName": SCHEDULER, "securityContext": {},
-        "terminationGracePeriodSeconds": 30, "serviceAccountName": spec["serviceAccount"],
-    });
-    fill_from(spec, &defaults);
-    spec.set("serviceAccount", spec["serviceAccountName"].clone());
+/// The defaults that a pod's spec gets, and a template's does not.
+fn pod_only(spec: &mut Value) {
+    let is_on_host = spec.is("hostNetwork");
     for list in ["initContainers", "containers"] {
-        spec.items_mut(list).iter_mut().for_each(|container| fill_container(container, is_pod));
+        for container in spec.items_mut(list) {
+            request_limits(container);
+            for port in container.items_mut("ports").iter_mut().filter(|port| is_on_host && port.int("containerPort") != 0) {
+                port.fill("hostPort", port.int("containerPort"));
+            }
+        }
     }
-    for volume in spec.items_mut("volumes") {
-        for source in ["configMap", "secret", "downwardAPI", "projected"] {
-            volume.at_mut(source).into_iter().for_each(|source| source.fill("defaultMode", 0o644));
+    if spec.has("resources.limits") {
+        for name in ["cpu", "memory"] {
+            let requested = quantities::requested_by_containers(spec, name);
+            spec.fill(&format!("resources.requests.{name}"), requested.map(|sum| sum.canonical()));
+        }
+        request_limits(spec);
+    }
+    if spec.int("terminationGracePeriodSeconds") < 0 {
+        spec.set("terminationGracePeriodSeconds", 1);
+    }
+}
+
+/// Requests the limit of each resource that has no request.
+pub(crate) fn request_limits(container: &mut Value) {
+    if let Some(mut requests) = container.at("resources.limits").as_object().cloned() {
+        requests.extend(container.entries("resources.requests").map(|(name, amount)| (name.clone(), amount.clone())));
+        container.set("resources.requests", requests);
+    }
+}
+
+fn service_account(spec: &mut Value) {
+    spec.fill("serviceAccountName", spec["serviceAccount"].clone());
+    spec.set("serviceAccount", spec["serviceAccountName"].clone());
+}
+
+fn image_pull_policy(container: &mut Value) {
+    container.fill("imagePullPolicy", pull_policy(container.text("image")));
+}
+
+fn volume_pull_policy(source: &mut Value) {
+    source.fill("pullPolicy", pull_policy(source.text("reference")));
+}
+
+/// An image is always pulled if its tag is `latest`, or if it has neither tag nor digest. A malformed one has no tag.
+fn pull_policy(image: &str) -> &'static str {
+    const NAME_BYTES_MAX: usize = 255;
+    let (image, digest) = image.split_once('@').unwrap_or((image, ""));
+    let (name, tag) = image.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')).unwrap_or((image, "latest"));
+    let is_host = |host: &str| host.contains(['.', ':']) && !host.contains([' ', '_']) && !host.starts_with(['.', '-']);
+    let path = name.split_once('/').filter(|(host, _)| is_host(host)).map_or(name, |(_, path)| path);
+    let is_plain = |at: char| at.is_ascii_lowercase() || at.is_ascii_digit();
+    let is_part = |part: &str| {
+        let is_separator = |text: &str| matches!(text, "." | "_" | "__") || text.bytes().all(|at| at == b'-');
+        part.starts_with(is_plain) && part.ends_with(is_plain) && part.split(is_plain).all(is_separator)
+    };
+    let is_latest = tag == "latest" && (digest.is_empty() || name != image);
+    if is_latest && path.len() <= NAME_BYTES_MAX && path.split('/').all(is_part) { "Always" } else { "IfNotPresent" }
+}
+
+/// Rounds amounts up to thousandths.
+fn thousandths(amounts: &mut Value) {
+    let all = amounts.as_object_mut().into_iter().flat_map(|amounts| amounts.values_mut());
+    for amount in all.filter(|amount| amount.text("").ends_with(['n', 'u'])) {
+        if let Some(exact) = quantities::parse(amount) {
+            *amount = Quantity::thousandths(exact.milli()).canonical().into();
         }
     }
 }
 
-fn fill_container(container: &mut Value, is_pod: bool) {
-    let image = container.text("image").rsplit('/').next().unwrap_or_default();
-    let is_pinned = image.contains(':') && !image.ends_with(":latest");
-    let defaults = json!({
-        "imagePullPolicy": if is_pinned { "IfNotPresent" } else { "Always" },
-        "terminationMessagePath": "/dev/termination-log", "terminationMessagePolicy": "File",
-        // Without a request the limit is requested.
-        "resources": {"requests": is_pod.then_some(container.at("resources.limits"))},
-    });
-    fill_from(container, &defaults);
-    for name in ["livenessProbe", "readinessProbe", "startupProbe"] {
-        let Some(probe) = container.at_mut(name) else { continue };
-        fill_from(
-            probe,
-            &json!({"timeoutSeconds": 1, "periodSeconds": 10, "successThreshold": 1, "failureThreshold": 3}),
-        );
-        probe.at_mut("httpGet").into_iter().for_each(|get| fill_from(get, &json!({"path": "/", "scheme": "HTTP"})));
+fn empty_dir(volume: &mut Value) {
+    if volume.entries("").all(|(name, _)| name == "name") {
+        volume.set("emptyDir", json!({}));
     }
-    let references = container.items_mut("env").iter_mut().filter_map(|variable| variable.at_mut("valueFrom.fieldRef"));
-    references.for_each(|reference| reference.fill("apiVersion", "v1"));
+}
+
+fn template_labels(controller: &mut Value) {
+    for path in ["spec.selector", "metadata.labels"] {
+        controller.fill(path, controller.at("spec.template.metadata.labels").clone());
+    }
+}
+
+/// Whether a service takes traffic from outside of the cluster.
+pub(super) fn is_external(spec: &Value) -> bool {
+    matches!(spec.text("type"), "NodePort" | "LoadBalancer") || spec["type"] == "ClusterIP" && spec.has("externalIPs")
+}
+
+fn traffic(spec: &mut Value) {
+    if spec["sessionAffinity"] == "None" {
+        spec.set("sessionAffinityConfig", Value::Null);
+    }
+    spec.fill("externalTrafficPolicy", is_external(spec).then_some("Cluster"));
+    spec.fill("internalTrafficPolicy", (spec["type"] != "ExternalName").then_some("Cluster"));
+}
+
+fn target_port(port: &mut Value) {
+    if port.int("targetPort") == 0 && port.text("targetPort").is_empty() {
+        port.set("targetPort", port.int("port"));
+    }
+}
+
+fn name_label(namespace: &mut Value) {
+    if !namespace.name().is_empty() {
+        namespace["metadata"]["labels"][NAMESPACE_NAME] = namespace.name().into();
+    }
+}
+
+fn node(node: &mut Value) {
+    node.fill("status.allocatable", node.at("status.capacity").clone());
+    // The older field for one network wins.
+    let (one, first) = (node.at("spec.podCIDR").clone(), node.at("spec.podCIDRs")[0].clone());
+    if one.is_null() {
+        node.set("spec.podCIDR", first);
+    } else if one != first {
+        node.set("spec.podCIDRs", json!([one]));
+    }
+}
+
+fn claim_kinds(templates: &mut Value) {
+    for claim in templates.items_mut("") {
+        claim.set("apiVersion", "v1");
+        claim.set("kind", "PersistentVolumeClaim");
+    }
+}
+
+fn job(spec: &mut Value) {
+    spec.fill("completions", (!spec.has("parallelism")).then_some(1));
+    spec.fill("backoffLimit", if spec.has("backoffLimitPerIndex") { i32::MAX } else { 6 });
+    spec.fill("podReplacementPolicy", if spec.has("podFailurePolicy") { "Failed" } else { "TerminatingOrFailed" });
+}
+
+fn policy_types(spec: &mut Value) {
+    spec.fill("policyTypes", if spec.has("egress") { &["Ingress", "Egress"][..] } else { &["Ingress"] });
+}
+
+fn role_group(binding: &mut Value) {
+    if binding.text("roleRef.apiGroup").is_empty() {
+        binding.set("roleRef.apiGroup", RBAC);
+    }
+}
+
+fn custom_names(names: &mut Value) {
+    names.fill("singular", names.text("kind").to_lowercase());
+    names.fill("listKind", format!("{}List", names.text("kind")));
 }

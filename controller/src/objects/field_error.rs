@@ -54,6 +54,16 @@ impl FieldError {
         Self { path: path.into(), what: What::TooLong(most) }
     }
 
+    /// The value names nothing that exists.
+    pub(crate) fn not_found(path: String, value: impl fmt::Display) -> Self {
+        Self::other(path, "FieldValueNotFound", format!("Not found: {value}"))
+    }
+
+    /// The list has more than `most` items.
+    pub(crate) fn too_many(path: String, count: usize, most: usize) -> Self {
+        Self::other(path, "FieldValueTooMany", format!("Too many: {count}: must have at most {most} items"))
+    }
+
     /// An error with a message of another form.
     pub fn other(path: impl Into<String>, reason: &'static str, message: String) -> Self {
         Self { path: path.into(), what: What::Other(reason, message) }

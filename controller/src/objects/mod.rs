@@ -2,8 +2,8 @@
 //! of creations, updates and deletions. The API server, the typed `api`, and the garbage collector all write through
 //! them.
 //!
-//! In reading order: `field_error`, `names`, `schema`, `resources`, `status`, `defaults`, `prepare`, `validate`,
-//! `write`, `delete`.
+//! In reading order: `field_error`, `names`, `schema`, `resources`, `status`, `quantities`, `table`, `defaults`,
+//! `prepare`, `validate`, `write`, `delete`.
 #![cfg_attr(not(feature = "api-server"), allow(dead_code, reason = "only the API server needs some of it"))]
 
 pub(crate) mod field_error;
@@ -11,6 +11,8 @@ pub mod names;
 pub(crate) mod schema;
 pub(crate) mod resources;
 pub(crate) mod status;
+mod quantities;
+mod table;
 pub(crate) mod defaults;
 pub(crate) mod prepare;
 pub(crate) mod validate;

@@ -5,10 +5,10 @@ use crate::limits::ANNOTATIONS_BYTES_MAX;
 use crate::types::selector::Labels;
 
 /// Bytes of an RFC 1123 label, of a label's value, and of a label's name without its prefix.
-const WORD_MAX: usize = 63;
+pub(super) const WORD_MAX: usize = 63;
 
 /// Bytes of an RFC 1123 subdomain.
-const SUBDOMAIN_MAX: usize = 253;
+pub(super) const SUBDOMAIN_MAX: usize = 253;
 
 const LABEL: &str = "a lowercase RFC 1123 label must consist of lower case alphanumeric characters or '-', and must start and end \
      with an alphanumeric character (e.g. 'my-name',  or '123-abc', regex used for validation is '[a-z0-9]([-a-z0-9]*[a-z0-9])?')";
@@ -109,8 +109,15 @@ pub fn labels(path: &str, labels: &Labels, errors: &mut Vec<FieldError>) {
 
 /// Validates annotations.
 pub fn annotations(path: &str, annotations: &Labels, errors: &mut Vec<FieldError>) {
-    annotations.keys().for_each(|name| qualified(path, &name.to_lowercase(), errors));
-    let bytes: usize = annotations.iter().map(|(name, value)| name.len() + value.len()).sum();
+    annotation_pairs(path, annotations.iter().map(|(name, value)| (&**name, &**value)), errors);
+}
+
+pub(super) fn annotation_pairs<'a>(path: &str, pairs: impl Iterator<Item = (&'a str, &'a str)>, errors: &mut Vec<FieldError>) {
+    let mut bytes = 0;
+    for (name, value) in pairs {
+        qualified(path, &name.to_lowercase(), errors);
+        bytes += name.len() + value.len();
+    }
     if bytes > ANNOTATIONS_BYTES_MAX {
         errors.push(FieldError::too_long(path, ANNOTATIONS_BYTES_MAX));
     }
