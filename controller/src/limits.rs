@@ -46,7 +46,7 @@ pub(crate) const PARAMETERS_MAX: usize = 512;
 pub(crate) const PARAMETERS_BYTES_MAX: usize = 256 << 10;
 
 /// Errors that the validation of one object collects.
-pub(crate) const FINDINGS_MAX: usize = 10_000;
+pub(crate) const VALIDATION_ERRORS_MAX: usize = 10_000;
 
 /// Attempts of an operation that conflicts with others, or whose outcome is unknown.
 pub const TRIES_MAX: usize = 16;

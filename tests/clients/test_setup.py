@@ -15,6 +15,7 @@ FETCHED = [
     "etcd-3.7.4",
     "etcd-client-0.21.1",
     "etcdctl-3.4",
+    "kube-apiserver-1.34.3",
     "kubectl-1.37",
     "mechi-891b699",
     "postgresql",
@@ -44,12 +45,14 @@ def run(folder: Path, line: list[str | Path], fakes: dict[str, str], **variables
 @pytest.mark.parametrize("oracle", FETCHED)
 def test_an_oracle_that_cannot_be_fetched_fails_the_set_up(tmp_path: Path, oracle: str) -> None:
     if not (ORACLES / oracle).exists():
-        pytest.skip("needs the repository's history")
+        pytest.skip("needs micromamba" if oracle.startswith("kube-") else "needs the repository's history")
     oracles = tmp_path / "oracles"
     oracles.mkdir()
     for other in {*FETCHED} - {oracle}:
         (oracles / other).symlink_to(ORACLES / other)
     offline = dict.fromkeys(["apt-get", "apt-cache", "cargo", "python3"], "exit 1") | {"go": "echo go9; [ $1 = env ]"}
+    if (ORACLES / "kube-apiserver-1.34.3").exists():
+        offline["micromamba"] = "exit 1"
     code, output = run(tmp_path, [TOP / "tests/oracles.sh"], offline, MECHI_ORACLES=str(oracles))
     assert code != 0 and f"{oracle} could not be fetched" in output, output
     assert not (oracles / oracle).exists()

@@ -61,12 +61,15 @@ fn completed(resource: &resources::Resource, typed: &impl Resource) -> Value {
 pub(super) fn unknown_priority_class(pod: &Pod) -> Option<FieldError> {
     let name = &pod.spec.priority_class_name;
     let is_known = name.is_empty() || PRIORITY_CLASSES.iter().any(|(known, _)| known == name);
-    (!is_known).then(|| FieldError::forbidden("spec.priorityClassName", &format!("no PriorityClass with name {name} was found")))
+    (!is_known).then(|| {
+        FieldError::forbidden("spec.priorityClassName", &format!("no PriorityClass with name {name} was found"))
+    })
 }
 
 /// The built-in controllers cannot create a pod that has a node.
 pub(super) fn node_in_template(template: &PodTemplateSpec) -> Option<FieldError> {
-    (!template.spec.node_name.is_empty()).then(|| FieldError::forbidden("spec.template.spec.nodeName", "only a bind sets it"))
+    (!template.spec.node_name.is_empty())
+        .then(|| FieldError::forbidden("spec.template.spec.nodeName", "only a bind sets it"))
 }
 
 macro_rules! validated {

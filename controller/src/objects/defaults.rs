@@ -1,8 +1,8 @@
 //! The defaults of built-in kinds that their schemas do not state: `defaults.txt`, and the functions that it names.
 
+use super::quantities;
 use super::resources::RBAC;
 use super::table::{Row, Step, Table, by_name};
-use super::quantities;
 use crate::json::Json;
 use crate::types::quantity::Quantity;
 use serde_json::{Value, json};
@@ -30,7 +30,8 @@ pub const NAMESPACE_FINALIZER: &str = "kubernetes";
 pub const PRIORITY_CLASSES: [(&str, i32); 2] =
     [("system-cluster-critical", 2_000_000_000), ("system-node-critical", 2_000_001_000)];
 
-static TABLE: LazyLock<Table<Rule>> = LazyLock::new(|| Table::new(&[include_str!("defaults.txt")], |text, _| parse(text)));
+static TABLE: LazyLock<Table<Rule>> =
+    LazyLock::new(|| Table::new(&[include_str!("defaults.txt")], |text, _| parse(text)));
 
 type Function = fn(&mut Value);
 
@@ -90,7 +91,9 @@ fn pod_only(spec: &mut Value) {
     for list in ["initContainers", "containers"] {
         for container in spec.items_mut(list) {
             request_limits(container);
-            for port in container.items_mut("ports").iter_mut().filter(|port| is_on_host && port.int("containerPort") != 0) {
+            for port in
+                container.items_mut("ports").iter_mut().filter(|port| is_on_host && port.int("containerPort") != 0)
+            {
                 port.fill("hostPort", port.int("containerPort"));
             }
         }

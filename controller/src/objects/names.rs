@@ -112,7 +112,11 @@ pub fn annotations(path: &str, annotations: &Labels, errors: &mut Vec<FieldError
     annotation_pairs(path, annotations.iter().map(|(name, value)| (&**name, &**value)), errors);
 }
 
-pub(super) fn annotation_pairs<'a>(path: &str, pairs: impl Iterator<Item = (&'a str, &'a str)>, errors: &mut Vec<FieldError>) {
+pub(super) fn annotation_pairs<'a>(
+    path: &str,
+    pairs: impl Iterator<Item = (&'a str, &'a str)>,
+    errors: &mut Vec<FieldError>,
+) {
     let mut bytes = 0;
     for (name, value) in pairs {
         qualified(path, &name.to_lowercase(), errors);

@@ -1,7 +1,7 @@
 //! What a write adds to an object beyond its defaults, as Kubernetes' strategies and admission plugins do.
 
-use super::defaults::{self, NAMESPACE_FINALIZER, NOT_READY, PRIORITY_CLASSES, TOLERATION_SECONDS, UNREACHABLE};
 use super::FINALIZERS;
+use super::defaults::{self, NAMESPACE_FINALIZER, NOT_READY, PRIORITY_CLASSES, TOLERATION_SECONDS, UNREACHABLE};
 use super::names::WORD_MAX;
 use crate::json::Json;
 use base64::Engine;
@@ -109,7 +109,10 @@ fn match_data_sources(claim: &mut Value, old: &Value) {
 fn drop_fields_of_old_type(service: &mut Value, old: &Value) {
     type Needs = fn(&Value) -> bool;
     const FIELDS: [(Needs, &[&str]); 4] = [
-        (|spec| spec["type"] != "ExternalName", &["clusterIP", "clusterIPs", "ipFamilies", "ipFamilyPolicy", "internalTrafficPolicy"]),
+        (
+            |spec| spec["type"] != "ExternalName",
+            &["clusterIP", "clusterIPs", "ipFamilies", "ipFamilyPolicy", "internalTrafficPolicy"],
+        ),
         (|spec| spec["type"] == "LoadBalancer", &["allocateLoadBalancerNodePorts", "loadBalancerClass"]),
         (|spec| spec["type"] == "LoadBalancer" && spec["externalTrafficPolicy"] == "Local", &["healthCheckNodePort"]),
         (defaults::is_external, &["externalTrafficPolicy"]),
@@ -123,7 +126,8 @@ fn drop_fields_of_old_type(service: &mut Value, old: &Value) {
         }
     }
     let has_node_ports = |spec: &Value| matches!(spec.text("type"), "NodePort" | "LoadBalancer");
-    let numbers = |spec: &Value| spec.items("ports").iter().filter_map(|port| port["nodePort"].as_i64()).collect::<HashSet<_>>();
+    let numbers =
+        |spec: &Value| spec.items("ports").iter().filter_map(|port| port["nodePort"].as_i64()).collect::<HashSet<_>>();
     if has_node_ports(old) && !has_node_ports(spec) && numbers(spec).is_subset(&numbers(old)) {
         spec.items_mut("ports").iter_mut().for_each(|port| port.set("nodePort", Value::Null));
     }

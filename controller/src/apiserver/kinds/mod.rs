@@ -1,9 +1,10 @@
 //! What the server does for single kinds beyond the rules in `objects`, mostly because it needs the store for it.
 //!
-//! In reading order: the two steps here, `events`, `pods`, `services`.
+//! In reading order: the two steps here, `events`, `pods`, `pod_security`, `services`.
 
 mod events;
 mod pods;
+mod pod_security;
 pub(crate) mod services;
 
 use super::call::Call;

@@ -18,7 +18,10 @@ const EVICTIONS: &str = "/mechi-control/_coord/evictions";
 
 impl ApiServer {
     pub(super) async fn prepare_pod(&self, call: &Call, pod: &mut Value, old: Option<&Value>) -> Result<()> {
-        let Some(old) = old else { return self.set_priority(call, pod).await };
+        let Some(old) = old else {
+            self.enforce_pod_security(call, pod).await?;
+            return self.set_priority(call, pod).await;
+        };
         if pod.has("spec.nodeName") && !old.has("spec.nodeName") && call.subresource != "binding" {
             let why = "only a binding sets spec.nodeName of an existing pod";
             return Err(Status::forbidden(&call.resource, pod.name(), why));

@@ -117,7 +117,8 @@ fn allocate_ports(spec: &mut Value, old: &Value, others: &[Value]) -> Allocated 
         let number = wanted.filter(|number| NODE_PORTS.contains(number) && !used.contains(number) && !is_taken);
         number.ok_or_else(|| FieldError::invalid(path, json!(wanted), why))
     };
-    let before: HashMap<&Value, i64> = old.items("ports").iter().map(|port| (&port["name"], port.int("nodePort"))).collect();
+    let before: HashMap<&Value, i64> =
+        old.items("ports").iter().map(|port| (&port["name"], port.int("nodePort"))).collect();
     // The protocols of one port share their node port in a new service.
     let mut shared: HashMap<i64, i64> = HashMap::new();
     for (n, port) in spec.items_mut("ports").iter_mut().enumerate() {
@@ -125,13 +126,15 @@ fn allocate_ports(spec: &mut Value, old: &Value, others: &[Value]) -> Allocated 
         let wanted = port["nodePort"].as_i64().or(kept);
         if wanted.is_some() || is_automatic {
             let sibling = shared.get(&port.int("port")).copied().filter(|_| old.is_null());
-            let number = checked(format!("spec.ports[{n}].nodePort"), wanted.or(sibling).or_else(|| free.next()), false)?;
+            let number =
+                checked(format!("spec.ports[{n}].nodePort"), wanted.or(sibling).or_else(|| free.next()), false)?;
             shared.insert(port.int("port"), number);
             port.set("nodePort", number);
         }
     }
     if is_checked {
-        let wanted = spec["healthCheckNodePort"].as_i64().or(old["healthCheckNodePort"].as_i64()).or_else(|| free.next());
+        let wanted =
+            spec["healthCheckNodePort"].as_i64().or(old["healthCheckNodePort"].as_i64()).or_else(|| free.next());
         let is_taken = spec.items("ports").iter().any(|port| port["nodePort"].as_i64() == wanted);
         spec.set("healthCheckNodePort", checked("spec.healthCheckNodePort".to_owned(), wanted, is_taken)?);
     }

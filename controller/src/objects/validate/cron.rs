@@ -24,7 +24,10 @@ fn schedule(at: &Place<'_>) {
         "@yearly" | "@annually" | "@monthly" | "@weekly" | "@daily" | "@midnight" | "@hourly" => {}
         text if text.contains("TZ") => at.invalid("cannot use TZ or CRON_TZ in schedule, use timeZone field instead"),
         text if text.starts_with('@') => {
-            at.must(text.strip_prefix("@every ").is_some_and(is_duration), "unrecognized descriptor, or malformed duration");
+            at.must(
+                text.strip_prefix("@every ").is_some_and(is_duration),
+                "unrecognized descriptor, or malformed duration",
+            );
         }
         text if text.split_whitespace().count() != FIELDS.len() => {
             at.invalid(&format!("expected exactly 5 fields, found {}", text.split_whitespace().count()));

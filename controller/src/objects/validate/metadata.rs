@@ -29,7 +29,11 @@ pub(super) fn check(meta: &Place<'_>, form: Name) {
     if !prefix.str().is_empty() && !meta.report.is_update && !matches!(form, Name::PathSegment) {
         check_name(&prefix.showing(&formats::completed(prefix.str()).into()));
     }
-    if name.str().is_empty() { name.required("name or generateName is required") } else { check_name(&name) }
+    if name.str().is_empty() {
+        name.required("name or generateName is required")
+    } else {
+        check_name(&name)
+    }
     labels(&meta.field("labels"));
     annotations(&meta.field("annotations"));
     owners(&meta.field("ownerReferences"));
@@ -56,7 +60,10 @@ fn owners(owners: &Place<'_>) {
         let version = owner.text("apiVersion");
         let is_valid = !version.ends_with('/') && version.matches('/').count() <= 1;
         owner.field("apiVersion").must(is_valid, "must be <group>/<version> or <version>");
-        owner.must((version, owner.text("kind")) != ("v1", "Event"), "/v1, Kind=Event is disallowed from being an owner");
+        owner.must(
+            (version, owner.text("kind")) != ("v1", "Event"),
+            "/v1, Kind=Event is disallowed from being an owner",
+        );
     }
     let controllers = owners.items("").iter().filter(|owner| owner.is("controller")).count();
     owners.must(controllers <= 1, "Only one reference can have Controller set to true");
@@ -71,7 +78,8 @@ fn finalizers(finalizers: &Place<'_>, was_terminating: bool) {
     if was_terminating {
         let before: HashSet<&str> = finalizers.old.texts("").into_iter().collect();
         if let Some(new) = all.iter().find(|name| !before.contains(*name)) {
-            finalizers.forbidden(&format!("no new finalizers can be added if the object is being deleted, found {new:?}"));
+            finalizers
+                .forbidden(&format!("no new finalizers can be added if the object is being deleted, found {new:?}"));
         }
     }
 }

@@ -15,10 +15,10 @@ mod cron;
 mod network;
 mod others;
 
-use super::{FINALIZERS, FieldError};
 use super::resources::{RBAC, Resource};
+use super::{FINALIZERS, FieldError};
 use crate::json::Json;
-use crate::limits::FINDINGS_MAX;
+use crate::limits::VALIDATION_ERRORS_MAX;
 use place::{Report, except};
 use serde_json::Value;
 use std::collections::HashMap;
@@ -32,7 +32,7 @@ pub(crate) fn validate(resource: &Resource, subresource: &str, new: &Value, old:
     let errors = findings(resource, subresource, new, old);
     let Some(old) = old.filter(|_| !errors.is_empty()) else { return errors };
     // Beyond the bound a new error could hide behind old ones. Finalizers can still be removed.
-    if errors.len() >= FINDINGS_MAX && !only_loses_finalizers(new, old) {
+    if errors.len() >= VALIDATION_ERRORS_MAX && !only_loses_finalizers(new, old) {
         return errors;
     }
     without(errors, &findings(resource, subresource, old, Some(old)))
@@ -53,7 +53,9 @@ fn findings(resource: &Resource, subresource: &str, new: &Value, old: Option<&Va
     let kind = resource.builtin_kind();
     let name = match kind {
         "Namespace" | "Service" | "StatefulSet" => Name::Label,
-        "Event" | "IPAddress" | "ClusterTrustBundle" | "CertificateSigningRequest" | "PodDisruptionBudget" => Name::PathSegment,
+        "Event" | "IPAddress" | "ClusterTrustBundle" | "CertificateSigningRequest" | "PodDisruptionBudget" => {
+            Name::PathSegment
+        }
         _ if resource.group == RBAC => Name::PathSegment,
         _ => Name::Subdomain,
     };

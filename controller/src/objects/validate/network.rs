@@ -41,7 +41,10 @@ fn service(spec: &Place<'_>) {
     }
     addresses.must(addresses.items("").len() == 1, "'None' must be the first and only value");
     for first in addresses.each("").take(1) {
-        first.must(!matches!(spec.text("type"), "NodePort" | "LoadBalancer"), "may not be set to 'None' for this type of service");
+        first.must(
+            !matches!(spec.text("type"), "NodePort" | "LoadBalancer"),
+            "may not be set to 'None' for this type of service",
+        );
     }
 }
 
@@ -67,7 +70,10 @@ fn external_ip(at: &Place<'_>) {
         IpAddr::V6(address) => address.is_unicast_link_local() || address.segments()[0] & 0xff0f == 0xff02,
     };
     let is_special = |address: IpAddr| address.is_unspecified() || address.is_loopback() || is_local(address);
-    at.must(!parse_ip(at.str()).is_some_and(is_special), "may not be unspecified, or in the loopback or link-local range");
+    at.must(
+        !parse_ip(at.str()).is_some_and(is_special),
+        "may not be unspecified, or in the loopback or link-local range",
+    );
 }
 
 fn external_name(at: &Place<'_>) {
@@ -86,8 +92,12 @@ fn one_per_family(list: &Place<'_>) {
 }
 
 fn ingress_class_annotation(ingress: &Place<'_>) {
-    let (annotation, class) = (ingress.key("metadata.annotations", "kubernetes.io/ingress.class"), ingress.at("spec.ingressClassName"));
-    annotation.must(annotation.is_null() || class.is_null() || *annotation == *class, "must match `ingressClassName` when both are specified");
+    let (annotation, class) =
+        (ingress.key("metadata.annotations", "kubernetes.io/ingress.class"), ingress.at("spec.ingressClassName"));
+    annotation.must(
+        annotation.is_null() || class.is_null() || *annotation == *class,
+        "must match `ingressClassName` when both are specified",
+    );
 }
 
 fn ingress_host(at: &Place<'_>) {

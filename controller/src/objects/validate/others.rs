@@ -13,13 +13,26 @@ use serde_json::{Map, Value};
 use std::collections::HashSet;
 
 pub(super) const CHECKS: &[(&str, Check)] = by_name! {
-    node_update data secret_type resources_or_urls same_role subject_namespace provisioner parameters priority_class
+    node_update security_levels data secret_type resources_or_urls same_role subject_namespace provisioner parameters priority_class
     webhook_name review_versions webhook_url webhook_path wildcard_alone wildcard_resources
 };
 
 fn node_update(spec: &Place<'_>) {
-    for name in ["podCIDRs", "providerID"].into_iter().filter(|name| spec.old.has(name) && spec.field(name).is_changed()) {
+    for name in
+        ["podCIDRs", "providerID"].into_iter().filter(|name| spec.old.has(name) && spec.field(name).is_changed())
+    {
         spec.field(name).forbidden(&format!("node updates may not change {name} except from \"\" to valid"));
+    }
+}
+
+fn security_levels(labels: &Place<'_>) {
+    for (_, level) in labels.pairs("").filter(|(name, _)| {
+        matches!(name.strip_prefix("pod-security.kubernetes.io/"), Some("enforce" | "audit" | "warn"))
+    }) {
+        level.must(
+            matches!(level.str(), "privileged" | "baseline" | "restricted"),
+            "must be one of privileged, baseline, restricted",
+        );
     }
 }
 
@@ -30,7 +43,9 @@ fn data(object: &Place<'_>) {
         for (key, entry) in object.pairs(field) {
             let name = Value::from(key);
             formats::config_key(&entry.showing(&name));
-            entry.showing(&name).must(field == "data" || object["data"].get(key).is_none(), "duplicate of key present in data");
+            entry
+                .showing(&name)
+                .must(field == "data" || object["data"].get(key).is_none(), "duplicate of key present in data");
             bytes += if is_encoded { entry.str().trim_end_matches('=').len() * 3 / 4 } else { entry.str().len() };
         }
     }
@@ -72,7 +87,9 @@ fn secret_type(secret: &Place<'_>) {
             ["username", "password"].into_iter().for_each(require);
         }
         "kubernetes.io/ssh-auth" => require_text(secret.key("data", "ssh-privatekey")),
-        "kubernetes.io/service-account-token" => require_text(secret.key("metadata.annotations", "kubernetes.io/service-account.name")),
+        "kubernetes.io/service-account-token" => {
+            require_text(secret.key("metadata.annotations", "kubernetes.io/service-account.name"))
+        }
         _ => {}
     }
 }
@@ -101,7 +118,9 @@ fn provisioner(at: &Place<'_>) {
 }
 
 fn parameters(all: &Place<'_>) {
-    let (count, bytes) = all.entries("").fold((0, 0), |(count, bytes), (key, value)| (count + 1, bytes + key.len() + value.text("").len()));
+    let (count, bytes) = all
+        .entries("")
+        .fold((0, 0), |(count, bytes), (key, value)| (count + 1, bytes + key.len() + value.text("").len()));
     all.showing(&"".into()).must(all.get("").is_none(), "field can not be empty.");
     if count > PARAMETERS_MAX {
         all.fail(|path| FieldError::too_many(path, count, PARAMETERS_MAX));
@@ -115,7 +134,9 @@ fn priority_class(class: &Place<'_>) {
     let is_builtin = PRIORITY_CLASSES.iter().any(|(name, value)| class.name() == *name && class["value"] == *value);
     if class.name().starts_with("system-") {
         if !is_builtin || class.is("globalDefault") {
-            class.field("metadata.name").forbidden("priority class names with 'system-' prefix are reserved for system use only");
+            class
+                .field("metadata.name")
+                .forbidden("priority class names with 'system-' prefix are reserved for system use only");
         }
     } else if class.int("value") > 1_000_000_000 {
         class.field("value").forbidden("maximum allowed value of a user defined priority is 1000000000");
@@ -140,10 +161,16 @@ fn webhook_url(url: &Place<'_>) {
     let (scheme, rest) = url.str().split_once("://").unwrap_or_default();
     let (host, hidden) = (rest.split(['/', '?', '#']).next().unwrap_or_default(), Value::from(""));
     let at = url.showing(&hidden);
-    at.must(scheme.eq_ignore_ascii_case("https"), "'https' is the only allowed URL scheme; desired format: https://host[/path]");
+    at.must(
+        scheme.eq_ignore_ascii_case("https"),
+        "'https' is the only allowed URL scheme; desired format: https://host[/path]",
+    );
     at.must(!host.is_empty() && !host.contains(' '), "host must be specified; desired format: https://host[/path]");
     at.must(!host.contains('@'), "user information is not permitted in the URL");
-    at.must(!rest.trim_end_matches(['?', '#']).contains(['?', '#']), "query parameters and fragments are not permitted in the URL");
+    at.must(
+        !rest.trim_end_matches(['?', '#']).contains(['?', '#']),
+        "query parameters and fragments are not permitted in the URL",
+    );
 }
 
 fn webhook_path(at: &Place<'_>) {
@@ -156,7 +183,10 @@ fn webhook_path(at: &Place<'_>) {
 }
 
 fn wildcard_alone(list: &Place<'_>) {
-    list.must(list.items("").len() == 1 || !list.texts("").contains(&"*"), "if '*' is present, must not specify other values");
+    list.must(
+        list.items("").len() == 1 || !list.texts("").contains(&"*"),
+        "if '*' is present, must not specify other values",
+    );
 }
 
 /// No resource follows a wildcard that covers it.

@@ -1,7 +1,7 @@
 //! A value within the object that is validated. Its path becomes a text only if it has an error.
 
 use crate::json::{Json, shown};
-use crate::limits::FINDINGS_MAX;
+use crate::limits::VALIDATION_ERRORS_MAX;
 use crate::objects::FieldError;
 use serde_json::Value;
 use std::cell::RefCell;
@@ -21,10 +21,23 @@ pub(super) struct Report<'a> {
 }
 
 impl Report<'_> {
-    /// The errors that a function finds in an object, at most [`FINDINGS_MAX`].
-    pub(super) fn of(kind: &str, subresource: &str, new: &Value, old: Option<&Value>, check: impl Fn(&Place<'_>)) -> Vec<FieldError> {
+    /// The errors that a function finds in an object, at most [`VALIDATION_ERRORS_MAX`].
+    pub(super) fn of(
+        kind: &str,
+        subresource: &str,
+        new: &Value,
+        old: Option<&Value>,
+        check: impl Fn(&Place<'_>),
+    ) -> Vec<FieldError> {
         let report = Report { kind, subresource, is_update: old.is_some(), errors: RefCell::default() };
-        check(&Place { value: new, old: old.unwrap_or(new), report: &report, parent: None, name: "", index: Index::None });
+        check(&Place {
+            value: new,
+            old: old.unwrap_or(new),
+            report: &report,
+            parent: None,
+            name: "",
+            index: Index::None,
+        });
         report.errors.into_inner()
     }
 }
@@ -111,7 +124,7 @@ impl<'a> Place<'a> {
     /// Reports the error that a function makes of the path.
     pub(super) fn fail(&self, error: impl FnOnce(String) -> FieldError) {
         let mut errors = self.report.errors.borrow_mut();
-        if errors.len() < FINDINGS_MAX {
+        if errors.len() < VALIDATION_ERRORS_MAX {
             errors.push(error(self.path()));
         }
     }

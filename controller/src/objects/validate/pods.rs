@@ -113,7 +113,9 @@ fn containers(spec: &Place<'_>) {
         for claim in container.each("resources.claims").filter(|claim| !claims.contains(claim.text("name"))) {
             claim.showing(&claim["name"]).not_found();
         }
-        for path in ["lifecycle.postStart.sleep", "lifecycle.preStop.sleep"].into_iter().filter(|path| container.has(path)) {
+        for path in
+            ["lifecycle.postStart.sleep", "lifecycle.preStop.sleep"].into_iter().filter(|path| container.has(path))
+        {
             let sleep = container.field(path);
             formats::range(&sleep.showing(&sleep["seconds"]), 0, spec["terminationGracePeriodSeconds"].as_i64());
         }
@@ -137,7 +139,10 @@ fn host_ports(spec: &Place<'_>) {
         for (port, value) in ports.filter(|(port, _)| port.has("hostPort")) {
             let number = port.field("hostPort");
             number.once(seen, ["hostPort", "hostIP", "protocol"].map(|field| &value[field]));
-            number.must(!is_on_host || *number == port["containerPort"], "must match `containerPort` when `hostNetwork` is true");
+            number.must(
+                !is_on_host || *number == port["containerPort"],
+                "must match `containerPort` when `hostNetwork` is true",
+            );
         }
     }
     let mut seen = HashSet::new();
@@ -184,9 +189,22 @@ fn operating_system(spec: &Place<'_>) {
         "windows" => (
             &["hostUsers", "hostPID", "hostIPC", "shareProcessNamespace", "resources"],
             &[
-                "appArmorProfile", "seLinuxOptions", "seLinuxChangePolicy", "seccompProfile", "fsGroup", "fsGroupChangePolicy",
-                "sysctls", "runAsUser", "runAsGroup", "supplementalGroups", "supplementalGroupsPolicy", "capabilities",
-                "readOnlyRootFilesystem", "privileged", "allowPrivilegeEscalation", "procMount",
+                "appArmorProfile",
+                "seLinuxOptions",
+                "seLinuxChangePolicy",
+                "seccompProfile",
+                "fsGroup",
+                "fsGroupChangePolicy",
+                "sysctls",
+                "runAsUser",
+                "runAsGroup",
+                "supplementalGroups",
+                "supplementalGroupsPolicy",
+                "capabilities",
+                "readOnlyRootFilesystem",
+                "privileged",
+                "allowPrivilegeEscalation",
+                "procMount",
             ],
         ),
         _ => return,
@@ -218,7 +236,10 @@ fn pod_resources(spec: &Place<'_>) {
         let Some(most) = quantities::parse(&spec.at("resources.limits")[name]) else { continue };
         for container in spec.each("containers") {
             let limit = container.key("resources.limits", name);
-            limit.must(quantities::parse(&limit).is_none_or(|limit| limit <= most), "must be less than or equal to pod limits");
+            limit.must(
+                quantities::parse(&limit).is_none_or(|limit| limit <= most),
+                "must be less than or equal to pod limits",
+            );
         }
     }
 }
@@ -230,13 +251,19 @@ fn search_domains(domains: &Place<'_>) {
         // A label may begin with an underscore, and have more within.
         let labels = domain.str().strip_suffix('.').unwrap_or(domain.str()).split('.');
         let labels: Vec<_> = labels.map(|label| label.strip_prefix('_').unwrap_or(label).replace('_', "-")).collect();
-        domain.must(passes(&labels.join("."), names::subdomain), "must be a lowercase RFC 1123 subdomain, which may have '_'");
+        domain.must(
+            passes(&labels.join("."), names::subdomain),
+            "must be a lowercase RFC 1123 subdomain, which may have '_'",
+        );
     }
 }
 
 fn variable_name(at: &Place<'_>) {
     let is_valid = at.str().bytes().all(|at| matches!(at, b' '..=b'~') && at != b'=');
-    at.must(is_valid, "a valid environment variable name must consist only of printable ASCII characters other than '='");
+    at.must(
+        is_valid,
+        "a valid environment variable name must consist only of printable ASCII characters other than '='",
+    );
 }
 
 fn one_source(at: &Place<'_>, fields: &[&str]) {
@@ -267,8 +294,15 @@ fn downward_field(at: &Place<'_>, known: &[&str]) {
 
 fn variable_field(at: &Place<'_>) {
     const KNOWN: [&str; 9] = [
-        "metadata.name", "metadata.namespace", "metadata.uid", "spec.nodeName", "spec.serviceAccountName", "status.hostIP",
-        "status.hostIPs", "status.podIP", "status.podIPs",
+        "metadata.name",
+        "metadata.namespace",
+        "metadata.uid",
+        "spec.nodeName",
+        "spec.serviceAccountName",
+        "status.hostIP",
+        "status.hostIPs",
+        "status.podIP",
+        "status.podIPs",
     ];
     // The oldest name of `spec.nodeName`.
     if at.str() != "spec.host" {
@@ -277,12 +311,21 @@ fn variable_field(at: &Place<'_>) {
 }
 
 fn file_field(at: &Place<'_>) {
-    downward_field(at, &["metadata.annotations", "metadata.labels", "metadata.name", "metadata.namespace", "metadata.uid"]);
+    downward_field(
+        at,
+        &["metadata.annotations", "metadata.labels", "metadata.name", "metadata.namespace", "metadata.uid"],
+    );
 }
 
 fn resource_field(selector: &Place<'_>) {
-    const KNOWN: [&str; 6] =
-        ["limits.cpu", "limits.ephemeral-storage", "limits.memory", "requests.cpu", "requests.ephemeral-storage", "requests.memory"];
+    const KNOWN: [&str; 6] = [
+        "limits.cpu",
+        "limits.ephemeral-storage",
+        "limits.memory",
+        "requests.cpu",
+        "requests.ephemeral-storage",
+        "requests.memory",
+    ];
     const OF_BYTES: [&str; 13] = ["1", "1k", "1M", "1G", "1T", "1P", "1E", "1Ki", "1Mi", "1Gi", "1Ti", "1Pi", "1Ei"];
     let (resource, divisor) = (selector.field("resource"), selector.field("divisor"));
     let name = resource.str().strip_prefix("limits.").or(resource.str().strip_prefix("requests."));
@@ -305,7 +348,11 @@ fn amounts(amounts: &Place<'_>) {
     for (name, amount) in amounts.pairs("") {
         formats::amount(&amount);
         if name == "pods" || is_extended(name) {
-            amount.must(quantities::parse(&amount).is_none_or(|amount| amount.milli() % 1_000 == 0 || amount.milli() == i64::MAX), "must be an integer");
+            amount.must(
+                quantities::parse(&amount)
+                    .is_none_or(|amount| amount.milli() % 1_000 == 0 || amount.milli() == i64::MAX),
+                "must be an integer",
+            );
         }
     }
 }
@@ -357,7 +404,8 @@ fn header_name(at: &Place<'_>) {
 
 fn privilege_escalation(context: &Place<'_>) {
     if context["allowPrivilegeEscalation"] == false {
-        context.must(!context.is("privileged"), "cannot set `allowPrivilegeEscalation` to false and `privileged` to true");
+        context
+            .must(!context.is("privileged"), "cannot set `allowPrivilegeEscalation` to false and `privileged` to true");
         let detail = "cannot set `allowPrivilegeEscalation` to false and `capabilities.Add` CAP_SYS_ADMIN";
         context.must(!context.texts("capabilities.add").contains(&"CAP_SYS_ADMIN"), detail);
     }
@@ -374,7 +422,9 @@ fn trimmed(at: &Place<'_>) {
 
 fn windows_user(at: &Place<'_>) {
     let (domain, user) = at.str().split_once('\\').unwrap_or(("", at.str()));
-    let is_user = user.len() <= 104 && !user.trim_matches(['.', ' ']).is_empty() && !user.contains(|at| "\"/\\:;|=,+*?<>@[]".contains(at));
+    let is_user = user.len() <= 104
+        && !user.trim_matches(['.', ' ']).is_empty()
+        && !user.contains(|at| "\"/\\:;|=,+*?<>@[]".contains(at));
     let is_valid = is_user && domain.len() < 256 && !at.str().contains(char::is_control);
     at.must(is_valid, "must be a Windows user name of at most 104 characters, perhaps after a domain and a backslash");
 }
@@ -382,7 +432,9 @@ fn windows_user(at: &Place<'_>) {
 fn toleration(toleration: &Place<'_>) {
     let (operator, effect) = (toleration.field("operator"), toleration.field("effect"));
     if operator.str() == "Exists" {
-        operator.showing(&toleration["value"]).must(!toleration.has("value"), "value must be empty when `operator` is 'Exists'");
+        operator
+            .showing(&toleration["value"])
+            .must(!toleration.has("value"), "value must be empty when `operator` is 'Exists'");
     } else {
         operator.check(toleration.text("value"), names::value);
         let detail = "operator must be Exists when `key` is empty, which means \"match all values and all keys\"";
@@ -405,7 +457,9 @@ fn node_requirement(requirement: &Place<'_>) {
     match (requirement.text("operator"), values.items("").len()) {
         ("In" | "NotIn", 0) => values.required("must be specified when `operator` is 'In' or 'NotIn'"),
         ("In" | "NotIn", _) | ("Exists" | "DoesNotExist", 0) | ("Gt" | "Lt", 1) => {}
-        ("Exists" | "DoesNotExist", _) => values.forbidden("may not be specified when `operator` is 'Exists' or 'DoesNotExist'"),
+        ("Exists" | "DoesNotExist", _) => {
+            values.forbidden("may not be specified when `operator` is 'Exists' or 'DoesNotExist'")
+        }
         ("Gt" | "Lt", _) => values.required("must be specified single value when `operator` is 'Lt' or 'Gt'"),
         _ => requirement.field("operator").invalid("not a valid selector operator"),
     }
@@ -416,7 +470,9 @@ fn node_field(requirement: &Place<'_>) {
     let operator = requirement.field("operator");
     operator.must(matches!(operator.str(), "In" | "NotIn"), "not a valid selector operator");
     if requirement.items("values").len() != 1 {
-        requirement.field("values").required("must be only one value when `operator` is 'In' or 'NotIn' for node field selector");
+        requirement
+            .field("values")
+            .required("must be only one value when `operator` is 'In' or 'NotIn' for node field selector");
     }
     requirement.each("values").for_each(|name| formats::subdomain(&name));
 }

@@ -33,7 +33,13 @@ static TABLE: LazyLock<Table<Rule>> =
     LazyLock::new(|| Table::new(&[include_str!("pods.txt"), include_str!("kinds.txt")], Rule::parse));
 
 const CHECKS: [&[(&str, Check)]; 8] = [
-    formats::CHECKS, metadata::CHECKS, pods::CHECKS, volumes::CHECKS, workloads::CHECKS, cron::CHECKS, network::CHECKS,
+    formats::CHECKS,
+    metadata::CHECKS,
+    pods::CHECKS,
+    volumes::CHECKS,
+    workloads::CHECKS,
+    cron::CHECKS,
+    network::CHECKS,
     others::CHECKS,
 ];
 
@@ -94,7 +100,9 @@ impl Rule {
         let detail = match (detail.strip_suffix('"'), words.last()) {
             (Some(detail), _) => detail.to_owned(),
             _ if conditions.is_empty() => String::new(),
-            (_, Some(Word::Forbidden | Word::Invalid)) => format!("may not be specified when {}", conditions.join(" and ")),
+            (_, Some(Word::Forbidden | Word::Invalid)) => {
+                format!("may not be specified when {}", conditions.join(" and "))
+            }
             _ => format!("must be specified when {}", conditions.join(" and ")),
         };
         Some(Self { words, detail })
@@ -120,7 +128,9 @@ impl Rule {
                     return at.fail(|path| FieldError::too_many(path, at.items("").len(), *most));
                 }
                 Word::Bytes(most) if at.str().len() > *most => at.fail(|path| FieldError::too_long(path, *most)),
-                Word::AtMost(path) if at.int("") > message.int(path) => at.invalid(&format!("cannot be greater than {path}")),
+                Word::AtMost(path) if at.int("") > message.int(path) => {
+                    at.invalid(&format!("cannot be greater than {path}"))
+                }
                 Word::Items(_) | Word::Bytes(_) | Word::AtMost(_) => {}
                 Word::Unique(fields) => unique(at, fields),
                 Word::One(fields) => exactly_one(at, fields, &self.detail),
@@ -135,7 +145,8 @@ impl Word {
         let names = |list: &'static str| list.split(',').collect::<Names>();
         Some(match word.split_once('=') {
             Some((name @ ("if" | "unless"), condition)) => {
-                let (path, values) = condition.split_once(':').map_or((condition, Names::new()), |(path, list)| (path, names(list)));
+                let (path, values) =
+                    condition.split_once(':').map_or((condition, Names::new()), |(path, list)| (path, names(list)));
                 Self::If { holds: name == "if", path, values }
             }
             Some(("", list)) => Self::Enum(names(list)),

@@ -53,7 +53,10 @@ fn mounts(spec: &Place<'_>) {
         }
         for variable in container.each("env") {
             let name = variable.field("valueFrom.fileKeyRef.volumeName");
-            name.must(find(&name).is_none_or(|source| source == "emptyDir"), "referenced volume must be of type emptyDir");
+            name.must(
+                find(&name).is_none_or(|source| source == "emptyDir"),
+                "referenced volume must be of type emptyDir",
+            );
         }
     }
 }
@@ -125,7 +128,8 @@ fn azure_disk(disk: &Place<'_>) {
 }
 
 fn host_and_port_pairs(at: &Place<'_>) {
-    let is_pair = |pair: &str| pair.rsplit_once(':').is_some_and(|(host, _)| !host.contains(':') || host.starts_with('['));
+    let is_pair =
+        |pair: &str| pair.rsplit_once(':').is_some_and(|(host, _)| !host.contains(':') || host.starts_with('['));
     at.must(at.str().split(',').all(is_pair), "must be a host:port pair or multiple pairs separated by commas");
 }
 
@@ -159,8 +163,12 @@ fn data_source(source: &Place<'_>) {
 fn data_sources(spec: &Place<'_>) {
     let (older, newer) = (spec.field("dataSource"), &spec["dataSourceRef"]);
     if !older.is_null() && !newer.is_null() {
-        older.must(newer.text("namespace").is_empty(), "may not be specified when dataSourceRef.namespace is specified");
-        older.must(["apiGroup", "kind", "name"].iter().all(|field| older[field] == newer[field]), "must match dataSourceRef");
+        older
+            .must(newer.text("namespace").is_empty(), "may not be specified when dataSourceRef.namespace is specified");
+        older.must(
+            ["apiGroup", "kind", "name"].iter().all(|field| older[field] == newer[field]),
+            "must match dataSourceRef",
+        );
     }
 }
 
@@ -170,7 +178,8 @@ fn claim_update(spec: &Place<'_>) {
         return;
     }
     let status = &spec.root()["status"];
-    let mut mutable: Vec<&str> = ["volumeName", "storageClassName"].into_iter().filter(|field| !spec.old.has(field)).collect();
+    let mut mutable: Vec<&str> =
+        ["volumeName", "storageClassName"].into_iter().filter(|field| !spec.old.has(field)).collect();
     if status["phase"] == "Bound" {
         mutable.extend([SIZE, "volumeAttributesClassName"]);
     }
@@ -181,15 +190,24 @@ fn claim_update(spec: &Place<'_>) {
         spec.field(SIZE).forbidden("field can not be less than status.capacity");
     }
     if except(spec, &mutable) != except(spec.old, &mutable) {
-        spec.forbidden("spec is immutable after creation except resources.requests and volumeAttributesClassName for bound claims");
+        spec.forbidden(
+            "spec is immutable after creation except resources.requests and volumeAttributesClassName for bound claims",
+        );
     }
 }
 
 /// A persistent volume has one source, and keeps it.
 fn volume_source(spec: &Place<'_>) {
     const OTHERS: [&str; 9] = [
-        "capacity", "accessModes", "claimRef", "persistentVolumeReclaimPolicy", "storageClassName", "mountOptions", "volumeMode",
-        "nodeAffinity", "volumeAttributesClassName",
+        "capacity",
+        "accessModes",
+        "claimRef",
+        "persistentVolumeReclaimPolicy",
+        "storageClassName",
+        "mountOptions",
+        "volumeMode",
+        "nodeAffinity",
+        "volumeAttributesClassName",
     ];
     let mut sources = spec.entries("").filter(|(name, _)| !OTHERS.contains(&name.as_str()));
     if sources.next().is_none() {

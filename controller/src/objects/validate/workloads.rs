@@ -51,7 +51,8 @@ fn progress_deadline(spec: &Place<'_>) {
 
 fn makes_progress(bounds: &Place<'_>) {
     let unavailable = bounds.field("maxUnavailable");
-    unavailable.must(share_of(&unavailable) != 0 || share_of(&bounds["maxSurge"]) != 0, "may not be 0 when `maxSurge` is 0");
+    unavailable
+        .must(share_of(&unavailable) != 0 || share_of(&bounds["maxSurge"]) != 0, "may not be 0 when `maxSurge` is 0");
 }
 
 fn surges_or_replaces(bounds: &Place<'_>) {
@@ -68,11 +69,19 @@ fn not_zero(share: &Place<'_>) {
 
 fn stateful_set_update(spec: &Place<'_>) {
     const MUTABLE: [&str; 7] = [
-        "replicas", "ordinals", "template", "updateStrategy", "revisionHistoryLimit", "persistentVolumeClaimRetentionPolicy",
+        "replicas",
+        "ordinals",
+        "template",
+        "updateStrategy",
+        "revisionHistoryLimit",
+        "persistentVolumeClaimRetentionPolicy",
         "minReadySeconds",
     ];
     if spec.is_changed() && except(spec, &MUTABLE) != except(spec.old, &MUTABLE) {
-        spec.forbidden(&format!("updates to statefulset spec for fields other than '{}' are forbidden", MUTABLE.join("', '")));
+        spec.forbidden(&format!(
+            "updates to statefulset spec for fields other than '{}' are forbidden",
+            MUTABLE.join("', '")
+        ));
     }
 }
 
@@ -98,7 +107,8 @@ fn indexed_name(job: &Place<'_>) {
     let completions = job.int("spec.completions");
     if job.text("spec.completionMode") == "Indexed" && completions > 0 {
         let is_valid = passes(&format!("{}-{}", job.name(), completions - 1), names::label);
-        job.field("metadata.name").must(is_valid, "with the last index appended, it must be a DNS label: a pod's host name");
+        job.field("metadata.name")
+            .must(is_valid, "with the last index appended, it must be a DNS label: a pod's host name");
     }
 }
 
@@ -112,7 +122,8 @@ fn job_update(spec: &Place<'_>) {
     // A suspended job that never ran may still be placed and sized.
     let is_waiting = spec.old.is("suspend") && !spec.root().has("status.startTime");
     let fixed = |template: &Value| {
-        let mut pod = except(&template["spec"], &["nodeSelector", "tolerations", "schedulingGates", "affinity.nodeAffinity"]);
+        let mut pod =
+            except(&template["spec"], &["nodeSelector", "tolerations", "schedulingGates", "affinity.nodeAffinity"]);
         if pod.entries("affinity").next().is_none() {
             pod.set("affinity", Value::Null);
         }
@@ -130,7 +141,9 @@ fn job_restart_policy(spec: &Place<'_>) {
     let policy = spec.field("template.spec.restartPolicy");
     match policy.str() {
         "Always" | "" => policy.required("valid values: \"OnFailure\", \"Never\""),
-        "OnFailure" => policy.must(!spec.has("podFailurePolicy"), "only \"Never\" is supported when podFailurePolicy is specified"),
+        "OnFailure" => {
+            policy.must(!spec.has("podFailurePolicy"), "only \"Never\" is supported when podFailurePolicy is specified")
+        }
         _ => {}
     }
 }
@@ -140,8 +153,14 @@ fn failure_rules(spec: &Place<'_>) {
     let names: HashSet<&Value> = containers.into_iter().flatten().map(|container| &container["name"]).collect();
     for rule in spec.each("podFailurePolicy.rules") {
         let (action, name) = (rule.field("action"), rule.field("onExitCodes.containerName"));
-        action.must(action.str() != "FailIndex" || spec.has("backoffLimitPerIndex"), "requires the backoffLimitPerIndex to be set");
-        name.must(name.is_null() || names.contains(name.value), "must be one of the container or initContainer names in the pod template");
+        action.must(
+            action.str() != "FailIndex" || spec.has("backoffLimitPerIndex"),
+            "requires the backoffLimitPerIndex to be set",
+        );
+        name.must(
+            name.is_null() || names.contains(name.value),
+            "must be one of the container or initContainer names in the pod template",
+        );
     }
 }
 
@@ -160,7 +179,8 @@ fn success_rules(spec: &Place<'_>) {
         let most = if indexes.is_null() { Some(completions) } else { count_indexes(indexes.str(), completions) };
         indexes.must(most.is_some(), "must be increasing indexes and ranges below spec.completions, such as \"0,2-4\"");
         let count = rule.field("succeededCount");
-        count.must(most.is_none_or(|most| count.int("") <= most), "must be less than or equal to the number of indexes");
+        count
+            .must(most.is_none_or(|most| count.int("") <= most), "must be less than or equal to the number of indexes");
     }
 }
 
@@ -183,7 +203,8 @@ fn replica_bounds(spec: &Place<'_>) {
     most.must(most.int("") >= least.int(""), "must be greater than or equal to `minReplicas`");
     let needs_no_pod = |metric: &Value| matches!(metric.text("type"), "Object" | "External");
     if *least == 0 && !spec.items("metrics").iter().any(needs_no_pod) {
-        spec.field("metrics").forbidden("must specify at least one Object or External metric to support scaling to zero replicas");
+        spec.field("metrics")
+            .forbidden("must specify at least one Object or External metric to support scaling to zero replicas");
     }
 }
 

@@ -1,0 +1,200 @@
+"""Sends mutated objects to a real kube-apiserver and to Mechi, and compares verdicts and stored objects.
+
+MECHI_SEED chooses other mutations, and MECHI_MUTATIONS more of them. `-s` shows the differences by class.
+"""
+
+import http.client
+import json
+import os
+import random
+import re
+import ssl
+import subprocess
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+from mutations import Mutation, Mutator, parts
+from plane import CONTROL
+
+from conftest import ORACLES, PROGRAMS, WAIT_SECONDS, eventually, free_port, running
+
+KUBE_APISERVER = ORACLES / "kube-apiserver-1.34.3/kube-apiserver"
+SEED, COUNT = int(os.environ.get("MECHI_SEED", "1")), int(os.environ.get("MECHI_MUTATIONS", "2000"))
+
+# Mechi follows Kubernetes 1.37. These features are off by default in 1.34.
+FEATURES = "MaxUnavailableStatefulSet RelaxedServiceNameValidation ContainerRestartRules ImageVolume"
+FEATURES += " HPAConfigurableTolerance HPAScaleToZero"
+# Mechi lacks these admission plugins.
+PLUGINS = "ServiceAccount,TaintNodesByCondition"
+# What each server sets from its clock or its counters.
+OWN = {"uid", "resourceVersion", "creationTimestamp", "managedFields", "generation", "lastPhaseTransitionTime"}
+CLUSTER_WIDE = re.compile("Node|Namespace|PersistentVolume|.*Class|Cluster.*|.*WebhookConfiguration")
+
+Answer = tuple[int, Any]
+
+
+@dataclass
+class Server:
+    connection: http.client.HTTPSConnection
+
+    def __call__(self, method: str, path: str, body: Any = None) -> Answer:
+        self.connection.request(method, path, body and json.dumps(body).encode(), {"Content-Type": "application/json"})
+        response = self.connection.getresponse()
+        return response.status, json.load(response)
+
+    def is_ready(self) -> bool:
+        with suppress(OSError):
+            paths = ["/api/v1/namespaces/default", "/apis/scheduling.k8s.io/v1/priorityclasses/system-cluster-critical"]
+            return all(self("GET", path)[0] == 200 for path in paths)
+        self.connection.close()
+        return False
+
+
+@contextmanager
+def both_servers(home: Path) -> Iterator[list[Server]]:
+    """Kubernetes and Mechi, both without controllers."""
+    new = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"
+    script = f"""{new} -subj /CN=ca -keyout ca.key -out ca.crt &&
+        {new} -subj /O=system:masters/CN=admin -keyout apiserver.key -out apiserver.crt -CA ca.crt -CAkey ca.key \
+        -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE"""
+    subprocess.run(script, shell=True, cwd=home, check=True, capture_output=True)
+    tls = ssl.create_default_context(cafile=home / "ca.crt")
+    tls.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    tls.load_cert_chain(home / "apiserver.crt", home / "apiserver.key")
+    (home / "kube-apiserver").symlink_to(CONTROL)
+    only_real = f"""--feature-gates={",".join(f"{name}=true" for name in FEATURES.split())}
+        --endpoint-reconciler-type=none --disable-admission-plugins={PLUGINS}"""
+    with ExitStack() as stack:
+        servers = []
+        for name, program, own in [("real", KUBE_APISERVER, only_real), ("mechi", home / "kube-apiserver", "")]:
+            (home / name).mkdir()
+            store, port = stack.enter_context(running(home / name, program=PROGRAMS / "mechi")), free_port()
+            flags = f"""--etcd-servers=http://127.0.0.1:{store} --bind-address=127.0.0.1 --secure-port={port}
+                --advertise-address=127.0.0.1 --cert-dir=. --client-ca-file=ca.crt --authorization-mode=RBAC
+                --service-cluster-ip-range=10.0.0.0/24 --allow-privileged=true --service-account-key-file=ca.crt
+                --service-account-signing-key-file=ca.key --service-account-issuer=https://127.0.0.1 {own}"""
+            log = stack.enter_context((home / f"{name}.log").open("w"))
+            stack.callback(stack.enter_context(subprocess.Popen([program, *flags.split()], cwd=home, stderr=log)).kill)
+            connection = http.client.HTTPSConnection("127.0.0.1", port, context=tls, timeout=WAIT_SECONDS)
+            servers.append(Server(connection))
+        for server in servers:
+            eventually(f"an API server starts; the logs are in {home}", server.is_ready)
+        yield servers
+
+
+@dataclass
+class Sample:
+    collection: str
+    object: Any
+
+    def stored_copy(self, server: Server) -> Any:
+        code, stored = server("POST", self.collection, self.object)
+        assert code == 201, stored
+        return stored
+
+    def send(self, server: Server, mutation: Mutation, stored: Any) -> Answer:
+        """Creates the mutated object, or with `stored` updates that."""
+        name = self.object["metadata"]["name"]
+        if self.object["kind"] != "Service":
+            if stored:
+                return server("PUT", f"{self.collection}/{name}?dryRun=All", mutation.applied_to(stored))
+            fresh = self.object | {"metadata": self.object["metadata"] | {"name": f"new-{name}"}}
+            return server("POST", f"{self.collection}?dryRun=All", mutation.applied_to(fresh))
+        # A dry run of Kubernetes does not check the ranges of addresses and ports.
+        if stored:
+            answer = server("PUT", f"{self.collection}/{name}", mutation.applied_to(self.stored_copy(server)))
+        else:
+            answer = server("POST", self.collection, mutation.applied_to(self.object))
+        self.remove(server, answer[1]["metadata"].get("name", name))
+        return answer
+
+    def remove(self, server: Server, name: str) -> None:
+        code, left = server("DELETE", f"{self.collection}/{name}")
+        if code == 200 and left["metadata"].pop("finalizers", None):
+            assert server("PUT", f"{self.collection}/{name}", left)[0] == 200
+
+
+def read_samples() -> list[Sample]:
+    # JSON has no aliases, so no two fields are the same Python object.
+    kinds, samples = json.loads(json.dumps(yaml.safe_load(Path(__file__).with_name("samples.yaml").read_text()))), []
+    del kinds["parts"]
+    for heading, objects in kinds.items():
+        version, plural, kind = heading.split()
+        scope = "" if CLUSTER_WIDE.fullmatch(kind) else "namespaces/default/"
+        for number, one in enumerate(objects):
+            metadata = one.get("metadata", {}) | {"name": f"sample-{number}"}
+            one |= {"apiVersion": version, "kind": kind, "metadata": metadata}
+            samples.append(Sample(f"/{'api' if version == 'v1' else 'apis'}/{version}/{scope}{plural}", one))
+    return samples
+
+
+def comparable(stored: Any) -> dict[str, Any]:
+    """The fields of an object by their paths. Names, addresses and ports that a server chose are masked."""
+    text = json.dumps(stored).replace(stored["metadata"]["uid"], "UID")
+    if stored["metadata"]["name"].startswith(stored["metadata"].get("generateName", " ")[:58]):
+        text = text.replace(json.dumps(stored["metadata"]["name"]), '"NAME"')
+    if stored["kind"] == "Service":
+        text = re.sub(r'10\.0\.0\.\d+|(?<=odePort": )\d+', "0", text)
+    leaves = ((path, value) for path, value in parts(json.loads(text)) if not (value and type(value) in (dict, list)))
+    # Mechi's scheduler, and not its API server, reports a pod's scheduling gates in a condition.
+    kept = ((path, value) for path, value in leaves if not OWN & {*path} and path[:2] != ("status", "conditions"))
+    return {".".join(map(str, path)): value for path, value in kept if value is not None}
+
+
+def causes(status: Any) -> set[str]:
+    return {f"{cause.get('field')} {cause.get('reason')}" for cause in status.get("details", {}).get("causes", [])}
+
+
+def compare(real: Answer, mechi: Answer) -> tuple[str, str]:
+    """The class of a difference, and its details."""
+    assert mechi[0] < 500, mechi
+    match real[0] < 300, mechi[0] < 300:
+        case True, False:
+            return "refused by Mechi alone", mechi[1]["message"]
+        case False, True:
+            return "refused by Kubernetes alone", real[1]["message"]
+        case True, True:
+            one, other = comparable(real[1]), comparable(mechi[1])
+            differing = {path: (one.get(path), other.get(path)) for path in sorted(one | other)}
+            differing = {path: pair for path, pair in differing.items() if pair[0] != pair[1]}
+            return ("stored differently", str(differing)) if differing else ("accepted by both", "")
+    if real[0] == mechi[0] and (real[0] != 422 or causes(real[1]) & causes(mechi[1])):
+        return "refused by both", ""
+    return "refused by both, with other causes", f"{real[0]} {causes(real[1])}, {mechi[0]} {causes(mechi[1])}"
+
+
+@pytest.mark.skipif(not KUBE_APISERVER.exists(), reason="needs kube-apiserver, which tests/oracles.sh gets by micromamba")
+def test_mutated_objects_get_the_verdicts_and_the_defaults_of_kubernetes(tmp_path: Path) -> None:
+    samples, choices, counts = read_samples(), random.Random(SEED), Counter[str]()
+    mutator, groups = Mutator([sample.object for sample in samples]), []
+    with both_servers(tmp_path) as servers:
+        for sample in samples:
+            stored = [sample.stored_copy(server) for server in servers]
+            assert comparable(stored[0]) == comparable(stored[1])
+            if sample.object["kind"] == "Service":
+                for server in servers:
+                    sample.remove(server, sample.object["metadata"]["name"])
+            writable = {name: part for name, part in stored[0].items() if name != "status"}
+            writable["metadata"] = {name: part for name, part in writable["metadata"].items() if name not in OWN}
+            for original, olds in [(sample.object, [None, None]), (writable, stored)]:
+                mutations = [one for one in mutator.of(original) if one.path[0] not in ("apiVersion", "kind")]
+                groups.append([(sample, mutation, olds) for mutation in mutations])
+        # Small objects are not drowned by large ones, and updates not by creations.
+        keyed = [(choices.random() * len(group) ** 0.5, case) for group in groups for case in group]
+        for _, (sample, mutation, olds) in sorted(keyed, key=lambda pair: pair[0])[:COUNT]:
+            answers = [sample.send(server, mutation, old) for server, old in zip(servers, olds, strict=True)]
+            verdict, details = compare(*answers)
+            counts[verdict] += 1
+            if details:
+                case = f"{sample.object['kind']} {'update' if olds[0] else 'creation'}"
+                print(f"{verdict}: {case}: {'.'.join(map(str, mutation.path))}: {mutation.name}: {details[:400]}")
+    print(f"seed {SEED}, {counts.total()} of {len(keyed)} mutations: {dict(counts.most_common())}")
+    assert counts.total() == min(COUNT, len(keyed)) and min(counts["accepted by both"], counts["refused by both"]) > 0
+    assert (counts["refused by Mechi alone"], counts["stored differently"]) == (0, 0)
+    assert counts["refused by Kubernetes alone"] <= 0.02 * counts.total()
