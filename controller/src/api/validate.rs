@@ -76,7 +76,8 @@ macro_rules! validated {
     ($($type:ident: $resource:literal, $own_rule:expr;)*) => {$(
         impl Validate for $type {
             fn check(&self) -> Vec<FieldError> {
-                let (resource, own_rule): (_, fn(&Self) -> Option<FieldError>) = (resources::named($resource), $own_rule);
+                let own_rule: fn(&Self) -> Option<FieldError> = $own_rule;
+                let resource = resources::named($resource);
                 let mut errors = validate(&resource, "", &completed(&resource, self), None);
                 errors.extend(own_rule(self));
                 errors
@@ -84,7 +85,8 @@ macro_rules! validated {
 
             fn check_kept(&self, old: &Self, errors: &mut Vec<FieldError>) {
                 let resource = resources::named($resource);
-                errors.extend(validate_changes(&resource.kind, &completed(&resource, self), &completed(&resource, old)));
+                let (new, old) = (completed(&resource, self), completed(&resource, old));
+                errors.extend(validate_changes(&resource.kind, &new, &old));
             }
         }
     )*};

@@ -186,7 +186,9 @@ fn tolerate_lost_nodes(pod: &mut Value) {
         let covers =
             |one: &Value| ["", key].contains(&one.text("key")) && ["", "NoExecute"].contains(&one.text("effect"));
         if !pod.items("spec.tolerations").iter().any(covers) {
-            let toleration = json!({"key": key, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": TOLERATION_SECONDS});
+            let toleration = json!({
+                "key": key, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": TOLERATION_SECONDS,
+            });
             pod.push("spec.tolerations", toleration);
         }
     }

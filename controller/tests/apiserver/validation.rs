@@ -199,8 +199,8 @@ async fn a_service_that_changes_its_type_loses_what_the_old_type_needed() {
     assert_eq!([&created["spec"]["ports"][0]["nodePort"], &created["spec"]["healthCheckNodePort"]], [30_000, 30_001]);
     let (code, changed) = client.patch(&format!("{CORE}/services/web"), json!({"spec": {"type": "ClusterIP"}})).await;
     let lost = json!({
-        "type": "ClusterIP", "externalTrafficPolicy": null, "healthCheckNodePort": null, "allocateLoadBalancerNodePorts": null,
-        "ports": [{"port": 80, "protocol": "TCP", "targetPort": 80}],
+        "type": "ClusterIP", "externalTrafficPolicy": null, "healthCheckNodePort": null,
+        "allocateLoadBalancerNodePorts": null, "ports": [{"port": 80, "protocol": "TCP", "targetPort": 80}],
     });
     assert_eq!((code, &changed["spec"]), (200, &with(created["spec"].clone(), lost)));
 }
@@ -216,7 +216,10 @@ async fn the_refusal_of_a_secret_shows_none_of_its_values() {
 
 #[tokio::test]
 async fn a_template_of_an_earlier_release_equals_the_same_template_of_this_one() {
-    let given = json!({"resources": {"limits": {"cpu": "1"}}, "ports": [{"containerPort": 80}], "livenessProbe": {"httpGet": {"port": 80}}});
+    let given = json!({
+        "resources": {"limits": {"cpu": "1"}}, "ports": [{"containerPort": 80}],
+        "livenessProbe": {"httpGet": {"port": 80}},
+    });
     let created =
         Client::start().await.create(&format!("{APPS}/deployments"), workload(&template(given.clone()))).await;
     let earlier =

@@ -59,8 +59,8 @@ pub(super) fn path_segment(at: &Place<'_>) {
 
 /// A key of a ConfigMap or a Secret.
 pub(super) fn config_key(at: &Place<'_>) {
-    const KEY: &str = "a valid config key must consist of alphanumeric characters, '-', '_' or '.' (e.g. 'key.name',  or \
-                       'KEY_NAME',  or 'key-name', regex used for validation is '[-._a-zA-Z0-9]+')";
+    const KEY: &str = "a valid config key must consist of alphanumeric characters, '-', '_' or '.' (e.g. \
+        'key.name',  or 'KEY_NAME',  or 'key-name', regex used for validation is '[-._a-zA-Z0-9]+')";
     at.must(at.str().len() <= SUBDOMAIN_MAX, "must be no more than 253 characters");
     at.must(consists_of(at.str(), "-_."), KEY);
     at.must(at.str() != "." && !at.str().starts_with(".."), "must not be '.' or start with '..'");

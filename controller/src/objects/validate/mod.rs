@@ -32,8 +32,8 @@ pub(crate) fn validate(resource: &Resource, subresource: &str, new: &Value, old:
     let errors = findings(resource, subresource, new, old);
     let Some(old) = old.filter(|_| !errors.is_empty()) else { return errors };
     // Beyond the bound a new error could hide behind old ones. Finalizers can still be removed.
-    if errors.len() >= VALIDATION_ERRORS_MAX && !only_loses_finalizers(new, old) {
-        return errors;
+    if errors.len() >= VALIDATION_ERRORS_MAX {
+        return if only_loses_finalizers(new, old) { Vec::new() } else { errors };
     }
     without(errors, &findings(resource, subresource, old, Some(old)))
 }

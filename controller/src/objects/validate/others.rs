@@ -13,8 +13,8 @@ use serde_json::{Map, Value};
 use std::collections::HashSet;
 
 pub(super) const CHECKS: &[(&str, Check)] = by_name! {
-    node_update security_levels data secret_type resources_or_urls same_role subject_namespace provisioner parameters priority_class
-    webhook_name review_versions webhook_url webhook_path wildcard_alone wildcard_resources
+    node_update security_levels data secret_type resources_or_urls same_role subject_namespace provisioner parameters
+    priority_class webhook_name review_versions webhook_url webhook_path wildcard_alone wildcard_resources
 };
 
 fn node_update(spec: &Place<'_>) {
