@@ -5,6 +5,7 @@ use super::resources::RBAC;
 use super::table::{Row, Step, Table, by_name};
 use crate::json::Json;
 use crate::types::quantity::Quantity;
+use mechi_kubernetes::{Field, Form};
 use serde_json::{Value, json};
 use std::sync::LazyLock;
 
@@ -30,8 +31,7 @@ pub const NAMESPACE_FINALIZER: &str = "kubernetes";
 pub const PRIORITY_CLASSES: [(&str, i32); 2] =
     [("system-cluster-critical", 2_000_000_000), ("system-node-critical", 2_000_001_000)];
 
-static TABLE: LazyLock<Table<Rule>> =
-    LazyLock::new(|| Table::new(&[include_str!("defaults.txt")], |text, _| parse(text)));
+static TABLE: LazyLock<Table<Rule>> = LazyLock::new(|| Table::new(&[include_str!("defaults.txt")], parse));
 
 type Function = fn(&mut Value);
 
@@ -41,17 +41,23 @@ const FUNCTIONS: &[(&str, Function)] = by_name! {
 };
 
 enum Rule {
-    /// A default, perhaps only if a field has a text.
-    Value(Value, Option<(&'static str, &'static str)>),
+    Value {
+        value: Value,
+        /// A field, and the text that it must have.
+        condition: Option<(&'static str, &'static str)>,
+        /// Go writes this field even without a value, as an empty text.
+        is_written: bool,
+    },
     Function(Function),
 }
 
-fn parse(text: &'static str) -> Option<Rule> {
+fn parse(text: &'static str, field: Option<Field>) -> Option<Rule> {
     if let Some((_, function)) = FUNCTIONS.iter().find(|(name, _)| *name == text) {
         return Some(Rule::Function(*function));
     }
     let (condition, value) = text.strip_prefix("if=").and_then(|rest| rest.split_once(' ')).unwrap_or(("", text));
-    Some(Rule::Value(serde_json::from_str(value).ok()?, condition.split_once(':')))
+    let is_written = field?.form == Form::Always;
+    Some(Rule::Value { value: serde_json::from_str(value).ok()?, condition: condition.split_once(':'), is_written })
 }
 
 /// Sets the missing values of an object. Idempotent.
@@ -70,8 +76,9 @@ fn apply(rows: &[Row<Rule>], message: &mut Value) {
     }
     for Row { path, step } in rows {
         match step {
-            Step::Rule(Rule::Value(value, condition)) => {
-                if !message.has(path) && condition.is_none_or(|(other, text)| message.text(other) == text) {
+            Step::Rule(Rule::Value { value, condition, is_written }) => {
+                let is_missing = !message.has(path) || *is_written && message.at(path) == "";
+                if is_missing && condition.is_none_or(|(other, text)| message.text(other) == text) {
                     message.set(path, value.clone());
                 }
             }
