@@ -23,6 +23,10 @@ pub(crate) fn prepare(kind: &str, new: &mut Value, old: Option<&Value>) {
             select_by_label_keys(new);
             complete_pod(new);
         }
+        ("Pod", Some(old)) => {
+            tolerate_lost_nodes(new);
+            ["spec.priority", "spec.preemptionPolicy"].iter().for_each(|path| new.fill(path, old.at(path).clone()));
+        }
         ("Namespace", None) => add_once(new, "spec.finalizers", NAMESPACE_FINALIZER),
         ("PersistentVolume", None) => add_once(new, FINALIZERS, VOLUME_PROTECTION),
         ("PersistentVolumeClaim", _) => {

@@ -1,6 +1,5 @@
 """Changes one field of an object, without knowing what the field means."""
 
-import copy
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -50,9 +49,10 @@ class Mutation:
     change: Callable[[Any], Any]
 
     def applied_to(self, original: Any) -> Any:
-        mutated = parent = copy.deepcopy(original)
+        mutated = parent = original.copy()
         *above, last = self.path
         for step in above:
+            parent[step] = parent[step].copy()
             parent = parent[step]
         value = self.change(parent[last] if isinstance(parent, list) else parent.get(last))
         if value is REMOVED:

@@ -22,9 +22,10 @@ import yaml
 from mutations import Mutation, Mutator, parts
 from plane import CONTROL
 
-from conftest import ORACLES, PROGRAMS, WAIT_SECONDS, eventually, free_port, running
+from conftest import ORACLES, WAIT_SECONDS, eventually, free_port, running
 
 KUBE_APISERVER = ORACLES / "kube-apiserver-1.34.3/kube-apiserver"
+SAMPLES = Path(__file__).with_name("samples.yaml")
 SEED, COUNT = int(os.environ.get("MECHI_MUTATION_SEED", "1")), int(os.environ.get("MECHI_MUTATIONS", "2000"))
 
 # Mechi follows Kubernetes 1.37. These features are off by default in 1.34.
@@ -74,7 +75,7 @@ def both_servers(home: Path) -> Iterator[list[Server]]:
         servers = []
         for name, program, own in [("real", KUBE_APISERVER, only_real), ("mechi", home / "kube-apiserver", "")]:
             (home / name).mkdir()
-            store, port = stack.enter_context(running(home / name, program=PROGRAMS / "mechi")), free_port()
+            store, port = stack.enter_context(running(home / name, "--unsafe-no-fsync")), free_port()
             flags = f"""--etcd-servers=http://127.0.0.1:{store} --bind-address=127.0.0.1 --secure-port={port}
                 --advertise-address=127.0.0.1 --cert-dir=. --client-ca-file=ca.crt --authorization-mode=RBAC
                 --service-cluster-ip-range=10.0.0.0/24 --allow-privileged=true --service-account-key-file=ca.crt
@@ -122,7 +123,7 @@ class Sample:
 
 def read_samples() -> list[Sample]:
     # JSON has no aliases, so no two fields are the same Python object.
-    kinds, samples = json.loads(json.dumps(yaml.safe_load(Path(__file__).with_name("samples.yaml").read_text()))), []
+    kinds, samples = json.loads(json.dumps(yaml.safe_load(SAMPLES.read_text()))), []
     del kinds["parts"]
     for heading, objects in kinds.items():
         version, plural, kind = heading.split()
@@ -136,7 +137,8 @@ def read_samples() -> list[Sample]:
 
 def comparable(stored: Any) -> dict[str, Any]:
     """The fields of an object by their paths. Names, addresses and ports that a server chose are masked."""
-    text = json.dumps(stored).replace(stored["metadata"]["uid"], "UID")
+    uid, metadata = stored["metadata"]["uid"], {name: part for name, part in stored["metadata"].items() if name not in OWN}
+    text = json.dumps(stored | {"metadata": metadata}).replace(uid, "UID").replace(uid.upper(), "UID")
     if stored["metadata"]["name"].startswith(stored["metadata"].get("generateName", " ")[:58]):
         text = text.replace(json.dumps(stored["metadata"]["name"]), '"NAME"')
     if stored["kind"] == "Service":
@@ -176,7 +178,7 @@ def test_mutated_objects_get_the_verdicts_and_the_defaults_of_kubernetes(tmp_pat
     with both_servers(tmp_path) as servers:
         for sample in samples:
             stored = [sample.stored_copy(server) for server in servers]
-            assert os.environ.get("LAX") or comparable(stored[0]) == comparable(stored[1])
+            assert comparable(stored[0]) == comparable(stored[1])
             if sample.object["kind"] == "Service":
                 for server in servers:
                     sample.remove(server, sample.object["metadata"]["name"])

@@ -143,7 +143,8 @@ pub(crate) fn complete(schema: Schema<'_>, value: &mut Value) {
         Value::Object(fields) => {
             for (name, field) in schema.get("properties").as_object().into_iter().flatten() {
                 let default = field.get("default");
-                if (default.is_some() || field[GO_ZERO] == "written") && !fields.contains_key(name) {
+                let is_unset = |value: &Value| is_zero(value) && field[GO_ZERO] == "omitted";
+                if (default.is_some() || field[GO_ZERO] == "written") && fields.get(name).is_none_or(is_unset) {
                     fields.insert(name.clone(), default.cloned().unwrap_or_else(|| zero(Schema::new(field))));
                 }
             }

@@ -8,6 +8,7 @@
 //! | `if=PATH`, `unless=PATH` | the rest applies only if another field of the message is set, or is not |
 //! | `if=PATH:A,B` | the same for a field that has one of these values |
 //! | `new`, `nonempty`, `each` | the rest applies to a new object, to a text that is not empty, to each item |
+//! | `at=PATH` | the errors of the rest name another field of the message, as those of Kubernetes do |
 //! | `required` | the value is not absent, empty or zero |
 //! | `forbidden`, `invalid` | the value is absent; these differ in the type of the error |
 //! | `enum`, `=A,B` | one of the values that the schema lists, or of these |
@@ -55,6 +56,7 @@ enum Word {
     New,
     Nonempty,
     Each,
+    At(&'static str),
     Required,
     Forbidden,
     Invalid,
@@ -120,6 +122,7 @@ impl Rule {
                 Word::If { .. } | Word::New | Word::Nonempty | Word::Required | Word::Frozen => {}
                 _ if at.is_null() => {}
                 Word::Each => return at.each("").for_each(|item| self.apply(&words[n + 1..], message, &item)),
+                Word::At(path) => return self.apply(&words[n + 1..], message, &message.field(path).showing(at.value)),
                 Word::Forbidden => at.forbidden(&self.detail),
                 Word::Invalid => at.invalid(&self.detail),
                 Word::Enum(known) => at.one_of(known),
@@ -152,6 +155,7 @@ impl Word {
             Some(("", list)) => Self::Enum(names(list)),
             Some(("items<", most)) => Self::Items(most.parse().ok()?),
             Some(("bytes<", most)) => Self::Bytes(most.parse().ok()?),
+            Some(("at", path)) => Self::At(path),
             Some(("<", path)) => Self::AtMost(path),
             Some(("unique", list)) => Self::Unique(names(list)),
             Some(("one", list)) => Self::One(names(list)),
