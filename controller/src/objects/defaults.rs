@@ -186,7 +186,10 @@ fn traffic(spec: &mut Value) {
         spec.set("sessionAffinityConfig", Value::Null);
     }
     spec.fill("externalTrafficPolicy", is_external(spec).then_some("Cluster"));
-    spec.fill("internalTrafficPolicy", (spec["type"] != "ExternalName").then_some("Cluster"));
+    match spec.text("type") {
+        "ExternalName" => spec.set("internalTrafficPolicy", Value::Null),
+        _ => spec.fill("internalTrafficPolicy", "Cluster"),
+    }
 }
 
 fn target_port(port: &mut Value) {

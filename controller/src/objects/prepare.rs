@@ -10,10 +10,10 @@ use serde_json::{Value, json};
 use std::collections::HashSet;
 
 /// The finalizer that keeps a claim while a pod uses it.
-pub(crate) const CLAIM_PROTECTION: &str = "kubernetes.io/pvc-protection";
+const CLAIM_PROTECTION: &str = "kubernetes.io/pvc-protection";
 
 /// The finalizer that keeps a volume while it is bound.
-pub(crate) const VOLUME_PROTECTION: &str = "kubernetes.io/pv-protection";
+const VOLUME_PROTECTION: &str = "kubernetes.io/pv-protection";
 
 /// Prepares an object of a built-in kind that has its name and uid. `old` is `None` for a creation.
 pub(crate) fn prepare(kind: &str, new: &mut Value, old: Option<&Value>) {
@@ -113,10 +113,7 @@ fn match_data_sources(claim: &mut Value, old: &Value) {
 fn drop_fields_of_old_type(service: &mut Value, old: &Value) {
     type Needs = fn(&Value) -> bool;
     const FIELDS: [(Needs, &[&str]); 4] = [
-        (
-            |spec| spec["type"] != "ExternalName",
-            &["clusterIP", "clusterIPs", "ipFamilies", "ipFamilyPolicy", "internalTrafficPolicy"],
-        ),
+        (|spec| spec["type"] != "ExternalName", &["clusterIP", "clusterIPs", "ipFamilies", "ipFamilyPolicy"]),
         (|spec| spec["type"] == "LoadBalancer", &["allocateLoadBalancerNodePorts", "loadBalancerClass"]),
         (|spec| spec["type"] == "LoadBalancer" && spec["externalTrafficPolicy"] == "Local", &["healthCheckNodePort"]),
         (defaults::is_external, &["externalTrafficPolicy"]),

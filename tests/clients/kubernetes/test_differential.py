@@ -46,7 +46,11 @@ class Server:
 
     def __call__(self, method: str, path: str, body: Any = None) -> Answer:
         self.connection.request(method, path, body and json.dumps(body).encode(), {"Content-Type": "application/json"})
-        response = self.connection.getresponse()
+        try:
+            response = self.connection.getresponse()
+        except http.client.RemoteDisconnected:
+            # kube-apiserver 1.34.3 panics on some updates of services.
+            return 500, {"metadata": {}, "message": "the server closed the connection"}
         return response.status, json.load(response)
 
     def is_ready(self) -> bool:
@@ -137,7 +141,10 @@ def read_samples() -> list[Sample]:
 
 def comparable(stored: Any) -> dict[str, Any]:
     """The fields of an object by their paths. Names, addresses and ports that a server chose are masked."""
-    uid, metadata = stored["metadata"]["uid"], {name: part for name, part in stored["metadata"].items() if name not in OWN}
+    uid, metadata = (
+        stored["metadata"]["uid"],
+        {name: part for name, part in stored["metadata"].items() if name not in OWN},
+    )
     text = json.dumps(stored | {"metadata": metadata}).replace(uid, "UID").replace(uid.upper(), "UID")
     if stored["metadata"]["name"].startswith(stored["metadata"].get("generateName", " ")[:58]):
         text = text.replace(json.dumps(stored["metadata"]["name"]), '"NAME"')
@@ -171,7 +178,7 @@ def compare(real: Answer, mechi: Answer) -> tuple[str, str]:
     return "refused by both, with other causes", f"{real[0]} {causes(real[1])}, {mechi[0]} {causes(mechi[1])}"
 
 
-@pytest.mark.skipif(not KUBE_APISERVER.exists(), reason="needs kube-apiserver, which tests/oracles.sh gets by micromamba")
+@pytest.mark.skipif(not KUBE_APISERVER.exists(), reason="needs kube-apiserver (tests/oracles.sh with micromamba)")
 def test_mutated_objects_get_the_verdicts_and_the_defaults_of_kubernetes(tmp_path: Path) -> None:
     samples, choices, counts = read_samples(), random.Random(SEED), Counter[str]()
     mutator, groups = Mutator([sample.object for sample in samples]), []
