@@ -114,8 +114,24 @@ async fn a_damaged_value_that_no_snapshot_has_is_never_served() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_database_of_another_cluster_or_a_file_in_its_place_is_rebuilt() {
-    let start = |token| Server::start(Kind::Mechi, &[token]).expect("mechi starts");
+    let start = |token| {
+        let server = Server::start(Kind::Mechi, &[token]).expect("mechi starts");
+        server.stop().expect("stops");
+        server
+    };
     let [own, other] = ["--initial-cluster-token=own", "--initial-cluster-token=other"].map(start);
+    // A twin has the same flags, and so the same ids, indexes and terms.
+    let twin = own.home.join("twin");
+    for is_twin in [true, false] {
+        fs::remove_dir_all(own.data_dir()).expect("removes");
+        own.spawn().expect("mechi starts");
+        if is_twin {
+            Client::connect(&own.endpoint()).await.expect("answers").put("key", "twin").await.expect("puts");
+            own.stop().expect("stops");
+            fs::rename(own.data_dir().join(STORE_DIR), &twin).expect("moves");
+        }
+    }
+    other.spawn().expect("mechi starts");
     for server in [&own, &other] {
         Client::connect(&server.endpoint()).await.expect("answers").put("key", server.endpoint()).await.expect("puts");
     }
@@ -123,7 +139,7 @@ async fn the_database_of_another_cluster_or_a_file_in_its_place_is_rebuilt() {
     other.stop().expect("stops");
     let (store, file) = (own.data_dir().join(STORE_DIR), own.home.join("file"));
     fs::write(&file, "").expect("writable");
-    for stray in [other.data_dir().join(STORE_DIR), file] {
+    for stray in [twin, other.data_dir().join(STORE_DIR), file] {
         own.stop().expect("stops");
         fs::remove_dir_all(&store).expect("removes");
         fs::rename(stray, &store).expect("moves");

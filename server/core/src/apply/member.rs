@@ -37,6 +37,11 @@ impl State {
         if keeps_quorum && !self.has_removal_under_way() { Ok(()) } else { Err(Error::UnhealthyCluster) }
     }
 
+    /// The [`State::founding`] of a cluster in which `entry` publishes the first member.
+    pub fn founding_of(entry: &Entry) -> u32 {
+        crc32c::crc32c(&entry.data).max(1)
+    }
+
     /// Whether a member with this cluster's id and that `founding` is of another cluster.
     pub fn was_founded_apart(&self, founding: u32) -> bool {
         founding != 0 && self.founding != 0 && founding != self.founding
@@ -76,7 +81,7 @@ pub(super) fn publish(
     out: &mut Outcomes,
 ) -> Result<Response, Error> {
     if state.founding == 0 && state.members.values().all(|member| member.client_ur_ls.is_empty()) {
-        state.founding = crc32c::crc32c(&entry.data).max(1);
+        state.founding = State::founding_of(entry);
     }
     let member = state.members.get_mut(&told.member_id).ok_or(Error::MemberNotFound)?;
     if member.name != told.name || member.client_ur_ls != told.client_urls {

@@ -8,6 +8,7 @@ use crate::storage::space::disk_bytes;
 use crate::storage::store::SledStore;
 use anyhow::{Context, Result};
 use mechi_core::apply::state::State;
+use mechi_core::entry::Entry;
 use mechi_core::outcome::Fatal;
 use mechi_core::recovery::Base;
 use mechi_core::store::Store;
@@ -43,10 +44,10 @@ pub(super) fn restore(
     let has_checkpoint = matches!(checkpoint, Ok(Some(_)));
     let damaged = |error: Fatal| Unusable::Damaged(error.to_string());
     let restored = checkpoint.map_err(damaged).and_then(|checkpoint| match checkpoint {
-        Some(checkpoint) if is_foreign(&checkpoint, cluster_id, base) => {
-            Err(Unusable::Damaged("it belongs to another cluster".into()))
-        }
         Some(checkpoint) => {
+            if is_foreign(disk, &checkpoint, cluster_id, base).map_err(damaged)? {
+                return Err(Unusable::Damaged("it belongs to another cluster".into()));
+            }
             usable::check(&checkpoint.meta, &base.recovered, base.snapshot_index())?;
             restore::restore(&store, checkpoint, Sizes::default()).map_err(damaged)
         }
@@ -82,11 +83,27 @@ pub(super) fn restore(
     Ok(Restored { state, store, catalog, rebuilt: Some(why) })
 }
 
-/// Whether the checkpoint has another cluster id than the member, or another founding than the snapshot.
-fn is_foreign(checkpoint: &Checkpoint, cluster_id: u64, base: &Base<RealDisk>) -> bool {
+/// Whether the checkpoint has another cluster id than the member, or another founding than its snapshot or WAL.
+fn is_foreign(disk: &RealDisk, checkpoint: &Checkpoint, cluster_id: u64, base: &Base<RealDisk>) -> Result<bool, Fatal> {
     let differ = |one: u64, other: u64| one != 0 && other != 0 && one != other;
-    let founding = base.snapshot.as_ref().map_or(0, |manifest| manifest.meta.founding);
-    differ(checkpoint.meta.cluster_id, cluster_id) || differ(checkpoint.meta.founding.into(), founding.into())
+    let founding = checkpoint.meta.founding;
+    Ok(differ(checkpoint.meta.cluster_id, cluster_id)
+        || match &base.snapshot {
+            Some(manifest) => differ(founding.into(), manifest.meta.founding.into()),
+            None => founding != 0 && base.recovered.first_index <= 1 && !has_founding(disk, base, founding)?,
+        })
+}
+
+/// Whether the WAL has the entry from which `founding` was computed, which is one of a cluster's first.
+fn has_founding(disk: &RealDisk, base: &Base<RealDisk>, founding: u32) -> Result<bool, Fatal> {
+    let is_among = |entries: &[Entry]| entries.iter().any(|entry| State::founding_of(entry) == founding);
+    let mut unread = base.recovered.unread.clone();
+    while !unread.is_empty() {
+        if is_among(&unread.read_some(disk)?) {
+            return Ok(true);
+        }
+    }
+    Ok(is_among(&base.recovered.entries))
 }
 
 /// Deletes the databases that were set aside, and then the ballast, while the disk may lack room for `bytes` of records.
