@@ -52,6 +52,7 @@ enum Step {
     Segment(SegmentCheck),
     /// A segment has failed its check.
     AwaitRetired(Damage, Receiver<Retired>),
+    Checkpoint,
     /// A generation of the database, from this frame on.
     Generation(u64, usize),
     End,
@@ -105,7 +106,7 @@ impl Work {
             steps.push_back(Step::Manifest(manifest.name()));
             steps.extend(manifest.chunks.iter().filter(|chunk| planned.insert(chunk.name())).copied().map(Step::Chunk));
         }
-        steps.push_back(Step::AskForSegments);
+        steps.extend([Step::AskForSegments, Step::Checkpoint]);
         steps.extend(self.database.catalog.read().generations().map(|generation| Step::Generation(generation.id(), 0)));
         steps.push_back(Step::End);
     }
@@ -118,6 +119,10 @@ impl Work {
         let mut bytes = 0;
         for frame in first..first + STEP_FRAMES {
             match generation.check(&database.store, frame)? {
+                Some(Ok(_)) if frame == 0 && database.store.is_deleted(id) => {
+                    self.merge_damaged(id, Fatal::EngineLost(format!("the file of generation {id} was deleted")));
+                    return Ok(bytes);
+                }
                 Some(Ok(checked)) => bytes += checked,
                 Some(Err(error)) => {
                     self.merge_damaged(id, error);
@@ -166,6 +171,13 @@ impl Work {
                 Ok(Retired::Trimmed) | Err(TryRecvError::Disconnected) => {}
                 Err(TryRecvError::Empty) => self.scrubber.steps.push_front(Step::AwaitRetired(damage, response)),
             },
+            Step::Checkpoint => {
+                if let Some((path, bytes)) = self.database.store.checkpoint_file() {
+                    let length = bytes.len() as u64;
+                    self.scrub_small(&SmallFile::new(path, bytes));
+                    return Ok(length);
+                }
+            }
             Step::Generation(id, frame) => return self.scrub_generation(id, frame),
             Step::End => self.hooks.metrics.mechi.scrub_passes_total.inc(),
         }

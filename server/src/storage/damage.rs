@@ -9,7 +9,8 @@ use std::io;
 
 /// Logs and counts a failed check.
 pub fn report(metrics: &Metrics, damage: &Damage) {
-    let name = damage.path.rsplit('/').next().unwrap_or_default();
+    let path = damage.path.strip_suffix("/checkpoint").unwrap_or(&damage.path);
+    let name = path.rsplit('/').next().unwrap_or_default();
     let is_kind = |(_, part): &&(&str, &str)| name.ends_with(part) || name.starts_with(part);
     let (kind, _) = FILE_KINDS.iter().find(is_kind).expect("the last kind matches every name");
     tracing::error!(file = damage.path, kind, error = %damage.error, "a file is damaged: check the disk");

@@ -21,9 +21,14 @@ pub struct SmallFile {
 }
 
 impl SmallFile {
+    /// A file that must hold `bytes`.
+    pub fn new(path: String, bytes: Vec<u8>) -> Self {
+        Self { path, contents: vec![bytes] }
+    }
+
     /// Remembers a file as it is; `None` if it cannot be read.
     pub fn remember(disk: &RealDisk, path: &str) -> Option<Self> {
-        Some(Self { path: path.to_owned(), contents: vec![disk::read(disk, path).ok()?] })
+        Some(Self::new(path.to_owned(), disk::read(disk, path).ok()?))
     }
 
     /// Compares the file on the disk with what it must hold.

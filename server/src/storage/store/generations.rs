@@ -3,7 +3,7 @@
 //! sled panics, and may hang, where other libraries return errors. So workers make all calls, and each caller waits for a
 //! limited time. After a hang or a failed write every call fails, and the next start rebuilds the database.
 
-use super::sled::{Sled, wait_until_closed};
+use super::sled::{LOG, Sled, wait_until_closed};
 use super::workers::Workers;
 use crate::failpoint::failpoint;
 use crate::fatal::guarded;
@@ -44,6 +44,8 @@ pub struct SledStore {
     reads: AtomicU64,
     /// The generations in which a read has met damage since the last [`SledStore::take_damaged`].
     damaged: Mutex<BTreeSet<u64>>,
+    /// The checkpoint that was last read or written.
+    checkpoint: Mutex<Option<Vec<u8>>>,
     lost: OnceLock<String>,
 }
 
@@ -68,6 +70,7 @@ impl SledStore {
             trimmed: Mutex::new(Instant::now()),
             reads: AtomicU64::new(0),
             damaged: Mutex::default(),
+            checkpoint: Mutex::default(),
             lost: OnceLock::new(),
         }
     }
@@ -84,6 +87,16 @@ impl SledStore {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
             Err(error) => Err(self.lose(error.to_string())),
         }
+    }
+
+    /// The path of the checkpoint and the bytes that it must hold; `None` before the first.
+    pub fn checkpoint_file(&self) -> Option<(String, Vec<u8>)> {
+        Some((join(&self.dir, CHECKPOINT), self.checkpoint.lock().clone()?))
+    }
+
+    /// Whether the file of a generation was deleted. sled does not notice that, since it keeps the file open.
+    pub fn is_deleted(&self, id: u64) -> bool {
+        self.folder(id).join(LOG).try_exists().is_ok_and(|exists| !exists)
     }
 
     /// Writes what sled has buffered of a generation to its file.
@@ -304,7 +317,8 @@ impl Store for SledStore {
     fn checkpoint(&self) -> Result<Option<Vec<u8>>, Fatal> {
         match disk::read(&self.disk, &join(&self.dir, CHECKPOINT)) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            read => read.map(Some).map_err(|error| self.lose(error.to_string())),
+            Err(error) => Err(self.lose(error.to_string())),
+            Ok(bytes) => Ok(Some(self.checkpoint.lock().insert(bytes).clone())),
         }
     }
 
@@ -314,6 +328,7 @@ impl Store for SledStore {
         let written = disk::ensure_dir(&self.disk, &self.dir)
             .and_then(|()| disk::write_atomic(&self.disk, &join(&self.dir, CHECKPOINT), bytes));
         failpoint!("store_after_checkpoint");
+        *self.checkpoint.lock() = Some(bytes.to_vec());
         written.map_err(|error| self.lose(error.to_string()))
     }
 

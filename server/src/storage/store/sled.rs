@@ -28,7 +28,7 @@ const SHARD_ACCESSES: usize = 65;
 const CACHE_BYTES: u64 = 256;
 
 /// sled's log. It is locked as long as any of sled's threads uses it.
-const LOG: &str = "db";
+pub(super) const LOG: &str = "db";
 
 /// How long sled's threads may take to close the log, and the time between two checks.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);

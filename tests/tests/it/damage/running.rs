@@ -3,6 +3,7 @@
 use super::*;
 use mechi_harness::cluster::Cluster;
 use mechi_harness::fill::churn;
+use mechi_server::storage::recovery::folder::STORE_DIR;
 use tokio::runtime::Runtime;
 
 /// Runs all cases at the same time, since each mostly waits for the scrubber.
@@ -54,6 +55,22 @@ fn files_of_all_kinds_that_are_truncated_emptied_or_deleted_at_once_are_repaired
             repaired(&single.server, kind, path).await;
         }
         assert_intact(&single, &before).await;
+    });
+}
+
+#[test]
+fn a_deleted_generation_and_a_damaged_checkpoint_are_repaired_without_a_rebuild() {
+    at_once([None, Some(Harm::Flip), Some(Harm::Delete)], async |harm: Option<Harm>| {
+        let single = Single::filled().await;
+        let (store, before) = (single.server.data_dir().join(STORE_DIR), all(&single.server).await);
+        scrubbed(&single.server).await;
+        match harm {
+            Some(harm) => harm.apply(&store.join("checkpoint")),
+            None => fs::remove_dir_all(&named(&store, "")[0]).expect("removes"),
+        }
+        repaired(&single.server, "store", &harm.map_or(store.clone(), |_| store.join("checkpoint"))).await;
+        assert_intact(&single, &before).await;
+        assert!(!single.server.log().contains("is rebuilt"), "{}", single.server.log());
     });
 }
 
