@@ -192,11 +192,20 @@ fn patched(call: &Call, old: &Value, patch: &Patch) -> Result<Value> {
         "scale" => scale::applied(resource, old, &patch.applied_to(resource, scale::of(resource, old))?)?,
         _ => patch.applied_to(resource, old.clone())?,
     };
+    require_name(call, &new)?;
     accept(call, &mut new)?;
     objects::complete(resource, &mut new);
     restrict(call, old, &mut new);
     ownership::record_update(call, old, &mut new);
     Ok(new)
+}
+
+/// Refuses an update whose object does not say which one it replaces.
+fn require_name(call: &Call, object: &Value) -> Result<()> {
+    match object.is_object() && object.name().is_empty() {
+        true => Err(Status::bad_request(format!("metadata.name must be provided; it is {:?} in the URL", call.name))),
+        false => Ok(()),
+    }
 }
 
 /// The part of an applied configuration that this call may write.

@@ -254,3 +254,12 @@ async fn a_namespace_refuses_the_pods_below_its_security_level() {
     let found = causes(client.patch("/api/v1/namespaces/baseline", misspelt).await);
     assert_eq!(found, ["metadata.labels[pod-security.kubernetes.io/enforce] Invalid"]);
 }
+
+#[tokio::test]
+async fn an_update_without_a_name_is_refused() {
+    let client = Client::start().await;
+    client.create("/api/v1/namespaces/default/configmaps", json!({"metadata": {"name": "a"}})).await;
+    let (code, status) =
+        client.send("PUT", "/api/v1/namespaces/default/configmaps/a", "application/json", r#"{"data": {}}"#).await;
+    assert_eq!(code, 400, "{status}");
+}
