@@ -76,6 +76,7 @@ async fn scaling_a_deployment_stored_without_defaults_keeps_its_pods() {
 #[tokio::test]
 async fn kubernetes_objects_in_the_same_store_are_ignored() {
     let (kv, _) = store().await;
+    settle(&kv);
     let on = |node: &str| {
         json!({
             "kind": "Pod", "metadata": {"name": "p", "namespace": "real", "uid": "1"}, "spec": {"nodeName": node},

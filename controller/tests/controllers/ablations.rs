@@ -31,7 +31,7 @@ const ABLATIONS: &[Ablation] = &[
     },
     Ablation {
         name: "ReplicaSet: the absence of a new pod's name",
-        rules: &["S7"],
+        rules: &["S1", "S7"],
         why: "another pod is overwritten",
         without: Without::Guard(|part| part.is("replicaset", "absent", Kind::Pod)),
     },

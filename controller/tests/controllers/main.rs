@@ -16,7 +16,7 @@ use mechi_controller::cache::{Cache, Reflector};
 use mechi_controller::control::Event;
 use mechi_controller::control::manager::{Manager, PlanResult, Work};
 use mechi_controller::events::{self, Recorder};
-use mechi_controller::keys;
+use mechi_controller::keys::{self, Kind, ObjectKey};
 use mechi_controller::kv::{Error, Range, Txn};
 use mechi_controller::types::event::Event as EventObject;
 use mechi_controller::types::meta::ObjectMeta;
@@ -26,7 +26,6 @@ use mechi_controller::types::workload::{Deployment, ReplicaSet};
 use nodes::{LEAVE, Machines};
 use serde_json::json;
 use simulation::{Fixture, HOLD, Setting, Simulation, run, run_seeds};
-use std::collections::BTreeSet;
 
 const REPLICAS: usize = 3;
 
@@ -60,8 +59,6 @@ struct Controllers {
     kubectl: http::Users,
     created: u64,
     replicas: Vec<Replica>,
-    /// Names of all ReplicaSets so far.
-    names: BTreeSet<String>,
 }
 
 impl Controllers {
@@ -173,7 +170,9 @@ impl Controllers {
     /// A user takes a name that a controller is about to use, for an object that is terminating at once and kept by a
     /// finalizer.
     fn take_name(&mut self) {
-        self.names.extend(self.fixture.all::<ReplicaSet>().iter().map(|set| set.metadata.name.clone()));
+        let plans = self.replicas.iter().flat_map(|replica| &replica.busy).flat_map(|(_, txns, _)| txns);
+        let written = plans.flat_map(Txn::writes).filter_map(|write| ObjectKey::parse(write.key()));
+        let names: Vec<ObjectKey> = written.filter(|key| key.kind == Kind::ReplicaSet).collect();
         let metadata = |name: &String| json!({"name": name, "namespace": "a", "finalizers": [HOLD]});
         let spec = json!({"containers": [{"name": "c", "image": "1"}]});
         if self.fixture.rng.below(2) == 0 {
@@ -184,9 +183,8 @@ impl Controllers {
             if let Some(pod) = self.fixture.stored::<Pod>("a", &name) {
                 self.fixture.delete(&pod, &Deletion::default());
             }
-        } else if !self.names.is_empty() {
-            let which = self.fixture.rng.below(self.names.len() as u64) as usize;
-            let name = self.names.iter().nth(which).expect("there are so many").clone();
+        } else if !names.is_empty() {
+            let name = names[self.fixture.rng.below(names.len() as u64) as usize].name().to_owned();
             if self.fixture.stored::<ReplicaSet>("a", &name).is_some() {
                 return;
             }
@@ -301,14 +299,7 @@ impl Simulation for Controllers {
     fn new(setting: Setting) -> Self {
         let replicas = (0..REPLICAS as u64).map(Replica::new).collect();
         let (fixture, machines) = (Fixture::new(setting), Machines::new());
-        Self {
-            fixture,
-            machines,
-            kubectl: http::Users::new(),
-            created: REPLICAS as u64,
-            replicas,
-            names: BTreeSet::new(),
-        }
+        Self { fixture, machines, kubectl: http::Users::new(), created: REPLICAS as u64, replicas }
     }
 
     fn fixture(&mut self) -> &mut Fixture {
