@@ -55,10 +55,10 @@ class Mutation:
             parent[step] = parent[step].copy()
             parent = parent[step]
         value = self.change(parent[last] if isinstance(parent, list) else parent.get(last))
+        # The field may be missing: one server writes null where the other leaves it out.
+        parent[last] = value
         if value is REMOVED:
             del parent[last]
-        else:
-            parent[last] = value
         return mutated
 
 

@@ -227,10 +227,12 @@ def test_a_request_needs_a_token_of_this_start_and_a_role(plane: Plane, tmp_path
 def test_bad_input_is_refused_with_its_limit_and_no_secret_is_logged(plane: Plane) -> None:
     assert plane.create(SECRETS, "s", stringData={"a": "hunter2"})["data"] == {"a": "aHVudGVyMg=="}
     doubling = [{"op": "copy", "from": "/data", "path": f"/data/{number}"} for number in range(60)]
+    owners = [{"apiVersion": "v1", "kind": "Unknown", "name": "x" * 2_000_000, "uid": "1"}]
     for answer, code, text in [
         (plane.api("PATCH", f"{SECRETS}/s", {"data": {"a": "hunter2!"}}), 400, "illegal base64 data in data.a"),
         (plane.api("PATCH", f"{SECRETS}/s", doubling, "json-patch+json"), 413, "3145728 bytes at most"),
-        (plane.api("PATCH", f"{SECRETS}/s", {"stringData": {"a": "x" * 2_000_000}}), 413, "1390000 at most"),
+        (plane.api("PATCH", f"{SECRETS}/s", {"stringData": {"a": "x" * 2_000_000}}), 422, "1048576 bytes"),
+        (plane.api("PATCH", f"{SECRETS}/s", {"metadata": {"ownerReferences": owners}}), 413, "1390000 at most"),
         (plane.api("POST", MAPS, None, "yaml", data="a: &a [*a]"), 400, "an alias of a value that it is part of"),
         (plane.api("POST", MAPS, None, "vnd.kubernetes.protobuf", data=b"k8s\0\x0a\x7f"), 400, "malformed protobuf"),
         (plane.api("POST", MAPS, [1]), 400, "must be an object"),
