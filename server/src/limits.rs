@@ -170,7 +170,7 @@ pub const LOCAL_BACKOFF_MIN: Duration = Duration::from_secs(1);
 /// The longest such time.
 pub const LOCAL_BACKOFF_MAX: Duration = Duration::from_secs(30);
 
-/// Consecutive exits of a member before serving, after which a local cluster gives up.
+/// Consecutive exits of a member before serving, after which a local cluster gives up, unless a majority is left.
 pub const LOCAL_FAILURES_MAX: u32 = 5;
 
 /// How long the members of a local cluster may take to stop; then they are killed.

@@ -3,6 +3,7 @@
 pub mod arguments;
 pub mod child;
 pub mod plan;
+mod data;
 
 use crate::config::memory;
 use crate::limits::{LOCAL_BACKOFF_MAX, LOCAL_BACKOFF_MIN, LOCAL_FAILURES_MAX, LOCAL_STOP_MAX};
@@ -58,8 +59,14 @@ async fn cluster(arguments: &Arguments) -> Result<()> {
     let folder = Folder::open(arguments)?;
     let plan = Plan::find_or_make(&folder.path, arguments)?;
     let flags = flags(arguments, plan.members.len());
-    let members = (0..plan.members.len()).map(|n| Member::new(&plan, n, &folder.path, &flags)).collect();
+    let mut members: Vec<_> = (0..plan.members.len()).map(|n| Member::new(&plan, n, &folder.path, &flags)).collect();
+    if let Some(snapshot) = &arguments.restore {
+        data::restore(&folder.path, &members, snapshot)?;
+    }
+    let is_founded = data::is_founded(&folder.path, &members)?;
+    members.iter_mut().for_each(|member| member.joins = is_founded);
     let mut cluster = Cluster {
+        dir: folder.path.clone(),
         members,
         terminate: signal(SignalKind::terminate()).context("listen for SIGTERM")?,
         interrupt: signal(SignalKind::interrupt()).context("listen for SIGINT")?,
@@ -130,6 +137,7 @@ impl Drop for Folder {
 }
 
 struct Cluster {
+    dir: PathBuf,
     members: Vec<Member>,
     terminate: Listener,
     interrupt: Listener,
@@ -148,14 +156,77 @@ impl Cluster {
                 _ = self.interrupt.recv() => return Ok(()),
                 () = sleep(LOOK_INTERVAL) => {}
             }
-            for member in &mut self.members {
-                look_after(member).await?;
+            for n in 0..self.members.len() {
+                self.look_after(n)?;
+                self.look_for_service(n).await?;
             }
-            if !is_told && self.members.iter().all(|member| member.served) {
+            // The founding of a new cluster needs all members.
+            let is_decided = |member: &Member| member.served || member.joins && member.failures > 0;
+            if !is_told && self.members.iter().all(is_decided) && self.is_majority(|member| member.served) {
                 is_told = true;
+                data::mark_founded(&self.dir)?;
+                self.members.iter_mut().for_each(|member| member.joins = true);
                 say!("{}", table(&self.members).trim_end());
             }
         }
+    }
+
+    fn is_majority(&self, which: impl Fn(&Member) -> bool) -> bool {
+        2 * self.members.iter().filter(|member| which(member)).count() > self.members.len()
+    }
+
+    /// Reports a member that exited, and restarts it with backoff. A majority goes on without one that keeps failing.
+    ///
+    /// - Errors: it ended too often without having served, and the cluster cannot do without it.
+    fn look_after(&mut self, n: usize) -> Result<()> {
+        let member = &mut self.members[n];
+        if member.due.is_some_and(|due| Instant::now() >= due) {
+            return member.start();
+        }
+        let Some(status) = member.ended()? else { return Ok(()) };
+        let had_served = std::mem::take(&mut member.served);
+        member.failures = if had_served { 1 } else { member.failures.saturating_add(1) };
+        let wait = LOCAL_BACKOFF_MIN.saturating_mul(1 << (member.failures - 1).min(8)).min(LOCAL_BACKOFF_MAX);
+        member.due = Some(Instant::now() + wait);
+        let member @ Member { name, failures, .. } = &self.members[n];
+        let can_go_on = member.joins && self.is_majority(|other| other.failures < LOCAL_FAILURES_MAX || other.served);
+        if *failures >= LOCAL_FAILURES_MAX && !can_go_on {
+            bail!("{name} ended ({status}) {failures} times without having served:\n{}", member.last_error());
+        }
+        say!("{name} ended ({status}) and is started again in {wait:.0?}; its log is {}", member.log.display());
+        if member.joins && member.has_no_data() {
+            let others = self.members.iter().filter(|other| other.name != *name).map(|other| &*other.endpoint);
+            let others = others.collect::<Vec<_>>().join(",");
+            say!("{name} has no data: put it back, or run `mechictl --endpoints={others} member replace {name}`");
+        } else if status.code().is_some() && !had_served {
+            say!("{name} says: {}", member.last_error());
+        }
+        Ok(())
+    }
+
+    /// Notes that a member has begun to serve.
+    ///
+    /// - Errors: it is of another cluster than one that serves already.
+    async fn look_for_service(&mut self, n: usize) -> Result<()> {
+        let member = &self.members[n];
+        if member.served || !member.runs() {
+            return Ok(());
+        }
+        let Some(known) = member.serves().await else { return Ok(()) };
+        let is_unknown = |other: &&Member| other.served && !known.contains(&format!("\"http://{}\"", other.peer));
+        if let Some(other) = self.members.iter().find(is_unknown) {
+            bail!(
+                "{} and {} are not members of one cluster: put their own data back, or name a new folder, with --restore \
+                 for a backup",
+                member.name,
+                other.name
+            );
+        }
+        if member.failures > 0 {
+            say!("{} serves again", member.name);
+        }
+        self.members[n].served = true;
+        Ok(())
     }
 
     /// Stops the followers, then the leader, so that no member has to elect a new one on the way.
@@ -200,43 +271,6 @@ impl Cluster {
     }
 }
 
-/// Reports a member that exited, and restarts it with backoff.
-///
-/// - Errors: it ended too often without having served.
-async fn look_after(member: &mut Member) -> Result<()> {
-    if let Some(status) = member.ended()? {
-        if member.served {
-            member.failures = 0;
-        }
-        member.failures += 1;
-        if member.failures >= LOCAL_FAILURES_MAX {
-            bail!(
-                "{} ended ({status}) {} times without having served:\n{}",
-                member.name,
-                member.failures,
-                last_lines(&member.log)
-            );
-        }
-        let wait = LOCAL_BACKOFF_MIN.saturating_mul(1 << (member.failures - 1)).min(LOCAL_BACKOFF_MAX);
-        member.due = Some(Instant::now() + wait);
-        say!(
-            "{} ended ({status}) and is started again in {wait:.0?}; its log is {}",
-            member.name,
-            member.log.display()
-        );
-    }
-    if member.due.is_some_and(|due| Instant::now() >= due) {
-        member.start()?;
-    }
-    if member.runs() && !member.served {
-        member.served = member.serves().await;
-        if member.served && member.failures > 0 {
-            say!("{} serves again", member.name);
-        }
-    }
-    Ok(())
-}
-
 fn table(members: &[Member]) -> String {
     let mut text = String::new();
     let mut line = |name: &str, endpoint: &str, data: &Path, log: &Path| {
@@ -249,11 +283,4 @@ fn table(members: &[Member]) -> String {
     }
     let endpoints: Vec<&str> = members.iter().map(|member| member.endpoint.as_str()).collect();
     format!("{text}\nexport ETCDCTL_API=3 ETCDCTL_ENDPOINTS={}\n\nCtrl-C stops all members.\n", endpoints.join(","))
-}
-
-/// The last lines of a log, to show why a member exited.
-fn last_lines(log: &Path) -> String {
-    let text = fs::read_to_string(log).unwrap_or_default();
-    let lines: Vec<&str> = text.lines().rev().take(5).collect();
-    lines.into_iter().rev().collect::<Vec<_>>().join("\n")
 }

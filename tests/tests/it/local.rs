@@ -3,7 +3,7 @@
 use mechi_harness::client::Client;
 use mechi_harness::oracle;
 use mechi_harness::port::Port;
-use mechi_harness::process::send_signal;
+use mechi_harness::process::{Kind, Server, send_signal};
 use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
@@ -146,4 +146,49 @@ async fn a_local_cluster_keeps_its_data_over_restarts() {
         assert!(Instant::now() < deadline, "m1 lives on");
         std::thread::sleep(Duration::from_millis(20));
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restored_cluster_outlives_a_lost_member_and_refuses_a_lost_majority_or_strangers() {
+    let home = tempfile::tempdir().expect("a folder");
+    let (dir, backup, ports) = (home.path().join("data"), home.path().join("backup.db"), Port::row(6));
+    let mechictl = |args: &[&str]| {
+        let output = Command::new(oracle::mechi().with_file_name("mechictl")).args(args).output().expect("runs");
+        assert!(output.status.success(), "{args:?}: {output:?}");
+    };
+    let refusal = |args: &[&str]| {
+        let mut local = Local::start(home.path(), args);
+        assert!(!local.end().success(), "{}", local.said());
+        local.said()
+    };
+    let value =
+        async |endpoint: &str| Client::connect(endpoint).await.expect("answers").get("key").await.expect("gets");
+    let source = Server::start(Kind::Mechi, &[]).expect("starts");
+    Client::connect(&source.endpoint()).await.expect("answers").put("key", "value").await.expect("puts");
+    let (dir_flag, file) = (format!("--dir={}", dir.display()), backup.to_str().expect("UTF-8"));
+    let restore = [&dir_flag, &format!("--base-port={}", ports[0]), "--restore", file];
+    assert!(refusal(&restore).contains("backup.db"));
+    mechictl(&["--endpoints", &source.endpoint(), "snapshot", "save", file]);
+    let mut local = Local::start(home.path(), &restore);
+    let endpoints = local.endpoints();
+    assert!(local.interrupt().success() && refusal(&restore).contains("leave --restore out"));
+
+    std::fs::remove_dir_all(dir.join("m2")).expect("removes");
+    let mut local = Local::start(home.path(), &[&dir_flag]);
+    assert_eq!((local.endpoints(), value(&endpoints[0]).await.count), (endpoints.clone(), 1));
+    let said = local.wait_for("member replace m2`");
+    let advice = said.split('`').find_map(|part| part.strip_prefix("mechictl ")).expect("a command");
+    mechictl(&advice.split(' ').collect::<Vec<_>>());
+    local.wait_for("m2 serves again");
+    assert_eq!(value(&endpoints[1]).await.count, 1);
+    assert!(local.interrupt().success());
+
+    let names = ["m1", "m2", "m3"];
+    names[1..].iter().for_each(|name| std::fs::remove_dir_all(dir.join(name)).expect("removes"));
+    assert!(refusal(&[&dir_flag]).contains("has lost the data of m2, m3"));
+    std::fs::remove_dir_all(dir.join("m1")).expect("removes");
+    for name in names {
+        mechictl(&["snapshot", "restore", file, &format!("--data-dir={}", dir.join(name).display())]);
+    }
+    assert!(refusal(&[&dir_flag]).contains("are not members of one cluster"));
 }

@@ -40,6 +40,9 @@ pub struct Arguments {
         help = format!("The first of two ports per member, 0 for any free ones [default: {BASE_PORT}]")
     )]
     pub base_port: Option<u16>,
+    /// Begins the new cluster in --dir with the keys of this snapshot
+    #[arg(long, value_name = "FILE", requires = "dir")]
+    pub restore: Option<PathBuf>,
     /// Stops when its standard input ends
     #[arg(long, hide = true)]
     pub with_parent: bool,

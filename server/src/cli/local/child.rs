@@ -3,10 +3,11 @@
 use super::plan::Plan;
 use crate::limits::LOCAL_ANSWER_BYTES_MAX;
 use crate::run::notify::FOLLOWS_PARENT;
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use mechi_net::http;
 use rustix::process::{Pid, Signal, kill_process};
-use std::fs::OpenOptions;
+use std::fs::{File, OpenOptions};
+use std::io::{Read, Seek, SeekFrom};
 use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -34,6 +35,12 @@ pub struct Member {
     pub due: Option<Instant>,
     /// Whether it has served since its last start.
     pub served: bool,
+    /// `127.0.0.1:PORT` for the other members.
+    pub peer: String,
+    /// Whether it joins the others if it has no data, instead of founding a cluster with them.
+    pub joins: bool,
+    /// The flags that say who it is, and all others.
+    identity: Vec<String>,
     args: Vec<String>,
     process: Option<Child>,
 }
@@ -46,20 +53,52 @@ impl Member {
         let cluster: Vec<String> = (0..plan.members.len()).map(|n| format!("{}={}", name(n), peer(n))).collect();
         let endpoint = format!("127.0.0.1:{}", plan.members[n].client);
         let data_dir = dir.join(name(n));
-        let mut args = vec![
+        let identity = vec![
             format!("--name={}", name(n)),
             format!("--data-dir={}", data_dir.display()),
-            format!("--listen-client-urls=http://{endpoint}"),
-            format!("--advertise-client-urls=http://{endpoint}"),
-            format!("--listen-peer-urls={}", peer(n)),
             format!("--initial-advertise-peer-urls={}", peer(n)),
             format!("--initial-cluster={}", cluster.join(",")),
             "--initial-cluster-token=mechi-local".to_owned(),
         ];
+        let mut args = vec![
+            format!("--listen-client-urls=http://{endpoint}"),
+            format!("--advertise-client-urls=http://{endpoint}"),
+            format!("--listen-peer-urls={}", peer(n)),
+        ];
         args.extend_from_slice(flags);
         let log = dir.join(format!("{}.log", name(n)));
         let (failures, due, served, process) = (0, None, false, None);
-        Self { name: name(n), endpoint, data_dir, log, failures, due, served, args, process }
+        let (peer, joins) = (format!("127.0.0.1:{}", plan.members[n].peer), false);
+        Self { name: name(n), endpoint, data_dir, log, failures, due, served, peer, joins, identity, args, process }
+    }
+
+    /// Whether its data is known to be missing.
+    pub fn has_no_data(&self) -> bool {
+        self.data_dir.join("member").try_exists().is_ok_and(|exists| !exists)
+    }
+
+    /// Makes its data directory from a snapshot.
+    pub fn import(&self, snapshot: &Path) -> Result<()> {
+        let mut command = Command::new(std::env::current_exe().context("find the own program")?);
+        // As `mechictl snapshot restore` does, so that no client takes a later revision that it knows for a current one.
+        command.args(["import", "--bump-revision=1000000000"]).args(&self.identity).arg("--").arg(snapshot);
+        let output = command.stdin(Stdio::null()).output().context("run mechi import")?;
+        ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim_end());
+        Ok(())
+    }
+
+    /// The error with which its last start has ended, or else the last lines of its log.
+    pub fn last_error(&self) -> String {
+        let mut tail = Vec::new();
+        let _ = File::open(&self.log).and_then(|mut log| {
+            log.seek(SeekFrom::Start(log.metadata()?.len().saturating_sub(LOCAL_ANSWER_BYTES_MAX as u64)))?;
+            log.read_to_end(&mut tail)
+        });
+        let tail = String::from_utf8_lossy(&tail);
+        let lines: Vec<&str> = tail.lines().collect();
+        let last = lines.last().and_then(|line| serde_json::from_str::<serde_json::Value>(line).ok());
+        let error = last.as_ref().and_then(|line| line["error"].as_str());
+        error.map_or_else(|| lines[lines.len().saturating_sub(5)..].join("\n"), str::to_owned)
     }
 
     /// Starts the process.
@@ -68,8 +107,9 @@ impl Member {
         let log = log.with_context(|| format!("open {}", self.log.display()))?;
         let program = std::env::current_exe().context("find the own program")?;
         let mut command = Command::new(program);
+        command.args(&self.identity).args(self.joins.then_some("--initial-cluster-state=existing")).args(&self.args);
         // Ctrl-C goes to the whole foreground group: members in it would stop all at once, the leader too.
-        command.args(&self.args).process_group(0).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
+        command.process_group(0).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         // Variables that configure a single member must not reach each of several.
         for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("ETCD_")) {
             command.env_remove(name);
@@ -104,24 +144,25 @@ impl Member {
         }
     }
 
-    /// Whether clients are served: `/health` returns 200.
-    pub async fn serves(&self) -> bool {
-        self.get("/health").await.is_some()
+    /// Its list of members as JSON, if it serves clients: `/health` returns 200.
+    pub async fn serves(&self) -> Option<String> {
+        get(&self.endpoint, "/health").await?;
+        get(&self.peer, "/members").await
     }
 
     /// Whether it leads, by its own metrics.
     pub async fn leads(&self) -> bool {
-        self.get("/metrics").await.is_some_and(|answer| answer.contains("\netcd_server_is_leader 1\n"))
+        get(&self.endpoint, "/metrics").await.is_some_and(|answer| answer.contains("\netcd_server_is_leader 1\n"))
     }
+}
 
-    async fn get(&self, path: &str) -> Option<String> {
-        let get = async {
-            let stream = TcpStream::connect(&self.endpoint).await?;
-            http::send(stream, http::request(&self.endpoint, path), String::new(), LOCAL_ANSWER_BYTES_MAX).await
-        };
-        let (status, body) = timeout(ANSWER_TIMEOUT, get).await.ok()?.ok()?;
-        (status == 200).then(|| String::from_utf8_lossy(&body).into_owned())
-    }
+async fn get(address: &str, path: &str) -> Option<String> {
+    let get = async {
+        let stream = TcpStream::connect(address).await?;
+        http::send(stream, http::request(address, path), String::new(), LOCAL_ANSWER_BYTES_MAX).await
+    };
+    let (status, body) = timeout(ANSWER_TIMEOUT, get).await.ok()?.ok()?;
+    (status == 200).then(|| String::from_utf8_lossy(&body).into_owned())
 }
 
 /// In a member's process: asks the system for SIGTERM when the process that started it ends, however it does.

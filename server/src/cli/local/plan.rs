@@ -44,29 +44,41 @@ impl Plan {
             Some(text) => {
                 let plan = Self::decode(&text).with_context(|| format!("read {}", dir.join(FILE).display()))?;
                 let members = plan.members.len();
+                ensure!(
+                    arguments.restore.is_none(),
+                    "{shown} holds a cluster: leave --restore out, or name a new folder"
+                );
                 if arguments.members.is_some_and(|arguments| arguments != members) {
-                    bail!("{shown} holds a cluster of {members} members: leave --members out, or give another --dir");
+                    bail!("{shown} holds a cluster of {members} members: leave --members out, or name another folder");
                 }
                 let base = plan.members.first().map_or(0, |ports| ports.client);
                 if arguments.base_port.is_some_and(|arguments| arguments != base) {
                     bail!(
                         "{shown} holds a cluster that began at port {base}, and its members know each other by their \
-                         ports: leave --base-port out, or give another --dir"
+                         ports: leave --base-port out, or name another folder"
                     );
                 }
+                plan.check_ports("its members know each other by their ports, so stop what listens there")?;
                 plan
             }
             None => {
                 let mut entries = fs::read_dir(dir).with_context(|| format!("list {shown}"))?;
                 let foreign = entries.find(|entry| entry.as_ref().is_ok_and(|entry| entry.file_name() != "lock"));
-                ensure!(foreign.is_none(), "{shown} is not empty and not a local cluster's: give another --dir");
+                ensure!(
+                    foreign.is_none(),
+                    "{shown} is not empty and not a local cluster's, which has {FILE}: name another folder"
+                );
                 let plan = Self::make(arguments)?;
                 write(dir, &plan.encode())?;
                 plan
             }
         };
-        plan.check_ports()?;
         Ok(plan)
+    }
+
+    /// Undoes the planning of a new cluster.
+    pub fn remove(dir: &Path) -> std::io::Result<()> {
+        fs::remove_file(dir.join(FILE))
     }
 
     fn make(arguments: &Arguments) -> Result<Self> {
@@ -82,18 +94,15 @@ impl Plan {
                 .with_context(|| format!("--base-port {base} leaves no room for the ports of {count} members"))?,
         };
         let plan = Self { members };
-        plan.check_ports()?;
+        plan.check_ports("stop what listens there (another local cluster?), or give another --base-port")?;
         Ok(plan)
     }
 
     /// Binds every port for a moment, so that a port in use is reported here and not by one of many members.
-    fn check_ports(&self) -> Result<()> {
+    fn check_ports(&self, advice: &str) -> Result<()> {
         for port in self.members.iter().flat_map(|ports| [ports.client, ports.peer]) {
             if let Err(error) = TcpListener::bind(("127.0.0.1", port)) {
-                bail!(
-                    "port {port} cannot be used ({error}): stop what listens there (another local cluster?), or give a \
-                     new cluster another --base-port"
-                );
+                bail!("port {port} cannot be used ({error}): {advice}");
             }
         }
         Ok(())
