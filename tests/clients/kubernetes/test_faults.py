@@ -200,3 +200,18 @@ def test_all_released_names_of_kinds_are_accepted(tmp_path: Path) -> None:
     (tmp_path / "faults").write_text("".join(f'{{"fault":"{one}","nth":1,"object":"a"}}\n' for one in names.split(",")))
     for flags in [["--seed=1", f"--faults={names}"], ["--replay=faults"]]:
         assert control(tmp_path, "test", *flags, "--", "true").returncode == 0
+
+
+def test_a_run_that_injects_nothing_says_so_and_a_wrong_target_is_refused_first(tmp_path: Path) -> None:
+    (tmp_path / "typo").write_text('{"fault": "stall", "object": "configmap/default/a", "nth": 1}')
+    (tmp_path / "zero").write_text('{"fault": "stall", "object": "configmaps/default/a", "nth": 0}')
+    (tmp_path / "letter").write_text("Dear operator")
+    for flags, code, text in [
+        ("--replay typo", 0, "never reached this step"),
+        ("--replay zero", 1, "nth counts from 1"),
+        ("--seeds 2", 0, "nothing was tested"),
+        ("--seeds 2 --faults-to letter", 1, "would overwrite letter"),
+        ("--seeds 2 --faults-to no/such", 1, "cannot be written"),
+    ]:
+        done = control(tmp_path, "test", *flags.split(), "--", "true")
+        assert (done.returncode, text in done.stderr) == (code, True), done.stderr

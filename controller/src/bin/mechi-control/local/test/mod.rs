@@ -8,7 +8,7 @@ mod shrink;
 use super::Nodes;
 use crate::limits::{FAULTS_TOLD_MAX, RERUN_FACTOR_MAX, RERUN_MIN, SHRINK_RUNS_MAX};
 use crate::log;
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use mechi_controller::apiserver::faults::{Fault, Injected, Kind, Plan};
 use run::{Mode, Run};
 use shrink::{End, Rerun, Shrinker};
@@ -48,7 +48,12 @@ impl Test {
     /// Returns the command's exit code, or 1 if it succeeded and the auditor found a violation.
     pub(crate) async fn run(&self, mut stop: watch::Receiver<bool>) -> Result<u8> {
         if let Some(path) = &self.replay {
-            let run = self.once(Some(Plan::Listed(read_faults(path)?)), Mode::Explained, &mut stop).await?;
+            let planned = read_faults(path)?;
+            let run = self.once(Some(Plan::Listed(planned.clone())), Mode::Explained, &mut stop).await?;
+            let missed = planned.iter().filter(|fault| !run.faults.iter().any(|one| one.fault == **fault));
+            for fault in missed.take(FAULTS_TOLD_MAX) {
+                say(&format!("not injected, since the command never reached this step: {}", serde_json::json!(fault)));
+            }
             if run.code != 0 && !*stop.borrow() && !run.faults.is_empty() {
                 tell("the replay failed with these faults:", &run.faults);
             }
@@ -57,6 +62,8 @@ impl Test {
         if self.seed.is_none() && self.seeds.is_none() {
             return Ok(self.once(None, Mode::Plain, &mut stop).await?.code);
         }
+        self.faults_to.as_deref().map(check_target).transpose()?;
+        let mut injected = 0;
         let seeds = (u64::from(self.seed.unwrap_or(1))..).take(self.seeds.unwrap_or(1) as usize);
         for seed in self.seeds.map(|_| None).into_iter().chain(seeds.map(Some)) {
             let plan = seed.map(|seed| Plan::Seeded { seed, kinds: self.faults.clone() });
@@ -71,6 +78,11 @@ impl Test {
                 }
                 return Ok(run.code);
             }
+            injected += run.faults.len();
+        }
+        say(&format!("seeds that passed: {}; faults in all: {injected}", self.seeds.unwrap_or(1)));
+        if injected == 0 {
+            say("nothing was tested: only writes and watches with the file in KUBECONFIG get faults");
         }
         Ok(0)
     }
@@ -137,7 +149,7 @@ impl Test {
             faults = shrunk.faults;
         }
         tell(&format!("the command fails with {} of {} faults{remark}:", faults.len(), failed.faults.len()), &faults);
-        say(&format!("seed {seed} failed; repeat it with --replay {}", path.display()));
+        say(&format!("seed {seed} failed; repeat it with --replay {}", shell_word(&path)));
         Ok(())
     }
 }
@@ -159,6 +171,29 @@ fn tell(heading: &str, faults: &[Injected]) {
     }
 }
 
+/// A path as a shell reads it.
+fn shell_word(path: &Path) -> String {
+    let text = path.to_string_lossy();
+    let is_plain = text.chars().all(|letter| letter.is_alphanumeric() || "/._-".contains(letter));
+    if is_plain { text.into_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
+}
+
+/// Checks before the first run that the faults can be written, and would replace only other faults.
+fn check_target(path: &Path) -> Result<()> {
+    let shown = path.display();
+    if path.is_file() {
+        return read_faults(path)
+            .map(drop)
+            .with_context(|| format!("--faults-to would overwrite {shown}, which holds no faults"));
+    }
+    ensure!(!path.is_dir(), "--faults-to {shown} is a folder");
+    if !path.exists() {
+        let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        tempfile::tempfile_in(folder).with_context(|| format!("--faults-to {shown} cannot be written"))?;
+    }
+    Ok(())
+}
+
 fn write_faults(path: &Path, faults: &[Injected]) -> Result<()> {
     let lines: String = faults.iter().map(|one| format!("{}\n", serde_json::json!(one.fault))).collect();
     std::fs::write(path, lines).with_context(|| format!("write the faults to {}", path.display()))
@@ -168,7 +203,10 @@ fn write_faults(path: &Path, faults: &[Injected]) -> Result<()> {
 fn read_faults(path: &Path) -> Result<Vec<Fault>> {
     let text = std::fs::read_to_string(path).with_context(|| format!("read {}", path.display()))?;
     let lines = text.trim_start_matches('\u{feff}').lines().zip(1..).filter(|(line, _)| !line.trim().is_empty());
-    lines
-        .map(|(line, number)| serde_json::from_str(line).with_context(|| format!("{}, line {number}", path.display())))
-        .collect()
+    let parse = |line| {
+        let fault: Fault = serde_json::from_str(line)?;
+        ensure!(fault.nth > 0, "nth counts from 1");
+        Ok(fault)
+    };
+    lines.map(|(line, number)| parse(line).with_context(|| format!("{}, line {number}", path.display()))).collect()
 }
