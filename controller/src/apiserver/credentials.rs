@@ -49,6 +49,16 @@ impl SharedKeys {
         bail!("another program keeps deleting the key {KEY}")
     }
 
+    /// Whether the store is known to hold other keys, or none.
+    pub(super) async fn are_replaced(&self, kv: &dyn Backend) -> bool {
+        let Ok(page) = kv.read(Range { key: KEY.into(), end: format!("{KEY}\0").into(), limit: 1, revision: 0 }).await
+        else {
+            return false;
+        };
+        let stored = page.items.first().and_then(|item| serde_json::from_slice::<Self>(&item.value).ok());
+        stored.is_none_or(|stored| stored.token_key != self.token_key)
+    }
+
     fn draw() -> Result<Self> {
         let secret = ring::rand::generate::<[u8; 32]>(&ring::rand::SystemRandom::new());
         let secret = secret.map_err(|_| anyhow!("the system gives no random numbers"))?.expose();

@@ -169,6 +169,12 @@ impl ApiServer {
         listener::serve(self, socket, credentials.tls).await;
     }
 
+    /// Whether the store answers without the credentials that this server started with, as one on an empty data
+    /// directory does. The server should then be stopped.
+    pub async fn has_lost_its_store(&self) -> bool {
+        self.shared_keys.are_replaced(&*self.kv).await
+    }
+
     /// Answers one request without a connection. Its header `Authorization` needs a bearer token.
     pub async fn handle(self: &Arc<Self>, request: Request<Body>) -> Response<Body> {
         route::answer(self, request, None).await

@@ -127,9 +127,46 @@ def test_a_data_dir_keeps_objects_pods_and_kubeconfig_over_a_stop_and_a_kill(tmp
     assert "is not empty, and not the --data-dir" in refusal(f"--data-dir={tmp_path}")
 
 
+def test_a_backup_is_restored_into_a_new_data_dir_and_a_lost_member_is_never_replaced_by_an_empty_one(tmp_path):
+    old, new, backup = tmp_path / "old", tmp_path / "new", tmp_path / "backup.db"
+    with ExitStack() as stack:
+        kubectl = Kubectl(tmp_path, Process(stack, tmp_path / "log", CONTROL, "up", f"--data-dir={old}").ready())
+        kubectl("create", "configmap", "kept")
+        mechictl(int((old / "endpoints").read_text().split(":")[1]), "snapshot", "save", str(backup))
+    (old / "mechi-control.lock").unlink()
+    (old / "store/m1").rename(tmp_path / "aside")
+    assert "has lost the data of m1" in refusal(f"--data-dir={old}")
+    flags = [
+        f"--data-dir={new}",
+        f"--restore={backup}",
+        "--members=3",
+        f"--listen={(old / 'address').read_text().strip()}",
+    ]
+    with ExitStack() as stack:
+        Process(stack, tmp_path / "log", CONTROL, "up", *flags).ready()
+        assert kubectl.get("configmap", "kept")["metadata"]["name"] == "kept"
+    assert "leave --restore out" in refusal(*flags)
+
+
+def test_up_stops_when_its_store_loses_the_credentials(tmp_path):
+    with running(tmp_path) as port, ExitStack() as stack:
+        up = Process(stack, tmp_path / "up.log", CONTROL, "up", f"--endpoints=127.0.0.1:{port}")
+        up.ready()
+        mechictl(port, "del", "--prefix", "/")
+        assert up.child.wait(WAIT_SECONDS) == 1
+    assert "no longer has this control plane's credentials" in up.log.read_text()
+
+
 @pytest.mark.parametrize(
     "flags",
-    [["--members=3"], ["--cacert=ca"], ["--data-dir=a", "--endpoints=127.0.0.1:1"], ["--compaction-interval=1s"]],
+    [
+        ["--members=3"],
+        ["--cacert=ca"],
+        ["--data-dir=a", "--endpoints=127.0.0.1:1"],
+        ["--data-dir=a", "--user=a:b"],
+        ["--restore=a"],
+        ["--compaction-interval=1s"],
+    ],
 )
 def test_a_flag_that_would_have_no_effect_is_refused(flags):
     assert "error:" in refusal(*flags)

@@ -134,5 +134,8 @@ pub(crate) const COMPACTION_SECONDS: u64 = 300;
 /// Interval at which a start on a real store checks whether the simulated nodes have registered.
 pub(crate) const DURABLE_NODES_LOOK: Duration = Duration::from_millis(20);
 
+/// Interval at which `up` checks that its store has not been replaced by another.
+pub(crate) const DURABLE_STORE_LOOK: Duration = Duration::from_secs(1);
+
 /// How long it waits for them.
 pub(crate) const DURABLE_NODES_WAIT_MAX: Duration = Duration::from_secs(30);

@@ -84,8 +84,13 @@ pub(crate) async fn ready(store: &Store, leads: bool, stop: &mut watch::Receiver
             Err(refusal @ Refusal::Store(Error::Unavailable(_) | Error::Unknown(_) | Error::Compacted(_))) => {
                 (refusal, READ_RETRY)
             }
-            // For example missing permissions.
-            Err(refusal @ Refusal::Store(_)) => return Err(refusal).context("check the format of the stored data"),
+            Err(Refusal::Store(error)) => {
+                let rights = "; --user or --cert must name a user who may read /registry/, and also write \
+                              /registry/_coord/ and /mechi-control";
+                let is_denied =
+                    ["permission denied", "user name is empty"].iter().any(|text| error.to_string().contains(text));
+                bail!("check the format of the stored data: {error}{}", if is_denied { rights } else { "" });
+            }
             Err(refusal) => bail!(refusal),
         };
         let why = refusal.to_string();

@@ -3,7 +3,7 @@
 
 use super::{Nodes, spawn_roles};
 use crate::election::Election;
-use crate::limits::{DURABLE_NODES_LOOK, DURABLE_NODES_WAIT_MAX, REVOKE_MAX};
+use crate::limits::{DURABLE_NODES_LOOK, DURABLE_NODES_WAIT_MAX, DURABLE_STORE_LOOK, REVOKE_MAX};
 use crate::metrics::Metrics;
 use crate::role::{Next, Role, TxnRequest};
 use crate::store::Store;
@@ -57,9 +57,19 @@ impl Durable {
         Ok(Self { api, roles, running })
     }
 
-    /// Waits until a role has ended by itself.
+    /// Waits until a role has ended by itself, or the store is no longer this control plane's; returns what has happened.
     pub(super) async fn failed(&mut self) -> String {
-        format!("{:?}", self.roles.join_next().await)
+        let replaced = async {
+            while !self.api.has_lost_its_store().await {
+                sleep(DURABLE_STORE_LOOK).await;
+            }
+        };
+        tokio::select! {
+            ended = self.roles.join_next() => format!("a part of the control plane has ended: {ended:?}"),
+            () = replaced => {
+                "the store no longer has this control plane's credentials: check that it runs on its own data".to_owned()
+            }
+        }
     }
 
     /// Lets the leaders resign, so that other processes, or the next start, take over at once.

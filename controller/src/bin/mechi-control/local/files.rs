@@ -16,6 +16,12 @@ const LOCK: &str = "mechi-control.lock";
 /// Writes a file that only its owner can read. It never replaces one, which may be the user's own kubeconfig.
 pub(super) fn write_new(path: &Path, text: &str) -> Result<()> {
     let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
+    if file.as_ref().is_err_and(|error| error.kind() == ErrorKind::AlreadyExists) {
+        bail!(
+            "{} exists: name another file, or delete it if a control plane that was killed has left it",
+            path.display()
+        );
+    }
     file.and_then(|mut file| file.write_all(text.as_bytes())).with_context(|| format!("create {}", path.display()))
 }
 
@@ -76,7 +82,9 @@ impl DataDir {
         DirBuilder::new().recursive(true).mode(0o700).create(&path).with_context(|| format!("create {shown}"))?;
         let names = std::fs::read_dir(&path).and_then(|entries| entries.map(|entry| Ok(entry?.file_name())).collect());
         let names: Vec<_> = names.with_context(|| format!("list {shown}"))?;
-        let is_own = names.iter().any(|name| name == LOCK) || names.iter().all(|name| name == "lost+found");
+        let has_store = path.join("store").join(super::members::PLAN).exists();
+        let is_own =
+            has_store || names.iter().any(|name| name == LOCK) || names.iter().all(|name| name == "lost+found");
         ensure!(is_own, "{shown} is not empty, and not the --data-dir of a control plane: name another folder");
         let lock = try_lock(&path.join(LOCK))?.with_context(|| {
             format!("another `mechi-control up` uses {shown}; a second API server takes its --endpoints instead")
@@ -84,9 +92,9 @@ impl DataDir {
         let folder = Self { path, _lock: lock };
         // A new store would silently be another cluster.
         ensure!(
-            !folder.path.join("address").try_exists()? || folder.store().try_exists()?,
-            "{} is missing: put it back, or name a new --data-dir for an empty control plane",
-            folder.store().display()
+            !folder.path.join("address").try_exists()? || has_store,
+            "{} is missing: put it back, or name a new --data-dir, with --restore for a backup",
+            if folder.store().exists() { folder.store().join(super::members::PLAN) } else { folder.store() }.display()
         );
         Ok(folder)
     }

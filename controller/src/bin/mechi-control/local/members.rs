@@ -8,6 +8,9 @@ use tokio::io::{AsyncBufReadExt as _, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
 use tokio::time::{sleep, timeout};
 
+/// The file that marks the folder of `mechi local`.
+pub(super) const PLAN: &str = "mechi-local.json";
+
 pub(super) struct Members {
     child: Child,
     lines: Lines<BufReader<ChildStdout>>,
@@ -16,11 +19,12 @@ pub(super) struct Members {
 impl Members {
     /// Starts the members in a folder, and returns their endpoints once all serve. Without `count`, a new cluster has
     /// one member.
-    pub(super) async fn start(folder: &Path, count: Option<u8>) -> Result<(Self, Vec<String>)> {
+    pub(super) async fn start(folder: &Path, count: Option<u8>, restore: Option<&Path>) -> Result<(Self, Vec<String>)> {
         let program = find_program("mechi").context("the program mechi is neither beside this one nor in PATH")?;
         let mut command = Command::new(&program);
         command.args(["local", "--with-parent", "--dir"]).arg(folder);
-        if folder.join("mechi-local.json").try_exists()? {
+        command.args(restore.iter().flat_map(|file| [Path::new("--restore"), file]));
+        if folder.join(PLAN).try_exists()? {
             command.args(count.map(|count| format!("--members={count}")));
         } else {
             command.args(["--base-port=0".to_owned(), format!("--members={}", count.unwrap_or(1))]);
@@ -39,6 +43,10 @@ impl Members {
                 if let Some((_, endpoints)) = line.split_once("ETCDCTL_ENDPOINTS=") {
                     return Ok((Self { child, lines }, endpoints.split(',').map(str::to_owned).collect()));
                 }
+                // The other lines are its table of members.
+                if [" ended (", " says: ", " has no data: "].iter().any(|part| line.contains(part)) {
+                    tracing::warn!("{line}");
+                }
             }
             bail!("`mechi local` has ended ({})", child.wait().await?)
         });
@@ -50,7 +58,7 @@ impl Members {
     pub(super) async fn ended(&mut self) {
         while let Ok(Some(line)) = self.lines.next_line().await {
             if !line.is_empty() && !line.starts_with("Ctrl-C") {
-                tracing::info!("{line}");
+                tracing::warn!("{line}");
             }
         }
     }

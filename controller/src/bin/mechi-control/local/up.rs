@@ -25,7 +25,7 @@ const ANY_PORT: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCA
 #[derive(clap::Args, Debug)]
 #[command(
     group = clap::ArgGroup::new("durable").args(["data_dir", "endpoints"]),
-    group = clap::ArgGroup::new("client").multiple(true).requires("endpoints").args([
+    group = clap::ArgGroup::new("client").multiple(true).requires("endpoints").conflicts_with("data_dir").args([
         "cacert", "cert", "key", "insecure_transport", "insecure_skip_tls_verify", "user", "password", "password_file",
     ]),
     group = clap::ArgGroup::new("elected").multiple(true).requires("durable").args([
@@ -63,6 +63,9 @@ pub(crate) struct Up {
     #[arg(long, value_name = "COUNT", requires = "data_dir", conflicts_with = "endpoints")]
     #[arg(value_parser = clap::value_parser!(u8).range(1..=MEMBERS_MAX))]
     members: Option<u8>,
+    /// Begins a new --data-dir with the objects and credentials in this file of `mechictl snapshot save`
+    #[arg(long, value_name = "FILE", requires = "data_dir", conflicts_with = "endpoints")]
+    restore: Option<PathBuf>,
     /// Compacts the whole store's history at this interval, and keeps one interval; 0s: never [default: 5m]
     #[arg(long, value_name = "DURATION", requires = "durable", value_parser = seconds)]
     compaction_interval: Option<u64>,
@@ -98,7 +101,7 @@ impl Up {
         };
         let mut stopped = stop.clone();
         let (mut members, endpoints) = tokio::select! {
-            started = async { Members::start(&folder.store(), self.members).await } => started?,
+            started = async { Members::start(&folder.store(), self.members, self.restore.as_deref()).await } => started?,
             _ = stopped.changed() => return Ok(true),
         };
         folder.record(socket.local_addr()?, &endpoints)?;
@@ -122,6 +125,7 @@ impl Up {
         let path = std::path::absolute(self.kubeconfig.clone().unwrap_or_else(|| folder.path().join("kubeconfig")))?;
         write_new(&path, &plane.kubeconfig(false))?;
         let path = tempfile::TempPath::try_from_path(path)?;
+        tracing::info!("the objects are in memory; only --data-dir or --endpoints keeps them");
         announce(plane.address, &path)?;
         // An error means that the sender is gone, because the program ends.
         let _ = plane.during(stop.changed()).await?;
@@ -156,7 +160,7 @@ impl Up {
             announce(address, &path)?;
             tokio::select! {
                 () = api.serve(socket, credentials) => Ok(()),
-                why = plane.failed() => Err(anyhow!("a part of the control plane has ended: {why}")),
+                why = plane.failed() => Err(anyhow!(why)),
                 _ = stop.wait_for(|is_stopped| *is_stopped) => Ok(()),
             }
         };
