@@ -3,7 +3,7 @@
 //! them.
 //!
 //! In reading order: `field_error`, `names`, `schema`, `resources`, `status`, `quantities`, `table`, `defaults`,
-//! `prepare`, `validate`, `write`, `delete`.
+//! `prepare`, `account`, `validate`, `write`, `delete`.
 #![cfg_attr(not(feature = "api-server"), allow(dead_code, reason = "only the API server needs some of it"))]
 
 pub(crate) mod field_error;
@@ -15,6 +15,7 @@ mod quantities;
 mod table;
 pub(crate) mod defaults;
 pub(crate) mod prepare;
+pub(crate) mod account;
 pub(crate) mod validate;
 pub(crate) mod write;
 pub(crate) mod delete;
