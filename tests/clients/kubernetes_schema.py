@@ -102,6 +102,7 @@ def table() -> str:
     packages = {f".k8s.io.api.{folder.parent.name}.{folder.name}": folder for folder in folders}
     packages[".k8s.io.apimachinery.pkg.apis.meta.v1"] = module("apimachinery") / "pkg/apis/meta/v1"
     packages["apiextensions"] = module("apiextensions-apiserver") / "pkg/apis/apiextensions/v1"
+    packages["apiregistration"] = module("kube-aggregator") / "pkg/apis/apiregistration/v1"
     return HEAD + "".join(line for package in packages.values() for line in messages(package, packages))
 
 
