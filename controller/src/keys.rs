@@ -6,7 +6,8 @@
 //! /mechi-control/<resource>[.<group>]/…        likewise for all other kinds
 //! /mechi-control/_coord/format                 the format of the data: see `format`
 //! /mechi-control/_coord/election/<component>   under a lease; its creation revision is the fencing token
-//! /mechi-control/_coord/node/<name>            under a lease: a node's heartbeat
+//! /mechi-control/_coord/node/<name>            a node's heartbeat: under a lease, or kept by the API for a kubelet
+//! /mechi-control/_coord/presence/…             the last sign of life of a kubelet or an API server
 //! /mechi-control/_coord/alloc/<name>           a node's allocation key: its version counts binds and changes of the node
 //! /mechi-control/_coord/brake/<region>:<zone>  a zone's brake: whether and when pods are evicted
 //! /mechi-control-events/<namespace>/<name>     under a lease, outside the prefix that caches watch

@@ -33,8 +33,13 @@ impl Clock {
 
 /// The wall clock's time.
 pub fn now() -> Time {
+    Time(of_machine().0.saturating_add_unsigned(AHEAD.load(Relaxed)))
+}
+
+/// The wall clock's time without [`advance`]: the time by which TLS judges certificates.
+pub(super) fn of_machine() -> Time {
     let seconds = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
-    Time(i64::try_from(seconds + AHEAD.load(Relaxed)).unwrap_or(0))
+    Time(i64::try_from(seconds).unwrap_or(0))
 }
 
 /// Moves all clocks of this process forward. The roles notice it within a second; the store's leases do not.

@@ -2,24 +2,33 @@
 //! reaches it.
 
 use super::backend::Backend;
+use super::https;
 use super::limits::WRITE_TRIES_MAX;
-use super::listener;
 use crate::kv::{Guard, Outcome, Range, Txn};
-use anyhow::{Context as _, Result, anyhow, bail};
+use anyhow::{Context as _, Error, Result, anyhow, bail};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use mechi_pki::file;
+use mechi_pki::{Roots, file};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::json;
+use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
-use tokio_rustls::TlsAcceptor;
+use std::sync::Arc;
+use tokio_rustls::rustls::sign::SingleCertAndKey;
 
 /// Outside the prefix that caches and the auditor read.
 const KEY: &str = "/mechi-control-credentials";
+
+/// The user as which the API calls kubelets. The default roles bind it to `system:kubelet-api-admin`.
+const KUBELET_CLIENT: &str = "kube-apiserver-kubelet-client";
+
+/// The names under which clients on this machine and in pods call the API.
+const SERVER_NAMES: [&str; 5] =
+    ["localhost", "kubernetes", "kubernetes.default", "kubernetes.default.svc", "kubernetes.default.svc.cluster.local"];
 
 /// What the first API server of a store draws, and all later ones read.
 #[derive(Serialize, Deserialize)]
@@ -29,7 +38,7 @@ pub(super) struct SharedKeys {
     pub(super) token_key: String,
     /// In PEM, like the certificate.
     ca_key: String,
-    ca_certificate: String,
+    pub(super) ca_certificate: String,
 }
 
 impl SharedKeys {
@@ -57,17 +66,45 @@ impl SharedKeys {
         Ok(Self { token_key: BASE64_STANDARD.encode(secret), ca_key: key.serialize_pem(), ca_certificate })
     }
 
-    /// Issues a certificate for an address. Its key never leaves this process.
-    pub(super) fn issue(&self, address: SocketAddr) -> Result<Credentials> {
-        let names = [reachable(address).ip().to_string(), "localhost".to_owned()];
-        let (mut server, key) = (CertificateParams::new(names)?, KeyPair::generate()?);
-        server.distinguished_name.push(DnType::CommonName, "mechi-control");
-        (server.extended_key_usages, server.use_authority_key_identifier_extension) =
-            (vec![ExtendedKeyUsagePurpose::ServerAuth], true);
-        let certificate = server.signed_by(&key, &Issuer::new(authority(), KeyPair::from_pem(&self.ca_key)?))?;
-        let tls = listener::tls(certificate.pem().as_bytes(), key.serialize_pem().as_bytes(), None)?;
-        Ok(Credentials { tls, authority: self.ca_certificate.clone() })
+    pub(super) fn ca_key(&self) -> Result<KeyPair> {
+        Ok(KeyPair::from_pem(&self.ca_key)?)
     }
+
+    /// Issues a certificate for an address, and for the Service `kubernetes`, which has the address `service`.
+    pub(super) fn issue(&self, address: SocketAddr, service: Ipv4Addr) -> Result<Credentials> {
+        let addresses = BTreeSet::from([reachable(address).ip(), Ipv4Addr::LOCALHOST.into(), service.into()]);
+        let names = addresses.iter().map(ToString::to_string).chain(SERVER_NAMES.map(str::to_owned));
+        let presented = self.own_certificate("mechi-control", names.collect(), ExtendedKeyUsagePurpose::ServerAuth)?;
+        let authority = self.ca_certificate.clone();
+        Ok(Credentials { presented, clients: Roots::default(), address: Some(address), authority })
+    }
+
+    /// Issues the certificate that kubelets are shown.
+    pub(super) fn kubelet_client(&self) -> Result<Arc<SingleCertAndKey>> {
+        self.own_certificate(KUBELET_CLIENT, Vec::new(), ExtendedKeyUsagePurpose::ClientAuth)
+    }
+
+    /// Issues a certificate whose key never leaves this process.
+    fn own_certificate(
+        &self,
+        common_name: &str,
+        names: Vec<String>,
+        usage: ExtendedKeyUsagePurpose,
+    ) -> Result<Arc<SingleCertAndKey>> {
+        let (mut own, key) = (CertificateParams::new(names)?, KeyPair::generate()?);
+        own.distinguished_name.push(DnType::CommonName, common_name);
+        (own.extended_key_usages, own.use_authority_key_identifier_extension) = (vec![usage], true);
+        let certificate = own.signed_by(&key, &Issuer::new(authority(), self.ca_key()?))?;
+        presented(certificate.pem().as_bytes(), key.serialize_pem().as_bytes())
+    }
+}
+
+/// Reads a chain and its key from PEM texts.
+fn presented(chain: &[u8], key: &[u8]) -> Result<Arc<SingleCertAndKey>> {
+    let chain = file::certificates(chain).map_err(Error::msg).context("read the certificate")?;
+    let key = file::private_key(key).map_err(Error::msg).context("read the certificate's key")?;
+    let presented = mechi_pki::certified_key(&chain, key).context("the key does not belong to the certificate")?;
+    Ok(Arc::new(presented.into()))
 }
 
 /// The name is part of the stored data: later certificates name their issuer by it.
@@ -90,7 +127,11 @@ fn reachable(mut address: SocketAddr) -> SocketAddr {
 /// The API's side of TLS: from files, or from [`ApiServer::credentials`](super::ApiServer::credentials).
 #[derive(Clone)]
 pub struct Credentials {
-    pub(super) tls: TlsAcceptor,
+    pub(super) presented: Arc<SingleCertAndKey>,
+    /// The CAs of client certificates, beside the shared one.
+    pub(super) clients: Roots,
+    /// The address for which the certificate was issued.
+    pub(super) address: Option<SocketAddr>,
     /// The certificates that a client trusts, in PEM.
     authority: String,
 }
@@ -102,11 +143,13 @@ impl Credentials {
     pub fn read(chain: &Path, key: &Path, client_ca: Option<&Path>) -> Result<Self> {
         let read = |path: &Path| std::fs::read(path).with_context(|| format!("read {}", path.display()));
         let (pem, client_ca) = (read(chain)?, client_ca.map(read).transpose()?);
-        let tls = listener::tls(&pem, &read(key)?, client_ca.as_deref());
-        let tls = tls.with_context(|| format!("{} with {}", chain.display(), key.display()))?;
+        let clients = client_ca.as_deref().map(https::roots).transpose().context("read the clients' CA")?;
+        let presented = presented(&pem, &read(key)?);
+        let presented = presented.with_context(|| format!("{} with {}", chain.display(), key.display()))?;
         // The file may also hold the key, which no client must get.
         let certificates = file::blocks(&pem).into_iter().filter(|block| block.label == file::CERTIFICATE);
-        Ok(Self { tls, authority: certificates.map(|block| certificate_pem(&block.der)).collect() })
+        let authority = certificates.map(|block| certificate_pem(&block.der)).collect();
+        Ok(Self { presented, clients: clients.unwrap_or_default(), address: None, authority })
     }
 
     /// A kubeconfig as JSON, which is YAML, too.
@@ -122,7 +165,7 @@ impl Credentials {
     }
 }
 
-fn certificate_pem(der: &[u8]) -> String {
+pub(super) fn certificate_pem(der: &[u8]) -> String {
     let lines: Vec<String> = der.chunks(48).map(|line| BASE64_STANDARD.encode(line)).collect();
     format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", lines.join("\n"))
 }

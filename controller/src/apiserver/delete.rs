@@ -29,6 +29,7 @@ impl ApiServer {
             return Err(Status::forbidden(resource, &call.name, "this namespace may not be deleted"));
         }
         let old = self.get(call).await?;
+        self.restrict_node(call, &Value::Null, &old.object).await?;
         let (mut new, change) = delete(resource, &old, options, clock::now())?;
         for phase in [Phase::Mutating, Phase::Validating] {
             self.admit(call, phase, &mut Value::Null, &old.object).await?;

@@ -149,6 +149,61 @@ pub(crate) const BOOKMARK_EVERY: Duration = Duration::from_secs(5);
 /// The longest timeout of a webhook, as in Kubernetes.
 pub(crate) const WEBHOOK_SECONDS_MAX: u64 = 30;
 
+/// Endpoints of a webhook's Service to which a connection is tried.
+pub(crate) const WEBHOOK_ENDPOINTS_MAX: usize = 3;
+
+/// Open logs and upgraded connections to kubelets; further ones get 429.
+pub(crate) const STREAMS_MAX: usize = 500;
+
+/// Timeout of a connection to a kubelet, with its TLS handshake.
+pub(crate) const KUBELET_CONNECT_MAX: Duration = Duration::from_secs(10);
+
+/// Bytes of a kubelet's error message, and of the end of a log that `failing` reads; more is an error.
+pub(crate) const KUBELET_MESSAGE_BYTES_MAX: usize = 64 << 10;
+
+/// For how many seconds a kubelet may be silent, unless its Lease says otherwise; a kubelet's default.
+pub(crate) const SILENCE_SECONDS: i64 = 40;
+
+/// The longest silence that a Lease can ask for.
+pub(crate) const SILENCE_SECONDS_MAX: i64 = 3_600;
+
+/// The least time for a kubelet to return after an outage of the API. Its requests time out after 10 s, and it waits
+/// up to 7 s between them.
+pub(crate) const RETURN_SECONDS_MIN: i64 = 20;
+
+/// Interval in seconds at which a server announces its address, and checks the endpoints of the Service `kubernetes`.
+pub(crate) const ANNOUNCE_SECONDS: i64 = 5;
+
+/// Timeout of one periodic task.
+pub(crate) const CHORE_WAIT_MAX: Duration = Duration::from_secs(5);
+
+/// The shortest life of a signed certificate, as in Kubernetes.
+pub(crate) const CERTIFICATE_SECONDS_MIN: i64 = 600;
+
+/// The longest life of a signed certificate, and the default, as in Kubernetes.
+pub(crate) const CERTIFICATE_SECONDS_MAX: i64 = 365 * 86_400;
+
+/// How long before its signing a certificate is valid, for machines whose clocks are behind.
+pub(crate) const CERTIFICATE_BACKDATE_SECONDS: i64 = 300;
+
+/// Pods whose logs one request for `failing` reads; further ones are listed without.
+pub(crate) const FAILING_LOGS_MAX: usize = 20;
+
+/// The last lines of a log that `failing` shows.
+pub(crate) const FAILING_LINES_MAX: usize = 5;
+
+/// Characters of such a line, or of a kubelet's message; the rest is cut.
+pub(crate) const FAILING_CHARACTERS_MAX: usize = 300;
+
+/// From so many restarts on, `failing` lists a running container whose last run has just ended.
+pub(crate) const LOOP_RESTARTS_MIN: i64 = 2;
+
+/// For how many seconds after that end.
+pub(crate) const LOOP_SECONDS_MAX: i64 = 60;
+
+/// How long `failing` waits for a log.
+pub(crate) const FAILING_LOG_WAIT_MAX: Duration = Duration::from_secs(3);
+
 /// Bytes of an answer from a webhook or a control plane.
 pub(crate) const ANSWER_BYTES_MAX: usize = 64 << 20;
 

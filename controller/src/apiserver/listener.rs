@@ -3,44 +3,35 @@
 use super::auth::User;
 use super::faults::Peer;
 use super::idle::Activity;
+use super::kubelet::Tunnels;
 use super::{ApiServer, route};
-use crate::apiserver::https;
 use crate::apiserver::limits::{CLOSE_MAX, CONNECTIONS_MAX, HANDSHAKE_MAX, READ_RETRY};
-use anyhow::{Context as _, Error, Result};
 use axum::body::Body;
 use futures_util::StreamExt as _;
 use hyper::body::Body as _;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
-use mechi_pki::{Verifier, file};
+use mechi_pki::{Roots, Verifier};
 use std::convert::Infallible;
 use std::sync::Arc;
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::ServerConfig;
 use tokio_rustls::rustls::server::NoServerSessionStorage;
 use tokio_rustls::rustls::sign::SingleCertAndKey;
 
-/// Configures TLS from PEM texts. With `client_ca`, a client may show a certificate instead of a token.
-pub(crate) fn tls(chain: &[u8], key: &[u8], client_ca: Option<&[u8]>) -> Result<TlsAcceptor> {
-    let config = match client_ca {
-        None => ServerConfig::builder().with_no_client_auth(),
-        Some(pem) => {
-            let roots = Arc::new(https::roots(pem).context("read the clients' CA")?);
-            let verifier = Verifier::new(roots.clone()).naming(&roots).optional();
-            ServerConfig::builder().with_client_cert_verifier(Arc::new(verifier))
-        }
-    };
-    let chain = file::certificates(chain).map_err(Error::msg).context("read the certificate")?;
-    let key = file::private_key(key).map_err(Error::msg).context("read the certificate's key")?;
-    let presented = mechi_pki::certified_key(&chain, key).context("the key does not belong to the certificate")?;
-    let mut config = config.with_cert_resolver(Arc::new(SingleCertAndKey::from(presented)));
+/// Configures TLS. A client may show a certificate of one of the CAs `clients`.
+pub(crate) fn tls(presented: Arc<SingleCertAndKey>, clients: Roots) -> TlsAcceptor {
+    let verifier = Verifier::new(Arc::new(clients.clone())).naming(&clients).optional();
+    let mut config =
+        ServerConfig::builder().with_client_cert_verifier(Arc::new(verifier)).with_cert_resolver(presented);
     // A resumed session would skip the check of a certificate that has expired since.
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    Ok(Arc::new(config).into())
+    Arc::new(config).into()
 }
 
 /// Serves until it is dropped. At [`CONNECTIONS_MAX`], new connections wait in the kernel's queue.
@@ -72,22 +63,26 @@ async fn connection(api: Arc<ApiServer>, stream: TcpStream, tls: TlsAcceptor) {
     let peer = Arc::new(Peer::default());
     let restart = api.restart_of(peer.clone());
     let activity = Activity::default();
+    let (tunnels, mut tunnel) = mpsc::channel(1);
     let service = service_fn(|mut request: hyper::Request<hyper::body::Incoming>| {
         request.extensions_mut().insert(peer.clone());
+        request.extensions_mut().insert(Tunnels(tunnels.clone()));
         let (api, certified, busy) = (api.clone(), certified.clone(), activity.begin());
         async move {
             let response = route::answer(&api, request.map(Body::new), certified).await;
             Ok::<_, Infallible>(response.map(|body| match body.size_hint().exact() {
                 Some(_) => body,
-                // A watch keeps its connection busy.
+                // A watch or a log keeps its connection busy.
                 None => Body::from_stream(body.into_data_stream().inspect(move |_| _ = &busy)),
             }))
         }
     });
     let http = auto::Builder::new(TokioExecutor::new());
-    let mut serving = std::pin::pin!(http.serve_connection(TokioIo::new(stream), service));
+    let mut serving = std::pin::pin!(http.serve_connection_with_upgrades(TokioIo::new(stream), service));
     tokio::select! {
-        _ = serving.as_mut() => {}
+        _ = serving.as_mut() => if let Ok(tunnel) = tunnel.try_recv() {
+            tunnel.await;
+        },
         () = activity.idle(api.idle_timeout) => {
             serving.as_mut().graceful_shutdown();
             // The connection is dropped whether or not the client takes part.

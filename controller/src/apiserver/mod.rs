@@ -20,7 +20,8 @@
 //!
 //! The way of a request: `listener` (TLS), `route` (the path), `auth`, `served` (which kind), `call`, `verbs`; then
 //! `list`, `watch`, `write` or `delete`, which use `patch`, `custom`, `kinds`, `webhooks` and the rules of the module
-//! `objects`; and `storage`. Beside requests: `cleanup` (of deleted CRDs), `faults` (for tests), `failing` (what is not as desired).
+//! `objects`; and `storage`. Logs and commands in pods go to `kubelet`. Beside requests: `chores` with `presence`
+//! (heartbeats), `cleanup` (of deleted CRDs), `faults` (for tests), `failing` (what is not as desired).
 
 mod limits;
 #[doc(hidden)]
@@ -31,6 +32,7 @@ pub mod yaml;
 pub mod https;
 mod backend;
 mod credentials;
+mod certificates;
 mod idle;
 mod listener;
 mod route;
@@ -48,6 +50,7 @@ mod patch;
 mod custom;
 mod kinds;
 mod webhooks;
+mod kubelet;
 mod storage;
 mod print;
 mod discovery;
@@ -55,10 +58,14 @@ mod openapi;
 #[doc(hidden)]
 pub mod faults;
 mod failing;
+mod presence;
+mod chores;
 mod cleanup;
 
 pub use axum::{body, http};
 pub use credentials::Credentials;
+#[doc(hidden)]
+pub use kinds::nodes::{POD_NETWORK, RELAY};
 #[doc(hidden)]
 pub use print::duration as shown_duration;
 
@@ -74,16 +81,18 @@ use bytes::Bytes;
 use call::Call;
 use credentials::SharedKeys;
 use faults::{Faults, Outage};
-use limits::{IDLE_MAX, REQUESTS_MAX, WATCHES_MAX};
-use mechi_pki::jwt;
+use limits::{IDLE_MAX, REQUESTS_MAX, STREAMS_MAX, WATCHES_MAX};
+use mechi_pki::{Roots, jwt};
 use serde_json::{Value, json};
 use std::collections::HashMap;
-use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
+use tokio_rustls::rustls::ClientConfig;
 
 /// The addresses of services, unless [`Options`] name others.
 pub const SERVICE_NETWORK: &str = "10.0.0.0/16";
@@ -99,6 +108,8 @@ pub struct Options {
     /// Whether controllers, a scheduler and nodes act on the objects. By default none do, as under envtest: nothing
     /// collects garbage, and a deleted namespace stays terminating.
     pub has_controllers: bool,
+    /// Whether a new pod needs its ServiceAccount, and gets a volume with its token. With controllers it always does.
+    pub admits_service_accounts: bool,
     /// Whether other processes share the store, or later ones will. Its clock then cannot be moved.
     pub is_durable: bool,
     /// A connection without a request for so long is closed.
@@ -116,6 +127,7 @@ impl Default for Options {
         Self {
             service_network,
             has_controllers: false,
+            admits_service_accounts: false,
             is_durable: false,
             idle_timeout: IDLE_MAX,
             nodes: None,
@@ -128,9 +140,20 @@ impl Default for Options {
 pub struct ApiServer {
     kv: Arc<dyn Backend>,
     has_controllers: bool,
+    admits_service_accounts: bool,
     is_durable: bool,
     idle_timeout: Duration,
     shared_keys: SharedKeys,
+    /// The shared CA.
+    roots: Arc<Roots>,
+    /// Made when the first kubelet is called.
+    kubelet_tls: OnceLock<Arc<ClientConfig>>,
+    /// The open logs and tunnels to kubelets.
+    streams: Arc<Semaphore>,
+    /// Held by the listener that does the chores.
+    chores: tokio::sync::Mutex<()>,
+    /// Whether the store has failed a write of a node or a Lease since the chores last asked.
+    has_refused_heartbeat: AtomicBool,
     service_addresses: kinds::services::Addresses,
     token_keys: jwt::Keys,
     /// The parsed CRDs by key.
@@ -157,16 +180,24 @@ impl ApiServer {
         Self::start_on(Arc::new(kv), options).await
     }
 
-    /// Issues a certificate for an address, from the CA that all servers of this store share.
+    /// Issues a certificate for an address and for the Service `kubernetes`, from the CA that all servers of this store
+    /// share. Unless the address is loopback, it becomes an endpoint of that Service while the credentials are served.
     ///
     /// - Errors: the stored CA is invalid.
     pub fn credentials(&self, address: SocketAddr) -> anyhow::Result<Credentials> {
-        self.shared_keys.issue(address)
+        self.shared_keys.issue(address, Ipv4Addr::from_bits(*self.service_addresses.start()))
     }
 
-    /// Serves HTTPS until the future is dropped.
+    /// The certificate of the CA that all servers of this store share, in PEM.
+    pub fn authority(&self) -> &str {
+        &self.shared_keys.ca_certificate
+    }
+
+    /// Serves HTTPS until the future is dropped. Clients may show a certificate of the shared CA instead of a token.
     pub async fn serve(self: Arc<Self>, socket: TcpListener, credentials: Credentials) {
-        listener::serve(self, socket, credentials.tls).await;
+        let address = credentials.address.or(socket.local_addr().ok());
+        let tls = listener::tls(credentials.presented, Roots([credentials.clients.0, self.roots.0.clone()].concat()));
+        tokio::join!(self.do_chores(address), listener::serve(self.clone(), socket, tls));
     }
 
     /// Answers one request without a connection. Its header `Authorization` needs a bearer token.
@@ -175,7 +206,8 @@ impl ApiServer {
     }
 
     async fn start_on(kv: Arc<dyn Backend>, options: Options) -> anyhow::Result<Arc<Self>> {
-        let Options { service_network, has_controllers, is_durable, idle_timeout, nodes, faults } = options;
+        let admits_service_accounts = options.admits_service_accounts || options.has_controllers;
+        let Options { service_network, has_controllers, is_durable, idle_timeout, nodes, faults, .. } = options;
         let service_addresses = kinds::services::addresses(&service_network)
             .with_context(|| format!("the network of services, {service_network}, is no IPv4 network of /8 to /30"))?;
         let shared_keys = SharedKeys::load_or_create(&*kv).await.context("read the shared credentials")?;
@@ -186,12 +218,18 @@ impl ApiServer {
         let api = Self {
             kv,
             has_controllers,
+            admits_service_accounts,
             is_durable,
             idle_timeout,
             service_addresses,
             token_keys: jwt::Keys::new("HS256", Some(shared_keys.token_key.as_bytes()), None)
                 .map_err(anyhow::Error::msg)?,
+            roots: Arc::new(https::roots(shared_keys.ca_certificate.as_bytes()).context("read the shared CA")?),
             shared_keys,
+            kubelet_tls: OnceLock::new(),
+            streams: Arc::new(Semaphore::new(STREAMS_MAX)),
+            chores: Default::default(),
+            has_refused_heartbeat: AtomicBool::new(false),
             requests: Semaphore::new(REQUESTS_MAX),
             event_lease: Default::default(),
             _tasks: tasks,
@@ -212,6 +250,15 @@ impl ApiServer {
         let service = json!({"spec": {"ports": [{"name": "https", "port": 443}]}});
         api.ensure("services", "default", "kubernetes", service).await?;
         Ok(Arc::new(api))
+    }
+
+    /// How this server and a kubelet know each other: both by a certificate of the shared CA.
+    fn kubelet_tls(&self) -> anyhow::Result<Arc<ClientConfig>> {
+        if let Some(tls) = self.kubelet_tls.get() {
+            return Ok(tls.clone());
+        }
+        let tls = https::tls(self.roots.clone()).with_client_cert_resolver(self.shared_keys.kubelet_client()?);
+        Ok(self.kubelet_tls.get_or_init(|| Arc::new(tls)).clone())
     }
 
     /// Creates a built-in object unless it exists.

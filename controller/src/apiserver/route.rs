@@ -3,7 +3,7 @@
 use super::auth::User;
 use super::auth::rules::Access;
 use super::call::{Call, Query};
-use super::{ApiServer, discovery, openapi, verbs};
+use super::{ApiServer, discovery, kubelet, openapi, verbs};
 use crate::apiserver::clock;
 use crate::apiserver::limits::{
     BODY_BYTES_MAX, BODY_WAIT_MAX, CLOCK_STEP_SECONDS_MAX, READY_WAIT_MAX, REQUEST_MAX, REQUESTS_MAX,
@@ -44,8 +44,9 @@ pub(super) fn header<'a>(headers: &'a HeaderMap, name: &str) -> &'a str {
 }
 
 async fn route(api: &Arc<ApiServer>, request: Request, certified: Option<User>) -> Result<Response> {
-    let (head, body) = request.into_parts();
-    let parts = head.uri.path().split('/').filter(|part| !part.is_empty());
+    let (mut head, body) = request.into_parts();
+    let uri = head.uri.clone();
+    let parts = uri.path().split('/').filter(|part| !part.is_empty());
     let parts: Vec<_> = parts.map(|part| percent_decode_str(part).decode_utf8_lossy()).collect();
     let path: Vec<&str> = parts.iter().map(|part| &**part).collect();
     match path[..] {
@@ -67,7 +68,7 @@ async fn route(api: &Arc<ApiServer>, request: Request, certified: Option<User>) 
     api.authorize(&user, &access.needed(head.uri.path(), &query)).await?;
     let body = read(body).await?;
     if access.resource.is_empty() {
-        return without_resource(api, &method, &path, &head.headers, &query).await;
+        return without_resource(api, &user, &method, &path, &head.headers, &query).await;
     }
     let versions = api.versions(format!("{}.{}", access.resource, access.group).trim_end_matches('.')).await?;
     let resource =
@@ -81,7 +82,11 @@ async fn route(api: &Arc<ApiServer>, request: Request, certified: Option<User>) 
     let mut call = Call { subresource, user, query, agent, ..Call::own(resource, access.namespace, access.name) };
     super::faults::Peer::note(&head.extensions, &call);
     api.aggregate_if(method == "get", &call).await;
-    let mut response = verbs::perform(api, &mut call, access.verb, &head.headers, &body).await.unwrap_or_else(failure);
+    let response = match kubelet::is_for_kubelet(&call) {
+        true => api.pass_to_kubelet(&call, &mut head).await,
+        false => verbs::perform(api, &mut call, access.verb, &head.headers, &body).await,
+    };
+    let mut response = response.unwrap_or_else(failure);
     api.aggregate_if(method != "get", &call).await;
     for warning in call.warnings.lock().expect("no thread panics while it has the lock").iter() {
         let quoted = warning.replace('\\', "\\\\").replace('"', "\\\"").replace(char::is_control, " ");
@@ -123,7 +128,7 @@ fn access<'a>(method: &'a str, path: &[&'a str], query: &Query) -> (&'a str, Acc
         "get" | "patch" | "delete" => method,
         _ => "",
     };
-    (version, Access { verb, group, resource, subresource, namespace, name, path: None })
+    (version, Access { verb, group, resource, subresource, namespace, name, ..Default::default() })
 }
 
 async fn read(body: Body) -> Result<Bytes> {
@@ -135,6 +140,7 @@ async fn read(body: Body) -> Result<Bytes> {
 
 async fn without_resource(
     api: &ApiServer,
+    user: &User,
     method: &str,
     path: &[&str],
     headers: &HeaderMap,
@@ -152,7 +158,7 @@ async fn without_resource(
         ("get", ["openapi", "v3", rest @ ..]) => {
             openapi::answer(&discovery::by_version(&mut api.resources().await?), rest)
         }
-        ("get", ["mechi", "failing"]) => Some(json!({"items": api.failing().await?})),
+        ("get", ["mechi", "failing"]) => Some(json!({"items": api.failing(user).await?})),
         ("post", ["mechi", "clock" | "dead-nodes", ..]) if api.is_durable => {
             let why = "advance and kill-node need a control plane in memory: `up` without --data-dir and --endpoints";
             return Err(Status::bad_request(why));

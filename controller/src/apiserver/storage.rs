@@ -13,6 +13,7 @@ use crate::objects::schema::{Schema, decode, growth};
 use crate::objects::status::{Result, Status};
 use crate::objects::write::{Change, Stored};
 use serde_json::Value;
+use std::sync::atomic::Ordering::Relaxed;
 
 impl ApiServer {
     /// Reads a range. The page has the revision that was read.
@@ -152,7 +153,12 @@ impl ApiServer {
         if call.is_dry_run() {
             return Ok(true);
         }
-        let Outcome::Committed(revision) = self.kv.write(&txn).await? else { return Ok(false) };
+        let outcome = self.kv.write(&txn).await;
+        // A store that serves reads and fails writes, as a full one does, must not make kubelets look silent.
+        if outcome.is_err() && matches!(resource.builtin_kind(), "Node" | "Lease") {
+            self.has_refused_heartbeat.store(true, Relaxed);
+        }
+        let Outcome::Committed(revision) = outcome? else { return Ok(false) };
         object.set("metadata.resourceVersion", revision.to_string());
         Ok(true)
     }

@@ -39,6 +39,10 @@ impl ApiServer {
         if given.has("metadata.resourceVersion") && !call.is_dry_run() {
             return Err(Status::bad_request("resourceVersion should not be set on objects to be created"));
         }
+        if resource.builtin_kind() == "Pod" {
+            // Webhooks see the pod with its account. Whether that exists is checked after they could change it.
+            self.admit_account(&mut given).await?;
+        }
         self.admit(call, Phase::Mutating, &mut given, &Value::Null).await?;
         let is_generated = given.name().is_empty() && given.has("metadata.generateName");
         for _ in 0..WRITE_TRIES_MAX {
@@ -78,7 +82,7 @@ impl ApiServer {
         versions.into_iter().find(|one| one.version == resource.version).ok_or_else(Status::no_such_path)
     }
 
-    async fn namespace_of(&self, call: &Call) -> Result<Option<Namespace>> {
+    pub(crate) async fn namespace_of(&self, call: &Call) -> Result<Option<Namespace>> {
         if !call.resource.is_namespaced {
             return Ok(None);
         }

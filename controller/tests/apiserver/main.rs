@@ -6,3 +6,4 @@ mod custom;
 mod validation;
 mod faults;
 mod serving;
+mod nodes;

@@ -1,8 +1,9 @@
 //! Who sends a request: the owner of a token or of a client certificate, or the user whom that owner impersonates.
 //!
 //! In reading order: users here, `tokens`, `rules` (what a rule allows), `rbac` (which rules a user has),
-//! `aggregation`, `default_roles`, `escalation` (who may grant what), `signers` (who may approve and sign
-//! certificates), `reviews` (questions about users and permissions).
+//! `aggregation`, `default_roles`, `escalation` (who may grant what), `nodes` and `restriction` (what a kubelet may
+//! do) with `references`, `signers` (who may approve and sign certificates), `reviews` (questions about users and
+//! permissions).
 
 mod tokens;
 pub(crate) mod rules;
@@ -10,6 +11,9 @@ pub(crate) mod rbac;
 mod aggregation;
 mod default_roles;
 mod escalation;
+mod nodes;
+mod restriction;
+mod references;
 mod signers;
 mod reviews;
 
@@ -73,6 +77,11 @@ impl User {
     pub(crate) fn of_certificate(der: &[u8]) -> Option<Self> {
         let certificate = mechi_pki::Certificate::parse(der).ok().filter(|one| !one.common_name.is_empty())?;
         Some(Self::new(&certificate.common_name, &certificate.organizations))
+    }
+
+    /// The node whose kubelet this user is.
+    pub(crate) fn node(&self) -> Option<&str> {
+        self.name.strip_prefix("system:node:").filter(|name| !name.is_empty() && self.is_in("system:nodes"))
     }
 
     fn is_in(&self, group: &str) -> bool {

@@ -27,7 +27,7 @@ pub(crate) struct Hints {
 
 impl Hints {
     fn key(&self, user: &User, access: &Access<'_>, scope: &str) -> u64 {
-        self.hasher.hash_one((&user.name, Access { namespace: scope, name: "", ..*access }))
+        self.hasher.hash_one((&user.name, Access { namespace: scope, name: "", node: "", ..*access }))
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<u64, String>> {
@@ -48,8 +48,8 @@ impl Hints {
 }
 
 /// Whether a user may do something.
-pub(super) struct Decision {
-    pub(super) is_allowed: bool,
+pub(crate) struct Decision {
+    pub(crate) is_allowed: bool,
     /// The binding that allows it, or the bound roles that do not exist; it may be empty.
     pub(super) reason: String,
 }
@@ -73,10 +73,13 @@ impl ApiServer {
         self.authorize(&call.user, &access_of(call, "create")).await
     }
 
-    pub(super) async fn decide(&self, user: &User, access: &Access<'_>) -> Result<Decision> {
-        if user.is_in(MASTERS) {
-            return Ok(Decision { is_allowed: true, reason: String::new() });
-        }
+    pub(crate) async fn decide(&self, user: &User, access: &Access<'_>) -> Result<Decision> {
+        let verdict = match user.node() {
+            _ if user.is_in(MASTERS) => Ok(()),
+            Some(node) => self.decide_for_node(node, access).await?,
+            None => Err(String::new()),
+        };
+        let Err(why) = verdict else { return Ok(Decision { is_allowed: true, reason: String::new() }) };
         for scope in scopes(access.namespace) {
             if let Some(name) = self.binding_hints.get(self.binding_hints.key(user, access, scope))
                 && let Some(binding) = self.evidence(&bindings(scope).key(scope, &name)).await?
@@ -100,7 +103,7 @@ impl ApiServer {
             }
         }
         let reason = match &errors[..] {
-            [] => String::new(),
+            [] => why,
             [error] => format!("RBAC: {error}"),
             _ => format!("RBAC: [{}]", errors.join(", ")),
         };
@@ -166,7 +169,7 @@ pub(super) fn bound_resource(binding: &Value) -> Option<Arc<Resource>> {
 }
 
 /// Another verb on the object of a call.
-pub(super) fn access_of<'a>(call: &'a Call, verb: &'a str) -> Access<'a> {
+pub(crate) fn access_of<'a>(call: &'a Call, verb: &'a str) -> Access<'a> {
     let Call { resource, namespace, name, .. } = call;
     Access { verb, group: &resource.group, resource: &resource.plural, namespace, name, ..Default::default() }
 }

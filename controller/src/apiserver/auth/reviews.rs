@@ -57,7 +57,7 @@ impl ApiServer {
         let access = if of_path.is_null() {
             let [verb, group, resource, subresource, namespace, name] =
                 ["verb", "group", "resource", "subresource", "namespace", "name"].map(|field| of_resource.text(field));
-            Access { verb, group, resource, subresource, namespace, name, path: None }
+            Access { verb, group, resource, subresource, namespace, name, ..Default::default() }
         } else {
             Access { verb: of_path.text("verb"), path: Some(of_path.text("path")), ..Default::default() }
         };

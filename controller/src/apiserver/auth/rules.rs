@@ -17,6 +17,8 @@ pub(crate) struct Access<'a> {
     pub(crate) namespace: &'a str,
     pub(crate) name: &'a str,
     pub(crate) path: Option<&'a str>,
+    /// The only `spec.nodeName` that a request for a collection can match; empty if there is none.
+    pub(crate) node: &'a str,
 }
 
 impl<'a> Access<'a> {
@@ -25,8 +27,9 @@ impl<'a> Access<'a> {
         match self {
             Self { resource: "", .. } => Self { path: Some(path), ..self },
             Self { verb: "list" | "watch", name: "", .. } => {
-                Self { name: selected_name(query.get("fieldSelector")), ..self }
+                Self { name: selected(query, "metadata.name"), node: selected(query, "spec.nodeName"), ..self }
             }
+            Self { verb: "deletecollection", .. } => Self { node: selected(query, "spec.nodeName"), ..self },
             // A namespace counts as being in itself, so its own bindings apply to it.
             Self { group: "", resource: "namespaces", namespace: "", name, .. } => Self { namespace: name, ..self },
             _ => self,
@@ -53,11 +56,13 @@ impl<'a> Access<'a> {
     }
 }
 
-/// The only name that a field selector can match; empty if there is none.
-fn selected_name(selector: &str) -> &str {
+/// The only value of a field that a field selector can match; empty if there is none.
+fn selected<'a>(query: &'a Query, field: &str) -> &'a str {
+    let selector = query.get("fieldSelector");
     // After an escaped comma, what looks like a term is the rest of a value.
     let terms = selector.split(',').filter(|_| !selector.contains('\\'));
-    let names = terms.filter_map(|term| term.strip_prefix("metadata.name==").or(term.strip_prefix("metadata.name=")));
+    let values = terms.filter_map(|term| term.strip_prefix(field)?.strip_prefix('='));
+    let names = values.map(|value| value.strip_prefix('=').unwrap_or(value));
     names.min().filter(|name| !name.contains(['/', '%'])).unwrap_or_default()
 }
 

@@ -1,15 +1,18 @@
 //! Who requests, approves and signs a certificate.
 
+use super::MASTERS;
 use super::rules::Access;
-use crate::apiserver::ApiServer;
 use crate::apiserver::call::Call;
+use crate::apiserver::{ApiServer, certificates, clock};
 use crate::json::Json;
 use crate::objects::FieldError;
 use crate::objects::status::{Result, Status};
-use serde_json::Value;
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use serde_json::{Value, json};
 
 impl ApiServer {
-    /// Records who creates a CertificateSigningRequest, and checks who changes it.
+    /// Records who creates a CertificateSigningRequest, checks who changes it, and signs it with its approval.
     pub(crate) async fn prepare_signing_request(
         &self,
         call: &Call,
@@ -17,6 +20,13 @@ impl ApiServer {
         old: Option<&Value>,
     ) -> Result<()> {
         let Some(old) = old else {
+            let is_master = |request: certificates::Request| request.groups.iter().any(|group| group == MASTERS);
+            if new.text("spec.signerName") == certificates::CLIENT
+                && certificates::Request::of(new).is_ok_and(is_master)
+            {
+                let why = format!("use of {} signer with {MASTERS} group is not allowed", certificates::CLIENT);
+                return Err(Status::forbidden(&call.resource, new.name(), &why));
+            }
             // Approvers trust these fields.
             let user = call.user.to_json();
             for field in ["username", "uid", "groups", "extra"] {
@@ -38,11 +48,36 @@ impl ApiServer {
         for name in [signer, &domain] {
             let access = Access { verb, group: &call.resource.group, resource: "signers", name, ..Default::default() };
             if self.decide(&call.user, &access).await?.is_allowed {
+                // A dry run would hand out a certificate of which no record remains.
+                if verb == "approve" && self.has_controllers && !call.is_dry_run() {
+                    self.sign_request(new);
+                }
                 return Ok(());
             }
         }
         let why = format!("user not permitted to {verb} requests with signerName {signer:?}");
         Err(Status::forbidden(&call.resource, &call.name, &why))
+    }
+
+    /// Gives an approved request to a built-in signer its certificate, or the condition `Failed`.
+    fn sign_request(&self, request: &mut Value) {
+        let is_open = request.condition("Approved")["status"] == "True"
+            && ["Denied", "Failed"].iter().all(|verdict| request.condition(verdict).is_null())
+            && !request.has("status.certificate");
+        if !is_open || !certificates::SIGNERS.contains(&request.text("spec.signerName")) {
+            return;
+        }
+        match certificates::issue(&self.shared_keys, request, clock::of_machine()) {
+            Ok(pem) => request.set("status.certificate", BASE64_STANDARD.encode(pem)),
+            Err(why) => {
+                let now = clock::now().to_string();
+                let failed = json!({
+                    "type": "Failed", "status": "True", "reason": "SignerValidationFailure",
+                    "message": format!("{why:#}"), "lastUpdateTime": now, "lastTransitionTime": now,
+                });
+                request.push("status.conditions", failed);
+            }
+        }
     }
 }
 

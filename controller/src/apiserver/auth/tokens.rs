@@ -112,6 +112,7 @@ impl ApiServer {
         if request.has("spec.boundObjectRef") {
             self.bind_token(call, request.at("spec.boundObjectRef"), &mut private).await?;
         }
+        super::restriction::restrict_token(call, &request, &private)?;
         let (now, id) = (clock::now(), identity::random_uid());
         let expires = Time(now.0 + request.int("spec.expirationSeconds"));
         let token = self.sign(&json!({

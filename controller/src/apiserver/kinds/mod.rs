@@ -1,11 +1,15 @@
 //! What the server does for single kinds beyond the rules in `objects`, mostly because it needs the store for it.
 //!
-//! In reading order: the two steps here, `events`, `pods`, `pod_security`, `services`.
+//! In reading order: the two steps here, `events`, `pods`, `pod_security`, `nodes`, `services`, `endpoints`,
+//! `api_services`.
 
 mod events;
 mod pods;
 mod pod_security;
+pub(crate) mod nodes;
 pub(crate) mod services;
+mod endpoints;
+mod api_services;
 
 use super::call::Call;
 use super::{ApiServer, custom};
@@ -19,7 +23,12 @@ use serde_json::Value;
 impl ApiServer {
     /// Adds to an object what depends on other objects. Returns the guards and writes that go with it.
     pub(crate) async fn prepare(&self, call: &Call, new: &mut Value, old: Option<&Value>) -> Result<Txn> {
+        let before = old.unwrap_or(&Value::Null);
+        self.restrict_node(call, new, before).await?;
         match call.resource.builtin_kind() {
+            "Node" => return self.prepare_node(call, new, before).await,
+            "Lease" => return self.prepare_lease(new, before).await,
+            "APIService" if old.is_none() => self.prepare_api_service(call, new).await?,
             "Pod" => self.prepare_pod(call, new, old).await?,
             "Role" | "ClusterRole" | "RoleBinding" | "ClusterRoleBinding" => {
                 self.prevent_escalation(call, new, old).await?
@@ -42,6 +51,7 @@ impl ApiServer {
         match resource.builtin_kind() {
             "" => return custom::validate::validate(resource.schema(), new, old),
             "CustomResourceDefinition" => custom::crd::validate(new, old, &mut errors),
+            "APIService" => api_services::validate(new, &mut errors),
             "Deployment" | "ReplicaSet" if self.has_controllers && new.has(NODE) => {
                 errors.push(FieldError::forbidden(NODE, "only a bind sets it"));
             }

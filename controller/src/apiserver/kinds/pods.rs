@@ -6,9 +6,9 @@ use crate::apiserver::limits::WRITE_TRIES_MAX;
 use crate::apiserver::patch::Patch;
 use crate::apiserver::{ApiServer, selector};
 use crate::json::Json;
-use crate::objects::resources;
 use crate::objects::status::{Result, Status};
 use crate::objects::write::unchanged;
+use crate::objects::{account, resources};
 use crate::types::percent::IntOrPercent;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -19,6 +19,7 @@ const EVICTIONS: &str = "/mechi-control/_coord/evictions";
 impl ApiServer {
     pub(super) async fn prepare_pod(&self, call: &Call, pod: &mut Value, old: Option<&Value>) -> Result<()> {
         let Some(old) = old else {
+            self.require_account(call, pod).await?;
             self.enforce_pod_security(call, pod).await?;
             return self.set_priority(call, pod).await;
         };
@@ -27,6 +28,27 @@ impl ApiServer {
             return Err(Status::forbidden(&call.resource, pod.name(), why));
         }
         Ok(())
+    }
+
+    /// Gives a new pod its ServiceAccount. Returns whether that exists, or is not needed.
+    pub(crate) async fn admit_account(&self, pod: &mut Value) -> Result<bool> {
+        if !self.admits_service_accounts || account::is_mirror(pod) {
+            return Ok(true);
+        }
+        let found = self.read(&resources::named("serviceaccounts"), pod.namespace(), account::name(pod)).await?;
+        account::admit(pod, found.as_ref().map(|found| &found.object));
+        // The default account follows its namespace a moment later.
+        Ok(found.is_some() || account::name(pod) == "default")
+    }
+
+    async fn require_account(&self, call: &Call, pod: &mut Value) -> Result<()> {
+        // The error for a missing namespace follows.
+        if self.admit_account(pod).await? || self.namespace_of(call).await?.is_none() {
+            return Ok(());
+        }
+        let (namespace, name) = (&call.namespace, account::name(pod));
+        let why = format!("error looking up service account {namespace}/{name}: serviceaccount {name:?} not found");
+        Err(Status::forbidden(&call.resource, pod.name(), &why))
     }
 
     async fn set_priority(&self, call: &Call, pod: &mut Value) -> Result<()> {

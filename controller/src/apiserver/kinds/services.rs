@@ -1,4 +1,4 @@
-//! Gives services their cluster IPs and node ports. Nothing routes them.
+//! Gives services their cluster IPs and node ports.
 
 use crate::apiserver::ApiServer;
 use crate::apiserver::call::Call;

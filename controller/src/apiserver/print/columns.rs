@@ -43,6 +43,17 @@ pub(super) fn of(resource: &Resource, o: &Value) -> Cells {
         }
         "StatefulSet" => (cells![("Ready", ready)], template(o)),
         "CronJob" => (cells![("Schedule", o.text("spec.schedule"))], vec![]),
+        "APIService" => {
+            let service = match o.at("spec.service") {
+                Value::Null => "Local".to_owned(),
+                service => format!("{}/{}", service.text("namespace"), service.text("name")),
+            };
+            let available = match o.condition("Available") {
+                condition if condition["status"] == "False" => format!("False ({})", condition.text("reason")),
+                condition => or(condition.text("status"), "Unknown").to_owned(),
+            };
+            (cells![("Service", service), ("Available", available)], vec![])
+        }
         "RoleBinding" | "ClusterRoleBinding" => {
             (cells![("Role", format!("{}/{}", o.text("roleRef.kind"), o.text("roleRef.name")))], vec![])
         }

@@ -2,6 +2,7 @@
 
 use crate::apiserver::call::Call;
 use crate::apiserver::custom::rules;
+use crate::apiserver::kubelet::is_for_kubelet;
 use crate::apiserver::limits::WEBHOOK_SECONDS_MAX;
 use crate::apiserver::patch::Patch;
 use crate::apiserver::{ApiServer, selector, write};
@@ -20,7 +21,8 @@ pub(crate) enum Phase {
 }
 
 impl ApiServer {
-    /// Lets the webhooks of a phase see a write. `old` is null for a creation, and `new` for a deletion.
+    /// Lets the webhooks of a phase see a write. `old` is null for a creation, and `new` for a deletion. For a
+    /// connection to a pod, `new` has its options.
     pub(crate) async fn admit(&self, call: &Call, phase: Phase, new: &mut Value, old: &Value) -> Result<()> {
         // A broken webhook must not prevent its own removal.
         if call.resource.group == "admissionregistration.k8s.io" {
@@ -57,17 +59,20 @@ impl ApiServer {
             Err(why) => return failed(why),
         }
         let timeout = Duration::from_secs((hook.int("timeoutSeconds") as u64).min(WEBHOOK_SECONDS_MAX));
-        let response =
-            match super::call(&hook["clientConfig"], timeout, "admission.k8s.io/v1", "AdmissionReview", &request).await
-            {
-                Ok(response) => response,
-                Err(why) => return failed(format!("{why:#}")),
-            };
+        let review = ("admission.k8s.io/v1", "AdmissionReview");
+        let response = match self.call_webhook(&hook["clientConfig"], timeout, review, &request).await {
+            Ok(response) => response,
+            Err(why) if why.is::<super::Simulated>() => {
+                call.warn(format!("webhook {} is skipped: {why}", hook["name"]));
+                return Ok(());
+            }
+            Err(why) => return failed(format!("{why:#}")),
+        };
         response.texts("warnings").into_iter().for_each(|warning| call.warn(warning.to_owned()));
         if !response.is("allowed") {
             return Err(denial(hook, &response["status"]));
         }
-        if phase == Phase::Validating || !response.has("patch") || new.is_null() {
+        if phase == Phase::Validating || !response.has("patch") || new.is_null() || is_for_kubelet(call) {
             return Ok(());
         }
         let patch =
@@ -86,7 +91,9 @@ impl ApiServer {
     /// The request for a webhook, in a version that it asks for; `None` if the webhook does not apply.
     async fn request_for(&self, call: &Call, hook: &Value, new: &Value, old: &Value) -> Result<Option<Value>> {
         let (resource, object) = (&call.resource, if new.is_null() { old } else { new });
-        let operation = if old.is_null() {
+        let operation = if is_for_kubelet(call) {
+            "CONNECT"
+        } else if old.is_null() {
             "CREATE"
         } else if new.is_null() {
             "DELETE"
@@ -112,12 +119,16 @@ impl ApiServer {
         }
         let mut objects = [new.clone(), old.clone()];
         self.convert(resource, &mut objects, &asked.api_version()).await?;
-        let kind = |version| json!({"group": resource.group, "version": version, "kind": resource.kind});
+        let (kind, name) = match operation {
+            "CONNECT" => (new.text("kind"), &*call.name),
+            _ => (&*resource.kind, object.name()),
+        };
+        let kind = |version| json!({"group": resource.group, "version": version, "kind": kind});
         let plural = |version| json!({"group": resource.group, "version": version, "resource": resource.plural});
         Ok(Some(json!({
             "kind": kind(&asked.version), "resource": plural(&asked.version), "subResource": call.subresource,
             "requestKind": kind(&resource.version), "requestResource": plural(&resource.version),
-            "name": object.name(), "namespace": call.namespace, "operation": operation, "userInfo": call.user.to_json(),
+            "name": name, "namespace": call.namespace, "operation": operation, "userInfo": call.user.to_json(),
             "object": objects[0], "oldObject": objects[1], "dryRun": call.is_dry_run(),
         })))
     }

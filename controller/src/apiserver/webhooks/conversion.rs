@@ -30,7 +30,7 @@ impl ApiServer {
         {
             let failed =
                 |why| Status::internal(format!("conversion webhook for {} failed: {why:#}", resource.qualified()));
-            by_webhook(conversion, &mut others, api_version).await.map_err(failed)?;
+            by_webhook(self, conversion, &mut others, api_version).await.map_err(failed)?;
         }
         for object in others {
             if resource.builtin_kind() == "Event" {
@@ -50,10 +50,15 @@ impl ApiServer {
     }
 }
 
-async fn by_webhook(conversion: &Value, objects: &mut [&mut Value], api_version: &str) -> anyhow::Result<()> {
+async fn by_webhook(
+    api: &ApiServer,
+    conversion: &Value,
+    objects: &mut [&mut Value],
+    api_version: &str,
+) -> anyhow::Result<()> {
     let (client, timeout) = (conversion.at("webhook.clientConfig"), Duration::from_secs(WEBHOOK_SECONDS_MAX));
     let request = json!({"desiredAPIVersion": api_version, "objects": objects});
-    let response = super::call(client, timeout, "apiextensions.k8s.io/v1", "ConversionReview", &request).await?;
+    let response = api.call_webhook(client, timeout, ("apiextensions.k8s.io/v1", "ConversionReview"), &request).await?;
     anyhow::ensure!(response.text("result.status") == "Success", "{}", response.text("result.message"));
     let converted = response.items("convertedObjects");
     anyhow::ensure!(converted.len() == objects.len(), "it returned {} objects for {}", converted.len(), objects.len());

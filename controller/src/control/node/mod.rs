@@ -4,7 +4,8 @@
 //! In reading order: `health` (conditions and taints), `zone` (the brake on evictions), `evict` (evicts pods), and here
 //! the order of the steps.
 //!
-//! A node's heartbeat is a key under a lease that its agent renews, so a healthy node causes no writes. An agent that
+//! A node's heartbeat is a key. A simulated node has it under a lease of the store, so it causes no writes. For a
+//! kubelet the API server writes it, and removes it when the kubelet's Lease is not renewed any more. An agent that
 //! returns first writes its heartbeat and then its condition Ready; in the other order the controller would overwrite
 //! the condition. Each step is one transaction, computed from the result of the step before:
 //!

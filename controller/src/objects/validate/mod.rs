@@ -56,7 +56,7 @@ fn findings(resource: &Resource, subresource: &str, new: &Value, old: Option<&Va
         "Event" | "IPAddress" | "ClusterTrustBundle" | "CertificateSigningRequest" | "PodDisruptionBudget" => {
             Name::PathSegment
         }
-        _ if resource.group == RBAC => Name::PathSegment,
+        _ if resource.group == RBAC || kind == "APIService" => Name::PathSegment,
         _ => Name::Subdomain,
     };
     Report::of(kind, subresource, new, old, |object| {

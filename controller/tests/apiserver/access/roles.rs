@@ -52,7 +52,7 @@ async fn every_default_object_is_valid_and_a_second_start_writes_nothing() {
     let revision = admin.kv.with(|store| store.revision());
     Client::start_on(admin.kv.clone(), Options::default()).await;
     assert_eq!(admin.kv.with(|store| store.revision()), revision);
-    for (resource, count) in [("clusterroles", 68), ("clusterrolebindings", 49), ("roles", 7), ("rolebindings", 7)] {
+    for (resource, count) in [("clusterroles", 68), ("clusterrolebindings", 50), ("roles", 7), ("rolebindings", 7)] {
         let (_, list) = admin.get(&format!("/apis/{RBAC}/v1/{resource}")).await;
         assert_eq!(list["items"].as_array().unwrap().len(), count);
         for object in list["items"].as_array().unwrap() {

@@ -38,10 +38,13 @@ pub(crate) struct KubeApiserver {
     /// Requests are always authorized by roles
     #[arg(long, value_name = "MODE", value_parser = ["RBAC"])]
     authorization_mode: Option<String>,
-    /// Accepted without effect, like --advertise-address, --disable-admission-plugins and --service-account-*
+    /// With ServiceAccount, pods need no account and get no token; other names have no effect
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',', num_args = 0..=1)]
+    disable_admission_plugins: Vec<String>,
+    /// Accepted without effect, like --advertise-address and --service-account-*
     #[arg(long = "allow-privileged", value_name = "ANY", num_args = 0..=1, aliases = [
-        "advertise-address", "disable-admission-plugins", "service-account-issuer", "service-account-key-file",
-        "service-account-signing-key-file", "v",
+        "advertise-address", "service-account-issuer", "service-account-key-file", "service-account-signing-key-file",
+        "v",
     ])]
     ignored: Vec<String>,
 }
@@ -54,6 +57,7 @@ impl KubeApiserver {
         let socket = TcpListener::bind(address).await.with_context(|| format!("listen on {address}"))?;
         let mut options = Options::default();
         options.service_network = self.service_cluster_ip_range;
+        options.admits_service_accounts = !self.disable_admission_plugins.iter().any(|name| name == "ServiceAccount");
         let api = ApiServer::start(Store::at(self.etcd_servers).open()?, options).await?;
         tracing::info!(%address, "serves the API without controllers");
         tokio::select! {

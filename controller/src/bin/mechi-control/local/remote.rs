@@ -98,7 +98,11 @@ fn table(items: &[Value]) -> String {
             .map(|(cell, width)| cell.clone() + &" ".repeat(width.saturating_sub(cell.chars().count())));
         padded.collect::<Vec<_>>().join("   ") + "\n"
     };
-    rows.iter().map(line).collect()
+    let log = |item: &Value| -> String {
+        item.texts("log").iter().map(|line| format!("    | {}\n", line.replace(char::is_control, " "))).collect()
+    };
+    let logs = [String::new()].into_iter().chain(items.iter().map(log));
+    rows.iter().zip(logs).map(|(row, log)| line(row) + &log).collect()
 }
 
 /// Parses a duration such as `90s`, `5m` or `2h` into seconds.
