@@ -171,6 +171,9 @@ pub const FAKE_BATCH_MAX: usize = 100;
 /// Simulated nodes that share a lease. Their registrations, of three writes each, fit into one transaction.
 pub const NODES_PER_LEASE: usize = 42;
 
+/// Lease objects that a fleet renews in a second; a larger fleet renews each less often.
+pub(crate) const NODE_LEASE_RENEWALS_PER_SECOND_MAX: usize = 3;
+
 /// The longest time in a simulated pod's script: a day.
 pub const SCRIPT_DELAY_MS_MAX: u64 = 86_400_000;
 

@@ -1,42 +1,51 @@
 //! Simulated nodes, thousands in one process: each registers, keeps a heartbeat, and takes the pods that are bound to
 //! it through the stages of a script. All share one cache, and their writes are batched.
 //!
-//! In reading order: `script` (the stages of pods and their times), `pod` and `node` (what is written), `journal`, and
-//! here the fleet. Apart from the times of the next stages a fleet keeps no state: the next stage follows from the pod,
-//! so a restarted fleet continues with the pods that it finds.
+//! In reading order: `script` (the stages of pods and their times), `addresses`, `node`, `lease` and `pod` (what is
+//! written), `journal`, and here the fleet. Apart from the times of the next stages a fleet keeps no state: the next
+//! stage follows from the pod, so a restarted fleet continues with the pods that it finds.
 //!
 //! [`NODES_PER_LEASE`] nodes share a lease for their heartbeats, since the nodes of a process end together anyway. Like
-//! a kubelet, a node registers once: a deleted node stays deleted.
+//! a kubelet, a node registers once: a deleted node stays deleted. A fleet gives up a name that a real node has.
 
 pub mod script;
+mod addresses;
 mod node;
+mod lease;
 mod pod;
 mod journal;
 
+pub use node::HOSTNAME;
+
 use crate::audit::journals::Entry;
-use crate::cache::{Cache, Changes, ReflectorCache as _};
+use crate::cache::{Cache, Changes, Object, ReflectorCache as _};
 use crate::control::Now;
 use crate::keys::{Coord, Kind, ObjectKey};
-use crate::kv::{Error, LeaseId, Outcome, Txn};
+use crate::kv::{Error, Guard, LeaseId, Outcome, Txn};
 use crate::limits::{FAKE_BATCH_MAX, IN_FLIGHT_MAX, NODES_PER_LEASE};
 use crate::queue::{Priority, Queue};
-use crate::types::node::Node;
+use crate::types::node::{Namespace, Node};
 use crate::types::pod::{Pod, Resources};
 use crate::types::resource::{Resource as _, Stored};
+use addresses::Addresses;
 use journal::Journal;
+use lease::Turn;
 use pod::Stage;
-use script::Script;
+use script::{FullScript, Script};
 use std::collections::BTreeMap;
 
 /// The TTL of a heartbeat.
 pub const HEARTBEAT_TTL_MS: u64 = 10_000;
+
+/// The label of simulated nodes, with the value `true`.
+pub const SIMULATED: &str = "mechi.dev/simulated";
 
 /// The template of a fleet's nodes.
 #[derive(Clone, Debug, Default)]
 pub struct NodeTemplate {
     /// The capacity of each node: `cpu`, `memory`, `pods` and others.
     pub capacity: Resources,
-    /// Labels of each node, in addition to its host name.
+    /// Labels of each node, in addition to those of a kubelet.
     pub labels: BTreeMap<String, String>,
     /// The script of pods without an annotation.
     pub script: Script,
@@ -67,6 +76,9 @@ struct Member {
     /// The group of nodes with which it shares a lease.
     group: usize,
     is_registered: bool,
+    /// Whether it has had its labels and its address. A user may change them afterwards.
+    is_adopted: bool,
+    turn: Turn,
 }
 
 /// The next stage of a pod.
@@ -95,6 +107,8 @@ enum NextStep {
 #[derive(Clone, Debug, Default)]
 pub struct Fleet {
     template: NodeTemplate,
+    script: FullScript,
+    addresses: Addresses,
     members: BTreeMap<String, Member>,
     /// The nodes that are dead and will return, with that time in milliseconds.
     absent: BTreeMap<String, (Member, u64)>,
@@ -111,10 +125,20 @@ pub struct Fleet {
 impl Fleet {
     /// Creates nodes with these names. They register when they have a lease.
     pub fn new(template: NodeTemplate, names: impl IntoIterator<Item = String>) -> Self {
-        let member = |(n, name)| (name, Member { group: n / NODES_PER_LEASE, is_registered: false });
+        let names: Vec<String> = names.into_iter().collect();
+        let count = names.len();
+        let member = |(n, name)| {
+            let (group, turn) = (n / NODES_PER_LEASE, Turn::new(n, count));
+            (name, Member { group, is_registered: false, is_adopted: false, turn })
+        };
         let members: BTreeMap<String, Member> = names.into_iter().enumerate().map(member).collect();
         let leases = vec![None; members.len().div_ceil(NODES_PER_LEASE)];
-        Self { template, members, leases, ..Self::default() }
+        Self { script: template.script.into(), template, members, leases, ..Self::default() }
+    }
+
+    /// Replaces the template's script.
+    pub fn with_script(self, script: FullScript) -> Self {
+        Self { script, ..self }
     }
 
     /// Keeps a journal. The caller must take it ([`Fleet::take_journal`]) before it writes a planned transaction.
@@ -188,6 +212,9 @@ impl Fleet {
     /// Takes the changes of the cache.
     pub fn changed(&mut self, cache: &Cache, changes: &Changes) {
         for change in &changes.objects {
+            if let Some(key) = self.addresses.changed(change) {
+                self.queue.add(key, Priority::Change);
+            }
             let is_ours = |pod: &Stored<Pod>| self.members.contains_key(&pod.spec.node_name);
             match change.key.kind {
                 Kind::Pod if cache.get::<Pod>(change.key.namespace(), change.key.name()).is_some_and(is_ours) => {
@@ -197,8 +224,24 @@ impl Fleet {
                     self.timers.remove(&change.key);
                     self.stopped(&change.key);
                 }
-                Kind::Node => self.node(change.key.name()),
+                Kind::Node => {
+                    let name = change.key.name();
+                    self.node(name);
+                    if matches!(&change.new, Some(Object::Node(node)) if node::is_real(node))
+                        && self.kill(name).is_some()
+                    {
+                        tracing::warn!(node = name, "a real node has this name, so it is not simulated");
+                    }
+                }
+                Kind::Namespace if change.key.name() == lease::NAMESPACE => {
+                    self.members.keys().for_each(|name| self.queue.add(lease::key(name), Priority::Review));
+                }
                 _ => {}
+            }
+        }
+        for change in cache.any_changes(changes) {
+            if lease::is_key(change.key) && self.members.contains_key(change.key.name()) {
+                self.queue.add(change.key.clone(), Priority::Review);
             }
         }
         for coord in &changes.coords {
@@ -253,23 +296,52 @@ impl Fleet {
     fn plan_key(&mut self, cache: &Cache, key: &ObjectKey, now: Now) -> NextStep {
         match key.kind {
             Kind::Node => self.plan_node(cache, key.name(), now).map_or(NextStep::Nothing, NextStep::Write),
-            _ => self.plan_pod(cache, key, now),
+            Kind::Pod => self.plan_pod(cache, key, now),
+            _ => self.plan_lease(cache, key.name(), now),
         }
     }
 
     fn plan_node(&mut self, cache: &Cache, name: &str, now: Now) -> Option<Txn> {
+        let node = cache.get::<Node>("", name);
+        if node.is_some_and(|node| node::is_real(node)) {
+            // A heartbeat of this fleet would hide the real node's death.
+            let key = crate::keys::heartbeat(name);
+            let held = cache.coord(&key).filter(|held| self.leases.contains(&Some(held.lease)))?;
+            return Some(
+                Txn::new().guard(Guard::Seen { key: key.clone().into(), modified: held.modified }).delete(key),
+            );
+        }
         let member = self.members.get_mut(name)?;
         let lease = self.leases[member.group]?;
-        let node = cache.get::<Node>("", name);
-        if node.is_some() && !member.is_registered {
+        let Some(node) = node else {
+            let is_due = !member.is_registered && cache.at() != 0;
+            return is_due
+                .then(|| node::register(cache, name, &self.template, &mut self.addresses, lease, now.time))?;
+        };
+        if !member.is_registered {
             member.is_registered = true;
             self.counters.registered += 1;
         }
-        match node {
-            Some(node) => node::update_existing(cache, node, lease, now.time),
-            None if member.is_registered || cache.at() == 0 => None,
-            None => node::register(cache, name, &self.template, lease, now.time),
+        if let Some(txn) = node::beat(cache, node, lease) {
+            return Some(txn);
         }
+        if !member.is_adopted {
+            match node::adopt(node, &self.template, &mut self.addresses) {
+                None => member.is_adopted = true,
+                txn => return txn,
+            }
+        }
+        self.queue.add(lease::key(name), Priority::Review);
+        node::report(node, &mut self.addresses, now.time)
+    }
+
+    fn plan_lease(&self, cache: &Cache, name: &str, now: Now) -> NextStep {
+        let (node, namespace) = (cache.get::<Node>("", name), cache.get::<Namespace>("", lease::NAMESPACE));
+        let (Some(member), Some(node), Some(namespace)) = (self.members.get(name), node, namespace) else {
+            return NextStep::Nothing;
+        };
+        let later = NextStep::Later(now.ms + member.turn.wait_ms(now.time));
+        lease::renew(cache, node, namespace, member.turn, now.time).map_or(later, NextStep::Write)
     }
 
     fn plan_pod(&mut self, cache: &Cache, key: &ObjectKey, now: Now) -> NextStep {
@@ -279,10 +351,13 @@ impl Fleet {
             self.stopped(key);
             return NextStep::Nothing;
         };
+        if let Some(txn) = pod::readdress(pod, cache, &mut self.addresses) {
+            return NextStep::Write(txn);
+        }
         let own = pod.metadata.annotations.get(script::ANNOTATION);
-        let script = match own.map_or(Ok(self.template.script), |own| self.template.script.amended(own)) {
+        let script = match own.map_or(Ok(self.script), |own| self.script.amended(own)) {
             Ok(script) => script,
-            Err(_) if pod.metadata.is_terminating() => self.template.script,
+            Err(_) if pod.metadata.is_terminating() => self.script,
             Err(_) if pod.has_ended() => return NextStep::Nothing,
             Err(why) => {
                 self.stopped(key);
@@ -310,9 +385,10 @@ impl Fleet {
         }
         match stage {
             Stage::Start | Stage::BecomeReady => self.starts(key, pod),
-            Stage::Fail | Stage::Crash | Stage::Go => self.stopped(key),
+            Stage::Succeed | Stage::Fail | Stage::Crash | Stage::Terminate | Stage::Go => self.stopped(key),
         }
-        pod::play(stage, pod, &script, now.time).map_or(NextStep::Nothing, NextStep::Write)
+        pod::play(stage, pod, &script, (cache, &mut self.addresses), now.time)
+            .map_or(NextStep::Nothing, NextStep::Write)
     }
 
     /// Takes the response to a transaction.

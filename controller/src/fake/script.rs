@@ -1,7 +1,7 @@
 //! The script of a pod on a simulated node: its stages and their times, as text for a flag or an annotation.
 //!
 //! `start=100ms,ready=1s,fail=5s@10%`: running after 100 ms, ready a second later, and one of ten pods fails 5 s after
-//! that.
+//! that. [`FullScript`] adds how containers exit: `succeed=2s`, `succeed=never`, `exit=42`.
 
 use crate::kv::Revision;
 use crate::limits::SCRIPT_DELAY_MS_MAX;
@@ -48,19 +48,80 @@ impl Default for Script {
 /// An invalid script.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{0:?} is no stage of a script: expected start=TIME, ready=TIME, ready=never, stop=TIME, fail=TIME or crash=TIME, the last two with @PERCENT% for some pods only"
+    "{0:?} is no stage of a script: expected start=TIME, ready=TIME, ready=never, stop=TIME, fail=TIME or crash=TIME, \
+     the last two with @PERCENT% for some pods only; succeed=TIME, succeed=never, or exit=CODE from 1 to 255"
 )]
 pub struct Malformed(String);
+
+/// A [`Script`] that also says how containers exit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FullScript {
+    pub(super) stages: Script,
+    pub(super) success: Success,
+    /// Of containers that fail or crash.
+    pub(super) exit_code: i32,
+}
+
+/// When a pod succeeds that has no fault, and whose `restartPolicy` is Never or OnFailure.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Success {
+    /// Soon if a Job or Helm waits for it, and otherwise never.
+    IfAwaited,
+    /// So many milliseconds after it became ready.
+    After(u64),
+    Never,
+}
+
+impl From<Script> for FullScript {
+    fn from(stages: Script) -> Self {
+        Self { stages, success: Success::IfAwaited, exit_code: 1 }
+    }
+}
+
+impl Default for FullScript {
+    fn default() -> Self {
+        Script::default().into()
+    }
+}
+
+impl FullScript {
+    /// This script with the parts that the text names replaced.
+    ///
+    /// - Errors: the first invalid part.
+    pub fn amended(mut self, text: &str) -> Result<Self, Malformed> {
+        for_each_part(text, |part| self.set(part)).map(|()| self)
+    }
+
+    fn set(&mut self, part: &str) -> Option<()> {
+        match part.split_once('=')? {
+            ("succeed", "never") => self.success = Success::Never,
+            ("succeed", time) => self.success = Success::After(milliseconds(time)?),
+            ("exit", code) => self.exit_code = code.parse::<u8>().ok().filter(|code| *code != 0)?.into(),
+            _ => self.stages.set(part)?,
+        }
+        Some(())
+    }
+}
+
+impl FromStr for FullScript {
+    type Err = Malformed;
+
+    fn from_str(text: &str) -> Result<Self, Malformed> {
+        Self::default().amended(text)
+    }
+}
+
+fn for_each_part(text: &str, mut set: impl FnMut(&str) -> Option<()>) -> Result<(), Malformed> {
+    let mut parts = text.split(',').map(str::trim).filter(|part| !part.is_empty());
+    parts.try_for_each(|part| set(part).ok_or_else(|| Malformed(part.to_owned())))
+}
 
 impl Script {
     /// This script with the parts that the text names replaced.
     ///
     /// - Errors: the first invalid part.
     pub fn amended(mut self, text: &str) -> Result<Self, Malformed> {
-        for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
-            self.set(part).ok_or_else(|| Malformed(part.to_owned()))?;
-        }
-        Ok(self)
+        for_each_part(text, |part| self.set(part)).map(|()| self)
     }
 
     fn set(&mut self, part: &str) -> Option<()> {
@@ -134,9 +195,32 @@ impl fmt::Display for Script {
     }
 }
 
+impl fmt::Display for FullScript {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.stages)?;
+        match self.success {
+            Success::IfAwaited => {}
+            Success::After(ms) => write!(f, ",succeed={ms}ms")?,
+            Success::Never => write!(f, ",succeed=never")?,
+        }
+        if self.exit_code == 1 { Ok(()) } else { write!(f, ",exit={}", self.exit_code) }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_full_script_survives_formatting_and_refuses_other_exit_codes_than_1_to_255() {
+        for text in ["", "succeed=2s,exit=255", "succeed=never,fail=1s@5%"] {
+            let script: FullScript = text.parse().expect("a script");
+            assert_eq!(script.to_string().parse(), Ok(script));
+        }
+        for text in ["exit=0", "exit=256", "exit=-1", "exit=", "succeed=soon", "succeed"] {
+            assert_eq!(text.parse::<FullScript>(), Err(Malformed(text.to_owned())));
+        }
+    }
 
     #[test]
     fn a_script_survives_formatting_and_parsing() {

@@ -5,13 +5,13 @@ use crate::api::change::{self, Deletion};
 use crate::api::read;
 use crate::audit::journals::Journals;
 use crate::cache::{Reflector, Request};
+use crate::json::Json;
 use crate::keys;
 use crate::kv::memory::Memory;
 use crate::types::meta::ObjectMeta;
-use crate::types::node::Namespace;
 use crate::types::quantity::Quantity;
 use crate::types::time::Time;
-use serde_json::json;
+use serde_json::{Value, json};
 
 struct World {
     store: Memory,
@@ -272,4 +272,217 @@ fn the_journal_records_every_start_and_end_of_a_container() {
     world.store.txn(&txn).expect("written");
     world.pass(300);
     assert_eq!(runs(&mut world), (0, 0, 9));
+}
+
+impl World {
+    /// Stores a pod on a node with a restart policy and further fields.
+    fn put_pod(&mut self, name: &str, node: &str, policy: &str, more: &[(&str, Value)]) {
+        let mut pod = json!({
+            "metadata": {"name": name, "namespace": "a"}, "status": {"phase": "Pending"},
+            "spec": {"containers": [{"name": "c", "image": "i"}], "nodeName": node, "restartPolicy": policy},
+        });
+        more.iter().for_each(|(path, value)| pod.set(path, value.clone()));
+        self.store
+            .txn(&Txn::new().put(ObjectKey::new(Kind::Pod, "a", name).to_string(), pod.to_string()))
+            .expect("written");
+    }
+
+    fn put_node(&mut self, node: &Value) {
+        let key = ObjectKey::new(Kind::Node, "", node.name()).to_string();
+        self.store.txn(&Txn::new().put(key, node.to_string())).expect("written");
+    }
+
+    fn node(&self, name: &str) -> &Stored<Node> {
+        self.cache.get("", name).expect("it is there")
+    }
+
+    fn node_lease(&self, name: &str) -> Option<Value> {
+        let item = self.store.get(lease::key(name).to_string().as_bytes())?;
+        Some(serde_json::from_slice(&item.value).expect("JSON"))
+    }
+
+    fn create_lease_namespace(&mut self) {
+        let namespace: Namespace = read(br#"{"metadata": {"name": "kube-node-lease"}}"#, true).expect("a namespace");
+        let (_, txn) = change::make(namespace, "l".to_owned(), None, &[], Time(0)).expect("a namespace");
+        self.store.txn(&txn).expect("written");
+    }
+
+    fn exit_code(&self, name: &str) -> Option<i32> {
+        let pod = self.pod(name).expect("it is there");
+        let status = &pod.status.container_statuses[0];
+        status.state.terminated.as_ref().or(status.last_state.terminated.as_ref()).map(|ended| ended.exit_code)
+    }
+}
+
+fn of_job() -> (&'static str, Value) {
+    let owner = json!({"apiVersion": "batch/v1", "kind": "Job", "name": "j", "uid": "j", "controller": true});
+    ("metadata.ownerReferences", json!([owner]))
+}
+
+fn scripted(script: &str) -> (&'static str, Value) {
+    ("metadata.annotations", json!({script::ANNOTATION: script}))
+}
+
+#[test]
+fn new_nodes_and_those_of_an_earlier_version_get_a_kubelets_labels_which_a_user_may_then_remove() {
+    let mut world = World::new(2, "");
+    world.fleet.template.labels.insert("disk".to_owned(), "ssd".to_owned());
+    world.put_node(&json!({
+        "metadata": {"name": "n1"},
+        "status": {
+            "nodeInfo": {"kubeletVersion": "mechi-fake-0.1.0"},
+            "addresses": [{"type": "InternalIP", "address": "127.0.0.1"}],
+        },
+    }));
+    world.pass(100);
+    for name in ["n0", "n1"] {
+        let (node, label) = (world.node(name), |label: &str| world.node(name).metadata.labels[label].as_str());
+        let names = ["kubernetes.io/os", "beta.kubernetes.io/os", HOSTNAME, SIMULATED, "disk"];
+        assert_eq!(names.map(label), ["linux", "linux", name, "true", "ssd"]);
+        assert_eq!(label("kubernetes.io/arch"), node.status.node_info.architecture);
+        assert!(node.is_ready() && addresses::of_node(node).is_some() && node.status.addresses.len() == 2, "{node:?}");
+    }
+    let mut bare = json!(world.node("n0").to_object());
+    bare.set("metadata.labels.disk", Value::Null);
+    world.put_node(&bare);
+    world.pass(100);
+    assert!(!world.node("n0").metadata.labels.contains_key("disk"));
+}
+
+#[test]
+fn a_real_node_with_the_name_of_a_simulated_one_and_its_pods_are_left_alone() {
+    let mut world = World::new(2, "start=0ms");
+    world.create_lease_namespace();
+    world.put_node(&json!({"metadata": {"name": "n0"}, "status": {"nodeInfo": {"kubeletVersion": "v1.34.3"}}}));
+    world.bind("early", "n0", None);
+    world.pass(100);
+    // A kubelet takes over a node that was simulated.
+    let mut taken = json!(world.node("n1").to_object());
+    taken.set("status.daemonEndpoints.kubeletEndpoint.Port", 10_250);
+    world.put_node(&taken);
+    world.bind("late", "n1", None);
+    world.pass(100);
+    assert_eq!([world.phase("early").0, world.phase("late").0], ["Pending", "Pending"]);
+    assert!(["n0", "n1"].iter().all(|name| world.cache.coord(&keys::heartbeat(name)).is_none()));
+    assert!(world.node("n0").metadata.labels.is_empty() && world.node_lease("n0").is_none());
+    world.store.txn(&Txn::new().delete(world.node("n0").key().to_string())).expect("written");
+    let revision = world.store.revision();
+    world.pass(40_000);
+    assert_eq!(world.store.revision(), revision);
+}
+
+#[test]
+fn a_node_owns_a_lease_that_it_renews_in_time_until_it_is_killed() {
+    let mut world = World::new(2, "");
+    world.pass(50);
+    world.create_lease_namespace();
+    world.pass(50);
+    let first = world.node_lease("n0").expect("it is there");
+    assert_eq!(first.items("metadata.ownerReferences")[0].text("uid"), world.node("n0").metadata.uid);
+    let spec = json!({"holderIdentity": "n0", "leaseDurationSeconds": 40, "renewTime": "2027-01-15T08:00:00.000000Z"});
+    assert_eq!(first["spec"], spec);
+    let revision = world.store.revision();
+    world.fleet.kill("n0");
+    world.pass(91_000);
+    let renewed: Time = world.node_lease("n1").expect("it is there").text("spec.renewTime").parse().expect("a time");
+    assert!(world.now().time.0 - renewed.0 <= 30);
+    assert_eq!((world.node_lease("n0"), world.store.revision()), (Some(first), revision + 3));
+    world.store.txn(&Txn::new().delete(lease::key("n1").to_string())).expect("written");
+    world.pass(50);
+    assert!(world.node_lease("n1").is_some());
+}
+
+#[test]
+fn a_large_fleet_renews_three_leases_a_second() {
+    let mut world = World::new(300, "");
+    world.create_lease_namespace();
+    world.pass(500);
+    let versions = |world: &World| -> i64 {
+        let version =
+            |n| world.store.get(lease::key(&format!("n{n}")).to_string().as_bytes()).expect("a Lease").version;
+        (0..300).map(version).sum()
+    };
+    let before = versions(&world);
+    world.pass(10_000);
+    assert!((27..=33).contains(&(versions(&world) - before)), "{}", versions(&world) - before);
+}
+
+#[test]
+fn pods_that_were_created_together_get_distinct_addresses_and_a_duplicate_is_replaced() {
+    let mut world = World::new(2, "start=0ms");
+    let pod = |n: usize| {
+        let spec = json!({"containers": [{"name": "c", "image": "i"}], "nodeName": format!("n{}", n % 2)});
+        json!({"metadata": {"name": format!("p{n}"), "namespace": "a"}, "spec": spec}).to_string()
+    };
+    let key = |n| ObjectKey::new(Kind::Pod, "a", &format!("p{n}")).to_string();
+    world.store.txn(&(0..100).fold(Txn::new(), |txn, n| txn.put(key(n), pod(n)))).expect("written");
+    world.put_pod("host", "n0", "Always", &[("spec.hostNetwork", json!(true))]);
+    world.pass(100);
+    let address = |world: &World, name: &str| world.pod(name).expect("it is there").status.pod_ip.clone();
+    let first = address(&world, "p0");
+    // Another fleet has drawn the same address.
+    world.put_pod("twin", "n1", "Always", &[("status", json!({"phase": "Running", "podIP": first}))]);
+    world.pass(100);
+    let host = |name: &str| addresses::of_node(world.node(name)).expect("an address").to_string();
+    let pods = (0..100).map(|n| address(&world, &format!("p{n}")));
+    let all: std::collections::BTreeSet<_> = pods.chain([host("n0"), host("n1"), address(&world, "twin")]).collect();
+    assert!(all.len() == 103 && all.iter().all(|one| addresses::parse(one).is_some()), "{all:?}");
+    assert_eq!((address(&world, "p0"), address(&world, "host")), (first, host("n0")));
+    assert_eq!(world.pod("p1").expect("it is there").status.host_ip, host("n1"));
+}
+
+#[test]
+fn pods_of_jobs_and_hooks_succeed_and_others_only_by_script() {
+    let mut world = World::new(1, "");
+    let init = json!([{"name": "setup", "image": "i"}, {"name": "proxy", "image": "i", "restartPolicy": "Always"}]);
+    world.put_pod("job", "n0", "OnFailure", &[of_job(), ("spec.initContainers", init)]);
+    world.put_pod("hook", "n0", "Never", &[("metadata.annotations", json!({"helm.sh/hook": "test"}))]);
+    world.put_pod("asked", "n0", "Never", &[scripted("succeed=200ms")]);
+    world.put_pod("plain", "n0", "Never", &[]);
+    world.put_pod("kept", "n0", "Never", &[of_job(), scripted("succeed=never")]);
+    world.put_pod("server", "n0", "Always", &[scripted("succeed=0ms")]);
+    let init_codes = |world: &World| -> Vec<Option<i32>> {
+        let statuses = &world.pod("job").expect("it is there").status.init_container_statuses.clone();
+        statuses.iter().map(|one| one.state.terminated.as_ref().map(|ended| ended.exit_code)).collect()
+    };
+    world.pass(200);
+    assert_eq!(init_codes(&world), [Some(0), None]);
+    world.pass(2_000);
+    assert_eq!(init_codes(&world), [Some(0), Some(0)]);
+    for name in ["job", "hook", "asked"] {
+        assert_eq!((world.phase(name), world.exit_code(name)), (("Succeeded".to_owned(), false, 0), Some(0)), "{name}");
+    }
+    for name in ["plain", "kept", "server"] {
+        assert_eq!(world.phase(name), ("Running".to_owned(), true, 0), "{name}");
+    }
+}
+
+#[test]
+fn a_failed_container_has_its_scripts_exit_code_and_is_restarted_only_on_failure() {
+    let mut world = World::new(1, "");
+    world.put_pod("never", "n0", "Never", &[of_job(), scripted("fail=1s,exit=42")]);
+    world.put_pod("crash", "n0", "Never", &[of_job(), scripted("crash=1s")]);
+    world.put_pod("again", "n0", "OnFailure", &[of_job(), scripted("fail=1s,exit=3")]);
+    (0..20).for_each(|n| world.put_pod(&format!("flaky{n}"), "n0", "OnFailure", &[of_job(), scripted("fail=0ms@30%")]));
+    world.pass(4_000);
+    let end = |name| (world.phase(name).0, world.phase(name).2, world.exit_code(name));
+    assert_eq!(end("never"), ("Failed".to_owned(), 0, Some(42)));
+    assert_eq!(end("crash"), ("Failed".to_owned(), 0, Some(1)));
+    assert_eq!(end("again"), ("Running".to_owned(), 2, Some(3)));
+    world.pass(70_000);
+    let flaky: Vec<_> = (0..20).map(|n| world.phase(&format!("flaky{n}"))).collect();
+    assert!(flaky.iter().all(|one| one.0 == "Succeeded") && flaky.iter().any(|one| one.2 > 0), "{flaky:?}");
+}
+
+#[test]
+fn a_deleted_pod_of_a_job_shows_its_end_while_a_finalizer_holds_it() {
+    let mut world = World::new(1, "");
+    let held = ("metadata.finalizers", json!(["batch.kubernetes.io/job-tracking"]));
+    world.put_pod("p", "n0", "Never", &[of_job(), scripted("succeed=never"), held]);
+    world.pass(500);
+    let txn = change::delete(&world.pod("p").expect("is there"), &Deletion::default(), world.now().time);
+    world.store.txn(&txn.expect("may").expect("is there")).expect("written");
+    world.pass(500);
+    assert_eq!((world.phase("p").0.as_str(), world.exit_code("p")), ("Failed", Some(143)));
+    assert_eq!(world.pod("p").expect("is there").metadata.deletion_grace_period_seconds, Some(0));
 }

@@ -65,6 +65,9 @@ pub(crate) const SCRAPE_MAX: Duration = Duration::from_secs(5);
 /// Simulated nodes of one process.
 pub(crate) const NODES_MAX: usize = 100_000;
 
+/// Labels in `--node-labels`.
+pub(crate) const NODE_LABELS_MAX: usize = 100;
+
 /// An audit without `--follow` fails if the store sends nothing for so long.
 pub(crate) const AUDIT_SILENCE_MAX: Duration = Duration::from_secs(60);
 

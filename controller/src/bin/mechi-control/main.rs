@@ -38,7 +38,7 @@ use limits::{NODES_MAX, STACK_BYTES};
 use local::envtest;
 use local::remote::{self, Output, Remote};
 use mechi_controller::apiserver::clock;
-use mechi_controller::fake::script::Script;
+use mechi_controller::fake::script::FullScript;
 use mechi_controller::fake::{Fleet, NodeTemplate};
 use mechi_controller::types::quantity::Quantity;
 use metrics::Metrics;
@@ -178,17 +178,21 @@ struct NodeShape {
     /// Pod capacity of each node
     #[arg(long, default_value = "110", value_parser = quantity)]
     pods: Quantity,
-    /// Stages of pods: start=100ms,ready=100ms,stop=100ms,fail=5s@10%,crash=1m@1%; a pod's annotation mechi.dev/script
-    /// overrides parts of it
+    /// Stages of pods: start=100ms,ready=100ms,stop=100ms,fail=5s@10%,crash=1m@1%,exit=1,succeed=1s; a pod's annotation
+    /// mechi.dev/script overrides parts of it
     #[arg(long, default_value_t)]
-    script: Script,
+    script: FullScript,
+    /// Labels of each simulated node, in addition to those of a kubelet
+    #[arg(long, value_name = "NAME=VALUE,...", value_parser = nodes::labels)]
+    node_labels: Option<mechi_controller::types::selector::Labels>,
 }
 
 impl NodeShape {
     fn fleet(&self, names: impl IntoIterator<Item = String>) -> Fleet {
         let capacity = [("cpu", &self.cpu), ("memory", &self.memory), ("pods", &self.pods)];
         let capacity = capacity.map(|(name, amount)| (name.to_owned(), amount.clone())).into();
-        Fleet::new(NodeTemplate { capacity, script: self.script, ..NodeTemplate::default() }, names)
+        let labels = self.node_labels.clone().unwrap_or_default();
+        Fleet::new(NodeTemplate { capacity, labels, ..NodeTemplate::default() }, names).with_script(self.script)
     }
 }
 

@@ -3,13 +3,16 @@
 
 use crate::clock::Clock;
 use crate::journal::Journal;
-use crate::limits::{HEARTBEAT_ANSWER_MAX, MEASURE_MS};
+use crate::limits::{HEARTBEAT_ANSWER_MAX, MEASURE_MS, NODE_LABELS_MAX};
 use crate::metrics::Metrics;
 use crate::watcher::Watcher;
+use mechi_controller::api::validate;
 use mechi_controller::apiserver::faults::Outage;
 use mechi_controller::cache::Cache;
-use mechi_controller::fake::{Fleet, HEARTBEAT_TTL_MS};
+use mechi_controller::fake::{Fleet, HEARTBEAT_TTL_MS, HOSTNAME, SIMULATED};
 use mechi_controller::kv::{Error, Kv, LeaseId};
+use mechi_controller::types::meta::ObjectMeta;
+use mechi_controller::types::selector::Labels;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
@@ -24,6 +27,26 @@ const RETRY: Duration = Duration::from_millis(500);
 
 /// Granted leases that the fleet has not received yet.
 const LEASES_QUEUE: usize = 64;
+
+/// Parses the flag `--node-labels`.
+pub(crate) fn labels(text: &str) -> Result<Labels, String> {
+    let mut meta = ObjectMeta { name: "node".to_owned(), ..ObjectMeta::default() };
+    for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
+        let (name, value) = part.split_once('=').ok_or_else(|| format!("{part:?} is not NAME=VALUE"))?;
+        if [HOSTNAME, SIMULATED].contains(&name) {
+            return Err(format!("each node sets {name} itself"));
+        }
+        if meta.labels.insert(name.to_owned(), value.to_owned()).is_some() {
+            return Err(format!("{name:?} is given twice"));
+        }
+        if meta.labels.len() > NODE_LABELS_MAX {
+            return Err(format!("there are more than {NODE_LABELS_MAX} labels"));
+        }
+    }
+    let mut errors = Vec::new();
+    validate::metadata(&meta, false, &mut errors);
+    errors.first().map_or(Ok(meta.labels), |error| Err(error.to_string()))
+}
 
 /// Runs a fleet until `stop`, or until its journal cannot be written. The objects stay in the store, and the heartbeats
 /// expire. The nodes that come from `killed` die.
@@ -146,6 +169,30 @@ async fn keep<K: Kv>(kv: K, group: usize, offset: Duration, tell: mpsc::Sender<(
                     wait = RETRY;
                 }
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn node_labels_that_no_node_could_have_are_refused_by_name() {
+        let expected = [("example.com/disk", "ssd"), ("role", "")].map(|(name, value)| (name.into(), value.into()));
+        assert_eq!(labels("example.com/disk=ssd, role="), Ok(expected.into()));
+        let many: String = (0..=NODE_LABELS_MAX).map(|n| format!("l{n}=x,")).collect();
+        for (text, why) in [
+            ("disk", "\"disk\" is not NAME=VALUE"),
+            ("a=b c", "Invalid value: \"b c\""),
+            ("-a=b", "Invalid value: \"-a\""),
+            ("a=b,a=c", "\"a\" is given twice"),
+            ("kubernetes.io/hostname=x", "sets kubernetes.io/hostname itself"),
+            ("mechi.dev/simulated=false", "sets mechi.dev/simulated itself"),
+            (&many, "more than 100 labels"),
+        ] {
+            let error = labels(text).expect_err(text);
+            assert!(error.contains(why), "{error}");
         }
     }
 }
