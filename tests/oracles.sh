@@ -113,10 +113,21 @@ fetch_kubectl() {
   install -D -t "$out" kubectl/kubectl
 }
 
-fetch_kube_apiserver() {
+fetch_kubernetes() { # fetch_kubernetes PACKAGE PROGRAM...
   MAMBA_REGISTER_ENVS=false micromamba create --yes --root-prefix "$PWD/cache" --prefix "$PWD/root" \
-    --override-channels -c conda-forge --no-deps kubernetes-server=1.34.3
-  install -D -t "$out" root/bin/kube-apiserver
+    --override-channels -c conda-forge --no-deps "$1=1.34.3"
+  (cd root/bin && install -D -t "$out" "${@:2}")
+}
+
+# The tests' machines see this folder in their /usr.
+fetch_container_runtime() {
+  local folder
+  debian containerd runc containernetworking-plugins busybox-static nftables iptables iproute2
+  for folder in bin sbin lib; do
+    if [ -d root/$folder ]; then cp -a root/$folder root/usr; fi
+  done
+  ln -sf xtables-nft-multi root/usr/sbin/iptables
+  mv root/usr "$out"
 }
 
 fetch_protoc() {
@@ -176,8 +187,12 @@ want prometheus prometheus fetch_program prometheus prometheus
 want proxies 'haproxy nginx' fetch_proxies
 want postgresql 'bin/initdb bin/postgres' fetch_postgresql
 want kubectl-1.37 kubectl fetch_kubectl
-# Only conda-forge has it. Without micromamba, the comparison with it reports that it lacks this program.
-if type -P micromamba >/dev/null; then want kube-apiserver-1.34.3 kube-apiserver fetch_kube_apiserver; fi
+# Only conda-forge has them. Without micromamba, the tests report that they lack these programs.
+if type -P micromamba >/dev/null; then
+  want kube-apiserver-1.34.3 kube-apiserver fetch_kubernetes kubernetes-server kube-apiserver
+  want kubelet-1.34.3 'kubelet kube-proxy' fetch_kubernetes kubernetes-node kubelet kube-proxy
+  want container-runtime 'bin/containerd bin/busybox sbin/nft lib/cni/ptp' fetch_container_runtime
+fi
 want protoc bin/protoc fetch_protoc
 want etcd-client-0.21.1 Cargo.toml fetch_etcd_client
 want python 'bin/python etcd3-0.12.0' fetch_python

@@ -3,10 +3,11 @@
 //! In reading order: the command line here, `store` (connects to the store), `migrate` (checks and migrates the stored
 //! data), `watcher` (keeps a cache up to date), `role`, `election` and `replica` (a replica that takes part in an
 //! election), `scheduler` and `controllers` (the roles), `nodes` (simulated nodes) and their `journal`, `events`,
-//! `audit`, `demo`, `local` (everything in one process), `metrics` and
-//! `http`, `log`, `memory`, `limits`.
+//! `audit`, `demo`, `node` (a real node), `local` (everything in one process), `metrics` and `http`, `log`, `memory`,
+//! `files`, `limits`.
 
 mod address;
+mod files;
 mod limits;
 mod memory;
 mod log;
@@ -23,6 +24,7 @@ mod journal;
 mod events;
 mod audit;
 mod demo;
+mod node;
 mod local;
 mod metrics;
 mod http;
@@ -64,6 +66,8 @@ struct Arguments {
 enum Command {
     /// Runs a whole control plane for kubectl, in memory or on a store, prints the path of its kubeconfig, and waits for Ctrl-C
     Up(Box<local::up::Up>),
+    /// Makes this machine a node that runs real containers, until Ctrl-C; it needs root
+    Node(Box<node::Command>),
     /// Runs a command against a new control plane, perhaps under faults, and removes everything afterwards
     Test(Box<local::test::Test>),
     /// Lists the objects that are not in their desired state, with reason, duration and next step
@@ -312,7 +316,8 @@ async fn run(mut command: Command) -> Result<bool> {
         Command::Nodes(arguments) => Some(&arguments.serve),
         _ => None,
     };
-    let mut stop = stop_signal(serve.is_some_and(|serve| serve.with_parent))?;
+    let has_parent = matches!(&command, Command::Node(node) if node.has_parent());
+    let mut stop = stop_signal(has_parent || serve.is_some_and(|serve| serve.with_parent))?;
     let metrics = Arc::new(Metrics::default());
     match command {
         Command::Run { store, mut roles, audit_queues, events, identity, election, serve } => {
@@ -370,6 +375,7 @@ async fn run(mut command: Command) -> Result<bool> {
         Command::Demo(demo) => demo::run(&demo, stop).await,
         Command::Migrate(migrate) => migrate.run().await,
         Command::Up(up) => up.run(stop).await,
+        Command::Node(node) => node.run(stop).await.map(|()| true),
         Command::Test(_) => unreachable!("it has its own exit codes, so `main` runs it"),
         Command::Failing { remote, output, exit_code } => Ok(!(remote.failing(output).await? && exit_code)),
         Command::Advance { remote, seconds } => remote.advance(seconds).await.map(|()| true),

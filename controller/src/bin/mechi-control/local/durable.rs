@@ -5,14 +5,16 @@ use super::{Nodes, spawn_roles};
 use crate::election::Election;
 use crate::limits::{DURABLE_NODES_LOOK, DURABLE_NODES_WAIT_MAX, REVOKE_MAX};
 use crate::metrics::Metrics;
+use crate::node::Network;
 use crate::role::{Next, Role, TxnRequest};
 use crate::store::Store;
 use crate::{nodes, replica};
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use mechi_controller::apiserver::{ApiServer, Options};
 use mechi_controller::cache::ReflectorCache;
 use mechi_controller::control::Now;
 use mechi_controller::fake::Fleet;
+use mechi_controller::json::Json;
 use mechi_controller::keys::{self, Kind, ObjectKey};
 use mechi_controller::kv::{Batch, Error, Etcd, KeyValue, Kv, Outcome, Page, Range, Revision, WatchEvent};
 use std::sync::Arc;
@@ -34,9 +36,11 @@ impl Durable {
         nodes: &Arc<Nodes>,
         election: Election,
         compact: Duration,
+        services: Option<Network>,
     ) -> Result<Self> {
         let (kv, mut options) = (store.open()?, Options::default());
         (options.has_controllers, options.is_durable) = (true, true);
+        options.service_network = service_network(&kv, services).await?.unwrap_or(options.service_network);
         let api = ApiServer::start(store.open()?, options).await.context("start the API server")?;
         let ((running, mut stop), mut roles) = (watch::channel(false), JoinSet::new());
         let (metrics, identity) = (Arc::new(Metrics::default()), crate::identity_of_process());
@@ -72,6 +76,17 @@ impl Durable {
 
 async fn read(kv: &Etcd, key: &str) -> Result<Page, Error> {
     kv.range(Range { key: key.to_owned().into(), end: format!("{key}\0").into(), limit: 1, revision: 0 }).await
+}
+
+/// A cluster keeps the network of its first start: that of the Service `kubernetes`.
+async fn service_network(kv: &Etcd, given: Option<Network>) -> Result<Option<String>> {
+    let found = read(kv, &format!("{}services/default/kubernetes", keys::ROOT)).await.context("read the Services")?;
+    let service = found.items.first().and_then(|item| serde_json::from_slice::<serde_json::Value>(&item.value).ok());
+    let kept = service.and_then(|service| service.text("spec.clusterIP").parse().ok()).map(Network::of_service);
+    if let Some((kept, given)) = kept.zip(given) {
+        ensure!(kept == given, "--service-network {given}: this cluster's Services are in {kept}, which cannot change");
+    }
+    Ok(kept.or(given).map(|network| network.to_string()))
 }
 
 /// Waits until the nodes have registered, or another process runs the simulated nodes.

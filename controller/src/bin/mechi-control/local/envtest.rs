@@ -1,7 +1,7 @@
 //! Stands in for the programs that controller-runtime's envtest starts. The command `envtest` makes a folder of links,
 //! and under the name `kube-apiserver` this program serves the API without controllers, as those tests expect.
 
-use super::members::find_program;
+use crate::files::find_program;
 use crate::store::Store;
 use anyhow::{Context as _, Result, ensure};
 use mechi_controller::apiserver::{ApiServer, Credentials, Options, SERVICE_NETWORK};

@@ -1,9 +1,9 @@
 //! The files of `up` and `test`: kubeconfigs, and the folder of `--data-dir`.
 
+use crate::files::{replace, try_lock};
 use anyhow::{Context as _, Result, bail, ensure};
 use mechi_controller::apiserver::yaml;
 use mechi_controller::json::Json;
-use rustix::fs::{FlockOperation, flock};
 use std::fs::{DirBuilder, File, OpenOptions};
 use std::io::{ErrorKind, Write as _};
 use std::net::SocketAddr;
@@ -37,27 +37,6 @@ pub(super) fn keep_kubeconfig(path: &Path, text: &str, is_own: bool) -> Result<(
         }
         None if is_own => replace(path, text),
         None => bail!("{} exists, and is not this control plane's kubeconfig: name another file", path.display()),
-    }
-}
-
-/// Writes a file that only its owner can read, completely or not at all.
-fn replace(path: &Path, text: &str) -> Result<()> {
-    let write = || {
-        let mut file = tempfile::NamedTempFile::new_in(path.parent().unwrap_or(Path::new(".")))?;
-        file.write_all(text.as_bytes())?;
-        file.as_file().sync_all()?;
-        anyhow::Ok(drop(file.persist(path)?))
-    };
-    write().with_context(|| format!("write {}", path.display()))
-}
-
-/// Locks a file until the result is dropped; `None` if another process has it.
-pub(super) fn try_lock(path: &Path) -> Result<Option<File>> {
-    let file = OpenOptions::new().create(true).append(true).mode(0o600).open(path);
-    let file = file.with_context(|| format!("open {}", path.display()))?;
-    match flock(&file, FlockOperation::NonBlockingLockExclusive) {
-        Err(rustix::io::Errno::WOULDBLOCK) => Ok(None),
-        locked => locked.map(|()| Some(file)).with_context(|| format!("lock {}", path.display())),
     }
 }
 

@@ -1,8 +1,9 @@
 //! The store of `up --data-dir`: `mechi local`, which starts the members and restarts one that exits.
 
+use crate::files::{find_program, try_lock};
 use crate::limits::{MEMBERS_RESTART_PAUSE, MEMBERS_START_MAX, MEMBERS_STOP_MAX};
 use anyhow::{Context as _, Result, bail};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Stdio;
 use tokio::io::{AsyncBufReadExt as _, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
@@ -65,17 +66,9 @@ impl Members {
 /// After `up` was killed, its members need a moment to stop.
 async fn wait_until_free(folder: &Path) -> Result<()> {
     let lock = folder.join("lock");
-    while lock.try_exists()? && super::files::try_lock(&lock)?.is_none() {
+    while lock.try_exists()? && try_lock(&lock)?.is_none() {
         tracing::info!(folder = %folder.display(), "waiting for the members of an earlier start to stop");
         sleep(MEMBERS_RESTART_PAUSE).await;
     }
     Ok(())
-}
-
-/// A program beside this one, or in PATH.
-pub(super) fn find_program(name: &str) -> Option<PathBuf> {
-    let beside = std::env::current_exe().ok().map(|own| own.with_file_name(name));
-    let search_path = std::env::var_os("PATH").unwrap_or_default();
-    let mut places = beside.into_iter().chain(std::env::split_paths(&search_path).map(|folder| folder.join(name)));
-    places.find(|path| path.is_file()).and_then(|path| path.canonicalize().ok())
 }

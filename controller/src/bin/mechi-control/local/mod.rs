@@ -18,6 +18,7 @@ use crate::election::Election;
 use crate::events::Events;
 use crate::limits::{AUDIT_EVERY, KILLS_MAX, NODES_MAX, NODES_START_LOOK};
 use crate::metrics::Metrics;
+use crate::node::Network;
 use crate::scheduler::Scheduler;
 use crate::{NodeShape, nodes, replica};
 use anyhow::{Context as _, Result, bail};
@@ -26,7 +27,7 @@ use mechi_controller::apiserver::faults::{Faults, Plan, TESTED_USER};
 use mechi_controller::apiserver::{ApiServer, Credentials, Options};
 use mechi_controller::keys::{Kind, ObjectKey};
 use mechi_controller::kv::{Kv, Local};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
@@ -48,6 +49,31 @@ pub(crate) struct Nodes {
 impl Nodes {
     fn names(&self) -> Vec<String> {
         (0..self.count).map(|n| format!("node-{n}")).collect()
+    }
+}
+
+/// Where clients find the API and Services.
+#[derive(clap::Args, Clone, Copy, Debug, Default)]
+pub(crate) struct Addresses {
+    /// Address at which other machines reach the API. With it, --listen takes any address, and the API's certificate
+    /// comes from the cluster's own CA
+    #[arg(long, value_name = "IP", requires = "listen", conflicts_with = "tls_cert", value_parser = routable)]
+    advertise_address: Option<IpAddr>,
+    /// The /16 of a new cluster's Services. Real nodes must not use it for anything else [default: 10.0.0.0/16]
+    #[arg(long, value_name = "NETWORK", value_parser = Network::parse_for_services)]
+    service_network: Option<Network>,
+}
+
+fn routable(text: &str) -> Result<IpAddr, &'static str> {
+    let is_routable = |address: &IpAddr| !address.is_unspecified() && !address.is_loopback() && !address.is_multicast();
+    text.parse().ok().filter(is_routable).ok_or("it must be an IP address that other machines can reach")
+}
+
+impl Addresses {
+    /// The address of a listener for its certificate and for kubeconfigs.
+    fn advertised(self, socket: &TcpListener) -> Result<SocketAddr> {
+        let own = socket.local_addr()?;
+        Ok(SocketAddr::new(self.advertise_address.unwrap_or(own.ip()), own.port()))
     }
 }
 
@@ -82,6 +108,7 @@ impl Plane {
     async fn start(
         nodes: &Nodes,
         address: SocketAddr,
+        addresses: Addresses,
         credentials: Option<Credentials>,
         faults: Option<Plan>,
     ) -> Result<Self> {
@@ -89,8 +116,9 @@ impl Plane {
         let (kv, (kills, killed)) = (Local::new(1), mpsc::channel(KILLS_MAX));
         let mut options = Options::default();
         (options.has_controllers, options.nodes, options.faults) = (true, Some(kills), Faults::new(faults));
+        options.service_network = addresses.service_network.map_or(options.service_network, |one| one.to_string());
         let api = ApiServer::start(kv.clone(), options).await?;
-        let (address, mut tasks) = (socket.local_addr()?, JoinSet::new());
+        let (address, mut tasks) = (addresses.advertised(&socket)?, JoinSet::new());
         let credentials = credentials.map_or_else(|| api.credentials(address), Ok)?;
         tasks.spawn(api.clone().serve(socket, credentials.clone()));
         let (running, stop) = watch::channel(false);

@@ -43,7 +43,7 @@ impl Test {
     pub(super) async fn once(&self, plan: Option<Plan>, mode: Mode, stop: &mut watch::Receiver<bool>) -> Result<Run> {
         clock::reset();
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-        let mut plane = Plane::start(&self.nodes, address, None, plan).await?;
+        let mut plane = Plane::start(&self.nodes, address, Default::default(), None, plan).await?;
         let folder = tempfile::Builder::new().prefix("mechi-control-").tempdir().context("make a temporary folder")?;
         let [tested, observer] = ["kubeconfig", "mechi_observer_kubeconfig"].map(|name| folder.path().join(name));
         write_new(&tested, &plane.kubeconfig(false))?;

@@ -1,0 +1,105 @@
+//! Writes the configuration of containerd, the kubelet and kube-proxy.
+
+use super::layout::{
+    DOMAIN, KUBELET_PORT, LOCAL_ADDRESS, Layout, POD_NETWORK, PROXY_HEALTH_PORT, PROXY_METRICS_PORT, STATE,
+};
+use super::{credentials, dns, images, preflight, programs};
+use crate::files::replace;
+use anyhow::{Context as _, Result};
+use serde_json::{Value, json};
+
+/// Files in the node's folder.
+pub(super) const CONTAINERD: &str = "containerd.toml";
+pub(super) const KUBELET: &str = "kubelet.json";
+pub(super) const PROXY: &str = "kube-proxy.json";
+const RESOLVER: &str = "resolv.conf";
+
+/// containerd reads the description of the pod network from this folder of [`STATE`].
+pub(super) const NETWORKS: &str = "networks";
+
+/// Lets a process lower its OOM score.
+const CAP_SYS_RESOURCE: u32 = 24;
+
+const OVERLAYFS_MAGIC: u64 = 0x794c_7630;
+
+pub(super) fn write(layout: &Layout) -> Result<()> {
+    let search: String = dns::machine_config()?.get_last_search_or_domain().map(|name| format!(" {name}")).collect();
+    let search = if search.is_empty() { search } else { format!("search{search}\n") };
+    // Pods cannot reach a name server on the machine's loopback, so the node's own one forwards to it.
+    replace(&layout.folder.join(RESOLVER), &format!("nameserver {LOCAL_ADDRESS}\n{search}"))?;
+    let may_lower_scores = preflight::has_capability(CAP_SYS_RESOURCE)?;
+    replace(&layout.folder.join(CONTAINERD), &containerd(layout, may_lower_scores)?)?;
+    let score = if may_lower_scores { -999 } else { 0 };
+    replace(&layout.folder.join(KUBELET), &format!("{:#}\n", kubelet(layout, score)))?;
+    replace(&layout.folder.join(PROXY), &format!("{:#}\n", proxy(layout, score)))
+}
+
+/// Version 2 is the one that both containerd 1 and 2 read. A string of JSON is one of TOML, too.
+fn containerd(layout: &Layout, may_lower_scores: bool) -> Result<String> {
+    let root = json!(layout.folder.join("containerd"));
+    let plugins = json!(programs::plugin_folder().context("the CNI plugins are gone")?.to_string_lossy());
+    // An overlay cannot keep its changes on another overlay.
+    let is_overlay = rustix::fs::statfs(&layout.folder)?.f_type as u64 == OVERLAYFS_MAGIC;
+    let (snapshotter, pause) = (if is_overlay { "native" } else { "overlayfs" }, images::PAUSE);
+    let restricts_scores = !may_lower_scores;
+    Ok(format!(
+        r#"version = 2
+root = {root}
+disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.nri.v1.nri"]
+[plugins."io.containerd.grpc.v1.cri"]
+sandbox_image = "{pause}"
+restrict_oom_score_adj = {restricts_scores}
+netns_mounts_under_state_dir = true
+# Its profile would stay in the kernel.
+disable_apparmor = true
+[plugins."io.containerd.grpc.v1.cri".containerd]
+snapshotter = "{snapshotter}"
+[plugins."io.containerd.grpc.v1.cri".containerd.runtimes.runc]
+runtime_type = "io.containerd.runc.v2"
+[plugins."io.containerd.grpc.v1.cri".containerd.runtimes.runc.options]
+SystemdCgroup = false
+[plugins."io.containerd.grpc.v1.cri".cni]
+bin_dir = {plugins}
+conf_dir = "{STATE}/{NETWORKS}"
+[plugins."io.containerd.grpc.v1.cri".registry]
+config_path = "/etc/containerd/certs.d"
+"#
+    ))
+}
+
+fn kubelet(layout: &Layout, score: i32) -> Value {
+    let serving = layout.folder.join(credentials::SERVING);
+    json!({
+        "apiVersion": "kubelet.config.k8s.io/v1beta1", "kind": "KubeletConfiguration",
+        "address": layout.address, "port": KUBELET_PORT, "readOnlyPort": 0, "healthzPort": 0,
+        "tlsCertFile": serving, "tlsPrivateKeyFile": serving,
+        "authentication": {
+            "anonymous": {"enabled": false},
+            "webhook": {"enabled": true},
+            "x509": {"clientCAFile": layout.folder.join(credentials::AUTHORITY)},
+        },
+        "authorization": {"mode": "Webhook"},
+        "clusterDNS": [LOCAL_ADDRESS], "clusterDomain": DOMAIN, "resolvConf": layout.folder.join(RESOLVER),
+        "containerRuntimeEndpoint": "unix:///run/containerd/containerd.sock",
+        "volumePluginDir": "/var/lib/kubelet/volume-plugins",
+        "cgroupDriver": "cgroupfs", "failCgroupV1": false, "failSwapOn": false, "oomScoreAdj": score,
+        "makeIPTablesUtilChains": false,
+        // Loaded images cannot be pulled again, and the disk is shared with the machine's other work.
+        "imageGCHighThresholdPercent": 100,
+        "evictionHard": {"memory.available": "100Mi", "nodefs.available": "0%", "imagefs.available": "0%"},
+    })
+}
+
+fn proxy(layout: &Layout, score: i32) -> Value {
+    json!({
+        "apiVersion": "kubeproxy.config.k8s.io/v1alpha1", "kind": "KubeProxyConfiguration",
+        "clientConnection": {"kubeconfig": layout.folder.join(credentials::PROXY)},
+        "hostnameOverride": layout.name, "bindAddress": layout.address,
+        "healthzBindAddress": format!("{}:{PROXY_HEALTH_PORT}", layout.address),
+        "metricsBindAddress": format!("127.0.0.1:{PROXY_METRICS_PORT}"),
+        "mode": "nftables", "clusterCIDR": POD_NETWORK.to_string(), "nodePortAddresses": ["primary"],
+        "oomScoreAdj": score,
+        // Zeros leave the kernel's settings alone.
+        "conntrack": {"maxPerCore": 0, "tcpEstablishedTimeout": "0s", "tcpCloseWaitTimeout": "0s"},
+    })
+}

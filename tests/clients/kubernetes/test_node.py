@@ -1,0 +1,103 @@
+"""`mechi-control node`: what it says before it starts, and its tutorial. test_real_nodes.py has the long tests."""
+
+import os
+import re
+import subprocess
+
+import pytest
+from machines import machines, needs_machines
+from operators import Api
+from plane import CONTROL, control
+
+from conftest import TOP, WAIT_SECONDS
+
+
+def unprivileged(folder, *words):
+    """Runs mechi-control without root, and with an empty PATH."""
+    drop = ["unshare", "--map-user=65534", "--mount", "--net", "--pid", "--fork"] if os.geteuid() == 0 else []
+    line = [*drop, "env", "-i", f"PATH={folder}", CONTROL, *words]
+    return subprocess.run(line, cwd=folder, capture_output=True, text=True, timeout=WAIT_SECONDS)
+
+
+@pytest.mark.parametrize("command", ["node", "node --dry-run", "up --real-node --data-dir data"])
+def test_all_that_is_missing_is_in_one_list_and_nothing_is_written(tmp_path, command):
+    (tmp_path / "kubelet").write_text("#!/bin/sh\necho Kubernetes v1.29.3\n")
+    (tmp_path / "kubelet").chmod(0o755)
+    (tmp_path / "busybox").symlink_to("/bin/sh")
+    done = unprivileged(tmp_path, *command.split(), "--node-name=No_name", "--node-ip=127.0.0.1", "--node-dir=a:b")
+    assert done.returncode == 1 and done.stderr.count("cannot be a node yet") == 1, done.stderr
+    for text in [
+        r"sudo apt-get install containerd .*busybox-static\n",
+        r"not in PATH: kube-proxy\. Install them with:\n +micromamba create",
+        r'kubelet says "Kubernetes v1\.29\.3": install version 1\.31 or later',
+        "run this command with sudo",
+        '"No_name" is no node\'s name',
+        r"--node-ip 127\.0\.0\.1 is no address",
+        "without a colon",
+    ]:
+        assert re.search(text, done.stderr), (text, done.stderr)
+    assert ("no credentials yet" in done.stderr) == (command == "node")
+    assert ("net.ipv4.ip_forward = 1" in done.stdout) == ("--dry-run" in command)
+    assert sorted(os.listdir(tmp_path)) == ["busybox", "kubelet"]
+
+
+@pytest.mark.parametrize(
+    ("flags", "message"),
+    [
+        ("--service-network 10.244.0.0/16", "a private /16"),
+        ("--service-network 10.96.0.0/12", "a private /16"),
+        ("--service-network 10.96.3.0/16", "a private /16"),
+        ("--service-network 8.8.0.0/16", "a private /16"),
+        ("--advertise-address 192.168.77.1", "--listen"),
+        ("--listen :0 --advertise-address 0.0.0.0", "that other machines can reach"),
+        ("--node-name one", "--real-node"),
+    ],
+)
+def test_up_refuses_a_wrong_address(tmp_path, flags, message):
+    done = control(tmp_path, "up", *flags.split())
+    assert (done.returncode, message in done.stderr) == (2, True), done.stderr
+
+
+def test_a_cluster_keeps_the_service_network_of_its_first_start(tmp_path):
+    def address_of_new_service(name, *flags):
+        line = [CONTROL, "up", "--nodes=0", "--data-dir=data", *flags]
+        with subprocess.Popen(line, cwd=tmp_path, stdout=subprocess.PIPE, text=True) as child:
+            try:
+                service = {"metadata": {"name": name}, "spec": {"ports": [{"port": 80}]}}
+                created = Api(child.stdout.readline().strip())("POST", "/api/v1/namespaces/default/services", service)
+                return created.json()["spec"]["clusterIP"]
+            finally:
+                child.terminate()
+
+    assert address_of_new_service("first", "--service-network=10.96.0.0/16") == "10.96.0.2"
+    assert address_of_new_service("second") == "10.96.0.3"
+    assert "cannot change" in control(tmp_path, "up", "--data-dir=data", "--service-network=10.97.0.0/16").stderr
+
+
+@needs_machines
+def test_what_another_program_uses_is_refused_and_left_alone(tmp_path):
+    with machines(tmp_path, "one") as [one]:
+        one.run("""set -e; ip link add mechi1 up type veth; ip address add 10.0.3.4/24 dev mechi1
+            ip route add unreachable 10.244.7.0/24; nft add table ip kube-proxy; mkdir -p full/file
+            mkdir "$(ls -d /sys/fs/cgroup/pids /sys/fs/cgroup 2>/dev/null | tail -1)/kubepods"
+            busybox httpd -p 10250""")
+        before = one.state()
+        code, output = one.attempt("mechi-control up --real-node --node-dir full")
+        for text in ["link mechi1", "uses 10.0.3.", "uses 10.244.7.0/24", "ip kube-proxy", "another kubelet"]:
+            assert text in output, output
+        assert code == 1 and "10.244.0.1:10250/tcp" in output and "not a node's folder" in output, output
+        assert one.run("mechi-control node undo") == "nothing to undo\n"
+        assert one.state() == before
+
+
+@needs_machines
+def test_the_tutorials_commands_print_what_it_says_and_leave_the_machine_as_it_was(tmp_path):
+    tutorial = (TOP / "docs/real-nodes.md").read_text().split("\n## ")[1]
+    _install, *steps = re.findall(r"```sh\n(.*?)```", tutorial, re.DOTALL)
+    with machines(tmp_path, "one") as [one]:
+        before = one.state()
+        output = one.run("set -e\n" + "\n".join(steps), seconds=3 * WAIT_SECONDS)
+        assert len(re.findall(r"^hello from web-", output, re.MULTILINE)) == 3, output
+        for text in ["OOMKilled", "filling the cache", "All objects are in their desired state", "changes are undone"]:
+            assert text in output, output
+        assert one.state() == before
