@@ -5,6 +5,7 @@ mod identity;
 mod kubelet;
 mod services;
 mod failing;
+mod columns;
 
 use crate::fixture::Client;
 use mechi_controller::apiserver::Options;

@@ -43,6 +43,10 @@ def test_under_the_name_kube_apiserver_it_takes_envtests_flags_and_runs_no_contr
                 assert requests.post(url, json={"metadata": {"name": "a"}}, cert=client, **options).status_code == 201
                 assert requests.delete(f"{url}/a", cert=client, **options).ok
                 assert requests.get(f"{url}/default/serviceaccounts", cert=client, **options).json()["items"] == []
+                spec = {"serviceAccountName": "none", "containers": [{"name": "c", "image": "i"}]}
+                pod = {"metadata": {"name": "a"}, "spec": spec}
+                created = requests.post(f"{url}/default/pods", json=pod, cert=client, **options).json()
+                assert "volumes" not in created["spec"]
                 assert requests.get(f"{url}/a", cert=client, **options).json()["status"]["phase"] == "Terminating"
             finally:
                 server.terminate()

@@ -41,7 +41,9 @@ pub(super) fn explain(pod: &Value, warnings: &[&Value]) -> Option<Problem> {
     let mut problem = of_container.or_else(|| {
         // A volume or the network keeps all containers from being created.
         let event = warnings.iter().find(|event| event["reason"] != "FailedScheduling");
-        let event = event.filter(|_| pod.text("status.phase") == "Pending")?;
+        let mut statuses = lists.iter().flat_map(|(_, statuses)| pod["status"].items(statuses));
+        let has_begun = pod.text("status.phase") != "Pending" || statuses.any(|one| one.has("state.running"));
+        let event = event.filter(|_| !has_begun)?;
         let reason = format!("{}: {}", shown(event.text("reason")), shown(event.text("message")));
         Some(Problem::new(reason, &Value::Null, super::DESCRIBE))
     })?;

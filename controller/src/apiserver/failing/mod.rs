@@ -172,7 +172,7 @@ fn pod(pod: &Value) -> Option<Problem> {
     let restarts: i64 = pod.items("status.containerStatuses").iter().map(|one| one.int("restartCount")).sum();
     let (reason, next) = match pod.text("status.phase") {
         "Failed" => (format!("{state}: {}", pod.text("status.message")), "kubectl delete OBJECT"),
-        _ if state == "SchedulingGated" => (state.to_owned(), "remove spec.schedulingGates: kubectl edit OBJECT"),
+        _ if state == "SchedulingGated" => (state, "remove spec.schedulingGates: kubectl edit OBJECT"),
         _ if !pod.has("spec.nodeName") => {
             let next = "compare its requests, selectors and tolerations with: kubectl describe nodes";
             return Some(of_condition("Pending", pod.condition("PodScheduled"), next));

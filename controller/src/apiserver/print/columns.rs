@@ -9,7 +9,7 @@ use serde_json::Value;
 /// Ends the title of a column that only `-o wide` shows.
 pub(super) const WIDE: &str = "\u{0}";
 
-type Cells = Vec<(&'static str, Value)>;
+pub(super) type Cells = Vec<(&'static str, Value)>;
 
 /// Lists titles and values; `wide` marks the columns of `-o wide`.
 macro_rules! cells {
@@ -17,6 +17,7 @@ macro_rules! cells {
     (@title $title:literal) => { $title };
     ($($($wide:ident)? ($title:literal, $value:expr)),* $(,)?) => { vec![$((cells!(@title $($wide)? $title), Value::from($value))),*] };
 }
+pub(super) use cells;
 
 /// The title and the value of each column. The titles do not depend on the object.
 pub(super) fn of(resource: &Resource, o: &Value) -> Cells {
@@ -42,7 +43,6 @@ pub(super) fn of(resource: &Resource, o: &Value) -> Cells {
             (cells![("Desired", desired), ("Current", current), ("Ready", ready)], template(o))
         }
         "StatefulSet" => (cells![("Ready", ready)], template(o)),
-        "CronJob" => (cells![("Schedule", o.text("spec.schedule"))], vec![]),
         "APIService" => {
             let service = match o.at("spec.service") {
                 Value::Null => "Local".to_owned(),
@@ -70,20 +70,20 @@ pub(super) fn of(resource: &Resource, o: &Value) -> Cells {
                 ("Created At", shown(created))
             ];
         }
-        _ => (vec![], vec![]),
+        kind => super::more_columns::of(kind, o),
     };
     [cells![("Name", o.name())], before_age, cells![("Age", age(created))], after_age].concat()
 }
 
-fn or<'a>(text: &'a str, other: &'a str) -> &'a str {
+pub(super) fn or<'a>(text: &'a str, other: &'a str) -> &'a str {
     if text.is_empty() { other } else { text }
 }
 
-fn joined(parts: impl IntoIterator<Item = impl Into<String>>) -> String {
+pub(super) fn joined(parts: impl IntoIterator<Item = impl Into<String>>) -> String {
     or(&parts.into_iter().map(Into::into).collect::<Vec<String>>().join(","), "<none>").to_owned()
 }
 
-fn template(o: &Value) -> Cells {
+pub(super) fn template(o: &Value) -> Cells {
     let all = |field| joined(o.items("spec.template.spec.containers").iter().map(|container| container.text(field)));
     cells![
         wide("Containers", all("name")),
@@ -93,7 +93,24 @@ fn template(o: &Value) -> Cells {
 }
 
 /// A pod's state in one word.
-pub(crate) fn pod_status(pod: &Value) -> &str {
+pub(crate) fn pod_status(pod: &Value) -> String {
+    let inits = pod.items("status.initContainerStatuses");
+    let is_done = |one: &&Value| {
+        let is_sidecar = |spec: &Value| spec["name"] == one["name"] && spec["restartPolicy"] == "Always";
+        *one.at("state.terminated.exitCode") == 0
+            || one.is("started") && pod.items("spec.initContainers").iter().any(is_sidecar)
+    };
+    let done = inits.iter().take_while(is_done).count();
+    match inits.get(done).filter(|_| pod.condition("Initialized")["status"] != "True" && !pod.is_terminating()) {
+        Some(one) => match or(one.text("state.waiting.reason"), one.text("state.terminated.reason")) {
+            "" | "PodInitializing" => format!("Init:{done}/{}", inits.len()),
+            reason => format!("Init:{reason}"),
+        },
+        None => containers_status(pod).to_owned(),
+    }
+}
+
+fn containers_status(pod: &Value) -> &str {
     let containers = pod.items("status.containerStatuses").iter();
     let mut reasons = containers.map(|one| or(one.text("state.waiting.reason"), one.text("state.terminated.reason")));
     match pod.text("status.phase") {

@@ -1,8 +1,10 @@
 //! The forms in which a client can ask for objects: whole, only their metadata, or as the table that kubectl prints.
 //!
-//! In reading order: [`Form`] here, `columns` (of built-in kinds), `json_path` (for the columns of custom resources).
+//! In reading order: [`Form`] here, `columns` and `more_columns` (of built-in kinds), `json_path` (for the columns of
+//! custom resources).
 
 pub(crate) mod columns;
+mod more_columns;
 mod json_path;
 
 use super::call::Call;

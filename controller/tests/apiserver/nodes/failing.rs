@@ -5,7 +5,7 @@ use super::*;
 use axum::http::Response;
 
 /// Creates an object, and writes its status. Returns its uid.
-async fn create_with_status(admin: &Client, path: &str, object: Value, status: Value) -> Value {
+pub(super) async fn create_with_status(admin: &Client, path: &str, object: Value, status: Value) -> Value {
     let mut metadata = admin.create(path, object).await["metadata"].take();
     let path = format!("{path}/{}/status", metadata["name"].as_str().unwrap());
     let (code, response) = admin.patch(&path, json!({"status": status})).await;
