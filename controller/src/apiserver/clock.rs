@@ -14,6 +14,12 @@ pub struct Clock {
     begun: Instant,
 }
 
+impl Default for Clock {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
 impl Clock {
     /// Starts at zero milliseconds.
     pub fn new() -> Self {

@@ -23,16 +23,19 @@ const SERVERS: &str = "/mechi-control/_coord/presence/servers/";
 const OF_KUBELET: &str = "kubelet";
 
 impl ApiServer {
-    /// The writes that record a kubelet's sign of life. Without `seconds`, its allowed silence stays as it is.
+    /// The writes that record a kubelet's sign of life. `seconds` is the silence that its Lease allows; `None` for a
+    /// write of its node's status.
     pub(super) async fn heartbeat(&self, node: &str, seconds: Option<i64>) -> Result<Txn> {
         let (key, heartbeat) = (format!("{NODES}{node}"), keys::heartbeat(node));
+        let held = self.read_key(&heartbeat, 0).await?;
+        // A kubelet may take over the name of a simulated node, whose heartbeat would go on without it.
+        let is_kept = held.as_ref().is_some_and(|held| held.value == OF_KUBELET || seconds.is_none());
         let seconds = match seconds {
             Some(seconds) => seconds.clamp(1, SILENCE_SECONDS_MAX),
             None => self.read_key(&key, 0).await?.as_ref().map_or(SILENCE_SECONDS, allowed_silence),
         };
-        let modified = self.read_key(&heartbeat, 0).await?.map_or(0, |item| item.modified);
-        let txn = unchanged(heartbeat.clone(), modified).put(key, seconds.to_string());
-        Ok(if modified == 0 { txn.put(heartbeat, OF_KUBELET) } else { txn })
+        let txn = unchanged(heartbeat.clone(), held.map_or(0, |held| held.modified)).put(key, seconds.to_string());
+        Ok(if is_kept { txn } else { txn.put(heartbeat, OF_KUBELET) })
     }
 
     /// Records that this server answers at an address.

@@ -1,4 +1,5 @@
 //! Tests of the API server, embedded in the test's process.
+#![allow(clippy::unwrap_used)] // A failed call is a failed test.
 
 mod fixture;
 mod access;

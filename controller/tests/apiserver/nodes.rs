@@ -12,7 +12,7 @@ use mechi_controller::apiserver::Options;
 use mechi_controller::cache::{Cache, ReflectorCache as _};
 use mechi_controller::control::{Now, node};
 use mechi_controller::keys::{self, Kind, ObjectKey, ROOT, prefix_end};
-use mechi_controller::kv::{Local, Range};
+use mechi_controller::kv::{Local, Range, Txn};
 use mechi_controller::types::time::Time;
 use mock::Served;
 use serde_json::{Value, json};
@@ -178,6 +178,17 @@ async fn a_node_whose_lease_stops_becomes_unknown_and_loses_its_pods_and_a_renew
     assert!(!has_heartbeat(&admin, "lost"), "neither a label nor a dry run is a renewal");
     kubelet_of(&admin, "lost").patch(&path, lease("lost", 3_600, 1)).await;
     assert!(has_heartbeat(&admin, "lost"));
+}
+
+#[tokio::test]
+async fn a_kubelet_that_takes_over_a_simulated_node_also_takes_over_its_heartbeat() {
+    let admin = administrator().await;
+    let _served = Served::start(&admin, None).await;
+    admin.create(NODES, simulated_node("n", 0)).await;
+    admin.kv.with(|store| store.txn(&Txn::new().put(keys::heartbeat("n"), "")).unwrap());
+    kubelet_of(&admin, "n").patch("/api/v1/nodes/n/status", real_node("n", 1)).await;
+    kubelet_of(&admin, "n").create(LEASES, lease("n", 1, 0)).await;
+    eventually("the heartbeat has ended with the kubelet", async || !has_heartbeat(&admin, "n")).await;
 }
 
 #[tokio::test]

@@ -100,13 +100,9 @@ pub(super) fn of(kind: &str, o: &Value) -> (Cells, Cells) {
 
 fn job(o: &Value) -> Cells {
     let holds = |condition: &&str| o.condition(condition)["status"] == "True";
-    let status = (["Complete", "Failed"].into_iter().find(holds)).or(o.is_terminating().then_some("Terminating")).or([
-        "Suspended",
-        "FailureTarget",
-        "SuccessCriteriaMet",
-    ]
-    .into_iter()
-    .find(holds));
+    let verdict = ["Complete", "Failed"].into_iter().find(holds);
+    let interim = ["Suspended", "FailureTarget", "SuccessCriteriaMet"].into_iter().find(holds);
+    let status = verdict.or(o.is_terminating().then_some("Terminating")).or(interim);
     let wanted = match (o.at("spec.completions").as_i64(), o.int("spec.parallelism")) {
         (None, parallel @ 2..) => format!("1 of {parallel}"),
         (completions, _) => completions.unwrap_or(1).to_string(),

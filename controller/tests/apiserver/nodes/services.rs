@@ -6,7 +6,6 @@ use axum::body::Body;
 use axum::http::{Request, Response};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use mechi_controller::kv::Txn;
 use std::sync::atomic::Ordering::Relaxed;
 
 const SERVICES: &str = "/api/v1/namespaces/default/services";
