@@ -9,6 +9,7 @@
 //! /mechi-control/_coord/node/<name>            a node's heartbeat: under a lease, or kept by the API for a kubelet
 //! /mechi-control/_coord/presence/…             the last sign of life of a kubelet or an API server
 //! /mechi-control/_coord/alloc/<name>           a node's allocation key: its version counts binds and changes of the node
+//! /mechi-control/_coord/binds/<which>          their versions count the scheduler's transactions with binds
 //! /mechi-control/_coord/brake/<region>:<zone>  a zone's brake: whether and when pods are evicted
 //! /mechi-control-events/<namespace>/<name>     under a lease, outside the prefix that caches watch
 //! ```
@@ -32,6 +33,12 @@ pub const FORMAT: &str = "/mechi-control/_coord/format";
 /// Written together with a pod, ReplicaSet, namespace or CRD that a client of the API server writes. Kubernetes allows
 /// users what the auditor forbids controllers, such as more pods than the owner wants.
 pub(crate) const BY_USER: &str = "/mechi-control/_coord/by-user";
+
+/// Every transaction with binds rewrites this key.
+pub(crate) const ALL_BINDS: &str = "/mechi-control/_coord/binds/all";
+
+/// A transaction also rewrites this key if it binds a pod whose hard constraints span nodes.
+pub(crate) const SPANNING_BINDS: &str = "/mechi-control/_coord/binds/spanning";
 
 /// Begins the path of an object whose kind is no [`Kind`].
 const OTHER: char = '\0';

@@ -87,7 +87,8 @@ pub const HISTORY_BATCH_MAX: usize = 20;
 /// Guards of a Deployment's step beyond which ReplicaSets without pods are not guarded.
 pub const HISTORY_GUARDS_MAX: usize = 100;
 
-/// Pods that one transaction binds. It has a guard for each pod, one for each node, and the fence.
+/// Pods that one transaction binds. It has a guard for each pod, one for each node, one for the binds of
+/// other transactions, and the fence.
 pub const BINDS_MAX: usize = 63;
 
 /// Pods that one transaction preempts. It also has the guards and writes of the preemptor, the node's allocation key,
@@ -103,6 +104,10 @@ pub const FLIGHTS_MAX: usize = IN_FLIGHT_MAX;
 
 /// Distinct pod specs whose feasible nodes are cached; beyond, the cache is cleared.
 pub const SIGNATURES_MAX: usize = 256;
+
+/// Terms of pod affinity, preferred node affinity and topology spread of a pod that is placed; each costs a pass over
+/// the nodes.
+pub(crate) const PLACEMENT_TERMS_MAX: usize = 100;
 
 /// Interned names and requirements beyond which unused ones are dropped.
 pub const INTERNED_MAX: usize = 10_000;

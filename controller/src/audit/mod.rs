@@ -8,6 +8,7 @@
 mod rules;
 mod nodes;
 mod preemptions;
+mod affinity;
 mod rollouts;
 pub mod watch;
 pub mod journals;
@@ -50,6 +51,7 @@ pub struct Auditor {
     /// The creation of each object, and its largest `observedGeneration`.
     observed: BTreeMap<ObjectKey, (Revision, i64)>,
     rollouts: rollouts::Rollouts,
+    affinities: affinity::Affinities,
     /// While objects are migrated, each appears under its new key already bound and owned, which is no violation.
     is_migrating: bool,
 }
@@ -63,6 +65,7 @@ impl Auditor {
         auditor.cache.stage(&mut staged, cluster_id, items);
         auditor.cache.replace(staged, cluster_id, at);
         auditor.rollouts.begin(&auditor.cache);
+        auditor.affinities = affinity::Affinities::begin(&auditor.cache);
         auditor
     }
 
@@ -99,6 +102,7 @@ impl Auditor {
             if !self.is_migrating {
                 self.rollouts = rollouts::Rollouts::default();
                 self.rollouts.begin(&self.cache);
+                self.affinities = affinity::Affinities::begin(&self.cache);
             }
             return;
         }
@@ -127,6 +131,7 @@ impl Auditor {
         rules::owners(&self.cache, &changes, &mut found);
         nodes::check(&self.cache, &before, &changes, &mut found);
         preemptions::check(&changes, &mut found);
+        self.affinities.see(&self.cache, &changes, &mut found);
         self.rollouts.see(&self.cache, &changes, &mut found);
         if is_by_user {
             found.truncate(for_all);

@@ -1,6 +1,8 @@
 //! Amounts of resources: fields for the common ones, a map for the others.
 
+use crate::json::Json;
 use crate::types::pod::{Container, PodSpec, Resources};
+use serde::Deserialize as _;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -46,7 +48,8 @@ impl Amounts {
     }
 
     /// A pod's requests: the sum over its containers, or the largest init container if that is more. A sidecar, an
-    /// init container that is always restarted, runs beside all containers that start after it.
+    /// init container that is always restarted, runs beside all containers that start after it. The resources of
+    /// the whole pod replace those of its containers, and its overhead is added.
     pub fn of_pod(spec: &PodSpec) -> Self {
         let of = |container: &Container| Self::of_node(&container.resources.requests);
         let (mut sidecars, mut during_init) = (Self::default(), Self::default());
@@ -58,7 +61,16 @@ impl Amounts {
             }
         }
         let together = spec.containers.iter().map(of).fold(sidecars, |sum, one| sum.plus(&one));
-        Self { pods: 1, ..together.or_more(&during_init) }
+        let read = |name: &str, path: &str| Resources::deserialize(spec.extra.get(name)?.at(path)).ok();
+        let mut all = together.or_more(&during_init);
+        for (name, quantity) in read("resources", "requests").unwrap_or_default() {
+            match name.as_str() {
+                "cpu" => all.cpu = quantity.milli(),
+                "memory" => all.memory = quantity.units(),
+                _ => drop(Arc::make_mut(all.others.get_or_insert_default()).insert(name, quantity.units())),
+            }
+        }
+        Self { pods: 1, ..all.plus(&Self::of_node(&read("overhead", "").unwrap_or_default())) }
     }
 
     /// The CPU and memory with which a pod counts in a node's score.
@@ -142,6 +154,19 @@ mod tests {
             requests.insert("example.com/gpu".to_owned(), Quantity::whole(gpus));
         }
         container
+    }
+
+    #[test]
+    fn the_resources_of_a_whole_pod_replace_its_containers_and_its_overhead_is_added() {
+        let of = |more: serde_json::Value| {
+            let mut spec: PodSpec = serde_json::from_value(more).expect("a spec");
+            spec.containers = vec![container("1", 0)];
+            let amounts = Amounts::of_pod(&spec);
+            (amounts.cpu, amounts.memory, amounts.other("hugepages-2Mi"))
+        };
+        let requests = serde_json::json!({"cpu": "3", "hugepages-2Mi": "4"});
+        assert_eq!(of(serde_json::json!({"resources": {"requests": requests}})), (3_000, 0, 4));
+        assert_eq!(of(serde_json::json!({"overhead": {"cpu": "250m", "memory": "5"}})), (1_250, 5, 0));
     }
 
     #[test]

@@ -13,12 +13,19 @@ use crate::types::resource::Resource as _;
 use std::collections::BTreeMap;
 
 /// A transaction of many binds, or of one preemption.
+#[derive(Default)]
 pub(super) struct Batch {
     pub(super) token: Revision,
     pub(super) txn: Txn,
     pub(super) pods: Vec<(ObjectKey, Revision)>,
     /// The nodes, with the allocation versions that the transaction compares.
     pub(super) nodes: BTreeMap<String, i64>,
+    /// How many of the pods are bound; a further one is only nominated.
+    pub(super) bound: usize,
+    /// Whether the hard constraints of any of the pods span nodes.
+    pub(super) spans_nodes: bool,
+    /// The other pods whose conditions it writes.
+    pub(super) explained: Vec<ObjectKey>,
     /// For a preemption the number of victims.
     pub(super) victims: Option<usize>,
     pub(super) events: Vec<Event>,
@@ -26,15 +33,15 @@ pub(super) struct Batch {
 
 impl Batch {
     pub(super) fn new(token: Revision) -> Self {
-        let (pods, nodes, events) = (Vec::new(), BTreeMap::new(), Vec::new());
-        Self { token, txn: Txn::new(), pods, nodes, victims: None, events }
+        Self { token, ..Self::default() }
     }
 
-    /// Whether the transaction can hold another bind, its node's allocation key, and the fence.
+    /// Whether the transaction can hold another bind, its node's allocation key, the keys that count binds, and the
+    /// fence.
     pub(super) fn has_room_for(&self, bind: &Txn) -> bool {
         self.txn.fits_with(bind)
-            && self.txn.guards().len() + 3 <= TXN_OPERATIONS_MAX
-            && self.txn.writes().len() + self.nodes.len() + 2 <= TXN_OPERATIONS_MAX
+            && self.txn.guards().len() + bind.guards().len() + 3 <= TXN_OPERATIONS_MAX
+            && self.txn.writes().len() + self.nodes.len() + bind.writes().len() + 3 <= TXN_OPERATIONS_MAX
     }
 
     pub(super) fn add(&mut self, cache: &SchedulerCache, index: NodeIndex, bind: Txn) {
@@ -96,22 +103,26 @@ pub(super) fn write_condition(
     if !set_condition(&mut pod.status.conditions, condition, now.time) && !is_nominated {
         return None;
     }
-    let guard = Guard::Seen { key: key.to_string().into(), modified: item.modified };
-    Some(Txn::new().guard(guard).put(key.to_string(), pod.to_stored()))
+    Some(replace(key, item, &pod))
 }
 
 /// The pod's part of a bind.
-pub(super) fn bind(
-    cache: &SchedulerCache,
-    key: &ObjectKey,
-    modified: Revision,
-    mut pod: Pod,
-    index: NodeIndex,
-    now: Now,
-) -> Txn {
-    pod.spec.node_name.clone_from(&cache.table.node(index).metadata.name);
+pub(super) fn bind(key: &ObjectKey, item: &KeyValue, mut pod: Pod, node: &str, now: Now) -> Txn {
+    node.clone_into(&mut pod.spec.node_name);
     pod.status.nominated_node_name.clear();
     let condition = Condition { r#type: "PodScheduled".to_owned(), status: "True".to_owned(), ..Default::default() };
     set_condition(&mut pod.status.conditions, condition, now.time);
-    Txn::new().guard(Guard::Seen { key: key.to_string().into(), modified }).put(key.to_string(), pod.to_stored())
+    replace(key, item, &pod)
+}
+
+/// Nominates a pod for a node, which reserves its room there.
+pub(super) fn nominate(key: &ObjectKey, item: &KeyValue, mut pod: Pod, node: &str, why: Condition, now: Now) -> Txn {
+    node.clone_into(&mut pod.status.nominated_node_name);
+    set_condition(&mut pod.status.conditions, why, now.time);
+    replace(key, item, &pod)
+}
+
+fn replace(key: &ObjectKey, old: &KeyValue, new: &Pod) -> Txn {
+    let guard = Guard::Seen { key: key.to_string().into(), modified: old.modified };
+    Txn::new().guard(guard).put(key.to_string(), new.to_stored())
 }

@@ -4,9 +4,11 @@ use super::cache::SchedulerCache;
 use super::{Bind, COMPONENT, Scheduler};
 use crate::cache::ReflectorCache as _;
 use crate::control::Now;
+use crate::json::Json;
 use crate::keys::{self, Kind, ObjectKey};
 use crate::kv::memory::Memory;
 use crate::kv::{KeyValue, Outcome, Range, Revision, Txn};
+use crate::objects::resources::BUILTIN;
 use crate::types::fields;
 use crate::types::pod::Pod;
 use crate::types::time::Time;
@@ -40,9 +42,10 @@ impl Bench {
     }
 
     pub(super) fn put(&mut self, object: &Value) {
-        let kind = Kind::of_name(object["kind"].as_str().expect("a kind")).expect("a kind");
-        let key = ObjectKey::new(kind, "a", object["metadata"]["name"].as_str().expect("a name"));
-        self.store.txn(&Txn::new().put(key.to_string(), object.to_string())).expect("written");
+        let resource = BUILTIN.iter().find(|one| one.kind == object.text("kind")).expect("a kind");
+        let namespace = Some(object.namespace()).filter(|name| !name.is_empty()).unwrap_or("a");
+        let key = resource.key(if resource.is_namespaced { namespace } else { "" }, object.name());
+        self.store.txn(&Txn::new().put(key, object.to_string())).expect("written");
     }
 
     pub(super) fn delete(&mut self, pod: &str) {
@@ -86,6 +89,22 @@ impl Bench {
         let item = self.item(&key(name)).expect("it is there");
         fields::read(&item.value).expect("a pod")
     }
+
+    /// The node of a pod; empty if it is pending.
+    pub(super) fn node_of(&self, name: &str) -> String {
+        self.pod(name).spec.node_name
+    }
+
+    /// The message of a pod's condition PodScheduled.
+    pub(super) fn why(&self, name: &str) -> String {
+        json!(self.pod(name)).condition("PodScheduled").text("message").to_owned()
+    }
+}
+
+/// An object with one more field.
+pub(super) fn with(mut object: Value, path: &str, value: impl Into<Value>) -> Value {
+    object.set(path, value);
+    object
 }
 
 pub(super) fn at(ms: u64) -> Now {

@@ -1,8 +1,10 @@
 //! Filters nodes by taints, selectors and affinity, and describes why a pod does not fit.
 
+use crate::json::Json;
 use crate::types::node::{Node, Taint};
-use crate::types::pod::PodSpec;
-use serde::Serialize;
+use crate::types::pod::{NodeAffinity, NodeSelector, NodeSelectorTerm, PodSpec};
+use serde_json::Value;
+use std::collections::BTreeMap;
 
 /// Why a pod cannot be bound to a node, in the order of the checks.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -37,6 +39,12 @@ pub const NODE: u8 = 1;
 /// More free resources: a pod ended, or a node has more.
 pub const ROOM: u8 = 2;
 
+/// A pod was bound, relabelled or began to terminate, or a namespace was relabelled.
+pub(super) const PEERS: u8 = 4;
+
+/// A change of a claim, a volume or a class.
+pub(super) const STORAGE: u8 = 8;
+
 /// Kubernetes' message.
 impl std::fmt::Display for Reason {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -51,66 +59,165 @@ impl std::fmt::Display for Reason {
     }
 }
 
+/// Why a pod cannot be bound to a node against which there is no [`Reason`]: its volumes, or where other pods are.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Obstacle {
+    VolumeAffinity,
+    VolumeZone,
+    VolumeBinding,
+    VolumeLimit,
+    ClaimInUse,
+    SpreadLabel,
+    Spread,
+    Affinity,
+    AntiAffinity,
+    Repelled,
+}
+
+impl Obstacle {
+    /// Kubernetes' message.
+    pub(super) fn message(self) -> &'static str {
+        match self {
+            Self::VolumeAffinity => "node(s) didn't match PersistentVolume's node affinity",
+            Self::VolumeZone => "node(s) had no available volume zone",
+            Self::VolumeBinding => "node(s) didn't find available persistent volumes to bind",
+            Self::VolumeLimit => "node(s) had a limit of CSI volumes, which this scheduler does not implement",
+            Self::ClaimInUse => {
+                "node(s) unavailable due to PersistentVolumeClaim with ReadWriteOncePod access mode already in-use by \
+                 another pod"
+            }
+            Self::SpreadLabel => "node(s) didn't match pod topology spread constraints (missing required label)",
+            Self::Spread => "node(s) didn't match pod topology spread constraints",
+            Self::Affinity => "node(s) didn't match pod affinity rules",
+            Self::AntiAffinity => "node(s) didn't match pod anti-affinity rules",
+            Self::Repelled => "node(s) didn't satisfy existing pods anti-affinity rules",
+        }
+    }
+
+    /// The kinds of changes that can remove it.
+    pub(super) fn bits(self) -> u8 {
+        match self {
+            Self::VolumeAffinity | Self::VolumeZone | Self::VolumeBinding | Self::VolumeLimit => NODE | STORAGE,
+            Self::SpreadLabel => NODE,
+            Self::Spread | Self::Affinity => NODE | ROOM | PEERS,
+            Self::ClaimInUse | Self::AntiAffinity | Self::Repelled => NODE | ROOM,
+        }
+    }
+
+    /// Whether the preemption of pods can remove it.
+    pub(super) fn is_preemptible(self) -> bool {
+        matches!(self, Self::ClaimInUse | Self::Spread | Self::AntiAffinity | Self::Repelled)
+    }
+}
+
+/// The effects of the taints that keep pods away.
+pub(super) const REPELLING: &[&str] = &["NoSchedule", "NoExecute"];
+
+/// The only field of a node that `matchFields` can name.
+const NAME: &str = "metadata.name";
+
 /// The taint of a cordoned node.
 const UNSCHEDULABLE: &str = "node.kubernetes.io/unschedulable";
 
 /// The fields that [`keeps_out`] depends on, as a cache key for pods with the same constraints.
 pub fn signature(spec: &PodSpec) -> Vec<u8> {
-    #[derive(Serialize)]
-    struct Looked<'a>(
-        &'a std::collections::BTreeMap<String, String>,
-        &'a Option<crate::types::pod::Affinity>,
-        &'a [crate::types::pod::Toleration],
-    );
-    serde_json::to_vec(&Looked(&spec.node_selector, &spec.affinity, &spec.tolerations)).expect("text as keys")
+    serde_json::to_vec(&(&spec.node_selector, node_affinity(spec), &spec.tolerations)).expect("text as keys")
+}
+
+fn node_affinity(spec: &PodSpec) -> Option<&NodeAffinity> {
+    spec.affinity.as_ref()?.node_affinity.as_ref()
 }
 
 /// Why a pod may not run on a node, resources aside; `None` if it may.
 pub fn keeps_out(spec: &PodSpec, node: &Node) -> Option<Reason> {
-    let tolerates = |taint: &Taint| spec.tolerations.iter().any(|toleration| toleration.tolerates(taint));
-    let cordon = Taint { key: UNSCHEDULABLE.to_owned(), effect: "NoSchedule".to_owned(), ..Taint::default() };
-    if node.spec.unschedulable && !tolerates(&cordon) {
+    let cordon = || Taint { key: UNSCHEDULABLE.to_owned(), effect: "NoSchedule".to_owned(), ..Taint::default() };
+    if node.spec.unschedulable && !tolerates(spec, &cordon()) {
         return Some(Reason::Unschedulable);
     }
-    let repels = |taint: &&Taint| matches!(taint.effect.as_str(), "NoSchedule" | "NoExecute");
-    if let Some(taint) = node.spec.taints.iter().filter(repels).find(|taint| !tolerates(taint)) {
+    if let Some(taint) = untolerated(spec, node, REPELLING).next() {
         return Some(Reason::Taint(taint.key.clone(), taint.value.clone()));
     }
     if node.metadata.is_terminating() {
         return Some(Reason::Unschedulable);
     }
-    (!matches_labels(spec, node)).then_some(Reason::Affinity)
+    (!matches_node(spec, node)).then_some(Reason::Affinity)
 }
 
-fn matches_labels(spec: &PodSpec, node: &Node) -> bool {
-    let labels = &node.metadata.labels;
-    let selected = spec.node_selector.iter().all(|(name, value)| labels.get(name) == Some(value));
-    let affinity = spec.affinity.as_ref().and_then(|affinity| affinity.node_affinity.as_ref());
-    let required = affinity.and_then(|affinity| affinity.required.as_ref());
-    selected
-        && required.is_none_or(|required| {
-            // A term without requirements matches nothing, as in Kubernetes.
-            required.node_selector_terms.iter().any(|term| {
-                !term.match_expressions.is_empty() && term.match_expressions.iter().all(|one| one.matches(labels))
-            })
-        })
+fn tolerates(spec: &PodSpec, taint: &Taint) -> bool {
+    spec.tolerations.iter().any(|toleration| toleration.tolerates(taint))
+}
+
+/// A node's taints with these effects that a pod does not tolerate.
+pub(super) fn untolerated<'a>(
+    spec: &'a PodSpec,
+    node: &'a Node,
+    effects: &'a [&str],
+) -> impl Iterator<Item = &'a Taint> {
+    node.spec.taints.iter().filter(|taint| effects.contains(&taint.effect.as_str()) && !tolerates(spec, taint))
+}
+
+/// Whether a node matches a pod's selector and its required node affinity.
+pub(super) fn matches_node(spec: &PodSpec, node: &Node) -> bool {
+    let required = node_affinity(spec).and_then(|affinity| affinity.required.as_ref());
+    spec.node_selector.iter().all(|(name, value)| node.metadata.labels.get(name) == Some(value))
+        && required.is_none_or(|required| matches_selector(required, node))
+}
+
+pub(super) fn matches_selector(selector: &NodeSelector, node: &Node) -> bool {
+    selector.node_selector_terms.iter().any(|term| matches_term(term, node))
+}
+
+/// A term without requirements matches nothing, as in Kubernetes.
+pub(super) fn matches_term(term: &NodeSelectorTerm, node: &Node) -> bool {
+    let matches_field = |requirement: &Value| {
+        let is_named = requirement.items("values").iter().any(|name| *name == node.metadata.name);
+        requirement["key"] == NAME && requirement["operator"] == if is_named { "In" } else { "NotIn" }
+    };
+    !(term.match_expressions.is_empty() && match_fields(term).is_empty())
+        && term.match_expressions.iter().all(|one| one.matches(&node.metadata.labels))
+        && match_fields(term).iter().all(matches_field)
+}
+
+fn match_fields(term: &NodeSelectorTerm) -> &[Value] {
+    term.extra.get("matchFields").map_or(&[], |all| all.items(""))
+}
+
+/// The name of the only node that a pod's affinity can match, as for the pods of a DaemonSet.
+pub(super) fn pinned_node(spec: &PodSpec) -> Option<&str> {
+    let mut names = node_affinity(spec)?.required.as_ref()?.node_selector_terms.iter().map(|term| {
+        let is_pin = |one: &&Value| one["key"] == NAME && one["operator"] == "In" && one.items("values").len() == 1;
+        match_fields(term).iter().find(is_pin)?["values"][0].as_str()
+    });
+    let first = names.next()??;
+    names.all(|name| name == Some(first)).then_some(first)
 }
 
 /// Kubernetes' message for an unschedulable pod, with the number of nodes for each reason.
-pub fn sentence(nodes: usize, reasons: &std::collections::BTreeMap<Reason, usize>) -> String {
+pub fn sentence(nodes: usize, reasons: &BTreeMap<Reason, usize>) -> String {
+    sentence_with(nodes, reasons, &BTreeMap::new())
+}
+
+/// As [`sentence`], with the obstacles of the other nodes.
+pub(super) fn sentence_with(
+    nodes: usize,
+    reasons: &BTreeMap<Reason, usize>,
+    obstacles: &BTreeMap<Obstacle, usize>,
+) -> String {
     if nodes == 0 {
         return "no nodes available to schedule pods".to_owned();
     }
-    let mut texts: Vec<String> = reasons.iter().map(|(reason, count)| format!("{count} {reason}")).collect();
-    texts.sort();
-    format!("0/{nodes} nodes are available: {}.", texts.join(", "))
+    let obstacles = obstacles.iter().map(|(obstacle, count)| format!("{count} {}", obstacle.message()));
+    listed(nodes, reasons.iter().map(|(reason, count)| format!("{count} {reason}")).chain(obstacles).collect())
 }
 
 /// Kubernetes' addition to [`sentence`] if preemption would not help, with the number of nodes for each reason.
-pub(super) fn unhelpful(nodes: usize, lacks: &std::collections::BTreeMap<String, usize>) -> String {
-    let mut texts: Vec<String> = lacks.iter().map(|(what, count)| format!("{count} {what}")).collect();
+pub(super) fn unhelpful(nodes: usize, lacks: &BTreeMap<String, usize>) -> String {
+    format!(" preemption: {}", listed(nodes, lacks.iter().map(|(what, count)| format!("{count} {what}")).collect()))
+}
+
+fn listed(nodes: usize, mut texts: Vec<String>) -> String {
     texts.sort();
-    format!(" preemption: 0/{nodes} nodes are available: {}.", texts.join(", "))
+    format!("0/{nodes} nodes are available: {}.", texts.join(", "))
 }
 
 #[cfg(test)]

@@ -7,8 +7,8 @@ use super::preemption::Preemption;
 use super::{Bind, COMPONENT, Scheduler, filter};
 use crate::cache::ReflectorCache as _;
 use crate::control::{Event, Now};
-use crate::keys::{self, ObjectKey};
-use crate::kv::{Error, Outcome, Revision, Txn};
+use crate::keys::{self, ALL_BINDS, ObjectKey, SPANNING_BINDS};
+use crate::kv::{Error, Guard, Outcome, Revision, Txn};
 use std::collections::BTreeMap;
 
 /// A transaction in flight: a batch of binds, or a preemption.
@@ -18,6 +18,10 @@ pub(super) struct InFlightBind {
     pub(super) pods: Vec<(ObjectKey, Revision)>,
     /// Its nodes, with the allocation versions that it compares.
     pub(super) nodes: BTreeMap<String, i64>,
+    /// As in [`Batch`].
+    pub(super) bound: usize,
+    pub(super) spans_nodes: bool,
+    explained: Vec<ObjectKey>,
     /// For a preemption the number of victims; `None` for binds.
     pub(super) victims: Option<usize>,
     /// After the response: the revision that the cache must reach before the transaction is finished.
@@ -65,6 +69,10 @@ impl Scheduler {
                     self.queues.requeue(key);
                 }
             }
+            if !in_flight.is_committed {
+                // These pods do not say yet why they wait.
+                in_flight.explained.iter().for_each(|key| self.queues.back_off(key, now.ms));
+            }
             for node in in_flight.nodes.into_keys() {
                 let left = self.busy.get_mut(&node).expect("each transaction in flight counts each of its nodes");
                 *left -= 1;
@@ -85,7 +93,14 @@ impl Scheduler {
             return None;
         }
         let mut txn = batch.txn.fenced(COMPONENT, batch.token);
-        let stamp = serde_json::json!({"component": COMPONENT, "token": batch.token}).to_string();
+        if batch.victims.is_none() && !batch.nodes.is_empty() {
+            let key = if batch.spans_nodes { ALL_BINDS } else { SPANNING_BINDS };
+            txn = txn.guard(Guard::Version { key: key.into(), version: cache.binds_version(key) }).put(ALL_BINDS, "");
+            if batch.spans_nodes {
+                txn = txn.put(SPANNING_BINDS, "");
+            }
+        }
+        let stamp = serde_json::json!({"component": COMPONENT, "token": batch.token, "at": cache.at()}).to_string();
         for node in batch.nodes.keys() {
             txn = txn.put(keys::alloc(node), stamp.clone());
             let index = cache.table.index_of(node).expect("the cache did not change since the pod was placed");
@@ -94,9 +109,19 @@ impl Scheduler {
         }
         let id = self.next_id;
         self.next_id += 1;
-        let Batch { pods, nodes, victims, events, .. } = batch;
-        let in_flight =
-            InFlightBind { txn: txn.clone(), pods, nodes, victims, until: None, is_committed: false, events };
+        let Batch { pods, nodes, bound, spans_nodes, explained, victims, events, .. } = batch;
+        let in_flight = InFlightBind {
+            txn: txn.clone(),
+            pods,
+            nodes,
+            bound,
+            spans_nodes,
+            explained,
+            victims,
+            until: None,
+            is_committed: false,
+            events,
+        };
         self.in_flight.insert(id, in_flight);
         Some((id, txn))
     }
@@ -125,7 +150,7 @@ impl Scheduler {
                     self.counters.preempting += 1;
                     self.counters.preempted += victims as u64;
                 } else {
-                    self.counters.bound += in_flight.pods.len() as u64;
+                    self.counters.bound += in_flight.bound as u64;
                     // The transaction found the compared version and incremented it, so the new version is known.
                     for (node, version) in &in_flight.nodes {
                         if let Some(index) = cache.table.index_of(node) {

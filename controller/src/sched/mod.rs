@@ -1,25 +1,39 @@
 //! The scheduler: binds pending pods to nodes.
 //!
-//! In reading order: `amounts` (resources), `filter` (which nodes are feasible), `table` (the nodes, and the best one),
-//! `cache` (the scheduler's cache), `queues` (pending pods), `victims` (selects victims), `preemption` (the transaction
-//! of a preemption), `batch` (the transaction of many binds), `in_flight` (responses), and here the scheduler.
+//! In reading order: `amounts` (resources), `profile` (what is kept of a pod), `filter` (which nodes are feasible),
+//! `table` (the nodes, and the best one), `cache` (the scheduler's cache), `queues` (pending pods), the constraints of
+//! a pod (`unsupported`, `volumes`, `spread`, `constraints`, `preferences`), `victims` (selects victims), `preemption`
+//! (the transaction of a preemption), `batch` (the transaction of many binds), `attempt` (places one pod), `in_flight`
+//! (responses), and here the scheduler.
 //!
 //! Each bind compares and rewrites the node's allocation key, so a bind that does not know of another one is refused.
 //! The scheduler never predicts the key's next version: while a transaction to a node is in flight, it places no
 //! other pod there. A prediction would not be safe: if the first of two binds is lost, and another writer changes the
 //! allocation key, the second bind finds the predicted version without knowing of the change.
 //!
+//! A hard constraint that spans nodes, such as an anti-affinity in a zone, depends on the binds to all nodes. Two keys
+//! order these like a readers-writer lock. A transaction with such a pod compares the key that all binds rewrite, so it
+//! knows every earlier bind. Any other transaction compares the key that only the former rewrite, so it knows every
+//! anti-affinity. To avoid refusals, a transaction with such a pod is the only one in flight.
+//!
 //! The scheduler does no I/O: its owner writes the transactions under the leader's fence, and passes the responses
 //! back.
 
 pub mod amounts;
+pub(crate) mod profile;
 pub mod filter;
 pub mod table;
 pub mod cache;
 pub mod queues;
+mod unsupported;
+mod volumes;
+mod spread;
+mod constraints;
+mod preferences;
 mod victims;
 mod preemption;
 mod batch;
+mod attempt;
 mod in_flight;
 #[cfg(test)]
 mod bench;
@@ -41,16 +55,13 @@ use crate::kv::{KeyValue, Revision, Txn};
 use crate::limits::{BINDS_MAX, IN_FLIGHT_MAX};
 use crate::types::fields;
 use crate::types::pod::Pod;
-use batch::{Batch, append_bounded, bind, event, failed, uid_of, unschedulable, write_condition};
+use attempt::Attempt;
+use batch::{Batch, append_bounded, failed, uid_of, unschedulable, write_condition};
 use cache::{CacheEvent, SchedulerCache};
-use filter::sentence;
 use in_flight::InFlightBind;
 use preemption::{Abandoned, Preemption};
 use queues::Queues;
 use std::collections::BTreeMap;
-use std::ops::ControlFlow;
-use table::Needs;
-use victims::Choice;
 
 /// The name of the election.
 pub const COMPONENT: &str = "scheduler";
@@ -105,6 +116,10 @@ impl Scheduler {
                 CacheEvent::Placements(node) => self.refresh(cache, node),
             }
         }
+        match cache.take_other_changes() {
+            0 => {}
+            changes => self.queues.changed(changes, now.ms),
+        }
         self.settle(cache, now);
     }
 
@@ -115,6 +130,7 @@ impl Scheduler {
     pub fn plan(&mut self, cache: &mut SchedulerCache, token: Revision, now: Now) -> Option<Bind> {
         self.queues.activate_due(now.ms);
         if self.preemption.is_some()
+            || self.in_flight.values().any(|in_flight| in_flight.spans_nodes)
             || self.in_flight.values().filter(|in_flight| in_flight.until.is_none()).count() >= IN_FLIGHT_MAX
         {
             return None;
@@ -130,87 +146,15 @@ impl Scheduler {
                 self.queues.remove(&key);
                 continue;
             };
-            let needs = Needs::of(&pod.spec);
             // A pod may use the room that is reserved for itself and for nominated pods of lower priority.
             let released = cache.release_nominated(&key, waiting.priority);
-            let Some(index) = cache.table.best(&pod.spec, &needs, item.created as u64) else {
-                let next = self.handle_unschedulable(cache, &key, &item, pod, batch.txn.is_empty(), now);
-                cache.restore_nominated(&released);
-                let ControlFlow::Continue(txn) = next else { break };
-                if let Some(txn) = txn.filter(|txn| batch.has_room_for(txn)) {
-                    batch.txn = batch.txn.and(txn);
-                }
-                continue;
-            };
-            let uid = uid_of(&pod, &item);
-            let bind = bind(cache, &key, item.modified, pod, index, now);
-            if !batch.has_room_for(&bind) {
-                // It is the first of the next transaction.
-                self.queues.requeue(&key);
-                cache.restore_nominated(&released);
+            let next = self.attempt(cache, &mut batch, Attempt { key, item, pod, now });
+            cache.restore_nominated(&released);
+            if next.is_break() {
                 break;
             }
-            batch.add(cache, index, bind);
-            let node = &cache.table.node(index).metadata.name;
-            let message = format!("Successfully assigned {}/{} to {node}", key.namespace(), key.name());
-            batch.events.push(event(&key, uid, item.modified, "Scheduled", message));
-            cache.assume(&key, &waiting, index, &needs);
-            cache.restore_nominated(&released);
-            batch.pods.push((key, item.created));
         }
         self.send(cache, batch)
-    }
-
-    /// Handles a pod that fits on no node: begins a preemption, or moves the pod to the unschedulable ones and writes
-    /// the reason to its status. Breaks if no other pod may be placed before a response arrives.
-    ///
-    /// - Shape: reservations for pods of lower priority are released. A preemption begins only if the pod
-    ///   `is_first` in the batch, since the pods that were placed before it are not in flight yet, and their nodes
-    ///   not marked as busy.
-    fn handle_unschedulable(
-        &mut self,
-        cache: &SchedulerCache,
-        key: &ObjectKey,
-        item: &KeyValue,
-        pod: Pod,
-        is_first: bool,
-        now: Now,
-    ) -> ControlFlow<(), Option<Txn>> {
-        let needs = Needs::of(&pod.spec);
-        if cache.table.has_room(&pod.spec, &needs) {
-            // It fits on a node with a transaction in flight, whose response will arrive soon.
-            self.queues.requeue(key);
-            return ControlFlow::Break(());
-        }
-        let reasons = cache.table.reasons(&pod.spec, &needs);
-        let sentence = sentence(cache.table.len(), &reasons);
-        let (message, stays) = match victims::select(cache, &pod, &needs, item.created as u64) {
-            Choice::Victims(index, victims) if is_first => {
-                self.counters.unschedulable += 1;
-                self.preemption = Some(Preemption {
-                    key: key.clone(),
-                    created: item.created,
-                    priority: pod.spec.priority.unwrap_or(0),
-                    node: cache.table.node(index).metadata.name.clone(),
-                    version: cache.table.version(index).expect("victims are selected only where it is known"),
-                    victims,
-                    condition: unschedulable(sentence),
-                });
-                return ControlFlow::Break(());
-            }
-            Choice::Victims(..) | Choice::Soon => {
-                self.queues.requeue(key);
-                return ControlFlow::Break(());
-            }
-            Choice::Nothing { message, stays } => (message, stays),
-        };
-        self.counters.unschedulable += 1;
-        let helps = if cache.table.is_empty() { filter::NODE } else { 0 };
-        let helps = reasons.keys().fold(helps, |bits, reason| bits | reason.bit());
-        self.queues.mark_unschedulable(key, helps, now.ms);
-        let condition = unschedulable(format!("{sentence}{message}"));
-        append_bounded(&mut self.events, vec![failed(key, uid_of(&pod, item), item.modified, &condition)]);
-        ControlFlow::Continue(write_condition(key, item, pod, stays, condition, now))
     }
 
     /// The victims that the caller has to read from the store for [`Scheduler::preempt`]. Until then no pod is
@@ -280,8 +224,8 @@ impl Scheduler {
 
     /// The pods that a transaction in flight binds.
     pub fn binds(&self, id: u64) -> impl Iterator<Item = &ObjectKey> {
-        let in_flight = self.in_flight.get(&id).filter(|in_flight| in_flight.victims.is_none());
-        in_flight.into_iter().flat_map(|in_flight| in_flight.pods.iter().map(|(key, _)| key))
+        let in_flight = self.in_flight.get(&id).into_iter();
+        in_flight.flat_map(|in_flight| in_flight.pods[..in_flight.bound].iter().map(|(key, _)| key))
     }
 
     /// The counters.

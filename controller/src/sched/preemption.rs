@@ -4,15 +4,16 @@
 //! receives their stored state. One transaction then nominates the pod for the node and deletes the victims. It
 //! compares the version of the pod, of each victim, and of the node's allocation key, which it rewrites like a bind.
 
+use super::batch::nominate;
 use super::victims::Victim;
 use crate::api::defaults::SCHEDULER;
 use crate::control::node::delete_with_reason;
 use crate::control::{Event, InvolvedObject, Now};
 use crate::keys::{self, ObjectKey};
 use crate::kv::{Guard, KeyValue, Revision, Txn};
-use crate::types::meta::{Condition, set_condition};
+use crate::types::meta::Condition;
 use crate::types::pod::Pod;
-use crate::types::resource::{Resource as _, Stored};
+use crate::types::resource::Stored;
 
 /// The reason of the condition `DisruptionTarget` of a preempted pod.
 pub const BY_SCHEDULER: &str = "PreemptionByScheduler";
@@ -55,12 +56,9 @@ impl Preemption {
         now: Now,
     ) -> Result<(Txn, Vec<Event>), Abandoned> {
         let pod: Stored<Pod> = Stored::read(cluster_id, waiting).map_err(|_| Abandoned::Stale)?;
-        let mut new = pod.to_object();
-        new.status.nominated_node_name.clone_from(&self.node);
-        set_condition(&mut new.status.conditions, self.condition.clone(), now.time);
-        let seen = Guard::Seen { key: self.key.to_string().into(), modified: pod.modified };
         let placements = Guard::Version { key: keys::alloc(&self.node).into(), version: self.version };
-        let mut txn = Txn::new().guard(seen).guard(placements).put(self.key.to_string(), new.to_stored());
+        let mut txn =
+            nominate(&self.key, waiting, pod.to_object(), &self.node, self.condition.clone(), now).guard(placements);
         let named = &pod.spec.scheduler_name;
         let why = format!(
             "{}: preempting to accommodate a higher priority pod",

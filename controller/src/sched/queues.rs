@@ -105,9 +105,13 @@ impl Queues {
             )
             .map(|(_, key)| key.clone())
             .collect();
-        for key in helped {
-            let rest = backoff_ms(self.pods[&key].failures);
-            self.put(&key, Position::Backoff(now_ms + rest));
+        helped.iter().for_each(|key| self.back_off(key, now_ms));
+    }
+
+    /// Moves a pod to the backoff if it is unschedulable.
+    pub(super) fn back_off(&mut self, key: &ObjectKey, now_ms: u64) {
+        if let Some(Waiting { position: Position::Unschedulable(..), failures, .. }) = self.pods.get(key) {
+            self.put(key, Position::Backoff(now_ms + backoff_ms(*failures)));
         }
     }
 

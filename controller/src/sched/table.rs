@@ -3,14 +3,18 @@
 //! Invariants: a node's index does not change while the node exists; its used resources are the sum of the requests of
 //! the pods that are bound to it, assumed to be bound, or nominated for it.
 
+mod surveys;
+
+pub(super) use surveys::Domains;
+
 use super::amounts::Amounts;
 use super::filter::{self, Reason, keeps_out};
 use crate::digest::mix;
-use crate::limits::SIGNATURES_MAX;
 use crate::types::node::Node;
 use crate::types::pod::PodSpec;
 use crate::types::resource::Stored;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
+use surveys::Surveys;
 
 /// A node's index in the table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -83,8 +87,7 @@ pub struct Table {
     free: Vec<u32>,
     /// What a scan reads.
     columns: Columns,
-    /// For each [`filter::signature`] the feasible nodes.
-    open: HashMap<Vec<u8>, Vec<bool>>,
+    surveys: Surveys,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -92,6 +95,8 @@ struct Columns {
     cpu: Vec<i64>,
     memory: Vec<i64>,
     pods: Vec<i64>,
+    /// Whether the allocation version is known.
+    is_idle: Vec<bool>,
     /// 100 × 2^64 / capacity: multiplies free CPU to a percentage.
     cpu_scale: Vec<u64>,
     memory_scale: Vec<u64>,
@@ -147,6 +152,16 @@ impl Table {
         self.indexes.get(name).copied()
     }
 
+    /// The indexes of all nodes.
+    pub(super) fn indexes(&self) -> impl Iterator<Item = NodeIndex> {
+        self.rows.iter().zip(0..).filter(|(row, _)| row.is_some()).map(|(_, at)| NodeIndex(at))
+    }
+
+    /// A number above every index.
+    pub(super) fn index_end(&self) -> usize {
+        self.rows.len()
+    }
+
     /// The node with an index.
     ///
     /// - Panics: if there is none.
@@ -166,7 +181,7 @@ impl Table {
     pub fn enter(&mut self, node: Stored<Node>) -> NodeIndex {
         let name = node.metadata.name.clone();
         let has = Amounts::of_node(&node.status.allocatable);
-        self.open.clear();
+        self.surveys = Surveys::default();
         let index = match self.indexes.get(&name) {
             Some(&index) => {
                 let row = self.row_mut(index);
@@ -194,7 +209,7 @@ impl Table {
         if let Some(index) = self.indexes.remove(name) {
             self.rows[index.0 as usize] = None;
             self.free.push(index.0);
-            self.open.clear();
+            self.surveys = Surveys::default();
             self.columns.close(index);
         }
     }
@@ -238,62 +253,73 @@ impl Table {
         let left = row.room.has.minus(&row.room.used);
         let at = index.0 as usize;
         let columns = &mut self.columns;
-        // No pod can be placed on a node whose version is unknown.
-        columns.pods[at] = if row.version.is_some() { left.pods } else { 0 };
+        (columns.pods[at], columns.is_idle[at]) = (left.pods, row.version.is_some());
         (columns.cpu[at], columns.memory[at]) = (left.cpu, left.memory);
         (columns.cpu_scale[at], columns.memory_scale[at]) = (scale(row.room.has.cpu), scale(row.room.has.memory));
         columns.seed[at] = mix(row.node.created as u64);
     }
 
-    /// The best node for a pod: the one with the largest and most balanced free share. A hash of pod and node decides
-    /// between equals.
+    /// Whether a pod can be placed on a node now: no transaction for it is in flight, so its version is known.
+    pub(super) fn is_idle(&self, index: NodeIndex) -> bool {
+        self.columns.is_idle[index.0 as usize]
+    }
+
+    /// The best node for a pod by resources alone: the one with the largest and most balanced free share. A hash of pod
+    /// and node decides between equals.
     ///
     /// - Source: Kubernetes' `LeastAllocated` and `BalancedAllocation`, each with the same weight.
     pub fn best(&mut self, spec: &PodSpec, needs: &Needs, seed: u64) -> Option<NodeIndex> {
-        let signature = filter::signature(spec);
-        if !self.open.contains_key(&signature) {
-            if self.open.len() >= SIGNATURES_MAX {
-                self.open.clear();
-            }
-            let open = self.rows.iter().map(|row| row.as_ref().is_some_and(|row| keeps_out(spec, &row.node).is_none()));
-            let open = open.collect();
-            self.open.insert(signature.clone(), open);
+        let mut nodes = self.feasible(spec, needs);
+        nodes.retain(|node| self.is_idle(*node));
+        self.pick(&nodes, &[], needs, seed)
+    }
+
+    /// The nodes against which there is no [`Reason`], including those with a transaction in flight.
+    pub(super) fn feasible(&mut self, spec: &PodSpec, needs: &Needs) -> Vec<NodeIndex> {
+        if let Some(name) = filter::pinned_node(spec) {
+            return self
+                .index_of(name)
+                .filter(|index| against(self.row(*index), spec, needs).is_empty())
+                .into_iter()
+                .collect();
         }
-        let open = &self.open[&signature];
-        let columns = &self.columns;
+        let (suitability, columns) = (self.suitability(spec), &self.columns);
         let (cpu, memory) = (needs.amounts.cpu, needs.amounts.memory);
-        let (cpu_weight, memory_weight) = needs.amounts.weight();
         let is_usual = needs.amounts.storage == 0 && needs.amounts.others.is_none() && needs.ports.is_empty();
-        let mut best: Option<(u64, u64, usize)> = None;
-        for (at, open) in open.iter().enumerate() {
-            let fits = *open
+        let mut nodes = Vec::with_capacity(self.rows.len());
+        for (at, is_open) in suitability.is_open.iter().enumerate() {
+            let fits = *is_open
                 && columns.pods[at] >= 1
                 && (cpu == 0 || columns.cpu[at] >= cpu)
                 && (memory == 0 || columns.memory[at] >= memory);
-            if !fits || !is_usual && !self.has_the_rest(at, needs) {
-                continue;
+            if fits && (is_usual || self.row(NodeIndex(at as u32)).room.fits(needs)) {
+                nodes.push(NodeIndex(at as u32));
             }
+        }
+        nodes
+    }
+
+    /// The best of these nodes, as in [`Table::best`]. Between equals an idle one is preferred.
+    ///
+    /// - Shape: `points` is added to the score of each node, or is empty.
+    pub(super) fn pick(&self, nodes: &[NodeIndex], points: &[i64], needs: &Needs, seed: u64) -> Option<NodeIndex> {
+        let (columns, (cpu_weight, memory_weight)) = (&self.columns, needs.amounts.weight());
+        let mut best: Option<((i64, bool, u64), NodeIndex)> = None;
+        for (n, node) in nodes.iter().enumerate() {
+            let at = node.0 as usize;
             let cpu_left = share(columns.cpu[at] - cpu_weight, columns.cpu_scale[at]);
             let memory_left = share(columns.memory[at] - memory_weight, columns.memory_scale[at]);
             let score = (cpu_left + memory_left) / 2 + (100 - cpu_left.abs_diff(memory_left).min(100) / 2);
-            if best.is_some_and(|(other, ..)| score < other) {
+            let score = score as i64 + points.get(n).copied().unwrap_or(0);
+            if best.is_some_and(|((other, ..), _)| score < other) {
                 continue;
             }
-            let tie = mix(seed ^ columns.seed[at]);
-            if best.is_none_or(|(other, other_tie, _)| (score, tie) > (other, other_tie)) {
-                best = Some((score, tie, at));
+            let rank = (score, columns.is_idle[at], mix(seed ^ columns.seed[at]));
+            if best.is_none_or(|(other, _)| rank > other) {
+                best = Some((rank, *node));
             }
         }
-        best.map(|(_, _, at)| NodeIndex(at as u32))
-    }
-
-    fn has_the_rest(&self, at: usize, needs: &Needs) -> bool {
-        self.rows[at].as_ref().is_some_and(|row| row.room.fits(needs))
-    }
-
-    /// Whether a pod fits on any node, including nodes with a transaction in flight.
-    pub(super) fn has_room(&self, spec: &PodSpec, needs: &Needs) -> bool {
-        self.rows.iter().flatten().any(|row| against(row, spec, needs).is_empty())
+        best.map(|(_, node)| node)
     }
 
     /// Why a pod fits on no node, with the number of nodes for each reason.
@@ -318,6 +344,7 @@ fn against(row: &Row, spec: &PodSpec, needs: &Needs) -> Vec<Reason> {
 
 impl Columns {
     fn push(&mut self) {
+        self.is_idle.push(false);
         for column in [&mut self.cpu, &mut self.memory, &mut self.pods] {
             column.push(0);
         }

@@ -1,16 +1,19 @@
 //! Preemption: selects a node and the victims on it for a pod that fits nowhere.
 //!
 //! On each node all pods of lower priority are removed, and then returned one after the other, the highest
-//! priority first, as long as the pod still fits; those that cannot be returned are the victims. Terminating pods are
-//! never returned and cost nothing. The best node is the one whose most important victim has the lowest priority; then
-//! the smallest sum of priorities, the fewest victims, the latest start of the most important ones, and a hash decide.
+//! priority first, as long as the pod still fits and meets its constraints; those that cannot be returned are the
+//! victims. Terminating pods are never returned and cost nothing. The best node is the one whose most important victim
+//! has the lowest priority; then the smallest sum of priorities, the fewest victims, the latest start of the most
+//! important ones, and a hash decide.
 //!
 //! - Source: Kubernetes' `pkg/scheduler/framework/preemption` and `plugins/defaultpreemption`, without disruption
 //!   budgets and without sampling: all nodes are considered.
 
-use super::cache::{PodState, SchedulerCache};
-use super::filter::{Reason, keeps_out, unhelpful};
-use super::table::{Needs, NodeIndex, Room};
+use super::cache::{Count, PodState, SchedulerCache};
+use super::constraints::{Absent, Constraints};
+use super::filter::{keeps_out, unhelpful};
+use super::profile::Profile;
+use super::table::{Needs, NodeIndex};
 use crate::digest::mix;
 use crate::keys::ObjectKey;
 use crate::kv::Revision;
@@ -24,7 +27,7 @@ use std::collections::BTreeMap;
 const NEVER: &str = "Never";
 
 /// Kubernetes' reason for a node that is not feasible.
-const UNHELPFUL: &str = "Preemption is not helpful for scheduling";
+pub(super) const UNHELPFUL: &str = "Preemption is not helpful for scheduling";
 
 /// Kubernetes' reason for a node without pods of lower priority.
 const NO_VICTIMS: &str = "No preemption victims found for incoming pod";
@@ -58,7 +61,7 @@ impl Choice {
 ///
 /// - Shape: reservations for the pod itself and for pods of lower priority are released:
 ///   [`SchedulerCache::release_nominated`].
-pub(super) fn select(cache: &SchedulerCache, pod: &Pod, needs: &Needs, seed: u64) -> Choice {
+pub(super) fn select(cache: &SchedulerCache, pod: &Pod, needs: &Needs, constraints: &Constraints, seed: u64) -> Choice {
     if cache.table.is_empty() {
         return Choice::nothing("");
     }
@@ -73,7 +76,8 @@ pub(super) fn select(cache: &SchedulerCache, pod: &Pod, needs: &Needs, seed: u64
     for name in cache.table.names() {
         let index = cache.table.index_of(name).expect("it was just named");
         let node = cache.table.node(index);
-        if keeps_out(&pod.spec, node).is_some() {
+        let obstacle = || constraints.obstacle(cache, index, &Absent::default());
+        if keeps_out(&pod.spec, node).is_some() || obstacle().is_some_and(|obstacle| !obstacle.is_preemptible()) {
             lack(UNHELPFUL.to_owned());
             continue;
         }
@@ -81,8 +85,8 @@ pub(super) fn select(cache: &SchedulerCache, pod: &Pod, needs: &Needs, seed: u64
             lack(NO_VICTIMS.to_owned());
             continue;
         };
-        match victims(cache.table.room(index), candidates, needs) {
-            Err(reasons) => reasons.iter().for_each(|reason| lack(reason.to_string())),
+        match victims(cache, index, candidates, needs, constraints) {
+            Err(reasons) => reasons.into_iter().for_each(&mut lack),
             Ok(victims) if victims.len() > VICTIMS_MAX => lack(NO_VICTIMS.to_owned()),
             Ok(victims) if victims.is_empty() && *name == pod.status.nominated_node_name => {
                 let message = " preemption: not eligible due to a terminating pod on the nominated node.".to_owned();
@@ -109,7 +113,7 @@ pub(super) fn select(cache: &SchedulerCache, pod: &Pod, needs: &Needs, seed: u64
 struct Candidate<'a> {
     key: &'a ObjectKey,
     created: Revision,
-    needs: &'a Needs,
+    profile: &'a Profile,
     priority: i32,
     started: Option<Time>,
     terminating: bool,
@@ -130,16 +134,16 @@ fn below(cache: &SchedulerCache, priority: i32) -> BTreeMap<&str, Vec<Candidate<
         return below;
     }
     for (key, state) in &cache.pods {
-        if let PodState::Bound { created, node, needs, priority: own, started, terminating } = state
+        if let PodState::Bound { created, node, profile, priority: own, started, terminating } = state
             && *own < priority
         {
             let (created, priority, started, terminating) = (*created, *own, *started, *terminating);
-            below.entry(node).or_default().push(Candidate { key, created, needs, priority, started, terminating });
+            below.entry(node).or_default().push(Candidate { key, created, profile, priority, started, terminating });
         }
     }
     for (key, assumed) in cache.assumed.iter().filter(|(_, assumed)| assumed.priority < priority) {
-        let (created, priority, needs) = (assumed.created, assumed.priority, &*assumed.needs);
-        let candidate = Candidate { key, created, needs, priority, started: None, terminating: false };
+        let (created, priority, profile) = (assumed.created, assumed.priority, &*assumed.profile);
+        let candidate = Candidate { key, created, profile, priority, started: None, terminating: false };
         below.entry(&assumed.node).or_default().push(candidate);
     }
     below
@@ -149,22 +153,33 @@ fn below(cache: &SchedulerCache, priority: i32) -> BTreeMap<&str, Vec<Candidate<
 ///
 /// - Errors: what the pod lacks even if all candidates are preempted.
 fn victims<'a>(
-    mut room: Room,
+    cache: &SchedulerCache,
+    node: NodeIndex,
     mut below: Vec<Candidate<'a>>,
     needs: &Needs,
-) -> Result<Vec<Candidate<'a>>, Vec<Reason>> {
-    below.iter().for_each(|candidate| room.release(candidate.needs));
+    constraints: &Constraints,
+) -> Result<Vec<Candidate<'a>>, Vec<String>> {
+    let (mut room, mut absent) = (cache.table.room(node), Absent::default());
+    for candidate in &below {
+        room.release(&candidate.profile.needs);
+        constraints.remove(cache, &mut absent, candidate.profile, Count::bound(candidate.terminating), 1);
+    }
     let lacking = room.lacks(needs);
     if !lacking.is_empty() {
-        return Err(lacking);
+        return Err(lacking.iter().map(ToString::to_string).collect());
+    }
+    if let Some(obstacle) = constraints.obstacle(cache, node, &absent) {
+        return Err(vec![obstacle.message().to_owned()]);
     }
     below.retain(|candidate| !candidate.terminating);
     below.sort_by_key(|candidate| (Reverse(candidate.priority), candidate.since(), candidate.created));
     below.retain(|candidate| {
-        room.take(candidate.needs);
-        let stays = room.fits(needs);
+        room.take(&candidate.profile.needs);
+        constraints.remove(cache, &mut absent, candidate.profile, Count::ACTIVE, -1);
+        let stays = room.fits(needs) && constraints.obstacle(cache, node, &absent).is_none();
         if !stays {
-            room.release(candidate.needs);
+            room.release(&candidate.profile.needs);
+            constraints.remove(cache, &mut absent, candidate.profile, Count::ACTIVE, 1);
         }
         !stays
     });

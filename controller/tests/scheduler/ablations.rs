@@ -2,6 +2,7 @@
 
 use super::Schedulers;
 use super::simulation::{Ablation, Part, Without, ablation::ablations, run};
+use super::topology::Topologies;
 use mechi_controller::keys::Kind;
 
 /// The guards of the scheduler and of its election.
@@ -31,12 +32,6 @@ const ABLATIONS: &[Ablation] = &[
         without: Without::Guard(|part| part.is("scheduler", "seen", Kind::Pod) && does(part) == Does::Wait),
     },
     Ablation {
-        name: "Scheduler: a victim's version, in a preemption",
-        rules: &["S1", "S7"],
-        why: "a deleted pod appears again, or an old state of it is written",
-        without: Without::Guard(|part| part.is("scheduler", "seen", Kind::Pod) && does(part) == Does::Go),
-    },
-    Ablation {
         name: "API: the write of a node's allocation key, when its resources change",
         rules: &["S2"],
         why: "a bind misses the change",
@@ -62,6 +57,28 @@ const ABLATIONS: &[Ablation] = &[
     },
 ];
 
+/// The guards of constraints that span nodes, and of preemptions, which are frequent in the same worlds.
+const IN_ZONES: &[Ablation] = &[
+    Ablation {
+        name: "Scheduler: a victim's version, in a preemption",
+        rules: &["S1", "S7"],
+        why: "a deleted pod appears again, or an old state of it is written",
+        without: Without::Guard(|part| part.is("scheduler", "seen", Kind::Pod) && does(part) == Does::Go),
+    },
+    Ablation {
+        name: "Scheduler: the count of all binds, when it binds a pod whose constraints span nodes",
+        rules: &["S15"],
+        why: "a pod is bound next to one that it repels",
+        without: Without::Guard(|part| part.guard.is_some_and(|guard| guard.key().ends_with(b"/binds/all"))),
+    },
+    Ablation {
+        name: "Scheduler: the count of such binds, when it binds other pods",
+        rules: &["S15"],
+        why: "a pod is bound next to one that repels it",
+        without: Without::Guard(|part| part.guard.is_some_and(|guard| guard.key().ends_with(b"/binds/spanning"))),
+    },
+];
+
 /// What the scheduler does with a pod that it writes.
 #[derive(PartialEq, Eq)]
 enum Does {
@@ -84,4 +101,9 @@ fn does(part: &Part<'_>) -> Does {
 #[test]
 fn ablations_of_the_scheduler_are_detected() {
     ablations("Scheduler", run::<Schedulers>, ABLATIONS);
+}
+
+#[test]
+fn ablations_of_constraints_that_span_nodes_are_detected() {
+    ablations("Preemption, and constraints that span nodes", run::<Topologies>, IN_ZONES);
 }

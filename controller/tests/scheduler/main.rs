@@ -5,6 +5,7 @@
 
 #[path = "../simulation/mod.rs"]
 mod simulation;
+mod topology;
 mod ablations;
 
 use mechi_controller::api::change::{Deletion, UpdateScope};
@@ -54,10 +55,14 @@ struct Schedulers {
     fixture: Fixture,
     replicas: Vec<Replica>,
     created: u64,
+    /// A random action of a user or a node.
+    user: fn(&mut Self),
+    /// Whether a new leader lists everything before it acts.
+    lists: bool,
 }
 
 impl Schedulers {
-    /// A random action of a user or a node.
+    /// A user creates or deletes pods that need only resources and ports, or a node changes.
     fn user(&mut self) {
         match self.fixture.rng.below(12) {
             0..5 => {
@@ -186,7 +191,7 @@ impl Schedulers {
             replica.listed = token;
             replica.scheduler.reset(&mut replica.cache);
             replica.in_flight.clear();
-            if token.is_some() && !self.fixture.is_without("list") {
+            if token.is_some() && self.lists {
                 replica.reflector.relist();
                 replica.watcher.relists();
             }
@@ -197,7 +202,7 @@ impl Schedulers {
         let now = self.fixture.now();
         let replica = &mut self.replicas[n];
         let Some(token) = replica.elector.active(self.fixture.ms) else { return };
-        let is_caught_up = replica.cache.at() >= token || self.fixture.is_without("list");
+        let is_caught_up = replica.cache.at() >= token || !self.lists;
         if replica.reflector.is_watching() && is_caught_up && replica.listed == Some(token) {
             let victims = replica.scheduler.victims();
             let bind = match &victims {
@@ -263,7 +268,8 @@ impl Simulation for Schedulers {
 
     fn new(setting: Setting) -> Self {
         let replicas = (0..REPLICAS as u64).map(Replica::new).collect();
-        Self { fixture: Fixture::new(setting), replicas, created: REPLICAS as u64 }
+        let fixture = Fixture::new(setting);
+        Self { lists: !fixture.is_without("list"), fixture, replicas, created: REPLICAS as u64, user: Self::user }
     }
 
     fn fixture(&mut self) -> &mut Fixture {
@@ -279,7 +285,7 @@ impl Simulation for Schedulers {
             return;
         }
         match what {
-            0..10 => self.user(),
+            0..10 => (self.user)(self),
             10..12 => self.stop(),
             12..14 => self.fixture.arrive(),
             14..35 => self.update_cache(n, 1),

@@ -1,21 +1,26 @@
 //! The scheduler's cache: nodes with their free resources, and as little as possible of each pod.
 //!
-//! A pending pod is kept as it is stored, since a bind writes all of it. Of a running pod only its node, requests,
-//! priority and start are kept. Invariant: a node's used resources are the requests of the pods that are bound to it,
-//! of assumed pods (placed, but not yet seen bound), and of nominated pods that are not placed.
+//! A pending pod is kept as it is stored, since a bind writes all of it. Of a running pod only its node, profile,
+//! priority and start are kept. Invariant: a node's used resources and its peers are those of the pods that are bound
+//! to it, of assumed pods (placed, but not yet seen bound), and of nominated pods that are not placed.
 
 mod state;
+mod peers;
+pub(super) mod objects;
 mod update;
 
+pub(super) use peers::{ByNode, Count};
 pub(super) use state::PodState;
 pub use state::Staged;
 
 use super::amounts::Amounts;
-use super::queues::Waiting;
-use super::table::{Needs, NodeIndex, Table};
+use super::profile::Profile;
+use super::table::{NodeIndex, Table};
 use crate::keys::{self, ObjectKey};
 use crate::kv::{KeyValue, Revision};
 use bytes::Bytes;
+use objects::Objects;
+use peers::Peers;
 use state::{AssumedPod, NominatedPod, interned};
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -52,16 +57,22 @@ pub struct SchedulerCache {
     cluster_id: u64,
     at: Revision,
     pub(super) table: Table,
+    pub(super) peers: Peers,
+    pub(super) objects: Objects,
     pub(super) pods: BTreeMap<ObjectKey, PodState>,
     pub(super) assumed: BTreeMap<ObjectKey, AssumedPod>,
-    /// PendingPod pods with a nomination that are not placed. Their requests count as used.
+    /// Pending pods with a nomination that are not placed. Their requests count as used.
     nominated: BTreeMap<ObjectKey, NominatedPod>,
     /// The number of bound pods by priority: only pods above the lowest priority can preempt others.
     levels: BTreeMap<i32, usize>,
     versions: BTreeMap<String, i64>,
+    /// The versions of the keys that count binds.
+    binds: BTreeMap<Bytes, i64>,
+    /// The kinds of changes for which the released [`CacheEvent`] has no variant, since they were last taken.
+    other_changes: u8,
     elections: BTreeMap<Bytes, KeyValue>,
     names: HashSet<Arc<str>>,
-    makes: HashSet<Arc<Needs>>,
+    profiles: HashSet<Arc<Profile>>,
 }
 
 /// The name of [`SchedulerCache`] in version 0.1.0.
@@ -93,6 +104,15 @@ impl SchedulerCache {
         self.versions.get(node).copied().unwrap_or(0)
     }
 
+    /// The version of a key that counts binds; 0 before the first.
+    pub(super) fn binds_version(&self, key: &str) -> i64 {
+        self.binds.get(key.as_bytes()).copied().unwrap_or(0)
+    }
+
+    pub(super) fn take_other_changes(&mut self) -> u8 {
+        std::mem::take(&mut self.other_changes)
+    }
+
     /// The numbers of pending, bound and other pods.
     pub fn counts(&self) -> (usize, usize, usize) {
         self.pods.values().fold((0, 0, 0), |(waiting, bound, idle), state| match state {
@@ -110,13 +130,43 @@ impl SchedulerCache {
         }
     }
 
+    /// Adds a pod to its node, if that exists.
+    fn occupy(&mut self, node: &str, profile: &Arc<Profile>, pod: Count) {
+        if let Some(index) = self.table.index_of(node) {
+            self.table.take(index, &profile.needs);
+            self.peers.change(index, profile, pod, 1);
+        }
+    }
+
+    /// Removes a pod from its node, if that exists.
+    fn vacate(&mut self, node: &str, profile: &Arc<Profile>, pod: Count) {
+        if let Some(index) = self.table.index_of(node) {
+            self.table.release(index, &profile.needs);
+            self.peers.change(index, profile, pod, -1);
+        }
+    }
+
+    /// All bound, assumed and nominated pods with their nodes.
+    fn occupants(&self) -> impl Iterator<Item = (&Arc<str>, &Arc<Profile>, Count)> {
+        let assumed = self.assumed.values().map(|pod| (&pod.node, &pod.profile, Count::ACTIVE));
+        let nominated = self.nominated.values().map(|pod| (&pod.node, &pod.profile, Count::NOMINATED));
+        self.pods.values().filter_map(PodState::bound).chain(assumed).chain(nominated)
+    }
+
     /// Reserves a node's resources for a pod that was placed there, until the bind is seen.
-    pub(super) fn assume(&mut self, key: &ObjectKey, waiting: &Waiting, index: NodeIndex, needs: &Needs) {
+    pub(super) fn assume(
+        &mut self,
+        key: &ObjectKey,
+        created: Revision,
+        priority: i32,
+        index: NodeIndex,
+        profile: Arc<Profile>,
+    ) {
         self.unreserve(key);
         let node = interned(&mut self.names, Arc::from(self.table.node(index).metadata.name.as_str()));
-        let needs = interned(&mut self.makes, Arc::new(needs.clone()));
-        self.table.take(index, &needs);
-        let assumed = AssumedPod { created: waiting.created, node, needs, priority: waiting.priority };
+        let profile = interned(&mut self.profiles, profile);
+        self.occupy(&node, &profile, Count::ACTIVE);
+        let assumed = AssumedPod { created, node, profile, priority };
         let before = self.assumed.insert(key.clone(), assumed);
         assert!(before.is_none(), "{key} is placed while it is placed");
     }
@@ -129,10 +179,8 @@ impl SchedulerCache {
 
     /// Releases the reservation of a placed pod. Returns its node.
     fn unassume(&mut self, key: &ObjectKey) -> Option<Arc<str>> {
-        let AssumedPod { node, needs, .. } = self.assumed.remove(key)?;
-        if let Some(index) = self.table.index_of(&node) {
-            self.table.release(index, &needs);
-        }
+        let AssumedPod { node, profile, .. } = self.assumed.remove(key)?;
+        self.vacate(&node, &profile, Count::ACTIVE);
         self.reserve(key);
         Some(node)
     }
@@ -143,20 +191,16 @@ impl SchedulerCache {
             return;
         }
         let Some(PodState::Waiting(pending)) = self.pods.get(key) else { return };
-        let Some((node, needs)) = pending.nominated.clone() else { return };
-        let nominated = NominatedPod { node, needs, priority: pending.priority };
-        if let Some(index) = self.table.index_of(&nominated.node) {
-            self.table.take(index, &nominated.needs);
-        }
+        let Some((node, profile)) = pending.nominated.clone() else { return };
+        let nominated = NominatedPod { node, profile, priority: pending.priority };
+        self.occupy(&nominated.node, &nominated.profile, Count::NOMINATED);
         self.nominated.insert(key.clone(), nominated);
     }
 
     /// Releases the room of a nominated pod.
     fn unreserve(&mut self, key: &ObjectKey) {
-        if let Some(NominatedPod { node, needs, .. }) = self.nominated.remove(key)
-            && let Some(index) = self.table.index_of(&node)
-        {
-            self.table.release(index, &needs);
+        if let Some(NominatedPod { node, profile, .. }) = self.nominated.remove(key) {
+            self.vacate(&node, &profile, Count::NOMINATED);
         }
     }
 
@@ -190,15 +234,9 @@ impl SchedulerCache {
     /// Computes the used resources of each node from the pods: for tests.
     pub fn used_anew(&self) -> BTreeMap<String, Amounts> {
         let mut used: BTreeMap<String, Amounts> = BTreeMap::new();
-        let bound = self.pods.values().filter_map(|state| match state {
-            PodState::Bound { node, needs, .. } => Some((node, needs)),
-            _ => None,
-        });
-        let assumed = self.assumed.values().map(|assumed| (&assumed.node, &assumed.needs));
-        let kept = self.nominated.values().map(|kept| (&kept.node, &kept.needs));
-        for (node, needs) in bound.chain(assumed).chain(kept).filter(|(node, _)| self.table.index_of(node).is_some()) {
+        for (node, profile, _) in self.occupants().filter(|(node, ..)| self.table.index_of(node).is_some()) {
             let at = used.entry(node.to_string()).or_default();
-            *at = at.plus(&needs.amounts);
+            *at = at.plus(&profile.needs.amounts);
         }
         used
     }

@@ -1,6 +1,7 @@
 //! What the scheduler keeps of a pod.
 
-use super::super::table::Needs;
+use super::super::profile::Profile;
+use super::Count;
 use crate::api::defaults::SCHEDULER;
 use crate::keys::ObjectKey;
 use crate::kv::{KeyValue, Revision};
@@ -17,11 +18,11 @@ use std::sync::Arc;
 pub(in crate::sched) enum PodState {
     /// Pending, for this scheduler. Boxed, since most pods are bound, and the largest variant determines the size.
     Waiting(Box<PendingPod>),
-    /// Bound to a node. With what preemption needs to know.
+    /// Bound to a node. With what preemption profile to know.
     Bound {
         created: Revision,
         node: Arc<str>,
-        needs: Arc<Needs>,
+        profile: Arc<Profile>,
         priority: i32,
         started: Option<Time>,
         terminating: bool,
@@ -36,7 +37,7 @@ pub(in crate::sched) struct PendingPod {
     /// The stored object.
     pub(super) item: KeyValue,
     pub(super) priority: i32,
-    pub(super) nominated: Option<(Arc<str>, Arc<Needs>)>,
+    pub(super) nominated: Option<(Arc<str>, Arc<Profile>)>,
 }
 
 impl PodState {
@@ -47,12 +48,22 @@ impl PodState {
         }
     }
 
-    /// The node and the requests that the pod uses, or that are reserved for it as a nominated pod.
-    pub(super) fn reserved(&self) -> Option<(&Arc<str>, &Arc<Needs>, i32)> {
+    /// The node that the pod uses, or that is reserved for it as a nominated pod.
+    pub(super) fn reserved(&self) -> Option<(&Arc<str>, &Arc<Profile>, i32)> {
         match self {
-            Self::Bound { node, needs, priority, .. } => Some((node, needs, *priority)),
-            Self::Waiting(pending) => pending.nominated.as_ref().map(|(node, needs)| (node, needs, pending.priority)),
+            Self::Bound { node, profile, priority, .. } => Some((node, profile, *priority)),
+            Self::Waiting(pending) => {
+                pending.nominated.as_ref().map(|(node, profile)| (node, profile, pending.priority))
+            }
             Self::Idle { .. } => None,
+        }
+    }
+
+    /// What a bound pod adds to its node.
+    pub(super) fn bound(&self) -> Option<(&Arc<str>, &Arc<Profile>, Count)> {
+        match self {
+            Self::Bound { node, profile, terminating, .. } => Some((node, profile, Count::bound(*terminating))),
+            Self::Waiting(_) | Self::Idle { .. } => None,
         }
     }
 }
@@ -62,7 +73,7 @@ impl PodState {
 pub(in crate::sched) struct AssumedPod {
     pub(in crate::sched) created: Revision,
     pub(in crate::sched) node: Arc<str>,
-    pub(in crate::sched) needs: Arc<Needs>,
+    pub(in crate::sched) profile: Arc<Profile>,
     pub(in crate::sched) priority: i32,
 }
 
@@ -70,7 +81,7 @@ pub(in crate::sched) struct AssumedPod {
 #[derive(Clone, Debug)]
 pub(super) struct NominatedPod {
     pub(super) node: Arc<str>,
-    pub(super) needs: Arc<Needs>,
+    pub(super) profile: Arc<Profile>,
     pub(super) priority: i32,
 }
 
@@ -79,9 +90,10 @@ pub(super) struct NominatedPod {
 pub struct Staged {
     pub(super) nodes: Vec<KeyValue>,
     pub(super) pods: Vec<(ObjectKey, PodState)>,
+    pub(super) objects: Vec<(ObjectKey, KeyValue)>,
     pub(super) coords: Vec<KeyValue>,
     pub(super) names: HashSet<Arc<str>>,
-    pub(super) makes: HashSet<Arc<Needs>>,
+    pub(super) profiles: HashSet<Arc<Profile>>,
 }
 
 pub(super) fn interned<T: ?Sized + Eq + std::hash::Hash>(all: &mut HashSet<Arc<T>>, new: Arc<T>) -> Arc<T> {
@@ -98,7 +110,12 @@ pub(super) fn interned<T: ?Sized + Eq + std::hash::Hash>(all: &mut HashSet<Arc<T
 }
 
 /// Parses what is kept of a pod.
-pub(super) fn parse_pod(item: KeyValue, names: &mut HashSet<Arc<str>>, makes: &mut HashSet<Arc<Needs>>) -> PodState {
+pub(super) fn parse_pod(
+    key: &ObjectKey,
+    item: KeyValue,
+    names: &mut HashSet<Arc<str>>,
+    profiles: &mut HashSet<Arc<Profile>>,
+) -> PodState {
     let created = item.created;
     // A pod that cannot be parsed cannot be bound, and its requests are unknown.
     let Ok(pod) = fields::read::<Pod>(&item.value) else { return PodState::Idle { created } };
@@ -107,9 +124,9 @@ pub(super) fn parse_pod(item: KeyValue, names: &mut HashSet<Arc<str>>, makes: &m
         PodState::Idle { created }
     } else if !pod.spec.node_name.is_empty() {
         let node = interned(names, Arc::from(pod.spec.node_name.as_str()));
-        let needs = interned(makes, Arc::new(Needs::of(&pod.spec)));
+        let profile = interned(profiles, Arc::new(Profile::of(key.namespace(), &pod)));
         let (started, terminating) = (pod.status.start_time, pod.metadata.is_terminating());
-        PodState::Bound { created, node, needs, priority, started, terminating }
+        PodState::Bound { created, node, profile, priority, started, terminating }
     } else if pod.metadata.is_terminating()
         || !pod.spec.scheduling_gates.is_empty()
         || !matches!(pod.spec.scheduler_name.as_str(), "" | SCHEDULER)
@@ -118,7 +135,7 @@ pub(super) fn parse_pod(item: KeyValue, names: &mut HashSet<Arc<str>>, makes: &m
     } else {
         let nominated = (!pod.status.nominated_node_name.is_empty()).then(|| {
             let node = interned(names, Arc::from(pod.status.nominated_node_name.as_str()));
-            (node, interned(makes, Arc::new(Needs::of(&pod.spec))))
+            (node, interned(profiles, Arc::new(Profile::of(key.namespace(), &pod))))
         });
         // Copied, since a slice would keep the whole page of the list in memory.
         let (key, value) = (Bytes::copy_from_slice(&item.key), Bytes::copy_from_slice(&item.value));

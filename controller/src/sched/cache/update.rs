@@ -1,9 +1,11 @@
 //! Applies lists and watch events to the scheduler's cache.
 
+use super::super::filter::{PEERS, STORAGE};
+use super::objects::Objects;
 use super::state::{PodState, Staged, parse_pod};
-use super::{CacheEvent, SchedulerCache};
+use super::{CacheEvent, Count, SchedulerCache};
 use crate::cache::ReflectorCache;
-use crate::keys::{Coord, Kind, ObjectKey};
+use crate::keys::{ALL_BINDS, Coord, Kind, ObjectKey, SPANNING_BINDS};
 use crate::kv::{Batch, KeyValue, Revision, WatchEvent};
 use crate::types::node::Node;
 use crate::types::resource::Stored;
@@ -12,17 +14,18 @@ use std::collections::BTreeMap;
 
 impl SchedulerCache {
     fn put(&mut self, key: ObjectKey, state: PodState, events: &mut Vec<CacheEvent>) {
+        if state.bound().is_some() && state.bound() != self.pods.get(&key).and_then(PodState::bound) {
+            self.other_changes |= PEERS;
+        }
         self.remove(&key, Some(&state), events);
         match &state {
             PodState::Waiting(pending) => {
                 let (created, priority) = (pending.item.created, pending.priority);
                 events.push(CacheEvent::Waits { key: key.clone(), created, priority });
             }
-            PodState::Bound { node, needs, priority, .. } => {
+            PodState::Bound { node, profile, priority, terminating, .. } => {
                 let assumed = self.unassume(&key);
-                if let Some(index) = self.table.index_of(node) {
-                    self.table.take(index, needs);
-                }
+                self.occupy(node, profile, Count::bound(*terminating));
                 *self.levels.entry(*priority).or_default() += 1;
                 // Another scheduler bound it to another node.
                 if assumed.is_some_and(|assumed| assumed != *node) {
@@ -45,10 +48,8 @@ impl SchedulerCache {
     fn remove(&mut self, key: &ObjectKey, next: Option<&PodState>, events: &mut Vec<CacheEvent>) {
         let Some(old) = self.pods.remove(key) else { return };
         self.unreserve(key);
-        if let PodState::Bound { node, needs, priority, .. } = &old {
-            if let Some(index) = self.table.index_of(node) {
-                self.table.release(index, needs);
-            }
+        if let PodState::Bound { node, profile, priority, terminating, .. } = &old {
+            self.vacate(node, profile, Count::bound(*terminating));
             let level = self.levels.get_mut(priority).expect("every bound pod is counted");
             *level -= 1;
             if *level == 0 {
@@ -72,24 +73,25 @@ impl SchedulerCache {
         let name = node.metadata.name.clone();
         let known = self.table.index_of(&name).map(|index| self.table.node(index).created);
         if known.is_some_and(|known| known != node.created) {
-            self.table.leave(&name);
+            self.leave(&name);
         }
         let is_new = known != Some(node.created);
         let index = self.table.enter(node);
         if is_new {
             // Pods may have been bound to this node before it was seen, or to a former one of the same name.
-            let bound = self.pods.values().filter_map(|state| match state {
-                PodState::Bound { node, needs, .. } if **node == *name => Some(needs),
-                _ => None,
-            });
-            let assumed = self.assumed.values().filter(|assumed| *assumed.node == *name).map(|assumed| &assumed.needs);
-            let kept = self.nominated.values().filter(|kept| *kept.node == *name).map(|kept| &kept.needs);
-            for needs in bound.chain(assumed).chain(kept) {
-                self.table.take(index, needs);
-            }
+            let own = self.occupants().filter(|(node, ..)| ***node == *name);
+            let own: Vec<_> = own.map(|(_, profile, pod)| (profile.clone(), pod)).collect();
+            own.iter().for_each(|(profile, pod)| self.occupy(&name, profile, *pod));
             self.table.set_version(index, Some(self.versions.get(&name).copied().unwrap_or(0)));
         }
         events.extend([CacheEvent::Node, CacheEvent::Room]);
+    }
+
+    fn leave(&mut self, node: &str) {
+        if let Some(index) = self.table.index_of(node) {
+            self.peers.leave(index);
+            self.table.leave(node);
+        }
     }
 
     fn put_coord(&mut self, item: KeyValue, events: &mut Vec<CacheEvent>) {
@@ -99,6 +101,9 @@ impl SchedulerCache {
                 events.push(CacheEvent::Placements(node));
             }
             Some(Coord::Election(_)) => drop(self.elections.insert(item.key.clone(), item)),
+            None if item.key == ALL_BINDS || item.key == SPANNING_BINDS => {
+                self.binds.insert(Bytes::copy_from_slice(&item.key), item.version);
+            }
             _ => {}
         }
     }
@@ -110,7 +115,7 @@ impl SchedulerCache {
                 events.push(CacheEvent::Placements(node));
             }
             Some(Coord::Election(_)) => drop(self.elections.remove(key)),
-            _ => {}
+            _ => drop(self.binds.remove(key)),
         }
     }
 }
@@ -129,9 +134,13 @@ impl ReflectorCache for SchedulerCache {
 
     fn stage(&self, staged: &mut Staged, _: u64, page: Vec<KeyValue>) {
         for item in page {
+            if let Some(key) = Objects::key(&item.key) {
+                staged.objects.push((key, item));
+                continue;
+            }
             match ObjectKey::parse(&item.key) {
                 Some(key) if key.kind == Kind::Pod => {
-                    let state = parse_pod(item, &mut staged.names, &mut staged.makes);
+                    let state = parse_pod(&key, item, &mut staged.names, &mut staged.profiles);
                     staged.pods.push((key, state));
                 }
                 Some(key) if key.kind == Kind::Node => staged.nodes.push(item),
@@ -146,7 +155,11 @@ impl ReflectorCache for SchedulerCache {
         let old: Vec<ObjectKey> = self.pods.keys().cloned().collect();
         // Reservations of placed pods stay until the result of their transaction is known.
         let assumed = if cluster_id == self.cluster_id { std::mem::take(&mut self.assumed) } else { BTreeMap::new() };
-        *self = Self { cluster_id, at, names: staged.names, makes: staged.makes, ..Self::default() };
+        *self = Self { cluster_id, at, names: staged.names, profiles: staged.profiles, ..Self::default() };
+        self.other_changes = PEERS | STORAGE;
+        for (key, item) in staged.objects {
+            self.objects.set(key, Some(item));
+        }
         staged.coords.into_iter().for_each(|item| self.put_coord(item, &mut events));
         staged.nodes.iter().for_each(|item| self.enter(item, &mut events));
         for (key, state) in staged.pods {
@@ -156,9 +169,7 @@ impl ReflectorCache for SchedulerCache {
             let waits = |state: &PodState| matches!(state, PodState::Waiting(pending) if pending.item.created == assumed.created);
             if self.pods.get(&key).is_some_and(waits) {
                 self.unreserve(&key);
-                if let Some(index) = self.table.index_of(&assumed.node) {
-                    self.table.take(index, &assumed.needs);
-                }
+                self.occupy(&assumed.node, &assumed.profile, Count::ACTIVE);
                 self.assumed.insert(key, assumed);
             }
         }
@@ -173,16 +184,21 @@ impl ReflectorCache for SchedulerCache {
             if event.revision() <= self.at {
                 continue;
             }
+            if let Some(key) = Objects::key(event.key()) {
+                let item = if let WatchEvent::Put(item) = event { Some(item) } else { None };
+                self.other_changes |= self.objects.set(key, item);
+                continue;
+            }
             let key = ObjectKey::parse(event.key());
             match (event, key) {
                 (WatchEvent::Put(item), Some(key)) if key.kind == Kind::Pod => {
-                    let state = parse_pod(item, &mut self.names, &mut self.makes);
+                    let state = parse_pod(&key, item, &mut self.names, &mut self.profiles);
                     self.put(key, state, &mut events);
                 }
                 (WatchEvent::Delete { .. }, Some(key)) if key.kind == Kind::Pod => self.remove(&key, None, &mut events),
                 (WatchEvent::Put(item), Some(key)) if key.kind == Kind::Node => self.enter(&item, &mut events),
                 (WatchEvent::Delete { .. }, Some(key)) if key.kind == Kind::Node => {
-                    self.table.leave(key.name());
+                    self.leave(key.name());
                     events.push(CacheEvent::Node);
                 }
                 (_, Some(_)) => {}

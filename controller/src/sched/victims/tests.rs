@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 fn select_for(bench: &Bench, pod: &Value) -> Choice {
     let pod: Pod = serde_json::from_value(pod.clone()).expect("a pod");
-    select(&bench.cache, &pod, &Needs::of(&pod.spec), 1)
+    select(&bench.cache, &pod, &Needs::of(&pod.spec), &Constraints::default(), 1)
 }
 
 /// The node and the victims for a pod with this priority and CPU request.
