@@ -3,10 +3,11 @@
 //! In reading order: the command line here, `store` (connects to the store), `migrate` (checks and migrates the stored
 //! data), `watcher` (keeps a cache up to date), `role`, `election` and `replica` (a replica that takes part in an
 //! election), `scheduler` and `controllers` (the roles), `nodes` (simulated nodes) and their `journal`, `events`,
-//! `audit`, `demo`, `local` (everything in one process), `metrics` and
-//! `http`, `log`, `memory`, `limits`.
+//! `audit`, `demo`, `node` (a real node), `local` (everything in one process), `metrics` and `http`, `log`, `memory`,
+//! `files`, `limits`.
 
 mod address;
+mod files;
 mod limits;
 mod memory;
 mod log;
@@ -23,6 +24,7 @@ mod journal;
 mod events;
 mod audit;
 mod demo;
+mod node;
 mod local;
 mod metrics;
 mod http;
@@ -38,7 +40,7 @@ use limits::{NODES_MAX, STACK_BYTES};
 use local::envtest;
 use local::remote::{self, Output, Remote};
 use mechi_controller::apiserver::clock;
-use mechi_controller::fake::script::Script;
+use mechi_controller::fake::script::FullScript;
 use mechi_controller::fake::{Fleet, NodeTemplate};
 use mechi_controller::types::quantity::Quantity;
 use metrics::Metrics;
@@ -64,6 +66,8 @@ struct Arguments {
 enum Command {
     /// Runs a whole control plane for kubectl, in memory or on a store, prints the path of its kubeconfig, and waits for Ctrl-C
     Up(Box<local::up::Up>),
+    /// Makes this machine a node that runs real containers, until Ctrl-C; it needs root
+    Node(Box<node::Command>),
     /// Runs a command against a new control plane, perhaps under faults, and removes everything afterwards
     Test(Box<local::test::Test>),
     /// Lists the objects that are not in their desired state, with reason, duration and next step
@@ -178,17 +182,21 @@ struct NodeShape {
     /// Pod capacity of each node
     #[arg(long, default_value = "110", value_parser = quantity)]
     pods: Quantity,
-    /// Stages of pods: start=100ms,ready=100ms,stop=100ms,fail=5s@10%,crash=1m@1%; a pod's annotation mechi.dev/script
-    /// overrides parts of it
+    /// Stages of pods: start=100ms,ready=100ms,stop=100ms,fail=5s@10%,crash=1m@1%,exit=1,succeed=1s; a pod's annotation
+    /// mechi.dev/script overrides parts of it
     #[arg(long, default_value_t)]
-    script: Script,
+    script: FullScript,
+    /// Labels of each simulated node, in addition to those of a kubelet
+    #[arg(long, value_name = "NAME=VALUE,...", value_parser = nodes::labels)]
+    node_labels: Option<mechi_controller::types::selector::Labels>,
 }
 
 impl NodeShape {
     fn fleet(&self, names: impl IntoIterator<Item = String>) -> Fleet {
         let capacity = [("cpu", &self.cpu), ("memory", &self.memory), ("pods", &self.pods)];
         let capacity = capacity.map(|(name, amount)| (name.to_owned(), amount.clone())).into();
-        Fleet::new(NodeTemplate { capacity, script: self.script, ..NodeTemplate::default() }, names)
+        let labels = self.node_labels.clone().unwrap_or_default();
+        Fleet::new(NodeTemplate { capacity, labels, ..NodeTemplate::default() }, names).with_script(self.script)
     }
 }
 
@@ -308,7 +316,8 @@ async fn run(mut command: Command) -> Result<bool> {
         Command::Nodes(arguments) => Some(&arguments.serve),
         _ => None,
     };
-    let mut stop = stop_signal(serve.is_some_and(|serve| serve.with_parent))?;
+    let has_parent = matches!(&command, Command::Node(node) if node.has_parent());
+    let mut stop = stop_signal(has_parent || serve.is_some_and(|serve| serve.with_parent))?;
     let metrics = Arc::new(Metrics::default());
     match command {
         Command::Run { store, mut roles, audit_queues, events, identity, election, serve } => {
@@ -366,6 +375,7 @@ async fn run(mut command: Command) -> Result<bool> {
         Command::Demo(demo) => demo::run(&demo, stop).await,
         Command::Migrate(migrate) => migrate.run().await,
         Command::Up(up) => up.run(stop).await,
+        Command::Node(node) => node.run(stop).await.map(|()| true),
         Command::Test(_) => unreachable!("it has its own exit codes, so `main` runs it"),
         Command::Failing { remote, output, exit_code } => Ok(!(remote.failing(output).await? && exit_code)),
         Command::Advance { remote, seconds } => remote.advance(seconds).await.map(|()| true),
