@@ -25,6 +25,8 @@ Object = dict[str, Any]
 MAPS, SECRETS = "/api/v1/namespaces/default/configmaps", "/api/v1/namespaces/default/secrets"
 PODS, DEPLOYMENTS = "/api/v1/namespaces/default/pods", "/apis/apps/v1/namespaces/default/deployments"
 SITES = "/apis/example.com/v1/namespaces/default/sites"
+# Every namespace has this ConfigMap, which is no input of these operators.
+OWN = {"fieldSelector": "metadata.name!=kube-root-ca.crt"}
 FIXED = "--fixed" in sys.argv
 # Longer than a request takes, and shorter than a fault's delay.
 STEP_SECONDS = 0.15
@@ -50,7 +52,7 @@ class Api:
         raise ConnectionError(self.server)
 
     def events(self, path: str, **query: str) -> Iterator[tuple[str, Object]]:
-        lines = self("GET", path, params={"watch": "1"} | query, stream=True).iter_lines(chunk_size=None)
+        lines = self("GET", path, params={"watch": "1"} | OWN | query, stream=True).iter_lines(chunk_size=None)
         return ((event["type"], event["object"]) for event in map(json.loads, lines))
 
 
@@ -69,7 +71,7 @@ def inform(api: Api, path: str, changed: Callable[[Object], Any], sees_gaps: boo
         start(changed, item)
 
     def list_and_watch() -> None:
-        page = api("GET", path).json()
+        page = api("GET", path, params=OWN).json()
         if sees_gaps:
             for name in cache.keys() - {item["metadata"]["name"] for item in page["items"]}:
                 del cache[name]
@@ -103,7 +105,7 @@ def until(what: str, holds: Callable[[], Any]) -> Any:
 
 def awaited(test: Api, path: str, what: str, holds: Callable[[dict[str, Object]], Any]) -> None:
     """Waits with a single watch, which nothing may disturb, until a condition holds for a collection."""
-    page = test("GET", path).json()
+    page = test("GET", path, params=OWN).json()
     items = {item["metadata"]["name"]: item for item in page["items"]}
     if holds(items):
         return
@@ -231,7 +233,7 @@ def every_event(api: Api, test: Api) -> None:
         while True:
             with suppress(requests.RequestException):
                 if not version:
-                    page = api("GET", MAPS).json()
+                    page = api("GET", MAPS, params=OWN).json()
                     for item in page["items"]:
                         act(item)
                     version = page["metadata"]["resourceVersion"]
@@ -356,7 +358,7 @@ def polling_finalizer(api: Api, test: Api) -> None:
     def run() -> None:
         while True:
             with suppress(requests.RequestException):
-                for item in api("GET", MAPS).json()["items"]:
+                for item in api("GET", MAPS, params=OWN).json()["items"]:
                     reconcile(item)
             time.sleep(0.05)
 
@@ -371,7 +373,7 @@ def polling_finalizer(api: Api, test: Api) -> None:
     for name in "ab":
         test("PATCH", f"{MAPS}/{name}", {"data": {"text": "two"}}).raise_for_status()
     check("two")
-    test("DELETE", MAPS).raise_for_status()
+    test("DELETE", MAPS, params=OWN).raise_for_status()
     awaited(test, MAPS, "the ConfigMaps are gone", lambda now: not now)
     if test("GET", SECRETS).json()["items"]:
         sys.exit("failed: the Secrets go before their ConfigMaps")

@@ -75,6 +75,29 @@ pub const REPLICA_BATCH_MAX: usize = 100;
 /// Remaining pods up to which a scale-down also guards that they exist.
 pub const KEPT_GUARDS_MAX: usize = 60;
 
+/// Bytes that a transaction leaves free for the growth of its owner's status.
+pub(crate) const STATUS_BYTES_MAX: usize = 8 << 10;
+
+/// Interval at which a controller tries again to create an object that was refused.
+pub(crate) const CREATE_RETRY_MS: u64 = 5_000;
+
+/// Seconds that a Job waits after a failed pod. They double with each further failure, up to the maximum.
+pub(crate) const JOB_BACKOFF_SECONDS: i64 = 10;
+pub(crate) const JOB_BACKOFF_SECONDS_MAX: i64 = 600;
+
+/// The age at which an ended pod of a StatefulSet or DaemonSet is replaced, so that a node which rejects it causes no
+/// busy loop.
+pub(crate) const REPLACE_AFTER_SECONDS: i64 = 10;
+
+/// Days within which a schedule's next or last time is looked for: 29 February comes at least every eight years.
+pub(crate) const SCHEDULE_DAYS_MAX: i64 = 8 * 366;
+
+/// Endpoints in one EndpointSlice; further ones get another.
+pub(crate) const SLICE_ENDPOINTS_MAX: usize = 100;
+
+/// Addresses in a Service's Endpoints; further ones are only in its EndpointSlices.
+pub(crate) const ENDPOINTS_ADDRESSES_MAX: usize = 1_000;
+
 /// Objects of a terminating namespace that one transaction deletes.
 pub const EMPTY_BATCH_MAX: usize = 50;
 

@@ -1,10 +1,15 @@
-//! What a serving API server does once a second: it ends the heartbeats of silent kubelets, publishes the addresses of
-//! the API, and updates the status of APIServices. Every write is guarded, so all servers of a store may do so.
+//! What a serving API server does once a second: it ends the heartbeats of silent kubelets, publishes the addresses and
+//! the CA of the API, and updates the status of APIServices. Every write is guarded, so all servers of a store may do so.
 
 use super::ApiServer;
+use super::call::Call;
 use super::limits::{ANNOUNCE_SECONDS, CHORE_WAIT_MAX};
+use super::patch::Patch;
 use super::presence::{self, Silences};
+use crate::control::root_ca;
+use crate::objects::resources;
 use crate::objects::status::{Result, Status};
+use serde_json::json;
 use std::net::{SocketAddr, SocketAddrV4};
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -12,13 +17,16 @@ use tokio::time::{sleep, timeout};
 
 impl ApiServer {
     /// Runs until it is dropped. `address` is the one at which clients reach this server.
-    pub(super) async fn do_chores(&self, address: Option<SocketAddr>) {
+    pub(super) async fn do_chores(&self, address: Option<SocketAddr>, authority: &str) {
         // A server may have several listeners.
         let _only = self.chores.lock().await;
         let own = address.and_then(routable);
-        let (mut silences, mut published) = (Silences::default(), None);
+        let (mut silences, mut published, mut has_authority) = (Silences::default(), None, false);
         for second in 0_i64.. {
             let is_due = second % ANNOUNCE_SECONDS == 0;
+            if self.has_controllers && (is_due || !has_authority) {
+                has_authority |= attempt(self.publish_authority(authority, !has_authority)).await.is_some();
+            }
             let servers = attempt(self.check_presence(&mut silences, own.filter(|_| is_due))).await;
             if servers.is_none() | self.has_refused_heartbeat.swap(false, Relaxed) {
                 silences = Silences::default();
@@ -28,6 +36,17 @@ impl ApiServer {
             }
             attempt(self.update_api_services()).await;
             sleep(Duration::from_secs(1)).await;
+        }
+    }
+
+    /// Stores the CA that pods are to trust. Only a server that starts `replaces` another, so two never take turns.
+    async fn publish_authority(&self, authority: &str, replaces: bool) -> Result<()> {
+        let call = Call::own(resources::named(resources::TRUST_BUNDLES), "", root_ca::BUNDLE);
+        let bundle = json!({"spec": {"signerName": "kubernetes.io/kube-apiserver-serving", "trustBundle": authority}});
+        match self.read_key(&call.key(), 0).await? {
+            None => self.create(&call, bundle).await.map(drop),
+            Some(_) if replaces => self.update(&call, &Patch::Merge(bundle)).await.map(drop),
+            Some(_) => Ok(()),
         }
     }
 

@@ -143,7 +143,7 @@ pub struct Credentials {
     /// The address for which the certificate was issued.
     pub(super) address: Option<SocketAddr>,
     /// The certificates that a client trusts, in PEM.
-    authority: String,
+    pub(super) authority: String,
 }
 
 impl Credentials {

@@ -197,7 +197,7 @@ impl ApiServer {
     pub async fn serve(self: Arc<Self>, socket: TcpListener, credentials: Credentials) {
         let address = credentials.address.or(socket.local_addr().ok());
         let tls = listener::tls(credentials.presented, Roots([credentials.clients.0, self.roots.0.clone()].concat()));
-        tokio::join!(self.do_chores(address), listener::serve(self.clone(), socket, tls));
+        tokio::join!(self.do_chores(address, &credentials.authority), listener::serve(self.clone(), socket, tls));
     }
 
     /// Whether the store answers without the credentials that this server started with, as one on an empty data

@@ -1,7 +1,8 @@
 //! The auditor: replays the store's history and checks the control plane's rules (S0 to S14) at every revision.
 //!
 //! It uses the history alone, and trusts no component. `rules` checks single objects, placements and owners, `nodes`
-//! the eviction of pods, `preemptions` the preemption of pods, and `rollouts` the pods of Deployments over time. Three
+//! the eviction of pods, `preemptions` the preemption of pods, `rollouts` the pods of Deployments over time, and `workloads` the other
+//! controllers. Three
 //! rules need other sources, and have auditors of their own: `watch` (what watchers received), `journals` (what nodes
 //! ran) and `queues` (the scheduler's queues).
 
@@ -10,6 +11,7 @@ mod nodes;
 mod preemptions;
 mod affinity;
 mod rollouts;
+mod workloads;
 pub mod watch;
 pub mod journals;
 pub mod queues;
@@ -129,6 +131,7 @@ impl Auditor {
         self.cache.any_changes(&changes).for_each(|change| rules::leaves_nothing(&self.cache, change, &mut found));
         rules::placements(&self.cache, &before, &changes, &mut found);
         rules::owners(&self.cache, &changes, &mut found);
+        workloads::check(&self.cache, self.cache.any_changes(&changes), &mut found);
         nodes::check(&self.cache, &before, &changes, &mut found);
         preemptions::check(&changes, &mut found);
         self.affinities.see(&self.cache, &changes, &mut found);

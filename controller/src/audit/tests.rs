@@ -384,3 +384,51 @@ fn scaling_a_deployment_down_is_not_a_violation() {
     rollout.deletes(&[0, 1, 2], 1, 1);
     assert_eq!(broken(&rollout.store), [""; 0]);
 }
+
+#[test]
+fn a_pod_or_a_job_too_many_and_a_second_holder_of_an_identity_or_a_volume_are_violations() {
+    let owned = |kind: &str, mut object: Value| {
+        let group = if kind.ends_with("Job") { "batch/v1" } else { "apps/v1" };
+        let owner = json!({"apiVersion": group, "kind": kind, "name": "x", "uid": "x", "controller": true});
+        object["metadata"]["ownerReferences"] = json!([owner]);
+        object
+    };
+    let pod = |kind, name: &str, uid: &str| {
+        let pin = json!({"matchFields": [{"key": "metadata.name", "operator": "In", "values": ["n1"]}]});
+        let affinity =
+            json!({"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [pin]}}});
+        let metadata = json!({"name": name, "namespace": "default", "uid": uid});
+        (
+            format!("pods/default/{name}"),
+            owned(kind, json!({"metadata": metadata, "spec": {"hostname": name, "affinity": affinity}})),
+        )
+    };
+    let job = |name: &str| {
+        let metadata = json!({"annotations": {"batch.kubernetes.io/cronjob-scheduled-timestamp": "now"}});
+        (format!("jobs.batch/default/{name}"), owned("CronJob", json!({"metadata": metadata})))
+    };
+    let forbid = json!({"concurrencyPolicy": "Forbid"});
+    for (rule, resource, spec, dependents) in [
+        ("S16", "statefulsets.apps", json!({}), [pod("StatefulSet", "x-0", "1"), pod("StatefulSet", "x-0", "2")]),
+        ("S16", "statefulsets.apps", json!({}), [pod("StatefulSet", "x-0", "1"), pod("StatefulSet", "x-1", "2")]),
+        ("S17", "jobs.batch", json!({}), [pod("Job", "a", "1"), pod("Job", "b", "2")]),
+        ("S17", "cronjobs.batch", forbid, [job("a"), job("b")]),
+        ("S18", "daemonsets.apps", json!({}), [pod("DaemonSet", "a", "1"), pod("DaemonSet", "b", "2")]),
+    ] {
+        let (mut store, _) = store();
+        put(&mut store, &format!("{resource}/default/x"), json!({"metadata": {"uid": "x"}, "spec": spec}));
+        for ((key, object), expected) in dependents.into_iter().zip([&[][..], &[rule]]) {
+            put(&mut store, &key, object);
+            assert_eq!(broken(&store), expected, "{key}");
+        }
+    }
+    let (mut store, _) = store();
+    put(&mut store, "persistentvolumes/v", json!({"metadata": {}}));
+    for (name, expected) in [("a", &[][..]), ("b", &["S19"])] {
+        for phase in ["Pending", "Bound"] {
+            let claim = json!({"metadata": {}, "spec": {"volumeName": "v"}, "status": {"phase": phase}});
+            put(&mut store, &format!("persistentvolumeclaims/default/{name}"), claim);
+        }
+        assert_eq!(broken(&store), expected);
+    }
+}

@@ -9,7 +9,7 @@
 mod other;
 mod reflector;
 
-pub(crate) use other::{Any, AnyChange};
+pub(crate) use other::{Any, AnyChange, View};
 #[allow(deprecated, reason = "programs written against version 0.1.0 use them")]
 pub use reflector::{Ask, Feed};
 pub use reflector::{Reflector, ReflectorCache, ReflectorCache as Mirror, Request};
@@ -136,6 +136,8 @@ pub struct Cache {
     coords: BTreeMap<Bytes, KeyValue>,
     /// Objects by the uid of each of their owners.
     by_owner: BTreeMap<String, BTreeSet<ObjectKey>>,
+    /// The keys of `others` by their resource.
+    by_resource: BTreeMap<String, BTreeSet<ObjectKey>>,
     /// Pods by the node that they are bound to.
     by_node: BTreeMap<String, BTreeSet<ObjectKey>>,
 }

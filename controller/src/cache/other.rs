@@ -4,14 +4,15 @@ use super::{Cache, Object};
 use crate::json::Json;
 use crate::keys::{Kind, ObjectKey};
 use crate::kv::{KeyValue, Revision};
-use crate::objects::resources::{BUILTIN, DEFINITIONS};
+use crate::objects;
+use crate::objects::resources::{BUILTIN, DEFINITIONS, Resource};
 use crate::objects::write::Stored;
 use crate::types::meta::{ObjectMeta, OwnerReference};
 use crate::types::time::Time;
 use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::Value;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 /// An object whose kind has no struct: its bytes, and what the garbage collector reads of them.
 #[derive(Debug)]
@@ -21,6 +22,27 @@ pub(crate) struct Other {
     meta: Option<ObjectMeta>,
     /// What a CRD defines.
     defines: Option<Definition>,
+    /// The whole object with its defaults, once a controller has read it.
+    parsed: OnceLock<Option<Value>>,
+}
+
+/// A built-in object whose kind has no struct, with its name, its uid and its defaults.
+#[derive(Clone, Copy)]
+pub(crate) struct View<'a> {
+    pub(crate) key: &'a ObjectKey,
+    pub(crate) object: &'a Value,
+    pub(crate) meta: &'a ObjectMeta,
+    pub(crate) modified: Revision,
+    /// Its size in the store.
+    pub(crate) bytes: usize,
+}
+
+impl std::ops::Deref for View<'_> {
+    type Target = Value;
+
+    fn deref(&self) -> &Value {
+        self.object
+    }
 }
 
 #[derive(Debug)]
@@ -62,7 +84,19 @@ impl Other {
         });
         // A slice would keep the whole response alive.
         let item = KeyValue { key: Bytes::new(), value: Bytes::copy_from_slice(&item.value), ..item.clone() };
-        Arc::new(Self { item, meta, defines })
+        Arc::new(Self { item, meta, defines, parsed: OnceLock::new() })
+    }
+
+    fn view<'a>(&'a self, key: &'a ObjectKey) -> Option<View<'a>> {
+        let meta = self.meta.as_ref()?;
+        let parse = || {
+            let mut object = Any::Other(self).to_stored(key)?.object;
+            object.set("metadata.uid", &*meta.uid);
+            objects::complete(&Resource::of_key(key), &mut object);
+            Some(object)
+        };
+        let object = self.parsed.get_or_init(parse).as_ref()?;
+        Some(View { key, object, meta, modified: self.item.modified, bytes: self.item.value.len() })
     }
 }
 
@@ -152,6 +186,27 @@ impl Cache {
         self.others.iter().map(|(key, other)| (key, Any::Other(other)))
     }
 
+    /// The keys of all objects of a kind that has no struct.
+    pub(crate) fn keys_of<'a>(&'a self, resource: &str) -> impl Iterator<Item = &'a ObjectKey> + use<'a> {
+        self.by_resource.get(resource).into_iter().flatten()
+    }
+
+    /// `None` also if the object cannot be parsed.
+    pub(crate) fn view(&self, key: &ObjectKey) -> Option<View<'_>> {
+        self.others.get_key_value(key).and_then(|(key, other)| other.view(key))
+    }
+
+    pub(crate) fn view_named(&self, resource: &str, namespace: &str, name: &str) -> Option<View<'_>> {
+        self.view(&ObjectKey::of_resource(resource, namespace, name))
+    }
+
+    /// The objects of a kind in a namespace, which is empty if the kind has none.
+    pub(crate) fn views<'a>(&'a self, resource: &'a str, namespace: &'a str) -> impl Iterator<Item = View<'a>> {
+        let from = self.others.range(ObjectKey::of_resource(resource, namespace, "")..);
+        let within = from.take_while(move |(key, _)| key.resource() == resource && key.namespace() == namespace);
+        within.filter_map(|(key, other)| other.view(key))
+    }
+
     /// All objects of all kinds.
     pub(crate) fn everything(&self) -> impl Iterator<Item = (&ObjectKey, Any<'_>)> {
         self.objects.iter().map(|(key, object)| (key, Any::Typed(object))).chain(self.others())
@@ -221,6 +276,9 @@ impl Cache {
             for owner in state.iter().flat_map(|other| &other.meta).flat_map(|meta| &meta.owner_references) {
                 super::change(&mut self.by_owner, owner.uid.clone(), &key, enter);
             }
+        }
+        if old.is_some() != new.is_some() {
+            super::change(&mut self.by_resource, key.resource().to_owned(), &key, new.is_some());
         }
         if old.is_some() || new.is_some() {
             self.changed_others.push(OtherChange { key, old, new });

@@ -1,6 +1,7 @@
 //! The garbage collector, for objects of every kind. It deletes objects whose owners are gone, and does the work of
 //! Kubernetes' own finalizers: it orphans or awaits dependents, empties CRDs, and releases unused volumes.
 
+use super::writes::{delete, edit, retain};
 use super::{Now, Plan};
 use crate::cache::{Any, Cache};
 use crate::json::Json;
@@ -8,12 +9,10 @@ use crate::keys::ObjectKey;
 use crate::kv::{Guard, Txn};
 use crate::limits::{EMPTY_BATCH_MAX, FINALIZER_RECHECK_MS, ORPHANS_BATCH_MAX};
 use crate::objects::FINALIZERS;
-use crate::objects::delete::{self, CLEANUP, FOREGROUND, ORPHAN};
-use crate::objects::resources::{DEFINITIONS, Resource};
-use crate::objects::write::{Change, unchanged};
+use crate::objects::delete::{CLEANUP, FOREGROUND, ORPHAN};
+use crate::objects::resources::DEFINITIONS;
 use crate::types::meta::{ObjectMeta, OwnerReference};
 use crate::types::pod::Pod;
-use serde_json::{Value, json};
 
 /// The finalizer of a claim that pods may still use.
 const CLAIM_PROTECTION: &str = "kubernetes.io/pvc-protection";
@@ -70,11 +69,11 @@ pub(crate) fn empty_crds(cache: &Cache, now: Now) -> Vec<Txn> {
 }
 
 fn has_resources(cache: &Cache, crd: &ObjectKey) -> bool {
-    cache.others().any(|(key, _)| key.resource() == crd.name())
+    cache.keys_of(crd.name()).next().is_some()
 }
 
 fn delete_resources(cache: &Cache, crd: &ObjectKey, now: Now) -> Option<Txn> {
-    delete_all(cache.others().filter(|(key, _)| key.resource() == crd.name()), now)
+    delete_all(cache.keys_of(crd.name()).filter_map(|key| Some((key, cache.any(key)?))), now)
 }
 
 /// Whether an object that is not terminating still names an owner of the CRD's kind.
@@ -181,34 +180,10 @@ fn batch(mut parts: impl Iterator<Item = Txn>) -> Option<Txn> {
     Some(txn)
 }
 
-/// An object that cannot be parsed is removed at once, since its finalizers are unknown.
-fn delete(key: &ObjectKey, object: Any<'_>, policy: &str, now: Now) -> Option<Txn> {
-    let Some(old) = object.to_stored(key) else {
-        return Some(unchanged(key.to_string(), object.modified()).delete(key.to_string()));
-    };
-    let resource = Resource::of_key(key);
-    let (new, change) = delete::delete(&resource, &old, &json!({"propagationPolicy": policy}), now.time).ok()?;
-    change?.txn(&resource, new).ok()
-}
-
 fn without_finalizer(cache: &Cache, key: &ObjectKey, name: &str) -> Option<Txn> {
     edit(key, cache.any(key)?, |object| retain(object, FINALIZERS, |finalizer| finalizer != name))
 }
 
 fn without_owners(key: &ObjectKey, object: Any<'_>, uids: &[&str]) -> Option<Txn> {
     edit(key, object, |object| retain(object, "metadata.ownerReferences", |owner| !uids.contains(&owner.text("uid"))))
-}
-
-/// Removes items of a list, and the list once it is empty.
-pub(super) fn retain(object: &mut Value, path: &str, keeps: impl Fn(&Value) -> bool) {
-    let kept: Vec<Value> = object.items(path).iter().filter(|item| keeps(item)).cloned().collect();
-    object.set(path, Some(kept).filter(|kept| !kept.is_empty()));
-}
-
-/// Changes an object without validation, so that an invalid one is collected, too. `None` if nothing changes.
-pub(super) fn edit(key: &ObjectKey, object: Any<'_>, change: impl FnOnce(&mut Value)) -> Option<Txn> {
-    let (resource, old) = (Resource::of_key(key), object.to_stored(key)?);
-    let mut new = old.object.clone();
-    change(&mut new);
-    (new != old.object).then(|| Change::of(&resource, &old, &new).txn(&resource, new).ok())?
 }

@@ -1,18 +1,13 @@
-//! Maps changes in the cache to the keys that each controller has to reconcile, and queues them.
+//! A [`Dispatcher`] for the five controllers of version 0.1.0, whose enum cannot grow.
 
-use super::{InvolvedObject, Now, Plan, collect, deployment, namespace, node, replica_set};
-use crate::cache::{Any, AnyChange, Cache, Cached as _, Change, Changes, Object};
-use crate::keys::{Coord, Kind, ObjectKey};
-use crate::kv::{Outcome, Revision};
-use crate::limits::HEARTBEAT_MS;
-use crate::objects::delete::FOREGROUND;
-use crate::objects::resources::DEFINITIONS;
-use crate::queue::{Priority, Queue};
-use crate::types::meta::ObjectMeta;
-use crate::types::node::Node;
-use crate::types::pod::Pod;
-use crate::types::resource::Stored;
-use crate::types::workload::ReplicaSet;
+pub use super::dispatch::PlanResult;
+
+use super::dispatch::Dispatcher;
+use super::reconciler::Reconciler;
+use super::{Now, Plan};
+use crate::cache::{Cache, Changes};
+use crate::keys::ObjectKey;
+use crate::queue::Priority;
 
 /// A controller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -26,293 +21,76 @@ pub enum Controller {
 }
 
 impl Controller {
-    /// Its name in metrics and logs.
+    const ALL: [Self; 5] = [Self::ReplicaSet, Self::Deployment, Self::Namespace, Self::Collector, Self::Node];
+
+    fn reconciler(self) -> Reconciler {
+        match self {
+            Self::ReplicaSet => Reconciler::ReplicaSet,
+            Self::Deployment => Reconciler::Deployment,
+            Self::Namespace => Reconciler::Namespace,
+            Self::Collector => Reconciler::Collector,
+            Self::Node => Reconciler::Node,
+        }
+    }
+
+    /// See [`Reconciler::name`].
     pub fn name(self) -> &'static str {
-        match self {
-            Self::ReplicaSet => "replicaset",
-            Self::Deployment => "deployment",
-            Self::Namespace => "namespace",
-            Self::Collector => "collector",
-            Self::Node => "node",
-        }
+        self.reconciler().name()
     }
 
-    /// Its name in events.
+    /// See [`Reconciler::component`].
     pub fn component(self) -> &'static str {
-        match self {
-            Self::ReplicaSet => "replicaset-controller",
-            Self::Deployment => "deployment-controller",
-            Self::Namespace => "namespace-controller",
-            Self::Collector => "garbage-collector-controller",
-            Self::Node => "node-controller",
-        }
+        self.reconciler().component()
     }
 
-    /// Reconciles a key.
-    ///
-    /// - Units: `rests_until_ms` as [`node::reconcile`] has it.
+    /// See [`Reconciler::reconcile`].
     pub fn reconcile(self, cache: &Cache, key: &ObjectKey, now: Now, rests_until_ms: u64) -> Plan {
-        match self {
-            Self::ReplicaSet => replica_set::reconcile(cache, key, now),
-            Self::Deployment => deployment::reconcile(cache, key, now),
-            Self::Namespace => namespace::reconcile(cache, key, now),
-            Self::Collector => collect::reconcile(cache, key, now),
-            Self::Node => node::reconcile(cache, key, now, rests_until_ms),
-        }
+        self.reconciler().reconcile(cache, key, now, rests_until_ms)
     }
 }
 
 /// A controller and the key that it reconciles.
 pub type Work = (Controller, ObjectKey);
 
-/// The outcome of a plan.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum PlanResult {
-    /// All transactions were committed, the last one at this revision; `None` if there was nothing to write.
-    Written(Option<Revision>),
-    /// A guard failed, since the cache was out of date; the revision from which on a retry makes sense.
-    Refused(Revision),
-    /// The store did not answer, or returned an error.
-    Failed,
-}
-
 /// The name of [`PlanResult`] in version 0.1.0.
 #[deprecated(note = "renamed to `PlanResult`")]
 pub type Ended = PlanResult;
 
-impl PlanResult {
-    /// The outcome of a plan that ends with this response.
-    pub fn of(answer: &Result<Outcome, crate::kv::Error>) -> Self {
-        match answer {
-            Ok(Outcome::Committed(revision)) => Self::Written(Some(*revision)),
-            Ok(Outcome::Refused { revision, .. }) => Self::Refused(*revision),
-            Err(_) => Self::Failed,
-        }
+/// The work queue of the [`Controller`]s. Its methods are those of [`Dispatcher`].
+#[derive(Clone, Debug)]
+pub struct Manager(Dispatcher);
+
+impl Default for Manager {
+    fn default() -> Self {
+        Self(Dispatcher::new(Controller::ALL.map(Controller::reconciler)))
     }
 }
 
-/// The controllers' work queue.
-#[derive(Clone, Debug, Default)]
-pub struct Manager {
-    queue: Queue<Work>,
-    /// When the replica became the leader: at its first call of [`Manager::next`].
-    since_ms: Option<u64>,
-}
-
+#[allow(missing_docs)]
 impl Manager {
-    /// Queues everything that the cache's last update affects. A review also queues the objects of the kinds that
-    /// `changes` cannot name.
     pub fn changed(&mut self, cache: &Cache, changes: &Changes, priority: Priority) {
-        for change in &changes.objects {
-            self.object(cache, change, priority);
-        }
-        for change in cache.any_changes(changes) {
-            self.garbage(cache, change, priority);
-        }
-        if priority == Priority::Review {
-            for (key, _) in cache.others().filter(|(_, object)| may_be_garbage(*object)) {
-                self.queue.add((Controller::Collector, key.clone()), priority);
-            }
-        }
-        for coord in &changes.coords {
-            match coord {
-                Coord::Heartbeat(name) => self.node(name, priority),
-                // The evictions of nodes that are not ready may be stopped or resumed.
-                Coord::Brake(_) => self.nodes(cache, |node| !node.is_ready()),
-                Coord::Election(_) | Coord::Alloc(_) => {}
-            }
-        }
-        self.queue.reached(crate::cache::ReflectorCache::at(cache));
+        self.0.changed(cache, changes, priority);
     }
 
-    fn node(&mut self, name: &str, priority: Priority) {
-        self.queue.add((Controller::Node, ObjectKey::new(Kind::Node, "", name)), priority);
-    }
-
-    fn nodes(&mut self, cache: &Cache, which: impl Fn(&Node) -> bool) {
-        for node in cache.all::<Node>().filter(|node| which(node)) {
-            self.node(&node.metadata.name, Priority::Review);
-        }
-    }
-
-    /// Queues a pod's node if the node controller may have to act on the pod: the node is gone, not ready, or has a
-    /// NoExecute taint.
-    fn guest(&mut self, cache: &Cache, pod: &Pod, priority: Priority) {
-        let repels =
-            |node: &Stored<Node>| !node.is_ready() || node.spec.taints.iter().any(|taint| taint.effect == "NoExecute");
-        let name = &pod.spec.node_name;
-        if !name.is_empty() && cache.get::<Node>("", name).is_none_or(repels) {
-            self.node(name, priority);
-        }
-    }
-
-    /// Queues the Deployment of a pod that does not run any more. The strategy Recreate waits for the last old pod,
-    /// which the ReplicaSet's status does not count while the pod is terminating.
-    fn pod_ended(&mut self, cache: &Cache, change: &Change, priority: Priority) {
-        let Some(old) = change.old.as_ref().and_then(Pod::of).filter(|pod| !pod.has_ended()) else { return };
-        let new = change.new.as_ref().and_then(Pod::of).filter(|pod| pod.created == old.created);
-        if new.is_some_and(|pod| !pod.has_ended()) {
-            return;
-        }
-        let Some(owner) = old.metadata.controller().filter(|owner| owner.kind == Kind::ReplicaSet.name()) else {
-            return;
-        };
-        let set = cache.get::<ReplicaSet>(change.key.namespace(), &owner.name);
-        let deployment = set.and_then(|set| set.metadata.controller());
-        if let Some(owner) = deployment.filter(|owner| owner.kind == Kind::Deployment.name()) {
-            let key = ObjectKey::new(Kind::Deployment, change.key.namespace(), &owner.name);
-            self.queue.add((Controller::Deployment, key), priority);
-        }
-    }
-
-    fn object(&mut self, cache: &Cache, change: &Change, priority: Priority) {
-        let key = &change.key;
-        match key.kind {
-            Kind::ReplicaSet => self.queue.add((Controller::ReplicaSet, key.clone()), priority),
-            Kind::Deployment => self.queue.add((Controller::Deployment, key.clone()), priority),
-            Kind::Namespace => self.namespace(cache, key, priority),
-            Kind::Node => {
-                self.node(key.name(), priority);
-                let zone = |object: Option<&Object>| object.and_then(Node::of).map(|node| node::zone_of(node));
-                // The share of ready nodes in its former zone changed.
-                if change.old.is_some() && zone(change.old.as_ref()) != zone(change.new.as_ref()) {
-                    self.nodes(cache, |_| true);
-                }
-            }
-            Kind::Pod => {
-                if let Some(pod) = change.new.as_ref().and_then(Pod::of) {
-                    self.guest(cache, pod, priority);
-                }
-                self.pod_ended(cache, change, priority);
-            }
-        }
-        for object in change.old.iter().chain(&change.new) {
-            let Some(meta) = object.meta() else { continue };
-            self.owners(key, meta, priority);
-            if key.kind == Kind::Pod && meta.controller().is_none() {
-                self.adopters(cache, key, meta, priority);
-            }
-        }
-    }
-
-    /// Queues the work of the garbage collector and the namespace controller.
-    fn garbage(&mut self, cache: &Cache, change: AnyChange<'_>, priority: Priority) {
-        let AnyChange { key, old, new } = change;
-        if !key.namespace().is_empty() {
-            self.queue.add((Controller::Namespace, ObjectKey::new(Kind::Namespace, "", key.namespace())), priority);
-        }
-        let mut collect = |key: &ObjectKey| self.queue.add((Controller::Collector, key.clone()), priority);
-        if new.is_some_and(may_be_garbage) {
-            collect(key);
-        }
-        // A terminating owner or CRD may have waited for this change.
-        let named = old.into_iter().chain(new).filter_map(Any::meta).flat_map(|meta| &meta.owner_references);
-        let owners = named.filter_map(|owner| cache.owner_key(owner, key.namespace()));
-        let crd = key.is_other().then(|| ObjectKey::of_resource(DEFINITIONS, "", key.resource()));
-        let is_terminating =
-            |key: &ObjectKey| cache.any(key).and_then(Any::meta).is_some_and(ObjectMeta::is_terminating);
-        owners.chain(crd).filter(is_terminating).for_each(|key| collect(&key));
-        let awaits = new.and_then(Any::meta).filter(|meta| collect::waits_for(meta, FOREGROUND));
-        for owner in change.removed().and_then(Any::meta).into_iter().chain(awaits) {
-            cache.any_dependents(&owner.uid).for_each(&mut collect);
-        }
-        // The uid of an owner that could not be parsed is unknown, and a new CRD makes owners of its kind known.
-        let is_new_crd = key.resource() == DEFINITIONS && change.added().is_some();
-        if is_new_crd || old.is_some_and(|old| old.meta().is_none()) {
-            for (dependent, object) in cache.everything() {
-                let named = object.meta().into_iter().flat_map(|meta| &meta.owner_references);
-                let mut owners = named.filter_map(|owner| cache.owner_key(owner, dependent.namespace()));
-                if owners.any(|owner| owner == *key || is_new_crd && owner.resource() == key.name()) {
-                    collect(dependent);
-                }
-            }
-        }
-    }
-
-    /// Queues a namespace and its workloads: what could not be created before can be now, or must be deleted.
-    fn namespace(&mut self, cache: &Cache, key: &ObjectKey, priority: Priority) {
-        self.queue.add((Controller::Namespace, key.clone()), priority);
-        for kind in [Kind::ReplicaSet, Kind::Deployment] {
-            let within = cache.keys(kind).filter(|(other, _)| other.namespace() == key.name());
-            let controller = if kind == Kind::ReplicaSet { Controller::ReplicaSet } else { Controller::Deployment };
-            for (other, _) in within {
-                self.queue.add((controller, other.clone()), Priority::Review);
-            }
-        }
-    }
-
-    fn owners(&mut self, key: &ObjectKey, meta: &ObjectMeta, priority: Priority) {
-        for owner in &meta.owner_references {
-            let Some(kind) = Kind::of_name(&owner.kind) else { continue };
-            let controller = match kind {
-                Kind::ReplicaSet => Controller::ReplicaSet,
-                Kind::Deployment => Controller::Deployment,
-                _ => continue,
-            };
-            self.queue.add((controller, ObjectKey::new(kind, key.namespace(), &owner.name)), priority);
-        }
-    }
-
-    /// Queues the ReplicaSets that may adopt a pod without a controller.
-    fn adopters(&mut self, cache: &Cache, key: &ObjectKey, meta: &ObjectMeta, priority: Priority) {
-        for set in cache.in_namespace::<ReplicaSet>(key.namespace()) {
-            if set.spec.selector.as_ref().is_some_and(|selector| selector.matches(&meta.labels)) {
-                self.queue.add((Controller::ReplicaSet, crate::types::resource::Resource::key(&**set)), priority);
-            }
-        }
-    }
-
-    /// Reconciles the next key. Returns it with its plan.
     pub fn next(&mut self, cache: &Cache, now: Now) -> Option<(Work, Plan)> {
-        let work = self.queue.take(now.ms)?;
-        // The new leader's first reconcile of a node may be too early for its heartbeat.
-        let rests_until_ms = *self.since_ms.get_or_insert(now.ms) + HEARTBEAT_MS;
-        let mut plan = work.0.reconcile(cache, &work.1, now, rests_until_ms);
-        for note in &mut plan.notes {
-            note.about.get_or_insert_with(|| InvolvedObject::of(cache, &work.1));
-        }
-        if let Some(again_ms) = plan.again_ms {
-            self.queue.add_at(work.clone(), again_ms.max(now.ms + 1));
-        }
-        Some((work, plan))
+        let ((reconciler, key), plan) = self.0.next(cache, now)?;
+        let controller = Controller::ALL.into_iter().find(|controller| controller.reconciler() == reconciler);
+        Some(((controller.expect("no other is enabled"), key), plan))
     }
 
-    /// Takes the outcome of a plan.
     pub fn ended(&mut self, work: &Work, ended: &PlanResult, now: Now) {
-        match ended {
-            PlanResult::Written(wrote) => {
-                // One plan may not do everything.
-                if wrote.is_some() {
-                    self.queue.add(work.clone(), Priority::Change);
-                }
-                self.queue.done(work, *wrote);
-            }
-            PlanResult::Refused(at) => {
-                self.queue.add(work.clone(), Priority::Change);
-                self.queue.done(work, Some(*at));
-            }
-            PlanResult::Failed => {
-                self.queue.failed(work, now.ms);
-            }
-        }
+        self.0.ended(&(work.0.reconciler(), work.1.clone()), ended, now);
     }
 
-    /// The replica became the leader: no pod is evicted until nodes had time for a heartbeat.
     pub fn leads(&mut self, now: Now) {
-        self.since_ms = Some(now.ms);
+        self.0.leads(now);
     }
 
-    /// When the next delayed key is due.
     pub fn next_due_ms(&self) -> Option<u64> {
-        self.queue.next_due_ms()
+        self.0.next_due_ms()
     }
 
-    /// The number of queued keys.
     pub fn waiting(&self) -> usize {
-        self.queue.waiting()
+        self.0.waiting()
     }
-}
-
-fn may_be_garbage(object: Any<'_>) -> bool {
-    object.meta().is_some_and(|meta| !meta.owner_references.is_empty() || meta.is_terminating())
 }

@@ -5,14 +5,28 @@
 //! longer operation is computed from what the store holds, so a crash between two steps needs no special handling. A
 //! controller writes only objects that it owns, its own status fields, and finalizers that it set.
 
+mod writes;
+pub(crate) mod pods;
 pub mod replica_set;
 pub mod deployment;
 pub mod collect;
 pub mod namespace;
 pub mod node;
+mod step;
+pub(crate) mod job;
+pub(crate) mod cron_job;
+mod history;
+pub(crate) mod stateful_set;
+pub(crate) mod daemon_set;
+mod endpoints;
+pub(crate) mod root_ca;
+mod volumes;
+pub mod reconciler;
+mod triggers;
+pub mod dispatch;
 pub mod manager;
 
-use crate::cache::{Cache, Object};
+use crate::cache::Cache;
 use crate::keys::ObjectKey;
 use crate::kv::Txn;
 use crate::types::time::Time;
@@ -52,9 +66,9 @@ pub type About = InvolvedObject;
 impl InvolvedObject {
     /// An object in the cache.
     pub fn of(cache: &Cache, key: &ObjectKey) -> Self {
-        let meta = cache.object(key).and_then(Object::meta);
-        let (uid, resource_version) =
-            meta.map_or_else(Default::default, |meta| (meta.uid.clone(), meta.resource_version.clone()));
+        let object =
+            cache.any(key).and_then(|object| Some((object.meta()?.uid.clone(), object.modified().to_string())));
+        let (uid, resource_version) = object.unwrap_or_default();
         Self { key: key.clone(), uid, resource_version }
     }
 }

@@ -1,21 +1,19 @@
 //! The namespace controller: gives an active namespace its default ServiceAccount; deletes everything in a terminating
 //! one, then removes its finalizer.
 
-use super::collect::{delete_all, edit, retain};
+use super::collect::delete_all;
+use super::writes::{create, edit, retain};
 use super::{Now, Plan};
 use crate::cache::Cache;
-use crate::identity::derived;
 use crate::json::Json;
 use crate::keys::ObjectKey;
 use crate::kv::Txn;
 use crate::objects::defaults::NAMESPACE_FINALIZER;
-use crate::objects::{resources, write};
+use crate::objects::resources::ACCOUNTS;
 use crate::types::node::Namespace;
 use crate::types::resource::Stored;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
-
-const ACCOUNTS: &str = "serviceaccounts";
 
 /// Reconciles a namespace.
 pub fn reconcile(cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
@@ -31,14 +29,8 @@ fn default_account(cache: &Cache, namespace: &Stored<Namespace>, now: Now) -> Op
     if cache.any(&ObjectKey::of_resource(ACCOUNTS, &meta.name, "default")).is_some() {
         return None;
     }
-    let metadata = json!({"name": "default", "namespace": meta.name});
-    let mut account = json!({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": metadata});
-    // An account that was deleted is created again from a later revision.
-    let uid = derived(&meta.uid, crate::cache::ReflectorCache::at(cache), now.time, ACCOUNTS);
-    let place = write::Namespace { modified: namespace.modified, is_active: namespace.is_active() };
-    let resource = resources::named(ACCOUNTS);
-    let change = write::create(&resource, &mut account, &uid, now.time, Some(place), &|_, _| Vec::new()).ok()?;
-    change.txn(&resource, account).ok()
+    let account = json!({"metadata": {"name": "default", "namespace": meta.name}});
+    create(cache, ACCOUNTS, account, &meta.uid, now).ok()
 }
 
 /// Removes the finalizer of an empty namespace. Until then its conditions say what remains.

@@ -3,14 +3,14 @@
 //! The ReplicaSet acts as a lock: every transaction that creates or deletes pods also compares and rewrites it. So two
 //! controllers that act at the same time, with caches of any age, cannot create one pod too many.
 
-use super::{Now, Plan};
+use super::{Now, Plan, pods};
 use crate::api::change::{alive, attempt, generated, seen};
 use crate::api::defaults::Defaults as _;
 use crate::cache::Cache;
 use crate::identity::derived;
 use crate::keys::{Kind, ObjectKey};
 use crate::kv::{Guard, Txn};
-use crate::limits::{KEPT_GUARDS_MAX, REPLICA_BATCH_MAX};
+use crate::limits::{CREATE_RETRY_MS, KEPT_GUARDS_MAX, REPLICA_BATCH_MAX};
 use crate::types::meta::{Condition, ObjectMeta, OwnerReference, set_condition};
 use crate::types::node::Namespace;
 use crate::types::pod::Pod;
@@ -119,12 +119,20 @@ fn create(cache: &Cache, set: &Stored<ReplicaSet>, active: &[&Stored<Pod>], miss
     };
     let mut txn = Txn::new().guard(seen(namespace));
     let mut made = Vec::new();
+    let mut why = "no transaction holds a pod beside its ReplicaSet, or no name is free".to_owned();
     let begin = format!("{}-", set.metadata.name);
     let names = (0..).map(|n| generated(&begin, attempt(set.created, set.modified, n)));
     // A name that is in use is skipped; otherwise every attempt would fail.
     let free = names.take(10 * REPLICA_BATCH_MAX).filter(|name| cache.object(&pod_key(set, name)).is_none());
     for name in free.take(missing.min(REPLICA_BATCH_MAX)) {
-        let pod = pod(set, name, now.time);
+        let pod = match admitted(cache, &pod(set, name, now.time)) {
+            Ok(pod) => pod,
+            Err(forbidden) => {
+                why = forbidden;
+                plan.requeue_at(now.ms + CREATE_RETRY_MS);
+                break;
+            }
+        };
         let key = pod.key().to_string();
         let more = Txn::new().guard(Guard::Absent { key: key.clone().into() }).put(key, pod.to_stored());
         if !txn.fits_with(&more.clone().and(write_owner(set, set.status.clone(), Txn::new()))) {
@@ -138,8 +146,7 @@ fn create(cache: &Cache, set: &Stored<ReplicaSet>, active: &[&Stored<Pod>], miss
     }
     let mut status = status(set, active, made.len() as i32, now, plan);
     if made.is_empty() {
-        let why = "no transaction holds a pod beside its ReplicaSet, or no name is free";
-        fail(&mut status, why, now.time);
+        fail(&mut status, &why, now.time);
         if status != set.status {
             plan.txns.push(write_owner(set, status, Txn::new()));
             plan.event(true, FAILED_CREATE, format!("Error creating: {why}"));
@@ -150,6 +157,13 @@ fn create(cache: &Cache, set: &Stored<ReplicaSet>, active: &[&Stored<Pod>], miss
     for name in made {
         plan.event(false, "SuccessfulCreate", format!("Created pod: {name}"));
     }
+}
+
+fn admitted(cache: &Cache, pod: &Pod) -> Result<Pod, String> {
+    // A refusal must not name the pod: the name changes with each write of the status, which would never settle.
+    let mut value = crate::types::resource::to_json(pod);
+    pods::admit(cache, &mut value).map_err(|why| why.replacen(&pod.metadata.name, &pod.metadata.generate_name, 1))?;
+    serde_json::from_value(value).map_err(|error| error.to_string())
 }
 
 /// Sets the condition ReplicaFailure.

@@ -16,11 +16,12 @@ mod correlator;
 
 use crate::control::{Event, InvolvedObject, Now};
 use crate::digest::fnv;
-use crate::keys::{EVENTS, Kind};
+use crate::keys::EVENTS;
 use crate::kv::{Error, Guard, LeaseId, Outcome, Revision, Txn};
 use crate::limits::{
     EVENT_LEASE_MS, EVENT_TRIES_MAX, EVENT_TTL_MS, EVENTS_BATCH_MAX, EVENTS_KNOWN_MAX, EVENTS_WAITING_MAX,
 };
+use crate::objects::resources::Resource;
 use crate::types::event::{Event as EventObject, EventSource, ObjectReference};
 use crate::types::meta::ObjectMeta;
 use correlator::{Correlator, EventKey};
@@ -143,7 +144,8 @@ impl Recorder {
 
     fn event(&self, event_key: &EventKey, object: &InvolvedObject, now: Now) -> EventObject {
         let key = &object.key;
-        let namespace = if key.kind.is_namespaced() { key.namespace() } else { DEFAULT_NAMESPACE };
+        let resource = Resource::of_key(key);
+        let namespace = if resource.is_namespaced { key.namespace() } else { DEFAULT_NAMESPACE };
         let bytes = self.instance.bytes().chain(now.ms.to_le_bytes()).chain(now.time.0.to_le_bytes());
         let number = fnv(bytes.chain(self.turns.to_le_bytes()));
         EventObject {
@@ -156,8 +158,8 @@ impl Recorder {
                 ..Default::default()
             },
             involved_object: ObjectReference {
-                api_version: Kind::api_version(key.kind).to_owned(),
-                kind: key.kind.name().to_owned(),
+                api_version: resource.api_version(),
+                kind: resource.kind.to_string(),
                 namespace: key.namespace().to_owned(),
                 name: key.name().to_owned(),
                 uid: object.uid.clone(),

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::control::InvolvedObject;
+use crate::keys::Kind;
 use crate::keys::{ObjectKey, prefix_end};
 use crate::kv::Range;
 use crate::kv::memory::Memory;

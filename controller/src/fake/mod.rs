@@ -37,8 +37,7 @@ use std::collections::BTreeMap;
 /// The TTL of a heartbeat.
 pub const HEARTBEAT_TTL_MS: u64 = 10_000;
 
-/// The label of simulated nodes, with the value `true`.
-pub const SIMULATED: &str = "mechi.dev/simulated";
+pub use crate::types::placement::SIMULATED;
 
 /// The template of a fleet's nodes.
 #[derive(Clone, Debug, Default)]

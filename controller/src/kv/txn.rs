@@ -115,6 +115,11 @@ impl Txn {
         &self.writes
     }
 
+    /// Its approximate size in a request.
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
     /// Whether it has no writes.
     pub fn is_empty(&self) -> bool {
         self.writes.is_empty()

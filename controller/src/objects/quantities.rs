@@ -4,7 +4,7 @@ use crate::json::{Json, shown};
 use crate::types::quantity::Quantity;
 use serde_json::Value;
 
-pub(super) fn parse(amount: &Value) -> Option<Quantity> {
+pub(crate) fn parse(amount: &Value) -> Option<Quantity> {
     amount.as_str().map_or_else(|| shown(amount).parse(), str::parse).ok()
 }
 

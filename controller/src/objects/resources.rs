@@ -40,6 +40,23 @@ pub(crate) struct Custom {
     pub(crate) version: Value,
 }
 
+/// The built-in resources that controllers name, as in the store's keys.
+pub(crate) const ACCOUNTS: &str = "serviceaccounts";
+pub(crate) const CLAIMS: &str = "persistentvolumeclaims";
+pub(crate) const CONFIG_MAPS: &str = "configmaps";
+pub(crate) const CRON_JOBS: &str = "cronjobs.batch";
+pub(crate) const DAEMON_SETS: &str = "daemonsets.apps";
+pub(crate) const ENDPOINTS: &str = "endpoints";
+pub(crate) const JOBS: &str = "jobs.batch";
+pub(crate) const PRIORITIES: &str = "priorityclasses.scheduling.k8s.io";
+pub(crate) const REVISIONS: &str = "controllerrevisions.apps";
+pub(crate) const SERVICES: &str = "services";
+pub(crate) const SLICES: &str = "endpointslices.discovery.k8s.io";
+pub(crate) const STATEFUL_SETS: &str = "statefulsets.apps";
+pub(crate) const STORAGE_CLASSES: &str = "storageclasses.storage.k8s.io";
+pub(crate) const TRUST_BUNDLES: &str = "clustertrustbundles.certificates.k8s.io";
+pub(crate) const VOLUMES: &str = "persistentvolumes";
+
 pub(crate) static BUILTIN: LazyLock<Vec<Arc<Resource>>> = LazyLock::new(|| {
     let lines = include_str!("resources.txt").lines().filter(|line| !line.starts_with('#'));
     lines.map(|line| Arc::new(Resource::of_line(line).expect("a line of the table has seven words"))).collect()

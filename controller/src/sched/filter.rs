@@ -1,9 +1,10 @@
 //! Filters nodes by taints, selectors and affinity, and describes why a pod does not fit.
 
-use crate::json::Json;
+pub(super) use crate::types::placement::{matches_node, matches_selector, matches_term, pinned_node, untolerated};
+
 use crate::types::node::{Node, Taint};
-use crate::types::pod::{NodeAffinity, NodeSelector, NodeSelectorTerm, PodSpec};
-use serde_json::Value;
+use crate::types::placement::{node_affinity, tolerates};
+use crate::types::pod::PodSpec;
 use std::collections::BTreeMap;
 
 /// Why a pod cannot be bound to a node, in the order of the checks.
@@ -113,19 +114,12 @@ impl Obstacle {
 /// The effects of the taints that keep pods away.
 pub(super) const REPELLING: &[&str] = &["NoSchedule", "NoExecute"];
 
-/// The only field of a node that `matchFields` can name.
-const NAME: &str = "metadata.name";
-
 /// The taint of a cordoned node.
 const UNSCHEDULABLE: &str = "node.kubernetes.io/unschedulable";
 
 /// The fields that [`keeps_out`] depends on, as a cache key for pods with the same constraints.
 pub fn signature(spec: &PodSpec) -> Vec<u8> {
     serde_json::to_vec(&(&spec.node_selector, node_affinity(spec), &spec.tolerations)).expect("text as keys")
-}
-
-fn node_affinity(spec: &PodSpec) -> Option<&NodeAffinity> {
-    spec.affinity.as_ref()?.node_affinity.as_ref()
 }
 
 /// Why a pod may not run on a node, resources aside; `None` if it may.
@@ -141,55 +135,6 @@ pub fn keeps_out(spec: &PodSpec, node: &Node) -> Option<Reason> {
         return Some(Reason::Unschedulable);
     }
     (!matches_node(spec, node)).then_some(Reason::Affinity)
-}
-
-fn tolerates(spec: &PodSpec, taint: &Taint) -> bool {
-    spec.tolerations.iter().any(|toleration| toleration.tolerates(taint))
-}
-
-/// A node's taints with these effects that a pod does not tolerate.
-pub(super) fn untolerated<'a>(
-    spec: &'a PodSpec,
-    node: &'a Node,
-    effects: &'a [&str],
-) -> impl Iterator<Item = &'a Taint> {
-    node.spec.taints.iter().filter(|taint| effects.contains(&taint.effect.as_str()) && !tolerates(spec, taint))
-}
-
-/// Whether a node matches a pod's selector and its required node affinity.
-pub(super) fn matches_node(spec: &PodSpec, node: &Node) -> bool {
-    let required = node_affinity(spec).and_then(|affinity| affinity.required.as_ref());
-    spec.node_selector.iter().all(|(name, value)| node.metadata.labels.get(name) == Some(value))
-        && required.is_none_or(|required| matches_selector(required, node))
-}
-
-pub(super) fn matches_selector(selector: &NodeSelector, node: &Node) -> bool {
-    selector.node_selector_terms.iter().any(|term| matches_term(term, node))
-}
-
-/// A term without requirements matches nothing, as in Kubernetes.
-pub(super) fn matches_term(term: &NodeSelectorTerm, node: &Node) -> bool {
-    let matches_field = |requirement: &Value| {
-        let is_named = requirement.items("values").iter().any(|name| *name == node.metadata.name);
-        requirement["key"] == NAME && requirement["operator"] == if is_named { "In" } else { "NotIn" }
-    };
-    !(term.match_expressions.is_empty() && match_fields(term).is_empty())
-        && term.match_expressions.iter().all(|one| one.matches(&node.metadata.labels))
-        && match_fields(term).iter().all(matches_field)
-}
-
-fn match_fields(term: &NodeSelectorTerm) -> &[Value] {
-    term.extra.get("matchFields").map_or(&[], |all| all.items(""))
-}
-
-/// The name of the only node that a pod's affinity can match, as for the pods of a DaemonSet.
-pub(super) fn pinned_node(spec: &PodSpec) -> Option<&str> {
-    let mut names = node_affinity(spec)?.required.as_ref()?.node_selector_terms.iter().map(|term| {
-        let is_pin = |one: &&Value| one["key"] == NAME && one["operator"] == "In" && one.items("values").len() == 1;
-        match_fields(term).iter().find(is_pin)?["values"][0].as_str()
-    });
-    let first = names.next()??;
-    names.all(|name| name == Some(first)).then_some(first)
 }
 
 /// Kubernetes' message for an unschedulable pod, with the number of nodes for each reason.

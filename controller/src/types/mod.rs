@@ -11,6 +11,7 @@ pub mod selector;
 pub mod meta;
 pub mod pod;
 pub mod node;
+pub(crate) mod placement;
 pub mod workload;
 pub mod event;
 pub mod resource;

@@ -23,7 +23,7 @@ fn days_of(year: i64, month: i64, day: i64) -> i64 {
 }
 
 /// The inverse: year, month and day.
-fn date_of(days: i64) -> (i64, i64, i64) {
+pub(crate) fn date_of(days: i64) -> (i64, i64, i64) {
     let days = days + 719_468;
     let era = days.div_euclid(146_097);
     let of_era = days.rem_euclid(146_097);

@@ -8,3 +8,4 @@ mod validation;
 mod faults;
 mod serving;
 mod nodes;
+mod workloads;

@@ -2,6 +2,7 @@
 
 use super::Controllers;
 use super::simulation::{Ablation, Part, Without, ablation::ablations, run};
+use super::workloads::Workloads;
 use mechi_controller::keys::Kind;
 
 /// Whether it is the guard by which a ReplicaSet acts as a lock.
@@ -182,6 +183,51 @@ const ABLATIONS: &[Ablation] = &[
         without: Without::Write(|part| part.by == "node" && part.is_placement()),
     },
 ];
+
+/// The guards of the controllers whose kinds have no struct.
+const OF_WORKLOADS: &[Ablation] = &[
+    Ablation {
+        name: "Job: its own version",
+        rules: &["S17", "S4", "S7", "L1"],
+        why: "two controllers create the same pods twice, or an old state is written",
+        without: Without::Guard(|part| part.by == "job" && part.is_of("jobs.batch")),
+    },
+    Ablation {
+        name: "CronJob: its own version",
+        rules: &["S17", "S4", "S7", "L1"],
+        why: "a Job starts against the concurrency policy, or an old state is written",
+        without: Without::Guard(|part| part.by == "cronjob" && part.is_of("cronjobs.batch")),
+    },
+    Ablation {
+        name: "StatefulSet: its own version",
+        rules: &["S16", "S4", "S7", "L1"],
+        why: "an old state is written, or a deleted set appears again",
+        without: Without::Guard(|part| part.by == "statefulset" && part.is_of("statefulsets.apps")),
+    },
+    Ablation {
+        name: "StatefulSet: the absence of a new pod's name",
+        rules: &["S16", "S1", "S7"],
+        why: "a second pod takes the identity of one that still runs",
+        without: Without::Guard(|part| part.is("statefulset", "absent", Kind::Pod)),
+    },
+    Ablation {
+        name: "DaemonSet: its own version",
+        rules: &["S18", "S4", "S7", "L1"],
+        why: "a node gets two pods, or an old state is written",
+        without: Without::Guard(|part| part.by == "daemonset" && part.is_of("daemonsets.apps")),
+    },
+    Ablation {
+        name: "Volumes: the version of a volume",
+        rules: &["S19", "S7", "L1"],
+        why: "two claims get one volume, or an old state is written",
+        without: Without::Guard(|part| part.by == "volumes" && part.is_of("persistentvolumes")),
+    },
+];
+
+#[test]
+fn ablations_of_the_workload_controllers_are_detected() {
+    ablations("Workloads and volumes", run::<Workloads>, OF_WORKLOADS);
+}
 
 /// Whether a transaction of the garbage collector deletes garbage: it guards that the owners are gone.
 fn is_garbage(part: &Part<'_>) -> bool {

@@ -89,7 +89,7 @@ impl Users {
         })
     }
 
-    fn send(&self, fixture: &mut Fixture, method: &str, path: &str, body: &Value) {
+    pub(crate) fn send(&self, fixture: &mut Fixture, method: &str, path: &str, body: &Value) {
         let media_type = if method == "PATCH" { "application/merge-patch+json" } else { "application/json" };
         let request = Request::builder().method(method).uri(path).header("content-type", media_type);
         let request = request.header("authorization", format!("Bearer {}", self.api.administrator_token("user")));
@@ -173,7 +173,7 @@ fn objects(store: &Memory) -> BTreeMap<String, Value> {
     under(store, "").into_iter().filter(|(_, object)| object["metadata"].is_object()).collect()
 }
 
-fn under(store: &Memory, prefix: &str) -> Vec<(String, Value)> {
+pub(crate) fn under(store: &Memory, prefix: &str) -> Vec<(String, Value)> {
     let prefix = format!("{ROOT}{prefix}");
     let page = store.range(&Range { end: prefix_end(&prefix).into(), key: prefix.into(), ..Range::default() }).unwrap();
     let parse = |key: &[u8], value| Some((String::from_utf8_lossy(key).into(), serde_json::from_slice(value).ok()?));

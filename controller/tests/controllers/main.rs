@@ -8,13 +8,15 @@ mod simulation;
 #[path = "../simulation/nodes.rs"]
 mod nodes;
 mod http;
+mod workloads;
 mod ablations;
 
 use mechi_controller::api::change::{Deletion, UpdateScope, attempt, generated};
 use mechi_controller::audit::watch::Watcher;
 use mechi_controller::cache::{Cache, Reflector};
 use mechi_controller::control::Event;
-use mechi_controller::control::manager::{Manager, PlanResult, Work};
+use mechi_controller::control::dispatch::{Dispatcher, PlanResult, Task};
+use mechi_controller::control::reconciler::Reconciler;
 use mechi_controller::events::{self, Recorder};
 use mechi_controller::keys::{self, Kind, ObjectKey};
 use mechi_controller::kv::{Error, Range, Txn};
@@ -33,11 +35,11 @@ const REPLICAS: usize = 3;
 struct Replica {
     reflector: Reflector<Cache>,
     cache: Cache,
-    manager: Manager,
+    dispatcher: Dispatcher,
     watcher: Watcher,
     recorder: Recorder,
     /// Plans with their remaining transactions in order, and the events to record once they are committed.
-    busy: Vec<(Work, Vec<Txn>, Vec<Event>)>,
+    busy: Vec<(Task, Vec<Txn>, Vec<Event>)>,
 }
 
 impl Replica {
@@ -45,7 +47,7 @@ impl Replica {
         Self {
             reflector: Reflector::default(),
             cache: Cache::default(),
-            manager: Manager::default(),
+            dispatcher: Dispatcher::new(Reconciler::ALL.to_vec()),
             watcher: Watcher::default(),
             recorder: Recorder::new(&format!("controllers-{name}")),
             busy: Vec::new(),
@@ -57,6 +59,10 @@ struct Controllers {
     fixture: Fixture,
     machines: Machines,
     kubectl: http::Users,
+    /// What users do beside [`http::Users::act`].
+    user: fn(&mut Self),
+    /// The kind of workload that the users of `workloads` prefer.
+    focus: u64,
     created: u64,
     replicas: Vec<Replica>,
 }
@@ -218,23 +224,22 @@ impl Controllers {
         let changes =
             self.fixture.update_cache(&mut replica.reflector, &mut replica.cache, &mut replica.watcher, revisions_max);
         if let Some((changes, priority)) = changes {
-            replica.manager.changed(&replica.cache, &changes, priority);
+            replica.dispatcher.changed(&replica.cache, &changes, priority);
         }
     }
 
-    /// A replica reconciles a key and sends the plan's transactions.
+    /// A replica reconciles keys until one needs a write, and sends that plan's transactions.
     fn plan(&mut self, n: usize) {
         let now = self.fixture.now();
         let replica = &mut self.replicas[n];
         if !replica.reflector.is_watching() || replica.busy.len() >= 4 {
             return;
         }
-        if let Some((work, plan)) = replica.manager.next(&replica.cache, now) {
-            if plan.is_empty() {
-                replica.manager.ended(&work, &PlanResult::Written(None), now);
-            } else {
-                replica.busy.push((work, plan.txns, plan.notes));
+        while let Some((work, plan)) = replica.dispatcher.next(&replica.cache, now) {
+            if !plan.is_empty() {
+                return replica.busy.push((work, plan.txns, plan.notes));
             }
+            replica.dispatcher.ended(&work, &PlanResult::Written(None), now);
         }
     }
 
@@ -256,7 +261,7 @@ impl Controllers {
         if is_last || !matches!(ended, PlanResult::Written(_)) {
             let (_, _, notes) = self.replicas[n].busy.remove(which);
             let now = self.fixture.now();
-            self.replicas[n].manager.ended(&work, &ended, now);
+            self.replicas[n].dispatcher.ended(&work, &ended, now);
             if matches!(ended, PlanResult::Written(_)) {
                 self.replicas[n].recorder.record(work.0.component(), &notes, now);
             }
@@ -299,7 +304,15 @@ impl Simulation for Controllers {
     fn new(setting: Setting) -> Self {
         let replicas = (0..REPLICAS as u64).map(Replica::new).collect();
         let (fixture, machines) = (Fixture::new(setting), Machines::new());
-        Self { fixture, machines, kubectl: http::Users::new(), created: REPLICAS as u64, replicas }
+        Self {
+            fixture,
+            machines,
+            kubectl: http::Users::new(),
+            user: Self::user,
+            focus: 0,
+            created: REPLICAS as u64,
+            replicas,
+        }
     }
 
     fn fixture(&mut self) -> &mut Fixture {
@@ -312,7 +325,7 @@ impl Simulation for Controllers {
         self.fixture.tick(ms);
         match self.fixture.rng.below(104) {
             100.. => self.kubectl.act(&mut self.fixture),
-            0..6 => self.user(),
+            0..6 => (self.user)(self),
             6..8 => self.fixture.arrive(),
             8..18 => {
                 let machine = self.fixture.rng.below(nodes::MACHINES as u64) as usize;
@@ -328,7 +341,7 @@ impl Simulation for Controllers {
             90..93 => {
                 self.fixture.log(|| format!("replica {n} crashes"));
                 // Its transactions in flight may still reach the store.
-                let late: Vec<(Work, Txn)> = std::mem::take(&mut self.replicas[n].busy)
+                let late: Vec<(Task, Txn)> = std::mem::take(&mut self.replicas[n].busy)
                     .into_iter()
                     .filter_map(|(work, txns, _)| Some((work, txns.into_iter().next()?)))
                     .collect();
@@ -361,9 +374,9 @@ impl Simulation for Controllers {
             self.machines.wait(&mut self.fixture, 62);
         }
         self.fixture.tick(50);
-        self.release_held();
         self.machines.all(&mut self.fixture);
         if idle == 0 {
+            self.release_held();
             nodes::bind(&mut self.fixture);
         }
         for n in 0..REPLICAS {
@@ -397,14 +410,8 @@ impl Simulation for Controllers {
             let right = managed.filter(|pod| pod.is_ready() && pod.spec.containers[0].image == *image);
             assert!(right.count() as i32 >= desired, "L1: {name} has too few pods with image {image}");
         }
-        let mut uids: Vec<String> =
-            self.fixture.all::<ReplicaSet>().iter().map(|set| set.metadata.uid.clone()).collect();
-        uids.extend(self.fixture.all::<Deployment>().iter().map(|deployment| deployment.metadata.uid.clone()));
         let is_there = self.fixture.stored::<Namespace>("", "a").is_some();
         for pod in pods {
-            if let Some(owner) = pod.metadata.controller() {
-                assert!(uids.contains(&owner.uid), "L2: {} has a deleted owner", pod.metadata.name);
-            }
             assert!(is_there, "L2: {} is in a deleted namespace", pod.metadata.name);
         }
     }

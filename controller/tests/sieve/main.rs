@@ -201,7 +201,8 @@ impl Run {
 
 /// Removes names, nodes, times and counters of changes, and sorts lists.
 fn mask(value: &mut Value) {
-    const MASKED: [&str; 15] = [
+    const MASKED: [&str; 16] = [
+        "podIP",
         "name",
         "generateName",
         "nodeName",

@@ -69,6 +69,11 @@ impl Part<'_> {
         self.key.starts_with(b"/mechi-control/_coord/alloc/")
     }
 
+    /// Whether its key is that of an object of this resource.
+    pub(crate) fn is_of(&self, resource: &str) -> bool {
+        self.key.starts_with(format!("/mechi-control/{resource}/").as_bytes())
+    }
+
     /// Whether its key is a CRD's.
     pub(crate) fn is_crd(&self) -> bool {
         self.key.starts_with(b"/mechi-control/customresourcedefinitions.")

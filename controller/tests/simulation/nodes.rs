@@ -318,12 +318,14 @@ fn report(fixture: &mut Fixture, node: &Stored<Node>, status: &str) {
 }
 
 /// An agent reports a pod's status.
-fn state(fixture: &mut Fixture, pod: &Stored<Pod>, phase: &str, ready: &str) {
+pub(crate) fn state(fixture: &mut Fixture, pod: &Stored<Pod>, phase: &str, ready: &str) {
     let now = fixture.now().time;
+    let number = identity(pod).bytes().fold(0_u32, |sum, byte| sum.wrapping_mul(31).wrapping_add(byte.into()));
     fixture.log(|| format!("{} is {phase}, ready {ready}", pod.metadata.name));
     let ready = Condition { r#type: "Ready".to_owned(), status: ready.to_owned(), ..Default::default() };
     fixture.modify(pod, UpdateScope::Status, |new| {
         phase.clone_into(&mut new.status.phase);
+        new.status.pod_ip = format!("10.{}.{}.{}", number >> 16 & 255, number >> 8 & 255, number & 255);
         set_condition(&mut new.status.conditions, ready, now);
     });
 }

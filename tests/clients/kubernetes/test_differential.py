@@ -31,8 +31,6 @@ SEED, COUNT = int(os.environ.get("MECHI_MUTATION_SEED", "1")), int(os.environ.ge
 # Mechi follows Kubernetes 1.37. These features are off by default in 1.34.
 FEATURES = "MaxUnavailableStatefulSet RelaxedServiceNameValidation ContainerRestartRules ImageVolume"
 FEATURES += " HPAConfigurableTolerance HPAScaleToZero"
-# Mechi lacks these admission plugins.
-PLUGINS = "ServiceAccount,TaintNodesByCondition"
 # What each server sets from its clock or its counters.
 OWN = {"uid", "resourceVersion", "creationTimestamp", "managedFields", "generation", "lastPhaseTransitionTime"}
 CLUSTER_WIDE = re.compile("Node|Namespace|PersistentVolume|.*Class|Cluster.*|.*WebhookConfiguration")
@@ -74,7 +72,7 @@ def both_servers(home: Path) -> Iterator[list[Server]]:
     tls.load_cert_chain(home / "apiserver.crt", home / "apiserver.key")
     (home / "kube-apiserver").symlink_to(CONTROL)
     only_real = f"""--feature-gates={",".join(f"{name}=true" for name in FEATURES.split())}
-        --endpoint-reconciler-type=none --disable-admission-plugins={PLUGINS}"""
+        --endpoint-reconciler-type=none --disable-admission-plugins=TaintNodesByCondition"""
     with ExitStack() as stack:
         servers = []
         for name, program, own in [("real", KUBE_APISERVER, only_real), ("mechi", home / "kube-apiserver", "")]:
@@ -83,7 +81,8 @@ def both_servers(home: Path) -> Iterator[list[Server]]:
             flags = f"""--etcd-servers=http://127.0.0.1:{store} --bind-address=127.0.0.1 --secure-port={port}
                 --advertise-address=127.0.0.1 --cert-dir=. --client-ca-file=ca.crt --authorization-mode=RBAC
                 --service-cluster-ip-range=10.0.0.0/24 --allow-privileged=true --service-account-key-file=ca.crt
-                --service-account-signing-key-file=ca.key --service-account-issuer=https://127.0.0.1 {own}"""
+                --service-account-signing-key-file=ca.key --service-account-issuer=https://127.0.0.1
+                --disable-admission-plugins=ServiceAccount {own}"""
             log = stack.enter_context((home / f"{name}.log").open("w"))
             stack.callback(stack.enter_context(subprocess.Popen([program, *flags.split()], cwd=home, stderr=log)).kill)
             connection = http.client.HTTPSConnection("127.0.0.1", port, context=tls, timeout=WAIT_SECONDS)

@@ -69,7 +69,7 @@ fn container(spec: &Value, status: &Value, probes: &[&str]) -> Option<Problem> {
     let is_recent = seconds_since(&end["finishedAt"]).is_some_and(|seconds| seconds <= LOOP_SECONDS_MAX);
     let has_crashed = match is_running {
         // Between its crashes a container may be ready.
-        true => is_recent && restarts >= LOOP_RESTARTS_MIN,
+        true => is_recent && (restarts >= LOOP_RESTARTS_MIN || !status.is("ready") && end["reason"] == "OOMKilled"),
         false => !end.is_null() && (end.int("exitCode") != 0 || waits == "CrashLoopBackOff"),
     };
     if !has_crashed {

@@ -5,7 +5,6 @@
 
 mod events;
 mod pods;
-mod pod_security;
 pub(crate) mod nodes;
 pub(crate) mod services;
 mod endpoints;

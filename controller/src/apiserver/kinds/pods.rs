@@ -8,7 +8,7 @@ use crate::apiserver::{ApiServer, selector};
 use crate::json::Json;
 use crate::objects::status::{Result, Status};
 use crate::objects::write::unchanged;
-use crate::objects::{account, resources};
+use crate::objects::{account, pod_security, priority, resources};
 use crate::types::percent::IntOrPercent;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -51,22 +51,17 @@ impl ApiServer {
         Err(Status::forbidden(&call.resource, pod.name(), &why))
     }
 
+    async fn enforce_pod_security(&self, call: &Call, pod: &Value) -> Result<()> {
+        // Without its namespace the pod is refused later.
+        let namespace = self.read(&resources::named("namespaces"), "", &call.namespace).await?;
+        let level =
+            namespace.as_ref().and_then(|found| found.object.at("metadata.labels")[pod_security::ENFORCE].as_str());
+        pod_security::enforce(level, pod).map_err(|why| Status::forbidden(&call.resource, pod.name(), &why))
+    }
+
     async fn set_priority(&self, call: &Call, pod: &mut Value) -> Result<()> {
-        let classes = self.read_all(&resources::named("priorityclasses.scheduling.k8s.io"), "").await?;
-        let name = pod.text("spec.priorityClassName");
-        match classes.iter().find(|class| class.name() == name || name.is_empty() && class.is("globalDefault")) {
-            Some(class) => {
-                pod.set("spec.priorityClassName", class.name());
-                pod.set("spec.priority", class.int("value"));
-                pod.set("spec.preemptionPolicy", class.text("preemptionPolicy"));
-            }
-            None if name.is_empty() => {}
-            None => {
-                let why = format!("no PriorityClass with name {name} was found");
-                return Err(Status::forbidden(&call.resource, pod.name(), &why));
-            }
-        }
-        Ok(())
+        let classes = self.read_all(&resources::named(resources::PRIORITIES), "").await?;
+        priority::admit(pod, classes.iter()).map_err(|why| Status::forbidden(&call.resource, pod.name(), &why))
     }
 
     /// Binds a pod to the node that a `Binding` names.

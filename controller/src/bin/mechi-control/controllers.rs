@@ -4,8 +4,10 @@ use crate::events::Events;
 use crate::limits::{KEYS_MAX, PLANS_MAX, UNREADABLE_NAMED_MAX};
 use crate::metrics::Metrics;
 use crate::role::{Next, Role, TxnRequest};
+use crate::selection::Selection;
 use mechi_controller::cache::{Cache, Change, Changes, Object};
-use mechi_controller::control::manager::{Manager, PlanResult, Work};
+use mechi_controller::control::dispatch::{Dispatcher, PlanResult, Task};
+use mechi_controller::control::reconciler::Reconciler;
 use mechi_controller::control::{Event, Now};
 use mechi_controller::keys::{self, Kind};
 use mechi_controller::kv::{Error, KeyValue, Outcome, Revision, Txn};
@@ -19,7 +21,8 @@ const COMPONENT: &str = "controllers";
 
 /// Runs the controllers' reconcilers and sends their plans.
 pub(crate) struct Controllers {
-    manager: Manager,
+    dispatcher: Dispatcher,
+    enabled: Vec<Reconciler>,
     token: Option<Revision>,
     plans: BTreeMap<u64, Written>,
     next: u64,
@@ -31,7 +34,7 @@ pub(crate) struct Controllers {
 
 /// A plan whose transactions are written one after the other.
 struct Written {
-    work: Work,
+    work: Task,
     rest: VecDeque<Txn>,
     events: Vec<Event>,
 }
@@ -40,7 +43,8 @@ impl Controllers {
     /// Starts with empty queues.
     pub(crate) fn new(metrics: Arc<Metrics>) -> Self {
         Self {
-            manager: Manager::default(),
+            dispatcher: Dispatcher::new(Reconciler::ALL.to_vec()),
+            enabled: Reconciler::ALL.to_vec(),
             token: None,
             plans: BTreeMap::new(),
             next: 0,
@@ -48,6 +52,12 @@ impl Controllers {
             events: Events::default(),
             metrics,
         }
+    }
+
+    /// Runs only the selected controllers.
+    pub(crate) fn only(self, selection: &Selection) -> Self {
+        let enabled: Vec<_> = Reconciler::ALL.iter().copied().filter(|one| selection.has(one.name())).collect();
+        Self { dispatcher: Dispatcher::new(enabled.clone()), enabled, ..self }
     }
 
     /// Reports its events.
@@ -86,7 +96,7 @@ impl Role for Controllers {
         if self.token.is_some() {
             name_unreadable(&changes);
             let priority = if is_list { Priority::Review } else { Priority::Change };
-            self.manager.changed(cache, &changes, priority);
+            self.dispatcher.changed(cache, &changes, priority);
         }
     }
 
@@ -99,12 +109,12 @@ impl Role for Controllers {
             all.objects.extend(changes);
         }
         name_unreadable(&all);
-        self.manager.changed(cache, &all, Priority::Review);
+        self.dispatcher.changed(cache, &all, Priority::Review);
     }
 
     fn end(&mut self, _: &mut Cache) {
         self.token = None;
-        self.manager = Manager::default();
+        self.dispatcher = Dispatcher::new(self.enabled.clone());
         self.plans.clear();
     }
 
@@ -116,7 +126,7 @@ impl Role for Controllers {
         }
         for _ in 0..KEYS_MAX {
             let begun = Instant::now();
-            let (work, plan) = self.manager.next(cache, now)?;
+            let (work, plan) = self.dispatcher.next(cache, now)?;
             let labels = [("controller", work.0.name())];
             self.metrics.observe("mechi_control_reconcile_duration_seconds", &labels, begun.elapsed().as_secs_f64());
             for note in &plan.notes {
@@ -125,7 +135,7 @@ impl Role for Controllers {
             let mut rest: VecDeque<Txn> = plan.txns.into_iter().map(|txn| txn.fenced(COMPONENT, token)).collect();
             let Some(first) = rest.pop_front() else {
                 self.events.report(work.0.component(), plan.notes);
-                self.manager.ended(&work, &PlanResult::Written(None), now);
+                self.dispatcher.ended(&work, &PlanResult::Written(None), now);
                 continue;
             };
             let id = self.next;
@@ -157,16 +167,16 @@ impl Role for Controllers {
             self.metrics.add("mechi_control_reconcile_errors_total", &labels, 1.0);
         }
         // After a lost response the key is reconciled again: the guards tell whether the plan was written.
-        self.manager.ended(&work, &ended, now);
+        self.dispatcher.ended(&work, &ended, now);
         if matches!(ended, PlanResult::Failed) { Next::Rest } else { Next::Nothing }
     }
 
     fn due_ms(&self) -> Option<u64> {
-        let due_ms = if self.is_hurried { Some(0) } else { self.manager.next_due_ms() };
+        let due_ms = if self.is_hurried { Some(0) } else { self.dispatcher.next_due_ms() };
         due_ms.filter(|_| self.plans.len() < PLANS_MAX)
     }
 
     fn measure(&self, metrics: &Metrics) {
-        metrics.set("workqueue_depth", &[("name", COMPONENT)], self.manager.waiting() as f64);
+        metrics.set("workqueue_depth", &[("name", COMPONENT)], self.dispatcher.waiting() as f64);
     }
 }

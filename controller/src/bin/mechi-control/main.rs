@@ -18,6 +18,7 @@ mod role;
 mod election;
 mod replica;
 mod scheduler;
+mod selection;
 mod controllers;
 mod nodes;
 mod journal;
@@ -108,6 +109,8 @@ enum Command {
         /// Components to run
         #[arg(long, value_enum, value_delimiter = ',', default_value = "scheduler,controllers")]
         roles: Vec<RoleName>,
+        #[command(flatten)]
+        selection: selection::Selection,
         /// Checks the scheduler's queues once a second, and logs violations
         #[arg(long)]
         audit_queues: bool,
@@ -320,13 +323,15 @@ async fn run(mut command: Command) -> Result<bool> {
     let mut stop = stop_signal(has_parent || serve.is_some_and(|serve| serve.with_parent))?;
     let metrics = Arc::new(Metrics::default());
     match command {
-        Command::Run { store, mut roles, audit_queues, events, identity, election, serve } => {
+        Command::Run { store, mut roles, selection, audit_queues, events, identity, election, serve } => {
             serve.begin(&metrics).await?;
             migrate::ready(&store, true, &mut stop).await?;
             let identity = identity.unwrap_or_else(identity_of_process);
             let events = if events { Events::start(store.open()?, &identity) } else { Events::default() };
             roles.sort_unstable();
             roles.dedup();
+            roles.retain(|role| *role != RoleName::Scheduler || selection.has(selection::SCHEDULER));
+            anyhow::ensure!(!roles.is_empty(), "--controllers leaves out the scheduler, which is the only role");
             let mut tasks = JoinSet::new();
             for role in roles {
                 let (kv, identity, metrics, stop) = (store.open()?, identity.clone(), metrics.clone(), stop.clone());
@@ -337,7 +342,8 @@ async fn run(mut command: Command) -> Result<bool> {
                         tasks.spawn(replica::run(kv, role, identity, election, metrics, stop))
                     }
                     RoleName::Controllers => {
-                        let role = controllers::Controllers::new(metrics.clone()).reporting(events.clone());
+                        let role =
+                            controllers::Controllers::new(metrics.clone()).only(&selection).reporting(events.clone());
                         tasks.spawn(replica::run(kv, role, identity, election, metrics, stop))
                     }
                 };

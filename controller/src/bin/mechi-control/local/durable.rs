@@ -44,7 +44,7 @@ impl Durable {
         let api = ApiServer::start(store.open()?, options).await.context("start the API server")?;
         let ((running, mut stop), mut roles) = (watch::channel(false), JoinSet::new());
         let (metrics, identity) = (Arc::new(Metrics::default()), crate::identity_of_process());
-        spawn_roles(&mut roles, &kv, election, &metrics, &stop);
+        spawn_roles(&mut roles, &kv, &nodes.selection, election, &metrics, &stop);
         if nodes.count > 0 {
             let (shape, metrics) = (nodes.clone(), metrics.clone());
             let fleet = Box::new(move || shape.shape.fleet(shape.names()));

@@ -20,6 +20,7 @@ use crate::limits::{AUDIT_EVERY, KILLS_MAX, NODES_MAX, NODES_START_LOOK};
 use crate::metrics::Metrics;
 use crate::node::Network;
 use crate::scheduler::Scheduler;
+use crate::selection::{SCHEDULER, Selection};
 use crate::{NodeShape, nodes, replica};
 use anyhow::{Context as _, Result, bail};
 use history::History;
@@ -44,6 +45,8 @@ pub(crate) struct Nodes {
     count: u32,
     #[command(flatten)]
     shape: NodeShape,
+    #[command(flatten)]
+    selection: Selection,
 }
 
 impl Nodes {
@@ -81,15 +84,18 @@ impl Addresses {
 fn spawn_roles(
     tasks: &mut JoinSet<()>,
     kv: &impl Kv,
+    selection: &Selection,
     election: Election,
     metrics: &Arc<Metrics>,
     stop: &watch::Receiver<bool>,
 ) {
     let identity = crate::identity_of_process();
     let events = Events::start(kv.clone(), &identity);
-    let scheduler = Scheduler::new(metrics.clone()).reporting(events.clone());
-    tasks.spawn(replica::run(kv.clone(), scheduler, identity.clone(), election, metrics.clone(), stop.clone()));
-    let controllers = Controllers::new(metrics.clone()).reporting(events);
+    if selection.has(SCHEDULER) {
+        let scheduler = Scheduler::new(metrics.clone()).reporting(events.clone());
+        tasks.spawn(replica::run(kv.clone(), scheduler, identity.clone(), election, metrics.clone(), stop.clone()));
+    }
+    let controllers = Controllers::new(metrics.clone()).only(selection).reporting(events);
     tasks.spawn(replica::run(kv.clone(), controllers, identity, election, metrics.clone(), stop.clone()));
 }
 
@@ -123,7 +129,7 @@ impl Plane {
         tasks.spawn(api.clone().serve(socket, credentials.clone()));
         let (running, stop) = watch::channel(false);
         let metrics = Arc::new(Metrics::default());
-        spawn_roles(&mut tasks, &kv, Election::default(), &metrics, &stop);
+        spawn_roles(&mut tasks, &kv, &nodes.selection, Election::default(), &metrics, &stop);
         let names = nodes.names();
         tasks.spawn(nodes::run(kv.clone(), nodes.shape.fleet(names.clone()), None, Some(killed), metrics, stop));
         for name in names {

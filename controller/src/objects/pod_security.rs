@@ -1,13 +1,10 @@
 //! Enforces the Pod Security Standard that a namespace's label names, in its latest version.
 
-use crate::apiserver::ApiServer;
-use crate::apiserver::call::Call;
 use crate::json::Json;
-use crate::objects::resources;
-use crate::objects::status::{Result, Status};
 use serde_json::Value;
 
-const ENFORCE: &str = "pod-security.kubernetes.io/enforce";
+/// The label of a namespace that names its level.
+pub(crate) const ENFORCE: &str = "pod-security.kubernetes.io/enforce";
 
 const CAPABILITIES: &str =
     "AUDIT_WRITE CHOWN DAC_OVERRIDE FOWNER FSETID KILL MKNOD NET_BIND_SERVICE SETFCAP SETGID SETPCAP SETUID SYS_CHROOT";
@@ -25,25 +22,22 @@ const VOLUME_FIELDS: &str =
 const HANDLERS: [&str; 5] =
     ["livenessProbe", "readinessProbe", "startupProbe", "lifecycle.postStart", "lifecycle.preStop"];
 
-impl ApiServer {
-    pub(super) async fn enforce_pod_security(&self, call: &Call, pod: &Value) -> Result<()> {
-        // Without its namespace the pod is refused later.
-        let Some(namespace) = self.read(&resources::named("namespaces"), "", &call.namespace).await? else {
-            return Ok(());
-        };
-        let (level, mut broken) = match namespace.object.at("metadata.labels")[ENFORCE].as_str() {
-            None | Some("privileged") => return Ok(()),
-            Some("baseline") => ("baseline", Vec::new()),
-            // An unknown level counts as the strictest.
-            Some(_) => ("restricted", restricted(&pod["spec"]).to_vec()),
-        };
-        broken.splice(..0, baseline(&pod["spec"]));
-        let broken: Vec<&str> = broken.into_iter().filter(|(_, is_broken)| *is_broken).map(|(rule, _)| rule).collect();
-        if broken.is_empty() {
-            return Ok(());
-        }
-        let why = format!("violates PodSecurity \"{level}:latest\": {}", broken.join(", "));
-        Err(Status::forbidden(&call.resource, pod.name(), &why))
+/// Checks a new pod against the level of its namespace.
+///
+/// - Errors: the rules that it breaks.
+pub(crate) fn enforce(level: Option<&str>, pod: &Value) -> Result<(), String> {
+    let (level, mut broken) = match level {
+        None | Some("privileged") => return Ok(()),
+        Some("baseline") => ("baseline", Vec::new()),
+        // An unknown level counts as the strictest.
+        Some(_) => ("restricted", restricted(&pod["spec"]).to_vec()),
+    };
+    broken.splice(..0, baseline(&pod["spec"]));
+    let broken: Vec<&str> = broken.into_iter().filter(|(_, is_broken)| *is_broken).map(|(rule, _)| rule).collect();
+    if broken.is_empty() {
+        Ok(())
+    } else {
+        Err(format!("violates PodSecurity \"{level}:latest\": {}", broken.join(", ")))
     }
 }
 
