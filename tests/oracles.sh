@@ -113,9 +113,9 @@ fetch_kubectl() {
   install -D -t "$out" kubectl/kubectl
 }
 
-fetch_kubernetes() { # fetch_kubernetes PACKAGE PROGRAM...
+conda_forge() { # conda_forge PACKAGE=VERSION PROGRAM...
   MAMBA_REGISTER_ENVS=false micromamba create --yes --root-prefix "$PWD/cache" --prefix "$PWD/root" \
-    --override-channels -c conda-forge --no-deps "$1=1.34.3"
+    --override-channels -c conda-forge --no-deps "$1"
   (cd root/bin && install -D -t "$out" "${@:2}")
 }
 
@@ -189,8 +189,9 @@ want postgresql 'bin/initdb bin/postgres' fetch_postgresql
 want kubectl-1.37 kubectl fetch_kubectl
 # Only conda-forge has them. Without micromamba, the tests report that they lack these programs.
 if type -P micromamba >/dev/null; then
-  want kube-apiserver-1.34.3 kube-apiserver fetch_kubernetes kubernetes-server kube-apiserver
-  want kubelet-1.34.3 'kubelet kube-proxy' fetch_kubernetes kubernetes-node kubelet kube-proxy
+  want kube-apiserver-1.34.3 kube-apiserver conda_forge kubernetes-server=1.34.3 kube-apiserver
+  want kubelet-1.34.3 'kubelet kube-proxy' conda_forge kubernetes-node=1.34.3 kubelet kube-proxy
+  want helm-4.2.0 helm conda_forge kubernetes-helm=4.2.0 helm
   want container-runtime 'bin/containerd bin/busybox sbin/nft lib/cni/ptp' fetch_container_runtime
 fi
 want protoc bin/protoc fetch_protoc

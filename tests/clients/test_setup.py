@@ -10,12 +10,13 @@ import pytest
 
 from conftest import ORACLES, TOP, WAIT_SECONDS
 
+WITH_MICROMAMBA = ["container-runtime", "helm-4.2.0", "kube-apiserver-1.34.3", "kubelet-1.34.3"]
 FETCHED = [
+    *WITH_MICROMAMBA,
     "etcd-3.5.1",
     "etcd-3.7.4",
     "etcd-client-0.21.1",
     "etcdctl-3.4",
-    "kube-apiserver-1.34.3",
     "kubectl-1.37",
     "mechi-891b699",
     "postgresql",
@@ -45,7 +46,7 @@ def run(folder: Path, line: list[str | Path], fakes: dict[str, str], **variables
 @pytest.mark.parametrize("oracle", FETCHED)
 def test_an_oracle_that_cannot_be_fetched_fails_the_set_up(tmp_path: Path, oracle: str) -> None:
     if not (ORACLES / oracle).exists():
-        pytest.skip("needs micromamba" if oracle.startswith("kube-") else "needs the repository's history")
+        pytest.skip("needs micromamba" if oracle in WITH_MICROMAMBA else "needs the repository's history")
     oracles = tmp_path / "oracles"
     oracles.mkdir()
     for other in {*FETCHED} - {oracle}:
