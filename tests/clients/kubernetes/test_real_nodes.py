@@ -30,7 +30,7 @@ def prints(machine: Machine, script: str, pattern: str) -> None:
     try:
         eventually("", matches)
     except AssertionError:
-        pytest.fail(f"{script} prints {last[1]!r}, not {pattern!r}\n{machine.attempt('mechi-control failing')[1]}")
+        pytest.fail(f"{script} prints {last[1]!r}, not {pattern!r}\n{machine.attempt('kubectl get pods; mechi-control failing')[1]}")
 
 
 def has(machine: Machine, what: str, path: str, pattern: str) -> None:
@@ -119,6 +119,7 @@ def test_pods_have_names_the_api_host_ports_and_loaded_images_also_where_docker_
         one.run(f"{inside} cat {TOKEN}/ca.crt >ca; {inside} cat {TOKEN}/token >token")
         api = f'nsenter --net={pod}/ns/net {GET} --cacert ca -H "Authorization: Bearer $(<token)" https://10.96.0.1/api'
         prints(one, api, '.*"APIVersions".*')
+        has(one, "ds/agent", ".status.numberReady", "1")
         prints(other, f"{GET} {one.address}:8181/hostname", r"agent-\S+")
         prints(one, f"kubectl exec ds/agent -- wget -qO- {one.address}:8181/hostname", r"agent-\S+")
         # With the API on loopback, nothing else is open to the network, whatever routes a neighbor has.
