@@ -30,7 +30,8 @@ def prints(machine: Machine, script: str, pattern: str) -> None:
     try:
         eventually("", matches)
     except AssertionError:
-        pytest.fail(f"{script} prints {last[1]!r}, not {pattern!r}\n{machine.attempt('kubectl get pods; mechi-control failing')[1]}")
+        failing = machine.attempt("mechi-control failing")[1]
+        raise AssertionError(f"{script} prints {last[1]!r}, not {pattern!r}\n{failing}") from None
 
 
 def has(machine: Machine, what: str, path: str, pattern: str) -> None:
@@ -176,8 +177,8 @@ def cluster(tmp_path):
         plane.run(f"kubectl apply -f {WORKLOADS} -l app!=other")
         has(plane, "deploy/web", ".status.readyReplicas", "2")
         assert sorted(pod["spec"]["nodeName"] for pod in web_pods(plane)) == ["a", "b"]
-        loop = "until wget -T 5 -qO /dev/null web; do sleep 1; done 2>/dev/null; "
-        loop += "while sleep 0.02; do wget -T 5 -qO- web/name; done"
+        loop = "until timeout 5 wget -qO /dev/null web; do sleep 1; done 2>/dev/null; "
+        loop += "while sleep 0.02; do timeout 5 wget -qO- web/name || echo failed; done"
         on_a = json.dumps({"spec": {"nodeName": "a"}})
         plane.run(f"kubectl run client --image {BUSYBOX} --overrides '{on_a}' -- sh -c '{loop}'")
         Client(nodes[0]).hears_from(web_pods(plane))

@@ -157,7 +157,9 @@ fn table(layout: &Layout, was_forwarding: bool) -> String {
         forward.push(format!("ip saddr != {POD_NETWORK} ip daddr != {POD_NETWORK} ct status ! dnat drop"));
     }
     if layout.address == LOCAL_ADDRESS {
-        forward.push(format!("ip daddr {POD_NETWORK} iifname != \"veth*\" ct state new drop"));
+        // Other machines reach only host ports.
+        let networks = format!("{{ {POD_NETWORK}, {} }}", layout.services);
+        forward.push(format!("iifname != \"veth*\" ct state new ct original ip daddr {networks} drop"));
     }
     format!(
         r#"table {} {{
