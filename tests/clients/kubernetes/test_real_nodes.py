@@ -30,7 +30,8 @@ def prints(machine: Machine, script: str, pattern: str) -> None:
     try:
         eventually("", matches)
     except AssertionError:
-        pytest.fail(f"{script} prints {last[1]!r}, not {pattern!r}\n{machine.attempt('mechi-control failing')[1]}")
+        failing = machine.attempt("mechi-control failing")[1]
+        raise AssertionError(f"{script} prints {last[1]!r}, not {pattern!r}\n{failing}") from None
 
 
 def has(machine: Machine, what: str, path: str, pattern: str) -> None:
@@ -119,6 +120,7 @@ def test_pods_have_names_the_api_host_ports_and_loaded_images_also_where_docker_
         one.run(f"{inside} cat {TOKEN}/ca.crt >ca; {inside} cat {TOKEN}/token >token")
         api = f'nsenter --net={pod}/ns/net {GET} --cacert ca -H "Authorization: Bearer $(<token)" https://10.96.0.1/api'
         prints(one, api, '.*"APIVersions".*')
+        has(one, "ds/agent", ".status.numberReady", "1")
         prints(other, f"{GET} {one.address}:8181/hostname", r"agent-\S+")
         prints(one, f"kubectl exec ds/agent -- wget -qO- {one.address}:8181/hostname", r"agent-\S+")
         # With the API on loopback, nothing else is open to the network, whatever routes a neighbor has.
@@ -175,8 +177,8 @@ def cluster(tmp_path):
         plane.run(f"kubectl apply -f {WORKLOADS} -l app!=other")
         has(plane, "deploy/web", ".status.readyReplicas", "2")
         assert sorted(pod["spec"]["nodeName"] for pod in web_pods(plane)) == ["a", "b"]
-        loop = "until wget -T 5 -qO /dev/null web; do sleep 1; done 2>/dev/null; "
-        loop += "while sleep 0.02; do wget -T 5 -qO- web/name; done"
+        loop = "until timeout 5 wget -qO /dev/null web; do sleep 1; done 2>/dev/null; "
+        loop += "while sleep 0.02; do timeout 5 wget -qO- web/name || echo failed; done"
         on_a = json.dumps({"spec": {"nodeName": "a"}})
         plane.run(f"kubectl run client --image {BUSYBOX} --overrides '{on_a}' -- sh -c '{loop}'")
         Client(nodes[0]).hears_from(web_pods(plane))
