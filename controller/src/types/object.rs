@@ -1,7 +1,9 @@
 //! The macro `object!`, which defines Kubernetes' objects from a list of fields.
 //!
 //! Fields that a struct does not know are kept in `extra` and written back. Its [`ObjectShape`] tells which of them are
-//! *inert* (Kubernetes has them; they have no effect here) and which are *unknown*. [`super::fields`] reports both.
+//! *inert* (Kubernetes has them; the struct does not) and which are *unknown*. [`super::fields`] reports both.
+//! A released struct gets no new field, so the scheduler and the nodes read some inert ones from `extra`: `volumes` and
+//! `podAffinity`, for example.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
