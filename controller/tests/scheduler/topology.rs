@@ -217,8 +217,8 @@ impl Topologies {
     }
 
     /// The response to a transaction is lost and its retry fails, so the scheduler takes it for not applied. It arrives
-    /// before or after the next one. That one has urgent new pods and not the lost ones, whose versions would refuse it:
-    /// a pod whose volume needs a node ends it.
+    /// before or after the next one. That one has urgent new pods and not the lost ones, whose versions would refuse
+    /// it: a pod whose volume needs a node ends it.
     fn lose_track(&mut self, n: usize) {
         let inner = &mut self.0;
         let Some((id, lost)) = inner.replicas[n].in_flight.pop() else { return };

@@ -26,7 +26,8 @@ def deploy(plane: Plane, name: str, replicas: int, **spec: Any) -> list[Object]:
     """Returns the pods once each runs or says why it waits."""
     labels = {"app": name}
     template = {"metadata": {"labels": labels}, "spec": {"containers": CONTAINERS} | spec}
-    plane.create(DEPLOYMENTS, name, spec={"replicas": replicas, "selector": {"matchLabels": labels}, "template": template})
+    spec = {"replicas": replicas, "selector": {"matchLabels": labels}, "template": template}
+    plane.create(DEPLOYMENTS, name, spec=spec)
 
     def decided() -> list[Object]:
         pods = plane.get(f"{PODS}?labelSelector=app={name}")["items"]
@@ -37,7 +38,8 @@ def deploy(plane: Plane, name: str, replicas: int, **spec: Any) -> list[Object]:
 
 
 def why(pod: Object) -> str:
-    return "".join(one["message"] for one in pod["status"].get("conditions", []) if one.get("reason") == "Unschedulable")
+    conditions = pod["status"].get("conditions", [])
+    return "".join(one["message"] for one in conditions if one.get("reason") == "Unschedulable")
 
 
 def by_node(pods: list[Object]) -> list[int]:
