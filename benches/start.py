@@ -7,6 +7,7 @@ import argparse
 import base64
 import http.client
 import json
+import os
 import secrets
 import socket
 import ssl
@@ -27,10 +28,8 @@ NODES = PODS = 100
 DEPLOYMENTS = "/apis/apps/v1/namespaces/default/deployments"
 LABELS = {"app": "web"}
 TEMPLATE = {"metadata": {"labels": LABELS}, "spec": {"containers": [{"name": "web", "image": "web"}]}}
-DEPLOYMENT = {
-    "metadata": {"name": "web"},
-    "spec": {"replicas": PODS, "selector": {"matchLabels": LABELS}, "template": TEMPLATE},
-}
+SPEC = {"replicas": PODS, "selector": {"matchLabels": LABELS}, "template": TEMPLATE}
+DEPLOYMENT = {"metadata": {"name": "web"}, "spec": SPEC}
 
 
 @dataclass
@@ -89,19 +88,39 @@ def is_ready(node: Any) -> bool:
     return any((one["type"], one["status"]) == ("Ready", "True") for one in node["status"]["conditions"])
 
 
+def connect(child: subprocess.Popen[str]) -> Api:
+    config = json.loads(Path(child.stdout.readline().strip() if child.stdout else "").read_text())
+    cluster = config["clusters"][0]["cluster"]
+    tls = ssl.create_default_context(cadata=base64.b64decode(cluster["certificate-authority-data"]).decode())
+    return Api(urlsplit(cluster["server"]).port, config["users"][0]["user"]["token"], tls)
+
+
 def mechi(program: Path, nodes: int) -> Start:
     began = time.monotonic()
     with running(program, "up", f"--nodes={nodes}") as child:
-        config = json.loads(Path(child.stdout.readline().strip()).read_text())
-        cluster = config["clusters"][0]["cluster"]
-        tls = ssl.create_default_context(cadata=base64.b64decode(cluster["certificate-authority-data"]).decode())
-        api = Api(urlsplit(cluster["server"]).port, config["users"][0]["user"]["token"], tls)
+        api = connect(child)
         wait_for("default namespace", lambda: api("/api/v1/namespaces/default"))
         if nodes:
             wait_for("ready nodes", lambda: sum(map(is_ready, api("/api/v1/nodes")["items"])) == nodes)
             wait_for("Deployment", lambda: api(DEPLOYMENTS, DEPLOYMENT))
             wait_for("available pods", lambda: api(f"{DEPLOYMENTS}/web")["status"].get("availableReplicas") == PODS)
         return Start(time.monotonic() - began, peak_mb(child))
+
+
+def large_cpu_seconds(program: Path) -> float:
+    """The CPU time of `up`, from its start until a Deployment of 5,000 pods is available on 500 nodes."""
+    with running(program, "up", "--nodes=500") as child:
+        api = connect(child)
+        api(DEPLOYMENTS, {"metadata": {"name": "web"}, "spec": SPEC | {"replicas": 5000}})
+
+        def is_available() -> bool:
+            # Each request costs the server a handshake.
+            time.sleep(0.2)
+            return bool(api(f"{DEPLOYMENTS}/web")["status"].get("availableReplicas") == 5000)
+
+        wait_for("available pods", is_available)
+        ticks = Path(f"/proc/{child.pid}/stat").read_text().rsplit(")", 1)[1].split()[11:13]
+        return sum(map(int, ticks)) / os.sysconf("SC_CLK_TCK")
 
 
 def kubernetes(apiserver: Path, etcd: Path) -> Start:
@@ -143,6 +162,7 @@ def main() -> None:
     parser.add_argument("--kube-apiserver", type=Path, help="also measure this program; needs --etcd and openssl")
     parser.add_argument("--etcd", type=Path)
     parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--large", action="store_true", help="also measure the CPU for 5,000 pods on 500 nodes")
     options = parser.parse_args()
     if bool(options.kube_apiserver) != bool(options.etcd) or options.rounds < 1:
         parser.error("give both --kube-apiserver and --etcd or neither, and at least one round")
@@ -158,6 +178,9 @@ def main() -> None:
     for name, starts in zip(cases, zip(*rounds, strict=True), strict=True):
         seconds, peaks = [start.seconds for start in starts], [start.peak_mb for start in starts]
         print(f"| {name} | {spread(seconds, 2)} | {spread(peaks, 0)} |")
+    if options.large:
+        cpu = [large_cpu_seconds(options.control) for _ in range(options.rounds)]
+        print(f"\n5,000 pods on 500 nodes: {spread(cpu, 1)} s of CPU")
 
 
 if __name__ == "__main__":
