@@ -73,14 +73,14 @@ fn claim(cache: &Cache, set: &Stored<ReplicaSet>, plan: &mut Plan) -> bool {
         let owner = pod.metadata.controller();
         let is_own = owner.is_some_and(|owner| owner.uid == set.metadata.uid);
         let matches = selector.matches(&pod.metadata.labels);
-        let (mut new, mut more_pods) = (pod.to_object(), 0);
-        if is_own && !matches {
-            new.metadata.owner_references.retain(|owner| owner.uid != set.metadata.uid);
-        } else if owner.is_none() && matches && !pod.has_ended() {
-            new.metadata.owner_references.push(reference(set));
-            more_pods = 1;
-        } else {
+        let adopts = owner.is_none() && matches && !pod.has_ended();
+        if !adopts && (matches || !is_own) {
             continue;
+        }
+        let mut new = pod.to_object();
+        match adopts {
+            true => new.metadata.owner_references.push(reference(set)),
+            false => new.metadata.owner_references.retain(|owner| owner.uid != set.metadata.uid),
         }
         let more = Txn::new().guard(seen(pod)).put(pod.key().to_string(), new.to_stored());
         if !txn.fits_with(&more.clone().and(write_owner(set, set.status.clone(), Txn::new())))
@@ -90,7 +90,7 @@ fn claim(cache: &Cache, set: &Stored<ReplicaSet>, plan: &mut Plan) -> bool {
         }
         txn = txn.and(more);
         // The Deployment controller must count adopted pods at once.
-        status.replicas += more_pods;
+        status.replicas += i32::from(adopts);
     }
     let any = !txn.is_empty();
     if any {
