@@ -1,4 +1,4 @@
-//! The auditor: replays the store's history and checks the control plane's rules (S0 to S14) at every revision.
+//! The auditor: replays the store's history and checks the control plane's rules (S0 to S19) at every revision.
 //!
 //! It uses the history alone, and trusts no component. `rules` checks single objects, placements and owners, `nodes`
 //! the eviction of pods, `preemptions` the preemption of pods, `rollouts` the pods of Deployments over time, and `workloads` the other

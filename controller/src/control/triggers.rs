@@ -79,6 +79,10 @@ pub(super) fn of(cache: &Cache, change: AnyChange<'_>, add: Add<'_>) {
         }
         TRUST_BUNDLES => cache.keys(Kind::Namespace).for_each(|(namespace, _)| add(Reconciler::RootCa, namespace)),
         CLAIMS if change.removed().is_some() => {
+            // A pod's successor of the same name has waited for the name of this claim.
+            for owner in owners.filter(|owner| owner.kind == "Pod") {
+                add(Reconciler::Volumes, &ObjectKey::new(Kind::Pod, namespace, &owner.name));
+            }
             let own = cache.views(VOLUMES, "").filter(|volume| volume.text("spec.claimRef.name") == key.name());
             own.for_each(|volume| add(Reconciler::Volumes, volume.key));
         }
@@ -106,6 +110,9 @@ fn pod(cache: &Cache, change: AnyChange<'_>, add: Add<'_>) {
         }
     }
     let Some(pod) = states[1] else { return };
+    if volumes::ephemeral(pod).next().is_some() {
+        add(Reconciler::Volumes, change.key);
+    }
     if job::is_stray(cache, pod) {
         add(Reconciler::Job, change.key);
     }

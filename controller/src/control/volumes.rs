@@ -5,14 +5,17 @@
 
 use super::step::{Step, put, selector};
 use super::{Now, Plan, writes};
+use crate::api::change::alive;
 use crate::cache::{Cache, View};
 use crate::json::Json;
 use crate::keys::ObjectKey;
+use crate::kv::Txn;
 use crate::objects::quantities;
 use crate::objects::resources::{CLAIMS, STORAGE_CLASSES, VOLUMES};
 use crate::types::node::Node;
 use crate::types::placement::{SIMULATED, matches_selector};
-use crate::types::pod::NodeSelector;
+use crate::types::pod::{NodeSelector, Pod};
+use crate::types::resource::Stored;
 use crate::types::selector::Labels;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -25,18 +28,44 @@ const IS_DEFAULT: &str = "storageclass.kubernetes.io/is-default-class";
 const REQUEST: &str = "spec.resources.requests.storage";
 const CAPACITY: &str = "spec.capacity.storage";
 
-/// Reconciles a claim, a volume, or the class [`CLASS`].
+/// Reconciles a claim, a volume, a pod with ephemeral volumes, or the class [`CLASS`].
 pub(super) fn reconcile(cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
     let txn = match key.resource() {
         CLAIMS => return Step::guarding(cache, key, now, claim),
         VOLUMES => cache.view(key).and_then(|found| volume(cache, found, now)),
+        "pods" => cache.get::<Pod>(key.namespace(), key.name()).and_then(|pod| ephemeral_claim(cache, pod, now)),
         _ => class(cache, now),
     };
     Plan { txns: txn.into_iter().collect(), ..Plan::default() }
 }
 
+/// The volumes of a pod whose claims live as long as the pod.
+pub(super) fn ephemeral(pod: &Pod) -> impl Iterator<Item = &Value> {
+    pod.spec.extra.get("volumes").into_iter().flat_map(|all| all.items("")).filter(|volume| volume.has("ephemeral"))
+}
+
+/// Creates the next missing claim of a pod's ephemeral volumes.
+fn ephemeral_claim(cache: &Cache, pod: &Stored<Pod>, now: Now) -> Option<Txn> {
+    let meta = &pod.metadata;
+    ephemeral(pod).filter(|_| pod.is_active()).find_map(|volume| {
+        let name = format!("{}-{}", meta.name, volume.text("name"));
+        if cache.any(&ObjectKey::of_resource(CLAIMS, &meta.namespace, &name)).is_some() {
+            return None;
+        }
+        let owner = json!({
+            "apiVersion": "v1", "kind": "Pod", "name": meta.name, "uid": meta.uid, "controller": true,
+            "blockOwnerDeletion": true,
+        });
+        let mut claim = json!({"metadata": {"name": name, "namespace": meta.namespace, "ownerReferences": [owner]}});
+        for path in ["metadata.labels", "metadata.annotations", "spec"] {
+            claim.copy(path, volume.at("ephemeral.volumeClaimTemplate"));
+        }
+        writes::create(cache, CLAIMS, claim, &meta.uid, now).ok().map(|txn| txn.guard(alive(pod)))
+    })
+}
+
 /// Creates the class, unless there is any other.
-fn class(cache: &Cache, now: Now) -> Option<crate::kv::Txn> {
+fn class(cache: &Cache, now: Now) -> Option<Txn> {
     if cache.keys_of(STORAGE_CLASSES).next().is_some() {
         return None;
     }
@@ -65,7 +94,7 @@ fn is_for(volume: &Value, claim: View<'_>) -> bool {
         && [&*claim.meta.uid, ""].contains(&named.text("uid"))
 }
 
-fn volume(cache: &Cache, volume: View<'_>, now: Now) -> Option<crate::kv::Txn> {
+fn volume(cache: &Cache, volume: View<'_>, now: Now) -> Option<Txn> {
     let named = volume.at("spec.claimRef");
     let claim = cache.any(&ObjectKey::of_resource(CLAIMS, named.text("namespace"), named.text("name")));
     let phase = match claim {

@@ -390,3 +390,16 @@ async fn a_claim_gets_the_smallest_volume_that_suits_it_or_one_of_the_simulated_
     plane.delete(&format!("{CLAIMS}/x")).await;
     assert_eq!(plane.column(VOLUMES, NAME).await, "a b c");
 }
+
+#[tokio::test]
+async fn the_claim_of_an_ephemeral_volume_comes_and_goes_with_its_pod() {
+    let mut plane = Plane::start().await;
+    plane.add_node("a", json!({"mechi.dev/simulated": "true"}), json!([])).await;
+    let claim = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
+    let mut spec = template("1")["spec"].take();
+    spec.set("volumes", json!([{"name": "scratch", "ephemeral": {"volumeClaimTemplate": {"spec": claim}}}]));
+    plane.create(PODS, spec).await;
+    assert_eq!(plane.column(VOLUMES, "/spec/claimRef/name").await, "x-scratch");
+    plane.delete(&format!("{PODS}/x")).await;
+    assert_eq!(plane.column(VOLUMES, NAME).await, "");
+}
