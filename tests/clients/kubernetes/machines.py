@@ -21,6 +21,11 @@ from conftest import ORACLES, PROGRAMS, WAIT_SECONDS, eventually
 BUSYBOX = "localhost/mechi/busybox:1"
 NAMESPACES = "--mount --pid --net --uts --ipc --cgroup"
 PATH = f"{PROGRAMS}:{ORACLES}/kubectl-1.37:/usr/local/bin:/usr/sbin:/usr/bin:{os.environ['PATH']}"
+# Writes api.crt and api.key, for an API on loopback.
+CERTIFICATE = (
+    "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=api -keyout api.key -out api.crt "
+    "-addext subjectAltName=IP:127.0.0.1,DNS:kubernetes.default.svc"
+)
 # What a node may change while it runs.
 STATE = """ip -brief link; ip -4 address; ip -4 route show table all; nft --stateless list ruleset
 cat /proc/sys/net/ipv4/ip_forward /proc/sys/kernel/panic /proc/sys/vm/overcommit_memory /proc/self/mountinfo

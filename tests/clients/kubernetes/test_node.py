@@ -5,7 +5,7 @@ import re
 import subprocess
 
 import pytest
-from machines import machines, needs_machines
+from machines import CERTIFICATE, machines, needs_machines
 from operators import Api
 from plane import CONTROL, control
 
@@ -88,6 +88,20 @@ def test_what_another_program_uses_is_refused_and_left_alone(tmp_path):
         assert code == 1 and "10.244.0.1:10250/tcp" in output and "not a node's folder" in output, output
         assert one.run("mechi-control node undo") == "nothing to undo\n"
         assert one.state() == before
+
+
+@needs_machines
+def test_a_cluster_that_is_not_mechis_is_not_joined(tmp_path):
+    with machines(tmp_path, "one") as [one]:
+        one.kubeconfig = "kubeconfig"
+        one.run(f"""set -e; {CERTIFICATE}; echo '{{"gitVersion": "v1.34.3"}}' >version
+            kubectl config set-cluster other --server https://127.0.0.1:6443 --certificate-authority api.crt
+            kubectl config set-credentials other --token secret
+            kubectl config set-context other --cluster other --user other && kubectl config use-context other
+            openssl s_server -WWW -accept 127.0.0.1:6443 -cert api.crt -key api.key >/dev/null 2>&1 &
+            curl -s --retry 9 --retry-connrefused --cacert api.crt https://127.0.0.1:6443/version""")
+        code, output = one.attempt("mechi-control node")
+        assert code == 1 and "127.0.0.1:6443 is not that of mechi-control" in output, output
 
 
 @needs_machines

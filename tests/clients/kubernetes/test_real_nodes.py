@@ -8,7 +8,7 @@ import tarfile
 from pathlib import Path
 
 import pytest
-from machines import BUSYBOX, Machine, machines, needs_machines
+from machines import BUSYBOX, CERTIFICATE, Machine, machines, needs_machines
 
 from conftest import ORACLES, eventually
 
@@ -120,6 +120,8 @@ def test_pods_have_names_the_api_host_ports_and_loaded_images_also_where_docker_
         one.run(f"{inside} cat {TOKEN}/ca.crt >ca; {inside} cat {TOKEN}/token >token")
         api = f'nsenter --net={pod}/ns/net {GET} --cacert ca -H "Authorization: Bearer $(<token)" https://10.96.0.1/api'
         prints(one, api, '.*"APIVersions".*')
+        one.run("kubectl port-forward service/web 8282:80 >/dev/null 2>&1 & echo $! >forwarder")
+        prints(one, f"{GET} 127.0.0.1:8282 && kill $(<forwarder)", "hello")
         has(one, "ds/agent", ".status.numberReady", "1")
         prints(other, f"{GET} {one.address}:8181/hostname", r"agent-\S+")
         prints(one, f"kubectl exec ds/agent -- wget -qO- {one.address}:8181/hostname", r"agent-\S+")
@@ -136,6 +138,16 @@ def test_pods_have_names_the_api_host_ports_and_loaded_images_also_where_docker_
         assert "was not loaded" in one.attempt("mechi-control node load ca")[1]
         up.stop()
         assert one.state() == before
+
+
+def test_an_api_with_the_users_certificate_reaches_the_kubelet_beside_simulated_nodes(tmp_path):
+    with machines(tmp_path, "one") as [one]:
+        one.run(CERTIFICATE)
+        one.up("--real-node --nodes 2 --tls-cert api.crt --tls-key api.key").says("the node is ready")
+        on_one = json.dumps({"spec": {"nodeSelector": {"kubernetes.io/hostname": "one"}}})
+        one.run(f"kubectl run real --image {BUSYBOX} --restart Never --overrides '{on_one}' -- echo real")
+        prints(one, "kubectl logs real", "real")
+        has(one, "nodes", '.items[*].status.conditions[?(@.type=="Ready")].status', "True True True")
 
 
 def test_programs_that_end_start_again_and_a_killed_node_leaves_nothing_after_the_next_start(tmp_path):
@@ -217,6 +229,7 @@ def test_a_rolling_update_on_two_nodes_fails_no_request(cluster):
 
 def test_the_pods_of_a_killed_node_are_replaced_on_the_other(cluster):
     plane, a, b, *_ = cluster
+    assert "a node b is ready at another address" in plane.attempt("mechi-control node --node-name b")[1]
     b.cut_power()
     eventually("both pods are on a", lambda: [pod["spec"]["nodeName"] for pod in web_pods(plane)] == ["a", "a"])
     has(plane, "deploy/web", ".status.readyReplicas", "2")

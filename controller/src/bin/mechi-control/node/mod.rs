@@ -193,11 +193,15 @@ impl Node {
             (None, IpAddr::V6(_)) => bail!("pods have only IPv4: name such an address of this machine with --node-ip"),
         };
         let unfit = || format!("use the credentials in {} (for new ones, {advice})", layout.folder.display());
-        let service = api.send("GET", "/api/v1/namespaces/default/services/kubernetes", &Value::Null).await;
-        let service = match kubeconfig {
-            Some(_) => service?,
-            None => credentials::check_stored(&api, layout).and(service).with_context(unfit)?,
+        let version = api.send("GET", "/version", &Value::Null).await;
+        let version = match kubeconfig {
+            Some(_) => version?,
+            None => credentials::check_stored(&api, layout).and(version).with_context(unfit)?,
         };
+        // KUBECONFIG may happen to name another cluster, which must not get this node.
+        let is_mechi = version.is_some_and(|version| version.text("gitVersion").contains("+mechi-"));
+        ensure!(is_mechi, "the API at {} is not that of mechi-control: {advice}", api.server);
+        let service = api.send("GET", "/api/v1/namespaces/default/services/kubernetes", &Value::Null).await?;
         let service = service.and_then(|service| service.text("spec.clusterIP").parse().ok());
         layout.services = Network::of_service(service.context("the Service `kubernetes` has no IPv4 address")?);
         if check_name(&layout.name).is_ok() {
