@@ -137,7 +137,7 @@ class Program:
 
     def says(self, text: str) -> None:
         eventually(f"{self.log} says {text!r}", lambda: text in self.log.read_text() or self.child.poll() is not None)
-        assert text in self.log.read_text()
+        assert text in self.log.read_text(), self.log.read_text()
 
     def stop(self, signal: str = "TERM") -> None:
         self.machine.run(f"kill -{signal} {self.id}")

@@ -22,12 +22,18 @@ spec:
           command:
             - sh
             - -c
-            - cp /greeting/index.html /tmp; hostname >/tmp/name; trap exit TERM; httpd -f -p 8080 -h /tmp & echo serving; wait
+            - |
+              cp /greeting/index.html /tmp; hostname >/tmp/name
+              trap exit TERM; httpd -f -p 8080 -h /tmp & echo serving; wait
           volumeMounts: [{name: greeting, mountPath: /greeting}]
           resources: {limits: {memory: 32Mi}}
           readinessProbe: {httpGet: {port: 8080}, periodSeconds: 1, timeoutSeconds: 5}
           livenessProbe:
-            {exec: {command: [cat, /tmp/name]}, initialDelaySeconds: 2, periodSeconds: 2, timeoutSeconds: 10, failureThreshold: 1}
+            exec: {command: [cat, /tmp/name]}
+            initialDelaySeconds: 2
+            periodSeconds: 2
+            timeoutSeconds: 10
+            failureThreshold: 1
           # It serves until every kube-proxy knows that it ends.
           lifecycle: {preStop: {sleep: {seconds: 4}}}
         - {name: neighbor, image: "localhost/mechi/busybox:1"}

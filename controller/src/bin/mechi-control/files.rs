@@ -13,7 +13,8 @@ pub(crate) fn replace(path: &Path, text: &str) -> Result<()> {
         let mut file = tempfile::NamedTempFile::new_in(path.parent().unwrap_or(Path::new(".")))?;
         file.write_all(text.as_bytes())?;
         file.as_file().sync_all()?;
-        anyhow::Ok(drop(file.persist(path)?))
+        file.persist(path)?;
+        anyhow::Ok(())
     };
     write().with_context(|| format!("write {}", path.display()))
 }

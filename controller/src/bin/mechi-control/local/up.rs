@@ -185,11 +185,11 @@ impl Up {
     ) -> Result<()> {
         migrate::ready(&self.store, true, &mut stop).await?;
         let compact = Duration::from_secs(self.compaction_interval.unwrap_or(COMPACTION_SECONDS));
-        let nodes = Arc::new(self.nodes);
+        let (nodes, services) = (Arc::new(self.nodes), self.addresses.service_network);
         let mut plane = tokio::select! {
             biased;
             _ = stop.wait_for(|is_stopped| *is_stopped) => return Ok(()),
-            plane = Durable::start(&self.store, &nodes, self.election, compact, self.addresses.service_network) => plane?,
+            plane = Durable::start(&self.store, &nodes, self.election, compact, services) => plane?,
         };
         let served = async {
             let (address, api) = (self.addresses.advertised(&socket)?, plane.api.clone());

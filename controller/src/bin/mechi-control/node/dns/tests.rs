@@ -17,7 +17,10 @@ fn resolver(servers: Vec<SocketAddr>) -> Arc<Resolver> {
         "shop/inner": alias("web.shop.svc.cluster.local."), "shop/outer": alias("example.test"),
         "shop/circle": alias("circle.shop.svc.cluster.local"),
     });
-    let slice = |service: &str, endpoints: Value| json!({"metadata": {"labels": {"kubernetes.io/service-name": service}}, "ports": ports, "endpoints": endpoints});
+    let slice = |service: &str, endpoints: Value| {
+        let labels = json!({"kubernetes.io/service-name": service});
+        json!({"metadata": {"labels": labels}, "ports": ports, "endpoints": endpoints})
+    };
     let slices = json!({
         "shop/db-1": slice("db", json!([
             {"addresses": ["10.244.1.2"], "hostname": "db-0", "conditions": {"ready": true}},
