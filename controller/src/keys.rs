@@ -30,7 +30,7 @@ pub const EVENTS: &str = "/mechi-control-events/";
 /// The key with the format of the stored data.
 pub const FORMAT: &str = "/mechi-control/_coord/format";
 
-/// Written together with a pod, ReplicaSet, namespace or CRD that a client of the API server writes. Kubernetes allows
+/// Written together with a pod, ReplicaSet, Job, claim, namespace or CRD that an API client writes. Kubernetes allows
 /// users what the auditor forbids controllers, such as more pods than the owner wants.
 pub(crate) const BY_USER: &str = "/mechi-control/_coord/by-user";
 

@@ -27,6 +27,9 @@ impl ApiServer {
             if self.has_controllers && (is_due || !has_authority) {
                 has_authority |= attempt(self.publish_authority(authority, !has_authority)).await.is_some();
             }
+            if is_due {
+                attempt(self.ensure_own_service()).await;
+            }
             let servers = attempt(self.check_presence(&mut silences, own.filter(|_| is_due))).await;
             if servers.is_none() | self.has_refused_heartbeat.swap(false, Relaxed) {
                 silences = Silences::default();

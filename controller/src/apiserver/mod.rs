@@ -197,7 +197,10 @@ impl ApiServer {
     pub async fn serve(self: Arc<Self>, socket: TcpListener, credentials: Credentials) {
         let address = credentials.address.or(socket.local_addr().ok());
         let tls = listener::tls(credentials.presented, Roots([credentials.clients.0, self.roots.0.clone()].concat()));
-        tokio::join!(self.do_chores(address, &credentials.authority), listener::serve(self.clone(), socket, tls));
+        // Pods verify this server, and kubelets its client certificate.
+        let own = Some(&*credentials.authority).filter(|own| *own != self.authority()).unwrap_or_default();
+        let trusted = [own, self.authority()].concat();
+        tokio::join!(self.do_chores(address, &trusted), listener::serve(self.clone(), socket, tls));
     }
 
     /// Whether the store answers without the credentials that this server started with, as one on an empty data
@@ -253,9 +256,13 @@ impl ApiServer {
             api.ensure("priorityclasses.scheduling.k8s.io", "", name, json!({"value": value})).await?;
         }
         api.ensure_default_roles().await?;
-        let service = json!({"spec": {"ports": [{"name": "https", "port": 443}]}});
-        api.ensure("services", "default", "kubernetes", service).await?;
+        api.ensure_own_service().await?;
         Ok(Arc::new(api))
+    }
+
+    async fn ensure_own_service(&self) -> status::Result<()> {
+        let service = json!({"spec": {"ports": [{"name": "https", "port": 443}]}});
+        self.ensure("services", "default", "kubernetes", service).await
     }
 
     /// How this server and a kubelet know each other: both by a certificate of the shared CA.

@@ -163,6 +163,11 @@ async fn without_resource(
             let why = "advance and kill-node need a control plane in memory: `up` without --data-dir and --endpoints";
             return Err(Status::bad_request(why));
         }
+        ("post", ["mechi", "clock"]) if api.has_real_node().await? => {
+            return Err(Status::bad_request(
+                "advance needs a cluster without real nodes: their clocks would stay behind",
+            ));
+        }
         ("post", ["mechi", "clock"]) => match query.number("seconds")? {
             seconds @ ..=CLOCK_STEP_SECONDS_MAX => {
                 Some(json!({"now": clock::advance(seconds.unsigned_abs()).to_string()}))

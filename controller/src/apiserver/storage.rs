@@ -147,7 +147,8 @@ impl ApiServer {
         let expires = resource.builtin_kind() == "Event" && !change.removes && !call.is_dry_run();
         let change = if expires { change.leased(self.event_lease().await?) } else { change };
         let mut txn = change.txn(resource, stored)?.and(more);
-        if matches!(resource.builtin_kind(), "Pod" | "ReplicaSet" | "Namespace" | "CustomResourceDefinition") {
+        let audited = ["Pod", "ReplicaSet", "Job", "PersistentVolumeClaim", "Namespace", "CustomResourceDefinition"];
+        if audited.contains(&resource.builtin_kind()) {
             txn = txn.put(BY_USER, "");
         }
         if call.is_dry_run() {

@@ -32,6 +32,8 @@ struct Place<'a> {
     node: &'a str,
     /// Whether it has any pod, also a terminating one.
     is_taken: bool,
+    /// Whether a pod has ended there and is not deleted yet.
+    has_ended: bool,
     /// Its oldest active pod of the newest revision, and that of any other.
     new: Option<&'a Pod>,
     old: Option<&'a Pod>,
@@ -113,7 +115,13 @@ fn place<'a>(
     template: &Value,
     surplus: &mut Vec<&'a Pod>,
 ) -> Place<'a> {
-    let mut place = Place { node, is_taken: !pods.is_empty(), new: None, old: None };
+    let mut place = Place {
+        node,
+        is_taken: !pods.is_empty(),
+        has_ended: pods.iter().any(|pod| pod.has_ended()),
+        new: None,
+        old: None,
+    };
     for pod in pods.iter().filter(|pod| !pod.metadata.is_terminating()) {
         let is_full = !surges(&step.owner) && place.new.or(place.old).is_some();
         let is_new = template.at("metadata.labels")[HASH] == label(pod, HASH);
@@ -138,7 +146,7 @@ fn roll(step: &mut Step<'_>, places: &[Place<'_>], template: &Value) {
     let is_surge = surges(&set);
     let limit = &set.at("spec.updateStrategy.rollingUpdate")[if is_surge { "maxSurge" } else { "maxUnavailable" }];
     let mut is_busy = |place: &&Place<'_>| match is_surge {
-        true => place.old.and(place.new).is_some(),
+        true => place.old.is_some() && (place.new.is_some() || place.has_ended),
         false => !place.new.or(place.old).is_some_and(|pod| step.is_available(pod)),
     };
     let mut budget = share(limit, places.len() as i64).max(1) - places.iter().filter(&mut is_busy).count() as i64;
@@ -147,7 +155,7 @@ fn roll(step: &mut Step<'_>, places: &[Place<'_>], template: &Value) {
         let cost = i64::from(step.is_available(old));
         let fits = match place.new {
             Some(new) => !(cost == 0 || step.is_available(new)) || step.delete_pod(old),
-            None if cost > budget.max(0) => true,
+            None if cost > budget.max(0) || is_surge && place.has_ended => true,
             None => {
                 budget -= cost;
                 if is_surge { step.create_pod(new_pod(step, template, place.node, n)) } else { step.delete_pod(old) }

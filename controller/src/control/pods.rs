@@ -23,6 +23,12 @@ pub(super) fn admit(cache: &Cache, pod: &mut Value) -> Result<(), String> {
     pod_security::enforce(level.map(String::as_str), pod).map_err(|why| forbidden(pod, why))?;
     priority::admit(pod, cache.views(PRIORITIES, "").map(|class| class.object)).map_err(|why| forbidden(pod, why))?;
     let account = cache.view_named(ACCOUNTS, pod.namespace(), account::name(pod));
+    // The default account follows its namespace a moment later. A store without an API server has no other accounts.
+    if account.is_none() && account::name(pod) != "default" && cache.keys_of(PRIORITIES).next().is_some() {
+        let (namespace, name) = (pod.namespace(), account::name(pod));
+        let why = format!("error looking up service account {namespace}/{name}: serviceaccount {name:?} not found");
+        return Err(forbidden(pod, why));
+    }
     account::admit(pod, account.map(|account| account.object));
     Ok(())
 }

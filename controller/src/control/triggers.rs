@@ -7,7 +7,7 @@ use crate::cache::{Any, AnyChange, Cache, Cached};
 use crate::json::Json;
 use crate::keys::{Kind, ObjectKey};
 use crate::objects::resources::{
-    CLAIMS, CONFIG_MAPS, CRON_JOBS, DAEMON_SETS, ENDPOINTS, JOBS, SERVICES, STATEFUL_SETS, STORAGE_CLASSES,
+    ACCOUNTS, CLAIMS, CONFIG_MAPS, CRON_JOBS, DAEMON_SETS, ENDPOINTS, JOBS, SERVICES, STATEFUL_SETS, STORAGE_CLASSES,
     TRUST_BUNDLES, VOLUMES,
 };
 use crate::types::node::Node;
@@ -63,11 +63,9 @@ pub(super) fn of(cache: &Cache, change: AnyChange<'_>, add: Add<'_>) {
         }
         "namespaces" => {
             add(Reconciler::RootCa, key);
-            // Its labels decide which pods are admitted.
-            for (reconciler, resource, _) in KINDS {
-                cache.views(resource, key.name()).for_each(|object| add(reconciler, object.key));
-            }
+            admission_changed(cache, key.name(), add);
         }
+        ACCOUNTS if change.added().is_some() => admission_changed(cache, namespace, add),
         JOBS => {
             let removed = change.removed().and_then(Any::meta).into_iter();
             let left = removed.flat_map(|job| cache.dependents_of(&job.uid));
@@ -96,6 +94,14 @@ pub(super) fn of(cache: &Cache, change: AnyChange<'_>, add: Add<'_>) {
         }
         _ => {}
     }
+}
+
+/// Adds the objects of a namespace whose dependents may have been refused so far.
+fn admission_changed(cache: &Cache, namespace: &str, add: Add<'_>) {
+    for (reconciler, resource, _) in KINDS {
+        cache.views(resource, namespace).for_each(|object| add(reconciler, object.key));
+    }
+    cache.keys_in_namespace(Kind::ReplicaSet, namespace).for_each(|(set, _)| add(Reconciler::ReplicaSet, set));
 }
 
 fn typed<T: Cached>(object: Option<Any<'_>>) -> Option<&Stored<T>> {

@@ -326,6 +326,7 @@ async fn the_pods_of_every_controller_are_admitted_like_a_users() {
         plane.patch("/api/v1/namespaces/default", level("restricted")).await;
         let mut spec = if collection == JOBS { job(json!({})) } else { set(json!({})) };
         spec.set("template.spec.priorityClassName", "high");
+        spec.set("template.spec.serviceAccountName", "robot");
         plane.create(collection, spec).await;
         plane.patch("/api/v1/namespaces/default", level("baseline")).await;
         for why in ["violates PodSecurity", "no PriorityClass with name high"] {
@@ -333,6 +334,9 @@ async fn the_pods_of_every_controller_are_admitted_like_a_users() {
         }
         let class = json!({"metadata": {"name": "high"}, "value": 7});
         plane.client.create("/apis/scheduling.k8s.io/v1/priorityclasses", class).await;
+        plane.settle();
+        assert!(plane.warnings.iter().any(|warning| warning.contains("serviceaccount \"robot\" not found")));
+        plane.client.create("/api/v1/namespaces/default/serviceaccounts", json!({"metadata": {"name": "robot"}})).await;
         plane.settle();
         assert_eq!(plane.column(PODS, "/spec/priority").await, "7");
         assert!(plane.column(PODS, "/spec/volumes/0/name").await.starts_with("kube-api-access-"));
@@ -402,4 +406,46 @@ async fn the_claim_of_an_ephemeral_volume_comes_and_goes_with_its_pod() {
     assert_eq!(plane.column(VOLUMES, "/spec/claimRef/name").await, "x-scratch");
     plane.delete(&format!("{PODS}/x")).await;
     assert_eq!(plane.column(VOLUMES, NAME).await, "");
+}
+
+#[tokio::test]
+async fn a_surging_daemon_set_waits_before_it_replaces_a_pod_that_its_node_has_rejected() {
+    let mut plane = Plane::start().await;
+    plane.add_node("a", json!({}), json!([])).await;
+    plane
+        .create(DAEMONS, set(json!({"updateStrategy": {"rollingUpdate": {"maxSurge": 1, "maxUnavailable": 0}}})))
+        .await;
+    plane.start_pods().await;
+    plane.change(DAEMONS, json!({"template": template("2")})).await;
+    plane.exit(1).await;
+    assert_eq!(plane.pending().await.len(), 0);
+    plane.wait(10);
+    assert_eq!((plane.pending().await.len(), plane.list(PODS).await.len()), (1, 2));
+}
+
+#[tokio::test]
+async fn a_job_releases_and_replaces_a_pod_that_has_lost_its_label() {
+    let mut plane = Plane::start().await;
+    plane.create(JOBS, job(json!({}))).await;
+    let path = format!("{PODS}/{}", plane.pending().await[0]);
+    plane.patch(&path, json!({"metadata": {"labels": {"batch.kubernetes.io/controller-uid": null}}})).await;
+    let (_, pod) = plane.client.get(&path).await;
+    assert!(!pod.has("metadata.ownerReferences") && !pod.has("metadata.finalizers"), "{pod}");
+    assert_eq!(plane.pending().await.len(), 2);
+}
+
+#[tokio::test]
+async fn failing_never_advises_to_remove_the_protection_of_a_volume_in_use() {
+    let mut plane = Plane::start().await;
+    plane.add_node("a", json!({"mechi.dev/simulated": "true"}), json!([])).await;
+    plane.create(CLAIMS, json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1"}}})).await;
+    let mut spec = template("1")["spec"].take();
+    spec.set("nodeName", "a");
+    spec.set("volumes", json!([{"name": "v", "persistentVolumeClaim": {"claimName": "x"}}]));
+    plane.create(PODS, spec).await;
+    plane.delete(&format!("{CLAIMS}/x")).await;
+    plane.delete(VOLUMES).await;
+    let reasons = plane.column("/mechi/failing", "/reason").await;
+    assert!(reasons.contains("a pod still uses it") && reasons.contains("bound to the claim default/x"), "{reasons}");
+    assert!(!plane.column("/mechi/failing", "/next").await.contains("kubectl edit"));
 }

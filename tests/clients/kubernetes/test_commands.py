@@ -1,12 +1,13 @@
 """`mechi-control test` without faults, the stand-in for envtest, and the tutorial."""
 
 import re
+import signal
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import requests
-from plane import ENVIRONMENT, control
+from plane import CONTROL, ENVIRONMENT, control, up
 
 from conftest import PROGRAMS, TOP, WAIT_SECONDS, eventually, free_port, running
 
@@ -72,3 +73,22 @@ def test_the_tutorials_commands_print_what_it_says(tmp_path: Path) -> None:
     assert "The 1st write of configmaps/default/invoice-* (create) was processed" in output
     for text in ["no seed failed\n", "the same pods\n", "changes of objects: no violation\n"]:
         assert text in output
+
+
+def test_the_deleted_service_of_the_api_returns_with_its_address(tmp_path: Path) -> None:
+    path = "/api/v1/namespaces/default/services/kubernetes"
+    with up(tmp_path) as plane:
+        address = plane.api("DELETE", path).json()["spec"]["clusterIP"]
+        eventually("the Service is back", lambda: plane.get(path).get("spec", {}).get("clusterIP") == address)
+
+
+def test_a_hangup_stops_up_in_order_unless_it_runs_under_nohup() -> None:
+    for wrapper, stops in [([], True), (["nohup"], False)]:
+        options = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.DEVNULL, "text": True}
+        with subprocess.Popen(["env", "--default-signal=HUP", *wrapper, CONTROL, "up"], **options) as child:
+            kubeconfig = child.stdout.readline().strip()
+            child.send_signal(signal.SIGHUP)
+            if not stops:
+                assert control(Path(kubeconfig).parent, "failing", f"--kubeconfig={kubeconfig}").returncode == 0
+                child.terminate()
+            assert child.wait(WAIT_SECONDS) == 0

@@ -13,9 +13,9 @@ use super::limits::FAILING_LOGS_MAX;
 use super::print::columns::pod_status;
 use super::print::seconds_since;
 use crate::json::Json;
-use crate::objects::FINALIZERS;
 use crate::objects::resources::{self, Resource};
 use crate::objects::status::Result;
+use crate::objects::{FINALIZERS, GRACE};
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 use std::cmp::Reverse;
@@ -105,7 +105,7 @@ fn item(resource: &Resource, object: &Value, problem: &Problem) -> Value {
 impl Evidence<'_> {
     fn problem(&self, resource: &Resource, object: &Value) -> Option<Problem> {
         if object.is_terminating() {
-            return Some(terminating(object));
+            return Some(self.terminating(object));
         }
         let warnings = self.warnings.get(object.text("metadata.uid")).map_or(&[][..], Vec::as_slice);
         let is_untouched = !object.has("status.observedGeneration") && !object.has("status.conditions");
@@ -134,6 +134,33 @@ impl Evidence<'_> {
         }
     }
 
+    fn terminating(&self, object: &Value) -> Problem {
+        let (since, finalizers) = (object.at("metadata.deletionTimestamp"), object.texts(FINALIZERS));
+        let remaining = ["NamespaceContentRemaining", "NamespaceFinalizersRemaining"]
+            .map(|name| object.condition(name)["message"].as_str());
+        let node = object.text("spec.nodeName");
+        let (why, next) = if self.has_controllers && finalizers.contains(&"kubernetes.io/pvc-protection") {
+            ("a pod still uses it".to_owned(), "it goes once no pod uses it; see Used By: kubectl describe OBJECT")
+        } else if self.has_controllers && finalizers.contains(&"kubernetes.io/pv-protection") {
+            let claim = object.at("spec.claimRef");
+            let why = format!("it is bound to the claim {}/{}", claim.text("namespace"), claim.text("name"));
+            (why, "it goes, with its data, once that claim is deleted")
+        } else if object["kind"] == "Pod" && object.int(GRACE) > 0 {
+            let is_ready = self.nodes.get(node).is_some_and(|node| node.condition("Ready")["status"] == "True");
+            let next = match is_ready {
+                true => "wait for its grace period; its node is ready",
+                false => "only if that machine is switched off: kubectl delete --force OBJECT",
+            };
+            (format!("node {node} has not stopped it"), next)
+        } else if !finalizers.is_empty() {
+            let why = format!("held by the finalizers {}", finalizers.join(", "));
+            (why, "run their controller, or remove them: kubectl edit OBJECT")
+        } else {
+            (remaining.into_iter().flatten().collect::<Vec<_>>().join("; "), DESCRIBE)
+        };
+        Problem::new(format!("Terminating: {why}"), since, next)
+    }
+
     fn pod(&self, object: &Value, warnings: &[&Value]) -> Option<Problem> {
         // A Job that has succeeded keeps the pods of its failed attempts.
         let is_done = |owner: &Value| self.complete.contains(owner.text("uid"));
@@ -152,30 +179,34 @@ fn of_condition(state: &str, condition: &Value, next: &str) -> Problem {
     Problem::new(why.map_or(state.to_owned(), |why| format!("{state}: {why}")), &condition["lastTransitionTime"], next)
 }
 
-fn terminating(object: &Value) -> Problem {
-    let (since, finalizers) = (object.at("metadata.deletionTimestamp"), object.texts(FINALIZERS).join(", "));
-    let remaining = ["NamespaceContentRemaining", "NamespaceFinalizersRemaining"]
-        .map(|name| object.condition(name)["message"].as_str());
-    let (why, next) = if !finalizers.is_empty() {
-        (format!("held by the finalizers {finalizers}"), "run their controller, or remove them: kubectl edit OBJECT")
-    } else if object["kind"] == "Pod" {
-        let why = format!("node {} has not stopped it", object.text("spec.nodeName"));
-        (why, "if the node is dead: kubectl delete --force OBJECT")
-    } else {
-        (remaining.into_iter().flatten().collect::<Vec<_>>().join("; "), DESCRIBE)
-    };
-    Problem::new(format!("Terminating: {why}"), since, next)
-}
+/// The next step for a pod that the scheduler cannot place, by a part of its message.
+const UNPLACED: [(&str, &str); 6] = [
+    ("laim", "see its claims in this list, or create them: kubectl get pvc,pv,sc"),
+    ("RuntimeClass", "correct runtimeClassName in the pod or its template"),
+    ("does not implement", "remove that from the pod or its template"),
+    ("pod affinity", "compare its affinity with the other pods: kubectl get pods -A -o wide --show-labels"),
+    ("anti-affinity", "compare its affinity with the other pods: kubectl get pods -A -o wide --show-labels"),
+    ("", "compare its requests, selectors and tolerations with: kubectl describe nodes"),
+];
 
 fn pod(pod: &Value) -> Option<Problem> {
-    let (ready, state) = (pod.condition("Ready"), pod_status(pod));
+    let (ready, scheduled, state) = (pod.condition("Ready"), pod.condition("PodScheduled"), pod_status(pod));
     let restarts: i64 = pod.items("status.containerStatuses").iter().map(|one| one.int("restartCount")).sum();
+    let owner = pod.items("metadata.ownerReferences").iter().find(|owner| owner.is("controller"));
     let (reason, next) = match pod.text("status.phase") {
+        "Failed" if owner.is_some_and(|owner| owner["kind"] == "Job") => (
+            format!("{state}: {}", pod.text("status.message")),
+            "find the cause, then correct its Job: kubectl logs OBJECT",
+        ),
         "Failed" => (format!("{state}: {}", pod.text("status.message")), "kubectl delete OBJECT"),
         _ if state == "SchedulingGated" => (state, "remove spec.schedulingGates: kubectl edit OBJECT"),
+        _ if !pod.has("spec.nodeName") && scheduled.is_null() => {
+            let reason = format!("Pending: the scheduler {} has not looked at it", pod.text("spec.schedulerName"));
+            (reason, "if that stays so, start that scheduler or correct spec.schedulerName")
+        }
         _ if !pod.has("spec.nodeName") => {
-            let next = "compare its requests, selectors and tolerations with: kubectl describe nodes";
-            return Some(of_condition("Pending", pod.condition("PodScheduled"), next));
+            let next = UNPLACED.iter().find(|(part, _)| scheduled.text("message").contains(part))?.1;
+            return Some(of_condition("Pending", scheduled, next));
         }
         _ if ready["status"] == "True" => return None,
         _ if restarts > 0 => (format!("{state}, {restarts} restarts"), DESCRIBE),

@@ -51,13 +51,26 @@ pub(super) fn set(set: &Value, warnings: &[&Value]) -> Option<Problem> {
         _ => set.int("spec.updateStrategy.rollingUpdate.partition"),
     };
     let state = shortage(available, desired, current - updated - kept)?;
-    Some(with_warning(state, warnings.first().filter(|_| current < desired), SEE_PODS))
+    let warning = warnings.first().filter(|_| current < desired);
+    let is_ordered = set.text("spec.podManagementPolicy") == "OrderedReady";
+    let next = match warning {
+        Some(_) => DESCRIBE,
+        None if is_ordered && available < current && updated + kept < current => {
+            "see its pods in this list; it replaces no pod while one is not ready, so delete one whose template was wrong"
+        }
+        None => SEE_PODS,
+    };
+    Some(with_warning(state, warning, next))
 }
 
 pub(super) fn job(job: &Value, warnings: &[&Value]) -> Option<Problem> {
     let holds = |name| Some(job.condition(name)).filter(|condition| condition["status"] == "True");
     if let Some(failed) = holds("Failed").or(holds("FailureTarget")) {
-        return Some(of_condition("Failed", failed, "kubectl logs OBJECT"));
+        return Some(of_condition(
+            "Failed",
+            failed,
+            "see its pods in this list if any are left, or: kubectl describe OBJECT",
+        ));
     }
     if holds("Complete").or(holds("SuccessCriteriaMet")).is_some() || job.is("spec.suspend") {
         return None;

@@ -30,6 +30,12 @@ pub(crate) fn is_simulated(node: &Value) -> bool {
 }
 
 impl ApiServer {
+    /// Whether a kubelet has reported for any node.
+    pub(crate) async fn has_real_node(&self) -> Result<bool> {
+        let nodes = self.read_all(&resources::named("nodes"), "").await?;
+        Ok(nodes.iter().any(|node| node.int("status.daemonEndpoints.kubeletEndpoint.Port") != 0))
+    }
+
     pub(crate) async fn node(&self, name: &str) -> Result<Option<Value>> {
         Ok(self.read(&resources::named("nodes"), "", name).await?.map(|found| found.object))
     }

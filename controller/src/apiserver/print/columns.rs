@@ -70,6 +70,17 @@ pub(super) fn of(resource: &Resource, o: &Value) -> Cells {
                 ("Created At", shown(created))
             ];
         }
+        "StorageClass" => {
+            let is_default = o.at("metadata.annotations")["storageclass.kubernetes.io/is-default-class"] == "true";
+            return cells![
+                ("Name", format!("{}{}", o.name(), if is_default { " (default)" } else { "" })),
+                ("Provisioner", o.text("provisioner")),
+                ("ReclaimPolicy", o.text("reclaimPolicy")),
+                ("VolumeBindingMode", o.text("volumeBindingMode")),
+                ("AllowVolumeExpansion", o.is("allowVolumeExpansion")),
+                ("Age", age(created)),
+            ];
+        }
         kind => super::more_columns::of(kind, o),
     };
     [cells![("Name", o.name())], before_age, cells![("Age", age(created))], after_age].concat()

@@ -142,3 +142,6 @@ pub(crate) const DURABLE_STORE_LOOK: Duration = Duration::from_secs(1);
 
 /// How long it waits for them.
 pub(crate) const DURABLE_NODES_WAIT_MAX: Duration = Duration::from_secs(30);
+
+/// Columns to which `failing` pads a reason; a longer one pushes only its own next step to the right.
+pub(crate) const REASON_COLUMNS_MAX: usize = 80;

@@ -275,7 +275,7 @@ fn begin(level: Level, work: impl Future<Output = Result<ExitCode>>) -> ExitCode
     code
 }
 
-/// Becomes true when the program is to stop: at SIGTERM, SIGINT, or with `with_parent` at the end of standard input.
+/// Becomes true when the program is to stop: at SIGTERM, SIGINT, SIGHUP, or with `with_parent` at the end of standard input.
 fn stop_signal(with_parent: bool) -> Result<watch::Receiver<bool>> {
     let (stop, stopped) = watch::channel(false);
     let stop = Arc::new(stop);
@@ -289,10 +289,12 @@ fn stop_signal(with_parent: bool) -> Result<watch::Receiver<bool>> {
     }
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut hangup = (!ignores_hangup()).then(|| signal(SignalKind::hangup())).transpose()?;
     tokio::spawn(async move {
         tokio::select! {
             _ = terminate.recv() => {}
             _ = interrupt.recv() => {}
+            Some(()) = async { hangup.as_mut()?.recv().await } => {}
         }
         tracing::info!("stopping");
         stop.send_replace(true);
@@ -300,11 +302,18 @@ fn stop_signal(with_parent: bool) -> Result<watch::Receiver<bool>> {
             _ = terminate.recv() => {}
             _ = interrupt.recv() => {}
         }
-        tracing::warn!("second signal: exiting at once");
+        tracing::warn!("second signal: exiting at once; if a real node ran, `mechi-control node undo` cleans up");
         log::flush();
         std::process::exit(1);
     });
     Ok(stopped)
+}
+
+/// Whether the program was started to outlive its terminal, as by `nohup`.
+fn ignores_hangup() -> bool {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let mask = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
+    mask.is_none_or(|mask| mask & 1 == 1)
 }
 
 async fn run(mut command: Command) -> Result<bool> {

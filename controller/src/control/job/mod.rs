@@ -45,7 +45,11 @@ pub(super) fn reconcile(cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
             return;
         }
         if end_of(&job).is_none() && !job.is_terminating() {
-            return advance(step, &pods);
+            step.claim_pods(|pod| !pod.has_ended() || pod.metadata.controller().is_some());
+            if !step.writes() {
+                advance(step, &pods);
+            }
+            return;
         }
         pods.iter().filter(|pod| is_tracked(pod)).all(|pod| step.edit(&pod.key(), release));
         let ttl = job.at("spec.ttlSecondsAfterFinished").as_i64().filter(|_| !step.writes() && !job.is_terminating());

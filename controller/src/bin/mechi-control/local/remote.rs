@@ -1,6 +1,6 @@
 //! The commands that talk to a control plane of `up` or `test`: `failing`, `advance` and `kill-node`.
 
-use crate::limits::REMOTE_ANSWER_MAX;
+use crate::limits::{REASON_COLUMNS_MAX, REMOTE_ANSWER_MAX};
 use anyhow::{Context as _, Result};
 use mechi_controller::apiserver::https::Target;
 use mechi_controller::apiserver::{shown_duration, yaml};
@@ -90,7 +90,7 @@ fn table(items: &[Value]) -> String {
         .chain(items.iter().map(row))
         .collect();
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
-    let widths = [width(0), width(1), width(2), width(3), 0];
+    let widths = [width(0), width(1), width(2), width(3).min(REASON_COLUMNS_MAX), 0];
     let line = |row: &[String; 5]| {
         let padded = row
             .iter()

@@ -119,7 +119,7 @@ impl Node {
         let mut problems = Problems::default();
         let mut layout = self.layout(&mut problems)?;
         layout.services = services.unwrap_or(layout.services);
-        check_machine(&mut problems, &layout, services.is_some()).await?;
+        check_machine(&mut problems, &layout, services.is_some(), false).await?;
         problems.into_result()
     }
 
@@ -127,7 +127,7 @@ impl Node {
         let mut problems = Problems::default();
         let mut layout = self.layout(&mut problems)?;
         let knows_services = kubeconfig.is_none() || problems.note(self.join(kubeconfig, &mut layout).await).is_some();
-        check_machine(&mut problems, &layout, knows_services).await?;
+        check_machine(&mut problems, &layout, knows_services, false).await?;
         writeln!(std::io::stdout(), "{}", host::describe(&layout))?;
         problems.into_result()
     }
@@ -145,7 +145,7 @@ impl Node {
             tracing::info!("undoing the changes of a node that was killed");
             problems.note(host.insert(Host::take().await?).undo().await);
         }
-        check_machine(&mut problems, &layout, api.is_some()).await?;
+        check_machine(&mut problems, &layout, api.is_some(), host.is_some()).await?;
         problems.into_result()?;
         let host = if let Some(host) = host { host } else { Host::take().await? };
         crate::log::print(&host::describe(&layout));
@@ -227,9 +227,9 @@ fn check_name(name: &str) -> Result<()> {
     Ok(())
 }
 
-async fn check_machine(problems: &mut Problems, layout: &Layout, knows_services: bool) -> Result<()> {
+async fn check_machine(problems: &mut Problems, layout: &Layout, knows_services: bool, has_lock: bool) -> Result<()> {
     problems.check_machine().await;
-    if preflight::is_root() && host::is_running()? {
+    if !has_lock && preflight::is_root() && host::is_running()? {
         problems.note::<()>(Err(anyhow!("a node runs on this machine already, and there can be only one")));
     } else if !host::is_changed()? {
         // What a killed node left is no conflict: a start undoes it.
