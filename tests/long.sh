@@ -41,7 +41,7 @@ campaign build 60 cargo build --release --locked --workspace --bins
 RUSTC_WRAPPER='' campaign build-dist 60 cargo build --profile dist --locked --workspace --bin mechi --bin mechictl --bin soak
 # The tests of continuous integration, with more rounds where a test draws its input.
 MECHI_DIFF_SEEDS=100 MECHI_DIFF_OPERATIONS=2500 MECHI_CRASH_SEEDS=192 MECHI_KILL_ROUNDS=12 campaign tests 120 ./test
-MECHI_CONTROL_SEEDS=50000 campaign control-seeds 60 ./test converge_under_faults
+MECHI_CONTROL_SEEDS=50000 campaign control-seeds 180 ./test converge_under_faults keep_constraints_that_span_nodes
 MECHI_OPERATOR_SEEDS=200 MECHI_REPLAYS=10 campaign operators 60 tests/clients/run -s kubernetes/test_faults.py -k example
 MECHI_CONTROL_FAULT_SECONDS=600 campaign durable-control-plane 20 tests/clients/run -s -k kills_and_pauses
 campaign real-nodes 30 tests/clients/run -s kubernetes/test_real_nodes.py

@@ -38,7 +38,7 @@ const ABLATIONS: &[Ablation] = &[
     },
     Ablation {
         name: "ReplicaSet: the existence of the remaining pods, when it deletes others",
-        rules: &["surplus"],
+        rules: &["surplus", "S6"],
         why: "a surplus is deleted twice",
         without: Without::Guard(|part| part.is("replicaset", "alive", Kind::Pod)),
     },

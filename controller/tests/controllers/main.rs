@@ -70,6 +70,14 @@ struct Controllers {
 impl Controllers {
     /// A random action of a user.
     fn user(&mut self) {
+        // A race that chance alone hardly ever causes: a pod disappears while a plan counts on it.
+        let plans = self.replicas.iter().flat_map(|replica| &replica.busy).flat_map(|(_, txns, _)| txns);
+        let kept = plans.flat_map(Txn::guards).filter(|guard| guard.name() == "alive");
+        let mut kept = kept.filter_map(|guard| ObjectKey::parse(guard.key())).filter(|key| key.kind == Kind::Pod);
+        if let Some(pod) = kept.find_map(|key| self.fixture.stored::<Pod>(key.namespace(), key.name())) {
+            self.fixture.log(|| format!("a user deletes {} by force", pod.metadata.name));
+            return self.fixture.delete(&pod, &Deletion { grace: Some(0), ..Deletion::default() });
+        }
         match self.fixture.rng.below(16) {
             0..3 => {
                 let (name, replicas) = (["web", "db"][self.fixture.rng.below(2) as usize], self.fixture.rng.below(6));

@@ -73,12 +73,17 @@ pub(crate) fn try_run(run: Run, setting: Setting) -> Result<(u64, u64), Violatio
 ///   `MECHI_CONTROL_SEED`.
 /// - Panics: if a seed violates a rule, with the seed; if too little happened for a meaningful result.
 pub(crate) fn run_seeds(run: Run) {
+    run_seeds_or(run, SEEDS);
+}
+
+/// Like [`run_seeds`], with another default number.
+pub(crate) fn run_seeds_or(run: Run, seeds: u64) {
     let setting = |seed, is_verbose| Setting { seed, is_verbose, without: None };
     if let Some(seed) = variable("MECHI_CONTROL_SEED") {
         run(setting(seed, true)).unwrap_or_else(|violation| panic!("{}: {}", violation.rule, violation.text));
         return;
     }
-    let (from, seeds) = (variable("MECHI_CONTROL_FROM").unwrap_or(0), variable("MECHI_CONTROL_SEEDS").unwrap_or(SEEDS));
+    let (from, seeds) = (variable("MECHI_CONTROL_FROM").unwrap_or(0), variable("MECHI_CONTROL_SEEDS").unwrap_or(seeds));
     let threads = variable("MECHI_CONTROL_THREADS")
         .unwrap_or_else(|| std::thread::available_parallelism().map_or(1, |threads| threads.get() as u64));
     let (next, revisions, objects, reported) =
