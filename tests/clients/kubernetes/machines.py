@@ -69,7 +69,7 @@ class Machine:
     def __init__(self, stack: ExitStack, home: Path, name: str) -> None:
         self.name, self.folder, self.address, self.kubeconfig = name, home / name, "", ""
         self.folder.mkdir()
-        self.cgroups = [Path(tempfile.mkdtemp(prefix="mechi-test-", dir=own)) for own in own_cgroups()]
+        self.cgroups = [Path(tempfile.mkdtemp(prefix="mechi-machine-", dir=own)) for own in own_cgroups()]
         for cgroup in self.cgroups:
             stack.callback(eventually, f"{cgroup} is removed", lambda cgroup=cgroup: remove_cgroup(cgroup))
             make_cgroup(cgroup)
