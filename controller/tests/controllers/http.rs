@@ -1,5 +1,6 @@
 //! Users of kubectl: their requests go through the real API server. It reads the simulated store, and its transactions
 //! are held back, so the simulation can delay them or remove their guards.
+#![allow(clippy::unwrap_used, reason = "a failed call is a failed test")]
 
 use super::simulation::{Fixture, HOLD};
 use axum::body::Body;

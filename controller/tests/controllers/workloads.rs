@@ -40,7 +40,7 @@ fn apply(world: &mut Controllers, collection: &str, resource: &str, spec: Value,
 
 fn user(world: &mut Controllers) {
     let [a, b, c, d] = [(); 4].map(|()| world.fixture.rng.below(12));
-    let either = |number: u64, one: &str, other: &str| json!(if number % 2 == 0 { one } else { other });
+    let either = |number: u64, one: &str, other: &str| json!(if number.is_multiple_of(2) { one } else { other });
     let storage = json!({"storage": "1Gi"});
     // A run has mostly one kind of workload, so that its controller gets far.
     match if world.fixture.rng.below(2) == 0 { world.focus } else { world.fixture.rng.below(12) } {

@@ -1,3 +1,5 @@
+//! Queries and their answers.
+
 use super::*;
 use serde_json::{Value, json};
 use simple_dns::TYPE;
