@@ -71,14 +71,14 @@ pub(super) async fn final_requests(users: &mut [User], record: &Record, trace: &
     }
 }
 
-/// Waits until the desired state is reached and nothing is written any more; returns how long that took.
+/// Waits until the desired state is reached and only the nodes' Leases are written; returns how long that took.
 ///
 /// - Errors: the remaining differences.
 pub(super) async fn settle(record: &Record, since: Instant) -> Result<Duration, Vec<String>> {
     let deadline = Instant::now() + SETTLE_MAX;
-    let (mut seen, mut quiet_since) = (record.through(), Instant::now());
+    let (mut seen, mut quiet_since) = (record.last_work(), Instant::now());
     loop {
-        let now = record.through();
+        let now = record.last_work();
         if now != seen {
             (seen, quiet_since) = (now, Instant::now());
         }

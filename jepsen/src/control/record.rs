@@ -29,7 +29,12 @@ struct State {
     leaders: BTreeMap<String, BTreeSet<Revision>>,
     /// Pages and batches of watchers that were compared with the history.
     judged: u64,
+    /// The last revision that is more than the renewal of a node's Lease.
+    last_work: Revision,
 }
+
+/// The prefix of the nodes' Leases, which are renewed also at rest.
+const NODE_LEASES: &str = "/mechi-control/leases.coordination.k8s.io/kube-node-lease/";
 
 /// How much was checked.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -52,6 +57,7 @@ impl Record {
             history: History::begin(&[], at),
             leaders: BTreeMap::new(),
             judged: 0,
+            last_work: at,
         };
         Self { state: Mutex::new(state), through: watch::Sender::new(at) }
     }
@@ -63,6 +69,11 @@ impl Record {
     /// The last recorded revision.
     pub(super) fn through(&self) -> Revision {
         *self.through.borrow()
+    }
+
+    /// The last recorded revision that a control plane at rest would not have written.
+    pub(super) fn last_work(&self) -> Revision {
+        self.lock().last_work
     }
 
     /// Waits until a revision is recorded.
@@ -118,6 +129,8 @@ impl Record {
             }
             known = revision;
         }
+        let work = batch.events.iter().rfind(|event| !event.key().starts_with(NODE_LEASES.as_bytes()));
+        state.last_work = work.map_or(state.last_work, WatchEvent::revision);
         let is_ours = |event: &&WatchEvent| event.key().starts_with(ROOT.as_bytes());
         let ours = batch.events.iter().filter(is_ours).cloned().collect();
         state.history.see(&Batch { events: ours, through: last });
