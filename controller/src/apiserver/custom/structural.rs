@@ -134,7 +134,8 @@ impl Check<'_> {
         self.topology(schema, path);
         self.alternatives(schema, schema, path, level);
         for (name, schema) in schema.entries("properties") {
-            let path = &Path::Key(&Path::Field(path, "properties"), name);
+            let properties = Path::Field(path, "properties");
+            let path = &Path::Key(&properties, name);
             self.declared(&Place { schema, path, count, is_correlated }, Level::Field);
         }
         for (keyword, bound, level) in
@@ -215,7 +216,8 @@ impl Check<'_> {
         for (name, wanted) in [("apiVersion", "string"), ("kind", "string"), ("metadata", "object")] {
             let field = &schema["properties"][name];
             if schema.is(EMBEDDED) && field.is_object() && field["type"] != wanted {
-                let path = &Path::Key(&Path::Field(path, "properties"), name);
+                let properties = Path::Field(path, "properties");
+                let path = &Path::Key(&properties, name);
                 self.refuse(field, path, "type", &format!("must be {wanted}"));
             }
         }
@@ -267,7 +269,8 @@ impl Check<'_> {
             self.refuse(schema, path, MAP_KEYS, "must not contain duplicate entries");
         }
         for (key, field) in keys.into_iter().filter_map(|key| Some((key, fields.get(key)?))) {
-            let path = &Path::Key(&Path::Field(path, "items.properties"), key);
+            let properties = Path::Field(path, "items.properties");
+            let path = &Path::Key(&properties, key);
             let because = "this property is in x-kubernetes-list-map-keys, so it";
             if self.is_done() {
                 return;
@@ -325,7 +328,8 @@ impl Check<'_> {
         }
         self.alternatives(schema, declared, path, level);
         for (name, field) in schema.entries("properties") {
-            let path = &Path::Key(&Path::Field(path, "properties"), name);
+            let properties = Path::Field(path, "properties");
+            let path = &Path::Key(&properties, name);
             self.alternative(field, &declared["properties"][name], path, level);
         }
         if schema["items"].is_object() {
