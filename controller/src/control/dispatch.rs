@@ -82,7 +82,13 @@ impl Dispatcher {
             match coord {
                 Coord::Heartbeat(name) => self.node(name, priority),
                 // The evictions of nodes that are not ready may be stopped or resumed.
-                Coord::Brake(_) => self.nodes(cache, |node| !node.is_ready()),
+                Coord::Brake(zone) => {
+                    self.nodes(cache, |node| !node.is_ready());
+                    // A replica with an old cache may have written it after all nodes of the zone became ready.
+                    if let Some(node) = cache.all::<Node>().find(|node| node::zone_of(node) == *zone) {
+                        self.node(&node.metadata.name, Priority::Review);
+                    }
+                }
                 Coord::Election(_) | Coord::Alloc(_) => {}
             }
         }

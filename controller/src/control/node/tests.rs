@@ -353,3 +353,24 @@ fn a_users_no_execute_taint_evicts_at_once_despite_the_brake() {
     rig.settle(&[0]);
     assert!(!rig.get("p").is_active() && !rig.get("q").is_active());
 }
+
+#[test]
+fn a_late_write_of_a_disruption_is_corrected_although_all_nodes_are_ready() {
+    use crate::control::manager::Manager;
+    let (mut rig, mut manager) = (Rig::new(&["", ""]), Manager::default());
+    (0..2).for_each(|n| rig.silence(n));
+    rig.settle(&[0, 1]);
+    let stale = rig.cache.coord(&keys::brake(":")).expect("it was written").value.clone();
+    for n in 0..2 {
+        rig.beat(n);
+        rig.put(&format!("nodes/n{n}"), &node(n, "", "True"));
+    }
+    rig.settle(&[0, 1]);
+    rig.write(&Txn::new().put(keys::brake(":"), stale));
+    assert_eq!(rig.brake(":").state, Disruption::FullDisruption);
+    let changes = crate::cache::Changes { objects: Vec::new(), coords: vec![keys::Coord::Brake(":".to_owned())] };
+    manager.changed(&rig.cache, &changes, crate::queue::Priority::Change);
+    let (_, plan) = manager.next(&rig.cache, rig.now).expect("a node is reconciled");
+    plan.txns.iter().for_each(|txn| drop(rig.write(txn)));
+    assert_eq!(rig.brake(":").state, Disruption::Normal);
+}
