@@ -9,7 +9,7 @@ use bytes::Bytes;
 use mechi_controller::apiserver::{ApiServer, Options};
 use mechi_controller::keys::{ROOT, prefix_end};
 use mechi_controller::kv::memory::Memory;
-use mechi_controller::kv::{Error, Kv, LeaseId, Local, Outcome, Page, Range, Revision, Txn};
+use mechi_controller::kv::{Error, Kv, LeaseId, Local, Outcome, Page, Range, Revision, Txn, Write};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -104,7 +104,10 @@ impl Users {
         });
         fixture.log(|| format!("kubectl: {method} {path} {body}: {code}"));
         assert!(matches!(code, 200 | 201 | 403 | 404 | 409 | 422), "{method} {path}: {code}");
-        held.into_iter().for_each(|txn| fixture.send(txn));
+        for txn in held {
+            let txn = if method == "POST" { repeatable(&txn, fixture) } else { txn };
+            fixture.send(txn);
+        }
     }
 
     /// A random action.
@@ -152,6 +155,21 @@ impl Users {
             self.send(fixture, "PATCH", &path_of(&object).unwrap(), &json!({"metadata": {"finalizers": others}}));
         }
     }
+}
+
+/// Gives a new object a uid and a time of the simulation in place of the server's, so that a seed repeats its run.
+fn repeatable(txn: &Txn, fixture: &mut Fixture) -> Txn {
+    let guarded = txn.guards().iter().cloned().fold(Txn::new(), Txn::guard);
+    txn.writes().iter().cloned().fold(guarded, |txn, mut write| {
+        if let Write::Put { value, .. } = &mut write
+            && let Ok(mut object) = serde_json::from_slice::<Value>(value)
+            && let Some(uid) = object["metadata"]["uid"].as_str().map(str::to_owned)
+        {
+            object["metadata"]["creationTimestamp"] = json!(fixture.now().time);
+            *value = object.to_string().replace(&uid, &fixture.new_uid()).into();
+        }
+        txn.write(write)
+    })
 }
 
 /// At rest, no object of any kind is terminating, or names an owner that is gone.

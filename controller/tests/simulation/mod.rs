@@ -293,12 +293,16 @@ impl Fixture {
         self.quiet = true;
     }
 
+    /// Random uids would make runs with the same seed differ.
+    pub(crate) fn new_uid(&mut self) -> String {
+        self.created += 1;
+        format!("made-{}", self.created)
+    }
+
     pub(crate) fn make<T: Rules>(&mut self, value: serde_json::Value) {
         let object: T = api::read(value.to_string().as_bytes(), true).expect("an object");
         let namespace = self.stored::<Namespace>("", &object.meta().namespace);
-        // Random uids would make runs with the same seed differ.
-        self.created += 1;
-        let uid = format!("made-{}", self.created);
+        let uid = self.new_uid();
         let meta = object.meta();
         let owner = |key: ObjectKey| {
             let found = self.auditor.cache().object(&key)?;
