@@ -8,6 +8,7 @@ use mechi_harness::arguments::from_env;
 use mechi_harness::client::Client;
 use mechi_harness::fill::fill;
 use mechi_harness::process::{Kind, Server};
+use mechi_harness::wire::until;
 use std::time::{Duration, Instant};
 
 const MIB: u64 = 1 << 20;
@@ -65,6 +66,8 @@ async fn disk_use_stays_flat_over_many_restarts() {
         last.bytes >> 10,
         most >> 10
     );
-    assert!(last.bytes <= first.bytes + MIB, "starts take more and more room");
-    assert!(mib > 0 || most <= EMPTY_MIB * MIB, "{} MiB with one key", most / MIB);
+    // Each start adds a generation, and a kill may interrupt the merge that removes it.
+    let is_flat = async || Some(server.disk_bytes()).filter(|bytes| *bytes <= first.bytes + MIB);
+    let settled = until("the member takes no more room than after its first starts", is_flat).await;
+    assert!(mib > 0 || settled <= EMPTY_MIB * MIB, "{} MiB with one key", settled / MIB);
 }
