@@ -38,6 +38,24 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "One in a hundred fsyncs of {{ $labels.instance }} takes more than 100 ms."
+      - alert: MechiSlowWalDisk
+        expr: mechi_wal_disk_slow{job="mechi"} > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Disk {{ $labels.device }} of {{ $labels.instance }} takes more than 250 ms for writes to {{ $labels.dir }}."
+      - alert: MechiSlowDiskHandover
+        expr: increase(mechi_slow_disk_handovers_total{job="mechi"}[1h]) > 0
+        for: 0m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} gave up leadership, because disk {{ $labels.device }} with {{ $labels.dir }} was slow."
+      - alert: MechiRepairedFromPeers
+        expr: time() - (mechi_repaired_from_peers_timestamp_seconds{job="mechi"} > 0) < 86400
+        for: 0m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} was damaged, and has repaired itself from its peers. Check the disk, then delete member/damaged."
       - alert: MechiDamagedFile
         # The second term is for damage that a start has counted before the first scrape.
         expr: increase(mechi_damaged_files_total{job="mechi"}[1h]) + mechi_damaged_files_total{job="mechi"} * on(instance) group_left() (time() - process_start_time_seconds{job="mechi"} < bool 3600) > 0

@@ -359,3 +359,21 @@ pub const LIST_BYTES_PER_SECOND: u64 = 128 << 20;
 
 /// The time by which its lists may be ahead of that rate, so that a short list never waits.
 pub const LIST_BURST: Duration = Duration::from_millis(250);
+
+/// How long a damaged member looks for a healthy majority, beside two election timeouts; then it refuses to start.
+pub const REPAIR_MAJORITY_WAIT_MAX: Duration = Duration::from_secs(8);
+
+/// How long it waits for the snapshot that another member makes for it; then it refuses to start.
+pub const REPAIR_SNAPSHOT_WAIT_MAX: Duration = Duration::from_secs(30 * 60);
+
+/// Its attempts to get a snapshot, each with a new barrier; then it refuses to start.
+pub const REPAIR_ATTEMPTS_MAX: usize = 5;
+
+/// A write or fsync of the WAL that takes this long is reported.
+pub const DISK_SLOW_TIME: Duration = Duration::from_millis(250);
+
+/// The disk counts as slow for so long afterwards, and is reported no more often.
+pub const DISK_SLOW_HOLD: Duration = Duration::from_secs(10);
+
+/// One that takes this long fails `/livez`.
+pub const DISK_HANG_TIME: Duration = Duration::from_secs(5);

@@ -2,6 +2,7 @@
 
 mod gauges;
 pub mod notify;
+mod repair;
 mod signals;
 
 use crate::api::current::CurrentMember;
@@ -87,9 +88,13 @@ async fn run_member(config: &Config, mut signals: Signals) -> Result<()> {
     refuse_foreign(&RealDisk::new(&config.data_dir).with_log_in(config.wal_dir.clone()))?;
     let tls = Sides::load(config)?;
     recover::check_flags(config)?;
-    let bootstrap = tokio::select! {
-        found = Bootstrap::find(config, tls.peers.as_deref()) => found?,
+    let found = tokio::select! {
+        found = Bootstrap::find(config, tls.peers.as_deref()) => found,
         () = signals.stop() => return Ok(()),
+    };
+    let bootstrap = match found {
+        Ok(bootstrap) => bootstrap,
+        Err(error) => return repair::without_identity(error, config, &tls, &mut signals).await,
     };
     let listeners = Listeners::bind(config, &tls)?;
     let current = CurrentMember::default();
@@ -125,7 +130,8 @@ async fn run_member(config: &Config, mut signals: Signals) -> Result<()> {
         run.current.set_blank();
     }
     // Before the guards: members that start at the same time must not take each other for stopped.
-    run.listeners.serve_peers(&run.shared, &join, run.current.peer_router());
+    let donor = crate::api::repair::router(run.current.clone());
+    run.listeners.serve_peers(&run.shared, &join, &donor, run.current.peer_router());
     let tls = run.around.tls.clone();
     if is_founder {
         tokio::select! {
@@ -189,7 +195,16 @@ impl Run<'_> {
     async fn open_and_serve(&mut self) -> Result<Option<Reopen>> {
         // This opening also serves earlier requests to reopen.
         while self.reopens.try_recv().is_ok() {}
-        let loaded = Loaded::open(self.config, &self.bootstrap, &self.around)?;
+        self.current.set_starting();
+        let loaded = match Loaded::open(self.config, &self.bootstrap, &self.around) {
+            Ok(loaded) => loaded,
+            Err(error) => {
+                let around = (self.around.tls.clone(), &*self.around.metrics);
+                return repair::or_refuse(error, self.config, around, &self.current, &mut self.signals)
+                    .await
+                    .map(|()| None);
+            }
+        };
         self.has_rebuilt |= loaded.is_rebuilt();
         if !std::mem::replace(&mut self.has_consulted, true) {
             recover::note_flag(self.config)?;
@@ -213,6 +228,7 @@ impl Run<'_> {
             tokio::spawn(handle.clone().expire_join_tokens()).abort_handle(),
             tokio::spawn(handle.clone().vouch_for_unstarted()).abort_handle(),
             tokio::spawn(compactor::run(handle.clone(), retention(self.config))).abort_handle(),
+            tokio::spawn(watch_disk(handle.clone())).abort_handle(),
             tokio::spawn(look(member.space.clone(), handle.clone(), refresh)).abort_handle(),
         ];
         let settled = tokio::select! {
@@ -374,6 +390,15 @@ fn retention(config: &Config) -> Retention {
 fn refresher(handle: MemberHandle, metrics: Arc<Metrics>, pending: Pending) -> Arc<dyn Fn() + Send + Sync> {
     let counting = Mutex::new(Counting::default());
     Arc::new(move || gauges::refresh(&metrics, &handle, &pending, &mut counting.lock()))
+}
+
+/// Reports a slow disk, until it is dropped. It does not touch the disk, which may hang.
+async fn watch_disk(handle: MemberHandle) {
+    let mut interval = tokio::time::interval(LOOK_INTERVAL);
+    loop {
+        interval.tick().await;
+        handle.disk_health().report();
+    }
 }
 
 /// Checks the disk and updates the gauges periodically, until it is dropped.

@@ -82,6 +82,15 @@ pub enum Effect {
     },
     /// Leadership changed, as this member sees it.
     Role(Role),
+    /// This leader hands over, because its disk is slow or hangs.
+    SlowDisk {
+        /// The next leader.
+        to: MemberId,
+        /// How long its last write has taken, or has taken so far.
+        own_ms: u64,
+        /// How long a quorum of the others took for the same entry.
+        others_ms: u64,
+    },
     /// This member's lessor is active from now on, in this term.
     LessorActive(Term),
     /// Make a snapshot, then tell [`crate::input::Input::SnapshotMade`]: a member lags beyond the log, and no snapshot

@@ -32,6 +32,7 @@ pub mod auth;
 pub mod apply;
 pub mod restore;
 pub mod recovery;
+pub mod repair;
 pub mod watch;
 pub mod lessor;
 pub mod replica;

@@ -297,5 +297,20 @@ pub const FAILOVER_RANK_MS: u64 = 50;
 /// Campaigns by rank after one lost leader; beyond, the election timeout decides.
 pub const FAILOVER_ROUNDS_MAX: u32 = 8;
 
+/// Milliseconds from which a leader's write to its WAL counts as slow.
+pub const SLOW_WRITE_MS: u64 = 100;
+
+/// How many times faster a quorum of the other members must be for a leader to hand over to one of them.
+pub const SLOW_WRITE_RATIO: u64 = 4;
+
+/// A leader hands over after this many slow writes in a row, if they have taken [`SLOW_WRITES_MS`] in all.
+pub const SLOW_WRITES_MAX: u32 = 3;
+
+/// See [`SLOW_WRITES_MAX`].
+pub const SLOW_WRITES_MS: u64 = 1_000;
+
+/// Starts of a member for each entry of the log. A repaired member's boot counter is this times its snapshot's index.
+pub const BOOTS_PER_ENTRY_MAX: u64 = 1 << 20;
+
 /// Join tokens that have not expired; more are refused.
 pub const JOIN_TOKENS_MAX: usize = 64;

@@ -47,6 +47,11 @@ impl CurrentMember {
         self.0.write().is_blank = true;
     }
 
+    /// This member reads its data again, which no restart would shorten.
+    pub fn set_starting(&self) {
+        self.0.write().has_stopped = false;
+    }
+
     /// The member that has called last before this one was open.
     pub fn caller(&self) -> Option<Expecting> {
         self.0.read().caller.clone()

@@ -95,11 +95,13 @@ impl Listeners {
     }
 
     /// Serves other members and metrics. Other members are served first: without them this member cannot start.
-    pub fn serve_peers<S: Http2>(&mut self, shared: &Shared, join: &Router, grpc: S) {
+    ///
+    /// - Shape: `join` is also served to callers without a certificate, `members_only` is not.
+    pub fn serve_peers<S: Http2>(&mut self, shared: &Shared, join: &Router, members_only: &Router, grpc: S) {
         for listener in std::mem::take(&mut self.peers) {
             tracing::info!(address = listener.address(), "serving peer traffic {}", manner(&listener));
-            let handlers =
-                Handlers { http: Some(peer_router(shared.clone()).merge(join.clone())), http2: Some(grpc.clone()) };
+            let router = peer_router(shared.clone()).merge(join.clone()).merge(members_only.clone());
+            let handlers = Handlers { http: Some(router), http2: Some(grpc.clone()) };
             let limits = Limits { max_concurrent_streams: PEER_STREAMS_MAX, ..self.limits };
             self.inner.serve(listener.with_joiners(join.clone()), handlers, limits);
         }

@@ -6,3 +6,4 @@ pub mod http;
 pub mod grpc;
 pub mod current;
 pub mod join;
+pub mod repair;

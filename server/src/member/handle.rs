@@ -12,6 +12,7 @@ use crate::pipeline::apply::Progress;
 use crate::pipeline::driver::DriverHandle;
 pub use crate::read::view::{Chunk, Kvs, RangeReply, Reader};
 use crate::read::view::{Reads, list_seat};
+use crate::storage::health::DiskHealth;
 use crate::storage::store::Database;
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::status::Status;
@@ -77,6 +78,8 @@ pub struct Inner {
     pub exports: Exports,
     /// The database.
     pub database: Arc<Database>,
+    /// The disk with the WAL.
+    pub disk_health: Arc<DiskHealth>,
     /// The metrics.
     pub metrics: Arc<Metrics>,
     /// How long a client waits for an answer (etcd: 5 s and two election timeouts).
@@ -408,6 +411,11 @@ impl MemberHandle {
         }
     }
 
+    /// The disk with the WAL.
+    pub fn disk_health(&self) -> &DiskHealth {
+        &self.0.disk_health
+    }
+
     /// The members of the replicated state.
     pub fn members(&self) -> Vec<pb::Member> {
         self.0.reads.state.read().listed().cloned().collect()
@@ -531,6 +539,7 @@ impl MemberHandle {
             compact_revision: mvcc.compact_revision(),
             auth_revision: state.auth.revision(),
             keys: mvcc.live_keys(),
+            hung_disk: self.0.disk_health.hang(),
             alarms,
         }
     }

@@ -16,6 +16,7 @@ pub(crate) mod ask;
 pub mod survey;
 pub mod join;
 pub mod recover;
+pub mod repair;
 mod changes;
 pub mod downgrade;
 mod users;

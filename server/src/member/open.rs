@@ -23,6 +23,7 @@ use crate::pipeline::stage::Stage;
 use crate::pipeline::wal_thread::{WalHandle, WalThread, wal_queue};
 use crate::read::view::{Reads, Views};
 use crate::storage::disk::RealDisk;
+use crate::storage::health::DiskHealth;
 use crate::storage::pins::Pins;
 use crate::storage::recovery::{self, Opened, Settings};
 use crate::storage::space::{self, Space};
@@ -80,10 +81,12 @@ impl Member {
         let fatal = on_fatal(database.clone(), pending.clone(), around.reopen.clone());
         let (progress, state) = (Arc::new(Progress::at(&state)), Arc::new(RwLock::new(state)));
         let (views, pins) = Default::default();
+        let health = Arc::new(DiskHealth::new(&disk.resolve(recovery::WAL_DIR), &around.metrics));
+        around.metrics.mechi.repaired_from_peers_timestamp_seconds.set(recovery::replace::done_at(&disk));
         #[rustfmt::skip]
         let parts = Parts {
             config, bootstrap, around, settings, boot, disk, space, database, state, progress, views, pins, replies,
-            pending, driver, wal, fatal,
+            pending, driver, wal, health, fatal,
         };
 
         let (term, snapshot) = (tail.hard_state.term, snapshots.last().map_or(0, Manifest::index));
@@ -97,7 +100,8 @@ impl Member {
         let stage = Stage::new("apply");
         let apply = stage.spawn(parts.applier(&handle, &keeper, &peers)).context(SPAWN)?;
         let (driver, space, metrics) = (parts.driver.clone(), parts.space.clone(), around.metrics.clone());
-        let wal = WalThread { wal: log, snapshot, queue, driver, space, metrics }.spawn().context(SPAWN)?;
+        let health = parts.health.clone();
+        let wal = WalThread { wal: log, snapshot, queue, driver, space, health, metrics }.spawn().context(SPAWN)?;
         // With the driver, the member begins to take part in its cluster.
         let driver = parts.driver(core, driver_queue, stage, keeper.clone(), peers.clone()).spawn().context(SPAWN)?;
 
@@ -126,6 +130,7 @@ struct Parts<'a> {
     pending: Pending,
     driver: DriverHandle,
     wal: WalHandle,
+    health: Arc<DiskHealth>,
     fatal: OnFatal,
 }
 
@@ -266,6 +271,7 @@ impl Parts<'_> {
             keeper: keeper.clone(),
             exports: Exports::new(self.disk.clone(), keeper.clone(), self.pins.clone()),
             database: self.database.clone(),
+            disk_health: self.health.clone(),
             metrics: around.metrics.clone(),
             request_timeout: request_timeout(config),
             peers: peers.clone(),
@@ -316,6 +322,7 @@ impl Parts<'_> {
     ) -> Driver {
         let late_heartbeats = self.around.metrics.server.heartbeat_send_failures_total.clone();
         let (interval, reopen) = (self.config.heartbeat_interval, self.around.reopen.clone());
+        let health = self.health.clone();
         Driver {
             id: MemberId(self.id()),
             member,
@@ -326,6 +333,7 @@ impl Parts<'_> {
             apply,
             send: Box::new(move |to, outgoing| peers.send(to, outgoing)),
             build_snapshot: Box::new(move || keeper.want_snapshot()),
+            slow_disk: Box::new(move |to, own_ms, others_ms| health.handed_over(&to.to_string(), own_ms, others_ms)),
             leader_ticked: Box::new(move |delay| late_heartbeats.inc_by((delay > interval).into())),
             // A request to reopen that waits already serves this one too.
             diverged: Box::new(move |index| drop(reopen.try_send(Reopen::Diverged { index }))),

@@ -110,7 +110,7 @@ async fn take(shared: &Arc<Shared>, member: &Member, offer: &Offer) -> bool {
     let began = Instant::now();
     tracing::info!(from = member.label, index, term, "receiving database snapshot");
     network.snapshot_receive_inflights_total.with_label_values(&label).inc();
-    let mut taking = Taking { shared: shared.clone(), offer: offer.clone(), fetched: Vec::new() };
+    let mut taking = Taking::new(shared.clone(), offer.clone());
     let result = taking.run(member).await;
     network.snapshot_receive_inflights_total.with_label_values(&label).dec();
     match result {
@@ -135,7 +135,8 @@ async fn take(shared: &Arc<Shared>, member: &Member, offer: &Offer) -> bool {
     }
 }
 
-struct Taking {
+/// The fetch of one snapshot.
+pub(super) struct Taking {
     shared: Arc<Shared>,
     offer: Offer,
     /// Files of this attempt, complete or in part.
@@ -143,8 +144,12 @@ struct Taking {
 }
 
 impl Taking {
+    pub(super) fn new(shared: Arc<Shared>, offer: Offer) -> Self {
+        Self { shared, offer, fetched: Vec::new() }
+    }
+
     /// Returns the number of fetched bytes.
-    async fn run(&mut self, member: &Member) -> Result<u64, FetchError> {
+    pub(super) async fn run(&mut self, member: &Member) -> Result<u64, FetchError> {
         let Offer { index, term, .. } = self.offer;
         let name = offer::name(index, term);
         self.shared.config.pins.fetch_manifest(&name);

@@ -3,9 +3,10 @@
 //! Each direction between two members has two connections, one for urgent messages and one for the rest; files of
 //! snapshots are pulled over a third. docs/formats.md has the messages. In reading order: [`peers`] (the handle),
 //! [`hello`] (the handshake), `timeouts`, `dial`, `queue`, `outbound`, `inbound`, `lease`, `fence`; and for snapshots `offer` and
-//! `serve` on the sender's side, `fetch` and `pull` on the receiver's.
+//! `serve` on the sender's side, `fetch` and `pull` on the receiver's, and `donate` for a repair.
 
 mod dial;
+mod donate;
 mod fence;
 mod fetch;
 pub mod hello;

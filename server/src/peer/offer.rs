@@ -127,7 +127,7 @@ async fn attempt(
 }
 
 /// Pins the snapshot's files for the other member.
-fn pin(shared: &Shared, index: Index, term: Term) -> Result<(), String> {
+pub(super) fn pin(shared: &Shared, index: Index, term: Term) -> Result<(), String> {
     super::serve::repair_if_damaged(shared, &name(index, term));
     let path = join(&shared.config.snapshots, &name(index, term));
     let bytes = disk::read(&shared.config.disk, &path).map_err(|error| error.to_string())?;

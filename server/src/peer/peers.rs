@@ -101,6 +101,16 @@ impl Peers {
     }
 
     pub(super) fn start_as(config: PeersConfig, local: LocalMember, protocol: u64) -> Self {
+        let peers = Self::idle(config, local, protocol);
+        let shared = &peers.shared;
+        shared.set_members(shared.config.others.clone(), shared.config.removed.clone());
+        shared.spawn(fetch::run(shared.clone()));
+        shared.spawn(fence::run(shared.clone()));
+        peers
+    }
+
+    /// Makes the handle without any connection or task.
+    pub(super) fn idle(config: PeersConfig, local: LocalMember, protocol: u64) -> Self {
         let urls = config.own_urls.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
         let hello = Hello { cluster: config.cluster_id, own: config.own, urls, protocol };
         let dialer = Dialer {
@@ -110,12 +120,7 @@ impl Peers {
             timeouts: Timeouts::lasting(config.election_timeout),
             ping_interval: Timeouts::ping_interval(config.election_timeout),
         };
-        let (others, removed) = (config.others.clone(), config.removed.clone());
-        let shared = Arc::new(Shared::new(config, local, dialer));
-        shared.set_members(others, removed);
-        shared.spawn(fetch::run(shared.clone()));
-        shared.spawn(fence::run(shared.clone()));
-        Self { shared }
+        Self { shared: Arc::new(Shared::new(config, local, dialer)) }
     }
 
     /// The cluster's members changed: connects to these, and no longer to others. The `removed` ones learn of their

@@ -137,6 +137,13 @@ impl Shared {
         }
     }
 
+    /// Adds another member without starting its tasks.
+    pub(super) fn know(&self, id: MemberId, urls: Vec<Url>) -> Arc<Member> {
+        let member = Arc::new(Member::new(id, urls, mpsc::channel(1).0, mpsc::channel(1).0));
+        self.known.write().members.insert(id, member.clone());
+        member
+    }
+
     /// Starts the tasks of another member.
     fn begin(self: &Arc<Self>, id: MemberId, urls: Vec<Url>) -> Arc<Member> {
         let (offers, offered) = mpsc::channel(PEER_OFFERS_MAX);

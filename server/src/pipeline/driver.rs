@@ -59,6 +59,8 @@ pub struct Driver {
     pub build_snapshot: Box<dyn Fn() + Send>,
     /// This member's state differs, at this index, from that of a majority.
     pub diverged: Box<dyn Fn(Index) + Send>,
+    /// Reports a transfer of leadership for a slow disk: to whom, the own milliseconds, and those of the others.
+    pub slow_disk: Box<dyn Fn(MemberId, u64, u64) + Send>,
     /// Reports by how much each tick of a leader is late.
     pub leader_ticked: Box<dyn Fn(Duration) + Send>,
 }
@@ -167,7 +169,7 @@ impl Running {
         if !matches!(effect, Effect::Persist { .. } | Effect::Apply(_) | Effect::Send { .. } | Effect::Forward { .. }) {
             fast::note_wake();
         }
-        let Driver { id, pending, wal, apply, send, build_snapshot, diverged, queue, .. } = &mut self.driver;
+        let Driver { id, pending, wal, apply, send, build_snapshot, diverged, slow_disk, queue, .. } = &mut self.driver;
         match effect {
             Effect::Send { to, message, urgent } => {
                 failpoint!(if queue.leads(), "send_before_leader", |_| drop(message));
@@ -206,6 +208,7 @@ impl Running {
                 tracing::info!(member = %id, ?kind, term, leader, settled, "leadership changed");
                 queue.set_role(role);
             }
+            Effect::SlowDisk { to, own_ms, others_ms } => slow_disk(to, own_ms, others_ms),
             Effect::LessorActive(term) => tracing::info!(term, "this member decides when leases end"),
             Effect::BuildSnapshot => build_snapshot(),
             Effect::Diverged { index } => {

@@ -7,6 +7,7 @@ use crate::pipeline::driver::DriverHandle;
 use crate::pipeline::stage::{Next, Stage, Worker};
 use crate::storage::damage::is_evidence;
 use crate::storage::disk::RealDisk;
+use crate::storage::health::DiskHealth;
 use crate::storage::space::Space;
 use crate::telemetry::metrics::Metrics;
 use mechi_core::input::{Input, Ticket};
@@ -184,6 +185,8 @@ pub struct WalThread {
     pub driver: DriverHandle,
     /// The disk's free space; deletes spare files when the disk is full.
     pub space: Arc<Space>,
+    /// Notices a slow or hung disk.
+    pub health: Arc<DiskHealth>,
     /// Times and bytes of writes.
     pub metrics: Arc<Metrics>,
 }
@@ -331,10 +334,10 @@ impl WalThread {
 
     /// Returns false if the disk is full; the WAL is then as before.
     fn try_append(&mut self, records: &[Record]) -> Result<bool, Fatal> {
-        let (began, before) = (Instant::now(), self.wal.bytes_since(0));
-        let written = self.wal.append(records);
+        let before = self.wal.bytes_since(0);
+        let (written, took) = self.health.measure(|| self.wal.append(records));
         let disk = &self.metrics.disk;
-        disk.wal_write_duration_seconds.observe(began.elapsed().as_secs_f64());
+        disk.wal_write_duration_seconds.observe(took.as_secs_f64());
         disk.wal_write_bytes_total.add(i64::try_from(self.wal.bytes_since(0) - before).unwrap_or(i64::MAX));
         match written {
             Ok(()) => Ok(true),
@@ -344,9 +347,8 @@ impl WalThread {
     }
 
     fn sync(&mut self) -> Result<(), Fatal> {
-        let began = Instant::now();
-        let synced = self.wal.sync();
-        self.metrics.disk.wal_fsync_duration_seconds.observe(began.elapsed().as_secs_f64());
+        let (synced, took) = self.health.measure(|| self.wal.sync());
+        self.metrics.disk.wal_fsync_duration_seconds.observe(took.as_secs_f64());
         if synced.is_ok() {
             self.queue.gauges.syncs.fetch_add(1, Ordering::Relaxed);
         }
@@ -356,7 +358,7 @@ impl WalThread {
     /// Trims the WAL. The last close of a removed file frees its blocks, which is slow, so another thread does that.
     fn trim(&mut self, index: Index) -> Result<(), Fatal> {
         let files = self.wal.open_trimmable(index);
-        self.wal.trim(index)?;
+        self.health.measure(|| self.wal.trim(index)).0?;
         if !files.is_empty() {
             // Without a thread, the files are closed here.
             let _ = std::thread::Builder::new().name("wal-trim".to_owned()).spawn(|| drop(files));
@@ -366,7 +368,7 @@ impl WalThread {
 
     /// Notes how far the WAL is durable.
     fn mark(&mut self) -> Result<(), Fatal> {
-        match self.wal.mark() {
+        match self.health.measure(|| self.wal.mark()).0 {
             // A mark only helps recovery to tell damage from a torn tail; the next write says the same.
             Ok(()) | Err(wal::Error::Full(_)) => Ok(()),
             Err(wal::Error::Fatal(error)) => Err(error),

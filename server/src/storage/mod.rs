@@ -5,4 +5,5 @@ pub mod damage;
 pub mod recovery;
 pub mod store;
 pub mod space;
+pub mod health;
 pub mod pins;

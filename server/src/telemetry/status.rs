@@ -21,6 +21,8 @@ pub struct Status {
     pub compact_revision: i64,
     pub auth_revision: u64,
     pub keys: u64,
+    /// A sentence about the WAL's disk, while it hangs.
+    pub hung_disk: Option<String>,
     /// The replicated alarms, and NOSPACE for this member while it refuses growth because of its own full disk.
     pub alarms: Vec<pb::AlarmMember>,
 }

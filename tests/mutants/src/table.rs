@@ -239,6 +239,11 @@ pub const TABLE: &[Mutant] = &[
         "raft is not told what became of a snapshot that it sent",
         &[instead("raft/mod.rs", "self.raw.report_snapshot(to.0, status);", "")],
     ),
+    by_simulator(
+        "repaired_votes_early",
+        "a repaired member votes with a snapshot that lacks what it has acknowledged",
+        &[instead("repair.rs", "newest.index() >= barrier", "newest.index() > 0")],
+    ),
     // Forwarding and reading.
     by_simulator(
         "batch_applied_twice",

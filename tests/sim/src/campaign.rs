@@ -56,6 +56,7 @@ impl Sums {
             (&mut all.entries, stats.entries),
             (&mut all.installs, stats.installs),
             (&mut all.rebuilds, stats.rebuilds),
+            (&mut all.repairs, stats.repairs),
             (&mut all.watched, stats.watched),
             (&mut all.leases, stats.leases),
             (&mut all.moves, stats.moves),
@@ -92,8 +93,8 @@ impl fmt::Display for Sums {
         )?;
         writeln!(
             f,
-            "  {} snapshots installed, {} stores rebuilt, {} membership changes",
-            all.installs, all.rebuilds, all.moves
+            "  {} snapshots installed, {} stores rebuilt, {} members repaired, {} membership changes",
+            all.installs, all.rebuilds, all.repairs, all.moves
         )?;
         let kinds: Vec<_> = all.by_kind.iter().map(|(kind, count)| format!("{kind} {count}")).collect();
         write!(f, "  {} faults with effect: {}", all.faults, kinds.join(", "))

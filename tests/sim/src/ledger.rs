@@ -129,6 +129,12 @@ impl Ledger {
         Err(format!("R8: in term {term} {member} votes for {first} and for {candidate}"))
     }
 
+    /// A repaired member may vote again after the `term` of its snapshot. R11 then finds a leader that counts its
+    /// earlier vote.
+    pub(super) fn forget_votes(&mut self, member: u64, term: Term) {
+        self.votes.retain(|(voter, of), _| *voter != member || *of <= term);
+    }
+
     /// R2: the same index and term is the same entry everywhere.
     pub(super) fn appends(&mut self, member: u64, entry: &Entry) -> Result<(), String> {
         if entry.kind == EntryKind::ConfChangeV2 {

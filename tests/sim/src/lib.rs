@@ -84,6 +84,8 @@ pub struct Stats {
     pub installs: u64,
     /// Stores rebuilt at open.
     pub rebuilds: u64,
+    /// Members that were repaired from another one.
+    pub repairs: u64,
     /// Events that watchers got.
     pub watched: u64,
     /// Leases that were granted.
@@ -99,7 +101,7 @@ impl fmt::Display for Stats {
         write!(
             f,
             "hash={:016x} events={} time={}ms operations={} ok={} unknown={} faults={} [{}] leaders={} entries={} \
-             installs={} rebuilds={} watched={} leases={} moves={} healed={}ms",
+             installs={} rebuilds={} repairs={} watched={} leases={} moves={} healed={}ms",
             self.hash,
             self.events,
             self.time / 1_000,
@@ -112,6 +114,7 @@ impl fmt::Display for Stats {
             self.entries,
             self.installs,
             self.rebuilds,
+            self.repairs,
             self.watched,
             self.leases,
             self.moves,
@@ -191,6 +194,7 @@ fn stats(world: &World) -> Stats {
         entries: world.ledger.last(),
         installs: world.installs,
         rebuilds: world.rebuilds,
+        repairs: world.repairs,
         watched: world.watchers.iter().flat_map(|watcher| &watcher.stretches).map(|s| s.events.len() as u64).sum(),
         leases: world
             .ops

@@ -292,7 +292,7 @@ impl Process {
             Effect::Refuse { id, why } => acts.push(Act::Reply { op: id, outcome: Outcome::Refused(why) }),
             Effect::Unknown { id, .. } => acts.push(Act::Reply { op: id, outcome: Outcome::Unknown }),
             Effect::Role(role) => acts.push(Act::Role(role)),
-            Effect::LessorActive(_) => {}
+            Effect::LessorActive(_) | Effect::SlowDisk { .. } => {}
             Effect::BuildSnapshot => self.wants_snapshot = true,
             Effect::SendSnapshot { to, index, term } => acts.push(Act::Offer { to: to.0, index, term }),
             Effect::Diverged { index } => acts.push(Act::Diverged(index)),
@@ -424,6 +424,13 @@ impl Process {
     /// The snapshot at `index`, if it exists.
     pub(super) fn snapshot_at(&self, index: Index) -> Option<&Manifest> {
         self.snapshots.iter().find(|manifest| manifest.index() == index)
+    }
+
+    /// The snapshot that a damaged member may begin with after `barrier`; asks for one if there is none.
+    pub(super) fn donate(&mut self, barrier: Index) -> Option<Index> {
+        let found = crate::tested_core::repair::covering(&self.snapshots, barrier).map(Manifest::index);
+        self.wants_snapshot |= found.is_none();
+        found
     }
 
     /// The last index that the log holds.

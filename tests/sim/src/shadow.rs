@@ -94,6 +94,13 @@ impl Shadow {
         self.written.push_back(round(records));
     }
 
+    /// The log begins anew, after a snapshot of entries with these terms.
+    pub(super) fn repaired(&mut self, terms: &[Term]) {
+        let hard_state = HardState { term: terms.last().copied().unwrap_or(0), vote: 0, commit: terms.len() as Index };
+        self.durable = Image { terms: terms.to_vec(), hard_state };
+        self.asked = self.durable.clone();
+    }
+
     /// Everything appended is durable.
     pub(super) fn sync(&mut self) {
         for round in self.written.drain(..) {

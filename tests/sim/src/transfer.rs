@@ -22,16 +22,22 @@ pub(super) struct Fetch {
     /// The number of the sender's process.
     pub(super) life: u64,
     index: Index,
-    manifest: Option<Manifest>,
+    /// The snapshot, once the transfer has begun.
+    pub(super) manifest: Option<Manifest>,
     /// The fetched files.
     done: usize,
 }
 
 impl Fetch {
+    /// The transfer of the snapshot at `index` from the process `life` of member `from`.
+    pub(super) fn new(from: u64, life: u64, index: Index) -> Self {
+        Self { from, life, index, manifest: None, done: 0 }
+    }
+
     /// Fetches the next file; returns whether it was the last one, or `None` if it is not available.
     ///
     /// - Errors: those of the receiver's disk.
-    fn next(&mut self, source: &Process, own: &SimDisk) -> io::Result<Option<bool>> {
+    pub(super) fn next(&mut self, source: &Process, own: &SimDisk) -> io::Result<Option<bool>> {
         if self.manifest.is_none() {
             self.manifest = source.snapshot_at(self.index).cloned();
         }
@@ -69,7 +75,7 @@ impl World {
             return;
         };
         process.fetching = true;
-        node.fetch = Some(Fetch { from, life, index, manifest: None, done: 0 });
+        node.fetch = Some(Fetch::new(from, life, index));
         let event = Event::Fetch { member: to, life: node.life };
         self.after(delay, event);
     }

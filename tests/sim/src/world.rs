@@ -4,6 +4,7 @@ mod clients;
 mod disk;
 mod members;
 mod operator;
+mod repair;
 
 use super::chaos::Chaos;
 use super::clock::Clock;
@@ -48,6 +49,7 @@ pub(super) enum Event {
     Taken { member: u64, life: u64, to: u64, ok: bool },
     Start { member: u64, life: u64 },
     Fetch { member: u64, life: u64 },
+    Repair { member: u64 },
     Client { client: u64 },
     Request { op: u64 },
     Reply { op: u64, outcome: Outcome },
@@ -112,6 +114,8 @@ pub(super) struct Node {
     pub(super) jumped: BTreeMap<u64, i64>,
     /// A snapshot that is being transferred to it.
     pub(super) fetch: Option<Fetch>,
+    /// Its repair from another member, while it has no process.
+    repair: Option<repair::Repair>,
     /// The last process was stopped or killed, and the machine did not lose power.
     pub(super) killed: bool,
     queued: Queued,
@@ -168,6 +172,8 @@ pub(super) struct World {
     pub(super) installs: u64,
     /// Stores that were rebuilt at open.
     pub(super) rebuilds: u64,
+    /// Members that were repaired from another one.
+    pub(super) repairs: u64,
     /// How long healing took, in microseconds.
     pub(super) healed: u64,
 }
@@ -201,6 +207,7 @@ impl World {
                     slow: BTreeMap::new(),
                     jumped: BTreeMap::new(),
                     fetch: None,
+                    repair: None,
                     killed: true,
                     queued: Queued::default(),
                     role: Role::default(),
@@ -241,6 +248,7 @@ impl World {
             acts: Vec::new(),
             installs: 0,
             rebuilds: 0,
+            repairs: 0,
             healed: 0,
             options,
         };
@@ -332,6 +340,7 @@ impl World {
             }),
             Event::Start { member, life } => self.start(member, life),
             Event::Fetch { member, life } => self.fetch(member, life),
+            Event::Repair { member } => self.repair(member),
             Event::Client { client } => self.client(client),
             Event::Request { op } => self.request(op),
             Event::Reply { op, outcome } => self.reply(op, outcome),
@@ -395,6 +404,7 @@ impl World {
             Event::FaultEnds { fault } => (22, *fault, 0),
             Event::Operate => (24, 0, 0),
             Event::Trip { member, life } => (25, *member, *life),
+            Event::Repair { member } => (27, *member, 0),
             Event::Room { member, life } => (26, *member, *life),
         };
         self.log.event(self.now, &[kind, a, b], || show(event));

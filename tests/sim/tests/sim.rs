@@ -26,6 +26,7 @@ fn every_promise_is_kept_with_every_seed() {
     // A kind of fault without any effect was not tested.
     let quiet: Vec<_> = Plan::classes().into_iter().filter(|class| !sums.all.by_kind.contains_key(class)).collect();
     assert!(quiet.is_empty(), "no seed felt {quiet:?}");
+    assert!(sums.all.repairs > 0, "no member was repaired from another one");
 }
 
 /// The hash is over every event of the run, so equal hashes are equal runs.

@@ -9,6 +9,7 @@ mod disk_full;
 mod fsync;
 mod memory;
 mod sizing;
+mod slow_disk;
 mod small_memory;
 mod many_restarts;
 mod upgrade;

@@ -9,6 +9,7 @@ mod ready;
 mod timeout;
 mod pins;
 mod failover;
+mod slow_disk;
 
 pub use config::ReplicaConfig;
 pub use convert::{decode_change, encode_change};
@@ -34,6 +35,7 @@ use raft::eraftpb::{self, Message, MessageType};
 use raft::{Config, INVALID_ID, RawNode, SnapshotStatus, StateRole};
 use reads::Reads;
 use ready::Writes;
+use slow_disk::SlowDisk;
 use timeout::Clock;
 
 /// One member's raft state machine, with its clock, its open writes and its reads.
@@ -55,6 +57,7 @@ pub(crate) struct Node {
     members: Members,
     pins: Pins,
     failover: Failover,
+    slow_disk: SlowDisk,
 }
 
 /// Whether the numbers of a message are plausible: raft uses them unchecked, in arithmetic and as log indexes.
@@ -113,6 +116,7 @@ impl Node {
             members: Members::new(config.conf.clone()),
             pins: Pins::default(),
             failover: Failover::default(),
+            slow_disk: SlowDisk::default(),
             config,
         };
         node.shrink(applied);
@@ -167,6 +171,7 @@ impl Node {
             self.redraw_timeout();
         }
         self.fail_over();
+        self.probe_disk();
     }
 
     /// A connection from or to `member` broke. If `member` leads, its process has probably ended: this member forgets
@@ -202,11 +207,6 @@ impl Node {
         if raft.state == StateRole::Leader {
             self.raw.tick();
             self.tick_without_vote();
-            // A leader whose disk hangs still sends heartbeats, but another member could commit.
-            let patience = self.config.election_ticks as u64;
-            if self.writes.oldest_tick().is_some_and(|since| self.ticks - since > patience) {
-                self.transfer(MemberId(INVALID_ID));
-            }
         } else if self.writes.is_open() {
             // raft panics if it wins an election with unsaved entries, so no tick may start one. The time since the
             // last heartbeat must still grow, or this member would refuse its vote for as long as its disk is slow.
@@ -274,6 +274,7 @@ impl Node {
     pub(crate) fn persisted(&mut self, ticket: Ticket) {
         if let Some(ready) = self.writes.persisted(ticket) {
             self.raw.on_persist_ready(ready);
+            self.judge_disk();
         }
     }
 
@@ -396,7 +397,7 @@ impl Node {
             return Vec::new();
         }
         let first = effects.len();
-        let outcome = self.writes.handle(&mut self.raw, self.ticks, effects);
+        let outcome = self.writes.handle(&mut self.raw, effects);
         for effect in &effects[first..] {
             if let Effect::SendSnapshot { to, index, .. } = effect {
                 self.pins.pin(*to, *index, self.now);

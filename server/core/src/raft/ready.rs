@@ -39,8 +39,6 @@ struct Write {
     ready: u64,
     /// It holds a new term or vote, or the commit of a membership change.
     votes: bool,
-    /// Raft's tick count when the write began.
-    since_tick: u64,
     /// Messages that wait for this write.
     held: Vec<Message>,
     /// Committed entries that wait for this write: a membership change, or entries behind one.
@@ -69,11 +67,6 @@ impl Writes {
     /// Whether a term or a vote is not yet durable.
     pub(super) fn is_vote_open(&self) -> bool {
         self.open.iter().any(|write| write.votes)
-    }
-
-    /// The tick count when the oldest open write began.
-    pub(super) fn oldest_tick(&self) -> Option<u64> {
-        self.open.front().map(|write| write.since_tick)
     }
 
     /// Makes the last write of a member that lost acknowledged entries: a commit index beyond the end of the log, which
@@ -110,7 +103,7 @@ impl Writes {
     }
 
     /// Turns raft's ready into effects: messages that need not wait, one write, and committed entries.
-    pub(super) fn handle(&mut self, raw: &mut RawNode<Log>, tick: u64, effects: &mut Vec<Effect>) -> Outcome {
+    pub(super) fn handle(&mut self, raw: &mut RawNode<Log>, effects: &mut Vec<Effect>) -> Outcome {
         let mut ready = raw.ready();
         let number = ready.number();
         // raft never receives a MsgSnapshot, so it has none to install.
@@ -149,7 +142,7 @@ impl Writes {
         raw.advance_append_async(ready);
         if must_sync {
             let (ticket, held_entries) = (self.newest, Vec::new());
-            self.open.push_back(Write { ticket, ready: number, votes, since_tick: tick, held: later, held_entries });
+            self.open.push_back(Write { ticket, ready: number, votes, held: later, held_entries });
         } else if let Some(write) = self.open.back_mut() {
             write.ready = number;
             write.held.extend(later);

@@ -168,6 +168,17 @@ impl<D: Disk> Wal<D> {
         options: WalOptions,
         snapshot: Option<(Index, Term)>,
     ) -> Result<(Self, Recovered), Fatal> {
+        Self::open_after(disk, dir, options, snapshot, 0)
+    }
+
+    /// Like [`Wal::open`], with a boot counter above `boots`.
+    pub(crate) fn open_after(
+        disk: D,
+        dir: &str,
+        options: WalOptions,
+        snapshot: Option<(Index, Term)>,
+        boots: u64,
+    ) -> Result<(Self, Recovered), Fatal> {
         let whole = options.segment_bytes.is_multiple_of(disk::SECTOR_BYTES as u64) && options.segment_bytes >= 4096;
         if !whole {
             return Err(Fatal::Bug(format!("a WAL segment of {} bytes", options.segment_bytes)));
@@ -175,7 +186,8 @@ impl<D: Disk> Wal<D> {
         disk::ensure_dir(&disk, dir).map_err(disk::fatal("create WAL"))?;
         let covered = snapshot.map_or(0, |(index, _)| index);
         let (names, found, said) = Self::read(&disk, dir, covered, options.memory_bytes)?;
-        let log = recover::recover(&found, said, snapshot)?;
+        let mut log = recover::recover(&found, said, snapshot)?;
+        log.boot = log.boot.max(boots);
 
         let free = names.iter().filter(|name| name.ends_with(FREE_SUFFIX));
         let mut free: Vec<_> = free.map(|name| disk::join(dir, name)).collect();

@@ -414,6 +414,9 @@ fn show(effect: &Effect) -> String {
         }
         Effect::Forward { to, batch } => format!("forward {to} {}", show_batch(batch)),
         Effect::RefuseBatch { to, boot, number, why } => format!("refuse batch {to}/{boot}/{number}: {why}"),
+        Effect::SlowDisk { to, own_ms, others_ms } => {
+            format!("hand over to {to}: {own_ms} ms, the others {others_ms} ms")
+        }
         Effect::BuildSnapshot => "build a snapshot".to_owned(),
         Effect::SendSnapshot { to, index, term } => format!("offer {to} the snapshot {index}@{term}"),
         Effect::Answered { token, answer: Ok(Answer::ReadAt(at)) } => format!("serve read {} at {at}", token.0),

@@ -109,6 +109,9 @@ async fn unhealthy(member: &Member, exclude: &[&str], serializable: bool) -> Opt
 }
 
 async fn read(member: &Member, serializable: bool) -> Result<(), String> {
+    if let Some(hang) = (member.status)().hung_disk {
+        return Err(hang);
+    }
     (member.read)(serializable).await.map_err(|error| match error {
         Error::Stopped if (member.is_starting)() => "the member is starting".into(),
         error => error.to_string(),

@@ -27,7 +27,7 @@ pub struct Member {
     pub status: Arc<dyn Fn() -> Status + Send + Sync>,
     /// Reads one key, which need not exist; serializable if the argument is true, else linearizable.
     pub read: Arc<dyn Fn(bool) -> BoxFuture<'static, Result<(), Error>> + Send + Sync>,
-    /// Whether the member has not been open yet.
+    /// Whether the member is reading its data, or waits for its peers.
     pub is_starting: Arc<dyn Fn() -> bool + Send + Sync>,
     /// Returns the members of the replicated state; an error says that the state is not read yet.
     pub members: Arc<dyn Fn() -> Result<Vec<pb::Member>, Error> + Send + Sync>,

@@ -86,6 +86,7 @@ fn start_of(voters: impl IntoIterator<Item = MemberId>, leases: Vec<mechipb::Lea
         send: Box::new(move |to, outgoing| sending.lock().push((to, outgoing))),
         build_snapshot: Box::new(|| {}),
         diverged: Box::new(|_| {}),
+        slow_disk: Box::new(|_, _, _| {}),
         leader_ticked: Box::new(|_| {}),
     };
     let log = MemoryLog::default();

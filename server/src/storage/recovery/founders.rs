@@ -35,11 +35,20 @@ pub fn load(disk: &RealDisk, cluster_id: u64) -> Result<Option<Vec<pb::Member>>>
     decode(&bytes, Some(cluster_id)).map(Some)
 }
 
-/// Decodes the file; errors: it is damaged, or not of the cluster `cluster_id`, if that is known.
-pub fn decode(bytes: &[u8], cluster_id: Option<u64>) -> Result<Vec<pb::Member>> {
+/// The file's content, whichever cluster it is of; `None` if it is missing or damaged.
+pub(super) fn read(disk: &RealDisk) -> Option<ClusterInit> {
+    checked(&disk::read(disk, PATH).ok()?).ok()
+}
+
+fn checked(bytes: &[u8]) -> Result<ClusterInit> {
     let (body, crc) = bytes.split_last_chunk::<4>().with_context(|| format!("{PATH} is cut"))?;
     ensure!(u32::from_le_bytes(*crc) == crc32c::crc32c(body), "{PATH} is damaged");
-    let init = ClusterInit::decode(body).with_context(|| format!("read {PATH}"))?;
+    ClusterInit::decode(body).with_context(|| format!("read {PATH}"))
+}
+
+/// Decodes the file; errors: it is damaged, or not of the cluster `cluster_id`, if that is known.
+pub fn decode(bytes: &[u8], cluster_id: Option<u64>) -> Result<Vec<pb::Member>> {
+    let init = checked(bytes)?;
     let cluster_id = cluster_id.unwrap_or(init.cluster_id);
     ensure!(init.cluster_id == cluster_id, "{PATH} is of cluster {:x}, the data of {cluster_id:x}", init.cluster_id);
     Ok(init.members)

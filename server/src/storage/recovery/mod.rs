@@ -10,12 +10,14 @@ pub mod identity;
 mod owner;
 pub mod pair;
 mod refusal;
+pub mod replace;
 pub mod small;
 pub mod space;
 mod unsynced;
 
 pub use database::set_stores_aside;
 pub use owner::{is_blank, owner};
+pub use refusal::Damaged;
 
 use crate::failpoint::failpoint;
 use crate::limits::INDEX_RECORD_BYTES;

@@ -3,7 +3,7 @@
 use super::identity::{self, Identity, UnknownFormat};
 use super::pair::{self, Tie};
 use super::small::ADVERTISED;
-use super::{SNAP_DIR, WAL_DIR, refusal};
+use super::{SNAP_DIR, WAL_DIR, refusal, replace};
 use crate::storage::disk::RealDisk;
 use anyhow::{Context, Result, bail};
 use mechi_core::disk::{self, Disk, join};
@@ -68,8 +68,12 @@ fn holds_data(disk: &RealDisk) -> Result<bool> {
         name.ends_with(chunk::SUFFIX)
             || name.ends_with(manifest::SUFFIX) && snapshot::read_manifest(disk, &join(SNAP_DIR, name)).is_ok()
     };
-    let is_advertised = disk.resolve(ADVERTISED).try_exists().with_context(|| format!("stat {ADVERTISED}"))?;
-    if is_advertised || snapshot_files(disk)?.iter().any(is_own) || holds_log(disk)? {
+    let exists = |path: &str| disk.resolve(path).try_exists().with_context(|| format!("stat {path}"));
+    if exists(ADVERTISED)?
+        || exists(replace::UNDER_WAY)?
+        || snapshot_files(disk)?.iter().any(is_own)
+        || holds_log(disk)?
+    {
         return Ok(true);
     }
     let Some(tie) = Tie::read(disk, "member")? else { return Ok(false) };

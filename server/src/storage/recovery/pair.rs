@@ -43,6 +43,12 @@ impl Tie {
         disk::write_atomic(disk, &join(dir, FILE), text.as_bytes()).context("tie the WAL to its data directory")
     }
 
+    /// Whether the names differ as two random ones do, in more than one byte.
+    fn is_unlike(&self, other: &Self) -> bool {
+        let pairs = self.name.chars().zip(other.name.chars());
+        pairs.filter(|(one, other)| one != other).count() > 1
+    }
+
     /// Whether both halves belong together; `here` is the path of the data directory.
     pub fn fits(data: Option<&Self>, log: Option<&Self>, here: &str) -> bool {
         match (data, log) {
@@ -104,7 +110,9 @@ pub fn check(disk: &RealDisk, member: u64) -> Result<()> {
             "the WAL of data directory {data} is missing in {log}: without its .wal files this member could vote twice and \
              forget what it acknowledged. If the WAL's disk is not mounted, mount it and start again; otherwise the WAL is lost"
         );
-        return Err(refusal::damaged(what, Some(member)));
+        // The WAL's own disk is mounted if its half of the pair is there.
+        let is_mounted = !disk.has_log_elsewhere() || read(WAL_DIR)?.is_some();
+        return Err(if is_mounted { refusal::damaged } else { refusal::doubtful }(what, Some(member)));
     }
     let its = read(WAL_DIR)?;
     if Tie::fits(own.as_ref(), its.as_ref(), &data) {
@@ -115,7 +123,8 @@ pub fn check(disk: &RealDisk, member: u64) -> Result<()> {
             "the WAL in {log} is not that of data directory {data}, or one of the files {data}/member/{FILE} and {log}/{FILE} \
              is damaged or missing. If the disk of another member is mounted, mount this member's and start again"
         );
-        return Err(refusal::damaged(what, Some(member)));
+        let is_foreign = own.zip(its).is_some_and(|(own, its)| own.is_unlike(&its));
+        return Err(if is_foreign { refusal::doubtful } else { refusal::damaged }(what, Some(member)));
     }
     bail!(
         "the WAL in {log} is not that of data directory {data}{}: with another's WAL this member could vote twice and \

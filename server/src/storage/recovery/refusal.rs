@@ -8,21 +8,40 @@ use mechi_core::disk::join;
 use mechi_core::outcome::Fatal;
 use mechi_core::snapshot::{self, Damage};
 use mechi_core::wal::inspect;
+use rustix::io::Errno;
 use std::fmt::Display;
+use std::io;
 
 /// Goes before the next step if a file could not be read: that may have a cause that leaves the data intact.
 const UNREADABLE: &str =
     "Check disk, mount and permissions, and start again. If the file stays unreadable, it is damaged";
 
-/// Adds the next step to `what` is damaged or missing. `member` is this member's id, if it is known.
-///
-/// Damaged files cannot say for sure how many members the cluster has by now, so the text has the steps for both cases.
+/// A start has failed for damage, which other members can repair. Its text is the refusal in case they cannot.
+#[derive(Debug, thiserror::Error)]
+#[error("{}", with_steps(&self.what, self.member))]
+pub struct Damaged {
+    /// Which files, and what is wrong with them.
+    pub what: String,
+    member: Option<u64>,
+}
+
+/// The error for `what` is damaged or missing. `member` is this member's id, if it is known.
 pub(super) fn damaged(what: impl Display, member: Option<u64>) -> Error {
+    Damaged { what: what.to_string(), member }.into()
+}
+
+/// The same for what may be an operator's slip instead, such as a wrong mount. No repair is tried.
+pub(super) fn doubtful(what: impl Display, member: Option<u64>) -> Error {
+    anyhow!(with_steps(what, member))
+}
+
+/// Damaged files cannot say for sure how many members the cluster has by now, so the text has the steps for both cases.
+fn with_steps(what: impl Display, member: Option<u64>) -> String {
     let (member, name) = match member {
         Some(id) => (format!("{id:x}"), ""),
         None => ("NAME".to_owned(), " with this member's --name"),
     };
-    anyhow!(
+    format!(
         "{what}. Next step, if the cluster has other members: run `mechictl member replace {member}`{name} against them, move \
          the data directory and any --wal-dir aside, and start this member as that command prints (if they have no quorum \
          without this member, follow `mechi recover --help` on one with intact data instead). If this is the only member: \
@@ -31,9 +50,11 @@ pub(super) fn damaged(what: impl Display, member: Option<u64>) -> Error {
     )
 }
 
-/// Like [`damaged`], for a file that could not be read.
+/// The error for a file that could not be read. Only the disk's own error is damage; a lack of permission is not.
 pub(super) fn unreadable(what: impl Display, member: Option<u64>) -> Error {
-    damaged(format!("{what}. {UNREADABLE}"), member)
+    let what = format!("{what}. {UNREADABLE}");
+    // The disk's errors have the system's text, but no longer its number.
+    if what.contains(&io::Error::from(Errno::IO).to_string()) { damaged(what, member) } else { doubtful(what, member) }
 }
 
 /// Adds the next step to an error, if damage has caused it.

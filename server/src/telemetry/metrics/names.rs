@@ -159,6 +159,9 @@ metrics! {
         waiting_seats: IntGaugeVec = gauges("mechi_waiting_seats", "Seats that queued requests wait for.", &["class"]);
         refused_requests_total: IntCounterVec = counters("mechi_refused_requests_total", "Requests that were refused because they got no seats.", &["class"]);
         damaged_files_total: IntCounterVec = counters("mechi_damaged_files_total", "Files of the data directory that were found damaged, missing or unreadable.", &["kind"]);
+        wal_disk_slow: IntGaugeVec = gauges("mechi_wal_disk_slow", "Whether a write or fsync of the WAL has taken 250 ms or more within the last 10 s.", &["device", "dir"]);
+        slow_disk_handovers_total: IntCounterVec = counters("mechi_slow_disk_handovers_total", "Transfers of leadership that this member began because its disk was slow.", &["device", "dir"]);
+        repaired_from_peers_timestamp_seconds: IntGauge = gauge("mechi_repaired_from_peers_timestamp_seconds", "Unix time of the repair whose damaged files are in member/damaged; 0 without that folder.");
         unrepaired_files: IntGauge = gauge("mechi_unrepaired_files", "Damaged files that are not repaired yet.");
         scrub_passes_total: IntCounter = counter("mechi_scrub_passes_total", "Finished passes of the scrubber over all files.");
         store_generations: IntGauge = gauge("mechi_store_generations", "Generations of the database; each is one sled database.");

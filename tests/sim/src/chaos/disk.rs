@@ -1,8 +1,8 @@
 //! Faults of disks, apart from losing what was not synced.
 //!
 //! Damage of stored data must be found or have no effect: a member starts with everything that it promised, or refuses
-//! to start and names the damage. In the end the damage is undone, as by a mirror, so that the member can return; no
-//! member has to recover what only its disk held. A failed fsync must end the process at once, and a full disk must
+//! to start, names the damage, and is repaired from another member. If that has not happened by the end of the fault, the
+//! damage is undone, as by a mirror: no member has to recover what only its disk held. A failed fsync must end the process at once, and a full disk must
 //! make the log wait. `World::start` and `World::survives` check this.
 
 use super::begin::Strike;

@@ -56,7 +56,7 @@ impl World {
 
     /// Handles a failed start.
     ///
-    /// A member with damaged data must name the damage and stay down until it is repaired. After an error because of a
+    /// A member with damaged data must name the damage, and asks the others for a repair. After an error because of a
     /// full disk or a failed fsync, it is started again.
     pub(super) fn stays_down(&mut self, member: u64, text: &str) -> Result<(), String> {
         self.excused(member, text).map_err(|plain| format!("{member} does not open: {plain}"))?;
@@ -64,11 +64,12 @@ impl World {
         if let Some(trace) = &mut self.trace {
             trace.disk(self.now, member, format!("does not open: {text}"));
         }
-        if !text.starts_with(REFUSED) {
-            // What an interrupted start leaves behind may or may not have been written.
-            self.node(member).killed = false;
-            self.start_again(member);
+        if text.starts_with(REFUSED) {
+            return self.begin_repair(member);
         }
+        // What an interrupted start leaves behind may or may not have been written.
+        self.node(member).killed = false;
+        self.start_again(member);
         Ok(())
     }
 

@@ -290,7 +290,7 @@ impl World {
     pub(super) fn start(&mut self, member: u64, life: u64) -> Result<(), String> {
         let now = self.now;
         let node = self.nodes.get_mut(&member).expect("a member");
-        if node.process.is_some() || node.life != life {
+        if node.process.is_some() || node.life != life || node.repair.is_some() {
             return Ok(());
         }
         let opened = Process::open(member, &mut node.machine, &self.options, &mut self.ledger, now, node.killed);

@@ -1,5 +1,6 @@
 //! Damaged files: a running member reports and repairs them; a start and a dump name them.
 
+mod peers;
 mod running;
 mod stopped;
 

@@ -28,7 +28,7 @@ fn reset(single: &Single, intact: &BTreeMap<PathBuf, Vec<u8>>) {
 }
 
 /// Starts a member that must refuse; returns the reason.
-fn refusal(server: &Server) -> String {
+pub(super) fn refusal(server: &Server) -> String {
     server.spawn_only().expect("the program starts");
     let status = server.wait_exit(REFUSED_MAX).unwrap_or_else(|error| panic!("{error}; log:\n{}", server.log()));
     assert_eq!(status.code(), Some(1), "{}", server.log());
@@ -170,13 +170,13 @@ async fn a_dump_names_every_damaged_or_missing_file() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_lost_its_identity_is_not_called_empty() {
-    let cluster = Cluster::start(Kind::Mechi, 3, &[]).expect("they start");
-    put(&cluster.members[0], "key", b"value".to_vec()).await;
-    cluster.stop(2).expect("stops");
-    Harm::Delete.apply(&cluster.data_dir(2).join("member/identity"));
-    let recover = Command::new(oracle::mechi()).args(["recover", "--data-dir"]).arg(cluster.data_dir(2)).output();
+    let server = Server::start(Kind::Mechi, &[]).expect("starts");
+    put(&server, "key", b"value".to_vec()).await;
+    server.stop().expect("stops");
+    Harm::Delete.apply(&server.data_dir().join("member/identity"));
+    let recover = Command::new(oracle::mechi()).args(["recover", "--data-dir"]).arg(server.data_dir()).output();
     let recover = String::from_utf8(recover.expect("runs").stderr).expect("text");
-    for reason in [refusal(&cluster.members[2]), recover] {
+    for reason in [refusal(&server), recover] {
         assert!(reason.contains("holds data, but the file member/identity is missing"), "{reason}");
     }
 }
@@ -186,9 +186,10 @@ async fn a_damaged_member_of_three_serves_again_after_the_steps_in_its_message()
     let cluster = Cluster::direct(Kind::Mechi, None, 3, &[]).expect("they start");
     let (intact, damaged) = (&cluster.members[0], &cluster.members[2]);
     put(intact, "key", b"value".to_vec()).await;
-    damaged.stop().expect("stops");
+    cluster.stop_all().expect("they stop");
     Harm::Flip.apply(&named(&damaged.data_dir().join("member/wal"), ".wal")[0]);
     let reason = refusal(damaged);
+    (0..2).for_each(|n| cluster.spawn_only(n).expect("starts"));
     let command = reason.split('`').find_map(|part| part.strip_prefix("mechictl member replace "));
     let id = command.unwrap_or_else(|| panic!("no step in {reason}"));
     let printed = until("the member is replaced", async || {

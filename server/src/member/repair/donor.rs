@@ -1,0 +1,62 @@
+//! The donor's side of a repair: it commits a barrier, and makes a snapshot that covers it.
+
+use crate::member::handle::MemberHandle;
+use anyhow::{Result, anyhow, ensure};
+use mechi_core::auth::Caller;
+use mechi_core::types::{Index, MemberId, Term};
+use mechi_proto::mechipb::ClusterInit;
+use mechi_proto::mechipb::command::Request as Command;
+use serde::{Deserialize, Serialize};
+
+/// The path of [`Request`] on peer URLs.
+pub const PATH: &str = "/mechi/repair";
+
+/// A damaged member's request.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct Request {
+    /// Its cluster.
+    pub cluster_id: u64,
+    /// Its id.
+    pub member_id: u64,
+    /// The barrier of the donor's first response.
+    pub barrier: Option<Index>,
+}
+
+/// The donor's response.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct Donation {
+    /// The index of an entry that was proposed after the first request, or of a later one.
+    pub barrier: Index,
+    /// Index and term of a snapshot that covers it, once there is one.
+    pub snapshot: Option<(Index, Term)>,
+}
+
+impl MemberHandle {
+    /// Responds to a damaged member.
+    ///
+    /// - Errors: it is no member, a process of it runs, or the barrier is not committed.
+    pub async fn donate(&self, Request { cluster_id, member_id, barrier }: Request) -> Result<Donation> {
+        let is_listed = self.members().iter().any(|member| member.id == member_id);
+        let is_other = cluster_id == self.0.cluster_id && member_id != self.0.member_id && is_listed;
+        ensure!(is_other, "cluster {:x} has no other member {member_id:x}", self.0.cluster_id);
+        let runs = self.0.peers.active_since(MemberId(member_id)).is_some();
+        ensure!(!runs, "another process of member {member_id:x} is connected");
+        let barrier = match barrier {
+            Some(barrier) => barrier,
+            None => {
+                // Only the first such command of a cluster has an effect, and every version knows it.
+                self.driver().propose(&Caller::Member, Command::ClusterInit(ClusterInit::default())).await?;
+                let barrier = self.reads().state.read().applied_index;
+                self.0.keeper.want_snapshot();
+                tracing::warn!(
+                    member = format!("{member_id:x}"),
+                    barrier,
+                    "a damaged member repairs itself from this one"
+                );
+                barrier
+            }
+        };
+        let snapshot = self.0.peers.donate(barrier).await.map_err(|why| anyhow!(why))?;
+        Ok(Donation { barrier, snapshot })
+    }
+}

@@ -1,0 +1,123 @@
+//! A member that cannot start with its own files repairs itself from the others.
+
+use super::stopped::refusal;
+use super::*;
+use mechi_harness::cluster::{Cluster, Setup};
+use mechi_harness::writers::{Rate, Writers};
+use mechi_server::storage::recovery::folder::STORE_DIR;
+use std::time::Duration;
+
+const REPAIRED: &str = "repaired this member from its peers";
+
+/// The member whose files are damaged.
+const VICTIM: usize = 2;
+
+/// Three members with a key; the victim has `--wal-dir` if `has_wal_dir`. Returns its WAL's folder, too.
+async fn three(has_wal_dir: bool) -> (Cluster, PathBuf) {
+    let mut cluster = Cluster::prepare(&Setup::new(Kind::Mechi, 3, &[])).expect("is prepared");
+    let victim = &mut cluster.members[VICTIM];
+    let wal = if has_wal_dir { victim.home.join("wal") } else { victim.data_dir().join("member/wal") };
+    victim.flags.extend(has_wal_dir.then(|| format!("--wal-dir={}", wal.display())));
+    (0..3).for_each(|n| cluster.spawn_only(n).expect("starts"));
+    cluster.members.iter().for_each(|member| member.wait_ready().expect("serves"));
+    put(&cluster.members[VICTIM], "key", b"value".to_vec()).await;
+    (cluster, wal)
+}
+
+/// Stops the victim, lets `harm` act, and starts it: it must repair itself, and accept a write.
+async fn repairs(cluster: &Cluster, what: &str, harm: impl FnOnce()) {
+    cluster.stop(VICTIM).expect("stops");
+    harm();
+    cluster.spawn(VICTIM).unwrap_or_else(|error| panic!("{what}: {error:#}"));
+    let victim = &cluster.members[VICTIM];
+    assert!(victim.log().contains(REPAIRED), "{what}: {}", victim.log());
+    put(victim, "after", what.into()).await;
+}
+
+fn newest(folder: &Path, suffix: &str) -> PathBuf {
+    named(folder, suffix).pop().expect("there is one")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_kind_of_damage_on_one_of_three_members_under_load_is_repaired_with_an_equal_hash() {
+    let (cluster, wal) = three(true).await;
+    let member = cluster.data_dir(VICTIM).join("member");
+    let id = cluster.status(VICTIM).await.expect("responds").header.expect("has one").member_id;
+    let rate = Rate { every: Duration::from_millis(10), give_up: Duration::from_secs(4) };
+    let writers = Writers::start(&[cluster.members[0].endpoint()], rate).await.expect("connects");
+    let files: [(&str, &dyn Fn() -> PathBuf); 5] = [
+        ("segment", &|| newest(&wal, ".wal")),
+        ("identity", &|| member.join("identity")),
+        ("pair", &|| wal.join("pair")),
+        ("manifest", &|| newest(&member.join("snap"), ".snap")),
+        ("chunk", &|| newest(&member.join("snap"), ".chunk")),
+    ];
+    for (kind, file) in files {
+        for harm in [Harm::Flip, Harm::Delete] {
+            repairs(&cluster, &format!("{harm:?} {kind}"), || {
+                harm.apply(&file());
+                // With its database, the member would repair a snapshot alone.
+                fs::remove_dir_all(cluster.data_dir(VICTIM).join(STORE_DIR)).expect("removes");
+            })
+            .await;
+        }
+    }
+    writers.stop().await.expect("they end");
+    cluster.wait_until_equal().await.expect("the hashes are equal");
+    assert_eq!(cluster.status(VICTIM).await.expect("responds").header.expect("has one").member_id, id);
+    assert!(!named(&wal.join("damaged"), ".wal").is_empty() && member.join("damaged/identity").exists());
+    assert!(metric(&cluster.members[VICTIM], "mechi_repaired_from_peers_timestamp_seconds") > 0);
+    // It votes again.
+    cluster.stop(0).expect("stops");
+    cluster.wait_for_leader(&[1, VICTIM]).await.expect("two of three are a quorum");
+    put(&cluster.members[VICTIM], "last", b"write".to_vec()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_whose_flags_name_no_peer_is_repaired_also_after_an_interrupted_repair() {
+    let (mut cluster, wal) = three(false).await;
+    let member = cluster.data_dir(VICTIM).join("member");
+    let victim = &mut cluster.members[VICTIM];
+    let url = victim.advertised_peer_url.clone().expect("it is behind a proxy");
+    victim.initial_cluster = Some(format!("{}={url}", victim.name));
+    repairs(&cluster, "the WAL's folder is gone", || fs::remove_dir_all(&wal).expect("removes")).await;
+    repairs(&cluster, "a crash while the files were moved", || {
+        fs::write(member.join("repairing"), "").expect("writes");
+        ["identity", "advertised"].iter().for_each(|name| Harm::Delete.apply(&member.join(name)));
+        [&wal, &member.join("snap")].iter().for_each(|folder| fs::remove_dir_all(folder).expect("removes"));
+    })
+    .await;
+    assert!(!member.join("repairing").exists() && !member.join("fetched").exists());
+    cluster.wait_until_equal().await.expect("the hashes are equal");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn without_a_healthy_majority_a_damaged_member_refuses_and_keeps_its_files() {
+    let (cluster, wal) = three(false).await;
+    assert!([VICTIM, 1].into_iter().all(|n| cluster.stop(n).expect("stops").success()));
+    let segment = newest(&wal, ".wal");
+    Harm::Flip.apply(&segment);
+    let damaged = fs::read(&segment).expect("reads");
+    let reason = refusal(&cluster.members[VICTIM]);
+    for part in ["no healthy majority", name(&segment), "`mechictl member replace "] {
+        assert!(reason.contains(part), "{part:?} is not in {reason}");
+    }
+    assert!(fs::read(&segment).expect("reads") == damaged, "the start has changed the file");
+    cluster.spawn(1).expect("starts");
+    cluster.spawn(VICTIM).expect("it repairs itself now");
+    cluster.wait_until_equal().await.expect("the hashes are equal");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_wal_disk_that_is_not_mounted_or_is_another_members_is_not_taken_for_damage() {
+    let (cluster, wal) = three(true).await;
+    cluster.stop(VICTIM).expect("stops");
+    let pair = fs::read_to_string(wal.join("pair")).expect("reads");
+    let (_, place) = pair.split_once('\n').expect("has two lines");
+    fs::write(wal.join("pair"), format!("the-name-of-another-member\n{place}")).expect("writes");
+    assert!(refusal(&cluster.members[VICTIM]).contains("If the disk of another member is mounted"));
+    fs::rename(&wal, wal.with_extension("unmounted")).expect("moves");
+    fs::create_dir(&wal).expect("creates");
+    assert!(refusal(&cluster.members[VICTIM]).contains("mount it and start again"));
+    assert!(named(&wal, "").is_empty(), "it has written to the mount point");
+}
