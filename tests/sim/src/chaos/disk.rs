@@ -11,7 +11,7 @@ use crate::damage::{self, Harm};
 use crate::machine::StoreLoss;
 use crate::options::Span;
 use crate::tested_core::disk::sim::Fault as SyncFault;
-use crate::world::{End, World};
+use crate::world::{End, Event, World};
 
 impl World {
     /// Injects a fault of a disk; returns how long it lasts.
@@ -73,6 +73,11 @@ impl World {
             }
             self.node(target).machine.damages.push((fault, damage));
             self.chaos.had_effect(fault);
+            // It meets the damage, unless it stays down until that is undone.
+            if rng.chance(80) {
+                let (life, delay) = (self.nodes[&target].life, rng.below(self.options.election_us() / 2));
+                self.after(delay, Event::Start { member: target, life });
+            }
         }
         Ok(())
     }
