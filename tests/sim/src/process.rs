@@ -384,6 +384,11 @@ impl Process {
         Ok(())
     }
 
+    /// Whether the watches have work, or wait for values from the database.
+    pub(super) fn wants_watch(&self) -> bool {
+        self.hub.has_work() || !self.loads.is_empty()
+    }
+
     /// Does a bounded part of the watches' work; returns whether there is more.
     pub(super) fn watch(&mut self, acts: &mut Vec<Act>) -> Result<bool, String> {
         let mut out = Vec::new();

@@ -253,7 +253,7 @@ impl World {
     pub(crate) fn want_hub(&mut self, member: u64) {
         let node = self.node(member);
         let life = node.life;
-        if node.process.as_ref().is_some_and(|process| process.hub.has_work()) && !node.queued.hub {
+        if node.process.as_ref().is_some_and(Process::wants_watch) && !node.queued.hub {
             node.queued.hub = true;
             let delay = self.sched.below(300);
             self.after(delay, Event::Hub { member, life });
