@@ -182,6 +182,7 @@ done
 go=$(go env GOVERSION 2>/dev/null) || go=go0
 printf '%s\n' "go${go_version%.*}" "$go" | sort -CV || want "tool-go-$go_version" bin/go fetch_go
 want etcd-3.5.1 'etcd etcdctl' fetch_etcd_3_5
+want etcd-3.4 etcd fetch_program etcd etcd-server
 want etcdctl-3.4 etcdctl fetch_program etcdctl etcd-client
 want prometheus prometheus fetch_program prometheus prometheus
 want proxies 'haproxy nginx' fetch_proxies

@@ -20,5 +20,6 @@ pub mod keeper;
 pub mod backup;
 pub mod member;
 pub mod api;
+pub mod takeover;
 pub mod run;
 pub mod cli;

@@ -26,10 +26,9 @@ use crate::member::{Loaded, Member, Reopen, Surroundings};
 use crate::member::{allocator, recover};
 use crate::peer::Removal;
 use crate::pipeline::pending::Pending;
-use crate::storage::disk::RealDisk;
 use crate::storage::recovery;
-use crate::storage::recovery::folder::refuse_foreign;
 use crate::storage::space::Space;
+use crate::takeover::{self, Takeover};
 use crate::telemetry::logs;
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::traces::Traces;
@@ -85,9 +84,16 @@ async fn run_member(config: &Config, mut signals: Signals) -> Result<()> {
         AuthToken::Simple | AuthToken::None => None,
     };
     // Before the peers are asked, and before `--auto-tls` writes into the directory.
-    refuse_foreign(&RealDisk::new(&config.data_dir).with_log_in(config.wal_dir.clone()))?;
+    let unfinished = Takeover::find(config)?;
     let tls = Sides::load(config)?;
     recover::check_flags(config)?;
+    if let Some(takeover) = unfinished {
+        // A service manager must not restart a member that waits for the others.
+        tokio::select! {
+            done = takeover.run(&tls, notify::tell(notify::READY)) => done?,
+            () = signals.stop() => return Ok(()),
+        }
+    }
     let found = tokio::select! {
         found = Bootstrap::find(config, tls.peers.as_deref()) => found,
         () = signals.stop() => return Ok(()),
@@ -130,7 +136,7 @@ async fn run_member(config: &Config, mut signals: Signals) -> Result<()> {
         run.current.set_blank();
     }
     // Before the guards: members that start at the same time must not take each other for stopped.
-    let donor = crate::api::repair::router(run.current.clone());
+    let donor = crate::api::repair::router(run.current.clone()).merge(takeover::announce(config, &run.current));
     run.listeners.serve_peers(&run.shared, &join, &donor, run.current.peer_router());
     let tls = run.around.tls.clone();
     if is_founder {

@@ -5,6 +5,8 @@
 mod generations;
 #[path = "failpoints/store.rs"]
 mod store;
+#[path = "failpoints/takeover.rs"]
+mod takeover;
 
 use mechi_harness::client::Client;
 use mechi_harness::cluster::{Cluster, NO_ELECTIONS, Setup};

@@ -1,11 +1,13 @@
 //! etcd's data directory: where its files are, and whether etcd uses them.
 
+use crate::limits::SNAP_BYTES_MAX;
 use crate::{Error, schema, snapshot, wal};
-use mechi_proto::etcdfilepb::{Entry, Request};
+use mechi_proto::etcdfilepb::{Entry, Request, SnapFile, snap_file};
 use prost::Message;
 use rustix::fs::{FlockOperation, flock};
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
 /// The database.
@@ -36,6 +38,25 @@ pub fn received(data_dir: &Path) -> io::Result<Option<(u64, PathBuf)>> {
         let stem = path.file_name().and_then(|name| name.to_str()?.strip_suffix(RECEIVED));
         let index = stem.and_then(|stem| u64::from_str_radix(stem, 16).ok());
         newest = newest.max(index.map(|index| (index, path)));
+    }
+    Ok(newest)
+}
+
+/// Reads the store of the API before v3, which has the members, from the newest intact file `*.snap` with one of
+/// these indexes. Returns its index and its JSON.
+pub fn old_store(data_dir: &Path, indexes: RangeInclusive<u64>) -> io::Result<Option<(u64, Vec<u8>)>> {
+    let mut newest: Option<(u64, Vec<u8>)> = None;
+    for entry in fs::read_dir(data_dir.join(DATABASE).with_file_name(""))? {
+        let path = entry?.path();
+        let stem = path.file_name().and_then(|name| name.to_str()?.strip_suffix(".snap")?.split_once('-'));
+        let Some(index) = stem.and_then(|(_, index)| u64::from_str_radix(index, 16).ok()) else { continue };
+        let is_wanted = indexes.contains(&index) && newest.as_ref().is_none_or(|(newest, _)| index > *newest);
+        if is_wanted && fs::metadata(&path)?.len() <= SNAP_BYTES_MAX {
+            let file = SnapFile::decode(&fs::read(&path)?[..]).ok();
+            let file = file.filter(|file| !file.content.is_empty() && file.crc == crc32c::crc32c(&file.content));
+            let content = file.and_then(|file| snap_file::Content::decode(&file.content[..]).ok());
+            newest = content.map(|content| (index, content.store.to_vec())).or(newest);
+        }
     }
     Ok(newest)
 }

@@ -18,6 +18,9 @@ pub(crate) const SEGMENTS_MAX: usize = 1 << 16;
 /// Bytes of a segment, which is read at once; a larger file is refused.
 pub(crate) const SEGMENT_BYTES_MAX: u64 = 1 << 30;
 
+/// Bytes of a file `*.snap`, which is read at once; a larger one is skipped.
+pub(crate) const SNAP_BYTES_MAX: u64 = 256 << 20;
+
 /// Bytes of the entries that a database lacks, which stay in memory; more are refused. etcd writes its database ten times a
 /// second, so they are usually few.
 pub const TAIL_BYTES_MAX: u64 = 1 << 30;

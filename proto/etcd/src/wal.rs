@@ -41,6 +41,8 @@ pub struct Wal {
     pub entries: Vec<Entry>,
     /// Entries up to this index are known to be committed. Later ones may be, since etcd records this late.
     pub commit: u64,
+    /// The member's current term.
+    pub term: u64,
     /// The index from which it has every entry.
     pub first: u64,
     /// The index of the last entry, or of a snapshot that has replaced the entries.
@@ -137,7 +139,10 @@ impl Wal {
                 self.owner = owner;
             }
             ENTRY => self.append(Entry::decode(record.data).map_err(malformed)?, after, earlier)?,
-            HARD_STATE => self.commit = HardState::decode(record.data).map_err(malformed)?.commit,
+            HARD_STATE => {
+                let state = HardState::decode(record.data).map_err(malformed)?;
+                (self.term, self.commit) = (state.term, state.commit);
+            }
             SNAPSHOT => {
                 let snapshot = Snapshot::decode(record.data).map_err(malformed)?;
                 self.is_restored |= snapshot.term == RESTORE_TERM;

@@ -27,6 +27,8 @@ pub struct CurrentMember(Arc<RwLock<State>>);
 struct State {
     /// The data directory is empty and the member asks its peers before it takes part.
     is_blank: bool,
+    /// An empty list of members is not served.
+    is_not_new: bool,
     /// The member that has called last before this one was open.
     caller: Option<Expecting>,
     /// What the data directory holds, while the member asks its peers before it takes part.
@@ -50,6 +52,12 @@ impl CurrentMember {
     /// This member reads its data again, which no restart would shorten.
     pub fn set_starting(&self) {
         self.0.write().has_stopped = false;
+    }
+
+    /// This member's cluster has data, even if this one has none yet. Until then it does not look like a member of a
+    /// new cluster: one that has lost its directory would found an empty cluster with it.
+    pub fn set_not_new(&self) {
+        self.0.write().is_not_new = true;
     }
 
     /// The member that has called last before this one was open.
@@ -146,7 +154,9 @@ impl CurrentMember {
             members: Arc::new(move || members.members()),
             cluster: Arc::new(move || {
                 let open = cluster.handle().map(|handle| handle.cluster_info());
-                open.or_else(|| cluster.0.read().loaded.clone()).ok_or(Error::Stopped)
+                let state = cluster.0.read();
+                let info = open.or_else(|| state.loaded.clone());
+                info.filter(|info| !(state.is_not_new && info.members.is_empty())).ok_or(Error::Stopped)
             }),
             reached: Arc::new(move |member| {
                 let handle = reached.handle();
@@ -158,7 +168,9 @@ impl CurrentMember {
     fn members(&self) -> Result<Vec<pb::Member>, Error> {
         let state = self.0.read();
         match &state.handle {
-            Some(handle) => Ok(handle.members()),
+            Some(handle) => {
+                Some(handle.members()).filter(|all| !(state.is_not_new && all.is_empty())).ok_or(Error::Stopped)
+            }
             None if state.is_blank => Ok(Vec::new()),
             None => Err(Error::Stopped),
         }

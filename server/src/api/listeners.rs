@@ -3,7 +3,7 @@
 mod descriptors;
 
 use crate::api::http::{Shared, client_router, metrics_router, peer_router};
-use crate::api::listen::{Handlers, Http2, Limits, Listener, Security, Slots, serve};
+use crate::api::listen::{Error, Handlers, Http2, Limits, Listener, Remote, Security, Slots, serve};
 use crate::config::urls::Url;
 use crate::config::{Config, SocketOptions};
 use crate::failpoint;
@@ -14,6 +14,7 @@ use axum::Router;
 use descriptors::Shares;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
@@ -112,6 +113,21 @@ impl Listeners {
         }
     }
 
+    /// Serves only HTTP, with one router each for the peer, client and metrics URLs. gRPC connections are closed.
+    pub fn serve_without_grpc(&mut self, peers: &Router, clients: &Router, metrics: &Router) {
+        let all = [
+            (&mut self.peers, peers),
+            (&mut self.clients, clients),
+            (&mut self.client_http, clients),
+            (&mut self.metrics, metrics),
+        ];
+        for (listeners, router) in all {
+            for listener in std::mem::take(listeners) {
+                self.inner.serve(listener, Handlers { http: Some(router.clone()), http2: Some(Closed) }, self.limits);
+            }
+        }
+    }
+
     /// Serves clients; a second call has no effect.
     ///
     /// - Shape: `grpc` answers every HTTP/2 request of the client URLs, unknown methods included.
@@ -146,6 +162,26 @@ impl Listeners {
         self.peers.clear();
         self.metrics.clear();
         self.inner.close(max).await
+    }
+}
+
+/// Closes a connection before HTTP/2's handshake, so that a gRPC client never counts the endpoint as ready.
+#[derive(Clone)]
+struct Closed;
+
+impl Http2 for Closed {
+    async fn serve(
+        self,
+        _: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+        _: Remote,
+        _: Limits,
+        _: watch::Receiver<bool>,
+    ) -> Result<(), Error> {
+        Ok(())
+    }
+
+    fn beside(self, _: Router) -> Self {
+        self
     }
 }
 

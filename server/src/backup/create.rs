@@ -4,6 +4,7 @@
 //! none.
 
 use super::content::Content;
+use crate::failpoint::failpoint;
 use crate::storage::disk::RealDisk;
 use crate::storage::recovery::identity::Identity;
 use crate::storage::recovery::{LOCK, SNAP_DIR, WAL_DIR, folder, founders, pair};
@@ -11,8 +12,10 @@ use anyhow::{Context, Result, bail};
 use mechi_core::disk::{self, Disk};
 use mechi_core::entry::HardState;
 use mechi_core::snapshot::build::Builder;
+use mechi_core::types::{Index, Term};
 use mechi_core::wal::record::Record;
 use mechi_core::wal::{Wal, WalOptions};
+use mechi_proto::etcdserverpb::Member;
 use mechi_proto::mechipb::StateMeta;
 use std::fs;
 use std::io::ErrorKind;
@@ -89,17 +92,30 @@ impl Place {
         content.changes(|entries| Ok(builder.add(entries)?))?;
         builder.end()?;
         let manifest = builder.finish()?;
-        let (index, term) = (manifest.index(), manifest.term());
-        let (mut log, _) = Wal::open(disk.clone(), WAL_DIR, WalOptions::default(), None)?;
-        // A new log begins with a record of its base snapshot.
-        log.append(&[Record::Snapshot { index, term }, Record::HardState(HardState { term, vote: 0, commit: index })])?;
-        log.sync()?;
-        log.mark()?;
-        drop(log);
-        pair::tie(&disk, true)?;
-        founders::store(&disk, identity.cluster_id, &state.members)?;
-        identity.store(&disk)
+        begin(&disk, identity, &state.members, Some((manifest.index(), manifest.term())), manifest.term())
     }
+}
+
+/// Completes a member's directory whose snapshot, if it has one, ends at `base`. The identity is written last.
+pub fn begin(
+    disk: &RealDisk,
+    identity: &Identity,
+    members: &[Member],
+    base: Option<(Index, Term)>,
+    term: Term,
+) -> Result<()> {
+    let (mut log, _) = Wal::open(disk.clone(), WAL_DIR, WalOptions::default(), None)?;
+    // A new log begins with a record of its base snapshot.
+    let mut records = Vec::from_iter(base.map(|(index, term)| Record::Snapshot { index, term }));
+    records.push(Record::HardState(HardState { term, vote: 0, commit: base.map_or(0, |(index, _)| index) }));
+    log.append(&records)?;
+    log.sync()?;
+    log.mark()?;
+    drop(log);
+    pair::tie(disk, true)?;
+    founders::store(disk, identity.cluster_id, members)?;
+    failpoint!("takeover_mid_install");
+    identity.store(disk)
 }
 
 fn remove(folder: &Path) -> Result<()> {

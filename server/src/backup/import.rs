@@ -105,7 +105,7 @@ impl Import {
 fn without_directory(wanted: &Wanted, content: &Content, data_dir: Option<&Path>) -> Result<Vec<String>> {
     check_members(wanted, &content.members)?;
     if let Some(data_dir) = data_dir.filter(|_| !wanted.without_wal) {
-        let tail = Tail::read(&data_dir.join(directory::WAL), content, content.applied.1);
+        let tail = Tail::read(data_dir, &data_dir.join(directory::WAL), content, content.applied.1);
         ensure!(
             tail.is_ok_and(|tail| tail.requests() == 0),
             "the WAL of {0} may hold acknowledged writes that this file lacks: import the directory with `mechi import {0}`, \
@@ -163,8 +163,8 @@ fn with_directory(wanted: &Wanted, content: &mut Content, installed: Index) -> R
 fn read_tail(wanted: &Wanted, content: &Content, installed: Index) -> Result<Tail> {
     let usual = wanted.path.join(directory::WAL);
     let folder = wanted.wal_dir.as_ref().unwrap_or(&usual);
-    let tail =
-        Tail::read(folder, content, installed).with_context(|| format!("read the WAL in {}", folder.display()))?;
+    let tail = Tail::read(&wanted.path, folder, content, installed)
+        .with_context(|| format!("read the WAL in {}", folder.display()))?;
     if wanted.wal_dir.is_some()
         && let Ok(own) = wal::read(&usual, Index::MAX, &mut |_| {})
     {
@@ -258,7 +258,7 @@ fn cluster_id(founded: u64, fingerprint: Digest, predecessor: u64) -> u64 {
     id
 }
 
-fn first_eight(digest: Digest) -> u64 {
+pub(super) fn first_eight(digest: Digest) -> u64 {
     u64::from_be_bytes(*digest.as_ref().first_chunk().expect("a digest is longer"))
 }
 

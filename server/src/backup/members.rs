@@ -23,7 +23,6 @@ pub(super) struct Members {
     pub(super) cluster_id: u64,
     /// The clusters before it, oldest first.
     pub(super) earlier: Vec<u64>,
-    /// Without client URLs.
     pub(super) listed: BTreeMap<u64, Member>,
     pub(super) removed: BTreeSet<u64>,
 }
@@ -44,6 +43,25 @@ impl Members {
             if !members.removed.contains(&member.id) {
                 members.listed.insert(member.id, member);
             }
+        }
+        Ok(members)
+    }
+
+    /// Reads the members from the JSON of the store before v3.
+    pub(super) fn of_old_store(json: &[u8]) -> Result<Self> {
+        let store: Value = serde_json::from_slice(json).context("the store of a file *.snap")?;
+        let folder = |name| store["Root"]["Children"]["0"]["Children"][name]["Children"].as_object();
+        let id = |hex: &String| u64::from_str_radix(hex, 16).context("the id of a member in a file *.snap");
+        let removed = folder("removed_members").into_iter().flat_map(Map::keys).map(id).collect::<Result<_>>()?;
+        let mut members = Self { removed, ..Self::default() };
+        for (hex, node) in folder("members").into_iter().flatten() {
+            let mut fields = Map::from_iter([("id".to_owned(), json!(id(hex)?))]);
+            for part in ["raftAttributes", "attributes"] {
+                let text = node["Children"][part]["Value"].as_str().unwrap_or("{}");
+                fields.append(&mut serde_json::from_str(text).context("a member in a file *.snap")?);
+            }
+            let member = member(&fields.into())?;
+            members.listed.insert(member.id, member);
         }
         Ok(members)
     }
@@ -75,11 +93,16 @@ impl Members {
         Ok(())
     }
 
-    /// Sets the name that a member has published.
-    pub(super) fn name(&mut self, id: u64, name: &str) {
-        if let Some(member) = self.listed.get_mut(&id) {
-            name.clone_into(&mut member.name);
+    /// Sets the name and the client URLs that a member has published.
+    pub(super) fn publish(&mut self, published: &Member) {
+        if let Some(member) = self.listed.get_mut(&published.id) {
+            (member.name, member.client_ur_ls) = (published.name.clone(), published.client_ur_ls.clone());
         }
+    }
+
+    /// Whether this is the id of a member, or of a former one.
+    pub(super) fn knows(&self, id: u64) -> bool {
+        self.listed.contains_key(&id) || self.removed.contains(&id)
     }
 
     /// Whether this member is the only voter.
@@ -92,7 +115,8 @@ impl Members {
         let imported =
             |cluster_id, members| Predecessor { cluster_id, members, is_imported: true, ..Predecessor::default() };
         let earlier = self.earlier.iter().rev().take(PREDECESSORS_MAX - 1).rev().map(|id| imported(*id, Vec::new()));
-        earlier.chain([imported(self.cluster_id, self.listed.values().cloned().collect())]).collect()
+        let members = self.listed.values().map(|member| Member { client_ur_ls: Vec::new(), ..member.clone() });
+        earlier.chain([imported(self.cluster_id, members.collect())]).collect()
     }
 
     /// A member's name, or its id if it has none.
@@ -131,13 +155,17 @@ pub(super) fn encode(member: &Member, state: &StateMeta) -> Vec<u8> {
 /// Decodes a member; also returns all its fields.
 fn decode(json: &[u8]) -> Result<(Member, Value)> {
     let fields: Value = serde_json::from_slice(json).context("a member")?;
-    let urls = fields["peerURLs"].as_array().into_iter().flatten().filter_map(Value::as_str);
-    let member = Member {
+    Ok((member(&fields)?, fields))
+}
+
+/// The member with these fields.
+pub(super) fn member(fields: &Value) -> Result<Member> {
+    let urls = |name| fields[name].as_array().into_iter().flatten().filter_map(Value::as_str).map(str::to_owned);
+    Ok(Member {
         id: fields["id"].as_u64().context("a member has no id")?,
         name: fields["name"].as_str().unwrap_or_default().to_owned(),
-        peer_ur_ls: urls.map(str::to_owned).collect(),
-        client_ur_ls: Vec::new(),
+        peer_ur_ls: urls("peerURLs").collect(),
+        client_ur_ls: urls("clientURLs").collect(),
         is_learner: fields["isLearner"] == true,
-    };
-    Ok((member, fields))
+    })
 }

@@ -3,7 +3,7 @@
 //! In reading order: `buckets` (the state beside keys), [`export`] (a snapshot as etcd's database), [`import`] (what an import
 //! accepts), `source` (etcd's files), [`content`] (a database as a member's state), `members` (the source's cluster),
 //! `requests` (the entries of etcd's WAL), `tail` (whether a WAL continues a database), `replay` (the outcome of each entry),
-//! [`create`] (a new data directory).
+//! [`create`] (a new data directory), [`stopped`] (a member of etcd, for a takeover).
 
 mod buckets;
 pub mod content;
@@ -15,6 +15,7 @@ mod members;
 mod replay;
 mod requests;
 mod source;
+pub mod stopped;
 mod tail;
 
 use crate::keeper::Keeper;

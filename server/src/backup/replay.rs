@@ -57,8 +57,7 @@ pub(super) fn replay(content: &mut Content, steps: Vec<(Index, Step)>) -> Result
             content.version.clone_from(text);
         }
     }
-    let mut numbers = content.version.split('.').map(|number| number.parse().unwrap_or(0));
-    let version: (u32, u32) = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0));
+    let version = version(content);
     let bytes_before = content.state.mvcc.resident_bytes();
     for (index, step) in steps {
         let Step::Request(command) = step else { continue };
@@ -79,6 +78,12 @@ pub(super) fn replay(content: &mut Content, steps: Vec<(Index, Step)>) -> Result
         ensure!(grown <= REPLAY_BYTES_MAX, "its entries write more than {REPLAY_BYTES_MAX} bytes");
     }
     Ok(())
+}
+
+/// The first two numbers of the cluster's version; 0 if it has none yet.
+pub(super) fn version(content: &Content) -> (u32, u32) {
+    let mut numbers = content.version.split('.').map(|number| number.parse().unwrap_or(0));
+    (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0))
 }
 
 /// Decides on alarms and permissions. A request that exceeds the quota runs: etcd reports the error after it has applied it.

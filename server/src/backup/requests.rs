@@ -1,12 +1,14 @@
 //! Decodes the entries of etcd's WAL.
 
+use super::members;
 use anyhow::{Context, Result, bail};
 use mechi_etcd::wal;
 use mechi_proto::etcdfilepb::{self, ConfChange, OldRequest};
+use mechi_proto::etcdserverpb::Member;
 use mechi_proto::mechipb::Command;
 use mechi_proto::mechipb::command::Request;
 use prost::Message;
-use serde_json::Value;
+use serde_json::Map;
 
 /// What an entry asks for.
 #[derive(Debug)]
@@ -15,8 +17,8 @@ pub(super) enum Step {
     Request(Box<Command>),
     /// A change of the members.
     ConfChange(ConfChange),
-    /// A member publishes its name.
-    Publish { member: u64, name: String },
+    /// A member publishes its name and its client URLs.
+    Publish(Member),
     /// The members agree on the cluster's version.
     Version(String),
     /// Nothing that an import keeps.
@@ -44,7 +46,13 @@ impl Step {
             return Ok(Self::Version(version.text));
         }
         if let Some(publish) = request.publish.take() {
-            return Ok(Self::Publish { member: publish.member_id, name: publish.attributes.unwrap_or_default().name });
+            let (id, own) = (publish.member_id, publish.attributes.unwrap_or_default());
+            return Ok(Self::Publish(Member {
+                id,
+                name: own.name,
+                client_ur_ls: own.client_urls,
+                ..Member::default()
+            }));
         }
         let header = request.header.take().unwrap_or_default();
         let author = Command { user: header.username, auth_revision: header.auth_revision, ..Command::default() };
@@ -59,9 +67,9 @@ impl Step {
         }
         let member = request.path.strip_prefix("/0/members/").and_then(|rest| rest.strip_suffix("/attributes"));
         let Some(member) = member else { return Ok(Self::Nothing) };
-        let attributes: Value = serde_json::from_str(&request.value).context("the attributes of a member")?;
-        let name = attributes["name"].as_str().unwrap_or_default().to_owned();
-        Ok(Self::Publish { member: u64::from_str_radix(member, 16).context("the id of a member")?, name })
+        let mut fields: Map<_, _> = serde_json::from_str(&request.value).context("the attributes of a member")?;
+        fields.insert("id".into(), u64::from_str_radix(member, 16).context("the id of a member")?.into());
+        members::member(&fields.into()).map(Self::Publish)
     }
 
     /// The client's request, if it is one.

@@ -60,7 +60,8 @@ impl Source {
         Ok(Self { database, kind, lock })
     }
 
-    fn directory(data_dir: &Path) -> Result<Self> {
+    /// Opens a data directory.
+    pub(super) fn directory(data_dir: &Path) -> Result<Self> {
         let lock = Some(lock(data_dir)?);
         let open = |path: &Path| {
             let read = || -> Result<_> {

@@ -5,16 +5,21 @@
 
 use super::content::Content;
 use super::members::Members;
+use super::replay;
 use super::requests::Step;
 use anyhow::{Context, Result, ensure};
 use mechi_core::record::Record;
 use mechi_core::types::{Index, Term};
-use mechi_etcd::wal;
+use mechi_etcd::{directory, wal};
 use mechi_proto::etcdfilepb::Entry;
+use mechi_proto::etcdfilepb::conf_change::Kind;
 use mechi_proto::etcdserverpb::request_op::Request as Op;
 use mechi_proto::etcdserverpb::{PutRequest, TxnRequest};
 use mechi_proto::mechipb::command::Request;
 use std::path::Path;
+
+/// The first version of etcd that takes its members from the database.
+const MEMBERS_IN_DATABASE: (u32, u32) = (3, 6);
 
 /// The end of a WAL.
 pub(super) struct Tail {
@@ -22,6 +27,8 @@ pub(super) struct Tail {
     pub(super) member: u64,
     /// Term and index of the last entry. Of the members of a majority, the one with the highest has every committed entry.
     pub(super) last: (Term, Index),
+    /// The member's current term.
+    pub(super) term: Term,
     /// The entries that are committed, or that the only voter commits when it starts again.
     pub(super) committed: Vec<(Index, Step)>,
     /// The entries after those. Only the other members can say whether they are committed.
@@ -30,16 +37,25 @@ pub(super) struct Tail {
     pub(super) members: Members,
     /// The members after all entries.
     pub(super) members_at_end: Members,
+    /// Whether these are the members that etcd would start with. If not, they are the database's.
+    pub(super) are_members_certain: bool,
 }
 
 impl Tail {
-    /// Reads the WAL in `folder`, which must reach the index `installed`.
+    /// Reads the WAL of `data_dir`, which is in `folder` and must reach the index `installed`.
     ///
     /// - Errors: it is damaged, incomplete, or does not belong to the database.
-    pub(super) fn read(folder: &Path, content: &Content, installed: Index) -> Result<Self> {
+    pub(super) fn read(data_dir: &Path, folder: &Path, content: &Content, installed: Index) -> Result<Self> {
         let (term, index) = content.applied;
         let mut witness = Witness::new(content)?;
-        let mut wal = wal::read(folder, index, &mut |entry| witness.see(entry))?;
+        let mut earlier: Vec<(Index, Step)> = Vec::new();
+        let mut wal = wal::read(folder, index, &mut |entry| {
+            let step = Step::of(entry).ok();
+            witness.see(entry.index, step.as_ref());
+            earlier.truncate(earlier.partition_point(|(index, _)| *index < entry.index));
+            let step = step.filter(|step| matches!(step, Step::ConfChange(_) | Step::Publish(_)));
+            earlier.extend(step.map(|step| (entry.index, step)));
+        })?;
         let (member, cluster) = (wal.owner.member_id, wal.owner.cluster_id);
         let foreign = format!("it is of member {member:x} of cluster {cluster:x}, and does not belong to the database");
         ensure!(wal.last >= installed, "it ends at entry {}, before the database's entry {installed}", wal.last);
@@ -58,15 +74,24 @@ impl Tail {
         let mut committed = std::mem::take(&mut wal.entries).into_iter().map(step).collect::<Result<Vec<_>>>()?;
         let mut uncommitted = committed.split_off(committed.partition_point(|(index, _)| *index <= wal.commit));
         let mut members = changed(Members { cluster_id: cluster, ..content.members.clone() }, &committed)?;
+        let is_in_database = changed(members.clone(), &uncommitted)?.knows(member);
+        let mut are_members_certain = true;
+        if replay::version(content) < MEMBERS_IN_DATABASE {
+            match old_members(data_dir, content, &wal, earlier, &committed)? {
+                Some(Members { listed, removed, .. }) => (members.listed, members.removed) = (listed, removed),
+                None => are_members_certain = false,
+            }
+        }
         let members_at_end = changed(members.clone(), &uncommitted)?;
-        let is_known = members_at_end.listed.contains_key(&member) || members_at_end.removed.contains(&member);
-        ensure!(is_known, "{foreign}, which has no such member");
+        // A restore by etcd 3.4 leaves the former members in the database.
+        ensure!(is_in_database || term == 0 && members_at_end.knows(member), "{foreign}, which has no such member");
         if members.decides_alone(member) {
             committed.append(&mut uncommitted);
             members = members_at_end.clone();
         }
         let last = (wal.term_at(wal.last).unwrap_or(0), wal.last).max((term, index));
-        Ok(Self { member, last, committed, uncommitted, members, members_at_end })
+        let term = wal.term.max(last.0);
+        Ok(Self { member, last, term, committed, uncommitted, members, members_at_end, are_members_certain })
     }
 
     /// The number of clients' requests in it.
@@ -80,11 +105,37 @@ pub(super) fn requests(steps: &[(Index, Step)]) -> usize {
     steps.iter().filter_map(|(_, step)| step.request()).count()
 }
 
+/// The members after the `committed` entries as etcd before 3.6 finds them: from a file `*.snap` and the WAL after
+/// it. `None` if these are incomplete. Its database may have former members, and may lack promotions and new URLs.
+fn old_members(
+    data_dir: &Path,
+    content: &Content,
+    wal: &wal::Wal,
+    mut earlier: Vec<(Index, Step)>,
+    committed: &[(Index, Step)],
+) -> Result<Option<Members>> {
+    let (mut members, mut base) = (Members::default(), 0);
+    if wal.first > 1 {
+        let found = directory::old_store(data_dir, wal.first - 1..=wal.commit.max(content.applied.1));
+        let Some((index, json)) = found.context("read the files *.snap")? else { return Ok(None) };
+        (members, base) = (Members::of_old_store(&json)?, index);
+    }
+    // Only the database shows that a learner was rejected for `--max-learners`.
+    earlier.retain(|(_, step)| match step {
+        Step::ConfChange(change) => change.kind != Kind::AddLearner as i32 || content.members.knows(change.member_id),
+        _ => true,
+    });
+    for steps in [&earlier[..], committed] {
+        members = changed(members, &steps[steps.partition_point(|(index, _)| *index <= base)..])?;
+    }
+    Ok(Some(members).filter(|members| !members.listed.is_empty()))
+}
+
 fn changed(mut members: Members, steps: &[(Index, Step)]) -> Result<Members> {
     for (index, step) in steps {
         match step {
             Step::ConfChange(change) => members.change(change).with_context(|| format!("decode entry {index}"))?,
-            Step::Publish { member, name } => members.name(*member, name),
+            Step::Publish(member) => members.publish(member),
             Step::Request(_) | Step::Version(_) | Step::Nothing => {}
         }
     }
@@ -116,10 +167,11 @@ impl Witness {
         })
     }
 
-    fn see(&mut self, entry: &Entry) {
+    /// Takes the entry at `index`; `None` if it cannot be decoded.
+    fn see(&mut self, index: Index, step: Option<&Step>) {
         // A later leader may have replaced it.
-        self.certain.take_if(|certain| entry.index <= *certain);
-        let Ok(step) = Step::of(entry) else {
+        self.certain.take_if(|certain| index <= *certain);
+        let Some(step) = step else {
             self.is_found = true;
             return;
         };
@@ -127,7 +179,7 @@ impl Witness {
             Some(Request::Put(put)) => {
                 self.is_found |= self.is_by_put(put);
                 if self.takes_puts && put.lease == 0 && !put.ignore_value && !put.ignore_lease {
-                    self.certain = Some(entry.index);
+                    self.certain = Some(index);
                 }
             }
             Some(Request::Txn(txn)) => self.is_found |= self.is_by_txn(txn),

@@ -1,5 +1,5 @@
 //! `mechi config`: the effective settings, each with its source, or everything that is wrong with them. It starts nothing
-//! and looks at no data.
+//! and reads no data.
 
 use super::action;
 use crate::config::addresses::join_cluster;
@@ -8,6 +8,7 @@ use crate::config::reading::{Defaults, Invocation, Reading};
 use crate::config::table::{self, Effect, FLAGS, Flag, Group};
 use crate::config::value::{Kind, shown_bytes};
 use crate::config::{Config, help};
+use crate::takeover;
 use serde_json::{Value, json};
 use std::io::{self, Write};
 use std::path::Path;
@@ -19,7 +20,8 @@ Print the settings that a member would start with, each with its source, and all
 Usage: mechi config [FLAGS] [OPTIONS]
 
 FLAGS are those of a member (mechi --help lists them); its ETCD_* variables and its config file are read as well.
-No member is started, and no data is looked at.
+No member is started, and no data is read. If --data-dir is etcd's, which may be running, the flags, the
+directory and the free disk space are checked for a takeover.
 
 Options:
   -w, --write-out <FORMAT>  Output format [default: simple]
@@ -121,14 +123,23 @@ impl Shown {
         let findings = &reading.findings;
         let warnings = findings.notices.iter().filter(|notice| notice.warning).map(ToString::to_string);
         let mut errors: Vec<String> = findings.errors().map(str::to_string).collect();
-        let mut settings = Vec::new();
+        let (mut settings, mut warnings): (_, Vec<String>) = (Vec::new(), warnings.collect());
         if let Some(config) = &reading.config {
             settings.extend(FLAGS.iter().filter_map(|flag| Setting::new(flag, &reading.flags, config)));
-            // A member that has data starts all the same.
-            let error = config.initial_cluster.as_ref().err();
-            errors.extend(error.map(|reason| format!("{reason} (this matters at a member's first start only)")));
+            match takeover::check(config) {
+                Ok(Some(found)) => warnings.extend(found),
+                // A member that has data starts all the same.
+                Ok(None) => errors.extend(
+                    config
+                        .initial_cluster
+                        .as_ref()
+                        .err()
+                        .map(|why| format!("{why} (this matters at a member's first start only)")),
+                ),
+                Err(refusal) => errors.push(format!("{refusal:#}")),
+            }
         }
-        Self { settings, warnings: warnings.collect(), errors }
+        Self { settings, warnings, errors }
     }
 
     fn table(&self) -> String {

@@ -62,6 +62,14 @@ pub const SITES: &[&str] = &[
     // Reads.
     "readindex_after_confirm",
     "readindex_before_respond",
+    // A takeover from etcd.
+    "takeover_after_convert",
+    "takeover_mid_fence",
+    "takeover_after_fence",
+    "takeover_after_promise",
+    "takeover_after_accept",
+    "takeover_after_decide",
+    "takeover_mid_install",
 ];
 
 /// `return(bug)` causes an ordinary panic, which `panics.rs` handles like any bug in that thread.

@@ -19,6 +19,9 @@ use tokio::time::{Instant, sleep_until};
 /// A path that etcd serves on its peer URLs, and no version of Mechi.
 const ETCD_PATH: &str = "/raft/probing";
 
+/// The status with which a member that waits to take over from etcd responds to [`PATH`].
+pub const IS_ETCDS: u16 = 409;
+
 /// What runs at a peer URL.
 #[derive(Clone, Debug)]
 pub enum Found {
@@ -28,7 +31,7 @@ pub enum Found {
     Loading,
     /// A member without data that is not part of a cluster yet.
     Blank,
-    /// A member of an etcd cluster.
+    /// A member of an etcd cluster, or one that waits to take that over.
     Etcd,
     /// There was no response.
     Failed(Failure),
@@ -99,6 +102,7 @@ async fn look(url: &Url, transport: Transport<'_>) -> Result<Found, Failure> {
     let unreadable = |error| Failure::Silent(format!("its response cannot be read: {error}"));
     let code = match ask::get(url, transport, PATH).await? {
         (200, body) => return serde_json::from_slice(&body).map(Found::Member).map_err(unreadable),
+        (IS_ETCDS, _) => return Ok(Found::Etcd),
         (code, _) => code,
     };
     if code == 404 && ask::get(url, transport, ETCD_PATH).await?.0 == 200 {

@@ -27,6 +27,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{SystemTime, UNIX_EPOCH};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixStream};
@@ -51,6 +52,7 @@ pub struct Tls {
     /// Host names of the cluster's members, for certificates with a wildcard.
     members: RwLock<Vec<String>>,
     current: watch::Sender<Arc<Setup>>,
+    prefers_http1: AtomicBool,
 }
 
 /// The TLS of this member; `None` where there is none.
@@ -99,7 +101,8 @@ impl Tls {
             generated::ensure(&settings.pair, generated)?;
         }
         let current = watch::Sender::new(Arc::new(Setup::read(settings, &[])?));
-        let tls = Self { settings: settings.clone(), hosts, members: RwLock::new(members), current };
+        let prefers_http1 = AtomicBool::default();
+        let tls = Self { settings: settings.clone(), hosts, members: RwLock::new(members), current, prefers_http1 };
         tls.warn_of_refusals();
         Ok(Arc::new(tls))
     }
@@ -116,7 +119,12 @@ impl Tls {
         let handshake = LazyConfigAcceptor::new(Acceptor::default(), io).await?;
         let joins = handshake.client_hello().alpn().is_some_and(|names| names.eq([join::PROTOCOL]));
         let config = setup.signer.as_ref().filter(|_| joins).map_or(&setup.accepting, |signer| &signer.accepting);
-        let stream = match handshake.into_stream(config.clone()).into_fallible().await {
+        let mut config = config.clone();
+        if self.prefers_http1.load(Relaxed) {
+            // HTTP/2 is the first.
+            Arc::make_mut(&mut config).alpn_protocols.rotate_left(1);
+        }
+        let stream = match handshake.into_stream(config).into_fallible().await {
             Ok(stream) => stream,
             Err((refusal, mut io)) => {
                 // Closing with unread bytes would send a TCP reset, which may overtake the TLS alert.
@@ -139,6 +147,11 @@ impl Tls {
             }
         }
         Ok(stream)
+    }
+
+    /// Sets whether a client that offers HTTP/1 and HTTP/2 gets the former. gRPC clients offer only the latter.
+    pub fn prefer_http1(&self, prefers: bool) {
+        self.prefers_http1.store(prefers, Relaxed);
     }
 
     /// Whether the other end lacks the certificate that this side requires. It may then only ask to join.

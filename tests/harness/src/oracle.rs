@@ -27,6 +27,11 @@ pub fn etcd_3_7(program: &str) -> PathBuf {
     need(&format!("etcd-3.7.4/{program}"))
 }
 
+/// Debian's etcd 3.4.
+pub fn etcd_3_4() -> PathBuf {
+    need("etcd-3.4/etcd")
+}
+
 /// Debian's etcdctl 3.4.
 pub fn etcdctl_3_4() -> PathBuf {
     need("etcdctl-3.4/etcdctl")

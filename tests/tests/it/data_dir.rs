@@ -182,17 +182,6 @@ async fn an_unwritable_directory_ends_the_start_with_the_cause() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_directory_of_an_etcd_is_refused_and_unchanged() {
-    let mut etcd = stopped(Kind::Etcd).await;
-    fs::set_permissions(etcd.data_dir(), fs::Permissions::from_mode(0o700)).expect("ours");
-    let home = tempfile::tempdir().expect("a folder");
-    std::os::unix::fs::symlink(etcd.data_dir(), home.path().join("data")).expect("a link");
-    let mut server = Server::at(Kind::Mechi, home.path(), &[]);
-    assert_refused(&mut server, "etcd's own database");
-    assert_serves(&mut etcd).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_second_process_on_the_same_data_is_refused() {
     let first = Server::start(Kind::Mechi, &[]).expect("it starts");
     let mut client = Client::connect(&first.endpoint()).await.expect("answers");

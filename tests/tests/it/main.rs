@@ -50,6 +50,7 @@ mod scripts;
 mod start;
 mod edge;
 mod surroundings;
+mod takeover;
 mod tls;
 mod membership;
 mod floods;

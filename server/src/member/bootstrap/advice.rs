@@ -34,8 +34,9 @@ pub(crate) fn add_again(config: &Config) -> String {
 /// Why a member without data does not start beside members of etcd.
 pub(super) fn beside_etcd(url: &impl std::fmt::Display) -> String {
     format!(
-        "the cluster at {url} is etcd's, and a member of Mechi cannot be part of it. Start etcd on this machine again. To \
-         move the cluster to Mechi, stop all of its members first, and follow `mechi import --help`"
+        "the cluster at {url} is etcd's, and a member without data cannot join members of etcd. Start etcd on this \
+         machine. To take the cluster over, replace the program on each member in turn, with the same flags and \
+         data directory: `mechictl migrate check` prints the steps"
     )
 }
 

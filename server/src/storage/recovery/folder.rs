@@ -96,16 +96,9 @@ pub fn refuse_foreign(disk: &RealDisk) -> Result<()> {
         "{folder} holds etcd's own WAL, which is never touched, and data directory {data_dir} has no database for it. To use \
          etcd's data, see `mechi import --help`; for a member that has none yet, give an empty --data-dir and --wal-dir"
     );
-    let (wal_flag, new_wal) = match is_in_named {
-        true => (format!(" --etcd-wal-dir={folder}"), " and without --wal-dir"),
-        false => (String::new(), ""),
-    };
     bail!(
-        "data directory {data_dir} holds etcd's own database (member/snap/db), which is never touched: the directory and its \
-         cluster are etcd's, and mechi cannot be a member beside etcd's. To stay with etcd, start etcd here again. To move \
-         the whole cluster to mechi, stop ALL members of etcd and keep them stopped. Then run `mechi import \
-         {data_dir}{wal_flag} --data-dir=NEW` on each machine, with its --name and --initial-advertise-peer-urls and with all \
-         members in --initial-cluster. Once all have printed the same fingerprint, start them with --data-dir=NEW{new_wal}"
+        "data directory {data_dir} holds etcd's own database (member/snap/db). To take its cluster over, start \
+         mechi with etcd's flags on each member in turn: `mechictl migrate check` prints the steps"
     )
 }
 
@@ -141,7 +134,8 @@ fn tolerate_leftovers(disk: &RealDisk, etcd_wal: Option<&Path>) -> Result<()> {
     )
 }
 
-fn has_etcd_wal(folder: &Path) -> Result<bool> {
+/// Whether a folder holds a WAL of etcd; a missing folder does not.
+pub fn has_etcd_wal(folder: &Path) -> Result<bool> {
     match wal::is_in(folder) {
         Err(mechi_etcd::Error::Io(error)) if is_absence(&error) => Ok(false),
         found => found.with_context(|| format!("list {}", folder.display())),
@@ -149,7 +143,7 @@ fn has_etcd_wal(folder: &Path) -> Result<bool> {
 }
 
 /// Whether a path exists. Unlike `Path::exists`, it does not take every error for absence.
-fn is_there(path: &Path) -> Result<bool> {
+pub fn is_there(path: &Path) -> Result<bool> {
     match fs::symlink_metadata(path) {
         Err(error) if is_absence(&error) => Ok(false),
         found => found.map(|_| true).with_context(|| format!("stat {}", path.display())),

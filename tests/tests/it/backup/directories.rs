@@ -1,4 +1,4 @@
-//! Mechi on a data directory of etcd, and etcd on one of Mechi.
+//! Imports of etcd's data directories, and etcd on one of Mechi.
 
 use super::rig::*;
 use super::*;
@@ -68,26 +68,8 @@ async fn a_member_starts_after_etcd_served_on_its_directory_unless_that_took_wri
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn mechi_in_the_place_of_one_of_three_etcds_changes_nothing_and_its_advice_moves_the_whole_cluster() {
+async fn the_imports_of_three_stopped_etcds_form_one_cluster() {
     let mut cluster = Etcd::three().await;
-    let first = &mut cluster[0].server;
-    first.stop().expect("it runs");
-    let before = files(&first.data_dir());
-    let (etcd, flags) = (first.program.replace(oracle::mechi()), first.flags.clone());
-    for flag in ["--initial-cluster-state=new", "--initial-cluster-state=existing", "--force-new-cluster"] {
-        first.flags = vec![flag.into()];
-        let log = refused(first);
-        assert!(log.contains("the directory and its cluster are etcd's") && !log.contains("replace"), "{log}");
-        assert!(log.contains("stop ALL members of etcd"), "{log}");
-    }
-    let secure = format!("https://{}", first.endpoint());
-    let with_tls = [format!("--listen-client-urls={secure}"), format!("--advertise-client-urls={secure}")];
-    first.flags = [&with_tls[..], &["--auto-tls".into()]].concat();
-    assert!(refused(first).contains("are etcd's"), "{}", first.log());
-    assert!(files(&first.data_dir()) == before, "a refused start changed etcd's directory");
-    (first.program, first.flags) = (etcd, flags);
-    first.spawn().expect("etcd serves again");
-
     for etcd in &cluster {
         etcd.server.stop().expect("it runs");
     }
@@ -130,7 +112,6 @@ async fn an_imported_member_that_still_has_etcds_wal_dir_is_told_to_drop_the_fla
     etcd.client().await.put("k", "v").await.expect("puts");
     etcd.kill();
     let named = flag.replace("--wal-dir", "--etcd-wal-dir");
-    assert!(refused(&Server::at(Kind::Mechi, &etcd.server.home, &[&flag])).contains(&named));
     let (_home, mut member) = restored(Kind::Mechi, &etcd.dir(), &[&named]);
     member.stop().expect("it runs");
     member.flags.push(flag);

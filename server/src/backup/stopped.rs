@@ -1,0 +1,109 @@
+//! A stopped member of etcd, read to the end of its log with its ids and its position, for a takeover.
+
+use super::content::Content;
+use super::import::first_eight;
+use super::replay::replay;
+use super::requests::Step;
+use super::source::{Kind, Source};
+use super::tail::Tail;
+use crate::storage::disk::RealDisk;
+use anyhow::{Context, Result, bail, ensure};
+use mechi_core::snapshot::build::Builder;
+use mechi_core::snapshot::manifest::Manifest;
+use mechi_core::store::tally::Tally;
+use mechi_core::types::{Index, Term};
+use mechi_proto::etcdserverpb::AlarmType;
+use mechi_proto::mechipb::{ConfState, StateMeta};
+use prost::Message;
+use ring::digest::{SHA256, digest};
+use std::path::Path;
+
+/// A member of etcd after all entries of its log, committed or not.
+pub struct Stopped {
+    /// Its id.
+    pub member: u64,
+    /// Its current term.
+    pub term: Term,
+    /// The last entry that it knows to be committed.
+    pub commit: Index,
+    /// The state beside keys and values, at the term and index of its last entry.
+    pub meta: StateMeta,
+    /// The tally of its keys with their history.
+    pub tally: Tally,
+    /// Why no cluster may begin with this state, and what to do.
+    pub obstacle: Option<String>,
+    content: Content,
+}
+
+impl Stopped {
+    /// Reads a data directory and its WAL; changes neither.
+    ///
+    /// - Errors: the files are damaged or incomplete.
+    pub fn read(data_dir: &Path, wal_dir: &Path) -> Result<Self> {
+        let Source { database, kind: Kind::Directory { installed }, .. } = Source::directory(data_dir)? else {
+            bail!("it is no directory")
+        };
+        let mut content = Content::read(database).context("read the database")?;
+        let tail = Tail::read(data_dir, wal_dir, &content, installed);
+        let tail = tail.with_context(|| format!("read the WAL in {}", wal_dir.display()))?;
+        ensure!(tail.are_members_certain, "its members are not known: no intact file *.snap continues the WAL");
+        let Tail { member, last, term, mut committed, uncommitted, members, .. } = tail;
+        let commit = committed.last().map_or(content.applied.1, |(index, _)| *index);
+        let changes_members = uncommitted.iter().any(|(_, step)| matches!(step, Step::ConfChange(_)));
+        committed.extend(uncommitted);
+        let replayed = replay(&mut content, committed);
+        content.finish(0)?;
+
+        let ids = |learns| members.listed.values().filter(move |it| it.is_learner == learns).map(|it| it.id).collect();
+        let mut meta = StateMeta {
+            applied_term: last.0,
+            applied_index: last.1,
+            begins_at: last.1,
+            cluster_id: members.cluster_id,
+            members: members.listed.values().cloned().collect(),
+            members_removed: members.removed.iter().copied().collect(),
+            conf_state: Some(ConfState { voters: ids(false), learners: ids(true), ..ConfState::default() }),
+            // It is the same cluster.
+            predecessors: Vec::new(),
+            ..content.meta()
+        };
+        // Clients could not renew their leases during the switch.
+        meta.leases.iter_mut().for_each(|lease| lease.remaining_ttl = 0);
+        let tally = content.state.mvcc.tally();
+        meta.founding = state_id(&meta, tally) as u32 | 1;
+
+        let is_corrupt = |id| meta.alarms.iter().any(|it| it.alarm() == AlarmType::Corrupt && it.member_id == id);
+        let obstacle = match replayed {
+            Err(why) => Some(format!("its WAL cannot be applied ({why:#}): start etcd here, and stop it with SIGTERM")),
+            Ok(()) if changes_members => Some(
+                "its WAL ends with a change of members that may not be committed: start etcd here until it is healthy"
+                    .to_owned(),
+            ),
+            Ok(()) if is_corrupt(member) || is_corrupt(0) => {
+                Some("the alarm CORRUPT is raised for it: repair that under etcd first".to_owned())
+            }
+            Ok(()) => None,
+        };
+        Ok(Self { member, term, commit, meta, tally, obstacle, content })
+    }
+
+    /// Writes the state as a snapshot into `folder`, and tells `progress` the bytes of records so far.
+    pub fn convert(&self, disk: &RealDisk, folder: &str, progress: impl Fn(u64)) -> Result<Manifest> {
+        let (mut builder, mut bytes) = (Builder::new(disk.clone(), folder, self.member, self.meta.clone(), None), 0);
+        self.content.changes(|entries| {
+            bytes += entries.iter().map(|entry| entry.record.wire().len() as u64).sum::<u64>();
+            progress(bytes);
+            Ok(builder.add(entries)?)
+        })?;
+        builder.end()?;
+        let manifest = builder.finish()?;
+        ensure!(manifest.tally == self.tally, "the database has changed since it was read");
+        Ok(manifest)
+    }
+}
+
+/// A hash of a whole state.
+pub fn state_id(meta: &StateMeta, tally: Tally) -> u64 {
+    let numbers = [tally.records, tally.bytes, tally.sum].map(u64::to_be_bytes).concat();
+    first_eight(digest(&SHA256, &[numbers, meta.encode_to_vec()].concat()))
+}

@@ -1,0 +1,345 @@
+//! The files of a takeover: the fence with its record, etcd's files moved aside, and the converted states.
+//!
+//! A kill between any two operations leaves a directory that the next start continues with.
+
+use super::decide::{Log, Standing};
+use super::limits::SPACE_FACTOR;
+use crate::backup::create;
+use crate::config::Config;
+use crate::failpoint::failpoint;
+use crate::member::bootstrap::Bootstrap;
+use crate::storage::disk::RealDisk;
+use crate::storage::recovery::folder::{self, is_there};
+use crate::storage::recovery::small::ADVERTISED;
+use crate::storage::recovery::{SNAP_DIR, WAL_DIR, identity, pair};
+use crate::storage::space;
+use anyhow::{Context, Result, bail, ensure};
+use mechi_core::disk::{self, Disk, join};
+use mechi_core::snapshot::manifest::{self, Manifest};
+use mechi_etcd::directory::{DATABASE, WAL};
+use rustix::fs::{Access, FlockOperation, access, flock};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+/// The folder for etcd's files, in the data directory and in that of `--wal-dir`.
+pub(super) const KEPT: &str = "etcd-backup";
+
+/// The folder of the converted states: chunks of snapshots, and a manifest for each state.
+pub(super) const STATES: &str = "unfinished-takeover";
+
+const MEMBER: &str = "member";
+
+/// The first line of the fence.
+const NOTICE: &str = "Mechi takes this member over from etcd. This file keeps etcd from starting: do not delete it.";
+
+/// The name of the fence. etcd 3.4 to 3.7 exit before they open a file if their data directory has it.
+pub(super) fn fence_file() -> &'static str {
+    "proxy"
+}
+
+/// The content of the fence.
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct Record {
+    /// `None` while etcd's files are being moved.
+    pub(super) standing: Option<Standing>,
+    /// Whether the member's own files were complete once.
+    pub(super) is_installed: bool,
+}
+
+impl Record {
+    fn encode(&self) -> Result<String> {
+        let json = serde_json::to_string(self)?;
+        Ok(format!("{NOTICE}\n{json}\n{:08x}\n", crc32c::crc32c(json.as_bytes())))
+    }
+
+    fn decode(text: &str) -> Result<Self> {
+        let [_, json, crc] = text.lines().collect::<Vec<_>>()[..] else { bail!("it is damaged") };
+        ensure!(u32::from_str_radix(crc, 16) == Ok(crc32c::crc32c(json.as_bytes())), "it is damaged");
+        serde_json::from_str(json).context("another version wrote it")
+    }
+}
+
+/// The name of the manifest of a state.
+pub(super) fn state_file(state: u64) -> String {
+    format!("{state:016x}.state")
+}
+
+/// A data directory with its `--wal-dir`.
+#[derive(Clone)]
+pub(super) struct Directory {
+    pub(super) disk: RealDisk,
+}
+
+impl Directory {
+    pub(super) fn new(config: &Config) -> Self {
+        Self { disk: RealDisk::new(&config.data_dir).with_log_in(config.wal_dir.clone()) }
+    }
+
+    pub(super) fn path(&self, name: &str) -> PathBuf {
+        self.disk.root().join(name)
+    }
+
+    pub(super) fn has(&self, name: &str) -> Result<bool> {
+        is_there(&self.path(name))
+    }
+
+    /// Whether `member/` is etcd's.
+    pub(super) fn is_etcds(&self) -> Result<bool> {
+        Ok(self.has(DATABASE)? && !folder::is_own(&self.disk)?)
+    }
+
+    /// The folder of `--wal-dir`, unless that is the usual one, which moves with `member/`.
+    fn separate_wal(&self) -> Option<PathBuf> {
+        Some(self.disk.resolve(WAL_DIR)).filter(|named| pair::place(named) != pair::place(&self.path(WAL)))
+    }
+
+    /// Keeps a second takeover out, without making a file.
+    pub(super) fn lock(&self) -> Result<File> {
+        let shown = self.disk.root().display();
+        let folder = File::open(self.disk.root()).with_context(|| format!("open data directory {shown}"))?;
+        match flock(&folder, FlockOperation::NonBlockingLockExclusive).map_err(io::Error::from) {
+            Err(error) if error.kind() == ErrorKind::WouldBlock => {
+                bail!("data directory {shown} is in use by another process")
+            }
+            locked => locked.map(|()| folder).with_context(|| format!("lock data directory {shown}")),
+        }
+    }
+
+    /// Checks that etcd's files are where the flags say, and can be moved aside.
+    pub(super) fn check(&self) -> Result<()> {
+        let (root, member, wal) = (self.disk.root(), self.path(MEMBER), self.disk.resolve(WAL_DIR));
+        ensure!(
+            folder::has_etcd_wal(&wal)?,
+            "{} holds no WAL of etcd: give the --wal-dir that etcd has",
+            wal.display()
+        );
+        let found = fs::symlink_metadata(&member)?;
+        ensure!(
+            found.is_dir() && found.dev() == fs::metadata(root)?.dev(),
+            "{} is a link or a mount point, and cannot be moved aside: make it a folder of the data directory",
+            member.display()
+        );
+        let folders = [root.to_owned()].into_iter().chain(self.separate_wal());
+        for folder in folders.clone().chain([member]) {
+            access(&folder, Access::WRITE_OK).with_context(|| format!("write to {}", folder.display()))?;
+        }
+        for path in folders.map(|folder| folder.join(KEPT)).chain([self.path(fence_file())]) {
+            ensure!(!is_there(&path)?, "a takeover needs the name {}: move that away", path.display());
+        }
+        Ok(())
+    }
+
+    /// Checks that the disk has room to take `bytes` of data over.
+    pub(super) fn check_space(&self, bytes: u64) -> Result<()> {
+        let (total, free) = space::disk_bytes(self.disk.root()).context("query the disk's free space")?;
+        let needed = bytes.saturating_mul(SPACE_FACTOR).saturating_add(space::part_bytes(total));
+        let free = free.saturating_add(folder::bytes(&self.path(STATES)));
+        ensure!(
+            free >= needed,
+            "a takeover of {} MiB needs {} MiB of free disk space beside etcd's files, and {} has {} MiB: make room, \
+             or compact etcd",
+            bytes >> 20,
+            needed.div_ceil(1 << 20),
+            self.disk.root().display(),
+            free >> 20
+        );
+        Ok(())
+    }
+
+    /// Reads the fence; `None` if there is none.
+    pub(super) fn record(&self) -> Result<Option<Record>> {
+        use ErrorKind::{IsADirectory, NotADirectory, NotFound};
+        let path = self.path(fence_file());
+        let record = match fs::read_to_string(&path) {
+            Err(error) if matches!(error.kind(), NotFound | NotADirectory | IsADirectory) => return Ok(None),
+            text => text.map_err(anyhow::Error::from).and_then(|text| Record::decode(&text)),
+        };
+        record.map(Some).with_context(|| format!("read {}, the record of a takeover from etcd", path.display()))
+    }
+
+    /// Replaces the record; durable when it returns.
+    pub(super) fn store(&self, standing: Option<&Standing>, is_installed: bool) -> Result<()> {
+        let text = Record { standing: standing.cloned(), is_installed }.encode()?;
+        disk::write_atomic(&self.disk, fence_file(), text.as_bytes()).context("write the record of the takeover")
+    }
+
+    /// Makes the directory unusable for etcd, and records `standing`.
+    ///
+    /// - Shape: this process has locked etcd's database since before it read the log.
+    pub(super) fn fence(&self, standing: &Standing) -> Result<()> {
+        self.store(None, false)?;
+        // An etcd that already waits for the lock of its database is past the fence, and must find no WAL.
+        if let Some(wal) = self.separate_wal() {
+            folder::ensure(&self.disk, &wal.join(KEPT), "the folder")?;
+            self.move_wal(&wal, &wal.join(KEPT))?;
+        }
+        folder::ensure(&self.disk, &self.path(KEPT), "the folder")?;
+        self.move_names(self.disk.root(), &self.path(KEPT), [MEMBER.to_owned()])?;
+        failpoint!("takeover_mid_fence");
+        self.store(Some(standing), false)
+    }
+
+    /// Undoes an interrupted [`Self::fence`]. No other member has heard of it.
+    pub(super) fn unfence(&self) -> Result<()> {
+        let remove = |folder: &Path| match fs::remove_dir(folder) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+            removed => removed.with_context(|| format!("remove {}", folder.display())),
+        };
+        if self.has(&join(KEPT, MEMBER))? {
+            self.move_names(&self.path(KEPT), self.disk.root(), [MEMBER.to_owned()])?;
+        }
+        let wal = self.disk.resolve(WAL_DIR);
+        if is_there(&wal.join(KEPT))? {
+            self.move_wal(&wal.join(KEPT), &wal)?;
+            remove(&wal.join(KEPT))?;
+        }
+        // Without its files, etcd or this program would begin an empty member.
+        ensure!(
+            self.has(DATABASE)? && folder::has_etcd_wal(&wal)?,
+            "an interrupted takeover has moved etcd's files to {KEPT}, and they are not found: start with the \
+             --data-dir and --wal-dir that etcd had"
+        );
+        remove(&self.path(KEPT))?;
+        self.disk.sync_path(&wal)?;
+        self.disk.sync_dir("")?;
+        disk::remove(&self.disk, fence_file())?;
+        Ok(self.disk.sync_dir("")?)
+    }
+
+    /// Moves the files of etcd's WAL. Their folder stays, since it may be a mount point.
+    fn move_wal(&self, from: &Path, to: &Path) -> Result<()> {
+        let mut names = RealDisk::new(from).list("")?;
+        let is_spare = |name: &str| name == "0.tmp" || name == "1.tmp";
+        names.retain(|name| name.ends_with(".wal") || name.ends_with(".wal.broken") || is_spare(name));
+        self.move_names(from, to, names)
+    }
+
+    fn move_names(&self, from: &Path, to: &Path, names: impl IntoIterator<Item = String>) -> Result<()> {
+        for name in names {
+            let (old, new) = (from.join(&name), to.join(&name));
+            fs::rename(&old, &new).with_context(|| format!("move {} to {}", old.display(), new.display()))?;
+        }
+        self.disk.sync_path(to)?;
+        Ok(self.disk.sync_path(from)?)
+    }
+
+    /// Whether a state is complete on this disk.
+    pub(super) fn holds(&self, state: u64) -> Result<bool> {
+        self.has(&join(STATES, &state_file(state)))
+    }
+
+    pub(super) fn remove_states(&self) -> Result<()> {
+        match fs::remove_dir_all(self.path(STATES)) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+            removed => removed.with_context(|| format!("remove {}", self.path(STATES).display())),
+        }
+    }
+
+    /// Makes the member's own files: with the state of `log` if `standing` holds it, else without data.
+    pub(super) fn install(&self, config: &Config, standing: &Standing, log: &Log, ids: &Bootstrap) -> Result<()> {
+        if !self.has(identity::PATH)? {
+            let wal = self.disk.resolve(WAL_DIR);
+            ensure!(!folder::has_etcd_wal(&wal)?, "{} holds a WAL of another etcd: correct --wal-dir", wal.display());
+            folder::ensure(&self.disk, &self.path(MEMBER), "the folder")?;
+            folder::ensure(&self.disk, &wal, "the WAL's directory")?;
+            let base = standing.holds(log.state).then_some((log.last.1, log.last.0));
+            match base {
+                Some(_) => self.install_state(log)?,
+                None => disk::ensure_dir(&self.disk, SNAP_DIR)?,
+            }
+            create::begin(&self.disk, &ids.identity, &ids.members, base, log.term)?;
+        }
+        // etcd ignores this flag after its first start, so it may be outdated, and must not be published as a move.
+        let urls: String = config.advertise_peer_urls.iter().map(|url| format!("{url}\n")).collect();
+        disk::write_atomic(&self.disk, ADVERTISED, urls.as_bytes())?;
+        self.remove_states()?;
+        self.store(Some(standing), true)
+    }
+
+    /// Turns the folder of the states into that of the member's snapshots, with one snapshot.
+    fn install_state(&self, log: &Log) -> Result<()> {
+        let name = state_file(log.state);
+        if self.holds(log.state)? {
+            let manifest = Manifest::decode(&disk::read(&self.disk, &join(STATES, &name))?, &name)?;
+            let needed: BTreeSet<_> = manifest.chunks.iter().map(|chunk| chunk.name()).chain([name.clone()]).collect();
+            for other in self.disk.list(STATES)?.iter().filter(|other| !needed.contains(*other)) {
+                fs::remove_file(self.path(STATES).join(other))?;
+            }
+            self.disk.sync_dir(STATES)?;
+            fs::rename(self.path(STATES), self.path(SNAP_DIR))?;
+        }
+        let (old, new) = (join(SNAP_DIR, &name), join(SNAP_DIR, &manifest::name(log.last.1, log.last.0)));
+        if self.has(&old)? {
+            fs::rename(self.path(&old), self.path(&new))?;
+        }
+        ensure!(self.has(&new)?, "{}", self.lost());
+        [SNAP_DIR, MEMBER, ""].into_iter().try_for_each(|folder| Ok(self.disk.sync_dir(folder)?))
+    }
+
+    /// The refusal of a directory that has lost files in the middle of a takeover.
+    pub(super) fn lost(&self) -> String {
+        format!(
+            "data directory {} has lost {} or files in {STATES} during its takeover from etcd: put them back. \
+             {REPLACE}. If no cluster serves, stop all members, and follow `mechi import --help` with the folders \
+             {KEPT}",
+            self.disk.root().display(),
+            fence_file()
+        )
+    }
+}
+
+/// The advice for a member whose files are of no use.
+pub(super) const REPLACE: &str = "If the other members serve as mechi, run `mechictl member replace` for this one, \
+    move its data directory aside, and start it as that command prints";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SAMPLE: &str = r#"{"standing":{"cluster":9,"log":{"member":1,"members":[{"id":1,"name":"a","peer_urls":[],
+        "is_learner":false}],"removed":[4],"last":[2,7],"commit":6,"term":3,"keys":[5,8],"state":77},"stage":"Fenced",
+        "promised":{"round":1,"owner":1},"accepted":null,"decided":null},"is_installed":false}"#;
+
+    #[test]
+    fn a_record_of_the_first_format_is_read_and_a_changed_digit_is_detected() {
+        let json: String = SAMPLE.split_whitespace().collect();
+        let text = format!("{NOTICE}\n{json}\n{:08x}\n", crc32c::crc32c(json.as_bytes()));
+        assert_eq!(Record::decode(&text).unwrap().encode().unwrap(), text);
+        assert!(Record::decode(&text.replace("77", "78")).is_err());
+        assert!(Record::decode("").is_err());
+    }
+
+    #[test]
+    fn a_fence_that_was_interrupted_after_any_move_is_undone() {
+        let files = ["wal/0-0.wal", "wal/1-9.wal", "data/member"];
+        for moved in 0..=files.len() {
+            let home = tempfile::tempdir().unwrap();
+            let at = |name: &str| home.path().join(name);
+            let disk = RealDisk::new(at("data")).with_log_in(Some(at("wal")));
+            let directory = Directory { disk };
+            ["wal", "data/member/snap"].iter().for_each(|folder| fs::create_dir_all(at(folder)).unwrap());
+            [files[0], files[1], "data/member/snap/db"].iter().for_each(|file| fs::write(at(file), "").unwrap());
+            directory.store(None, false).unwrap();
+            for file in &files[..moved] {
+                let (folder, name) = file.split_once('/').unwrap();
+                fs::create_dir_all(at(folder).join(KEPT)).unwrap();
+                fs::rename(at(file), at(folder).join(KEPT).join(name)).unwrap();
+            }
+            directory.unfence().unwrap();
+            directory.check().unwrap();
+            assert!(files.iter().all(|file| at(file).exists()), "{moved}");
+        }
+    }
+
+    #[test]
+    fn data_that_does_not_fit_three_times_is_refused_with_both_figures() {
+        let home = tempfile::tempdir().unwrap();
+        let directory = Directory { disk: RealDisk::new(home.path()) };
+        let refusal = directory.check_space(space::disk_bytes(home.path()).unwrap().0 / 2).unwrap_err().to_string();
+        assert!(refusal.contains("MiB of free disk space") && refusal.contains("make room"), "{refusal}");
+    }
+}

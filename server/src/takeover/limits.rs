@@ -1,0 +1,27 @@
+//! The bounds and intervals of a takeover.
+
+use std::time::Duration;
+
+/// Bytes of a fetched file; a larger one fails the attempt.
+pub(super) const FILE_BYTES_MAX: usize = mechi_core::limits::STATE_BYTES_MAX;
+
+/// The time for one file; then the attempt fails, and the next one keeps the files that are complete.
+pub(super) const FILE_TIME_MAX: Duration = Duration::from_secs(30);
+
+/// Files that are fetched at once.
+pub(super) const FETCHES_MAX: usize = 4;
+
+/// The free disk space that a takeover needs, as a multiple of the data: two snapshots, or one and the database.
+pub(super) const SPACE_FACTOR: u64 = 3;
+
+/// The time between two questions to a peer.
+pub(super) const ASK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The same once that peer has converted its data, and the time between two steps of this member.
+pub(super) const STEP_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The time after which an unchanged state is logged again.
+pub(super) const REPEAT_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The time that open requests get before the listeners are bound again for the member.
+pub(super) const CLOSE_TIME_MAX: Duration = Duration::from_secs(3);

@@ -1,0 +1,204 @@
+//! Asks the other members for their standings and states over HTTP on their peer URLs, and answers them.
+
+use super::decide::{Log, Stage, Standing};
+use super::directory::{Directory, STATES, state_file};
+use super::limits::{ASK_INTERVAL, FETCHES_MAX, FILE_BYTES_MAX, FILE_TIME_MAX, STEP_INTERVAL};
+use crate::api::current::CurrentMember;
+use crate::backup::stopped::state_id;
+use crate::config::Config;
+use crate::config::urls::Url;
+use crate::limits::KNOWN_ANSWER_BYTES_MAX;
+use crate::member::cluster;
+use crate::member::survey::{self, Found, IS_ETCDS};
+use crate::peer::Transport;
+use crate::storage::recovery::identity::Identity;
+use crate::tls::Tls;
+use anyhow::{Context, Result, anyhow, ensure};
+use axum::Router;
+use axum::extract::Path;
+use axum::response::{IntoResponse, Response};
+use axum::routing::get;
+use bytes::Bytes;
+use futures_util::future::join_all;
+use futures_util::{StreamExt, stream};
+use http::{HeaderMap, StatusCode, header};
+use mechi_core::disk::{self, join};
+use mechi_core::snapshot::chunk::{self, Chunk};
+use mechi_core::snapshot::manifest::Manifest;
+use mechi_proto::etcdserverpb as pb;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::task::spawn_blocking;
+use tokio::time::{sleep, timeout};
+
+/// The path of a member's [`Answer`]; below it are the files of its states.
+const PATH: &str = "/mechi/takeover";
+
+/// The host in the requests of members. A web page cannot make a browser send it to this port.
+const HOST: &str = "peer";
+
+/// What a member answers.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Answer {
+    pub(super) standing: Standing,
+    /// The members that have run as Mechi; known only to one that has opened its own files.
+    pub(super) started: Option<Vec<u64>>,
+}
+
+/// The newest answer from each peer URL, or why there is none; with the member that is expected there.
+pub(super) type Heard = BTreeMap<(u64, Url), Result<Answer, String>>;
+
+/// The routes of the peer URLs during a takeover. etcd's requests get 404: it takes 403 for its removal.
+pub(super) fn router(directory: &Directory, own: Arc<Mutex<Option<Standing>>>) -> Router {
+    let folder = directory.path(STATES);
+    let file = move |Path(name): Path<String>, headers: HeaderMap| async move {
+        let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-.".contains(&byte));
+        if !is_plain || headers.get(header::HOST).is_none_or(|host| host != HOST) {
+            return Err(StatusCode::NOT_FOUND);
+        }
+        let read = spawn_blocking(move || std::fs::read(folder.join(name))).await;
+        read.ok().and_then(Result::ok).ok_or(StatusCode::NOT_FOUND)
+    };
+    let standing = move || async move {
+        let standing = own.lock().clone();
+        standing.map(|standing| json(&Answer { standing, started: None })).ok_or(StatusCode::SERVICE_UNAVAILABLE)
+    };
+    Router::new()
+        .route(PATH, get(standing))
+        .route(&format!("{PATH}/{{name}}"), get(file))
+        .route(cluster::PATH, get(|| async { StatusCode::from_u16(IS_ETCDS).expect("it has three digits") }))
+}
+
+/// The peer route of a member that has taken over from etcd, where late members learn the decision.
+pub fn announce(config: &Config, current: &CurrentMember) -> Router {
+    let directory = Directory::new(config);
+    let standing = directory.record().ok().flatten().and_then(|record| record.standing);
+    let owner = Identity::load(&directory.disk).ok().flatten().map(|owner| (owner.cluster_id, owner.member_id));
+    let Some(standing) = standing.filter(|it| owner == Some((it.cluster, it.log.member))) else { return Router::new() };
+    let info = current.for_http().cluster;
+    current.set_not_new();
+    let decision = move || async move {
+        let info = info().ok();
+        if info.as_ref().is_some_and(|info| info.cluster_id != standing.cluster) {
+            return Err(StatusCode::NOT_FOUND);
+        }
+        let started = info.map(|info| info.members.iter().filter(|it| it.boot > 0).map(|it| it.id).collect());
+        Ok(json(&Answer { standing, started }))
+    };
+    Router::new().route(PATH, get(decision))
+}
+
+fn json(answer: &Answer) -> Response {
+    let text = serde_json::to_string(answer).expect("it has no map");
+    ([(header::CONTENT_TYPE, "application/json")], text).into_response()
+}
+
+/// The client side.
+#[derive(Clone)]
+pub(super) struct Asker {
+    pub(super) config: Arc<Config>,
+    pub(super) tls: Option<Arc<Tls>>,
+}
+
+impl Asker {
+    /// Keeps `heard` up to date for the other members of `log`; never ends if there is one.
+    pub(super) async fn listen(self, log: Log, heard: Arc<Mutex<Heard>>) {
+        let named = self.config.initial_cluster.clone().unwrap_or_default();
+        let mut places = Vec::new();
+        for seat in log.members.iter().filter(|seat| seat.id != log.member) {
+            let listed = seat.peer_urls.iter().filter_map(|url| Url::parse(url).ok());
+            places.extend(listed.chain(named.get(&seat.name).into_iter().flatten().cloned()).map(|url| (seat.id, url)));
+        }
+        places.sort();
+        places.dedup();
+        if let Some(tls) = &self.tls {
+            tls.set_members(places.iter().map(|(_, url)| url));
+        }
+        let follow = |place: (u64, Url)| {
+            let (asker, heard) = (&self, &heard);
+            async move {
+                let mut stranger = None;
+                loop {
+                    let answer = asker.ask(&place.1, &mut stranger).await;
+                    let is_near = |it: &Answer| it.standing.stage >= Stage::Converted && it.standing.decided.is_none();
+                    let interval = if answer.as_ref().is_ok_and(is_near) { STEP_INTERVAL } else { ASK_INTERVAL };
+                    heard.lock().insert(place.clone(), answer);
+                    sleep(interval).await;
+                }
+            }
+        };
+        join_all(places.into_iter().map(follow)).await;
+    }
+
+    /// Asks once. `stranger` remembers what runs at a URL that knows of no takeover.
+    async fn ask(&self, url: &Url, stranger: &mut Option<&'static str>) -> Result<Answer, String> {
+        let (known, patience) = (stranger.take(), self.transport().timeouts.first_response(url));
+        match self.get(url, PATH, KNOWN_ANSWER_BYTES_MAX, patience).await.map_err(|why| format!("{why:#}"))? {
+            (200, body) => serde_json::from_slice(&body).map_err(|why| format!("its response cannot be read: {why}")),
+            (503, _) => Err("it reads etcd's files".into()),
+            (404, _) => {
+                *stranger = if known.is_some() { known } else { self.identify(url).await };
+                Err(stranger.unwrap_or("it knows of no takeover").into())
+            }
+            (code, _) => Err(format!("it responds with status {code}")),
+        }
+    }
+
+    async fn identify(&self, url: &Url) -> Option<&'static str> {
+        let member = pb::Member::default();
+        match survey::survey([(&member, vec![url.clone()])], &self.config, self.tls.as_deref()).await.pop()?.found {
+            Found::Etcd => Some("an etcd runs there"),
+            Found::Failed(_) => None,
+            _ => Some("a mechi runs there that has not taken over from etcd"),
+        }
+    }
+
+    /// Copies a state from the member at `url`, without the chunks that are here already. Its manifest comes last.
+    pub(super) async fn fetch(&self, url: &Url, state: u64, to: &Directory, progress: impl Fn(u64, u64)) -> Result<()> {
+        let name = state_file(state);
+        let bytes = self.file(url, &name).await?;
+        let manifest = Manifest::decode(&bytes, &name)?;
+        ensure!(state_id(&manifest.meta, manifest.tally) == state, "{name} has another state");
+        let copy = |chunk: Chunk| async move {
+            let (disk, path) = (to.disk.clone(), join(STATES, &chunk.name()));
+            if !to.has(&path)? {
+                let file = self.file(url, &chunk.name()).await?;
+                chunk::check(&chunk, &file, &path)?;
+                spawn_blocking(move || disk::write_atomic(&disk, &path, &file)).await??;
+            }
+            anyhow::Ok(())
+        };
+        let mut copies = stream::iter(manifest.chunks.iter().copied()).map(copy).buffer_unordered(FETCHES_MAX);
+        let mut done = 0;
+        while let Some(copied) = copies.next().await {
+            copied?;
+            done += 1;
+            progress(done, manifest.chunks.len() as u64);
+        }
+        Ok(disk::write_atomic(&to.disk, &join(STATES, &name), &bytes)?)
+    }
+
+    async fn file(&self, url: &Url, name: &str) -> Result<Bytes> {
+        let (code, body) = self.get(url, &format!("{PATH}/{name}"), FILE_BYTES_MAX, FILE_TIME_MAX).await?;
+        ensure!(code == 200, "it responds with status {code} for {name}");
+        Ok(body)
+    }
+
+    async fn get(&self, url: &Url, path: &str, bytes_max: usize, patience: Duration) -> Result<(u16, Bytes)> {
+        let stream = self.transport().dial(url, b"http/1.1").await.map_err(|error| match error.kind() {
+            ErrorKind::ConnectionRefused => anyhow!("connection refused"),
+            _ => error.into(),
+        })?;
+        let response = mechi_net::http::send(stream, mechi_net::http::request(HOST, path), String::new(), bytes_max);
+        let response = timeout(patience, response).await.ok();
+        response.with_context(|| format!("no response within {patience:?}"))?.map_err(anyhow::Error::from_boxed)
+    }
+
+    fn transport(&self) -> Transport<'_> {
+        Transport::brief(&self.config, self.tls.as_deref())
+    }
+}

@@ -1,0 +1,72 @@
+//! What an operator sees of a takeover: one sentence, in the log and in the responses to health probes.
+
+use super::limits::{ASK_INTERVAL, REPEAT_INTERVAL};
+use axum::Router;
+use axum::body::Body;
+use axum::extract::Request;
+use axum::middleware::{Next, from_fn};
+use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
+use futures_util::stream;
+use http::StatusCode;
+use parking_lot::Mutex;
+use std::io;
+use std::sync::Arc;
+use tokio::time::{Instant, sleep};
+
+/// What the member does or waits for.
+#[derive(Clone, Default)]
+pub(super) struct Report(Arc<Mutex<String>>);
+
+impl Report {
+    pub(super) fn set(&self, state: String) {
+        *self.0.lock() = state;
+    }
+
+    /// Sets the progress of some `work`, in steps of a tenth.
+    pub(super) fn progress(&self, work: &str, done: u64, all: u64) {
+        self.set(format!("{work}: {}%", done * 10 / all.max(1) * 10));
+    }
+
+    /// Logs the state when it changes, and from time to time; never ends.
+    pub(super) async fn log(self) {
+        let mut last = (String::new(), Instant::now());
+        loop {
+            let state = self.0.lock().clone();
+            if state != last.0 || last.1.elapsed() >= REPEAT_INTERVAL {
+                tracing::info!(state, "takeover from etcd");
+                last = (state, Instant::now());
+            }
+            sleep(ASK_INTERVAL).await;
+        }
+    }
+
+    /// Wraps the `routes` of a member that is not open yet.
+    pub(super) fn around(&self, routes: Router) -> Router {
+        let report = self.clone();
+        routes.layer(from_fn(move |request: Request, next: Next| report.clone().answer(request, next)))
+    }
+
+    async fn answer(self, request: Request, next: Next) -> Response {
+        let route = request.uri().path().split('/').nth(1).unwrap_or_default().to_owned();
+        if !["health", "livez", "readyz", "metrics"].contains(&route.as_str()) {
+            // A failing body closes the connection. Clients of the gateway stay with an endpoint that responds at all.
+            return Body::from_stream(stream::iter([Err::<Bytes, _>(io::Error::other("not served"))])).into_response();
+        }
+        // kubeadm's liveness probe before etcd had `/livez`.
+        let is_liveness = request.uri().query().unwrap_or_default().split('&').any(|it| it == "serializable=true");
+        let response = next.run(request).await;
+        if response.status() != StatusCode::SERVICE_UNAVAILABLE {
+            return response;
+        }
+        let state = self.0.lock().clone();
+        let body = match route.as_str() {
+            "health" if is_liveness => return r#"{"health":"true","reason":""}"#.into_response(),
+            "health" => {
+                serde_json::json!({"health": "false", "reason": format!("takeover from etcd: {state}")}).to_string()
+            }
+            _ => format!("[-]takeover failed: {state}"),
+        };
+        (StatusCode::SERVICE_UNAVAILABLE, body + "\n").into_response()
+    }
+}

@@ -1,0 +1,87 @@
+//! What a takeover refuses, before it changes anything.
+
+use super::*;
+
+/// Starts Mechi on a member, where it must fail with `reason` and change nothing.
+fn assert_refused(site: &mut Site, place: usize, reason: &str) {
+    site.members[place].kill().expect("it ends");
+    let files = listing(&site.members[place].data_dir());
+    site.run_mechi(place);
+    assert!(site.failure(place).contains(reason), "{}", site.members[place].log());
+    assert_eq!(listing(&site.members[place].data_dir()), files);
+}
+
+/// Runs `mechi config` on a member's directory; returns whether it succeeds, and its warnings and errors.
+fn config(member: &Server, flags: &[&str]) -> (bool, String) {
+    let mut command = Command::new(oracle::mechi());
+    let done = command.arg("config").arg("--data-dir").arg(member.data_dir()).args(flags).output().expect("it starts");
+    (done.status.success(), String::from_utf8_lossy(&done.stderr).into_owned())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn wrong_flags_and_a_running_etcd_are_refused_and_mechi_config_tells_beforehand() {
+    let mut site = Site::new(etcd_3_7("etcd"), 3, &["--wal-dir={home}/wal"]).found().await;
+    let (first, flags) = (&site.members[0], site.members[0].flags.clone());
+    let wal = flags[1].as_str();
+    for (given, is_right, said) in [
+        (&[wal][..], true, "is etcd's: a start takes this member over"),
+        (&[], false, "give the --wal-dir that etcd has"),
+        (&[wal, "--force-new-cluster"], false, "--force-new-cluster does not act"),
+    ] {
+        let (is_accepted, text) = config(first, given);
+        assert!(is_accepted == is_right && text.contains(said), "{given:?}: {text}");
+    }
+    let beside =
+        Server::at(Kind::Mechi, site.home.path(), &[wal, &format!("--data-dir={}", first.data_dir().display())]);
+    beside.spawn().expect_err("etcd runs");
+    assert!(beside.log().contains("an etcd runs on data directory"), "{}", beside.log());
+
+    let foreign = format!("--initial-advertise-peer-urls={}", site.peer_url(1));
+    for (given, reason) in [
+        (&[][..], "holds no WAL of etcd"),
+        (&[wal, "--force-new-cluster"], "start without it"),
+        (&[wal, &foreign], "belongs to member"),
+    ] {
+        site.members[0].flags = given.iter().map(ToString::to_string).collect();
+        assert_refused(&mut site, 0, reason);
+    }
+    site.members[0].flags = flags;
+    site.run_etcd(0);
+    assert_eq!(site.value(0, "k").await.as_deref(), Some("v"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_empty_member_and_an_old_copy_of_etcds_directory_are_refused() {
+    let mut site = Site::new(oracle::etcd(), 3, &[]).found().await;
+    site.run_mechi(0);
+    site.waits(0, "waits for 1 more").await;
+    site.members[1..].iter().for_each(|member| drop(member.kill().expect("it ends")));
+    let (data, aside) = (site.members[1].data_dir(), site.members[1].home.join("aside"));
+    fs::rename(&data, &aside).expect("moved");
+    fs::create_dir(&data).expect("made");
+    assert_refused(&mut site, 1, "replace the program on each member in turn");
+    fs::rename(&aside, &data).expect("moved");
+
+    site.run_mechi(1);
+    site.put(1, "k", "mechi's").await;
+    site.put(0, "k", "mechi's").await;
+    site.members[1].kill().expect("it ends");
+    fs::rename(data.join("member"), &aside).expect("moved");
+    fs::rename(data.join("etcd-backup/member"), data.join("member")).expect("moved");
+    assert_refused(&mut site, 1, "etcd's files were put back");
+    fs::remove_file(data.join("proxy")).expect("removed");
+    fs::remove_dir(data.join("etcd-backup")).expect("removed");
+    assert_refused(&mut site, 1, "has already run as mechi");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn members_that_were_restored_from_different_snapshots_wait() {
+    let (source, mut site) = (Site::new(oracle::etcd(), 1, &[]).found().await, Site::new(etcd_3_7("etcd"), 3, &[]));
+    for (place, value) in ["one", "other"].into_iter().enumerate() {
+        source.put(0, "k", value).await;
+        restore(&source.members[0], &site, place, &[]);
+        site.run_mechi(place);
+    }
+    site.waits(0, "it has other data at the same log position").await;
+    assert!(site.members[..2].iter().all(|member| !member.data_dir().join("proxy").exists()));
+}
