@@ -30,7 +30,7 @@ const CRC: i64 = 4;
 const SNAPSHOT: i64 = 5;
 
 /// The term of the entries and the snapshot with which a restore begins a WAL. No leader has it.
-const RESTORE_TERM: u64 = 1;
+pub const RESTORE_TERM: u64 = 1;
 
 /// What a WAL says.
 #[derive(Debug, Default, PartialEq)]

@@ -59,7 +59,8 @@ impl Tail {
         let (member, cluster) = (wal.owner.member_id, wal.owner.cluster_id);
         let foreign = format!("it is of member {member:x} of cluster {cluster:x}, and does not belong to the database");
         ensure!(wal.last >= installed, "it ends at entry {}, before the database's entry {installed}", wal.last);
-        // etcd 3.4 stores no term.
+        // etcd 3.4 stores no term, and its restore leaves that of a later version's snapshot.
+        let term = if wal.is_restored && wal.term_at(index) == Some(wal::RESTORE_TERM) { 0 } else { term };
         if let Some(found) = wal.term_at(index).filter(|_| term != 0) {
             ensure!(found == term, "{foreign}: its entry {index} has term {found}, the database's has term {term}");
         }

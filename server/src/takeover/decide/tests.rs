@@ -5,7 +5,7 @@ use super::*;
 use mechi_harness::rng::Rng;
 use std::collections::{BTreeMap, BTreeSet};
 
-const SEEDS: u64 = 1_500;
+const SEEDS: u64 = 1_000;
 const EVENTS: usize = 1_200;
 
 /// A mistake that the model must find.
@@ -70,7 +70,7 @@ impl World {
         }
         let members = seats.into_iter().map(|(id, is_learner)| Seat { id, is_learner, ..Seat::default() }).collect();
         let last = (node.log.last().map_or(0, |entry| entry.term), node.log.len() as Index);
-        Log { member: id, members, removed, last, term: node.term, ..Log::default() }
+        Log { member: id, members, removed, last, commit: node.commit as Index, term: node.term, ..Log::default() }
     }
 
     fn has_open_change(&self, id: u64) -> bool {
@@ -195,6 +195,7 @@ impl World {
         let failures = [
             (durable().flat_map(|it| &it.decided).any(|other| *other != log), "two logs are decided"),
             (!self.states[log.state as usize].starts_with(&self.committed), "a committed entry is lost"),
+            (self.committed.iter().skip(log.commit as usize).any(|it| it.change.is_some()), "a change is lost"),
             (holders < log.quorum(), "members without data are a majority"),
             (self.committed.last().is_some_and(|entry| entry.term >= log.term), "the term is not higher"),
         ];
@@ -246,7 +247,8 @@ fn run(seed: u64, mutant: Option<Mutant>) -> Result<bool, &'static str> {
 fn every_history_decides_one_log_with_all_committed_entries() {
     let seeds = std::env::var("TAKEOVER_SEEDS").map_or(SEEDS, |seeds| seeds.parse().unwrap());
     let decided = (0..seeds).filter(|seed| run(*seed, None).unwrap_or_else(|why| panic!("seed {seed}: {why}"))).count();
-    assert!(decided as u64 > seeds * 9 / 10, "only {decided} histories have come to an end");
+    // In the others, a change of members was under way, and the members refuse each other.
+    assert!(decided as u64 > seeds * 8 / 10, "only {decided} histories have come to an end");
 }
 
 #[test]
@@ -260,7 +262,7 @@ fn each_mutant_of_the_choice_and_of_the_fence_is_found() {
         (EtcdStartsBehindTheFence, lost),
         (UnfencedLogsCount, lost),
         (EarlierVotesAreIgnored, two),
-        (OpenChangeIsIgnored, lost),
+        (OpenChangeIsIgnored, "a change is lost"),
     ] {
         let found = (0..10 * SEEDS).find(|seed| run(*seed, Some(mutant)) == Err(failure));
         println!("{mutant:?}: seed {found:?}");

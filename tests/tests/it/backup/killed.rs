@@ -239,7 +239,9 @@ async fn the_directory_of_a_killed_etcd_is_imported_with_every_acknowledged_writ
     let mut behind = 0;
     for round in 0..3 {
         let home = tempfile::tempdir().expect("a folder");
-        let etcd = Server::at(Kind::Etcd, home.path(), &[]);
+        let mut etcd = Server::at(Kind::Etcd, home.path(), &[]);
+        // A single member of etcd 3.5.1 may acknowledge a write before its WAL has it.
+        etcd.program = Some(oracle::etcd_3_7("etcd"));
         etcd.spawn().expect("etcd starts");
         let refused = Command::new(oracle::mechi()).arg("import").arg(etcd.data_dir()).output().expect("it starts");
         assert!(String::from_utf8_lossy(&refused.stderr).contains("an etcd runs on"), "{refused:?}");

@@ -63,7 +63,9 @@ fn restore(source: &Server, site: &Site, place: usize, flags: &[&str]) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_killed_single_member_of_each_version_starts_and_no_etcd_starts_there_again() {
-    for (etcd, flags) in versions().into_iter().zip([&["--wal-dir={home}/wal"][..], &[], &["--wal-dir={home}/data"]]) {
+    for (etcd, flags) in
+        versions().into_iter().zip([&["--wal-dir={home}/wal"][..], &[], &["--wal-dir={home}/data/member/wal"]])
+    {
         let mut site = Site::new(etcd, 1, flags).found().await;
         fill(&site).await;
         let (before, status) = (site.facts(0).await, site.status(0).await);
@@ -221,7 +223,7 @@ async fn members_that_caught_up_by_a_snapshot_take_over() {
         futures_util::future::join_all(writers).await;
         site.run_etcd(0);
         let before = site.facts(0).await;
-        site.members[0].log_with("incoming snapshot");
+        site.members[0].log_with("database snapshot");
         site.run_mechi(0);
         site.run_mechi(2);
         assert_kept(site.facts(0).await, &before);

@@ -55,7 +55,7 @@ async fn an_empty_member_and_an_old_copy_of_etcds_directory_are_refused() {
     let mut site = Site::new(oracle::etcd(), 3, &[]).found().await;
     site.run_mechi(0);
     site.waits(0, "waits for 1 more").await;
-    site.members[1..].iter().for_each(|member| drop(member.kill().expect("it ends")));
+    site.members[1..].iter().for_each(|member| assert!(member.kill().expect("it ends")));
     let (data, aside) = (site.members[1].data_dir(), site.members[1].home.join("aside"));
     fs::rename(&data, &aside).expect("moved");
     fs::create_dir(&data).expect("made");
