@@ -3,6 +3,7 @@
 pub mod arguments;
 pub mod duration;
 pub mod encoding;
+pub mod moment;
 pub mod number;
 pub mod quote;
 pub mod yaml;
