@@ -5,6 +5,7 @@ use crate::client::{Client, calls};
 use crate::error::Error;
 use bytes::Bytes;
 use mechi_proto::mechi::v1::{HistoryRequest, HistoryResponse, JoinTokenRequest, JoinTokenResponse};
+use mechi_proto::mechi::v1::{RevisionsRequest, RevisionsResponse};
 use mechi_proto::{authpb, etcdserverpb as pb, health, v3electionpb as election, v3lockpb as lock};
 use tonic::Streaming;
 
@@ -83,6 +84,11 @@ calls! {
 calls! {
     /// Reads the user and the time of each change of a key that no compaction has removed.
     Read history(key: Bytes) = audit.history(HistoryRequest { key }) -> HistoryResponse;
+
+    /// Reads which revisions up to `revision` (0: the current one) changed these keys, by whom and when. The response
+    /// covers the newest of them, and says where to go on.
+    Read revisions(keys: crate::Keys, revision: i64) =
+        audit.revisions(RevisionsRequest { key: keys.key, range_end: keys.end, revision }) -> RevisionsResponse;
 
     /// Creates a token with which `mechi join` adds one machine within `ttl` seconds.
     Write join_token(ttl: i64) = membership.join_token(JoinTokenRequest { ttl }) -> JoinTokenResponse;

@@ -48,11 +48,21 @@ pub const TOKEN_BYTES_MAX: usize = 16 << 10;
 /// again.
 pub const TOKENS_MAX: usize = 65_536;
 
-/// Snapshots that clients are sent at once, each with up to 32 MiB of memory; more are refused.
+/// Snapshots that clients are sent at once, each with 24 bytes for each version and up to 32 MiB more; further ones are
+/// refused.
 pub const EXPORTS_MAX: usize = 4;
 
-/// Attempts to make an export, if its snapshot is replaced or damaged.
-pub const EXPORT_ATTEMPTS_MAX: usize = 4;
+/// Bytes of values, and of the WAL, that `mechi export` keeps in memory; the others wait on disk.
+pub const EXPORT_RESIDENT_BYTES_MAX: u64 = 64 << 20;
+
+/// Time between two lines of progress of `mechi export`.
+pub const EXPORT_PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Revisions that one call of `Audit.Revisions` looks at; the client asks again for older ones.
+pub const HISTORY_REVISIONS_MAX: i64 = 10_000;
+
+/// Bytes of a key in its response; the rest is cut.
+pub const HISTORY_KEY_BYTES_MAX: usize = 256;
 
 /// Bytes of records that an export turns into pages at once; the record that crosses it still belongs to the part.
 pub const EXPORT_PART_BYTES: usize = 1 << 20;

@@ -237,7 +237,24 @@ impl Run<'_> {
             tokio::spawn(watch_disk(handle.clone())).abort_handle(),
             tokio::spawn(look(member.space.clone(), handle.clone(), refresh)).abort_handle(),
         ];
+        let server = self.server(&handle, true);
+        let backups = async {
+            handle.leaderless().await;
+            if !handle.members().is_empty() {
+                tracing::warn!("until this member finds a quorum, it serves only `snapshot save`");
+                serve_clients(
+                    &self.current,
+                    server,
+                    &mut self.listeners,
+                    &self.shared,
+                    self.config,
+                    &self.around.metrics,
+                );
+            }
+            std::future::pending().await
+        };
         let settled = tokio::select! {
+            never = backups => never,
             settled = self.bootstrap.settle(&handle, self.config) => {
                 settled.context("begin the cluster")?;
                 member.guard_advertised();
@@ -283,8 +300,9 @@ impl Run<'_> {
         })
     }
 
-    fn serve(&mut self, handle: &MemberHandle) {
+    fn server(&self, handle: &MemberHandle, only_backups: bool) -> grpc::Server {
         let options = grpc::Options {
+            only_backups,
             max_request_bytes: self.config.max_request_bytes,
             max_txn_ops: self.config.max_txn_ops,
             requires_authentication: self.config.requires_authentication,
@@ -293,10 +311,13 @@ impl Run<'_> {
                 u64::try_from(self.config.election_timeout.as_millis()).unwrap_or(u64::MAX),
             ),
         };
+        grpc::Server { member: handle.clone(), options, traces: self.traces.clone() }
+    }
+
+    fn serve(&mut self, handle: &MemberHandle) {
         self.has_served = true;
-        self.current.serve(grpc::Server { member: handle.clone(), options, traces: self.traces.clone() });
-        let service = grpc::Service::new(self.current.clone(), &self.around.metrics);
-        self.listeners.serve_clients(&self.shared, &http::gateway::router(service.clone(), self.config), service);
+        let server = self.server(handle, false);
+        serve_clients(&self.current, server, &mut self.listeners, &self.shared, self.config, &self.around.metrics);
         tracing::info!(addresses = self.listeners.client_addresses().join(","), "ready to serve client requests");
     }
 
@@ -348,6 +369,20 @@ impl Run<'_> {
             }
         }
     }
+}
+
+/// Serves clients with `server` from now on.
+fn serve_clients(
+    current: &CurrentMember,
+    server: grpc::Server,
+    listeners: &mut Listeners,
+    shared: &http::Shared,
+    config: &Config,
+    metrics: &Metrics,
+) {
+    current.serve(server);
+    let service = grpc::Service::new(current.clone(), metrics);
+    listeners.serve_clients(shared, &http::gateway::router(service.clone(), config), service);
 }
 
 /// Starts this program again in this process, with the same arguments; returns only if that fails.

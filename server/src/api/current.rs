@@ -145,6 +145,10 @@ impl CurrentMember {
             status: Arc::new(move || status.handle().map(|handle| handle.status()).unwrap_or_default()),
             read: Arc::new(move |serializable| {
                 let handle = read.handle();
+                // A member is not ready before it serves all calls, although it may know a leader by now.
+                if !serializable && read.server().is_some_and(|server| server.options.only_backups) {
+                    return Box::pin(async { Err(Error::NoLeader) });
+                }
                 Box::pin(async move { handle.ok_or(Error::Stopped)?.check_read(serializable).await })
             }),
             is_starting: Arc::new(move || {

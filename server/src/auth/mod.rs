@@ -34,6 +34,9 @@ const TOKEN_LETTERS: usize = 16;
 /// How long a signed token without an end is remembered; then it is verified again.
 const REMEMBERED: Duration = Duration::from_secs(3600);
 
+/// How long a token for backups is valid.
+const BACKUP_TOKEN_TTL: Duration = Duration::from_secs(300);
+
 /// The credentials of a call.
 #[derive(Clone, Debug, Default)]
 pub struct Credentials {
@@ -82,6 +85,8 @@ pub struct Authenticator {
     kind: Kind,
     /// The known proofs.
     pub tokens: Tokens,
+    /// Tokens that no log has granted; they are good for snapshots of this member only.
+    backup_tokens: Tokens,
     /// Hashes and checks passwords.
     pub passwords: Passwords,
 }
@@ -122,7 +127,7 @@ impl Authenticator {
             (AuthToken::Simple, _) => Kind::Simple,
             (AuthToken::None | AuthToken::Jwt(_), _) => Kind::None,
         };
-        Self { kind, tokens: Tokens::new(ttl), passwords: Passwords::new(bcrypt_cost) }
+        Self { kind, tokens: Tokens::new(ttl), backup_tokens: Tokens::new(ttl), passwords: Passwords::new(bcrypt_cost) }
     }
 
     /// Finds the user of a call; `revision` is the auth revision now.
@@ -149,6 +154,19 @@ impl Authenticator {
                 caller.map_or(Found::Invalid, Found::Caller)
             }
         }
+    }
+
+    /// Makes a token for backups from a random part. Its index is never applied, so any other call with it fails like
+    /// all calls without a quorum, and then as invalid.
+    pub fn grant_for_backups(&self, random: &str, user: &str, revision: u64) -> String {
+        let token = format!("{random}.{}", u64::MAX);
+        self.backup_tokens.remember(hash(token.as_bytes()), user.into(), revision, BACKUP_TOKEN_TTL);
+        token
+    }
+
+    /// The user of a token for backups; `revision` is the auth revision now.
+    pub fn backup_user(&self, credentials: &Credentials, revision: u64) -> Option<Caller> {
+        self.backup_tokens.find(&hash(credentials.token()?.as_bytes()), revision)
     }
 
     fn remember(&self, hash: Hash, Proof { user, revision, rest }: Proof) -> Option<Caller> {
@@ -194,7 +212,7 @@ mod tests {
 
     fn simple() -> Authenticator {
         let (tokens, passwords) = (Tokens::new(Duration::from_secs(300)), Passwords::new(4));
-        Authenticator { kind: Kind::Simple, tokens, passwords }
+        Authenticator { kind: Kind::Simple, tokens, backup_tokens: Tokens::new(Duration::ZERO), passwords }
     }
 
     fn credentials(headers: &[(&'static str, &'static str)], certified: Option<&str>) -> Credentials {

@@ -1,32 +1,28 @@
-//! A snapshot as etcd's database, made part by part as a client takes it.
+//! A state as etcd's snapshot, made part by part as a client or a file takes it.
 
 use super::buckets;
-use crate::keeper::Keeper;
 use crate::limits::EXPORT_PART_BYTES;
-use crate::storage::disk::RealDisk;
-use crate::storage::pins::Held;
-use crate::storage::recovery::SNAP_DIR;
-use anyhow::Result;
+use anyhow::{Context, Result, ensure};
 use mechi_bulk::give_way;
-use mechi_core::outcome::Fatal;
-use mechi_core::snapshot::manifest::Manifest;
-use mechi_core::snapshot::read_chunk;
-use mechi_core::store::entry::Entry;
+use mechi_core::store::entry::{Entry, Summary};
 use mechi_etcd::database::{Layout, Writer};
-use mechi_etcd::schema::{self, Revision};
-use mechi_etcd::snapshot::Sum;
-use std::sync::Arc;
-use tokio::sync::OwnedSemaphorePermit;
+use mechi_etcd::schema;
+use mechi_etcd::snapshot::{Check, Sum};
+use mechi_proto::mechipb::StateMeta;
+use std::fs::{self, File, OpenOptions};
+use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
 
-/// A snapshot in etcd's form. Its first bytes say how many there are, so all pages are measured before the first is made.
-pub struct Export {
-    pass: Pass,
+/// A snapshot in etcd's form. Its first bytes say how many there are, so all pages are measured before the first is
+/// made.
+pub struct Export<E> {
+    meta: StateMeta,
+    entries: E,
     layout: Layout,
     writer: Writer,
     sum: Sum,
     next: Next,
-    /// Pins the snapshot's files and holds one export permit.
-    _kept: (Held, Arc<OwnedSemaphorePermit>),
 }
 
 /// What comes next.
@@ -37,22 +33,20 @@ enum Next {
     Nothing,
 }
 
-impl Export {
+impl<E: Iterator<Item = Result<Entry>>> Export<E> {
     /// Measures the database.
-    pub(super) fn new(
-        disk: RealDisk,
-        keeper: Arc<Keeper>,
-        manifest: Manifest,
-        kept: (Held, Arc<OwnedSemaphorePermit>),
-    ) -> Result<Self> {
-        let (mut pass, mut writer) = (Pass::new(disk, keeper, manifest), Writer::measuring());
-        let layout = loop {
-            if let Some(layout) = pass.put(&mut writer)? {
-                break layout;
-            }
-        };
-        let pass = Pass::new(pass.disk, pass.keeper, pass.manifest);
-        Ok(Self { pass, layout, writer: Writer::new(), sum: Sum::default(), next: Next::Metas, _kept: kept })
+    ///
+    /// - Shape: `summaries` and `entries` are those of the same records, in revision order.
+    pub fn new(meta: StateMeta, summaries: impl Iterator<Item = Result<Summary>>, entries: E) -> Result<Self> {
+        let (mut writer, mut zeros) = (Writer::measuring(), Vec::new());
+        for summary in summaries {
+            give_way();
+            let Summary { revision, tombstone, wire_len, .. } = summary?;
+            zeros.resize(zeros.len().max(wire_len as usize), 0);
+            writer.put(&key(revision, tombstone), &zeros[..wire_len as usize]);
+        }
+        let layout = finish(&mut writer, &meta);
+        Ok(Self { meta, entries, layout, writer: Writer::new(), sum: Sum::default(), next: Next::Metas })
     }
 
     /// Bytes of the database, without its checksum.
@@ -71,10 +65,7 @@ impl Export {
                 Ok(Some(send(&metas)))
             }
             Next::Pages => {
-                self.writer.forget();
-                if self.pass.put(&mut self.writer)?.is_some() {
-                    self.next = Next::Sum;
-                }
+                self.make_pages()?;
                 self.sum.add(self.writer.pages());
                 Ok(Some(send(self.writer.pages())))
             }
@@ -85,56 +76,62 @@ impl Export {
             Next::Nothing => Ok(None),
         }
     }
-}
 
-/// One pass over a snapshot's records.
-struct Pass {
-    disk: RealDisk,
-    /// Repairs damaged chunks.
-    keeper: Arc<Keeper>,
-    manifest: Manifest,
-    next_chunk: usize,
-    /// The rest of the last chunk.
-    entries: std::vec::IntoIter<Entry>,
-}
-
-impl Pass {
-    fn new(disk: RealDisk, keeper: Arc<Keeper>, manifest: Manifest) -> Self {
-        Self { disk, keeper, manifest, next_chunk: 0, entries: Vec::new().into_iter() }
+    /// Writes the snapshot to a file that only its owner can read. The file gets its name once it is durable and was
+    /// read back. `progress` gets the bytes that are written, and those of the whole database.
+    pub fn save(mut self, path: &Path, mut progress: impl FnMut(u64, u64)) -> Result<()> {
+        let mut part = path.as_os_str().to_owned();
+        part.push(".part");
+        let part = Path::new(&part);
+        // An old file would keep its permissions.
+        let _ = fs::remove_file(part);
+        let created = OpenOptions::new().write(true).create_new(true).mode(0o600).open(part);
+        let mut file = created.with_context(|| format!("create {}", part.display()))?;
+        let mut write = || -> Result<()> {
+            let mut written = 0;
+            while let Some(bytes) = self.next(|bytes| file.write_all(bytes).map(|()| bytes.len() as u64))? {
+                written += bytes?;
+                progress(written.min(self.bytes()), self.bytes());
+            }
+            file.sync_all()?;
+            ensure!(Check::new(part)?.finish()?.1, "it was read back without its checksum");
+            fs::rename(part, path)?;
+            let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
+            Ok(File::open(folder.unwrap_or(Path::new(".")))?.sync_all()?)
+        };
+        // Only the first error is reported.
+        write().inspect_err(|_| drop(fs::remove_file(part))).with_context(|| format!("write {}", path.display()))
     }
 
-    /// Puts the next records into the database. After the last one it puts the other buckets, and returns the layout.
-    fn put(&mut self, writer: &mut Writer) -> Result<Option<Layout>, Fatal> {
+    /// Puts the next records into the database, and after the last one the other buckets.
+    fn make_pages(&mut self) -> Result<()> {
+        self.writer.forget();
         let mut bytes = 0;
         while bytes < EXPORT_PART_BYTES {
             give_way();
-            if let Some(entry) = self.entries.next() {
-                let (main, sub) = (entry.revision.main, entry.revision.sub.into());
-                let revision = Revision { main, sub, tombstone: entry.tombstone }.encode();
-                writer.put(&revision, entry.record.wire());
-                bytes += revision.len() + entry.record.wire().len();
-            } else if let Some(chunk) = self.manifest.chunks.get(self.next_chunk) {
-                let read = || read_chunk(&self.disk, SNAP_DIR, chunk);
-                // A repair writes the same file again, unless a compaction has removed some of its records.
-                let repaired = |_| {
-                    self.keeper.repair(&chunk.name());
-                    read()
-                };
-                self.entries = read().or_else(repaired)?.into_iter();
-                self.next_chunk += 1;
-            } else {
-                return Ok(Some(self.finish(writer)));
-            }
+            let Some(entry) = self.entries.next().transpose()? else {
+                let layout = finish(&mut self.writer, &self.meta);
+                ensure!(layout.metas() == self.layout.metas(), "the records are not those that were measured");
+                self.next = Next::Sum;
+                break;
+            };
+            let key = key(entry.revision, entry.tombstone);
+            self.writer.put(&key, entry.record.wire());
+            bytes += key.len() + entry.record.wire().len();
         }
-        Ok(None)
+        Ok(())
     }
+}
 
-    fn finish(&self, writer: &mut Writer) -> Layout {
-        writer.end_bucket(schema::KEY);
-        for (name, entries) in buckets::of(&self.manifest.meta) {
-            entries.iter().for_each(|(key, value)| writer.put(key, value));
-            writer.end_bucket(name);
-        }
-        writer.finish()
+fn key(revision: mechi_core::types::Revision, tombstone: bool) -> Vec<u8> {
+    schema::Revision { main: revision.main, sub: revision.sub.into(), tombstone }.encode()
+}
+
+fn finish(writer: &mut Writer, meta: &StateMeta) -> Layout {
+    writer.end_bucket(schema::KEY);
+    for (name, entries) in buckets::of(meta) {
+        entries.iter().for_each(|(key, value)| writer.put(key, value));
+        writer.end_bucket(name);
     }
+    writer.finish()
 }

@@ -1,6 +1,6 @@
 //! The table of subcommands, and the usage that is made from it.
 
-use super::{certs, config, dump, import, join, local, recover, start};
+use super::{certs, config, dump, export, import, join, local, recover, start};
 use anyhow::Context;
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -15,7 +15,7 @@ pub(super) struct Command {
 }
 
 /// All subcommands, in the order of the usage.
-pub(super) const COMMANDS: [Command; 8] = [
+pub(super) const COMMANDS: [Command; 9] = [
     Command {
         name: "local",
         arguments: "[--members N] [--dir DIR]",
@@ -27,6 +27,12 @@ pub(super) const COMMANDS: [Command; 8] = [
         arguments: "[--data-dir DIR]",
         summary: "Print the WAL, snapshots and database of a stopped member.",
         run: dump::run,
+    },
+    Command {
+        name: "export",
+        arguments: "FILE [--data-dir DIR]",
+        summary: "Write a snapshot from the data directory of a stopped member.",
+        run: export::run,
     },
     Command {
         name: "import",

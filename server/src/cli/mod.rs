@@ -5,6 +5,7 @@ pub mod action;
 mod start;
 pub mod local;
 pub mod dump;
+pub mod export;
 pub mod certs;
 pub mod config;
 pub mod import;

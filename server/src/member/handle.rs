@@ -1,8 +1,8 @@
 //! The handle of the running member, which all services use.
 
 use crate::auth::Authenticator;
-use crate::backup::Exports;
 use crate::backup::export::Export;
+use crate::backup::{Exports, Records};
 use crate::config::limits::HEALTH_READ_TIMEOUT;
 use crate::fairness::Queues;
 use crate::keeper::Keeper;
@@ -489,12 +489,13 @@ impl MemberHandle {
     /// that this member knows.
     ///
     /// - Errors: a sentence for the client.
-    pub async fn export(&self) -> anyhow::Result<Export> {
+    pub async fn export(&self) -> anyhow::Result<Export<Records>> {
         if self.has_leader() {
             // A backup is needed most when the cluster is unhealthy.
             let _ = self.linearize().await;
         }
-        self.0.exports.make(self.0.progress.applied_index.load(Relaxed)).await
+        let exports = self.0.exports.clone();
+        Ok(self.unless_store_lost(tokio::task::spawn_blocking(move || exports.make()).await??)?)
     }
 
     /// Whether this member knows a leader now.
@@ -608,7 +609,7 @@ impl MemberHandle {
     }
 
     /// Returns `read`, unless the store was lost meanwhile: an entry that needed it may have been applied in part.
-    fn unless_store_lost<T>(&self, read: T) -> Result<T, Error> {
+    pub(super) fn unless_store_lost<T>(&self, read: T) -> Result<T, Error> {
         self.0.database.store.check().map(|()| read).map_err(|_| Error::Stopped)
     }
 

@@ -20,6 +20,7 @@ pub mod repair;
 mod changes;
 pub mod downgrade;
 mod users;
+mod revisions;
 pub mod compactor;
 pub mod divergence;
 pub mod allocator;

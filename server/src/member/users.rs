@@ -35,29 +35,60 @@ impl MemberHandle {
         Err(Error::InvalidAuthToken)
     }
 
+    /// The user of a token that this member has given for backups.
+    pub fn backup_user(&self, credentials: &Credentials) -> Option<Caller> {
+        self.0.authenticator.backup_user(credentials, self.0.progress.auth_revision.load(Relaxed))
+    }
+
     /// Gives a token to a user who knows the password.
+    ///
+    /// If the cluster cannot grant one, the password of a user who may save a snapshot is checked against this member's
+    /// state, and a simple token is then good for that alone.
     ///
     /// - Errors: `AuthNotEnabled`, `AuthFailed`, `NoPasswordUser`; `TooManyRequests` if too many others log in.
     pub async fn log_in(&self, applicant: Applicant<'_>, password: Secret<String>) -> Result<String, Error> {
+        let may_save = || {
+            let state = self.0.reads.state.read();
+            let caller = Caller::User { name: applicant.user.into(), revision: state.auth.revision() };
+            state.permit(&caller, &pb::SnapshotRequest {}).is_ok()
+        };
+        if self.has_leader_for_streams() || !may_save() {
+            match self.log_in_to_cluster(applicant, &password).await {
+                // On a full disk, the WAL may not take the grant.
+                Err(Error::Timeout | Error::NoLeader) if may_save() => {}
+                token => return token,
+            }
+        }
+        let revision = self.check_password(applicant, &password).await?;
+        Ok(match self.0.authenticator.new_token(applicant.user, revision)? {
+            NewToken::Signed(token) => token,
+            NewToken::Random(random) => self.0.authenticator.grant_for_backups(&random, applicant.user, revision),
+        })
+    }
+
+    /// Returns the auth revision at which the password is right.
+    async fn check_password(&self, applicant: Applicant<'_>, password: &Secret<String>) -> Result<u64, Error> {
+        let (revision, record) = {
+            let state = self.0.reads.state.read();
+            if !state.auth.is_enabled() {
+                return Err(Error::AuthNotEnabled);
+            }
+            (state.auth.revision(), state.auth.users().get(applicant.user).map(|user| user.record.clone()))
+        };
+        let no_password = record.as_ref().is_some_and(|record| record.options.unwrap_or_default().no_password);
+        let known = record.filter(|_| !no_password).map(|record| record.password);
+        let is_right = self.0.authenticator.passwords.check(applicant, password.clone(), known).await?;
+        if no_password {
+            return Err(Error::NoPasswordUser);
+        }
+        if is_right { Ok(revision) } else { Err(Error::AuthFailed) }
+    }
+
+    async fn log_in_to_cluster(&self, applicant: Applicant<'_>, password: &Secret<String>) -> Result<String, Error> {
         let user = applicant.user;
         self.linearize().await?;
         for _ in 0..LOGIN_ATTEMPTS_MAX {
-            let (revision, record) = {
-                let state = self.0.reads.state.read();
-                if !state.auth.is_enabled() {
-                    return Err(Error::AuthNotEnabled);
-                }
-                (state.auth.revision(), state.auth.users().get(user).map(|user| user.record.clone()))
-            };
-            let no_password = record.as_ref().is_some_and(|record| record.options.unwrap_or_default().no_password);
-            let known = record.filter(|_| !no_password).map(|record| record.password);
-            let is_right = self.0.authenticator.passwords.check(applicant, password.clone(), known).await?;
-            if no_password {
-                return Err(Error::NoPasswordUser);
-            }
-            if !is_right {
-                return Err(Error::AuthFailed);
-            }
+            let revision = self.check_password(applicant, password).await?;
             let random = match self.0.authenticator.new_token(user, revision)? {
                 NewToken::Signed(token) => return Ok(token),
                 NewToken::Random(random) => random,

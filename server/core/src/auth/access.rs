@@ -3,7 +3,7 @@
 use crate::outcome::Error;
 use crate::types::{KeyRange, LeaseId};
 use mechi_proto::health::HealthCheckRequest;
-use mechi_proto::mechi::v1::{HistoryRequest, JoinTokenRequest};
+use mechi_proto::mechi::v1::{HistoryRequest, JoinTokenRequest, RevisionsRequest};
 use mechi_proto::mechipb::{self, command::Request};
 use mechi_proto::{etcdserverpb as pb, v3electionpb as election, v3lockpb as lock};
 use pb::alarm_request::AlarmAction;
@@ -107,6 +107,8 @@ declare_by_content! {
     pb::RangeRequest: |range, check| { check(Access::Read(KeyRange::new(&range.key, &range.range_end))) }
 
     HistoryRequest: |history, check| { check(Access::Read(KeyRange::single(&history.key))) }
+
+    RevisionsRequest: |range, check| { check(Access::Read(KeyRange::new(&range.key, &range.range_end))) }
 
     // A new watch on these keys.
     KeyRange: |keys, check| { check(Access::Read(keys.clone())) }

@@ -8,7 +8,7 @@
 //! revision; the one at it stays, so that a watch from there still sees the DELETE.
 //!
 //! In reading order: `tree`, `key_index`, `log`, `read`, `write`, `compact`, `hash`, `unflushed`, `cache`,
-//! `restore`.
+//! `restore`, `retained`.
 
 mod cache;
 mod compact;
@@ -17,6 +17,7 @@ mod key_index;
 mod log;
 mod read;
 mod restore;
+mod retained;
 mod tree;
 mod unflushed;
 mod write;
@@ -27,6 +28,7 @@ mod tests;
 pub use compact::Sweep;
 pub use hash::{HashJob, HashKv};
 pub use restore::{Attachment, Restore, Restored};
+pub use retained::Retained;
 pub use write::Write;
 
 use crate::outcome::Fatal;

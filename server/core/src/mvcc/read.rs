@@ -92,7 +92,18 @@ impl Mvcc {
 
     /// The retained changes with revision main >= `from`, ascending. Complete for `from` >= compact revision.
     pub fn changes(&self, from: i64) -> impl Iterator<Item = Change> {
-        self.log.iter_from(Revision::new(from, 0))
+        self.changes_from(Revision::new(from, 0))
+    }
+
+    /// Like [`Mvcc::changes`], from a change within a transaction on.
+    pub fn changes_from(&self, from: Revision) -> impl Iterator<Item = Change> {
+        self.log.iter_from(from)
+    }
+
+    /// The author and time of a retained change.
+    pub fn stamp(&self, change: &Change) -> Stamp {
+        let version = self.keys.get(change.key()).and_then(|entry| entry.newest(change.revision.main));
+        version.map(|version| version.stamp).unwrap_or_default()
     }
 
     /// Whether the version of `key` at exactly `revision` is not swept yet.

@@ -2,7 +2,7 @@
 
 use super::record::{Logged, Record};
 use super::segment::{self, HEADER_BYTES, Header, Position};
-use super::{Cut, Wal, recover, vouch};
+use super::{Cut, Recovered, Wal, recover, vouch};
 use crate::disk::{self, Disk, File};
 use crate::entry::HardState;
 use crate::outcome::Fatal;
@@ -140,6 +140,20 @@ pub fn check_begun<D: Disk>(disk: &D, dir: &str) -> Result<(), Fatal> {
 /// Reads which snapshot the WAL in `dir` has recorded last.
 pub fn recorded_snapshot<D: Disk>(disk: &D, dir: &str) -> Result<Option<(Index, Term)>, Fatal> {
     Ok(recover::recorded_snapshot(&Wal::read(disk, dir, 0, 0)?.1))
+}
+
+/// Reads what opening the WAL in `dir` would return, with the last boot counter instead of a new one.
+///
+/// - Errors: [`Fatal::Corrupt`] if opening it would fail, or if it was wiped; [`Fatal::Io`].
+pub fn recovered<D: Disk>(
+    disk: &D,
+    dir: &str,
+    snapshot: Option<(Index, Term)>,
+    memory_bytes: u64,
+) -> Result<Recovered, Fatal> {
+    check_begun(disk, dir)?;
+    let (_, found, said) = Wal::read(disk, dir, snapshot.map_or(0, |(index, _)| index), memory_bytes)?;
+    Ok(Recovered::of(dir, &found, recover::recover(&found, said, snapshot)?))
 }
 
 /// Computes the result of opening the WAL in `dir` with the given snapshot.

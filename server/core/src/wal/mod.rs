@@ -105,6 +105,26 @@ pub struct Recovered {
     pub recorded_snapshot: Option<(Index, Term)>,
 }
 
+impl Recovered {
+    fn of(dir: &str, found: &[Scanned], log: recover::Log) -> Self {
+        let (last_index, last_term) = log.last;
+        let first_index = log.entries.first().map_or(last_index + 1, |(entry, _)| entry.index);
+        let (unread, entries) = Unread::split(dir, found, log.entries);
+        Self {
+            unread,
+            entries,
+            first_index,
+            last_index,
+            last_term,
+            hard_state: log.hard_state,
+            boot: log.boot,
+            clean: log.clean,
+            cut: log.cut,
+            recorded_snapshot: recover::recorded_snapshot(found),
+        }
+    }
+}
+
 /// An open WAL with one owner.
 pub struct Wal<D: Disk> {
     disk: D,
@@ -252,22 +272,8 @@ impl<D: Disk> Wal<D> {
             }
         }
         wal.fill_reserve()?;
-        let (last_index, last_term) = log.last;
-        let first_index = log.entries.first().map_or(last_index + 1, |(entry, _)| entry.index);
-        let (unread, entries) = Unread::split(dir, &found, log.entries);
-        wal.keep_uncommitted(entries.iter());
-        let recovered = Recovered {
-            unread,
-            entries,
-            first_index,
-            last_index,
-            last_term,
-            hard_state: log.hard_state,
-            boot: wal.boot,
-            clean: log.clean,
-            cut: log.cut,
-            recorded_snapshot: recover::recorded_snapshot(&found),
-        };
+        let recovered = Recovered { boot: wal.boot, ..Recovered::of(dir, &found, log) };
+        wal.keep_uncommitted(recovered.entries.iter());
         Ok((wal, recovered))
     }
 

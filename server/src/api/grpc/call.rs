@@ -18,7 +18,7 @@ use http::HeaderMap;
 use mechi_core::auth::Caller;
 use mechi_core::auth::access::{Accesses, Checked};
 use mechi_core::outcome::Error;
-use mechi_proto::etcdserverpb::RangeRequest;
+use mechi_proto::etcdserverpb::{RangeRequest, SnapshotRequest};
 use prost::Message;
 use std::pin::pin;
 use std::sync::Arc;
@@ -95,6 +95,21 @@ impl Call {
             }
             session.server.member.check_arrival(&session.caller, &request)?;
             handler(session.into(), request).await
+        };
+        self.streaming(Kind::ServerStream, one).await;
+    }
+
+    /// Runs `Maintenance.Snapshot`.
+    pub async fn backup<H, F>(self, handler: H)
+    where
+        H: FnOnce(Arc<Server>, SnapshotRequest) -> F,
+        F: Future<Output = Result<Pieces, Status>>,
+    {
+        let one = async |session: Session, mut messages: Messages| {
+            let (request, _) = messages.only::<SnapshotRequest>().await?;
+            let caller = session.identify_for_backup().await?;
+            session.server.member.check_arrival(&caller, &request)?;
+            handler(session.server, request).await
         };
         self.streaming(Kind::ServerStream, one).await;
     }

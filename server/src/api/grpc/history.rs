@@ -3,7 +3,7 @@
 use crate::api::grpc::Session;
 use crate::api::grpc::status::Status;
 use mechi_core::outcome::Error;
-use mechi_proto::mechi::v1::{HistoryRequest, HistoryResponse};
+use mechi_proto::mechi::v1::{HistoryRequest, HistoryResponse, RevisionsRequest, RevisionsResponse};
 
 /// `Audit.History`: linearizable.
 pub async fn history(session: Session, request: HistoryRequest) -> Result<HistoryResponse, Status> {
@@ -11,4 +11,12 @@ pub async fn history(session: Session, request: HistoryRequest) -> Result<Histor
         return Err(Error::EmptyKey.into());
     }
     Ok(session.server.member.history(&session.caller, &request).await?)
+}
+
+/// `Audit.Revisions`: linearizable.
+pub async fn revisions(session: Session, request: RevisionsRequest) -> Result<RevisionsResponse, Status> {
+    if request.key.is_empty() {
+        return Err(Error::EmptyKey.into());
+    }
+    Ok(session.server.member.revisions(&session.caller, &request, &session.queues()).await?)
 }

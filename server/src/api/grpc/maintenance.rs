@@ -6,6 +6,7 @@ use crate::api::grpc::kv::unexpected;
 use crate::api::grpc::limits::SNAPSHOT_PART_BYTES;
 use crate::api::grpc::status::Status;
 use crate::api::grpc::{Server, Session};
+use crate::backup::Records;
 use crate::backup::export::Export;
 use crate::telemetry;
 use bytes::Bytes;
@@ -118,7 +119,7 @@ pub async fn hash_kv(server: Arc<Server>, request: pb::HashKvRequest) -> Result<
 pub async fn snapshot(server: Arc<Server>, _: pb::SnapshotRequest) -> Result<Pieces, Status> {
     let export = server.member.export().await.map_err(|why| Status::no_snapshot(format_args!("{why:#}")))?;
     let left = export.bytes();
-    let make = |mut export: Export, mut left| {
+    let make = |mut export: Export<Records>, mut left| {
         tokio::task::spawn_blocking(move || {
             let messages = export.next(|part| messages(part, &mut left));
             (messages, export, left)

@@ -75,6 +75,8 @@ pub struct Options {
     pub requires_authentication: bool,
     /// `--insecure-peers`.
     pub insecure_peers: bool,
+    /// The member has found no quorum since its start, and serves only logins and snapshots.
+    pub only_backups: bool,
 }
 
 impl Options {
@@ -101,6 +103,7 @@ impl Default for Options {
             max_txn_ops: TXN_OPS_MAX,
             requires_authentication: false,
             insecure_peers: false,
+            only_backups: false,
             lease_ttl_min: Self::lease_ttl_min(1000),
         }
     }
@@ -156,6 +159,14 @@ impl Session {
         let caller =
             self.server.member.identify(self.credentials.as_deref().unwrap_or(&Credentials::default())).await?;
         self.server.admit(self.origin.address, caller, Checked::WithData)
+    }
+
+    /// Like [`Session::identify`], but also accepts a token that this member has given for backups.
+    async fn identify_for_backup(&self) -> Result<Caller, Error> {
+        match self.credentials.as_ref().and_then(|credentials| self.server.member.backup_user(credentials)) {
+            Some(caller) => self.server.admit(self.origin.address, caller, Checked::WithData),
+            None => self.identify().await,
+        }
     }
 
     /// Proves the user again after a long wait, in which users or roles may have changed. If the token has expired, the former
@@ -275,6 +286,10 @@ impl Connection {
             Answer::new(respond, counted).refuse(&Error::Stopped.into());
             return None;
         };
+        if server.options.only_backups && !BACKUP_METHODS.contains(&path) {
+            Answer::new(respond, counted).refuse(&Error::NoLeader.into());
+            return None;
+        }
         if let (Some(counted), Some(traces)) = (&mut counted, &server.traces) {
             counted.span = traces.begin(path, &headers, self.origin.address);
         }
@@ -306,7 +321,7 @@ impl Connection {
             "/etcdserverpb.Maintenance/Defragment" => return apart(call.unary(maintenance::defragment)),
             "/etcdserverpb.Maintenance/Hash" => return apart(call.unary(maintenance::hash)),
             "/etcdserverpb.Maintenance/HashKV" => return apart(call.unary(maintenance::hash_kv)),
-            "/etcdserverpb.Maintenance/Snapshot" => return apart(call.server_stream(maintenance::snapshot)),
+            "/etcdserverpb.Maintenance/Snapshot" => return apart(call.backup(maintenance::snapshot)),
             "/etcdserverpb.Maintenance/MoveLeader" => return apart(call.unary(maintenance::move_leader)),
             "/etcdserverpb.Maintenance/Downgrade" => return apart(call.unary(downgrade::downgrade)),
             "/etcdserverpb.Auth/AuthStatus" => return apart(call.unary(auth::status)),
@@ -334,6 +349,7 @@ impl Connection {
             "/v3electionpb.Election/Observe" => return apart(call.server_stream(election::observe)),
             "/v3electionpb.Election/Resign" => return apart(call.unary(election::resign)),
             "/mechi.v1.Audit/History" => return apart(call.unary(history::history)),
+            "/mechi.v1.Audit/Revisions" => return apart(call.unary(history::revisions)),
             "/mechi.v1.Membership/JoinToken" => return apart(call.unary(cluster::join_token)),
             "/grpc.health.v1.Health/Check" => return apart(call.unary(health::check)),
             "/grpc.health.v1.Health/Watch" => return apart(call.server_stream(health::watch)),
@@ -352,6 +368,9 @@ fn apart(call: impl Future<Output = ()> + Send + 'static) -> Option<BoxFuture<'s
     tokio::spawn(call);
     None
 }
+
+/// The methods that a backup needs.
+const BACKUP_METHODS: [&str; 2] = ["/etcdserverpb.Auth/Authenticate", "/etcdserverpb.Maintenance/Snapshot"];
 
 /// The services on the client port.
 const SERVICES: [&str; 11] = [

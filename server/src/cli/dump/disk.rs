@@ -1,4 +1,4 @@
-//! A read-only disk, so that a dump cannot write by mistake.
+//! A read-only disk, so that a dump or an export cannot write by mistake.
 
 use super::log;
 use mechi_core::disk::{self, Disk};
@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 /// The files below a member's folder.
 #[derive(Clone, Debug)]
-pub(super) struct ReadOnly {
+pub(in crate::cli) struct ReadOnly {
     root: PathBuf,
     /// Where the log is, if not in [`log::FOLDER`] below the root.
     log: Option<PathBuf>,
@@ -17,15 +17,15 @@ pub(super) struct ReadOnly {
 
 /// An open file.
 #[derive(Debug)]
-pub(super) struct ReadOnlyFile(File);
+pub(in crate::cli) struct ReadOnlyFile(File);
 
 impl ReadOnly {
-    pub(super) fn new(root: &Path, log: Option<&Path>) -> Self {
+    pub(in crate::cli) fn new(root: &Path, log: Option<&Path>) -> Self {
         Self { root: root.to_owned(), log: log.map(Path::to_owned) }
     }
 
     /// The path as the operating system knows it.
-    pub(super) fn resolve(&self, path: &str) -> PathBuf {
+    pub(in crate::cli) fn resolve(&self, path: &str) -> PathBuf {
         match (&self.log, Path::new(path).strip_prefix(log::FOLDER)) {
             (Some(log), Ok(below)) if below.as_os_str().is_empty() => log.clone(),
             (Some(log), Ok(below)) => log.join(below),
@@ -35,7 +35,7 @@ impl ReadOnly {
 }
 
 fn refuse<T>(what: &str, path: &str) -> io::Result<T> {
-    Err(io::Error::new(ErrorKind::ReadOnlyFilesystem, format!("{what} {path}: a dump only reads")))
+    Err(io::Error::new(ErrorKind::ReadOnlyFilesystem, format!("{what} {path}: this command only reads")))
 }
 
 impl Disk for ReadOnly {

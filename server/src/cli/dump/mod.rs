@@ -16,7 +16,7 @@ use crate::storage::recovery::pair::{self, Tie};
 use anyhow::{Context, Result, bail};
 use arguments::Arguments;
 use clap::Parser;
-use disk::ReadOnly;
+pub(super) use disk::ReadOnly;
 use fact::Out;
 use mechi_core::disk::join;
 use mechi_core::snapshot;

@@ -1,5 +1,6 @@
 //! Snapshots and imports: data goes from etcd to Mechi and back, and each step keeps revisions, hashes, leases and users.
 
+mod always;
 mod authors;
 mod directories;
 mod killed;

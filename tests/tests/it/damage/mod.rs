@@ -9,6 +9,7 @@ use mechi_harness::oracle;
 use mechi_harness::process::{Kind, Server, http_get};
 use mechi_harness::rng::Rng;
 use mechi_harness::wire::until;
+use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mvccpb::KeyValue;
 use std::fs;
 use std::os::unix::fs::FileExt;
@@ -59,9 +60,9 @@ impl Single {
         server.spawn().expect("starts");
         let single = Self { server, _home: home };
         put_large(&single.server, 0..3).await;
-        backup(&single.server);
+        snapshot(&single.server).await;
         put_large(&single.server, 3..7).await;
-        backup(&single.server);
+        snapshot(&single.server).await;
         put(&single.server, "last", b"write".to_vec()).await;
         single
     }
@@ -124,7 +125,35 @@ async fn all(server: &Server) -> Vec<KeyValue> {
     Client::connect(&server.endpoint()).await.expect("answers").all().await.expect("reads").kvs
 }
 
-/// Saves a backup, for which the member makes a snapshot; `mechictl` checks the file.
+/// Lengthens the WAL with deletes of nothing, until a snapshot has all earlier writes and no further one is due.
+async fn snapshot(server: &Server) {
+    const FILLER_BYTES: usize = 512 << 10;
+    let mut client = Client::connect(&server.endpoint()).await.expect("answers");
+    let status = async |client: &mut Client| {
+        client.maintenance.status(pb::StatusRequest {}).await.expect("answers").into_inner()
+    };
+    let first = status(&mut client).await;
+    let due = (first.db_size_in_use as usize / 2).max(1 << 20);
+    let mut fillers = Vec::new();
+    until("a snapshot", async || {
+        let log = server.log();
+        let line = log.lines().rfind(|line| line.contains("saved snapshot")).unwrap_or("{}");
+        let saved = serde_json::from_str::<serde_json::Value>(line).expect("JSON")["index"].as_u64().unwrap_or(0);
+        let since = fillers.iter().filter(|index| **index > saved).count() * FILLER_BYTES;
+        if saved >= first.raft_applied_index && since + FILLER_BYTES < due {
+            return Some(());
+        }
+        if since < due + FILLER_BYTES {
+            let filler = pb::DeleteRangeRequest { key: vec![b'x'; FILLER_BYTES].into(), ..Default::default() };
+            client.kv.delete_range(filler).await.expect("deletes");
+            fillers.push(status(&mut client).await.raft_applied_index);
+        }
+        None
+    })
+    .await;
+}
+
+/// Saves a backup; `mechictl` checks the file.
 fn backup(server: &Server) {
     let mut save = Command::new(oracle::mechictl());
     save.args(["--endpoints", &server.endpoint(), "snapshot", "save"]).arg(server.home.join("backup.db"));

@@ -116,19 +116,13 @@ async fn later_snapshots_do_not_share_a_damaged_chunk() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_backup_that_meets_a_damaged_file_succeeds_in_the_same_call() {
+async fn a_backup_does_not_depend_on_the_files_of_snapshots() {
     let single = Single::filled().await;
-    // Nothing is written from here on, so the next backups need no new snapshot.
     backup(&single.server);
     let intact = fs::read(single.server.home.join("backup.db")).expect("reads");
-    for harm in [Harm::Flip, Harm::Delete] {
-        for (kind, path) in &single.files()[..2] {
-            harm.apply(path);
-            backup(&single.server);
-            assert!(fs::read(single.server.home.join("backup.db")).expect("reads") == intact, "{harm:?} {kind}");
-            repaired(&single.server, kind, path).await;
-        }
-    }
+    fs::rename(single.server.data_dir().join("member/snap"), single.server.home.join("moved")).expect("moves");
+    backup(&single.server);
+    assert!(fs::read(single.server.home.join("backup.db")).expect("reads") == intact);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -139,7 +133,7 @@ async fn a_new_member_catches_up_from_members_with_a_damaged_chunk() {
     fs::remove_dir_all(cluster.data_dir(2)).expect("removes");
     cluster.replace(2).await.expect("the others accept it");
     for member in &cluster.members[..2] {
-        backup(member);
+        snapshot(member).await;
         Harm::Flip.apply(&oldest_chunk(member));
     }
     cluster.spawn_only(2).expect("starts");

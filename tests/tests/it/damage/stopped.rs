@@ -47,7 +47,7 @@ fn damage_lines(single: &Single) -> String {
 async fn with_one_snapshot() -> (Single, Vec<KeyValue>) {
     let mut single = Single::filled().await;
     put_large(&single.server, 7..12).await;
-    backup(&single.server);
+    snapshot(&single.server).await;
     single.server.stop().expect("stops");
     single.server.flags.retain(|flag| flag != SMALL_LOG);
     let mut manifests = named(&single.server.data_dir().join("member/snap"), ".snap");
@@ -99,7 +99,7 @@ async fn a_start_that_can_do_without_a_damaged_file_reports_and_repairs_it() {
     for harm in [Harm::Flip, Harm::Delete] {
         // A repair leaves one snapshot; the start needs an older one to fall back to.
         put(&single.server, "last", b"write".to_vec()).await;
-        backup(&single.server);
+        snapshot(&single.server).await;
         single.server.stop().expect("stops");
         let mut files = single.files();
         files.retain(|(kind, _)| ["manifest", "vouched", "founders"].contains(kind));
