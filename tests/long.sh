@@ -45,6 +45,8 @@ MECHI_CONTROL_SEEDS=50000 campaign control-seeds 180 ./test converge_under_fault
 MECHI_OPERATOR_SEEDS=200 MECHI_REPLAYS=10 campaign operators 60 tests/clients/run -s kubernetes/test_faults.py -k example
 MECHI_CONTROL_FAULT_SECONDS=600 campaign durable-control-plane 20 tests/clients/run -s -k kills_and_pauses
 campaign real-nodes 30 tests/clients/run -s kubernetes/test_real_nodes.py
+campaign undo-namespace 20 tests/clients/run -s kubernetes/test_undo_namespace.py
+MECHI_UNDO_KEYS=1000000 campaign undo-many-keys 30 tests/clients/run -s test_undo.py -k many_keys
 campaign controller-libraries 40 tests/clients/kubernetes/libraries.sh
 MECHI_BACKUP_ROUNDS=1000 campaign backups 30 ./test data_goes_from_etcd
 MECHI_IMPORT_ROUNDS=200 campaign imports 30 ./test random_histories_of_a_killed_etcd

@@ -190,7 +190,8 @@ want postgresql 'bin/initdb bin/postgres' fetch_postgresql
 want kubectl-1.37 kubectl fetch_kubectl
 # Only conda-forge has them. Without micromamba, the tests report that they lack these programs.
 if type -P micromamba >/dev/null; then
-  want kube-apiserver-1.34.3 kube-apiserver conda_forge kubernetes-server=1.34.3 kube-apiserver
+  want kube-apiserver-1.34.3 'kube-apiserver kube-controller-manager' \
+    conda_forge kubernetes-server=1.34.3 kube-apiserver kube-controller-manager
   want kubelet-1.34.3 'kubelet kube-proxy' conda_forge kubernetes-node=1.34.3 kubelet kube-proxy
   want helm-4.2.0 helm conda_forge kubernetes-helm=4.2.0 helm
   want container-runtime 'bin/containerd bin/busybox sbin/nft lib/cni/ptp' fetch_container_runtime

@@ -10,8 +10,10 @@ pub(crate) const BAD_CONNECTION: u8 = 2;
 pub(crate) const INVALID_INPUT: u8 = 3;
 /// An unsupported value of a flag.
 pub(crate) const BAD_FEATURE: u8 = 4;
-/// The server ended a watch.
+/// The server ended a watch, or a snapshot or an undo was cut short.
 pub(crate) const INTERRUPTED: u8 = 5;
+/// An undo has finished, and has left some keys as they were.
+pub(crate) const INCOMPLETE: u8 = 6;
 /// Wrong arguments.
 pub(crate) const BAD_ARGS: u8 = 128;
 

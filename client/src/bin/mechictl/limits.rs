@@ -16,3 +16,35 @@ pub(crate) const SUGGESTION_DISTANCE_MAX: usize = 2;
 pub(crate) const CHECKED_FILES_MAX: usize = 1_000;
 /// How long before its end a certificate should be renewed.
 pub(crate) const CERTIFICATE_TIME_LEFT: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+/// Time between two lines about the progress of an undo.
+pub(crate) const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+/// Revisions that `history --prefix` lists at once; a higher `--limit` is refused.
+pub(crate) const HISTORY_ROWS_MAX: usize = 1_000_000;
+/// How long it waits for the next events of a server that must be watched.
+pub(crate) const HISTORY_SILENCE_MAX: Duration = Duration::from_secs(60);
+/// Bytes of a message of an undo; a larger page is requested again with fewer keys.
+pub(crate) const UNDO_RESPONSE_BYTES_MAX: usize = 64 << 20;
+/// The bytes that it aims at for a page.
+pub(crate) const UNDO_PAGE_BYTES: i64 = 4 << 20;
+/// Keys of a page.
+pub(crate) const UNDO_PAGE_KEYS_MAX: i64 = 10_000;
+/// Memory for sorting the keys of a snapshot file; more keys take more passes over it.
+pub(crate) const UNDO_SORT_BYTES_MAX: usize = 64 << 20;
+/// Changes in a transaction: servers' default limit.
+pub(crate) const UNDO_TXN_OPS_MAX: usize = 128;
+/// Bytes of a transaction, unless it has one change.
+pub(crate) const UNDO_TXN_BYTES_MAX: usize = 1 << 20;
+/// Attempts of a request while the cluster is unavailable; then the undo ends, and can be repeated.
+pub(crate) const UNDO_ATTEMPTS_MAX: usize = 6;
+/// Time between two of them.
+pub(crate) const UNDO_RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// Leases whose existence is remembered; then they are forgotten, and read again.
+pub(crate) const UNDO_LEASES_MAX: usize = 100_000;
+/// Objects of Kubernetes in an undo, and their references to owners; more are refused.
+pub(crate) const UNDO_OWNERSHIPS_MAX: usize = 3_000_000;
+/// Levels of owners that are written one after the other; higher ones share the last step.
+pub(crate) const UNDO_OWNER_DEPTH_MAX: u8 = 8;
+/// Changes that are shown before the question.
+pub(crate) const UNDO_SHOWN_CHANGES_MAX: u64 = 50;
+/// Bytes of a value that are shown.
+pub(crate) const UNDO_SHOWN_BYTES_MAX: usize = 48;

@@ -61,6 +61,7 @@ pub(crate) enum Action {
     DowngradeStatus,
     DowngradeCancel,
     History,
+    Undo,
     Ls,
     Help,
     Options,

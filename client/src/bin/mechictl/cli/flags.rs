@@ -13,6 +13,8 @@ pub(crate) enum Kind {
     Text(&'static str),
     /// A path or a key, which may be any bytes.
     Bytes(&'static str),
+    /// Like `Bytes`, but its value follows `=` or is empty: the next word stays an argument.
+    Attached,
     Number(i64),
     /// Nanoseconds.
     Duration(i64),
@@ -41,7 +43,7 @@ impl Flag {
 
     /// Whether the flag needs no value, and so never takes the next word.
     pub(crate) fn is_bool(&self) -> bool {
-        matches!(self.kind, Kind::Bool(_))
+        matches!(self.kind, Kind::Bool(_) | Kind::Attached)
     }
 }
 
@@ -83,6 +85,7 @@ impl Flags {
                 Kind::Bool(on) => Value::Bool(on),
                 Kind::Text(text) => Value::Text(text.into()),
                 Kind::Bytes(text) => Value::Bytes(text.into()),
+                Kind::Attached => Value::Bytes(Vec::new()),
                 Kind::Number(n) => Value::Number(n),
                 Kind::Duration(nanos) => Value::Duration(nanos),
                 Kind::List(words) => Value::List(vec![words.into()]),
@@ -127,6 +130,7 @@ impl Flags {
         };
         let (value, rest) = match (given, rest.split_first()) {
             (Some(value), _) => (value, rest),
+            (None, _) if matches!(flag.kind, Kind::Attached) => (&b""[..], rest),
             (None, _) if flag.is_bool() => (&b"true"[..], rest),
             (None, Some((next, rest))) => (next.as_slice(), rest),
             (None, None) => return Err(Malformed(format!("flag needs an argument: --{name}"))),

@@ -1,7 +1,8 @@
 //! The commands that etcdctl 3.5 does not have.
 
 use super::command::{Action, Command};
-use super::table::{bytes, text};
+use super::flags::{Flag, Kind};
+use super::table::{bytes, switch, text};
 
 pub(super) static DOWNGRADE: Command = Command::group(
     "downgrade",
@@ -54,15 +55,61 @@ $ mechictl security status --data-dir=/var/lib/mechi --certs-dir=/etc/mechi/cert
 pub(super) static LS: Command =
     Command::new("ls", "ls [folder]", "Lists one level of keys, with / as separator", Action::Ls);
 
+const PREFIX: Flag = Flag::new("prefix", Kind::Attached, "all keys with this prefix, which may also be the argument");
+
 pub(super) static HISTORY: Command =
-    Command::new("history", "history <key>", "Shows who changed a key, and when", Action::History).long(
-        "
+    Command::new("history", "history [options] <key>", "Shows who changed a key or a prefix, and when", Action::History)
+        .long(
+            "
 Lists the changes of a key that no compaction has removed, with their authors and times. Changes from before the cluster kept
 these, and those of clients without a user, have none.
+With --prefix, it lists the newest revisions that changed such keys.
 
 $ mechictl history /registry/pods/default/web
+$ mechictl history --prefix /config/
 ",
-    );
+        )
+        .flags(&[
+            PREFIX,
+            Flag::new("limit", Kind::Number(100), "with --prefix: the number of revisions"),
+            Flag::new("rev", Kind::Number(0), "with --prefix: the newest revision to list"),
+        ]);
+
+pub(super) static UNDO: Command =
+    Command::new("undo", "undo [options] <key>", "Gives keys their state of an earlier revision or time", Action::Undo)
+        .long(
+            "
+Restores keys that were deleted since, reverts those that were changed, and deletes those that were created. These are
+ordinary writes, which watchers see. It shows them and asks first, and leaves keys alone that change meanwhile.
+
+Exit codes: 0 done, 1 nothing was changed, 5 unfinished (repeat it), 6 done, except for the keys listed as left.
+
+$ mechictl history --prefix /config/                       # revision 4712 deleted them
+$ mechictl undo --prefix /config/ --to 4711
+$ mechictl undo --prefix /registry/ --namespace shop --to 10m --dry-run
+$ mechictl undo --prefix /config/ --from backup.db
+",
+        )
+        .flags(&[
+            PREFIX,
+            switch("all", "all keys"),
+            text("to", "", "a revision, a time in RFC 3339, or a duration ago such as 10m"),
+            bytes(
+                "from",
+                "",
+                "a snapshot file, or the folder or s3:// URL of a continuous backup; default: the history",
+            ),
+            text("namespace", "", "only this namespace of Kubernetes and its objects"),
+            switch("only-deleted", "only restore keys that do not exist now"),
+            switch("without-leases", "write keys whose lease is gone without one"),
+            switch("dry-run", "show all changes, and write nothing"),
+            switch("yes", "do not ask").short('y'),
+            Flag::new("pause", Kind::Duration(2_000_000_000), "time for Kubernetes' controllers between two steps"),
+            bytes("key-file", "", "the key of an encrypted continuous backup"),
+            switch("other-cluster", "accept a backup of another cluster"),
+            text("cluster", "", "the id of that cluster, if a continuous backup has several"),
+            switch("skip-hash-check", "accept a snapshot file without a checksum"),
+        ]);
 
 pub(super) static COMPLETION: Command = Command::new(
     "completion",

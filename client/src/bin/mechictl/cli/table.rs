@@ -2,7 +2,7 @@
 
 use super::command::{Action, Command};
 use super::flags::{Flag, Kind};
-use super::own::{COMPLETION, DOWNGRADE, HISTORY, LS, OPTIONS, SECURITY};
+use super::own::{COMPLETION, DOWNGRADE, HISTORY, LS, OPTIONS, SECURITY, UNDO};
 
 /// The flag of every command; the command's name is appended to its text.
 pub(crate) const HELP_FLAG: Flag = Flag::new("help", Kind::Bool(false), "help for ").short('h');
@@ -119,6 +119,7 @@ pub(crate) static MECHICTL: Command = Command::group(
         &DOWNGRADE,
         &LS,
         &HISTORY,
+        &UNDO,
         &SECURITY,
         &COMPLETION,
         &OPTIONS,

@@ -85,6 +85,7 @@ fn lines(mut flags: Vec<Flag>, command: &str) -> String {
         let default = match flag.kind {
             Kind::Bool(on) => format!("[={on}]"),
             Kind::Text(text) | Kind::Bytes(text) => format!("={}", quote(text.as_bytes())),
+            Kind::Attached => "[=PREFIX]".to_owned(),
             Kind::Number(n) => format!("={n}"),
             Kind::Duration(nanos) => format!("={}", duration::text(nanos)),
             Kind::List(word) => format!("=[{word}]"),

@@ -1,17 +1,25 @@
-//! `history`: the user and the time of each change of a key.
+//! `history`: the user and the time of each change of a key, or of each revision that changed a prefix.
 
+use super::ls::shown;
 use crate::call::Call;
 use crate::exit::{ERROR, Exit, bad_args};
 use crate::go::json::{Object, list};
-use crate::output::{out, say};
+use crate::limits::{HISTORY_ROWS_MAX, HISTORY_SILENCE_MAX};
+use crate::output::{complain, out, say};
 use crate::session::Session;
-use mechi_client::Kind;
-use mechi_client::proto::mechi::v1::Change;
+use mechi_client::proto::mechi::v1::{Change, RevisionSummary};
+use mechi_client::proto::mvccpb::event::EventType;
+use mechi_client::{Error, Get, Keys, Kind, WatchOptions};
+use mechi_text::moment;
+use std::collections::VecDeque;
 
 /// For what was changed before the cluster kept authors and times, or without a user.
 const UNKNOWN: &str = "unknown";
 
 pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {
+    if call.flags.changed("prefix") {
+        return of_prefix(call).await;
+    }
     let [key] = call.args() else { return Err(bad_args("history command needs a key")) };
     let key = key.clone();
     let session = Session::open(call).await?;
@@ -24,10 +32,146 @@ pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {
         say!("{}", list(&changes, json));
         return Ok(());
     }
-    let rows = changes.iter().map(|change| {
-        let author = if change.author.is_empty() { UNKNOWN } else { &change.author };
+    table(changes.iter().map(|change| {
         let what = if change.version == 0 { "deleted".to_owned() } else { format!("put, version {}", change.version) };
-        [change.revision.to_string(), time(change), author.escape_debug().to_string(), what]
+        (change.revision, change.wall_ms, &change.author, what)
+    }));
+    Ok(())
+}
+
+/// The keys that the argument and `--prefix` name; `None` without both.
+pub(super) fn keys(call: &Call) -> Result<Option<Keys>, Exit> {
+    Ok(Some(match (call.args(), call.flags.changed("prefix"), call.flags.bytes("prefix")) {
+        ([], false, _) => return Ok(None),
+        ([key], false, _) if key.is_empty() => return Err(bad_args("the key is empty")),
+        ([key], false, _) => Keys::one(key.clone()),
+        ([], true, prefix) => Keys::prefix(prefix.to_vec()),
+        ([prefix], true, []) => Keys::prefix(prefix.clone()),
+        _ => return Err(bad_args("more than one key or prefix is given")),
+    }))
+}
+
+async fn of_prefix(call: &mut Call) -> Result<(), Exit> {
+    let keys = keys(call)?.unwrap_or_else(Keys::all);
+    let limit = usize::try_from(call.flags.number("limit")).ok().filter(|limit| (1..=HISTORY_ROWS_MAX).contains(limit));
+    let limit = limit.ok_or_else(|| bad_args(format!("--limit must be between 1 and {HISTORY_ROWS_MAX}")))?;
+    let mut next = call.flags.number("rev");
+    let session = Session::open(call).await?;
+    // One more than the limit shows whether there are older ones.
+    let mut rows = VecDeque::new();
+    while rows.len() <= limit {
+        let page = match session.client.revisions(keys.clone(), next).await {
+            Err(error) if error.kind() == Kind::Unimplemented => {
+                rows = watched(&session, &keys, next, limit + 1).await.map_err(|why| Exit::new(ERROR, why))?;
+                break;
+            }
+            // A compaction has passed meanwhile.
+            Err(error) if error.kind() == Kind::Compacted && next != call.flags.number("rev") => break,
+            page => session.done(async { page }).await?,
+        };
+        page.revisions.into_iter().rev().for_each(|row| rows.push_front(row));
+        next = page.first_revision - 1;
+        if next < page.compact_revision.max(1) {
+            break;
+        }
+    }
+    let older = rows.drain(..rows.len().saturating_sub(limit)).next_back();
+    if call.flags.text("write-out") == "json" {
+        say!("{}", list(rows.make_contiguous(), revision_json));
+    } else {
+        table(rows.iter().map(|row| (row.revision, row.wall_ms, &row.author, summary(row))));
+    }
+    older.inspect(|older| complain(&format!("--rev={} shows older revisions", older.revision)));
+    Ok(())
+}
+
+/// Finds the newest `limit` revisions up to `last` on a server without `Audit.Revisions`, as etcd. It watches all keys,
+/// since only an event of the last revision shows that the history is complete.
+async fn watched(session: &Session, keys: &Keys, last: i64, limit: usize) -> Result<VecDeque<RevisionSummary>, String> {
+    let client = &session.client;
+    let read = session.ask(client.get_with(Get::key(keys.key.clone()).count_only().revision(last))).await?;
+    let last = if last > 0 { last } else { read.header.unwrap_or_default().revision };
+    let (mut rows, mut next) = (VecDeque::<RevisionSummary>::new(), 2);
+    while next <= last {
+        let watch = client.watch(WatchOptions::keys(Keys::all()).from_revision(next)).await;
+        let mut watch = watch.map_err(|error| format!("watch all keys, as this server needs: {error}"))?;
+        while next <= last {
+            let batch = tokio::time::timeout(HISTORY_SILENCE_MAX, watch.next()).await.ok().flatten();
+            let batch = match batch.ok_or(format!("the server does not send revision {next}"))? {
+                Err(Error::WatchCompacted { compact_revision }) => {
+                    next = next.max(compact_revision) + 1;
+                    break;
+                }
+                batch => batch.map_err(|error| session.words(&error))?,
+            };
+            for (kind, record) in batch.events().iter().filter_map(|event| Some((event.r#type(), event.kv.as_ref()?))) {
+                let revision = record.mod_revision;
+                next = revision + 1;
+                if revision > last || !contains(keys, &record.key) {
+                    continue;
+                }
+                if rows.back().is_none_or(|row| row.revision != revision) {
+                    rows.drain(..(rows.len() + 1).saturating_sub(limit));
+                    rows.push_back(RevisionSummary { revision, key: record.key.to_vec().into(), ..Default::default() });
+                }
+                let row = rows.back_mut().expect("it was there or has been added");
+                *(if kind == EventType::Delete { &mut row.deletes } else { &mut row.puts }) += 1;
+            }
+        }
+    }
+    Ok(rows)
+}
+
+pub(super) fn contains(keys: &Keys, key: &[u8]) -> bool {
+    match &keys.end[..] {
+        [] => keys.key == key,
+        end => keys.key[..] <= *key && (end == b"\0" || key < end),
+    }
+}
+
+/// A revision at which `keys` were as at the time `wall_ms`.
+pub(super) async fn revision_at(session: &Session, keys: &Keys, wall_ms: i64) -> Result<i64, String> {
+    let compacted = || format!("the history of {} is compacted: take it from a backup, with --from", time(wall_ms));
+    let mut next = 0;
+    loop {
+        let page = session.client.revisions(keys.clone(), next).await.map_err(|error| match error.kind() {
+            Kind::Unimplemented => "this server does not know the times of its revisions: give --to a revision".into(),
+            Kind::Compacted => compacted(),
+            _ => session.words(&error),
+        })?;
+        if let Some(RevisionSummary { revision, wall_ms: known, .. }) =
+            page.revisions.iter().rfind(|row| row.wall_ms <= wall_ms)
+        {
+            let unknown = format!("the time of revision {revision} is unknown, and all later changes of these keys");
+            let unknown = format!("{unknown} are after {}: give --to a revision", time(wall_ms));
+            return if *known > 0 { Ok(*revision) } else { Err(unknown) };
+        }
+        next = page.first_revision - 1;
+        match page.compact_revision {
+            oldest if next >= oldest.max(1) => {}
+            ..=1 => return Ok(1),
+            oldest if (1..=wall_ms).contains(&page.compact_wall_ms) => return Ok(oldest),
+            _ => return Err(compacted()),
+        }
+    }
+}
+
+fn summary(row: &RevisionSummary) -> String {
+    let key = shown(&row.key);
+    match (row.puts, row.deletes) {
+        (1, 0) => format!("put {key}"),
+        (0, 1) => format!("deleted {key}"),
+        (puts, 0) => format!("put {puts} keys: {key}, ..."),
+        (0, deletes) => format!("deleted {deletes} keys: {key}, ..."),
+        (puts, deletes) => format!("put {puts} and deleted {deletes} keys: {key}, ..."),
+    }
+}
+
+/// Prints rows of revision, time, author and change.
+fn table<'a>(rows: impl Iterator<Item = (i64, i64, &'a String, String)>) {
+    let rows = rows.map(|(revision, wall_ms, author, what)| {
+        let author = if author.is_empty() { UNKNOWN } else { author };
+        [revision.to_string(), time(wall_ms), author.escape_debug().to_string(), what]
     });
     let titles = ["REVISION", "TIME", "AUTHOR", "CHANGE"].map(str::to_owned);
     let rows: Vec<_> = std::iter::once(titles).chain(rows).collect();
@@ -37,16 +181,19 @@ pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {
         let [first, second, third] = widths;
         out(format!("{revision:first$}  {time:second$}  {author:third$}  {what}\n"));
     }
-    Ok(())
 }
 
 fn json(change: &Change) -> String {
     let object = Object::new().raw("revision", change.revision).raw("version", change.version);
-    object.text("time", &time(change)).text("author", &change.author).end()
+    object.text("time", &time(change.wall_ms)).text("author", &change.author).end()
+}
+
+fn revision_json(row: &RevisionSummary) -> String {
+    let object = Object::new().raw("revision", row.revision).text("time", &time(row.wall_ms));
+    object.text("author", &row.author).raw("puts", row.puts).raw("deletes", row.deletes).bytes("key", &row.key).end()
 }
 
 /// The time in UTC.
-fn time(change: &Change) -> String {
-    let time = jiff::Timestamp::from_millisecond(change.wall_ms).ok().filter(|_| change.wall_ms > 0);
-    time.map_or(UNKNOWN.to_owned(), |time| format!("{time:.3}"))
+fn time(wall_ms: i64) -> String {
+    if wall_ms > 0 { moment::time(wall_ms) } else { UNKNOWN.to_owned() }
 }

@@ -24,6 +24,7 @@ mod role;
 mod security;
 mod snapshot;
 mod txn;
+mod undo;
 mod user;
 mod watch;
 mod watch_args;
@@ -89,6 +90,7 @@ pub(crate) async fn run(action: Action, call: &mut Call) -> Result<(), Exit> {
         Action::Version => own::version(call),
         Action::Ls => ls::run(call).await,
         Action::History => history::run(call).await,
+        Action::Undo => undo::run(call).await,
         Action::Help => own::help(call),
         Action::Options => own::options(call),
         Action::Completion => own::completion(call),

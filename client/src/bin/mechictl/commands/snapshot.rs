@@ -150,7 +150,7 @@ fn bump(call: &Call) -> Result<i64, Exit> {
 }
 
 /// The server's program beside this one, or else the one on the PATH.
-fn server() -> OsString {
+pub(super) fn server() -> OsString {
     let beside = std::env::current_exe().ok().map(|own| own.with_file_name(SERVER));
     beside.filter(|program| program.exists()).map_or(SERVER.into(), PathBuf::into_os_string)
 }

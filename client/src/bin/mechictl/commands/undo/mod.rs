@@ -1,0 +1,170 @@
+//! `undo`: gives keys their state of an earlier revision, by ordinary writes.
+//!
+//! In reading order: `source` and `file` (the old and the present keys), `plan` (their difference), `report` (the
+//! output), `write` (guarded transactions), `objects` and `order` (what Kubernetes needs).
+
+mod file;
+mod objects;
+mod order;
+mod plan;
+mod report;
+mod source;
+mod write;
+
+use super::history;
+use crate::call::Call;
+use crate::exit::{ERROR, Exit, INCOMPLETE, INTERRUPTED, bad_args};
+use crate::limits::{LINE_BYTES_MAX, UNDO_RESPONSE_BYTES_MAX};
+use crate::output::complain;
+use crate::printers::Format;
+use crate::session::{Session, words};
+use mechi_client::{Client, Delete, Get, Keys, Kind, Txn};
+use mechi_text::moment::{self, Moment};
+use plan::{Plan, Scope};
+use report::Report;
+use source::{Pages, Source};
+use std::io::{BufRead, IsTerminal, Read};
+use tokio::signal::unix::{SignalKind, signal};
+
+/// What the command line asks for.
+struct Wanted {
+    scope: Scope,
+    to: Option<Moment>,
+}
+
+pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {
+    let wanted = wanted(call)?;
+    let mut session = Session::open(call).await?;
+    let is_json = match session.printer.format {
+        Format::Simple => false,
+        Format::Json => true,
+        _ => return Err(bad_args("undo has the output formats simple and json")),
+    };
+    // The server decides how large a request may be.
+    let mut config = session.client.config().clone();
+    (config.send_bytes_max, config.receive_bytes_max) = (UNDO_RESPONSE_BYTES_MAX, UNDO_RESPONSE_BYTES_MAX);
+    session.client = Client::lazy(config).map_err(|error| Exit::new(ERROR, words(&error)))?;
+    let mut report = Report::new(is_json, call.flags.on("dry-run"));
+    let planned = until_signal(prepare(call, &session, &wanted, &mut report)).await;
+    let (mut plan, revision) = planned.map_err(|why| Exit::new(ERROR, format!("{why}\nNothing was changed.")))?;
+    if plan.changes > 0 && !call.flags.on("dry-run") {
+        let written = order::write(&session, &mut plan, &wanted.scope, call.flags.duration("pause"), &mut report);
+        let written = until_signal(written).await;
+        report.outcome(written.is_ok());
+        let repeat = format!("repeat the command with --to={revision}");
+        written.map_err(|why| Exit::new(INTERRUPTED, format!("{why}\nThe undo is unfinished: {repeat}.")))?;
+    }
+    if report.has_left_keys() && !call.flags.on("dry-run") { Err(Exit::silent(INCOMPLETE)) } else { Ok(()) }
+}
+
+fn wanted(call: &Call) -> Result<Wanted, Exit> {
+    let flags = &call.flags;
+    let keys = match (flags.on("all"), history::keys(call)?) {
+        (true, None) => Keys::all(),
+        (true, Some(_)) => return Err(bad_args("--all excludes a key and --prefix")),
+        (false, None) => return Err(bad_args("undo needs --prefix PREFIX, a key, or --all")),
+        // As a variable that is not set gives it.
+        (false, Some(keys)) if keys == Keys::all() => {
+            return Err(bad_args("the prefix is empty: to undo the changes of all keys, use --all"));
+        }
+        (false, Some(keys)) => keys,
+    };
+    if let Some(name) =
+        ["to", "from", "namespace"].into_iter().find(|it| flags.changed(it) && flags.printed(it).is_empty())
+    {
+        return Err(bad_args(format!("--{name} is empty")));
+    }
+    let backup_flags = ["key-file", "cluster", "other-cluster", "skip-hash-check"];
+    if let Some(name) = backup_flags.into_iter().find(|name| flags.changed(name) && !flags.changed("from")) {
+        return Err(bad_args(format!("--{name} needs --from")));
+    }
+    let now_ms = jiff::Timestamp::now().as_millisecond();
+    let to = flags.changed("to").then(|| moment::parse(flags.text("to"), now_ms)).transpose();
+    let to = to.map_err(|why| bad_args(format!("--to: {why}")))?;
+    match to {
+        None if !flags.changed("from") => {
+            return Err(bad_args(
+                "undo needs --to REVISION|TIME, or --from BACKUP; `mechictl history` finds the moment",
+            ));
+        }
+        Some(Moment::Time(ms)) if ms > now_ms => {
+            return Err(bad_args(format!("--to: {} is in the future", moment::time(ms))));
+        }
+        _ => {}
+    }
+    if !flags.on("yes") && !flags.on("dry-run") && !std::io::stdin().is_terminal() {
+        return Err(bad_args("undo asks before it writes, and there is no terminal: add --dry-run, or --yes"));
+    }
+    let scope = Scope {
+        keys,
+        namespace: flags.changed("namespace").then(|| flags.text("namespace").to_owned()),
+        only_deleted: flags.on("only-deleted"),
+        without_leases: flags.on("without-leases"),
+    };
+    Ok(Wanted { scope, to })
+}
+
+/// Makes the plan, shows it, and asks; writes nothing. Also returns the revision of the old state.
+async fn prepare(call: &Call, session: &Session, wanted: &Wanted, report: &mut Report) -> Result<(Plan, i64), String> {
+    let (client, keys) = (&session.client, &wanted.scope.keys);
+    let first = client.get_with(Get::keys(keys.clone()).count_only()).await;
+    let header = first.map_err(|error| format!("read the keys: {}", session.words(&error)))?.header.unwrap_or_default();
+    let (old, revision) = match wanted.to.filter(|_| !call.flags.changed("from")) {
+        None => {
+            let file = file::open(call, session, &header, keys, wanted.to).await?;
+            let revision = file.revision;
+            (Source::File(Box::new(file)), revision)
+        }
+        Some(to) => {
+            let revision = match to {
+                Moment::Revision(revision) => revision,
+                Moment::Time(ms) => history::revision_at(session, keys, ms).await?,
+            };
+            if revision > header.revision {
+                return Err(format!("revision {revision} is in the future: the cluster is at {}", header.revision));
+            }
+            (Source::Server(Pages::new(session, keys, revision)), revision)
+        }
+    };
+    let plan = Plan::make(session, old, &wanted.scope, report).await?;
+    report.plan(revision, header.revision);
+    if plan.changes == 0 || call.flags.on("dry-run") {
+        return Ok((plan, revision));
+    }
+    // The permissions of both branches are checked. Without a compare, the second one never runs.
+    match client.txn(Txn::new().or_else(Delete::keys(keys.clone()))).await {
+        Err(error) if error.kind() == Kind::PermissionDenied => {
+            return Err(format!("{}: undo needs the permission to write all keys that it reads", words(&error)));
+        }
+        // Other errors meet the first write again.
+        _ => {}
+    }
+    if !call.flags.on("yes") {
+        confirm(plan.changes).await?;
+    }
+    Ok((plan, revision))
+}
+
+async fn confirm(changes: u64) -> Result<(), String> {
+    complain(&format!("Change {changes} keys? [y/N]"));
+    let read = || {
+        let mut line = String::new();
+        std::io::stdin().lock().take(LINE_BYTES_MAX).read_line(&mut line).map(|_| line.trim().to_lowercase())
+    };
+    match tokio::task::spawn_blocking(read).await {
+        Ok(Ok(answer)) if answer == "y" || answer == "yes" => Ok(()),
+        _ => Err("the undo was not confirmed".to_owned()),
+    }
+}
+
+/// Ends `work` at SIGINT or SIGTERM, so that it removes its files and the command can say how to go on.
+async fn until_signal<T>(work: impl Future<Output = Result<T, String>>) -> Result<T, String> {
+    let listen = |kind| signal(kind).map_err(|error| format!("listen for signals: {error}"));
+    let (mut interrupt, mut terminate) = (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
+    tokio::select! {
+        biased;
+        _ = interrupt.recv() => Err("interrupted".to_owned()),
+        _ = terminate.recv() => Err("terminated".to_owned()),
+        ended = work => ended,
+    }
+}

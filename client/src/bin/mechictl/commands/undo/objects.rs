@@ -1,0 +1,182 @@
+//! Reads the identity and the owners of a stored object of Kubernetes, in protobuf or JSON, and replaces the owners.
+
+use bytes::Bytes;
+use mechi_kubernetes::MAGIC;
+use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, encode_key, encode_varint, skip_field};
+use serde_json::Value;
+use std::hash::{DefaultHasher, Hash, Hasher};
+
+/// Fields of the envelope, of its type, of the object in it, of that one's metadata, and of a reference to an owner.
+const TYPE: u32 = 1;
+const KIND: u32 = 2;
+const RAW: u32 = 2;
+const METADATA: u32 = 1;
+const NAMESPACE: u32 = 3;
+const UID: u32 = 5;
+const OWNERS: u32 = 13;
+const OWNER_UID: u32 = 4;
+
+/// What an undo needs to know of an object. Its uid and those of its owners are hashed, to save memory.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Object {
+    pub(super) kind: String,
+    namespace: Vec<u8>,
+    pub(super) uid: u64,
+    pub(super) owners: Vec<u64>,
+}
+
+impl Object {
+    /// `None` if the value is no object, or cannot be read.
+    pub(super) fn read(value: &[u8]) -> Option<Self> {
+        let Some(envelope) = value.strip_prefix(MAGIC) else { return Self::from_json(value) };
+        let metadata = metadata(envelope)?;
+        let owners = fields(metadata)?.into_iter().filter(|field| field.number == OWNERS);
+        Some(Self {
+            kind: String::from_utf8_lossy(field(field(envelope, TYPE)?, KIND)?).into_owned(),
+            namespace: field(metadata, NAMESPACE).unwrap_or_default().to_vec(),
+            uid: hash(field(metadata, UID).filter(|uid| !uid.is_empty())?),
+            owners: owners.filter_map(|owner| field(owner.payload, OWNER_UID)).map(hash).collect(),
+        })
+    }
+
+    fn from_json(value: &[u8]) -> Option<Self> {
+        let object: Value = serde_json::from_slice(value.starts_with(b"{").then_some(value)?).ok()?;
+        let (metadata, uid) = (&object["metadata"], |of: &Value| Some(hash(of["uid"].as_str()?.as_bytes())));
+        Some(Self {
+            kind: object["kind"].as_str()?.to_owned(),
+            namespace: metadata["namespace"].as_str().unwrap_or_default().into(),
+            uid: uid(metadata)?,
+            owners: metadata["ownerReferences"].as_array().into_iter().flatten().filter_map(uid).collect(),
+        })
+    }
+}
+
+/// Whether a value that is no [`Object`] comes from Kubernetes all the same, as one that is encrypted.
+pub(super) fn is_opaque(value: &[u8]) -> bool {
+    value.starts_with(b"k8s:enc:") || value.starts_with(MAGIC)
+}
+
+/// Whether a key is that of a namespace, or of an object in it.
+pub(super) fn is_in(namespace: &str, key: &[u8], value: &[u8]) -> bool {
+    let (namespace, mut parts) = (namespace.as_bytes(), key.rsplit(|byte| *byte == b'/'));
+    let (name, folder) = (parts.next(), parts.next());
+    match Object::read(value) {
+        Some(object) => object.namespace == namespace || object.kind == "Namespace" && name == Some(namespace),
+        None => {
+            let is_namespace = folder == Some(b"namespaces") && name == Some(namespace);
+            is_opaque(value) && (is_namespace || folder == Some(namespace))
+        }
+    }
+}
+
+/// Gives the object `value` the owners of the object `model`, or none. All its other fields stay.
+pub(super) fn with_owners(value: &[u8], model: Option<&[u8]>) -> Option<Bytes> {
+    let Some(envelope) = value.strip_prefix(MAGIC) else {
+        let mut object: Value = serde_json::from_slice(value).ok()?;
+        let metadata = object.get_mut("metadata")?.as_object_mut()?;
+        metadata.remove("ownerReferences");
+        if let Some(model) = model {
+            let model: Value = serde_json::from_slice(model).ok()?;
+            metadata.insert("ownerReferences".to_owned(), model["metadata"]["ownerReferences"].clone());
+        }
+        return Some(object.to_string().into());
+    };
+    let theirs = match model {
+        Some(model) => fields(metadata(model.strip_prefix(MAGIC)?)?)?,
+        None => Vec::new(),
+    };
+    let owners = theirs.iter().filter(|field| field.number == OWNERS).map(|field| field.payload);
+    let raw = replace(field(envelope, RAW)?, METADATA, [&replace(metadata(envelope)?, OWNERS, owners)?[..]])?;
+    Some([MAGIC, &replace(envelope, RAW, [&raw[..]])?].concat().into())
+}
+
+/// A field of a message in protobuf.
+struct Field<'a> {
+    number: u32,
+    /// With its tag.
+    whole: &'a [u8],
+    /// Empty unless it is a string or a message.
+    payload: &'a [u8],
+}
+
+fn fields(mut rest: &[u8]) -> Option<Vec<Field<'_>>> {
+    let mut fields = Vec::new();
+    while !rest.is_empty() {
+        let begin = rest;
+        let (number, wire) = decode_key(&mut rest).ok()?;
+        let length = match wire {
+            WireType::LengthDelimited => usize::try_from(decode_varint(&mut rest).ok()?).ok()?,
+            _ => skip_field(wire, number, &mut rest, DecodeContext::default()).map(|()| 0).ok()?,
+        };
+        let payload = rest.split_off(..length)?;
+        fields.push(Field { number, whole: &begin[..begin.len() - rest.len()], payload });
+    }
+    Some(fields)
+}
+
+fn field(message: &[u8], number: u32) -> Option<&[u8]> {
+    Some(fields(message)?.into_iter().rfind(|field| field.number == number)?.payload)
+}
+
+fn metadata(envelope: &[u8]) -> Option<&[u8]> {
+    field(field(envelope, RAW)?, METADATA)
+}
+
+/// Replaces all fields of a number. The fields ascend afterwards if they did before, as Kubernetes writes them.
+fn replace<'a>(message: &[u8], number: u32, payloads: impl IntoIterator<Item = &'a [u8]>) -> Option<Vec<u8>> {
+    let (fields, mut out) = (fields(message)?, Vec::new());
+    fields.iter().filter(|field| field.number < number).for_each(|field| out.extend_from_slice(field.whole));
+    for payload in payloads {
+        encode_key(number, WireType::LengthDelimited, &mut out);
+        encode_varint(payload.len() as u64, &mut out);
+        out.extend_from_slice(payload);
+    }
+    fields.iter().filter(|field| field.number > number).for_each(|field| out.extend_from_slice(field.whole));
+    Some(out)
+}
+
+/// Stands for a uid or a key.
+pub(super) fn hash(bytes: &[u8]) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    bytes.hash(&mut hasher);
+    hasher.finish()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PROTOBUF: &[u8] = b"k8s\0\x0a\x09\x0a\x02v1\x12\x03Pod\
+        \x12\x18\x0a\x14\x1a\x02ns\x2a\x01u\x38\x07\x6a\x03\x22\x01o\x72\x04hold\x12\x00";
+    const JSON: &[u8] = br#"{"kind":"Pod","metadata":{"namespace":"ns","ownerReferences":[{"uid":"o"}],"uid":"u"}}"#;
+
+    #[test]
+    fn owners_are_taken_away_and_given_back() {
+        for value in [PROTOBUF, JSON] {
+            let pod = |owners| Some(Object { kind: "Pod".into(), namespace: "ns".into(), uid: hash(b"u"), owners });
+            assert_eq!(Object::read(value), pod(vec![hash(b"o")]));
+            let orphan = with_owners(value, None).unwrap();
+            assert_eq!(Object::read(&orphan), pod(Vec::new()));
+            let adopted = with_owners(&orphan, Some(value)).unwrap();
+            assert_eq!(Object::read(&adopted), pod(vec![hash(b"o")]));
+            assert!(value == JSON || adopted == value);
+        }
+    }
+
+    #[test]
+    fn a_truncated_object_is_none() {
+        for value in [PROTOBUF, JSON] {
+            assert!((0..value.len()).all(|length| Object::read(&value[..length]).is_none()));
+        }
+    }
+
+    #[test]
+    fn a_namespace_has_its_objects_whether_or_not_they_are_encrypted() {
+        assert!(is_in("ns", b"/registry/pods/ns/p", PROTOBUF));
+        assert!(!is_in("pods", b"/registry/pods/ns", PROTOBUF));
+        assert!(is_in("ns", b"/registry/secrets/ns/s", b"k8s:enc:aescbc:v1:"));
+        assert!(is_in("ns", b"/registry/namespaces/ns", b"k8s:enc:aescbc:v1:"));
+        assert!(!is_in("ns", b"/registry/secrets/other/ns", b"k8s:enc:aescbc:v1:"));
+        assert!(!is_in("ns", b"/app/ns/key", b"text"));
+    }
+}

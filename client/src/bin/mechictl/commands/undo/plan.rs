@@ -1,0 +1,169 @@
+//! The difference between the old and the present keys.
+//!
+//! It waits in a temporary file without a name, with the old values. So its size is not bounded by memory, exactly what
+//! was shown is written, and a compaction cannot disturb an undo that has begun to write.
+
+use super::objects::{self, Object};
+use super::report::{Left, Progress, Report};
+use super::source::{Pages, Source, retried};
+use crate::limits::{UNDO_LEASES_MAX, UNDO_OWNERSHIPS_MAX};
+use crate::session::Session;
+use bytes::Bytes;
+use mechi_client::Keys;
+use mechi_client::proto::mvccpb::KeyValue;
+use prost::Message;
+use std::collections::{HashMap, HashSet};
+use std::fs::File;
+use std::io::{self, BufReader, BufWriter, Read, Seek, Write};
+
+/// Which changes are undone.
+pub(super) struct Scope {
+    pub(super) keys: Keys,
+    /// Only the keys of this namespace of Kubernetes.
+    pub(super) namespace: Option<String>,
+    pub(super) only_deleted: bool,
+    /// Whether a key whose lease is gone is written without one.
+    pub(super) without_leases: bool,
+}
+
+/// One write.
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Change {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub(super) key: Bytes,
+    /// The key's revision when it was compared; 0 if it did not exist.
+    #[prost(int64, tag = "2")]
+    pub(super) seen: i64,
+    /// `None` deletes the key.
+    #[prost(bytes = "bytes", optional, tag = "3")]
+    pub(super) value: Option<Bytes>,
+    #[prost(int64, tag = "4")]
+    pub(super) lease: i64,
+}
+
+/// All writes, in the order of their keys.
+pub(super) struct Plan {
+    pub(super) changes: u64,
+    file: File,
+    /// Whether a value is an object of Kubernetes.
+    pub(super) has_objects: bool,
+    /// The objects that do not exist now.
+    pub(super) returning: HashSet<u64>,
+    /// Pairs of an object and an owner of it.
+    pub(super) ownerships: Vec<(u64, u64)>,
+}
+
+impl Plan {
+    /// Compares `old` with the present keys, and reports each difference.
+    pub(super) async fn make(
+        session: &Session,
+        mut old: Source,
+        scope: &Scope,
+        report: &mut Report,
+    ) -> Result<Self, String> {
+        let file = tempfile::tempfile().map_err(unusable)?;
+        let mut out = BufWriter::new(file.try_clone().map_err(unusable)?);
+        let mut plan = Self { changes: 0, file, has_objects: false, returning: HashSet::new(), ownerships: Vec::new() };
+        let (mut present, mut leases) = (Pages::new(session, &scope.keys, 0), HashMap::new());
+        let (mut next_old, mut next_present) = (old.next().await?, present.next().await?);
+        let (mut compared, mut progress) = (0_u64, Progress::new());
+        while let Some(key) = next_old.iter().chain(&next_present).map(|record| record.key.clone()).min() {
+            let then = next_old.take_if(|record| record.key == key);
+            let now = next_present.take_if(|record| record.key == key);
+            if then.is_some() {
+                next_old = old.next().await?;
+            }
+            if now.is_some() {
+                next_present = present.next().await?;
+            }
+            compared += 1;
+            progress.show(|| format!("compared {compared} keys"));
+            tokio::task::consume_budget().await;
+            let (value, lease) = (then.as_ref().map(|then| then.value.clone()), then.as_ref().map_or(0, |it| it.lease));
+            let mut change = Change { key, seen: now.as_ref().map_or(0, |now| now.mod_revision), value, lease };
+            if change.is_done(now.as_ref()) || !scope.covers(&change, now.as_ref()) {
+                continue;
+            }
+            if lease != 0 && !lease_exists(session, &mut leases, lease).await? {
+                if !scope.without_leases {
+                    report.left(&change.key, Left::LeaseGone);
+                    continue;
+                }
+                change.lease = 0;
+                if change.is_done(now.as_ref()) {
+                    continue;
+                }
+            }
+            report.change(&change, now.as_ref());
+            plan.note(&change, now.as_ref())?;
+            let length = (change.encoded_len() as u64).to_le_bytes();
+            out.write_all(&length).and_then(|()| out.write_all(&change.encode_to_vec())).map_err(unusable)?;
+        }
+        out.flush().map_err(unusable)?;
+        Ok(plan)
+    }
+
+    /// Reads all changes again.
+    pub(super) fn read(&mut self) -> Result<impl Iterator<Item = Result<Change, String>>, String> {
+        self.file.rewind().map_err(unusable)?;
+        let mut reader = BufReader::new(&self.file);
+        let mut next = move || -> io::Result<Change> {
+            let mut length = [0; 8];
+            reader.read_exact(&mut length)?;
+            let mut bytes = vec![0; u64::from_le_bytes(length) as usize];
+            reader.read_exact(&mut bytes)?;
+            Ok(Change::decode(Bytes::from(bytes))?)
+        };
+        Ok((0..self.changes).map(move |_| next().map_err(unusable)))
+    }
+
+    fn note(&mut self, change: &Change, now: Option<&KeyValue>) -> Result<(), String> {
+        self.changes += 1;
+        let Some(object) = change.object() else { return Ok(()) };
+        self.has_objects = true;
+        if now.and_then(|now| Object::read(&now.value)).is_none_or(|now| now.uid != object.uid) {
+            self.returning.insert(object.uid);
+        }
+        self.ownerships.extend(object.owners.iter().map(|owner| (object.uid, *owner)));
+        if self.returning.len().max(self.ownerships.len()) > UNDO_OWNERSHIPS_MAX {
+            return Err(format!("more than {UNDO_OWNERSHIPS_MAX} objects or owners: undo each --namespace by itself"));
+        }
+        Ok(())
+    }
+}
+
+impl Change {
+    /// Whether the key is as this change would leave it.
+    pub(super) fn is_done(&self, now: Option<&KeyValue>) -> bool {
+        now.map(|now| (&now.value, now.lease)) == self.value.as_ref().map(|value| (value, self.lease))
+    }
+
+    pub(super) fn object(&self) -> Option<Object> {
+        Object::read(self.value.as_ref()?)
+    }
+}
+
+impl Scope {
+    fn covers(&self, change: &Change, now: Option<&KeyValue>) -> bool {
+        let value = change.value.as_ref().or(now.map(|now| &now.value)).map_or(&[][..], |value| &value[..]);
+        !(self.only_deleted && now.is_some())
+            && self.namespace.as_ref().is_none_or(|name| objects::is_in(name, &change.key, value))
+    }
+}
+
+async fn lease_exists(session: &Session, known: &mut HashMap<i64, bool>, id: i64) -> Result<bool, String> {
+    if let Some(exists) = known.get(&id) {
+        return Ok(*exists);
+    }
+    let lease = retried(session, async || session.client.lease_time_to_live(id, false).await).await;
+    let exists = lease.map_err(|error| format!("read lease {id:016x}: {}", session.words(&error)))?.ttl >= 0;
+    if known.len() == UNDO_LEASES_MAX {
+        known.clear();
+    }
+    known.insert(id, exists);
+    Ok(exists)
+}
+
+fn unusable(error: io::Error) -> String {
+    format!("keep the plan in a temporary file (TMPDIR): {error}")
+}

@@ -1,0 +1,108 @@
+//! Keys in ascending order, in bounded memory: from a server, or from a file.
+
+use super::file::Snapshot;
+use crate::limits::{UNDO_ATTEMPTS_MAX, UNDO_PAGE_BYTES, UNDO_PAGE_KEYS_MAX, UNDO_RETRY_PAUSE};
+use crate::output::complain;
+use crate::session::Session;
+use mechi_client::pb::RangeRequest;
+use mechi_client::proto::mvccpb::KeyValue;
+use mechi_client::{Code, Error, Keys, Kind};
+use prost::Message;
+use std::collections::VecDeque;
+
+/// The old state.
+pub(super) enum Source {
+    Server(Pages),
+    File(Box<Snapshot>),
+}
+
+impl Source {
+    pub(super) async fn next(&mut self) -> Result<Option<KeyValue>, String> {
+        match self {
+            Self::Server(pages) => pages.next().await,
+            Self::File(snapshot) => snapshot.next().await,
+        }
+    }
+}
+
+/// A range of a server's keys. The size of a page follows that of the values.
+pub(super) struct Pages {
+    session: Session,
+    /// That of the next page; `None` after the last.
+    request: Option<RangeRequest>,
+    page: VecDeque<KeyValue>,
+}
+
+impl Pages {
+    /// With `revision` 0 each page has the newest state, so that no compaction can end the list.
+    pub(super) fn new(session: &Session, keys: &Keys, revision: i64) -> Self {
+        let Keys { key, end: range_end } = keys.clone();
+        let request = RangeRequest { key, range_end, revision, limit: 1, ..RangeRequest::default() };
+        Self { session: session.clone(), request: Some(request), page: VecDeque::new() }
+    }
+
+    pub(super) async fn next(&mut self) -> Result<Option<KeyValue>, String> {
+        self.peek().await?;
+        Ok(self.page.pop_front())
+    }
+
+    /// Skips the keys before `key`, and takes that one if it exists.
+    pub(super) async fn find(&mut self, key: &[u8]) -> Result<Option<KeyValue>, String> {
+        loop {
+            match self.peek().await? {
+                Some(next) if next.key[..] < *key => drop(self.page.pop_front()),
+                Some(next) if next.key == key => return Ok(self.page.pop_front()),
+                _ => return Ok(None),
+            }
+        }
+    }
+
+    async fn peek(&mut self) -> Result<Option<&KeyValue>, String> {
+        while let Some(mut request) = self.request.take_if(|_| self.page.is_empty()) {
+            let client = &self.session.client;
+            let page = match retried(&self.session, async || client.get_with(request.clone().into()).await).await {
+                Ok(page) => page,
+                Err(error) if error.kind() == Kind::Compacted => {
+                    let advice = "take the old state from a backup, with --from";
+                    return Err(format!("revision {} is compacted: {advice}", request.revision));
+                }
+                // The response exceeds the client's limit.
+                Err(error) if error.code() == Some(Code::OutOfRange) && request.limit > 1 => {
+                    self.request = Some(RangeRequest { limit: (request.limit / 8).max(1), ..request });
+                    continue;
+                }
+                Err(error) => return Err(format!("read the keys: {}", self.session.words(&error))),
+            };
+            if let Some(last) = page.kvs.last().filter(|_| page.more && !request.range_end.is_empty()) {
+                let fit = request.limit * UNDO_PAGE_BYTES / page.encoded_len() as i64;
+                request.limit = fit.clamp(1, UNDO_PAGE_KEYS_MAX.min(request.limit * 8));
+                request.key = [&last.key[..], b"\0"].concat().into();
+                self.request = Some(request);
+            }
+            self.page = page.kvs.into();
+        }
+        Ok(self.page.front())
+    }
+}
+
+/// Repeats a read or a guarded write while the cluster is unavailable, or the outcome is unknown.
+pub(super) async fn retried<T>(session: &Session, call: impl AsyncFn() -> Result<T, Error>) -> Result<T, Error> {
+    for _ in 1..UNDO_ATTEMPTS_MAX {
+        match call().await {
+            Err(error) if is_transient(&error) => complain(&format!("trying again: {}", session.words(&error))),
+            ended => return ended,
+        }
+        tokio::time::sleep(UNDO_RETRY_PAUSE).await;
+    }
+    call().await
+}
+
+fn is_transient(error: &Error) -> bool {
+    match error {
+        Error::Server(refused) => refused.code == Code::Unavailable || refused.kind == Kind::TooManyRequests,
+        Error::OutcomeUnknown { .. } | Error::Unavailable { .. } | Error::Deadline { .. } | Error::Broken { .. } => {
+            true
+        }
+        _ => false,
+    }
+}

@@ -1,0 +1,199 @@
+"""Undoes the loss of a namespace under a real kube-apiserver and kube-controller-manager, which keep running."""
+
+import json
+import subprocess
+from collections.abc import Iterator
+from contextlib import ExitStack
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from conftest import ORACLES, WAIT_SECONDS, eventually, free_port, mechictl, running
+
+KUBERNETES = ORACLES / "kube-apiserver-1.34.3"
+KINDS = "deploy,rs,sts,controllerrevisions,jobs,cronjobs,pods,svc,endpoints,endpointslices,cm,secrets,sa,widgets"
+POD = {"containers": [{"name": "c", "image": "none"}]}
+
+pytestmark = pytest.mark.skipif(not KUBERNETES.exists(), reason="needs Kubernetes (tests/oracles.sh with micromamba)")
+
+
+@dataclass
+class Cluster:
+    home: Path
+    store: int
+    programs: list[subprocess.Popen[bytes]]
+
+    def kubectl(self, line: str, given: Any = None) -> str:
+        """Returns the output, or nothing after an error."""
+        words = [ORACLES / "kubectl-1.37/kubectl", "--kubeconfig=kubeconfig", "--cache-dir=cache", *line.split()]
+        options = {"input": json.dumps(given), "stdout": subprocess.PIPE, "text": True, "timeout": WAIT_SECONDS}
+        ran = subprocess.run(words, cwd=self.home, **options)
+        return ran.stdout if ran.returncode == 0 else ""
+
+    def create(self, version: str, kind: str, metadata: Any, **fields: Any) -> Any:
+        given = {"apiVersion": version, "kind": kind, "metadata": metadata} | fields
+        return json.loads(eventually(f"a {kind} is created", lambda: self.kubectl("create -f - -o json", given)))
+
+    def objects(self, namespace: str) -> dict[str, tuple[str, list[str]]]:
+        """The uid and the owners of a namespace and of each object in it."""
+        found = {}
+        for line in [f"get -n {namespace} {KINDS}", f"get ns --field-selector=metadata.name={namespace}"]:
+            for item in json.loads(self.kubectl(f"{line} -o json"))["items"]:
+                metadata = item["metadata"]
+                owners = [owner["uid"] for owner in metadata.get("ownerReferences", [])]
+                found[f"{item['kind']}/{metadata['name']}"] = (metadata["uid"], owners)
+        return found
+
+    def revision(self) -> int:
+        return json.loads(mechictl(self.store, "get", "none", "-w", "json"))["header"]["revision"]
+
+    def delete_keys(self, namespace: str, kinds: list[str]) -> None:
+        deletes = "".join(f"del --prefix /registry/{kind}/{namespace}/\n" for kind in kinds)
+        own = f"del /registry/namespaces/{namespace}\n" if "namespaces" in kinds else ""
+        mechictl(self.store, "txn", value=f"\n{deletes}{own}\n\n".encode())
+
+    def undo(self, namespace: str, revision: int) -> None:
+        print(mechictl(self.store, *f"undo --prefix /registry/ --namespace {namespace} --to {revision} --yes".split()))
+
+    def collect_garbage(self) -> None:
+        """Returns once the garbage collector has deleted an object that came after all others."""
+        owner = {"apiVersion": "v1", "kind": "ConfigMap", "name": "none", "uid": "none"}
+        self.create("v1", "ConfigMap", {"name": "garbage", "namespace": "default", "ownerReferences": [owner]})
+        eventually("garbage is collected", lambda: "garbage" not in self.kubectl("get cm -n default -o name"))
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    home, port = tmp_path_factory.mktemp("kubernetes"), free_port()
+    new = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"
+    script = f"""{new} -subj /CN=ca -keyout ca.key -out ca.crt &&
+        {new} -subj /O=system:masters/CN=admin -keyout apiserver.key -out apiserver.crt -CA ca.crt -CAkey ca.key \
+        -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE"""
+    subprocess.run(script, shell=True, cwd=home, check=True, capture_output=True)
+    config = {
+        "clusters": [
+            {"name": "c", "cluster": {"server": f"https://127.0.0.1:{port}", "certificate-authority": "ca.crt"}}
+        ],
+        "users": [{"name": "u", "user": {"client-certificate": "apiserver.crt", "client-key": "apiserver.key"}}],
+        "contexts": [{"name": "c", "context": {"cluster": "c", "user": "u"}}],
+        "current-context": "c",
+    }
+    (home / "kubeconfig").write_text(json.dumps(config))
+    with ExitStack() as stack:
+        cluster = Cluster(home, stack.enter_context(running(home, "--unsafe-no-fsync")), [])
+
+        def start(name: str, flags: str) -> None:
+            log = stack.enter_context((home / f"{name}.log").open("w"))
+            program = stack.enter_context(subprocess.Popen([KUBERNETES / name, *flags.split()], cwd=home, stderr=log))
+            stack.callback(program.kill)
+            cluster.programs.append(program)
+
+        start(
+            "kube-apiserver",
+            f"""--etcd-servers=http://127.0.0.1:{cluster.store} --bind-address=127.0.0.1 --secure-port={port}
+            --advertise-address=127.0.0.1 --endpoint-reconciler-type=none --cert-dir=. --client-ca-file=ca.crt
+            --authorization-mode=RBAC --service-cluster-ip-range=10.0.0.0/24 --service-account-key-file=ca.crt
+            --service-account-signing-key-file=ca.key --service-account-issuer=https://127.0.0.1""",
+        )
+        eventually(f"the API server starts; the logs are in {home}", lambda: cluster.kubectl("get ns/default"))
+        schema = {"openAPIV3Schema": {"type": "object"}}
+        spec = {"group": "example.com", "scope": "Namespaced", "names": {"kind": "Widget", "plural": "widgets"}}
+        spec["versions"] = [{"name": "v1", "served": True, "storage": True, "schema": schema}]
+        cluster.create(
+            "apiextensions.k8s.io/v1", "CustomResourceDefinition", {"name": "widgets.example.com"}, spec=spec
+        )
+        start(
+            "kube-controller-manager",
+            """--kubeconfig=kubeconfig --secure-port=0 --leader-elect=false --root-ca-file=ca.crt
+            --service-account-private-key-file=ca.key --kube-api-qps=500 --kube-api-burst=500""",
+        )
+        yield cluster
+        assert [program.poll() for program in cluster.programs] == [None, None]
+
+
+def populate(cluster: Cluster, namespace: str, pods: int) -> dict[str, tuple[str, list[str]]]:
+    """Creates chains of owners up to four objects long, and returns all objects once the controllers are done."""
+
+    def create(version: str, kind: str, name: str, owner: Any = None, **fields: Any) -> Any:
+        metadata = {"name": name, "namespace": namespace}
+        if owner:
+            reference = {name: (owner | owner["metadata"])[name] for name in ["apiVersion", "kind", "name", "uid"]}
+            metadata["ownerReferences"] = [reference]
+        return cluster.create(version, kind, metadata, **fields)
+
+    def workload(name: str, replicas: int) -> Any:
+        template = {"metadata": {"labels": {"app": name}}, "spec": POD}
+        return {"replicas": replicas, "selector": {"matchLabels": {"app": name}}, "template": template}
+
+    cluster.create("v1", "Namespace", {"name": namespace})
+    widget = create("example.com/v1", "Widget", "top")
+    create("example.com/v1", "Widget", "part", widget)
+    create("v1", "Secret", "password", widget, stringData={"password": "hunter2"})
+    create("apps/v1", "Deployment", "web", widget, spec=workload("web", pods))
+    create("apps/v1", "StatefulSet", "db", spec=workload("db", 2) | {"podManagementPolicy": "Parallel"})
+    create("batch/v1", "Job", "once", spec={"template": {"spec": POD | {"restartPolicy": "Never"}}})
+    create("v1", "Service", "web", spec={"selector": {"app": "web"}, "ports": [{"port": 80}]})
+
+    def complete() -> Any:
+        found = cluster.objects(namespace)
+        kinds = [name.split("/")[0] for name in found]
+        return kinds.count("Pod") == pods + 3 and {"EndpointSlice", "Endpoints", "ConfigMap"} <= {*kinds} and found
+
+    return eventually("the controllers have made all objects", complete)
+
+
+def assert_back(cluster: Cluster, namespace: str, before: Any, since: int) -> None:
+    """Checks uids and owners, that no other pod was ever created, and that the controllers serve the namespace."""
+    cluster.collect_garbage()
+    assert cluster.objects(namespace) == before
+    words = ["history", "--prefix", f"/registry/pods/{namespace}/", "--limit=10000", "-w", "json"]
+    rows = json.loads(mechictl(cluster.store, *words))
+    assert sum(row["deletes"] for row in rows if row["revision"] > since) == 0
+    assert cluster.kubectl(f"scale -n {namespace} sts/db --replicas=3")
+    eventually("the StatefulSet grows", lambda: cluster.kubectl(f"get -n {namespace} pod/db-2"))
+
+
+def test_the_deleted_keys_of_a_namespace_come_back_with_their_uids(cluster):
+    # More pods than a transaction takes.
+    before, other = populate(cluster, "shop", 150), cluster.create("v1", "Namespace", {"name": "other"})
+    good = cluster.revision()
+    keys = mechictl(cluster.store, "get", "--prefix", "--keys-only", "/registry/").split()
+    kinds = {key.removeprefix("/registry/").split("/shop/")[0] for key in keys if "/shop/" in key}
+    cluster.delete_keys("shop", [*kinds, "namespaces"])
+    cluster.create("v1", "ConfigMap", {"name": "later", "namespace": other["metadata"]["name"]})
+    cluster.collect_garbage()
+    assert cluster.objects("shop") == {}
+    deleted = cluster.revision()
+    cluster.undo("shop", good)
+    assert_back(cluster, "shop", before, deleted)
+    assert cluster.kubectl("get -n other cm/later")
+
+
+def test_a_namespace_that_kubectl_has_deleted_comes_back(cluster):
+    before, good = populate(cluster, "removed", 3), cluster.revision()
+    assert cluster.kubectl("delete ns removed")
+    deleted = cluster.revision()
+    cluster.undo("removed", good)
+    assert_back(cluster, "removed", before, deleted)
+
+
+def test_owners_come_back_with_the_dependents_that_the_garbage_collector_took(cluster):
+    before, good = populate(cluster, "owners", 3), cluster.revision()
+    cluster.delete_keys("owners", ["example.com/widgets", "statefulsets", "jobs"])
+    collected = {"Pod", "Deployment", "ReplicaSet", "Secret", "ControllerRevision"}
+    eventually("all is collected", lambda: not collected & {name.split("/")[0] for name in cluster.objects("owners")})
+    deleted = cluster.revision()
+    cluster.undo("owners", good)
+    assert_back(cluster, "owners", before, deleted)
+
+
+def test_dependents_without_their_owner_are_reported(cluster):
+    populate(cluster, "partial", 3)
+    good = cluster.revision()
+    cluster.delete_keys("partial", ["statefulsets"])
+    eventually("its pods are collected", lambda: not [name for name in cluster.objects("partial") if "Pod/db-" in name])
+    with pytest.raises(subprocess.CalledProcessError) as refused:
+        mechictl(cluster.store, *f"undo --prefix /registry/pods/partial/ --to {good} --yes --pause=5s".split())
+    assert refused.value.returncode == 6 and b"partial/db-0  it was deleted or replaced" in refused.value.output

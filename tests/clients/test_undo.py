@@ -1,0 +1,344 @@
+"""`mechictl undo` and `mechictl history --prefix`, against Mechi and etcd. MECHI_UNDO_KEYS sizes one test."""
+
+import json
+import os
+import pty
+import re
+import signal
+import socket
+import subprocess
+import threading
+import time
+from base64 import b64decode, b64encode
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from conftest import ORACLES, PROGRAMS, WAIT_SECONDS, eventually, mechictl, post, running
+
+SERVERS = {
+    "mechi": PROGRAMS / "mechi",
+    "etcd-3.5": ORACLES / "etcd-3.5.1/etcd",
+    "etcd-3.7": ORACLES / "etcd-3.7.4/etcd",
+}
+KEYS = int(os.environ.get("MECHI_UNDO_KEYS", "1000"))
+PIPES = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
+
+
+def coded(data: bytes) -> str:
+    return b64encode(data).decode()
+
+
+@dataclass
+class Store:
+    port: int
+
+    def call(self, path: str, **fields: Any) -> Any:
+        answer = post(self.port, path, json.dumps(fields))
+        assert answer.status_code == 200, answer.text
+        return answer.json()
+
+    def put(self, pairs: dict[bytes, bytes], lease: int = 0) -> int:
+        """Writes them in one transaction, and returns its revision."""
+        puts = [{"key": coded(key), "value": coded(value), "lease": lease} for key, value in pairs.items()]
+        if len(puts) == 1:
+            return int(self.call("kv/put", **puts[0])["header"]["revision"])
+        return int(self.call("kv/txn", success=[{"request_put": put} for put in puts])["header"]["revision"])
+
+    def fill(self, count: int) -> int:
+        parts = (range(first, min(first + 125, count)) for first in range(0, count, 125))
+        return max(self.put({b"/a/%07d" % n: b"%0100d" % n for n in part}) for part in parts)
+
+    def all(self) -> dict[bytes, tuple[bytes, int]]:
+        found = self.call("kv/range", key="AA==", range_end="AA==").get("kvs", [])
+        return {b64decode(kv["key"]): (b64decode(kv.get("value", "")), int(kv.get("lease", 0))) for kv in found}
+
+    def revision(self) -> int:
+        return int(self.call("kv/range", key="AA==")["header"]["revision"])
+
+    def ctl(self, line: str) -> str:
+        return mechictl(self.port, *line.split(" "))
+
+    def line(self, words: str) -> list[Any]:
+        return [PROGRAMS / "mechictl", f"--endpoints=127.0.0.1:{self.port}", "--command-timeout=60s", *words.split(" ")]
+
+    def undo(self, words: str, code: int = 0) -> str:
+        ran = subprocess.run(self.line(f"undo {words}"), stdin=subprocess.DEVNULL, timeout=WAIT_SECONDS, **PIPES)
+        assert ran.returncode == code, ran.stdout
+        return ran.stdout
+
+    def asked(self, words: str, meanwhile: Callable[[], Any], answer: bytes, code: int) -> str:
+        """Runs an undo on a terminal, and calls `meanwhile` while it waits for the answer."""
+        keyboard, terminal = pty.openpty()
+        with subprocess.Popen(self.line(f"undo {words}"), stdin=terminal, **PIPES) as undo:
+            said = ""
+            try:
+                while "[y/N]" not in said:
+                    line = undo.stdout.readline()
+                    assert line, said
+                    said += line
+                meanwhile()
+            finally:
+                os.write(keyboard, answer)
+            said += undo.stdout.read()
+        os.close(keyboard)
+        os.close(terminal)
+        assert undo.returncode == code, said
+        return said
+
+
+@contextmanager
+def started(home: Path, *flags: str, server: str = "mechi") -> Iterator[Store]:
+    with running(home, "--unsafe-no-fsync", "--enable-grpc-gateway", *flags, program=SERVERS[server]) as port:
+        yield Store(port)
+
+
+@pytest.fixture
+def store(tmp_path: Path) -> Iterator[Store]:
+    with started(tmp_path) as store:
+        yield store
+
+
+@pytest.fixture(params=SERVERS)
+def any_store(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Store]:
+    with started(tmp_path, "--max-txn-ops=20", "--max-request-bytes=100000", server=request.param) as store:
+        yield store
+
+
+@contextmanager
+def proxied(store: Store, at_fault: Callable[[], Any]) -> Iterator[Store]:
+    """Passes connections on. After 30 kB of requests it withholds responses, calls `at_fault`, and closes; once."""
+    faults = threading.Semaphore()
+
+    def copy(source: socket.socket, target: socket.socket, muted: threading.Event, counts: bool) -> None:
+        sent = 0
+        with suppress(OSError), source, target:
+            while data := source.recv(1 << 16):
+                sent += len(data)
+                if counts and sent > 30_000 and faults.acquire(blocking=False):
+                    muted.set()
+                    threading.Thread(target=lambda: (at_fault(), source.shutdown(socket.SHUT_RDWR))).start()
+                if counts or not muted.is_set():
+                    target.sendall(data)
+
+    def accept(listener: socket.socket) -> None:
+        with suppress(OSError):
+            while True:
+                client, muted = listener.accept()[0], threading.Event()
+                server = socket.create_connection(("127.0.0.1", store.port))
+                for end in [client, server]:
+                    end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                for ends in [(client, server, muted, True), (server, client, muted, False)]:
+                    threading.Thread(target=copy, args=ends, daemon=True).start()
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        threading.Thread(target=accept, args=[listener], daemon=True).start()
+        yield Store(listener.getsockname()[1])
+
+
+def test_deleted_changed_and_created_keys_get_their_old_state_and_others_stay(any_store):
+    store = any_store
+    store.call("lease/grant", ID=7, TTL=3600)
+    store.put({b"/a/\xff\x1b[2J": b"\0\x1b[2J", b"/a/empty": b"", b"/a/same": b"1", b"/a/secrets/s": b"hunter2"})
+    store.put({b"/a/leased": b"1"}, lease=7)
+    for n in range(60):
+        good = store.put({b"/a/gone/%d" % n: b"x" * n * 300})
+    before = store.all()
+    store.ctl("del --prefix /a/")
+    store.put({b"/a/same": b"1", b"/a/new": b"2", b"/a/leased": b"1", b"/a/secrets/s": b"hunter3", b"/a0": b"other"})
+    rows = [line.split(maxsplit=3) for line in store.ctl("history --prefix /a/ --limit=2").splitlines()[1:]]
+    assert [(int(row[0]), row[3].split(":")[0]) for row in rows] == [
+        (good + 1, "deleted 65 keys"),
+        (good + 2, "put 4 keys"),
+    ]
+    shown = store.undo(f"--prefix /a/ --to {good} --dry-run")
+    assert store.revision() == good + 2
+    assert "62 keys to restore, 2 to revert, 1 to delete" in shown
+    assert r'restore  "/a/\xff\x1b[2J"  "\x00\x1b[2J"' in shown and "\x1b" not in shown and "hunter" not in shown
+    lines = [json.loads(line) for line in store.undo(f"--prefix=/a/ --to={good} --yes -w json").splitlines()]
+    assert {"action": "delete", "key": coded(b"/a/new"), "mod_revision": good + 2} in lines
+    assert lines[-1] == {"outcome": {"finished": True, "undone": 65, "left": 0, "revision": store.revision()}}
+    assert store.all() == before | {b"/a0": (b"other", 0)}
+    assert "Nothing to undo" in store.undo(f"/a/ --prefix --to {good} --yes")
+
+
+def test_a_value_that_just_fits_into_a_put_is_restored(any_store):
+    store = any_store
+    for size in range(100_000, 99_900, -1):
+        if post(store.port, "kv/put", json.dumps({"key": coded(b"/a/k"), "value": coded(b"v" * size)})).ok:
+            break
+    before, good = store.all(), store.revision()
+    store.ctl("del /a/k")
+    store.undo(f"/a/k --to {good} --yes")
+    assert len(before) == 1 and store.all() == before
+
+
+def test_changes_during_the_question_are_left_and_a_compaction_does_no_harm(store):
+    store.call("lease/grant", ID=7, TTL=3600)
+    store.put({b"/a/leased": b"1"}, lease=7)
+    good = store.fill(200)
+    before = store.all()
+    store.ctl("del --prefix /a/")
+    assert "Nothing was changed" in store.asked(f"--prefix /a/ --to {good}", list, b"\n", 1)
+    assert store.all() == {}
+
+    def meanwhile():
+        store.ctl("lease revoke 7")
+        store.ctl(f"compaction --physical {store.put({b'/a/0000077': b'theirs'})}")
+
+    said = store.asked(f"--prefix /a/ --to {good}", meanwhile, b"y\n", 6)
+    assert "and 151 more" in said and "199 keys undone, 2 left" in said
+    assert "/a/0000077  it was changed meanwhile" in said and "/a/leased  its lease is gone" in said
+    del before[b"/a/leased"]
+    assert store.all() == before | {b"/a/0000077": (b"theirs", 0)}
+
+
+def test_options_choose_what_is_undone(store):
+    store.call("lease/grant", ID=7, TTL=3600)
+    store.put({b"leased": b"1"}, lease=7)
+    good = store.put({b"changed": b"1", b"deleted": b"1"})
+    store.ctl("lease revoke 7")
+    store.ctl("del deleted")
+    store.put({b"changed": b"2", b"created": b"2"})
+    assert "leased  its lease is gone" in store.undo(f"--all --to {good} --only-deleted --yes", 6)
+    assert store.all() == {b"changed": (b"2", 0), b"created": (b"2", 0), b"deleted": (b"1", 0)}
+    store.undo(f"--all --to {good} --without-leases --yes")
+    assert store.all() == dict.fromkeys([b"changed", b"deleted", b"leased"], (b"1", 0))
+
+
+def test_a_time_means_the_state_after_the_last_change_before_it(store):
+    def stamped():
+        return "unknown" not in store.ctl("put /a/k 0") + store.ctl("history /a/k").splitlines()[-1].split()[1]
+
+    eventually("the feature level has risen", stamped)
+    for value in [b"1", b"2"]:
+        time.sleep(0.01)
+        last = store.put({b"/a/k": value})
+    first = json.loads(store.ctl("history --prefix=/a/ -w json"))[-2]
+    assert (first["revision"], first["puts"], first["key"]) == (last - 1, 1, coded(b"/a/k"))
+    assert '"2" -> "1"' in store.undo(f"--prefix /a/ --to {first['time']} --dry-run")
+    assert "Nothing to undo" in store.undo(f"--prefix /b/ --to {first['time']} --dry-run")
+    store.ctl(f"compaction {store.put({b'/b/k': b'1'})}")
+    time.sleep(0.01)
+    after = datetime.now(UTC).isoformat()
+    time.sleep(0.01)
+    store.ctl("del /a/k")
+    for compacted in [first["time"], "2h"]:
+        assert "is compacted" in store.undo(f"--prefix /a/ --to {compacted} --yes", 1)
+    store.undo(f"--prefix /a/ --to {after} --yes")
+    assert store.all()[b"/a/k"] == (b"2", 0)
+
+
+def test_bad_requests_are_refused_and_change_nothing(store):
+    store.put({b"/a/k": b"1"})
+    store.put({b"/a/k": b"2"})
+    store.ctl(f"compaction {store.put({b'/a/k': b'3'})}")
+    for words, code, text in [
+        ("--prefix /a/ --to 4", 128, "no terminal"),
+        ("--prefix  --to 4 --yes", 128, "the prefix is empty"),
+        ("--prefix --to 4 --yes", 128, "the prefix is empty"),
+        ("--to 4 --yes", 128, "needs --prefix"),
+        ("--prefix /a/ --yes", 128, "needs --to"),
+        ("--prefix /a/ --to= --yes", 128, "--to is empty"),
+        ("--prefix /a/ --to 4 --namespace= --yes", 128, "--namespace is empty"),
+        ("--prefix /a/ --to 0 --yes", 128, "is no revision"),
+        ("--prefix /a/ --to 2020-01-01T10:00:00 --yes", 128, "no time zone"),
+        ("--prefix /a/ --to 2999-01-01T10:00:00Z --yes", 128, "in the future"),
+        ("--prefix /a/ --to 5 --yes", 1, "in the future"),
+        ("--prefix /a/ --to 2 --yes", 1, "revision 2 is compacted"),
+        ("--prefix /a/ --from /nothing.db --yes", 1, "/nothing.db"),
+    ]:
+        assert text in store.undo(words, code), words
+    assert store.revision() == 4
+
+
+def test_a_user_needs_to_read_and_write_the_whole_prefix(store):
+    good = store.put({b"/a/k": b"1", b"/b/k": b"1"})
+    for line in ["user add root:root", "user add app:app", "role add app", "user grant-role app app"]:
+        store.ctl(line)
+    store.ctl("role grant-permission app readwrite /a/ --prefix")
+    store.ctl("role grant-permission app read /b/ --prefix")
+    store.ctl("auth enable")
+    store.ctl("--user=root:root del --prefix /")
+    for prefix in ["/", "/b/"]:
+        assert "permission denied" in store.undo(f"--user=app:app --prefix {prefix} --to {good} --yes", 1)
+    with pytest.raises(subprocess.CalledProcessError):
+        store.ctl("--user=app:app history --prefix /")
+    store.undo(f"--user=app:app --prefix /a/ --to {good} --yes")
+    rows = json.loads(store.ctl(f"--user=app:app history --prefix /a/ -w json --rev={good + 2} --limit=2"))
+    assert [(row["author"], row["puts"], row["deletes"]) for row in rows] == [("root", 0, 1), ("app", 1, 0)]
+
+
+def test_a_lost_response_is_survived_and_an_interrupted_undo_can_be_repeated(store):
+    good = store.fill(500)
+    before = store.all()
+
+    def second_transaction_is_written():
+        eventually("it is written", lambda: len(store.all()) > 128)
+
+    store.ctl("del --prefix /a/")
+    with proxied(store, second_transaction_is_written) as flaky:
+        said = flaky.undo(f"--prefix /a/ --to {good} --yes")
+    assert "may or may not have been done" in said and "500 keys undone, 0 left" in said
+    assert store.all() == before
+
+    store.ctl("del --prefix /a/")
+    ended = threading.Event()
+    with proxied(store, ended.wait) as stalled:
+        with subprocess.Popen(stalled.line(f"undo --prefix /a/ --to {good} --yes"), **PIPES) as undo:
+            second_transaction_is_written()
+            undo.send_signal(signal.SIGINT)
+            said = undo.stdout.read()
+        ended.set()
+    assert undo.returncode == 5 and f"repeat the command with --to={good}" in said
+    assert len(store.all()) < 500
+    store.undo(f"--prefix /a/ --to {good} --yes")
+    assert store.all() == before
+
+
+@pytest.mark.parametrize("server", ["mechi", "etcd-3.7"])
+def test_a_snapshot_gives_compacted_keys_back_only_to_its_own_cluster(tmp_path, server):
+    file = tmp_path / "backup.db"
+    with started(tmp_path, server=server) as store, started(tmp_path, "--initial-cluster-token=other") as other:
+        older = store.put({b"/a/k": b"1", b"/a/short-lived": b"1", b"/b/k": b"1"})
+        store.ctl("del /a/short-lived")
+        store.put({b"/a/k": b"2"})
+        store.ctl(f"snapshot save {file}")
+        store.ctl("del --prefix /")
+        store.ctl(f"compaction {store.revision()}")
+        store.undo(f"--prefix /a/ --from {file} --yes")
+        assert store.all() == {b"/a/k": (b"2", 0)}
+        store.undo(f"--prefix /a/ --from {file} --to {older} --yes")
+        assert store.all() == {b"/a/k": (b"1", 0), b"/a/short-lived": (b"1", 0)}
+        assert "revisions 1 to 4" in store.undo(f"--prefix /a/ --from {file} --to 5 --yes", 1)
+        assert "has no times" in store.undo(f"--prefix /a/ --from {file} --to 1m --yes", 1)
+        other.fill(1000)
+        assert "no backup of this cluster" in other.undo(f"--prefix /b/ --from {file} --yes", 1)
+        other.undo(f"--prefix /b/ --from {file} --other-cluster --yes")
+        assert other.all()[b"/b/k"] == (b"1", 0)
+        content = bytearray(file.read_bytes())
+        content[9000] ^= 1
+        file.write_bytes(content)
+        assert "it is damaged" in store.undo(f"--prefix /b/ --from {file} --yes", 1)
+
+
+def test_many_keys_are_undone_in_bounded_memory(store, tmp_path):
+    good = store.fill(KEYS)
+    store.ctl(f"snapshot save {tmp_path}/backup.db")
+    for source in [f"--to={good}", f"--from={tmp_path}/backup.db"]:
+        store.ctl("del --prefix /a/")
+        began = time.monotonic()
+        with subprocess.Popen(store.line(f"undo --prefix /a/ {source} --yes"), **PIPES) as undo:
+            mib = 0
+            while found := re.search(r"VmHWM:\s*(\d+)", Path(f"/proc/{undo.pid}/status").read_text()):
+                mib = int(found[1]) >> 10
+                time.sleep(0.02)
+            said = undo.stdout.read()
+        print(f"undo {source}: {KEYS} keys in {time.monotonic() - began:.1f} s with {mib} MiB")
+        assert f"{KEYS} keys undone, 0 left" in said and mib < 200
+        assert int(store.call("kv/range", key="AA==", range_end="AA==", count_only=True)["count"]) == KEYS
