@@ -27,6 +27,9 @@ const TIGHT_LOG_BYTES_MIN: u64 = 4 << 20;
 /// cores can serve. There is none if the log is long.
 const REST: u32 = 1;
 
+/// The same on a quiet member: its WAL does not grow, and its reads should have the disk and sled's cache.
+const QUIET_REST: u32 = 9;
+
 impl Work {
     /// Whether the snapshot in progress pauses now: not once the log has 1.5 times the size that triggers a snapshot.
     fn is_snapshot_resting(&self, look: &Look) -> bool {
@@ -82,7 +85,8 @@ impl Work {
         builder.take_damaged().into_iter().for_each(|damage| self.replaced_by_builder(damage));
         let result = match stepped {
             Ok(true) => {
-                self.snapshot_rest.begin(begun.elapsed() * REST);
+                let can_wait = self.quiet_since.elapsed() >= QUIET && !self.repairs.is_building();
+                self.snapshot_rest.begin(begun.elapsed() * if can_wait { QUIET_REST } else { REST });
                 return Ok(true);
             }
             Ok(false) => {
