@@ -49,6 +49,9 @@ campaign undo-namespace 20 tests/clients/run -s kubernetes/test_undo_namespace.p
 MECHI_UNDO_KEYS=1000000 campaign undo-many-keys 30 tests/clients/run -s test_undo.py -k many_keys
 campaign controller-libraries 40 tests/clients/kubernetes/libraries.sh
 MECHI_BACKUP_ROUNDS=1000 campaign backups 30 ./test data_goes_from_etcd
+MECHI_ARCHIVE_SECONDS=600 campaign backups-directory 40 ./test archive::faults
+MECHI_ARCHIVE_S3=1 campaign seaweedfs 10 tests/oracles.sh
+MECHI_ARCHIVE_SECONDS=600 MECHI_ARCHIVE_S3=1 campaign backups-s3 40 ./test archive::faults
 MECHI_IMPORT_ROUNDS=200 campaign imports 30 ./test random_histories_of_a_killed_etcd
 MECHI_MEMBERSHIP_SEEDS=2000 campaign membership 30 ./test members_change_under_faults
 campaign careless-operator 60 target/release/careless --seeds 0..300

@@ -194,6 +194,8 @@ if type -P micromamba >/dev/null; then
     conda_forge kubernetes-server=1.34.3 kube-apiserver kube-controller-manager
   want kubelet-1.34.3 'kubelet kube-proxy' conda_forge kubernetes-node=1.34.3 kubelet kube-proxy
   want helm-4.2.0 helm conda_forge kubernetes-helm=4.2.0 helm
+  # Only tests/long.sh needs it.
+  if [ "${MECHI_ARCHIVE_S3:-}" = 1 ]; then want seaweedfs-4.18 weed conda_forge seaweedfs=4.18 weed; fi
   want container-runtime 'bin/containerd bin/busybox sbin/nft lib/cni/ptp' fetch_container_runtime
 fi
 want protoc bin/protoc fetch_protoc

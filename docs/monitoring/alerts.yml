@@ -69,6 +69,24 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} cannot repair a damaged file, and may not start again. Keep it running, and read its log."
+      - alert: MechiBackupNotProven
+        expr: (time() - max(mechi_backup_proven_timestamp_seconds{job="mechi"})) * max(mechi_backup_enabled{job="mechi"}) > 3600
+        for: 30m
+        labels: {severity: critical}
+        annotations:
+          summary: "The last proven backup is more than an hour old, or there is none. Read the leader's log."
+      - alert: MechiBackupLags
+        expr: (time() - max(mechi_backup_written_timestamp_seconds{job="mechi"})) * max(mechi_backup_enabled{job="mechi"}) > 300
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Changes have not reached the backup for five minutes. Read the leader's log."
+      - alert: MechiBackupDamaged
+        expr: increase(mechi_backup_damaged_total{job="mechi"}[1h]) > 0
+        for: 0m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} found a backup damaged, and began a new one. Its log names the object. Check the target."
       - alert: MechiFailedWrites
         expr: rate(etcd_server_proposals_failed_total{job="mechi"}[5m]) > 0
         for: 10m

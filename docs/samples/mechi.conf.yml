@@ -236,6 +236,24 @@ auto-compaction-revision-interval: 5m0s
 # Interval of checkpoints of each lease's remaining TTL; after a restart a lease resumes from the last one.
 lease-checkpoint-interval: 5m0s
 
+# Directory or s3://BUCKET/PREFIX for continuous backups; set it on all members. S3 is configured by the AWS_ variables.
+backup-to: ''
+
+# File with a key of 32 bytes (raw, hex or base64) that encrypts the backups.
+backup-key-file: ''
+
+# Time between two writes of the newest changes to the backup.
+backup-interval: 5s
+
+# Time between two full copies.
+backup-full-interval: 24h0m0s
+
+# How far back a restore can reach; the last proven backup always stays.
+backup-retention: 168h0m0s
+
+# Bytes per second for changes, and as many for full copies and proofs.
+backup-rate: 32MiB
+
 # Key of the CA in --peer-trusted-ca-file: this member then signs the certificates of machines that join.
 ca-key-file: ''
 

@@ -18,6 +18,7 @@ pub mod peer;
 pub mod pipeline;
 pub mod keeper;
 pub mod backup;
+pub mod archive;
 pub mod member;
 pub mod api;
 pub mod takeover;

@@ -83,6 +83,7 @@ async fn run_member(config: &Config, mut signals: Signals) -> Result<()> {
         AuthToken::Jwt(options) => Some(Arc::new(Jwt::load(options).context("--auth-token")?)),
         AuthToken::Simple | AuthToken::None => None,
     };
+    let backups = crate::archive::Setup::load(config)?;
     // Before the peers are asked, and before `--auto-tls` writes into the directory.
     let unfinished = Takeover::find(config)?;
     let tls = Sides::load(config)?;
@@ -120,7 +121,7 @@ async fn run_member(config: &Config, mut signals: Signals) -> Result<()> {
         listeners,
         current,
         shared,
-        around: Surroundings { metrics, reopen, jwt, tls: tls.peers },
+        around: Surroundings { metrics, reopen, jwt, backups, tls: tls.peers },
         reopens,
         signals,
         divergences: Divergences::default(),

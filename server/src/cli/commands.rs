@@ -1,6 +1,6 @@
 //! The table of subcommands, and the usage that is made from it.
 
-use super::{certs, config, dump, export, import, join, local, recover, start};
+use super::{backup, certs, config, dump, export, import, join, local, recover, start};
 use anyhow::Context;
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -15,7 +15,7 @@ pub(super) struct Command {
 }
 
 /// All subcommands, in the order of the usage.
-pub(super) const COMMANDS: [Command; 9] = [
+pub(super) const COMMANDS: [Command; 10] = [
     Command {
         name: "local",
         arguments: "[--members N] [--dir DIR]",
@@ -39,6 +39,12 @@ pub(super) const COMMANDS: [Command; 9] = [
         arguments: "SOURCE [--data-dir DIR]",
         summary: "Create a data directory from a snapshot or from etcd's data directory.",
         run: import::run,
+    },
+    Command {
+        name: "backup",
+        arguments: "list|verify|restore SOURCE",
+        summary: "List, verify and restore continuous backups.",
+        run: backup::run,
     },
     Command {
         name: "join",

@@ -138,6 +138,7 @@ impl Shown {
                 ),
                 Err(refusal) => errors.push(format!("{refusal:#}")),
             }
+            errors.extend(crate::archive::Setup::load(config).err().map(|error| format!("{error:#}")));
         }
         Self { settings, warnings, errors }
     }

@@ -87,6 +87,18 @@ pub fn run(args: &[OsString]) -> ExitCode {
     }
 }
 
+/// Checks the arguments and the new folders of an import, before its source exists.
+pub(super) fn check(args: &[OsString]) -> Result<()> {
+    let config = config(&Arguments::try_parse_from(args)?)?;
+    Bootstrap::from_flags(&config)?;
+    Place { data_dir: config.data_dir, wal_dir: config.wal_dir }.check()
+}
+
+/// Runs an import for another command; returns its output.
+pub(super) fn with(args: &[OsString]) -> Result<String> {
+    import(&Arguments::try_parse_from(args)?)
+}
+
 fn import(arguments: &Arguments) -> Result<String> {
     let config = config(arguments)?;
     let place = Place { data_dir: config.data_dir.clone(), wal_dir: config.wal_dir.clone() };

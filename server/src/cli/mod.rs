@@ -9,6 +9,7 @@ pub mod export;
 pub mod certs;
 pub mod config;
 pub mod import;
+pub mod backup;
 pub mod recover;
 pub mod join;
 

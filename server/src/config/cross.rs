@@ -9,7 +9,7 @@ use super::tls::{self, Tls};
 use super::urls::{self, Url};
 use super::value::{self, parse_bool, parse_int, parse_uint};
 use super::{Allowed, AuthToken, AutoCompaction, Config, Discovery, Keepalive, Quota, SocketOptions, Traces};
-use super::{file, gates, limits, logs, memory};
+use super::{backup, file, gates, limits, logs, memory};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
@@ -139,6 +139,7 @@ pub fn config(flags: &Flags, findings: &mut Findings, check_tls: tls::Check) -> 
         memory_limit: read.take(&["memory-limit"], memory_limit(flags)),
         store_flush_interval: read.duration("store-flush-interval"),
         snapshot_log_bytes: read.take(&["snapshot-log-bytes"], snapshot_log_bytes(flags)),
+        backups: read.take(&backup::FLAGS, backup::backups(flags)),
         unsafe_no_fsync: read.boolean("unsafe-no-fsync"),
         // etcd takes 0 for its default too.
         slow_request: match read.duration("warning-unary-request-duration") {

@@ -91,6 +91,15 @@ pub const MEMORY_LIMIT_MIN: u64 = 64 << 20;
 /// The minimum log size before a snapshot, in bytes; with less a member would do little else.
 pub const SNAPSHOT_LOG_BYTES_LEAST: u64 = 1 << 20;
 
+/// The shortest `--backup-interval`; a shorter one is refused.
+pub const BACKUP_INTERVAL_LEAST: Duration = Duration::from_millis(10);
+
+/// The longest one: the changes wait in memory meanwhile.
+pub const BACKUP_INTERVAL_MOST: Duration = Duration::from_secs(300);
+
+/// The lowest `--backup-rate`; a lower one is refused.
+pub const BACKUP_RATE_BYTES_LEAST: u64 = 1 << 20;
+
 /// Years for which a generated certificate may be valid; more are refused.
 pub const CERTIFICATE_YEARS_MAX: u16 = 100;
 

@@ -5,6 +5,7 @@
 
 pub mod addresses;
 mod auth;
+pub mod backup;
 pub mod cross;
 pub mod env;
 pub mod file;
@@ -132,6 +133,8 @@ pub struct Config {
     pub store_flush_interval: Duration,
     /// Bytes of log that trigger a snapshot; as many are kept in memory for members that lag.
     pub snapshot_log_bytes: u64,
+    /// Continuous backups, if they are made.
+    pub backups: Option<backup::Backups>,
     /// Whether files are written without waiting for the disk: a power cut may then lose acknowledged writes.
     pub unsafe_no_fsync: bool,
     /// Unary requests that take longer are logged.

@@ -225,6 +225,12 @@ pub static FLAGS: &[Flag] = &[
     flag(Mechi, "snapshot-log-bytes", Bytes, "64MiB", Acts, "Minimum size of the WAL before a snapshot is taken; a member that lags by more is sent a snapshot."),
     flag(Mechi, "auto-compaction-revision-interval", Duration, "5m0s", Acts, "Time between two automatic compactions by revision."),
     flag(Mechi, "lease-checkpoint-interval", Duration, "5m0s", Acts, "Interval of checkpoints of each lease's remaining TTL; after a restart a lease resumes from the last one."),
+    flag(Mechi, "backup-to", Text, "", Acts, "Directory or s3://BUCKET/PREFIX for continuous backups; set it on all members. S3 is configured by the AWS_ variables."),
+    flag(Mechi, "backup-key-file", Text, "", Acts, "File with a key of 32 bytes (raw, hex or base64) that encrypts the backups."),
+    flag(Mechi, "backup-interval", Duration, "5s", Acts, "Time between two writes of the newest changes to the backup."),
+    flag(Mechi, "backup-full-interval", Duration, "24h0m0s", Acts, "Time between two full copies."),
+    flag(Mechi, "backup-retention", Duration, "168h0m0s", Acts, "How far back a restore can reach; the last proven backup always stays."),
+    flag(Mechi, "backup-rate", Bytes, "32MiB", Acts, "Bytes per second for changes, and as many for full copies and proofs."),
     flag(Mechi, "ca-key-file", Text, "", Acts, "Key of the CA in --peer-trusted-ca-file: this member then signs the certificates of machines that join."),
     flag(Mechi, "insecure-listen", Bool, "false", Acts, "Allow client URLs on any address without client certificates: every machine that reaches them can read and change all data."),
     flag(Mechi, "insecure-peers", Bool, "false", Acts, "Allow peer URLs on any address without certificates, for private networks: every machine that reaches them can read and change all data."),
@@ -308,7 +314,8 @@ impl Flag {
 
     /// A value of this flag as logs, errors and other outputs may show it.
     pub fn shown(&self, value: &str) -> String {
-        match self.is_secret() && !value.is_empty() {
+        let is_secret = self.is_secret() || self.name == "backup-to" && super::backup::may_hold_secret(value);
+        match is_secret && !value.is_empty() {
             true => "(hidden)".into(),
             false => text::without_passwords(value),
         }

@@ -28,6 +28,7 @@ pub mod allocator;
 pub use load::{Loaded, settings};
 pub use reopen::Reopen;
 
+use crate::archive::{self, Archive};
 use crate::auth::jwt::Jwt;
 use crate::failpoint::failpoint;
 use crate::keeper::Keeper;
@@ -58,6 +59,8 @@ pub struct Surroundings {
     pub tls: Option<Arc<Tls>>,
     /// The keys of signed tokens, if users have these.
     pub jwt: Option<Arc<Jwt>>,
+    /// The target and the key of continuous backups, if they are made.
+    pub backups: Option<Arc<archive::Setup>>,
 }
 
 /// A member's parts, from the data directory to the handle that services use.
@@ -74,6 +77,7 @@ pub struct Member {
     peers: Arc<Peers>,
     database: Arc<Database>,
     threads: Threads,
+    archive: Option<Archive>,
     stopping: signals::Sender<bool>,
     _locks: recovery::Locks,
 }
@@ -117,6 +121,9 @@ impl Member {
         self.peers.stop().await;
         join(self.threads.apply).await?;
         join(self.threads.watch).await?;
+        if let Some(archive) = self.archive {
+            archive.stop().await;
+        }
         let keeper = self.keeper.clone();
         let checkpoint = tokio::task::spawn_blocking(move || keeper.stop()).await?;
         let database = self.database.clone();

@@ -8,6 +8,7 @@ use super::load::{LOG_SHARE, Loaded, reachable};
 use super::local::local_member;
 use super::quota::{self, QuotaGuard};
 use super::{Member, Reopen, Surroundings, Threads};
+use crate::archive::{self, Archive, Tap};
 use crate::auth::Authenticator;
 use crate::backup::Exports;
 use crate::config::{Config, Quota};
@@ -90,6 +91,7 @@ impl Member {
         };
 
         let (term, snapshot) = (tail.hard_state.term, snapshots.last().map_or(0, Manifest::index));
+        let tap = around.backups.as_ref().map(|setup| setup.tap(&parts.state.read(), &tail.entries));
         let core = parts.core(tail, applied.0, snapshots.last())?;
         let (watches, watch) = parts.start_watches(term).context(SPAWN)?;
         let keeper = Arc::new(parts.start_keeper(snapshots, watches.clone()).context(SPAWN)?);
@@ -98,16 +100,21 @@ impl Member {
         let handle = parts.handle(quota, &watches, &keeper, &peers, stopped);
         // The core refuses proposals while too many committed bytes wait (`APPLY_BACKLOG_BYTES_MAX`).
         let stage = Stage::new("apply");
-        let apply = stage.spawn(parts.applier(&handle, &keeper, &peers)).context(SPAWN)?;
+        let apply = stage.spawn(parts.applier(&handle, &keeper, &peers, tap.clone())).context(SPAWN)?;
         let (driver, space, metrics) = (parts.driver.clone(), parts.space.clone(), around.metrics.clone());
         let health = parts.health.clone();
         let wal = WalThread { wal: log, snapshot, queue, driver, space, health, metrics }.spawn().context(SPAWN)?;
         // With the driver, the member begins to take part in its cluster.
         let driver = parts.driver(core, driver_queue, stage, keeper.clone(), peers.clone()).spawn().context(SPAWN)?;
+        let archive = parts.start_archive(tap, &keeper).transpose().context(SPAWN)?;
 
         let threads = Threads { driver, apply, watch, wal };
         let Parts { space, pending, driver, wal, database, .. } = parts;
-        Ok(Self { handle, space, pending, keeper, driver, wal, peers, database, threads, stopping, _locks: locks })
+        #[rustfmt::skip]
+        let member = Self {
+            handle, space, pending, keeper, driver, wal, peers, database, threads, archive, stopping, _locks: locks,
+        };
+        Ok(member)
     }
 }
 
@@ -212,6 +219,20 @@ impl Parts<'_> {
         Keeper::start(config, self.state.clone(), self.database.clone(), snapshots, hooks)
     }
 
+    fn start_archive(&self, tap: Option<Arc<Tap>>, keeper: &Arc<Keeper>) -> Option<io::Result<Archive>> {
+        Some(Archive::start(archive::Source {
+            setup: self.around.backups.clone()?,
+            member: self.id(),
+            tap: tap?,
+            state: Arc::downgrade(&self.state),
+            driver: self.driver.clone(),
+            keeper: keeper.clone(),
+            pins: self.pins.clone(),
+            disk: self.disk.clone(),
+            metrics: self.around.metrics.clone(),
+        }))
+    }
+
     fn start_peers(&self, keeper: Arc<Keeper>, position: Position) -> Peers {
         let Self { config, bootstrap, around, .. } = self;
         let (state, weak, progress) = (self.state.read(), Arc::downgrade(&self.state), self.progress.clone());
@@ -279,7 +300,13 @@ impl Parts<'_> {
         })
     }
 
-    fn applier(&self, handle: &MemberHandle, keeper: &Arc<Keeper>, peers: &Arc<Peers>) -> Applier {
+    fn applier(
+        &self,
+        handle: &MemberHandle,
+        keeper: &Arc<Keeper>,
+        peers: &Arc<Peers>,
+        tap: Option<Arc<Tap>>,
+    ) -> Applier {
         let (id, addresses, tls) = (self.id(), Addresses::new(self.config), self.around.tls.clone());
         let (peers, driver, reopen) = (peers.clone(), self.driver.clone(), self.around.reopen.clone());
         let members_changed = Box::new(move |state: &State| {
@@ -296,6 +323,7 @@ impl Parts<'_> {
         let (evicting, measuring, sweeping) = (keeper.clone(), keeper.clone(), keeper.clone());
         Applier {
             members_changed,
+            applied: Box::new(move |entry, state| tap.iter().for_each(|tap| tap.add(entry, state))),
             state: self.state.clone(),
             values: self.database.clone(),
             answer: AnswerTo { member: id, boot: self.boot },

@@ -78,6 +78,9 @@ impl Progress {
     }
 }
 
+/// See [`Applier::applied`].
+pub type OnApplied = Box<dyn Fn(&Entry, &State) + Send>;
+
 /// What the apply thread works with.
 pub struct Applier {
     /// The replicated state.
@@ -104,6 +107,8 @@ pub struct Applier {
     pub authenticator: Arc<Authenticator>,
     /// Learns of changes of the members; must not block.
     pub members_changed: Box<dyn Fn(&State) + Send>,
+    /// Gets each entry with the state after it, for backups; must not block.
+    pub applied: OnApplied,
     /// Counts entries and their outcomes.
     pub metrics: Arc<Metrics>,
     /// Stops the member when its state can no longer be trusted; called before any reader sees that state.
@@ -153,6 +158,7 @@ impl Applier {
             let before = state.mvcc.revision();
             let applied = apply::apply(&mut state, entry, self.answer, &values, &mut out);
             applied.inspect_err(|fatal| (self.fatal)(fatal))?;
+            (self.applied)(entry, &state);
             (revision, auth_revision, live) = (state.mvcc.revision(), state.auth.enforced(), state.mvcc.live_bytes());
             gauges::entry(&self.metrics, &state.mvcc, before + 1, began.elapsed().as_secs_f64());
         }

@@ -42,6 +42,11 @@ pub fn proxies() -> PathBuf {
     need("proxies")
 }
 
+/// SeaweedFS, which `tests/oracles.sh` fetches only with `MECHI_ARCHIVE_S3=1`.
+pub fn seaweedfs() -> PathBuf {
+    need("seaweedfs-4.18/weed")
+}
+
 /// The released version of Mechi at `commit`; `None`, after a [`skip`], if the repository's history is missing.
 pub fn released_mechi(commit: &str) -> Option<PathBuf> {
     let path = dir().join(format!("mechi-{commit}"));

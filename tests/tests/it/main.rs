@@ -1,5 +1,6 @@
 //! The tests that cross crates, in one binary: real processes, real clients, real etcd.
 
+mod archive;
 mod auth;
 mod auth_differential;
 mod backup;

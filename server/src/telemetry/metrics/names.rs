@@ -164,6 +164,15 @@ metrics! {
         repaired_from_peers_timestamp_seconds: IntGauge = gauge("mechi_repaired_from_peers_timestamp_seconds", "Unix time of the repair whose damaged files are in member/damaged; 0 without that folder.");
         unrepaired_files: IntGauge = gauge("mechi_unrepaired_files", "Damaged files that are not repaired yet.");
         scrub_passes_total: IntCounter = counter("mechi_scrub_passes_total", "Finished passes of the scrubber over all files.");
+        backup_enabled: IntGauge = gauge("mechi_backup_enabled", "1 if this member has --backup-to.");
+        backup_written_timestamp_seconds: IntGauge = gauge("mechi_backup_written_timestamp_seconds", "Unix time up to which this member has written all changes to a backup.");
+        backup_proven_timestamp_seconds: IntGauge = gauge("mechi_backup_proven_timestamp_seconds", "Unix time of the newest state that this member knows to be proven in a backup.");
+        backup_proven_revision: IntGauge = gauge("mechi_backup_proven_revision", "The revision of that state.");
+        backup_proof_replays: IntGauge = gauge("mechi_backup_proof_replays", "1 if the last proof applied the changes; 0 if it only had room to check their sums.");
+        backup_copied_ratio: Gauge = Gauge::new("mechi_backup_copied_ratio", "The part of the newest full copy that is written.").expect(WELL_FORMED);
+        backup_written_bytes_total: IntCounter = counter("mechi_backup_written_bytes_total", "Bytes that this member has written to backups.");
+        backup_failures_total: IntCounter = counter("mechi_backup_failures_total", "Failed attempts to write, prove or remove a backup.");
+        backup_damaged_total: IntCounter = counter("mechi_backup_damaged_total", "Backups that failed their proof.");
         store_generations: IntGauge = gauge("mechi_store_generations", "Generations of the database; each is one sled database.");
         store_records: IntGauge = gauge("mechi_store_records", "Revisions in the database that are not compacted.");
         store_live_bytes: IntGauge = gauge("mechi_store_live_bytes", "Bytes of those revisions, before compression.");

@@ -34,6 +34,7 @@ pub(crate) enum Action {
     SnapshotSave,
     SnapshotStatus,
     SnapshotRestore,
+    Backup,
     MakeMirror,
     Lock,
     Elect,

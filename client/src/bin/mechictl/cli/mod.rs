@@ -1,5 +1,6 @@
 //! The command line: the table of commands and flags, cobra's way to find and to parse them, and the help texts.
 
+mod backup;
 pub(crate) mod command;
 pub(crate) mod complete;
 pub(crate) mod environment;

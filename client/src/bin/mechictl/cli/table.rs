@@ -1,5 +1,6 @@
 //! The table of all commands, with etcdctl's names, flags and help texts.
 
+use super::backup::BACKUP;
 use super::command::{Action, Command};
 use super::flags::{Flag, Kind};
 use super::own::{COMPLETION, DOWNGRADE, HISTORY, LS, OPTIONS, SECURITY, UNDO};
@@ -109,6 +110,7 @@ pub(crate) static MECHICTL: Command = Command::group(
         &LEASE,
         &MECHICTL_MEMBER,
         &MECHICTL_SNAPSHOT,
+        &BACKUP,
         &MAKE_MIRROR,
         &LOCK,
         &MECHICTL_ELECT,

@@ -2,6 +2,7 @@
 
 mod alarm;
 mod auth;
+mod backup;
 mod bar;
 mod check;
 mod compaction;
@@ -97,6 +98,7 @@ pub(crate) async fn run(action: Action, call: &mut Call) -> Result<(), Exit> {
         Action::SnapshotSave => snapshot::save(call).await,
         Action::SnapshotStatus => snapshot::status(call),
         Action::SnapshotRestore => snapshot::restore(call),
+        Action::Backup => backup::run(call),
         Action::MakeMirror => own::no_mirror(),
     }
 }

@@ -1,0 +1,65 @@
+//! The bounds of continuous backups.
+
+use std::time::Duration;
+
+/// Bytes of applied entries that a member keeps for backups, and at most an eighth of `--memory-limit`. Older ones are
+/// dropped; a backup that lacks them ends there.
+pub(super) const TAP_BYTES_MAX: u64 = 128 << 20;
+
+/// Entries that are taken from the tap under one lock, for which apply may wait.
+pub(super) const TAP_SLICE_ENTRIES_MAX: usize = 128;
+
+/// Bytes of entries at which an object of changes ends; the rest goes into the next one.
+pub(super) const CHANGES_BYTES_MAX: usize = 4 << 20;
+
+/// Bytes of an object, packed or unpacked; a larger one counts as damaged. The largest is a manifest.
+pub(super) const OBJECT_BYTES_MAX: usize = mechi_core::limits::STATE_BYTES_MAX + (64 << 20);
+
+/// Names in one folder of a target; the listing of a larger folder fails.
+pub(super) const NAMES_MAX: usize = 1_000_000;
+
+/// Objects of changes at which the next backup begins, however young this one is.
+pub(super) const CHANGES_OBJECTS_MAX: usize = 50_000;
+
+/// The next backup also begins when the changes are larger than the full copy and than this, so that a restore stays
+/// short.
+pub(super) const CHANGES_TOTAL_BYTES_MIN: u64 = 256 << 20;
+
+/// Listings of a backup that seems to lack objects; a listing can miss one that is written meanwhile.
+pub(super) const LISTINGS_MAX: usize = 3;
+
+/// Bytes of a key file; a larger one is refused.
+pub(super) const KEY_FILE_BYTES_MAX: u64 = 1 << 10;
+
+/// Backups and scratch files leave a tenth of a file system free, but no more than this.
+pub(super) const DISK_RESERVE_BYTES_MAX: u64 = 1 << 30;
+
+/// Bytes of changes that a replay keeps in memory; more go to its scratch files.
+pub(super) const REPLAY_VALUES_BYTES_MAX: u64 = 32 << 20;
+
+/// Bytes of an error response of S3 that are searched for its code.
+pub(super) const ERROR_BYTES_MAX: usize = 64 << 10;
+
+/// Repetitions of a request to S3; then it fails.
+pub(super) const RETRIES_MAX: usize = 4;
+
+/// How long S3 may be silent; then the request fails.
+pub(super) const SILENCE_MAX: Duration = Duration::from_secs(20);
+
+/// A request to S3 gets a further second for each so many bytes that it sends.
+pub(super) const SEND_BYTES_PER_SECOND_MIN: usize = 128 << 10;
+
+/// How long an idle connection to S3 is used again.
+pub(super) const IDLE_MAX: Duration = Duration::from_secs(10);
+
+/// The pause after a failure doubles up to this time.
+pub(super) const RETRY_PAUSE_MAX: Duration = Duration::from_secs(30);
+
+/// The same after a backup that was damaged, so that full copies do not fill a target that damages all of them.
+pub(super) const DAMAGE_PAUSE_MAX: Duration = Duration::from_secs(3600);
+
+/// How long a member that stops waits for its last changes to reach the target.
+pub(super) const STOP_MAX: Duration = Duration::from_secs(2);
+
+/// Milliseconds by which the clocks of members may differ before a restore asks which backup is the newest.
+pub(super) const CLOCK_SKEW_MS_MAX: i64 = 60_000;

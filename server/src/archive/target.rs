@@ -1,0 +1,99 @@
+//! A directory or a bucket, as a place for sealed objects that are moved at a bounded rate. All calls block.
+
+use super::directory::Directory;
+use super::key::Key;
+use super::s3::Bucket;
+use super::{Damage, envelope};
+use crate::config::backup::Location;
+use anyhow::{Context, Result};
+use std::cell::Cell;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+thread_local! {
+    /// When this thread may move its next object. Each thread has the whole rate, so changes never wait for a full
+    /// copy.
+    static NEXT_TURN: Cell<Instant> = Cell::new(Instant::now());
+}
+
+/// The names in a folder.
+#[derive(Debug, Default)]
+pub(super) struct Listing {
+    pub(super) folders: Vec<String>,
+    /// Each with its bytes.
+    pub(super) objects: Vec<(String, u64)>,
+}
+
+/// Stores bytes under paths with slashes. An absent store is an error in each call, and never seems empty.
+pub(super) trait Objects: Send + Sync {
+    /// Writes an object, atomically and durably.
+    fn put(&self, path: &str, bytes: Vec<u8>) -> Result<()>;
+    /// Reads an object from the medium, not from a cache; `None` if it is missing.
+    fn get(&self, path: &str) -> Result<Option<Vec<u8>>>;
+    /// Lists a folder; a missing one is empty.
+    fn list(&self, folder: &str) -> Result<Listing>;
+    /// Removes objects, and folders that become empty; missing ones are no error.
+    fn remove(&self, paths: &[String]) -> Result<()>;
+}
+
+/// Where backups are, with their key.
+#[derive(Clone)]
+pub struct Target {
+    objects: Arc<dyn Objects>,
+    key: Option<Key>,
+    bytes_per_second: u64,
+}
+
+impl Target {
+    /// Reads the key and the credentials, and does not touch the target. For `mount_note`, see `directory`.
+    pub fn open(location: &Location, key_file: Option<&Path>, mount_note: Option<PathBuf>) -> Result<Self> {
+        let objects: Arc<dyn Objects> = match location {
+            Location::Directory(root) => Arc::new(Directory::new(root.clone(), mount_note)),
+            Location::Bucket { bucket, prefix } => Arc::new(Bucket::from_environment(bucket, prefix)?),
+        };
+        Ok(Self { objects, key: key_file.map(Key::read).transpose()?, bytes_per_second: u64::MAX })
+    }
+
+    /// The same target at a bounded rate.
+    pub(super) fn paced(&self, bytes_per_second: u64) -> Self {
+        Self { bytes_per_second, ..self.clone() }
+    }
+
+    /// The id of the key, if there is one.
+    pub fn key_id(&self) -> Option<u32> {
+        self.key.as_ref().map(Key::id)
+    }
+
+    /// Seals and writes an object; returns its bytes.
+    pub(super) fn put(&self, path: &str, raw: &[u8]) -> Result<u64> {
+        let sealed = envelope::seal(path, raw, self.key.as_ref())?;
+        let bytes = sealed.len() as u64;
+        self.wait_for_turn(bytes);
+        self.objects.put(path, sealed).with_context(|| format!("write {path}"))?;
+        Ok(bytes)
+    }
+
+    /// Reads and opens an object; a [`Damage`] if it is missing or damaged.
+    pub(super) fn get(&self, path: &str) -> Result<Vec<u8>> {
+        let sealed = self.objects.get(path).with_context(|| format!("read {path}"))?;
+        let sealed = sealed.ok_or_else(|| Damage(format!("{path} is missing")))?;
+        let raw = envelope::open(path, sealed, self.key.as_ref()).map_err(|why| Damage(format!("{path} {why}")))?;
+        // Unpacked bytes count, since they are the measure of a replay's work.
+        self.wait_for_turn(raw.len() as u64);
+        Ok(raw)
+    }
+
+    pub(super) fn list(&self, folder: &str) -> Result<Listing> {
+        self.objects.list(folder).context("list the backups")
+    }
+
+    pub(super) fn remove(&self, paths: &[String]) -> Result<()> {
+        self.objects.remove(paths).context("remove old objects")
+    }
+
+    fn wait_for_turn(&self, bytes: u64) {
+        std::thread::sleep(NEXT_TURN.get().saturating_duration_since(Instant::now()));
+        NEXT_TURN.set(Instant::now() + Duration::from_secs_f64(bytes as f64 / self.bytes_per_second as f64));
+    }
+}

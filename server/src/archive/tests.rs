@@ -1,0 +1,146 @@
+//! Keys, envelopes, listings, the choice of a backup, and the guards of targets.
+
+use super::directory::Directory;
+use super::envelope::{open, seal};
+use super::key::Key;
+use super::layout::{Backup, Object, Point};
+use super::restore::choose;
+use super::s3::Bucket;
+use super::target::Objects;
+use crate::config::backup::Location;
+use base64::Engine;
+use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
+use mechi_text::moment::Moment;
+
+#[test]
+fn a_key_means_the_same_however_it_is_saved() {
+    let raw: Vec<u8> = (224..=255).collect();
+    let hex: String = raw.iter().map(|byte| format!("{byte:02x}")).collect();
+    let id = |bytes: &[u8]| Key::parse(bytes).map(|key| key.id());
+    let wanted = id(&raw).unwrap();
+    for text in [hex.clone(), hex.to_uppercase(), format!("{}\n{}", &hex[..60], &hex[60..])]
+        .into_iter()
+        .chain([STANDARD.encode(&raw), URL_SAFE_NO_PAD.encode(&raw)])
+    {
+        let utf16: Vec<u8> = format!("\u{feff}{text}\r\n").encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for saved in [text.clone().into(), format!("{text}\n").into(), format!("\u{feff} {text}\r\n").into(), utf16] {
+            assert_eq!(id(&saved), Some(wanted), "{saved:?}");
+        }
+    }
+    assert_eq!(id(&[&raw[..], b"\r\n"].concat()), Some(wanted));
+    for wrong in [&b""[..], b"hunter2\n", &raw[1..], &[&raw[..], b"x"].concat(), hex[2..].as_bytes()] {
+        assert_eq!(id(wrong), None, "{wrong:?}");
+    }
+}
+
+#[test]
+fn an_object_opens_only_unchanged_under_its_name_and_key() {
+    let (key, other) = (Key::parse(&[1; 32]), Key::parse(&[2; 32]));
+    for (raw, key) in
+        [(Vec::new(), None), (Vec::new(), key.as_ref()), (vec![7; 70_000], None), (vec![7; 70_000], key.as_ref())]
+    {
+        let sealed = seal("a/b", &raw, key).unwrap();
+        assert!(sealed.len() < 500, "it is compressed");
+        assert_eq!(open("a/b", sealed.clone(), key), Ok(raw));
+        assert!(open("a/c", sealed.clone(), key).is_err() && open("a/b", sealed.clone(), other.as_ref()).is_err());
+        assert!(open("a/b", [&sealed[..], &[0]].concat(), key).is_err());
+        for at in 0..sealed.len() {
+            let mut flipped = sealed.clone();
+            flipped[at] ^= 1 << (at % 8);
+            assert!(
+                open("a/b", flipped, key).is_err() && open("a/b", sealed[..at].to_vec(), key).is_err(),
+                "byte {at}"
+            );
+        }
+    }
+}
+
+/// A state whose revision is its index, at as many minutes.
+fn at(index: u64) -> Point {
+    Point { index, time_ms: index as i64 * 60_000, revision: index as i64, digest: 0 }
+}
+
+fn backup(name: &str, objects: &[Object]) -> Backup {
+    Backup::of(name, &objects.iter().map(|object| (object.path("")[1..].to_owned(), 1)).collect::<Vec<_>>())
+}
+
+#[test]
+fn the_overlapping_changes_of_a_deposed_leader_leave_no_gap() {
+    let changes = |first, last| Object::Changes(at(last), first);
+    let objects =
+        [Object::Full(at(5), 0), changes(1, 3), changes(4, 7), changes(8, 9), changes(8, 12), changes(10, 14)];
+    let whole = backup("b", &objects);
+    assert_eq!((whole.end, whole.changes.len(), whole.flaw), (at(14), 4, None));
+    let holed = backup("b", &[&objects[..], &[changes(16, 17)]].concat());
+    assert_eq!((holed.end, holed.flaw.as_deref()), (at(14), Some("changes after revision 14 are missing")));
+}
+
+#[test]
+fn a_restore_takes_no_older_state_in_place_of_a_damaged_or_doubtful_one() {
+    let old = backup("old", &[Object::Full(at(1), 0), Object::Changes(at(5), 2)]);
+    let chosen = |objects: &[Object], moment| {
+        let backups = [old.clone(), backup("new", objects)];
+        choose(&backups, moment).map(|backup| backup.folder.clone()).map_err(|why| why.to_string())
+    };
+    assert_eq!(chosen(&[Object::Full(at(7), 0)], None).unwrap(), "new");
+    assert_eq!(chosen(&[Object::Chunk(0), Object::Changes(at(9), 7)], None).unwrap(), "old", "unfinished");
+    assert_eq!(chosen(&[Object::Full(at(7), 1)], Some(Moment::Time(at(5).time_ms))).unwrap(), "old");
+    for (objects, moment, words) in [
+        (Object::Full(at(7), 1), None, "chunk 0 is missing"),
+        (Object::Proven(at(7)), None, "manifest of the full copy is missing"),
+        (Object::Full(Point { index: 3, ..at(9) }, 0), None, "has a later time"),
+        (Object::Full(at(7), 0), Some(Moment::Revision(6)), "no backup has revision 6"),
+    ] {
+        assert!(chosen(&[objects], moment).is_err_and(|why| why.contains(words)), "{words}");
+    }
+}
+
+#[test]
+fn a_directory_whose_mount_is_gone_is_not_written() {
+    let home = tempfile::tempdir().unwrap();
+    let (root, note) = (home.path().canonicalize().unwrap().join("mount"), home.path().join("note"));
+    let directory = Directory::new(root.clone(), Some(note.clone()));
+    assert!(directory.put("a/b/c", vec![1]).is_err() && directory.list("").is_err() && directory.get("a/b/c").is_err());
+    std::fs::create_dir(&root).unwrap();
+    // The note of a member that has seen a file system mounted there.
+    std::fs::write(&note, format!("{0}\n{0}", root.display())).unwrap();
+    assert!(directory.put("a/b/c", vec![1]).is_err_and(|why| why.to_string().contains("which is absent")));
+    assert_eq!(std::fs::read_dir(&root).unwrap().count(), 0);
+    std::fs::remove_file(&note).unwrap();
+    directory.put("a/b/c", vec![1]).unwrap();
+    assert!(note.exists() && directory.get("a/b/c").unwrap() == Some(vec![1]));
+}
+
+/// Making a bucket sends nothing.
+#[test]
+fn a_bucket_needs_named_credentials_and_a_safe_endpoint() {
+    let refusal = |variables: &[(&str, &str)]| {
+        let variables = variables.iter().map(|(name, value)| (name.to_string(), value.to_string()));
+        Bucket::new("b", "", variables).err().map(|why| format!("{why:#}")).unwrap_or_default()
+    };
+    let (id, secret) = (("AWS_ACCESS_KEY_ID", "id"), ("AWS_SECRET_ACCESS_KEY", "hunter2"));
+    for (variables, words) in [
+        (&[][..], "no credentials"),
+        (&[id, ("AWS_SECRET_ACCESS_KEY", " ")], "no credentials"),
+        (&[("AWS_ROLE_ARN", "role"), ("AWS_EC2_METADATA_DISABLED", "true")], "no credentials"),
+        (&[id, secret, ("AWS_SESSION_TOKEN", "hunter2\nx")], "a line break"),
+        (&[id, secret, ("AWS_ENDPOINT_URL", "s3.invalid:9000")], "must be a URL"),
+        (&[id, secret, ("AWS_ENDPOINT_URL", "https://a:hunter2@s3.invalid")], "must be a URL"),
+        (&[id, secret, ("AWS_ENDPOINT_URL", "http://s3.invalid")], "has no TLS"),
+        (&[id, secret, ("AWS_CA_BUNDLE", "/dev/null")], "AWS_CA_BUNDLE"),
+    ] {
+        let why = refusal(variables);
+        assert!(why.contains(words) && !why.contains("hunter2"), "{variables:?}: {why}");
+    }
+    assert_eq!(refusal(&[id, secret, ("AWS_ENDPOINT_URL", "http://[::1]:9000/\n")]), "");
+}
+
+#[test]
+fn a_location_is_a_directory_or_a_bucket() {
+    let shown = |text: &str| text.parse::<Location>().map(|location| location.to_string()).ok();
+    assert_eq!(shown("S3://bucket//a/b/").as_deref(), Some("s3://bucket/a/b"));
+    assert_eq!(shown("file:///mnt/a").as_deref(), Some("/mnt/a"));
+    for wrong in ["", "s3://", "s3:/bucket", "s3://host:9000/bucket", "https://host/bucket", "s3://b?secret=x"] {
+        assert_eq!(shown(wrong), None, "{wrong}");
+    }
+}

@@ -1,0 +1,111 @@
+//! The settings of continuous backups.
+
+use super::flags::Flags;
+use super::limits::{BACKUP_INTERVAL_LEAST, BACKUP_INTERVAL_MOST, BACKUP_RATE_BYTES_LEAST};
+use super::value;
+use std::fmt;
+use std::path::PathBuf;
+use std::str::FromStr;
+use std::time::Duration;
+
+/// Where, how often and how fast backups are made.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Backups {
+    /// The target.
+    pub to: Location,
+    /// The file with the key that encrypts them.
+    pub key_file: Option<PathBuf>,
+    /// Time between two objects of changes.
+    pub interval: Duration,
+    /// Time between two full copies.
+    pub full_interval: Duration,
+    /// How far back a restore can reach.
+    pub retention: Duration,
+    /// The rate of changes, and that of full copies and proofs.
+    pub bytes_per_second: u64,
+}
+
+/// A place for backups.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Location {
+    /// A directory.
+    Directory(PathBuf),
+    /// A bucket of S3.
+    Bucket {
+        /// Its name.
+        bucket: String,
+        /// The folder in it, without slashes at its ends; may be empty.
+        prefix: String,
+    },
+}
+
+/// Whether a location may hold a secret, as the user or the query of a URL.
+pub fn may_hold_secret(location: &str) -> bool {
+    location.contains("://") && location.contains(['@', '?'])
+}
+
+impl FromStr for Location {
+    /// The end of a sentence, which does not repeat the text.
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        const FORMS: &str = "must be a directory or s3://BUCKET/PREFIX; AWS_ENDPOINT_URL names a server other than AWS";
+        if may_hold_secret(text) {
+            return Err("must have no user and no query: credentials go into the AWS_ variables".into());
+        }
+        match text.split_once("://") {
+            Some(("file", path)) if path.starts_with('/') => Ok(Self::Directory(path.into())),
+            Some((scheme, rest)) if scheme.eq_ignore_ascii_case("s3") => {
+                let mut parts = rest.split('/');
+                let is_name =
+                    |name: &str| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte));
+                let bucket = parts.next().filter(|name| !name.is_empty() && is_name(name)).ok_or(FORMS)?.to_owned();
+                Ok(Self::Bucket { bucket, prefix: parts.filter(|part| !part.is_empty()).collect::<Vec<_>>().join("/") })
+            }
+            None if !text.is_empty() && !text.starts_with("s3:") => Ok(Self::Directory(text.into())),
+            _ => Err(FORMS.into()),
+        }
+    }
+}
+
+impl fmt::Display for Location {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Directory(path) => write!(out, "{}", path.display()),
+            Self::Bucket { bucket, prefix } => write!(out, "s3://{bucket}/{prefix}"),
+        }
+    }
+}
+
+/// The flags that [`backups`] reads.
+pub(super) const FLAGS: [&str; 6] =
+    ["backup-to", "backup-key-file", "backup-interval", "backup-full-interval", "backup-retention", "backup-rate"];
+
+/// Reads the flags; `None` without `--backup-to`.
+pub(super) fn backups(flags: &Flags) -> Result<Option<Backups>, String> {
+    let duration = |name| value::duration(name, flags.get(name));
+    let (interval, full_interval) = (duration("backup-interval")?, duration("backup-full-interval")?);
+    if !(BACKUP_INTERVAL_LEAST..=BACKUP_INTERVAL_MOST).contains(&interval) {
+        let (least, most) = (BACKUP_INTERVAL_LEAST, BACKUP_INTERVAL_MOST);
+        return Err(format!("--backup-interval must be between {least:?} and {most:?} (set to {interval:?})"));
+    }
+    if full_interval < interval {
+        return Err(format!("--backup-full-interval must be at least --backup-interval (set to {full_interval:?})"));
+    }
+    let bytes_per_second =
+        value::parse_bytes(flags.get("backup-rate")).map_err(|why| format!("--backup-rate {why}"))?;
+    if bytes_per_second < BACKUP_RATE_BYTES_LEAST {
+        let least = value::shown_bytes(BACKUP_RATE_BYTES_LEAST);
+        return Err(format!("--backup-rate must be at least {least} (set to {bytes_per_second} bytes)"));
+    }
+    let key_file = Some(flags.get("backup-key-file")).filter(|path| !path.is_empty()).map(PathBuf::from);
+    let retention = duration("backup-retention")?;
+    match flags.get("backup-to") {
+        "" if key_file.is_some() => Err("--backup-key-file needs --backup-to: without it, no backups are made".into()),
+        "" => Ok(None),
+        to => {
+            let to = to.parse().map_err(|why| format!("--backup-to {why}"))?;
+            Ok(Some(Backups { to, key_file, interval, full_interval, retention, bytes_per_second }))
+        }
+    }
+}

@@ -1,0 +1,170 @@
+//! Continuous backups: what members write is restored to the moment asked for, or refused before anything is changed.
+
+mod faults;
+mod members;
+mod restore;
+mod seaweed;
+
+use mechi_etcd::database::Seen;
+use mechi_etcd::{schema, snapshot};
+use mechi_harness::client::Client;
+use mechi_harness::oracle;
+use mechi_harness::process::{Kind, Server, http_get};
+use mechi_proto::mvccpb::KeyValue;
+use prost::Message;
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, Instant};
+use tempfile::TempDir;
+
+/// Changes are written each 20 ms, and proven each 240 ms.
+const OFTEN: &str = "--backup-interval=20ms";
+
+const WAIT_MAX: Duration = Duration::from_secs(120);
+
+/// A target, as an operator reaches it with `mechictl backup`.
+struct Source {
+    home: TempDir,
+    location: String,
+    key_file: Option<String>,
+    env: Vec<(String, String)>,
+}
+
+impl Source {
+    /// An empty directory.
+    fn new() -> Self {
+        let home = tempfile::tempdir().expect("a folder");
+        let location = home.path().join("target").display().to_string();
+        fs::create_dir(&location).expect("ours");
+        Self { home, location, key_file: None, env: Vec::new() }
+    }
+
+    fn encrypted(mut self) -> Self {
+        fs::write(self.path("key"), format!("{}\n", "3c".repeat(32))).expect("ours");
+        self.key_file = Some(self.path("key"));
+        self
+    }
+
+    fn path(&self, name: &str) -> String {
+        self.home.path().join(name).display().to_string()
+    }
+
+    /// The flags of a member that writes here.
+    fn flags(&self, more: &[&str]) -> Vec<String> {
+        let key = self.key_file.iter().map(|file| format!("--backup-key-file={file}"));
+        key.chain([format!("--backup-to={}", self.location)]).chain(more.iter().map(|flag| flag.to_string())).collect()
+    }
+
+    /// Starts a cluster of one member that writes here.
+    async fn member(&self, more: &[&str]) -> (Server, Client) {
+        let flags = self.flags(&[&[OFTEN], more].concat());
+        let server = Server::start(Kind::Mechi, &flags.iter().map(String::as_str).collect::<Vec<_>>()).expect("starts");
+        let client = Client::connect(&server.endpoint()).await.expect("connects");
+        (server, client)
+    }
+
+    /// Runs `mechictl backup COMMAND`; returns its output, as an error if it fails.
+    fn run(&self, command: &str, flags: &[&str]) -> Result<String, String> {
+        let key = self.key_file.iter().map(|file| format!("--key-file={file}"));
+        let mut program = Command::new(oracle::mechictl());
+        program.args(["backup", command, &self.location]).args(key).args(flags).envs(self.env.clone());
+        let done = program.output().expect("it starts");
+        let text = String::from_utf8_lossy(&[done.stdout, done.stderr].concat()).into_owned();
+        if done.status.success() { Ok(text) } else { Err(text) }
+    }
+
+    /// The backups; none while the target has none.
+    fn list(&self) -> Vec<Value> {
+        self.run("list", &["-w", "json"]).map_or(Vec::new(), |text| serde_json::from_str(&text).expect("JSON"))
+    }
+
+    /// Waits until a backup is proven up to `revision`; returns its folder.
+    async fn proven(&self, revision: i64) -> PathBuf {
+        let is_it = |it: &Value| it["proven"]["revision"].as_i64() >= Some(revision) && it["damage"].is_null();
+        let backup = eventually("a proof", || self.list().into_iter().rfind(is_it)).await;
+        Path::new(&self.location).join(backup["folder"].as_str().expect("a folder"))
+    }
+
+    /// Restores into a snapshot file; returns its revision and its keys.
+    fn restore(&self, flags: &[&str]) -> Result<(i64, Vec<KeyValue>), String> {
+        let file = self.path("restored.db");
+        let restored = self.run("restore", &[&[format!("--snapshot-file={file}").as_str()], flags].concat());
+        assert_eq!(restored.is_ok(), Path::new(&file).exists(), "{restored:?}");
+        let text = restored?;
+        let revision = text.split_once("at revision ").and_then(|(_, rest)| rest.split(' ').next()?.parse().ok());
+        let keys = keys_of(Path::new(&file));
+        fs::remove_file(file).expect("ours");
+        Ok((revision.expect("a revision"), keys))
+    }
+
+    /// Restores into a data directory, and starts its member.
+    fn revive(&self, flags: &[&str]) -> Server {
+        let home = tempfile::tempdir_in(self.home.path()).expect("a folder").keep();
+        let server = Server::at(Kind::Mechi, &home, &[]);
+        let peer = format!("http://127.0.0.1:{}", server.peer_port);
+        let (folder, urls) = (server.data_dir().display().to_string(), format!("--initial-advertise-peer-urls={peer}"));
+        self.run("restore", &[&["--name=m1", "--data-dir", &folder, &urls], flags].concat()).expect("it is restored");
+        server.spawn().expect("it starts");
+        server
+    }
+}
+
+/// The keys that exist in a snapshot file of etcd.
+fn keys_of(file: &Path) -> Vec<KeyValue> {
+    let (database, has_sum) = snapshot::open(file).expect("a snapshot");
+    assert!(has_sum);
+    let bucket = database.bucket(schema::KEY).expect("readable").expect("a bucket of keys");
+    let (mut entries, mut seen, mut keys) = (database.entries(&bucket), Seen::default(), BTreeMap::new());
+    while let Some(entry) = entries.next(&mut seen).expect("readable") {
+        let kv = KeyValue::decode(entry.value).expect("a record");
+        match schema::Revision::decode(entry.key).expect("a revision").tombstone {
+            true => keys.remove(&kv.key),
+            false => keys.insert(kv.key.clone(), kv),
+        };
+    }
+    keys.into_values().collect()
+}
+
+async fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
+    let began = Instant::now();
+    loop {
+        if let Some(found) = tokio::task::block_in_place(&mut look) {
+            return found;
+        }
+        assert!(began.elapsed() < WAIT_MAX, "waited in vain for {what}");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}
+
+async fn logged(server: &Server, text: &str) {
+    eventually(text, || server.log().contains(text).then_some(())).await;
+}
+
+fn metric(server: &Server, name: &str) -> f64 {
+    let (_, text) = http_get(&server.endpoint(), "/metrics").expect("metrics");
+    let value = text.lines().find_map(|line| line.strip_prefix("mechi_backup_")?.strip_prefix(name)?.strip_prefix(' '));
+    value.expect("the metric").parse().expect("a number")
+}
+
+/// The objects of a backup whose names begin with `kind`, ascending.
+fn objects(folder: &Path, kind: &str) -> Vec<PathBuf> {
+    let names = fs::read_dir(folder).expect("a folder").map(|entry| entry.expect("a name").file_name());
+    let names = names.filter_map(|name| name.into_string().ok());
+    let names = names.filter(|name| name.starts_with(kind) && !name.ends_with(".part"));
+    let mut paths: Vec<_> = names.map(|name| folder.join(name)).collect();
+    paths.sort();
+    paths
+}
+
+fn copy(from: &Path, to: &Path) {
+    assert!(Command::new("cp").arg("-aT").args([from, to]).status().expect("cp runs").success());
+}
+
+#[track_caller]
+fn is_refused<T: std::fmt::Debug>(result: Result<T, String>, words: &str) {
+    let text = result.expect_err(words);
+    assert!(text.contains(words), "{words:?} is not in: {text}");
+}
