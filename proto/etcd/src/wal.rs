@@ -63,6 +63,20 @@ pub struct Wal {
 /// - Errors: [`Error::Damaged`] with the segment, if a record is damaged that a crash cannot explain, or if entries or
 ///   segments are missing.
 pub fn read(folder: &Path, after: u64, earlier: &mut dyn FnMut(&Entry)) -> Result<Wal, Error> {
+    read_as(folder, after, Ending::Allocated, earlier)
+}
+
+/// How the newest segment must end.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Ending {
+    /// With the space that etcd allocates, which shows that a copy is complete.
+    Allocated,
+    /// Or right behind a record: etcd cuts it there at each start, and may be killed before it extends it again.
+    AnyRecord,
+}
+
+/// Like [`read`], with a choice of the `ending`.
+pub fn read_as(folder: &Path, after: u64, ending: Ending, earlier: &mut dyn FnMut(&Entry)) -> Result<Wal, Error> {
     let segments = segments(folder)?;
     let Some(oldest) = segments.first() else { return Err(damaged!("it has no file *.wal")) };
     if let Some(pair) = segments.windows(2).find(|pair| pair[0].number.checked_add(1) != Some(pair[1].number)) {
@@ -72,7 +86,7 @@ pub fn read(folder: &Path, after: u64, earlier: &mut dyn FnMut(&Entry)) -> Resul
     let (mut wal, mut sum) = (Wal { first: last + 1, last, ..Wal::default() }, None);
     for (place, Segment { path, .. }) in segments.iter().enumerate() {
         let mut has_owner = false;
-        let read = segment::read(path, place + 1 == segments.len(), &mut sum, &mut |record| {
+        let read = segment::read(path, (place + 1 == segments.len()).then_some(ending), &mut sum, &mut |record| {
             has_owner |= record.r#type == OWNER;
             wal.take(record, after, earlier)
         });

@@ -12,6 +12,7 @@ use mechi_core::snapshot::build::Builder;
 use mechi_core::snapshot::manifest::Manifest;
 use mechi_core::store::tally::Tally;
 use mechi_core::types::{Index, Term};
+use mechi_etcd::wal::Ending;
 use mechi_proto::etcdserverpb::AlarmType;
 use mechi_proto::mechipb::{ConfState, StateMeta};
 use prost::Message;
@@ -44,7 +45,7 @@ impl Stopped {
             bail!("it is no directory")
         };
         let mut content = Content::read(database).context("read the database")?;
-        let tail = Tail::read(data_dir, wal_dir, &content, installed);
+        let tail = Tail::read(data_dir, wal_dir, &content, installed, Ending::AnyRecord);
         let tail = tail.with_context(|| format!("read the WAL in {}", wal_dir.display()))?;
         ensure!(tail.are_members_certain, "its members are not known: no intact file *.snap continues the WAL");
         let Tail { member, last, term, mut committed, uncommitted, members, .. } = tail;

@@ -10,7 +10,8 @@ use super::requests::Step;
 use anyhow::{Context, Result, ensure};
 use mechi_core::record::Record;
 use mechi_core::types::{Index, Term};
-use mechi_etcd::{directory, wal};
+use mechi_etcd::directory;
+use mechi_etcd::wal::{self, Ending};
 use mechi_proto::etcdfilepb::Entry;
 use mechi_proto::etcdfilepb::conf_change::Kind;
 use mechi_proto::etcdserverpb::request_op::Request as Op;
@@ -45,11 +46,17 @@ impl Tail {
     /// Reads the WAL of `data_dir`, which is in `folder` and must reach the index `installed`.
     ///
     /// - Errors: it is damaged, incomplete, or does not belong to the database.
-    pub(super) fn read(data_dir: &Path, folder: &Path, content: &Content, installed: Index) -> Result<Self> {
+    pub(super) fn read(
+        data_dir: &Path,
+        folder: &Path,
+        content: &Content,
+        installed: Index,
+        ending: Ending,
+    ) -> Result<Self> {
         let (term, index) = content.applied;
         let mut witness = Witness::new(content)?;
         let mut earlier: Vec<(Index, Step)> = Vec::new();
-        let mut wal = wal::read(folder, index, &mut |entry| {
+        let mut wal = wal::read_as(folder, index, ending, &mut |entry| {
             let step = Step::of(entry).ok();
             witness.see(entry.index, step.as_ref());
             earlier.truncate(earlier.partition_point(|(index, _)| *index < entry.index));

@@ -173,6 +173,8 @@ impl<'a> Takeover<'a> {
             let heard: Heard = heard.lock().clone();
             let step = decide::next(&own, &others(&own, &heard)?);
             match &step {
+                // No peer has had the time to answer.
+                Step::Wait if heard.is_empty() => sleep(STEP_INTERVAL).await,
                 Step::Wait => {
                     self.report.set(describe(&own, obstacle.as_deref(), &heard));
                     sleep(STEP_INTERVAL).await;

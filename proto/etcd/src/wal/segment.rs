@@ -1,6 +1,6 @@
 //! The records of one segment, and whether it ends as etcd or a crash leaves it.
 
-use super::{CRC, ENTRY, HARD_STATE};
+use super::{CRC, ENTRY, Ending, HARD_STATE};
 use crate::limits::SEGMENT_BYTES_MAX;
 use crate::{Error, damaged};
 use mechi_proto::etcdfilepb::Record;
@@ -20,10 +20,11 @@ const SECTOR_BYTES: usize = 512;
 /// The flag in a length's highest byte that says that this byte holds the size of the padding.
 pub(super) const IS_FILLED: u64 = 0x80;
 
-/// Passes the records of a segment to `take`; `sum` is the CRC over those of the segments before.
+/// Passes the records of a segment to `take`; `sum` is the CRC over those of the segments before. Only the newest
+/// has an `ending`.
 pub(super) fn read(
     path: &Path,
-    is_newest: bool,
+    ending: Option<Ending>,
     sum: &mut Option<u32>,
     take: &mut dyn FnMut(Record) -> Result<(), Error>,
 ) -> Result<(), Error> {
@@ -34,7 +35,7 @@ pub(super) fn read(
     while let Some(frame) = Frame::at(&file, at) {
         let Some(record) = frame.record(&file).filter(|record| is_right(record, sum)) else {
             // Only the last write of a process can have been interrupted, and it was not acknowledged.
-            if is_newest && is_torn(&file, frame.from, frame.end) {
+            if ending.is_some() && is_torn(&file, frame.from, frame.end) {
                 break;
             }
             return Err(damaged!("the record at byte {at} is damaged"));
@@ -43,13 +44,16 @@ pub(super) fn read(
         at = frame.next;
     }
     // The CRC at the start of the next segment shows whether an older one is complete.
-    if is_newest { check_end(path, &file, at) } else { Ok(()) }
+    ending.map_or(Ok(()), |ending| check_end(path, &file, at, ending))
 }
 
 /// Checks that no acknowledged record can have followed byte `at` of the newest segment.
-fn check_end(path: &Path, file: &[u8], at: usize) -> Result<(), Error> {
+fn check_end(path: &Path, file: &[u8], at: usize, ending: Ending) -> Result<(), Error> {
     if at >= FULL_BYTES && at >= file.len() {
         return Err(damaged!("it is full, so the segment after it is missing"));
+    }
+    if ending == Ending::AnyRecord && at == file.len() {
+        return Ok(());
     }
     let needed = Frame::at(file, at).map_or(at + LENGTH_BYTES, |torn| torn.end);
     // When etcd repairs a torn record, it shortens the segment and keeps a copy under this name.

@@ -251,3 +251,19 @@ async fn directories_that_etcds_tools_have_restored_start() {
     let (found, bumped) = (site.facts(0).await, before.revisions.1 + 1000);
     assert_eq!((found.keys, found.revisions), (before.keys, (bumped, bumped)));
 }
+
+/// etcd leaves it so if it is killed during its start.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_wal_that_ends_right_behind_a_record_is_taken_over_and_one_that_ends_within_it_is_not() {
+    let mut site = Site::new(etcd_3_7("etcd"), 1, &[]).found().await;
+    site.members[0].stop().expect("it runs");
+    let path = site.members[0].data_dir().join("member/wal/0000000000000000-0000000000000000.wal");
+    let wal = fs::read(&path).expect("a segment");
+    let end = (wal[..1 << 16].iter().rposition(|byte| *byte != 0).expect("a record") + 1).next_multiple_of(8);
+    fs::write(&path, &wal[..end - 8]).expect("written");
+    site.run_mechi(0);
+    assert!(site.failure(0).contains("it is truncated"), "{}", site.members[0].log());
+    fs::write(&path, &wal[..end]).expect("written");
+    site.run_mechi(0);
+    assert_eq!(site.value(0, "k").await.as_deref(), Some("v"));
+}
