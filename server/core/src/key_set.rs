@@ -105,6 +105,16 @@ impl KeySet {
         true
     }
 
+    /// The first range of the set's keys at or above `from`.
+    pub fn first_from(&self, from: &Bytes) -> Option<KeyRange> {
+        let (begin, end) = self.interval(from).or_else(|| self.0.range::<Bytes, _>(from..).next())?;
+        let to = match end {
+            End::Before(end) => Bound::Before(end.clone()),
+            End::Open => Bound::Open,
+        };
+        Some(KeyRange { from: begin.max(from).clone(), to })
+    }
+
     /// The interval that has this key.
     fn interval(&self, key: &[u8]) -> Option<(&Bytes, &End)> {
         self.0.range::<[u8], _>((Unbounded, Included(key))).next_back().filter(|(_, end)| end.is_above(key))

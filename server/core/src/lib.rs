@@ -30,6 +30,7 @@ pub mod propose;
 pub mod raft;
 pub mod auth;
 pub mod apply;
+pub mod space;
 pub mod restore;
 pub mod recovery;
 pub mod repair;

@@ -68,6 +68,15 @@ pub const DEDUPE_WINDOW_MAX: usize = 1_024;
 /// Keys that one slice of a long range visits under the index lock.
 pub const SLICE_KEYS_MAX: usize = 1_000;
 
+/// Levels below a prefix whose space is listed; deeper keys count in their folders.
+pub const SPACE_DEPTH_MAX: usize = 16;
+
+/// Folders and keys whose space is listed; smaller ones count in their folders.
+pub const SPACE_ROWS_MAX: usize = 10_000;
+
+/// Bytes of a listed name; longer keys count in one row with all that begin alike.
+pub const SPACE_NAME_BYTES_MAX: usize = 1_024;
+
 /// Changes between an old revision and now that a count at that revision corrects for; beyond, it walks the keys.
 pub const COUNT_CORRECTION_MAX: usize = 10_000;
 

@@ -11,11 +11,13 @@ use mechi_core::auth::Caller;
 use mechi_core::command::{RequestLimits, check, check_range, encode, is_read_only};
 use mechi_core::entry::Entry;
 use mechi_core::outcome::{Error, Response};
+use mechi_core::space::SpaceJob;
 use mechi_core::store::AllInMemory;
 use mechi_core::types::{KeyRange, LeaseId};
 use mechi_core::watch::{Config, Header, Input, Out, StreamId, WatchHub};
 use mechi_proto::authpb::{Permission, permission::Type};
 use mechi_proto::etcdserverpb as pb;
+use mechi_proto::mechi::v1::{InspectRequest, LoadRequest, SpaceRequest, inspect_request::Topic};
 use mechi_proto::mechipb::{Batch, Command, command::Request};
 use pb::compare::TargetUnion;
 use pb::request_op::Request as Op;
@@ -36,6 +38,7 @@ enum Ask {
     Watch(pb::WatchCreateRequest),
     TimeToLive(i64),
     Leases,
+    Inspect(Topic),
 }
 
 #[derive(Clone, Debug)]
@@ -132,6 +135,10 @@ fn ask() -> impl Strategy<Value = Ask> {
         1 => (1..LEASES + 2).prop_map(|id| Ask::Command(Request::LeaseRevoke(pb::LeaseRevokeRequest { id }))),
         1 => (1..LEASES + 2).prop_map(Ask::TimeToLive),
         1 => Just(Ask::Leases),
+        1 => Just(Ask::Inspect(Topic::Load(LoadRequest {}))),
+        2 => (text(&["", "", "b", "d"]), 0..3_u32, 0..9_u32).prop_map(|(prefix, depth, limit)| {
+            Ask::Inspect(Topic::Space(SpaceRequest { prefix, depth, limit }))
+        }),
         2 => (text(&KEYS), text(&ENDS), any::<bool>()).prop_map(|(key, range_end, prev_kv)| {
             Ask::Watch(pb::WatchCreateRequest { key, range_end, prev_kv, start_revision: 1, ..Default::default() })
         }),
@@ -198,6 +205,20 @@ impl Member {
             Ask::Leases => {
                 state.permit(caller, &pb::LeaseLeasesRequest {})?;
                 Ok(format!("{:?}", state.leases.iter().map(|(id, _)| id).collect::<Vec<_>>()))
+            }
+            Ask::Inspect(topic) => {
+                state.permit(caller, &InspectRequest { topic: Some(topic.clone()) })?;
+                // The load names the keys of all users.
+                let Topic::Space(request) = topic else { return Ok(format!("{:?}", self.records())) };
+                let mut job = SpaceJob::new(state, caller, request)?;
+                while job.step(state).expect("it asks only for what the user may read") {}
+                let (_, space) = job.finish();
+                let counts = |key: &&Bytes| {
+                    key.starts_with(&request.prefix) && state.permit(caller, &KeyRange::single(key)).is_ok()
+                };
+                let readable = self.records().keys().filter(counts).count() as u64;
+                assert_eq!(space.total.as_ref().map(|total| total.keys), Some(readable));
+                Ok(format!("{space:?}"))
             }
             Ask::Watch(create) => {
                 let mut hub = WatchHub::new(Config::default(), Header::default(), state.mvcc.revision());

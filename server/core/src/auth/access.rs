@@ -4,6 +4,7 @@ use crate::outcome::Error;
 use crate::types::{KeyRange, LeaseId};
 use mechi_proto::health::HealthCheckRequest;
 use mechi_proto::mechi::v1::{HistoryRequest, JoinTokenRequest, RevisionsRequest};
+use mechi_proto::mechi::v1::{InspectRequest, SpaceRequest, inspect_request::Topic};
 use mechi_proto::mechipb::{self, command::Request};
 use mechi_proto::{etcdserverpb as pb, v3electionpb as election, v3lockpb as lock};
 use pb::alarm_request::AlarmAction;
@@ -79,6 +80,8 @@ declare! {
         mechipb::FeatureLevel, mechipb::ClusterReset, mechipb::Join, mechipb::JoinExpire, pb::LeaseCheckpointRequest;
     OnArrival, Some(Access::User) => pb::StatusRequest, pb::MemberListRequest;
     WithData, Some(Access::User) => pb::LeaseGrantRequest;
+    // Each of its slices is a read of its own.
+    WithData, Some(Access::User) => SpaceRequest;
     OnArrival, Some(Access::Admin) => pb::HashRequest, pb::HashKvRequest, pb::SnapshotRequest, pb::DefragmentRequest,
         pb::MoveLeaderRequest, pb::DowngradeRequest, pb::MemberAddRequest, pb::MemberRemoveRequest,
         pb::MemberUpdateRequest, pb::MemberPromoteRequest, JoinTokenRequest;
@@ -110,7 +113,14 @@ declare_by_content! {
 
     RevisionsRequest: |range, check| { check(Access::Read(KeyRange::new(&range.key, &range.range_end))) }
 
-    // A new watch on these keys.
+    InspectRequest: |inspect, check| {
+        match &inspect.topic {
+            Some(Topic::Space(space)) => space.accesses(check),
+            Some(Topic::Load(_)) | None => check(Access::Admin),
+        }
+    }
+
+    // A new watch on these keys, or a slice of them whose space is measured.
     KeyRange: |keys, check| { check(Access::Read(keys.clone())) }
 
     // CVE-2026-44283: also within a txn, a put may return the previous value, and attaches its key to a lease.

@@ -6,7 +6,7 @@ use super::{Caller, ROOT};
 use crate::key_set::KeySet;
 use crate::lease::Leases;
 use crate::outcome::Error;
-use crate::types::KeyRange;
+use crate::types::{Bound, KeyRange};
 use bytes::Bytes;
 use mechi_proto::authpb::permission::Type;
 use std::collections::BTreeMap;
@@ -94,6 +94,18 @@ impl Auth {
                 let rights = &self.proven(name, revision)?.rights;
                 if rights.is_root || rights.read.covers(keys) { Ok(()) } else { Err(Error::PermissionDenied) }
             }
+        }
+    }
+
+    /// The first range at or above `from` that the caller may be able to read. It grants nothing: `permit` decides.
+    pub(crate) fn readable_from(&self, caller: Caller<&str>, from: &Bytes) -> Option<KeyRange> {
+        let user = match caller {
+            Caller::User { name, .. } | Caller::Remote { name, .. } if self.is_enabled() => self.users().get(name),
+            _ => None,
+        };
+        match user {
+            Some(user) if !user.rights.is_root => user.rights.read.first_from(from),
+            _ => Some(KeyRange { from: from.clone(), to: Bound::Open }),
         }
     }
 

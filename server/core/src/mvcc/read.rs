@@ -3,7 +3,7 @@
 use super::key_index::KeyEntry;
 use super::tree::Entry;
 use super::{Change, Item, Mvcc, Totals};
-use crate::limits::COUNT_CORRECTION_MAX;
+use crate::limits::{COUNT_CORRECTION_MAX, SLICE_KEYS_MAX};
 use crate::outcome::Error;
 use crate::stamp::Stamp;
 use crate::types::{Bound, KeyRange, Revision};
@@ -56,6 +56,36 @@ impl Mvcc {
                 && !visit(version.item())
             {
                 return None;
+            }
+        }
+        None
+    }
+
+    /// Visits the keys of one slice with the bytes of their live version and of their history, as they were at
+    /// revision `at` with the compact revision `compact`. Returns the first key of the next slice.
+    pub fn measure_slice(
+        &self,
+        range: &KeyRange,
+        at: i64,
+        compact: i64,
+        mut visit: impl FnMut(&[u8], u64, u64),
+    ) -> Option<Bytes> {
+        let mut visited = 0;
+        for entry in self.entries(range) {
+            if visited >= SLICE_KEYS_MAX {
+                return Some(Bytes::copy_from_slice(entry.key()));
+            }
+            let (mut retained, mut next) = (0, None);
+            for version in entry.versions().rev() {
+                if version.main <= at && !version.is_garbage(next, compact) {
+                    retained += version.size();
+                }
+                next = Some(version);
+                visited += 1;
+            }
+            if retained > 0 {
+                let live = entry.at(at).map_or(0, |version| version.size());
+                visit(entry.key(), live, retained - live);
             }
         }
         None

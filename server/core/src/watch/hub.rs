@@ -337,6 +337,22 @@ impl WatchHub {
         }
     }
 
+    /// Returns the `count` lagging watchers that are furthest behind: stream, user, first key, and revisions behind.
+    pub fn furthest_behind(&self, count: usize) -> Vec<(StreamId, &Caller, &Bytes, i64)> {
+        let mut oldest = BTreeSet::new();
+        for slot in self.streams.values().flat_map(|stream| stream.lagging.values()) {
+            oldest.insert((self.watchers.get(*slot).next, *slot));
+            if oldest.len() > count {
+                oldest.pop_last();
+            }
+        }
+        let behind = oldest.into_iter().filter(|(next, _)| *next <= self.advanced).map(|(next, slot)| {
+            let watcher = self.watchers.get(slot);
+            (watcher.stream, &watcher.caller, &watcher.filter.range.from, self.advanced + 1 - next)
+        });
+        behind.collect()
+    }
+
     /// Returns the revision up to which synced watchers have been sent all changes.
     pub fn cursor(&self) -> i64 {
         self.cursor
