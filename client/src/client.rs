@@ -106,6 +106,7 @@ stubs! {
     lock: v3lockpb::lock_client::LockClient<Link>;
     election: v3electionpb::election_client::ElectionClient<Link>;
     audit: mechi::v1::audit_client::AuditClient<Link>;
+    usage: mechi::v1::usage_client::UsageClient<Link>;
     membership: mechi::v1::membership_client::MembershipClient<Link>;
     health: mechi_proto::health::health_client::HealthClient<Link>;
 }

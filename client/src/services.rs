@@ -5,6 +5,7 @@ use crate::client::{Client, calls};
 use crate::error::Error;
 use bytes::Bytes;
 use mechi_proto::mechi::v1::{HistoryRequest, HistoryResponse, JoinTokenRequest, JoinTokenResponse};
+use mechi_proto::mechi::v1::{InspectRequest, InspectResponse, inspect_request::Topic};
 use mechi_proto::mechi::v1::{RevisionsRequest, RevisionsResponse};
 use mechi_proto::{authpb, etcdserverpb as pb, health, v3electionpb as election, v3lockpb as lock};
 use tonic::Streaming;
@@ -89,6 +90,9 @@ calls! {
     /// covers the newest of them, and says where to go on.
     Read revisions(keys: crate::Keys, revision: i64) =
         audit.revisions(RevisionsRequest { key: keys.key, range_end: keys.end, revision }) -> RevisionsResponse;
+
+    /// Reads what fills the store, or who loads the answering member.
+    Read inspect(topic: Topic) = usage.inspect(InspectRequest { topic: Some(topic) }) -> InspectResponse;
 
     /// Creates a token with which `mechi join` adds one machine within `ttl` seconds.
     Write join_token(ttl: i64) = membership.join_token(JoinTokenRequest { ttl }) -> JoinTokenResponse;

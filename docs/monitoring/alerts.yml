@@ -31,7 +31,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} uses more than 80 % of its quota. Compact, or raise --quota-backend-bytes."
+          summary: "{{ $labels.instance }} uses more than 80 % of its quota; its log names the largest prefixes. Compact, or raise --quota-backend-bytes."
       - alert: MechiSlowDisk
         expr: histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket{job="mechi"}[5m])) > 0.1
         for: 10m

@@ -11,6 +11,7 @@ pub mod unfinished;
 pub mod tls;
 pub mod auth;
 pub mod fairness;
+pub mod traffic;
 pub mod read;
 pub mod watch;
 pub mod storage;

@@ -364,6 +364,24 @@ pub const SPANS_FLUSH_MAX: Duration = Duration::from_millis(500);
 /// Bytes of a header with a trace's context; a longer one is ignored.
 pub const TRACE_HEADER_BYTES_MAX: usize = 512;
 
+/// The time over which `Usage.Inspect` reports the load.
+pub const LOAD_WINDOW: Duration = Duration::from_secs(2);
+
+/// Names that one sketch of the load holds; lighter ones give way to heavier ones.
+pub const SKETCH_SLOTS_MAX: usize = 1_024;
+
+/// Bytes of a user's name, a prefix or a key in a report of the load; the rest is cut off.
+pub const LOAD_NAME_BYTES_MAX: usize = 256;
+
+/// Entries of each ranking in a report of the load; lighter ones are left out.
+pub const LOAD_ROWS_MAX: usize = 50;
+
+/// Prefixes that a log line about the quota names.
+pub const LOGGED_PREFIXES_MAX: usize = 5;
+
+/// The shortest time between two warnings that the quota is almost used up.
+pub const QUOTA_WARNING_PAUSE: Duration = Duration::from_secs(600);
+
 /// Bytes per second that the lists of one identity may read while other identities are active; further slices wait.
 pub const LIST_BYTES_PER_SECOND: u64 = 128 << 20;
 

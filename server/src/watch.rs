@@ -4,7 +4,8 @@
 //! stream; the hub bounds its bytes, and sends more from history when the client has taken some.
 
 use crate::failpoint::failpoint;
-use crate::limits::IDLE_HUB_REVISIONS_MAX;
+use crate::limits::{IDLE_HUB_REVISIONS_MAX, LOAD_NAME_BYTES_MAX, LOAD_ROWS_MAX};
+use crate::traffic::Address;
 use bytes::Bytes;
 use mechi_core::auth::Caller;
 use mechi_core::auth::users::Auth;
@@ -18,13 +19,14 @@ use mechi_core::types::MonoMillis;
 pub use mechi_core::watch::{Config, Header};
 use mechi_core::watch::{Input, Load, Out, StreamId, WatchHub};
 use mechi_proto::etcdserverpb as pb;
+use mechi_proto::mechi::v1::LaggingWatcher;
 use parking_lot::{Condvar, Mutex};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering::Relaxed, Ordering::SeqCst};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{Semaphore, mpsc, oneshot};
 
 /// Calls a function with the state's keys and users and the member's term, under the state's lock.
 pub type Source = Box<dyn Fn(&mut dyn FnMut(&Mvcc, &Auth, u64)) + Send>;
@@ -103,6 +105,8 @@ struct Inbox {
     asked: Vec<(StreamId, Asked)>,
     credited: Vec<Arc<Line>>,
     closed: Vec<StreamId>,
+    /// Calls of [`Watches::lagging`].
+    inspecting: Vec<oneshot::Sender<Vec<LaggingWatcher>>>,
     /// The result of the open load of history.
     loaded: Option<Result<Load, Fatal>>,
     /// There is something new for the thread.
@@ -129,6 +133,7 @@ impl Asked {
 #[derive(Debug)]
 struct Line {
     stream: StreamId,
+    address: Arc<Address>,
     /// Room for requests that the hub has not handled.
     room: Semaphore,
     /// Has no permits; closed when the stream ends.
@@ -266,10 +271,11 @@ impl Watches {
     }
 
     /// Opens a stream. After [`Watches::stop`] its responses end at once.
-    pub fn open(&self) -> WatchStream {
+    pub fn open(&self, address: Arc<Address>) -> WatchStream {
         let shared = &self.0;
         let line = Arc::new(Line {
             stream: StreamId(shared.streams_made.fetch_add(1, Relaxed)),
+            address,
             room: Semaphore::new(WATCH_STREAM_REQUESTS_MAX),
             gone: Semaphore::new(0),
             taken: AtomicUsize::new(0),
@@ -314,6 +320,22 @@ impl Watches {
             self.wake();
         }
         dispatched
+    }
+
+    /// The watchers that are furthest behind.
+    ///
+    /// - Errors: [`Stopped`].
+    pub async fn lagging(&self) -> Result<Vec<LaggingWatcher>, Stopped> {
+        let (sender, lagging) = oneshot::channel();
+        {
+            let mut inbox = self.0.inbox.lock();
+            if inbox.stopping {
+                return Err(Stopped);
+            }
+            inbox.inspecting.push(sender);
+            self.0.poke(&mut inbox);
+        }
+        lagging.await.map_err(|_| Stopped)
     }
 
     /// The numbers for the metrics.
@@ -448,6 +470,14 @@ impl Worker {
                 peer.line.room.add_permits(std::mem::take(&mut peer.held));
             }
         }
+        for sender in inbox.inspecting {
+            let named = |(stream, caller, key, revisions): (StreamId, &Caller, &Bytes, i64)| {
+                let connection = self.peers.get(&stream)?.line.address.name(caller);
+                Some(LaggingWatcher { connection, key: key.slice(..key.len().min(LOAD_NAME_BYTES_MAX)), revisions })
+            };
+            // The client may have given up.
+            let _ = sender.send(self.hub.furthest_behind(LOAD_ROWS_MAX).into_iter().filter_map(named).collect());
+        }
     }
 
     /// Passes the cost of taken messages to the hub.
@@ -521,6 +551,7 @@ impl Worker {
     fn end(&mut self) {
         let mut inbox = self.shared.inbox.lock();
         inbox.stopping = true;
+        inbox.inspecting.clear();
         let opened = std::mem::take(&mut inbox.opened);
         drop(inbox);
         opened.iter().for_each(|(line, _)| line.close());
@@ -579,7 +610,7 @@ mod tests {
     #[tokio::test]
     async fn a_client_that_pauses_gets_all_events_when_it_reads_again() {
         let (state, watches, thread) = start(Config { stream_bytes_max: 2_000, ..Config::default() });
-        let mut stream = watches.open();
+        let mut stream = watches.open(Arc::default());
         stream.requests.send(create()).await.unwrap();
         assert!(next(&mut stream).await.created);
         write(&state, &watches, 500);
@@ -601,7 +632,7 @@ mod tests {
     #[tokio::test]
     async fn requests_beyond_the_bound_wait_and_are_all_answered() {
         let (_, watches, thread) = start(Config { stream_bytes_max: 2_000, ..Config::default() });
-        let mut stream = watches.open();
+        let mut stream = watches.open(Arc::default());
         let requests = stream.requests.clone();
         let asking = tokio::spawn(async move {
             for _ in 0..1_000 {

@@ -19,7 +19,7 @@ pub fn folder_end(key: &[u8], from: usize) -> Option<usize> {
 
 /// Measures the keys that a caller may read, as they were when the job began.
 ///
-/// It keeps only the largest rows of all levels. A folder ranks before its content, so each row's folders are kept, too.
+/// It keeps only the largest rows of all levels. A folder ranks before its content, so a row's folders are kept, too.
 pub struct SpaceJob {
     caller: Caller,
     /// The keys that are left; `None` at the end.

@@ -17,6 +17,7 @@ use crate::storage::store::Database;
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::status::Status;
 use crate::tls::Tls;
+use crate::traffic::{Address, Traffic};
 use crate::watch::Watches;
 pub use crate::watch::{WatchMessage, WatchStream};
 use mechi_core::apply::cold;
@@ -66,6 +67,8 @@ pub struct Inner {
     pub reads: Reads,
     /// The watches.
     pub watches: Watches,
+    /// The accounts of requests.
+    pub traffic: Traffic,
     /// The progress of this member.
     pub progress: Arc<Progress>,
     /// Identifies users.
@@ -110,14 +113,17 @@ impl MemberHandle {
         inner.progress.quota.store(inner.quota.bytes().unsigned_abs(), Relaxed);
         let guarding = inner.quota.clone().guard_applied(inner.driver.clone(), inner.progress.clone());
         let mut stopping = inner.stopping.clone();
+        let handle = Self(Arc::new(inner));
+        let observing = handle.clone().observe();
         tokio::spawn(async move {
             tokio::select! {
                 // An error says that the member has ended.
                 _ = stopping.wait_for(|stopping| *stopping) => {}
                 () = guarding => {}
+                () = observing => {}
             }
         });
-        Self(Arc::new(inner))
+        handle
     }
 
     /// Reads of the state, for maintenance and metrics.
@@ -563,8 +569,8 @@ impl MemberHandle {
     }
 
     /// Opens a watch stream.
-    pub fn watch(&self) -> WatchStream {
-        self.0.watches.open()
+    pub fn watch(&self, address: Arc<Address>) -> WatchStream {
+        self.0.watches.open(address)
     }
 
     /// Resolves once the member is stopping.

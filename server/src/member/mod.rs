@@ -10,6 +10,7 @@ mod open;
 mod local;
 mod reopen;
 pub mod handle;
+mod inspect;
 pub mod quota;
 pub mod cluster;
 pub(crate) mod ask;

@@ -288,6 +288,7 @@ impl Parts<'_> {
             exports: Exports::new(reads.clone()),
             reads,
             watches: watches.clone(),
+            traffic: Default::default(),
             progress: self.progress.clone(),
             authenticator: Arc::new(authenticator),
             keeper: keeper.clone(),

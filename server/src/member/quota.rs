@@ -22,6 +22,7 @@ use pb::alarm_request::AlarmAction;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
+use tokio::sync::Notify;
 
 /// Pause before the alarm is proposed again after a failure, as without a leader.
 const RAISE_RETRY: Duration = Duration::from_secs(1);
@@ -38,6 +39,7 @@ struct Guard {
     space: Arc<Space>,
     /// The alarm is being proposed; once is enough.
     raising: AtomicBool,
+    raised: Notify,
     refusals: AtomicU64,
     /// The last such request was refused because the disk is almost full.
     refused_for_disk: AtomicBool,
@@ -52,6 +54,7 @@ impl QuotaGuard {
             reads,
             space,
             raising: AtomicBool::new(false),
+            raised: Notify::new(),
             refusals: AtomicU64::new(0),
             refused_for_disk: AtomicBool::new(false),
         }))
@@ -65,6 +68,11 @@ impl QuotaGuard {
     /// Requests refused since the start.
     pub fn refusals(&self) -> u64 {
         self.0.refusals.load(Relaxed)
+    }
+
+    /// Resolves when this member has raised NOSPACE since the last call.
+    pub(super) async fn raised(&self) {
+        self.0.raised.notified().await;
     }
 
     /// Whether this member refuses requests because its disk is almost full.
@@ -133,7 +141,6 @@ impl QuotaGuard {
         if guard.raising.swap(true, Relaxed) {
             return false;
         }
-        tracing::warn!(quota = guard.bytes, "the quota is used up: growth is refused until NOSPACE is disarmed");
         let alarm = pb::AlarmRequest {
             action: AlarmAction::Activate as i32,
             member_id: guard.member_id,
@@ -141,8 +148,9 @@ impl QuotaGuard {
         };
         let raised = driver.propose(&Caller::Member, Request::Alarm(alarm)).await;
         guard.raising.store(false, Relaxed);
-        if let Err(error) = &raised {
-            tracing::warn!(%error, "raise NOSPACE");
+        match &raised {
+            Ok(_) => guard.raised.notify_one(),
+            Err(error) => tracing::warn!(quota = guard.bytes, %error, "raise NOSPACE"),
         }
         raised.is_ok()
     }

@@ -22,7 +22,7 @@ import yaml
 from mutations import Mutation, Mutator, parts
 from plane import CONTROL
 
-from conftest import ORACLES, WAIT_SECONDS, eventually, free_port, running
+from conftest import ORACLES, WAIT_SECONDS, eventually, free_port, mechictl, running
 
 KUBE_APISERVER = ORACLES / "kube-apiserver-1.34.3/kube-apiserver"
 SAMPLES = Path(__file__).with_name("samples.yaml")
@@ -41,6 +41,7 @@ Answer = tuple[int, Any]
 @dataclass
 class Server:
     connection: http.client.HTTPSConnection
+    store: int
 
     def __call__(self, method: str, path: str, body: Any = None) -> Answer:
         self.connection.request(method, path, body and json.dumps(body).encode(), {"Content-Type": "application/json"})
@@ -86,7 +87,7 @@ def both_servers(home: Path) -> Iterator[list[Server]]:
             log = stack.enter_context((home / f"{name}.log").open("w"))
             stack.callback(stack.enter_context(subprocess.Popen([program, *flags.split()], cwd=home, stderr=log)).kill)
             connection = http.client.HTTPSConnection("127.0.0.1", port, context=tls, timeout=WAIT_SECONDS)
-            servers.append(Server(connection))
+            servers.append(Server(connection, store))
         for server in servers:
             eventually(f"an API server starts; the logs are in {home}", server.is_ready)
         yield servers
@@ -177,6 +178,15 @@ def compare(real: Answer, mechi: Answer) -> tuple[str, str]:
     return "refused by both, with other causes", f"{real[0]} {causes(real[1])}, {mechi[0]} {causes(mechi[1])}"
 
 
+def assert_du_counts_each_resource(server: Server) -> None:
+    """It is part of the test below, since a kube-apiserver takes long to start."""
+    tree = json.loads(mechictl(server.store, "du", "-w", "json"))
+    rows = {row["name"]: row for row in tree["children"][0]["children"]}
+    for group, resource in [("api/v1", "namespaces"), ("api/v1", "pods"), ("apis/apps/v1", "deployments")]:
+        row = rows[f"/registry/{resource}/"]
+        assert row["keys"] == len(server("GET", f"/{group}/{resource}")[1]["items"]) and row["live_bytes"] > 0
+
+
 @pytest.mark.skipif(not KUBE_APISERVER.exists(), reason="needs kube-apiserver (tests/oracles.sh with micromamba)")
 def test_mutated_objects_get_the_verdicts_and_the_defaults_of_kubernetes(tmp_path: Path) -> None:
     samples, choices, counts = read_samples(), random.Random(SEED), Counter[str]()
@@ -193,6 +203,7 @@ def test_mutated_objects_get_the_verdicts_and_the_defaults_of_kubernetes(tmp_pat
             for original, olds in [(sample.object, [None, None]), (writable, stored)]:
                 mutations = [one for one in mutator.of(original) if one.path[0] not in ("apiVersion", "kind")]
                 groups.append([(sample, mutation, olds) for mutation in mutations])
+        assert_du_counts_each_resource(servers[0])
         # Small objects are not drowned by large ones, and updates not by creations.
         keyed = [(choices.random() * len(group) ** 0.5, case) for group in groups for case in group]
         for _, (sample, mutation, olds) in sorted(keyed, key=lambda pair: pair[0])[:COUNT]:

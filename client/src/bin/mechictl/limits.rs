@@ -8,6 +8,26 @@ pub(crate) const VALUE_BYTES_MAX: u64 = 64 << 20;
 pub(crate) const LINE_BYTES_MAX: u64 = 64 << 20;
 /// Bytes of a server's metrics; they are some hundred kilobytes.
 pub(crate) const METRICS_BYTES_MAX: usize = 16 << 20;
+/// The largest `du --depth`, which is the server's.
+pub(crate) const DU_DEPTH_MAX: u32 = 16;
+/// The largest `du --limit`, which is the server's.
+pub(crate) const DU_ROWS_MAX: u32 = 10_000;
+/// The largest `top --limit`: a member reports no more.
+pub(crate) const TOP_ROWS_MAX: u32 = 50;
+/// Endpoints that `top` and `ui` ask; members behind further ones are shown as unreachable.
+pub(crate) const POLLED_ENDPOINTS_MAX: usize = 64;
+/// Connections to `ui`; further ones wait.
+pub(crate) const UI_CONNECTIONS_MAX: usize = 128;
+/// Bytes of a request to `ui`; a longer one is refused.
+pub(crate) const UI_HEAD_BYTES_MAX: usize = 256 << 10;
+/// The time in which a request to `ui` must arrive; then its connection is closed.
+pub(crate) const UI_HEAD_TIME_MAX: Duration = Duration::from_secs(10);
+/// Rows of one list in the page.
+pub(crate) const UI_ROWS_MAX: usize = 200;
+/// Versions of a key that `ui` finds one by one, if the server cannot list them.
+pub(crate) const UI_PAST_READS_MAX: usize = 20;
+/// Revisions by which the page's live changes may lag; it skips older ones.
+pub(crate) const UI_CHANGES_BEHIND_MAX: usize = 5_000;
 /// Characters of a table's cell above which a text is wrapped.
 pub(crate) const CELL_WIDTH_MAX: usize = 30;
 /// The edit distance up to which commands are suggested.

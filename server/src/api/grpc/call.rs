@@ -13,6 +13,7 @@ use crate::api::grpc::slow::{Answered, Watched};
 use crate::api::grpc::status::{Code, Status};
 use crate::api::grpc::{Server, Session};
 use crate::member::handle::RangeReply;
+use crate::traffic::{Address, Cost, Folders};
 use futures_util::{FutureExt, TryFutureExt};
 use http::HeaderMap;
 use mechi_core::auth::Caller;
@@ -56,11 +57,11 @@ impl Call {
         let Some((session, request, mut asked)) = self.read().await else { return };
         let work = pin!(handler(session.into(), request));
         let done = asked.answer.unless_over(asked.deadline, work).await;
-        asked.note(done.as_ref(), Answered::message);
+        let bytes = asked.note(done.as_ref(), Answered::message);
         match done {
             None => {}
             Some(Err(status)) => asked.answer.refuse(&status),
-            Some(Ok(answer)) if answer.encoded_len() <= SHARED_TASK_BYTES_MAX => asked.message(&answer),
+            Some(Ok(answer)) if bytes <= SHARED_TASK_BYTES_MAX as u64 => asked.message(&answer),
             // Encoding a long message is slow, so it gets its own task.
             Some(Ok(answer)) => drop(tokio::spawn(async move { asked.message(&answer) })),
         }
@@ -165,9 +166,10 @@ impl Call {
                 let request_bytes = message.len();
                 let watched = Watched::begin(self.answer.method(), message, self.origin.address);
                 let deadline = metadata.deadline;
+                let account = (self.origin.named.clone(), caller.clone(), Folders::of(&request));
                 let session =
                     Session { server: self.server.clone(), caller, credentials, origin: self.origin, request_bytes };
-                Some((session, request, Asked { server: self.server, deadline, answer: self.answer, watched }))
+                Some((session, request, Asked { server: self.server, deadline, answer: self.answer, watched, account }))
             }
             Err(status) => {
                 self.answer.refuse(&status);
@@ -214,13 +216,16 @@ struct Asked {
     deadline: Option<Instant>,
     answer: Answer,
     watched: Watched,
+    /// Where its cost is accounted.
+    account: (Arc<Address>, Caller, Folders),
 }
 
 impl Asked {
     /// Counts the time that the handler took, and logs the request if that was long. `done` is `None` if the client has
-    /// given up; `answered` summarizes the response.
-    fn note<T>(&self, done: Option<&Result<T, Status>>, answered: impl FnOnce(&T) -> Answered) {
-        let Some(method) = self.answer.method() else { return };
+    /// given up; `answered` summarizes the response. Returns the response's bytes.
+    fn note<T>(&self, done: Option<&Result<T, Status>>, answered: impl FnOnce(&T) -> Answered) -> u64 {
+        let answer = done.and_then(|done| done.as_ref().ok()).map(answered).unwrap_or_default();
+        let Some(method) = self.answer.method() else { return answer.bytes };
         let took = self.watched.elapsed();
         let code = match done {
             Some(Ok(_)) => Code::Ok,
@@ -229,9 +234,14 @@ impl Asked {
         };
         method.took(took, code as i32);
         if method.is_slow(took) || tracing::enabled!(tracing::Level::DEBUG) {
-            let answer = done.and_then(|done| done.as_ref().ok()).map(answered);
-            self.watched.log(method, took, answer.unwrap_or_default());
+            self.watched.log(method, took, answer);
         }
+        // Locks and elections wait for other clients, which is no load.
+        let micros = if method.path().starts_with("/v3") { 0 } else { took.as_micros() as u64 };
+        let (address, caller, folders) = &self.account;
+        let cost = Cost { requests: 1, bytes: self.watched.bytes as u64 + answer.bytes, micros };
+        self.server.member.traffic().record(address, caller, folders, cost);
+        answer.bytes
     }
 
     /// The answer may be too big to be built: it streams then under the client's flow control.

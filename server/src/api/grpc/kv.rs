@@ -7,6 +7,7 @@ use crate::api::grpc::status::Status;
 use crate::api::grpc::{Session, frame};
 use crate::fairness::{Class, Overload, Queues, Seats};
 use crate::member::handle::{Kvs, RangeReply};
+use crate::traffic::{Cost, Folders};
 use bytes::{Bytes, BytesMut};
 use futures_util::{TryStreamExt, stream};
 use mechi_core::command;
@@ -17,6 +18,7 @@ use mechi_proto::mechipb::command::Request;
 use prost::Message;
 use prost::encoding::{encode_varint, encoded_len_varint};
 use std::collections::VecDeque;
+use std::time::Instant;
 
 /// `KV.Range`; the answer's bytes are `range_body`'s.
 pub async fn range(session: Session, request: pb::RangeRequest) -> Result<RangeReply, Status> {
@@ -90,8 +92,10 @@ pub async fn compact(session: Session, request: pb::CompactionRequest) -> Result
 pub async fn range_stream(session: Session, request: pb::RangeRequest) -> Result<Pieces, Status> {
     command::check_range(&request)?;
     streamable(&request)?;
-    let server = session.server.clone();
-    let reply = range(session, request).await?;
+    let (server, folders, began) = (&session.server, Folders::of(&request), Instant::now());
+    let reply = range(session.clone(), request).await?;
+    let cost = Cost { requests: 1, bytes: range_body::kvs_bytes(&reply), micros: began.elapsed().as_micros() as u64 };
+    session.account(&session.caller, &folders, cost);
     let last = pb::RangeResponse {
         header: Some(server.member.header(reply.revision)),
         more: reply.more,

@@ -7,6 +7,7 @@ use crate::api::grpc::limits::KEEP_ALIVES_IN_FLIGHT;
 use crate::api::grpc::status::Status;
 use crate::api::grpc::{Session, frame};
 use crate::fairness::Class;
+use crate::traffic::{Cost, Folders};
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
 use mechi_core::limits::LEASE_TTL_MAX;
@@ -69,6 +70,7 @@ async fn renew(session: &Session, request: pb::LeaseKeepAliveRequest) -> Result<
     let caller = session.identify().await?;
     let queues = session.origin.queues(&caller);
     let _seat = queues.take(Class::KeepAlive, 1).await;
+    session.account(&caller, &Folders::default(), Cost { requests: 1, ..Cost::default() });
     let mut response = match member.lease_keep_alive(&caller, request.id).await {
         Err(Error::LeaseNotFound) => pb::LeaseKeepAliveResponse { id: request.id, ..Default::default() },
         other => other?,

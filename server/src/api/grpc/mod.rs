@@ -16,6 +16,7 @@ pub mod frame;
 pub mod header;
 pub mod health;
 pub mod history;
+pub mod inspect;
 pub mod kv;
 pub mod lease;
 pub mod limits;
@@ -38,6 +39,7 @@ use crate::member::handle::MemberHandle;
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::metrics::grpc::{Calls, Client};
 use crate::telemetry::traces::Traces;
+use crate::traffic::{Cost, Folders};
 use answer::Answer;
 use axum::Router;
 use bytes::Bytes;
@@ -196,6 +198,11 @@ impl Session {
         self.origin.queues(&self.caller)
     }
 
+    /// Accounts a message of a stream; [`Call`] accounts unary calls.
+    fn account(&self, caller: &Caller, folders: &Folders, cost: Cost) {
+        self.server.member.traffic().record(&self.origin.named, caller, folders, cost);
+    }
+
     /// Completes an answer's header.
     pub fn fill(&self, header: &mut Option<pb::ResponseHeader>) {
         header::fill(&self.server.member, header);
@@ -350,6 +357,7 @@ impl Connection {
             "/v3electionpb.Election/Resign" => return apart(call.unary(election::resign)),
             "/mechi.v1.Audit/History" => return apart(call.unary(history::history)),
             "/mechi.v1.Audit/Revisions" => return apart(call.unary(history::revisions)),
+            "/mechi.v1.Usage/Inspect" => return apart(call.unary(inspect::inspect)),
             "/mechi.v1.Membership/JoinToken" => return apart(call.unary(cluster::join_token)),
             "/grpc.health.v1.Health/Check" => return apart(call.unary(health::check)),
             "/grpc.health.v1.Health/Watch" => return apart(call.server_stream(health::watch)),
@@ -373,7 +381,7 @@ fn apart(call: impl Future<Output = ()> + Send + 'static) -> Option<BoxFuture<'s
 const BACKUP_METHODS: [&str; 2] = ["/etcdserverpb.Auth/Authenticate", "/etcdserverpb.Maintenance/Snapshot"];
 
 /// The services on the client port.
-const SERVICES: [&str; 11] = [
+const SERVICES: [&str; 12] = [
     "etcdserverpb.KV",
     "etcdserverpb.Watch",
     "etcdserverpb.Lease",
@@ -384,6 +392,7 @@ const SERVICES: [&str; 11] = [
     "v3electionpb.Election",
     "grpc.health.v1.Health",
     "mechi.v1.Audit",
+    "mechi.v1.Usage",
     "mechi.v1.Membership",
 ];
 

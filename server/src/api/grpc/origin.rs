@@ -4,6 +4,7 @@ use crate::api::grpc::limits::ABANDONED_CALLS_MAX;
 use crate::auth::Credentials;
 use crate::auth::certified::CertifiedName;
 use crate::fairness::{Identity, Queues, Scheduler};
+use crate::traffic::Address;
 use futures_util::task::AtomicWaker;
 use http::HeaderMap;
 use mechi_core::auth::Caller;
@@ -18,6 +19,8 @@ use std::task::Poll;
 pub struct Origin {
     /// The client's address, if it came over TCP.
     pub address: Option<SocketAddr>,
+    /// The connection in the accounts of the load.
+    pub named: Arc<Address>,
     /// The name in the client's certificate, if it has one.
     certified: Option<CertifiedName>,
     /// The credentials of the last call with a token, so that it is hashed only once.
@@ -44,6 +47,7 @@ impl Origin {
         });
         Self {
             address,
+            named: Arc::new(Address::new(address, certified.as_ref().map(|name| name.0.clone()))),
             certified,
             credentials: Mutex::default(),
             scheduler,

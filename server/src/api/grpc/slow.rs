@@ -22,7 +22,8 @@ use tracing::Level;
 pub struct Watched {
     began: Instant,
     remote: Option<SocketAddr>,
-    bytes: usize,
+    /// The size of the request.
+    pub bytes: usize,
     request: Kept,
 }
 
@@ -46,7 +47,8 @@ struct Description {
 pub struct Answered {
     /// Keys that were found or deleted.
     count: i64,
-    bytes: u64,
+    /// The size of the response.
+    pub bytes: u64,
     /// Whether a transaction's first branch was done.
     succeeded: bool,
 }

@@ -7,14 +7,16 @@ use crate::api::grpc::answer::{End, Pieces};
 use crate::api::grpc::frame::{self, Messages};
 use crate::api::grpc::limits::{CHUNK_BYTES, COPY_BYTES_MAX};
 use crate::api::grpc::status::Status;
+use crate::traffic::{Cost, Folders};
 use crate::watch::{Requests, WatchMessage};
 use bytes::{Bytes, BytesMut};
 use futures_util::future::BoxFuture;
-use futures_util::{FutureExt, stream};
+use futures_util::{FutureExt, TryStreamExt, stream};
 use mechi_core::auth::Caller;
 use mechi_core::outcome::Error;
 use mechi_core::watch::refusal;
 use mechi_proto::etcdserverpb::{WatchRequest, watch_request::RequestUnion};
+use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use tokio::sync::{mpsc, oneshot};
@@ -25,13 +27,19 @@ use tokio::task::JoinHandle;
 /// As with etcd, a client that has sent its last request keeps its watches: the stream ends when it is reset, when the
 /// deadline passes, or with the server. A stream that the client resets is read as [`Error::WatchCanceled`].
 pub async fn watch(session: Session, messages: Messages) -> Result<Pieces, Status> {
-    let stream = session.server.member.watch();
+    let stream = session.server.member.watch(session.origin.named.clone());
     let (failed, failure) = oneshot::channel();
     let requests = stream.requests;
-    let session = Arc::new(session);
+    // The stream's bytes count for the user of its last watch.
+    let shared = Arc::new((session, Mutex::new(Caller::Anonymous)));
+    let identifying = shared.clone();
     let identify = move || {
-        let session = session.clone();
-        async move { session.identify().await }.boxed()
+        let shared = identifying.clone();
+        async move { shared.0.identify().await.inspect(|caller| *shared.1.lock() = caller.clone()) }.boxed()
+    };
+    let account = move |piece: &Bytes| {
+        let (session, caller) = &*shared;
+        session.account(&caller.lock(), &Folders::default(), Cost { bytes: piece.len() as u64, ..Cost::default() });
     };
     let reading = tokio::spawn(async move {
         if let Err(status) = forward(identify, messages, requests).await {
@@ -45,9 +53,10 @@ pub async fn watch(session: Session, messages: Messages) -> Result<Pieces, Statu
         ready: VecDeque::new(),
         _reading: AbortOnDrop(reading),
     };
-    Ok(Box::pin(stream::try_unfold(outgoing, async |mut outgoing| {
-        Ok(outgoing.next().await?.map(|piece| (piece, outgoing)))
-    })))
+    let pieces = stream::try_unfold(outgoing, async |mut outgoing| {
+        Ok::<_, End>(outgoing.next().await?.map(|piece| (piece, outgoing)))
+    });
+    Ok(Box::pin(pieces.inspect_ok(account)))
 }
 
 /// Forwards the client's requests until it half-closes; the bounded channel applies backpressure. Each watch is made
@@ -270,7 +279,7 @@ mod tests {
             fatal,
         )
         .unwrap();
-        let mut stream = watches.open();
+        let mut stream = watches.open(Arc::default());
         let create = WatchCreateRequest { key: "k".into(), ..Default::default() };
         let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
         let body = Body::Chunks([frame::encode(&request).unwrap()].into());

@@ -6,6 +6,7 @@ pub(crate) mod complete;
 pub(crate) mod environment;
 pub(crate) mod find;
 pub(crate) mod flags;
+mod inspect;
 mod own;
 pub(crate) mod secret;
 pub(crate) mod table;

@@ -3,6 +3,7 @@
 use super::backup::BACKUP;
 use super::command::{Action, Command};
 use super::flags::{Flag, Kind};
+use super::inspect::{DU, TOP, UI};
 use super::own::{COMPLETION, DOWNGRADE, HISTORY, LS, OPTIONS, SECURITY, UNDO};
 
 /// The flag of every command; the command's name is appended to its text.
@@ -20,7 +21,7 @@ pub(super) const fn bytes(name: &'static str, default: &'static str, help: &'sta
     Flag::new(name, Kind::Bytes(default), help)
 }
 
-const fn number(name: &'static str, default: i64, help: &'static str) -> Flag {
+pub(super) const fn number(name: &'static str, default: i64, help: &'static str) -> Flag {
     Flag::new(name, Kind::Number(default), help)
 }
 
@@ -119,6 +120,9 @@ pub(crate) static MECHICTL: Command = Command::group(
         &ROLE,
         &CHECK,
         &DOWNGRADE,
+        &DU,
+        &TOP,
+        &UI,
         &LS,
         &HISTORY,
         &UNDO,

@@ -5,7 +5,9 @@ use crate::call::Call;
 use crate::exit::{Exit, bad_args};
 use crate::output::say;
 use crate::session::Session;
+use bytes::Bytes;
 use mechi_client::pb::RangeRequest;
+use mechi_client::{Client, Error};
 use mechi_text::quote::quote;
 
 /// Keys of one request. The next request skips the rest of the last folder, however large it is.
@@ -19,31 +21,54 @@ pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {
         _ => return Err(bad_args("ls takes one folder")),
     };
     let session = Session::open(call).await?;
-    let (key, end) = range(&folder, None, true, false);
-    let mut request = RangeRequest {
-        key: key.into(),
-        range_end: end.into(),
-        limit: PAGE_KEYS,
-        keys_only: true,
-        ..Default::default()
-    };
-    loop {
-        let page = session.done(session.client.get_with(request.clone().into())).await?;
+    let mut level = Level::new(&folder, b"");
+    while let Some(names) = session.done(level.next_page(&session.client)).await? {
+        names.iter().for_each(|name| say!("{}", shown(name)));
+    }
+    Ok(())
+}
+
+/// The keys and folders of one level, at one revision.
+pub(super) struct Level {
+    folder_bytes: usize,
+    request: RangeRequest,
+    is_done: bool,
+}
+
+impl Level {
+    /// Begins at the name `from`, or at the first one if that is later.
+    pub(super) fn new(folder: &[u8], from: &[u8]) -> Self {
+        let (key, end) = range(folder, None, true, false);
+        let (key, range_end) = (key.max(from.to_vec()).into(), end.into());
+        let request = RangeRequest { key, range_end, limit: PAGE_KEYS, keys_only: true, ..Default::default() };
+        Self { folder_bytes: folder.len(), request, is_done: false }
+    }
+
+    /// The revision of the first page; 0 before it.
+    pub(super) fn revision(&self) -> i64 {
+        self.request.revision
+    }
+
+    /// The next whole names; `None` after the last.
+    pub(super) async fn next_page(&mut self, client: &Client) -> Result<Option<Vec<Bytes>>, Error> {
+        if self.is_done {
+            return Ok(None);
+        }
+        let (page, mut names) = (client.get_with(self.request.clone().into()).await?, Vec::new());
         for key in page.kvs.into_iter().map(|kv| kv.key) {
-            if key < request.key {
+            if key < self.request.key {
                 continue;
             }
-            let slash = key[folder.len()..].iter().position(|byte| *byte == b'/').map(|at| folder.len() + at);
-            say!("{}", shown(slash.map_or(&key[..], |at| &key[..=at])));
+            let slash = key[self.folder_bytes..].iter().position(|byte| *byte == b'/').map(|at| self.folder_bytes + at);
             // `0` is the character after `/`.
-            request.key = slash.map_or([&key[..], b"\0"], |at| [&key[..at], b"0"]).concat().into();
+            self.request.key = slash.map_or([&key[..], b"\0"], |at| [&key[..at], b"0"]).concat().into();
+            names.push(key.slice(..slash.map_or(key.len(), |at| at + 1)));
         }
-        if !page.more {
-            return Ok(());
+        self.is_done = !page.more;
+        if self.request.revision == 0 {
+            self.request.revision = page.header.unwrap_or_default().revision;
         }
-        if request.revision == 0 {
-            request.revision = page.header.unwrap_or_default().revision;
-        }
+        Ok(Some(names))
     }
 }
 

@@ -14,6 +14,7 @@ mod endpoint;
 mod execute;
 mod get;
 mod history;
+mod inspect;
 mod lease;
 mod lock;
 mod ls;
@@ -89,6 +90,9 @@ pub(crate) async fn run(action: Action, call: &mut Call) -> Result<(), Exit> {
         Action::DowngradeCancel => downgrade::run(call, DowngradeAction::Cancel).await,
         Action::DowngradeStatus => downgrade::status(call).await,
         Action::Version => own::version(call),
+        Action::Du => inspect::du::run(call).await,
+        Action::Top => inspect::top::run(call).await,
+        Action::Ui => inspect::ui::run(call).await,
         Action::Ls => ls::run(call).await,
         Action::History => history::run(call).await,
         Action::Undo => undo::run(call).await,

@@ -1,7 +1,7 @@
 //! Formats replies in the formats of `--write-out`.
 
 mod fields;
-mod humanize;
+pub(crate) mod humanize;
 mod json;
 mod protobuf;
 mod simple;

@@ -1,0 +1,48 @@
+//! The commands that show what fills the store and who loads it.
+
+use super::command::{Action, Command};
+use super::table::{number, switch, text};
+
+pub(super) static DU: Command =
+    Command::new("du", "du [options] [prefix]", "Shows the keys and bytes of each folder", Action::Du)
+        .long(
+            "
+Lists the largest folders and keys below a prefix, with / as separator. LIVE is the newest version of each key. HISTORY
+is what a compaction would free. The quota counts both. Keys that the user may not read are left out.
+
+$ mechictl du
+$ mechictl du /registry/pods/ --depth=1 -w json
+",
+        )
+        .flags(&[
+            number("depth", 2, "levels below the prefix"),
+            number("limit", 100, "rows of all levels together; smaller ones are added up as (others)"),
+        ]);
+
+pub(super) static TOP: Command =
+    Command::new("top", "top [options]", "Shows which clients and prefixes cause the load", Action::Top)
+        .long(
+            "
+Shows the last two seconds of all members until Ctrl-C: clients, connections and prefixes by requests, bytes and time,
+the most written keys, and watchers that lag. It needs the role root.
+
+$ mechictl top --sort=bytes
+$ mechictl top --once -w json
+",
+        )
+        .flags(&[
+            switch("once", "print one view and exit"),
+            text("sort", "requests", "requests, bytes or time"),
+            number("limit", 10, "rows of each list"),
+        ]);
+
+pub(super) static UI: Command = Command::new("ui", "ui [options]", "Serves a read-only page for a browser", Action::Ui)
+    .long(
+        "
+Serves members, charts, space, clients and keys on 127.0.0.1 until Ctrl-C, with this command's credentials. It prints a
+link that works once.
+
+$ mechictl ui --user=root
+",
+    )
+    .flags(&[number("port", 0, "the port on 127.0.0.1; 0 for any free one")]);

@@ -1,0 +1,113 @@
+//! `du`: keys and bytes of each folder below a prefix.
+
+use super::{hex, number, text, wants_json, why_not};
+use crate::call::Call;
+use crate::exit::{ERROR, Exit, bad_args};
+use crate::limits::{DU_DEPTH_MAX, DU_ROWS_MAX};
+use crate::output::{complain, say};
+use crate::printers::humanize;
+use crate::session::Session;
+use bytes::Bytes;
+use mechi_client::Client;
+use mechi_client::proto::mechi::v1::{Space, SpaceRequest, inspect_request::Topic};
+use serde_json::{Value, json};
+
+/// A folder or key with its largest content.
+pub(super) struct Tree {
+    pub(super) space: Space,
+    pub(super) children: Vec<Tree>,
+}
+
+/// The space below a prefix at one revision.
+pub(super) struct Measured {
+    pub(super) tree: Tree,
+    pub(super) revision: i64,
+    is_partial: bool,
+}
+
+pub(crate) async fn run(call: &mut Call) -> Result<(), Exit> {
+    let prefix = match call.args() {
+        [] => Bytes::new(),
+        [prefix] => prefix.clone().into(),
+        _ => return Err(bad_args("du takes one prefix")),
+    };
+    let (depth, limit) = (number(call, "depth", 0, DU_DEPTH_MAX)?, number(call, "limit", 1, DU_ROWS_MAX)?);
+    let session = Session::open(call).await?;
+    let is_json = wants_json(call)?;
+    let measured = measure(&session.client, SpaceRequest { prefix, depth, limit }).await;
+    let measured = measured.map_err(|why| Exit::new(ERROR, why))?;
+    if is_json {
+        say!("{}", measured.json());
+        return Ok(());
+    }
+    say!("{:>9} {:>7} {:>7}  PREFIX", "KEYS", "LIVE", "HISTORY");
+    measured.tree.print(0);
+    if measured.is_partial {
+        complain("Only the keys that this user may read are counted.");
+    }
+    Ok(())
+}
+
+pub(super) async fn measure(client: &Client, request: SpaceRequest) -> Result<Measured, String> {
+    let response = client.inspect(Topic::Space(request)).await;
+    let response = response.map_err(|error| why_not("the space of its keys", &error))?;
+    let space = response.space.unwrap_or_default();
+    let mut tree = Tree { space: space.total.unwrap_or_default(), children: Vec::new() };
+    space.rows.into_iter().for_each(|row| tree.insert(row));
+    Ok(Measured { tree, revision: response.header.unwrap_or_default().revision, is_partial: space.is_partial })
+}
+
+impl Measured {
+    pub(super) fn json(&self) -> Value {
+        let mut json = self.tree.json();
+        (json["revision"], json["partial"]) = (self.revision.into(), self.is_partial.into());
+        json
+    }
+}
+
+impl Tree {
+    /// A folder arrives before its content.
+    fn insert(&mut self, space: Space) {
+        match self.children.iter_mut().find(|child| !child.space.is_key && space.name.starts_with(&child.space.name)) {
+            Some(folder) => folder.insert(space),
+            None => self.children.push(Self { space, children: Vec::new() }),
+        }
+    }
+
+    /// What the listed children leave of this folder, if there are some and they leave something.
+    fn others(&self) -> Option<Space> {
+        let rest = self.children.iter().fold(self.space.clone(), |rest, child| Space {
+            keys: rest.keys.saturating_sub(child.space.keys),
+            live_bytes: rest.live_bytes.saturating_sub(child.space.live_bytes),
+            history_bytes: rest.history_bytes.saturating_sub(child.space.history_bytes),
+            ..rest
+        });
+        (!self.children.is_empty() && (rest.live_bytes, rest.history_bytes) != (0, 0)).then_some(rest)
+    }
+
+    fn print(&self, level: usize) {
+        let line = |space: &Space, level: usize, name: &str| {
+            let [live, history] = [space.live_bytes, space.history_bytes].map(humanize::bytes);
+            say!("{:>9} {live:>7} {history:>7}  {}{name}", space.keys, "  ".repeat(level));
+        };
+        let name = &self.space.name;
+        line(&self.space, level, &if name.is_empty() { "(all keys)".to_owned() } else { text(name) });
+        self.children.iter().for_each(|child| child.print(level + 1));
+        if let Some(others) = self.others() {
+            line(&others, level + 1, "(others)");
+        }
+    }
+
+    fn json(&self) -> Value {
+        let sizes = |space: &Space| {
+            let Space { keys, live_bytes, history_bytes, .. } = space;
+            json!({ "keys": keys, "live_bytes": live_bytes, "history_bytes": history_bytes })
+        };
+        let mut json = sizes(&self.space);
+        (json["name"], json["hex"]) = (text(&self.space.name).into(), hex(&self.space.name).into());
+        json["is_key"] = self.space.is_key.into();
+        json["children"] = self.children.iter().map(Self::json).collect();
+        json["others"] = self.others().as_ref().map(sizes).into();
+        json
+    }
+}

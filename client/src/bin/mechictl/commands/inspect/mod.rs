@@ -1,0 +1,58 @@
+//! What fills the store and who loads it: `du`, `top` and `ui`.
+//!
+//! In reading order: `du`; `cluster` (asks all members), `load` (adds up their responses), `top`; `ui` (serves the
+//! files in `page/`), `api` (answers the page's requests).
+
+mod api;
+mod cluster;
+pub(super) mod du;
+mod load;
+pub(super) mod top;
+pub(super) mod ui;
+
+use crate::call::Call;
+use crate::exit::{BAD_FEATURE, Exit, bad_args};
+use crate::printers::Format;
+use crate::session::words;
+use mechi_client::{Error, Kind};
+use mechi_text::quote::quote;
+
+/// A name as it is, or quoted if it has anything that a terminal or a browser would not show as it is.
+fn text(name: &[u8]) -> String {
+    let quoted = quote(name);
+    let inner = &quoted[1..quoted.len() - 1];
+    if inner.as_bytes() == name && inner.trim() == inner { inner.to_owned() } else { quoted }
+}
+
+fn hex(bytes: &[u8]) -> String {
+    let digit = |half: u8| char::from(b"0123456789abcdef"[usize::from(half)]);
+    bytes.iter().flat_map(|byte| [digit(byte >> 4), digit(byte & 15)]).collect()
+}
+
+/// Says why a server has not told `what`.
+fn why_not(what: &str, error: &Error) -> String {
+    match error {
+        _ if error.kind() == Kind::Unimplemented => {
+            format!("this server does not know {what}: it is etcd, or an older Mechi")
+        }
+        Error::Deadline { last: None } => "no response in time".to_owned(),
+        Error::Deadline { .. } | Error::Unavailable { .. } => error.to_string(),
+        _ => words(error),
+    }
+}
+
+/// Whether the output is JSON instead of a table.
+fn wants_json(call: &Call) -> Result<bool, Exit> {
+    match call.printer()?.format {
+        Format::Json => Ok(true),
+        Format::Simple | Format::Table => Ok(false),
+        _ => Err(Exit::new(BAD_FEATURE, "--write-out must be simple or json for this command")),
+    }
+}
+
+/// The value of a flag that must be from `min` to `max`.
+fn number(call: &Call, flag: &str, min: u32, max: u32) -> Result<u32, Exit> {
+    let given = call.flags.number(flag);
+    let number = u32::try_from(given).ok().filter(|number| (min..=max).contains(number));
+    number.ok_or_else(|| bad_args(format!("--{flag} must be from {min} to {max}, not {given}")))
+}

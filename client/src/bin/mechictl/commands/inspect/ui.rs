@@ -1,0 +1,172 @@
+//! `ui`: serves a read-only page on loopback, to the browser that has opened the printed link.
+//!
+//! A link may end up on a browser's command line, where all users of the machine can read it. So it works once, and
+//! redirects to a path with a second token that is printed nowhere. A cookie would go to all ports of the host.
+
+use super::cluster::Cluster;
+use super::{api, hex, number};
+use crate::call::Call;
+use crate::exit::{ERROR, Exit, bad_args};
+use crate::limits::{UI_CONNECTIONS_MAX, UI_HEAD_BYTES_MAX, UI_HEAD_TIME_MAX};
+use crate::output::{complain, say};
+use http::header::{CONTENT_TYPE, HOST, LOCATION, ORIGIN};
+use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
+use hyper::body::Incoming;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use parking_lot::Mutex;
+use ring::digest::{SHA256, digest};
+use ring::rand::{SecureRandom, SystemRandom};
+use std::convert::Infallible;
+use std::io::Write;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::TcpListener;
+use tokio::sync::Semaphore;
+
+/// Path, type and content.
+const FILES: [(&str, &str, &str); 6] = [
+    ("", "text/html; charset=utf-8", include_str!("page/index.html")),
+    ("style.css", "text/css; charset=utf-8", include_str!("page/style.css")),
+    ("icon.svg", "image/svg+xml", include_str!("page/icon.svg")),
+    ("app.js", SCRIPT, include_str!("page/app.js")),
+    ("keys.js", SCRIPT, include_str!("page/keys.js")),
+    ("parts.js", SCRIPT, include_str!("page/parts.js")),
+];
+const SCRIPT: &str = "text/javascript; charset=utf-8";
+
+/// The headers of every response. With trusted types, the browser refuses to turn a string into markup.
+const HEADERS: [(&str, &str); 6] = [
+    (
+        "content-security-policy",
+        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
+         base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'",
+    ),
+    ("referrer-policy", "no-referrer"),
+    ("cache-control", "no-store"),
+    ("x-content-type-options", "nosniff"),
+    ("cross-origin-resource-policy", "same-origin"),
+    ("cross-origin-opener-policy", "same-origin"),
+];
+
+/// The pause after a connection could not be accepted, as without free file descriptors.
+const ACCEPT_RETRY: Duration = Duration::from_millis(100);
+
+struct Site {
+    cluster: Cluster,
+    address: SocketAddr,
+    /// The token of the link that has not been used yet.
+    link: Mutex<String>,
+    /// The token of the page and its requests.
+    page: String,
+}
+
+pub(crate) async fn run(call: &mut Call) -> Result<(), Exit> {
+    if !call.args().is_empty() {
+        return Err(bad_args("ui takes no arguments"));
+    }
+    let port = number(call, "port", 0, u16::MAX.into())? as u16;
+    let cluster = Cluster::open(call).await?;
+    let view = cluster.poll().await;
+    if view["revision"].is_null() {
+        return Err(Exit::new(ERROR, view["error"].as_str().unwrap_or_default()));
+    }
+    let failed = |error| Exit::new(ERROR, format!("listen on 127.0.0.1:{port}: {error}"));
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await.map_err(failed)?;
+    let address = listener.local_addr().map_err(failed)?;
+    let site = Arc::new(Site { cluster, address, link: Mutex::new(token()), page: token() });
+    complain("Open this link in a browser. It works once; then the next one is printed. Ctrl-C stops.");
+    say!("http://{address}/{}", site.link.lock());
+    let room = Arc::new(Semaphore::new(UI_CONNECTIONS_MAX));
+    loop {
+        let place = room.clone().acquire_owned().await.expect("it is never closed");
+        let Ok((stream, _)) = listener.accept().await else {
+            tokio::time::sleep(ACCEPT_RETRY).await;
+            continue;
+        };
+        let site = site.clone();
+        tokio::spawn(async move {
+            let service = service_fn(|request| site.serve(request));
+            let mut server = http1::Builder::new();
+            server.timer(TokioTimer::new()).header_read_timeout(UI_HEAD_TIME_MAX).max_buf_size(UI_HEAD_BYTES_MAX);
+            // Browsers drop connections all the time.
+            let _ = server.serve_connection(TokioIo::new(stream), service).await;
+            drop(place);
+        });
+    }
+}
+
+impl Site {
+    async fn serve(&self, request: Request<Incoming>) -> Result<Response<String>, Infallible> {
+        let (head, _) = request.into_parts();
+        let path = head.uri.path().trim_start_matches('/');
+        let (token, file) = path.split_once('/').map_or((path, None), |(token, file)| (token, Some(file)));
+        let is_allowed = head.method == Method::GET && is_own(&head.headers);
+        let mut response = match file {
+            Some(file) if is_allowed && equals(token, &self.page) => self.content(file, head.uri.query()).await,
+            None if is_allowed && self.redeem(token) => {
+                let mut response = respond(StatusCode::SEE_OTHER, "text/plain", "");
+                response.headers_mut().insert(LOCATION, format!("/{}/", self.page).parse().expect("it is ASCII"));
+                response
+            }
+            _ => respond(StatusCode::FORBIDDEN, "text/plain", "Open the last link that mechictl has printed.\n"),
+        };
+        for (name, value) in HEADERS {
+            response.headers_mut().insert(name, HeaderValue::from_static(value));
+        }
+        Ok(response)
+    }
+
+    /// Whether `given` is the token of the link, which is replaced then.
+    fn redeem(&self, given: &str) -> bool {
+        let mut link = self.link.lock();
+        let is_valid = equals(given, &link);
+        if is_valid {
+            *link = token();
+            let line = format!("http://{}/{link}", self.address);
+            // The reader of the first link may have stopped reading.
+            tokio::task::spawn_blocking(move || writeln!(std::io::stdout(), "{line}"));
+        }
+        is_valid
+    }
+
+    async fn content(&self, file: &str, query: Option<&str>) -> Response<String> {
+        if let Some((_, kind, content)) = FILES.iter().find(|(path, ..)| *path == file) {
+            return respond(StatusCode::OK, kind, *content);
+        }
+        let answer = api::answer(&self.cluster, file, query.unwrap_or_default()).await;
+        let json = answer.unwrap_or_else(|why| serde_json::json!({ "refused": why }));
+        respond(StatusCode::OK, "application/json", json.to_string())
+    }
+}
+
+/// Whether a request names loopback, as no DNS rebinding does, and comes from the page or from the user. The port may
+/// be that of a tunnel.
+fn is_own(headers: &HeaderMap) -> bool {
+    let text = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or_default());
+    let host = text(HOST.as_str()).unwrap_or_default();
+    let name = host.rsplit_once(':').filter(|(_, port)| port.parse::<u16>().is_ok()).map_or(host, |(name, _)| name);
+    // A terminal in a browser opens the link from another site.
+    let is_navigation = text("sec-fetch-dest") == Some("document");
+    matches!(name, "127.0.0.1" | "localhost" | "[::1]")
+        && text(ORIGIN.as_str()).is_none_or(|origin| origin.strip_prefix("http://") == Some(host))
+        && (is_navigation || matches!(text("sec-fetch-site"), None | Some("none" | "same-origin")))
+}
+
+fn token() -> String {
+    let mut bytes = [0; 16];
+    SystemRandom::new().fill(&mut bytes).expect("the operating system has random numbers");
+    hex(&bytes)
+}
+
+/// Compares digests, so that the time tells nothing about the token.
+fn equals(given: &str, token: &str) -> bool {
+    digest(&SHA256, given.as_bytes()).as_ref() == digest(&SHA256, token.as_bytes()).as_ref()
+}
+
+fn respond(status: StatusCode, kind: &'static str, body: impl Into<String>) -> Response<String> {
+    let response = Response::builder().status(status).header(CONTENT_TYPE, kind);
+    response.body(body.into()).expect("its parts are valid")
+}

@@ -1,0 +1,161 @@
+//! Finds the heaviest of any number of names in a table of fixed size.
+//!
+//! A name's hash chooses a bucket of a few slots. In a full bucket, a new name's weight is taken off the lightest
+//! slot's score, and the name gets that slot when the score is used up. So a name that outweighs the rest of its bucket
+//! stays. An entry counts only what came since it got its slot: its figures are lower bounds.
+
+use crate::limits::{LOAD_NAME_BYTES_MAX, LOAD_ROWS_MAX, SKETCH_SLOTS_MAX};
+use bytes::Bytes;
+use mechi_proto::mechi::v1::Load;
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+const BUCKET_SLOTS: usize = 4;
+
+/// A client's prefix is reported if it leads all others together by this part (1/n) of the client's requests.
+const LEAD_DIVISOR: u64 = 10;
+
+/// What a client has caused.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Cost {
+    /// Requests.
+    pub requests: u64,
+    /// Bytes in both directions.
+    pub bytes: u64,
+    /// The sum of the requests' durations.
+    pub micros: u64,
+}
+
+impl Cost {
+    pub(super) fn add(&mut self, other: Self) {
+        self.requests += other.requests;
+        self.bytes += other.bytes;
+        self.micros += other.micros;
+    }
+
+    pub(super) fn load(self) -> Load {
+        Load { requests: self.requests, bytes: self.bytes, micros: self.micros, ..Load::default() }
+    }
+
+    /// A request, a KiB and a millisecond weigh the same, so that one table serves all three rankings.
+    fn weight(self) -> u64 {
+        1 + (self.bytes >> 10) + (self.micros >> 10)
+    }
+}
+
+/// Hashes a name; names with equal hashes count as one. SipHash would cost each request too much.
+pub(super) fn hash(seed: u64, name: &[u8]) -> u64 {
+    let mix = |hash: u64, word: u64| {
+        let product = u128::from(hash ^ word) * 0x9e37_79b9_7f4a_7c15;
+        (product >> 64) as u64 ^ product as u64
+    };
+    let (words, rest) = name.as_chunks::<8>();
+    let last = rest.iter().fold(1, |word, byte| word << 8 | u64::from(*byte));
+    mix(words.iter().fold(mix(seed, 1), |hash, word| mix(hash, u64::from_le_bytes(*word))), last)
+}
+
+/// The heaviest names.
+pub struct Sketch {
+    /// The hash and the score of each slot; a free one has the score 0.
+    slots: Box<[(u64, u64)]>,
+    entries: Box<[Entry]>,
+}
+
+#[derive(Default)]
+pub(super) struct Entry {
+    name: Vec<u8>,
+    cost: Cost,
+    /// For the first and the second folder of its requests.
+    pub(super) votes: [Vote; 2],
+}
+
+/// Boyer and Moore's majority vote.
+#[derive(Default)]
+pub(super) struct Vote {
+    hash: u64,
+    name: Vec<u8>,
+    lead: u64,
+}
+
+impl Vote {
+    pub(super) fn cast(&mut self, hash: u64, name: &[u8]) {
+        if self.hash == hash {
+            self.lead += 1;
+        } else if self.lead > 0 {
+            self.lead -= 1;
+        } else {
+            (self.hash, self.lead) = (hash, 1);
+            name.clone_into(&mut self.name);
+        }
+    }
+}
+
+impl Default for Sketch {
+    fn default() -> Self {
+        let entries = std::iter::repeat_with(Entry::default).take(SKETCH_SLOTS_MAX).collect();
+        Self { slots: vec![(0, 0); SKETCH_SLOTS_MAX].into(), entries }
+    }
+}
+
+impl Sketch {
+    /// Counts a change of `key`.
+    pub fn count(&mut self, key: &[u8]) {
+        self.add(hash(0, key), &[key], Cost { requests: 1, ..Cost::default() });
+    }
+
+    /// Adds to the entry of the name with these `parts`; `None` if it gets no slot.
+    #[inline]
+    pub(super) fn add(&mut self, hash: u64, parts: &[&[u8]], cost: Cost) -> Option<&mut Entry> {
+        let first = hash as usize % (SKETCH_SLOTS_MAX / BUCKET_SLOTS) * BUCKET_SLOTS;
+        let (bucket, weight) = (&mut self.slots[first..first + BUCKET_SLOTS], cost.weight());
+        if let Some(at) = bucket.iter().position(|(known, score)| *known == hash && *score > 0) {
+            bucket[at].1 += weight;
+            let entry = &mut self.entries[first + at];
+            entry.cost.add(cost);
+            return Some(entry);
+        }
+        let (at, lightest) = bucket.iter_mut().enumerate().min_by_key(|(_, (_, score))| *score)?;
+        if lightest.1 >= weight {
+            lightest.1 -= weight;
+            return None;
+        }
+        *lightest = (hash, weight - lightest.1);
+        let entry = &mut self.entries[first + at];
+        entry.name.clear();
+        for part in parts {
+            entry.name.extend_from_slice(&part[..part.len().min(LOAD_NAME_BYTES_MAX)]);
+        }
+        entry.cost = cost;
+        entry.votes.iter_mut().for_each(|vote| vote.lead = 0);
+        Some(entry)
+    }
+
+    pub(super) fn clear(&mut self) {
+        self.slots.fill((0, 0));
+    }
+
+    /// The entries that are among the heaviest by requests, bytes or time.
+    pub fn heaviest(&self) -> Vec<Load> {
+        let mut used: Vec<usize> = (0..SKETCH_SLOTS_MAX).filter(|slot| self.slots[*slot].1 > 0).collect();
+        let measures: [fn(Cost) -> u64; 3] = [|cost| cost.requests, |cost| cost.bytes, |cost| cost.micros];
+        let mut chosen = BTreeSet::<usize>::new();
+        for measure in measures {
+            used.sort_by_key(|slot| Reverse(measure(self.entries[*slot].cost)));
+            chosen.extend(used.iter().take(LOAD_ROWS_MAX));
+        }
+        let load = |slot: usize| {
+            let Entry { name, cost, votes } = &self.entries[slot];
+            let leader = votes.iter().rev().find(|vote| vote.lead > cost.requests / LEAD_DIVISOR);
+            let prefix = leader.map_or_else(Bytes::new, |vote| vote.name.clone().into());
+            Load { name: name.clone().into(), prefix, ..cost.load() }
+        };
+        chosen.into_iter().map(load).collect()
+    }
+
+    #[cfg(test)]
+    pub(super) fn heap_bytes(&self) -> usize {
+        let names =
+            |entry: &Entry| entry.name.capacity() + entry.votes.iter().map(|vote| vote.name.capacity()).sum::<usize>();
+        size_of_val(&*self.slots) + size_of_val(&*self.entries) + self.entries.iter().map(names).sum::<usize>()
+    }
+}
