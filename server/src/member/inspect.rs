@@ -70,6 +70,8 @@ impl MemberHandle {
             tokio::task::yield_now().await;
         }
         load.keys = keys.heaviest();
+        load.has_backups = self.0.metrics.mechi.backup_enabled.get() != 0;
+        load.backup_proven_seconds = self.0.metrics.mechi.backup_proven_timestamp_seconds.get();
         load.watchers = self.0.watches.lagging().await.map_err(|_| Error::Stopped)?;
         Ok(load)
     }
