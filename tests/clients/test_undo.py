@@ -26,7 +26,8 @@ SERVERS = {
     "etcd-3.5": ORACLES / "etcd-3.5.1/etcd",
     "etcd-3.7": ORACLES / "etcd-3.7.4/etcd",
 }
-KEYS = int(os.environ.get("MECHI_UNDO_KEYS", "1000"))
+# Above 10,000 changes, the server walks the keys to measure a list at an old revision.
+KEYS = int(os.environ.get("MECHI_UNDO_KEYS", "11000"))
 PIPES = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
 
 

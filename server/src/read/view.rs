@@ -204,7 +204,7 @@ impl Reads {
         };
         let totals = match totals {
             Some(totals) => totals,
-            None => self.walk(&view, &range, u64::MAX, |_| 0).await?,
+            None => self.walk(&view, &range, u64::MAX, |item| item.wire_len.into()).await?,
         };
         let count = totals.keys as i64;
         if request.count_only || count == 0 {
