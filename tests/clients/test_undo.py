@@ -328,6 +328,36 @@ def test_a_snapshot_gives_compacted_keys_back_only_to_its_own_cluster(tmp_path, 
         assert "it is damaged" in store.undo(f"--prefix /b/ --from {file} --yes", 1)
 
 
+def test_a_continuous_backup_gives_compacted_keys_back_at_a_revision_or_a_time(tmp_path):
+    target, key = tmp_path / "backups", tmp_path / "key"
+    target.mkdir()
+    key.write_text("5a" * 32)
+    key.chmod(0o600)
+    flags = [f"--backup-to={target}", f"--backup-key-file={key}", "--backup-interval=1s"]
+    with started(tmp_path, *flags) as store, started(tmp_path, "--initial-cluster-token=other") as other:
+        source = f"--prefix /a/ --from {target} --key-file {key}"
+
+        def is_backed_up():
+            line = store.line(f"undo {source} --dry-run")
+            return "Nothing to undo" in subprocess.run(line, **PIPES).stdout
+
+        store.put({b"/a/k": b"0"})
+        eventually("there is a backup", is_backed_up)
+        first = store.put({b"/a/k": b"1"})
+        store.put({b"/a/k": b"2"})
+        second = json.loads(store.ctl("history /a/k -w json"))[-1]["time"]
+        time.sleep(0.01)
+        store.ctl("del /a/k")
+        eventually("it has the deletion", is_backed_up)
+        store.ctl(f"compaction {store.revision()}")
+        for to, value in [(first, b"1"), (second, b"2")]:
+            store.undo(f"{source} --to {to} --yes")
+            assert store.all() == {b"/a/k": (value, 0)}
+        assert "--other-cluster" in other.undo(f"{source} --to {first} --yes", 1)
+        other.undo(f"{source} --to {first} --other-cluster --yes")
+        assert other.all() == {b"/a/k": (b"1", 0)}
+
+
 def test_many_keys_are_undone_in_bounded_memory(store, tmp_path):
     good = store.fill(KEYS)
     store.ctl(f"snapshot save {tmp_path}/backup.db")
