@@ -47,6 +47,22 @@ async fn a_restored_member_has_the_keys_leases_and_users_of_the_moment() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn undo_takes_a_compacted_state_from_the_backup() {
+    let source = Source::new().encrypted();
+    let (server, mut client) = source.member(&[]).await;
+    source.proven(1).await;
+    let good = client.put("/a", "good").await.expect("put");
+    let revision = client.put("/a", "bad").await.expect("put");
+    client.kv.compact(pb::CompactionRequest { revision, physical: true }).await.expect("compacted");
+    source.proven(revision).await;
+    let mut undo = Command::new(oracle::mechictl());
+    undo.args(["--endpoints", &server.endpoint(), "undo", "--prefix=/a", "--yes", "--to", &good.to_string()]);
+    let done = undo.args(["--from", &source.location, "--key-file", &source.path("key")]).output().expect("it starts");
+    assert!(done.status.success(), "{done:?}");
+    assert_eq!(client.get("/a").await.expect("read").kvs[0].value, "good");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn wrong_keys_moments_and_places_are_refused() {
     let mut source = Source::new().encrypted();
     is_refused(source.restore(&[]), "there are no backups");
