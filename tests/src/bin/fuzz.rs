@@ -15,9 +15,6 @@ Examples:
   cargo fuzz-long run --target peer
   cargo fuzz-long replay peer /tmp/mechi-fuzz-peer-7-4711";
 
-/// The targets' names.
-const NAMES: [&str; 8] = ["wal", "snapshot", "peer", "request", "token", "gateway", "certificate", "key"];
-
 /// Feed randomly changed inputs of the corpus to the functions that read untrusted bytes
 #[derive(Debug, Parser)]
 #[command(bin_name = "cargo fuzz-long", after_help = EXAMPLES)]
@@ -31,7 +28,7 @@ enum What {
     /// Run the targets by turns; write the first input that fails to a file
     Run {
         /// Run only this target
-        #[arg(long, value_name = "NAME", value_parser = NAMES)]
+        #[arg(long, value_name = "NAME", value_parser = TARGETS.map(|(name, _)| name))]
         target: Option<String>,
         /// Stop after this many seconds
         #[arg(long, value_name = "N", default_value_t = 60)]
@@ -43,7 +40,7 @@ enum What {
     /// Run one input again
     Replay {
         /// Its target
-        #[arg(value_parser = NAMES)]
+        #[arg(value_parser = TARGETS.map(|(name, _)| name))]
         target: String,
         /// Its file
         file: std::path::PathBuf,
@@ -75,18 +72,21 @@ fn fuzz(wanted: Option<&str>, time: Duration, seed: u64) -> Result<()> {
     // A failure is printed below, with its input.
     std::panic::set_hook(Box::new(|_| ()));
     let (mut rng, began, mut runs) = (Rng::new(seed), Instant::now(), 0_u64);
+    let mut slowest = Duration::ZERO;
     while began.elapsed() < time {
         for ((name, target), corpus) in targets.iter().zip(&corpora) {
             let input = mutate::draw(corpus, &mut rng);
             runs += 1;
+            let begun = Instant::now();
             if let Err(found) = mutate::run(*target, &input) {
                 let path = std::env::temp_dir().join(format!("mechi-fuzz-{name}-{seed}-{runs}"));
                 std::fs::write(&path, &found.input).with_context(|| format!("write {}", path.display()))?;
                 bail!("{name} does not stand {}: {}", path.display(), found.why);
             }
+            slowest = slowest.max(begun.elapsed());
         }
     }
-    println!("fuzz: {runs} inputs in {:.0?}, seed {seed}", began.elapsed());
+    println!("fuzz: {runs} inputs in {:.0?}, the slowest in {slowest:.0?}, seed {seed}", began.elapsed());
     Ok(())
 }
 

@@ -61,6 +61,8 @@ pub fn made(target: &str) -> BTreeMap<String, Vec<u8>> {
         "request" => request_inputs(),
         "token" => super::token::inputs(),
         "gateway" => super::gateway::inputs(),
+        "bbolt" => super::etcd::bbolt_inputs(),
+        "etcd_wal" => super::etcd::wal_inputs(),
         // Keys and signatures are random, so these inputs are only stored.
         "certificate" | "key" => Vec::new(),
         other => panic!("no target is called {other}"),

@@ -3,10 +3,11 @@
 //!
 //! In reading order: [`wal()`] (the log on disk), [`snapshot()`] (snapshot files), [`peer()`] (messages of other members),
 //! [`request()`] (calls of clients), [`token()`], [`gateway()`] (JSON), [`certificate`] and [`key`] (files of TLS),
-//! [`corpus`] (initial inputs), [`mutate`] (random inputs without a fuzzer).
+//! [`bbolt`] and [`etcd_wal`] (etcd's files), [`corpus`] (initial inputs), [`mutate`] (random inputs without a fuzzer).
 //! `tests/fuzz/README.md` says how to fuzz.
 
 pub mod corpus;
+mod etcd;
 mod gateway;
 pub mod mutate;
 mod parts;
@@ -17,6 +18,7 @@ mod snapshot;
 mod token;
 mod wal;
 
+pub use etcd::{bbolt, etcd_wal};
 pub use gateway::gateway;
 pub use peer::peer;
 pub use pki::{certificate, key};
@@ -29,7 +31,7 @@ pub use wal::wal;
 pub type Target = fn(&[u8]);
 
 /// All targets by name.
-pub const TARGETS: [(&str, Target); 8] = [
+pub const TARGETS: [(&str, Target); 10] = [
     ("wal", wal),
     ("snapshot", snapshot),
     ("peer", peer),
@@ -38,6 +40,8 @@ pub const TARGETS: [(&str, Target); 8] = [
     ("gateway", gateway),
     ("certificate", certificate),
     ("key", key),
+    ("bbolt", bbolt),
+    ("etcd_wal", etcd_wal),
 ];
 
 /// The target of this name.

@@ -199,12 +199,14 @@ impl Page {
         let kind = u16_at(&bytes, 8);
         let page = Self { is_leaf: kind == Kind::Leaf as u16, elements: u16_at(&bytes, 10).into(), next: 0, bytes };
         let is_known = page.is_leaf || kind == Kind::Branch as u16 && page.elements > 0;
+        // Elements that overlap could give far more bytes than the file has.
         let fits = |at: usize| {
             let (from, to) = page.data(at);
-            from <= to && to <= page.bytes.len()
+            to <= page.bytes.len() && (at == 0 || page.data(at - 1).1 <= from)
         };
+        let ascends = |at: usize| page.is_leaf || page.key(at - 1) < page.key(at);
         let has_room = HEADER_BYTES + page.elements * ELEMENT_BYTES <= page.bytes.len();
-        if !is_known || !has_room || !(0..page.elements).all(fits) {
+        if !is_known || !has_room || !(0..page.elements).all(fits) || !(1..page.elements).all(ascends) {
             return Err(damaged!("page {id} is damaged"));
         }
         Ok(page)
@@ -287,7 +289,10 @@ impl Entries<'_> {
             let (child, first) = (page.child(at), page.key(at).to_vec());
             let child = self.database.page(child, seen)?;
             // A child's first key may have been deleted since the parent was written.
-            if child.elements > 0 && child.key(0) < &first[..] || self.path.len() == LEVELS_MAX {
+            let begins_early = child.elements > 0 && child.key(0) < &first[..];
+            // A search would miss the keys of the page before.
+            let hides_keys = self.last.as_ref().is_some_and(|last| *last >= first);
+            if begins_early || hides_keys || self.path.len() == LEVELS_MAX {
                 return Err(damaged!("the keys of a page do not fit to its place in the tree"));
             }
             self.path.push(child);
