@@ -34,6 +34,8 @@ pub(crate) const CELL_WIDTH_MAX: usize = 30;
 pub(crate) const SUGGESTION_DISTANCE_MAX: usize = 2;
 /// Certificates and keys in a folder that `security status` checks; it reports that there are more.
 pub(crate) const CHECKED_FILES_MAX: usize = 1_000;
+/// Members of a cluster that `migrate check` asks; it refuses more.
+pub(crate) const MIGRATED_MEMBERS_MAX: usize = 64;
 /// How long before its end a certificate should be renewed.
 pub(crate) const CERTIFICATE_TIME_LEFT: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 /// Time between two lines about the progress of an undo.

@@ -57,6 +57,7 @@ pub(crate) enum Action {
     CheckPerf,
     CheckDatascale,
     SecurityStatus,
+    MigrateCheck,
     DowngradeValidate,
     DowngradeEnable,
     DowngradeStatus,

@@ -52,6 +52,22 @@ $ mechictl security status --data-dir=/var/lib/mechi --certs-dir=/etc/mechi/cert
     ])],
 );
 
+pub(super) static MIGRATE: Command = Command::group(
+    "migrate",
+    "migrate <subcommand>",
+    "Prepares the takeover of an etcd cluster",
+    &[&Command::new("check", "check", "Checks a running etcd cluster, and prints the steps", Action::MigrateCheck)
+        .long(
+            "
+Checks versions, health, alarms, the size, and URLs and certificates that Mechi would refuse. It changes nothing.
+It connects to --endpoints, and to the client and peer URLs that the members announce.
+If no check fails, it prints the order in which to replace the members, and the exit code is 0.
+
+$ mechictl migrate check --endpoints=https://10.0.0.1:2379 --cacert=ca.crt --cert=root.crt --key=root.key
+",
+        )],
+);
+
 pub(super) static LS: Command =
     Command::new("ls", "ls [folder]", "Lists one level of keys, with / as separator", Action::Ls);
 

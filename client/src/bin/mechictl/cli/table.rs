@@ -4,7 +4,7 @@ use super::backup::BACKUP;
 use super::command::{Action, Command};
 use super::flags::{Flag, Kind};
 use super::inspect::{DU, TOP, UI};
-use super::own::{COMPLETION, DOWNGRADE, HISTORY, LS, OPTIONS, SECURITY, UNDO};
+use super::own::{COMPLETION, DOWNGRADE, HISTORY, LS, MIGRATE, OPTIONS, SECURITY, UNDO};
 
 /// The flag of every command; the command's name is appended to its text.
 pub(crate) const HELP_FLAG: Flag = Flag::new("help", Kind::Bool(false), "help for ").short('h');
@@ -127,6 +127,7 @@ pub(crate) static MECHICTL: Command = Command::group(
         &HISTORY,
         &UNDO,
         &SECURITY,
+        &MIGRATE,
         &COMPLETION,
         &OPTIONS,
         &HELP,

@@ -19,6 +19,7 @@ mod lease;
 mod lock;
 mod ls;
 mod member;
+mod migrate;
 mod move_leader;
 mod own;
 mod put;
@@ -85,6 +86,7 @@ pub(crate) async fn run(action: Action, call: &mut Call) -> Result<(), Exit> {
         Action::CheckPerf => check::perf(call).await,
         Action::CheckDatascale => check::datascale(call).await,
         Action::SecurityStatus => security::status(call).await,
+        Action::MigrateCheck => migrate::check(call).await,
         Action::DowngradeValidate => downgrade::run(call, DowngradeAction::Validate).await,
         Action::DowngradeEnable => downgrade::run(call, DowngradeAction::Enable).await,
         Action::DowngradeCancel => downgrade::run(call, DowngradeAction::Cancel).await,

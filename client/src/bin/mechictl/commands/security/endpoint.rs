@@ -97,7 +97,7 @@ pub(super) async fn check(config: &Config, endpoint: &str) -> Vec<Finding> {
 }
 
 /// The address to connect to, and the host in it.
-fn place(endpoint: &str) -> (String, String) {
+pub(crate) fn place(endpoint: &str) -> (String, String) {
     let (scheme, rest) = endpoint.split_once("://").unwrap_or(("", endpoint));
     let authority = rest.trim_end_matches('/');
     let (host, address) = match authority.rsplit_once(':').filter(|(_, port)| !port.ends_with(']')) {
@@ -105,6 +105,13 @@ fn place(endpoint: &str) -> (String, String) {
         None => (authority, format!("{authority}:{}", if scheme == "https" { 443 } else { 80 })),
     };
     (address, host.trim_matches(['[', ']']).to_owned())
+}
+
+/// Whether a URL has no TLS and is not on loopback.
+pub(crate) fn is_open(url: &str) -> bool {
+    let host = place(url).1;
+    let is_loopback = host == "localhost" || host.parse().is_ok_and(|host: IpAddr| host.is_loopback());
+    url.starts_with("http://") && !is_loopback
 }
 
 /// Asks the server about users and members. If its certificate is not trusted, it gets no password.
@@ -244,17 +251,12 @@ pub(super) fn expiry(target: &str, check: &'static str, der: &[u8]) -> Finding {
 /// Checks the URLs that a member announces. Each endpoint lists all members.
 fn urls(member: &Member) -> Vec<Finding> {
     let target = format!("member {}", member.name);
-    let is_open = |url: &&String| {
-        let host = place(url).1;
-        let is_loopback = host == "localhost" || host.parse().is_ok_and(|host: IpAddr| host.is_loopback());
-        url.starts_with("http://") && !is_loopback
-    };
     let mut findings = Vec::new();
-    for url in member.client_ur_ls.iter().filter(is_open) {
+    for url in member.client_ur_ls.iter().filter(|url| is_open(url)) {
         let reason = format!("clients are sent to {}, without TLS", without_password(url));
         findings.push(Finding::fail(&target, URLS, reason, "--advertise-client-urls with https://"));
     }
-    for url in member.peer_ur_ls.iter().filter(is_open) {
+    for url in member.peer_ur_ls.iter().filter(|url| is_open(url)) {
         let reason = format!("other members connect to {}, without TLS", without_password(url));
         let fix = "https:// in all peer URLs, --peer-cert-file, --peer-key-file, --peer-trusted-ca-file and \
                    --peer-client-cert-auth";

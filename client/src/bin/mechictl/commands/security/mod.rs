@@ -2,10 +2,10 @@
 //!
 //! It connects to the endpoints that the user names, and to nothing else.
 
-mod endpoint;
+pub(super) mod endpoint;
 mod files;
-mod probe;
-mod report;
+pub(super) mod probe;
+pub(super) mod report;
 
 use crate::call::Call;
 use crate::exit::{BAD_CONNECTION, BAD_FEATURE, ERROR, Exit};

@@ -24,20 +24,20 @@ const GOAWAY: u8 = 7;
 
 /// How a port serves TLS.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Secure {
-    pub(super) version: &'static str,
+pub(crate) struct Secure {
+    pub(crate) version: &'static str,
     /// The server's own certificate, as DER.
-    pub(super) certificate: Vec<u8>,
+    pub(crate) certificate: Vec<u8>,
     /// Whether the server asks for a client certificate.
-    pub(super) asks: bool,
+    pub(crate) asks: bool,
     /// Whether it serves clients without one.
-    pub(super) serves_anyone: bool,
+    pub(crate) serves_anyone: bool,
 }
 
 /// Whether the port at `address` speaks HTTP/2 without TLS, and whether this machine's loopback leads there.
 ///
 /// - Errors: no connection.
-pub(super) async fn plain(address: &str, patience: Duration) -> io::Result<(bool, bool)> {
+pub(crate) async fn plain(address: &str, patience: Duration) -> io::Result<(bool, bool)> {
     let mut stream = connect(address, patience).await?;
     let is_loopback = stream.peer_addr().is_ok_and(|address| address.ip().is_loopback());
     Ok((greets(&mut stream, patience).await, is_loopback))
@@ -46,7 +46,7 @@ pub(super) async fn plain(address: &str, patience: Duration) -> io::Result<(bool
 /// Makes a TLS connection without checking the certificate, and without a client certificate.
 ///
 /// - Errors: no connection, or no TLS.
-pub(super) async fn secure(address: &str, host: &str, patience: Duration) -> io::Result<Secure> {
+pub(crate) async fn secure(address: &str, host: &str, patience: Duration) -> io::Result<Secure> {
     let stream = connect(address, patience).await?;
     let provider = Arc::new(ring::default_provider());
     let (any, asked) = (Arc::new(AnyServer::new(provider.clone())), Arc::new(Asked::default()));
@@ -79,7 +79,7 @@ pub(super) async fn secure(address: &str, host: &str, patience: Duration) -> io:
 /// Whether the port accepts TLS 1.1 or 1.0. rustls does not speak them, so the first message is written by hand.
 ///
 /// - Errors: no connection.
-pub(super) async fn accepts_old_tls(address: &str, patience: Duration) -> io::Result<bool> {
+pub(crate) async fn accepts_old_tls(address: &str, patience: Duration) -> io::Result<bool> {
     let mut stream = connect(address, patience).await?;
     stream.write_all(&old_hello()).await?;
     // The header of a record, type and length of its message, and the version that the server chooses.

@@ -1,10 +1,10 @@
-//! The findings of `security status`, and their output.
+//! The findings of `security status` and `migrate check`, and their output.
 
 use crate::go::json::{Object, list};
 use crate::style::{BOLD, GREEN, RED, paint};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(crate) enum Verdict {
     Pass,
     /// It is safe only under a condition that this program cannot check, or not for long.
     Warn,
@@ -13,26 +13,26 @@ pub(super) enum Verdict {
 
 /// The result of one check.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Finding {
+pub(crate) struct Finding {
     /// The endpoint, member or file.
-    pub(super) target: String,
-    pub(super) check: &'static str,
-    pub(super) verdict: Verdict,
-    pub(super) reason: String,
+    pub(crate) target: String,
+    pub(crate) check: &'static str,
+    pub(crate) verdict: Verdict,
+    pub(crate) reason: String,
     /// The flag or command that improves it; empty if there is nothing to do.
-    pub(super) fix: String,
+    pub(crate) fix: String,
 }
 
 impl Finding {
-    pub(super) fn pass(target: &str, check: &'static str, reason: impl Into<String>) -> Self {
+    pub(crate) fn pass(target: &str, check: &'static str, reason: impl Into<String>) -> Self {
         Self { target: target.to_owned(), check, verdict: Verdict::Pass, reason: reason.into(), fix: String::new() }
     }
 
-    pub(super) fn warn(target: &str, check: &'static str, reason: impl Into<String>, fix: impl Into<String>) -> Self {
+    pub(crate) fn warn(target: &str, check: &'static str, reason: impl Into<String>, fix: impl Into<String>) -> Self {
         Self { verdict: Verdict::Warn, fix: fix.into(), ..Self::pass(target, check, reason) }
     }
 
-    pub(super) fn fail(target: &str, check: &'static str, reason: impl Into<String>, fix: impl Into<String>) -> Self {
+    pub(crate) fn fail(target: &str, check: &'static str, reason: impl Into<String>, fix: impl Into<String>) -> Self {
         Self { verdict: Verdict::Fail, fix: fix.into(), ..Self::pass(target, check, reason) }
     }
 }
@@ -46,7 +46,7 @@ fn name(verdict: Verdict) -> &'static str {
 }
 
 /// A line for each finding.
-pub(super) fn text(findings: &[Finding], has_colours: bool) -> String {
+pub(crate) fn text(findings: &[Finding], has_colours: bool) -> String {
     let width = |length: fn(&Finding) -> usize| findings.iter().map(length).max().unwrap_or(0);
     let (targets, checks) = (width(|finding| finding.target.chars().count()), width(|finding| finding.check.len()));
     let line = |finding: &Finding| {
@@ -58,13 +58,15 @@ pub(super) fn text(findings: &[Finding], has_colours: bool) -> String {
         };
         let verdict = if has_colours { paint(style, name(*verdict)) } else { name(*verdict).to_owned() };
         let fix = if fix.is_empty() { String::new() } else { format!(". Fix: {fix}") };
-        format!("{verdict}  {target:targets$}  {check:checks$}  {reason}{fix}\n")
+        // Names and errors come from servers.
+        let text = format!("{target:targets$}  {check:checks$}  {reason}{fix}").replace(char::is_control, "?");
+        format!("{verdict}  {text}\n")
     };
     findings.iter().map(line).collect()
 }
 
 /// One array.
-pub(super) fn json(findings: &[Finding]) -> String {
+pub(crate) fn json(findings: &[Finding]) -> String {
     let object = |finding: &Finding| {
         let object = Object::new().text("target", &finding.target).text("check", finding.check);
         object.text("result", name(finding.verdict)).text("reason", &finding.reason).text("fix", &finding.fix).end()

@@ -1,0 +1,141 @@
+//! Judges what the members say: versions, health, alarms, the list of members, and the size.
+
+use super::{Answer, Finding, name};
+use crate::printers::humanize::bytes;
+use mechi_client::pb::{AlarmType, Member};
+
+/// The minor versions of etcd 3 whose files Mechi reads.
+const MINORS: std::ops::RangeInclusive<u32> = 4..=7;
+
+/// The pause of writes on a small cluster, and the bytes of data that add a second to it.
+const PAUSE_SECONDS: u64 = 2;
+const BYTES_PER_SECOND: u64 = 50_000_000;
+
+/// How many times the size of its data a member needs as free space.
+const SPACE_FACTOR: u64 = 3;
+
+const CLUSTER: &str = "cluster";
+
+/// An endpoint that gives no answer.
+pub(super) fn silent(target: &str, why: &str) -> Finding {
+    let fix = "see that it runs and has a quorum, and that --endpoints, --cacert, --cert, --key and --user=root fit. \
+               A Mechi that waits for the others answers no client";
+    Finding::fail(target, "health", format!("it does not serve: {why}"), fix)
+}
+
+/// A member of the list that gives no answer.
+pub(super) fn missing(member: &Member, why: &str) -> Finding {
+    if !member.name.is_empty() {
+        return silent(&name(member), why);
+    }
+    let fix = format!("start it, or `mechictl member remove {:x}`", member.id);
+    Finding::fail(&name(member), "health", "it was added, and has never started", fix)
+}
+
+/// Judges one member.
+pub(super) fn member(member: &Member, answer: &Answer) -> [Finding; 2] {
+    let (target, status) = (name(member), &answer.status);
+    let minor = status.version.strip_prefix("3.").and_then(|rest| rest.split('.').next()?.parse().ok());
+    let version = if answer.is_mechi {
+        Finding::pass(&target, "version", "it is Mechi already")
+    } else if !minor.is_some_and(|minor| MINORS.contains(&minor)) {
+        let reason = format!("Mechi does not read the files of etcd {}", status.version);
+        Finding::fail(&target, "version", reason, format!("change to etcd 3.{} to 3.{}", MINORS.start(), MINORS.end()))
+    } else if status.downgrade_info.as_ref().is_some_and(|downgrade| downgrade.enabled) {
+        Finding::fail(&target, "version", "a downgrade of etcd is under way", "finish or cancel it")
+    } else {
+        Finding::pass(&target, "version", format!("etcd {}", status.version))
+    };
+    let health = match status.leader {
+        0 => Finding::fail(&target, "health", "it has no leader", "see that it reaches the other members"),
+        _ if status.is_learner => Finding::pass(&target, "health", "it is a learner"),
+        leader if leader == answer.id => Finding::pass(&target, "health", "it leads"),
+        _ => Finding::pass(&target, "health", "it follows the leader"),
+    };
+    [version, health]
+}
+
+/// Judges the cluster as a whole; says nothing if no member has answered.
+pub(super) fn cluster(answers: &[Answer]) -> Vec<Finding> {
+    let Some(first) = answers.iter().find(|answer| !answer.status.is_learner) else {
+        let only_learners = Finding::fail(CLUSTER, "members", "only learners respond", "name a voter in --endpoints");
+        return answers.first().map(|_| only_learners).into_iter().collect();
+    };
+    let mut findings = vec![members(first, answers)];
+    let has = |kind: AlarmType| answers.iter().flat_map(|answer| &answer.alarms).any(|one| one.alarm == kind as i32);
+    findings.push(if has(AlarmType::Corrupt) {
+        let fix = "replace the damaged member while the cluster is etcd, then `mechictl alarm disarm`";
+        Finding::fail(CLUSTER, "alarms", "CORRUPT: the members' data differ, and Mechi might take the wrong one", fix)
+    } else if has(AlarmType::Nospace) {
+        let fix = "compact and defragment, or raise --quota-backend-bytes; then `mechictl alarm disarm`";
+        Finding::warn(CLUSTER, "alarms", "NOSPACE: Mechi keeps the alarm, and refuses writes as etcd does", fix)
+    } else {
+        Finding::pass(CLUSTER, "alarms", "there is none")
+    });
+    if !first.is_mechi {
+        let used = answers.iter().map(|answer| answer.status.db_size_in_use).max().unwrap_or(0).unsigned_abs();
+        let (space, pause) = (bytes(used.saturating_mul(SPACE_FACTOR)), PAUSE_SECONDS + used / BYTES_PER_SECOND);
+        let reason = format!(
+            "{} in use: each member needs over {space} of free space, and writes pause for about {pause} s",
+            bytes(used)
+        );
+        findings.push(Finding::pass(CLUSTER, "size", reason));
+    }
+    findings
+}
+
+fn members(first: &Answer, answers: &[Answer]) -> Finding {
+    const CHECK: &str = "members";
+    if answers.iter().any(|answer| answer.cluster != first.cluster) {
+        return Finding::fail(CLUSTER, CHECK, "the endpoints are of different clusters", "correct --endpoints");
+    }
+    if answers.iter().any(|answer| !answer.status.is_learner && answer.members != first.members) {
+        let fix =
+            "run this again; if they still differ, compare `member list` of each, and replace those that are wrong";
+        return Finding::fail(CLUSTER, CHECK, "the members list different members", fix);
+    }
+    let voters = first.members.iter().filter(|member| !member.is_learner).count();
+    let counted = format!("voters: {voters}, learners: {}", first.members.len() - voters);
+    if voters % 2 == 0 && !first.is_mechi {
+        let reason = format!("{counted}; while half of the voters are replaced, neither etcd nor Mechi has a quorum");
+        return Finding::warn(CLUSTER, CHECK, reason, "add or remove a voter first, or replace the next one at once");
+    }
+    Finding::pass(CLUSTER, CHECK, counted)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::Verdict::{self, Fail, Pass, Warn};
+    use super::*;
+    use mechi_client::pb::{AlarmMember, StatusResponse};
+
+    fn answer(version: &str, voters: u64) -> Answer {
+        let status = StatusResponse { version: version.into(), leader: 1, ..Default::default() };
+        let members = (1..=voters).map(|id| Member { id, ..Member::default() }).collect();
+        Answer { status, members, ..Answer::default() }
+    }
+
+    fn verdicts(answers: &[Answer]) -> Vec<Verdict> {
+        cluster(answers).iter().map(|finding| finding.verdict).collect()
+    }
+
+    #[test]
+    fn only_versions_whose_files_mechi_reads_pass() {
+        let versions = ["3.3.27", "3.4.0", "3.7.0-rc.1", "3.8.0", "3.40.1", "4.5.0", ""];
+        let found = versions.map(|version| member(&Member::default(), &answer(version, 1))[0].verdict);
+        assert_eq!(found, [Fail, Pass, Pass, Fail, Fail, Fail, Fail]);
+    }
+
+    #[test]
+    fn members_that_disagree_or_are_corrupt_fail_and_an_even_number_warns() {
+        let three = answer("3.5.1", 3);
+        assert_eq!(verdicts(&[three.clone(), three.clone()]), [Pass, Pass, Pass]);
+        assert_eq!(verdicts(&[three.clone(), answer("3.5.1", 4)]), [Fail, Pass, Pass]);
+        assert_eq!(verdicts(&[three.clone(), Answer { cluster: 7, ..three.clone() }]), [Fail, Pass, Pass]);
+        assert_eq!(verdicts(&[answer("3.5.1", 4)]), [Warn, Pass, Pass]);
+        for (alarm, verdict) in [(AlarmType::Corrupt, Fail), (AlarmType::Nospace, Warn)] {
+            let alarms = vec![AlarmMember { member_id: 1, alarm: alarm as i32 }];
+            assert_eq!(verdicts(&[three.clone(), Answer { alarms, ..three.clone() }]), [Pass, verdict, Pass]);
+        }
+    }
+}

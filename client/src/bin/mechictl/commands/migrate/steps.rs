@@ -1,0 +1,61 @@
+//! The order in which to replace the members.
+
+use super::{Answer, name};
+use mechi_client::pb::Member;
+
+/// The steps for a cluster all of whose members have answered.
+pub(super) fn steps(members: &[Member], answers: &[Answer]) -> Vec<String> {
+    if answers.iter().any(|answer| answer.is_mechi) {
+        return vec!["Mechi has taken over. Delete etcd's files on each member once you do not need them.".to_owned()];
+    }
+    // With the leader last among the voters, etcd needs no election.
+    let leader = answers.first().map(|answer| answer.status.leader);
+    let mut order: Vec<&Member> = members.iter().collect();
+    order.sort_by_key(|member| (member.is_learner, Some(member.id) == leader, &member.name));
+    let voters = members.iter().filter(|member| !member.is_learner).count();
+    let quorum = voters / 2 + 1;
+    let mut steps = vec![
+        "Save a snapshot: `mechictl snapshot save before.db`.".to_owned(),
+        "On each member, run `mechi config` with etcd's flags and variables, and correct what it reports.".to_owned(),
+    ];
+    for (member, replaced) in order.into_iter().zip(1..) {
+        let effect = if replaced > quorum {
+            "Do it at once: its clients get no service until then. It catches up."
+        } else if replaced == quorum {
+            "Writes pause, and Mechi takes over. From here, only a snapshot leads back to etcd."
+        } else if voters - replaced < quorum {
+            "Writes stop until the next step. To go back, start etcd again."
+        } else {
+            "It waits, and etcd goes on serving. To go back, start etcd again."
+        };
+        steps.push(format!("Replace etcd with Mechi on {}, with the same flags and directory. {effect}", name(member)));
+    }
+    steps.push("Check the cluster: `mechictl endpoint health --cluster`.".to_owned());
+    steps
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use mechi_client::pb::StatusResponse;
+
+    /// Each member's name and the start of its effect, if `m1` leads and `m2` is a learner.
+    fn order(count: u64) -> Vec<String> {
+        let member = |id| Member { id, name: format!("m{id}"), is_learner: id == 2, ..Member::default() };
+        let answer = Answer { status: StatusResponse { leader: 1, ..Default::default() }, ..Answer::default() };
+        let steps = steps(&(1..=count).map(member).collect::<Vec<_>>(), &[answer]);
+        let short = |step: &String| {
+            let (name, rest) = step.strip_prefix("Replace etcd with Mechi on ")?.split_once(',')?;
+            Some(format!("{name} {}", rest.split_once(". ")?.1.split([',', ':', '.']).next()?))
+        };
+        steps.iter().filter_map(short).collect()
+    }
+
+    #[test]
+    fn followers_come_first_then_the_leader_then_learners() {
+        assert_eq!(order(1), ["m1 Writes pause"]);
+        assert_eq!(order(3), ["m3 Writes stop until the next step", "m1 Writes pause", "m2 Do it at once"]);
+        assert_eq!(order(4), ["m3 It waits", "m4 Writes pause", "m1 Do it at once", "m2 Do it at once"]);
+        assert_eq!(order(6)[..3], ["m3 It waits", "m4 It waits", "m5 Writes pause"]);
+    }
+}
