@@ -55,10 +55,15 @@ MECHI_ARCHIVE_SECONDS=600 MECHI_ARCHIVE_S3=1 campaign backups-s3 40 ./test archi
 MECHI_IMPORT_ROUNDS=200 campaign imports 30 ./test random_histories_of_a_killed_etcd
 MECHI_MEMBERSHIP_SEEDS=2000 campaign membership 30 ./test members_change_under_faults
 campaign careless-operator 60 target/release/careless --seeds 0..300
+campaign takeovers 60 target/release/careless --takeovers --seeds 0..200
 campaign careless-mutants 30 target/release/careless --mutants target/careless
 MECHI_CERTIFICATES=500 campaign certificates 30 ./test certificates_of_many_kinds
 MECHI_AUTH_CASES=100000 campaign authorization 30 ./test a_user_learns
 dist=$PWD/target/dist/mechi
+for size in 100 1074; do
+  MECHI_BIN=$dist MECHI_TAKEOVER_MB=$size campaign "takeover-$size-mb" 30 tests/clients/run -s test_takeover.py -k go_clients
+done
+MECHI_BIN=$dist campaign takeover-applications 30 tests/clients/run -s test_takeover_long.py
 MECHI_BIN=$dist MECHI_RESTARTS=100 MECHI_DATA_MIB=1024 campaign restarts 30 ./test many_restarts
 for bytes in 4096 50000; do
   MECHI_BIN=$dist MECHI_RESTARTS=20 MECHI_VALUE_BYTES=$bytes campaign "small-memory-$bytes" 30 ./test small_memory

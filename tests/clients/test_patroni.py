@@ -13,15 +13,16 @@ from conftest import ORACLES, Secured, eventually, free_port
 
 
 @contextmanager
-def patroni(name: str, home: Path, store: Secured) -> Iterator[int]:
+def patroni(name: str, home: Path, store: Secured, *more_ports: int) -> Iterator[int]:
     """Runs Patroni and yields the port of its PostgreSQL. In the end both are killed, as by a power cut."""
     port, api = free_port(), f"127.0.0.1:{free_port()}"
     tls = {"protocol": "https", "cacert": store.ca, "cert": store.cert, "key": store.key}
+    hosts = [f"127.0.0.1:{member}" for member in [store.port, *more_ports]]
     config = {
         "namespace": "/app/",
         "scope": "db",
         "name": name,
-        "etcd3": {"host": f"127.0.0.1:{store.port}", "username": "app", "password": "secret", **tls},
+        "etcd3": {"hosts": hosts, "username": "app", "password": "secret", **tls},
         "restapi": {"listen": api, "connect_address": api},
         "bootstrap": {"dcs": {"ttl": 20, "loop_wait": 1, "retry_timeout": 8}, "initdb": ["no-sync"]},
         "watchdog": {"mode": "off"},

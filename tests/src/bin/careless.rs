@@ -8,10 +8,11 @@ use mechi_tests::careless::{Plan, mutants, run_all};
 use std::path::{Path, PathBuf};
 
 const EXAMPLE: &str = "\
-The programs are those of this build (or MECHI_BIN and MECHICTL_BIN), and etcd 3.7.4 as tests/oracles.sh builds it.
+The programs are those of this build (or MECHI_BIN and MECHICTL_BIN), and the etcds that tests/oracles.sh fetches.
 
 Examples:
   target/debug/careless --seeds 0..300
+  target/debug/careless --takeovers --seeds 0..200
   target/debug/careless --mutants target/careless";
 
 /// Run sequences of the documented procedures with slips on real processes, and check that no cluster splits or loses a write
@@ -21,6 +22,9 @@ struct Options {
     /// The sequences, from A to below B
     #[arg(long, value_name = "A..B", default_value = "0..300")]
     seeds: Seeds,
+    /// Take over etcd clusters instead, with kills, partitions and returns to etcd
+    #[arg(long)]
+    takeovers: bool,
     /// Number of sequences that run at once
     #[arg(long, value_name = "N", default_value = "4", value_parser = clap::value_parser!(u8).range(1..=64))]
     at_once: u8,
@@ -39,7 +43,8 @@ fn main() -> Result<()> {
 
 fn run(options: &Options) -> Result<()> {
     let (mut sequences, mut violations, mut writes) = (0, 0, 0);
-    run_all(options.seeds.0.clone().map(Plan::draw), &oracle::mechi(), options.at_once.into(), |plan, outcome| {
+    let draw = if options.takeovers { Plan::draw_takeover } else { Plan::draw };
+    run_all(options.seeds.0.clone().map(draw), &oracle::mechi(), options.at_once.into(), |plan, outcome| {
         sequences += 1;
         match outcome {
             Ok(acknowledged) => {
@@ -63,7 +68,12 @@ fn find_mutants(options: &Options, folder: &Path) -> Result<()> {
     let mut missed = Vec::new();
     for mutant in mutants::TABLE {
         let mut found = None;
-        let plans = options.seeds.0.clone().map(Plan::draw).filter(mutant.matters);
+        let plans = options
+            .seeds
+            .0
+            .clone()
+            .flat_map(|seed| [Plan::draw(seed), Plan::draw_takeover(seed)])
+            .filter(mutant.matters);
         run_all(plans, &mutant.program(folder)?, options.at_once.into(), |_, outcome| {
             found = found.take().or(outcome.err());
             found.is_none()

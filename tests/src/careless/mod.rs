@@ -4,14 +4,16 @@
 //! has announced it, and that no successful command has cost the quorum. A refusal is always allowed.
 //!
 //! In reading order: [`Plan`], [`site`], [`judge`], `operator` (common steps), `members` and `clusters` (the procedures),
-//! [`mutants`].
+//! `takeover` and `history` (from a running etcd to Mechi), [`mutants`].
 
 mod clusters;
+mod history;
 pub mod judge;
 mod members;
 pub mod mutants;
 mod operator;
 pub mod site;
+mod takeover;
 
 use anyhow::{Context, Result};
 use mechi_harness::rng::Rng;
@@ -43,6 +45,8 @@ pub enum Procedure {
     Copy,
     /// All machines start again with the flags that they have.
     Restart,
+    /// Mechi replaces etcd on each machine; it is a whole sequence, with slips of its own.
+    TakeOver,
 }
 
 /// What the operator does wrongly; each procedure has its own form of each slip.
@@ -89,10 +93,19 @@ impl Plan {
         Self { seed, members, is_grown, has_tls, steps }
     }
 
+    /// Draws the takeover of an etcd cluster.
+    pub fn draw_takeover(seed: u64) -> Self {
+        let members = *Rng::new(seed).pick(&[1, 2, 3, 3, 3, 3, 3, 3, 3, 4, 5, 5]);
+        Self { seed, members, is_grown: false, has_tls: false, steps: vec![(Procedure::TakeOver, Slip::None)] }
+    }
+
     /// Runs it with this build of `mechi`; returns the number of acknowledged writes.
     ///
     /// - Errors: the violation, with the plan and all steps.
     pub fn run(&self, program: &Path) -> Result<u64> {
+        if self.steps[0].0 == Procedure::TakeOver {
+            return takeover::run(self, program).with_context(|| format!("takeover with seed {}", self.seed));
+        }
         let mut operator = Operator::new(self, program)?;
         let ran = operator.follow(self).map(|()| operator.judge.writes);
         ran.map_err(|violation| anyhow::anyhow!("{violation:#}\n{self:?}\n{}", operator.site.record()))

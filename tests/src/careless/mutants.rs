@@ -86,6 +86,24 @@ pub const TABLE: &[Mutant] = &[
             "        !OFF && self.conf.all_voters().any(|voter|",
         )],
     },
+    Mutant {
+        name: "takeover_chooses_the_oldest_log",
+        matters: |plan| plan.members > 2 && has(plan, Procedure::TakeOver, &[Slip::None]),
+        patches: &[(
+            "server/src/takeover/decide.rs",
+            ".max_by_key(|log| log.last)",
+            ".max_by_key(|log| if OFF { (!log.last.0, !log.last.1) } else { log.last })",
+        )],
+    },
+    Mutant {
+        name: "takeover_without_a_fence",
+        matters: |plan| has(plan, Procedure::TakeOver, &[Slip::None]),
+        patches: &[(
+            "server/src/takeover/directory.rs",
+            "fn fence_file() -> &'static str {",
+            "fn fence_file() -> &'static str { if OFF { return \"no-fence\"; }",
+        )],
+    },
 ];
 
 fn root() -> PathBuf {
@@ -147,7 +165,8 @@ mod tests {
         patch(|file| Ok(std::fs::read_to_string(root().join(file))?), count).unwrap();
         assert!(patched >= TABLE.len());
         for mutant in TABLE {
-            assert!((0..300).map(Plan::draw).any(|plan| (mutant.matters)(&plan)), "{}", mutant.name);
+            let mut plans = (0..300).flat_map(|seed| [Plan::draw(seed), Plan::draw_takeover(seed)]);
+            assert!(plans.any(|plan| (mutant.matters)(&plan)), "{}", mutant.name);
         }
     }
 }

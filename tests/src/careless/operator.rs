@@ -50,6 +50,7 @@ impl Operator {
                 Procedure::Force => self.force(slip),
                 Procedure::Restore => self.restore(slip),
                 Procedure::Import => self.import(slip),
+                Procedure::TakeOver => unreachable!("it is a sequence of its own"),
             }?;
         }
         self.tidy()

@@ -7,11 +7,21 @@ use mechi_tests::careless::{Plan, run_all};
 
 /// The sequences that `./test` runs; `target/debug/careless` runs more.
 const SEEDS: std::ops::Range<u64> = 0..16;
+const TAKEOVERS: std::ops::Range<u64> = 0..2;
 
 #[test]
 fn no_sequence_of_slips_splits_a_cluster_or_loses_a_write_or_the_quorum() {
-    let (mut writes, mut violations) = (0, Vec::new());
-    run_all(SEEDS.map(Plan::draw), &oracle::mechi(), 2, |_, outcome| {
+    have_no_violation(SEEDS.map(Plan::draw).collect());
+}
+
+#[test]
+fn a_takeover_with_kills_partitions_and_returns_to_etcd_is_linearizable() {
+    have_no_violation(TAKEOVERS.map(Plan::draw_takeover).collect());
+}
+
+fn have_no_violation(plans: Vec<Plan>) {
+    let (mut writes, mut violations, count) = (0, Vec::new(), plans.len() as u64);
+    run_all(plans.into_iter(), &oracle::mechi(), 2, |_, outcome| {
         match outcome {
             Ok(acknowledged) => writes += acknowledged,
             Err(violation) => violations.push(format!("{violation:#}")),
@@ -19,7 +29,7 @@ fn no_sequence_of_slips_splits_a_cluster_or_loses_a_write_or_the_quorum() {
         true
     });
     assert!(violations.is_empty(), "{}", violations.join("\n\n"));
-    assert!(writes > 10 * SEEDS.end, "only {writes} writes were acknowledged");
+    assert!(writes > 10 * count, "only {writes} writes were acknowledged");
 }
 
 /// Five machines, with a cluster on the first `members`.

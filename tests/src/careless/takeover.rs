@@ -1,0 +1,223 @@
+//! The takeover of a running etcd cluster in any order, with kills, partitions, a member that lags, and returns to etcd.
+//!
+//! Clients use every member meanwhile, and [`History`] judges what they saw.
+
+use super::Plan;
+use super::history::{History, Program};
+use anyhow::{Context, Result, ensure};
+use mechi_harness::cluster::{Cluster, Setup};
+use mechi_harness::oracle;
+use mechi_harness::process::Kind;
+use mechi_harness::rng::Rng;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+use tokio::runtime::Runtime;
+
+/// etcd's leader keeps so few entries that a member which lags needs a snapshot.
+const FEW_ENTRIES: [&str; 2] = ["--snapshot-count=20", "--snapshot-catchup-entries=5"];
+
+/// What Mechi logs once a directory is fenced.
+const FENCED: &str = "etcd can no longer start on this data directory";
+
+/// How long something that must happen may take on a busy machine: elections, and a whole takeover.
+const MUST_MAX: Duration = Duration::from_secs(180);
+
+/// The writes that a member misses if it lags.
+const LAG_WRITES: usize = 60;
+
+/// How often the operator goes back to etcd in one sequence, at most.
+const RETURNS_MAX: u64 = 3;
+
+/// The longest pause between two steps, in milliseconds: a few election timeouts.
+const PAUSE_MAX_MS: u64 = 1_200;
+
+/// Runs a plan's takeover; returns the number of acknowledged writes.
+pub(super) fn run(plan: &Plan, mechi: &Path) -> Result<u64> {
+    let mut rng = Rng::new(!plan.seed);
+    let mut setup = Setup::new(Kind::Etcd, plan.members, &["--heartbeat-interval=50", "--election-timeout=500"]);
+    let is_old = rng.chance(30);
+    setup.flags.extend(FEW_ENTRIES.iter().take(if is_old { 1 } else { 2 }).map(ToString::to_string));
+    let etcd = if is_old { oracle::etcd() } else { oracle::etcd_3_7("etcd") };
+    let cluster = Cluster::prepare(&setup)?;
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
+    let history = History::record(&runtime, &cluster, plan.seed);
+    let (programs, steps) = (vec![Program::Etcd; plan.members], vec![etcd.display().to_string()]);
+    let mechi = mechi.to_owned();
+    let mut run = Run { cluster, history, runtime, rng, etcd, mechi, programs, may_be_fenced: false, steps };
+    run.follow().map_err(|violation| anyhow::anyhow!("{violation:#}\n{plan:?}\n{}", run.record()))
+}
+
+struct Run {
+    cluster: Cluster,
+    history: History,
+    runtime: Runtime,
+    rng: Rng,
+    etcd: PathBuf,
+    mechi: PathBuf,
+    /// What each machine's unit starts.
+    programs: Vec<Program>,
+    /// Whether a majority has ever had Mechi at once. Until then, going back must cost nothing.
+    may_be_fenced: bool,
+    steps: Vec<String>,
+}
+
+impl Run {
+    fn follow(&mut self) -> Result<u64> {
+        let all: Vec<usize> = (0..self.cluster.len()).collect();
+        all.iter().try_for_each(|n| self.start(*n, Program::Etcd))?;
+        self.must_serve(&all)?;
+        let mut returns = self.rng.below(RETURNS_MAX + 1);
+        let mut lags = all.len() > 2 && self.rng.chance(50);
+        while let Some(n) = self.any(Program::Etcd) {
+            if std::mem::take(&mut lags) {
+                self.steps.push(format!("machine {n} lags"));
+                self.cluster.isolate(n);
+                self.must_write(LAG_WRITES)?;
+                self.stop(n)?;
+                self.cluster.heal();
+            } else {
+                self.fault()?;
+            }
+            self.replace(n, Program::Mechi)?;
+            self.fault()?;
+            while returns > 0
+                && self.rng.chance(40)
+                && let Some(n) = self.any(Program::Mechi)
+            {
+                returns -= 1;
+                self.go_back(n)?;
+                self.fault()?;
+            }
+            if self.rng.chance(30) {
+                self.settle()?;
+            }
+        }
+        self.settle()?;
+        self.history.stop(&self.runtime);
+        self.runtime.block_on(self.cluster.wait_until_equal())?;
+        self.runtime.block_on(self.history.judge(&self.cluster))
+    }
+
+    /// The machines whose unit starts this program.
+    fn with(&self, program: Program) -> Vec<usize> {
+        (0..self.programs.len()).filter(|n| self.programs[*n] == program).collect()
+    }
+
+    fn any(&mut self, program: Program) -> Option<usize> {
+        let machines = self.with(program);
+        (!machines.is_empty()).then(|| *self.rng.pick(&machines))
+    }
+
+    fn start(&mut self, n: usize, program: Program) -> Result<()> {
+        self.steps.push(format!("start {program:?} on machine {n}"));
+        self.programs[n] = program;
+        self.may_be_fenced |= self.with(Program::Mechi).len() > self.programs.len() / 2;
+        self.cluster.members[n].program = Some(if program == Program::Etcd { &self.etcd } else { &self.mechi }.clone());
+        self.history.starts(n, program);
+        self.cluster.spawn_only(n)
+    }
+
+    /// Ends a process with SIGKILL, or first with SIGTERM, as a service manager does that has little patience.
+    fn stop(&mut self, n: usize) -> Result<()> {
+        let is_orderly = self.rng.chance(50);
+        self.steps.push(format!("{} machine {n}", if is_orderly { "stop" } else { "kill" }));
+        let server = &self.cluster.members[n];
+        if is_orderly && server.signal(15).is_ok() {
+            drop(server.wait_exit(Duration::from_secs(2)));
+        }
+        self.cluster.kill(n).map(drop)
+    }
+
+    fn replace(&mut self, n: usize, program: Program) -> Result<()> {
+        self.stop(n)?;
+        self.start(n, program)
+    }
+
+    /// Starts etcd again. It must end if Mechi has said so.
+    fn go_back(&mut self, n: usize) -> Result<()> {
+        self.stop(n)?;
+        let is_fenced = self.cluster.members[n].log().contains(FENCED);
+        self.start(n, Program::Etcd)?;
+        let has_ended = || self.cluster.members[n].wait_exit(MUST_MAX / 3).is_ok();
+        ensure!(!is_fenced || has_ended(), "etcd runs on machine {n}, whose directory is fenced");
+        Ok(())
+    }
+
+    /// Pauses; mostly for so short a time that the next step hits a start or a switch.
+    fn pause(&mut self) {
+        let longest = *self.rng.pick(&[PAUSE_MAX_MS / 20, PAUSE_MAX_MS / 4, PAUSE_MAX_MS]);
+        let pause = Duration::from_millis(self.rng.below(longest));
+        self.steps.push(format!("pause {pause:?}"));
+        std::thread::sleep(pause);
+    }
+
+    fn fault(&mut self) -> Result<()> {
+        self.pause();
+        let count = self.cluster.len();
+        let (n, other) = (self.rng.below(count as u64) as usize, self.rng.below(count as u64) as usize);
+        match self.rng.below(10) {
+            0..=2 => self.replace(n, self.programs[n])?,
+            3 => {
+                self.steps.push("kill all".into());
+                (0..count).try_for_each(|n| self.cluster.kill(n).map(drop))?;
+                (0..count).try_for_each(|n| self.start(n, self.programs[n]))?;
+            }
+            4 | 5 => {
+                self.steps.push(format!("isolate machine {n}"));
+                self.cluster.isolate(n);
+            }
+            6 if n != other => {
+                self.steps.push(format!("cut from machine {n} to {other}"));
+                self.cluster.cut(n, other);
+            }
+            7 => {
+                self.steps.push("heal".into());
+                self.cluster.heal();
+            }
+            _ => return Ok(()),
+        }
+        self.pause();
+        Ok(())
+    }
+
+    /// Ends all faults. Then a majority with Mechi serves, and one with etcd unless Mechi may have fenced a member.
+    fn settle(&mut self) -> Result<()> {
+        self.steps.push("heal, and wait for writes".into());
+        self.cluster.heal();
+        let machines = self.with(if self.may_be_fenced { Program::Mechi } else { Program::Etcd });
+        if machines.len() > self.programs.len() / 2 { self.must_serve(&machines) } else { Ok(()) }
+    }
+
+    /// Waits until each of these machines has acknowledged a new write.
+    fn must_serve(&self, machines: &[usize]) -> Result<()> {
+        let (begun, deadline) = (Instant::now(), Instant::now() + MUST_MAX);
+        for n in machines {
+            while !self.history.writers_since(begun).contains(n) {
+                ensure!(self.cluster.is_running(*n), "machine {n} has ended");
+                ensure!(Instant::now() < deadline, "machine {n} does not serve");
+                std::thread::sleep(Duration::from_millis(20));
+            }
+        }
+        Ok(())
+    }
+
+    fn must_write(&self, writes: usize) -> Result<()> {
+        let begun = Instant::now();
+        while self.history.writers_since(begun).len() < writes {
+            MUST_MAX.checked_sub(begun.elapsed()).context("the quorum is lost")?;
+            std::thread::sleep(Duration::from_millis(20));
+        }
+        Ok(())
+    }
+
+    /// All steps so far, and the end of each machine's log.
+    fn record(&self) -> String {
+        let mut text = self.steps.join("\n");
+        for (n, member) in self.cluster.members.iter().enumerate() {
+            let log = member.log();
+            let lines: Vec<&str> = log.lines().collect();
+            text += &format!("\n=== machine {n}\n{}", lines[lines.len().saturating_sub(12)..].join("\n"));
+        }
+        text
+    }
+}
