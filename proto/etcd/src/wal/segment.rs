@@ -70,8 +70,9 @@ fn check_end(path: &Path, file: &[u8], at: usize, ending: Ending) -> Result<(), 
 /// it writes the next entry.
 fn has_later_fsync(file: &[u8], mut at: usize) -> bool {
     let mut wanted = [ENTRY, HARD_STATE, ENTRY].as_slice();
+    let zeros = file.rchunks_exact(SECTOR_BYTES).take_while(|sector| *sector == [0; SECTOR_BYTES]).count();
     while let Some((next, rest)) = wanted.split_first() {
-        if at >= file.len() {
+        if at >= file.len() - zeros * SECTOR_BYTES {
             return false;
         }
         let found = Frame::at(file, at).and_then(|frame| Some((frame.record(file)?.r#type, frame.next)));
