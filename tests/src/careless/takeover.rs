@@ -1,4 +1,4 @@
-//! The takeover of a running etcd cluster in any order, with kills, partitions, a member that lags, and returns to etcd.
+//! The takeover of an etcd cluster in any order, with kills, partitions, a member that lags, and returns to etcd.
 //!
 //! Clients use every member meanwhile, and [`History`] judges what they saw.
 

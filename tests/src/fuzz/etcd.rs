@@ -25,7 +25,7 @@ const ENTRY: u8 = 2;
 const HARD_STATE: u8 = 3;
 const CRC: u8 = 4;
 const SNAPSHOT: u8 = 5;
-/// Pieces that are no records: a new segment with its first index, bytes without a frame, and the loss of the last bytes.
+/// Other pieces: a new segment with its first index, bytes without a frame, and the loss of the last bytes.
 const SEGMENT: u8 = 6;
 const RAW: u8 = 7;
 const CUT: u8 = 8;

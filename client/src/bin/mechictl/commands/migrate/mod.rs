@@ -1,6 +1,7 @@
 //! `migrate check`: whether Mechi can take over a running etcd cluster, and in which order. It only reads.
 //!
-//! In reading order: the questions to the members here, `judge` (their answers), `ports` (URLs and certificates), `steps`.
+//! In reading order: the questions to the members here, `judge` (their answers), `ports` (URLs and certificates),
+//! `steps`.
 
 mod judge;
 mod ports;
