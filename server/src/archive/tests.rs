@@ -28,7 +28,7 @@ fn a_key_means_the_same_however_it_is_saved() {
         }
     }
     assert_eq!(id(&[&raw[..], b"\r\n"].concat()), Some(wanted));
-    for wrong in [&b""[..], b"hunter2\n", &raw[1..], &[&raw[..], b"x"].concat(), hex[2..].as_bytes()] {
+    for wrong in [&b""[..], b"hunter2\n", &raw[1..], &[&raw[..], b"x"].concat(), &hex.as_bytes()[2..]] {
         assert_eq!(id(wrong), None, "{wrong:?}");
     }
 }
