@@ -104,7 +104,9 @@ pub fn begin(
     base: Option<(Index, Term)>,
     term: Term,
 ) -> Result<()> {
-    let (mut log, _) = Wal::open(disk.clone(), WAL_DIR, WalOptions::default(), None)?;
+    // The WAL of an interrupted attempt already begins at the snapshot.
+    let begun = if pair::has_log(disk, WAL_DIR)? { base } else { None };
+    let (mut log, _) = Wal::open(disk.clone(), WAL_DIR, WalOptions::default(), begun)?;
     // A new log begins with a record of its base snapshot.
     let mut records = Vec::from_iter(base.map(|(index, term)| Record::Snapshot { index, term }));
     records.push(Record::HardState(HardState { term, vote: 0, commit: base.map_or(0, |(index, _)| index) }));

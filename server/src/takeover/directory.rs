@@ -243,7 +243,13 @@ impl Directory {
     pub(super) fn install(&self, config: &Config, standing: &Standing, log: &Log, ids: &Bootstrap) -> Result<()> {
         if !self.has(identity::PATH)? {
             let wal = self.disk.resolve(WAL_DIR);
-            ensure!(!folder::has_etcd_wal(&wal)?, "{} holds a WAL of another etcd: correct --wal-dir", wal.display());
+            let is_own =
+                pair::Tie::read(&self.disk, WAL_DIR)?.is_none_or(|tie| tie.other == pair::place(self.disk.root()));
+            ensure!(
+                is_own && !folder::has_etcd_wal(&wal)?,
+                "{} holds another member's WAL: correct --wal-dir",
+                wal.display()
+            );
             folder::ensure(&self.disk, &self.path(MEMBER), "the folder")?;
             folder::ensure(&self.disk, &wal, "the WAL's directory")?;
             let base = standing.holds(log.state).then_some((log.last.1, log.last.0));
