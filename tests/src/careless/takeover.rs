@@ -19,6 +19,9 @@ const FEW_ENTRIES: [&str; 2] = ["--snapshot-count=20", "--snapshot-catchup-entri
 /// What Mechi logs once a directory is fenced.
 const FENCED: &str = "etcd can no longer start on this data directory";
 
+/// What etcd logs before it opens its files.
+const ETCD_STARTS: &str = "starting an etcd server";
+
 /// How long something that must happen may take on a busy machine: elections, and a whole takeover.
 const MUST_MAX: Duration = Duration::from_secs(180);
 
@@ -93,6 +96,12 @@ impl Run {
             }
         }
         self.settle()?;
+        // An upgrade tool may put etcd back at any later time.
+        let n = *self.rng.pick(&all);
+        self.replace(n, Program::Etcd)?;
+        self.must_be_fenced(n)?;
+        self.replace(n, Program::Mechi)?;
+        self.settle()?;
         self.history.stop(&self.runtime);
         self.runtime.block_on(self.cluster.wait_until_equal())?;
         self.runtime.block_on(self.history.judge(&self.cluster))
@@ -138,8 +147,14 @@ impl Run {
         self.stop(n)?;
         let is_fenced = self.cluster.members[n].log().contains(FENCED);
         self.start(n, Program::Etcd)?;
-        let has_ended = || self.cluster.members[n].wait_exit(MUST_MAX / 3).is_ok();
-        ensure!(!is_fenced || has_ended(), "etcd runs on machine {n}, whose directory is fenced");
+        if is_fenced { self.must_be_fenced(n) } else { Ok(()) }
+    }
+
+    /// Checks that etcd ends at the fence, and not at some later obstacle.
+    fn must_be_fenced(&self, n: usize) -> Result<()> {
+        let etcd = &self.cluster.members[n];
+        let has_ended = etcd.wait_exit(MUST_MAX / 3).is_ok();
+        ensure!(has_ended && !etcd.log().contains(ETCD_STARTS), "etcd passes the fence on machine {n}");
         Ok(())
     }
 
