@@ -21,7 +21,12 @@ impl Key {
     pub(super) fn read(path: &Path) -> Result<Self> {
         let mut bytes = Vec::new();
         let read = File::open(path).and_then(|file| file.take(KEY_FILE_BYTES_MAX).read_to_end(&mut bytes));
-        read.with_context(|| format!("read the key file {}", path.display()))?;
+        // The operator may have given the key itself in place of its file.
+        let is_key = |name: &[u8]| name.len() > KEY_BYTES + 2 && Self::parse(name).is_some();
+        read.with_context(|| match is_key(path.as_os_str().as_encoded_bytes()) {
+            true => "read the key file, whose name looks like a key: name a file that holds it".to_owned(),
+            false => format!("read the key file {}", path.display()),
+        })?;
         Self::parse(&bytes).ok_or_else(|| {
             anyhow!(
                 "the key file {} must hold {KEY_BYTES} bytes: raw, in hex or in base64. For new backups, \
@@ -42,7 +47,9 @@ impl Key {
         };
         let raw = || {
             let (key, rest) = bytes.split_at_checked(KEY_BYTES)?;
-            exact(key).filter(|_| matches!(rest, b"" | b"\n" | b"\r\n"))
+            // The line end of a shorter text must not become part of a key.
+            let is_text = key.iter().all(|byte| byte.is_ascii_graphic() || byte.is_ascii_whitespace());
+            exact(key).filter(|_| !is_text && matches!(rest, b"" | b"\n" | b"\r\n"))
         };
         mechi_text::encoding::decode(bytes).ok().and_then(from_text).or_else(raw)
     }

@@ -71,10 +71,10 @@ pub fn choose(backups: &[Backup], moment: Option<Moment>) -> Result<&Backup> {
             let flaw = flaw.as_ref().map(|flaw| format!(" ({flaw})")).unwrap_or_default();
             Some(format!("\n  revisions {from} to {to}, {from_time} to {}{flaw}", time(end.time_ms)))
         });
-        format!("no backup has {wanted}; without --at, the newest state is restored{}", spans.collect::<String>())
+        format!("no backup has {wanted}{}", spans.collect::<String>())
     })?;
     if moment.is_none() {
-        let hint = "an earlier state may be whole: `list` shows the revisions for --at, and the names for --backup";
+        let hint = "`list` shows which revisions are left for --at, and which backups for --backup";
         chosen.check().map_err(|why| anyhow::anyhow!("{why}; {hint}"))?;
         let is_later = |other: &&Backup| other.end.time_ms.saturating_sub(chosen.end.time_ms) > CLOCK_SKEW_MS_MAX;
         if let Some(later) = backups.iter().rfind(is_later) {

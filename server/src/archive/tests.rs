@@ -31,6 +31,11 @@ fn a_key_means_the_same_however_it_is_saved() {
     for wrong in [&b""[..], b"hunter2\n", &raw[1..], &[&raw[..], b"x"].concat(), &hex.as_bytes()[2..]] {
         assert_eq!(id(wrong), None, "{wrong:?}");
     }
+    for end in ["\n", "\r\n"] {
+        assert_eq!(id(format!("{}{end}", "k".repeat(31)).as_bytes()), None, "{end:?}");
+    }
+    let why = Key::read(hex.as_ref()).err().map(|why| format!("{why:#}"));
+    assert!(why.as_ref().is_some_and(|why| !why.contains(&hex)), "{why:?}");
 }
 
 #[test]

@@ -187,7 +187,13 @@ fn check_pair(disk: &ReadOnly, arguments: &Arguments) -> Result<()> {
     if arguments.wal_dir.is_some() {
         let (own, its) = (Tie::read(disk, "")?, Tie::read(disk, WAL)?);
         let fits = Tie::fits(own.as_ref(), its.as_ref(), &pair::place(&arguments.data_dir));
-        ensure!(fits, "the WAL in {} is not that of data directory {data}", log.display());
+        // Without the files `pair`, the WAL was in the data directory.
+        let is_usual = pair::place(&log) == pair::place(&arguments.data_dir.join("member").join(WAL));
+        ensure!(
+            fits && (its.is_some() || is_usual),
+            "the WAL in {} is not that of data directory {data}",
+            log.display()
+        );
     }
     Ok(())
 }

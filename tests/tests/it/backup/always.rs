@@ -176,6 +176,15 @@ async fn the_export_of_a_killed_member_has_every_acknowledged_write_and_changes_
 }
 
 #[test]
+fn an_export_refuses_the_wal_of_another_directory() {
+    let servers = [0; 2].map(|_| Server::start(Kind::Mechi, &[]).expect("starts"));
+    assert!(servers.iter().all(|server| server.stop().expect("stops").success()));
+    let wal_dir = format!("--wal-dir={}", text(&servers[1].data_dir().join("member/wal")));
+    let (is_done, said) = export(&servers[0].data_dir(), &servers[0].home.join("mixed.db"), &[&wal_dir]);
+    assert!(!is_done && said.contains("is not that of data directory"), "{said}");
+}
+
+#[test]
 fn directories_of_all_released_formats_are_exported() {
     use released::{DOWNGRADED, GENERATIONS, JOINS, MEMBERS, RECOVERED, SECOND, STAMPS, USERS};
     let later = [USERS, STAMPS, MEMBERS, JOINS, DOWNGRADED, SECOND, RECOVERED, GENERATIONS];

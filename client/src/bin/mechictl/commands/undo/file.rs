@@ -108,7 +108,7 @@ async fn restore(call: &Call, cluster_id: u64, from: &Path, to: Option<Moment>) 
     let ended =
         command.arg("--").arg(from).stdin(Stdio::null()).stdout(Stdio::null()).kill_on_drop(true).status().await;
     if !ended.map_err(|why| format!("run {}: {why}", server().display()))?.success() {
-        let hint = if flags.on("other-cluster") { "" } else { "; that of another cluster needs --other-cluster" };
+        let hint = if flags.on("other-cluster") { "" } else { "; if it is of another cluster, add --other-cluster" };
         return Err(format!("the backup was not restored{hint}"));
     }
     Ok(snapshot::open(&path))

@@ -125,7 +125,8 @@ impl Report {
 
 /// A value as one short line. Secrets and the objects of Kubernetes, which may hold some, show only their size.
 fn state(key: &[u8], value: &[u8], lease: i64) -> String {
-    let is_secret = key.windows(6).any(|part| part.eq_ignore_ascii_case(b"secret"));
+    let has = |word: &str| key.windows(word.len()).any(|part| part.eq_ignore_ascii_case(word.as_bytes()));
+    let is_secret = ["secret", "passw", "token", "credential"].into_iter().any(has);
     let text = match Object::read(value) {
         Some(object) => format!("({}, {} bytes)", shown(object.kind.as_bytes()), value.len()),
         None if is_secret || objects::is_opaque(value) => format!("({} bytes)", value.len()),
