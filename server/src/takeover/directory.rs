@@ -114,7 +114,8 @@ impl Directory {
         let (root, member, wal) = (self.disk.root(), self.path(MEMBER), self.disk.resolve(WAL_DIR));
         ensure!(
             folder::has_etcd_wal(&wal)?,
-            "{} holds no WAL of etcd: give the --wal-dir that etcd has",
+            "{} holds no WAL of etcd: give the --wal-dir that etcd has. After a restore without that flag, repeat \
+             the restore with it",
             wal.display()
         );
         let found = fs::symlink_metadata(&member)?;

@@ -20,7 +20,7 @@ use crate::config::addresses::WITHOUT_CERTIFICATES;
 use crate::failpoint::failpoint;
 use crate::member::bootstrap::Bootstrap;
 use crate::storage::recovery::identity::{self, Identity};
-use crate::storage::recovery::{WAL_DIR, folder};
+use crate::storage::recovery::{WAL_DIR, folder, is_blank};
 use crate::telemetry::metrics::Metrics;
 use crate::tls::{Sides, reload};
 use anyhow::{Context, Result, anyhow, bail, ensure};
@@ -52,7 +52,7 @@ pub fn check(config: &Config) -> Result<Option<Vec<String>>> {
     let mut warnings = Vec::new();
     match directory.is_etcds() {
         Ok(true) => check_flags(config, &directory)?,
-        Ok(false) => return Ok(None),
+        Ok(false) => return refuse_empty_start(config, &directory).map(|()| None),
         Err(why) => return Ok(Some(vec![format!("data directory {shown} is not checked: {why:#}")])),
     }
     warnings.push(format!("data directory {shown} is etcd's: a start takes this member over"));
@@ -63,6 +63,25 @@ pub fn check(config: &Config) -> Result<Option<Vec<String>>> {
         warnings.push(format!("a start is refused unless etcd has authentication enabled: {WITHOUT_CERTIFICATES}"));
     }
     Ok(Some(warnings))
+}
+
+/// Refuses to begin an empty cluster where the files show that the operator means existing data.
+fn refuse_empty_start(config: &Config, directory: &Directory) -> Result<()> {
+    let shown = config.data_dir.display();
+    // A start reports any other state of the directory.
+    if !matches!(is_blank(&config.data_dir), Ok(true)) {
+        return Ok(());
+    }
+    ensure!(
+        !directory.has("snap/db")? && !(directory.has("identity")? && directory.has("snap")?),
+        "{shown} is the folder `member` of a data directory: give the directory above it as --data-dir"
+    );
+    ensure!(
+        config.joins || !directory.record()?.is_some_and(|record| record.is_installed),
+        "data directory {shown} was taken over from etcd, and its folder `member` is missing or empty: put that \
+         back. {REPLACE}"
+    );
+    Ok(())
 }
 
 fn check_flags(config: &Config, directory: &Directory) -> Result<()> {
@@ -102,6 +121,7 @@ impl<'a> Takeover<'a> {
         };
         if !is_open && !directory.is_etcds()? {
             ensure!(!directory.has(STATES)? || directory.has(identity::PATH)?, directory.lost());
+            refuse_empty_start(config, &directory)?;
             return folder::refuse_foreign(&directory.disk).map(|()| None);
         }
         let own_lock = directory.lock()?;

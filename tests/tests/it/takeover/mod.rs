@@ -81,6 +81,11 @@ async fn a_killed_single_member_of_each_version_starts_and_no_etcd_starts_there_
             assert!(site.failure(0).contains("proxy"), "{}", site.members[0].log());
         }
         assert_eq!(listing(&site.members[0].data_dir()), files);
+        let (member, aside) = (site.members[0].data_dir().join("member"), site.members[0].home.join("aside"));
+        fs::rename(&member, &aside).expect("moves");
+        site.run_mechi(0);
+        assert!(site.failure(0).contains("is missing or empty"), "{}", site.members[0].log());
+        fs::rename(&aside, &member).expect("moves back");
         fs::remove_dir_all(site.members[0].data_dir().join("etcd-backup")).expect("etcd's files are kept");
         site.run_mechi(0);
         assert_eq!(site.value(0, "k").await.as_deref(), Some("mechi's"));

@@ -22,11 +22,12 @@ fn config(member: &Server, flags: &[&str]) -> (bool, String) {
 async fn wrong_flags_and_a_running_etcd_are_refused_and_mechi_config_tells_beforehand() {
     let mut site = Site::new(etcd_3_7("etcd"), 3, &["--wal-dir={home}/wal"]).found().await;
     let (first, flags) = (&site.members[0], site.members[0].flags.clone());
-    let wal = flags[1].as_str();
+    let (wal, too_deep) = (flags[1].as_str(), format!("--data-dir={}/member", first.data_dir().display()));
     for (given, is_right, said) in [
         (&[wal][..], true, "is etcd's: a start takes this member over"),
         (&[], false, "give the --wal-dir that etcd has"),
         (&[wal, "--force-new-cluster"], false, "--force-new-cluster does not act"),
+        (&[too_deep.as_str()], false, "give the directory above it"),
     ] {
         let (is_accepted, text) = config(first, given);
         assert!(is_accepted == is_right && text.contains(said), "{given:?}: {text}");

@@ -19,7 +19,8 @@ const CLUSTER: &str = "cluster";
 /// An endpoint that gives no answer.
 pub(super) fn silent(target: &str, why: &str) -> Finding {
     let fix = "see that it runs and has a quorum, and that --endpoints, --cacert, --cert, --key and --user=root fit. \
-               A Mechi that waits for the others answers no client";
+               A Mechi that waits for the others answers no client. An etcd has no quorum once the others serve as \
+               Mechi: replace it, too";
     Finding::fail(target, "health", format!("it does not serve: {why}"), fix)
 }
 
