@@ -1,6 +1,6 @@
 //! Writes to standard output and standard error, each message in one write.
 
-use std::io::Write;
+use std::io::{ErrorKind, Write};
 use std::process::exit;
 
 /// The exit code after a broken pipe, as shells report it.
@@ -17,9 +17,13 @@ pub(crate) fn complain(line: &str) {
 }
 
 fn finish(mut stream: impl Write, bytes: &[u8]) {
-    if stream.write_all(bytes).and_then(|()| stream.flush()).is_err() {
+    let Err(error) = stream.write_all(bytes).and_then(|()| stream.flush()) else { return };
+    if error.kind() == ErrorKind::BrokenPipe {
         exit(BROKEN_PIPE);
     }
+    // Standard error may be what has failed.
+    let _ = writeln!(std::io::stderr(), "Error: write the output: {error}");
+    exit(1);
 }
 
 /// Prints a line like `println!`, but ends the program silently if the pipe is broken.

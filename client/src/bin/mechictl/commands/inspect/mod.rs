@@ -21,7 +21,9 @@ use mechi_text::quote::quote;
 fn text(name: &[u8]) -> String {
     let quoted = quote(name);
     let inner = &quoted[1..quoted.len() - 1];
-    if inner.as_bytes() == name && inner.trim() == inner { inner.to_owned() } else { quoted }
+    // Rows that sum up, such as `(others)`, begin with a parenthesis.
+    let is_plain = inner.as_bytes() == name && inner.trim() == inner && !inner.starts_with('(');
+    if is_plain { inner.to_owned() } else { quoted }
 }
 
 fn hex(bytes: &[u8]) -> String {
@@ -33,9 +35,9 @@ fn hex(bytes: &[u8]) -> String {
 fn why_not(what: &str, error: &Error) -> String {
     match error {
         _ if error.kind() == Kind::Unimplemented => {
-            format!("this server does not know {what}: it is etcd, or an older Mechi")
+            format!("this server does not know {what}: it is etcd, or an older Mechi, or this is no client URL")
         }
-        Error::Deadline { last: None } => "no response in time".to_owned(),
+        Error::Deadline { last: None } => "no response in time: it is down, or has no quorum".to_owned(),
         Error::Deadline { .. } | Error::Unavailable { .. } => error.to_string(),
         _ => words(error),
     }

@@ -129,7 +129,7 @@ async fn prepare(call: &Call, session: &Session, wanted: &Wanted, report: &mut R
     let plan = Plan::make(session, old, &wanted.scope, report).await?;
     report.plan(revision, header.revision);
     if plan.changes == 0 && keys.end.is_empty() {
-        eprintln!("only this one key was compared: for all keys that begin with it, add --prefix");
+        crate::output::complain("only this one key was compared: for all keys that begin with it, add --prefix");
     }
     if plan.changes == 0 || call.flags.on("dry-run") {
         return Ok((plan, revision));

@@ -13,6 +13,10 @@ let cluster = { members: [], error: "waiting for the members" };
 let samples = [];
 let [redraw, leaving] = [() => {}, new AbortController()];
 
+// After this time without a response, the header no longer vouches for the figures.
+const OUTDATED_MS = 4000;
+let outdated;
+
 async function poll() {
   for (;;) {
     const [next, fresh] = [pause(POLL_MS), await ask("cluster", {})];
@@ -29,7 +33,10 @@ async function poll() {
       p99: load?.p99_ms,
       slowest: trips.length ? Math.max(...trips) : null,
     });
-    document.getElementById("health").replaceChildren(pill(...health(fresh.refused)));
+    const showHealth = (...said) => document.getElementById("health").replaceChildren(pill(...said));
+    showHealth(...health(fresh.refused));
+    clearTimeout(outdated);
+    outdated = setTimeout(showHealth, OUTDATED_MS, "Waiting for the members: figures are old", "warn");
     redraw();
     await next;
   }
@@ -41,8 +48,9 @@ function health(refused) {
   const alarm = members.flatMap((member) => member.alarms)[0];
   if (refused) return [refused, "bad"];
   if (!up.some((member) => member.role !== "no leader")) return [up.length ? "No leader" : "No member answers", "bad"];
-  if (alarm) return [`Alarm ${alarm}`, "bad"];
-  return [`${up.length} of ${members.length} members up`, up.length < members.length ? "warn" : "good"];
+  const counted = `${up.length} of ${members.length} members up`;
+  if (alarm) return [`Alarm ${alarm}, ${counted}`, "bad"];
+  return [counted, up.length < members.length ? "warn" : "good"];
 }
 
 function chart(id, text, fields, unit = "") {
@@ -157,7 +165,8 @@ function overview(_, signal) {
     const opened = (row) => hasFolders(row) && (!row.others || size(row.others) < size(row) / 2);
     const rows = (total.children ?? []).flatMap((row) => (opened(row) ? row.children : [row]));
     const largest = rows.sort((one, other) => size(other) - size(one)).slice(0, 6);
-    show("largest", title("Largest prefixes", legend()), spaceTable(total, largest));
+    const partial = total.partial && note("only the keys that you may read are counted");
+    show("largest", title("Largest prefixes", legend()), partial, spaceTable(total, largest));
   });
 }
 
