@@ -208,7 +208,8 @@ pub(super) fn wal_inputs() -> Vec<(String, Vec<u8>)> {
     let head = [vec![CRC], piece(OWNER, Owner { member_id: 1, cluster_id: 9 }.encode_to_vec())];
     let begun = [&head[..], &[snapshot(0, 0), entry(1, 1), entry(2, 2), commit(1), entry(3, 2)]].concat();
     let next = [&[vec![SEGMENT, 4]], &head[..], &[commit(3), entry(4, 2), commit(4)]].concat();
-    let inputs: [(&str, u8, &[&[Vec<u8>]]); 8] = [
+    type Segments<'a> = &'a [&'a [Vec<u8>]];
+    let inputs: [(&str, u8, Segments<'_>); 8] = [
         ("replaced", ALLOCATED, &[&begun, &[entry(4, 2), entry(3, 3), commit(3), snapshot(2, 2)]]),
         ("two-segments", 2 << 4 | ALLOCATED, &[&begun, &next]),
         ("trimmed", 3 << 4 | ALLOCATED, &[&next]),

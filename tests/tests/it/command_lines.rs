@@ -52,7 +52,7 @@ fn fuzzing_helps_and_refuses() {
             ("run --seconds x", "invalid value 'x' for '--seconds <N>'"),
             (
                 "run --target disk",
-                "invalid value 'disk' for '--target <NAME>'\n  [possible values: wal, snapshot, peer, request, token, gateway, certificate, key]",
+                "invalid value 'disk' for '--target <NAME>'\n  [possible values: wal, snapshot, peer, request, token, gateway, certificate, key, bbolt, etcd_wal]",
             ),
             ("replay wal", "the following required arguments were not provided:\n  <FILE>"),
         ],
