@@ -72,10 +72,9 @@ fn refuse_empty_start(config: &Config, directory: &Directory) -> Result<()> {
     if !matches!(is_blank(&config.data_dir), Ok(true)) {
         return Ok(());
     }
-    ensure!(
-        !directory.has("snap/db")? && !(directory.has("identity")? && directory.has("snap")?),
-        "{shown} is the folder `member` of a data directory: give the directory above it as --data-dir"
-    );
+    if directory.has("snap/db")? || directory.has("identity")? && directory.has("snap")? {
+        bail!("{shown} is the folder `member` of a data directory: give the directory above it as --data-dir");
+    }
     ensure!(
         config.joins || !directory.record()?.is_some_and(|record| record.is_installed),
         "data directory {shown} was taken over from etcd, and its folder `member` is missing or empty: put that \
