@@ -93,7 +93,7 @@ struct Restore {
     /// The WAL directory, if the member will have a --wal-dir
     #[arg(long, value_name = "DIR", conflicts_with = "snapshot_file")]
     wal_dir: Option<OsString>,
-    /// This member's name [default]
+    /// This member's name [default: default]
     #[arg(long, conflicts_with = "snapshot_file")]
     name: Option<OsString>,
     /// All members of the new cluster with their peer URLs: name=url,... [only this member]
