@@ -118,6 +118,8 @@ def test_kubernetes_keeps_its_objects_its_watch_and_its_leader(version: str, tmp
         eventually("the leader goes on", lambda: api(LEASE).get("spec", {}).get("renewTime", "") > renewed)
         assert api(LEASE, timeout=60)["spec"] | {"renewTime": ""} == leader | {"renewTime": ""}
         assert [process.poll() for process in processes] == [None, None]
+        # Closing the watch would wait for its reader.
+        processes[0].kill()
 
 
 @VERSIONS
