@@ -51,7 +51,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} gave up leadership, because disk {{ $labels.device }} with {{ $labels.dir }} was slow."
       - alert: MechiRepairedFromPeers
-        expr: time() - (mechi_repaired_from_peers_timestamp_seconds{job="mechi"} > 0) < 86400
+        expr: time() - mechi_repaired_from_peers_timestamp_seconds{job="mechi"} < 86400
         for: 0m
         labels: {severity: warning}
         annotations:

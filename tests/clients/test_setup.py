@@ -13,6 +13,7 @@ from conftest import ORACLES, TOP, WAIT_SECONDS
 WITH_MICROMAMBA = ["container-runtime", "helm-4.2.0", "kube-apiserver-1.34.3", "kubelet-1.34.3"]
 FETCHED = [
     *WITH_MICROMAMBA,
+    "etcd-3.4",
     "etcd-3.5.1",
     "etcd-3.7.4",
     "etcd-client-0.21.1",
