@@ -95,7 +95,9 @@ func fill(client *clientv3.Client, values int) {
 		value := make([]byte, valueBytes)
 		must(rand.Read(value))
 		if puts = append(puts, clientv3.OpPut(fmt.Sprint("/app/fill/", n), string(value))); len(puts) == 100 {
-			retry(func(ctx context.Context) (*clientv3.TxnResponse, error) { return client.Txn(ctx).Then(puts...).Commit() })
+			retry(func(ctx context.Context) (*clientv3.TxnResponse, error) {
+				return client.Txn(ctx).Then(puts...).Commit()
+			})
 			puts = nil
 		}
 	}
