@@ -7,9 +7,9 @@ source tests/env.sh
 tmp=$(mktemp -d)
 trap 'rm -rf "$tmp"' EXIT
 
-server/container/static
+deploy/container/static
 buildah=(buildah --root "$tmp/images" --runroot "$tmp/run" --storage-driver vfs)
-"${buildah[@]}" build --isolation chroot -f server/container/Containerfile -o "type=local,dest=$tmp/root" target/static
+"${buildah[@]}" build --isolation chroot -f deploy/container/Containerfile -o "type=local,dest=$tmp/root" target/static
 # A container engine adds these.
 install -D -m 644 /etc/hosts "$tmp/root/etc/hosts"
 mkdir -p "$tmp/root/proc" "$tmp/root/var/lib/mechi"

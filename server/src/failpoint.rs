@@ -2,7 +2,7 @@
 //!
 //! They are compiled with the feature `failpoints` alone; without it `failpoint!` expands to nothing, and no name of a
 //! place is in the program. The core has none: the server carries out its effects, so failures happen here.
-//! `docs/failpoints.md` has the table of places.
+//! `docs/internals/failpoints.md` has the table of places.
 
 #[cfg(feature = "failpoints")]
 mod control;

@@ -1,4 +1,4 @@
-"""Three members of a real etcd, with TLS by openssl, whose program is replaced as docs/migration.md says."""
+"""Three members of a real etcd, with TLS by openssl, whose program is replaced as docs/operate/migration.md says."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""Compares Mechi with etcd, and generates docs/compatibility.md; MECHI_UPDATE=1 writes it.
+"""Compares Mechi with etcd, and generates docs/reference/compatibility.md; MECHI_UPDATE=1 writes it.
 
 A row works if this test has seen it work. Every other row must be in compatibility.txt, with its test or its gap.
 """
@@ -16,7 +16,7 @@ import etcd_surface as etcd
 from conftest import TOP, post, running
 from metrics_workload import moving_metrics
 
-PAGE = TOP / "docs/compatibility.md"
+PAGE = TOP / "docs/reference/compatibility.md"
 HEAD = f"""\
 # Compatibility with etcd
 

@@ -31,6 +31,6 @@ def test_the_client_works_within_its_role(secured: Secured, language: str, scrip
         "CA": secured.ca,
         "CERT": secured.cert,
         "KEY": secured.key,
-        "DASHBOARD": str(TOP / "docs/monitoring/dashboard.json"),
+        "DASHBOARD": str(TOP / "deploy/monitoring/dashboard.json"),
     }
     subprocess.run(["timeout", "600", "sh", "-ec", script], cwd=folder, env=os.environ | member, check=True)

@@ -8,7 +8,7 @@ from conftest import PROGRAMS, TOP, running
 
 
 def test_the_programs_and_pages_of_the_package_work(tmp_path: Path) -> None:
-    package = subprocess.check_output([TOP / "server/debian/build", PROGRAMS, tmp_path]).strip()
+    package = subprocess.check_output([TOP / "deploy/debian/build", PROGRAMS, tmp_path]).strip()
     subprocess.run(["dpkg-deb", "--extract", package, tmp_path], check=True)
     usr = tmp_path / "usr"
     with running(tmp_path, program=usr / "bin/mechi") as port:

@@ -23,7 +23,7 @@ GRAPHS_PER_PAGE = 10
 
 
 def test_the_commands_succeed_and_dashboard_and_alerts_see_the_cluster(tmp_path: Path) -> None:
-    _install, *steps, stop = re.findall(r"```sh\n(.*?)```", (TOP / "docs/tutorial.md").read_text(), re.DOTALL)
+    _install, *steps, stop = re.findall(r"```sh\n(.*?)```", (TOP / "docs/start/tutorial.md").read_text(), re.DOTALL)
     script = "\n".join(["ip link set lo up", *steps, f"'{sys.executable}' '{__file__}' $(jobs -p)", stop])
     output = subprocess.check_output(
         ["unshare", "--map-root-user", "--net", "--pid", "--mount-proc", "--kill-child", "bash", "-ec", script],
@@ -46,7 +46,7 @@ def alerts() -> set[str]:
 
 
 def check_monitoring(members: list[int]) -> None:
-    dashboard = TOP / "docs/monitoring/dashboard.json"
+    dashboard = TOP / "deploy/monitoring/dashboard.json"
     links = subprocess.check_output(["jq", "-rf", dashboard.with_name("links.jq"), dashboard], text=True)
     pages = [parse_qs(urlsplit(link).query) for link in links.split()]
     for number, panel in enumerate(json.loads(dashboard.read_text())["panels"]):
@@ -65,7 +65,7 @@ def check_monitoring(members: list[int]) -> None:
     for member in members[1:]:
         os.kill(member, signal.SIGKILL)
     eventually(f"{expected} are raised", lambda: expected <= alerts())
-    for rule in yaml.safe_load((TOP / "docs/monitoring/alerts.yml").read_text())["groups"][0]["rules"]:
+    for rule in yaml.safe_load((TOP / "deploy/monitoring/alerts.yml").read_text())["groups"][0]["rules"]:
         without_threshold = rule["expr"].rsplit(" ", 2)[0]
         assert query(without_threshold), f"{rule['alert']} has no data"
 

@@ -24,7 +24,10 @@ fn main() {
         }
     }
     if !failures.is_empty() {
-        eprintln!("{}\nAdapt tests/mutants/src/table.rs to the core; docs/testing.md says how.", failures.join("\n"));
+        eprintln!(
+            "{}\nAdapt tests/mutants/src/table.rs to the core; docs/internals/testing.md says how.",
+            failures.join("\n")
+        );
         std::process::exit(1);
     }
     let lib = files.get_mut(Path::new("lib.rs")).expect("the core is a library");

@@ -1,7 +1,7 @@
 //! Certificates and keys for all programs of Mechi, judged as Go judges them, and so as etcd and Kubernetes do.
 //!
 //! rustls' own verifier follows the rules of the web. It refuses much of what OpenSSL makes by default, and it trusts a
-//! root whatever its dates and constraints say. The deliberate differences from Go are in `docs/tls.md`.
+//! root whatever its dates and constraints say. The deliberate differences from Go are in `docs/operate/tls.md`.
 //!
 //! In reading order: [`Verifier`] (handshakes), `chain` (the rules), `names`, `policy`, [`Certificate`], [`PublicKey`],
 //! [`PrivateKey`], [`file`](mod@file) (PEM and DER), `der`, [`jwt`].

@@ -16,7 +16,7 @@ const SEEDS: u64 = 10_000;
 const SEEDS_REDUNDANT: u64 = 100;
 
 /// The document with the tables.
-const DOCUMENT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/ablations.md");
+const DOCUMENT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/internals/ablations.md");
 
 /// A guard, write or step that is removed.
 pub(crate) struct Ablation {
@@ -128,7 +128,7 @@ impl Ablation {
 
 /// Runs each ablation until a rule detects it. Prints the table and compares it with the committed one.
 ///
-/// - Shape: `MECHI_CONTROL_WRITE=1` updates the table under this title in `docs/ablations.md`.
+/// - Shape: `MECHI_CONTROL_WRITE=1` updates the table under this title in `docs/internals/ablations.md`.
 /// - Panics: if an ablation is not detected, or by a rule that it does not name, or if a redundant one is detected.
 pub(crate) fn ablations(title: &str, run: Run, all: &'static [Ablation]) {
     let seeds = variable("MECHI_CONTROL_SEEDS").unwrap_or(SEEDS);
@@ -196,6 +196,6 @@ fn compare(title: &str, table: &str) {
     assert_eq!(
         rows(&text[begin..end]),
         rows(table),
-        "docs/ablations.md differs from the result; MECHI_CONTROL_WRITE=1 updates it"
+        "docs/internals/ablations.md differs from the result; MECHI_CONTROL_WRITE=1 updates it"
     );
 }

@@ -16,7 +16,7 @@ const STARTS_WITHIN: Duration = Duration::from_secs(10);
 /// How long a new member may take to serve, on a busy machine.
 const JOINS_WITHIN: Duration = Duration::from_secs(60);
 
-/// The end of a killed member's log that is not damaged: there, damage looks like an interrupted write (docs/formats.md says
+/// The end of a killed member's log that is not damaged: there, damage looks like an interrupted write (docs/reference/formats.md says
 /// from where on).
 const TORN_TAIL_BYTES: u64 = 256 << 10;
 

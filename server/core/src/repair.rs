@@ -1,7 +1,7 @@
 //! The rule by which a member that has lost its WAL may take part again, with the same id.
 //!
 //! It has forgotten votes, acknowledged entries and its boot counter. So it stays out of raft until it has a snapshot
-//! that covers a *barrier*: an entry that was proposed after its last process had ended. docs/design/consensus.md shows
+//! that covers a *barrier*: an entry that was proposed after its last process had ended. docs/internals/consensus.md shows
 //! why nothing that it has forgotten can count after that.
 
 use crate::disk::Disk;

@@ -1,4 +1,4 @@
-//! The content of an object of changes: committed entries, as the WAL has them (docs/formats.md).
+//! The content of an object of changes: committed entries, as the WAL has them (docs/reference/formats.md).
 
 use bytes::{Buf, BufMut, Bytes};
 use mechi_core::entry::{Entry, EntryKind};

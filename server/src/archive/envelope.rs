@@ -1,4 +1,4 @@
-//! The bytes of an object: pieces that are compressed, and encrypted or checksummed (docs/formats.md).
+//! The bytes of an object: pieces that are compressed, and encrypted or checksummed (docs/reference/formats.md).
 //!
 //! Each piece is bound to the object's path, its header and its position, so no object or piece passes in another's
 //! place.

@@ -1,12 +1,12 @@
-//! The sample files in `docs/samples`: complete, with the defaults, and read alike however they are saved.
+//! The sample files in `docs/reference/samples`: complete, with the defaults, and read alike however they are saved.
 
 use super::findings::Findings;
 use super::flags::Flags;
 use super::table::{Effect, FLAGS, Flag, Group};
 use super::{Config, cross, env, file};
 
-const FILE: &str = include_str!("../../../docs/samples/mechi.conf.yml");
-const VARIABLES: &str = include_str!("../../../docs/samples/mechi.env");
+const FILE: &str = include_str!("../../../docs/reference/samples/mechi.conf.yml");
+const VARIABLES: &str = include_str!("../../../docs/reference/samples/mechi.env");
 
 /// The flags that a sample must have.
 fn acting() -> impl Iterator<Item = &'static Flag> {

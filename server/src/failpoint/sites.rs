@@ -6,7 +6,7 @@ thread_local! {
     static HIT: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Every place, in the order of `docs/failpoints.md`.
+/// Every place, in the order of `docs/internals/failpoints.md`.
 pub const SITES: &[&str] = &[
     // The log.
     "wal_before_append",

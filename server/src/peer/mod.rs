@@ -1,7 +1,7 @@
 //! The connections between members.
 //!
 //! Each direction between two members has two connections, one for urgent messages and one for the rest; files of
-//! snapshots are pulled over a third. docs/formats.md has the messages. In reading order: [`peers`] (the handle),
+//! snapshots are pulled over a third. docs/reference/formats.md has the messages. In reading order: [`peers`] (the handle),
 //! [`hello`] (the handshake), `timeouts`, `dial`, `queue`, `outbound`, `inbound`, `lease`, `fence`; and for snapshots `offer` and
 //! `serve` on the sender's side, `fetch` and `pull` on the receiver's, and `donate` for a repair.
 

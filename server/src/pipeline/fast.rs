@@ -1,7 +1,7 @@
 //! The fast path: one tokio task that runs the brief turns of the driver, WAL and apply stages.
 //!
 //! On an idle member, the thread that received a write also proposes, fsyncs, applies and answers it. Longer turns go
-//! to the stages' own threads. `docs/design/fast-path.md` lists what this assumes of tokio.
+//! to the stages' own threads. `docs/internals/fast-path.md` lists what this assumes of tokio.
 
 use super::driver::{Committed, Event};
 use super::stage::Stage;

@@ -1,7 +1,7 @@
 //! The next step of a member, as a pure function of its own standing and of what it has heard of the others.
 //!
 //! The fenced voters choose one log by single-decree Paxos. They send no requests: each publishes its durable standing
-//! and reads the others', which may be old. docs/design/takeover.md has the argument.
+//! and reads the others', which may be old. docs/internals/takeover.md has the argument.
 
 use mechi_core::types::{Index, Term};
 use serde::{Deserialize, Serialize};

@@ -1,7 +1,7 @@
 //! Takes a running etcd cluster over: each member is started on etcd's directory, and they agree on one of their logs.
 //!
 //! In reading order: `decide` (the next step), `directory` (the fence and the files), `peers` (what members ask each
-//! other), `probes` (what an operator sees). docs/design/takeover.md has the argument.
+//! other), `probes` (what an operator sees). docs/internals/takeover.md has the argument.
 
 mod decide;
 mod directory;

@@ -55,7 +55,7 @@ def test_under_the_name_kube_apiserver_it_takes_envtests_flags_and_runs_no_contr
 
 
 def test_the_tutorials_commands_print_what_it_says(tmp_path: Path) -> None:
-    _build, *steps = re.findall(r"```sh\n(.*?)```", (TOP / "docs/kubernetes-tutorial.md").read_text(), re.DOTALL)
+    _build, *steps = re.findall(r"```sh\n(.*?)```", (TOP / "docs/kubernetes/tutorial.md").read_text(), re.DOTALL)
     script, variables = (
         "trap 'jobs -p | xargs -r kill' EXIT\n" + "\n".join(steps),
         ENVIRONMENT | {"HOME": str(tmp_path)},

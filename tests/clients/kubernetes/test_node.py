@@ -106,7 +106,7 @@ def test_a_cluster_that_is_not_mechis_is_not_joined(tmp_path):
 
 @needs_machines
 def test_the_tutorials_commands_print_what_it_says_and_leave_the_machine_as_it_was(tmp_path):
-    tutorial = (TOP / "docs/real-nodes.md").read_text().split("\n## ")[1]
+    tutorial = (TOP / "docs/kubernetes/real-nodes.md").read_text().split("\n## ")[1]
     _install, *steps = re.findall(r"```sh\n(.*?)```", tutorial, re.DOTALL)
     with machines(tmp_path, "one") as [one]:
         before = one.state()

@@ -51,7 +51,7 @@ mod mutants {
     use mechi_sim::{Keep, Plan, run, run_by, shrink};
 
     /// Written by `cargo mutants-table`. If it is out of date, the tests take longer and find the same.
-    const TABLE: &str = include_str!("../../../docs/mutants.md");
+    const TABLE: &str = include_str!("../../../docs/internals/mutants.md");
 
     /// The largest number of runs for shrinking a failure.
     const RUNS_MAX: u64 = 40;

@@ -90,7 +90,7 @@ fn go_on(disk: SimDisk, mut wal: Wal<SimDisk>, found: &[Entry], last: Index, sna
     assert_eq!(again.entries[..kept], found[found.len() - kept.min(found.len())..], "what was there still is");
 }
 
-/// Corrects the position and checksums in every header (docs/formats.md).
+/// Corrects the position and checksums in every header (docs/reference/formats.md).
 fn repair(segments: &mut [Vec<u8>]) {
     let mut previous = [0; 4];
     for (n, bytes) in segments.iter_mut().enumerate() {

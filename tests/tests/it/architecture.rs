@@ -199,9 +199,9 @@ fn every_failpoint_is_documented_and_absent_from_the_program() {
     let (list, _) = list.split_once("];").expect("its end");
     let listed: BTreeSet<String> = list.split('"').skip(1).step_by(2).map(str::to_owned).collect();
     assert_eq!(used, listed);
-    let page = fs::read_to_string(root().join("docs/failpoints.md")).expect("the page is there");
+    let page = fs::read_to_string(root().join("docs/internals/failpoints.md")).expect("the page is there");
     for place in &used {
-        assert!(page.contains(&format!("| `{place}` |")), "docs/failpoints.md does not tell of {place}");
+        assert!(page.contains(&format!("| `{place}` |")), "docs/internals/failpoints.md does not tell of {place}");
     }
     // The test of the failpoints themselves finds all of these in the program that has them.
     let control = "wal_fsync_duration_seconds";
@@ -218,7 +218,7 @@ fn is_test_name(word: &str) -> bool {
 
 #[test]
 fn regressions_page_and_regression_tests_agree() {
-    let page = fs::read_to_string(root().join("docs/regressions.md")).expect("the page is there");
+    let page = fs::read_to_string(root().join("docs/internals/regressions.md")).expect("the page is there");
     let named: BTreeSet<&str> = page.split('`').skip(1).step_by(2).filter(|word| is_test_name(word)).collect();
     // A function, or a script for which a macro makes a test.
     let sources = sources();
@@ -232,13 +232,16 @@ fn regressions_page_and_regression_tests_agree() {
         }
     }
     for name in &named {
-        assert!(tests.contains(name) || scripts.contains(name), "docs/regressions.md: no test is called {name}");
+        assert!(
+            tests.contains(name) || scripts.contains(name),
+            "docs/internals/regressions.md: no test is called {name}"
+        );
     }
     let regressions: BTreeSet<&str> =
         tests.union(&scripts).copied().filter(|name| name.starts_with("reg_") && !name.ends_with('_')).collect();
     assert!(regressions.len() > 15, "only {} found", regressions.len());
     let untold: Vec<_> = regressions.difference(&named).collect();
-    assert!(untold.is_empty(), "docs/regressions.md does not tell of {untold:?}");
+    assert!(untold.is_empty(), "docs/internals/regressions.md does not tell of {untold:?}");
     // Every rule names a test, or says why it needs none.
     for row in page.lines().filter(|line| line.contains("github.com/etcd-io")) {
         let last = row.trim_end_matches('|').rsplit('|').next().expect("a row has cells");

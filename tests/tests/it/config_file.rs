@@ -19,7 +19,7 @@ fn config(args: &[&str], env: &[(&str, &str)]) -> Output {
 }
 
 fn sample(name: &str) -> String {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/samples").join(name).display().to_string()
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/samples").join(name).display().to_string()
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -32,7 +32,7 @@ pub struct Checkpoint {
     pub(super) merging: Option<u64>,
 }
 
-/// The stored form; docs/formats.md describes it.
+/// The stored form; docs/reference/formats.md describes it.
 #[derive(Message)]
 struct File {
     #[prost(message, optional, tag = "1")]

@@ -1,4 +1,4 @@
-//! One record with its revision, whole or without its value, and the encodings of both (docs/formats.md).
+//! One record with its revision, whole or without its value, and the encodings of both (docs/reference/formats.md).
 
 use crate::record::{Fields, Record, put_varint, read_varint};
 use crate::stamp::Stamp;

@@ -1,4 +1,4 @@
-//! A frame: bytes with a CRC-32C, compressed if that pays, in one block or in consecutive ones (docs/formats.md).
+//! A frame: bytes with a CRC-32C, compressed if that pays, in one block or in consecutive ones (docs/reference/formats.md).
 
 use crate::limits::LZ4_RATIO_MAX;
 

@@ -1,7 +1,7 @@
 //! The bytes of a segment: sector-aligned batches, each with a header that can be verified alone.
 //!
 //! The file may have been another segment before, so a header is valid only if it contains this segment's number and its own
-//! offset. docs/formats.md has the byte tables.
+//! offset. docs/reference/formats.md has the byte tables.
 
 use super::record::{self, Logged};
 use crate::disk::SECTOR_BYTES;

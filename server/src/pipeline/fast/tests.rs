@@ -1,4 +1,4 @@
-//! What the fast path assumes of tokio's scheduler; `docs/design/fast-path.md` says what breaks without each.
+//! What the fast path assumes of tokio's scheduler; `docs/internals/fast-path.md` says what breaks without each.
 
 use super::*;
 use std::io::Write;

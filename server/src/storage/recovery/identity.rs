@@ -32,7 +32,7 @@ pub struct Identity {
 pub struct UnknownFormat(u32);
 
 impl Identity {
-    /// Encodes the file; docs/formats.md has the byte table.
+    /// Encodes the file; docs/reference/formats.md has the byte table.
     pub fn encode(&self) -> Vec<u8> {
         self.encode_as(FORMAT)
     }
