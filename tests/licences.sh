@@ -7,7 +7,8 @@ if cargo deny --version 2>/dev/null; then
   exec cargo deny --locked check licenses bans sources
 fi
 cargo metadata --locked --format-version 1 --all-features \
-  --filter-platform x86_64-unknown-linux-gnu --filter-platform aarch64-unknown-linux-gnu |
+  --filter-platform x86_64-unknown-linux-gnu --filter-platform aarch64-unknown-linux-gnu \
+  --filter-platform aarch64-apple-darwin |
   python3 -c '
 import json, re, sys, tomllib
 with open("deny.toml", "rb") as file:

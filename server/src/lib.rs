@@ -2,6 +2,7 @@
 //!
 //! Each module imports only those that are listed before it:
 pub mod limits;
+pub mod platform;
 pub mod failpoint;
 pub mod config;
 pub mod telemetry;

@@ -7,5 +7,5 @@ use std::process::ExitCode;
 static ALLOCATOR: Allocator = Allocator;
 
 fn main() -> ExitCode {
-    mechi_server::cli::main()
+    mechi_server::cli::main(mechi_version::version!())
 }

@@ -78,6 +78,24 @@ impl Lookups {
     }
 }
 
+/// Makes a static glibc resolve names by `/etc/hosts` and DNS only. It would otherwise load the modules that
+/// `/etc/nsswitch.conf` names, which can crash it if they belong to another version of glibc. Runs before `main`.
+#[cfg(all(target_env = "gnu", target_feature = "crt-static"))]
+#[allow(unsafe_code)]
+#[used]
+#[unsafe(link_section = ".init_array")]
+static WITHOUT_NSS_MODULES: extern "C" fn() = {
+    use std::ffi::{c_char, c_int};
+    unsafe extern "C" {
+        fn __nss_configure_lookup(database: *const c_char, services: *const c_char) -> c_int;
+    }
+    extern "C" fn configure() {
+        // SAFETY: both are C strings, and there is no second thread yet.
+        unsafe { __nss_configure_lookup(c"hosts".as_ptr(), c"files dns".as_ptr()) };
+    }
+    configure
+};
+
 #[cfg(test)]
 mod tests {
     use super::*;

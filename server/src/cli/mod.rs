@@ -17,8 +17,9 @@ use crate::member::allocator;
 use crate::telemetry::logs;
 use std::process::ExitCode;
 
-/// The program without its allocator; returns the process's exit code.
-pub fn main() -> ExitCode {
+/// The program without its allocator; returns the process's exit code. `version` is `VERSION+COMMIT`.
+pub fn main(version: &'static str) -> ExitCode {
+    crate::config::help::Build::set(version);
     allocator::configure(0);
     let code = commands::run(&std::env::args_os().skip(1).collect::<Vec<_>>());
     logs::flush();

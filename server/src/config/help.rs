@@ -1,8 +1,35 @@
-//! The texts of `--version` and of the flags in `--help`.
+//! The program's version, and the texts of `--version` and of the flags in `--help`.
 
 use super::ETCD_VERSION;
 use super::table::{FLAGS, Group};
 use std::fmt::Write;
+use std::sync::OnceLock;
+
+/// This program's own version.
+#[derive(Clone, Copy, Debug)]
+pub struct Build {
+    /// Such as `0.2.0`.
+    pub version: &'static str,
+    /// The abbreviated hash.
+    pub commit: &'static str,
+}
+
+/// Set by `main`, so that a new commit does not recompile this library.
+static BUILD: OnceLock<&str> = OnceLock::new();
+
+impl Build {
+    /// Sets it from `VERSION+COMMIT`.
+    pub fn set(version: &'static str) {
+        BUILD.get_or_init(|| version);
+    }
+
+    /// Returns it; in unit tests the commit is `unknown`.
+    pub fn get() -> Self {
+        let known = BUILD.get().and_then(|text| text.rsplit_once('+'));
+        let (version, commit) = known.unwrap_or((env!("CARGO_PKG_VERSION"), "unknown"));
+        Self { version, commit }
+    }
+}
 
 /// etcd's four lines; the second says which server this really is.
 pub fn version() -> String {
@@ -11,10 +38,11 @@ pub fn version() -> String {
         "aarch64" => "arm64",
         other => other,
     };
+    let os = std::env::consts::OS.replace("macos", "darwin");
+    let Build { version, commit } = Build::get();
     format!(
-        "etcd Version: {ETCD_VERSION}\nGit SHA: mechi-{}\nGo Version: none (Rust)\nGo OS/Arch: {}/{arch}\n",
-        env!("CARGO_PKG_VERSION"),
-        std::env::consts::OS,
+        "etcd Version: {ETCD_VERSION}\nGit SHA: mechi-{version}+{commit}\nGo Version: none (Rust)\n\
+         Go OS/Arch: {os}/{arch}\n"
     )
 }
 

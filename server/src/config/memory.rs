@@ -15,7 +15,7 @@ pub fn default_limit_of(members: usize) -> u64 {
 
 /// What the cgroup or the machine allows this process, in bytes.
 pub fn total() -> u64 {
-    let machine = read(Path::new("/proc/meminfo")).and_then(|text| mem_total(&text));
+    let machine = crate::platform::memory_bytes();
     let cgroups = read(Path::new("/proc/self/cgroup")).map(|text| cgroup_files(&text)).unwrap_or_default();
     let cgroup = cgroups.iter().filter_map(|file| read(file)?.trim().parse::<u64>().ok()).min();
     least([machine, cgroup])
@@ -32,11 +32,6 @@ fn share(total: u64) -> u64 {
 
 fn read(path: &Path) -> Option<String> {
     std::fs::read_to_string(path).ok()
-}
-
-fn mem_total(meminfo: &str) -> Option<u64> {
-    let line = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
-    line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()?.checked_mul(1024)
 }
 
 /// The limit files of this process's cgroup and of all above it, for both versions of cgroups.
@@ -79,8 +74,6 @@ mod tests {
 
     #[test]
     fn the_kernels_files_are_read() {
-        assert_eq!(mem_total("MemTotal:       16384 kB\nMemFree: 1 kB\n"), Some(16 << 20));
-        assert_eq!(mem_total("MemFree: 1 kB\n"), None);
         let files = cgroup_files("12:cpu,memory:/a\n0::/b/c\nnonsense\n3:cpu:/x\n");
         let files: Vec<_> = files.iter().map(|file| file.display().to_string()).collect();
         assert_eq!(

@@ -1,6 +1,7 @@
 //! The line with which a start begins: the effective settings, under etcd's names where etcd has them.
 
 use super::addresses::{join, join_cluster};
+use super::help::Build;
 use super::table::GATES;
 use super::{Allowed, AutoCompaction, Config, ETCD_VERSION, Quota};
 use std::time::Duration;
@@ -20,7 +21,8 @@ pub fn log(config: &Config) {
     let gates = gates.collect::<Vec<_>>().join(",");
     tracing::info!(
         "etcd-version" = ETCD_VERSION,
-        "mechi-version" = env!("CARGO_PKG_VERSION"),
+        "mechi-version" = Build::get().version,
+        "git-sha" = Build::get().commit,
         "name" = config.name,
         "data-dir" = %config.data_dir.display(),
         "wal-dir" = %config.wal_dir.as_deref().unwrap_or(std::path::Path::new("")).display(),

@@ -7,7 +7,6 @@
 
 use crate::limits::KEEPS_PAGES_BYTES_MIN;
 use mimalloc::MiMalloc;
-use rustix::mm::{Advice, madvise};
 use std::alloc::{GlobalAlloc, Layout};
 use std::ffi::{c_int, c_long};
 
@@ -21,12 +20,14 @@ unsafe extern "C" {
 }
 
 /// The sizes of the two levels of the page table that sled allocates for each generation. It uses a few pages of them.
+#[cfg(any(target_os = "linux", test))]
 const PAGE_TABLE_BYTES: [usize; 2] = [2 << 20, 4 << 20];
 
 /// A multiple of the system's page size.
+#[cfg(target_os = "linux")]
 const PAGE_BYTES: usize = 64 << 10;
 
-/// mimalloc, except that sled's page tables take memory only where they are written.
+/// mimalloc, except that on Linux sled's page tables take memory only where they are written.
 pub struct Allocator;
 
 // SAFETY: mimalloc keeps the contract; `alloc_zeroed` returns one of its allocations, filled with zeros.
@@ -49,8 +50,16 @@ unsafe impl GlobalAlloc for Allocator {
         unsafe { MiMalloc.realloc(pointer, layout, size) }
     }
 
+    #[cfg(not(target_os = "linux"))]
+    unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
+        // SAFETY: as above.
+        unsafe { MiMalloc.alloc_zeroed(layout) }
+    }
+
+    #[cfg(target_os = "linux")]
     #[inline]
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
+        use rustix::mm::{Advice, madvise};
         let size = layout.size();
         if !PAGE_TABLE_BYTES.contains(&size) {
             // SAFETY: as above.

@@ -1,10 +1,11 @@
 //! The real disk: implements the core's [`Disk`] with the operating system's files.
 
 use crate::failpoint::failpoint;
+use crate::platform;
 use crate::storage::recovery::{SNAP_DIR, WAL_DIR};
 use mechi_bulk::{PIECE_BYTES, Steps, give_way};
 use mechi_core::disk::{self, Disk, SECTOR_BYTES};
-use rustix::fs::{Advice, FallocateFlags, FlockOperation, fadvise, fallocate, flock};
+use rustix::fs::{FallocateFlags, FlockOperation, fallocate, flock};
 use rustix::fs::{SeekFrom, seek};
 use rustix::io::{Errno, retry_on_intr};
 use std::fs::{self, DirBuilder, File, OpenOptions};
@@ -106,7 +107,7 @@ impl RealDisk {
         if let (Ok(file), Some(bytes)) =
             (File::open(self.resolve(path)), NonZeroU64::new(bytes.next_multiple_of(PAGE_BYTES as u64)))
         {
-            let _ = fadvise(&file, 0, Some(bytes), Advice::DontNeed);
+            platform::uncache(&file, Some(bytes));
         }
     }
 
@@ -114,13 +115,14 @@ impl RealDisk {
     /// small writes slower.
     pub fn open_without_readahead(&self, path: &str) -> io::Result<RealFile> {
         let opened = self.open(path)?;
-        // Without it the WAL is only slower.
-        let _ = fadvise(&opened.file, 0, None, Advice::Random);
+        platform::disable_readahead(&opened.file);
         Ok(opened)
     }
 
     fn file(&self, file: File, path: &str) -> RealFile {
-        let prepared = (path.starts_with(WAL_DIR) && self.tree.syncs).then(AtomicU64::default);
+        // APFS copies on write, so writing ahead would save it nothing.
+        let writes_ahead = cfg!(target_os = "linux") && path.starts_with(WAL_DIR) && self.tree.syncs;
+        let prepared = writes_ahead.then(AtomicU64::default);
         RealFile { file, prepared, steps: self.tree.steps.clone(), path: path.to_owned(), syncs: self.tree.syncs }
     }
 }
@@ -183,7 +185,7 @@ impl Disk for RealDisk {
 
     fn uncache(&self, path: &str) {
         if let Ok(file) = File::open(self.resolve(path)) {
-            let _ = fadvise(&file, 0, None, Advice::DontNeed);
+            platform::uncache(&file, None);
         }
     }
 
@@ -253,7 +255,7 @@ impl disk::File for RealFile {
         }
         match retry_on_intr(|| fallocate(&self.file, FallocateFlags::empty(), 0, bytes)) {
             // Without fallocate, reserve the space by writing; otherwise the disk could fill in the middle of the WAL.
-            Err(Errno::OPNOTSUPP | Errno::NOSYS) => self.fill(old, bytes),
+            Err(error) if [Errno::OPNOTSUPP, Errno::NOTSUP, Errno::NOSYS].contains(&error) => self.fill(old, bytes),
             other => other.map_err(io::Error::from),
         }
         .map_err(|e| disk::context(e, "allocate", &self.path))

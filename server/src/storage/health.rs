@@ -82,7 +82,7 @@ impl DiskHealth {
 
 /// The kernel's name of a folder's block device, or the device's numbers if the file system has none.
 fn device(dir: &Path) -> Option<String> {
-    let id = std::fs::metadata(dir).ok()?.dev();
+    let id = std::fs::metadata(dir).ok()?.dev() as rustix::fs::Dev;
     let numbers = format!("{}:{}", rustix::fs::major(id), rustix::fs::minor(id));
     let link = std::fs::read_link(format!("/sys/dev/block/{numbers}")).ok();
     Some(link.and_then(|link| Some(link.file_name()?.to_str()?.to_owned())).unwrap_or(numbers))

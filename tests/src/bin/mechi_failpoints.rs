@@ -3,5 +3,5 @@
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    mechi_server::cli::main()
+    mechi_server::cli::main(concat!(env!("CARGO_PKG_VERSION"), "+failpoints"))
 }

@@ -47,8 +47,12 @@ fn main() -> ExitCode {
     }
 }
 
-fn run(program: &Arc<Program>, words: Vec<Vec<u8>>) -> Result<(), Exit> {
+fn run(program: &Arc<Program>, mut words: Vec<Vec<u8>>) -> Result<(), Exit> {
     refuse_other_apis(program)?;
+    // etcdctl has only the command.
+    if let Some(word) = words.get_mut(1).filter(|word| *word == b"--version" && !program.is_etcdctl()) {
+        *word = b"version".into();
+    }
     if words.get(1).is_some_and(|word| word == complete::COMMAND.as_bytes()) {
         complete::print(program, &words[2..]);
         return Ok(());

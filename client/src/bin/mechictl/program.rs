@@ -25,7 +25,7 @@ impl Program {
         if name.is_some_and(|name| name == "etcdctl") {
             return Self { name: "etcdctl", version: ETCDCTL_VERSION, api_version: API_VERSION, root: &ETCDCTL };
         }
-        Self { name: "mechictl", version: env!("CARGO_PKG_VERSION"), api_version: API_VERSION, root: &MECHICTL }
+        Self { name: "mechictl", version: mechi_version::version!(), api_version: API_VERSION, root: &MECHICTL }
     }
 
     /// Whether it behaves exactly like etcdctl.

@@ -55,9 +55,12 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tracing::Level;
 
+/// `VERSION+COMMIT`.
+const VERSION: &str = mechi_version::version!();
+
 /// A thin, Kubernetes-like control plane on top of any etcd: pods, nodes, ReplicaSets and Deployments
 #[derive(Parser, Debug)]
-#[command(name = "mechi-control", version, about)]
+#[command(name = "mechi-control", version = VERSION, about)]
 struct Arguments {
     #[command(subcommand)]
     command: Command,
@@ -309,11 +312,16 @@ fn stop_signal(with_parent: bool) -> Result<watch::Receiver<bool>> {
     Ok(stopped)
 }
 
-/// Whether the program was started to outlive its terminal, as by `nohup`.
+/// Whether the program was started to outlive its terminal, as by `nohup`. SIGHUP is ignored from now on, until
+/// the caller installs its handler.
+#[allow(unsafe_code)]
 fn ignores_hangup() -> bool {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let mask = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
-    mask.is_none_or(|mask| mask & 1 == 1)
+    const SIG_IGN: usize = 1;
+    unsafe extern "C" {
+        fn signal(number: std::ffi::c_int, handler: usize) -> usize;
+    }
+    // SAFETY: `SIG_IGN` is a valid disposition, with this value on Linux and macOS.
+    unsafe { signal(SignalKind::hangup().as_raw_value(), SIG_IGN) == SIG_IGN }
 }
 
 async fn run(mut command: Command) -> Result<bool> {
@@ -401,6 +409,9 @@ async fn run(mut command: Command) -> Result<bool> {
 
 impl Serve {
     async fn begin(&self, metrics: &Arc<Metrics>) -> Result<()> {
+        let (version, commit) = VERSION.rsplit_once('+').expect("the macro appends the commit");
+        metrics.set("mechi_control_build_info", &[("version", version), ("commit", commit)], 1.0);
+        tracing::info!(version = VERSION, "starting");
         if let Some(address) = self.listen_metrics {
             let (address, _) = http::serve(address, metrics.clone()).await?;
             tracing::info!(%address, "serves metrics");
@@ -411,6 +422,5 @@ impl Serve {
 
 /// The host name and the process id.
 fn identity_of_process() -> String {
-    let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-    format!("{}-{}", if host.trim().is_empty() { "mechi-control" } else { host.trim() }, std::process::id())
+    format!("{}-{}", rustix::system::uname().nodename().to_string_lossy(), std::process::id())
 }

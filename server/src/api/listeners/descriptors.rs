@@ -42,13 +42,14 @@ impl Shares {
 
 /// Raises the soft limit to the hard one; returns the resulting limit.
 fn raise() -> u64 {
-    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    let Rlimit { current, maximum: hard } = getrlimit(Resource::Nofile);
+    let maximum = hard.into_iter().chain(crate::platform::open_files_bound()).min();
     // `None` is no limit at all.
     let (current, maximum) = (current.unwrap_or(u64::MAX), maximum.unwrap_or(u64::MAX));
     if current >= maximum {
         return current;
     }
-    match setrlimit(Resource::Nofile, Rlimit { current: Some(maximum), maximum: Some(maximum) }) {
+    match setrlimit(Resource::Nofile, Rlimit { current: Some(maximum), maximum: hard }) {
         Ok(()) => maximum,
         Err(error) => {
             tracing::warn!(%error, current, maximum, "the limit of open files cannot be raised");

@@ -377,7 +377,7 @@ fn version_has_etcds_four_lines() {
     let Action::Print(text) = run(&["--version"]) else { panic!("not printed") };
     let lines: Vec<_> = text.lines().collect();
     assert_eq!(lines[0], "etcd Version: 3.7.1");
-    assert_eq!(lines[1], concat!("Git SHA: mechi-", env!("CARGO_PKG_VERSION")));
+    assert_eq!(lines[1], concat!("Git SHA: mechi-", env!("CARGO_PKG_VERSION"), "+unknown"));
     assert!(lines[2].starts_with("Go Version: "));
     assert!(lines[3].starts_with("Go OS/Arch: linux/"));
     assert_eq!(lines.len(), 4);

@@ -2,6 +2,7 @@
 //! moment would otherwise fail because the lock is held.
 
 use anyhow::{Context, Result};
+use rustix::process::{FlockType, fcntl_getlk};
 use std::fs;
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
@@ -17,6 +18,13 @@ pub(super) fn holder(path: &Path) -> Result<Option<String>> {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(error).with_context(|| format!("stat {}", path.display())),
     };
+    if cfg!(target_os = "macos") {
+        // There, unlike on Linux, F_GETLK also reports a flock. It names no process for it.
+        let ask = || std::io::Result::Ok(fcntl_getlk(fs::File::open(path)?, &FlockType::WriteLock.into())?);
+        let lock =
+            ask().with_context(|| format!("test the lock of {}, to see whether a member runs", path.display()))?;
+        return Ok(lock.map(|_| "its lock is held".to_owned()));
+    }
     let table = fs::read_to_string(TABLE).with_context(|| format!("read {TABLE}, to see whether a member runs"))?;
     Ok(held(&table, found.ino()).map(|pid| match pid {
         // In a container the holder may be outside.

@@ -24,7 +24,7 @@ use std::path::{Path, PathBuf};
 pub(super) fn dump(path: &Path, arguments: &Arguments, out: &mut Out) -> Result<()> {
     let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
     let age = fs::metadata(path).and_then(|found| found.modified()).ok().and_then(|changed| changed.elapsed().ok());
-    let is_recent = age.is_none_or(|age| age.as_secs() <= rustix::system::sysinfo().uptime.unsigned_abs());
+    let is_recent = age.zip(crate::platform::uptime_seconds()).is_none_or(|(age, uptime)| age.as_secs() <= uptime);
     let boot = if is_recent { "this boot of the machine" } else { "an earlier boot of the machine" };
     out.head(
         "store",

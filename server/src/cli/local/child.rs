@@ -169,7 +169,7 @@ async fn get(address: &str, path: &str) -> Option<String> {
 pub fn follow_parent() {
     let Ok(parent) = std::env::var(FOLLOWS_PARENT) else { return };
     // Without it the members live on, which is only untidy.
-    let _ = rustix::process::set_parent_process_death_signal(Some(Signal::TERM));
+    let _ = crate::platform::terminate_with_parent();
     let now = rustix::process::getppid().map(|pid| pid.as_raw_nonzero().get().to_string());
     if now.as_deref() != Some(&parent) {
         // The parent exited before the signal was set up.

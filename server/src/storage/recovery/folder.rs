@@ -181,17 +181,12 @@ pub fn protect(member: &Path) {
 ///
 /// If the system has none, the id is a new one for each call.
 pub fn machine_boot() -> String {
-    system_id("boot_id")
+    crate::platform::boot_id().filter(|id| !id.is_empty()).unwrap_or_else(unique_name)
 }
 
-/// A name that no other call returns.
+/// A name that no other call returns: a random id from Linux, or one made of process id and time.
 pub fn unique_name() -> String {
-    system_id("uuid")
-}
-
-/// A random id from the system, or one made of process id and time.
-fn system_id(kind: &str) -> String {
-    match fs::read_to_string(Path::new("/proc/sys/kernel/random").join(kind)) {
+    match fs::read_to_string("/proc/sys/kernel/random/uuid") {
         Ok(id) if !id.trim().is_empty() => id.trim().to_string(),
         _ => {
             let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();

@@ -7,6 +7,7 @@ pub mod grpc;
 pub mod names;
 pub mod process;
 
+use crate::config::help::Build;
 use crate::config::table::GATES;
 use crate::config::{CLUSTER_VERSION, Config, ETCD_VERSION};
 use crate::telemetry::status::Status;
@@ -73,6 +74,7 @@ impl Metrics {
         };
         metrics.server.version.with_label_values(&[ETCD_VERSION]).set(1);
         metrics.server.go_version.with_label_values(&["none"]).set(1);
+        metrics.mechi.build_info.with_label_values(&[Build::get().version, Build::get().commit]).set(1);
         for code in ["200", "500", "503"] {
             metrics.scrapes.requests_total.with_label_values(&[code]).inc_by(0);
         }

@@ -156,6 +156,7 @@ metrics! {
     /// What etcd does not have: each field is named as the metric; its help says what it counts.
     Mechi {
         certificate_expiration_timestamp_seconds: IntGaugeVec = gauges("mechi_certificate_expiration_timestamp_seconds", "Unix time at which the first certificate of a flag's file expires.", &["flag"]);
+        build_info: IntGaugeVec = gauges("mechi_build_info", "1, with Mechi's version and commit.", &["version", "commit"]);
         waiting_seats: IntGaugeVec = gauges("mechi_waiting_seats", "Seats that queued requests wait for.", &["class"]);
         refused_requests_total: IntCounterVec = counters("mechi_refused_requests_total", "Requests that were refused because they got no seats.", &["class"]);
         damaged_files_total: IntCounterVec = counters("mechi_damaged_files_total", "Files of the data directory that were found damaged, missing or unreadable.", &["kind"]);

@@ -1,6 +1,8 @@
 //! What the kernel says about this process: memory, time, file descriptors, the network.
 
+use prometheus::core::Collector;
 use prometheus::{Counter, Gauge, Registry};
+use rustix::process::{Resource, getrlimit};
 
 /// `process_*` and `os_fd_*`, read from /proc at every scrape; what cannot be read keeps its last value.
 #[derive(Debug)]
@@ -24,14 +26,20 @@ const TICKS_PER_SECOND: f64 = 100.0;
 
 impl Process {
     pub(super) fn new(registry: &Registry) -> Self {
+        // Without /proc, the other metrics would read 0.
+        let register = |name: &str, metric: Box<dyn Collector>| {
+            if cfg!(target_os = "linux") || !name.starts_with("process_") || name.ends_with("_fds") {
+                registry.register(metric).expect("the name is unique");
+            }
+        };
         let gauge = |name, help| {
             let gauge = Gauge::new(name, help).expect("the name is well formed");
-            registry.register(Box::new(gauge.clone())).expect("the name is unique");
+            register(name, Box::new(gauge.clone()));
             gauge
         };
         let counter = |name, help| {
             let counter = Counter::new(name, help).expect("the name is well formed");
-            registry.register(Box::new(counter.clone())).expect("the name is unique");
+            register(name, Box::new(counter.clone()));
             counter
         };
         Self {
@@ -74,11 +82,11 @@ impl Process {
         set(&self.virtual_size, kilobytes(&status, "VmSize:"));
         let limits = read("/proc/self/limits");
         set(&self.virtual_max, limit(&limits, "Max address space"));
-        let max_fds = limit(&limits, "Max open files");
+        let max_fds = open_files_limit();
         set(&self.max_fds, max_fds);
         set(&self.fd_limit, max_fds);
         // The directory handle that counts is itself one of them.
-        let open = std::fs::read_dir("/proc/self/fd").ok().map(|fds| fds.count().saturating_sub(1) as f64);
+        let open = std::fs::read_dir(crate::platform::OPEN_FDS).ok().map(|fds| fds.count().saturating_sub(1) as f64);
         set(&self.open_fds, open);
         set(&self.fd_used, open);
         let network = read("/proc/self/net/netstat");
@@ -88,9 +96,9 @@ impl Process {
     }
 }
 
-/// The limit of open files, if the kernel tells.
+/// The limit of open files, if there is one.
 pub fn open_files_limit() -> Option<f64> {
-    limit(&std::fs::read_to_string("/proc/self/limits").ok()?, "Max open files")
+    getrlimit(Resource::Nofile).current.map(|files| files as f64)
 }
 
 fn set(gauge: &Gauge, value: Option<f64>) {

@@ -223,6 +223,6 @@ fn temporary_folder() -> Result<tempfile::TempDir> {
 
 fn announce(address: SocketAddr, kubeconfig: &Path, ready: &Ready) -> Result<()> {
     ready.send_replace(Some(kubeconfig.to_owned()));
-    tracing::info!(%address, "ready; set KUBECONFIG to the path on standard output");
+    tracing::info!(%address, version = crate::VERSION, "ready; set KUBECONFIG to the path on standard output");
     Ok(writeln!(std::io::stdout(), "{}", kubeconfig.display())?)
 }

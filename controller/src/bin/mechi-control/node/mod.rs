@@ -94,6 +94,7 @@ impl Command {
     }
 
     pub(crate) async fn run(self, mut stop: watch::Receiver<bool>) -> Result<()> {
+        preflight::linux()?;
         let variable = std::env::var_os("KUBECONFIG").and_then(|paths| std::env::split_paths(&paths).next());
         let kubeconfig = self.kubeconfig.or(variable.filter(|path| !path.as_os_str().is_empty()));
         match self.other {
@@ -116,6 +117,7 @@ impl Command {
 impl Node {
     /// Checks the machine, before there is a control plane.
     pub(crate) async fn check(&self, services: Option<Network>) -> Result<()> {
+        preflight::linux()?;
         let mut problems = Problems::default();
         let mut layout = self.layout(&mut problems)?;
         layout.services = services.unwrap_or(layout.services);

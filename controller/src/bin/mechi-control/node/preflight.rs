@@ -89,12 +89,18 @@ impl Problems {
     }
 }
 
+pub(super) fn linux() -> Result<()> {
+    let reason = "a real node needs the namespaces and cgroups of Linux; `mechi-control up` has simulated nodes";
+    ensure!(cfg!(target_os = "linux"), reason);
+    Ok(())
+}
+
 pub(super) fn is_root() -> bool {
     rustix::process::geteuid().is_root()
 }
 
 pub(super) fn has_capability(bit: u32) -> Result<bool> {
-    let status = fs::read_to_string("/proc/self/status").context("a node needs Linux: read /proc/self/status")?;
+    let status = fs::read_to_string("/proc/self/status").context("read /proc/self/status")?;
     let bits = status.lines().find_map(|line| line.strip_prefix("CapEff:")).context("Linux names no capabilities")?;
     Ok(u64::from_str_radix(bits.trim(), 16)? >> bit & 1 == 1)
 }
