@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Installs the three programs of the last commit with `cargo install --git` into an empty folder, and tries them.
-# The argument is Cargo's profile: `release` by default, as for `cargo install`.
+# The first argument is Cargo's profile, by default `release`; further ones go to `cargo install`.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 source tests/env.sh
@@ -9,8 +9,9 @@ tmp=$(mktemp -d)
 trap 'rm -rf "$tmp"' EXIT
 
 mkdir "$tmp/empty" && cd "$tmp/empty"
-RUSTC_WRAPPER='' CARGO_TARGET_DIR=$tmp/target cargo install --locked --git "file://$top" --profile "$profile" --root . \
-  mechi-server mechi-client mechi-controller
+commit=$(git -C "$top" rev-parse HEAD)
+MECHI_COMMIT='' RUSTC_WRAPPER='' CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$tmp/target} cargo install --locked --root . \
+  --git "file://$top" --rev "$commit" --profile "$profile" "${@:2}" mechi-server mechi-client mechi-controller
 "$top/tests/serves.sh" env "PATH=$PWD/bin"
-bin/mechi-control --help >/dev/null
+for program in bin/*; do "$program" --version | grep -F "+${commit:0:7}"; done
 echo "cargo install works with the profile $profile"

@@ -196,6 +196,11 @@ if type -P micromamba >/dev/null; then
   want helm-4.2.0 helm conda_forge kubernetes-helm=4.2.0 helm
   # Only tests/long.sh needs it.
   if [ "${MECHI_ARCHIVE_S3:-}" = 1 ]; then want seaweedfs-4.18 weed conda_forge seaweedfs=4.18 weed; fi
+  # Only tests/packages.sh needs them.
+  if [ "${MECHI_PACKAGES:-}" = 1 ]; then
+    want actionlint actionlint conda_forge actionlint=1.7.12 actionlint
+    want docker-compose docker-compose conda_forge docker-compose=5.5.1 docker-compose
+  fi
   want container-runtime 'bin/containerd bin/busybox sbin/nft lib/cni/ptp' fetch_container_runtime
 fi
 want protoc bin/protoc fetch_protoc

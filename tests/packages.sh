@@ -1,19 +1,27 @@
 #!/usr/bin/env bash
-# Builds and tries the static programs, the container image, and `cargo install` from a git URL. Needs buildah.
-# `tests/clients/run` tests the Debian package.
+# Builds the artifacts of a release and tries them outside the checkout, then lints the workflows. Needs buildah
+# and micromamba. Arguments go to deploy/release.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
+MECHI_PACKAGES=1 tests/oracles.sh
 source tests/env.sh
-tmp=$(mktemp -d)
+PATH=$MECHI_ORACLES/actionlint:$MECHI_ORACLES/docker-compose:$PATH
+top=$PWD tmp=$(mktemp -d)
 trap 'rm -rf "$tmp"' EXIT
 
-deploy/container/static
-buildah=(buildah --root "$tmp/images" --runroot "$tmp/run" --storage-driver vfs)
-"${buildah[@]}" build --isolation chroot -f deploy/container/Containerfile -o "type=local,dest=$tmp/root" target/static
-# A container engine adds these.
-install -D -m 644 /etc/hosts "$tmp/root/etc/hosts"
-mkdir -p "$tmp/root/proc" "$tmp/root/var/lib/mechi"
-tests/serves.sh unshare --mount-proc --root "$tmp/root" --wd /var/lib/mechi
+actionlint
+deploy/release --out "$tmp" "$@"
+cd "$tmp"
+sha256sum --check SHA256SUMS
 
-tests/install.sh dist
-echo "the static programs, the image and cargo install work"
+mkdir archive deb
+tar -xzf ./*.tar.gz --strip-components 1 -C archive
+(cd archive && "$top/tests/serves.sh" env "PATH=$PWD")
+dpkg-deb --extract ./*.deb deb
+(cd deb && "$top/tests/serves.sh" env "PATH=$PWD/usr/bin")
+
+# The image's user must have an id in the namespace.
+as_root=()
+((EUID == 0)) || as_root=(buildah unshare)
+"${as_root[@]}" unshare --net --mount --pid --fork --mount-proc --kill-child "$top/tests/image.sh" "$tmp"/*.image.tar
+echo "the archive, the Debian package and the image work"
