@@ -1,4 +1,4 @@
-//! The formulas of docs/operations.md for memory and disk space hold at every moment of a load.
+//! The formulas of docs/operate/sizing.md for memory and disk space hold at every moment of a load.
 
 use mechi_harness::client::{Client, revision};
 use mechi_harness::fill::fill;
