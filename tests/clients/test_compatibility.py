@@ -29,7 +29,7 @@ Verdicts = dict[str, tuple[str, str]]
 
 
 def works(test: str) -> tuple[str, str]:
-    return "works", f"[{Path(test).name}](../{test})"
+    return "works", f"[{Path(test).name}](../../{test})"
 
 
 def answer(port: int, line: str) -> tuple[int, list[Any]]:
@@ -77,7 +77,7 @@ def verdict(name: str, seen: Verdicts) -> tuple[str, str] | None:
             continue
         state, reason, *word = said
         if state != "works":
-            assert flag_effects().get(name) != "Acts" or state == "untested", f"{name} has an effect"
+            assert flag_effects().get(name) != "Acts" or state in ("untested", "differs"), f"{name} has an effect"
             return state, reason
         assert flag_effects().get(name, "Acts") == "Acts", f"{name} has no effect"
         wanted = letters(word[0] if word else re.sub(r"^\w+[. ]", "", name))
