@@ -85,6 +85,8 @@ pub enum Input {
     Unreachable(MemberId),
     /// A connection from or to this member broke, as when its process ends.
     Reset(MemberId),
+    /// No leader is to be expected, so the voters campaign without waiting for the election timeout.
+    Leaderless,
     /// An operator, or the stopping server, asks for another leader; 0 lets the member choose.
     Transfer(MemberId),
     /// A snapshot is verified, durable, and noted in the WAL.

@@ -115,6 +115,11 @@ impl Replica {
         self.node.reset(member);
     }
 
+    /// No leader is to be expected: the voters campaign by rank from `now` on.
+    pub fn leaderless(&mut self, now: MonoMillis) {
+        self.node.leaderless(now);
+    }
+
     /// Hands leadership to `to`, or to a voter that raft chooses if `to` is 0.
     pub fn transfer(&mut self, to: MemberId) {
         self.node.transfer(to);

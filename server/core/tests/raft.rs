@@ -285,6 +285,22 @@ fn fail_over(members: u64, seed: u64) -> (Vec<String>, u64) {
 }
 
 #[test]
+fn a_leaderless_majority_elects_before_the_election_timeout_and_a_late_member_deposes_no_one() {
+    for seed in 1..=3 {
+        let (mut net, late) = (Net::new(3, seed), seed);
+        net.isolate(late);
+        (1..=3).filter(|id| *id != late).for_each(|id| net.leaderless(id));
+        net.wait(150);
+        assert!(net.take_text().contains(": role Leader"), "seed {seed}");
+        net.heal();
+        net.leaderless(late);
+        net.wait(2_000);
+        let text = net.take_text();
+        assert!(text.contains(&format!("{late}: apply ")) && !text.contains(": role Candidate"), "{text}");
+    }
+}
+
+#[test]
 fn a_killed_leader_is_replaced_by_one_election_at_once() {
     for members in [3, 5] {
         for seed in 1..=50 {

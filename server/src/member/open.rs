@@ -160,6 +160,10 @@ impl Parts<'_> {
             feature_level: state.feature_level,
             roster: state.roster(),
         })?;
+        if state.is_unproven() {
+            // After a takeover from etcd or a restore, clients wait for the first leader.
+            self.driver.feed(Input::Leaderless);
+        }
         if state.downgraded_at != 0 {
             tracing::warn!(
                 feature_level = state.feature_level,

@@ -17,8 +17,11 @@ pub(super) const SPACE_FACTOR: u64 = 3;
 /// The time between two questions to a peer.
 pub(super) const ASK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The same once that peer has converted its data, and the time between two steps of this member.
+/// The same while writes may be paused, and the time between two steps of this member.
 pub(super) const STEP_INTERVAL: Duration = Duration::from_millis(10);
+
+/// How long a peer that was in the middle of the switch is still asked that often: it binds its listeners again.
+pub(super) const HURRY_TIME: Duration = Duration::from_secs(1);
 
 /// The time after which an unchanged state is logged again.
 pub(super) const REPEAT_INTERVAL: Duration = Duration::from_secs(5);

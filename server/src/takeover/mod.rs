@@ -182,7 +182,7 @@ impl<'a> Takeover<'a> {
         };
         let obstacle = stopped.as_ref().and_then(|stopped| stopped.obstacle.clone());
         let (asker, heard) = (Asker { config: Arc::new(config.clone()), tls: tls.peers.clone() }, Arc::default());
-        background.spawn(asker.clone().listen(own.log.clone(), Arc::clone(&heard)));
+        background.spawn(asker.clone().listen(own.log.clone(), published.clone(), Arc::clone(&heard)));
         waits.await;
         let log = loop {
             *published.lock() = Some(own.clone());
@@ -219,8 +219,9 @@ impl<'a> Takeover<'a> {
         let read = spawn_blocking(move || Stopped::read(disk.root(), &disk.resolve(WAL_DIR))).await?;
         let stopped = read.map_err(|why| {
             anyhow!(
-                "take etcd's data directory {} over: {why:#}. It is unchanged. {REPLACE}; otherwise start etcd here \
-                 again, and repair this member under etcd",
+                "take etcd's data directory {} over: {why:#}. It is unchanged. If it is a copy, copy it again. \
+                 {REPLACE}. Otherwise start etcd here again: it removes an interrupted write from its WAL, and other \
+                 damage must be repaired under etcd",
                 config.data_dir.display()
             )
         })?;
@@ -290,6 +291,23 @@ impl<'a> Takeover<'a> {
                 log.last.1,
                 own.commit
             );
+            if own.contradicts(log) {
+                let (revision, chosen) = (own.keys.0, log.keys.0);
+                // The others may need a fenced member, and the data of an unfit one proves nothing.
+                ensure!(
+                    revision <= chosen || matches!(standing.stage, Stage::Unfit | Stage::Fenced),
+                    "the other members have taken over at revision {chosen}, and this one has revision {revision} at \
+                     the same log position: they were restored from an older snapshot, or etcd's members had \
+                     diverged. To keep this member's data, stop all members, and restore one snapshot on all of \
+                     them. To keep the others' data and lose the rest: {REPLACE}"
+                );
+                tracing::warn!(
+                    revision,
+                    chosen_revision = chosen,
+                    "this member's data differs from the others' at the same log position, as after a restore of \
+                     another snapshot: it takes theirs, and keeps its own in {KEPT}"
+                );
+            }
         }
         if self.recorded.replace(standing.clone()).is_some() {
             self.directory.store(Some(&standing), false)?;

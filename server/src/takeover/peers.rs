@@ -2,7 +2,7 @@
 
 use super::decide::{Log, Stage, Standing};
 use super::directory::{Directory, STATES, state_file};
-use super::limits::{ASK_INTERVAL, FETCHES_MAX, FILE_BYTES_MAX, FILE_TIME_MAX, STEP_INTERVAL};
+use super::limits::{ASK_INTERVAL, FETCHES_MAX, FILE_BYTES_MAX, FILE_TIME_MAX, HURRY_TIME, STEP_INTERVAL};
 use crate::api::current::CurrentMember;
 use crate::backup::stopped::state_id;
 use crate::config::Config;
@@ -33,13 +33,16 @@ use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::spawn_blocking;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 /// The path of a member's [`Answer`]; below it are the files of its states.
 const PATH: &str = "/mechi/takeover";
 
 /// The host in the requests of members. A web page cannot make a browser send it to this port.
 const HOST: &str = "peer";
+
+/// Why a member has no standing yet.
+const READS: &str = "it reads etcd's files";
 
 /// What a member answers.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -106,7 +109,7 @@ pub(super) struct Asker {
 
 impl Asker {
     /// Keeps `heard` up to date for the other members of `log`; never ends if there is one.
-    pub(super) async fn listen(self, log: Log, heard: Arc<Mutex<Heard>>) {
+    pub(super) async fn listen(self, log: Log, own: Arc<Mutex<Option<Standing>>>, heard: Arc<Mutex<Heard>>) {
         let named = self.config.initial_cluster.clone().unwrap_or_default();
         let mut places = Vec::new();
         for seat in log.members.iter().filter(|seat| seat.id != log.member) {
@@ -119,15 +122,21 @@ impl Asker {
             tls.set_members(places.iter().map(|(_, url)| url));
         }
         let follow = |place: (u64, Url)| {
-            let (asker, heard) = (&self, &heard);
+            let (asker, own, heard) = (&self, &own, &heard);
             async move {
-                let mut stranger = None;
+                let (mut stranger, mut hurry_ends) = (None, Instant::now());
                 loop {
                     let answer = asker.ask(&place.1, &mut stranger).await;
-                    let is_near = |it: &Answer| it.standing.stage >= Stage::Converted && it.standing.decided.is_none();
-                    let interval = if answer.as_ref().is_ok_and(is_near) { STEP_INTERVAL } else { ASK_INTERVAL };
+                    let has_begun = |it: &Standing| it.stage >= Stage::Converted && it.decided.is_none();
+                    let is_urgent = match &answer {
+                        Ok(it) => has_begun(&it.standing) || own.lock().as_ref().is_some_and(has_begun),
+                        Err(why) => why == READS,
+                    };
+                    if is_urgent {
+                        hurry_ends = Instant::now() + HURRY_TIME;
+                    }
                     heard.lock().insert(place.clone(), answer);
-                    sleep(interval).await;
+                    sleep(if Instant::now() < hurry_ends { STEP_INTERVAL } else { ASK_INTERVAL }).await;
                 }
             }
         };
@@ -139,7 +148,7 @@ impl Asker {
         let (known, patience) = (stranger.take(), self.transport().timeouts.first_response(url));
         match self.get(url, PATH, KNOWN_ANSWER_BYTES_MAX, patience).await.map_err(|why| format!("{why:#}"))? {
             (200, body) => serde_json::from_slice(&body).map_err(|why| format!("its response cannot be read: {why}")),
-            (503, _) => Err("it reads etcd's files".into()),
+            (503, _) => Err(READS.into()),
             (404, _) => {
                 *stranger = if known.is_some() { known } else { self.identify(url).await };
                 Err(stranger.unwrap_or("it knows of no takeover").into())

@@ -167,6 +167,7 @@ impl Member {
             Input::Peer(message) => self.replica.peer(&message),
             Input::Unreachable(member) => self.replica.unreachable(member),
             Input::Reset(member) => self.replica.reset(member),
+            Input::Leaderless => self.replica.leaderless(self.now),
             Input::Transfer(to) => self.replica.transfer(to),
             Input::SnapshotMade { index, term } => self.replica.snapshot_made(index, term),
             Input::SnapshotSent { to, ok } => self.replica.snapshot_sent(to, ok),

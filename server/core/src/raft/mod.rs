@@ -181,11 +181,19 @@ impl Node {
         let raft = &mut self.raw.raft;
         if raft.state == StateRole::Follower && raft.leader_id == member.0 && member.0 != INVALID_ID {
             raft.leader_id = INVALID_ID;
-            let (term, promotable) = (raft.term, raft.promotable());
-            if promotable {
-                let voters: Vec<MemberId> = self.members.conf.all_voters().collect();
-                self.failover.begin(self.config.member, member, term, &voters, self.now);
-            }
+            self.begin_failover(member, self.now);
+        }
+    }
+
+    /// Lets the voters campaign one after the other. If there is a leader after all, they lose their pre-votes.
+    pub(crate) fn leaderless(&mut self, now: MonoMillis) {
+        self.begin_failover(MemberId(INVALID_ID), now);
+    }
+
+    fn begin_failover(&mut self, lost: MemberId, now: MonoMillis) {
+        if self.raw.raft.promotable() {
+            let voters: Vec<MemberId> = self.members.conf.all_voters().collect();
+            self.failover.begin(self.config.member, lost, self.raw.raft.term, &voters, now);
         }
     }
 

@@ -172,6 +172,12 @@ impl Net {
         self.replica(id).reset(MemberId(peer));
     }
 
+    /// Tells a member that no leader is to be expected.
+    pub(crate) fn leaderless(&mut self, id: u64) {
+        let now = self.now;
+        self.replica(id).leaderless(now);
+    }
+
     /// Stalls or resumes a member's disk.
     pub(crate) fn stall(&mut self, id: u64, stalled: bool) {
         self.members.get_mut(&id).expect("a member of this cluster").stalled = stalled;

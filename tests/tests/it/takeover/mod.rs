@@ -257,18 +257,25 @@ async fn directories_that_etcds_tools_have_restored_start() {
     assert_eq!((found.keys, found.revisions), (before.keys, (bumped, bumped)));
 }
 
-/// etcd leaves it so if it is killed during its start.
+/// etcd leaves a short segment if it is killed during its start. One that ends within a record may be a partial copy.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_wal_that_ends_right_behind_a_record_is_taken_over_and_one_that_ends_within_it_is_not() {
+async fn a_short_wal_is_taken_over_and_one_that_ends_within_a_record_only_after_etcd_has_repaired_it() {
     let mut site = Site::new(etcd_3_7("etcd"), 1, &[]).found().await;
     site.members[0].stop().expect("it runs");
     let path = site.members[0].data_dir().join("member/wal/0000000000000000-0000000000000000.wal");
     let wal = fs::read(&path).expect("a segment");
     let end = (wal[..1 << 16].iter().rposition(|byte| *byte != 0).expect("a record") + 1).next_multiple_of(8);
-    fs::write(&path, &wal[..end - 8]).expect("written");
+    let torn = [&wal[..end], &64_u64.to_le_bytes(), &[8; 16]].concat();
+    fs::write(&path, torn).expect("written");
     site.run_mechi(0);
-    assert!(site.failure(0).contains("it is truncated"), "{}", site.members[0].log());
-    fs::write(&path, &wal[..end]).expect("written");
+    let refusal = site.failure(0);
+    assert!(refusal.contains("it is truncated") && refusal.contains("start etcd here again"), "{refusal}");
+    site.run_etcd(0);
+    site.put(0, "k", "repaired").await;
+    site.members[0].stop().expect("it runs");
+    // With this copy beside it, any end of the segment would be accepted.
+    fs::remove_file(path.with_extension("wal.broken")).expect("etcd has repaired the segment");
+    assert!(fs::metadata(&path).expect("a segment").len() < 1 << 16);
     site.run_mechi(0);
-    assert_eq!(site.value(0, "k").await.as_deref(), Some("v"));
+    assert_eq!(site.value(0, "k").await.as_deref(), Some("repaired"));
 }

@@ -76,13 +76,27 @@ async fn an_empty_member_and_an_old_copy_of_etcds_directory_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn members_that_were_restored_from_different_snapshots_wait() {
+async fn members_from_different_snapshots_wait_and_only_one_with_older_data_follows_the_majority() {
     let (source, mut site) = (Site::new(oracle::etcd(), 1, &[]).found().await, Site::new(etcd_3_7("etcd"), 3, &[]));
-    for (place, value) in ["one", "other"].into_iter().enumerate() {
-        source.put(0, "k", value).await;
-        restore(&source.members[0], &site, place, &[]);
-        site.run_mechi(place);
-    }
+    restore(&source.members[0], &site, 0, &[]);
+    source.put(0, "k", "the majority's").await;
+    [1, 2].into_iter().for_each(|place| restore(&source.members[0], &site, place, &[]));
+    [0, 1].into_iter().for_each(|place| site.run_mechi(place));
     site.waits(0, "it has other data at the same log position").await;
     assert!(site.members[..2].iter().all(|member| !member.data_dir().join("proxy").exists()));
+
+    site.members[0].kill().expect("it ends");
+    site.run_mechi(2);
+    site.put(1, "other", "two serve").await;
+    let (data, older) = (site.members[0].data_dir(), site.members[0].home.join("older"));
+    fs::rename(&data, &older).expect("moved");
+    source.put(0, "k", "newer").await;
+    restore(&source.members[0], &site, 0, &[]);
+    assert_refused(&mut site, 0, "they were restored from an older snapshot");
+
+    fs::remove_dir_all(&data).expect("removed");
+    fs::rename(&older, &data).expect("moved back");
+    site.run_mechi(0);
+    site.members[0].log_with("data differs from the others' at the same log position");
+    assert_eq!(site.value(0, "k").await.as_deref(), Some("the majority's"));
 }
