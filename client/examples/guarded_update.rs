@@ -1,7 +1,7 @@
 //! Increments a counter concurrently with other processes: `cargo run -p mechi-client --example guarded_update --
 //! ENDPOINT`.
 //!
-//! The compare makes retries safe, even after an unknown outcome: if the write was applied, the compare fails.
+//! A failed compare is retried. An unknown outcome is not: reading and incrementing again could count twice.
 
 use mechi_client::{Client, Compare, Config, Error, Put, Txn};
 
@@ -23,8 +23,8 @@ async fn main() -> anyhow::Result<()> {
                 println!("{} at attempt {attempt}", count + 1);
                 return Ok(());
             }
-            Ok(_) => println!("somebody else was quicker"),
-            Err(Error::OutcomeUnknown { cause }) => println!("may be done, looking again: {cause}"),
+            Ok(_) => println!("another process changed the counter; retrying"),
+            Err(Error::OutcomeUnknown { cause }) => anyhow::bail!("the counter may have been incremented: {cause}"),
             Err(error) => return Err(error.into()),
         }
     }

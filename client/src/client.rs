@@ -31,6 +31,18 @@ impl Client {
     ///
     /// - Errors: [`Error::Config`]; [`Error::Unavailable`] if none of the endpoints could be reached in one attempt
     ///   each; the server's error if it refuses the credentials.
+    ///
+    /// ```
+    /// use mechi_client::{Client, Config};
+    /// use std::time::Duration;
+    ///
+    /// # mechi_harness::fixtures::doc_test(async |client| {
+    /// # let endpoint = client.endpoints()[0].clone();
+    /// let config = Config::new([endpoint]).request_timeout(Duration::from_secs(30));
+    /// let client = Client::connect(config).await?;
+    /// assert_eq!(client.get("greeting").await?, None);
+    /// # Ok(()) });
+    /// ```
     pub async fn connect(config: Config) -> Result<Self, Error> {
         let client = Self::lazy(config)?;
         client.link().await?;
@@ -59,6 +71,15 @@ impl Client {
     /// A client of a single endpoint, with the same TLS settings and credentials: for requests to one member.
     ///
     /// - Errors: [`Error::Config`] if the endpoint is invalid. It does not have to be one of this client's.
+    ///
+    /// ```
+    /// # mechi_harness::fixtures::doc_test(async |client| {
+    /// for endpoint in client.endpoints() {
+    ///     let status = client.at(endpoint)?.status().await?;
+    ///     assert_ne!(status.leader, 0, "{endpoint} has no leader");
+    /// }
+    /// # Ok(()) });
+    /// ```
     pub fn at(&self, endpoint: &str) -> Result<Self, Error> {
         let mut config = Config::clone(&self.inner.pool.config);
         config.endpoints = vec![endpoint.to_owned()];

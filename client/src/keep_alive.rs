@@ -73,6 +73,21 @@ impl Client {
     /// The lease counts as lost once its TTL has passed since the last successful renewal was sent.
     ///
     /// - Errors: [`Error::LeaseLost`] if the lease does not exist; otherwise as [`Client::lease_keep_alive_once`].
+    ///
+    /// ```
+    /// use mechi_client::Put;
+    ///
+    /// # mechi_harness::fixtures::doc_test(async |client| {
+    /// let lease = client.lease_grant(600, 0).await?.id;
+    /// let keep_alive = client.lease_keep_alive(lease).await?;
+    /// client.put_with(Put::new("workers/a", "up").lease(lease)).await?;
+    /// // A worker runs here, and stops when `keep_alive.lost()` returns.
+    /// drop(keep_alive);
+    ///
+    /// client.lease_revoke(lease).await?;
+    /// assert_eq!(client.get("workers/a").await?, None);
+    /// # Ok(()) });
+    /// ```
     pub async fn lease_keep_alive(&self, id: i64) -> Result<KeepAlive, Error> {
         let asked = Instant::now();
         let first = self.lease_keep_alive_once(id).await?;

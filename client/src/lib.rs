@@ -1,30 +1,29 @@
 //! An async client for Mechi and for etcd.
 //!
-//! ```no_run
+//! ```
 //! use mechi_client::{Client, Compare, Config, Put, Txn, WatchOptions};
 //!
-//! # async fn example() -> Result<(), mechi_client::Error> {
-//! let client = Client::connect(Config::new(["127.0.0.1:2379", "127.0.0.1:22379"])).await?;
+//! # mechi_harness::fixtures::doc_test(async |client| {
+//! # let endpoints = client.endpoints().to_vec();
+//! // For example ["127.0.0.1:2379", "127.0.0.1:22379"].
+//! let client = Client::connect(Config::new(endpoints)).await?;
+//! # let client = client.with_timeout(mechi_harness::fixtures::CALL_MAX);
 //!
 //! client.put("greeting", "hello").await?;
 //! let found = client.get("greeting").await?.expect("was just written");
+//!
+//! // Delivers every later change once and in order, also when servers fail.
+//! let mut watch = client.watch(WatchOptions::key("greeting")).await?;
 //!
 //! // Writes only if the key did not change since it was read.
 //! let guarded = Txn::new()
 //!     .when(Compare::mod_revision("greeting").equal(found.mod_revision))
 //!     .and_then(Put::new("greeting", "good morning"));
-//! let changed = client.txn(guarded).await?.succeeded;
-//! # let _ = changed;
+//! assert!(client.txn(guarded).await?.succeeded);
 //!
-//! // Delivers every change once and in order, also when servers fail.
-//! let mut watch = client.watch(WatchOptions::prefix("jobs/")).await?;
-//! while let Some(batch) = watch.next().await {
-//!     for event in batch?.events() {
-//!         println!("{event:?}");
-//!     }
-//! }
-//! # Ok(())
-//! # }
+//! let batch = watch.next().await.expect("the watch is open")?;
+//! assert_eq!(batch.events()[0].kv.as_ref().unwrap().value, "good morning");
+//! # Ok(()) });
 //! ```
 //!
 //! # Overview

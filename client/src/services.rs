@@ -158,6 +158,21 @@ calls! {
     /// identifies the lock.
     ///
     /// - Errors: [`Error::OutcomeUnknown`]: the lock may be held. Revoke the lease to release it.
+    ///
+    /// ```
+    /// use mechi_client::{Compare, Put, Txn};
+    ///
+    /// # mechi_harness::fixtures::doc_test(async |client| {
+    /// let lease = client.lease_grant(600, 0).await?.id;
+    /// let key = client.lock("deploy".into(), lease).await?.key;
+    ///
+    /// // The lease can expire at any time, so each write checks that the lock is still held.
+    /// let write = || Txn::new().when(Compare::version(key.clone()).greater(0)).and_then(Put::new("release", "2"));
+    /// assert!(client.txn(write()).await?.succeeded);
+    /// client.unlock(key.clone()).await?;
+    /// assert!(!client.txn(write()).await?.succeeded);
+    /// # Ok(()) });
+    /// ```
     Write lock(name: Bytes, lease: i64) = lock.lock(lock::LockRequest { name, lease }) -> lock::LockResponse;
 
     /// Releases a lock.

@@ -34,6 +34,29 @@ pub enum Request {
 pub type Ask = Request;
 
 /// A replica that takes part in an election.
+///
+/// ```
+/// use mechi_controller::elect::{Elector, Request, TTL_MS};
+/// use mechi_controller::kv::{Outcome, Txn, memory::Memory};
+///
+/// let (mut store, now_ms) = (Memory::new(1), 0);
+/// let mut elector = Elector::new("backup", "replica-a", TTL_MS);
+/// let key = mechi_controller::keys::election("backup");
+/// while let Some(request) = elector.next_request(store.get(key.as_bytes()), store.revision(), now_ms) {
+///     match request {
+///         Request::Grant(ttl_ms) => elector.granted(Ok(store.grant(ttl_ms, now_ms)), now_ms, now_ms),
+///         Request::KeepAlive(lease) => elector.kept_alive(store.keep_alive(lease, now_ms), now_ms, now_ms),
+///         Request::Campaign(txn) => elector.campaigned(store.txn(&txn), now_ms),
+///     }
+/// }
+/// let write = Txn::new().fenced("backup", elector.active(now_ms).unwrap()).put("last-backup", "today");
+/// assert!(matches!(store.txn(&write)?, Outcome::Committed(_)));
+///
+/// // After the lease has expired, the store refuses the former leader's writes.
+/// store.expire(now_ms + 2 * TTL_MS);
+/// assert!(matches!(store.txn(&write)?, Outcome::Refused { .. }));
+/// # anyhow::Ok(())
+/// ```
 #[derive(Clone, Debug)]
 pub struct Elector {
     component: String,

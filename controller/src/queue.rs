@@ -27,6 +27,21 @@ pub enum Priority {
 }
 
 /// A work queue.
+///
+/// ```
+/// use mechi_controller::queue::{Priority, Queue};
+///
+/// let (mut queue, now_ms) = (Queue::default(), 0);
+/// queue.add("web", Priority::Change);
+/// assert_eq!(queue.take(now_ms), Some("web"));
+///
+/// // The reconciler wrote revision 7, so the key waits until the cache has that revision.
+/// queue.add("web", Priority::Change);
+/// queue.done(&"web", Some(7));
+/// assert_eq!(queue.take(now_ms), None);
+/// queue.reached(7);
+/// assert_eq!(queue.take(now_ms), Some("web"));
+/// ```
 #[derive(Clone, Debug)]
 pub struct Queue<K> {
     entries: BTreeMap<K, Entry>,

@@ -85,6 +85,20 @@ impl Client {
     ///
     /// - Errors: [`Error::WatchCanceled`] if the server refuses it; [`Error::Deadline`] or [`Error::Unavailable`] if no
     ///   server confirmed it within the call's timeout.
+    ///
+    /// ```
+    /// use mechi_client::{Get, WatchOptions};
+    ///
+    /// # mechi_harness::fixtures::doc_test(async |client| {
+    /// let listed = client.get_with(Get::prefix("jobs/")).await?.header.unwrap().revision;
+    /// client.put("jobs/1", "new").await?;
+    ///
+    /// // A watch from the revision after a list misses no change in between.
+    /// let mut watch = client.watch(WatchOptions::prefix("jobs/").from_revision(listed + 1)).await?;
+    /// let batch = watch.next().await.unwrap()?;
+    /// assert_eq!(batch.events()[0].kv.as_ref().unwrap().key, "jobs/1");
+    /// # Ok(()) });
+    /// ```
     pub async fn watch(&self, options: WatchOptions) -> Result<Watch, Error> {
         let stream_handle = self.stream_handle();
         let key = stream_handle.shared().key();

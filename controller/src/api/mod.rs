@@ -23,6 +23,35 @@ use change::{Deletion, Owner, Rules, UpdateScope};
 use status::Status;
 
 /// The objects in a store.
+///
+/// ```
+/// use mechi_controller::api::change::{Deletion, UpdateScope};
+/// use mechi_controller::api::{Api, read};
+/// use mechi_controller::kv::Local;
+/// use mechi_controller::types::{node::Namespace, pod::Pod, time::Time};
+///
+/// # tokio::runtime::Runtime::new()?.block_on(async {
+/// // On a real store: `Api::new(kv::Etcd::new(client))`.
+/// let (api, now) = (Api::new(Local::new(1)), Time(1_800_000_000));
+/// api.create(read::<Namespace>(br#"{"metadata": {"name": "shop"}}"#, true)?, now).await?;
+/// let pod = br#"{
+///     "metadata": {"namespace": "shop", "name": "web"},
+///     "spec": {"containers": [{"name": "web", "image": "web:1"}]}
+/// }"#;
+/// api.create(read::<Pod>(pod, true)?, now).await?;
+///
+/// let label = |pod: &mut Pod| {
+///     pod.metadata.labels.insert("tier".into(), "front".into());
+///     Ok(())
+/// };
+/// api.modify("shop", "web", UpdateScope::Spec, label).await?;
+/// assert_eq!(api.list::<Pod>("shop").await?[0].metadata.labels["tier"], "front");
+///
+/// api.delete::<Pod>("shop", "web", &Deletion::default(), now).await?;
+/// assert_eq!(api.get::<Pod>("shop", "web").await.unwrap_err().code, 404);
+/// # anyhow::Ok(()) })?;
+/// # anyhow::Ok(())
+/// ```
 #[derive(Clone)]
 pub struct Api<K> {
     kv: K,
@@ -63,6 +92,14 @@ fn refused(error: Error) -> Status {
 ///
 /// - Errors: a field is not of Kubernetes' type, even if the control plane ignores it; with `strict`, Kubernetes does
 ///   not know a field.
+///
+/// ```
+/// use mechi_controller::{api::read, types::pod::Pod};
+///
+/// let typo = br#"{"spec": {"nodeNme": "node-0"}}"#;
+/// assert!(read::<Pod>(typo, false).is_ok());
+/// assert!(read::<Pod>(typo, true).unwrap_err().message.contains("spec.nodeNme"));
+/// ```
 pub fn read<T: Rules>(json: &[u8], strict: bool) -> Result<T, Status> {
     let object: T = fields::read(json).map_err(|why| Status::unreadable(T::KIND, &why))?;
     let value: serde_json::Value = serde_json::from_slice(json).unwrap_or_default();

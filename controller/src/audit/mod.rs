@@ -43,6 +43,26 @@ impl std::fmt::Display for Finding {
 }
 
 /// Replays a history.
+///
+/// ```
+/// use mechi_controller::audit::Auditor;
+/// use mechi_controller::keys::{ROOT, prefix_end};
+/// use mechi_controller::kv::{Txn, memory::Memory};
+///
+/// let (mut store, key) = (Memory::new(1), "/mechi-control/pods/shop/web");
+/// let pod_on = |node: &str| {
+///     let metadata = serde_json::json!({"namespace": "shop", "name": "web", "uid": "1"});
+///     Txn::new().put(key, serde_json::json!({"metadata": metadata, "spec": {"nodeName": node}}).to_string())
+/// };
+/// store.txn(&pod_on("node-0"))?;
+/// let mut auditor = Auditor::begin(1, vec![store.get(key.as_bytes()).unwrap().clone()], store.revision());
+///
+/// // Rule S1: a bound pod never moves.
+/// store.txn(&pod_on("node-1"))?;
+/// auditor.see(store.events(&ROOT.into(), &prefix_end(ROOT).into(), store.revision(), 100)?);
+/// assert!(auditor.findings().iter().any(|finding| finding.rule == "S1"));
+/// # anyhow::Ok(())
+/// ```
 #[derive(Debug, Default)]
 pub struct Auditor {
     cache: Cache,

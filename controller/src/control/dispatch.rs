@@ -42,6 +42,53 @@ impl PlanResult {
 }
 
 /// The controllers' work queue.
+///
+/// ```
+/// use mechi_controller::cache::{Cache, Reflector, Request};
+/// use mechi_controller::control::dispatch::{Dispatcher, PlanResult};
+/// use mechi_controller::control::{Now, reconciler::Reconciler};
+/// use mechi_controller::kv::{Kv, Local, Watch};
+/// use mechi_controller::types::{node::Namespace, pod::Pod, time::Time, workload::Deployment};
+/// use mechi_controller::{api, keys, queue::Priority};
+///
+/// # tokio::runtime::Runtime::new()?.block_on(async {
+/// let (store, now) = (Local::new(1), Now { ms: 0, time: Time(1_800_000_000) });
+/// let objects = api::Api::new(store.clone());
+/// objects.create(api::read::<Namespace>(br#"{"metadata": {"name": "shop"}}"#, true)?, now.time).await?;
+/// let web = br#"{
+///     "metadata": {"namespace": "shop", "name": "web"},
+///     "spec": {"replicas": 3, "selector": {"matchLabels": {"app": "web"}}, "template": {
+///         "metadata": {"labels": {"app": "web"}}, "spec": {"containers": [{"name": "web", "image": "web:1"}]}
+///     }}
+/// }"#;
+/// objects.create(api::read::<Deployment>(web, true)?, now.time).await?;
+///
+/// // The control loop: update the cache, reconcile what has changed, and execute the plans.
+/// let (mut cache, mut reflector) = (Cache::default(), Reflector::default());
+/// let mut dispatcher = Dispatcher::new([Reconciler::Deployment, Reconciler::ReplicaSet]);
+/// while cache.all::<Pod>().count() < 3 {
+///     let changes = match reflector.next_request(&cache) {
+///         Request::List(range) => reflector.listed(&mut cache, store.range(range).await)?.unwrap_or_default(),
+///         Request::Watch(from) => {
+///             let mut watch = store.watch(keys::ROOT.into(), keys::prefix_end(keys::ROOT).into(), from).await?;
+///             reflector.watched(&mut cache, watch.next().await)?
+///         }
+///     };
+///     dispatcher.changed(&cache, &changes, Priority::Change);
+///     while let Some((task, plan)) = dispatcher.next(&cache, now) {
+///         let mut result = PlanResult::Written(None);
+///         for txn in &plan.txns {
+///             if let PlanResult::Written(_) = result {
+///                 result = PlanResult::of(&store.txn(txn).await);
+///             }
+///         }
+///         dispatcher.ended(&task, &result, now);
+///     }
+/// }
+/// assert_eq!(objects.list::<Pod>("shop").await?.len(), 3);
+/// # anyhow::Ok(()) })?;
+/// # anyhow::Ok(())
+/// ```
 #[derive(Clone, Debug)]
 pub struct Dispatcher {
     queue: Queue<Task>,

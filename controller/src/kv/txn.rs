@@ -36,6 +36,19 @@ impl Write {
 /// A transaction.
 ///
 /// Invariant: each key is written only once; etcd refuses duplicates.
+///
+/// ```
+/// use mechi_controller::kv::{Guard, Kv, Local, Outcome, Txn};
+///
+/// # tokio::runtime::Runtime::new()?.block_on(async {
+/// let store = Local::new(1);
+/// let create = Txn::new().guard(Guard::Absent { key: "owner".into() }).put("owner", "a");
+/// assert!(matches!(store.txn(&create).await?, Outcome::Committed(_)));
+/// // The guard makes it safe to send the transaction again after a lost response.
+/// assert!(matches!(store.txn(&create).await?, Outcome::Refused { .. }));
+/// # anyhow::Ok(()) })?;
+/// # anyhow::Ok(())
+/// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Txn {
     guards: Vec<Guard>,

@@ -2,8 +2,9 @@
 //! etcd.
 
 use crate::cluster::Cluster;
-use crate::process::Server;
+use crate::process::{Kind, Server};
 use mechi_client::{Client, Config};
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// The time limit of one call with all its retries; longer than an election of etcd on a busy machine.
@@ -39,6 +40,23 @@ pub fn config(endpoints: impl IntoIterator<Item = String>) -> Config {
 /// A client of one server.
 pub async fn client(server: &Server) -> Client {
     Client::connect(config([server.endpoint()])).await.expect("the server is reached")
+}
+
+/// Runs a doc test with a client of a new member.
+///
+/// - Panics: the test fails, or `mechi` is not built.
+pub fn doc_test(test: impl AsyncFnOnce(Client) -> anyhow::Result<()>) {
+    // Rustdoc runs its tests from a temporary folder, so `oracle::mechi` cannot find the program beside them.
+    let variable = |name| std::env::var_os(name).map(PathBuf::from);
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+    let target = root.join(variable("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into()));
+    let home = tempfile::tempdir().expect("a temporary folder");
+    let mut server = Server::at(Kind::Mechi, home.path(), &[]);
+    server.program = variable("MECHI_BIN").or_else(|| Some(target.join("debug/mechi")));
+    server.spawn().expect("the member starts; `cargo build` builds it");
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let result = runtime.block_on(async { tokio::time::timeout(COMES_MAX, test(client(&server).await)).await });
+    result.expect("the doc test ends").expect("the doc test passes");
 }
 
 /// A client that tries the members in this order.
