@@ -1,57 +1,110 @@
 #!/usr/bin/env bash
-# The full campaigns, one after the other, with a summary at the end; `./test --long` runs it. MECHI_LONG_HOURS bounds the whole
-# run (18 by default). The exit code is 0 if every campaign ran and passed.
+# The long campaigns; `./test --long` runs this script.
+#
+#   ./test --long             all campaigns, for at most MECHI_LONG_HOURS (18)
+#   ./test --long NAME...     these campaigns; a NAME may be a pattern, such as 'faults-*'
+#   ./test --long --resume    those that have not passed at this commit
+#   ./test --long --list      each campaign with its time limit, and its last result with commit and date
+#
+# Logs and results stay in MECHI_LONG_OUT (target/long). The exit code is 0 if every chosen campaign has passed.
 set -uo pipefail
-cd "$(dirname "${BASH_SOURCE[0]}")/.."
+cd "$(dirname "${BASH_SOURCE[0]}")/.." || exit
 source tests/env.sh
 exec </dev/null
 
+out=$(realpath -m "${MECHI_LONG_OUT:-target/long}")
+commit=$(git describe --always --dirty --exclude='*' 2>/dev/null) || commit=unknown
 end=$((SECONDS + ${MECHI_LONG_HOURS:-18} * 3600))
-out=target/long
-mkdir -p "$out"
-summary=()
-failures=0
+mode=run chosen=("${@:-*}") status=0
+case $* in
+  --list | --resume) mode=${1#--} chosen=('*') ;;
+  -h | --help) sed -n '2,/^set /s/^# \?//p' tests/long.sh && exit ;;
+esac
 
-campaign() { # campaign NAME MINUTES COMMAND...: runs it for at most MINUTES, with its output in a file
-  local name=$1 minutes=$2 begin=$SECONDS log="$out/$1.log" result left=$((end - SECONDS))
-  shift 2
-  : >"$out/$name.skips"
-  [ -n "${MECHI_STRICT:-}" ] || export MECHI_SKIPS=$PWD/$out/$name.skips
-  if ((left < 60)); then
-    result="not run: no time left"
-  else
-    echo "==> $name (at most $minutes min, output in $log): $*"
-    if timeout --kill-after=60 "$((minutes * 60 < left ? minutes * 60 : left))" "$@" >"$log" 2>&1; then
-      result=passed
-    elif (($? == 124)); then
-      result="timed out"
-    else
-      result=FAILED
-      tail -n 30 "$log"
-    fi
-  fi
-  [ "$result" = passed ] || failures=$((failures + 1))
-  summary+=("$(printf '%-22s %5d min  %s' "$name" $(((SECONDS - begin) / 60)) "$result")")
-  echo "<== ${summary[-1]}"
-  while read -r skip; do summary+=("  SKIPPED $skip"); done <"$out/$name.skips"
+matches() { # matches NAME PATTERN...
+  local pattern
+  # shellcheck disable=SC2053
+  for pattern in "${@:2}"; do [[ $1 != $pattern ]] || return 0; done
+  return 1
 }
 
-campaign build 60 cargo build --release --locked --workspace --bins
-# Published measurements use the profile of the packages.
-RUSTC_WRAPPER='' campaign build-dist 60 cargo build --profile dist --locked --workspace --bin mechi --bin mechictl --bin soak
+if [ "$mode" = list ]; then
+  printf '%-24s %5s  %-11s %5s  %-14s %s\n' campaign limit result took commit date
+else
+  mapfile -t names < <(tests/long.sh --list | awk 'NR > 1 && /^[^ ]/ { print $1 }')
+  for pattern in "${chosen[@]}"; do
+    for name in "${names[@]}"; do matches "$name" "$pattern" && continue 2; done
+    echo "no campaign is called $pattern; ./test --long --list names them" >&2 && exit 2
+  done
+  mkdir -p "$out" && tests/oracles.sh && source tests/env.sh || exit
+  # `timeout` has its own process group, which Ctrl-C does not reach.
+  trap 'jobs -p | xargs -r kill; wait; exit 130' INT TERM HUP
+fi
+
+# Builds the programs that a command starts, so that each campaign runs alone, and on the present code.
+build_for() {
+  local words="$* ${MECHI_BIN:-}"
+  [[ $words != *tests/clients/* ]] || cargo build --locked --workspace --bins --tests --examples || return
+  [[ $words != *mechi-failpoints* ]] || cargo mutants-build || return
+  [[ $words != *target/release/* ]] || cargo build --release --locked --workspace --bins || return
+  # Published measurements use the profile of the packages.
+  [[ $words != *target/dist/* ]] ||
+    RUSTC_WRAPPER='' cargo build --profile dist --locked --workspace --bin mechi --bin mechictl --bin soak
+}
+
+campaign() { # campaign NAME MINUTES COMMAND...: runs it for at most MINUTES after its build, and records the result
+  local name=$1 minutes=$2 file=$out/$1 result=- at=- took=- day=- left=$((end - SECONDS)) begin
+  shift 2
+  [ ! -f "$file.results" ] || read -r result took at day < <(tail -n 1 "$file.results")
+  if [ "$mode" = list ]; then
+    printf '%-24s %4dm  %-11s %5s  %-14s %s\n' "$name" "$minutes" "$result" "$took" "$at" "$day"
+    [ ! -f "$file.skips" ] || sed 's/^/  SKIPPED /' "$file.skips"
+    return
+  fi
+  matches "$name" "${chosen[@]}" || return 0
+  # Two runs with uncommitted changes may have tested different code.
+  [[ "$mode $result $at" != "resume passed $commit" || $commit == *-dirty || $commit == unknown ]] || return 0
+  if ((left < 60)); then
+    echo "<== $name: not run, no time left"
+    status=1 && return
+  fi
+  echo "==> $name (at most $minutes min, output in $file.log): $*"
+  : >"$file.skips"
+  [ -n "${MECHI_STRICT:-}" ] || export MECHI_SKIPS=$file.skips
+  result=FAILED begin=$SECONDS
+  if build_for "$@" >"$file.log" 2>&1; then
+    begin=$SECONDS
+    timeout --kill-after=60 "$((minutes * 60 < left ? minutes * 60 : left))" "$@" >>"$file.log" 2>&1 &
+    wait $!
+    case $? in 0) result=passed ;; 124) result=timed-out ;; esac
+  fi
+  # Cargo passes if its filter matches no test.
+  if [ "$result" = passed ] && grep -aq '^test result:' "$file.log"; then
+    grep -aq '^test result: ok. [1-9]' "$file.log" || result=no-test-ran
+  fi
+  [ "$result" = passed ] || { status=1 && tail -n 30 "$file.log"; }
+  echo "$result $(((SECONDS - begin) / 60))m $commit $(date -u +%F)" >>"$file.results"
+  echo "<== $name: $result"
+}
+
 # The tests of continuous integration, with more rounds where a test draws its input.
-MECHI_DIFF_SEEDS=100 MECHI_DIFF_OPERATIONS=2500 MECHI_CRASH_SEEDS=192 MECHI_KILL_ROUNDS=12 campaign tests 120 ./test
-MECHI_CONTROL_SEEDS=50000 campaign control-seeds 180 ./test converge_under_faults keep_constraints_that_span_nodes
-MECHI_OPERATOR_SEEDS=200 MECHI_REPLAYS=10 campaign operators 60 tests/clients/run -s kubernetes/test_faults.py -k example
+MECHI_DIFF_SEEDS=100 MECHI_DIFF_OPERATIONS=2500 MECHI_CRASH_SEEDS=192 MECHI_KILL_ROUNDS=12 \
+  campaign tests 120 ./test
+MECHI_CONTROL_SEEDS=50000 campaign seeds-controllers 120 ./test controllers_converge --skip workload_controllers
+MECHI_CONTROL_SEEDS=50000 campaign seeds-workloads 120 ./test workload_controllers_converge
+MECHI_CONTROL_SEEDS=50000 campaign seeds-schedulers 120 ./test schedulers_converge
+MECHI_CONTROL_SEEDS=50000 campaign seeds-topology 120 ./test schedulers_keep_constraints
+MECHI_OPERATOR_SEEDS=200 MECHI_REPLAYS=10 \
+  campaign operators 60 tests/clients/run -s kubernetes/test_faults.py -k example
 MECHI_CONTROL_FAULT_SECONDS=600 campaign durable-control-plane 20 tests/clients/run -s -k kills_and_pauses
 campaign real-nodes 30 tests/clients/run -s kubernetes/test_real_nodes.py
+campaign helm-chart 20 tests/clients/run -s kubernetes/test_chart_long.py
 campaign undo-namespace 20 tests/clients/run -s kubernetes/test_undo_namespace.py
 MECHI_UNDO_KEYS=1000000 campaign undo-many-keys 30 tests/clients/run -s test_undo.py -k many_keys
 campaign controller-libraries 40 tests/clients/kubernetes/libraries.sh
 MECHI_BACKUP_ROUNDS=1000 campaign backups 30 ./test data_goes_from_etcd
 MECHI_ARCHIVE_SECONDS=600 campaign backups-directory 40 ./test archive::faults
-MECHI_ARCHIVE_S3=1 campaign seaweedfs 10 tests/oracles.sh
-MECHI_ARCHIVE_SECONDS=600 MECHI_ARCHIVE_S3=1 campaign backups-s3 40 ./test archive::faults
+MECHI_ARCHIVE_SECONDS=600 MECHI_ARCHIVE_S3=1 campaign backups-s3 50 ./test archive::faults
 MECHI_IMPORT_ROUNDS=200 campaign imports 30 ./test random_histories_of_a_killed_etcd
 MECHI_MEMBERSHIP_SEEDS=2000 campaign membership 30 ./test members_change_under_faults
 campaign careless-operator 60 target/release/careless --seeds 0..300
@@ -61,7 +114,8 @@ MECHI_CERTIFICATES=500 campaign certificates 30 ./test certificates_of_many_kind
 MECHI_AUTH_CASES=100000 campaign authorization 30 ./test a_user_learns
 dist=$PWD/target/dist/mechi
 for size in 100 1074; do
-  MECHI_BIN=$dist MECHI_TAKEOVER_MB=$size campaign "takeover-$size-mb" 30 tests/clients/run -s test_takeover.py -k go_clients
+  MECHI_BIN=$dist MECHI_TAKEOVER_MB=$size \
+    campaign "takeover-$size-mb" 30 tests/clients/run -s test_takeover.py -k go_clients
 done
 MECHI_BIN=$dist campaign takeover-applications 30 tests/clients/run -s test_takeover_long.py
 MECHI_BIN=$dist MECHI_RESTARTS=100 MECHI_DATA_MIB=1024 campaign restarts 30 ./test many_restarts
@@ -77,16 +131,21 @@ MECHI_STORE_KILLS=300 MECHI_STORE_SECONDS=3600 campaign database 120 cargo failp
 campaign simulator 120 cargo sim --seeds 0..10000
 campaign fuzzing 45 cargo fuzz-long run --seconds 2400
 # Every workload under every fault: 55 s each, which is ten minutes of each kind of fault.
-campaign faults 330 target/release/jepsen matrix --seconds 55 --out "$out/faults"
+# The names of `jepsen list`, which is not built yet when the campaigns are listed.
+workloads=(register set watch kube lease lock lock-fenced election compact txn none)
+for workload in "${workloads[@]}"; do
+  # shellcheck disable=SC2016
+  campaign "faults-$workload" 45 bash -c '"$0" matrix --seconds 55 --out "$2" --cells \
+    "$("$0" list | sed -E "1d; /^failpoint /d; s|^([^ ]+).*|$1/\1|" | paste -sd,)"' \
+    target/release/jepsen "$workload" "$out/faults"
+done
 campaign failpoints-under-load 30 target/release/jepsen matrix --seconds 55 --server target/debug/mechi-failpoints \
-  --cells "$(target/release/jepsen list | sed -n 's/^workloads: //p' | sed 's/\(, \|$\)/\/failpoint,/g; s/,$//')" \
-  --out "$out/failpoints"
+  --cells "$(printf '%s/failpoint\n' "${workloads[@]}" | paste -sd,)" --out "$out/failpoints"
 campaign control-plane 20 target/release/jepsen control --minutes 10 --out "$out/control-$(date +%s)"
-campaign control-plane-etcd 20 target/release/jepsen control --minutes 10 --server etcd --out "$out/control-etcd-$(date +%s)"
+campaign control-plane-etcd 20 target/release/jepsen control --minutes 10 --server etcd \
+  --out "$out/control-etcd-$(date +%s)"
 campaign soak 120 target/dist/soak --minutes 60 --out "$out/soak"
 RUSTC_WRAPPER='' campaign packages 60 tests/packages.sh
 
-echo
-echo "summary after $((SECONDS / 60)) min:"
-printf '  %s\n' "${summary[@]}"
-exit $((failures > 0))
+[ "$mode" = list ] || tests/long.sh --list
+exit "$status"

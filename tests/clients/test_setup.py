@@ -78,3 +78,16 @@ def test_the_summary_names_skips_and_a_strict_or_empty_run_fails(tmp_path: Path)
     for variables in [{"PASSED": "1", "MECHI_STRICT": "1", "MECHI_SKIPS": "/dev/null"}, {"PASSED": "0"}]:
         code, output = run(tmp_path, line, fakes, **variables)
         assert code != 0 and "quick tests    FAILED" in output, output
+
+
+def test_long_campaigns_run_by_name_and_keep_their_results(tmp_path: Path) -> None:
+    def long(*words: str, passed: str = "1") -> tuple[int, str]:
+        line = [TOP / "test", "--long", *words]
+        return run(tmp_path, line, {"cargo": CARGO.replace("test)", "*)")}, PASSED=passed, MECHI_LONG_OUT=f"{tmp_path}")
+
+    assert long("no-such-campaign")[0] == 2
+    assert long("mutants", "cluster-mut*")[0] == 0
+    assert long("failpoints", passed="0")[0] == 1
+    results = {row.split()[0]: row.split()[2] for row in long("--list")[1].splitlines()}
+    wanted = {"mutants": "passed", "cluster-mutants": "passed", "failpoints": "no-test-ran", "soak": "-"}
+    assert wanted.items() <= results.items(), results
