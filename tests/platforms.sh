@@ -20,11 +20,11 @@ if command -v micromamba >/dev/null; then
     rust-std-{x86_64-unknown-linux-gnu,aarch64-unknown-linux-gnu,aarch64-apple-darwin}"=$version"
   export PATH=$tools/rust/bin:$PATH
 else
-  rustup target add $target
+  rustup target add "$target"
 fi
 
 if [ "$1" = arm64 ]; then
-  deploy/release --target $target --out "$tmp" "${@:2}"
+  deploy/release --target "$target" --out "$tmp" "${@:2}"
   cd "$tmp"
   tar -xzf ./*.tar.gz --strip-components 1
   "$top/tests/serves.sh" qemu-aarch64
@@ -44,7 +44,7 @@ fi
 # only their symbols, and takes those that the crates with the bindings declare.
 for pair in CoreFoundation:core-foundation-sys Security:security-framework-sys; do
   name=${pair%:*}
-  manifest=$(cargo metadata --locked --format-version 1 --filter-platform $target |
+  manifest=$(cargo metadata --locked --format-version 1 --filter-platform "$target" |
     jq -r ".packages[] | select(.name == \"${pair#*:}\").manifest_path")
   symbols=$(grep -rhoP 'pub (fn|static) \K\w+' "${manifest%/*}/src" | sort -u | sed 's/^/_/' | paste -sd,)
   install -D -m 644 /dev/stdin "$tools/frameworks/$name.framework/$name.tbd" <<END
@@ -59,7 +59,7 @@ exports:
 END
 done
 PATH=$tools/zig/bin:$PATH RUSTFLAGS="${RUSTFLAGS:-} -L framework=$tools/frameworks" \
-  deploy/release --target $target --out "$tmp" "${@:2}"
+  deploy/release --target "$target" --out "$tmp" "${@:2}"
 tar -xzf "$tmp"/*.tar.gz --strip-components 1 -C "$tmp"
 for program in mechi mechictl mechi-control; do
   [ "$(od -An -N8 -tx4 "$tmp/$program")" = ' feedfacf 0100000c' ] # Mach-O for arm64
