@@ -1,5 +1,6 @@
 //! Runs a member: opens it, serves, stops it, and opens it again if needed. All threads have ended when it returns.
 
+mod auto_join;
 mod gauges;
 pub mod notify;
 mod repair;
@@ -95,6 +96,10 @@ async fn run_member(config: &Config, mut signals: Signals) -> Result<()> {
             () = signals.stop() => return Ok(()),
         }
     }
+    let config = &tokio::select! {
+        decided = auto_join::decide(config, &tls) => decided?,
+        () = signals.stop() => return Ok(()),
+    };
     let found = tokio::select! {
         found = Bootstrap::find(config, tls.peers.as_deref()) => found,
         () = signals.stop() => return Ok(()),
@@ -138,6 +143,7 @@ async fn run_member(config: &Config, mut signals: Signals) -> Result<()> {
     }
     // Before the guards: members that start at the same time must not take each other for stopped.
     let donor = crate::api::repair::router(run.current.clone()).merge(takeover::announce(config, &run.current));
+    let donor = donor.merge(auto_join::router(config, run.current.clone()));
     run.listeners.serve_peers(&run.shared, &join, &donor, run.current.peer_router());
     let tls = run.around.tls.clone();
     if is_founder {
@@ -159,6 +165,11 @@ async fn run_member(config: &Config, mut signals: Signals) -> Result<()> {
                 Removal::Replaced { .. } => "its data directory may hold writes that the new cluster lacks",
             };
             tracing::warn!("{why}: it has stopped, and {data}");
+            // A supervisor would restart the process at once, and undo the removal.
+            if config.auto_join && run.has_served && matches!(removal, Removal::Removed) && !run.signals.has_stop() {
+                tracing::warn!("this process waits for SIGTERM: with --auto-join, its next start joins again");
+                run.signals.stop().await;
+            }
             break;
         }
         // A signal may come while the member stops for another reason.

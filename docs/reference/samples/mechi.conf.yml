@@ -254,6 +254,9 @@ backup-retention: 168h0m0s
 # Bytes per second for changes, and as many for full copies and proofs.
 backup-rate: 32MiB
 
+# Without data, join the cluster of --initial-cluster, or found it once all its members are new; set it on all members.
+auto-join: false
+
 # Key of the CA in --peer-trusted-ca-file: this member then signs the certificates of machines that join.
 ca-key-file: ''
 

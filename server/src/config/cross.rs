@@ -47,6 +47,10 @@ pub fn config(flags: &Flags, findings: &mut Findings, check_tls: tls::Check) -> 
         read.open_peers(&listen_peer_urls);
     }
     let joins = flags.get("initial-cluster-state") == "existing";
+    let auto_join = read.boolean("auto-join");
+    if auto_join && !flags.get("discovery-srv").is_empty() {
+        read.refuse(&["auto-join"], "--auto-join needs the members in --initial-cluster, not --discovery-srv".into());
+    }
     let clients = Reach::Clients { insecure, may_have_users: joins || data_dir.join("member").exists() };
     let listen_client_urls = read.listeners("listen-client-urls", clients, client_tls.as_ref());
     let listen_client_http_urls = read.listeners("listen-client-http-urls", clients, client_tls.as_ref());
@@ -87,6 +91,7 @@ pub fn config(flags: &Flags, findings: &mut Findings, check_tls: tls::Check) -> 
         discovery: read.discovery(),
         requires_authentication,
         joins,
+        auto_join,
         forces_new_cluster: read.boolean("force-new-cluster"),
         assumed_lost: items(flags.get("assume-lost")),
         strict_changes: read.boolean("strict-reconfig-check"),

@@ -79,6 +79,8 @@ pub struct Config {
     pub discovery: Option<Discovery>,
     /// Whether a member without data is to join a cluster that runs (`--initial-cluster-state=existing`).
     pub joins: bool,
+    /// Whether a member without data has a running cluster add it, and this member adds others that ask.
+    pub auto_join: bool,
     /// Whether a member with data begins a new cluster alone.
     pub forces_new_cluster: bool,
     /// Names and ids of members that count as stopped if they do not answer.

@@ -1,6 +1,7 @@
 //! The start of a cluster: the members' ids, the check whether this member is new, and the first entries.
 
 pub(crate) mod advice;
+pub mod auto;
 mod claims;
 mod discovery;
 mod join;

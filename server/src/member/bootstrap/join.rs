@@ -99,7 +99,7 @@ impl Bootstrap {
 
 /// The newest list of members among the replies, and whether its cluster has a leader. A cluster that was replaced does not
 /// count, and one that lists this member goes before others.
-async fn newest<'a>(config: &Config, replies: &'a [Reply]) -> Option<(&'a ClusterInfo, bool)> {
+pub(super) async fn newest<'a>(config: &Config, replies: &'a [Reply]) -> Option<(&'a ClusterInfo, bool)> {
     let infos = || replies.iter().filter_map(Reply::info).filter(|info| info.cluster_id != 0);
     let mut current = Vec::new();
     for info in infos().filter(|info| !infos().any(|other| other.succeeds(info.cluster_id))) {

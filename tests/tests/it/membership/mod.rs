@@ -1,6 +1,7 @@
 //! Members are added, promoted, replaced and removed while clients write.
 
 mod accidents;
+mod auto_join;
 mod careless;
 mod quorum;
 mod recovery;

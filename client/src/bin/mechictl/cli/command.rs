@@ -26,6 +26,7 @@ pub(crate) enum Action {
     LeaseKeepAlive,
     MemberAdd,
     MemberReplace,
+    MemberShrink,
     MemberToken,
     MemberRemove,
     MemberUpdate,

@@ -353,6 +353,21 @@ $ mechictl --endpoints=https://10.0.0.1:2379 member replace db3
 ",
 );
 
+static MEMBER_SHRINK: Command =
+    Command::new("shrink", "shrink [options]", "Removes the members that a new list leaves out", Action::MemberShrink)
+        .long(
+            "
+Removes each member whose name is in --from and not in --to. It finds them by their peer URLs, and can be repeated.
+If --to has all names, it connects to no endpoint. Give it endpoints of the members that stay.
+
+$ mechictl member shrink --from=a=https://10.0.0.1:2380,b=https://10.0.0.2:2380 --to=a=https://10.0.0.1:2380
+",
+        )
+        .flags(&[
+            text("from", "", "the members so far, as in --initial-cluster"),
+            text("to", "", "the members that stay, in the same form"),
+        ]);
+
 static MEMBER_TOKEN: Command =
     Command::new("token", "token", "Creates a token with which `mechi join` adds one machine", Action::MemberToken)
         .flags(&[Flag::new(
@@ -372,7 +387,16 @@ static MECHICTL_MEMBER: Command = Command::group(
     "member",
     "member <subcommand>",
     "Lists, adds, removes and replaces members",
-    &[&MEMBER_ADD, &MEMBER_REMOVE, &MEMBER_REPLACE, &MEMBER_TOKEN, &MEMBER_UPDATE, &MEMBER_LIST, &MEMBER_PROMOTE],
+    &[
+        &MEMBER_ADD,
+        &MEMBER_REMOVE,
+        &MEMBER_REPLACE,
+        &MEMBER_SHRINK,
+        &MEMBER_TOKEN,
+        &MEMBER_UPDATE,
+        &MEMBER_LIST,
+        &MEMBER_PROMOTE,
+    ],
 );
 
 const RESTORE_FLAGS: &[Flag] = &[

@@ -100,6 +100,48 @@ pub(super) async fn replace(call: &mut Call) -> Result<(), Exit> {
     Ok(())
 }
 
+/// Removes the members that `--from` names and `--to` does not.
+pub(super) async fn shrink(call: &mut Call) -> Result<(), Exit> {
+    if !call.args().is_empty() {
+        return Err(bad_args("member shrink takes no arguments, only --from and --to"));
+    }
+    let (mut leaving, staying) = (named_urls(call, "from")?, named_urls(call, "to")?);
+    leaving.retain(|(name, url)| staying.iter().all(|(other_name, other_url)| other_name != name && other_url != url));
+    if leaving.is_empty() {
+        return Ok(());
+    }
+    let session = Session::open(call).await?;
+    let mut members = session.done(session.client.member_list(true)).await?.members;
+    members.retain(|member| leaving.iter().any(|(_, url)| member.peer_ur_ls.contains(url)));
+    // The cluster may refuse to remove a running member until a stopped one is gone.
+    while !members.is_empty() {
+        let (count, mut refusal) = (members.len(), None);
+        for member in std::mem::take(&mut members) {
+            match session.done(session.client.member_remove(member.id)).await {
+                Ok(response) => session.print(&Reply::MemberRemove(member.id, response))?,
+                Err(error) => {
+                    refusal = Some(error);
+                    members.push(member);
+                }
+            }
+        }
+        if let Some(refusal) = refusal.filter(|_| members.len() == count) {
+            return Err(refusal);
+        }
+    }
+    Ok(())
+}
+
+/// The names and peer URLs in a flag that has the form of `--initial-cluster`.
+fn named_urls(call: &Call, flag: &str) -> Result<Vec<(String, String)>, Exit> {
+    let pair = |item: &str| item.split_once('=').map(|(name, url)| (name.trim().to_owned(), url.trim().to_owned()));
+    let pairs = mechi_text::list(call.flags.text(flag)).map(pair).collect::<Option<Vec<_>>>();
+    let pairs = pairs.filter(|pairs| !pairs.is_empty());
+    let pairs = pairs.ok_or_else(|| bad_args(format!("--{flag} must name members as NAME=URL,NAME=URL")))?;
+    check_urls(&pairs.iter().map(|(_, url)| url.clone()).collect::<Vec<_>>())?;
+    Ok(pairs)
+}
+
 /// Prints a join token. The advice goes to standard error, so that a script gets the token alone.
 pub(super) async fn token(call: &mut Call) -> Result<(), Exit> {
     if !call.args().is_empty() {

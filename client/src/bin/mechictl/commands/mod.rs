@@ -60,6 +60,7 @@ pub(crate) async fn run(action: Action, call: &mut Call) -> Result<(), Exit> {
         Action::LeaseKeepAlive => lease::keep_alive(call).await,
         Action::MemberAdd => member::add(call).await,
         Action::MemberReplace => member::replace(call).await,
+        Action::MemberShrink => member::shrink(call).await,
         Action::MemberToken => member::token(call).await,
         Action::MemberRemove => member::remove(call).await,
         Action::MemberUpdate => member::update(call).await,

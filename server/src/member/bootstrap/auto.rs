@@ -1,0 +1,189 @@
+//! `--auto-join`: a member without data founds its cluster, or has a running one add it.
+//!
+//! It founds the cluster only if every member of `--initial-cluster` is about to found the same one. A majority is not
+//! enough: the member that does not respond may hold the only copy of the data.
+
+use super::notes::Note;
+use super::{Bootstrap, COMPLAIN_INTERVAL, join, texts};
+use crate::config::Config;
+use crate::config::urls::Url;
+use crate::limits::JOIN_TIMEOUT;
+use crate::member::ask;
+use crate::member::handle::MemberHandle;
+use crate::member::survey::{self, Found, Reply};
+use crate::peer::Transport;
+use crate::storage::disk::RealDisk;
+use crate::storage::recovery;
+use crate::tls::Tls;
+use anyhow::{Context, Result, bail, ensure};
+use mechi_core::auth::Caller;
+use mechi_core::disk::Disk;
+use mechi_core::types::MemberId;
+use mechi_proto::mechipb::command::Request;
+use std::io::ErrorKind;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout};
+
+/// The path on a peer URL that adds a member. The request is the list of its peer URLs, in JSON.
+pub const ENROLL_PATH: &str = "/mechi/enroll";
+
+/// The path on a peer URL at which a waiting member names the id of the cluster that it would found.
+pub const FOUNDING_PATH: &str = "/mechi/founding";
+
+/// The name of a removed member's folder while it is being deleted.
+const DISCARDED: &str = "discarded";
+
+/// Time between two surveys of the other members.
+const SURVEY_INTERVAL: Duration = Duration::from_millis(250);
+
+/// A member whose data directory is empty, or is that of a removed member.
+#[derive(Debug)]
+pub struct Newcomer<'a> {
+    config: &'a Config,
+    planned: Bootstrap,
+    /// The cluster that has removed the directory's member.
+    removed_from: Option<u64>,
+}
+
+impl<'a> Newcomer<'a> {
+    /// Returns `None` without `--auto-join`, and for a directory that the usual start opens, repairs or refuses.
+    ///
+    /// - Errors: `--initial-cluster` is invalid, or the directory cannot be read.
+    pub fn find(config: &'a Config) -> Result<Option<Self>> {
+        if !config.auto_join {
+            return Ok(None);
+        }
+        let removed_from = match recovery::owner(&config.data_dir) {
+            Ok(None) => None,
+            // Two folders cannot be discarded in one step.
+            Ok(Some(old)) if config.wal_dir.is_none() && Note::Removed.is_in(&config.data_dir)? => Some(old.cluster_id),
+            Ok(Some(_)) | Err(_) => return Ok(None),
+        };
+        Ok(Some(Self { config, planned: Bootstrap::from_flags(config)?, removed_from }))
+    }
+
+    /// The id of the cluster that this member would found; `None` if it only joins.
+    pub fn founds(&self) -> Option<u64> {
+        (!self.config.joins && self.removed_from.is_none()).then_some(self.planned.identity.cluster_id)
+    }
+
+    /// Waits until a cluster expects this member, or all members agree to found one. Returns the configuration with
+    /// which the member then starts.
+    ///
+    /// - Shape: [`Newcomer::founds`] must be served at [`FOUNDING_PATH`] meanwhile.
+    /// - Errors: a removed member's directory cannot be deleted.
+    pub async fn wait(&self, tls: Option<&Tls>) -> Result<Config> {
+        let (config, mut complained) = (self.config, Instant::now());
+        let transport = Transport::brief(config, tls);
+        self.delete_discarded()?;
+        if self.planned.others().next().is_none() {
+            return Ok(config.clone());
+        }
+        loop {
+            let others = self.planned.others().map(|other| (other, survey::listed_urls(other)));
+            let replies = survey::survey(others, config, tls).await;
+            let cluster = join::newest(config, &replies).await.map(|(info, _)| info.cluster_id);
+            let leads = |reply: &&Reply| reply.info().is_some_and(|it| it.has_leader && Some(it.cluster_id) == cluster);
+            let mut obstacles = Vec::new();
+            for reply in replies.iter().filter(leads) {
+                // The usual start refuses the directory, which may hold writes that this cluster lacks.
+                if self.removed_from.is_some_and(|old| Some(old) != cluster) {
+                    return Ok(config.clone());
+                }
+                match self.enroll(&reply.url, transport).await {
+                    Ok(()) => return self.discard().map(|()| Config { joins: true, ..config.clone() }),
+                    Err(error) => obstacles.push(format!("{}: {error:#}", reply.url)),
+                }
+            }
+            if obstacles.is_empty() {
+                for reply in &replies {
+                    if !self.founds_with(reply, transport).await {
+                        obstacles.push(reply.to_string());
+                    }
+                }
+                if obstacles.is_empty() && self.founds().is_some() {
+                    return Ok(config.clone());
+                }
+            }
+            if complained.elapsed() >= COMPLAIN_INTERVAL {
+                complained = Instant::now();
+                let waits_for = "a cluster with a quorum to add this member, or all members of --initial-cluster to be \
+                                 without data and to have the same flags. After the loss of a majority, see `mechi \
+                                 recover --help`";
+                tracing::warn!(waits_for, replies = obstacles.join("; "), "clients are not served yet");
+            }
+            sleep(SURVEY_INTERVAL).await;
+        }
+    }
+
+    /// Whether the member that has replied is about to found the same cluster as this one, or has begun to.
+    async fn founds_with(&self, reply: &Reply, transport: Transport<'_>) -> bool {
+        let other = match &reply.found {
+            Found::Blank => ask::json(&reply.url, transport, FOUNDING_PATH).await,
+            Found::Member(info) if info.members.is_empty() => Some(info.cluster_id),
+            _ => None,
+        };
+        other.is_some() && other == self.founds()
+    }
+
+    async fn enroll(&self, url: &Url, transport: Transport<'_>) -> Result<()> {
+        let request = serde_json::to_string(&texts(&self.config.advertise_peer_urls))?;
+        let exchange = async { ask::exchange(transport.dial(url, b"http/1.1").await?, ENROLL_PATH, &request).await };
+        match timeout(JOIN_TIMEOUT, exchange)
+            .await
+            .with_context(|| format!("no response within {JOIN_TIMEOUT:?}"))??
+        {
+            (200, _) => Ok(()),
+            (404, _) => bail!("that member runs without --auto-join"),
+            (_, reason) => bail!("{}", String::from_utf8_lossy(&reason)),
+        }
+    }
+
+    /// Deletes a removed member's data. The rename makes that atomic: no crash leaves a part of a member.
+    fn discard(&self) -> Result<()> {
+        if self.removed_from.is_none() {
+            return Ok(());
+        }
+        let folder = &self.config.data_dir;
+        let disk = RealDisk::new(folder);
+        let _lock = disk.lock(recovery::LOCK)?;
+        std::fs::rename(folder.join("member"), folder.join(DISCARDED))
+            .and_then(|()| disk.sync_dir(""))
+            .with_context(|| format!("rename member/ in {}", folder.display()))?;
+        tracing::warn!("this member was removed, and its cluster has added it again: its former data is deleted");
+        self.delete_discarded()
+    }
+
+    fn delete_discarded(&self) -> Result<()> {
+        let folder = self.config.data_dir.join(DISCARDED);
+        match std::fs::remove_dir_all(&folder) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+            removed => removed.with_context(|| format!("delete {}", folder.display())),
+        }
+    }
+}
+
+impl MemberHandle {
+    /// Makes the cluster expect a member without data at `peer_urls`. A member that has taken part there is replaced,
+    /// since it has forgotten its votes. A repeated call changes nothing.
+    ///
+    /// - Errors: that member still responds; those of a removal and of an addition.
+    pub async fn enroll(&self, peer_urls: Vec<String>) -> Result<()> {
+        let add = self.new_member(peer_urls.clone(), false)?;
+        let urls: Vec<Url> = peer_urls.iter().filter_map(|url| Url::parse(url).ok()).collect();
+        self.linearize().await?;
+        let (info, peer_urls) = (self.cluster_info(), peer_urls.join(","));
+        if let Some(old) = info.member_at(&urls).await {
+            if !old.has_taken_part() {
+                return Ok(());
+            }
+            let responds = timeout(self.0.election_timeout, self.0.peers.responds(MemberId(old.id)));
+            ensure!(old.id != info.member_id && responds.await.is_err(), "member {:x} runs at {peer_urls}", old.id);
+            self.remove_member(&Caller::Member, old.id).await?;
+            tracing::warn!(member = format!("{:x}", old.id), peer_urls, "removed a member that has lost its data");
+        }
+        self.propose(&Caller::Member, Request::MemberAdd(add)).await?;
+        tracing::info!(peer_urls, "added a member with --auto-join");
+        Ok(())
+    }
+}
