@@ -3,10 +3,13 @@
 Nothing outside them changes, apart from cgroups below the test's own. A machine ends with the test's process.
 """
 
+import hashlib
+import io
 import json
 import os
 import shlex
 import subprocess
+import tarfile
 import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -63,6 +66,26 @@ def remove_cgroup(path: Path) -> bool:
 def in_cgroups(cgroups: list[Path], line: str) -> list[str]:
     moves = "".join(f"echo $$ >{shlex.quote(str(cgroup))}/cgroup.procs; " for cgroup in cgroups)
     return ["sh", "-ec", f'{moves}exec {line} "$@"', "sh"]
+
+
+def image_archive(path: Path, name: str, files: dict[str, bytes], settings: dict[str, Any]) -> None:
+    """Writes an image as `docker save` does."""
+
+    def pack(files: dict[str, bytes]) -> bytes:
+        packed = io.BytesIO()
+        with tarfile.open(fileobj=packed, mode="w") as archive:
+            for file, content in files.items():
+                entry = tarfile.TarInfo(file)
+                entry.size, entry.mode = len(content), 0o755
+                archive.addfile(entry, io.BytesIO(content))
+        return packed.getvalue()
+
+    layer = pack(files)
+    layers = {"type": "layers", "diff_ids": [f"sha256:{hashlib.sha256(layer).hexdigest()}"]}
+    config = {"os": "linux", "architecture": "amd64", "config": settings, "rootfs": layers}
+    manifest = [{"Config": "config.json", "RepoTags": [name], "Layers": ["layer.tar"]}]
+    texts = {"manifest.json": json.dumps(manifest).encode(), "config.json": json.dumps(config).encode()}
+    path.write_bytes(pack(texts | {"layer.tar": layer}))
 
 
 class Machine:

@@ -1,14 +1,11 @@
 """Real pods on one and on two machines. It needs root and minutes, so pytest.ini leaves it to tests/long.sh."""
 
-import hashlib
-import io
 import json
 import re
-import tarfile
 from pathlib import Path
 
 import pytest
-from machines import BUSYBOX, CERTIFICATE, Machine, machines, needs_machines
+from machines import BUSYBOX, CERTIFICATE, Machine, image_archive, machines, needs_machines
 
 from conftest import ORACLES, eventually
 
@@ -82,26 +79,6 @@ def test_one_real_node_passes_the_18_checks(tmp_path):
         assert one.state() == before
 
 
-def image_archive(path: Path, name: str) -> None:
-    """An image as `docker save` writes it, whose command prints `loaded`."""
-
-    def pack(files: dict[str, bytes]) -> bytes:
-        packed = io.BytesIO()
-        with tarfile.open(fileobj=packed, mode="w") as archive:
-            for file, content in files.items():
-                entry = tarfile.TarInfo(file)
-                entry.size, entry.mode = len(content), 0o755
-                archive.addfile(entry, io.BytesIO(content))
-        return packed.getvalue()
-
-    layer = pack({"echo": (ORACLES / "container-runtime/bin/busybox").read_bytes()})
-    layers = {"type": "layers", "diff_ids": [f"sha256:{hashlib.sha256(layer).hexdigest()}"]}
-    config = {"os": "linux", "architecture": "amd64", "config": {"Cmd": ["/echo", "loaded"]}, "rootfs": layers}
-    manifest = [{"Config": "config.json", "RepoTags": [name], "Layers": ["layer.tar"]}]
-    texts = {"manifest.json": json.dumps(manifest).encode(), "config.json": json.dumps(config).encode()}
-    path.write_bytes(pack(texts | {"layer.tar": layer}))
-
-
 def test_pods_have_names_the_api_host_ports_and_loaded_images_also_where_docker_drops_packets(tmp_path):
     with machines(tmp_path, "one", "other") as [one, other]:
         one.run("iptables --policy FORWARD DROP")
@@ -131,7 +108,8 @@ def test_pods_have_names_the_api_host_ports_and_loaded_images_also_where_docker_
         for closed in [f"{one.address}:10250", "10.244.0.1:10250", "10.244.0.1:10443", f"{server}:8080", service]:
             assert other.attempt(f"curl --connect-timeout 1 {closed}")[0] in (7, 28), closed
         assert one.run("curl -sk https://10.244.0.1:10250/pods") == "Unauthorized"
-        image_archive(one.folder / "app.tar", "app:1")
+        echo = {"echo": (ORACLES / "container-runtime/bin/busybox").read_bytes()}
+        image_archive(one.folder / "app.tar", "app:1", echo, {"Cmd": ["/echo", "loaded"]})
         assert "docker.io/library/app:1\n" in one.run("mechi-control node load app.tar")
         one.run("kubectl run app --image app:1 --restart Never")
         prints(one, "kubectl logs app", "loaded")
