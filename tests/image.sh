@@ -35,8 +35,7 @@ inside() { # inside CONTAINER [OPTION...] -- COMMAND...
 }
 outside() { archive/mechictl --command-timeout=60s --dial-timeout=60s "$@"; }
 
-read -r image arguments < <(sed -n '/^docker run .*--publish/,/[^\\]$/s/\\$//p; /^ *mechi:.*[^\\]$/p' \
-  "$top/docs/start/containers.md" | xargs | grep -oE 'mechi:[0-9].*')
+read -r image arguments < <(grep -A1 '^docker run ' "$top/docs/start/containers.md" | tail -n 1)
 buildah from --pull-never --name single "$image"
 # shellcheck disable=SC2086 # The arguments are words.
 inside single -- $arguments --log-level=error &
