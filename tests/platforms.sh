@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # On x86-64: cross-compiles the programs for `arm64` and runs them under QEMU, or for `macos`, where they cannot run.
-# Further arguments go to deploy/release. arm64 needs Debian's qemu-user, gcc-aarch64-linux-gnu and libc6-dev-arm64-cross.
+# Further arguments go to deploy/release.
+# arm64 needs Debian's qemu-user, gcc-aarch64-linux-gnu and libc6-dev-arm64-cross.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 source tests/env.sh

@@ -8,6 +8,7 @@ import subprocess
 from pathlib import Path
 
 import requests
+
 from conftest import PROGRAMS, TOP, WAIT_SECONDS, running
 
 
