@@ -11,7 +11,7 @@ use crate::feature;
 use crate::feature::{auth_request, cluster_request};
 use crate::limits::{AUTH_NAME_BYTES_MAX, REQUEST_BYTES_MAX, TXN_DEPTH_MAX, TXN_OPS_MAX};
 use crate::outcome::{Error, Fatal};
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{BufMut, Bytes};
 use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mechipb::{Batch, Command, command::Request};
 use pb::range_request::{SortOrder, SortTarget};
@@ -32,11 +32,11 @@ pub const LEASE_BYTES: u64 = 64;
 
 /// Encodes a batch as the data of one entry: the version byte, then the `mechipb.Batch`.
 pub fn encode(batch: &Batch) -> Bytes {
-    let mut data = BytesMut::with_capacity(1 + batch.encoded_len());
+    let mut data = Vec::with_capacity(1 + batch.encoded_len());
     let needs_level = |command: &Command| command.request.as_ref().is_some_and(|request| feature::needed(request) > 0);
     data.put_u8(if batch.commands.iter().any(needs_level) { ENTRY_VERSION_LEVELS } else { ENTRY_VERSION });
-    batch.encode(&mut data).expect("BytesMut grows as needed");
-    data.freeze()
+    batch.encode_raw(&mut data);
+    data.into()
 }
 
 /// Decodes an entry's data; the batch's keys and values are slices of `data`.

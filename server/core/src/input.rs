@@ -24,6 +24,8 @@ pub enum Input {
     },
     /// The process stood still for a while, as after SIGSTOP or a suspended machine. Comes before the next tick.
     Paused,
+    /// The time of [`crate::member::Member::deadline`] has come. Any other input at that time does the same.
+    Deadline,
     /// A client's command; its `id` is the server's, unique in this boot, below 2^63.
     Propose(Command),
     /// Another member asks this leader to append its batch.

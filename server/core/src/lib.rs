@@ -36,6 +36,7 @@ pub mod recovery;
 pub mod repair;
 pub mod watch;
 pub mod lessor;
+mod pace;
 pub mod replica;
 mod agree;
 pub mod member;

@@ -269,6 +269,13 @@ pub const GATHER_BYTES_MAX: usize = 256 << 10;
 /// After an entry of this many commands, a leader gathers until that entry is committed.
 pub const BUSY_ENTRY_COMMANDS: usize = 16;
 
+/// How long a leader with followers delays an entry or a commit notice at most. Its clock counts whole milliseconds, so
+/// a delay may end up to 1 ms earlier.
+pub const LINGER_MS: u64 = 2;
+
+/// With fewer concurrent commands than this, a leader delays no entry.
+pub const LINGER_COMMANDS_MIN: usize = 4;
+
 /// Trimmed segments that stay open for another thread to close. The log's thread frees any others itself.
 pub const WAL_TRIMMED_FILES_MAX: usize = 32;
 

@@ -10,6 +10,7 @@ use crate::entry::LogTail;
 use crate::input::{Ticket, Token};
 use crate::limits::{BUSY_ENTRY_COMMANDS, GATHER_BYTES_MAX, REQUEST_TIMEOUT_MS};
 use crate::outcome::Fatal;
+use crate::pace::Pace;
 use crate::propose::{Leader, Proposals};
 use crate::raft::Node;
 use crate::raft::ReplicaConfig;
@@ -26,6 +27,7 @@ pub struct Replica {
     wall_ms: i64,
     /// This leader's newest entry has at least [`BUSY_ENTRY_COMMANDS`] commands. Each tick resets it.
     is_busy: bool,
+    pace: Pace,
 }
 
 impl Replica {
@@ -38,14 +40,21 @@ impl Replica {
         }
         let timeout_ms = REQUEST_TIMEOUT_MS + 2 * config.tick_ms * config.election_ticks as u64;
         let proposals = Proposals::new(config.member, config.boot, timeout_ms);
+        let pace = Pace::new(config.linger_ms);
         let node = Node::new(config, tail, applied)?;
-        Ok(Self { node, proposals, role: Role::default(), wall_ms: 0, is_busy: false })
+        Ok(Self { node, proposals, role: Role::default(), wall_ms: 0, is_busy: false, pace })
+    }
+
+    /// Takes the time of the next call, which is finer than that of ticks.
+    pub fn set_time(&mut self, now: MonoMillis) {
+        self.pace.set_time(now);
     }
 
     /// Lets raft's timers and the deadlines of requests follow the clock.
     pub fn tick(&mut self, now: MonoMillis, wall_ms: i64) {
         self.wall_ms = wall_ms;
         self.is_busy = false;
+        self.set_time(now);
         self.node.tick(now);
         self.proposals.tick(now, wall_ms, self.leader());
     }
@@ -90,8 +99,7 @@ impl Replica {
 
     /// The writes up to `ticket` are durable.
     pub fn persisted(&mut self, ticket: Ticket) {
-        self.expect_entry();
-        self.node.persisted(ticket);
+        self.may_commit(|node| node.persisted(ticket));
     }
 
     /// All entries up to `index` are applied; `conf_changes` are the membership changes among them that took effect.
@@ -101,8 +109,7 @@ impl Replica {
 
     /// Takes in a raft message from another member.
     pub fn peer(&mut self, message: &Bytes) {
-        self.expect_entry();
-        self.node.step(message);
+        self.may_commit(|node| node.step(message));
     }
 
     /// A message to `member` was lost.
@@ -139,6 +146,9 @@ impl Replica {
     /// something is left; then settle again.
     pub fn settle(&mut self, effects: &mut Vec<Effect>) -> bool {
         self.hand_on(effects);
+        if self.pace.take_due_notice(self.proposals.waiting_commands()) {
+            self.node.tell_commit();
+        }
         self.proposals.settle(effects);
         self.node.settle_reads(effects);
         let committed = self.node.settle(effects);
@@ -150,13 +160,37 @@ impl Replica {
         }
         let leader = self.leader();
         self.proposals.lead(leader);
-        self.proposals.is_unsettled(leader, self.gathers()) || self.node.is_unsettled()
+        self.proposals.is_unsettled(leader, self.gathers() || self.lingers()) || self.node.is_unsettled()
     }
 
-    /// Tells raft whether an entry follows soon: then it carries the new commit index, which saves a message.
-    fn expect_entry(&mut self) {
-        let near = self.node.takes_proposals() && self.proposals.waiting_bytes() > 0;
-        self.node.carry_commit(near);
+    /// Runs a step that may commit entries. If an entry follows soon, it carries the new commit index.
+    fn may_commit(&mut self, step: impl FnOnce(&mut Node)) {
+        let (waiting, (before, _)) = (self.proposals.waiting_commands(), self.node.indexes());
+        self.pace.observe(waiting, self.node.has_uncommitted());
+        let carries = self.is_pacing() && self.pace.carries_commit(waiting);
+        self.node.carry_commit(carries);
+        step(&mut self.node);
+        let (committed, _) = self.node.indexes();
+        if committed > before {
+            self.pace.committed(committed, !carries);
+        }
+    }
+
+    /// Whether this member appends entries that other members receive.
+    fn is_pacing(&self) -> bool {
+        self.node.takes_proposals() && self.configuration().voters.len() + self.configuration().learners.len() > 1
+    }
+
+    /// Whether a leader waits for commands that it expects.
+    fn lingers(&self) -> bool {
+        self.is_pacing()
+            && self.pace.lingers(self.proposals.waiting_commands())
+            && self.proposals.waiting_bytes() < GATHER_BYTES_MAX
+    }
+
+    /// When the delay of an entry or of a commit notice ends; then settle again.
+    pub fn deadline(&self) -> Option<MonoMillis> {
+        self.pace.deadline(self.proposals.waiting_commands()).filter(|_| self.is_pacing() && !self.gathers())
     }
 
     /// Whether a leader gathers commands: while its log is being written, new ones cannot be durable before the next
@@ -202,16 +236,21 @@ impl Replica {
     fn hand_on(&mut self, effects: &mut Vec<Effect>) {
         let leader = self.leader();
         self.proposals.lead(leader);
+        let waiting = self.proposals.waiting_commands();
+        self.pace.observe(waiting, self.node.has_uncommitted());
         match leader {
-            Leader::Own(_) if self.gathers() => {}
+            Leader::Own(_) if self.gathers() || self.lingers() => {}
             Leader::Own(term) => {
-                self.is_busy = self.proposals.waiting_commands() >= BUSY_ENTRY_COMMANDS;
+                self.is_busy = waiting >= BUSY_ENTRY_COMMANDS;
                 let mut taken = self.proposals.for_log(term);
                 let data = std::mem::take(&mut taken.data);
                 data.iter().for_each(|batch| self.node.note_sent(batch));
                 match () {
                     () if data.is_empty() => {}
-                    () if self.node.propose(data) => self.proposals.appended(&taken, term),
+                    () if self.node.propose(data) => {
+                        self.proposals.appended(&taken, term);
+                        self.pace.appended(waiting, taken.has_forwarded(), self.node.indexes().1);
+                    }
                     () => self.proposals.refused(&taken, term),
                 }
             }

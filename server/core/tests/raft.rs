@@ -5,7 +5,7 @@ mod raft_net;
 
 use goldenscript::{Command, Context, Runner};
 use mechi_core::conf::Step;
-use mechi_core::limits::GATHER_BYTES_MAX;
+use mechi_core::limits::{GATHER_BYTES_MAX, LINGER_MS};
 use mechi_core::types::MemberId;
 use raft_net::Net;
 use std::error::Error;
@@ -309,4 +309,49 @@ fn a_killed_leader_is_replaced_by_one_election_at_once() {
             assert!(waited < 50, "{members} members, seed {seed}: no leader for {waited} ms");
         }
     }
+}
+
+/// Three lingering members, with their leader and one follower. Time passes only in [`Net::wait`].
+fn lingering() -> (Net, u64, u64) {
+    let mut net = Net::lingering(3, 1, LINGER_MS);
+    for _ in 0..60 {
+        net.tick(1, None);
+        net.run();
+    }
+    let led = net.take_text();
+    let leader = led.lines().rev().find_map(|line| line.split_once(": role Leader")).expect("a member leads").0;
+    let leader: u64 = leader.parse().expect("a member's id");
+    // Away from the next heartbeat, which also tells the commit index.
+    net.wait(10);
+    (net, leader, leader % 3 + 1)
+}
+
+/// Proposes puts at a member, and returns how many entries the member `seen_by` then applies without any time passing.
+fn applies(net: &mut Net, at: u64, puts: usize, seen_by: u64) -> u64 {
+    let before = net.members[&seen_by].applied;
+    (0..puts).for_each(|_| _ = net.put(at, 1));
+    net.run();
+    net.members[&seen_by].applied - before
+}
+
+#[test]
+fn a_single_client_never_waits_and_followers_learn_its_last_commit_within_the_linger_time() {
+    let (mut net, leader, follower) = lingering();
+    assert_eq!(applies(&mut net, leader, 1, follower), 1, "the commit of a write after a pause is told at once");
+    assert!((0..5).all(|_| applies(&mut net, leader, 1, leader) == 1));
+    assert_eq!(net.members[&follower].applied + 1, net.members[&leader].applied, "each entry carried a commit");
+    net.wait(LINGER_MS);
+    assert_eq!(net.members[&follower].applied, net.members[&leader].applied);
+    assert!((0..5).all(|_| applies(&mut net, follower, 1, follower) == 1));
+}
+
+#[test]
+fn a_leader_lingers_for_its_many_clients_until_most_are_back_or_the_time_is_over() {
+    let (mut net, leader, follower) = lingering();
+    assert_eq!(applies(&mut net, leader, 16, leader), 1);
+    assert_eq!(applies(&mut net, leader, 6, leader), 0);
+    assert_eq!(applies(&mut net, follower, 6, follower), 2, "the leader's batch, and the forwarded one");
+    assert_eq!(applies(&mut net, leader, 1, leader), 0);
+    net.wait(LINGER_MS);
+    assert_eq!(applies(&mut net, leader, 0, leader), 1);
 }

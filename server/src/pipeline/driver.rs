@@ -130,9 +130,13 @@ impl Worker<Event> for Running {
             let wall_ms = i64::try_from(wall.as_millis()).unwrap_or(i64::MAX);
             self.feed(Input::Tick { wall_ms });
         }
+        if self.deadline().is_some_and(|deadline| Instant::now() >= deadline) {
+            self.feed(Input::Deadline);
+        }
         self.settle();
         let member = &self.driver.member;
-        Next::Until(self.next_tick, Kinds::NONE.with_if(member.gathers(), COMMANDS).with_if(member.reads_wait(), READS))
+        let until = self.deadline().map_or(self.next_tick, |deadline| deadline.min(self.next_tick));
+        Next::Until(until, Kinds::NONE.with_if(member.gathers(), COMMANDS).with_if(member.reads_wait(), READS))
     }
 
     /// The driver only computes.
@@ -142,6 +146,10 @@ impl Worker<Event> for Running {
 }
 
 impl Running {
+    fn deadline(&self) -> Option<Instant> {
+        self.driver.member.deadline().map(|deadline| self.started + Duration::from_millis(deadline.0))
+    }
+
     fn feed(&mut self, input: Input) {
         let now = u64::try_from(self.started.elapsed().as_millis());
         let now = MonoMillis(now.expect("a process does not run for 500 M years"));

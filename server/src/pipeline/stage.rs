@@ -84,6 +84,8 @@ struct State<T> {
     next: Next,
     /// The next turn belongs to the thread.
     is_woken: bool,
+    /// When the waiting thread wakes by itself.
+    alarm: Option<Instant>,
 }
 
 impl<T> State<T> {
@@ -101,7 +103,14 @@ impl<T> Clone for Stage<T> {
 impl<T: Send + 'static> Stage<T> {
     /// Makes the queue. Messages wait in it until [`Stage::spawn`].
     pub fn new(name: &'static str) -> Self {
-        let state = State { messages: Vec::new(), spare: Vec::new(), worker: None, next: Next::Now, is_woken: true };
+        let state = State {
+            messages: Vec::new(),
+            spare: Vec::new(),
+            worker: None,
+            next: Next::Now,
+            is_woken: true,
+            alarm: None,
+        };
         Self(Arc::new(Shared { name, state: Mutex::new(state), wake: Condvar::new() }))
     }
 
@@ -158,7 +167,11 @@ impl<T: Send + 'static> Stage<T> {
             Some(_) => state.is_woken = true,
             None => return,
         }
-        if state.is_woken || state.next == Next::Never {
+        let needs_alarm = match state.next {
+            Next::Until(deadline, _) => state.alarm.is_none_or(|alarm| deadline < alarm),
+            _ => false,
+        };
+        if state.is_woken || state.next == Next::Never || needs_alarm {
             drop(state);
             self.0.wake.notify_one();
         }
@@ -172,9 +185,14 @@ impl<T: Send + 'static> Stage<T> {
                 self.turn(&mut state);
                 state.is_woken |= state.has_work();
             } else if let (Next::Until(deadline, _), false) = (state.next, state.is_woken) {
-                let is_due = self.0.wake.wait_until(&mut state, deadline).timed_out();
-                state.is_woken |= is_due;
+                // A turn on another thread may move the deadline meanwhile.
+                state.is_woken = Instant::now() >= deadline;
+                if !state.is_woken {
+                    state.alarm = Some(deadline);
+                    self.0.wake.wait_until(&mut state, deadline);
+                }
             } else {
+                state.alarm = None;
                 self.0.wake.wait(&mut state);
             }
         }
@@ -241,6 +259,32 @@ mod tests {
         thread.join().unwrap();
         assert_eq!(threads.len(), 2);
         assert_eq!(stage.offer(0, Kinds::NONE, 10), Err(Refused::Closed));
+    }
+
+    #[test]
+    fn an_earlier_deadline_from_an_inline_turn_reaches_the_sleeping_thread() {
+        use std::time::Duration;
+        /// Wants a turn soon after each message, and reports the turns without one.
+        struct Timer(std::sync::mpsc::Sender<()>);
+        impl Worker<()> for Timer {
+            fn turn(&mut self, messages: &mut Vec<()>) -> Next {
+                let millis = if messages.pop().is_some() { 1 } else { self.0.send(()).map_or(0, |()| 3_600_000) };
+                Next::Until(Instant::now() + Duration::from_millis(millis), Kinds::NONE)
+            }
+
+            fn is_brief(&self, _: &[()]) -> bool {
+                true
+            }
+        }
+        let (stage, (turned, turns)) = (Stage::new("stage"), std::sync::mpsc::channel());
+        stage.spawn(Timer(turned)).unwrap();
+        turns.recv().unwrap();
+        while stage.0.state.lock().alarm.is_none() {
+            std::thread::yield_now();
+        }
+        assert!(stage.offer((), Kinds::NONE, 1).unwrap());
+        stage.run_inline();
+        turns.recv_timeout(Duration::from_secs(60)).unwrap();
     }
 
     #[test]

@@ -303,6 +303,11 @@ pub const TABLE: &[Mutant] = &[
         ],
     ),
     by_simulator(
+        "lingers_without_end",
+        "a leader waits for the commands that it expects, however long that takes",
+        &[instead("pace.rs", "self.now < self.end(self.appended_at)", "true")],
+    ),
+    by_simulator(
         "keep_alive_without_round",
         "a keep-alive is answered by a member that only believes to lead",
         &[instead(

@@ -40,7 +40,8 @@ pub enum Unfit {
 }
 
 /// Checks a batch that `from` forwarded. Every member of this version can apply a batch that passes.
-pub fn check_foreign(data: &Bytes, from: MemberId) -> Result<(), Unfit> {
+/// Returns the number of its commands.
+pub fn check_foreign(data: &Bytes, from: MemberId) -> Result<usize, Unfit> {
     let id = peek(data).ok_or(Unfit::Nameless)?;
     let BatchId { member, boot, number } = id;
     if member != from.0 {
@@ -66,7 +67,7 @@ pub fn check_foreign(data: &Bytes, from: MemberId) -> Result<(), Unfit> {
         let request = command.request.as_ref().ok_or(Unfit::UnknownCommand { id })?;
         check(request, &ANY_FLAGS).map_err(|why| Unfit::Refused { id, why })?;
     }
-    Ok(())
+    Ok(commands)
 }
 
 #[cfg(test)]
@@ -88,7 +89,7 @@ mod tests {
     }
 
     fn why(data: Vec<u8>) -> String {
-        check_foreign(&data.into(), AUTHOR).map_or_else(|unfit| unfit.to_string(), |()| "fit".to_owned())
+        check_foreign(&data.into(), AUTHOR).map_or_else(|unfit| unfit.to_string(), |_| "fit".to_owned())
     }
 
     #[test]

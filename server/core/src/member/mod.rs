@@ -122,7 +122,9 @@ impl Member {
     pub fn feed(&mut self, now: MonoMillis, input: Input) {
         self.now = self.now.max(now);
         self.fed = true;
+        self.replica.set_time(self.now);
         match input {
+            Input::Deadline => {}
             Input::Tick { wall_ms } => self.tick(wall_ms),
             Input::Paused => self.lessor.paused(self.now),
             Input::Propose(command) if self.backlog.is_full() => {
@@ -208,6 +210,11 @@ impl Member {
     /// Whether another command would only wait for the current fsync.
     pub fn gathers(&self) -> bool {
         self.replica.gathers()
+    }
+
+    /// When the member wants [`Input::Deadline`], to end a delay before the next tick.
+    pub fn deadline(&self) -> Option<MonoMillis> {
+        self.replica.deadline()
     }
 
     /// Whether another read would only wait for the current round of reads.

@@ -13,6 +13,7 @@ pub(super) struct Forwarded {
     term: Option<Term>,
     waiting: Vec<(BatchId, Bytes)>,
     bytes: usize,
+    commands: usize,
     /// Batches that wait, or were appended in this term and are not committed. A repeated one must not enter the log
     /// again.
     known: BTreeSet<BatchId>,
@@ -34,10 +35,11 @@ impl Forwarded {
     }
 
     /// Takes in a batch, or drops it.
-    pub(super) fn offer(&mut self, id: BatchId, batch: Bytes) {
+    pub(super) fn offer(&mut self, id: BatchId, batch: Bytes, commands: usize) {
         if self.wants(&id, batch.len()) {
             self.known.insert(id);
             self.bytes += batch.len();
+            self.commands += commands.max(1);
             self.waiting.push((id, batch));
         }
     }
@@ -47,6 +49,11 @@ impl Forwarded {
         !self.waiting.is_empty()
     }
 
+    /// Commands that wait.
+    pub(super) fn commands(&self) -> usize {
+        self.commands
+    }
+
     /// Bytes that wait.
     pub(super) fn bytes(&self) -> usize {
         self.bytes
@@ -54,7 +61,7 @@ impl Forwarded {
 
     /// Takes out the waiting batches.
     pub(super) fn take(&mut self) -> Vec<(BatchId, Bytes)> {
-        self.bytes = 0;
+        (self.bytes, self.commands) = (0, 0);
         std::mem::take(&mut self.waiting)
     }
 
@@ -75,17 +82,17 @@ mod tests {
     #[test]
     fn a_repeated_batch_is_appended_once_per_term() {
         let mut forwarded = Forwarded::default();
-        forwarded.offer(id(1), Bytes::new());
+        forwarded.offer(id(1), Bytes::new(), 1);
         assert!(!forwarded.is_waiting(), "only a leader takes batches in");
         forwarded.lead(Some(3));
-        forwarded.offer(id(1), Bytes::new());
-        forwarded.offer(id(1), Bytes::new());
+        forwarded.offer(id(1), Bytes::new(), 1);
+        forwarded.offer(id(1), Bytes::new(), 1);
         assert_eq!(forwarded.take().len(), 1);
-        forwarded.offer(id(1), Bytes::new());
+        forwarded.offer(id(1), Bytes::new(), 1);
         assert!(!forwarded.is_waiting());
         forwarded.lead(Some(3));
         forwarded.forget(&id(1));
-        forwarded.offer(id(1), Bytes::new());
+        forwarded.offer(id(1), Bytes::new(), 1);
         assert!(forwarded.is_waiting(), "after its commit, apply drops repeated batches");
         forwarded.lead(None);
         assert!(!forwarded.is_waiting());
@@ -95,10 +102,10 @@ mod tests {
     fn batches_above_the_bound_are_dropped() {
         let mut forwarded = Forwarded::default();
         forwarded.lead(Some(3));
-        forwarded.offer(id(1), vec![0; FORWARDED_BYTES_MAX].into());
-        forwarded.offer(id(2), vec![0].into());
+        forwarded.offer(id(1), vec![0; FORWARDED_BYTES_MAX].into(), 1);
+        forwarded.offer(id(2), vec![0].into(), 1);
         assert_eq!(forwarded.take().len(), 1);
-        forwarded.offer(id(2), vec![0].into());
+        forwarded.offer(id(2), vec![0].into(), 1);
         assert_eq!(forwarded.take().len(), 1, "a dropped batch is not known");
     }
 }

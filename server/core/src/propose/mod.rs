@@ -68,6 +68,13 @@ pub(crate) struct ForLog {
     others: Vec<BatchId>,
 }
 
+impl ForLog {
+    /// Whether another member has forwarded one of the batches.
+    pub(crate) fn has_forwarded(&self) -> bool {
+        !self.others.is_empty()
+    }
+}
+
 impl Proposals {
     /// Starts without commands. A command is given up after `timeout_ms`.
     pub(crate) fn new(member: MemberId, boot: u64, timeout_ms: u64) -> Self {
@@ -118,7 +125,7 @@ impl Proposals {
             return;
         }
         match command::check_foreign(&batch, from) {
-            Ok(()) => self.forwarded.offer(id, batch),
+            Ok(commands) => self.forwarded.offer(id, batch, commands),
             Err(unfit) => {
                 let BatchId { boot, number, .. } = id;
                 self.answers.push(Effect::RefuseBatch { to: from, boot, number, why: unfit.to_string() });
@@ -153,9 +160,9 @@ impl Proposals {
         }
     }
 
-    /// Commands of this member's clients that are in no batch yet.
+    /// Commands of clients that wait to be appended or sent.
     pub(crate) fn waiting_commands(&self) -> usize {
-        self.clients.len()
+        self.clients.len() + self.forwarded.commands()
     }
 
     /// Bytes that wait to be appended or sent.

@@ -23,12 +23,24 @@ pub struct ReplicaConfig {
     /// Bytes of applied entries kept in memory for members that lag a little; at most
     /// [`crate::limits::LOG_MEMORY_BYTES_MAX`].
     pub log_memory_bytes: usize,
+    /// How long a leader may delay an entry or a commit notice; [`crate::limits::LINGER_MS`] in production.
+    pub linger_ms: u64,
 }
 
 impl ReplicaConfig {
-    /// The first boot of a member, with an election timeout of ten ticks.
+    /// The first boot of a member, with an election timeout of ten ticks. It does not linger.
     pub fn new(member: MemberId, conf: Configuration, tick_ms: u64) -> Self {
         let log_memory_bytes = crate::limits::LOG_MEMORY_BYTES_MAX;
-        Self { member, conf, boot: 1, seed: 1, tick_ms, heartbeat_ticks: 1, election_ticks: 10, log_memory_bytes }
+        Self {
+            member,
+            conf,
+            boot: 1,
+            seed: 1,
+            tick_ms,
+            heartbeat_ticks: 1,
+            election_ticks: 10,
+            log_memory_bytes,
+            linger_ms: 0,
+        }
     }
 }

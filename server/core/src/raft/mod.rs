@@ -158,6 +158,18 @@ impl Node {
         self.raw.skip_bcast_commit(with_entry);
     }
 
+    /// The commit index, and the last index of the log.
+    pub(crate) fn indexes(&self) -> (Index, Index) {
+        (self.raw.raft.raft_log.committed, self.raw.raft.raft_log.last_index())
+    }
+
+    /// Tells followers the commit index, if this member leads.
+    pub(crate) fn tell_commit(&mut self) {
+        if self.raw.raft.state == StateRole::Leader {
+            self.raw.raft.bcast_append();
+        }
+    }
+
     /// Takes the time, and lets the due raft ticks pass.
     pub(crate) fn tick(&mut self, now: MonoMillis) {
         let due = self.clock.due(now);

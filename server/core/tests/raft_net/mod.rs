@@ -30,7 +30,7 @@ pub(crate) struct Member {
     disk: Vec<Record>,
     /// Handed out and not yet applied.
     committed: VecDeque<Entry>,
-    applied: Index,
+    pub(crate) applied: Index,
     /// The configuration as it is applied.
     conf: Configuration,
     boot: u64,
@@ -43,6 +43,7 @@ pub(crate) struct Member {
 /// The cluster under test.
 pub(crate) struct Net {
     seed: u64,
+    linger_ms: u64,
     now: MonoMillis,
     pub(crate) members: BTreeMap<u64, Member>,
     /// In flight, oldest first: (from, to, bytes).
@@ -66,8 +67,13 @@ pub(crate) struct Net {
 
 impl Net {
     pub(crate) fn new(count: u64, seed: u64) -> Self {
+        Self::lingering(count, seed, 0)
+    }
+
+    pub(crate) fn lingering(count: u64, seed: u64, linger_ms: u64) -> Self {
         let mut net = Self {
             seed,
+            linger_ms,
             now: MonoMillis(1_000),
             members: BTreeMap::new(),
             flight: VecDeque::new(),
@@ -101,7 +107,8 @@ impl Net {
             }
         }
         let conf = self.confs.range(..=base.0).next_back().expect("the first stands at 0").1.clone();
-        let config = ReplicaConfig { boot, seed: self.seed, ..ReplicaConfig::new(MemberId(id), conf.clone(), TICK_MS) };
+        let (seed, linger_ms) = (self.seed, self.linger_ms);
+        let config = ReplicaConfig { boot, seed, linger_ms, ..ReplicaConfig::new(MemberId(id), conf.clone(), TICK_MS) };
         tail.hard_state.commit = tail.hard_state.commit.max(base.0);
         let mut replica = Replica::new(config, tail, base.0).expect("a disk that was written in order");
         replica.tick(self.now, 0);

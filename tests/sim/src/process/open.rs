@@ -98,6 +98,8 @@ impl Process {
                 heartbeat_ticks: 1,
                 election_ticks: options.election_ticks as usize,
                 log_memory_bytes: options.log_memory_bytes,
+                // Requests are rare here, so a leader must linger long to meet the next one.
+                linger_ms: options.tick_ms * (options.seed % 4) / 2,
             },
             tail: LogTail { before: tail.before, entries, hard_state },
             applied: state.applied_index,
