@@ -13,10 +13,11 @@ use std::ffi::{c_int, c_long};
 /// mimalloc's `mi_option_purge_delay`: milliseconds that freed pages are kept.
 const PURGE_DELAY: c_int = 15;
 
-// SAFETY: both take only numbers, and mimalloc ignores an option that it does not know.
+// SAFETY: all take only numbers, and mimalloc ignores an option that it does not know.
 unsafe extern "C" {
     safe fn mi_option_set(option: c_int, value: c_long);
     safe fn mi_collect(force: bool);
+    safe fn mi_malloc(size: usize) -> *mut u8;
 }
 
 /// The sizes of the two levels of the page table that sled allocates for each generation. It uses a few pages of them.
@@ -34,6 +35,10 @@ pub struct Allocator;
 unsafe impl GlobalAlloc for Allocator {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        // Every block is aligned to a word, and the plain call is shorter.
+        if layout.align() <= align_of::<usize>() {
+            return mi_malloc(layout.size());
+        }
         // SAFETY: the caller keeps the same contract.
         unsafe { MiMalloc.alloc(layout) }
     }

@@ -33,9 +33,10 @@ use mechi_core::types::{KeyRange, LeaseId, MemberId};
 use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mechi::v1::{Change, HistoryRequest, HistoryResponse};
 use mechi_proto::mechipb::command::Request;
+use prometheus::Histogram;
 use prost::Message;
-use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
@@ -85,6 +86,8 @@ pub struct Inner {
     pub disk_health: Arc<DiskHealth>,
     /// The metrics.
     pub metrics: Arc<Metrics>,
+    /// The histogram of successful ranges, so that a range need not look up its label.
+    pub range_times: OnceLock<Histogram>,
     /// How long a client waits for an answer (etcd: 5 s and two election timeouts).
     pub request_timeout: Duration,
     /// The other members.
@@ -193,7 +196,7 @@ impl MemberHandle {
             Box::pin(self.linearize()).await?;
             self.permit(caller, &request)?;
         }
-        self.0.quota.admit(&self.0.driver, &request).await?;
+        self.0.quota.admit(&self.0.driver, &self.0.progress, &request).await?;
         let outcome = self.0.driver.propose(caller, request).await;
         if matches!(
             outcome,
@@ -246,8 +249,11 @@ impl MemberHandle {
             self.unless_store_lost(self.0.reads.range(caller, &request, queues).await?)
         };
         let reply = reply.await;
-        let success = if reply.is_ok() { "true" } else { "false" };
-        metrics.server.range_duration_seconds.with_label_values(&[success]).observe(began.elapsed().as_secs_f64());
+        let times = |success| metrics.server.range_duration_seconds.with_label_values(&[success]);
+        match reply {
+            Ok(_) => self.0.range_times.get_or_init(|| times("true")).observe(began.elapsed().as_secs_f64()),
+            Err(_) => times("false").observe(began.elapsed().as_secs_f64()),
+        }
         reply
     }
 
@@ -325,7 +331,12 @@ impl MemberHandle {
                 Some(leader) => peers.keep_alive(leader, lease).await,
             }
         };
-        let ttl = self.ask_lessor(ask).await?;
+        // The leader mostly needs one attempt, and so no second timer.
+        let renewed = if self.leads() { driver.keep_alive(lease).await } else { Err(Error::NotLeader) };
+        let ttl = match renewed {
+            Err(Error::NotLeader | Error::NoLeader | Error::LeaderChanged) => Box::pin(self.ask_lessor(ask)).await?,
+            renewed => renewed?,
+        };
         if ttl > 0 {
             self.0.metrics.lease.renewed_total.inc();
         }

@@ -279,6 +279,7 @@ impl Parts<'_> {
         let authenticator =
             Authenticator::new(&config.auth_token, around.jwt.clone(), config.auth_token_ttl, config.bcrypt_cost);
         MemberHandle::new(Inner {
+            range_times: Default::default(),
             member_id: self.id(),
             cluster_id: self.settings.identity.cluster_id,
             founders: self.settings.identity.voters.clone(),
@@ -409,6 +410,7 @@ fn replica_config(config: &Config, own: u64, boot: u64, state: &State) -> Replic
         election_ticks: ticks(config.election_timeout, tick),
         log_memory_bytes: usize::try_from(config.snapshot_log_bytes.min(config.memory_limit / LOG_SHARE))
             .unwrap_or(usize::MAX),
+        linger_ms: mechi_core::limits::LINGER_MS,
     }
 }
 

@@ -84,15 +84,19 @@ impl QuotaGuard {
     /// Deletes, compactions and revokes always pass.
     ///
     /// - Errors: `NoSpace`; above the quota, the alarm is raised first.
-    pub async fn admit(&self, driver: &DriverHandle, request: &Request) -> Result<(), Error> {
+    pub async fn admit(&self, driver: &DriverHandle, progress: &Progress, request: &Request) -> Result<(), Error> {
         let cost = quota_cost(request);
         if cost == 0 {
             return Ok(());
         }
         let guard = &*self.0;
-        let (live, is_alarmed) = self.look();
-        let is_tight = guard.space.is_tight();
-        let is_full = guard.bytes != 0 && live.saturating_add(cost) > guard.bytes;
+        let exceeds = |live: u64| guard.bytes != 0 && live.saturating_add(cost) > guard.bytes;
+        // The state's lock would make this thread wait for apply. Only a refusal needs it: a sweep may have freed space.
+        let (live, is_alarmed) = match (progress.live_bytes.load(Relaxed), progress.is_out_of_space.load(Relaxed)) {
+            (live, false) if !exceeds(live) => (live, false),
+            _ => self.look(),
+        };
+        let (is_tight, is_full) = (guard.space.is_tight(), exceeds(live));
         if is_alarmed || is_tight || is_full {
             guard.refusals.fetch_add(1, Relaxed);
             guard.refused_for_disk.fetch_or(is_tight, Relaxed);

@@ -19,9 +19,10 @@ use mechi_core::input::Input;
 use mechi_core::lease::LeaseEvent;
 use mechi_core::outcome::Fatal;
 use mechi_core::store::Prefetched;
+use mechi_proto::etcdserverpb::AlarmType;
 use parking_lot::RwLock;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
@@ -42,6 +43,10 @@ pub struct Progress {
     pub revision: AtomicI64,
     /// The auth revision while permissions are enforced, else 0.
     pub auth_revision: AtomicU64,
+    /// The live bytes after the newest applied entry.
+    pub live_bytes: AtomicU64,
+    /// Whether any member's NOSPACE is raised.
+    pub is_out_of_space: AtomicBool,
     /// The member's quota in live bytes; 0 if it has none.
     pub quota: AtomicU64,
     /// Notified when growth was applied and the live bytes are above the quota.
@@ -57,6 +62,8 @@ impl Progress {
             applied_index: state.applied_index.into(),
             revision: state.mvcc.revision().into(),
             auth_revision: state.auth.enforced().into(),
+            live_bytes: state.mvcc.live_bytes().into(),
+            is_out_of_space: state.alarms.raised(AlarmType::Nospace).into(),
             ..Self::default()
         }
     }
@@ -160,6 +167,8 @@ impl Applier {
             applied.inspect_err(|fatal| (self.fatal)(fatal))?;
             (self.applied)(entry, &state);
             (revision, auth_revision, live) = (state.mvcc.revision(), state.auth.enforced(), state.mvcc.live_bytes());
+            self.progress.live_bytes.store(live, Ordering::Relaxed);
+            self.progress.is_out_of_space.store(state.alarms.raised(AlarmType::Nospace), Ordering::Relaxed);
             gauges::entry(&self.metrics, &state.mvcc, before + 1, began.elapsed().as_secs_f64());
         }
         failpoint!("apply_after");

@@ -3,6 +3,7 @@
 use crate::api::grpc::status::{self, Status};
 use crate::telemetry::metrics::grpc::{Counted, Frames, Method};
 use bytes::Bytes;
+use futures_util::stream::FuturesUnordered;
 use futures_util::{Stream, StreamExt};
 use h2::server::SendResponse;
 use h2::{Reason, SendStream};
@@ -111,7 +112,9 @@ impl Answer {
     /// Sends pieces as the client reads, then the trailers; ends early when `ended` says so.
     ///
     /// Holds at most one piece in addition to the HTTP/2 library's send buffer.
-    pub async fn stream(mut self, mut pieces: Pieces, mut ended: Option<Ended>) {
+    pub async fn stream(mut self, mut pieces: Pieces, ended: Option<Ended>) {
+        // The set polls it only when it has woken this task: each poll takes locks that all streams share.
+        let mut ended: FuturesUnordered<Ended> = ended.into_iter().collect();
         let Ok(mut stream) = self.head() else { return };
         let mut frames = Frames::default();
         loop {
@@ -119,9 +122,7 @@ impl Answer {
                 if stream.poll_reset(cx).is_ready() {
                     return Poll::Ready(Next::Gone);
                 }
-                if let Some(ended) = &mut ended
-                    && let Poll::Ready(status) = ended.as_mut().poll(cx)
-                {
+                if let Poll::Ready(Some(status)) = ended.poll_next_unpin(cx) {
                     return Poll::Ready(Next::Last(Some(Err(status.into()))));
                 }
                 match pieces.poll_next_unpin(cx) {

@@ -210,7 +210,7 @@ fn unpack(packed: &[u8], bytes_max: usize) -> Result<Bytes, Status> {
 /// Writes the prefix of a message of `bytes` bytes.
 ///
 /// - Errors: a message that no client could take.
-pub fn put_prefix(buffer: &mut BytesMut, bytes: u64) -> Result<(), Status> {
+pub fn put_prefix(buffer: &mut impl BufMut, bytes: u64) -> Result<(), Status> {
     match u32::try_from(bytes) {
         Ok(length) if bytes <= ANSWER_BYTES_MAX => {
             buffer.put_u8(0);
@@ -224,10 +224,11 @@ pub fn put_prefix(buffer: &mut BytesMut, bytes: u64) -> Result<(), Status> {
 /// Encodes a message with its prefix.
 pub fn encode<M: Message>(message: &M) -> Result<Bytes, Status> {
     let bytes = message.encoded_len();
-    let mut buffer = BytesMut::with_capacity(PREFIX_BYTES + bytes);
+    // A `BytesMut` would call `memcpy` for each byte of a number.
+    let mut buffer = Vec::with_capacity(PREFIX_BYTES + bytes);
     put_prefix(&mut buffer, bytes as u64)?;
     message.encode_raw(&mut buffer);
-    Ok(buffer.freeze())
+    Ok(buffer.into())
 }
 
 /// Encodes a message with its prefix, and `bytes` as a field that the message leaves empty; so they are copied only once.

@@ -8,14 +8,18 @@ use crate::api::grpc::status::Status;
 use crate::api::grpc::{Session, frame};
 use crate::fairness::Class;
 use crate::traffic::{Cost, Folders};
+use bytes::Bytes;
 use futures_util::future::join_all;
-use futures_util::{StreamExt, stream};
+use futures_util::stream;
 use mechi_core::limits::LEASE_TTL_MAX;
 use mechi_core::outcome::{Error, Response};
 use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mechipb::command::Request;
+use std::collections::VecDeque;
+use std::future::poll_fn;
 use std::hash::{BuildHasher, RandomState};
-use std::sync::Arc;
+use std::pin::pin;
+use std::task::Poll;
 
 /// `Lease.LeaseGrant`: ID 0 asks for any id, and a TTL below the floor is raised to it.
 pub async fn grant(session: Session, mut request: pb::LeaseGrantRequest) -> Result<pb::LeaseGrantResponse, Status> {
@@ -48,18 +52,42 @@ pub async fn revoke(session: Session, request: pb::LeaseRevokeRequest) -> Result
 
 /// `Lease.LeaseKeepAlive`: one answer per request, in order; an unknown lease is answered with TTL 0.
 pub async fn keep_alive(session: Session, messages: Messages) -> Result<Pieces, Status> {
-    let requests = stream::try_unfold(messages, async |mut messages: Messages| {
-        Ok(messages.decode::<pb::LeaseKeepAliveRequest>().await?.map(|request| (request, messages)))
-    });
-    let session = Arc::new(session);
-    // A batch ends before its first answer is sent, so a client that does not read holds no seats.
-    let batches = requests.ready_chunks(KEEP_ALIVES_IN_FLIGHT).then(move |batch: Vec<Result<_, Status>>| {
-        join_all(batch.into_iter().map(|request| {
-            let session = session.clone();
-            async move { Ok::<_, End>(frame::encode(&renew(&session, request?).await?)?) }
-        }))
-    });
-    Ok(Box::pin(batches.flat_map(stream::iter)))
+    let renewals = Box::new(Renewals { session, messages, responses: VecDeque::new() });
+    Ok(Box::pin(stream::unfold(renewals, async |mut renewals| Some((renewals.next().await?, renewals)))))
+}
+
+/// One stream of keep-alives.
+struct Renewals {
+    session: Session,
+    messages: Messages,
+    /// The rest of the last batch. A batch ends before its first response is sent, so a client that does not read holds
+    /// no seats.
+    responses: VecDeque<Result<Bytes, End>>,
+}
+
+impl Renewals {
+    /// Renews the leases of all requests that have arrived, together; returns the next response.
+    async fn next(&mut self) -> Option<Result<Bytes, End>> {
+        if let Some(response) = self.responses.pop_front() {
+            return Some(response);
+        }
+        let first = self.messages.decode().await.transpose()?;
+        let respond = async |request: Result<_, Status>| Ok(frame::encode(&renew(&self.session, request?).await?)?);
+        let (mut further, mut has_failed) = (Vec::new(), first.is_err());
+        while !has_failed
+            && further.len() + 1 < KEEP_ALIVES_IN_FLIGHT
+            && let Poll::Ready(Some(request)) =
+                poll_fn(|cx| Poll::Ready(pin!(self.messages.decode()).poll(cx).map(Result::transpose))).await
+        {
+            has_failed = request.is_err();
+            further.push(request);
+        }
+        if further.is_empty() {
+            return Some(respond(first).await);
+        }
+        self.responses = Box::pin(join_all([first].into_iter().chain(further).map(respond))).await.into();
+        self.responses.pop_front()
+    }
 }
 
 async fn renew(session: &Session, request: pb::LeaseKeepAliveRequest) -> Result<pb::LeaseKeepAliveResponse, Status> {

@@ -57,27 +57,27 @@ pub fn framed_len(bytes: usize) -> usize {
 }
 
 /// Writes the tag and the length of a key-value.
-fn put_kv_prefix(buffer: &mut BytesMut, bytes: usize) {
+fn put_kv_prefix(buffer: &mut impl BufMut, bytes: usize) {
     buffer.put_u8(KVS_TAG);
     encode_varint(bytes as u64, buffer);
 }
 
 /// Appends a key-value as a `RangeResponse` holds it.
-pub fn put_kv(buffer: &mut BytesMut, kv: &[u8]) {
+pub fn put_kv(buffer: &mut impl BufMut, kv: &[u8]) {
     put_kv_prefix(buffer, kv.len());
-    buffer.extend_from_slice(kv);
+    buffer.put_slice(kv);
 }
 
 fn whole(head: &[u8], kvs: &[Bytes], tail: &[u8]) -> Result<Bytes, Status> {
     let bytes = head.len() + kvs.iter().map(|kv| framed_len(kv.len())).sum::<usize>() + tail.len();
-    let mut buffer = BytesMut::with_capacity(mechi_proto::PREFIX_BYTES + bytes);
+    let mut buffer = Vec::with_capacity(mechi_proto::PREFIX_BYTES + bytes);
     frame::put_prefix(&mut buffer, bytes as u64)?;
     buffer.extend_from_slice(head);
     for kv in kvs {
         put_kv(&mut buffer, kv);
     }
     buffer.extend_from_slice(tail);
-    Ok(buffer.freeze())
+    Ok(buffer.into())
 }
 
 /// The key-values of a list, chunk by chunk.
