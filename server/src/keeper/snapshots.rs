@@ -31,10 +31,11 @@ const REST: u32 = 1;
 const QUIET_REST: u32 = 9;
 
 impl Work {
-    /// Whether the snapshot in progress pauses now: not once the log has 1.5 times the size that triggers a snapshot.
+    /// Whether the snapshot in progress pauses now: not while the WAL grows beyond 1.5 times the size that triggers one.
     fn is_snapshot_resting(&self, look: &Look) -> bool {
         let due = snapshot::log_between(look.live, self.config.snapshot_log_bytes);
-        self.snapshot_rest.is_on() && !self.is_urgent(look) && look.log_since < due + due / 2
+        let is_behind = look.log_since >= due + due / 2 && self.quiet_since.elapsed() < QUIET;
+        self.snapshot_rest.is_on() && !self.is_urgent(look) && !is_behind
     }
 
     /// Whether a new snapshot would free much space on a disk that is almost full: by the log that is trimmed after it, or

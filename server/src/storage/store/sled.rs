@@ -3,6 +3,7 @@
 //! Each block gets a leaf of its own, which is split off while it is still empty. So sled writes a block once, and reads
 //! no other block with it. Only speed and memory rest on the constants of the pinned version.
 
+use mechi_bulk::give_way;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::{Errno, retry_on_intr};
 use std::fs::{self, File};
@@ -71,13 +72,14 @@ impl Sled {
         for (leaf, block) in (EMPTY_LEAVES + first..).zip(blocks) {
             self.add_leaves(leaf + LEAVES_AHEAD..leaf + LEAVES_AHEAD + 1)?;
             self.0.insert(key(leaf), block)?;
+            give_way();
         }
         Ok(())
     }
 
     fn add_leaves(&self, leaves: Range<u32>) -> io::Result<()> {
         let mut keys = leaves.start * LEAF_KEYS..leaves.end * LEAF_KEYS;
-        Ok(keys.try_for_each(|key| self.0.insert(key.to_be_bytes(), &[]).map(drop))?)
+        Ok(keys.try_for_each(|key| self.0.insert(key.to_be_bytes(), &[]).map(|_| give_way()))?)
     }
 
     /// Reads and concatenates blocks; fails if one is missing.
@@ -97,8 +99,11 @@ impl Sled {
 
     /// Evicts every block from sled's cache, which otherwise keeps thousands of pages, whatever its capacity.
     pub(super) fn empty_cache(&self) -> io::Result<()> {
-        let mut accesses = (0..EMPTY_LEAVES).flat_map(|leaf| std::iter::repeat_n(key(leaf), SHARD_ACCESSES));
-        Ok(accesses.try_for_each(|key| self.0.contains_key(key).map(drop))?)
+        for leaf in 0..EMPTY_LEAVES {
+            (0..SHARD_ACCESSES).try_for_each(|_| self.0.contains_key(key(leaf)).map(drop))?;
+            give_way();
+        }
+        Ok(())
     }
 }
 

@@ -1,7 +1,10 @@
 //! Threads that call sled: a call that hangs blocks one of them, never a thread of the member itself.
+//!
+//! The thread that became idle last takes the next call. The allocator keeps freed memory for each thread, so a few busy
+//! threads need less than six that take turns.
 
 use crate::limits::{STORE_CALLS_WAITING_MAX, STORE_WORKERS};
-use parking_lot::{Condvar, Mutex};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use std::collections::VecDeque;
 use std::fmt;
 use std::sync::mpsc::sync_channel;
@@ -9,7 +12,9 @@ use std::sync::{Arc, OnceLock};
 use std::thread;
 use std::time::Duration;
 
-type Call = Box<dyn FnOnce() + Send>;
+/// A call returns the delivery of its result. Its thread is idle again before the caller can make the next call.
+type Call = Box<dyn FnOnce() -> Delivery + Send>;
+type Delivery = Box<dyn FnOnce()>;
 
 /// The queue to the threads. They start with the first call and end when this is dropped.
 #[derive(Default)]
@@ -18,12 +23,15 @@ pub(super) struct Workers(OnceLock<Arc<Shared>>);
 #[derive(Default)]
 struct Shared {
     queue: Mutex<Queue>,
-    arrived: Condvar,
+    /// One for each thread.
+    arrived: [Condvar; STORE_WORKERS],
 }
 
 #[derive(Default)]
 struct Queue {
     calls: VecDeque<Call>,
+    /// The waiting threads, in the order in which they became idle.
+    idle: Vec<usize>,
     is_closed: bool,
 }
 
@@ -35,19 +43,31 @@ impl Workers {
         call: impl FnOnce() -> T + Send + 'static,
     ) -> Option<T> {
         let (done, result) = sync_channel(1);
-        self.spawn(move || drop(done.send(call())));
+        self.push(Box::new(move || {
+            let result = call();
+            Box::new(move || drop(done.send(result)))
+        }));
         result.recv_timeout(timeout).ok()
     }
 
     /// Lets one of the threads run `call`, unless too many calls wait.
     pub(super) fn spawn(&self, call: impl FnOnce() + Send + 'static) {
+        self.push(Box::new(move || {
+            call();
+            Box::new(|| {})
+        }));
+    }
+
+    fn push(&self, call: Call) {
         let shared = self.0.get_or_init(Shared::start);
         let mut queue = shared.queue.lock();
         // Each caller has one call at a time, so the queue is only this long if all threads hang.
         if queue.calls.len() < STORE_CALLS_WAITING_MAX {
-            queue.calls.push_back(Box::new(call));
-            drop(queue);
-            shared.arrived.notify_one();
+            queue.calls.push_back(call);
+            if let Some(thread) = queue.idle.pop() {
+                drop(queue);
+                shared.arrived[thread].notify_one();
+            }
         }
     }
 }
@@ -56,7 +76,7 @@ impl Drop for Workers {
     fn drop(&mut self) {
         if let Some(shared) = self.0.get() {
             shared.queue.lock().is_closed = true;
-            shared.arrived.notify_all();
+            shared.arrived.iter().for_each(|arrived| _ = arrived.notify_one());
         }
     }
 }
@@ -70,26 +90,28 @@ impl fmt::Debug for Workers {
 impl Shared {
     fn start() -> Arc<Self> {
         let shared = Arc::new(Self::default());
-        for _ in 0..STORE_WORKERS {
+        for number in 0..STORE_WORKERS {
             let own = shared.clone();
             // If the thread cannot be started, the calls run into their time limit.
-            let _ = thread::Builder::new().name("store".into()).spawn(move || own.work());
+            let _ = thread::Builder::new().name("store".into()).spawn(move || own.work(number));
         }
         shared
     }
 
-    fn work(&self) {
-        while let Some(call) = self.next() {
-            call();
-        }
-    }
-
-    fn next(&self) -> Option<Call> {
+    fn work(&self, number: usize) {
         let mut queue = self.queue.lock();
         loop {
-            match queue.calls.pop_front() {
-                None if !queue.is_closed => self.arrived.wait(&mut queue),
-                next => return next,
+            // The thread may have found a call without being woken.
+            queue.idle.retain(|idle| *idle != number);
+            if let Some(call) = queue.calls.pop_front() {
+                let deliver = MutexGuard::unlocked(&mut queue, call);
+                queue.idle.push(number);
+                MutexGuard::unlocked(&mut queue, deliver);
+            } else if queue.is_closed {
+                return;
+            } else {
+                queue.idle.push(number);
+                self.arrived[number].wait(&mut queue);
             }
         }
     }
