@@ -2,11 +2,14 @@
 
 use crate::cell::{self, CellOptions};
 use crate::cluster::Program;
+use crate::judge::RESULTS;
 use crate::limits::ROTATING_CELLS;
 use crate::nemesis::Nemesis;
 use crate::report;
+use crate::resolve::map_of;
 use crate::workload::Workload;
 use anyhow::{Context, Result};
+use mechi_checker::edn::Edn;
 use mechi_checker::verdict::{Results, Verdict};
 use mechi_harness::process::Kind;
 use mechi_harness::rng::Rng;
@@ -51,7 +54,7 @@ pub struct Summary {
 }
 
 impl Summary {
-    /// Whether all cells that ran are valid.
+    /// Whether all cells are valid, skipped ones included.
     pub fn is_valid(&self) -> bool {
         self.wrong.is_empty() && self.failed.is_empty()
     }
@@ -98,8 +101,11 @@ pub async fn run(options: &MatrixOptions) -> Result<Summary> {
     for (number, (workload, nemesis)) in options.cells.iter().enumerate() {
         let name = format!("{workload}-{nemesis}");
         let dir = options.out.join(&name);
-        if options.resume && dir.join("results.edn").exists() {
+        if options.resume && dir.join(RESULTS).exists() {
             summary.resumed += 1;
+            if *map_of(&dir.join(RESULTS))?.get("valid?") != Edn::Bool(true) {
+                summary.wrong.push(name);
+            }
             continue;
         }
         if dir.exists() {
@@ -170,6 +176,19 @@ pub fn kind_of(server: &str) -> Result<Kind> {
 mod tests {
     use super::*;
     use std::collections::BTreeSet;
+
+    #[tokio::test]
+    async fn a_resumed_campaign_fails_if_a_skipped_cell_was_not_valid() {
+        let (out, cell) = (tempfile::tempdir().unwrap(), all(Kind::Mechi)[0]);
+        let dir = out.path().join(format!("{}-{}", cell.0, cell.1));
+        std::fs::create_dir(&dir).unwrap();
+        let (cells, server, out) = (vec![cell], String::new(), out.path().to_owned());
+        let options = MatrixOptions { cells, resume: true, seconds: 1, server, members: 3, seed: 0, pause_ms: 0, out };
+        for (verdict, is_valid) in [("true", true), ("false", false), (":unknown", false)] {
+            std::fs::write(dir.join(RESULTS), format!("{{:valid? {verdict}}}")).unwrap();
+            assert_eq!(run(&options).await.unwrap().is_valid(), is_valid, "{verdict}");
+        }
+    }
 
     #[test]
     fn each_cell_occurs_once_and_the_first_cover_everything() {
