@@ -159,6 +159,7 @@ impl Bootstrap {
                 config.data_dir.display()
             );
         }
+        claims::check_restored(config, state)?;
         claims::check_members(config, own, state, &self.members)
     }
 

@@ -24,6 +24,25 @@ pub(super) fn check_founder(config: &Config, owner: &Identity) -> Result<()> {
     Ok(())
 }
 
+/// Refuses the first start of a directory that was restored without cluster flags, if this start lists several members.
+/// Each member that was restored in that way would lead a cluster of its own, with the same ids as the others.
+pub(super) fn check_restored(config: &Config, state: &State) -> Result<()> {
+    let default = config::table::find("initial-advertise-peer-urls").map_or("", |flag| flag.default);
+    let Ok(listed) = &config.initial_cluster else { return Ok(()) };
+    let is_unnamed = state.members.len() == 1 && state.members.values().all(|member| member.peer_ur_ls == [default]);
+    let is_listed = listed.iter().any(|(_, urls)| texts(urls) == [default]);
+    if state.is_unproven() && is_unnamed && listed.len() > 1 && !is_listed {
+        bail!(
+            "data directory {} was restored as a cluster of one member, but --initial-cluster lists {}: each would take \
+             writes alone. Move it aside, and restore again on every member with its --name, --initial-cluster and \
+             --initial-advertise-peer-urls. To run only this member, list no other in --initial-cluster",
+            config.data_dir.display(),
+            listed.len()
+        );
+    }
+    Ok(())
+}
+
 /// Refuses the name or a peer URL of another current member.
 ///
 /// A state from before this member was added may list its predecessor, with the same name and URLs. Then the URLs of the

@@ -119,7 +119,8 @@ impl Bootstrap {
             Some(_) if by_id.is_some() => Ok(()),
             Some(known) => bail!(
                 "cluster {cluster:x} at {url} exists already, and expects this machine as member {:x}; these flags would \
-                 found another cluster: start this member with --initial-cluster-state=existing",
+                 found another cluster: start this member with --initial-cluster-state=existing. If that cluster was \
+                 just restored and has no leader yet, restore the same snapshot for this member instead",
                 known.id
             ),
             None => bail!(

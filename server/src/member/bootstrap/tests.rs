@@ -109,3 +109,17 @@ fn a_name_or_a_url_of_another_member_is_refused_and_a_new_one_is_not() {
         }
     }
 }
+
+#[test]
+fn a_restore_without_cluster_flags_is_refused_as_one_of_several_members_until_it_has_served() {
+    let dir = tempfile::tempdir().unwrap();
+    let restored = found(&config(dir.path(), &[])).unwrap();
+    let mut state = State::empty();
+    state.members = restored.members.iter().map(|member| (member.id, member.clone())).collect();
+    (state.begins_at, state.applied_index) = (1, 1);
+    let refused = restored.check(&config(dir.path(), &A), &state).unwrap_err().to_string();
+    assert!(refused.contains("was restored as a cluster of one member, but --initial-cluster lists 3"), "{refused}");
+    restored.check(&config(dir.path(), &A[..2]), &state).unwrap();
+    state.applied_index = 2;
+    restored.check(&config(dir.path(), &A), &state).unwrap();
+}
