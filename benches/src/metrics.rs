@@ -1,4 +1,4 @@
-//! The figures of a comparison, with their units and goals.
+//! The figures of a comparison, with their units.
 
 /// Whether a higher or a lower value is better.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,21 +19,21 @@ pub struct Metric {
     pub unit: &'static str,
     /// Whether a higher or a lower value is better.
     pub better: Better,
-    /// How many times better than etcd it should be: the goal, and the accepted minimum.
-    pub goal: Option<(f64, f64)>,
+    /// Whether the chart shows it.
+    pub is_charted: bool,
 }
 
 const fn more(name: &'static str, title: &'static str, unit: &'static str) -> Metric {
-    Metric { name, title, unit, better: Better::More, goal: None }
+    Metric { name, title, unit, better: Better::More, is_charted: false }
 }
 
 const fn less(name: &'static str, title: &'static str, unit: &'static str) -> Metric {
-    Metric { name, title, unit, better: Better::Less, goal: None }
+    Metric { name, title, unit, better: Better::Less, is_charted: false }
 }
 
 impl Metric {
-    const fn aims_at(mut self, goal: f64, floor: f64) -> Self {
-        self.goal = Some((goal, floor));
+    const fn charted(mut self) -> Self {
+        self.is_charted = true;
         self
     }
 
@@ -51,20 +51,22 @@ pub static METRICS: &[Metric] = &[
     more("put_1", "puts, one member, 256 clients, new keys", "1/s"),
     more("put_one_key_1", "puts, one member, 256 clients, one key", "1/s"),
     more("put_random_1", "puts, one member, 256 clients, overwriting 100 k keys", "1/s"),
-    more("put_3", "puts, three members, 256 clients", "1/s").aims_at(6.0, 4.8),
-    less("put_3_cpu", "CPU per put, three members, all processes", "µs").aims_at(3.0, 1.5),
-    less("put_1_cpu", "CPU per put, one member", "µs").aims_at(3.0, 1.5),
+    more("put_3", "puts, three members, 256 clients", "1/s").charted(),
+    less("put_3_cpu", "CPU per put, three members, all processes", "µs"),
+    less("put_1_cpu", "CPU per put, one member", "µs"),
     more("put_3_all", "puts, three members, clients spread over all", "1/s"),
     more("txn_1", "guarded Txn-puts, one member, 256 clients", "1/s"),
-    more("txn_3", "guarded Txn-puts, three members, 256 clients", "1/s").aims_at(5.5, 4.5),
-    less("lone_put_1_p50", "lone client's put, one member, p50", "ms").aims_at(1.9, 1.5),
+    more("txn_3", "guarded Txn-puts, three members, 256 clients", "1/s").charted(),
+    less("tail_p999", "guarded writes, one member, 256 clients for 16 s, p99.9", "ms").charted(),
+    less("tail_max", "the slowest of them", "ms"),
+    less("lone_put_1_p50", "lone client's put, one member, p50", "ms").charted(),
     less("lone_put_1_p99", "lone client's put, one member, p99", "ms"),
     less("fdatasync", "the disk's own write and fdatasync right after that, p50", "ms"),
     less("bare_put", "a request to a server that only writes and syncs, p50", "ms"),
     less("lone_put_1_switches", "context switches of that member per put", "switches"),
-    less("lone_put_3_p50", "lone client's put, three members, p50", "ms").aims_at(2.0, 1.5),
+    less("lone_put_3_p50", "lone client's put, three members, p50", "ms").charted(),
     less("lone_put_3_p99", "lone client's put, three members, p99", "ms"),
-    less("busy_put_p50", "lone client's put on a busy machine, one member, p50", "ms").aims_at(1.8, 1.3),
+    less("busy_put_p50", "lone client's put on a busy machine, one member, p50", "ms"),
     less("busy_put_p99", "lone client's put on a busy machine, one member, p99", "ms"),
     less("beside_writes_1", "lone client's put beside a client with 512 open puts, p99", "ms"),
     less("beside_writes_10", "the same with 5,120", "ms"),
@@ -72,35 +74,35 @@ pub static METRICS: &[Metric] = &[
     less("beside_lists_10", "the same with ten", "ms"),
     less("busy_get_p50", "lone client's get on a busy machine, one member, p50", "ms"),
     less("busy_get_p99", "lone client's get on a busy machine, one member, p99", "ms"),
-    more("apiserver", "guarded writes in an apiserver's mix, three members, 16 clients", "1/s").aims_at(2.0, 1.5),
+    more("apiserver", "guarded writes in an apiserver's mix, three members, 16 clients", "1/s").charted(),
     less("plain_cpu", "CPU per put without TLS, one member, 16 clients", "µs"),
     less("tls_cpu", "the same with TLS and client certificates", "µs"),
     less("half_load_p50", "puts at half of etcd's maximum, three members, p50", "ms"),
-    less("half_load_p99", "puts at half of etcd's maximum, three members, p99", "ms").aims_at(10.0, 5.0),
+    less("half_load_p99", "puts at half of etcd's maximum, three members, p99", "ms").charted(),
     less("half_load_p999", "puts at half of etcd's maximum, three members, p99.9", "ms"),
+    less("half_load_cpu", "CPU per put at half of etcd's maximum, three members", "µs").charted(),
     more("get_1", "linearizable gets, one member, 256 clients", "1/s"),
-    more("get_3", "linearizable gets, three members, 256 clients", "1/s").aims_at(5.0, 4.0),
+    more("get_3", "linearizable gets, three members, 256 clients", "1/s").charted(),
     more("sget_1", "serializable gets, one member, 256 clients", "1/s"),
     more("sget_3", "serializable gets, three members, 256 clients", "1/s"),
-    less("list_300k", "list of 300 k keys of 37 + 256 bytes", "ms").aims_at(4.0, 2.0),
+    less("list_300k", "list of 300 k keys of 37 + 256 bytes", "ms"),
     less("list_300k_cpu", "CPU per key of that list", "µs"),
     less("page_300k_p50", "page of 500 of 300 k keys, pinned revision, p50", "ms"),
     less("list_1m", "list of a million keys", "ms"),
     less("list_1m_cpu", "CPU per key of that list", "µs"),
     less("list_1m_extra", "peak memory beyond the fill's after three such lists", "MB"),
-    less("page_1m_p50", "page of 500 of a million keys, pinned revision, p50", "ms").aims_at(200.0, 50.0),
-    more("watch", "watch events, 1,000 watchers on 1,000 streams", "1/s").aims_at(2.0, 1.2),
-    more("watch_shared", "watch events, 1,000 watchers on 10 streams", "1/s").aims_at(2.0, 1.2),
-    more("keep_alive", "lease keep-alives, 256 streams", "1/s"),
-    less("rss_1m", "RSS at a million keys of 37 + 256 bytes, live", "MB").aims_at(1.8, 1.5),
+    less("page_1m_p50", "page of 500 of a million keys, pinned revision, p50", "ms"),
+    more("watch", "watch events, 1,000 watchers on 1,000 streams", "1/s"),
+    more("watch_shared", "watch events, 1,000 watchers on 10 streams", "1/s"),
+    more("keep_alive", "lease keep-alives, 256 streams", "1/s").charted(),
+    less("rss_1m", "RSS at a million keys of 37 + 256 bytes, live", "MB"),
     less("rss_1m_anonymous", "of that, anonymous", "MB"),
     less("rss_1m_file", "of that, mapped files", "MB"),
     less("rss_1m_restarted", "RSS at a million keys after a restart", "MB"),
     less("rss_1m_restarted_anonymous", "of that, anonymous", "MB"),
     less("rss_1m_restarted_file", "of that, mapped files", "MB"),
     less("disk_1m", "disk at a million keys, live", "MB"),
-    less("restart_1m", "restart after SIGTERM with a million keys, to the first linearizable read", "ms")
-        .aims_at(6.0, 3.0),
+    less("restart_1m", "restart after SIGTERM with a million keys, to the first linearizable read", "ms"),
     less("restart_1m_cpu", "CPU of that restart", "ms"),
     less("restart_1m_killed", "the same after kill -9", "ms"),
     less("stream_bytes", "memory per watch stream, 10 k streams", "KB"),
@@ -137,10 +139,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_unique_and_goals_above_their_floors() {
+    fn names_are_unique() {
         for metric in METRICS {
             assert!(std::ptr::eq(find(metric.name).expect("listed"), metric), "{} is listed twice", metric.name);
-            assert!(metric.goal.is_none_or(|(goal, floor)| goal > floor && floor >= 1.0), "{}", metric.name);
         }
     }
 

@@ -13,20 +13,19 @@ const TOP: f64 = 50.0;
 const FONT: &str = "font-family=\"sans-serif\" font-size=\"12\"";
 const COLOURS: [&str; 6] = ["#1f6f8b", "#d1603d", "#4a7c3a", "#7a4a8c", "#b8860b", "#555555"];
 
-/// Plots how many times better Mechi is than etcd on a logarithmic axis: a bar for the medians, a dot for each round, a
-/// line for the goal and a dashed line for the minimum.
+/// Plots how many times better Mechi is than etcd on a logarithmic axis: a bar for the medians, and a dot for each round.
 pub fn ratios(results: &Results) -> String {
-    let rows: Vec<_> = METRICS.iter().filter_map(|metric| Some((metric, Row::of(results, metric)?))).collect();
+    let charted = METRICS.iter().filter(|metric| metric.is_charted);
+    let rows: Vec<_> = charted.filter_map(|metric| Some((metric, Row::of(results, metric)?))).collect();
     let rows: Vec<_> = rows.iter().filter_map(|(metric, row)| Some((*metric, row, row.ratio?))).collect();
-    let exponents = || rows.iter().map(|(metric, _, ratio)| ratio.max(metric.goal.map_or(1.0, |goal| goal.0)).log10());
-    let most = exponents().fold(1.0, f64::max).ceil();
-    let least = rows.iter().map(|(_, _, ratio)| ratio.log10()).fold(0.0, f64::min).floor();
-    let x = |ratio: f64| LEFT + (ratio.log10() - least) / (most - least) * (WIDTH - LEFT - RIGHT);
+    let exponents = || rows.iter().map(|(_, _, ratio)| ratio.log2());
+    let (least, most) = (exponents().fold(0.0, f64::min).floor(), exponents().fold(1.0, f64::max).ceil());
+    let x = |ratio: f64| LEFT + (ratio.log2() - least) / (most - least) * (WIDTH - LEFT - RIGHT);
     let height = TOP + ROW * rows.len() as f64 + 20.0;
-    let mut svg = begin("Times better than etcd (medians; dots are rounds, lines are goals, dashes the least)", height);
+    let mut svg = begin("Times better than etcd (bars are medians, dots are rounds)", height);
     let mut exponent = least;
     while exponent <= most {
-        let ratio = 10f64.powf(exponent);
+        let ratio = exponent.exp2();
         let colour = if exponent == 0.0 { "#333" } else { "#ddd" };
         line(&mut svg, (x(ratio), TOP - 8.0), (x(ratio), height - 20.0), colour, "");
         text(&mut svg, x(ratio), height - 6.0, "middle", &number(ratio));
@@ -51,11 +50,7 @@ pub fn ratios(results: &Results) -> String {
                 let _ = write!(svg, "<circle cx=\"{at:.1}\" cy=\"{:.1}\" r=\"2.5\" fill=\"#222\"/>", y + 9.0);
             }
         }
-        if let Some((goal, floor)) = metric.goal {
-            line(&mut svg, (x(goal), y), (x(goal), y + 18.0), "#000", "");
-            line(&mut svg, (x(floor), y), (x(floor), y + 18.0), "#000", "stroke-dasharray=\"2 2\"");
-        }
-        text(&mut svg, to + 6.0, y + 13.0, "start", &number(*ratio));
+        text(&mut svg, WIDTH - 12.0, y + 13.0, "end", &number(*ratio));
     }
     svg + "</svg>\n"
 }
@@ -159,13 +154,13 @@ mod tests {
                 run("mechi", "put_3", 40.0),
                 run("etcd", "lone_put_1_p50", 1.0),
                 run("mechi", "lone_put_1_p50", 2.0),
-                run("etcd", "failover", 5.0),
+                run("etcd", "keep_alive", 5.0),
             ],
         };
         let svg = ratios(&results);
         assert_eq!(svg.matches("<circle").count(), 2, "one round of two figures: {svg}");
         assert!(svg.contains(">4.00<") && svg.contains(">0.50<") && svg.contains(COLOURS[1]));
-        assert!(!svg.contains("kill -9"), "a figure of one server has no bar");
+        assert!(!svg.contains("keep-alives"), "a figure of one server has no bar");
         assert!(svg.ends_with("</svg>\n") && !svg.contains("NaN") && !svg.contains("inf"));
     }
 

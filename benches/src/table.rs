@@ -37,20 +37,18 @@ fn body(page: &mut String, results: &Results) -> std::fmt::Result {
     if let Some(rate) = results.half_rate {
         writeln!(page, "- Half of etcd's maximum on three members: {rate:.0} puts/s")?;
     }
-    writeln!(page, "\n| what | unit | etcd | Mechi | times better | goal (least) | reached |")?;
-    writeln!(page, "| --- | --- | --- | --- | --- | --- | --- |")?;
+    writeln!(page, "\n| what | unit | etcd | Mechi | times better |")?;
+    writeln!(page, "| --- | --- | --- | --- | --- |")?;
     for metric in METRICS {
         let Some(row) = Row::of(results, metric) else { continue };
         writeln!(
             page,
-            "| {} | {} | {} | {} | {} | {} | {} |",
+            "| {} | {} | {} | {} | {} |",
             metric.title,
             metric.unit,
             row.etcd.text(|sample| Some(sample.value)),
             row.mechi.text(|sample| Some(sample.value)),
             row.ratio.map(|ratio| format!("**{}**", number(ratio))).unwrap_or_default(),
-            metric.goal.map(|(goal, floor)| format!("{} ({})", number(goal), number(floor))).unwrap_or_default(),
-            row.verdict(),
         )?;
     }
     writeln!(page, "\nCPU of one operation in µs: of all server processes, and of the load generator beside it.\n")?;
@@ -81,7 +79,6 @@ fn body(page: &mut String, results: &Results) -> std::fmt::Result {
 pub struct Row<'a> {
     etcd: Column<'a>,
     mechi: Column<'a>,
-    metric: &'static Metric,
     /// How many times better Mechi is, if both servers were measured.
     pub ratio: Option<f64>,
 }
@@ -117,22 +114,13 @@ impl<'a> Row<'a> {
         let value = |sample: &Sample| Some(sample.value);
         let both = etcd.median(value).zip(mechi.median(value));
         let ratio = both.map(|(etcd, mechi)| metric.ratio(etcd, mechi)).filter(|ratio| ratio.is_finite());
-        Some(Self { etcd, mechi, metric, ratio })
+        Some(Self { etcd, mechi, ratio })
     }
 
     /// The values of etcd and of Mechi, in the order of the rounds.
     pub fn values(&self) -> (Vec<f64>, Vec<f64>) {
         let values = |column: &Column<'_>| column.0.iter().map(|sample| sample.value).collect();
         (values(&self.etcd), values(&self.mechi))
-    }
-
-    fn verdict(&self) -> &'static str {
-        match (self.metric.goal, self.ratio) {
-            (Some((goal, _)), Some(ratio)) if ratio >= goal => "goal",
-            (Some((_, floor)), Some(ratio)) if ratio >= floor => "least",
-            (Some(_), Some(_)) => "**no**",
-            _ => "",
-        }
     }
 }
 
@@ -189,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_has_medians_ranges_ratio_and_verdict() {
+    fn a_row_has_medians_ranges_and_their_ratio() {
         let results = Results {
             command: "compare --etcd e".into(),
             date: "d".into(),
@@ -211,11 +199,11 @@ mod tests {
         let page = page(&results);
         let rows: Vec<&str> = page.lines().filter(|line| line.starts_with("| puts, three members, 256")).collect();
         let first = "| puts, three members, 256 clients | 1/s | 10,000 (9,000 to 11,000) | 28,000 (20,000 to 40,000) | \
-                     **2.80** | 6.00 (4.80) | **no** |";
+                     **2.80** |";
         let second = "| puts, three members, 256 clients | 100 (90.0 to 110) | 25.0 (20.0 to 30.0) | **4.00** | 2.00 (2.00 to \
                       2.00) | 2.00 (2.00 to 2.00) |";
         assert_eq!(rows, [first, second]);
-        assert!(page.contains("| 1,200 |  |  |  |  |\n"), "a figure of one server has no ratio:\n{page}");
+        assert!(page.contains("| 1,200 |  |  |\n"), "a figure of one server has no ratio:\n{page}");
         assert!(page.contains("1.0 to 3.0, median 2.0"), "{page}");
     }
 }

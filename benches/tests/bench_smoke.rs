@@ -65,7 +65,7 @@ fn bench_every_scenario_gives_its_figures() {
     for metric in METRICS {
         assert!(page.contains(metric.title), "{} is missing in the table", metric.title);
     }
-    assert!(plot::ratios(&results).contains(METRICS[0].title));
+    assert!(plot::ratios(&results).contains("puts, three members"));
 }
 
 #[test]

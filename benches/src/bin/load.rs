@@ -8,6 +8,7 @@ use clap::builder::RangedU64ValueParser;
 use clap::{Parser, ValueEnum};
 use mechi_benches::arguments::{keys, rate, shape};
 use mechi_benches::load::drive::{Extent, Shape, closed, open};
+use mechi_benches::load::lease::keep_alives;
 use mechi_benches::load::limits::{IN_FLIGHT_MAX, VALUE_BYTES_MAX, VALUE_BYTES_MIN};
 use mechi_benches::load::report::Report;
 use mechi_benches::load::work::{Gets, GuardedTxns, Keys, Puts, VALUE_BYTES, Work};
@@ -74,6 +75,8 @@ enum Kind {
     Get,
     /// The same, serializable
     Sget,
+    /// Renewals of one lease on each stream, at the first endpoint and in a closed loop
+    KeepAlive,
 }
 
 fn main() -> Result<()> {
@@ -87,6 +90,10 @@ fn main() -> Result<()> {
             // In an open loop every operation in flight is a client of its own.
             let clients = options.rate.map_or(options.shape.clients(), |_| IN_FLIGHT_MAX);
             run(&options, GuardedTxns::new(0, clients, value_bytes))?
+        }
+        Kind::KeepAlive => {
+            let streams = (options.shape.connections, options.shape.streams);
+            keep_alives(&options.endpoints[0], streams, (WARM, options.seconds), &|| cpu(&options))?
         }
         Kind::Get | Kind::Sget => {
             let fill = Puts::new(Keys::New(0), value_bytes);
@@ -113,8 +120,12 @@ fn main() -> Result<()> {
     Ok(())
 }
 
+fn cpu(options: &Options) -> Duration {
+    options.pids.iter().filter_map(|pid| process::cpu(*pid).ok()).sum()
+}
+
 fn run(options: &Options, work: impl Work + 'static) -> Result<Report> {
-    let cpu = || options.pids.iter().filter_map(|pid| process::cpu(*pid).ok()).sum();
+    let cpu = || cpu(options);
     match options.rate {
         Some(rate) => open(&options.endpoints, options.shape.connections, rate, (WARM, options.seconds), work, &cpu),
         None => closed(&options.endpoints, options.shape, Extent::Time(WARM, options.seconds), work, &cpu),

@@ -145,6 +145,7 @@ pub const SCENARIOS: &[Scenario] = &[
     Scenario { name: "put_3_all", run: throughput::put_3_all },
     Scenario { name: "txn_1", run: throughput::txn_1 },
     Scenario { name: "txn_3", run: throughput::txn_3 },
+    Scenario { name: "tail", run: throughput::tail },
     Scenario { name: "lone_put_1", run: single::lone_put_1 },
     Scenario { name: "lone_put_3", run: single::lone_put_3 },
     Scenario { name: "busy", run: single::busy },

@@ -17,6 +17,9 @@ const OPEN_CONNECTIONS: usize = 16;
 /// The open loop measures this many times longer than a throughput does, since it reports rare latencies.
 const OPEN_TIMES: u32 = 3;
 
+/// The same for the closed loop of [`tail`], which must meet several snapshots.
+const TAIL_TIMES: u32 = 4;
+
 /// Runs a closed loop for the configured time.
 pub(super) fn run(
     setting: &Setting,
@@ -82,6 +85,15 @@ pub(super) fn txn_3(setting: &Setting, kind: Kind) -> Result<Vec<Sample>> {
     txns(setting, kind, 3, "txn_3")
 }
 
+/// The slowest guarded writes of one saturated member.
+pub(super) fn tail(setting: &Setting, kind: Kind) -> Result<Vec<Sample>> {
+    let servers = Servers::start(&setting.programs, kind, 1, &[])?;
+    let work = GuardedTxns::new(0, Shape::MANY.clients(), VALUE_BYTES);
+    let extent = Extent::Time(setting.scale.warm, setting.scale.measure * TAIL_TIMES);
+    let report = closed(&servers.leader(), Shape::MANY, extent, work, &|| servers.cpu())?;
+    Ok(vec![Sample::new("tail_p999", report.ms(0.999)), Sample::new("tail_max", report.ms(1.0))])
+}
+
 /// What kube-apiservers do: guarded writes from 16 clients, beside gets, pages, lease renewals and five watches of all keys.
 pub(super) fn apiserver(setting: &Setting, kind: Kind) -> Result<Vec<Sample>> {
     let servers = Servers::start(&setting.programs, kind, 3, &[])?;
@@ -107,7 +119,9 @@ pub(super) fn half_load(setting: &Setting, kind: Kind) -> Result<Vec<Sample>> {
     let work = Puts::new(Keys::New(0), VALUE_BYTES);
     let report = open(&servers.leader(), OPEN_CONNECTIONS, rate, time, work, &|| servers.cpu())?;
     let p50 = Sample { value: report.ms(0.5), ..Sample::rate("half_load_p50", &report) };
-    Ok(vec![p50, Sample::new("half_load_p99", report.ms(0.99)), Sample::new("half_load_p999", report.ms(0.999))])
+    let [p99, p999] =
+        [("half_load_p99", 0.99), ("half_load_p999", 0.999)].map(|(name, at)| Sample::new(name, report.ms(at)));
+    Ok(vec![p50, p99, p999, Sample::new("half_load_cpu", report.server_us())])
 }
 
 fn gets(setting: &Setting, kind: Kind, members: usize, serializable: bool, metric: &str) -> Result<Vec<Sample>> {
