@@ -1,42 +1,38 @@
 #!/usr/bin/env bash
-# Runs the README's first command as a newcomer does: an empty environment and no flag. The member must serve on
-# 127.0.0.1:2379, keep a key over a restart, and end orderly. `tests/readme.sh PROGRAM` takes a program that is built already.
+# Runs the README's commands as a newcomer does: in an empty environment, and on the default ports. The member must print
+# what the README shows, keep its key over a restart, and stop cleanly.
+#
+#   tests/readme.sh           first runs the README's builds
+#   tests/readme.sh FOLDER    takes programs that are built already
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 source tests/env.sh
-etcdctl="$MECHI_ORACLES/etcd-3.5.1/etcdctl"
-home="$(mktemp -d)"
-pid=
-trap '[ -z "$pid" ] || kill -9 "$pid" 2>/dev/null || true; rm -rf "$home"' EXIT
+readme=$PWD/README.md home=$(mktemp -d)
+trap 'rm -rf "$home"' EXIT
 
-if [ $# = 0 ]; then cargo build --release --locked; fi
-# The same program that `cargo run --release` starts, in a folder of its own for ./default.etcd.
-member="$(realpath "${1:-target/release/mechi}")"
+if [ $# = 0 ]; then grep '^cargo build' "$readme" | bash -e; fi
+path=$(realpath "${1:-target/release}"):$MECHI_ORACLES/kubectl-1.37:$PATH
 
-start() {
-  (cd "$home" && exec env -i HOME="$home" PATH="$PATH" "$member") >>"$home/log" 2>&1 &
-  pid=$!
-  for _ in $(seq 300); do
-    if curl --silent --fail --max-time 1 http://127.0.0.1:2379/health >/dev/null; then return; fi
-    kill -0 "$pid" 2>/dev/null || break
-    sleep 0.1
-  done
-  echo "no member on 127.0.0.1:2379" >&2
-  cat "$home/log" >&2
-  exit 1
+blocks() { # blocks LANGUAGE: the README's blocks, without those that build or test
+  awk -v first="\`\`\`$1" '/^```$/ { if (block !~ /^(cargo|\.\/test)/) printf "%s", block; within = 0; block = "" }
+    within { block = block $0 "\n" } $0 == first { within = 1 }' "$readme"
+}
+run() { # run COMMANDS: fails unless they and their last background job succeed
+  (cd "$home" && env -i HOME="$home" PATH="$path" timeout 300 bash -ec "trap 'jobs -p | xargs -r kill' EXIT
+$1
+wait \$!")
 }
 
-stop() {
-  kill -TERM "$pid"
-  wait "$pid"
-  pid=
-}
-
-start
-"$etcdctl" put hello world
-stop
-start
-[ "$("$etcdctl" get hello --print-value-only)" = world ]
-stop
+session=$(blocks console)
+# A person takes a moment between two commands.
+commands=$(sed -n 's/^\$ //p' <<<"$session" |
+  sed '/&$/a until mechictl endpoint health >/dev/null 2>&1; do kill -0 $!; sleep 0.1; done')
+printed=$(run "$commands") || { cat "$home/mechi.log" >&2 && exit 1; }
+diff <(grep -v '^\$ ' <<<"$session") - <<<"$printed"
+printed=$(run "$(grep -v ' put ' <<<"$commands")")
+[ "$printed" = $'hello\nworld' ]
 [ -d "$home/default.etcd/member" ]
-echo "the README's command serves, stops and starts again"
+
+printed=$(run "$(blocks sh)")
+grep 'successfully rolled out' <<<"$printed"
+echo "the README's commands work"
