@@ -76,7 +76,7 @@ enum Kind {
     /// The same, serializable
     Sget,
     /// Renewals of one lease on each stream, at the first endpoint and in a closed loop
-    KeepAlive,
+    Lease,
 }
 
 fn main() -> Result<()> {
@@ -91,7 +91,7 @@ fn main() -> Result<()> {
             let clients = options.rate.map_or(options.shape.clients(), |_| IN_FLIGHT_MAX);
             run(&options, GuardedTxns::new(0, clients, value_bytes))?
         }
-        Kind::KeepAlive => {
+        Kind::Lease => {
             let streams = (options.shape.connections, options.shape.streams);
             keep_alives(&options.endpoints[0], streams, (WARM, options.seconds), &|| cpu(&options))?
         }

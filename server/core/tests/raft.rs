@@ -341,6 +341,7 @@ fn a_single_client_never_waits_and_followers_learn_its_last_commit_within_the_li
     assert!((0..5).all(|_| applies(&mut net, leader, 1, leader) == 1));
     assert_eq!(net.members[&follower].applied + 1, net.members[&leader].applied, "each entry carried a commit");
     net.wait(LINGER_MS);
+    net.run();
     assert_eq!(net.members[&follower].applied, net.members[&leader].applied);
     assert!((0..5).all(|_| applies(&mut net, follower, 1, follower) == 1));
 }

@@ -188,7 +188,8 @@ async fn a_restored_cluster_outlives_a_lost_member_and_refuses_a_lost_majority_o
     assert!(refusal(&[&dir_flag]).contains("has lost the data of m2, m3"));
     std::fs::remove_dir_all(dir.join("m1")).expect("removes");
     for name in names {
-        mechictl(&["snapshot", "restore", file, &format!("--data-dir={}", dir.join(name).display())]);
+        let data_dir = format!("--data-dir={}", dir.join(name).display());
+        mechictl(&["snapshot", "restore", file, &data_dir, "--initial-advertise-peer-urls=http://127.0.0.1:9"]);
     }
     assert!(refusal(&[&dir_flag]).contains("are not members of one cluster"));
 }
