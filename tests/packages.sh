@@ -19,6 +19,7 @@ tar -xzf ./*.tar.gz --strip-components 1 -C archive
 (cd archive && "$top/tests/serves.sh" env "PATH=$PWD")
 dpkg-deb --extract ./*.deb deb
 (cd deb && "$top/tests/serves.sh" env "PATH=$PWD/usr/bin")
+for notices in archive deb/usr/share/doc/mechi; do grep -q '^==== sled ' "$notices/THIRD-PARTY"; done
 
 # The image's user must have an id in the namespace.
 as_root=()
