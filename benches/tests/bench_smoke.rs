@@ -69,6 +69,15 @@ fn bench_every_scenario_gives_its_figures() {
 }
 
 #[test]
+fn bench_failovers_of_etcd_3_7_leave_equal_members() {
+    let programs = Programs::find(oracle::etcd_3_7("etcd"), oracle::mechi()).expect("both programs run");
+    let setting = Setting { programs, scale: Scale::FULL, half_rate: None };
+    let failover = SCENARIOS.iter().find(|scenario| scenario.name == "failover").expect("listed");
+    let samples = (failover.run)(&setting, Kind::Etcd).unwrap_or_else(|error| panic!("{error:#}"));
+    assert!(samples[0].value > 0.0, "{samples:?}");
+}
+
+#[test]
 fn bench_a_soak_ends_without_an_error() {
     let plan = Plan {
         kind: Kind::Mechi,

@@ -2,6 +2,7 @@
 
 use super::{Cluster, LATE};
 use crate::client::Client;
+use crate::process::Kind;
 use anyhow::{Context, Result, ensure};
 use mechi_proto::etcdserverpb as pb;
 use std::process::ExitStatus;
@@ -177,7 +178,8 @@ impl Cluster {
         }
     }
 
-    /// Applied index, revision, HashKV and the hash of the whole state of member `n`.
+    /// Applied index, revision, HashKV and the hash of the whole state of member `n`. etcd's `Hash` covers its bbolt
+    /// file, which differs between healthy members, so it counts as 0.
     ///
     /// - Errors: it does not answer, or applied entries meanwhile.
     async fn hashes(&self, n: usize) -> Result<(u64, i64, u32, u32)> {
@@ -187,7 +189,7 @@ impl Cluster {
             let mut client = Client::connect(&endpoint).await?;
             let kv = client.maintenance.hash_kv(pb::HashKvRequest { revision: 0 }).await?.into_inner().hash;
             let all = client.maintenance.hash(pb::HashRequest {}).await?.into_inner().hash;
-            anyhow::Ok((kv, all))
+            anyhow::Ok((kv, if self.members[n].kind == Kind::Etcd { 0 } else { all }))
         };
         let (kv, all) = timeout(ASK_MAX, asked).await??;
         let after = self.status(n).await?;
