@@ -126,6 +126,7 @@ impl Shown {
         let (mut settings, mut warnings): (_, Vec<String>) = (Vec::new(), warnings.collect());
         if let Some(config) = &reading.config {
             settings.extend(FLAGS.iter().filter_map(|flag| Setting::new(flag, &reading.flags, config)));
+            warnings.extend(crate::tls::warnings(config));
             match takeover::check(config) {
                 Ok(Some(found)) => warnings.extend(found),
                 // A member that has data starts all the same.
@@ -279,6 +280,32 @@ mod tests {
             ]
         );
         assert_eq!(row(&shown, "initial-cluster").0, "b=http://localhost:1");
+    }
+
+    #[test]
+    fn a_peer_certificate_that_other_members_would_refuse_is_a_warning() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let mut params = rcgen::CertificateParams::new(["localhost".to_string()]).expect("a name");
+        params.extended_key_usages = vec![rcgen::ExtendedKeyUsagePurpose::ServerAuth];
+        let key = rcgen::KeyPair::generate().expect("a key");
+        let (certificate_file, key_file) = (folder.path().join("crt"), folder.path().join("key"));
+        std::fs::write(&certificate_file, params.self_signed(&key).expect("signed").pem()).expect("written");
+        std::fs::write(&key_file, key.serialize_pem()).expect("written");
+        let flag = format!("--peer-cert-file={}", certificate_file.display());
+        let args = [
+            flag.as_str(),
+            &format!("--peer-key-file={}", key_file.display()),
+            &format!("--peer-trusted-ca-file={}", certificate_file.display()),
+            "--listen-peer-urls=https://127.0.0.1:2380",
+            "--initial-advertise-peer-urls=https://127.0.0.1:2380",
+        ];
+        let shown = shown(&args, &[]);
+        assert_eq!(shown.errors, [""; 0]);
+        let begin = format!("{flag}: other members will refuse this member's certificate: ");
+        for reason in ["(clientAuth)", "is not for the advertised host 127.0.0.1"] {
+            let is_it = |warning: &String| warning.starts_with(&begin) && warning.contains(reason);
+            assert!(shown.warnings.iter().any(is_it), "{reason}: {:?}", shown.warnings);
+        }
     }
 
     #[test]

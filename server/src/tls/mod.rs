@@ -22,6 +22,7 @@ use crate::config::tls::Fault;
 use crate::config::urls::Url;
 use mechi_pki::{Certificate, Check};
 use parking_lot::RwLock;
+use self_check::{Side, Warning};
 use setup::Setup;
 use std::collections::BTreeMap;
 use std::io;
@@ -72,8 +73,7 @@ impl Sides {
         let members = config.initial_cluster.iter().flat_map(BTreeMap::values).flatten();
         let members: Vec<_> = members.map(|url| url.host().to_owned()).collect();
         let load = |settings: &Option<settings::Tls>, advertised: &[Url]| {
-            let secure = advertised.iter().filter(|url| url.is_secure() && url.socket_path().is_none());
-            let hosts = secure.map(|url| url.host().to_owned()).collect();
+            let hosts = secure_hosts(advertised);
             let loaded = settings.as_ref().map(|settings| Tls::load(settings, hosts, members.clone())).transpose();
             loaded.map_err(|(_, reason)| anyhow::Error::msg(reason))
         };
@@ -93,6 +93,28 @@ pub fn check(settings: &settings::Tls) -> Result<(), Fault> {
         return Ok(());
     }
     Setup::read(settings, &[]).map(drop)
+}
+
+/// What a start would warn of: why clients or other members would refuse this member, or be refused by it. Files that
+/// cannot be read are errors of [`check`].
+pub fn warnings(config: &Config) -> Vec<String> {
+    let sides = [(&config.client_tls, &config.advertise_client_urls), (&config.peer_tls, &config.advertise_peer_urls)];
+    let mut texts = Vec::new();
+    for (settings, advertised) in sides {
+        let Some(settings) = settings else { continue };
+        let Ok(setup) = Setup::read(settings, &[]) else { continue };
+        for Warning { file, consequence, reason } in
+            (Side { settings, hosts: &secure_hosts(advertised) }).warnings(&setup)
+        {
+            texts.push(format!("--{}={}: {consequence}: {reason}", file.flag, file.path.display()));
+        }
+    }
+    texts
+}
+
+fn secure_hosts(advertised: &[Url]) -> Vec<String> {
+    let secure = advertised.iter().filter(|url| url.is_secure() && url.socket_path().is_none());
+    secure.map(|url| url.host().to_owned()).collect()
 }
 
 impl Tls {

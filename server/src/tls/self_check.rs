@@ -4,38 +4,62 @@
 
 use super::setup::Setup;
 use super::{Tls, now};
-use crate::config::tls::File;
+use crate::config::tls::{self as settings, File};
 use mechi_pki::{Certificate, Refusal, Roots, Usage};
 
+/// A reason why the other end would refuse this member, or be refused by it.
+#[derive(PartialEq)]
+pub(super) struct Warning<'a> {
+    pub file: &'a File,
+    pub consequence: String,
+    pub reason: String,
+}
+
+/// One side of the member, as the other end sees it.
+pub(super) struct Side<'a> {
+    pub settings: &'a settings::Tls,
+    /// The hosts that the other end calls this member by.
+    pub hosts: &'a [String],
+}
+
 impl Tls {
-    /// Logs why clients or other members would refuse this one, or be refused by it.
     pub(super) fn warn_of_refusals(&self) {
+        let setup = self.current.borrow().clone();
+        let side = Side { settings: &self.settings, hosts: &self.hosts };
+        for Warning { file, consequence, reason } in side.warnings(&setup) {
+            tracing::warn!(flag = file.flag, file = %file.path.display(), reason, "{consequence}");
+        }
+    }
+}
+
+impl<'a> Side<'a> {
+    pub(super) fn warnings(&self, setup: &Setup) -> Vec<Warning<'a>> {
+        let mut warnings = Vec::new();
         // No CA knows a generated certificate, so the other end does not check it.
         if self.settings.generated.is_some() {
-            return;
+            return warnings;
         }
-        let setup = self.current.borrow().clone();
         let others = if self.is_between_members() { "other members" } else { "clients" };
-        let warn = |file: &File, consequence: &str, reason: &str| {
-            tracing::warn!(flag = file.flag, file = %file.path.display(), reason, "{others} {consequence}");
+        let mut warn = |file: &'a File, consequence: &str, reason: String| {
+            let warning = Warning { file, consequence: format!("{others} {consequence}"), reason };
+            if !warnings.contains(&warning) {
+                warnings.push(warning);
+            }
         };
         let (listening, dialling) = &setup.chains;
-        let mut refusals = Vec::new();
         let mut judge = |file, chain, usage| {
-            refusals.extend(self.refusals(&setup, chain, usage).into_iter().map(|reason| (file, reason)));
+            for reason in self.refusals(setup, chain, usage) {
+                warn(file, "will refuse this member's certificate", reason);
+            }
         };
         judge(&self.settings.pair.certificate, listening, Usage::Server);
         if let (Some(pair), Some(chain)) = (&self.settings.dialling, dialling) {
             judge(&pair.certificate, chain, Usage::Client);
         }
-        for (at, refusal @ (file, reason)) in refusals.iter().enumerate() {
-            if !refusals[..at].contains(refusal) {
-                warn(file, "will refuse this member's certificate", reason);
-            }
+        if let (Some(file), Some(reason)) = (&self.settings.authorities, unusable_authorities(setup)) {
+            warn(file, "will be refused unless the CA file has their own certificates", reason.to_string());
         }
-        if let (Some(file), Some(reason)) = (&self.settings.authorities, unusable_authorities(&setup)) {
-            warn(file, "will be refused unless the CA file has their own certificates", &reason.to_string());
-        }
+        warnings
     }
 
     fn is_between_members(&self) -> bool {
