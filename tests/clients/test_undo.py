@@ -167,6 +167,8 @@ def test_deleted_changed_and_created_keys_get_their_old_state_and_others_stay(an
     assert store.all() == before | {b"/a0": (b"other", 0)}
     assert "Nothing to undo" in store.undo(f"/a/ --prefix --to {good} --yes")
     assert "add --prefix" in store.undo(f"/a/ --to {good} --yes")
+    assert "check its spelling" in store.undo(f"/aa/ --prefix --to {good} --yes")
+    assert "check its spelling" not in store.undo(f"/a/ --prefix --to {good} --yes")
 
 
 def test_a_value_that_just_fits_into_a_put_is_restored(any_store):

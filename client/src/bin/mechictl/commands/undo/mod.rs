@@ -108,7 +108,8 @@ fn wanted(call: &Call) -> Result<Wanted, Exit> {
 async fn prepare(call: &Call, session: &Session, wanted: &Wanted, report: &mut Report) -> Result<(Plan, i64), String> {
     let (client, keys) = (&session.client, &wanted.scope.keys);
     let first = client.get_with(Get::keys(keys.clone()).count_only()).await;
-    let header = first.map_err(|error| format!("read the keys: {}", session.words(&error)))?.header.unwrap_or_default();
+    let first = first.map_err(|error| format!("read the keys: {}", session.words(&error)))?;
+    let header = first.header.unwrap_or_default();
     let (old, revision) = match wanted.to.filter(|_| !call.flags.changed("from")) {
         None => {
             let file = file::open(call, session, &header, keys, wanted.to).await?;
@@ -130,6 +131,8 @@ async fn prepare(call: &Call, session: &Session, wanted: &Wanted, report: &mut R
     report.plan(revision, header.revision);
     if plan.changes == 0 && keys.end.is_empty() {
         crate::output::complain("only this one key was compared: for all keys that begin with it, add --prefix");
+    } else if plan.changes == 0 && first.count == 0 && !report.has_left_keys() {
+        crate::output::complain("no key was found under this prefix or range: check its spelling");
     }
     if plan.changes == 0 || call.flags.on("dry-run") {
         return Ok((plan, revision));
