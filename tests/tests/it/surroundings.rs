@@ -181,7 +181,9 @@ async fn read_only_disk(cluster: &mut Cluster, load: &Load, disk: &SmallDisk) {
     let remount = |how: &str| {
         let [program, args @ ..] = &disk.enter()[..] else { panic!("a command") };
         let remount = format!("remount,{how}");
-        let status = Command::new(program).args(args).args(["mount", "-o", &remount]).arg(&mount).status();
+        // Without root, the present options name a uid that the namespace does not have.
+        let command = ["mount", "--options-mode", "ignore", "-o", &remount];
+        let status = Command::new(program).args(args).args(command).arg(&mount).status();
         assert!(status.expect("mount runs").success(), "{remount}");
     };
     remount("ro");
