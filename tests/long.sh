@@ -147,6 +147,8 @@ campaign control-plane-etcd 20 target/release/jepsen control --minutes 10 --serv
 campaign soak 120 target/dist/soak --minutes 60 --out "$out/soak"
 RUSTC_WRAPPER='' campaign packages 60 tests/packages.sh
 campaign install 30 tests/install.sh
+RUSTC_WRAPPER='' campaign documented-builds 45 tests/readme.sh
+campaign oldest-rust 20 tests/oldest-rust.sh
 RUSTC_WRAPPER='' campaign crates 30 tests/crates.sh
 for platform in arm64 macos; do
   RUSTC_WRAPPER='' campaign "$platform" 30 tests/platforms.sh "$platform" --profile quick

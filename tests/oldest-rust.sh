@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Checks that the three programs compile with the `rust-version` of Cargo.toml. Gets that toolchain from conda-forge
-# where micromamba is installed, and otherwise with rustup. With --fetch it only gets the toolchain.
+# where micromamba is installed, and otherwise with rustup.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 source tests/env.sh
@@ -22,5 +22,4 @@ fi
 
 export PATH=$toolchain/bin:$PATH RUSTC=$toolchain/bin/rustc
 "$RUSTC" --version | grep -F "rustc $version"
-[ "${1:-}" = --fetch ] ||
-  cargo check --locked --target-dir target/oldest -p mechi-server -p mechi-client -p mechi-controller
+cargo check --locked --target-dir target/oldest -p mechi-server -p mechi-client -p mechi-controller

@@ -156,7 +156,9 @@ fetch_python() {
 
 fetch_release() { # fetch_release COMMIT
   git -C "$top" archive "$1" | tar xm
-  # The releases share the builds of their dependencies.
+  # One profile lets the releases share the builds of their dependencies. Optimising takes longer than their tests run.
+  sed -i '/^\[profile\./,$d' Cargo.toml
+  printf '%s\n' '[profile.dev]' 'debug = false' package.{bcrypt,blowfish,crc32fast}'.opt-level = 3' >>Cargo.toml
   cargo build --locked -p mechi-server --bin mechi --target-dir "$tmp/releases"
   cp "$tmp/releases/debug/mechi" "$out"
 }

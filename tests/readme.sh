@@ -2,7 +2,7 @@
 # Runs the README's commands as a newcomer does: in an empty environment, and on the default ports. The member must print
 # what the README shows, keep its key over a restart, and stop cleanly.
 #
-#   tests/readme.sh           first runs the README's builds
+#   tests/readme.sh           first runs the builds of the README and of the tutorial
 #   tests/readme.sh FOLDER    takes programs that are built already
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
@@ -10,7 +10,7 @@ source tests/env.sh
 readme=$PWD/README.md home=$(mktemp -d)
 trap 'rm -rf "$home"' EXIT
 
-if [ $# = 0 ]; then grep '^cargo build' "$readme" | bash -e; fi
+if [ $# = 0 ]; then grep -h '^cargo build' "$readme" docs/start/tutorial.md | bash -e; fi
 path=$(realpath "${1:-target/release}"):$MECHI_ORACLES/kubectl-1.37:$PATH
 
 blocks() { # blocks LANGUAGE: the README's blocks, without those that build or test

@@ -35,6 +35,13 @@ jobs:
           key: oracles-${{ hashFiles('tests/oracles.sh', 'tests/clients/requirements.txt') }}
       - run: .ci/run
 
+  oldest-rust:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+      - run: tests/oldest-rust.sh
+
   artifacts:
     uses: ./.github/workflows/artifacts.yml
     with:

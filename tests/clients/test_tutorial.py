@@ -1,7 +1,7 @@
 """Runs the tutorial, and checks the dashboard and the alert rules against its cluster.
 
-`.ci/run` runs the commands that install. The ports are fixed, so the others get a network namespace, in which this
-file runs again as a program.
+`.ci/run` runs the commands that install, and `tests/readme.sh` the build. The ports are fixed, so the others get a
+network namespace, in which this file runs again as a program.
 """
 
 import json
