@@ -221,6 +221,13 @@ impl Chaos {
         self.effects.len() as u64
     }
 
+    /// The kind of the next fault. Some runs enable kinds that cannot affect them, such as a full disk under frequent
+    /// snapshots; their last faults take the most effective kind instead, so that they reach enough effects.
+    fn next_kind(&self, drawn: FaultKind) -> FaultKind {
+        let most_effective = self.counts.iter().max_by_key(|(_, count)| **count).map(|(kind, _)| *kind);
+        most_effective.filter(|_| self.next > FAULTS_DRAWN_MAX).unwrap_or(drawn)
+    }
+
     /// Whether all faults are over.
     pub(super) fn is_over(&self) -> bool {
         self.is_enough() && self.open.is_empty()
@@ -235,6 +242,9 @@ impl Chaos {
 
 /// A run with this many effective faults has enough of them.
 const EFFECTS_WANTED: u64 = 22;
+
+/// The largest number of faults whose kind is random.
+const FAULTS_DRAWN_MAX: u64 = 100;
 
 /// The largest number of faults, whether or not they had an effect. Faults that were skipped because too few voters
 /// were left count, too; with few voters, these are most.

@@ -29,6 +29,13 @@ fn every_promise_is_kept_with_every_seed() {
     assert!(sums.all.repairs > 0, "no member was repaired from another one");
 }
 
+/// Half of this seed's faults fill a disk, on which frequent snapshots always leave room.
+#[test]
+fn a_run_whose_main_fault_has_no_effect_still_gets_enough_effective_faults() {
+    let sums = campaign(290..291, 1, &Plan::default(), |body| body(), |_, _| {});
+    assert!(sums.broken.is_empty(), "{:?}", sums.broken);
+}
+
 /// The hash is over every event of the run, so equal hashes are equal runs.
 #[test]
 fn a_seed_gives_the_same_run_in_another_process() {

@@ -24,9 +24,9 @@ impl World {
         let rng = &mut self.chaos.rng;
         let next = election + rng.below(2 * election);
         let duration = election / 4 + rng.below(3 * election);
-        let kind = *rng.pick(&self.chaos.kinds);
+        let drawn = *rng.pick(&self.chaos.kinds);
         let [aim, choice, detail] = [0; 3].map(|_| rng.next_u64());
-        let fault = self.chaos.next;
+        let (fault, kind) = (self.chaos.next, self.chaos.next_kind(drawn));
         self.chaos.next += 1;
         self.chaos.kind_of.insert(fault, kind);
         // Half of them affect the leader, on which most depends.
