@@ -93,7 +93,7 @@ class Cluster:
         for name in self.ports:
             self.wait_for(name, "/health")
         progress("the switch")
-        assert "Mechi has taken over" in self.check()[0]
+        assert "The cluster runs Mechi" in self.check()[0]
 
 
 @contextmanager

@@ -6,7 +6,8 @@ use mechi_client::pb::Member;
 /// The steps for a cluster all of whose members have answered.
 pub(super) fn steps(members: &[Member], answers: &[Answer]) -> Vec<String> {
     if answers.iter().any(|answer| answer.is_mechi) {
-        return vec!["Mechi has taken over. Delete etcd's files on each member once you do not need them.".to_owned()];
+        let step = "The cluster runs Mechi. If it replaced etcd, delete etcd's files once you do not need them.";
+        return vec![step.to_owned()];
     }
     // With the leader last among the voters, etcd needs no election.
     let leader = answers.first().map(|answer| answer.status.leader);
@@ -49,6 +50,12 @@ mod tests {
             Some(format!("{name} {}", rest.split_once(". ")?.1.split([',', ':', '.']).next()?))
         };
         steps.iter().filter_map(short).collect()
+    }
+
+    #[test]
+    fn a_cluster_of_mechi_is_not_told_that_it_has_files_of_etcd() {
+        let steps = steps(&[], &[Answer { is_mechi: true, ..Answer::default() }]);
+        assert!(steps.len() == 1 && steps[0].contains("If it replaced etcd"), "{steps:?}");
     }
 
     #[test]
