@@ -31,6 +31,9 @@ const VALUE_BYTES: usize = 64 << 10;
 /// Revisions between two compactions, and those that each keeps.
 const HISTORY: i64 = 200;
 
+/// The manual's formula for this load: 250 MiB + 1.25 × half of `--memory-limit`.
+const MEMORY_MIB_MAX: u64 = 290;
+
 /// The places where the member is ended. At `open` it is killed while it starts, and at `any` at a random time.
 const ENDS: [&str; 8] = [
     "any",
@@ -127,8 +130,8 @@ async fn watch(client: &mut Client, start: i64, shared: &Shared) -> anyhow::Resu
     let create =
         pb::WatchCreateRequest { key: key_from, range_end, start_revision: start, prev_kv: true, ..Default::default() };
     let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
-    let requests =
-        tokio_stream::StreamExt::chain(tokio_stream::once(pb::WatchRequest { request_union }), tokio_stream::pending());
+    // tonic resets a dropped call only if its requests have ended; otherwise the watch would stay open, and unread.
+    let requests = tokio_stream::once(pb::WatchRequest { request_union });
     let mut responses = client.watch.watch(requests).await?.into_inner();
     let (mut next, end) = (start, shared.acknowledged.load(SeqCst) + HISTORY);
     while next < end && !shared.stop.load(SeqCst) {
@@ -209,4 +212,5 @@ async fn kills_and_power_cuts_under_readers_and_watchers_lose_nothing_and_need_n
     let (log, memory) = (server.log(), server.memory_mib("VmHWM"));
     assert!(rounds > 0 && !log.contains("damaged") && !log.contains("is lost"), "{log}");
     println!("{kills} kills, {last} revisions, {rounds} rounds of readers and watchers, at most {memory} MiB");
+    assert!(memory <= MEMORY_MIB_MAX, "the member took {memory} MiB");
 }
