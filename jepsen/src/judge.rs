@@ -101,6 +101,10 @@ pub fn judge(dir: &Path) -> Result<Results> {
     for verdict in run.logs(dir)? {
         results.note("logs", excused(verdict, timed));
     }
+    let checker = run.workload.checker();
+    if results.each().all(|(name, _)| name != checker) {
+        results.note("stats", Verdict::Unknown(vec![format!("the run recorded nothing for the checker {checker}")]));
+    }
     let judged = results.each().count() as u64;
     let unknown = results.each().filter(|(_, verdict)| matches!(verdict, Verdict::Unknown(_))).count() as u64;
     // A run in which too little happened has no verdict.

@@ -118,7 +118,7 @@ pub async fn watch(recorder: &Arc<Recorder>, member: &Address, request: Request,
 }
 
 async fn connect(member: &Address) -> Option<WatchClient<tonic::transport::Channel>> {
-    let endpoint = Endpoint::from_shared(member.endpoint.clone()).ok()?.connect_timeout(CONNECT_MAX);
+    let endpoint = Endpoint::from_shared(format!("http://{}", member.endpoint)).ok()?.connect_timeout(CONNECT_MAX);
     let channel = tokio::time::timeout(CONNECT_MAX, endpoint.connect()).await.ok()?.ok()?;
     Some(WatchClient::new(channel).max_decoding_message_size(usize::MAX))
 }

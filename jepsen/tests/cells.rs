@@ -69,6 +69,7 @@ async fn check(cells: Vec<(Workload, Nemesis, usize)>) {
             };
             println!("{}: {}", matrix::word(&results), options.command());
             matrix::print_findings(&results);
+            assert!(results.each().any(|(name, _)| name == workload.checker()), "{}", results.to_edn());
             match results.verdict() {
                 Verdict::Valid => break,
                 Verdict::Unknown(why) if attempt + 1 == TRIES => {

@@ -113,6 +113,18 @@ impl Workload {
     pub fn ok_per_second(self) -> u64 {
         if self == Self::None { 1 } else { 100 }
     }
+
+    /// The checker that it exists for. A checker runs only if it finds its kind of evidence.
+    pub fn checker(self) -> &'static str {
+        match self {
+            Self::Register | Self::Txn => "revision",
+            Self::Set => "set",
+            Self::Watch | Self::Kube | Self::Compact => "watch",
+            Self::Lease => "lease",
+            Self::Lock | Self::LockFenced | Self::Election => "lock",
+            Self::None => "hash",
+        }
+    }
 }
 
 impl fmt::Display for Workload {
