@@ -8,7 +8,7 @@ use crate::resolve;
 use crate::workload::{self, PAUSE_MS, Workload, WorkloadOptions};
 use anyhow::{Context, Result, bail};
 use mechi_checker::edn::Edn;
-use mechi_checker::verdict::Results;
+use mechi_checker::verdict::{Results, Verdict};
 use mechi_harness::cluster::{Cluster, member_name};
 use mechi_harness::process::Kind;
 use std::path::PathBuf;
@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 /// Seconds of load before the first fault; less in a short run.
 const WARM_UP_SECONDS: u64 = 5;
 
-/// One run in so many is judged without the members' logs, since their reader may have bugs.
+/// One run in so many is first judged without the members' logs, since their reader may have bugs.
 const WITHOUT_LOGS: u64 = 10;
 
 /// The default election timeout of both servers.
@@ -157,7 +157,14 @@ async fn run_load(options: &CellOptions, cluster: &Cluster, needs: Needs) -> Res
 /// Merges the stopped members' logs and judges the run.
 fn conclude(options: &CellOptions, program: &Program, cluster: &Cluster) -> Result<Results> {
     let dir = &options.dir;
-    if program.kind == Kind::Mechi && !options.seed.is_multiple_of(WITHOUT_LOGS) {
+    if program.kind == Kind::Mechi {
+        if options.seed.is_multiple_of(WITHOUT_LOGS) {
+            let results = judge::judge(dir).context("judge the run without the members' logs")?;
+            // After many requests without a response, the search reaches its bound.
+            if !matches!(results.verdict(), Verdict::Unknown(_)) {
+                return Ok(results);
+            }
+        }
         let members: Vec<(String, PathBuf)> =
             (0..cluster.len()).map(|n| (cluster.name(n).to_owned(), cluster.data_dir(n))).collect();
         resolve::merge(&program.path, &members, dir).context("merge the members' logs")?;
