@@ -6,7 +6,8 @@ use mechi_client::pb::Member;
 /// The steps for a cluster all of whose members have answered.
 pub(super) fn steps(members: &[Member], answers: &[Answer]) -> Vec<String> {
     if answers.iter().any(|answer| answer.is_mechi) {
-        let step = "The cluster runs Mechi. If it replaced etcd, delete etcd's files once you do not need them.";
+        let step = "The cluster runs Mechi. If it replaced etcd, etcd's files are in `etcd-backup` in each data \
+                    directory. Once you do not need them, delete only that folder.";
         return vec![step.to_owned()];
     }
     // With the leader last among the voters, etcd needs no election.
@@ -53,9 +54,10 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_of_mechi_is_not_told_that_it_has_files_of_etcd() {
+    fn a_cluster_of_mechi_gets_conditional_advice_that_names_the_folder_to_delete() {
         let steps = steps(&[], &[Answer { is_mechi: true, ..Answer::default() }]);
         assert!(steps.len() == 1 && steps[0].contains("If it replaced etcd"), "{steps:?}");
+        assert!(steps[0].contains("`etcd-backup`"), "{steps:?}");
     }
 
     #[test]
