@@ -114,7 +114,7 @@ impl Workload {
         if self == Self::None { 1 } else { 100 }
     }
 
-    /// The checker that it exists for. A checker runs only if it finds its kind of evidence.
+    /// The checker that must judge a run of this workload. A checker is skipped if the run has recorded nothing for it.
     pub fn checker(self) -> &'static str {
         match self {
             Self::Register | Self::Txn => "revision",
