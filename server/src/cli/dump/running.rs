@@ -5,6 +5,7 @@ use anyhow::{Context, Result};
 use rustix::process::{FlockType, fcntl_getlk};
 use std::fs;
 use std::io::ErrorKind;
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
@@ -26,22 +27,44 @@ pub(super) fn holder(path: &Path) -> Result<Option<String>> {
         return Ok(lock.map(|_| "its lock is held".to_owned()));
     }
     let table = fs::read_to_string(TABLE).with_context(|| format!("read {TABLE}, to see whether a member runs"))?;
-    Ok(held(&table, found.ino()).map(|pid| match pid {
+    Ok(held(&table, device(path), found.ino()).map(|pid| match pid {
         // In a container the holder may be outside.
         0 | u32::MAX => "its lock is held".to_owned(),
         pid => format!("process {pid} holds its lock"),
     }))
 }
 
-/// The process that holds an exclusive flock on this inode. The device is not compared: some file systems show another
-/// one here than in a file's metadata, and a false positive is harmless.
-fn held(table: &str, inode: u64) -> Option<u32> {
+/// A device's major and minor number.
+type Device = (u32, u32);
+
+fn parse_device(text: &str, radix: u32) -> Option<Device> {
+    let (major, minor) = text.split_once(':')?;
+    Some((u32::from_str_radix(major, radix).ok()?, u32::from_str_radix(minor, radix).ok()?))
+}
+
+/// The device under which the table lists a lock on `path`: that of its mount. On Btrfs and overlayfs, `stat` reports
+/// another one.
+fn device(path: &Path) -> Option<Device> {
+    let file = fs::File::open(path).ok()?;
+    let info = fs::read_to_string(format!("/proc/self/fdinfo/{}", file.as_raw_fd())).ok()?;
+    let mount = info.lines().find_map(|line| line.strip_prefix("mnt_id:"))?.trim();
+    let mounts = fs::read("/proc/self/mountinfo").ok()?;
+    String::from_utf8_lossy(&mounts).lines().find_map(|line| {
+        // `36 35 8:1 / /var/lib rw - ext4 /dev/sda1 rw`
+        let mut fields = line.split(' ');
+        if fields.next()? == mount { parse_device(fields.nth(1)?, 10) } else { None }
+    })
+}
+
+/// The process that holds an exclusive flock on this inode. Where a device is unknown, the inode alone decides.
+fn held(table: &str, device: Option<Device>, inode: u64) -> Option<u32> {
     table.lines().find_map(|line| {
         // `1: FLOCK  ADVISORY  WRITE 4711 08:01:1234 0 EOF`; one that waits has `->` behind the number.
         let fields: Vec<&str> = line.split_whitespace().collect();
         let [_, "FLOCK", _, "WRITE", pid, place, ..] = fields[..] else { return None };
-        let found: u64 = place.rsplit(':').next()?.parse().ok()?;
-        (found == inode).then(|| pid.parse().unwrap_or(0))
+        let (its_device, its_inode) = place.rsplit_once(':')?;
+        let elsewhere = device.zip(parse_device(its_device, 16)).is_some_and(|(ours, its)| ours != its);
+        (its_inode.parse() == Ok(inode) && !elsewhere).then(|| pid.parse().unwrap_or(0))
     })
 }
 
@@ -54,9 +77,26 @@ mod tests {
         let table = "1: POSIX  ADVISORY  WRITE 10 08:01:99 0 EOF\n\
                      2: FLOCK  ADVISORY  WRITE 4711 08:01:1234 0 EOF\n\
                      2: -> FLOCK  ADVISORY  WRITE 12 08:01:77 0 EOF\n";
-        assert_eq!(held(table, 1234), Some(4711));
-        assert_eq!(held(table, 99), None, "another kind of lock");
-        assert_eq!(held(table, 77), None, "one that only waits");
-        assert_eq!(held(table, 5), None);
+        assert_eq!(held(table, None, 1234), Some(4711));
+        assert_eq!(held(table, None, 99), None, "another kind of lock");
+        assert_eq!(held(table, None, 77), None, "one that only waits");
+        assert_eq!(held(table, None, 5), None);
+    }
+
+    #[test]
+    fn a_lock_on_the_same_inode_of_another_file_system_is_ignored() {
+        let table = "1: FLOCK  ADVISORY  WRITE 10 00:2f:3 0 EOF\n2: FLOCK  ADVISORY  WRITE 11 00:30:3 0 EOF\n";
+        assert_eq!(held(table, Some((0, 48)), 3), Some(11));
+        assert_eq!(held(table, Some((0, 49)), 3), None);
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn the_kernel_lists_a_lock_under_the_device_of_its_mount() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        assert!(device(file.path()).is_some());
+        assert_eq!(holder(file.path()).unwrap(), None);
+        rustix::fs::flock(file.as_file(), rustix::fs::FlockOperation::LockExclusive).unwrap();
+        assert_eq!(holder(file.path()).unwrap(), Some(format!("process {} holds its lock", std::process::id())));
     }
 }
