@@ -313,6 +313,9 @@ impl Node {
 
     /// Drops applied entries from memory that no member is likely to need. A single member keeps none.
     fn shrink(&mut self, applied: Index) {
+        let raft = &self.raw.raft;
+        let leads = raft.state == StateRole::Leader;
+        self.pins.follow(applied, |to| raft.prs().get(to.0).filter(|_| leads).map(|progress| progress.matched));
         let pinned = self.pins.oldest(self.now).unwrap_or(applied).min(applied);
         let store = self.raw.mut_store();
         let conf = &self.members.conf;

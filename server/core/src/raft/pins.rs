@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 /// snapshot at once, and under load again and again.
 #[derive(Default)]
 pub(super) struct Pins {
-    /// By receiver: the snapshot's last entry, and the time at which the pin ends.
+    /// By receiver: the last entry that it has or gets with its snapshot, and the time at which the pin expires.
     pinned: BTreeMap<MemberId, (Index, MonoMillis)>,
     /// When the last snapshot was requested; `None` once it is made.
     pub(super) asked: Option<MonoMillis>,
@@ -20,6 +20,16 @@ impl Pins {
     /// Member `to` is offered the snapshot that ends with `index`: the log after it must stay.
     pub(super) fn pin(&mut self, to: MemberId, index: Index, now: MonoMillis) {
         self.pinned.insert(to, (index, MonoMillis(now.0 + SNAPSHOT_PIN_MS)));
+    }
+
+    /// Moves each pin to the last entry that its receiver has acknowledged. A pin ends when the receiver has all
+    /// `applied` entries, or when `matched` returns `None` because this member no longer replicates to it.
+    pub(super) fn follow(&mut self, applied: Index, matched: impl Fn(MemberId) -> Option<Index>) {
+        self.pinned.retain(|to, (index, _)| {
+            let Some(matched) = matched(*to) else { return false };
+            *index = matched.max(*index);
+            matched < applied
+        });
     }
 
     /// Returns the last entry of the oldest pinned snapshot; the entries after it must stay.
@@ -52,6 +62,16 @@ mod tests {
         pins.pin(MemberId(3), 90, MonoMillis(6));
         assert_eq!(pins.oldest(MonoMillis(SNAPSHOT_PIN_MS)), Some(90));
         assert_eq!(pins.oldest(MonoMillis(SNAPSHOT_PIN_MS + 6)), None);
+    }
+
+    #[test]
+    fn a_pin_follows_its_receiver_and_ends_when_that_has_caught_up_or_is_gone() {
+        for (matched, oldest) in [(Some(10), Some(50)), (Some(80), Some(80)), (Some(100), None), (None, None)] {
+            let mut pins = Pins::default();
+            pins.pin(MemberId(3), 50, MonoMillis(0));
+            pins.follow(100, |_| matched);
+            assert_eq!(pins.oldest(MonoMillis(0)), oldest, "{matched:?}");
+        }
     }
 
     #[test]
