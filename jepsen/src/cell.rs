@@ -5,6 +5,7 @@ use crate::judge;
 use crate::nemesis::{self, Nemesis};
 use crate::recorder::Recorder;
 use crate::resolve;
+use crate::watcher;
 use crate::workload::{self, PAUSE_MS, Workload, WorkloadOptions};
 use anyhow::{Context, Result, bail};
 use mechi_checker::edn::Edn;
@@ -129,8 +130,11 @@ async fn run_load(options: &CellOptions, cluster: &Cluster, needs: Needs) -> Res
         tokio::spawn(async move { workload::run(workload, &members, &options, &recorder).await })
     };
     let load = Abort(load);
+    if needs.snapshots && cluster.members[0].kind == Kind::Mechi {
+        watcher::witnesses(&recorder, &cluster.addresses());
+    }
     // etcd takes a snapshot every hundred entries, whatever their size.
-    let ballast = (needs.snapshots && cluster.members[0].kind == Kind::Mechi).then(|| {
+    let ballast = (needs.ballast && cluster.members[0].kind == Kind::Mechi).then(|| {
         let (members, recorder, seed) = (cluster.addresses(), recorder.clone(), options.seed);
         Abort(tokio::spawn(async move { nemesis::ballast::write(&members, &recorder, seed).await }))
     });

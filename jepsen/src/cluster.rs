@@ -46,6 +46,8 @@ pub struct Needs {
     pub store: bool,
     /// A short log, so that there are snapshots.
     pub snapshots: bool,
+    /// Large values beside the workload's, so that the WAL grows quickly.
+    pub ballast: bool,
     /// The default flags, without those that make rare events frequent.
     pub plain: bool,
 }
@@ -58,6 +60,7 @@ impl Needs {
             small_disks: self.small_disks || other.small_disks,
             store: self.store || other.store,
             snapshots: self.snapshots || other.snapshots,
+            ballast: self.ballast || other.ballast,
             plain: self.plain || other.plain,
         }
     }

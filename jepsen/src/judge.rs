@@ -1,7 +1,7 @@
 //! Judges a run by the files in its folder alone, so that it can be judged again.
 
 use crate::recorder::{HISTORY, REQUESTS, RUN, WATCH};
-use crate::resolve::{MERGED, map_of, read as read_merged, settle};
+use crate::resolve::{MERGED, map_of, read as read_merged, settle, watched};
 use crate::workload::{CATCH_UP, HASHES, Workload};
 use anyhow::{Context, Result};
 use mechi_checker::edn::{Edn, read_lines};
@@ -54,6 +54,7 @@ struct Run {
     requests: Option<History>,
     streams: Vec<Stream>,
     hashes: Option<Vec<hash::Answer>>,
+    /// The changes of each revision: from the members' WALs, or else from the witnesses.
     log: Option<Vec<Logged>>,
     /// Why the merged log is missing, and where members differ.
     why: Option<String>,
@@ -113,7 +114,8 @@ pub fn judge(dir: &Path) -> Result<Results> {
         notes.push(("no-merged-log", Edn::text(why)));
     }
     notes.push(("starved", Edn::Bool(starved)));
-    notes.push(("merged-log", Edn::Bool(run.log.is_some())));
+    notes.push(("merged-log", Edn::Bool(run.log.is_some() && run.why.is_none())));
+    notes.push(("watched-log", Edn::Bool(run.log.is_some() && run.why.is_some())));
     write(dir, &run, &results, notes, &history, requests, &of_operations, &of_requests)?;
     Ok(results)
 }
@@ -154,7 +156,9 @@ fn read(dir: &Path) -> Result<Run> {
         true => read_merged(&dir.join(MERGED))?,
         false => Default::default(),
     };
-    let (log, why, differ) = (merged.log, merged.why, merged.differ);
+    let (why, differ) = (merged.why, merged.differ);
+    let log =
+        merged.log.or_else(|| why.as_ref().and_then(|_| watched(&streams, requests.as_ref().unwrap_or(&history))));
     Ok(Run { options, facts, workload, members, history, requests, streams, hashes, log, why, differ })
 }
 

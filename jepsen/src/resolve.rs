@@ -4,6 +4,9 @@
 //! - This relies on the reader of the logs, so one run in ten is judged by a search instead.
 
 mod dumped;
+mod watched;
+
+pub use watched::watched;
 
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;

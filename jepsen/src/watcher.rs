@@ -1,5 +1,6 @@
 //! A watcher: one watch stream over one connection, with every response recorded.
 
+use crate::limits::SECONDS_MAX;
 use crate::recorder::Recorder;
 use bytes::Bytes;
 use mechi_checker::watch::{Event, Received, Request, Stream};
@@ -23,6 +24,9 @@ const CONNECT_MAX: Duration = Duration::from_secs(1);
 
 /// Between two progress requests once clients have stopped writing.
 const FINAL_PROGRESS: Duration = Duration::from_millis(300);
+
+/// Between two watches of a witness.
+const RECONNECT: Duration = Duration::from_millis(100);
 
 /// The watchers of a run.
 #[derive(Default)]
@@ -115,6 +119,33 @@ pub async fn watch(recorder: &Arc<Recorder>, member: &Address, request: Request,
     open.run(client, &mut ended).await;
     watchers.open.lock().expect("no panic while locked").retain(|(other, _)| *other != id);
     ended
+}
+
+/// The request for all changes from `start_revision` on, each revision in one response.
+pub(crate) fn everything(start_revision: i64) -> Request {
+    Request { key: "\0".into(), range_end: "\0".into(), start_revision, ..Request::default() }
+}
+
+/// Whether [`everything`] has made this request.
+pub(crate) fn is_of_everything(request: &Request) -> bool {
+    *request == Request { asked_ns: request.asked_ns, ..everything(request.start_revision) }
+}
+
+/// Starts a witness of each member: it watches all keys for the whole run, and resumes after each failure.
+pub fn witnesses(recorder: &Arc<Recorder>, members: &[Address]) {
+    for member in members {
+        let (own, member) = (recorder.clone(), member.clone());
+        recorder.watchers.keep(tokio::spawn(async move {
+            let until = Instant::now() + Duration::from_secs(SECONDS_MAX);
+            let mut next = 1;
+            while !own.watchers.is_stopped() {
+                let plan = Plan { until, progress_every: None, cancels: false };
+                let ended = watch(&own, &member, everything(next), plan).await;
+                next = ended.compacted.unwrap_or(ended.through + 1).max(next);
+                tokio::time::sleep(RECONNECT).await;
+            }
+        }));
+    }
 }
 
 async fn connect(member: &Address) -> Option<WatchClient<tonic::transport::Channel>> {

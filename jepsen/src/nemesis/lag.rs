@@ -33,7 +33,7 @@ pub(super) async fn fall_behind(ctx: &mut Context<'_>) -> Result<()> {
         (0..cluster.len()).filter(|other| *other != n).for_each(|from| cluster.link(from, n, |link| link.delay = SLOW));
     }
     cluster.spawn_only(n)?;
-    // A leader that has sent a snapshot lately keeps the log behind it, so that the member may need none.
+    // A leader keeps the log for a member that has not caught up since its last snapshot, so that it may need none.
     if logs(ctx, n, RECEIVING).await {
         match disturb {
             0 => {}

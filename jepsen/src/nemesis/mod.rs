@@ -1,7 +1,7 @@
 //! Faults: their kinds, how a run injects one after the other, and how everything is healed.
 //!
 //! In reading order: `context` (what every kind uses), one file for each family of kinds, `swarm` (several kinds at once),
-//! [`ballast`] (large values for kinds that need snapshots).
+//! [`ballast`] (large values for kinds that need a long WAL).
 
 pub mod ballast;
 mod context;
@@ -148,7 +148,9 @@ impl Nemesis {
         match self {
             N::Clock | N::DiskSlow | N::FsyncError => Needs { shim: kind == Kind::Mechi, ..none },
             N::DiskFull => Needs { small_disks: true, ..none },
-            N::CorruptSnapshot | N::Lag => Needs { snapshots: true, ..none },
+            // The end of a killed member's WAL is spared, and a short WAL has nothing else.
+            N::CorruptWal => Needs { ballast: true, ..none },
+            N::CorruptSnapshot | N::Lag => Needs { snapshots: true, ballast: true, ..none },
             N::CorruptStore | N::EngineLost => Needs { store: true, ..none },
             N::All => swarm::kinds().fold(none, |needs, one| needs.and(one.needs(kind))),
             _ => none,
