@@ -462,6 +462,14 @@ impl Worker {
         for stream in inbox.closed {
             self.close(stream);
         }
+        // The last messages of an idle stream count until they are collected.
+        if self.hub.is_tight() {
+            for Peer { line, .. } in self.peers.values().filter(|peer| peer.line.taken.load(Relaxed) > 0) {
+                if self.hub.has_room(line.stream) {
+                    self.hub.feed(Input::Credit(line.stream, line.taken.swap(0, SeqCst)));
+                }
+            }
+        }
         // Before the revision is read: `advance` then either sees the streams, or its revision is read here.
         self.shared.has_streams.store(!self.peers.is_empty(), SeqCst);
         self.hub.feed(Input::Advance(self.shared.advanced.load(SeqCst)));

@@ -125,6 +125,13 @@ pub const DISK_FULL_RETRY_MS: u64 = 200;
 /// Bytes that one watch stream may have been sent and not taken; beyond, its watchers lag and catch up from history.
 pub const WATCH_STREAM_BYTES_MAX: usize = 4 << 20;
 
+/// The same for all watch streams together; beyond, each has only a [`WATCH_TIGHT_SHARE`] of its bounds.
+pub const WATCH_TOTAL_BYTES_MAX: usize = 64 << 20;
+
+/// Divides [`WATCH_STREAM_BYTES_MAX`] and [`WATCH_RESPONSE_BYTES_TARGET`] beyond [`WATCH_TOTAL_BYTES_MAX`]. Clients that
+/// read still make progress, however many others do not.
+pub const WATCH_TIGHT_SHARE: usize = 32;
+
 /// Cost of a watch message beside its bytes, so that many small ones are bounded too.
 pub const WATCH_MESSAGE_OVERHEAD_BYTES: usize = 128;
 

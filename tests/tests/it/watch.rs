@@ -330,6 +330,29 @@ async fn slow_watchers_lose_nothing_and_need_little_memory() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn unread_streams_share_one_budget_and_do_not_hold_up_a_reader() {
+    const EVENTS: usize = 8_000;
+    let server = Server::start(Kind::Mechi, &[]).expect("mechi starts");
+    let (mut client, mut stalled, mut unread) = (connect(&server).await, connect(&server).await, Vec::new());
+    for _ in 0..100 {
+        unread.push(Watching::on(&mut stalled, prefix("s/")).await);
+    }
+    let pairs = (0..EVENTS).map(|n| (format!("s/{n}"), Bytes::from(format!("{n:01000}"))));
+    put_all(&mut client, pairs).await.expect("puts");
+    counts(&server.endpoint(), "etcd_debugging_mvcc_slow_watcher_total", 100.0).await;
+    let pending = metric(&server.endpoint(), "etcd_debugging_mvcc_pending_events_total").expect("a number");
+    // 4 MiB for each stream would be 400,000 events.
+    assert!((10_000.0..100_000.0).contains(&pending), "{pending} events of 1 KB wait");
+
+    let mut reader = Watching::on(&mut client, pb::WatchCreateRequest { start_revision: 1, ..prefix("s/") }).await;
+    let mut seen = 0;
+    while seen < EVENTS {
+        seen += reader.next().await.events.len();
+    }
+    assert_eq!(seen, EVENTS);
+}
+
 /// etcd 15220: a progress notification must not overtake events that it covers.
 #[tokio::test(flavor = "multi_thread")]
 async fn progress_never_overtakes_events() {

@@ -174,7 +174,7 @@ impl WatchHub {
             let main = event(&revision[0]).revision;
             let forms = || revision.iter().filter_map(|at| event(at).form(prev_kv));
             let size: usize = forms().map(Bytes::len).sum();
-            if !pieces.is_empty() && bytes + size > self.config.response_bytes_target {
+            if !pieces.is_empty() && bytes + size > self.allowed(self.config.response_bytes_target) {
                 self.send_events(slot, header.unwrap_or(complete), &pieces, out);
                 pieces.clear();
                 bytes = 0;

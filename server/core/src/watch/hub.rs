@@ -10,7 +10,8 @@ use crate::auth::{Caller, permit};
 use crate::lease::Leases;
 use crate::limits::{
     GRPC_OVERHEAD_BYTES, REQUEST_BYTES_MAX, WATCH_CHECKS_PER_SLICE_MAX, WATCH_REQUESTS_PER_SLICE_MAX,
-    WATCH_RESPONSE_BYTES_TARGET, WATCH_SLICE_CHANGES_MAX, WATCH_STREAM_BYTES_MAX,
+    WATCH_RESPONSE_BYTES_TARGET, WATCH_SLICE_CHANGES_MAX, WATCH_STREAM_BYTES_MAX, WATCH_TIGHT_SHARE,
+    WATCH_TOTAL_BYTES_MAX,
 };
 use crate::mvcc::Mvcc;
 use crate::outcome::Fatal;
@@ -34,6 +35,8 @@ pub struct Config {
     pub progress_interval_ms: u64,
     /// Bytes sent to one stream that its client has not taken; beyond, its watchers catch up from history.
     pub stream_bytes_max: usize,
+    /// The same for all streams together; beyond, streams and responses get a small share of their bounds.
+    pub total_bytes_max: usize,
     /// Bytes of events that one response gathers from several revisions.
     pub response_bytes_target: usize,
     /// Changes that one slice reads.
@@ -47,6 +50,7 @@ impl Default for Config {
             fragment_bytes: REQUEST_BYTES_MAX + GRPC_OVERHEAD_BYTES,
             progress_interval_ms: 600_000,
             stream_bytes_max: WATCH_STREAM_BYTES_MAX,
+            total_bytes_max: WATCH_TOTAL_BYTES_MAX,
             response_bytes_target: WATCH_RESPONSE_BYTES_TARGET,
             slice_changes_max: WATCH_SLICE_CHANGES_MAX,
         }
@@ -233,6 +237,8 @@ pub struct WatchHub {
     pub(super) dues: Dues,
     pub(super) loads: Loads,
     events_sent: u64,
+    /// The sum of all streams' `outstanding`.
+    outstanding: usize,
     /// The enforced auth revision ([`Auth::enforced`]) at which the watchers are permitted.
     permitted_at: u64,
     /// The first watcher that is not checked at `permitted_at` yet; `None` if all are.
@@ -266,6 +272,7 @@ impl WatchHub {
             dues: Dues::default(),
             loads: Loads::default(),
             events_sent: 0,
+            outstanding: 0,
             permitted_at: 0,
             unchecked: None,
         }
@@ -325,6 +332,16 @@ impl WatchHub {
     /// Whether `stream` has room; while it has none, the server takes no requests from it.
     pub fn has_room(&self, stream: StreamId) -> bool {
         self.streams.get(&stream).is_some_and(Stream::has_room)
+    }
+
+    /// Whether the messages that clients have not taken exceed [`Config::total_bytes_max`].
+    pub fn is_tight(&self) -> bool {
+        self.outstanding > self.config.total_bytes_max
+    }
+
+    /// The part of a configured bound that applies now.
+    pub(super) fn allowed(&self, bytes: usize) -> usize {
+        if self.is_tight() { bytes / WATCH_TIGHT_SHARE } else { bytes }
     }
 
     /// Returns the numbers for the metrics.
@@ -492,15 +509,18 @@ impl WatchHub {
         if let Some(state) = self.streams.remove(&stream) {
             assert!(state.turn.is_none() && state.lagging.is_empty(), "a stream without watchers does not catch up");
             self.dues.drop(stream, state.due);
+            self.outstanding -= state.outstanding;
         }
         self.wanting.remove(&stream);
     }
 
     fn credit(&mut self, stream: StreamId, cost: usize) {
+        let bytes_max = self.allowed(self.config.stream_bytes_max);
         let Some(state) = self.streams.get_mut(&stream) else { return };
         assert!(cost <= state.outstanding, "a client cannot take more than it was sent");
         state.outstanding -= cost;
-        if state.outstanding <= self.config.stream_bytes_max / 2 {
+        self.outstanding -= cost;
+        if state.outstanding <= bytes_max / 2 {
             state.blocked = false;
             self.place_in_ring(stream);
         }
@@ -598,15 +618,18 @@ impl WatchHub {
         events: &[Bytes],
         out: &mut Out,
     ) {
+        let bytes_max = self.allowed(self.config.stream_bytes_max);
         let Some(state) = self.streams.get_mut(&stream) else { return };
         response.header = Some(self.header.at(revision));
         let mut pieces = Vec::with_capacity(1 + events.len());
         pieces.push(self.prefixes.encode(&response));
         pieces.extend_from_slice(events);
         let message = WatchMessage { pieces };
-        state.outstanding += message.cost();
+        let cost = message.cost();
+        state.outstanding += cost;
+        self.outstanding += cost;
         self.events_sent += events.len() as u64;
-        if state.outstanding >= self.config.stream_bytes_max {
+        if state.outstanding >= bytes_max {
             state.blocked = true;
             self.place_in_ring(stream);
         }

@@ -268,7 +268,8 @@ proptest! {
 
     #[test]
     fn watches_keep_their_guarantees(ops in prop::collection::vec(op(), 1..120)) {
-        run(small(), ops);
+        run(small(), ops.clone());
+        run(Config { total_bytes_max: 400, ..small() }, ops);
     }
 
     #[test]

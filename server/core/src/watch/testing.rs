@@ -195,6 +195,7 @@ pub(super) fn small() -> Config {
         fragment_bytes: 200,
         progress_interval_ms: 1_000,
         stream_bytes_max: 600,
+        total_bytes_max: usize::MAX,
         response_bytes_target: 300,
         slice_changes_max: 4,
     }
@@ -205,4 +206,38 @@ pub(super) fn small() -> Config {
 fn default_bounds_are_the_documented_ones() {
     assert_eq!(Config::default().stream_bytes_max, WATCH_STREAM_BYTES_MAX);
     assert_eq!(Config::default().fragment_bytes, 2 << 20);
+}
+
+#[test]
+fn unread_streams_share_a_budget_and_miss_no_event_when_they_read_again() {
+    const STREAMS: u64 = 50;
+    let config = Config { stream_bytes_max: 32_000, total_bytes_max: 100_000, ..Config::default() };
+    let mut world = World::new(Config { response_bytes_target: 8_000, ..config });
+    for stream in 0..=STREAMS {
+        world.open(stream);
+        world.ask(stream, RequestUnion::CreateRequest(create("k", "")));
+    }
+    world.settle();
+    world.stalled.extend((1..=STREAMS).map(StreamId));
+    let mut responses = Vec::new();
+    for _ in 0..20 {
+        for _ in 0..30 {
+            world.write(&[("k", Some(&"v".repeat(100)))]);
+        }
+        responses.extend(world.settle());
+    }
+    let revisions = |responses: &[(u64, pb::WatchResponse)], stream: u64| -> Vec<i64> {
+        let events = responses.iter().filter(|(to, _)| *to == stream).flat_map(|(_, response)| &response.events);
+        events.map(|event| event.kv.as_ref().unwrap().mod_revision).collect()
+    };
+    let all: Vec<i64> = (2..=601).collect();
+    assert_eq!(revisions(&responses, 0), all, "a client that reads is not held up");
+    let held: usize = world.owed.values().sum();
+    assert!(world.hub.is_tight() && held < 100_000 + 8_000 + 50 * 1_500, "{held}");
+
+    world.hub.feed(Input::Close(StreamId(STREAMS)));
+    world.stalled.clear();
+    responses.extend(world.settle());
+    assert!((1..STREAMS).all(|stream| revisions(&responses, stream) == all));
+    assert!(!world.hub.is_tight());
 }

@@ -117,6 +117,7 @@ impl Process {
         let header = Header { cluster_id: 1, member_id: id, raft_term: hard_state.term };
         let bounds = Config {
             stream_bytes_max: 8 << 10,
+            total_bytes_max: 8 << 10,
             slice_changes_max: 16,
             response_bytes_target: 512,
             ..Config::default()
