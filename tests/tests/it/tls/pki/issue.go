@@ -143,6 +143,10 @@ func (d *description) withGo(c, signer *certificate) []byte {
 	switch signer.key.(type) {
 	case *rsa.PrivateKey:
 		template.SignatureAlgorithm = map[string]x509.SignatureAlgorithm{"sha384": x509.SHA384WithRSA, "sha512": x509.SHA512WithRSAPSS}[c.digest]
+		// PSS with SHA-512 needs 130 bytes.
+		if signer.keyKind == "rsa1024" && c.digest == "sha512" {
+			template.SignatureAlgorithm = x509.SHA512WithRSA
+		}
 	case *ecdsa.PrivateKey:
 		template.SignatureAlgorithm = map[string]x509.SignatureAlgorithm{"sha384": x509.ECDSAWithSHA384, "sha512": x509.ECDSAWithSHA512}[c.digest]
 	}
