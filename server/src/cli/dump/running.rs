@@ -2,6 +2,7 @@
 //! moment would otherwise fail because the lock is held.
 
 use anyhow::{Context, Result};
+use rustix::fs::{fstat, fstatfs, major, minor};
 use rustix::process::{FlockType, fcntl_getlk};
 use std::fs;
 use std::io::ErrorKind;
@@ -42,10 +43,23 @@ fn parse_device(text: &str, radix: u32) -> Option<Device> {
     Some((u32::from_str_radix(major, radix).ok()?, u32::from_str_radix(minor, radix).ok()?))
 }
 
-/// The device under which the table lists a lock on `path`: that of its mount. On Btrfs and overlayfs, `stat` reports
-/// another one.
+/// The device under which the table lists a lock on `path`: that of its mount.
 fn device(path: &Path) -> Option<Device> {
     let file = fs::File::open(path).ok()?;
+    device_by_stat(&file).or_else(|| device_by_mount(&file))
+}
+
+/// Only where `stat` is known to report the mount's device; on Btrfs and overlayfs it does not.
+fn device_by_stat(file: &fs::File) -> Option<Device> {
+    const EXT4: i128 = 0xef53;
+    const XFS: i128 = 0x5846_5342;
+    const TMPFS: i128 = 0x0102_1994;
+    let device = fstat(file).ok()?.st_dev;
+    matches!(i128::from(fstatfs(file).ok()?.f_type), EXT4 | XFS | TMPFS).then(|| (major(device), minor(device)))
+}
+
+/// `None` for a mount of another namespace, as below `/proc/PID/root`.
+fn device_by_mount(file: &fs::File) -> Option<Device> {
     let info = fs::read_to_string(format!("/proc/self/fdinfo/{}", file.as_raw_fd())).ok()?;
     let mount = info.lines().find_map(|line| line.strip_prefix("mnt_id:"))?.trim();
     let mounts = fs::read("/proc/self/mountinfo").ok()?;
@@ -94,7 +108,8 @@ mod tests {
     #[cfg(target_os = "linux")]
     fn the_kernel_lists_a_lock_under_the_device_of_its_mount() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        assert!(device(file.path()).is_some());
+        let by_mount = device_by_mount(file.as_file());
+        assert!(by_mount.is_some() && device(file.path()) == by_mount);
         assert_eq!(holder(file.path()).unwrap(), None);
         rustix::fs::flock(file.as_file(), rustix::fs::FlockOperation::LockExclusive).unwrap();
         assert_eq!(holder(file.path()).unwrap(), Some(format!("process {} holds its lock", std::process::id())));
