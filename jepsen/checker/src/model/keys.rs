@@ -21,7 +21,7 @@ pub struct Change {
     pub key: Bytes,
     /// The new version; `None` if the key was deleted.
     pub now: Option<KeyValue>,
-    /// The version before.
+    /// The version in the revision before; `None` if this change creates the key.
     pub before: Option<KeyValue>,
 }
 
@@ -31,8 +31,8 @@ pub(super) struct Keys {
     versions: BTreeMap<Bytes, Vec<Version>>,
     /// The keys of each lease, in their newest versions.
     attached: BTreeMap<i64, BTreeSet<Bytes>>,
-    /// The keys that each revision changed, in its order.
-    touched: BTreeMap<i64, Vec<Bytes>>,
+    /// The changes of each revision, in its order. A transaction can put a key and also delete it by an open range.
+    touched: BTreeMap<i64, Vec<(Bytes, Option<KeyValue>)>>,
 }
 
 impl Keys {
@@ -69,21 +69,20 @@ impl Keys {
     pub(super) fn set(&mut self, revision: i64, key: Bytes, kv: Option<KeyValue>) {
         let versions = self.versions.entry(key.clone()).or_default();
         detach(&mut self.attached, &key, versions.last());
+        self.touched.entry(revision).or_default().push((key.clone(), kv.clone()));
         let version = Version { revision, kv };
         attach(&mut self.attached, &key, Some(&version));
         match versions.last_mut() {
             Some(last) if last.revision == revision => *last = version,
-            _ => {
-                versions.push(version);
-                self.touched.entry(revision).or_default().push(key);
-            }
+            _ => versions.push(version),
         }
     }
 
     /// Undoes all changes after `revision`.
     pub(super) fn rollback(&mut self, revision: i64) {
         while let Some(last) = self.touched.last_entry().filter(|last| *last.key() > revision) {
-            for key in last.remove() {
+            let keys: BTreeSet<Bytes> = last.remove().into_iter().map(|(key, _)| key).collect();
+            for key in keys {
                 let versions = self.versions.get_mut(&key).expect("a key that was touched has versions");
                 detach(&mut self.attached, &key, versions.last());
                 versions.pop();
@@ -97,11 +96,11 @@ impl Keys {
 
     /// What one revision changed, in the order in which it did.
     pub(super) fn changes(&self, revision: i64) -> impl Iterator<Item = Change> {
-        let change = move |key: &Bytes| Change {
+        let change = move |(key, now): &(Bytes, Option<KeyValue>)| Change {
             revision,
             key: key.clone(),
-            now: self.get(key, revision).cloned(),
-            before: self.get(key, revision - 1).cloned(),
+            now: now.clone(),
+            before: self.get(key, revision - 1).filter(|_| now.as_ref().is_none_or(|now| now.version != 1)).cloned(),
         };
         self.touched.get(&revision).into_iter().flatten().map(change)
     }

@@ -72,3 +72,38 @@ pub fn check(streams: &[Stream], truth: &Truth, ending: &Ending) -> Verdict {
     }
     Verdict::of(findings)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::Model;
+    use mechi_proto::mvccpb::KeyValue;
+
+    #[test]
+    fn a_key_that_one_revision_puts_and_deletes_needs_exactly_both_events() {
+        let gone = KeyValue { key: "k".into(), mod_revision: 2, ..Default::default() };
+        let kv = KeyValue { create_revision: 2, version: 1, ..gone.clone() };
+        let mut model = Model::default();
+        model.change([("k".into(), Some(kv.clone())), ("k".into(), None)]);
+        let truth = Truth::new(model.changes(2), BTreeMap::new(), []);
+        let rules = |events: &[&Event]| -> Vec<String> {
+            let events = events.iter().map(|&event| event.clone()).collect();
+            let received = vec![
+                (0, Received::Created { revision: 1 }),
+                (1, Received::Events { revision: 2, fragment: false, events }),
+            ];
+            let request = Request { key: "k".into(), ..Request::default() };
+            let stream = Stream { id: 0, node: "m1".into(), request, received, closed_ns: None };
+            let verdict = check(&[stream], &truth, &Ending { healed_ns: None, catch_up_ns: 0 });
+            verdict.findings().iter().map(|finding| finding.rule.clone()).collect()
+        };
+        let (put, delete) =
+            (Event { delete: false, kv, prev_kv: None }, Event { delete: true, kv: gone, prev_kv: None });
+        assert_eq!(rules(&[&put, &delete]), [""; 0]);
+        assert_eq!(rules(&[&put]), ["W4"]);
+        assert_eq!(rules(&[&delete, &put]), ["W1", "W1"]);
+        assert_eq!(rules(&[&put, &delete, &delete]), ["W3"]);
+        model.rollback(1);
+        assert_eq!(model, Model::default());
+    }
+}

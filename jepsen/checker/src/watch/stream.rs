@@ -4,7 +4,7 @@ use super::record::{Event, Received, Stream};
 use super::{Ending, Truth};
 use crate::model::Change;
 use crate::verdict::Finding;
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 /// The state of the check.
 struct Walk<'a> {
@@ -21,7 +21,8 @@ struct Walk<'a> {
     promised: i64,
     /// A revision whose events arrive in several responses, and the events so far.
     partial: Option<(i64, Vec<Event>)>,
-    seen: BTreeSet<(i64, bytes::Bytes)>,
+    /// The number of events of each revision and key.
+    seen: BTreeMap<(i64, bytes::Bytes), usize>,
     created: u32,
     cancelled: u32,
 }
@@ -38,7 +39,7 @@ pub(super) fn check(stream: &Stream, truth: &Truth, ending: &Ending) -> Vec<Find
         header: 0,
         promised: 0,
         partial: None,
-        seen: BTreeSet::new(),
+        seen: BTreeMap::new(),
         created: 0,
         cancelled: 0,
     };
@@ -125,9 +126,17 @@ impl Walk<'_> {
     /// Checks all events of one revision.
     fn revision(&mut self, at: u64, events: &[Event]) {
         let revision = events[0].kv.mod_revision;
+        let truth = self.truth;
+        let wanted: Vec<&Change> = truth.at(revision).iter().filter(|change| self.wants(change)).collect();
         let mut fresh = true;
+        // The change that each event should show. One revision can change a key twice.
+        let mut changes = Vec::new();
         for event in events {
-            if !self.seen.insert((revision, event.kv.key.clone())) {
+            let seen = self.seen.entry((revision, event.kv.key.clone())).or_default();
+            let change = wanted.iter().filter(|change| change.key == event.kv.key).nth(*seen);
+            changes.push(change);
+            *seen += 1;
+            if *seen > 1 && change.is_none() {
                 let text = format!("key {:?} at revision {revision} came twice", event.kv.key);
                 self.bad("W3", text);
                 fresh = false;
@@ -154,29 +163,21 @@ impl Walk<'_> {
         } else if let Some(through) = self.through.filter(|through| revision <= *through) {
             self.bad("W10", format!("revision {revision} came to a watch from after {through}"));
         }
-        let truth = self.truth;
         if let Some(through) = self.through {
             self.gap(through, revision - 1);
         }
-        let wanted: Vec<&Change> = truth.at(revision).iter().filter(|change| self.wants(change)).collect();
-        for event in events {
-            let Some(change) = truth.at(revision).iter().find(|change| change.key == event.kv.key) else {
-                let text = format!("{} of {:?} at revision {revision} never happened", kind(event), event.kv.key);
-                self.bad("W1", text);
-                continue;
-            };
-            if !self.wants(change) {
-                let text = format!("{} of {:?} at revision {revision} was not asked for", kind(event), event.kv.key);
-                self.bad("W1", text);
+        for (event, change) in events.iter().zip(&changes) {
+            if let Some(change) = change {
+                self.event(at, event, change);
                 continue;
             }
-            self.event(at, event, change);
+            let happened = truth.at(revision).iter().any(|change| change.key == event.kv.key);
+            let why = if happened { "was not asked for" } else { "never happened" };
+            self.bad("W1", format!("{} of {:?} at revision {revision} {why}", kind(event), event.kv.key));
         }
-        let missing: Vec<_> =
-            wanted.iter().filter(|change| events.iter().all(|event| event.kv.key != change.key)).collect();
-        if !missing.is_empty() {
-            let text =
-                format!("of revision {revision} came {} of {} events", wanted.len() - missing.len(), wanted.len());
+        let came = changes.iter().flatten().count();
+        if came < wanted.len() {
+            let text = format!("of revision {revision} came {came} of {} events", wanted.len());
             self.bad("W4", text);
         } else {
             let order = events.iter().map(|event| &event.kv.key).eq(wanted.iter().map(|change| &change.key));
