@@ -137,7 +137,7 @@ for workload in "${workloads[@]}"; do
   # shellcheck disable=SC2016
   campaign "faults-$workload" 45 bash -c '"$0" matrix --seconds 55 --out "$2" --cells \
     "$("$0" list | sed -E "1d; /^failpoint /d; s|^([^ ]+).*|$1/\1|" | paste -sd,)"' \
-    target/release/jepsen "$workload" "$out/faults"
+    target/release/jepsen "$workload" "$out/faults/$workload"
 done
 campaign failpoints-under-load 30 target/release/jepsen matrix --seconds 55 --server target/debug/mechi-failpoints \
   --cells "$(printf '%s/failpoint\n' "${workloads[@]}" | paste -sd,)" --out "$out/failpoints"

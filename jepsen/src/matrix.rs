@@ -92,7 +92,7 @@ pub fn parse_cell(text: &str) -> Result<Cell, String> {
     Ok((workload.parse()?, nemesis.parse()?))
 }
 
-/// Runs the cells. After each one, writes the report of all runs in the folder.
+/// Runs the cells, and then writes the report of all runs in the folder.
 ///
 /// - Errors: the folder or the report cannot be written. A cell that fails is counted, and the next one runs.
 pub async fn run(options: &MatrixOptions) -> Result<Summary> {
@@ -137,8 +137,9 @@ pub async fn run(options: &MatrixOptions) -> Result<Summary> {
                 summary.failed.push(name);
             }
         }
-        report::write(&options.out, &report_path(&options.out)).context("write the report")?;
     }
+    // Not after each cell: it reads the history of every run.
+    report::write(&options.out, &report_path(&options.out)).context("write the report")?;
     Ok(summary)
 }
 

@@ -258,8 +258,10 @@ impl Recorder {
     }
 
     fn stream_line(&self, line: &Edn) {
+        // Formatting into the file would take a system call for each character.
+        let line = format!("{line}\n");
         let mut file = self.streams.lock().expect("no panic while locked");
-        if let Err(error) = writeln!(file, "{line}") {
+        if let Err(error) = file.write_all(line.as_bytes()) {
             self.log(Level::Request).failed.get_or_insert(error);
         }
     }
