@@ -14,6 +14,9 @@ const FILLER: &str = "filler";
 /// How long a member may run on after a failed fsync; it writes several times a second.
 const ENDS_WITHIN: Duration = Duration::from_secs(5);
 
+/// What a member logs when it discards its database: while it opens it, and later.
+const DISCARDED: [&str; 2] = ["the database is rebuilt", "the sled database is lost"];
+
 /// How long disarming the alarms may take.
 const DISARM_MAX: Duration = Duration::from_millis(800);
 
@@ -132,7 +135,8 @@ pub(super) async fn fail(ctx: &mut Context<'_>) -> Result<()> {
     let shim = cluster.shim(n)?;
     let failures = || anyhow::Ok(shim.counts()?[1]);
     let before = failures()?;
-    let is_discarded = |line: &&str| line.contains("the database is rebuilt") && line.contains("Input/output error");
+    let is_discarded =
+        |line: &&str| [DISCARDED, super::FSYNC_FAILED].iter().all(|texts| texts.iter().any(|text| line.contains(text)));
     let discarded = || cluster.members[n].log().lines().filter(is_discarded).count();
     let discarded_before = discarded();
     shim.fail_fsyncs(1)?;

@@ -64,6 +64,11 @@ impl Part {
 /// Damages some files of a stopped member and starts it.
 pub(super) async fn corrupt(ctx: &mut Context<'_>, part: Part) -> Result<()> {
     let (cluster, n) = (ctx.cluster, ctx.victim());
+    // A member that is stopped every few seconds may never finish its first snapshot.
+    if part == Part::Snapshot && !ctx.is_shared && !has_snapshot(&cluster.data_dir(n)) {
+        ctx.hold(100..200).await;
+        return Ok(());
+    }
     let in_order = ctx.rng.chance(50);
     ctx.begin(part.name(), ctx.each(&[n], if in_order { "stopped" } else { "killed" }));
     cluster.allow_end(n, true);
@@ -101,6 +106,11 @@ pub(super) async fn corrupt(ctx: &mut Context<'_>, part: Part) -> Result<()> {
     }
     ctx.begin(&format!("{}-done", part.name()), Edn::Vector(damages));
     start(ctx, n, &backup, part.name(), is_damaged).await
+}
+
+fn has_snapshot(data_dir: &Path) -> bool {
+    let mut files = std::fs::read_dir(data_dir.join("member/snap")).into_iter().flatten().flatten();
+    files.any(|file| file.path().extension().is_some_and(|kind| kind == "snap"))
 }
 
 /// Removes a stopped member's database.

@@ -33,7 +33,7 @@ pub(super) async fn fall_behind(ctx: &mut Context<'_>) -> Result<()> {
         (0..cluster.len()).filter(|other| *other != n).for_each(|from| cluster.link(from, n, |link| link.delay = SLOW));
     }
     cluster.spawn_only(n)?;
-    // A leader keeps the log for a member that has not caught up since its last snapshot, so that it may need none.
+    // The leader keeps the log for a member that has not caught up since its last snapshot; that member needs none.
     if logs(ctx, n, RECEIVING).await {
         match disturb {
             0 => {}
@@ -55,6 +55,10 @@ pub(super) async fn fall_behind(ctx: &mut Context<'_>) -> Result<()> {
     }
     cluster.heal();
     ctx.healed("lag");
+    // Otherwise the leader would still keep its log in the next round.
+    if !ctx.is_shared {
+        cluster.serves_within(n, FETCH_MAX).await;
+    }
     ctx.hold(200..1_000).await;
     Ok(())
 }

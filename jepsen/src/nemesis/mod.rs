@@ -63,6 +63,9 @@ use Nemesis as N;
 /// Logged when sled panics on a damaged store: the place in sled, and that the store is rebuilt.
 const SLED_PANICS: [&str; 2] = ["/sled-0", "the database is damaged: engine lost"];
 
+/// Logged after a failed fsync: the error, and why the database is discarded if sled has panicked on it.
+const FSYNC_FAILED: [&str; 2] = ["Input/output error", "sled panicked"];
+
 impl Nemesis {
     /// Every kind, in the order of a report.
     pub const ALL: [Self; 20] = [
@@ -174,11 +177,11 @@ impl Nemesis {
     /// Texts that it may cause in a member's log, although they are suspicious elsewhere.
     pub fn expected_logs(self) -> &'static [&'static str] {
         match self {
-            N::FsyncError => &["Input/output error"],
+            N::FsyncError => &FSYNC_FAILED,
             N::Failpoint => &["failpoint"],
             // sled may panic when it opens a damaged store; the member then rebuilds it.
             N::CorruptStore => &SLED_PANICS,
-            N::All => &["Input/output error", "failpoint", SLED_PANICS[0], SLED_PANICS[1]],
+            N::All => &[FSYNC_FAILED[0], FSYNC_FAILED[1], "failpoint", SLED_PANICS[0], SLED_PANICS[1]],
             _ => &[],
         }
     }
