@@ -18,6 +18,7 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -35,7 +36,8 @@ func main() {
 			}
 			for n >= len(traits) && len(names) < 2+n%3 {
 				// Most mixtures would be refused if all traits were as likely.
-				if one := traits[random.Intn(len(traits))]; one.verdict == accepted || random.Intn(4) == 0 {
+				one := traits[random.Intn(len(traits))]
+				if (one.verdict == accepted || random.Intn(4) == 0) && !slices.Contains(names, one.name) {
 					names = append(names, one.name)
 				}
 			}
