@@ -1,6 +1,7 @@
 //! Merges the members' logs, which show what operations of unknown outcome really did.
 //!
 //! - Source: etcd's robustness tests complete their histories from the members' logs in the same way.
+//! - Where snapshots have replaced the logs, [`watched()`] takes the changes from watchers instead.
 //! - This relies on the reader of the logs, so one run in ten is judged by a search instead.
 
 mod dumped;
