@@ -101,7 +101,7 @@ async fn snapshots_with_equal_keys_and_revisions_but_another_difference_give_dif
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_database_in_its_directory_is_refused_while_etcd_runs_or_the_wal_has_later_writes() {
-    let etcd = Etcd::start(&[]).await;
+    let etcd = Etcd::start(&["--backend-batch-interval=1h"]).await;
     let old = etcd.database();
     etcd.client().await.put("k", "v").await.expect("puts");
     let database = etcd.dir().join("member/snap/db");

@@ -28,6 +28,7 @@ impl Etcd {
     pub(super) async fn start(flags: &[&str]) -> Self {
         let etcd = Self::new(flags);
         etcd.restart().await;
+        etcd.commit();
         etcd
     }
 
@@ -36,6 +37,7 @@ impl Etcd {
         let mut etcd = Self::new(&[]);
         etcd.server.program = None;
         etcd.server.spawn().expect("etcd starts");
+        etcd.commit();
         etcd
     }
 
@@ -55,6 +57,7 @@ impl Etcd {
         members[0].client().await.put("k", "v").await.expect("puts");
         for etcd in &members {
             etcd.client().await.get("k").await.expect("reads");
+            etcd.commit();
         }
         members
     }
@@ -69,6 +72,12 @@ impl Etcd {
             assert!(Instant::now() < deadline, "the cluster has no version:\n{}", self.server.log());
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
+    }
+
+    /// Makes it commit its bbolt transaction, which it otherwise does every 100 ms. Until its first commit, a member
+    /// serves with a database that names no member.
+    fn commit(&self) {
+        fs::remove_file(save(&self.server)).expect("removed");
     }
 
     pub(super) async fn client(&self) -> Client {
