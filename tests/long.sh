@@ -4,20 +4,26 @@
 #   ./test --long             all campaigns, for at most MECHI_LONG_HOURS (18)
 #   ./test --long NAME...     these campaigns; a NAME may be a pattern, such as 'faults-*'
 #   ./test --long --resume    those that have not passed at this commit
+#   ./test --long --missing   those that have never run, or whose last run did not pass
 #   ./test --long --list      each campaign with its time limit, and its last result with commit and date
 #
-# Logs and results stay in MECHI_LONG_OUT (target/long). The exit code is 0 if every chosen campaign has passed.
+# Logs go to target/long and results to tests/long.results, or both to the folder MECHI_LONG_OUT. The exit code is 0 if
+# every chosen campaign has passed.
 set -uo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.." || exit
 source tests/env.sh
 exec </dev/null
 
 out=$(realpath -m "${MECHI_LONG_OUT:-target/long}")
-commit=$(git describe --always --dirty --exclude='*' 2>/dev/null) || commit=unknown
+results=${MECHI_LONG_OUT:-tests}/long.results
+# Recording or committing a result does not change what is tested.
+tested=(. ':!tests/long.results')
+commit=$(git log -1 --format=%h -- "${tested[@]}" 2>/dev/null) || commit=unknown
+[ -z "$(git status --porcelain --untracked-files=no -- "${tested[@]}" 2>/dev/null)" ] || commit+=-dirty
 end=$((SECONDS + ${MECHI_LONG_HOURS:-18} * 3600))
 mode=run chosen=("${@:-*}") status=0
 case $* in
-  --list | --resume) mode=${1#--} chosen=('*') ;;
+  --list | --resume | --missing) mode=${1#--} chosen=('*') ;;
   -h | --help) sed -n '2,/^set /s/^# \?//p' tests/long.sh && exit ;;
 esac
 
@@ -52,16 +58,24 @@ build_for() {
     RUSTC_WRAPPER='' cargo build --profile dist --locked --workspace --bin mechi --bin mechictl --bin soak
 }
 
+record() { # record NAME RESULT DURATION: replaces the campaign's line; the lock lets campaigns run side by side
+  local others
+  flock 9
+  others=$(awk -v name="$1" '$1 != name' "$results")
+  printf '%s\n%-24s %-11s %5s  %-14s %s\n' "$others" "$@" "$commit" "$(date -u +%F)" | grep . | LC_ALL=C sort -o "$results"
+} 9>>"$results"
+
 campaign() { # campaign NAME MINUTES COMMAND...: runs it for at most MINUTES after its build, and records the result
-  local name=$1 minutes=$2 file=$out/$1 result=- at=- took=- day=- left=$((end - SECONDS)) begin
+  local name=$1 minutes=$2 file=$out/$1 result=- at=- took=- day=- left=$((end - SECONDS)) begin line
   shift 2
-  [ ! -f "$file.results" ] || read -r result took at day < <(tail -n 1 "$file.results")
+  if line=$(grep -s "^$name " "$results"); then read -r _ result took at day <<<"$line"; fi
   if [ "$mode" = list ]; then
     printf '%-24s %4dm  %-11s %5s  %-14s %s\n' "$name" "$minutes" "$result" "$took" "$at" "$day"
     [ ! -f "$file.skips" ] || sed 's/^/  SKIPPED /' "$file.skips"
     return
   fi
   matches "$name" "${chosen[@]}" || return 0
+  [ "$mode $result" != "missing passed" ] || return 0
   # Two runs with uncommitted changes may have tested different code.
   [[ "$mode $result $at" != "resume passed $commit" || $commit == *-dirty || $commit == unknown ]] || return 0
   if ((left < 60)); then
@@ -83,17 +97,19 @@ campaign() { # campaign NAME MINUTES COMMAND...: runs it for at most MINUTES aft
     grep -aq '^test result: ok. [1-9]' "$file.log" || result=no-test-ran
   fi
   [ "$result" = passed ] || { status=1 && tail -n 30 "$file.log"; }
-  echo "$result $(((SECONDS - begin) / 60))m $commit $(date -u +%F)" >>"$file.results"
+  [[ $result != passed || ! -s $file.skips ]] || result=with-skips
+  record "$name" "$result" "$(((SECONDS - begin + 59) / 60))m"
   echo "<== $name: $result"
 }
 
 # The tests of continuous integration, with more rounds where a test draws its input.
 MECHI_DIFF_SEEDS=100 MECHI_DIFF_OPERATIONS=2500 MECHI_CRASH_SEEDS=192 MECHI_KILL_ROUNDS=12 \
   campaign tests 120 ./test
-MECHI_CONTROL_SEEDS=50000 campaign seeds-controllers 120 ./test controllers_converge --skip workload_controllers
-MECHI_CONTROL_SEEDS=50000 campaign seeds-workloads 120 ./test workload_controllers_converge
-MECHI_CONTROL_SEEDS=50000 campaign seeds-schedulers 120 ./test schedulers_converge
-MECHI_CONTROL_SEEDS=50000 campaign seeds-topology 120 ./test schedulers_keep_constraints
+MECHI_CONTROL_SEEDS=50000 \
+  campaign seeds-controllers 120 ./test --test controllers controllers_converge --skip workload_controllers
+MECHI_CONTROL_SEEDS=50000 campaign seeds-workloads 120 ./test --test controllers workload_controllers_converge
+MECHI_CONTROL_SEEDS=50000 campaign seeds-schedulers 120 ./test --test scheduler schedulers_converge
+MECHI_CONTROL_SEEDS=50000 campaign seeds-topology 120 ./test --test scheduler schedulers_keep_constraints
 MECHI_OPERATOR_SEEDS=200 MECHI_REPLAYS=10 \
   campaign operators 60 tests/clients/run -s kubernetes/test_faults.py -k example
 MECHI_CONTROL_FAULT_SECONDS=600 campaign durable-control-plane 20 tests/clients/run -s -k kills_and_pauses
@@ -102,28 +118,29 @@ campaign helm-chart 20 tests/clients/run -s kubernetes/test_chart_long.py
 campaign undo-namespace 20 tests/clients/run -s kubernetes/test_undo_namespace.py
 MECHI_UNDO_KEYS=1000000 campaign undo-many-keys 30 tests/clients/run -s test_undo.py -k many_keys
 campaign controller-libraries 40 tests/clients/kubernetes/libraries.sh
-MECHI_BACKUP_ROUNDS=1000 campaign backups 30 ./test data_goes_from_etcd
-MECHI_ARCHIVE_SECONDS=600 campaign backups-directory 40 ./test archive::faults
-MECHI_ARCHIVE_SECONDS=600 MECHI_ARCHIVE_S3=1 campaign backups-s3 50 ./test archive::faults
-MECHI_IMPORT_ROUNDS=200 campaign imports 30 ./test random_histories_of_a_killed_etcd
-MECHI_MEMBERSHIP_SEEDS=2000 campaign membership 30 ./test members_change_under_faults
+MECHI_BACKUP_ROUNDS=1000 campaign backups 30 ./test --test it data_goes_from_etcd
+MECHI_ARCHIVE_SECONDS=600 campaign backups-directory 40 ./test --test it archive::faults
+MECHI_ARCHIVE_SECONDS=600 MECHI_ARCHIVE_S3=1 campaign backups-s3 50 ./test --test it archive::faults
+MECHI_IMPORT_ROUNDS=200 campaign imports 30 ./test --test it random_histories_of_a_killed_etcd
+MECHI_MEMBERSHIP_SEEDS=2000 campaign membership 30 ./test --test membership members_change_under_faults
 campaign careless-operator 60 target/release/careless --seeds 0..300
 campaign takeovers 60 target/release/careless --takeovers --seeds 0..200
 campaign careless-mutants 30 target/release/careless --mutants target/careless
-MECHI_CERTIFICATES=500 campaign certificates 30 ./test certificates_of_many_kinds
-MECHI_AUTH_CASES=100000 campaign authorization 30 ./test a_user_learns
+MECHI_CERTIFICATES=500 campaign certificates 30 ./test --test it certificates_of_many_kinds
+MECHI_AUTH_CASES=100000 campaign authorization 30 ./test --test authorization a_user_learns
 dist=$PWD/target/dist/mechi
 for size in 100 1074; do
   MECHI_BIN=$dist MECHI_TAKEOVER_MB=$size \
     campaign "takeover-$size-mb" 30 tests/clients/run -s test_takeover.py -k go_clients
 done
 MECHI_BIN=$dist campaign takeover-applications 30 tests/clients/run -s test_takeover_long.py
-MECHI_BIN=$dist MECHI_RESTARTS=100 MECHI_DATA_MIB=1024 campaign restarts 30 ./test many_restarts
+MECHI_BIN=$dist MECHI_RESTARTS=100 MECHI_DATA_MIB=1024 campaign restarts 30 ./test --test it many_restarts
 for bytes in 4096 50000; do
-  MECHI_BIN=$dist MECHI_RESTARTS=20 MECHI_VALUE_BYTES=$bytes campaign "small-memory-$bytes" 30 ./test small_memory
+  MECHI_BIN=$dist MECHI_RESTARTS=20 MECHI_VALUE_BYTES=$bytes \
+    campaign "small-memory-$bytes" 30 ./test --test it small_memory
 done
-MECHI_BIN=$dist MECHI_MEMORY_MIB=2048 campaign lists 30 ./test many_full_lists
-MECHI_BIN=$dist MECHI_SCALE_PERCENT=100 RUST_TEST_THREADS=1 campaign scale 30 ./test scale::
+MECHI_BIN=$dist MECHI_MEMORY_MIB=2048 campaign lists 30 ./test --test it many_full_lists
+MECHI_BIN=$dist MECHI_SCALE_PERCENT=100 RUST_TEST_THREADS=1 campaign scale 30 ./test --test it scale::
 campaign mutants 60 cargo mutants-check
 campaign cluster-mutants 60 cargo mutants-sim
 campaign failpoints 30 cargo failpoints

@@ -81,13 +81,20 @@ def test_the_summary_names_skips_and_a_strict_or_empty_run_fails(tmp_path: Path)
 
 
 def test_long_campaigns_run_by_name_and_keep_their_results(tmp_path: Path) -> None:
-    def long(*words: str, passed: str = "1") -> tuple[int, str]:
-        line = [TOP / "test", "--long", *words]
-        return run(tmp_path, line, {"cargo": CARGO.replace("test)", "*)")}, PASSED=passed, MECHI_LONG_OUT=f"{tmp_path}")
+    def long(*words: str, passed: str = "1", skips: str = "/dev/null") -> tuple[int, str]:
+        fakes = {"cargo": CARGO.replace("test)", "*)").replace("${MECHI_SKIPS:?}", skips)}
+        return run(tmp_path, [TOP / "test", "--long", *words], fakes, PASSED=passed, MECHI_LONG_OUT=f"{tmp_path}")
 
     assert long("no-such-campaign")[0] == 2
     assert long("mutants", "cluster-mut*")[0] == 0
     assert long("failpoints", passed="0")[0] == 1
+    assert long("cluster-mutants", skips="$MECHI_SKIPS")[0] == 0
     results = {row.split()[0]: row.split()[2] for row in long("--list")[1].splitlines()}
-    wanted = {"mutants": "passed", "cluster-mutants": "passed", "failpoints": "no-test-ran", "soak": "-"}
+    wanted = {"mutants": "passed", "cluster-mutants": "with-skips", "failpoints": "no-test-ran", "soak": "-"}
     assert wanted.items() <= results.items(), results
+
+    with (tmp_path / "long.results").open("a") as file:
+        file.writelines(f"{name} passed 1m 0000000 2026-01-01\n" for name, result in results.items() if result == "-")
+    code, output = long("--missing")
+    ran = [row for row in output.splitlines() if row.startswith("<==")]
+    assert (code, ran) == (0, ["<== cluster-mutants: passed", "<== failpoints: passed"]), output
