@@ -107,7 +107,11 @@ MECHI_DIFF_SEEDS=100 MECHI_DIFF_OPERATIONS=2500 MECHI_CRASH_SEEDS=192 MECHI_KILL
   campaign tests 120 ./test
 MECHI_CONTROL_SEEDS=50000 \
   campaign seeds-controllers 120 ./test --test controllers controllers_converge --skip workload_controllers
-MECHI_CONTROL_SEEDS=50000 campaign seeds-workloads 120 ./test --test controllers workload_controllers_converge
+# In parts: together they take over three hours on two slow cores.
+for part in 0 1 2 3 4; do
+  MECHI_CONTROL_FROM=$((part * 10000)) MECHI_CONTROL_SEEDS=10000 \
+    campaign "seeds-workloads-$part" 60 ./test --test controllers workload_controllers_converge
+done
 MECHI_CONTROL_SEEDS=50000 campaign seeds-schedulers 120 ./test --test scheduler schedulers_converge
 MECHI_CONTROL_SEEDS=50000 campaign seeds-topology 120 ./test --test scheduler schedulers_keep_constraints
 MECHI_OPERATOR_SEEDS=200 MECHI_REPLAYS=10 \
