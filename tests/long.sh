@@ -61,9 +61,9 @@ build_for() {
 record() { # record NAME RESULT DURATION: replaces the campaign's line; the lock lets campaigns run side by side
   local others
   flock 9
-  others=$(awk -v name="$1" '$1 != name' "$results")
+  others=$(grep -sv "^$1 " "$results")
   printf '%s\n%-24s %-11s %5s  %-14s %s\n' "$others" "$@" "$commit" "$(date -u +%F)" | grep . | LC_ALL=C sort -o "$results"
-} 9>>"$results"
+} 9>"$out/results.lock"
 
 campaign() { # campaign NAME MINUTES COMMAND...: runs it for at most MINUTES after its build, and records the result
   local name=$1 minutes=$2 file=$out/$1 result=- at=- took=- day=- left=$((end - SECONDS)) begin line
