@@ -47,12 +47,17 @@ else
   trap 'jobs -p | xargs -r kill; wait; exit 130' INT TERM HUP
 fi
 
+# All simulations name the same packages, so that they share one build.
+seeds=(--locked --profile seeds -p mechi-controller -p mechi-sim)
+
 # Builds the programs that a command starts, so that each campaign runs alone, and on the present code.
 build_for() {
   local words="$* ${MECHI_BIN:-}"
   [[ $words != *tests/clients/* ]] || cargo build --locked --workspace --bins --tests --examples || return
   [[ $words != *mechi-failpoints* ]] || cargo mutants-build || return
   [[ $words != *target/release/* ]] || cargo build --release --locked --workspace --bins || return
+  [[ $words != *'--profile seeds'* && $words != *target/seeds/* ]] ||
+    cargo build "${seeds[@]}" --test controllers --test scheduler --bin sim || return
   # Published measurements use the profile of the packages.
   [[ $words != *target/dist/* ]] ||
     RUSTC_WRAPPER='' cargo build --profile dist --locked --workspace --bin mechi --bin mechictl --bin soak
@@ -105,15 +110,17 @@ campaign() { # campaign NAME MINUTES COMMAND...: runs it for at most MINUTES aft
 # The tests of continuous integration, with more rounds where a test draws its input.
 MECHI_DIFF_SEEDS=100 MECHI_DIFF_OPERATIONS=2500 MECHI_CRASH_SEEDS=192 MECHI_KILL_ROUNDS=12 \
   campaign tests 120 ./test
+controllers=(cargo test "${seeds[@]}" --test controllers -- --nocapture)
+scheduler=(cargo test "${seeds[@]}" --test scheduler -- --nocapture)
 MECHI_CONTROL_SEEDS=50000 \
-  campaign seeds-controllers 120 ./test --test controllers controllers_converge --skip workload_controllers
-# In parts: together they take over three hours on two slow cores.
+  campaign seeds-controllers 120 "${controllers[@]}" controllers_converge --skip workload_controllers
+# In parts: together they take over an hour on two slow cores.
 for part in 0 1 2 3 4; do
   MECHI_CONTROL_FROM=$((part * 10000)) MECHI_CONTROL_SEEDS=10000 \
-    campaign "seeds-workloads-$part" 60 ./test --test controllers workload_controllers_converge
+    campaign "seeds-workloads-$part" 60 "${controllers[@]}" workload_controllers_converge
 done
-MECHI_CONTROL_SEEDS=50000 campaign seeds-schedulers 120 ./test --test scheduler schedulers_converge
-MECHI_CONTROL_SEEDS=50000 campaign seeds-topology 120 ./test --test scheduler schedulers_keep_constraints
+MECHI_CONTROL_SEEDS=50000 campaign seeds-schedulers 120 "${scheduler[@]}" schedulers_converge
+MECHI_CONTROL_SEEDS=50000 campaign seeds-topology 120 "${scheduler[@]}" schedulers_keep_constraints
 MECHI_OPERATOR_SEEDS=200 MECHI_REPLAYS=10 \
   campaign operators 60 tests/clients/run -s kubernetes/test_faults.py -k example
 MECHI_CONTROL_FAULT_SECONDS=600 campaign durable-control-plane 20 tests/clients/run -s -k kills_and_pauses
@@ -149,7 +156,7 @@ campaign mutants 60 cargo mutants-check
 campaign cluster-mutants 60 cargo mutants-sim
 campaign failpoints 30 cargo failpoints
 MECHI_STORE_KILLS=300 MECHI_STORE_SECONDS=3600 campaign database 120 cargo failpoints generations::
-campaign simulator 120 cargo sim --seeds 0..10000
+campaign simulator 120 target/seeds/sim --seeds 0..10000
 campaign fuzzing 45 cargo fuzz-long run --seconds 2400
 # Every workload under every fault: 55 s each, which is ten minutes of each kind of fault.
 # The names of `jepsen list`, which is not built yet when the campaigns are listed.

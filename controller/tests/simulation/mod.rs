@@ -35,6 +35,10 @@ use mechi_controller::types::workload::ReplicaSet;
 use mechi_harness::rng::Rng;
 use serde_json::json;
 
+/// As in `mechi-control`. The system's allocator takes a seventh of a run.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 const CLUSTER: u64 = 0xfeed_beef_0123_4567;
 
 /// Delayed transactions of users and nodes.
