@@ -267,11 +267,17 @@ impl Run<'_> {
         };
         let settled = tokio::select! {
             never = backups => never,
-            settled = self.bootstrap.settle(&handle, self.config) => {
-                settled.context("begin the cluster")?;
-                member.guard_advertised();
-                None
-            }
+            settled = self.bootstrap.settle(&handle, self.config) => match settled {
+                Ok(()) => {
+                    member.guard_advertised();
+                    None
+                }
+                // A lost database also fails the proposals of the start.
+                Err(error) => match self.reopens.try_recv() {
+                    Ok(why) => Some(End::Reopen(why)),
+                    Err(_) => return Err(error.context("begin the cluster")),
+                },
+            },
             () = self.signals.stop() => Some(End::Signal),
             Some(why) = self.reopens.recv() => Some(End::Reopen(why)),
         };

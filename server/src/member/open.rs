@@ -421,11 +421,12 @@ fn on_fatal(database: Arc<Database>, pending: Pending, reopen: mpsc::Sender<Reop
         Fatal::EngineLost(why) => {
             // This comes first: from here on no reader and no snapshot uses a state that was changed in part.
             let _ = database.store.lose(why.clone());
-            pending.stop();
             // A request to reopen that waits already serves this one too.
             if reopen.try_send(Reopen::StoreLost).is_ok() {
                 tracing::error!(why, "the sled database is lost");
             }
+            // This comes last: a start whose proposal fails must find the request to reopen.
+            pending.stop();
         }
         error => end_process(error),
     })

@@ -2,6 +2,7 @@
 
 use mechi_harness::arguments::from_env;
 use mechi_harness::client::Client;
+use mechi_harness::cluster::{Cluster, Setup};
 use mechi_harness::fill::churn;
 use mechi_harness::process::{Kind, Server};
 use mechi_harness::rng::Rng;
@@ -9,6 +10,7 @@ use mechi_proto::etcdserverpb as pb;
 use mechi_server::storage::recovery::folder::STORE_DIR;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -94,6 +96,15 @@ async fn the_store_survives_stops_and_kills_and_is_rebuilt_if_lost() {
     assert_eq!(look(&server.endpoint()).await, before);
 }
 
+/// Flips a bit in a stopped member's database, where opening it does not read.
+fn damage_first_value(server: &Server, before: &Seen) {
+    let log = server.data_dir().join(STORE_DIR).join("00000001/db");
+    let (mut bytes, value) = (fs::read(&log).expect("readable"), &before.kvs[0].1[1_000..1_064]);
+    let at = bytes.windows(value.len()).position(|window| window == value).expect("the value is in sled");
+    bytes[at] ^= 1;
+    fs::write(log, bytes).expect("writable");
+}
+
 /// Only the WAL has the value: the member restarts itself, and rebuilds its database.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_damaged_value_that_no_snapshot_has_is_never_served() {
@@ -101,13 +112,37 @@ async fn a_damaged_value_that_no_snapshot_has_is_never_served() {
     churn(&server.endpoint(), 4, 1).await;
     let before = look(&server.endpoint()).await;
     assert!(server.stop().expect("stops").success(), "{}", server.log());
-    let log = server.data_dir().join(STORE_DIR).join("00000001/db");
-    let (mut bytes, value) = (fs::read(&log).expect("readable"), &before.kvs[0].1[1_000..1_064]);
-    let at = bytes.windows(value.len()).position(|window| window == value).expect("the value is in sled");
-    bytes[at] ^= 1;
-    fs::write(log, bytes).expect("writable");
+    damage_first_value(&server, &before);
     server.spawn_only().expect("mechi starts again");
     assert!(server.log_with(r#""boot":3"#).contains("the sled database is lost"));
+    server.wait_ready().expect("it serves");
+    assert_eq!(look(&server.endpoint()).await, before);
+}
+
+/// The failure of the start's proposal races with the request to reopen, so the test repeats the start.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_loses_its_database_while_it_waits_for_a_quorum_rebuilds_it() {
+    let cluster = Cluster::prepare(&Setup::new(Kind::Mechi, 2, &[])).expect("is prepared");
+    (0..2).for_each(|n| cluster.spawn_only(n).expect("starts"));
+    cluster.members.iter().for_each(|member| member.wait_ready().expect("serves"));
+    let server = &cluster.members[0];
+    churn(&server.endpoint(), 4, 1).await;
+    let before = look(&server.endpoint()).await;
+    assert!((0..2).all(|n| cluster.stop(n).expect("stops").success()));
+    damage_first_value(server, &before);
+    let damaged = server.home.join("damaged");
+    let copy = |from: &Path, to: &Path| {
+        assert!(Command::new("cp").arg("-a").args([from, to]).status().expect("runs").success());
+    };
+    copy(&server.data_dir(), &damaged);
+    for _ in 0..10 {
+        server.kill().expect("ends");
+        fs::remove_dir_all(server.data_dir()).expect("removes");
+        copy(&damaged, &server.data_dir());
+        server.spawn_only().expect("mechi starts again");
+        assert!(server.log_with(r#""boot":3"#).contains("the sled database is lost"));
+    }
+    cluster.spawn(1).expect("starts");
     server.wait_ready().expect("it serves");
     assert_eq!(look(&server.endpoint()).await, before);
 }
