@@ -45,10 +45,10 @@ impl Stopped {
             bail!("it is no directory")
         };
         let mut content = Content::read(database).context("read the database")?;
-        let tail = Tail::read(data_dir, wal_dir, &content, installed, Ending::AnyRecord);
+        let tail = Tail::read(data_dir, wal_dir, &content, 0, Ending::AnyRecord);
         let tail = tail.with_context(|| format!("read the WAL in {}", wal_dir.display()))?;
         ensure!(tail.are_members_certain, "its members are not known: no intact file *.snap continues the WAL");
-        let Tail { member, last, term, mut committed, uncommitted, members, .. } = tail;
+        let Tail { member, last, wal_last, term, mut committed, uncommitted, members, .. } = tail;
         let commit = committed.last().map_or(content.applied.1, |(index, _)| *index);
         let changes_members = uncommitted.iter().any(|(_, step)| matches!(step, Step::ConfChange(_)));
         committed.extend(uncommitted);
@@ -76,6 +76,12 @@ impl Stopped {
         let is_corrupt = |id| meta.alarms.iter().any(|it| it.alarm() == AlarmType::Corrupt && it.member_id == id);
         let obstacle = match replayed {
             Err(why) => Some(format!("its WAL cannot be applied ({why:#}): start etcd here, and stop it with SIGTERM")),
+            // etcd can stop after it has applied an entry and before it has logged it. But an old copy of the WAL looks
+            // the same, and may lack acknowledged entries.
+            Ok(()) if wal_last < installed => Some(format!(
+                "its WAL ends at entry {wal_last}, before the database's entry {installed}: if it is a copy, copy it \
+                 again; otherwise start etcd here until it is healthy"
+            )),
             Ok(()) if changes_members => Some(
                 "its WAL ends with a change of members that may not be committed: start etcd here until it is healthy"
                     .to_owned(),

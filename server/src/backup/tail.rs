@@ -28,6 +28,8 @@ pub(super) struct Tail {
     pub(super) member: u64,
     /// Term and index of the last entry. Of the members of a majority, the one with the highest has every committed entry.
     pub(super) last: (Term, Index),
+    /// The last index in the WAL itself; the database may be ahead of it.
+    pub(super) wal_last: Index,
     /// The member's current term.
     pub(super) term: Term,
     /// The entries that are committed, or that the only voter commits when it starts again.
@@ -98,8 +100,8 @@ impl Tail {
             members = members_at_end.clone();
         }
         let last = (wal.term_at(wal.last).unwrap_or(0), wal.last).max((term, index));
-        let term = wal.term.max(last.0);
-        Ok(Self { member, last, term, committed, uncommitted, members, members_at_end, are_members_certain })
+        let (term, wal_last) = (wal.term.max(last.0), wal.last);
+        Ok(Self { member, last, wal_last, term, committed, uncommitted, members, members_at_end, are_members_certain })
     }
 
     /// The number of clients' requests in it.

@@ -100,3 +100,38 @@ async fn members_from_different_snapshots_wait_and_only_one_with_older_data_foll
     site.members[0].log_with("data differs from the others' at the same log position");
     assert_eq!(site.value(0, "k").await.as_deref(), Some("the majority's"));
 }
+
+/// A cluster whose first member is stopped, with the key `k` in its database and not in its WAL.
+async fn with_database_ahead_of_wal(etcd: PathBuf, members: usize) -> Site {
+    let mut site = Site::new(etcd, members, &[]).found().await;
+    site.members[0].stop().expect("it runs");
+    let path = site.members[0].data_dir().join("member/wal/0000000000000000-0000000000000000.wal");
+    let old = fs::read(&path).expect("a segment");
+    site.run_etcd(0);
+    site.put(0, "k", "applied").await;
+    site.members[0].stop().expect("it runs");
+    fs::write(path, old).expect("written");
+    site
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_whose_wal_ends_before_its_database_does_not_count_and_follows_the_others() {
+    for etcd in [oracle::etcd(), etcd_3_7("etcd")] {
+        let mut site = with_database_ahead_of_wal(etcd, 3).await;
+        site.put(1, "later", "only on two").await;
+        site.run_mechi(0);
+        site.waits(0, "does not count, since its WAL ends at entry").await;
+        site.run_mechi(1);
+        site.waits(1, "it waits, and does not count").await;
+        site.run_mechi(2);
+        assert_eq!(site.value(0, "k").await.as_deref(), Some("applied"));
+        assert_eq!(site.value(0, "later").await.as_deref(), Some("only on two"));
+        assert_eq!(site.facts(0).await, site.facts(1).await);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_sole_voter_whose_wal_ends_before_its_database_is_refused() {
+    let mut site = with_database_ahead_of_wal(etcd_3_7("etcd"), 1).await;
+    assert_refused(&mut site, 0, "before the database's entry");
+}
