@@ -105,8 +105,8 @@ impl Import {
 fn without_directory(wanted: &Wanted, content: &Content, data_dir: Option<&Path>) -> Result<Vec<String>> {
     check_members(wanted, &content.members)?;
     if let Some(data_dir) = data_dir.filter(|_| !wanted.without_wal) {
-        let tail =
-            Tail::read(data_dir, &data_dir.join(directory::WAL), content, content.applied.1, wal::Ending::Allocated);
+        let tail = Tail::read(data_dir, &data_dir.join(directory::WAL), content, wal::Ending::Allocated)
+            .and_then(|tail| tail.reaching(content.applied.1));
         ensure!(
             tail.is_ok_and(|tail| tail.requests() == 0),
             "the WAL of {0} may hold acknowledged writes that this file lacks: import the directory with `mechi import {0}`, \
@@ -164,7 +164,8 @@ fn with_directory(wanted: &Wanted, content: &mut Content, installed: Index) -> R
 fn read_tail(wanted: &Wanted, content: &Content, installed: Index) -> Result<Tail> {
     let usual = wanted.path.join(directory::WAL);
     let folder = wanted.wal_dir.as_ref().unwrap_or(&usual);
-    let tail = Tail::read(&wanted.path, folder, content, installed, wal::Ending::Allocated)
+    let tail = Tail::read(&wanted.path, folder, content, wal::Ending::Allocated)
+        .and_then(|tail| tail.reaching(installed))
         .with_context(|| format!("read the WAL in {}", folder.display()))?;
     if wanted.wal_dir.is_some()
         && let Ok(own) = wal::read(&usual, Index::MAX, &mut |_| {})

@@ -46,7 +46,7 @@ impl Stopped {
         };
         let mut content = Content::read(database).context("read the database")?;
         // The WAL need not reach `installed`: a shorter one is an obstacle below, not an error.
-        let tail = Tail::read(data_dir, wal_dir, &content, 0, Ending::AnyRecord);
+        let tail = Tail::read(data_dir, wal_dir, &content, Ending::AnyRecord);
         let tail = tail.with_context(|| format!("read the WAL in {}", wal_dir.display()))?;
         ensure!(tail.are_members_certain, "its members are not known: no intact file *.snap continues the WAL");
         let Tail { member, last, wal_last, term, mut committed, uncommitted, members, .. } = tail;

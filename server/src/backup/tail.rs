@@ -45,16 +45,10 @@ pub(super) struct Tail {
 }
 
 impl Tail {
-    /// Reads the WAL of `data_dir`, which is in `folder` and must reach the index `installed`.
+    /// Reads the WAL of `data_dir`, which is in `folder`.
     ///
     /// - Errors: it is damaged, incomplete, or does not belong to the database.
-    pub(super) fn read(
-        data_dir: &Path,
-        folder: &Path,
-        content: &Content,
-        installed: Index,
-        ending: Ending,
-    ) -> Result<Self> {
+    pub(super) fn read(data_dir: &Path, folder: &Path, content: &Content, ending: Ending) -> Result<Self> {
         let (term, index) = content.applied;
         let mut witness = Witness::new(content)?;
         let mut earlier: Vec<(Index, Step)> = Vec::new();
@@ -67,7 +61,6 @@ impl Tail {
         })?;
         let (member, cluster) = (wal.owner.member_id, wal.owner.cluster_id);
         let foreign = format!("it is of member {member:x} of cluster {cluster:x}, and does not belong to the database");
-        ensure!(wal.last >= installed, "it ends at entry {}, before the database's entry {installed}", wal.last);
         // etcd 3.4 stores no term, and its restore leaves that of a later version's snapshot.
         let term = if wal.is_restored && wal.term_at(index) == Some(wal::RESTORE_TERM) { 0 } else { term };
         if let Some(found) = wal.term_at(index).filter(|_| term != 0) {
@@ -102,6 +95,12 @@ impl Tail {
         let last = (wal.term_at(wal.last).unwrap_or(0), wal.last).max((term, index));
         let (term, wal_last) = (wal.term.max(last.0), wal.last);
         Ok(Self { member, last, wal_last, term, committed, uncommitted, members, members_at_end, are_members_certain })
+    }
+
+    /// Refuses a WAL that ends before the database's entry `index`.
+    pub(super) fn reaching(self, index: Index) -> Result<Self> {
+        ensure!(self.wal_last >= index, "it ends at entry {}, before the database's entry {index}", self.wal_last);
+        Ok(self)
     }
 
     /// The number of clients' requests in it.

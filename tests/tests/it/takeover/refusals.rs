@@ -131,6 +131,26 @@ async fn a_member_whose_wal_ends_before_its_database_does_not_count_and_follows_
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_member_whose_wal_ended_before_its_database_counts_once_etcd_has_run_there() {
+    for etcd in [oracle::etcd(), etcd_3_7("etcd")] {
+        let mut site = with_database_ahead_of_wal(etcd, 3).await;
+        // A follower does not acknowledge what it has not logged. This one has, so the leader must forget it.
+        site.run_etcd(1);
+        site.run_etcd(2);
+        site.run_mechi(0);
+        site.waits(0, "start etcd here until it is healthy").await;
+        site.run_etcd(0);
+        site.put(0, "later", "healthy").await;
+        site.members[2].stop().expect("it runs");
+        site.run_mechi(0);
+        site.run_mechi(1);
+        assert_eq!(site.value(0, "k").await.as_deref(), Some("applied"));
+        assert_eq!(site.value(0, "later").await.as_deref(), Some("healthy"));
+        assert_eq!(site.facts(0).await, site.facts(1).await);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_sole_voter_whose_wal_ends_before_its_database_is_refused() {
     let mut site = with_database_ahead_of_wal(etcd_3_7("etcd"), 1).await;
     assert_refused(&mut site, 0, "before the database's entry");
