@@ -1,4 +1,4 @@
-//! Runs a simulation with many seeds in parallel, and reports the first violation.
+//! Runs a simulation with many seeds in parallel, and reports the first violations.
 
 use super::Ablation;
 use std::cell::Cell;
@@ -12,6 +12,9 @@ const SEEDS: u64 = 250;
 
 /// Interval of the progress reports.
 const PROGRESS_SECONDS: u64 = 10;
+
+/// Failed seeds after which no more begin. A long run that stopped at the first would show only one bug.
+const FAILURES_MAX: usize = 10;
 
 /// The parameters of a run.
 #[derive(Clone, Copy)]
@@ -88,12 +91,12 @@ pub(crate) fn run_seeds_or(run: Run, seeds: u64) {
         .unwrap_or_else(|| std::thread::available_parallelism().map_or(1, |threads| threads.get() as u64));
     let (next, revisions, objects, reported) =
         (AtomicU64::new(0), AtomicU64::new(0), AtomicU64::new(0), AtomicU64::new(0));
-    let failed: Mutex<Option<(u64, Violation)>> = Mutex::new(None);
+    let failed: Mutex<Vec<String>> = Mutex::default();
     let begun = Instant::now();
     let work = || {
         loop {
             let n = next.fetch_add(1, Relaxed);
-            if n >= seeds || failed.lock().expect("no thread panics while it has the lock").is_some() {
+            if n >= seeds || failed.lock().expect("no thread panics while it has the lock").len() >= FAILURES_MAX {
                 return;
             }
             match try_run(run, setting(from + n, false)) {
@@ -102,7 +105,9 @@ pub(crate) fn run_seeds_or(run: Run, seeds: u64) {
                     objects.fetch_add(seen.1, Relaxed);
                 }
                 Err(violation) => {
-                    failed.lock().expect("no thread panics while it has the lock").get_or_insert((from + n, violation));
+                    let line = format!("MECHI_CONTROL_SEED={} fails: {}: {}", from + n, violation.rule, violation.text);
+                    eprintln!("{line}");
+                    failed.lock().expect("no thread panics while it has the lock").push(line);
                 }
             }
             let turn = begun.elapsed().as_secs() / PROGRESS_SECONDS;
@@ -114,9 +119,8 @@ pub(crate) fn run_seeds_or(run: Run, seeds: u64) {
         }
     };
     std::thread::scope(|scope| (0..threads.max(1)).for_each(|_| drop(scope.spawn(work))));
-    if let Some((seed, violation)) = failed.into_inner().expect("no thread panicked while it had the lock") {
-        panic!("MECHI_CONTROL_SEED={seed} fails: {}: {}", violation.rule, violation.text);
-    }
+    let failed = failed.into_inner().expect("no thread panicked while it had the lock");
+    assert!(failed.is_empty(), "{}", failed.join("\n"));
     let (revisions, objects, seconds) = (revisions.into_inner(), objects.into_inner(), begun.elapsed().as_secs_f64());
     println!(
         "{seeds} seeds in {seconds:.1} s, {:.0} a second: {revisions} revisions and {objects} changes of objects were audited, no violation",
