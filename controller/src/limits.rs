@@ -72,7 +72,7 @@ pub const LIST_PAGE_MAX: usize = 16_000;
 /// Pods that a ReplicaSet creates or deletes in one transaction.
 pub const REPLICA_BATCH_MAX: usize = 100;
 
-/// Remaining pods up to which a scale-down also guards that they exist.
+/// Remaining pods up to which a scale-down or a rolling update also compares their versions.
 pub const KEPT_GUARDS_MAX: usize = 60;
 
 /// Bytes that a transaction leaves free for the growth of its owner's status.

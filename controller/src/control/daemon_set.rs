@@ -71,6 +71,7 @@ pub(super) fn reconcile(cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
         let mut empty = places.iter().enumerate().filter(|(_, place)| !place.is_taken);
         if empty.all(|(n, place)| step.create_pod(new_pod(step, &template, place.node, n))) {
             roll(step, &places, &template);
+            step.guard_kept_pods();
         }
         let has_pods = |hash: &Value| pods.iter().any(|pod| *hash == label(pod, HASH));
         history::trim(step, &revisions, |revision| has_pods(&revision.at("metadata.labels")[HASH]));

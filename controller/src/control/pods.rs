@@ -1,8 +1,10 @@
 //! What all controllers of pods share.
 
+use crate::api::change::seen;
 use crate::cache::{Cache, View};
 use crate::json::Json;
-use crate::limits::REPLACE_AFTER_SECONDS;
+use crate::kv::Txn;
+use crate::limits::{KEPT_GUARDS_MAX, REPLACE_AFTER_SECONDS};
 use crate::objects::resources::{ACCOUNTS, PRIORITIES};
 use crate::objects::{account, pod_security, priority};
 use crate::types::node::Namespace;
@@ -39,6 +41,14 @@ pub(crate) fn controlled<'a>(cache: &'a Cache, owner: View<'a>) -> impl Iterator
         let is_controlled = pod.metadata.controller().is_some_and(|named| named.uid == owner.meta.uid);
         is_controlled && pod.metadata.namespace == owner.key.namespace()
     })
+}
+
+/// Guards the pods that a deletion of others counts on; empty if they are too many.
+///
+/// Their existence would not do: a pod that terminates, fails or is no longer ready still exists.
+pub(super) fn guard_kept(kept: &[&Stored<Pod>]) -> Txn {
+    let kept = if kept.len() <= KEPT_GUARDS_MAX { kept } else { &[] };
+    kept.iter().fold(Txn::new(), |txn, pod| txn.guard(seen(pod)))
 }
 
 /// A number of pods or a percentage of `total`, rounded up; 0 if it is neither.

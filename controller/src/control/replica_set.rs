@@ -4,13 +4,13 @@
 //! controllers that act at the same time, with caches of any age, cannot create one pod too many.
 
 use super::{Now, Plan, pods};
-use crate::api::change::{alive, attempt, generated, seen};
+use crate::api::change::{attempt, generated, seen};
 use crate::api::defaults::Defaults as _;
 use crate::cache::Cache;
 use crate::identity::derived;
 use crate::keys::{Kind, ObjectKey};
 use crate::kv::{Guard, Txn};
-use crate::limits::{CREATE_RETRY_MS, KEPT_GUARDS_MAX, REPLICA_BATCH_MAX};
+use crate::limits::{CREATE_RETRY_MS, REPLICA_BATCH_MAX};
 use crate::types::meta::{Condition, ObjectMeta, OwnerReference, set_condition};
 use crate::types::node::Namespace;
 use crate::types::pod::Pod;
@@ -213,11 +213,7 @@ fn delete(set: &Stored<ReplicaSet>, active: &[&Stored<Pod>], surplus: usize, now
     active.iter().for_each(|pod| *together.entry(&pod.spec.node_name).or_default() += 1);
     order.sort_by_cached_key(|pod| rank(pod, together[pod.spec.node_name.as_str()]));
     let (victims, kept) = order.split_at(surplus.min(REPLICA_BATCH_MAX));
-    let mut txn = Txn::new();
-    if kept.len() <= KEPT_GUARDS_MAX && victims.len() + kept.len() < REPLICA_BATCH_MAX {
-        // If one of the remaining pods is deleted at the same time, the surplus is smaller.
-        txn = kept.iter().fold(txn, |txn, pod| txn.guard(alive(pod)));
-    }
+    let mut txn = if active.len() < REPLICA_BATCH_MAX { pods::guard_kept(kept) } else { Txn::new() };
     let mut deleted = Vec::new();
     for pod in victims {
         let how = crate::api::change::Deletion::default();

@@ -55,6 +55,7 @@ pub(super) fn reconcile(cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
         set.own_claims(step);
         if !step.writes() && set.scale_up(step) && set.scale_down(step) && !step.writes() {
             set.roll(step);
+            step.guard_kept_pods();
         }
         let has_pods = |name: &str| set.pods.values().any(|pod| label(pod, HASH) == name);
         history::trim(step, &revisions, |revision| revision.name() == set.current.name() || has_pods(revision.name()));

@@ -166,6 +166,21 @@ impl<'a> Step<'a> {
         self.reported(is_deleted, "SuccessfulDelete", format!("Deleted pod: {}", pod.metadata.name))
     }
 
+    /// If this step deletes a ready pod, guards the other ready ones: a rolling update has counted on them.
+    pub(super) fn guard_kept_pods(&mut self) {
+        if !self.writes() {
+            return;
+        }
+        let (deleted, kept): (Vec<_>, Vec<_>) =
+            self.pods().into_iter().filter(|pod| pod.is_active() && pod.is_ready()).partition(|pod| {
+                let key = pod.key().to_string();
+                self.txn.writes().iter().any(|write| *write.key() == key.as_bytes())
+            });
+        if !deleted.is_empty() {
+            self.add(Some(pods::guard_kept(&kept)));
+        }
+    }
+
     /// Records an event if `is_done`, and returns that.
     pub(super) fn reported(&mut self, is_done: bool, reason: &'static str, message: String) -> bool {
         if is_done {

@@ -37,16 +37,16 @@ const ABLATIONS: &[Ablation] = &[
         without: Without::Guard(|part| part.is("replicaset", "absent", Kind::Pod)),
     },
     Ablation {
-        name: "ReplicaSet: the existence of the remaining pods, when it deletes others",
+        name: "ReplicaSet: the versions of the remaining pods, when it deletes others",
         rules: &["surplus", "S6"],
         why: "a surplus is deleted twice",
-        without: Without::Guard(|part| part.is("replicaset", "alive", Kind::Pod)),
+        without: Without::Guard(|part| part.is("replicaset", "seen", Kind::Pod) && !part.writes()),
     },
     Ablation {
         name: "ReplicaSet: the version of a pod that it deletes or adopts",
         rules: &["S1", "S4", "S7"],
         why: "an old state of the pod is written",
-        without: Without::Guard(|part| part.is("replicaset", "seen", Kind::Pod)),
+        without: Without::Guard(|part| part.is("replicaset", "seen", Kind::Pod) && part.writes()),
     },
     Ablation {
         name: "Deployment: its own version",

@@ -71,8 +71,11 @@ impl Controllers {
     /// A random action of a user.
     fn user(&mut self) {
         // A race that chance alone hardly ever causes: a pod disappears while a plan counts on it.
-        let plans = self.replicas.iter().flat_map(|replica| &replica.busy).flat_map(|(_, txns, _)| txns);
-        let kept = plans.flat_map(Txn::guards).filter(|guard| guard.name() == "alive");
+        let plans = self.replicas.iter().flat_map(|replica| &replica.busy);
+        let txns = plans.filter(|(task, ..)| task.0.name() == "replicaset").flat_map(|(_, txns, _)| txns);
+        let kept = txns.flat_map(|txn| {
+            txn.guards().iter().filter(|guard| txn.writes().iter().all(|write| write.key() != guard.key()))
+        });
         let mut kept = kept.filter_map(|guard| ObjectKey::parse(guard.key())).filter(|key| key.kind == Kind::Pod);
         if let Some(pod) = kept.find_map(|key| self.fixture.stored::<Pod>(key.namespace(), key.name())) {
             self.fixture.log(|| format!("a user deletes {} by force", pod.metadata.name));

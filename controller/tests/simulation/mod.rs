@@ -219,7 +219,7 @@ impl Fixture {
         Some(("clean-up", text))
     }
 
-    /// Checks that a ReplicaSet which deletes a surplus keeps the desired number of pods.
+    /// Checks that a ReplicaSet which deletes a surplus keeps the desired number of active pods.
     fn deletes_too_many(&self, by: &str, txn: &Txn) -> Option<(&'static str, String)> {
         let keys: Vec<ObjectKey> = txn.writes().iter().filter_map(|write| ObjectKey::parse(write.key())).collect();
         let set = keys.iter().find(|key| by == "replicaset" && key.kind == Kind::ReplicaSet)?;
@@ -228,11 +228,9 @@ impl Fixture {
             let pod = cache.get::<Pod>(key.namespace(), key.name());
             key.kind == Kind::Pod && pod.is_none_or(|pod| pod.metadata.is_terminating())
         };
-        let victims: Vec<&ObjectKey> = keys.iter().filter(|key| is_victim(key)).collect();
-        let set = cache.get::<ReplicaSet>(set.namespace(), set.name()).filter(|_| !victims.is_empty())?;
+        let set = cache.get::<ReplicaSet>(set.namespace(), set.name()).filter(|_| keys.iter().any(is_victim))?;
         let own = cache.owned_by::<Pod>(&set.metadata.uid).filter(|pod| {
-            let is_victim = victims.iter().any(|victim| victim.name() == pod.metadata.name);
-            !is_victim && pod.metadata.controller().is_some_and(|owner| owner.uid == set.metadata.uid)
+            pod.is_active() && pod.metadata.controller().is_some_and(|owner| owner.uid == set.metadata.uid)
         });
         let (kept, desired) = (own.count(), set.desired_replicas());
         let text = || format!("{} keeps {kept} pods, and wants {desired}", set.metadata.name);

@@ -1,11 +1,12 @@
-//! ReplicaSets that cannot create their pods, and the names of pods.
+//! ReplicaSets that cannot create their pods, the names of pods, and deletions from a stale cache.
 
 use super::*;
 use crate::cache::ReflectorCache as _;
-use crate::control::deployment;
+use crate::control::{daemon_set, deployment, stateful_set};
 use crate::keys::{self, prefix_end};
 use crate::kv::memory::Memory;
 use crate::limits::{NAME_BEGIN_CHARS_MAX, OBJECT_BYTES_MAX, READ_BYTES_MAX};
+use crate::objects::resources::{DAEMON_SETS, STATEFUL_SETS};
 use crate::types::workload::Deployment;
 use serde_json::{Value, json};
 
@@ -154,4 +155,72 @@ fn a_long_name_is_cut_in_the_names_of_pods() {
     let pod = rig.cache.all::<Pod>().next().expect("was made");
     assert_eq!(pod.metadata.name.len(), NAME_BEGIN_CHARS_MAX + 5);
     assert!(pod.metadata.name.starts_with(&name[..NAME_BEGIN_CHARS_MAX]), "{}", pod.metadata.name);
+}
+
+/// Plans to delete one of two ready pods, changes the other, and then commits. Returns whether the pod was deleted.
+fn deletes_despite(
+    resource: &str,
+    reconcile: fn(&Cache, &ObjectKey, Now) -> Plan,
+    change: Option<fn(&mut Pod)>,
+) -> bool {
+    let (mut rig, key) = (Rig::new(), ObjectKey::of_resource(resource, "a", "web"));
+    let mut owner = workload("web", 0);
+    owner["metadata"]["uid"] = json!("owner");
+    owner["spec"]["replicas"] = json!(2);
+    rig.write(&Txn::new().put(key.to_string(), owner.to_string()));
+    for node in ["n0", "n1"] {
+        rig.put(&format!("nodes/{node}"), &json!({"metadata": {"name": node}}));
+        rig.settle(&key, reconcile);
+        let mut pod = rig.cache.all::<Pod>().find(|pod| !pod.is_ready()).expect("a new pod").to_object();
+        pod.spec.node_name = node.to_owned();
+        let status = json!({"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]});
+        pod.status = serde_json::from_value(status).expect("a status");
+        rig.write(&Txn::new().put(pod.key().to_string(), pod.to_stored()));
+    }
+    match resource {
+        "replicasets" => owner["spec"]["replicas"] = json!(1),
+        _ => owner["spec"]["template"]["spec"]["containers"][0]["image"] = json!("next"),
+    }
+    rig.write(&Txn::new().put(key.to_string(), owner.to_string()));
+    for _ in 0..10 {
+        let plan = reconcile(&rig.cache, &key, rig.now);
+        let Some(victim) = plan.notes.iter().find_map(|note| note.message.strip_prefix("Deleted pod: ")) else {
+            plan.txns.iter().for_each(|txn| rig.write(txn));
+            continue;
+        };
+        if let Some(change) = change {
+            let mut kept = rig.cache.all::<Pod>().find(|pod| pod.metadata.name != victim).expect("two").to_object();
+            change(&mut kept);
+            rig.write(&Txn::new().put(kept.key().to_string(), kept.to_stored()));
+        }
+        plan.txns.iter().for_each(|txn| rig.write(txn));
+        return !rig.cache.get::<Pod>("a", victim).is_some_and(|pod| pod.is_active());
+    }
+    panic!("{resource}: no pod is deleted");
+}
+
+fn assert_keeps_the_last_ready_pod(resource: &str, reconcile: fn(&Cache, &ObjectKey, Now) -> Plan) {
+    assert!(deletes_despite(resource, reconcile, None));
+    let losses: [fn(&mut Pod); 4] = [
+        |pod| pod.metadata.deletion_timestamp = Some(Time(1)),
+        |pod| pod.status.phase = "Failed".to_owned(),
+        |pod| pod.status.conditions.clear(),
+        |pod| pod.metadata.labels.clear(),
+    ];
+    assert_eq!(losses.map(|loss| deletes_despite(resource, reconcile, Some(loss))), [false; 4]);
+}
+
+#[test]
+fn a_scale_down_is_refused_if_a_remaining_pod_was_lost() {
+    assert_keeps_the_last_ready_pod("replicasets", reconcile);
+}
+
+#[test]
+fn a_stateful_sets_update_is_refused_if_a_remaining_pod_was_lost() {
+    assert_keeps_the_last_ready_pod(STATEFUL_SETS, stateful_set::reconcile);
+}
+
+#[test]
+fn a_daemon_sets_update_is_refused_if_a_remaining_pod_was_lost() {
+    assert_keeps_the_last_ready_pod(DAEMON_SETS, daemon_set::reconcile);
 }
