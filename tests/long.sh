@@ -52,15 +52,15 @@ seeds=(--locked --profile seeds -p mechi-controller -p mechi-sim)
 
 # Builds the programs that a command starts, so that each campaign runs alone, and on the present code.
 build_for() {
-  local words="$* ${MECHI_BIN:-}"
+  local words="$* ${MECHI_BIN:-}" programs=(--bin mechi --bin mechictl)
   [[ $words != *tests/clients/* ]] || cargo build --locked --workspace --bins --tests --examples || return
   [[ $words != *mechi-failpoints* ]] || cargo mutants-build || return
   [[ $words != *target/release/* ]] || cargo build --release --locked --workspace --bins || return
   [[ $words != *'--profile seeds'* && $words != *target/seeds/* ]] ||
     cargo build "${seeds[@]}" --test controllers --test scheduler --bin sim || return
   # Published measurements use the profile of the packages.
-  [[ $words != *target/dist/* ]] ||
-    RUSTC_WRAPPER='' cargo build --profile dist --locked --workspace --bin mechi --bin mechictl --bin soak
+  [[ $words != *target/dist/soak* ]] || programs+=(--bin soak)
+  [[ $words != *target/dist/* ]] || RUSTC_WRAPPER='' cargo build --profile dist --locked --workspace "${programs[@]}"
 }
 
 record() { # record NAME RESULT DURATION: replaces the campaign's line; the lock lets campaigns run side by side
