@@ -45,7 +45,7 @@ pub(crate) fn controlled<'a>(cache: &'a Cache, owner: View<'a>) -> impl Iterator
 
 /// Guards the pods that a deletion of others counts on; empty if they are too many.
 ///
-/// Their existence would not do: a pod that terminates, fails or is no longer ready still exists.
+/// It compares their versions, since a pod that terminates, fails or is no longer ready still exists.
 pub(super) fn guard_kept(kept: &[&Stored<Pod>]) -> Txn {
     let kept = if kept.len() <= KEPT_GUARDS_MAX { kept } else { &[] };
     kept.iter().fold(Txn::new(), |txn, pod| txn.guard(seen(pod)))
