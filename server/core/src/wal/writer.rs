@@ -85,12 +85,16 @@ impl<D: Disk> Wal<D> {
 
     /// Trims all segments whose entries are below `below`, as far as a durable [`Record::Snapshot`] covers them.
     ///
-    /// - Errors: [`Fatal::Io`]; the WAL is still complete, and trimming can be repeated.
+    /// - Errors: [`Fatal::Io`]; the WAL is still complete. Trimming can be repeated unless [`Wal::sync`] failed.
     pub fn trim(&mut self, below: Index) -> Result<(), Fatal> {
         self.check_usable()?;
         let bound = self.trim_bound(below);
         let mut trimmed = false;
         while let Some(oldest) = self.older.front().copied().filter(|oldest| oldest.last_index < bound) {
+            // Until the head's first batch is durable, older segments have the only copy of term, vote and boot counter.
+            if self.durable.segment < self.head.id {
+                self.sync()?;
+            }
             match oldest.id < self.retired_below {
                 true => self.unlink(&self.path(&segment::name(oldest.id)))?,
                 false => self.reserve.recycle(&self.disk, &self.dir, oldest.id, oldest.length)?,

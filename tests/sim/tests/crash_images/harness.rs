@@ -70,6 +70,12 @@ impl Program {
         Self(steps)
     }
 
+    /// A snapshot covers all entries; then an append begins a new segment, and a trim comes before its sync.
+    pub(crate) fn trim_after_rotation() -> Self {
+        let append = |entries, bytes| Step::Append { entries, bytes, back: 0, vote: true };
+        Self(vec![append(1, 10), append(0, 0), Step::Sync, Step::Snapshot, append(1, 3000), Step::Trim])
+    }
+
     /// A program of appends, each with a sync, and a mark at the end.
     pub(crate) fn appends(seed: u64) -> Self {
         let mut numbers = Numbers::new(seed);

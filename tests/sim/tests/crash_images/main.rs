@@ -45,6 +45,11 @@ fn every_power_cut_keeps_what_was_acknowledged() {
 }
 
 #[test]
+fn a_power_cut_after_a_rotation_and_a_trim_keeps_term_and_vote() {
+    assert_eq!(judge_program(&Program::trim_after_rotation(), 0, &mut Counts::default()), Ok(()));
+}
+
+#[test]
 fn every_power_cut_leaves_a_member_that_holds_what_was_acknowledged() {
     let mut counts = Counts::default();
     let lives = (0..seeds() / 3).map(Life::random).chain([Life::snapshots(1, 4)]);
