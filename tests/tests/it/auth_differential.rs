@@ -25,6 +25,9 @@ const ROLES: [&str; 3] = ["r1", "r2", "r3"];
 const KEYS: [&str; 6] = ["a", "a1", "b", "b1", "c", "d"];
 const ENDS: [&str; 6] = ["", "", "", "b", "c", "\0"];
 
+/// etcd sorts a role's permissions by key alone, and Go's sort keeps the order of equal keys only up to this number.
+const ROLE_PERMISSIONS_MAX: usize = 12;
+
 /// One request of one user.
 #[derive(Clone, Debug)]
 enum Ask {
@@ -300,6 +303,12 @@ async fn users_have_the_permissions_that_etcd_gives_them() {
             let user =
                 if is_change { "root" } else { *rng.pick(&["root", "ann", "ann", "bob", "bob", "cat", "nobody"]) };
             let ask = if is_change { change(&mut rng) } else { ask(&mut rng, compacted) };
+            if let Ask::Permit(role, _) = &ask
+                && let Ok(role) = etcd.ask("root", &Ask::RoleGet(role.clone())).await
+                && role.matches("perm_type").count() >= ROLE_PERMISSIONS_MAX
+            {
+                continue;
+            }
             let ours = mechi.ask(user, &ask).await;
             let reasons = ["etcdserver: permission denied", "etcdserver: user name is empty", INVALID_TOKEN];
             let refused = matches!(&ours, Err((_, text)) if reasons.contains(&text.as_str()));
