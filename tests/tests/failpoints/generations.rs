@@ -84,6 +84,7 @@ struct Shared {
 async fn play(role: Role, seed: u64, endpoint: String, shared: Arc<Shared>) -> u64 {
     let (mut rng, mut rounds) = (Rng::new(seed), 0);
     while !shared.stop.load(SeqCst) {
+        let (before, mut last_event) = (shared.acknowledged.load(SeqCst), None);
         let round = async {
             let mut client = Client::connect(&endpoint).await?;
             let acknowledged = shared.acknowledged.load(SeqCst);
@@ -93,10 +94,13 @@ async fn play(role: Role, seed: u64, endpoint: String, shared: Arc<Shared>) -> u
             match role {
                 Role::Writer => write(&mut client, now, &shared).await,
                 Role::Reader => read(&mut client, now, old, &mut rng).await,
-                Role::Watcher => watch(&mut client, old, &shared).await,
+                Role::Watcher => watch(&mut client, old, &shared, &mut last_event).await,
             }
         };
-        let played = timeout(SOON, round).await.unwrap_or_else(|_| panic!("a {role:?} is stuck"));
+        let Ok(played) = timeout(SOON, round).await else {
+            let after = shared.acknowledged.load(SeqCst);
+            panic!("a {role:?} is stuck while the writer went from {before} to {after}; last event: {last_event:?}");
+        };
         rounds += u64::from(played.is_ok());
         sleep(Duration::from_millis(if matches!(role, Role::Writer) { 10 } else { 200 })).await;
     }
@@ -125,7 +129,7 @@ async fn read(client: &mut Client, now: i64, old: i64, rng: &mut Rng) -> anyhow:
 }
 
 /// Follows all keys from `start` on, until it has caught up and seen some new events.
-async fn watch(client: &mut Client, start: i64, shared: &Shared) -> anyhow::Result<()> {
+async fn watch(client: &mut Client, start: i64, shared: &Shared, last_event: &mut Option<i64>) -> anyhow::Result<()> {
     let (key_from, range_end) = ("hot/".into(), "rare0".into());
     let create =
         pb::WatchCreateRequest { key: key_from, range_end, start_revision: start, prev_kv: true, ..Default::default() };
@@ -142,6 +146,7 @@ async fn watch(client: &mut Client, start: i64, shared: &Shared) -> anyhow::Resu
             if event.prev_kv.is_some() || next % HISTORY != 0 {
                 check(&key(next), next - 1, event.prev_kv.as_ref());
             }
+            *last_event = Some(next);
             next += 1;
         }
     }
@@ -171,7 +176,12 @@ async fn kills_and_power_cuts_under_readers_and_watchers_lose_nothing_and_need_n
     let others = (0..READERS + WATCHERS).map(|n| (if n < READERS { Role::Reader } else { Role::Watcher }, n));
     let others: Vec<_> = others.map(spawn).collect();
     let kills = from_env("MECHI_STORE_KILLS", ENDS.len() as u64);
+    let assert_clients_run = |phase: &str| {
+        let has_failed = writer.is_finished() || others.iter().any(|other| other.is_finished());
+        assert!(!has_failed, "a client failed {phase}: {}", server.log());
+    };
     for site in ENDS.iter().cycle().take(kills as usize) {
+        assert_clients_run("between kills");
         if ["any", "open"].contains(site) {
             sleep(Duration::from_millis(rng.below(1_500))).await;
             server.kill().expect("it runs");
@@ -194,7 +204,10 @@ async fn kills_and_power_cuts_under_readers_and_watchers_lose_nothing_and_need_n
         block_in_place(|| server.spawn()).expect("it serves again");
         assert!(!server.log().contains("rebuilt"), "after {site}: {}", server.log());
     }
-    sleep(Duration::from_secs(from_env("MECHI_STORE_SECONDS", 5))).await;
+    for second in 0..from_env("MECHI_STORE_SECONDS", 5) {
+        assert_clients_run(&format!("{second} s after the last kill"));
+        sleep(Duration::from_secs(1)).await;
+    }
     // Watchers notice the stop at their next event.
     let last = shared.acknowledged.load(SeqCst);
     shared.stop.store(true, SeqCst);
