@@ -15,6 +15,7 @@ use mechi_harness::usage::words_in;
 use mechi_harness::wire::{Watching, put_all};
 use mechi_proto::etcdserverpb as pb;
 use mechi_server::failpoint::SITES;
+use mechi_server::limits::UNFLUSHED_BYTES_MAX;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -101,6 +102,27 @@ async fn a_panic_in_a_member_thread_ends_the_process_and_loses_nothing() {
         for (key, _) in &THREADS[..=done] {
             assert_eq!(client.get(*key).await.expect("gets").kvs.len(), 1, "{key} after a panic in {thread}");
         }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn while_the_flush_lags_puts_of_many_clients_do_not_time_out() {
+    let cluster = start(1, &[]);
+    let server = &cluster.members[0];
+    set(server, "engine_after_commit", "sleep(1000)");
+    let mut client = Client::connect(&server.endpoint()).await.expect("connects");
+    for n in 0..2 * (UNFLUSHED_BYTES_MAX >> 20) {
+        client.put(format!("large/{n}"), vec![b'v'; 1 << 20]).await.expect("puts");
+    }
+    let mut puts = Vec::new();
+    for n in 0..40 {
+        let mut client = Client::connect(&server.endpoint()).await.expect("connects");
+        puts.push(tokio::spawn(async move { client.put(format!("small/{n}"), "v").await }));
+        // Raft commits each put as a batch of its own.
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    for put in puts {
+        put.await.expect("no panic").expect("puts");
     }
 }
 

@@ -17,6 +17,7 @@ use mechi_core::command;
 use mechi_core::entry::{Entry, EntryKind};
 use mechi_core::input::Input;
 use mechi_core::lease::LeaseEvent;
+use mechi_core::limits::APPLY_BACKLOG_BYTES_MAX;
 use mechi_core::outcome::Fatal;
 use mechi_core::store::Prefetched;
 use mechi_proto::etcdserverpb::AlarmType;
@@ -29,6 +30,10 @@ use tokio::sync::Notify;
 /// How long apply waits for memory before it takes the next entries anyway: writes slow down, but the wait must not
 /// make clients time out or leases expire.
 const ROOM_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Queued batches share one [`ROOM_TIMEOUT`] until they reach this size, so a full backlog takes about eight timeouts.
+/// With one for each batch, the writes of many clients would time out.
+const ROOM_TIMEOUT_BYTES: usize = APPLY_BACKLOG_BYTES_MAX / 8;
 
 /// The progress of this member, readable without a lock.
 #[derive(Debug, Default)]
@@ -125,8 +130,18 @@ pub struct Applier {
 impl Worker<Committed> for Applier {
     /// The stage ends after [`Committed::Stop`], or at an entry that cannot be applied.
     fn turn(&mut self, committed: &mut Vec<Committed>) -> Next {
-        let goes_on = |committed| matches!(committed, Committed::Entries(entries) if self.apply(&entries).is_ok());
-        if committed.drain(..).all(goes_on) { Next::Message } else { Next::Never }
+        let (mut timeout, mut bytes) = (ROOM_TIMEOUT, 0);
+        for batch in committed.drain(..) {
+            let Committed::Entries(entries) = batch else { return Next::Never };
+            if self.apply(&entries, &mut timeout).is_err() {
+                return Next::Never;
+            }
+            bytes += entries.iter().map(|entry| entry.data.len()).sum::<usize>();
+            if bytes >= ROOM_TIMEOUT_BYTES {
+                (timeout, bytes) = (ROOM_TIMEOUT, 0);
+            }
+        }
+        Next::Message
     }
 
     /// A few writes of single keys are brief, unless they may have to wait for the database, for memory or for a reader.
@@ -142,15 +157,18 @@ impl Worker<Committed> for Applier {
 }
 
 impl Applier {
-    /// Applies entries, holding the lock for one at a time, and then reports them all at once.
-    fn apply(&self, entries: &[Entry]) -> Result<(), Fatal> {
+    /// Applies entries, holding the lock for one at a time, and then reports them all at once. Deducts its wait for memory
+    /// from `timeout`.
+    fn apply(&self, entries: &[Entry], timeout: &mut Duration) -> Result<(), Fatal> {
         let Some(last) = entries.last() else { return Ok(()) };
         self.progress.committed_index.fetch_max(last.index, Ordering::Relaxed);
         self.progress.committed_term.store(last.term, Ordering::Relaxed);
         // The fast path must not wait, and takes only entries that need neither memory nor the database.
         let mut cold = Vec::new();
         if !fast::is_current() {
-            (self.wait_for_memory)(ROOM_TIMEOUT);
+            let began = Instant::now();
+            (self.wait_for_memory)(*timeout);
+            *timeout = timeout.saturating_sub(began.elapsed());
             cold = cold::of_entries(&self.state.read().mvcc, entries, self.answer.member);
         }
         let values = Prefetched::new(&*self.values, &cold).inspect_err(|fatal| (self.fatal)(fatal))?;
