@@ -108,8 +108,10 @@ campaign() { # campaign NAME MINUTES COMMAND...: runs it for at most MINUTES aft
 }
 
 # The tests of continuous integration, with more rounds where a test draws its input.
-MECHI_DIFF_SEEDS=100 MECHI_DIFF_OPERATIONS=2500 MECHI_CRASH_SEEDS=192 MECHI_KILL_ROUNDS=12 \
-  campaign tests 120 ./test
+MECHI_CRASH_SEEDS=192 MECHI_KILL_ROUNDS=12 campaign tests 120 ./test
+differential=(env MECHI_DIFF_SEEDS=100 MECHI_DIFF_OPERATIONS=2500 ./test --test it)
+campaign differential 120 "${differential[@]}" differential::responses_equal auth_differential::
+campaign differential-cluster 120 "${differential[@]}" differential::responses_of_three
 controllers=(cargo test "${seeds[@]}" --test controllers -- --nocapture)
 scheduler=(cargo test "${seeds[@]}" --test scheduler -- --nocapture)
 MECHI_CONTROL_SEEDS=50000 \
