@@ -53,8 +53,9 @@ seeds=(--locked --profile seeds -p mechi-controller -p mechi-sim)
 # Builds the programs that a command starts, so that each campaign runs alone, and on the present code.
 build_for() {
   local words="$* ${MECHI_BIN:-}" programs=(--bin mechi --bin mechictl)
-  [[ $words != *tests/clients/* ]] || cargo build --locked --workspace --bins --tests --examples || return
-  [[ $words != *mechi-failpoints* ]] || cargo mutants-build || return
+  ! matches "$words" '*./test *' '*tests/clients/*' 'target/debug/*' ||
+    cargo build --locked --workspace --bins --tests --examples || return
+  ! matches "$words" '*mechi-failpoints*' 'cargo mutants-*' 'cargo failpoints *' || cargo mutants-build || return
   [[ $words != *target/release/* ]] || cargo build --release --locked --workspace --bins || return
   [[ $words != *'--profile seeds'* && $words != *target/seeds/* ]] ||
     cargo build "${seeds[@]}" --test controllers --test scheduler --bin sim || return
@@ -159,7 +160,7 @@ campaign cluster-mutants 60 cargo mutants-sim
 campaign failpoints 30 cargo failpoints
 MECHI_STORE_KILLS=300 MECHI_STORE_SECONDS=3600 campaign database 120 cargo failpoints generations::
 campaign simulator 120 target/seeds/sim --seeds 0..10000
-campaign fuzzing 45 cargo fuzz-long run --seconds 2400
+campaign fuzzing 45 target/debug/fuzz run --seconds 2400
 # Every workload under every fault: 55 s each, which is ten minutes of each kind of fault.
 # The names of `jepsen list`, which is not built yet when the campaigns are listed.
 workloads=(register set watch kube lease lock lock-fenced election compact txn none)

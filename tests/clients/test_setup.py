@@ -98,3 +98,10 @@ def test_long_campaigns_run_by_name_and_keep_their_results(tmp_path: Path) -> No
     code, output = long("--missing")
     ran = [row for row in output.splitlines() if row.startswith("<==")]
     assert (code, ran) == (0, ["<== cluster-mutants: passed", "<== failpoints: passed"]), output
+
+
+@pytest.mark.parametrize("name", ["fuzzing", "imports", "mutants", "cluster-mutants", "database", "takeovers"])
+def test_a_long_campaign_builds_before_its_time_limit_starts(tmp_path: Path, name: str) -> None:
+    fakes = {"cargo": CARGO.replace("esac", "*build) echo built ;; esac"), "timeout": "echo started"}
+    code, output = run(tmp_path, [TOP / "test", "--long", name], fakes, MECHI_LONG_OUT=f"{tmp_path}")
+    assert (code, (tmp_path / f"{name}.log").read_text()) == (0, "built\nstarted\n"), output
