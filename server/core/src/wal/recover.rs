@@ -15,6 +15,9 @@ use crate::entry::{Entry, HardState};
 use crate::outcome::Fatal;
 use crate::types::{Index, Term};
 
+/// The highest segment number, boot counter and entry index. No member counts this far, and counting on cannot overflow.
+const COUNTER_MAX: u64 = 10_u64.pow(19);
+
 /// A segment that was read.
 #[derive(Debug)]
 pub(super) struct Scanned {
@@ -91,7 +94,12 @@ pub(super) fn recover(found: &[Scanned], said: Position, snapshot: Option<(Index
     let vouched = headers().map(|header| header.durable).max().unwrap_or_default().max(said);
     let boot = headers().map(|header| header.boot).max().unwrap_or_default();
 
+    for header in headers() {
+        check_counter("a boot counter", header.boot, header.at)?;
+        check_counter("an entry index", header.last.0, header.at)?;
+    }
     if let Some(newest) = found.last() {
+        check_counter("a segment number", newest.id, Position { segment: newest.id, offset: 0 })?;
         is_whole(newest)?;
     }
     // The name of a segment is durable before any of its batches is.
@@ -131,6 +139,13 @@ pub(super) fn recorded_snapshot(found: &[Scanned]) -> Option<(Index, Term)> {
         Logged::Record(Record::Snapshot { index, term }) => Some((*index, *term)),
         _ => None,
     })
+}
+
+fn check_counter(name: &str, value: u64, at: Position) -> Result<(), Fatal> {
+    if value > COUNTER_MAX {
+        return Err(corrupt(at, format!("wanted {name} up to {COUNTER_MAX}, found {value}")));
+    }
+    Ok(())
 }
 
 /// The error for a missing segment that had batches up to `end`.
@@ -247,6 +262,13 @@ impl Replay {
             }
             expected = header.end();
             let Some(logged) = &batch.logged else { continue };
+            // A new segment may take over at either place, and needs the chain sum there.
+            for end in [Position { segment: scanned.id, offset: limit }, self.log.vouched] {
+                if header.at < end && end < expected {
+                    let detail = format!("wanted a batch that ends at byte {}, found a longer one", end.offset);
+                    return Err(corrupt(header.at, detail));
+                }
+            }
             for logged in logged {
                 last_index = last_index.max(self.logged(logged, header.at)?);
             }
@@ -287,7 +309,14 @@ impl Replay {
 
     /// Replays one record; returns the entry's index, or 0.
     fn logged(&mut self, logged: &Logged, at: Position) -> Result<Index, Fatal> {
-        let Logged::Record(record) = logged else { return Ok(0) };
+        let record = match logged {
+            Logged::Record(record) => record,
+            // A new segment that replaces this one would inherit the base, and record it as durable.
+            Logged::Start(Start { base, .. }) if base.segment >= at.segment => {
+                return Err(corrupt(at, format!("wanted a base in an older segment, found {base}")));
+            }
+            Logged::Start(_) => return Ok(0),
+        };
         let log = &mut self.log;
         match record {
             Record::Entry(entry) => {
@@ -360,6 +389,7 @@ impl Replay {
 
 /// Adds an entry. One with the same index and term was written twice, by a copy or a retry.
 fn push(entries: &mut Vec<(Entry, Position)>, entry: &Entry, at: Position) -> Result<(), Fatal> {
+    check_counter("an entry index", entry.index, at)?;
     let first = entries.first().map_or(entry.index, |(first, _)| first.index);
     if entry.index < first {
         entries.clear();
