@@ -15,7 +15,7 @@ use crate::entry::{Entry, HardState};
 use crate::outcome::Fatal;
 use crate::types::{Index, Term};
 
-/// The highest segment number, boot counter and entry index. No member counts this far, and counting on cannot overflow.
+/// The highest valid segment number, boot counter and entry index. It is far below `u64::MAX`, so no increment overflows.
 const COUNTER_MAX: u64 = 10_u64.pow(19);
 
 /// A segment that was read.
@@ -262,7 +262,7 @@ impl Replay {
             }
             expected = header.end();
             let Some(logged) = &batch.logged else { continue };
-            // A new segment may take over at either place, and needs the chain sum there.
+            // A base and the vouched position must be batch boundaries: a new segment needs the chain sum there.
             for end in [Position { segment: scanned.id, offset: limit }, self.log.vouched] {
                 if header.at < end && end < expected {
                     let detail = format!("wanted a batch that ends at byte {}, found a longer one", end.offset);
