@@ -224,6 +224,10 @@ pub const SNAPSHOT_DISK_HALVES: u64 = 7;
 /// Bytes of records in one batch of the log; what is appended beyond it goes into the next batch.
 pub const WAL_BATCH_BYTES_MAX: usize = 64 << 20;
 
+/// The highest segment number, boot counter and entry index in a WAL; recovery reports a higher one as corruption.
+/// It is far below `u64::MAX`, so no increment overflows.
+pub const WAL_COUNTER_MAX: u64 = 10_u64.pow(19);
+
 /// Bytes of one log segment at the most (`WalOptions::segment_bytes`); a batch that does not fit gets a larger one.
 pub const WAL_SEGMENT_BYTES: u64 = 32 << 20;
 

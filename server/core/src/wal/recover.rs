@@ -12,11 +12,9 @@ use super::record::{Logged, Record, Start};
 use super::segment::{self, Batch, Position};
 use crate::disk::SECTOR_BYTES;
 use crate::entry::{Entry, HardState};
+use crate::limits::WAL_COUNTER_MAX;
 use crate::outcome::Fatal;
 use crate::types::{Index, Term};
-
-/// The highest valid segment number, boot counter and entry index. It is far below `u64::MAX`, so no increment overflows.
-const COUNTER_MAX: u64 = 10_u64.pow(19);
 
 /// A segment that was read.
 #[derive(Debug)]
@@ -142,8 +140,8 @@ pub(super) fn recorded_snapshot(found: &[Scanned]) -> Option<(Index, Term)> {
 }
 
 fn check_counter(name: &str, value: u64, at: Position) -> Result<(), Fatal> {
-    if value > COUNTER_MAX {
-        return Err(corrupt(at, format!("wanted {name} up to {COUNTER_MAX}, found {value}")));
+    if value > WAL_COUNTER_MAX {
+        return Err(corrupt(at, format!("wanted {name} up to {WAL_COUNTER_MAX}, found {value}")));
     }
     Ok(())
 }
