@@ -216,3 +216,14 @@ fn scripts() -> Result<(), Box<dyn Error>> {
     assert!(ran >= 7, "only {ran} scripts found");
     Ok(())
 }
+
+#[test]
+fn a_segment_with_the_highest_number_is_reported_as_corrupt() {
+    let disk = SimDisk::new();
+    let options = || WalOptions { segment_bytes: 4096, reserve_segments: 0, ..WalOptions::default() };
+    let open = || Wal::open(disk.clone(), "wal", options(), None).map(drop);
+    open().unwrap();
+    disk.create("wal/ffffffffffffffff.wal").unwrap().allocate(4096).unwrap();
+    let error = open().unwrap_err().to_string();
+    assert!(error.contains("ffffffffffffffff.wal") && error.contains("wanted a segment number up to"), "{error}");
+}
