@@ -139,7 +139,7 @@ MECHI_IMPORT_ROUNDS=200 campaign imports 30 ./test --test it random_histories_of
 MECHI_MEMBERSHIP_SEEDS=2000 campaign membership 30 ./test --test membership members_change_under_faults
 campaign careless-operator 60 target/release/careless --seeds 0..300
 campaign takeovers 60 target/release/careless --takeovers --seeds 0..200
-campaign careless-mutants 30 target/release/careless --mutants target/careless
+campaign careless-mutants 30 target/debug/careless --mutants target/careless
 MECHI_CERTIFICATES=500 campaign certificates 30 ./test --test it certificates_of_many_kinds
 MECHI_AUTH_CASES=100000 campaign authorization 30 ./test --test authorization a_user_learns
 dist=$PWD/target/dist/mechi
