@@ -145,6 +145,8 @@ pub(super) struct Process {
     flush: Option<Flush>,
     builder: Option<Builder<SimDisk>>,
     wants_snapshot: bool,
+    /// A peer needs a snapshot that reaches this index.
+    needed_by_peer: Index,
     /// Steps until a snapshot is tried again after the disk was full.
     patience: u64,
     /// A snapshot is being transferred; its files must not be removed as garbage.
@@ -293,7 +295,7 @@ impl Process {
             Effect::Unknown { id, .. } => acts.push(Act::Reply { op: id, outcome: Outcome::Unknown }),
             Effect::Role(role) => acts.push(Act::Role(role)),
             Effect::LessorActive(_) | Effect::SlowDisk { .. } => {}
-            Effect::BuildSnapshot => self.wants_snapshot = true,
+            Effect::BuildSnapshot => (self.wants_snapshot, self.needed_by_peer) = (true, self.state.applied_index),
             Effect::SendSnapshot { to, index, term } => acts.push(Act::Offer { to: to.0, index, term }),
             Effect::Diverged { index } => acts.push(Act::Diverged(index)),
         }

@@ -11,7 +11,8 @@ impl Process {
         let applied = self.state.applied_index;
         let newest = self.snapshots.last().map_or(0, Manifest::index);
         self.patience = self.patience.saturating_sub(1);
-        if self.builder.is_none() && !self.fetching && self.patience == 0 && applied >= newest + self.snapshot_entries {
+        let is_wanted = applied >= newest + self.snapshot_entries || self.needed_by_peer > newest;
+        if self.builder.is_none() && !self.fetching && self.patience == 0 && is_wanted {
             self.wants_snapshot = true;
         }
         let mut more = self.step_flush()?;

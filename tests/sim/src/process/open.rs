@@ -147,6 +147,7 @@ impl Process {
             flush: None,
             builder: None,
             wants_snapshot: false,
+            needed_by_peer: 0,
             patience: 0,
             fetching: false,
             hash: None,
