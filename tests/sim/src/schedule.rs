@@ -6,6 +6,7 @@ use super::world::World;
 use super::{TOO_QUIET, judge, stats};
 use crate::tested_core::conf::Step;
 use crate::tested_core::effect::RoleKind;
+use crate::tested_core::outcome::Error;
 use mechi_proto::etcdserverpb::PutRequest;
 use mechi_proto::mechipb::command::Request;
 
@@ -27,7 +28,9 @@ const FAULTS_MIN: u64 = 20;
 pub(super) fn run(world: &mut World) -> Result<(), String> {
     let election = world.options.election_us();
     let limit = world.options.faults * election * 8;
-    let busy = |world: &World| (world.ops.len() as u64) < world.options.operations || !world.chaos.is_over();
+    let busy = |world: &World| {
+        (world.ops.len() as u64) < world.options.operations || !world.chaos.is_over() || downtime_cost_too_much(world)
+    };
     while busy(world) && !world.plan.is_over(world.now) {
         let until = world.now + election;
         world.run(until)?;
@@ -70,6 +73,14 @@ pub(super) fn run(world: &mut World) -> Result<(), String> {
         return Err(format!("{TOO_QUIET}: {stats}"));
     }
     Ok(())
+}
+
+/// Whether too few operations have succeeded only because members were down. The clients then send more.
+fn downtime_cost_too_much(world: &World) -> bool {
+    let stats = stats(world);
+    let stopped = world.ops.iter().filter(|op| op.outcome == Some(Outcome::Refused(Error::Stopped))).count() as u64;
+    let is_enough_of = |operations: u64| stats.ok * 100 >= operations * OK_PERCENT_MIN;
+    world.plan.is_whole() && !is_enough_of(stats.operations) && is_enough_of(stats.operations - stopped)
 }
 
 /// Asks the leader to add a removed member again, if there is one.

@@ -36,6 +36,13 @@ fn a_run_whose_main_fault_has_no_effect_still_gets_enough_effective_faults() {
     assert!(sums.broken.is_empty(), "{:?}", sums.broken);
 }
 
+/// Every fault of this seed stops its only member.
+#[test]
+fn a_run_with_much_downtime_still_gets_enough_successful_operations() {
+    let sums = campaign(4067..4068, 1, &Plan::default(), |body| body(), |_, _| {});
+    assert!(sums.broken.is_empty(), "{:?}", sums.broken);
+}
+
 /// The leader's disk is full when a lagging voter needs a snapshot, and no entry commits without that voter.
 #[test]
 fn writes_resume_after_a_full_disk_has_delayed_a_snapshot_for_a_peer() {
