@@ -82,6 +82,8 @@ struct Room {
     changed: Condvar,
     /// Apply has woken the keeper for a flush that has not ended.
     is_woken: AtomicBool,
+    /// Set by [`Keeper::want_snapshot`], whose request a full queue must not drop.
+    peer_needs_snapshot: Mutex<bool>,
 }
 
 impl Keeper {
@@ -141,10 +143,11 @@ impl Keeper {
         self.ask(Ask::Snapshot);
     }
 
-    /// Asks for a snapshot without waiting for it; does nothing if the keeper's queue is full.
+    /// Asks for a snapshot that a peer needs, without waiting for it. The keeper retries until it has made one: if writes
+    /// wait for that peer, no other snapshot becomes due.
     pub fn want_snapshot(&self) {
-        let (done, _) = sync_channel(1);
-        let _ = self.asks.try_send(Ask::Snapshot(done));
+        *self.room.peer_needs_snapshot.lock() = true;
+        self.wake();
     }
 
     /// Returns once all compacted revisions are removed from memory, except those that open views need.

@@ -202,6 +202,32 @@ fn young_changes_are_flushed_once_they_have_enough_bytes() {
 }
 
 #[test]
+fn a_snapshot_for_a_peer_is_made_once_the_disk_has_room() {
+    let kept = Kept::new(64 << 20, NEVER);
+    kept.put(1, 300);
+    kept.ends.full.store(true, Ordering::SeqCst);
+    kept.keeper.want_snapshot();
+    kept.keeper.sweep();
+    assert_eq!(kept.ends.made(), []);
+    kept.ends.full.store(false, Ordering::SeqCst);
+    kept.until("a snapshot", |kept| kept.keeper.snapshot_index() == 1);
+}
+
+#[test]
+fn a_snapshot_for_a_peer_is_made_although_the_queue_was_full() {
+    let kept = Kept::new(64 << 20, NEVER);
+    kept.put(1, 300);
+    let blocks_the_keeper = kept.state.write();
+    while kept.keeper.asks.try_send(Ask::Wake).is_ok() {}
+    // The keeper takes at most one request before it waits for the lock.
+    thread::sleep(Duration::from_millis(100));
+    kept.keeper.wake();
+    kept.keeper.want_snapshot();
+    drop(blocks_the_keeper);
+    kept.until("a snapshot", |kept| kept.keeper.snapshot_index() == 1);
+}
+
+#[test]
 fn an_old_change_is_flushed_once_the_disk_has_room() {
     let kept = Kept::new(64 << 20, AT_ONCE);
     kept.ends.full.store(true, Ordering::SeqCst);

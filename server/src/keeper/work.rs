@@ -103,6 +103,8 @@ pub(super) struct Work {
     /// Whether a snapshot is wanted, and the applied index at which that was decided.
     pub(super) wants_snapshot: bool,
     pub(super) snapshot_wanted_at: u64,
+    /// A peer needs a snapshot that reaches this index.
+    needed_by_peer: u64,
     pub(super) scrubber: Scrubber,
     pub(super) repairs: Repairs,
 }
@@ -147,6 +149,7 @@ impl Work {
             waiting: Vec::new(),
             wants_snapshot: false,
             snapshot_wanted_at: 0,
+            needed_by_peer: 0,
             scrubber: Scrubber::default(),
             repairs: Repairs::default(),
         }
@@ -201,10 +204,7 @@ impl Work {
         let applied = self.state.read().applied_index;
         let (what, done) = match ask {
             Ask::Snapshot(done) => {
-                // The caller will read the newest manifest, which may not be written again for it.
-                if let Some(name) = self.snapshots.last().map(Manifest::name) {
-                    self.check_manifest(&name);
-                }
+                self.check_newest_manifest();
                 (What::Snapshot(applied), done)
             }
             Ask::Repair(name, done) => {
@@ -219,8 +219,23 @@ impl Work {
         self.waiting.push(Waiting { what, done });
     }
 
+    /// A caller that asks for a snapshot reads this manifest if nothing was applied since.
+    fn check_newest_manifest(&mut self) {
+        if let Some(name) = self.snapshots.last().map(Manifest::name) {
+            self.check_manifest(&name);
+        }
+    }
+
+    fn is_peer_waiting(&self) -> bool {
+        self.needed_by_peer > self.snapshots.last().map_or(0, Manifest::index)
+    }
+
     /// Does one slice of all work that is due; returns whether there is more to do now.
     pub(super) fn step(&mut self) -> Result<bool, Fatal> {
+        if std::mem::take(&mut *self.room.peer_needs_snapshot.lock()) {
+            self.needed_by_peer = self.state.read().applied_index;
+            self.check_newest_manifest();
+        }
         let look = self.look();
         self.plan_snapshot(&look);
         let mut more = self.step_flush(&look)?;
@@ -250,6 +265,7 @@ impl Work {
         let is_due = is_due || look.downgraded_at > newest;
         let is_worth_it = self.frees_log(look) || self.frees_space(log_since, live);
         let is_awaited = self.waiting.iter().any(|waiting| matches!(waiting.what, What::Snapshot(at) if at > newest));
+        let is_awaited = is_awaited || self.is_peer_waiting();
         let is_wanted =
             applied > newest && (is_due || is_worth_it || is_awaited) || applied > 0 && self.repairs.is_due(applied);
         // A snapshot in progress may be enough: whether another is needed is decided when it has ended.
@@ -291,9 +307,10 @@ impl Work {
         }
     }
 
-    /// Whether the keeper must not pause: a caller waits, or memory or disk space runs short.
+    /// Whether the keeper must not pause: a caller or a peer waits, or memory or disk space runs short.
     pub(super) fn is_urgent(&self, look: &Look) -> bool {
-        !self.waiting.is_empty() || self.hooks.space.is_tight() || look.resident > self.budget().limit
+        let is_awaited = !self.waiting.is_empty() || self.is_peer_waiting();
+        is_awaited || self.hooks.space.is_tight() || look.resident > self.budget().limit
     }
 
     pub(super) fn budget(&self) -> MemoryBudget {
