@@ -1,12 +1,17 @@
-"""The JSON gateway, over HTTP and WebSocket."""
+"""The JSON gateway, over HTTP and WebSocket.
 
+The WebSocket client is the one for asyncio. The threaded one reads and writes one OpenSSL connection from two threads,
+which can lose its request while TLS 1.3 session tickets arrive.
+"""
+
+import asyncio
 import json
 import ssl
 from pathlib import Path
 
 import pytest
 import requests
-from websockets.sync.client import connect
+from websockets.asyncio.client import connect
 from websockets.typing import Origin
 
 from conftest import WAIT_SECONDS, Secured, eventually, post, running
@@ -64,11 +69,16 @@ def test_cve_2018_16886_the_user_is_that_of_the_clients_token_or_certificate(sec
     token = post(port, "auth/authenticate", '{"name":"app","password":"secret"}', **tls).json()["token"]
     context = ssl.create_default_context(cafile=secured.ca)
     context.load_cert_chain(secured.cert, secured.key)
-    with connect(f"wss://127.0.0.1:{port}/v3/watch", ssl=context, subprotocols=["Bearer", token], proxy=None) as watch:
-        watch.send(WATCH)
-        assert "canceled" not in json.loads(watch.recv(WAIT_SECONDS))["result"]
-        assert post(port, "kv/put", PUT, headers={"Authorization": token}, **tls).status_code == 200
-        assert json.loads(watch.recv(WAIT_SECONDS))["result"]["events"][0]["kv"]["key"] == "L2FwcC9h"
+    url = f"wss://127.0.0.1:{port}/v3/watch"
+
+    async def watch_a_put() -> None:
+        async with connect(url, ssl=context, subprotocols=["Bearer", token], proxy=None) as watch:
+            await watch.send(WATCH)
+            assert "canceled" not in json.loads(await watch.recv())["result"]
+            assert post(port, "kv/put", PUT, headers={"Authorization": token}, **tls).status_code == 200
+            assert json.loads(await watch.recv())["result"]["events"][0]["kv"]["key"] == "L2FwcC9h"
+
+    asyncio.run(asyncio.wait_for(watch_a_put(), WAIT_SECONDS))
 
 
 def test_clients_that_do_not_read_hold_no_more_than_the_gateways_share_of_memory(tmp_path: Path) -> None:
@@ -89,9 +99,14 @@ def test_a_websocket_from_the_members_own_origin_is_served_with_a_certificate(se
     context = ssl.create_default_context(cafile=secured.ca)
     context.load_cert_chain(secured.cert, secured.key)
     host = f"127.0.0.1:{secured.port}"
-    with connect(f"wss://{host}/v3/auth/user/get", ssl=context, origin=Origin(f"https://{host}"), proxy=None) as call:
-        call.send('{"name":"guest"}')
-        assert "header" in json.loads(call.recv(WAIT_SECONDS))
+    origin = Origin(f"https://{host}")
+
+    async def get_user() -> None:
+        async with connect(f"wss://{host}/v3/auth/user/get", ssl=context, origin=origin, proxy=None) as call:
+            await call.send('{"name":"guest"}')
+            assert "header" in json.loads(await call.recv())
+
+    asyncio.run(asyncio.wait_for(get_user(), WAIT_SECONDS))
 
 
 def test_the_host_whitelist_does_not_apply_over_tls(tmp_path: Path) -> None:
