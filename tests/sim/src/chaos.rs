@@ -169,6 +169,8 @@ pub(super) struct Chaos {
     plan: Plan,
     left: u64,
     next: u64,
+    /// Whether the schedule has ended all faults.
+    healed: bool,
     open: BTreeMap<u64, (FaultKind, Vec<u64>)>,
     effects: BTreeSet<u64>,
     /// The number of effective faults of each kind.
@@ -198,6 +200,7 @@ impl Chaos {
             plan: plan.clone(),
             left: options.faults,
             next: 1,
+            healed: false,
             open: BTreeMap::new(),
             effects: BTreeSet::new(),
             counts: BTreeMap::new(),
@@ -235,10 +238,14 @@ impl Chaos {
 
     /// Whether no more faults begin; some have no effect, as a crash of a member that is down.
     fn is_enough(&self) -> bool {
+        let wanted = if self.next > FAULTS_MANY { EFFECTS_MIN } else { EFFECTS_WANTED };
         // If most faults are left out, the number of effective ones says nothing.
-        self.left == 0 && (self.effects() >= EFFECTS_WANTED || self.next > FAULTS_MAX || !self.plan.is_whole())
+        self.healed || self.left == 0 && (self.effects() >= wanted || !self.plan.is_whole())
     }
 }
+
+/// A run with fewer effective faults fails.
+pub(super) const EFFECTS_MIN: u64 = 20;
 
 /// A run with this many effective faults has enough of them.
 const EFFECTS_WANTED: u64 = 22;
@@ -246,9 +253,9 @@ const EFFECTS_WANTED: u64 = 22;
 /// The largest number of faults whose kind is random.
 const FAULTS_DRAWN_MAX: u64 = 100;
 
-/// The largest number of faults, whether or not they had an effect. Faults that were skipped because too few voters
-/// were left count, too; with few voters, these are most.
-const FAULTS_MAX: u64 = 140;
+/// After this many faults, [`EFFECTS_MIN`] is enough; the run's time limit bounds the rest. Faults that were skipped to
+/// keep a quorum count, too; with few voters, these are most.
+const FAULTS_MANY: u64 = 140;
 
 impl fmt::Display for Chaos {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -1,5 +1,6 @@
 //! The schedule of a run: faults, recovery, and what every member must be able to do afterwards.
 
+use super::chaos::EFFECTS_MIN;
 use super::process::Process;
 use super::work::{Ask, Outcome};
 use super::world::World;
@@ -18,9 +19,6 @@ const OPERATIONS_MIN: u64 = 1_000;
 
 /// The smallest percentage of successful operations.
 const OK_PERCENT_MIN: u64 = 60;
-
-/// The smallest number of effective faults.
-const FAULTS_MIN: u64 = 20;
 
 /// Runs a simulation to its end.
 ///
@@ -68,7 +66,7 @@ pub(super) fn run(world: &mut World) -> Result<(), String> {
     let stats = stats(world);
     if stats.operations < OPERATIONS_MIN
         || stats.ok * 100 < stats.operations * OK_PERCENT_MIN
-        || stats.faults < FAULTS_MIN
+        || stats.faults < EFFECTS_MIN
     {
         return Err(format!("{TOO_QUIET}: {stats}"));
     }

@@ -36,6 +36,15 @@ fn a_run_whose_main_fault_has_no_effect_still_gets_enough_effective_faults() {
     assert!(sums.broken.is_empty(), "{:?}", sums.broken);
 }
 
+/// Membership changes leave these seeds so few voters that most faults are skipped to keep a quorum.
+#[test]
+fn a_run_that_skips_most_faults_still_gets_enough_effective_faults() {
+    for seed in [6518, 6611] {
+        let sums = campaign(seed..seed + 1, 1, &Plan::default(), |body| body(), |_, _| {});
+        assert!(sums.broken.is_empty(), "{:?}", sums.broken);
+    }
+}
+
 /// Every fault of this seed stops its only member.
 #[test]
 fn a_run_with_much_downtime_still_gets_enough_successful_operations() {

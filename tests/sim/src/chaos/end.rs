@@ -43,7 +43,7 @@ impl World {
 
     /// Ends all faults at once, and starts all members.
     pub(crate) fn heal(&mut self) -> Result<(), String> {
-        (self.chaos.left, self.chaos.next) = (0, FAULTS_MAX + 1);
+        self.chaos.healed = true;
         let open: Vec<u64> = self.chaos.open.keys().copied().collect();
         for fault in open {
             self.fault_ends(fault)?;
