@@ -5,7 +5,7 @@ use super::{Record, Sample};
 /// The accepted change of memory over the judged time, as a fraction of its mean.
 const FLAT: f64 = 0.10;
 
-/// The accepted disk space, as a multiple of the live data.
+/// The accepted disk space, as a multiple of the live data: once for the database, and once for all other files.
 const DISK: f64 = 4.0;
 
 /// The verdict and its figures.
@@ -21,6 +21,10 @@ pub struct Verdict {
     pub swing: f64,
     /// The highest disk space of all samples, as a multiple of the live data.
     pub disk: f64,
+    /// The same for the database (sled) alone.
+    pub database: f64,
+    /// The same for all other files: snapshots, WAL and reserved space. For etcd, these are all files.
+    pub base: f64,
     /// The criteria that are not met.
     pub wrong: Vec<String>,
 }
@@ -37,7 +41,9 @@ pub fn judge(record: &Record) -> Verdict {
     let most = points.iter().map(|point| point.1).fold(0.0, f64::max);
     let least = points.iter().map(|point| point.1).fold(f64::MAX, f64::min);
     let live = (record.live_bytes * record.members as u64).max(1) as f64;
-    let disk = record.samples.iter().map(|sample| sample.disk as f64 / live).fold(0.0, f64::max);
+    let peak = |bytes: fn(&Sample) -> u64| record.samples.iter().map(bytes).max().unwrap_or(0) as f64 / live;
+    let (disk, database) = (peak(|sample| sample.disk), peak(database_bytes));
+    let base = peak(|sample| sample.disk.saturating_sub(database_bytes(sample)));
     let mut wrong = Vec::new();
     if drift.abs() > FLAT {
         wrong.push(format!(
@@ -46,11 +52,17 @@ pub fn judge(record: &Record) -> Verdict {
             FLAT * 100.0
         ));
     }
-    if disk > DISK {
-        wrong.push(format!("disk reached {disk:.1} times the live data, more than {DISK} times"));
+    for (files, times) in [("the database", database), ("snapshots and WAL", base)] {
+        if times > DISK {
+            wrong.push(format!("{files} reached {times:.2} times the live data, more than {DISK} times"));
+        }
     }
     wrong.extend(record.error.as_ref().map(|error| format!("an error: {error}")));
-    Verdict { span, memory: mean, drift, swing: part(most - least), disk, wrong }
+    Verdict { span, memory: mean, drift, swing: part(most - least), disk, database, base, wrong }
+}
+
+fn database_bytes(sample: &Sample) -> u64 {
+    sample.disk_parts.get("store").copied().unwrap_or(0)
 }
 
 /// The slope of the linear regression.
@@ -113,6 +125,16 @@ mod tests {
         let leak = |share: f64| 5e6 + 1e6 * share;
         let verdict = judge(&record(leak, |_| 9e3));
         assert!((verdict.drift - 0.8 / 5.6).abs() < 0.001 && verdict.wrong.len() == 1, "{verdict:?}");
+    }
+
+    #[test]
+    fn neither_the_database_nor_the_other_files_may_use_the_limit_of_the_other() {
+        for (database, base, failures) in [(12_000, 12_000, 0), (13_000, 1, 1), (1, 13_000, 1)] {
+            let mut record = record(|_| 5e6, |_| 1.0);
+            record.samples[7].disk = database + base;
+            record.samples[7].disk_parts.insert("store".into(), database);
+            assert_eq!(judge(&record).wrong.len(), failures, "{database} and {base}");
+        }
     }
 
     #[test]
