@@ -8,15 +8,17 @@ use std::time::Instant;
 impl Work {
     /// Copies one slice, and then pauses as long unless the disk is almost full; returns whether it has copied one.
     ///
-    /// A new merge waits for the end of the sweep (`is_swept`), so that it does not copy what is about to die.
+    /// A new merge waits for the end of the sweep (`is_swept`), so that it does not copy what is about to die. It
+    /// waits at most until the next compaction.
     pub(super) fn step_merge(&mut self, is_swept: bool) -> Result<bool, Fatal> {
         if self.merge_rest.is_on() && !self.hooks.space.is_tight() {
             return Ok(false);
         }
         self.merge_rest.end();
+        let may_begin = is_swept || self.flush.is_none() && self.is_sweep_overtaken();
         let (database, damaged) = (&*self.database, &self.repairs.generations);
         // A snapshot reads the generations of its checkpoint.
-        if self.builder.is_some() || !database.catalog.read().wants_merge(is_swept, damaged) {
+        if self.builder.is_some() || !database.catalog.read().wants_merge(may_begin, damaged) {
             return Ok(false);
         }
         let (mut catalog, began) = (database.catalog.write(), Instant::now());

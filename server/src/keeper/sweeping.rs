@@ -2,6 +2,7 @@
 
 use super::work::{Look, Work};
 use crate::failpoint::failpoint;
+use crate::limits::{SWEEP_DEBT_MAX, SWEEP_SLICES_MAX};
 use mechi_core::limits::SNAPSHOT_LOG_BYTES_MIN;
 use mechi_core::outcome::Fatal;
 use parking_lot::{RwLockReadGuard, RwLockWriteGuard};
@@ -19,13 +20,62 @@ pub(super) struct Swept {
 /// them would get the lock for a single turn only, which on a busy machine kept a member from answering for a second.
 const REST: u32 = 2;
 
+/// Revisions that a sweep must remove for each one that is written meanwhile. Above 1, so that it catches up.
+const REMOVALS_PER_WRITE: u64 = 2;
+
+/// Compares the progress of an unfinished sweep with the writes since its first slice.
+pub(super) struct Pace {
+    /// Revisions in the index after that slice.
+    records: u64,
+    /// The compact revision at that time.
+    compacted: i64,
+    removed: u64,
+}
+
+impl Pace {
+    /// Whether the sweep lags, now that the index has this many `records`.
+    fn lags(&self, records: u64) -> bool {
+        let written = (records + self.removed).saturating_sub(self.records);
+        written * REMOVALS_PER_WRITE > self.removed + SWEEP_DEBT_MAX
+    }
+}
+
 impl Work {
+    /// Does one slice, or several if the sweep lags behind the writes.
     pub(super) fn step_sweep(&mut self, look: &Look) -> Result<Swept, Fatal> {
         if self.is_sweep_resting(look) {
             return Ok(Swept { finished: true, nothing_left: false });
         }
+        let mut swept = self.paced_slice()?;
+        for _ in 1..SWEEP_SLICES_MAX {
+            if swept.finished || !self.sweep_lags() {
+                break;
+            }
+            mechi_bulk::give_way();
+            swept = self.paced_slice()?;
+        }
+        Ok(swept)
+    }
+
+    /// Whether a further compaction came during the sweep. If that keeps happening, the sweep never ends.
+    pub(super) fn is_sweep_overtaken(&self) -> bool {
+        self.sweep_pace.as_ref().is_some_and(|pace| self.state.read().mvcc.compact_revision() > pace.compacted)
+    }
+
+    fn sweep_lags(&self) -> bool {
+        self.sweep_pace.as_ref().is_some_and(|pace| pace.lags(self.state.read().mvcc.tally().records))
+    }
+
+    fn paced_slice(&mut self) -> Result<Swept, Fatal> {
         let begun = Instant::now();
         let swept = self.sweep_slice()?;
+        if swept.nothing_left {
+            self.sweep_pace = None;
+        } else if !swept.finished && self.sweep_pace.is_none() {
+            let mvcc = &self.state.read().mvcc;
+            self.sweep_pace =
+                Some(Pace { records: mvcc.tally().records, compacted: mvcc.compact_revision(), removed: 0 });
+        }
         match swept.finished {
             true => self.sweep_rest.end(),
             false => self.sweep_rest.begin(begun.elapsed() * REST),
@@ -33,10 +83,10 @@ impl Work {
         Ok(swept)
     }
 
-    /// Whether the sweep pauses now: not if much is left to remove.
+    /// Whether the sweep pauses now: not if it lags, or much is left to remove.
     fn is_sweep_resting(&self, look: &Look) -> bool {
         let is_behind = look.unreclaimed > SNAPSHOT_LOG_BYTES_MIN.max(look.live / 2);
-        self.sweep_rest.is_on() && !self.is_urgent(look) && !is_behind
+        self.sweep_rest.is_on() && !self.is_urgent(look) && !is_behind && !self.sweep_lags()
     }
 
     fn sweep_slice(&mut self) -> Result<Swept, Fatal> {
@@ -88,6 +138,9 @@ impl Work {
                 tracing::info!("compact-revision" = compacted, "finished scheduled compaction");
             }
             self.hash = sweep.hash;
+            if let Some(pace) = &mut self.sweep_pace {
+                pace.removed += sweep.removed.len() as u64;
+            }
             if !sweep.removed.is_empty() {
                 self.database.catalog.write().remove(&sweep.removed);
                 failpoint!(if sweep.done, "compact_after_finish");

@@ -389,6 +389,30 @@ fn stepped(work: &mut Work) -> bool {
     more || work.sweep_rest.is_on()
 }
 
+/// On a busy machine, clients write more between two of the keeper's steps than one slice removes.
+#[test]
+fn when_overwrites_outpace_the_slices_the_index_and_the_database_stay_bounded() {
+    const KEYS: u32 = 3_000;
+    for flush_age in [NEVER, AT_ONCE] {
+        let mut kept = Kept::new(64 << 20, NEVER);
+        let mut work = work(&mut kept);
+        work.config.flush_age = flush_age;
+        for round in 0..60 {
+            (0..KEYS).for_each(|key| kept.put(key, 10));
+            kept.compact();
+            work.merge_rest.end();
+            work.step().unwrap();
+            while work.flush.is_some() {
+                work.merge_rest.end();
+                work.step().unwrap();
+            }
+            let indexed = kept.state.read().mvcc.tally().records;
+            let stored: u64 = kept.database.catalog.read().generations().map(|one| u64::from(one.records())).sum();
+            assert!(indexed.max(stored) < 20 * u64::from(KEYS), "round {round}: {indexed} indexed, {stored} stored");
+        }
+    }
+}
+
 #[test]
 fn a_snapshot_has_the_state_of_its_checkpoint_although_a_compaction_is_swept_meanwhile() {
     let mut kept = Kept::new(64 << 20, NEVER);

@@ -4,6 +4,7 @@ use super::repairs::Repairs;
 use super::rest::Rest;
 use super::scrubbing::Scrubber;
 use super::slice::Slice;
+use super::sweeping::Pace;
 use super::{Ask, Hooks, KeeperConfig, Room};
 use crate::limits::{STORE_CACHE_BYTES_MAX, STORE_CACHE_FRACTION};
 use crate::storage::disk::RealDisk;
@@ -94,6 +95,7 @@ pub(super) struct Work {
     /// The compaction whose sweep has ended last.
     pub(super) swept_for: i64,
     pub(super) hash: Option<HashJob>,
+    pub(super) sweep_pace: Option<Pace>,
     pub(super) sweep_size: Slice,
     pub(super) cache_size: Slice,
     pub(super) retry_after: Option<Instant>,
@@ -142,6 +144,7 @@ impl Work {
             sweeping_since: None,
             swept_for: -1,
             hash: None,
+            sweep_pace: None,
             sweep_size: Slice::new(),
             cache_size: Slice::new(),
             retry_after: None,
