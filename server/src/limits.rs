@@ -102,7 +102,7 @@ pub const KEEPER_LOCK_TIME: Duration = Duration::from_micros(500);
 pub const KEEPER_SLICE_KEYS_MIN: usize = 16;
 
 /// Removals by which a sweep may lag behind the writes; beyond, it goes before the keeper's other work, without pauses.
-pub const SWEEP_DEBT_MAX: u64 = 8_192;
+pub const SWEEP_LAG_MAX: u64 = 8_192;
 
 /// Slices of a lagging sweep in a row; then the keeper's other work gets a slice.
 pub const SWEEP_SLICES_MAX: usize = 500;

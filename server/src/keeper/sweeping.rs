@@ -2,7 +2,7 @@
 
 use super::work::{Look, Work};
 use crate::failpoint::failpoint;
-use crate::limits::{SWEEP_DEBT_MAX, SWEEP_SLICES_MAX};
+use crate::limits::{SWEEP_LAG_MAX, SWEEP_SLICES_MAX};
 use mechi_core::limits::SNAPSHOT_LOG_BYTES_MIN;
 use mechi_core::outcome::Fatal;
 use parking_lot::{RwLockReadGuard, RwLockWriteGuard};
@@ -36,7 +36,7 @@ impl Pace {
     /// Whether the sweep lags, now that the index has this many `records`.
     fn lags(&self, records: u64) -> bool {
         let written = (records + self.removed).saturating_sub(self.records);
-        written * REMOVALS_PER_WRITE > self.removed + SWEEP_DEBT_MAX
+        written * REMOVALS_PER_WRITE > self.removed + SWEEP_LAG_MAX
     }
 }
 
@@ -85,8 +85,8 @@ impl Work {
 
     /// Whether the sweep pauses now: not if it lags, or much is left to remove.
     fn is_sweep_resting(&self, look: &Look) -> bool {
-        let is_behind = look.unreclaimed > SNAPSHOT_LOG_BYTES_MIN.max(look.live / 2);
-        self.sweep_rest.is_on() && !self.is_urgent(look) && !is_behind && !self.sweep_lags()
+        let is_much_left = look.unreclaimed > SNAPSHOT_LOG_BYTES_MIN.max(look.live / 2);
+        self.sweep_rest.is_on() && !self.is_urgent(look) && !is_much_left && !self.sweep_lags()
     }
 
     fn sweep_slice(&mut self) -> Result<Swept, Fatal> {
