@@ -1,4 +1,4 @@
-//! Measures the control plane on Mechi and on etcd. This file has the sizes, figures and goals.
+//! Measures the control plane on Mechi and on etcd. This file has the sizes and figures.
 //!
 //! In reading order: `limits`, `pods` (creates them), `binds` (records their binds), `scenario` (all scenarios),
 //! `leader_change` (two of them), `page` (the table).
@@ -32,7 +32,7 @@ pub struct Scale {
 }
 
 impl Scale {
-    /// The sizes to which the goals apply.
+    /// The sizes of the published figures.
     pub const FULL: Self = Self {
         nodes: 5_000,
         pods: 10_000,
@@ -60,50 +60,24 @@ impl Scale {
 /// Names of the scenarios, in the order in which they run.
 pub const SCENARIOS: [&str; 7] = ["bound", "latency", "deployment", "killed", "stopped", "rest", "memory"];
 
-/// A figure and its goals.
+/// A row of the table.
 #[derive(Clone, Copy, Debug)]
 pub struct Figure {
     /// Its name in samples, before `_MEMBERS`.
     pub name: &'static str,
     /// Its title in the table, with the unit.
     pub title: &'static str,
-    /// The goals with one member and with three.
-    pub goals: Option<[f64; 2]>,
-    /// Whether a higher value is better.
-    pub is_more_better: bool,
-    /// Whether the goal applies to the worst sample. It stands for the p99 of fewer than a hundred samples.
-    pub is_of_worst: bool,
-}
-
-const fn below(name: &'static str, title: &'static str, goal: f64) -> Figure {
-    Figure { name, title, goals: Some([goal; 2]), is_more_better: false, is_of_worst: false }
-}
-
-const fn worst_below(name: &'static str, title: &'static str, goal: f64) -> Figure {
-    Figure { name, title, goals: Some([goal; 2]), is_more_better: false, is_of_worst: true }
 }
 
 /// All figures in the table's order.
 pub const FIGURES: [Figure; 9] = [
-    Figure {
-        name: "bound",
-        title: "pods bound, 1/s",
-        goals: Some([10_000.0, 5_000.0]),
-        is_more_better: true,
-        is_of_worst: false,
-    },
-    Figure {
-        name: "bound_all",
-        title: "scheduler started to all pods bound, ms",
-        goals: None,
-        is_more_better: false,
-        is_of_worst: false,
-    },
-    below("latency_p50", "created to bound at 500/s, p50, ms", 10.0),
-    below("latency_p99", "created to bound at 500/s, p99, ms", 50.0),
-    below("deployment", "Deployment created to available, ms", 2_000.0),
-    worst_below("killed", "leader killed to the next one's bind, ms", 4_000.0),
-    worst_below("stopped", "leader asked to stop to the next one's bind, ms", 200.0),
-    worst_below("rest", "revisions written at rest", 0.0),
-    worst_below("memory", "scheduler's memory with all pods bound, MB", 100.0),
+    Figure { name: "bound", title: "pods bound, 1/s" },
+    Figure { name: "bound_all", title: "scheduler started to all pods bound, ms" },
+    Figure { name: "latency_p50", title: "created to bound at 500/s, p50, ms" },
+    Figure { name: "latency_p99", title: "created to bound at 500/s, p99, ms" },
+    Figure { name: "deployment", title: "Deployment created to available, ms" },
+    Figure { name: "killed", title: "leader killed to the next one's bind, ms" },
+    Figure { name: "stopped", title: "leader asked to stop to the next one's bind, ms" },
+    Figure { name: "rest", title: "revisions written at rest" },
+    Figure { name: "memory", title: "scheduler's memory with all pods bound, MB" },
 ];

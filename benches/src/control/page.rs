@@ -1,6 +1,6 @@
-//! Writes `CONTROL.md`: each figure with both servers, and its goal.
+//! Writes `CONTROL.md`: each figure with both servers.
 
-use super::{FIGURES, Figure};
+use super::FIGURES;
 use crate::results::{Results, median};
 use crate::table::number;
 use std::fmt::Write as _;
@@ -12,22 +12,18 @@ pub fn page(results: &Results) -> String {
     let mut text = format!(
         "# The control plane on Mechi and on etcd\n\n`{}`, {}; {}; commit {}\n\n- etcd: {}\n- Mechi: {}\n\
          - load average before a run: {least:.1} to {most:.1}\n\nMedian (least to most) over all rounds. Beside a throughput: CPU in µs of one pod, of all servers and of \
-         all `mechi-control` processes. A goal is for Mechi.\n\n\
-         | figure | members | etcd | Mechi | goal | reached |\n| --- | --- | --- | --- | --- | --- |\n",
+         all `mechi-control` processes.\n\n\
+         | figure | members | etcd | Mechi |\n| --- | --- | --- | --- |\n",
         results.command, results.date, results.machine, results.commit, results.etcd, results.mechi
     );
     for figure in FIGURES {
-        for (place, members) in [1, 3].into_iter().enumerate() {
+        for members in [1, 3] {
             let metric = format!("{}_{members}", figure.name);
             if results.samples(&metric, "mechi").is_empty() && results.samples(&metric, "etcd").is_empty() {
                 continue;
             }
-            let goal = figure.goals.map(|goals| goals[place]);
-            let cells = ["etcd", "mechi"].map(|server| cell(results, &metric, server));
-            let shown = goal.map(number).unwrap_or_default();
-            let reached = verdict(&figure, goal, results, &metric);
-            let [etcd, mechi] = cells;
-            writeln!(text, "| {} | {members} | {etcd} | {mechi} | {shown} | {reached} |", figure.title)
+            let [etcd, mechi] = ["etcd", "mechi"].map(|server| cell(results, &metric, server));
+            writeln!(text, "| {} | {members} | {etcd} | {mechi} |", figure.title)
                 .expect("writing to a string cannot fail");
         }
     }
@@ -48,18 +44,4 @@ fn cell(results: &Results, metric: &str, server: &str) -> String {
         write!(text, "; {} + {} µs", number(servers), number(control)).expect("writing to a string cannot fail");
     }
     text
-}
-
-fn verdict(figure: &Figure, goal: Option<f64>, results: &Results, metric: &str) -> &'static str {
-    let values: Vec<f64> = results.samples(metric, "mechi").iter().map(|sample| sample.value).collect();
-    let value = if figure.is_of_worst { values.iter().copied().max_by(f64::total_cmp) } else { median(values) };
-    match (value, goal) {
-        (Some(value), Some(goal))
-            if (figure.is_more_better && value >= goal) || (!figure.is_more_better && value <= goal) =>
-        {
-            "yes"
-        }
-        (Some(_), Some(_)) => "**no**",
-        _ => "",
-    }
 }
