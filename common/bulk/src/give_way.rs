@@ -16,6 +16,7 @@ const LONG_WAITS: u32 = 3;
 thread_local! {
     static TURN_ENDS: Cell<Instant> = Cell::new(Instant::now());
     static WAITS: Cell<Waits> = Cell::default();
+    static IS_GIVING_WAY: Cell<bool> = const { Cell::new(true) };
 }
 
 /// A thread's long waits in a row.
@@ -40,7 +41,7 @@ impl Waits {
 /// After several long waits the next turn is as long as they were, so the thread keeps its share of a busy machine.
 pub fn give_way() {
     let began = Instant::now();
-    if began >= TURN_ENDS.get() {
+    if IS_GIVING_WAY.get() && began >= TURN_ENDS.get() {
         std::thread::yield_now();
         let waited = began.elapsed();
         let mut waits = WAITS.get();
@@ -49,9 +50,26 @@ pub fn give_way() {
     }
 }
 
+/// Turns [`give_way()`] on or off for this thread; at first it is on.
+///
+/// Among many short requests on a saturated CPU, a thread that yields gets much less than its fair share.
+pub fn set_giving_way(is_on: bool) {
+    IS_GIVING_WAY.set(is_on);
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_turn_that_is_over_ends_only_while_giving_way_is_on() {
+        let ended = TURN_ENDS.get();
+        for is_on in [false, true] {
+            set_giving_way(is_on);
+            give_way();
+            assert_eq!(TURN_ENDS.get() > ended, is_on);
+        }
+    }
 
     #[test]
     fn after_one_long_turn_two_computations_return_to_short_ones() {

@@ -5,7 +5,7 @@ mod give_way;
 mod limits;
 mod steps;
 
-pub use give_way::give_way;
+pub use give_way::{give_way, set_giving_way};
 pub use steps::Steps;
 
 /// Bytes to copy or hash between two calls of [`give_way()`].

@@ -24,18 +24,23 @@ const QUIET: Duration = Duration::from_secs(5);
 const TIGHT_LOG_BYTES_MIN: u64 = 4 << 20;
 
 /// The pause after a slice of a snapshot, as a multiple of the slice's time, so that members on the same machine or with few
-/// cores can serve. There is none if the log is long.
+/// cores can serve. There is none if the snapshot is overdue.
 const REST: u32 = 1;
 
 /// The same on a quiet member: its WAL does not grow, and its reads should have the disk and sled's cache.
 const QUIET_REST: u32 = 9;
 
 impl Work {
-    /// Whether the snapshot in progress pauses now: not while the WAL grows beyond 1.5 times the size that triggers one.
+    /// Whether writes go on although the WAL is at 1.25 times the size that triggers a snapshot, and at 1.5 times the
+    /// configured minimum. The snapshot, and the merges that it waits for, then neither pause nor yield the CPU.
+    pub(super) fn is_snapshot_overdue(&self, look: &Look) -> bool {
+        let minimum = self.config.snapshot_log_bytes;
+        snapshot::is_due(look.log_since, look.live + look.live / 4, minimum.saturating_add(minimum / 2))
+            && self.quiet_since.elapsed() < QUIET
+    }
+
     fn is_snapshot_resting(&self, look: &Look) -> bool {
-        let due = snapshot::log_between(look.live, self.config.snapshot_log_bytes);
-        let is_behind = look.log_since >= due + due / 2 && self.quiet_since.elapsed() < QUIET;
-        self.snapshot_rest.is_on() && !self.is_urgent(look) && !is_behind
+        self.snapshot_rest.is_on() && !self.is_urgent(look) && !self.is_snapshot_overdue(look)
     }
 
     /// Whether a new snapshot would free much space on a disk that is almost full: by the log that is trimmed after it, or

@@ -414,6 +414,32 @@ fn when_overwrites_outpace_the_slices_the_index_and_the_database_stay_bounded() 
 }
 
 #[test]
+fn when_the_wal_outgrows_its_trigger_merges_and_the_snapshot_neither_pause_nor_wait_for_the_sweep() {
+    let mut kept = Kept::new(64 << 20, NEVER);
+    (0..3).for_each(|_| (0..100).for_each(|key| kept.put(key, 10_000)));
+    let mut work = work(&mut kept);
+    kept.compact();
+    work.merge_rest.begin(NEVER);
+    while stepped(&mut work) {}
+    let merge_is_due = || kept.database.catalog.read().wants_merge(true, &Default::default());
+    let mut write_beside_pauses = |log_bytes| {
+        kept.ends.log(log_bytes);
+        for _ in 0..50 {
+            kept.put(100, 10);
+            for rest in [&mut work.merge_rest, &mut work.sweep_rest, &mut work.snapshot_rest] {
+                rest.begin(NEVER);
+            }
+            work.step().unwrap();
+        }
+    };
+    write_beside_pauses(SNAPSHOT_LOG_BYTES_MIN);
+    assert!(merge_is_due() && kept.ends.made().is_empty());
+    write_beside_pauses(SNAPSHOT_LOG_BYTES_MIN * 3 / 2);
+    assert!(!kept.ends.made().is_empty(), "the snapshot still waits");
+    assert!(kept.database.catalog.read().generations().all(|one| one.dead_bytes() <= one.live_bytes()));
+}
+
+#[test]
 fn a_snapshot_has_the_state_of_its_checkpoint_although_a_compaction_is_swept_meanwhile() {
     let mut kept = Kept::new(64 << 20, NEVER);
     (0..100).for_each(|key| kept.put(key, 10_000));

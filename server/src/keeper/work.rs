@@ -241,6 +241,7 @@ impl Work {
         }
         let look = self.look();
         self.plan_snapshot(&look);
+        mechi_bulk::set_giving_way(!self.is_snapshot_overdue(&look));
         let mut more = self.step_flush(&look)?;
         // Apply waits, so work that frees memory goes first.
         self.step_scrub(look.resident > self.budget().ceiling())?;
@@ -250,7 +251,7 @@ impl Work {
         more |= self.step_snapshot(&look)?;
         let swept = self.step_sweep(&look)?;
         more |= !swept.finished;
-        more |= self.step_merge(swept.nothing_left)?;
+        more |= self.step_merge(&look, swept.nothing_left)?;
         more |= self.step_cache(&look)?;
         self.publish(more);
         self.answer(swept.nothing_left, self.repairs.is_due(look.applied));
