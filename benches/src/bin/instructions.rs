@@ -63,7 +63,8 @@ fn main() -> Result<()> {
     let certified = library::add_tls_listener(&mut server, &port)?;
     let out = out.canonicalize()?;
     let file = |name: &str| out.join(format!("callgrind.{name}"));
-    let words = ["valgrind", "--tool=callgrind", "--instr-atstart=no", "--separate-threads=no"];
+    // Valgrind runs one thread at a time. Without fair scheduling, sled's spinning threads starve the WAL's.
+    let words = ["valgrind", "--tool=callgrind", "--fair-sched=yes", "--instr-atstart=no", "--separate-threads=no"];
     server.wrapper = words.map(str::to_owned).into();
     server.wrapper.push(format!("--callgrind-out-file={}", file("out").display()));
     println!("starting under valgrind");
