@@ -111,13 +111,15 @@ pub struct Status {
     pub total_bytes: u64,
     /// The oldest etcd that can use the database; empty before etcd 3.6.
     pub version: String,
+    /// Whether the file has a checksum. Without one, only its structure was verified.
+    pub has_sum: bool,
 }
 
 /// Checks a whole snapshot, and says what it holds.
 ///
-/// - Errors: those of [`open`]; also a damaged page or a malformed change.
+/// - Errors: those of [`open`]; also a damaged page, a malformed change, or an impossible length.
 pub fn status(path: &Path) -> Result<Status, Error> {
-    let (database, _) = open(path)?;
+    let (database, has_sum) = open(path)?;
     let (mut hash, mut revision, mut version) = (0, 0, String::new());
     let (mut live, mut total_entries, mut seen) = (HashSet::new(), 0, Seen::default());
     for (name, bucket) in database.buckets(&mut seen)? {
@@ -142,7 +144,12 @@ pub fn status(path: &Path) -> Result<Status, Error> {
             }
         }
     }
-    Ok(Status { hash, revision, total_keys: live.len() as u64, total_entries, total_bytes: database.bytes(), version })
+    let length = path.metadata()?.len();
+    if !has_sum && !length.is_multiple_of(SECTOR_BYTES) {
+        return Err(damaged!("it is truncated or has trailing data: no snapshot or database has {length} bytes"));
+    }
+    let (total_keys, total_bytes) = (live.len() as u64, database.bytes());
+    Ok(Status { hash, revision, total_keys, total_entries, total_bytes, version, has_sum })
 }
 
 #[cfg(test)]

@@ -113,3 +113,21 @@ async fn a_database_in_its_directory_is_refused_while_etcd_runs_or_the_wal_has_l
         ["snapshot", "restore", text(&database), &data, "--skip-hash-check", "--without-log", "--fewer-members"];
     assert!(ran(&oracle::mechictl(), &words).contains("lost: all that the old cluster wrote after revision 1"));
 }
+
+#[test]
+fn status_fails_for_a_wrong_length_and_warns_of_a_missing_checksum() {
+    let server = Server::start(Kind::Mechi, &[]).expect("mechi starts");
+    let path = save(&server);
+    let saved = fs::read(&path).expect("a snapshot");
+    for (change, passes, message) in
+        [(0, true, ""), (-32, true, "no checksum"), (-5, false, "truncated"), (1, false, "trailing data")]
+    {
+        let mut content = saved.clone();
+        content.resize(saved.len().saturating_add_signed(change), b'\n');
+        fs::write(&path, content).expect("written");
+        let done = Command::new(oracle::mechictl()).args(["snapshot", "status"]).arg(&path).output().expect("it runs");
+        let stderr = String::from_utf8_lossy(&done.stderr);
+        assert_eq!((done.status.success(), stderr.is_empty()), (passes, change == 0), "{change}: {stderr}");
+        assert!(stderr.contains(message), "{change}: {stderr}");
+    }
+}

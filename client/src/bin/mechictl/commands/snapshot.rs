@@ -3,7 +3,7 @@
 use super::bar;
 use crate::call::Call;
 use crate::exit::{ERROR, Exit, INTERRUPTED, bad_args};
-use crate::output::say;
+use crate::output::{complain, say};
 use crate::printers::Reply;
 use crate::session::Session;
 use mechi_client::Streaming;
@@ -108,6 +108,9 @@ pub(super) fn status(call: &mut Call) -> Result<(), Exit> {
     call.read_environment()?;
     let printer = call.printer()?;
     let status = snapshot::status(&path).map_err(|why| Exit::new(ERROR, format!("{}: {why}", path.display())))?;
+    if !status.has_sum && !call.program.is_etcdctl() {
+        complain(&format!("warning: {} has no checksum, so its keys and values were not verified", path.display()));
+    }
     printer.print(&Reply::SnapshotStatus(status, call.program.is_etcdctl()))
 }
 
