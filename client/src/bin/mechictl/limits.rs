@@ -70,3 +70,6 @@ pub(crate) const UNDO_OWNER_DEPTH_MAX: u8 = 8;
 pub(crate) const UNDO_SHOWN_CHANGES_MAX: u64 = 50;
 /// Bytes of a value that are shown.
 pub(crate) const UNDO_SHOWN_BYTES_MAX: usize = 48;
+
+/// How long a command without a timeout runs before it checks that an endpoint accepts connections.
+pub(crate) const PROBE_DELAY: Duration = Duration::from_secs(1);

@@ -3,6 +3,7 @@
 use crate::call::Call;
 use crate::cli::environment;
 use crate::exit::{BAD_ARGS, BAD_CONNECTION, ERROR, Exit, bad_args};
+use crate::limits::PROBE_DELAY;
 use crate::log;
 use crate::output::complain;
 use crate::password;
@@ -14,7 +15,7 @@ use std::ffi::OsStr;
 use std::future::Future;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 
 /// A client and what commands need beside it.
 #[derive(Clone)]
@@ -83,8 +84,12 @@ impl Session {
         (0..count).map(|_| client()).collect()
     }
 
-    /// The client without a timeout.
+    /// The client without a timeout. It retries for more than a minute, so mechictl warns once if it cannot connect.
     pub(crate) fn patient(&self) -> Client {
+        static PROBE: Once = Once::new();
+        if !self.program.is_etcdctl() {
+            PROBE.call_once(|| drop(tokio::spawn(warn_if_unreachable(self.client.config().clone()))));
+        }
         self.client.with_timeout(None)
     }
 
@@ -116,6 +121,14 @@ impl Session {
             Error::Deadline { last: Some(last) } => format!("{text}; {last}"),
             _ => text,
         }
+    }
+}
+
+async fn warn_if_unreachable(mut config: Config) {
+    tokio::time::sleep(PROBE_DELAY).await;
+    config.credentials = None;
+    if let Err(Error::Unavailable { last }) = Client::connect(config).await {
+        complain(&format!("warning: cannot connect, retrying: {}", last.replace(char::is_control, " ")));
     }
 }
 

@@ -89,3 +89,19 @@ async fn a_killed_save_or_import_leaves_nothing_incomplete() {
     assert!(complete < 2 * rounds, "none was killed in time");
     assert!(fs::read(&whole).expect("a file") == content, "the source has changed");
 }
+
+#[test]
+fn commands_without_a_timeout_warn_while_they_cannot_connect() {
+    use std::io::{BufRead, BufReader};
+    let home = tempfile::tempdir().expect("a folder");
+    let stopped = Server::at(Kind::Mechi, home.path(), &[]);
+    for words in [&["snapshot", "save", "backup.db"][..], &["user", "list"], &["watch", "k"]] {
+        let mut command = Command::new(oracle::mechictl());
+        command.current_dir(&home).args(["--endpoints", &stopped.endpoint()]).args(words);
+        let mut child = command.stderr(std::process::Stdio::piped()).spawn().expect("it runs");
+        let mut line = String::new();
+        BufReader::new(child.stderr.take().expect("it is piped")).read_line(&mut line).expect("text");
+        child.kill().and_then(|()| child.wait()).expect("it ends");
+        assert!(line.starts_with("warning: cannot connect") && line.contains("refused"), "{words:?}: {line}");
+    }
+}
