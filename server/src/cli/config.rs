@@ -309,6 +309,39 @@ mod tests {
     }
 
     #[test]
+    fn one_ca_for_clients_and_members_is_a_warning_unless_names_are_restricted() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let path = |name: &str| folder.path().join(name).display().to_string();
+        let key = rcgen::KeyPair::generate().expect("a key");
+        let [one, other] = ["localhost", "other"].map(|host| {
+            let params = rcgen::CertificateParams::new([host.to_string()]).expect("a name");
+            params.self_signed(&key).expect("signed").pem()
+        });
+        let files = [("key", key.serialize_pem()), ("both", format!("{other}{one}")), ("one", one), ("other", other)];
+        for (name, content) in files {
+            std::fs::write(path(name), content).expect("written");
+        }
+        for (clients, flag, warns) in [
+            ("one", "--name=a", true),
+            ("both", "--name=a", true),
+            ("other", "--name=a", false),
+            ("one", "--peer-cert-allowed-cn=a", false),
+            ("one", "--peer-cert-allowed-hostname=localhost", false),
+        ] {
+            let mut args = vec![flag.to_owned()];
+            for (side, ca) in [("", clients), ("peer-", "one")] {
+                let files = [("cert", "one"), ("key", "key"), ("trusted-ca", ca)];
+                args.extend(files.map(|(kind, name)| format!("--{side}{kind}-file={}", path(name))));
+            }
+            args.extend(["listen", "advertise"].map(|kind| format!("--{kind}-client-urls=https://localhost:1")));
+            args.extend(["listen", "initial-advertise"].map(|kind| format!("--{kind}-peer-urls=https://localhost:2")));
+            let shown = shown(&args.iter().map(String::as_str).collect::<Vec<_>>(), &[]);
+            assert_eq!(shown.errors, [""; 0]);
+            assert_eq!(shown.warnings.concat().contains("also opens the peer port"), warns, "{clients} {flag}");
+        }
+    }
+
+    #[test]
     fn the_output_format_is_found_among_the_members_flags() {
         let read = |args: &[&str]| form(&args.iter().map(ToString::to_string).collect::<Vec<_>>());
         let name = vec!["--name".to_string(), "-w".into()];

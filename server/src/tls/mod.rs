@@ -77,6 +77,7 @@ impl Sides {
             let loaded = settings.as_ref().map(|settings| Tls::load(settings, hosts, members.clone())).transpose();
             loaded.map_err(|(_, reason)| anyhow::Error::msg(reason))
         };
+        self_check::shared_authority(config).inspect(Warning::log);
         Ok(Self {
             clients: load(&config.client_tls, &config.advertise_client_urls)?,
             peers: load(&config.peer_tls, &config.advertise_peer_urls)?,
@@ -95,20 +96,17 @@ pub fn check(settings: &settings::Tls) -> Result<(), Fault> {
     Setup::read(settings, &[]).map(drop)
 }
 
-/// What a start would warn of: why clients or other members would refuse this member, or be refused by it. Files that
-/// cannot be read are errors of [`check`].
+/// The warnings that a start would log. Files that cannot be read are errors of [`check`].
 pub fn warnings(config: &Config) -> Vec<String> {
     let sides = [(&config.client_tls, &config.advertise_client_urls), (&config.peer_tls, &config.advertise_peer_urls)];
     let mut texts = Vec::new();
     for (settings, advertised) in sides {
         let Some(settings) = settings else { continue };
         let Ok(setup) = Setup::read(settings, &[]) else { continue };
-        for Warning { file, consequence, reason } in
-            (Side { settings, hosts: &secure_hosts(advertised) }).warnings(&setup)
-        {
-            texts.push(format!("--{}={}: {consequence}: {reason}", file.flag, file.path.display()));
-        }
+        let side = Side { settings, hosts: &secure_hosts(advertised) };
+        texts.extend(side.warnings(&setup).iter().map(Warning::text));
     }
+    texts.extend(self_check::shared_authority(config).as_ref().map(Warning::text));
     texts
 }
 

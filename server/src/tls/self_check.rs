@@ -1,18 +1,44 @@
-//! Judges the member's own files as the other end will, and warns of each reason for a refusal.
+//! Judges the member's own files as the other end will, and warns of refusals and of a shared CA.
 //!
 //! These are warnings and no errors: the other end may trust other CAs, or call the member by other names.
 
 use super::setup::Setup;
 use super::{Tls, now};
+use crate::config::Config;
 use crate::config::tls::{self as settings, File};
 use mechi_pki::{Certificate, Refusal, Roots, Usage};
 
-/// A reason why the other end would refuse this member, or be refused by it.
+/// A flaw in a file that does not prevent the start.
 #[derive(PartialEq)]
 pub(super) struct Warning<'a> {
     pub file: &'a File,
     pub consequence: String,
     pub reason: String,
+}
+
+impl Warning<'_> {
+    pub(super) fn log(&self) {
+        let Self { file, consequence, reason } = self;
+        tracing::warn!(flag = file.flag, file = %file.path.display(), reason, "{consequence}");
+    }
+
+    pub(super) fn text(&self) -> String {
+        format!("--{}={}: {}: {}", self.file.flag, self.file.path.display(), self.consequence, self.reason)
+    }
+}
+
+/// Warns if both sides trust one CA, and the peer port accepts any name.
+pub(super) fn shared_authority(config: &Config) -> Option<Warning<'_>> {
+    let peers = config.peer_tls.as_ref().filter(|tls| tls.common_names.is_empty() && tls.host_names.is_empty())?;
+    let file = peers.authorities.as_ref()?;
+    let trusted = |side| Setup::read(side, &[]).ok().map(|setup| setup.authorities);
+    let of_clients = trusted(config.client_tls.as_ref()?)?;
+    let shared = trusted(peers)?.into_iter().find(|ca| of_clients.iter().any(|other| other.der == ca.der))?;
+    let reason = format!(
+        "{shared} is also in --trusted-ca-file; use separate CAs, or list the common names of all members in \
+         --peer-cert-allowed-cn"
+    );
+    Some(Warning { file, consequence: "a client's certificate also opens the peer port".into(), reason })
 }
 
 /// One side of the member, as the other end sees it.
@@ -26,9 +52,7 @@ impl Tls {
     pub(super) fn warn_of_refusals(&self) {
         let setup = self.current.borrow().clone();
         let side = Side { settings: &self.settings, hosts: &self.hosts };
-        for Warning { file, consequence, reason } in side.warnings(&setup) {
-            tracing::warn!(flag = file.flag, file = %file.path.display(), reason, "{consequence}");
-        }
+        side.warnings(&setup).iter().for_each(Warning::log);
     }
 }
 
