@@ -171,6 +171,9 @@ pub const FENCE_PAUSE_MAX: Duration = Duration::from_secs(2);
 /// Bytes of such an answer that are read; a longer one is an error.
 pub const KNOWN_ANSWER_BYTES_MAX: usize = 1 << 20;
 
+/// Bytes of an unexpected response that a message quotes; the rest is dropped.
+pub const QUOTED_BODY_BYTES_MAX: usize = 256;
+
 /// If a member differs from the majority again within this time, it stops instead of restoring its state once more.
 pub const DIVERGED_AGAIN_TIME: Duration = Duration::from_secs(3600);
 

@@ -2,7 +2,7 @@
 //! connections need.
 
 use crate::config::urls::Url;
-use crate::limits::KNOWN_ANSWER_BYTES_MAX;
+use crate::limits::{KNOWN_ANSWER_BYTES_MAX, QUOTED_BODY_BYTES_MAX};
 use crate::peer::Transport;
 use anyhow::{Error, Result};
 use mechi_net::http;
@@ -35,6 +35,14 @@ pub(super) async fn get(url: &Url, transport: Transport<'_>, path: &str) -> Resu
     match timeout(patience, exchange(stream, path, "")).await {
         Ok(response) => response.map_err(|error| Failure::Silent(format!("{error:#}"))),
         Err(_) => Err(Failure::Silent(format!("no response within {patience:?}"))),
+    }
+}
+
+/// Describes an unexpected response. The body may say why the other member refuses this one.
+pub(crate) fn unexpected(status: u16, body: &[u8]) -> String {
+    match String::from_utf8_lossy(&body[..body.len().min(QUOTED_BODY_BYTES_MAX)]).trim() {
+        "" => format!("it responds with status {status}"),
+        body => format!("it responds with status {status}: {body:?}"),
     }
 }
 

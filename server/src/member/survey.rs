@@ -121,7 +121,7 @@ async fn look(url: &Url, transport: Transport<'_>) -> Result<Found, Failure> {
             })
         }
         (503, _) => Ok(Found::Loading),
-        (code, _) => Err(Failure::Silent(format!("it responds with status {code}"))),
+        (code, body) => Err(Failure::Silent(ask::unexpected(code, &body))),
     }
 }
 
@@ -270,6 +270,13 @@ mod tests {
         }
         let gateway = "HTTP/1.1 502 Bad Gateway\r\n\r\n";
         assert!(matches!(found(&[gateway, gateway]).await, Found::Failed(Failure::Silent(_))));
+    }
+
+    #[tokio::test]
+    async fn the_reason_of_a_refusal_is_quoted_escaped_and_truncated() {
+        let refusal = format!("HTTP/1.1 400 Bad Request\r\n\r\nwrong address\x1b{}", "x".repeat(1_000));
+        let Found::Failed(Failure::Silent(why)) = found(&[&refusal, &refusal]).await else { panic!("a failure") };
+        assert!(why.contains(r#"400: "wrong address\u{1b}"#) && why.len() < 400, "{why}");
     }
 
     #[tokio::test]

@@ -144,7 +144,9 @@ fn origin(url: &Url) -> String {
 /// An error with its causes: the library's own message says only that the connection failed.
 pub(super) fn explain(error: &(dyn Error + 'static)) -> String {
     let causes = std::iter::successors(error.source(), |cause| (**cause).source());
-    let mut text = error.to_string();
+    // A status displays its causes in debug format.
+    let message = error.downcast_ref::<tonic::Status>().map(tonic::Status::message).filter(|text| !text.is_empty());
+    let mut text = message.map_or_else(|| error.to_string(), str::to_owned);
     for cause in causes.map(ToString::to_string) {
         if !text.contains(&cause) {
             text = format!("{text}: {cause}");

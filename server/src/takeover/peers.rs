@@ -153,7 +153,7 @@ impl Asker {
                 *stranger = if known.is_some() { known } else { self.identify(url).await };
                 Err(stranger.unwrap_or("it knows of no takeover").into())
             }
-            (code, _) => Err(format!("it responds with status {code}")),
+            (code, body) => Err(crate::member::ask::unexpected(code, &body)),
         }
     }
 

@@ -32,11 +32,13 @@ pub(crate) fn add_again(config: &Config) -> String {
 }
 
 /// Why a member without data does not start beside members of etcd.
-pub(super) fn beside_etcd(url: &impl std::fmt::Display) -> String {
+pub(super) fn beside_etcd(config: &Config, url: &impl std::fmt::Display) -> String {
     format!(
-        "the cluster at {url} is etcd's, and a member without data cannot join members of etcd. Start etcd on this \
+        "the cluster at {url} is etcd's, and a member without data cannot join members of etcd. Data directory {} \
+         is empty: if --data-dir is wrong or its volume is not mounted, correct that. Otherwise start etcd on this \
          machine. To take the cluster over, replace the program on each member in turn, with the same flags and \
-         data directory: `mechictl migrate check` prints the steps"
+         data directory: `mechictl migrate check` prints the steps",
+        config.data_dir.display()
     )
 }
 

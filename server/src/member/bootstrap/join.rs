@@ -46,7 +46,7 @@ impl Bootstrap {
                 }
                 Some(_) => None,
                 None => Some(match replies.iter().find(|reply| matches!(reply.found, Found::Etcd)) {
-                    Some(reply) => anyhow!(advice::beside_etcd(&reply.url)),
+                    Some(reply) => anyhow!(advice::beside_etcd(config, &reply.url)),
                     None => anyhow!("cannot join: no member of --initial-cluster answers ({said})"),
                 }),
             };

@@ -74,7 +74,7 @@ impl Bootstrap {
             let mut responded = BTreeSet::from([self.identity.member_id]);
             for reply in &replies {
                 match &reply.found {
-                    Found::Etcd => bail!(advice::beside_etcd(&reply.url)),
+                    Found::Etcd => bail!(advice::beside_etcd(config, &reply.url)),
                     Found::Member(info) => self.check_against(config, reply, info).await?,
                     Found::Blank => {}
                     Found::Loading | Found::Failed(_) => continue,

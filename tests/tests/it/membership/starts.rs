@@ -170,6 +170,7 @@ fn a_member_without_data_beside_etcd_is_told_that_the_cluster_is_etcds() {
     site.wipe(0).expect("ours");
     site.machines[0].program = oracle::mechi();
     is_refused(&mut site, 0, "is etcd's");
+    is_refused(&mut site, 0, "is empty: if --data-dir is wrong");
     site.machines[0].flags.push(EXISTING.into());
     is_refused(&mut site, 0, "is etcd's");
 }

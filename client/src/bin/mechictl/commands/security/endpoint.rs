@@ -89,7 +89,8 @@ pub(super) async fn check(config: &Config, endpoint: &str) -> Vec<Finding> {
         }
         Err(why) => {
             let reason = format!("the port speaks neither TLS nor HTTP/2: {why}");
-            return vec![Finding::fail(&target, ENCRYPTION, reason, "correct --endpoints")];
+            let fix = "correct --endpoints, or see in the member's log whether it is waiting for its cluster";
+            return vec![Finding::fail(&target, ENCRYPTION, reason, fix)];
         }
     };
     let secure = secure.map_err(|why| why.to_string());
