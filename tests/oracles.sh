@@ -66,7 +66,7 @@ fetch_tool() { # fetch_tool PROGRAM PACKAGE
 # Debian's Go is too old for etcd, but it can download a newer one, which Go publishes as a module.
 fetch_go() {
   local old
-  old=$(apt_ apt-cache depends golang-go | grep -om1 'golang-1[.0-9]*-go')
+  old=$(apt_ apt-cache depends golang-go | grep -o 'golang-1[.0-9]*-go' | sed -n 1p)
   debian "$old" "${old%go}src"
   GOMODCACHE=$PWD/modules GOFLAGS=-modcacherw root/usr/lib/go-*/bin/go mod download \
     "golang.org/toolchain@v0.0.1-go$go_version.linux-$(dpkg --print-architecture)"
@@ -101,7 +101,7 @@ fetch_proxies() {
 
 fetch_postgresql() {
   local server
-  server=$(apt_ apt-cache depends postgresql | grep -Eom1 'postgresql-[0-9]+')
+  server=$(apt_ apt-cache depends postgresql | grep -Eo 'postgresql-[0-9]+' | sed -n 1p)
   debian "$server" "${server/-/-client-}"
   wrap root/usr/lib/postgresql/*/bin/*
 }
