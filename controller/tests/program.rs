@@ -1,6 +1,5 @@
 //! `mechi-control` with invalid command lines, and without a store.
 
-use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
 fn run(words: &[&str]) -> Output {
@@ -62,36 +61,19 @@ fn an_audit_and_a_migration_fail_without_a_store() {
     rejects(&["migrate", "--endpoints", &endpoints], 1, "migrate the control plane's data: unavailable");
 }
 
-/// A temporary folder.
-struct Folder(PathBuf);
-
-impl Folder {
-    fn new(name: &str) -> Self {
-        let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("{name}-{}", std::process::id()));
-        std::fs::create_dir_all(&path).expect("a folder");
-        Self(path)
-    }
-}
-
-impl Drop for Folder {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.0);
-    }
-}
-
 #[test]
 fn a_demo_without_a_store_fails_with_a_reason_and_removes_its_files() {
-    let folder = Folder::new("demo");
+    let folder = tempfile::tempdir().expect("a folder");
     for (server, expected) in
         [("/nonexistent/etcd", "start /nonexistent/etcd"), ("/bin/false", "store ended with exit status: 1")]
     {
         let mut command = Command::new(env!("CARGO_BIN_EXE_mechi-control"));
-        command.args(["demo", "--server", server]).env("TMPDIR", &folder.0).stdin(Stdio::null());
+        command.args(["demo", "--server", server]).env("TMPDIR", folder.path()).stdin(Stdio::null());
         let output = command.output().expect("the program starts");
         let stderr = String::from_utf8_lossy(&output.stderr);
         assert_eq!(output.status.code(), Some(1), "{stderr}");
         assert!(stderr.contains(expected), "{stderr}");
-        let left: Vec<_> = std::fs::read_dir(&folder.0).expect("a folder").collect();
+        let left: Vec<_> = std::fs::read_dir(folder.path()).expect("a folder").collect();
         assert!(left.is_empty(), "{left:?} is left behind");
     }
 }

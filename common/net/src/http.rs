@@ -17,7 +17,8 @@ pub fn request(host: &str, path: &str) -> Builder {
     Request::builder().uri(path).header(HOST, host).header(CONNECTION, "close")
 }
 
-/// Sends a GET, or a POST if there is a `body`. Returns the response's status and body. The caller sets the timeout.
+/// Sends the request; a GET becomes a POST if there is a `body`. Returns the response's status and body.
+/// The caller sets the timeout.
 ///
 /// - Errors: the connection fails, or the response's body has more than `bytes_max`.
 pub async fn send(
@@ -26,7 +27,8 @@ pub async fn send(
     body: String,
     bytes_max: usize,
 ) -> Result<(u16, Bytes), Error> {
-    let request = request.method(if body.is_empty() { "GET" } else { "POST" }).body(Full::new(Bytes::from(body)))?;
+    let posts = !body.is_empty() && request.method_ref().is_some_and(|method| method == "GET");
+    let request = if posts { request.method("POST") } else { request }.body(Full::new(Bytes::from(body)))?;
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
     let response = async move {
         let (head, body) = sender.send_request(request).await?.into_parts();

@@ -12,6 +12,15 @@ use x509_parser::time::ASN1Time;
 #[derive(Clone, Debug, Default)]
 pub struct Roots(pub Vec<Certificate>);
 
+impl Roots {
+    /// The certificates of a PEM text; `None` if it has none. As in Go, invalid ones are skipped.
+    pub fn of_pem(pem: &[u8]) -> Option<Self> {
+        let blocks = crate::file::blocks(pem).into_iter().filter(|block| block.label == crate::file::CERTIFICATE);
+        let roots: Vec<_> = blocks.filter_map(|block| Certificate::parse(&block.der).ok()).collect();
+        (!roots.is_empty()).then_some(Self(roots))
+    }
+}
+
 /// Why a certificate is not accepted. Each variant has a whole sentence.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {

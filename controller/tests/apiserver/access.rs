@@ -4,7 +4,7 @@ mod escalation;
 mod roles;
 mod tokens;
 
-use crate::fixture::Client;
+use crate::fixture::{ACCOUNTS, Client, MAPS, assert_refused, named};
 use bytes::Bytes;
 use mechi_controller::apiserver::{ApiServer, Options};
 use mechi_controller::kv::{Error, Kv, LeaseId, Local, Outcome, Page, Range, Revision, Txn};
@@ -18,15 +18,9 @@ const CLUSTER_ROLES: &str = "/apis/rbac.authorization.k8s.io/v1/clusterroles";
 const CLUSTER_BINDINGS: &str = "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings";
 const ROLES: &str = "/apis/rbac.authorization.k8s.io/v1/namespaces/default/roles";
 const BINDINGS: &str = "/apis/rbac.authorization.k8s.io/v1/namespaces/default/rolebindings";
-const ACCOUNTS: &str = "/api/v1/namespaces/default/serviceaccounts";
-const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const SECRETS: &str = "/api/v1/namespaces/default/secrets";
 const WHO_AM_I: &str = "/apis/authentication.k8s.io/v1/selfsubjectreviews";
 const ACCESS_REVIEWS: &str = "/apis/authorization.k8s.io/v1/subjectaccessreviews";
-
-fn named(name: &str) -> Value {
-    json!({"metadata": {"name": name}})
-}
 
 /// A rule from lists with commas: `VERBS GROUPS RESOURCES [NAMES]`, or `VERBS PATHS`. The core group is `core`.
 fn rule(text: &str) -> Value {
@@ -74,11 +68,6 @@ async fn robot(admin: &Client, spec: Value) -> Client {
 
 async fn identity(client: &Client) -> Value {
     client.create(WHO_AM_I, json!({})).await["status"]["userInfo"].take()
-}
-
-#[track_caller]
-fn assert_refused((code, status): (u16, Value), expected: u16, text: &str) {
-    assert!(code == expected && status["message"].as_str().unwrap().contains(text), "{code} {status}");
 }
 
 /// A store that counts the keys that are read, and fails the reads of a prefix.

@@ -3,10 +3,9 @@
 //! Each line of the files in `custom/` has kube-apiserver's verdict and a case. A CRD is `refused` or `defined`; an
 //! object is `accepted`, `false` by a rule, or otherwise `invalid`. All tests run on a test's own stack of 2 MiB.
 
-use crate::fixture::Client;
+use crate::fixture::{CRDS, Client};
 use serde_json::{Value, json};
 
-const CRDS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 const CRD: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions/things.test.example";
 const THINGS: &str = "/apis/test.example/v1/things";
 

@@ -1,6 +1,6 @@
 //! Injected faults: each is something that Kubernetes can do, and none reaches another user.
 
-use crate::fixture::Client;
+use crate::fixture::{Client, MAPS};
 use axum::body::{Body, BodyDataStream};
 use axum::http::Request;
 use futures_util::StreamExt as _;
@@ -11,7 +11,6 @@ use mechi_controller::kv::{Kv as _, Local, Txn};
 use serde_json::{Value, json};
 use std::collections::VecDeque;
 
-const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const MAP: &str = "/api/v1/namespaces/default/configmaps/a";
 const VERSION: &str = "metadata.resourceVersion";
 

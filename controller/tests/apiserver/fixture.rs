@@ -1,11 +1,18 @@
-//! An API server on a store in memory, and a client without a connection.
+//! An API server on a store in memory, a client without a connection, and the paths and objects that tests share.
 
 use axum::body::{Body, to_bytes};
 use axum::http::Request;
 use mechi_controller::apiserver::{ApiServer, Options};
 use mechi_controller::kv::Local;
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::sync::Arc;
+
+pub(crate) const ACCOUNTS: &str = "/api/v1/namespaces/default/serviceaccounts";
+pub(crate) const CRDS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
+pub(crate) const MAPS: &str = "/api/v1/namespaces/default/configmaps";
+pub(crate) const NODES: &str = "/api/v1/nodes";
+pub(crate) const PODS: &str = "/api/v1/namespaces/default/pods";
+pub(crate) const SERVICES: &str = "/api/v1/namespaces/default/services";
 
 #[derive(Clone)]
 pub(crate) struct Client {
@@ -20,6 +27,13 @@ impl Client {
     /// The administrator of a new server without controllers.
     pub(crate) async fn start() -> Self {
         Self::start_on(Local::new(1), Options::default()).await
+    }
+
+    /// The administrator of a new server that expects controllers; the test runs them.
+    pub(crate) async fn with_controllers() -> Self {
+        let mut options = Options::default();
+        options.has_controllers = true;
+        Self::start_on(Local::new(1), options).await
     }
 
     pub(crate) async fn start_on(kv: Local, options: Options) -> Self {
@@ -61,4 +75,19 @@ impl Client {
         assert_eq!(code, 201, "{created}");
         created
     }
+}
+
+pub(crate) fn named(name: &str) -> Value {
+    json!({"metadata": {"name": name}})
+}
+
+/// An object with the fields of another one added, as in a merge patch.
+pub(crate) fn with(mut object: Value, more: Value) -> Value {
+    json_patch::merge(&mut object, &more);
+    object
+}
+
+#[track_caller]
+pub(crate) fn assert_refused((code, status): (u16, Value), expected: u16, text: &str) {
+    assert!(code == expected && status["message"].as_str().unwrap().contains(text), "{code} {status}");
 }

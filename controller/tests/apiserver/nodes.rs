@@ -7,42 +7,24 @@ mod services;
 mod failing;
 mod columns;
 
-use crate::fixture::Client;
+use crate::fixture::{ACCOUNTS, Client, NODES, PODS, assert_refused, named, with};
 use mechi_controller::apiserver::Options;
 use mechi_controller::cache::{Cache, ReflectorCache as _};
 use mechi_controller::control::{Now, node};
 use mechi_controller::keys::{self, Kind, ObjectKey, ROOT, prefix_end};
-use mechi_controller::kv::{Local, Range, Txn};
+use mechi_controller::kv::{Range, Txn};
 use mechi_controller::types::time::Time;
+use mechi_harness::wait::until;
 use mock::Served;
 use serde_json::{Value, json};
-use std::time::Duration;
 
-const NODES: &str = "/api/v1/nodes";
-const PODS: &str = "/api/v1/namespaces/default/pods";
-const ACCOUNTS: &str = "/api/v1/namespaces/default/serviceaccounts";
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
 const SLICES: &str = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices";
 const EVENTS: &str = "/api/v1/namespaces/default/events";
 
-async fn administrator() -> Client {
-    let mut options = Options::default();
-    options.has_controllers = true;
-    Client::start_on(Local::new(1), options).await
-}
-
 fn kubelet_of(admin: &Client, node: &str) -> Client {
     let user = format!("system:node:{node}");
     Client { headers: vec![("impersonate-user", user), ("impersonate-group", "system:nodes".into())], ..admin.clone() }
-}
-
-fn named(name: &str) -> Value {
-    json!({"metadata": {"name": name}})
-}
-
-fn with(mut object: Value, patch: Value) -> Value {
-    json_patch::merge(&mut object, &patch);
-    object
 }
 
 /// A ready node whose kubelet listens on loopback.
@@ -63,24 +45,9 @@ fn pod(name: &str, node: &str) -> Value {
     json!({"metadata": {"name": name}, "spec": {"nodeName": node, "containers": [{"name": "c", "image": "i"}]}})
 }
 
-#[track_caller]
-fn assert_refused((code, status): (u16, Value), expected: u16, text: &str) {
-    assert!(code == expected && status["message"].as_str().unwrap().contains(text), "{code} {status}");
-}
-
-async fn eventually(what: &str, holds: impl AsyncFn() -> bool) {
-    for _ in 0..3_000 {
-        if holds().await {
-            return;
-        }
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-    panic!("it never holds that {what}");
-}
-
 #[tokio::test]
 async fn a_new_pod_gets_the_default_account_and_its_token_before_the_account_exists() {
-    let admin = administrator().await;
+    let admin = Client::with_controllers().await;
     let own = json!([{"name": "own", "mountPath": "/var/run/secrets/kubernetes.io/serviceaccount"}]);
     let more =
         json!({"initContainers": [{"name": "init", "image": "i", "volumeMounts": own}], "volumes": [{"name": "own"}]});
@@ -97,7 +64,7 @@ async fn a_new_pod_gets_the_default_account_and_its_token_before_the_account_exi
 
 #[tokio::test]
 async fn a_pod_needs_its_account_and_overrides_its_settings() {
-    let admin = administrator().await;
+    let admin = Client::with_controllers().await;
     let of_robot = |name| with(pod(name, ""), json!({"spec": {"serviceAccountName": "robot"}}));
     assert_refused(admin.post(PODS, of_robot("a")).await, 403, "serviceaccount \"robot\" not found");
     assert_refused(admin.post("/api/v1/namespaces/none/pods", of_robot("a")).await, 404, "namespaces \"none\"");
@@ -114,7 +81,7 @@ async fn a_pod_needs_its_account_and_overrides_its_settings() {
 
 #[tokio::test]
 async fn kubelets_that_register_at_once_get_different_networks() {
-    let admin = administrator().await;
+    let admin = Client::with_controllers().await;
     admin.create(NODES, with(named("by-hand"), json!({"spec": {"podCIDR": "10.244.2.0/23"}}))).await;
     let register = async |name: &str| {
         let wish = json!({"spec": {"podCIDR": "10.244.2.0/24"}});
@@ -155,7 +122,7 @@ fn lease(name: &str, seconds: i64, renewal: u8) -> Value {
 
 #[tokio::test]
 async fn a_node_whose_lease_stops_becomes_unknown_and_loses_its_pods_and_a_renewal_brings_it_back() {
-    let admin = administrator().await;
+    let admin = Client::with_controllers().await;
     let _served = Served::start(&admin, None).await;
     for (name, seconds) in [("lost", 1), ("well", 3_600)] {
         kubelet_of(&admin, name).create(NODES, real_node(name, 1)).await;
@@ -164,7 +131,7 @@ async fn a_node_whose_lease_stops_becomes_unknown_and_loses_its_pods_and_a_renew
         kubelet_of(&admin, name).create(LEASES, lease(name, seconds, 0)).await;
     }
     admin.create(PODS, pod("a", "lost")).await;
-    eventually("the heartbeat has ended", async || !has_heartbeat(&admin, "lost")).await;
+    until("the heartbeat has ended", async || !has_heartbeat(&admin, "lost")).await;
     assert!(has_heartbeat(&admin, "well"));
     [0, 301].into_iter().for_each(|seconds| reconcile(&admin, "lost", seconds));
     let node = admin.get("/api/v1/nodes/lost").await.1;
@@ -182,18 +149,18 @@ async fn a_node_whose_lease_stops_becomes_unknown_and_loses_its_pods_and_a_renew
 
 #[tokio::test]
 async fn a_kubelet_that_takes_over_a_simulated_node_also_takes_over_its_heartbeat() {
-    let admin = administrator().await;
+    let admin = Client::with_controllers().await;
     let _served = Served::start(&admin, None).await;
     admin.create(NODES, simulated_node("n", 0)).await;
     admin.kv.with(|store| store.txn(&Txn::new().put(keys::heartbeat("n"), "")).unwrap());
     kubelet_of(&admin, "n").patch("/api/v1/nodes/n/status", real_node("n", 1)).await;
     kubelet_of(&admin, "n").create(LEASES, lease("n", 1, 0)).await;
-    eventually("the heartbeat has ended with the kubelet", async || !has_heartbeat(&admin, "n")).await;
+    until("the heartbeat has ended with the kubelet", async || !has_heartbeat(&admin, "n")).await;
 }
 
 #[tokio::test]
 async fn the_lease_of_a_simulated_or_missing_node_is_no_heartbeat() {
-    let admin = administrator().await;
+    let admin = Client::with_controllers().await;
     admin.create(NODES, simulated_node("simulated", 1)).await;
     for name in ["simulated", "missing"] {
         admin.create(LEASES, lease(name, 40, 0)).await;
@@ -203,7 +170,7 @@ async fn the_lease_of_a_simulated_or_missing_node_is_no_heartbeat() {
 
 #[tokio::test]
 async fn the_service_kubernetes_points_to_the_relay_until_a_server_has_an_address_for_pods() {
-    let admin = administrator().await;
+    let admin = Client::with_controllers().await;
     let points_to = async |addresses: &[&str], port: u16| {
         let slice = admin.get(&format!("{SLICES}/kubernetes")).await.1;
         let subset = admin.get("/api/v1/namespaces/default/endpoints/kubernetes").await.1["subsets"][0].take();
@@ -215,7 +182,7 @@ async fn the_service_kubernetes_points_to_the_relay_until_a_server_has_an_addres
                 .all(|one| one["ports"] == json!([{"name": "https", "port": port, "protocol": "TCP"}]))
     };
     let on_loopback = Served::start(&admin, None).await;
-    eventually("it points to the relay", async || points_to(&["10.244.0.1"], 10_443).await).await;
+    until("it points to the relay", async || points_to(&["10.244.0.1"], 10_443).await).await;
     for name in ["10.0.0.1", "kubernetes.default.svc", "kubernetes.default.svc.cluster.local"] {
         assert!(on_loopback.connect(name, None).await.is_ok(), "{name}");
     }
@@ -226,5 +193,5 @@ async fn the_service_kubernetes_points_to_the_relay_until_a_server_has_an_addres
         let other = Client::start_on(admin.kv.clone(), Options::default()).await;
         others.push(Served::start(&other, Some(address.parse().unwrap())).await);
     }
-    eventually("it points to both", async || points_to(&["192.0.2.1", "192.0.2.2"], 6_443).await).await;
+    until("it points to both", async || points_to(&["192.0.2.1", "192.0.2.2"], 6_443).await).await;
 }

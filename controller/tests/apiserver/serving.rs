@@ -1,6 +1,6 @@
 //! Writes, lists, events, and several servers on one store.
 
-use crate::fixture::Client;
+use crate::fixture::{CRDS, Client, MAPS, named};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use mechi_controller::api::change::UpdateScope;
@@ -20,15 +20,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 const NAMESPACES: &str = "/api/v1/namespaces";
-const MAPS: &str = "/api/v1/namespaces/default/configmaps";
-const CRDS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 const WIDGETS: &str = "/apis/example.com/v1/namespaces/default/widgets";
-
-async fn with_controllers() -> Client {
-    let mut options = Options::default();
-    options.has_controllers = true;
-    Client::start_on(Local::new(1), options).await
-}
 
 /// Runs the controllers of `mechi-control run` until they write nothing more.
 fn settle(kv: &Local) {
@@ -51,10 +43,6 @@ fn settle(kv: &Local) {
         }
         panic!("the controllers do not come to rest");
     });
-}
-
-fn named(name: &str) -> Value {
-    json!({"metadata": {"name": name}})
 }
 
 fn owned(name: &str, owner: &Value) -> Value {
@@ -84,7 +72,7 @@ fn names(list: &Value) -> Vec<String> {
 
 #[tokio::test]
 async fn a_namespace_that_is_deleted_and_created_again_is_empty() {
-    let client = with_controllers().await;
+    let client = Client::with_controllers().await;
     client.create(CRDS, crd("Widget")).await;
     for name in ["shop", "shop-2"] {
         client.create(NAMESPACES, named(name)).await;
@@ -104,7 +92,7 @@ async fn a_namespace_that_is_deleted_and_created_again_is_empty() {
 
 #[tokio::test]
 async fn a_deleted_crd_takes_the_dependents_of_its_resources_along() {
-    let client = with_controllers().await;
+    let client = Client::with_controllers().await;
     client.create(CRDS, crd("Widget")).await;
     let widget = client.create(WIDGETS, named("one")).await;
     client.create(MAPS, owned("dependent", &widget)).await;
@@ -115,7 +103,7 @@ async fn a_deleted_crd_takes_the_dependents_of_its_resources_along() {
 
 #[tokio::test]
 async fn an_owner_of_a_custom_kind_with_a_built_in_name_keeps_its_dependents() {
-    let client = with_controllers().await;
+    let client = Client::with_controllers().await;
     client.create(CRDS, crd("Deployment")).await;
     let owner = client.create(WIDGETS, named("one")).await;
     client.create(MAPS, owned("dependent", &owner)).await;
@@ -125,7 +113,7 @@ async fn an_owner_of_a_custom_kind_with_a_built_in_name_keeps_its_dependents() {
 
 #[tokio::test]
 async fn a_mounted_claim_is_removed_only_after_its_pod() {
-    let (client, claims) = (with_controllers().await, "/api/v1/namespaces/default/persistentvolumeclaims");
+    let (client, claims) = (Client::with_controllers().await, "/api/v1/namespaces/default/persistentvolumeclaims");
     let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
     client.create(claims, json!({"metadata": {"name": "data"}, "spec": spec})).await;
     client.create("/api/v1/nodes", named("node-0")).await;
@@ -157,7 +145,7 @@ async fn the_typed_api_and_the_server_store_the_same_defaults_and_refuse_the_sam
 
 #[tokio::test]
 async fn a_label_on_a_deployment_with_an_earlier_versions_defaults_starts_no_rollout() {
-    let client = with_controllers().await;
+    let client = Client::with_controllers().await;
     let container = json!({"name": "c", "image": "i", "resources": {"limits": {"cpu": "1"}, "requests": {"cpu": "1"}}});
     let stored = json!({
         "metadata": {"name": "web", "namespace": "default", "uid": "u", "generation": 1},

@@ -1,6 +1,6 @@
 //! The built-in kinds get Kubernetes' validation and defaults. `test_differential.py` compares with a real server.
 
-use crate::fixture::Client;
+use crate::fixture::{Client, with};
 use mechi_controller::api::defaults::Defaults as _;
 use mechi_controller::kv::{Kv as _, Txn};
 use mechi_controller::types::pod::PodSpec;
@@ -9,12 +9,6 @@ use serde_json::{Value, json};
 const CORE: &str = "/api/v1/namespaces/default";
 const APPS: &str = "/apis/apps/v1/namespaces/default";
 const BATCH: &str = "/apis/batch/v1/namespaces/default";
-
-/// An object with the fields of another one added, as in a merge patch.
-fn with(mut object: Value, more: Value) -> Value {
-    json_patch::merge(&mut object, &more);
-    object
-}
 
 fn named(fields: Value) -> Value {
     with(json!({"metadata": {"name": "web"}}), fields)

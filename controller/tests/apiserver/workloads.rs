@@ -1,24 +1,21 @@
 //! The controllers of Jobs, CronJobs, StatefulSets, DaemonSets, Services and volumes, step by step. The tests play the
 //! scheduler and the kubelet.
 
-use crate::fixture::Client;
-use mechi_controller::apiserver::Options;
+use crate::fixture::{Client, PODS, SERVICES};
 use mechi_controller::cache::{Cache, ReflectorCache as _};
 use mechi_controller::control::Now;
 use mechi_controller::control::dispatch::{Dispatcher, PlanResult};
 use mechi_controller::control::reconciler::Reconciler;
 use mechi_controller::json::Json;
 use mechi_controller::keys::{ROOT, prefix_end};
-use mechi_controller::kv::{Local, Range};
+use mechi_controller::kv::Range;
 use mechi_controller::queue::Priority;
 use mechi_controller::types::time::Time;
 use serde_json::{Value, json};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-const PODS: &str = "/api/v1/namespaces/default/pods";
 const CLAIMS: &str = "/api/v1/namespaces/default/persistentvolumeclaims";
 const VOLUMES: &str = "/api/v1/persistentvolumes";
-const SERVICES: &str = "/api/v1/namespaces/default/services";
 const JOBS: &str = "/apis/batch/v1/namespaces/default/jobs";
 const CRON_JOBS: &str = "/apis/batch/v1/namespaces/default/cronjobs";
 const SETS: &str = "/apis/apps/v1/namespaces/default/statefulsets";
@@ -34,10 +31,8 @@ struct Plane {
 
 impl Plane {
     async fn start() -> Self {
-        let mut options = Options::default();
-        options.has_controllers = true;
         let seconds = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() as i64;
-        Self { client: Client::start_on(Local::new(1), options).await, seconds, warnings: Vec::new() }
+        Self { client: Client::with_controllers().await, seconds, warnings: Vec::new() }
     }
 
     /// Runs all controllers but that of nodes until they write nothing more.

@@ -234,7 +234,7 @@ fn is_garbage(part: &Part<'_>) -> bool {
     part.txn.guards().iter().any(|guard| matches!(guard.name(), "absent" | "alive"))
 }
 
-/// `MECHI_CONTROL_WRITE=1` updates the table in docs/internals/ablations.md.
+/// `MECHI_UPDATE=1` updates the table in docs/internals/ablations.md.
 #[test]
 fn ablations_of_the_controllers_are_detected() {
     ablations("Controllers and clients", run::<Controllers>, ABLATIONS);

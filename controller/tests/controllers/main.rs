@@ -1,7 +1,7 @@
 //! Simulates three replicas of the controllers with crashes, delays, lost messages and compactions, and machines that
 //! fail. The auditor checks every revision, and in the end the desired state must be reached.
 //!
-//! `MECHI_CONTROL_SEEDS=100000` runs so many seeds; `MECHI_CONTROL_SEED=7` runs one and prints what happens.
+//! `MECHI_TEST_SEED=7` runs one seed and prints what happens.
 
 #[path = "../simulation/mod.rs"]
 mod simulation;
@@ -430,5 +430,5 @@ impl Simulation for Controllers {
 
 #[test]
 fn controllers_converge_under_faults() {
-    run_seeds(run::<Controllers>);
+    run_seeds(run::<Controllers>, 100, 1_500);
 }

@@ -1,7 +1,7 @@
 //! The same simulation with users of Jobs, CronJobs, StatefulSets, DaemonSets, Services and volumes.
 
 use super::http::under;
-use super::simulation::{Fixture, Setting, Simulation, run, run_seeds_or};
+use super::simulation::{Fixture, Setting, Simulation, run, run_seeds};
 use super::{Controllers, nodes};
 use mechi_controller::json::Json;
 use mechi_controller::types::node::Node;
@@ -235,5 +235,5 @@ fn is_counted(pod: &Pod) -> bool {
 
 #[test]
 fn workload_controllers_converge_under_faults() {
-    run_seeds_or(run::<Workloads>, 100);
+    run_seeds(run::<Workloads>, 40, 600);
 }

@@ -97,7 +97,7 @@ fn does(part: &Part<'_>) -> Does {
     }
 }
 
-/// `MECHI_CONTROL_WRITE=1` updates the table in docs/internals/ablations.md.
+/// `MECHI_UPDATE=1` updates the table in docs/internals/ablations.md.
 #[test]
 fn ablations_of_the_scheduler_are_detected() {
     ablations("Scheduler", run::<Schedulers>, ABLATIONS);

@@ -1,7 +1,7 @@
 //! Simulates two schedulers that elect a leader, with crashes, pauses and delays. The auditor checks every revision,
 //! and in the end every pod that fits must be bound.
 //!
-//! `MECHI_CONTROL_SEEDS=100000` runs so many seeds; `MECHI_CONTROL_SEED=7` runs one and prints what happens.
+//! `MECHI_TEST_SEED=7` runs one seed and prints what happens.
 
 #[path = "../simulation/mod.rs"]
 mod simulation;
@@ -379,7 +379,7 @@ fn used(cache: &SchedulerCache) -> std::collections::BTreeMap<String, mechi_cont
 
 #[test]
 fn schedulers_converge_under_faults_without_overcommitting_nodes() {
-    run_seeds(run::<Schedulers>);
+    run_seeds(run::<Schedulers>, 150, 5_000);
 }
 
 /// The first of two binds is lost, and the node's deletion rewrites its allocation key. A second bind with a predicted

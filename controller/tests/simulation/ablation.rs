@@ -4,12 +4,13 @@
 //! must be detected by one of the rules that its ablation names. If none does, the guard is redundant, and the ablation
 //! says why, or the simulation lacks a fault.
 
-use super::{Run, Setting, try_run, variable};
+use super::{Run, Setting, try_run};
 use mechi_controller::keys::{Kind, ObjectKey};
 use mechi_controller::kv::{Guard, Txn, Write};
+use std::cell::Cell;
 use std::fmt::Write as _;
 
-/// The default number of seeds within which a removed guard must be detected.
+/// The number of seeds within which a removed guard must be detected.
 const SEEDS: u64 = 10_000;
 
 /// Seeds for a redundant guard.
@@ -17,6 +18,11 @@ const SEEDS_REDUNDANT: u64 = 100;
 
 /// The document with the tables.
 const DOCUMENT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/internals/ablations.md");
+
+thread_local! {
+    /// The guards and writes that the running ablation has removed.
+    static REMOVED: Cell<usize> = const { Cell::new(0) };
+}
 
 /// A guard, write or step that is removed.
 pub(crate) struct Ablation {
@@ -114,10 +120,12 @@ impl Ablation {
     pub(crate) fn strip(&self, by: &str, txn: &Txn) -> Txn {
         let leaves_out = |guard: Option<&Guard>, key: &[u8]| {
             let part = Part { by, txn, guard, key };
-            match (&self.without, guard) {
+            let is_removed = match (&self.without, guard) {
                 (Without::Guard(is), Some(_)) | (Without::Write(is), None) => is(&part),
                 _ => false,
-            }
+            };
+            REMOVED.set(REMOVED.get() + usize::from(is_removed));
+            is_removed
         };
         let guards = txn.guards().iter().filter(|guard| !leaves_out(Some(*guard), guard.key()));
         let left = guards.fold(Txn::new(), |left, guard| left.guard(guard.clone()));
@@ -128,13 +136,13 @@ impl Ablation {
 
 /// Runs each ablation until a rule detects it. Prints the table and compares it with the committed one.
 ///
-/// - Shape: `MECHI_CONTROL_WRITE=1` updates the table under this title in `docs/internals/ablations.md`.
+/// - Shape: `MECHI_UPDATE=1` updates the table under this title in `docs/internals/ablations.md`.
 /// - Panics: if an ablation is not detected, or by a rule that it does not name, or if a redundant one is detected.
 pub(crate) fn ablations(title: &str, run: Run, all: &'static [Ablation]) {
-    let seeds = variable("MECHI_CONTROL_SEEDS").unwrap_or(SEEDS);
     let (mut table, mut wrong) = (String::new(), Vec::new());
     for ablation in all {
-        let seeds = if ablation.rules.is_empty() { seeds.min(SEEDS_REDUNDANT) } else { seeds };
+        let seeds = if ablation.rules.is_empty() { SEEDS_REDUNDANT } else { SEEDS };
+        REMOVED.set(0);
         let setting = |seed| Setting { seed, is_verbose: false, without: Some(ablation) };
         // Some are detected by only one seed in thousands, so the seed of the committed table is tried first.
         let known = known(title, ablation.name).filter(|_| !ablation.rules.is_empty());
@@ -158,6 +166,8 @@ pub(crate) fn ablations(title: &str, run: Run, all: &'static [Ablation]) {
                 let _ = writeln!(table, "| {name} | redundant: {why} | none | {seeds} seeds | |");
                 if !rules.is_empty() {
                     wrong.push(format!("{name}: not detected within {seeds} seeds"));
+                } else if REMOVED.get() == 0 && !matches!(ablation.without, Without::Step(_)) {
+                    wrong.push(format!("{name}: nothing was removed"));
                 }
             }
         }
@@ -184,7 +194,7 @@ fn compare(title: &str, table: &str) {
     let head = format!("## {title}\n\n");
     let begin = text.find(&head).map(|at| at + head.len()).unwrap_or_else(|| panic!("no {head:?} in {path}"));
     let end = text[begin..].find("\n## ").map_or(text.len(), |at| begin + at);
-    if variable("MECHI_CONTROL_WRITE").is_some() {
+    if std::env::var_os("MECHI_UPDATE").is_some() {
         std::fs::write(path, format!("{}{table}{}", &text[..begin], &text[end..]))
             .expect("the document can be written");
         return;
@@ -196,6 +206,6 @@ fn compare(title: &str, table: &str) {
     assert_eq!(
         rows(&text[begin..end]),
         rows(table),
-        "docs/internals/ablations.md differs from the result; MECHI_CONTROL_WRITE=1 updates it"
+        "docs/internals/ablations.md differs from the result; MECHI_UPDATE=1 updates it"
     );
 }

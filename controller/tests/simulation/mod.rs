@@ -12,7 +12,7 @@ mod run;
 
 pub(crate) use ablation::{Ablation, Part, Without};
 pub(crate) use run::{Simulation, run};
-pub(crate) use seeds::{Run, Setting, Violation, run_seeds, run_seeds_or, try_run, variable};
+pub(crate) use seeds::{Run, Setting, Violation, run_seeds, try_run};
 
 use mechi_controller::api;
 use mechi_controller::api::change::{self, Deletion, Owner, Rules, UpdateScope};

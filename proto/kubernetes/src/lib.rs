@@ -1,6 +1,8 @@
-//! The messages of Kubernetes' API, from a generated table, and a decoder for their protobuf.
+//! The messages of Kubernetes' API, from a generated table, and decoders for their protobuf and YAML.
 
+pub mod limits;
 mod protobuf;
+pub mod yaml;
 
 pub use protobuf::{MAGIC, decode};
 

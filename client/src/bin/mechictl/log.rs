@@ -36,18 +36,9 @@ fn since_epoch() -> Duration {
 
 /// RFC 3339 with milliseconds, in UTC.
 pub(crate) fn timestamp(now: Duration) -> String {
-    let (days, seconds) = (now.as_secs() / 86400, now.as_secs() % 86400);
-    // Days from 1 March of year 0, so that a leap day ends its year (Hinnant, "chrono-compatible date algorithms").
-    let shifted = days + 719_468;
-    let (era, day_of_era) = (shifted / 146_097, shifted % 146_097);
-    let year_of_era = (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let month_from_march = (5 * day_of_year + 2) / 153;
-    let day = day_of_year - (153 * month_from_march + 2) / 5 + 1;
-    let month = if month_from_march < 10 { month_from_march + 3 } else { month_from_march - 9 };
-    let year = era * 400 + year_of_era + u64::from(month <= 2);
-    let (hour, minute, second) = (seconds / 3600, seconds / 60 % 60, seconds % 60);
-    format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{:03}Z", now.subsec_millis())
+    // A certificate may end on the last day of 9999, which `jiff::Timestamp` does not reach.
+    let time = jiff::civil::date(1970, 1, 1).at(0, 0, 0, 0).saturating_add(now);
+    format!("{time:.3}Z")
 }
 
 #[cfg(test)]

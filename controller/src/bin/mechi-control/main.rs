@@ -1,55 +1,24 @@
-//! `mechi-control`: the control plane as a program.
-//!
-//! In reading order: the command line here, `store` (connects to the store), `migrate` (checks and migrates the stored
-//! data), `watcher` (keeps a cache up to date), `role`, `election` and `replica` (a replica that takes part in an
-//! election), `scheduler` and `controllers` (the roles), `nodes` (simulated nodes) and their `journal`, `events`,
-//! `audit`, `demo`, `node` (a real node), `local` (everything in one process), `metrics` and `http`, `log`, `memory`,
-//! `files`, `limits`.
+//! `mechi-control`: the command line of the control plane. `mechi-plane` and `mechi-node` do the work.
 
-mod address;
-mod files;
-mod limits;
 mod memory;
-mod log;
-mod store;
-mod migrate;
-mod watcher;
-mod role;
-mod election;
-mod replica;
-mod scheduler;
-mod selection;
-mod controllers;
-mod nodes;
-mod journal;
-mod events;
-mod audit;
-mod demo;
-mod node;
-mod local;
-mod metrics;
-mod http;
-#[cfg(test)]
-mod tests;
 
 use anyhow::{Context as _, Result, bail};
 use clap::error::ErrorKind;
 use clap::{CommandFactory, Parser, Subcommand, ValueEnum};
-use election::Election;
-use events::Events;
-use limits::{NODES_MAX, STACK_BYTES};
-use local::envtest;
-use local::remote::{self, Output, Remote};
-use mechi_controller::apiserver::clock;
-use mechi_controller::fake::script::FullScript;
-use mechi_controller::fake::{Fleet, NodeTemplate};
-use mechi_controller::types::quantity::Quantity;
-use metrics::Metrics;
+use mechi_plane::election::Election;
+use mechi_plane::events::Events;
+use mechi_plane::limits::{NODES_MAX, STACK_BYTES};
+use mechi_plane::local::remote::{self, Output, Remote};
+use mechi_plane::local::{self, envtest};
+use mechi_plane::metrics::Metrics;
+use mechi_plane::shape::NodeShape;
+use mechi_plane::store::Store;
+use mechi_plane::{address, audit, controllers, demo, http, identity_of_process, journal, log, migrate, nodes};
+use mechi_plane::{replica, scheduler, selection};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
-use store::Store;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -71,7 +40,7 @@ enum Command {
     /// Runs a whole control plane for kubectl, in memory or on a store, prints the path of its kubeconfig, and waits for Ctrl-C
     Up(Box<local::up::Up>),
     /// Makes this machine a node that runs real containers, until Ctrl-C; it needs root
-    Node(Box<node::Command>),
+    Node(Box<mechi_node::Command>),
     /// Runs a command against a new control plane, perhaps under faults, and removes everything afterwards
     Test(Box<local::test::Test>),
     /// Lists the objects that are not in their desired state, with reason, duration and next step
@@ -178,35 +147,6 @@ struct NodesArguments {
 }
 
 #[derive(clap::Args, Debug)]
-struct NodeShape {
-    /// CPU capacity of each node
-    #[arg(long, default_value = "32", value_parser = quantity)]
-    cpu: Quantity,
-    /// Memory capacity of each node
-    #[arg(long, default_value = "256Gi", value_parser = quantity)]
-    memory: Quantity,
-    /// Pod capacity of each node
-    #[arg(long, default_value = "110", value_parser = quantity)]
-    pods: Quantity,
-    /// Stages of pods: start=100ms,ready=100ms,stop=100ms,fail=5s@10%,crash=1m@1%,exit=1,succeed=1s; a pod's annotation
-    /// mechi.dev/script overrides parts of it
-    #[arg(long, default_value_t)]
-    script: FullScript,
-    /// Labels of each simulated node, in addition to those of a kubelet
-    #[arg(long, value_name = "NAME=VALUE,...", value_parser = nodes::labels)]
-    node_labels: Option<mechi_controller::types::selector::Labels>,
-}
-
-impl NodeShape {
-    fn fleet(&self, names: impl IntoIterator<Item = String>) -> Fleet {
-        let capacity = [("cpu", &self.cpu), ("memory", &self.memory), ("pods", &self.pods)];
-        let capacity = capacity.map(|(name, amount)| (name.to_owned(), amount.clone())).into();
-        let labels = self.node_labels.clone().unwrap_or_default();
-        Fleet::new(NodeTemplate { capacity, labels, ..NodeTemplate::default() }, names).with_script(self.script)
-    }
-}
-
-#[derive(clap::Args, Debug)]
 struct Serve {
     /// Serves metrics at this address; loopback only
     #[arg(long, value_name = "ADDRESS", value_parser = address::parse)]
@@ -222,13 +162,9 @@ enum RoleName {
     Controllers,
 }
 
-fn quantity(text: &str) -> Result<Quantity, String> {
-    let quantity = text.parse::<Quantity>().map_err(|error| error.to_string())?;
-    if quantity.is_negative() { Err("it is negative".to_owned()) } else { Ok(quantity) }
-}
-
 fn main() -> ExitCode {
     memory::keep_small();
+    mechi_plane::VERSION.get_or_init(|| VERSION);
     if std::env::args_os().next().is_some_and(|program| Path::new(&program).ends_with(envtest::NAME)) {
         let server = mechi_text::arguments::parse::<envtest::KubeApiserver>();
         return begin(Level::INFO, async { server.run(stop_signal(false)?).await.map(|()| ExitCode::SUCCESS) });
@@ -398,7 +334,7 @@ async fn run(mut command: Command) -> Result<bool> {
         Command::Demo(demo) => demo::run(&demo, stop).await,
         Command::Migrate(migrate) => migrate.run().await,
         Command::Up(up) => up.run(stop).await,
-        Command::Node(node) => node.run(stop).await.map(|()| true),
+        Command::Node(node) => node.run(stop, log::print).await.map(|()| true),
         Command::Test(_) => unreachable!("it has its own exit codes, so `main` runs it"),
         Command::Failing { remote, output, exit_code } => Ok(!(remote.failing(output).await? && exit_code)),
         Command::Advance { remote, seconds } => remote.advance(seconds).await.map(|()| true),
@@ -418,9 +354,4 @@ impl Serve {
         }
         Ok(())
     }
-}
-
-/// The host name and the process id.
-fn identity_of_process() -> String {
-    format!("{}-{}", rustix::system::uname().nodename().to_string_lossy(), std::process::id())
 }

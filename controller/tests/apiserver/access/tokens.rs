@@ -1,12 +1,11 @@
 //! The tokens of service accounts.
 
 use super::*;
+use crate::fixture::{NODES, PODS};
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 
 const ISSUER: &str = "https://kubernetes.default.svc.cluster.local";
-const PODS: &str = "/api/v1/namespaces/default/pods";
-const NODES: &str = "/api/v1/nodes";
 
 fn claims(client: &Client) -> Value {
     serde_json::from_slice(&BASE64_URL_SAFE_NO_PAD.decode(client.token.split('.').nth(1).unwrap()).unwrap()).unwrap()

@@ -15,7 +15,7 @@ async fn row(admin: &Client, path: &str) -> String {
 
 #[tokio::test]
 async fn a_table_shows_the_status_of_pods_workloads_and_claims() {
-    let admin = administrator().await;
+    let admin = Client::with_controllers().await;
     let containers = json!([{"name": "c", "image": "i"}]);
     let template = |policy| {
         let spec = json!({"restartPolicy": policy, "containers": containers});
@@ -47,7 +47,7 @@ async fn a_table_shows_the_status_of_pods_workloads_and_claims() {
 
 #[tokio::test]
 async fn a_table_names_the_first_three_endpoints() {
-    let (admin, path) = (administrator().await, "/api/v1/namespaces/default/endpoints");
+    let (admin, path) = (Client::with_controllers().await, "/api/v1/namespaces/default/endpoints");
     let ports = json!([{"name": "a", "port": 1}, {"name": "b", "port": 2}]);
     let subset = json!({"addresses": [{"ip": "192.0.2.1"}, {"ip": "192.0.2.2"}], "ports": ports});
     admin.create(path, with(named("a"), json!({"subsets": [subset]}))).await;

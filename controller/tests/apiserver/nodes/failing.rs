@@ -32,7 +32,7 @@ fn container(state: Value, last: Value) -> Value {
 
 #[tokio::test]
 async fn a_real_pod_is_explained_by_its_containers_and_events() {
-    let admin = administrator().await;
+    let admin = Client::with_controllers().await;
     let mock = Mock::start(&admin, "127.0.0.1", |_, _| Response::new("".into())).await;
     admin.create(NODES, real_node("n", mock.port)).await;
     let waits = |reason| json!({"waiting": {"reason": reason, "message": "because"}});
@@ -68,7 +68,7 @@ async fn a_real_pod_is_explained_by_its_containers_and_events() {
 
 #[tokio::test]
 async fn a_crash_loop_has_its_last_lines_escaped_for_a_user_who_may_read_them() {
-    let admin = administrator().await;
+    let admin = Client::with_controllers().await;
     let log = format!("0\n1\n2\n\x1b[2J\u{9b}\u{202e}\rx\n{}\npanic: \"é\"\n", "a".repeat(1_000));
     let mock = Mock::start(&admin, "127.0.0.1", move |_, _| Response::new(log.clone().into())).await;
     admin.create(NODES, real_node("n", mock.port)).await;
@@ -100,7 +100,7 @@ async fn a_crash_loop_has_its_last_lines_escaped_for_a_user_who_may_read_them() 
 
 #[tokio::test]
 async fn workloads_and_claims_are_judged_by_their_status() {
-    let admin = administrator().await;
+    let admin = Client::with_controllers().await;
     let spec = |policy| json!({"restartPolicy": policy, "containers": [{"name": "c", "image": "i"}]});
     let template = |policy| json!({"metadata": {"labels": {"a": "b"}}, "spec": spec(policy)});
     let set = json!({"selector": {"matchLabels": {"a": "b"}}, "template": template("Always")});

@@ -10,7 +10,7 @@ const KUBELET: &str = "kube-apiserver-client-kubelet";
 
 #[tokio::test]
 async fn an_approved_request_gets_a_certificate_with_which_its_user_logs_in() {
-    let admin = administrator().await;
+    let admin = Client::with_controllers().await;
     let served = Served::start(&admin, None).await;
     let cases = [
         (KUBELET, "system:node:a", "system:nodes", "/api/v1/services", 200),
@@ -32,7 +32,7 @@ async fn an_approved_request_gets_a_certificate_with_which_its_user_logs_in() {
 
 #[tokio::test]
 async fn a_request_that_is_not_approved_or_breaks_its_signers_rules_gets_no_certificate() {
-    let admin = administrator().await;
+    let admin = Client::with_controllers().await;
     let good = || signing_request(CLIENT, "jane", "", &[]).0;
     let spec = |spec| with(good(), json!({"spec": spec}));
     let other = spec(json!({"signerName": "example.com/other"}));
@@ -66,7 +66,7 @@ async fn a_request_that_is_not_approved_or_breaks_its_signers_rules_gets_no_cert
 
 /// The nodes `a` and `b`. Each has a pod of its name, which uses objects whose names begin with it.
 async fn two_nodes() -> (Client, Client) {
-    let admin = administrator().await;
+    let admin = Client::with_controllers().await;
     for name in ["a", "b"] {
         let reference = |kind: &str| json!({"name": format!("{name}-{kind}")});
         let container = json!({

@@ -53,7 +53,7 @@ fn upgrade(path: &str, protocol: &str) -> Request<Body> {
 
 #[tokio::test]
 async fn a_log_comes_from_the_kubelet_to_a_user_that_the_kubelet_accepts() {
-    let admin = administrator().await;
+    let admin = Client::with_controllers().await;
     let mock = Mock::start(&admin, "127.0.0.1", kubelet).await;
     let served = cluster(&admin, &mock).await;
     assert_eq!(text(served.send(get("a/log?tailLines=3&other=1"), None).await).await, (200, "started\n".to_owned()));
@@ -84,7 +84,7 @@ async fn a_log_comes_from_the_kubelet_to_a_user_that_the_kubelet_accepts() {
 
 #[tokio::test]
 async fn a_kubelet_whose_certificate_is_of_another_ca_or_address_gets_no_request() {
-    let (admin, stranger) = (administrator().await, administrator().await);
+    let (admin, stranger) = (Client::with_controllers().await, Client::with_controllers().await);
     for (name, issuer, host) in [("ca", &stranger, "127.0.0.1"), ("address", &admin, "127.0.0.2")] {
         let mock = Mock::start(issuer, host, kubelet).await;
         admin.create(NODES, real_node(name, mock.port)).await;
@@ -96,7 +96,7 @@ async fn a_kubelet_whose_certificate_is_of_another_ca_or_address_gets_no_request
 
 #[tokio::test]
 async fn a_followed_log_arrives_before_its_end_and_ends_at_the_kubelet_with_its_client() {
-    let (admin, alive) = (administrator().await, Arc::new(()));
+    let (admin, alive) = (Client::with_controllers().await, Arc::new(()));
     let weak = Arc::downgrade(&alive);
     let mock = Mock::start(&admin, "127.0.0.1", move |_, _| {
         let held = weak.upgrade();
@@ -110,12 +110,12 @@ async fn a_followed_log_arrives_before_its_end_and_ends_at_the_kubelet_with_its_
     let mut lines = admin.api.handle(request).await.into_body().into_data_stream();
     assert_eq!((&lines.next().await.unwrap().unwrap()[..], Arc::strong_count(&alive)), (&b"first\n"[..], 2));
     drop(lines);
-    eventually("the kubelet has stopped", async || Arc::strong_count(&alive) == 1).await;
+    until("the kubelet has stopped", async || Arc::strong_count(&alive) == 1).await;
 }
 
 #[tokio::test]
 async fn an_upgraded_connection_carries_bytes_both_ways_and_none_of_the_clients_credentials() {
-    let admin = administrator().await;
+    let admin = Client::with_controllers().await;
     let mock = Mock::start(&admin, "127.0.0.1", kubelet).await;
     let served = cluster(&admin, &mock).await;
     assert_eq!(served.send(upgrade("a/exec?command=sh", "websocket"), None).await.status(), 500);
@@ -148,7 +148,7 @@ async fn an_upgraded_connection_carries_bytes_both_ways_and_none_of_the_clients_
 
 #[tokio::test]
 async fn a_user_who_may_only_get_cannot_run_a_command() {
-    let admin = administrator().await;
+    let admin = Client::with_controllers().await;
     let rbac = "/apis/rbac.authorization.k8s.io/v1";
     let rules = json!({"rules": [{"verbs": ["get"], "apiGroups": [""], "resources": ["*"]}]});
     admin.create(&format!("{rbac}/clusterroles"), with(named("reader"), rules)).await;
@@ -161,7 +161,7 @@ async fn a_user_who_may_only_get_cannot_run_a_command() {
 
 #[tokio::test]
 async fn a_simulated_node_is_never_called_and_its_log_says_so() {
-    let admin = administrator().await;
+    let admin = Client::with_controllers().await;
     let (mock, served) = (Mock::start(&admin, "127.0.0.1", kubelet).await, Served::start(&admin, None).await);
     admin.create(NODES, simulated_node("s", mock.port)).await;
     admin.create(PODS, pod("a", "s")).await;

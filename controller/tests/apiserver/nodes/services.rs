@@ -2,14 +2,13 @@
 
 use super::mock::Mock;
 use super::*;
+use crate::fixture::{MAPS, SERVICES};
 use axum::body::Body;
 use axum::http::{Request, Response};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use std::sync::atomic::Ordering::Relaxed;
 
-const SERVICES: &str = "/api/v1/namespaces/default/services";
-const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const API_SERVICES: &str = "/apis/apiregistration.k8s.io/v1/apiservices";
 
 fn denies(_: Request<()>, review: &Value) -> Response<Body> {
@@ -49,7 +48,7 @@ async fn register(admin: &Client) {
 
 #[tokio::test]
 async fn a_webhook_is_called_at_a_ready_endpoint_that_has_the_services_name() {
-    let admin = administrator().await;
+    let admin = Client::with_controllers().await;
     let (right, wrong) =
         (Mock::start(&admin, "hook.default.svc", denies).await, Mock::start(&admin, "127.0.0.1", denies).await);
     register(&admin).await;
@@ -72,7 +71,7 @@ async fn a_webhook_is_called_at_a_ready_endpoint_that_has_the_services_name() {
 
 #[tokio::test]
 async fn a_webhook_is_skipped_with_a_warning_only_if_all_its_pods_are_simulated() {
-    let admin = administrator().await;
+    let admin = Client::with_controllers().await;
     let mock = Mock::start(&admin, "hook.default.svc", denies).await;
     let of_hook = |name, node| with(pod(name, node), json!({"metadata": {"labels": {"app": "hook"}}}));
     register(&admin).await;
@@ -103,14 +102,14 @@ fn api_service() -> Value {
 
 #[tokio::test]
 async fn an_api_service_is_available_while_its_service_has_an_endpoint_and_stays_out_of_discovery() {
-    let admin = administrator().await;
+    let admin = Client::with_controllers().await;
     let (_served, groups) = (Served::start(&admin, None).await, admin.get("/apis").await);
     let created = admin.create(API_SERVICES, api_service()).await;
     assert_eq!(created["status"]["conditions"][0]["reason"], "ServiceNotFound");
     admin.create(SERVICES, service()).await;
     for (is_ready, status, reason) in [(true, "True", "Passed"), (false, "False", "MissingEndpoints")] {
         set_endpoint(&admin, "one", 1, "s", is_ready);
-        eventually(reason, async || {
+        until(reason, async || {
             let condition =
                 &admin.get(&format!("{API_SERVICES}/v1beta1.metrics.k8s.io")).await.1["status"]["conditions"][0];
             condition["status"] == status && condition["reason"] == reason
@@ -122,7 +121,7 @@ async fn an_api_service_is_available_while_its_service_has_an_endpoint_and_stays
 
 #[tokio::test]
 async fn an_invalid_api_service_is_refused() {
-    let admin = administrator().await;
+    let admin = Client::with_controllers().await;
     let cases = [
         (json!({"version": "v1"}), "metadata.name"),
         (json!({"group": null}), "only v1 may have an empty group"),

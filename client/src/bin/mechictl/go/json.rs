@@ -1,5 +1,6 @@
 //! Formats JSON like Go's `encoding/json`: fields in order, with `omitempty`.
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use std::fmt::{Display, Write};
 
 /// An object under construction.
@@ -96,19 +97,7 @@ pub(crate) fn string(text: &str) -> String {
 
 /// Bytes as a string of standard base64 with padding.
 pub(crate) fn base64(bytes: &[u8]) -> String {
-    const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    let mut out = String::from("\"");
-    for chunk in bytes.chunks(3) {
-        let mut word = [0; 4];
-        word[1..=chunk.len()].copy_from_slice(chunk);
-        let word = u32::from_be_bytes(word);
-        for digit in 0..4 {
-            let index = (word >> (18 - 6 * digit)) & 63;
-            out.push(if digit <= chunk.len() { char::from(DIGITS[index as usize]) } else { '=' });
-        }
-    }
-    out.push('"');
-    out
+    format!("\"{}\"", BASE64_STANDARD.encode(bytes))
 }
 
 #[cfg(test)]
@@ -119,13 +108,5 @@ mod tests {
     fn zero_fields_are_omitted_and_the_order_is_kept() {
         let object = Object::new().number("a", 0u64).number("b", -1i64).flag("c", false).text("d", "<x>\n");
         assert_eq!(object.bytes("e", b"").end(), "{\"b\":-1,\"d\":\"\\u003cx\\u003e\\n\"}");
-    }
-
-    #[test]
-    fn base64_is_padded() {
-        for (bytes, want) in [("", "\"\""), ("f", "\"Zg==\""), ("fo", "\"Zm8=\""), ("foo", "\"Zm9v\"")] {
-            assert_eq!(base64(bytes.as_bytes()), want);
-        }
-        assert_eq!(base64(&[0xfb, 0xff, 0xfe]), "\"+//+\"");
     }
 }

@@ -1,0 +1,81 @@
+//! Keeps a user from granting permissions that it does not have, through a role or through a binding.
+
+use super::MASTERS;
+use super::rbac::{access_of, bound_resource};
+use super::rules::{self, Access};
+use crate::ApiServer;
+use crate::call::Call;
+use mechi_model::json::Json;
+use mechi_model::objects::status::{Result, Status};
+use serde_json::{Value, json};
+
+impl ApiServer {
+    /// Checks the new state of a role or of a binding.
+    pub(crate) async fn prevent_escalation(&self, call: &Call, new: &Value, old: Option<&Value>) -> Result<()> {
+        if call.user.is_in(MASTERS) || old.is_some_and(|old| without_collection(old) == without_collection(new)) {
+            return Ok(());
+        }
+        if call.resource.kind.ends_with("Binding") {
+            self.check_binding(call, new).await
+        } else {
+            self.check_role(call, new, old).await
+        }
+    }
+
+    async fn check_role(&self, call: &Call, new: &Value, old: Option<&Value>) -> Result<()> {
+        if self.decide(&call.user, &access_of(call, "escalate")).await?.is_allowed {
+            return Ok(());
+        }
+        self.check_held(call, new.name(), new.items("rules")).await?;
+        // An aggregated role can select any other.
+        if new.has("aggregationRule") || old.is_some_and(|old| old.has("aggregationRule")) {
+            let everything = [
+                json!({"verbs": ["*"], "apiGroups": ["*"], "resources": ["*"]}),
+                json!({"verbs": ["*"], "nonResourceURLs": ["*"]}),
+            ];
+            if !rules::missing(&self.held(&call.user, "").await?.rules, &everything)?.is_empty() {
+                let why = "must have cluster-admin privileges to use the aggregationRule";
+                return Err(Status::forbidden(&call.resource, new.name(), why));
+            }
+        }
+        Ok(())
+    }
+
+    async fn check_binding(&self, call: &Call, binding: &Value) -> Result<()> {
+        let name = binding.text("roleRef.name");
+        if let Some(roles) = bound_resource(binding) {
+            let access = Access { resource: &roles.plural, name, ..access_of(call, "bind") };
+            if self.decide(&call.user, &access).await?.is_allowed {
+                return Ok(());
+            }
+        }
+        // A role that does not exist yet may get any rules.
+        let rules = self.bound_rules(binding).await?.ok_or_else(|| Status::not_found(&call.resource, name))?;
+        self.check_held(call, binding.name(), &rules).await
+    }
+
+    async fn check_held(&self, call: &Call, name: &str, wanted: &[Value]) -> Result<()> {
+        let held = self.held(&call.user, &call.namespace).await?;
+        let missing = rules::missing(&held.rules, wanted)?;
+        if missing.is_empty() {
+            return Ok(());
+        }
+        let user = format!("user {:?} (groups={})", call.user.name, rules::quoted(&call.user.groups));
+        let mut why = format!("{user} is attempting to grant RBAC permissions not currently held:\n");
+        why += &missing.join("\n");
+        if !held.errors.is_empty() {
+            why += &format!("; resolution errors: [{}]", held.errors.join(" "));
+        }
+        Err(Status::forbidden(&call.resource, name, &why))
+    }
+}
+
+/// An object without the fields that a garbage collector changes, which needs none of the object's permissions, and
+/// without those that the server sets.
+fn without_collection(object: &Value) -> Value {
+    let mut object = object.clone();
+    for field in ["ownerReferences", "finalizers", "managedFields", "resourceVersion", "uid", "creationTimestamp"] {
+        object["metadata"].set(field, Value::Null);
+    }
+    object
+}

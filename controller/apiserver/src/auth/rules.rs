@@ -1,0 +1,186 @@
+//! What the rules of a role allow: a request, or all that other rules allow.
+
+use crate::call::Query;
+use crate::limits::{MISSING_PERMISSIONS_MAX, RULE_COMPARISONS_MAX};
+use mechi_model::json::Json;
+use mechi_model::objects::status::{Result, Status};
+use serde_json::Value;
+use std::collections::BTreeMap;
+
+/// What a request wants: a verb on a path if it has one, and otherwise on a resource.
+#[derive(Clone, Copy, Debug, Default, Hash)]
+pub(crate) struct Access<'a> {
+    pub(crate) verb: &'a str,
+    pub(crate) group: &'a str,
+    pub(crate) resource: &'a str,
+    pub(crate) subresource: &'a str,
+    pub(crate) namespace: &'a str,
+    pub(crate) name: &'a str,
+    pub(crate) path: Option<&'a str>,
+    /// The only `spec.nodeName` that a request for a collection can match; empty if there is none.
+    pub(crate) node: &'a str,
+}
+
+impl<'a> Access<'a> {
+    /// Turns what the path of a request names into what the request needs permission for.
+    pub(crate) fn needed(self, path: &'a str, query: &'a Query) -> Self {
+        match self {
+            Self { resource: "", .. } => Self { path: Some(path), ..self },
+            Self { verb: "list" | "watch", name: "", .. } => {
+                Self { name: selected(query, "metadata.name"), node: selected(query, "spec.nodeName"), ..self }
+            }
+            Self { verb: "deletecollection", .. } => Self { node: selected(query, "spec.nodeName"), ..self },
+            // A namespace counts as being in itself, so its own bindings apply to it.
+            Self { group: "", resource: "namespaces", namespace: "", name, .. } => Self { namespace: name, ..self },
+            _ => self,
+        }
+    }
+
+    /// The resource as a rule names it: `pods`, or `pods/status`.
+    pub(super) fn full_resource(&self) -> String {
+        if self.subresource.is_empty() { self.resource.to_owned() } else { [self.resource, self.subresource].join("/") }
+    }
+
+    pub(super) fn is_allowed_by(&self, rules: &[Value]) -> bool {
+        let resource = self.full_resource();
+        let parts: &[Part<'_>] = match self.path {
+            Some(path) => &[Part::Verb(self.verb), Part::Path(path)],
+            None => &[
+                Part::Verb(self.verb),
+                Part::Group(self.group),
+                Part::Resource(&resource),
+                Part::Name(Some(self.name)),
+            ],
+        };
+        rules.iter().any(|rule| parts.iter().all(|part| part.is_in(rule)))
+    }
+}
+
+/// The only value of a field that a field selector can match; empty if there is none.
+fn selected<'a>(query: &'a Query, field: &str) -> &'a str {
+    let selector = query.get("fieldSelector");
+    // After an escaped comma, what looks like a term is the rest of a value.
+    let terms = selector.split(',').filter(|_| !selector.contains('\\'));
+    let values = terms.filter_map(|term| term.strip_prefix(field)?.strip_prefix('='));
+    let names = values.map(|value| value.strip_prefix('=').unwrap_or(value));
+    names.min().filter(|name| !name.contains(['/', '%'])).unwrap_or_default()
+}
+
+/// A part of a permission. A rule allows a permission if it has all of its parts.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Part<'a> {
+    Group(&'a str),
+    Resource(&'a str),
+    /// `None` stands for all names.
+    Name(Option<&'a str>),
+    Path(&'a str),
+    Verb(&'a str),
+}
+
+impl Part<'_> {
+    /// The list of a rule that has such parts.
+    fn list(self, rule: &Value) -> &[Value] {
+        rule.items(match self {
+            Self::Group(_) => "apiGroups",
+            Self::Resource(_) => "resources",
+            Self::Name(_) => "resourceNames",
+            Self::Path(_) => "nonResourceURLs",
+            Self::Verb(_) => "verbs",
+        })
+    }
+
+    fn is_in(self, rule: &Value) -> bool {
+        let matches = |listed: &str| match self {
+            Self::Name(name) => name == Some(listed),
+            Self::Group(text) | Self::Verb(text) => listed == "*" || listed == text,
+            Self::Resource(resource) => {
+                let is_of_all = |(_, subresource)| listed.strip_prefix("*/") == Some(subresource);
+                listed == "*" || listed == resource || resource.split_once('/').is_some_and(is_of_all)
+            }
+            Self::Path(path) => {
+                listed == path || listed.ends_with('*') && path.starts_with(listed.trim_end_matches('*'))
+            }
+        };
+        let list = self.list(rule);
+        list.is_empty() && matches!(self, Self::Name(_)) || list.iter().filter_map(Value::as_str).any(matches)
+    }
+}
+
+/// Describes the permissions of `wanted` that `held` lacks, in sorted lines.
+///
+/// - Errors: the comparison is too expensive.
+pub(super) fn missing(held: &[Value], wanted: &[Value]) -> Result<Vec<String>> {
+    let (held, mut search) = (held.iter().collect::<Vec<_>>(), Search::default());
+    for rule in wanted {
+        let parts = |field, part: fn(_) -> _| rule.texts(field).into_iter().map(part).collect::<Vec<_>>();
+        let mut names = parts("resourceNames", |name| Part::Name(Some(name)));
+        if names.is_empty() {
+            names.push(Part::Name(None));
+        }
+        let verbs = parts("verbs", Part::Verb);
+        search
+            .visit(&held, &[&parts("apiGroups", Part::Group), &parts("resources", Part::Resource), &names, &verbs])?;
+        search.visit(&held, &[&parts("nonResourceURLs", Part::Path), &verbs])?;
+    }
+    let (mut lines, mut verbs) = (Vec::new(), BTreeMap::<_, Vec<&str>>::new());
+    for permission in &search.missing {
+        match &permission[..] {
+            [path @ Part::Path(_), Part::Verb(verb)] => lines.push(describe(&[*path], &[verb])),
+            [target @ .., Part::Verb(verb)] => verbs.entry(target).or_default().push(verb),
+            _ => unreachable!("the last list has the verbs"),
+        }
+    }
+    lines.extend(verbs.iter().map(|(target, verbs)| describe(target, verbs)));
+    lines.sort();
+    Ok(lines)
+}
+
+/// A search through all combinations of a rule's parts. They can be far more than the rule has bytes.
+#[derive(Default)]
+struct Search<'a> {
+    chosen: Vec<Part<'a>>,
+    missing: Vec<Vec<Part<'a>>>,
+    comparisons: usize,
+}
+
+impl<'a> Search<'a> {
+    /// Chooses one part of each list. `held` are the rules that have all parts chosen so far.
+    fn visit(&mut self, held: &[&Value], lists: &[&[Part<'a>]]) -> Result<()> {
+        let Some((list, rest)) = lists.split_first() else {
+            if held.is_empty() {
+                self.missing.push(self.chosen.clone());
+            }
+            return Ok(());
+        };
+        for part in *list {
+            if self.missing.len() == MISSING_PERMISSIONS_MAX {
+                break;
+            }
+            self.comparisons += 1 + held.iter().map(|rule| 1 + part.list(rule).len()).sum::<usize>();
+            if self.comparisons > RULE_COMPARISONS_MAX {
+                let limit = format!("more than {RULE_COMPARISONS_MAX} comparisons with the user's own");
+                return Err(Status::too_large(format!("the role's rules need {limit}: split the role")));
+            }
+            self.chosen.push(*part);
+            self.visit(&held.iter().copied().filter(|rule| part.is_in(rule)).collect::<Vec<_>>(), rest)?;
+            self.chosen.pop();
+        }
+        Ok(())
+    }
+}
+
+fn describe(target: &[Part<'_>], verbs: &[&str]) -> String {
+    let field = |part: &Part<'_>| match part {
+        Part::Group(group) => format!("APIGroups:[{group:?}], "),
+        Part::Resource(resource) => format!("Resources:[{resource:?}], "),
+        Part::Name(Some(name)) => format!("ResourceNames:[{name:?}], "),
+        Part::Path(path) => format!("NonResourceURLs:[{path:?}], "),
+        Part::Name(None) | Part::Verb(_) => String::new(),
+    };
+    format!("{{{}Verbs:{}}}", target.iter().map(field).collect::<String>(), quoted(verbs))
+}
+
+/// A list of strings as Go prints it.
+pub(super) fn quoted(texts: &[impl AsRef<str>]) -> String {
+    format!("[{}]", texts.iter().map(|text| format!("{:?}", text.as_ref())).collect::<Vec<_>>().join(" "))
+}

@@ -1,0 +1,37 @@
+//! Empties deleted CRDs where no controllers run, as kube-apiserver does. The steps are the garbage collector's.
+
+use super::backend::Backend;
+use super::clock::Clock;
+use super::limits::READ_RETRY;
+use mechi_model::cache::{Cache, Reflector, Request};
+use mechi_model::finalize::empty_crds;
+use mechi_model::keys::{ROOT, prefix_end};
+use mechi_model::kv::Error;
+use std::sync::Arc;
+
+/// Runs until it is dropped.
+pub(super) async fn run(kv: Arc<dyn Backend>) {
+    let (mut reflector, mut cache) = (Reflector::default(), Cache::default());
+    loop {
+        if let Err(error) = step(&*kv, &mut reflector, &mut cache).await {
+            tracing::debug!(%error, "the cleanup of CRDs waits for the store");
+            tokio::time::sleep(READ_RETRY).await;
+        }
+    }
+}
+
+/// Reads a page, or follows the store until an error.
+async fn step(kv: &dyn Backend, reflector: &mut Reflector<Cache>, cache: &mut Cache) -> Result<(), Error> {
+    let from = match reflector.next_request(cache) {
+        Request::List(range) => return reflector.listed(cache, kv.read(range).await).map(drop),
+        Request::Watch(from) => from,
+    };
+    let mut changes = kv.follow(ROOT.into(), prefix_end(ROOT).into(), from).await?;
+    loop {
+        // Whether a step is committed or refused, a change follows.
+        for txn in empty_crds(cache, Clock::new().now()) {
+            kv.write(&txn).await?;
+        }
+        reflector.watched(cache, changes.batch().await)?;
+    }
+}

@@ -1,0 +1,181 @@
+//! The keys that all API servers of a store share, the API's certificate, and the kubeconfig with which a client
+//! reaches it.
+
+use super::backend::Backend;
+use super::https;
+use super::limits::WRITE_TRIES_MAX;
+use anyhow::{Context as _, Error, Result, anyhow, bail};
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use mechi_model::kv::{Guard, Outcome, Range, Txn};
+use mechi_pki::{Roots, file};
+use rcgen::{
+    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
+};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use std::collections::BTreeSet;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::Path;
+use std::sync::Arc;
+use tokio_rustls::rustls::sign::SingleCertAndKey;
+
+/// Outside the prefix that caches and the auditor read.
+const KEY: &str = "/mechi-control-credentials";
+
+/// The user as which the API calls kubelets. The default roles bind it to `system:kubelet-api-admin`.
+const KUBELET_CLIENT: &str = "kube-apiserver-kubelet-client";
+
+/// The names under which clients on this machine and in pods call the API.
+const SERVER_NAMES: [&str; 5] =
+    ["localhost", "kubernetes", "kubernetes.default", "kubernetes.default.svc", "kubernetes.default.svc.cluster.local"];
+
+/// What the first API server of a store draws, and all later ones read.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct SharedKeys {
+    /// Signs tokens.
+    pub(super) token_key: String,
+    /// In PEM, like the certificate.
+    ca_key: String,
+    pub(super) ca_certificate: String,
+}
+
+impl SharedKeys {
+    pub(super) async fn load_or_create(kv: &dyn Backend) -> Result<Self> {
+        for _ in 0..WRITE_TRIES_MAX {
+            let range = Range { key: KEY.into(), end: format!("{KEY}\0").into(), limit: 1, revision: 0 };
+            if let Some(item) = kv.read(range).await?.items.first() {
+                // The parser's message could quote a key.
+                return serde_json::from_slice(&item.value).map_err(|_| anyhow!("the key {KEY} holds no credentials"));
+            }
+            let keys = Self::draw()?;
+            let txn = Txn::new().guard(Guard::Absent { key: KEY.into() }).put(KEY, serde_json::to_vec(&keys)?);
+            if let Outcome::Committed(_) = kv.write(&txn).await? {
+                return Ok(keys);
+            }
+        }
+        bail!("another program keeps deleting the key {KEY}")
+    }
+
+    /// Whether the store is known to hold other keys, or none.
+    pub(super) async fn are_replaced(&self, kv: &dyn Backend) -> bool {
+        let Ok(page) = kv.read(Range { key: KEY.into(), end: format!("{KEY}\0").into(), limit: 1, revision: 0 }).await
+        else {
+            return false;
+        };
+        let stored = page.items.first().and_then(|item| serde_json::from_slice::<Self>(&item.value).ok());
+        stored.is_none_or(|stored| stored.token_key != self.token_key)
+    }
+
+    fn draw() -> Result<Self> {
+        let secret = ring::rand::generate::<[u8; 32]>(&ring::rand::SystemRandom::new());
+        let secret = secret.map_err(|_| anyhow!("the system gives no random numbers"))?.expose();
+        let key = KeyPair::generate()?;
+        let ca_certificate = authority().self_signed(&key)?.pem();
+        Ok(Self { token_key: BASE64_STANDARD.encode(secret), ca_key: key.serialize_pem(), ca_certificate })
+    }
+
+    pub(super) fn ca_key(&self) -> Result<KeyPair> {
+        Ok(KeyPair::from_pem(&self.ca_key)?)
+    }
+
+    /// Issues a certificate for an address, and for the Service `kubernetes`, which has the address `service`.
+    pub(super) fn issue(&self, address: SocketAddr, service: Ipv4Addr) -> Result<Credentials> {
+        let addresses = BTreeSet::from([reachable(address).ip(), Ipv4Addr::LOCALHOST.into(), service.into()]);
+        let names = addresses.iter().map(ToString::to_string).chain(SERVER_NAMES.map(str::to_owned));
+        let presented = self.own_certificate("mechi-control", names.collect(), ExtendedKeyUsagePurpose::ServerAuth)?;
+        let authority = self.ca_certificate.clone();
+        Ok(Credentials { presented, clients: Roots::default(), address: Some(address), authority })
+    }
+
+    /// Issues the certificate that kubelets are shown.
+    pub(super) fn kubelet_client(&self) -> Result<Arc<SingleCertAndKey>> {
+        self.own_certificate(KUBELET_CLIENT, Vec::new(), ExtendedKeyUsagePurpose::ClientAuth)
+    }
+
+    /// Issues a certificate whose key never leaves this process.
+    fn own_certificate(
+        &self,
+        common_name: &str,
+        names: Vec<String>,
+        usage: ExtendedKeyUsagePurpose,
+    ) -> Result<Arc<SingleCertAndKey>> {
+        let (mut own, key) = (CertificateParams::new(names)?, KeyPair::generate()?);
+        own.distinguished_name.push(DnType::CommonName, common_name);
+        (own.extended_key_usages, own.use_authority_key_identifier_extension) = (vec![usage], true);
+        let certificate = own.signed_by(&key, &Issuer::new(authority(), self.ca_key()?))?;
+        presented(certificate.pem().as_bytes(), key.serialize_pem().as_bytes())
+    }
+}
+
+/// Reads a chain and its key from PEM texts.
+fn presented(chain: &[u8], key: &[u8]) -> Result<Arc<SingleCertAndKey>> {
+    let chain = file::certificates(chain).map_err(Error::msg).context("read the certificate")?;
+    let key = file::private_key(key).map_err(Error::msg).context("read the certificate's key")?;
+    let presented = mechi_pki::certified_key(&chain, key).context("the key does not belong to the certificate")?;
+    Ok(Arc::new(presented.into()))
+}
+
+/// The name is part of the stored data: later certificates name their issuer by it.
+fn authority() -> CertificateParams {
+    let mut authority = CertificateParams::default();
+    authority.distinguished_name.push(DnType::CommonName, "mechi-control CA");
+    (authority.is_ca, authority.key_usages) =
+        (IsCa::Ca(BasicConstraints::Constrained(0)), vec![KeyUsagePurpose::KeyCertSign]);
+    authority
+}
+
+/// The address at which a client on this machine reaches a listener.
+fn reachable(mut address: SocketAddr) -> SocketAddr {
+    if address.ip().is_unspecified() {
+        address.set_ip(if address.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() });
+    }
+    address
+}
+
+/// The API's side of TLS: from files, or from [`ApiServer::credentials`](super::ApiServer::credentials).
+#[derive(Clone)]
+pub struct Credentials {
+    pub(super) presented: Arc<SingleCertAndKey>,
+    /// The CAs of client certificates, beside the shared one.
+    pub(super) clients: Roots,
+    /// The address for which the certificate was issued.
+    pub(super) address: Option<SocketAddr>,
+    /// The certificates that a client trusts, in PEM.
+    pub(super) authority: String,
+}
+
+impl Credentials {
+    /// Reads PEM files. Clients trust the certificates in `chain`, so it should end with the CA's.
+    ///
+    /// - Errors: a file cannot be read, or the key is not the certificate's.
+    pub fn read(chain: &Path, key: &Path, client_ca: Option<&Path>) -> Result<Self> {
+        let read = |path: &Path| std::fs::read(path).with_context(|| format!("read {}", path.display()));
+        let (pem, client_ca) = (read(chain)?, client_ca.map(read).transpose()?);
+        let clients = client_ca.as_deref().map(https::roots).transpose().context("read the clients' CA")?;
+        let presented = presented(&pem, &read(key)?);
+        let presented = presented.with_context(|| format!("{} with {}", chain.display(), key.display()))?;
+        // The file may also hold the key, which no client must get.
+        let certificates = file::blocks(&pem).into_iter().filter(|block| block.label == file::CERTIFICATE);
+        let authority = certificates.map(|block| certificate_pem(&block.der)).collect();
+        Ok(Self { presented, clients: clients.unwrap_or_default(), address: None, authority })
+    }
+
+    /// A kubeconfig as JSON, which is YAML, too.
+    pub fn kubeconfig(&self, address: SocketAddr, user: &str, token: &str) -> String {
+        let (server, authority) = (format!("https://{}", reachable(address)), BASE64_STANDARD.encode(&self.authority));
+        let config = json!({
+            "apiVersion": "v1", "kind": "Config", "current-context": "mechi",
+            "clusters": [{"name": "mechi", "cluster": {"server": server, "certificate-authority-data": authority}}],
+            "users": [{"name": user, "user": {"token": token}}],
+            "contexts": [{"name": "mechi", "context": {"cluster": "mechi", "user": user}}],
+        });
+        format!("{config:#}\n")
+    }
+}
+
+pub(super) fn certificate_pem(der: &[u8]) -> String {
+    let lines: Vec<String> = der.chunks(48).map(|line| BASE64_STANDARD.encode(line)).collect();
+    format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", lines.join("\n"))
+}

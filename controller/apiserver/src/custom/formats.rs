@@ -1,0 +1,200 @@
+//! The formats of strings that kube-apiserver checks. It ignores all others.
+
+use super::url::Url;
+use chrono::NaiveDate;
+use mechi_model::objects::{FieldError, names};
+use regex::Regex;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::sync::LazyLock;
+
+/// Whether a text has the form of a pattern, which is compiled at its first use.
+macro_rules! is_like {
+    ($text:expr, $($pattern:tt)+) => {{
+        static PATTERN: LazyLock<Regex> =
+            LazyLock::new(|| Regex::new(&format!("^(?:{})$", concat!($($pattern)+))).expect("the pattern is valid"));
+        PATTERN.is_match($text)
+    }};
+}
+
+/// The units of a duration in words: their nanoseconds, their abbreviations, and how their names begin.
+const UNITS: [(i64, &[&str], &str); 8] = [
+    (1, &["ns"], "nano"),
+    (1_000, &["us", "µs"], "micro"),
+    (1_000_000, &["ms"], "milli"),
+    (SECOND, &["s"], "sec"),
+    (60 * SECOND, &["m"], "min"),
+    (3_600 * SECOND, &["h", "hr"], "hour"),
+    (86_400 * SECOND, &["d"], "day"),
+    (604_800 * SECOND, &["w", "wk"], "week"),
+];
+
+const SECOND: i64 = 1_000_000_000;
+
+/// Whether a text has a format.
+pub(super) fn fits(format: &str, text: &str) -> bool {
+    let is_uuid = || is_like!(text, "(?i-u)[0-9a-f]{8}(-?[0-9a-f]{4}){3}-?[0-9a-f]{12}");
+    let uuid_has = |at, known: &str| text.chars().filter(|at| *at != '-').nth(at).is_some_and(|at| known.contains(at));
+    match &*format.replace('-', "") {
+        "bsonobjectid" => is_like!(text, "[0-9a-fA-F]{24}"),
+        "byte" => !text.is_empty() && text.len().is_multiple_of(4) && is_like!(text, "[A-Za-z0-9+/]*={0,2}"),
+        "cidr" => is_cidr(text),
+        "creditcard" => is_credit_card(text),
+        "date" => date(text).is_some(),
+        "datetime" => is_date_time(text),
+        "duration" => duration(text).is_some(),
+        "email" => is_email(text),
+        "hexcolor" => is_like!(text, "#?([0-9a-fA-F]{3}){1,2}"),
+        "hostname" => is_hostname(text),
+        "ipv4" => text.contains('.') && padded_ip(text).is_some(),
+        "ipv6" => text.parse::<Ipv6Addr>().is_ok(),
+        "isbn" => is_isbn10(text) || is_isbn13(text),
+        "isbn10" => is_isbn10(text),
+        "isbn13" => is_isbn13(text),
+        "k8slongname" => passes(names::subdomain, text),
+        "k8sshortname" => passes(names::label, text),
+        "mac" => is_mac(text),
+        "rgbcolor" => is_rgb_color(text),
+        "ssn" => is_like!(text, "[0-9]{3}[- ][0-9]{2}[- ][0-9]{4}"),
+        "uri" => Url::of_request(text).is_some(),
+        "uuid" => is_uuid(),
+        "uuid3" => is_uuid() && uuid_has(12, "3"),
+        "uuid4" => is_uuid() && uuid_has(12, "4") && uuid_has(16, "89abAB"),
+        "uuid5" => is_uuid() && uuid_has(12, "5") && uuid_has(16, "89abAB"),
+        _ => true,
+    }
+}
+
+fn passes(check: fn(&str, &str, &mut Vec<FieldError>), text: &str) -> bool {
+    let mut errors = Vec::new();
+    check("", text, &mut errors);
+    errors.is_empty()
+}
+
+/// Validates an RFC 1035 label: an RFC 1123 label that begins with a letter.
+pub(super) fn dns1035_label(path: &str, text: &str, errors: &mut Vec<FieldError>) {
+    const DETAIL: &str = "a DNS-1035 label must consist of at most 63 lower case alphanumeric characters or '-', start \
+                          with an alphabetic character, and end with an alphanumeric character";
+    if !(text.starts_with(|at: char| at.is_ascii_lowercase()) && passes(names::label, text)) {
+        errors.push(FieldError::invalid(path, format!("{text:?}"), DETAIL));
+    }
+}
+
+pub(super) fn date(text: &str) -> Option<NaiveDate> {
+    is_like!(text, "[0-9]{4}-[0-9]{2}-[0-9]{2}").then(|| text.parse().ok())?
+}
+
+fn is_date_time(text: &str) -> bool {
+    let mut parts = text.split(['t', 'T']);
+    let is_time = |time| is_like!(time, r"([01][0-9]|2[0-3])(:[0-5][0-9]){2}(.[0-9]+)?([zZ]|[+-][0-9]{2}:[0-9]{2})");
+    parts.next().and_then(date).is_some() && parts.next().is_some_and(is_time)
+}
+
+/// The nanoseconds of a duration in Go's form, or in words such as `3 days`. Other words in the text are ignored.
+pub(super) fn duration(text: &str) -> Option<i64> {
+    if let Ok(nanos) = mechi_text::duration::parse(text) {
+        return Some(nanos);
+    }
+    let (mut rest, mut sum) = (text, None::<i64>);
+    while let Some(start) = rest.find(|at: char| at.is_ascii_digit()) {
+        let after = rest[start..].trim_start_matches(|at: char| at.is_ascii_digit());
+        let (count, word) = (&rest[start..rest.len() - after.len()], after.trim_ascii_start());
+        rest = word.trim_start_matches(|at: char| at.is_ascii_alphabetic() || at == 'µ');
+        let word = word[..word.len() - rest.len()].to_ascii_lowercase();
+        if let Some((nanos, ..)) =
+            UNITS.iter().find(|(_, short, long)| short.contains(&&*word) || word.starts_with(long))
+        {
+            sum = Some(sum.unwrap_or(0).saturating_add(nanos.saturating_mul(count.parse().ok()?)));
+        }
+    }
+    sum
+}
+
+/// An address whose numbers may have leading zeros.
+fn padded_ip(text: &str) -> Option<IpAddr> {
+    let (groups, last) = text.split_at(text.rfind(':').map_or(0, |at| at + 1));
+    if !last.contains('.') {
+        return text.parse().ok();
+    }
+    let octets: [u8; 4] = last.split('.').map(decimal).collect::<Option<Vec<u8>>>()?.try_into().ok()?;
+    format!("{groups}{}", Ipv4Addr::from(octets)).parse().ok()
+}
+
+fn decimal(text: &str) -> Option<u8> {
+    text.parse().ok().filter(|_| !text.starts_with('+'))
+}
+
+fn is_cidr(text: &str) -> bool {
+    let parsed = text.split_once('/').and_then(|(address, bits)| padded_ip(address).zip(decimal(bits)));
+    parsed.is_some_and(|(address, bits)| bits <= if address.is_ipv4() { 32 } else { 128 })
+}
+
+fn is_mac(text: &str) -> bool {
+    [(':', 2), ('-', 2), ('.', 4)].into_iter().any(|(separator, digits)| {
+        let is_group = |group: &str| group.len() == digits && group.bytes().all(|at| at.is_ascii_hexdigit());
+        text.split(separator).all(is_group) && matches!(text.split(separator).count() * digits / 2, 6 | 8 | 20)
+    })
+}
+
+/// One label has at most one dash, after its first letter; the last of several has only letters.
+fn is_hostname(text: &str) -> bool {
+    let is_label = |label: &str| {
+        let is_framed = !label.starts_with('-') && !label.ends_with('-');
+        label.len() <= 63 && is_framed && is_like!(label, r"[-0-9\pL\pS]+")
+    };
+    match text.rsplit_once('.') {
+        _ if text.len() > 255 => false,
+        Some((above, top)) => above.split('.').all(is_label) && top.len() <= 63 && is_like!(top, r"\pL\pL+"),
+        None => text.len() <= 63 && is_like!(text, r"[0-9\pL\pS]-?[0-9\pL\pS]*"),
+    }
+}
+
+/// An address of RFC 5322, perhaps with a name or a comment.
+fn is_email(text: &str) -> bool {
+    static EMAIL: LazyLock<Regex> = LazyLock::new(|| {
+        let (atom, quoted) = (r#"[^\x00-\x20\x7f()<>\[\]:;@\\,".]+"#, r#""([^\x00-\x08\x0a-\x1f\x7f"\\]|\\.)+""#);
+        let (dotted, comment) = (format!(r"{atom}(\.{atom})*"), r"\([^()]*\)");
+        let address = format!(r"[ \t]*({dotted}|{quoted})@[ \t]*({dotted}|\[[0-9a-fA-F:.]+\])");
+        let name = format!(r#"({atom}|{quoted}|""|[. \t])*({comment}[ \t]*)*"#);
+        Regex::new(&format!(r"^({address}|{name}<{address}>)([ \t]|{comment})*$")).expect("the pattern is valid")
+    });
+    EMAIL.is_match(text)
+}
+
+fn is_rgb_color(text: &str) -> bool {
+    let is_byte = |part: &str| part.trim_ascii().parse::<u8>().is_ok_and(|byte| byte.to_string() == part.trim_ascii());
+    let parts = text.strip_prefix("rgb(").and_then(|rest| rest.strip_suffix(')'));
+    parts.is_some_and(|parts| parts.split(',').count() == 3 && parts.split(',').all(is_byte))
+}
+
+/// The sum of a number's digits, each changed by its position. An `X` counts 10.
+fn checksum(digits: impl Iterator<Item = char>, weigh: fn(u32, u32) -> u32) -> u32 {
+    (0..).zip(digits).map(|(at, digit)| weigh(at, digit.to_digit(10).unwrap_or(10))).sum()
+}
+
+fn without_separators(text: &str) -> String {
+    text.replace(|at: char| at == '-' || at.is_ascii_whitespace(), "")
+}
+
+fn is_isbn10(text: &str) -> bool {
+    let digits = without_separators(text);
+    is_like!(&digits, "[0-9]{9}[0-9X]") && checksum(digits.chars(), |at, digit| (at + 1) * digit).is_multiple_of(11)
+}
+
+fn is_isbn13(text: &str) -> bool {
+    let digits = without_separators(text);
+    is_like!(&digits, "[0-9]{13}") && checksum(digits.chars(), |at, digit| (1 + at % 2 * 2) * digit).is_multiple_of(10)
+}
+
+/// The number of a known issuer, with Luhn's checksum.
+fn is_credit_card(text: &str) -> bool {
+    let digits = text.replace(|at: char| !at.is_ascii_digit(), "");
+    let has_issuer = match digits.len() {
+        13 => digits.starts_with('4'),
+        14 => is_like!(&digits, "3(0[0-5]|[68]).*"),
+        15 => is_like!(&digits, "(3[47]|2131|1800).*"),
+        16 => is_like!(&digits, "(4|5[1-5]|6011|65|35).*"),
+        _ => false,
+    };
+    let luhn = |at, digit| if at % 2 == 0 { digit } else { digit * 2 % 10 + digit / 5 };
+    has_issuer && checksum(digits.chars().rev(), luhn).is_multiple_of(10)
+}

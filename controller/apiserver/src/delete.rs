@@ -1,0 +1,56 @@
+//! Deletes objects.
+
+use super::call::Call;
+use super::limits::WRITE_TRIES_MAX;
+use super::webhooks::admission::Phase;
+use super::{ApiServer, clock};
+use mechi_model::json::Json;
+use mechi_model::kv::Txn;
+use mechi_model::objects::delete::delete;
+use mechi_model::objects::status::{self, Result, Status};
+use mechi_model::objects::write::unchanged;
+use serde_json::{Value, json};
+
+impl ApiServer {
+    /// Deletes an object under `DeleteOptions`. Returns the object if it stays, and otherwise mostly a `Status`.
+    pub(crate) async fn delete(&self, call: &Call, options: &Value) -> Result<Value> {
+        for _ in 0..WRITE_TRIES_MAX {
+            if let Some(response) = self.try_delete(call, options, Txn::new()).await? {
+                return Ok(response);
+            }
+        }
+        Err(Status::modified(&call.resource, &call.name))
+    }
+
+    /// Makes one attempt, in one transaction with `more`; `None` if a guard failed.
+    pub(crate) async fn try_delete(&self, call: &Call, options: &Value, more: Txn) -> Result<Option<Value>> {
+        let (resource, kind) = (&call.resource, call.resource.builtin_kind());
+        if kind == "Namespace" && matches!(&*call.name, "default" | "kube-system" | "kube-public") {
+            return Err(Status::forbidden(resource, &call.name, "this namespace may not be deleted"));
+        }
+        let old = self.get(call).await?;
+        self.restrict_node(call, &Value::Null, &old.object).await?;
+        let (mut new, change) = delete(resource, &old, options, clock::now())?;
+        for phase in [Phase::Mutating, Phase::Validating] {
+            self.admit(call, phase, &mut Value::Null, &old.object).await?;
+        }
+        let Some(change) = change else { return Ok(Some(new)) };
+        let stays = !change.removes;
+        if kind == "Namespace" && self.has_controllers && !call.is_dry_run() {
+            self.drop_events(&call.name, unchanged(call.key(), old.modified)).await?;
+        }
+        if !self.commit(call, change, more, &mut new).await? {
+            return Ok(None);
+        }
+        Ok(Some(match kind {
+            _ if stays || kind == "Pod" => new,
+            "Service" | "ServiceAccount" => old.object,
+            _ => {
+                let mut done = status::success();
+                done.set("details", json!({"name": call.name, "kind": resource.plural, "uid": new.at("metadata.uid")}));
+                done.set("details.group", Some(&*resource.group).filter(|group| !group.is_empty()));
+                done
+            }
+        }))
+    }
+}

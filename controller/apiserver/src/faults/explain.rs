@@ -1,0 +1,72 @@
+//! Tells a fault in one sentence: what happened, and what a correct program does about it.
+
+use super::{Injected, Kind};
+use crate::limits::{FAULT_DELAY, FAULT_OUTAGE};
+use std::fmt;
+
+impl fmt::Display for Injected {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (kind, nth) = (self.fault.fault, self.fault.nth);
+        let noun = if kind.is_of_write() { "write" } else { "watch event" };
+        // The name of an object must not steer the terminal.
+        let object = self.fault.object.replace(char::is_control, " ");
+        let step = format!("{nth}{} {noun} of {object} ({})", ordinal_suffix(nth), self.step);
+        match kind {
+            Kind::Delay => write!(
+                f,
+                "The {step} arrived {FAULT_DELAY:?} late: a cache may lag behind other caches and behind your own \
+                 writes, so reconcile again when it catches up, or read from the API."
+            ),
+            Kind::Lose => write!(
+                f,
+                "The {step} and those behind it never arrived, and {FAULT_DELAY:?} later the watch ended with 410: \
+                 expect a stale cache until then, list again, and treat objects that the list lacks as deleted."
+            ),
+            Kind::Close => write!(
+                f,
+                "The server ended the watch after the {step}: watch again from the last resourceVersion, or expect \
+                 every object to be ADDED once more."
+            ),
+            Kind::Compact => write!(
+                f,
+                "The watch ended with 410 after the {step}: list again, and expect objects in the list that you have \
+                 handled already."
+            ),
+            Kind::DeadNode => write!(
+                f,
+                "At the {step} the pod's node died for {FAULT_OUTAGE:?}: expect pods to start late, and a ready pod to \
+                 become unready and ready again."
+            ),
+            Kind::LostNode => write!(
+                f,
+                "At the {step} the pod's node died and never returned: its pods are evicted only after their \
+                 toleration (see mechi-control advance) and then stay terminating, so do not wait for them."
+            ),
+            Kind::Conflict => write!(
+                f,
+                "The {step} got 409, because another client had just rewritten the object: read it again and retry, or \
+                 act on the event of that write even though nothing but resourceVersion changed."
+            ),
+            Kind::Stall => write!(
+                f,
+                "The {step} was applied {FAULT_DELAY:?} late, so other writes could overtake it: send the \
+                 resourceVersion that you read, and do not assume that a write is applied before its response."
+            ),
+            Kind::Restart => write!(
+                f,
+                "The {step} was processed, but the program's connections closed before the response: retry in a way \
+                 that is safe to repeat (fixed names; 409 and 404 can mean success), and restart your watches."
+            ),
+        }
+    }
+}
+
+fn ordinal_suffix(number: u64) -> &'static str {
+    match (number % 100, number % 10) {
+        (11..=13, _) => "th",
+        (_, 1) => "st",
+        (_, 2) => "nd",
+        (_, 3) => "rd",
+        _ => "th",
+    }
+}

@@ -1,0 +1,110 @@
+//! Connects over TLS, and sends one request with JSON: to a webhook, or to a control plane's API.
+
+use crate::limits::ANSWER_BYTES_MAX;
+use anyhow::{Context as _, Result, anyhow};
+use axum::http::{StatusCode, Uri};
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use mechi_net::{Connector, http};
+use mechi_pki::{Roots, Verifier};
+use serde_json::Value;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+use tokio_rustls::rustls::client::WantsClientCert;
+use tokio_rustls::rustls::{ClientConfig, ConfigBuilder};
+
+type Response = (StatusCode, Option<Value>);
+
+/// A server, and how to trust it.
+pub struct Target<'a> {
+    pub url: &'a str,
+    /// The CA's certificates: PEM in base64.
+    pub authority: &'a str,
+    pub token: Option<&'a str>,
+    pub timeout: Duration,
+}
+
+/// The certificates of a PEM text as trust anchors.
+pub fn roots(pem: &[u8]) -> Result<Roots> {
+    Roots::of_pem(pem).context("there is no CA certificate in PEM")
+}
+
+/// Begins a client's configuration, which trusts these CAs.
+pub(crate) fn tls(roots: Arc<Roots>) -> ConfigBuilder<ClientConfig, WantsClientCert> {
+    ClientConfig::builder().dangerous().with_custom_certificate_verifier(Arc::new(Verifier::new(roots)))
+}
+
+/// Connects to a host and port, whose certificate must be for `name`.
+pub(crate) async fn connect(
+    (host, port): (&str, u16),
+    name: &str,
+    tls: Arc<ClientConfig>,
+    timeout: Duration,
+) -> Result<TlsStream<TcpStream>> {
+    let connected = tokio::time::timeout(timeout, async {
+        let stream = Connector::new(timeout).connect(host, port).await?;
+        Ok(TlsConnector::from(tls).connect(mechi_pki::server_name(name)?, stream).await?)
+    });
+    connected.await.with_context(|| format!("no connection within {timeout:?}"))?
+}
+
+impl Target<'_> {
+    /// Posts the body, or without one gets the URL. Any status but 200 is an error.
+    pub async fn send(&self, body: Option<&Value>) -> Result<Value> {
+        self.send_to(&[], body).await
+    }
+
+    /// Like [`Target::send`], to the first of these hosts and ports that accepts a connection for the URL's host.
+    pub(crate) async fn send_to(&self, addresses: &[(String, u16)], body: Option<&Value>) -> Result<Value> {
+        let (status, body) = self.in_time("GET", addresses, body).await?;
+        let message = body.as_ref().and_then(|body| body["message"].as_str()).unwrap_or_default();
+        if status != 200 {
+            return Err(anyhow!("{status} {message}").context(self.url.to_owned()));
+        }
+        body.context("the response is not JSON").with_context(|| self.url.to_owned())
+    }
+
+    /// Sends a request of any method; a PATCH is a merge patch. Returns the status, and the body if it is JSON.
+    pub async fn call(&self, method: &str, body: Option<&Value>) -> Result<Response> {
+        self.in_time(method, &[], body).await
+    }
+
+    async fn in_time(&self, method: &str, addresses: &[(String, u16)], body: Option<&Value>) -> Result<Response> {
+        let answer = tokio::time::timeout(self.timeout, self.exchange(method, addresses, body)).await;
+        answer
+            .with_context(|| format!("no response within {:?}", self.timeout))
+            .and_then(|answer| answer)
+            .with_context(|| self.url.to_owned())
+    }
+
+    async fn exchange(&self, method: &str, addresses: &[(String, u16)], body: Option<&Value>) -> Result<Response> {
+        let url: Uri = self.url.parse()?;
+        let authority =
+            url.authority().filter(|_| url.scheme_str() == Some("https")).context("the URL is not https://HOST")?;
+        let name = authority.host().trim_matches(['[', ']']);
+        let tls = Arc::new(tls(Arc::new(roots(&BASE64_STANDARD.decode(self.authority)?)?)).with_no_client_auth());
+        let own = (name.to_owned(), authority.port_u16().unwrap_or(443));
+        let (first, others) = addresses.split_first().unwrap_or((&own, &[]));
+        let share = self.timeout / (others.len() as u32 + 1);
+        let mut stream = connect((&first.0, first.1), name, tls.clone(), share).await;
+        for (host, port) in others {
+            if stream.is_err() {
+                stream = connect((host, *port), name, tls.clone(), share).await;
+            }
+        }
+        let stream = stream?;
+        // envtest's URLs begin their path with two slashes, which Go's client joins.
+        let path = url.path_and_query().map_or("/", |path| path.as_str()).replace("//", "/");
+        let form = if method == "PATCH" { "application/merge-patch+json" } else { "application/json" };
+        let mut request = http::request(authority.as_str(), &path).method(method).header("content-type", form);
+        if let Some(token) = self.token {
+            request = request.header("authorization", format!("Bearer {token}"));
+        }
+        let response = http::send(stream, request, body.map(Value::to_string).unwrap_or_default(), ANSWER_BYTES_MAX);
+        let (status, body) = response.await.map_err(anyhow::Error::from_boxed)?;
+        Ok((StatusCode::from_u16(status)?, serde_json::from_slice(&body).ok()))
+    }
+}

@@ -1,0 +1,61 @@
+//! What the server does for single kinds beyond the rules in `objects`, mostly because it needs the store for it.
+//!
+//! In reading order: the two steps here, `events`, `pods`, `pod_security`, `nodes`, `services`, `endpoints`,
+//! `api_services`.
+
+mod events;
+mod pods;
+pub(crate) mod nodes;
+pub(crate) mod services;
+mod endpoints;
+mod api_services;
+
+use super::call::Call;
+use super::{ApiServer, custom};
+use mechi_model::json::Json;
+use mechi_model::kv::Txn;
+use mechi_model::objects::FieldError;
+use mechi_model::objects::resources::Resource;
+use mechi_model::objects::status::Result;
+use serde_json::Value;
+
+impl ApiServer {
+    /// Adds to an object what depends on other objects. Returns the guards and writes that go with it.
+    pub(crate) async fn prepare(&self, call: &Call, new: &mut Value, old: Option<&Value>) -> Result<Txn> {
+        let before = old.unwrap_or(&Value::Null);
+        self.restrict_node(call, new, before).await?;
+        match call.resource.builtin_kind() {
+            "Node" => return self.prepare_node(call, new, before).await,
+            "Lease" => return self.prepare_lease(new, before).await,
+            "APIService" if old.is_none() => self.prepare_api_service(call, new).await?,
+            "Pod" => self.prepare_pod(call, new, old).await?,
+            "Role" | "ClusterRole" | "RoleBinding" | "ClusterRoleBinding" => {
+                self.prevent_escalation(call, new, old).await?
+            }
+            "CertificateSigningRequest" => self.prepare_signing_request(call, new, old).await?,
+            "Service" => return self.prepare_service(call, new, old).await,
+            "CustomResourceDefinition" => self.establish(call, new).await?,
+            kind @ ("ValidatingAdmissionPolicy" | "MutatingAdmissionPolicy") => {
+                call.warn(format!("mechi-control stores a {kind}, and does not enforce it"));
+            }
+            _ => {}
+        }
+        Ok(Txn::new())
+    }
+
+    /// Validates what `objects` does not: custom resources, CRDs, and what the built-in controllers cannot do.
+    pub(crate) fn more_rules(&self, resource: &Resource, new: &Value, old: Option<&Value>) -> Vec<FieldError> {
+        const NODE: &str = "spec.template.spec.nodeName";
+        let mut errors = Vec::new();
+        match resource.builtin_kind() {
+            "" => return custom::validate::validate(resource.schema(), new, old),
+            "CustomResourceDefinition" => custom::crd::validate(new, old, &mut errors),
+            "APIService" => api_services::validate(new, &mut errors),
+            "Deployment" | "ReplicaSet" if self.has_controllers && new.has(NODE) => {
+                errors.push(FieldError::forbidden(NODE, "only a bind sets it"));
+            }
+            _ => {}
+        }
+        errors
+    }
+}

@@ -1,0 +1,294 @@
+//! Kubernetes' API over any store, for programs and for tests that embed it.
+//!
+//! ```
+//! # mod mechi_controller { pub use {mechi_apiserver as apiserver, mechi_model::*}; }
+//! use mechi_controller::apiserver::{ApiServer, Options};
+//! use mechi_controller::kv::Local;
+//!
+//! # tokio::runtime::Runtime::new()?.block_on(async {
+//! let api = ApiServer::start(Local::new(1), Options::default()).await?;
+//! let socket = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
+//! let address = socket.local_addr()?;
+//! let credentials = api.credentials(address)?;
+//! let kubeconfig = credentials.kubeconfig(address, "admin", &api.administrator_token("admin"));
+//! let server = tokio::spawn(api.serve(socket, credentials));
+//! // Any client of Kubernetes connects with `kubeconfig`.
+//! server.abort();
+//! # assert!(kubeconfig.contains("token"));
+//! # anyhow::Ok(()) })?;
+//! # anyhow::Ok(())
+//! ```
+//!
+//! The way of a request: `listener` (TLS), `route` (the path), `auth`, `served` (which kind), `call`, `verbs`; then
+//! `list`, `watch`, `write` or `delete`, which use `patch`, `custom`, `kinds`, `webhooks` and the rules of the module
+//! `objects`; and `storage`. Logs and commands in pods go to `kubelet`. Beside requests: `chores` with `presence`
+//! (heartbeats), `cleanup` (of deleted CRDs), `faults` (for tests), `failing` (what is not as desired).
+
+mod limits;
+#[doc(hidden)]
+pub mod clock;
+#[doc(hidden)]
+pub mod https;
+mod backend;
+mod credentials;
+mod certificates;
+mod idle;
+mod listener;
+mod route;
+mod auth;
+mod served;
+mod call;
+mod verbs;
+mod list;
+mod watch;
+mod write;
+mod delete;
+mod scale;
+mod selector;
+mod patch;
+mod custom;
+mod kinds;
+mod webhooks;
+mod kubelet;
+mod storage;
+mod print;
+mod discovery;
+mod openapi;
+#[doc(hidden)]
+pub mod faults;
+mod failing;
+mod presence;
+mod chores;
+mod cleanup;
+
+pub use axum::{body, http};
+pub use credentials::Credentials;
+#[doc(hidden)]
+pub use mechi_kubernetes::yaml;
+pub use mechi_model::objects::fixed::SERVICE_NETWORK;
+#[doc(hidden)]
+pub use mechi_model::objects::fixed::{POD_NETWORK, RELAY};
+#[doc(hidden)]
+pub use print::duration as shown_duration;
+
+use anyhow::Context as _;
+use axum::body::Body;
+use axum::http::{Request, Response};
+use backend::Backend;
+use bytes::Bytes;
+use call::Call;
+use credentials::SharedKeys;
+use faults::{Faults, Outage};
+use limits::{IDLE_MAX, REQUESTS_MAX, STREAMS_MAX, WATCHES_MAX};
+use mechi_model::kv::{Kv, LeaseId, Revision};
+use mechi_model::objects::defaults::PRIORITY_CLASSES;
+use mechi_model::objects::resources::{self, Resource};
+use mechi_model::objects::status;
+use mechi_pki::{Roots, jwt};
+use serde_json::{Value, json};
+use std::collections::HashMap;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::{Duration, Instant};
+use tokio::net::TcpListener;
+use tokio::sync::{Semaphore, mpsc};
+use tokio::task::JoinSet;
+use tokio_rustls::rustls::ClientConfig;
+
+/// The versions of a custom resource, with the revision of their CRD.
+type Defined = (Revision, Vec<Arc<Resource>>);
+
+/// The settings of an [`ApiServer`].
+#[non_exhaustive]
+pub struct Options {
+    /// The IPv4 network of services, /8 to /30.
+    pub service_network: String,
+    /// Whether controllers, a scheduler and nodes act on the objects. By default none do, as under envtest: nothing
+    /// collects garbage, and a deleted namespace stays terminating.
+    pub has_controllers: bool,
+    /// Whether a new pod needs its ServiceAccount, and gets a volume with its token. With controllers it always does.
+    pub admits_service_accounts: bool,
+    /// Whether other processes share the store, or later ones will. Its clock then cannot be moved.
+    pub is_durable: bool,
+    /// A connection without a request for so long is closed.
+    pub idle_timeout: Duration,
+    /// Takes the orders for simulated nodes to die.
+    #[doc(hidden)]
+    pub nodes: Option<mpsc::Sender<Outage>>,
+    #[doc(hidden)]
+    pub faults: Faults,
+}
+
+impl Default for Options {
+    fn default() -> Self {
+        let service_network = SERVICE_NETWORK.to_owned();
+        Self {
+            service_network,
+            has_controllers: false,
+            admits_service_accounts: false,
+            is_durable: false,
+            idle_timeout: IDLE_MAX,
+            nodes: None,
+            faults: Faults::new(None),
+        }
+    }
+}
+
+/// Serves Kubernetes' API. It keeps no object in memory, so any number of them can serve one store.
+pub struct ApiServer {
+    kv: Arc<dyn Backend>,
+    has_controllers: bool,
+    admits_service_accounts: bool,
+    is_durable: bool,
+    idle_timeout: Duration,
+    shared_keys: SharedKeys,
+    /// The shared CA.
+    roots: Arc<Roots>,
+    /// Made when the first kubelet is called.
+    kubelet_tls: OnceLock<Arc<ClientConfig>>,
+    /// The open logs and tunnels to kubelets.
+    streams: Arc<Semaphore>,
+    /// Held by the listener that does the chores.
+    chores: tokio::sync::Mutex<()>,
+    /// Whether the store has failed a write of a node or a Lease since the chores last asked.
+    has_refused_heartbeat: AtomicBool,
+    service_addresses: kinds::services::Addresses,
+    token_keys: jwt::Keys,
+    /// The parsed CRDs by key.
+    definitions: Mutex<HashMap<Bytes, Defined>>,
+    requests: Semaphore,
+    binding_hints: auth::rbac::Hints,
+    watches: Arc<Semaphore>,
+    /// The lease of new events, and when it was requested.
+    event_lease: tokio::sync::Mutex<Option<(LeaseId, Instant)>>,
+    /// They end with the server.
+    _tasks: JoinSet<()>,
+    #[doc(hidden)]
+    pub faults: Faults,
+    /// A change closes the connections of the tested user.
+    restarts: tokio::sync::watch::Sender<()>,
+    nodes: Option<mpsc::Sender<Outage>>,
+}
+
+impl ApiServer {
+    /// Makes a server, and creates the objects that every cluster has unless they exist.
+    ///
+    /// - Errors: an option is invalid; the store does not answer.
+    pub async fn start(kv: impl Kv, options: Options) -> anyhow::Result<Arc<Self>> {
+        Self::start_on(Arc::new(kv), options).await
+    }
+
+    /// Issues a certificate for an address and for the Service `kubernetes`, from the CA that all servers of this store
+    /// share. Unless the address is loopback, it becomes an endpoint of that Service while the credentials are served.
+    ///
+    /// - Errors: the stored CA is invalid.
+    pub fn credentials(&self, address: SocketAddr) -> anyhow::Result<Credentials> {
+        self.shared_keys.issue(address, Ipv4Addr::from_bits(*self.service_addresses.start()))
+    }
+
+    /// The certificate of the CA that all servers of this store share, in PEM.
+    pub fn authority(&self) -> &str {
+        &self.shared_keys.ca_certificate
+    }
+
+    /// Serves HTTPS until the future is dropped. Clients may show a certificate of the shared CA instead of a token.
+    pub async fn serve(self: Arc<Self>, socket: TcpListener, credentials: Credentials) {
+        let address = credentials.address.or(socket.local_addr().ok());
+        let tls = listener::tls(credentials.presented, Roots([credentials.clients.0, self.roots.0.clone()].concat()));
+        // Pods verify this server, and kubelets its client certificate.
+        let own = Some(&*credentials.authority).filter(|own| *own != self.authority()).unwrap_or_default();
+        let trusted = [own, self.authority()].concat();
+        tokio::join!(self.do_chores(address, &trusted), listener::serve(self.clone(), socket, tls));
+    }
+
+    /// Whether the store answers without the credentials that this server started with, as one on an empty data
+    /// directory does. The server should then be stopped.
+    pub async fn has_lost_its_store(&self) -> bool {
+        self.shared_keys.are_replaced(&*self.kv).await
+    }
+
+    /// Answers one request without a connection. Its header `Authorization` needs a bearer token.
+    pub async fn handle(self: &Arc<Self>, request: Request<Body>) -> Response<Body> {
+        route::answer(self, request, None).await
+    }
+
+    async fn start_on(kv: Arc<dyn Backend>, options: Options) -> anyhow::Result<Arc<Self>> {
+        let admits_service_accounts = options.admits_service_accounts || options.has_controllers;
+        let Options { service_network, has_controllers, is_durable, idle_timeout, nodes, faults, .. } = options;
+        let service_addresses = kinds::services::addresses(&service_network)
+            .with_context(|| format!("the network of services, {service_network}, is no IPv4 network of /8 to /30"))?;
+        let shared_keys = SharedKeys::load_or_create(&*kv).await.context("read the shared credentials")?;
+        let mut tasks = JoinSet::new();
+        if !has_controllers {
+            tasks.spawn(cleanup::run(kv.clone()));
+        }
+        let api = Self {
+            kv,
+            has_controllers,
+            admits_service_accounts,
+            is_durable,
+            idle_timeout,
+            service_addresses,
+            token_keys: jwt::Keys::new("HS256", Some(shared_keys.token_key.as_bytes()), None)
+                .map_err(anyhow::Error::msg)?,
+            roots: Arc::new(https::roots(shared_keys.ca_certificate.as_bytes()).context("read the shared CA")?),
+            shared_keys,
+            kubelet_tls: OnceLock::new(),
+            streams: Arc::new(Semaphore::new(STREAMS_MAX)),
+            chores: Default::default(),
+            has_refused_heartbeat: AtomicBool::new(false),
+            requests: Semaphore::new(REQUESTS_MAX),
+            event_lease: Default::default(),
+            _tasks: tasks,
+            definitions: Mutex::default(),
+            binding_hints: Default::default(),
+            watches: Arc::new(Semaphore::new(WATCHES_MAX)),
+            faults,
+            restarts: Default::default(),
+            nodes,
+        };
+        for name in ["default", "kube-node-lease", "kube-public", "kube-system"] {
+            api.ensure("namespaces", "", name, json!({})).await?;
+        }
+        for (name, value) in PRIORITY_CLASSES {
+            api.ensure("priorityclasses.scheduling.k8s.io", "", name, json!({"value": value})).await?;
+        }
+        api.ensure_default_roles().await?;
+        api.ensure_own_service().await?;
+        Ok(Arc::new(api))
+    }
+
+    async fn ensure_own_service(&self) -> status::Result<()> {
+        let service = json!({"spec": {"ports": [{"name": "https", "port": 443}]}});
+        self.ensure("services", "default", "kubernetes", service).await
+    }
+
+    /// How this server and a kubelet know each other: both by a certificate of the shared CA.
+    fn kubelet_tls(&self) -> anyhow::Result<Arc<ClientConfig>> {
+        if let Some(tls) = self.kubelet_tls.get() {
+            return Ok(tls.clone());
+        }
+        let tls = https::tls(self.roots.clone()).with_client_cert_resolver(self.shared_keys.kubelet_client()?);
+        Ok(self.kubelet_tls.get_or_init(|| Arc::new(tls)).clone())
+    }
+
+    /// Creates a built-in object unless it exists.
+    async fn ensure(&self, resource: &str, namespace: &str, name: &str, object: Value) -> status::Result<()> {
+        let call = Call::own(resources::named(resource), namespace, name);
+        // A webhook that is down must not keep the server from starting.
+        if self.read_key(&call.key(), 0).await?.is_some() {
+            return Ok(());
+        }
+        match self.create(&call, object).await {
+            Err(status) if status.reason != "AlreadyExists" => Err(status),
+            _ => Ok(()),
+        }
+    }
+
+    fn kill_node(&self, name: &str, duration: Option<Duration>) {
+        if self.nodes.as_ref().is_none_or(|nodes| nodes.try_send(Outage { node: name.to_owned(), duration }).is_err()) {
+            tracing::warn!(node = name, "the simulated nodes did not take the order to die");
+        }
+    }
+}

@@ -1,0 +1,178 @@
+//! Reads objects from the store and writes them to it. The server keeps no cache, so every read is linearizable.
+
+use super::ApiServer;
+use super::call::Call;
+use super::limits::LIST_BYTES_MAX;
+use mechi_model::identity;
+use mechi_model::json::Json;
+use mechi_model::keys::{BY_USER, prefix_end};
+use mechi_model::kv::{KeyValue, Outcome, Page, Range, Revision, Txn};
+use mechi_model::limits::API_PAGE;
+use mechi_model::objects::resources::Resource;
+use mechi_model::objects::schema::{Schema, decode, growth};
+use mechi_model::objects::status::{Result, Status};
+use mechi_model::objects::write::{Change, Stored};
+use serde_json::Value;
+use std::sync::atomic::Ordering::Relaxed;
+
+impl ApiServer {
+    /// Reads a range. The page has the revision that was read.
+    pub(crate) async fn read_range(&self, range: Range) -> Result<Page> {
+        let revision = range.revision;
+        let page = self.kv.read(range).await?;
+        Ok(Page { revision: if revision == 0 { page.revision } else { revision }, ..page })
+    }
+
+    /// Reads a key as a page, at a revision; 0 is the newest.
+    pub(crate) async fn read_one(&self, key: &[u8], revision: Revision) -> Result<Page> {
+        self.read_range(Range { key: key.to_vec().into(), end: after(key).into(), limit: 1, revision }).await
+    }
+
+    pub(crate) async fn read_key(&self, key: &str, revision: Revision) -> Result<Option<KeyValue>> {
+        Ok(self.read_one(key.as_bytes(), revision).await?.items.pop())
+    }
+
+    /// The store's revision.
+    pub(crate) async fn revision(&self) -> Result<Revision> {
+        Ok(self.read_one(BY_USER.as_bytes(), 0).await?.revision)
+    }
+
+    /// Reads the next keys of a prefix, beginning with `from`. The page has the revision that was read.
+    pub(crate) async fn read_page(&self, prefix: &str, from: Vec<u8>, revision: Revision) -> Result<Page> {
+        self.read_range(Range { key: from.into(), end: prefix_end(prefix).into(), limit: API_PAGE, revision }).await
+    }
+
+    /// Reads all keys of a prefix at one revision, and returns that revision, too.
+    pub(crate) async fn read_prefix_at(&self, prefix: &str) -> Result<(Vec<KeyValue>, Revision)> {
+        let mut all = self.read_page(prefix, prefix.into(), 0).await?;
+        while let Some(last) = all.items.last().filter(|_| all.more) {
+            check_list_size(prefix, all.items.iter().map(|item| item.value.len()).sum())?;
+            let page = self.read_page(prefix, after(&last.key), all.revision).await?;
+            all.more = page.more;
+            all.items.extend(page.items);
+        }
+        Ok((all.items, all.revision))
+    }
+
+    pub(crate) async fn read_prefix(&self, prefix: &str) -> Result<Vec<KeyValue>> {
+        Ok(self.read_prefix_at(prefix).await?.0)
+    }
+
+    pub(crate) async fn read(&self, resource: &Resource, namespace: &str, name: &str) -> Result<Option<Stored>> {
+        let Some(item) = self.read_key(&resource.key(namespace, name), 0).await? else { return Ok(None) };
+        Ok(Some(Stored { object: self.decode(resource, &item).await?, modified: item.modified, lease: item.lease }))
+    }
+
+    /// Reads the object of a call.
+    ///
+    /// - Errors: it does not exist.
+    pub(crate) async fn get(&self, call: &Call) -> Result<Stored> {
+        let found = self.read(&call.resource, &call.namespace, &call.name).await?;
+        found.ok_or_else(|| Status::not_found(&call.resource, &call.name))
+    }
+
+    /// Reads all objects of a resource in a namespace, or in all if `namespace` is empty.
+    pub(crate) async fn read_all(&self, resource: &Resource, namespace: &str) -> Result<Vec<Value>> {
+        self.decode_all(resource, &self.read_prefix(&resource.prefix(namespace)).await?).await
+    }
+
+    pub(crate) async fn decode(&self, resource: &Resource, item: &KeyValue) -> Result<Value> {
+        Ok(self.decode_all(resource, std::slice::from_ref(item)).await?.remove(0))
+    }
+
+    /// Turns stored values into objects of the resource's version, with defaults and a resource version.
+    pub(crate) async fn decode_all(&self, resource: &Resource, items: &[KeyValue]) -> Result<Vec<Value>> {
+        let parse = |item: &KeyValue| {
+            let object = serde_json::from_slice(&item.value).ok().filter(Value::is_object);
+            object.ok_or_else(|| Status::internal(format!("{} holds no object", String::from_utf8_lossy(&item.key))))
+        };
+        let mut objects = items.iter().map(parse).collect::<Result<Vec<Value>>>()?;
+        self.convert_stored(resource, &mut objects).await?;
+        for (object, item) in objects.iter_mut().zip(items) {
+            object.set("metadata.resourceVersion", item.modified.to_string());
+            // The built-in controllers store events without a uid.
+            if !object.has("metadata.uid") {
+                object.set("metadata.uid", identity::assumed(&item.key, item.created));
+            }
+        }
+        Ok(objects)
+    }
+
+    /// Gives stored objects the defaults of their version, converts them to the resource's, and completes them.
+    async fn convert_stored(&self, resource: &Resource, objects: &mut [Value]) -> Result<()> {
+        let (api_version, mut added) = (resource.api_version(), 0);
+        // The schema of a custom resource may have changed since it was stored.
+        let mut fit = |schema: Schema<'_>, object: &mut Value| {
+            decode::prune_custom(schema, object).map_err(Status::internal)?;
+            added += growth::check(schema, object).map_err(Status::too_large)?;
+            check_list_size(&resource.plural, added)
+        };
+        for object in objects.iter_mut().filter(|object| object["apiVersion"] != api_version) {
+            if let Some(schema) = resource.custom_schema(object.text("apiVersion")) {
+                fit(schema, object)?;
+                decode::complete(schema, object);
+            }
+        }
+        self.convert(resource, objects, &api_version).await?;
+        for object in objects {
+            if resource.custom.is_some() {
+                fit(resource.schema(), object)?;
+            }
+            mechi_model::objects::complete_stored(resource, object);
+        }
+        Ok(())
+    }
+
+    /// An object that was written, as a read would return it.
+    pub(crate) async fn as_read(&self, resource: &Resource, object: Value) -> Result<Value> {
+        let (mut objects, stored_version) = ([object], resource.stored_version());
+        if resource.custom.is_some() && stored_version != resource.api_version() {
+            self.convert(resource, &mut objects, &stored_version).await?;
+            self.convert_stored(resource, &mut objects).await?;
+        }
+        let [object] = objects;
+        Ok(object)
+    }
+
+    /// Commits a change together with `more`, except in a dry run, and gives the object its new resource version.
+    /// Returns whether the guards held.
+    ///
+    /// - Errors: the object is too large; the outcome is unknown.
+    pub(crate) async fn commit(&self, call: &Call, change: Change, more: Txn, object: &mut Value) -> Result<bool> {
+        let (resource, mut stored) = (&call.resource, [object.clone()]);
+        if !change.removes {
+            self.convert(resource, &mut stored, &resource.stored_version()).await?;
+        }
+        let [stored] = stored;
+        let expires = resource.builtin_kind() == "Event" && !change.removes && !call.is_dry_run();
+        let change = if expires { change.leased(self.event_lease().await?) } else { change };
+        let mut txn = change.txn(resource, stored)?.and(more);
+        let audited = ["Pod", "ReplicaSet", "Job", "PersistentVolumeClaim", "Namespace", "CustomResourceDefinition"];
+        if audited.contains(&resource.builtin_kind()) {
+            txn = txn.put(BY_USER, "");
+        }
+        if call.is_dry_run() {
+            return Ok(true);
+        }
+        let outcome = self.kv.write(&txn).await;
+        // A store that serves reads and fails writes, as a full one does, must not make kubelets look silent.
+        if outcome.is_err() && matches!(resource.builtin_kind(), "Node" | "Lease") {
+            self.has_refused_heartbeat.store(true, Relaxed);
+        }
+        let Outcome::Committed(revision) = outcome? else { return Ok(false) };
+        object.set("metadata.resourceVersion", revision.to_string());
+        Ok(true)
+    }
+}
+
+/// The smallest larger key.
+pub(crate) fn after(key: &[u8]) -> Vec<u8> {
+    [key, &[0]].concat()
+}
+
+pub(crate) fn check_list_size(what: &str, bytes: usize) -> Result<()> {
+    if bytes > LIST_BYTES_MAX {
+        return Err(Status::too_large(format!("the list of {what} has more than {LIST_BYTES_MAX} bytes: set a limit")));
+    }
+    Ok(())
+}

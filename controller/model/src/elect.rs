@@ -1,0 +1,315 @@
+//! Leader election: one key under a lease. The key's creation revision is the token that fences every write of the
+//! leader.
+//!
+//! The token provides safety: a transaction of a former leader is refused, however late it arrives. A leader whose
+//! lease was not renewed within its deadline also stops by itself, which only avoids useless work.
+//!
+//! The elector does no I/O: [`Elector::next_request`] returns the next request, and its response goes to the method
+//! that is named after it. A new leader must list everything before it acts
+//! ([`Reflector::relist`](crate::cache::Reflector::relist)): all writes of its predecessor are older than the token,
+//! and so in that list.
+
+use crate::keys;
+use crate::kv::{Error, Guard, KeyValue, LeaseId, Outcome, Revision, Txn};
+
+/// The lease's default TTL, which is Kubernetes'; etcd's minimum is 2 s.
+pub const TTL_MS: u64 = 15_000;
+
+/// Wait after a failure.
+const RETRY_MS: u64 = 200;
+
+/// A request to the store.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Request {
+    /// Grant a lease with a TTL of so many milliseconds.
+    Grant(u64),
+    /// Renew the lease.
+    KeepAlive(LeaseId),
+    /// Write this transaction, which gains the leadership if no replica has it.
+    Campaign(Txn),
+}
+
+/// The name of [`Request`] in version 0.1.0.
+#[deprecated(note = "renamed to `Request`")]
+pub type Ask = Request;
+
+/// A replica that takes part in an election.
+///
+/// ```
+/// # use mechi_model as mechi_controller;
+/// use mechi_controller::elect::{Elector, Request, TTL_MS};
+/// use mechi_controller::kv::{Outcome, Txn, memory::Memory};
+///
+/// let (mut store, now_ms) = (Memory::new(1), 0);
+/// let mut elector = Elector::new("backup", "replica-a", TTL_MS);
+/// let key = mechi_controller::keys::election("backup");
+/// while let Some(request) = elector.next_request(store.get(key.as_bytes()), store.revision(), now_ms) {
+///     match request {
+///         Request::Grant(ttl_ms) => elector.granted(Ok(store.grant(ttl_ms, now_ms)), now_ms, now_ms),
+///         Request::KeepAlive(lease) => elector.kept_alive(store.keep_alive(lease, now_ms), now_ms, now_ms),
+///         Request::Campaign(txn) => elector.campaigned(store.txn(&txn), now_ms),
+///     }
+/// }
+/// let write = Txn::new().fenced("backup", elector.active(now_ms).unwrap()).put("last-backup", "today");
+/// assert!(matches!(store.txn(&write)?, Outcome::Committed(_)));
+///
+/// // After the lease has expired, the store refuses the former leader's writes.
+/// store.expire(now_ms + 2 * TTL_MS);
+/// assert!(matches!(store.txn(&write)?, Outcome::Refused { .. }));
+/// # anyhow::Ok(())
+/// ```
+#[derive(Clone, Debug)]
+pub struct Elector {
+    component: String,
+    identity: String,
+    ttl_ms: u64,
+    period_ms: u64,
+    deadline_ms: u64,
+    lease: Option<Lease>,
+    token: Option<Revision>,
+    /// A request is in flight.
+    is_waiting: bool,
+    /// No request before this time.
+    rest_until_ms: u64,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Lease {
+    id: LeaseId,
+    /// When the last successful renewal was sent.
+    renewed_ms: u64,
+    /// When to renew it next.
+    due_ms: u64,
+}
+
+impl Elector {
+    /// Takes part in a component's election; `identity` is stored in the election's key.
+    pub fn new(component: &str, identity: &str, ttl_ms: u64) -> Self {
+        Self {
+            component: component.to_owned(),
+            identity: identity.to_owned(),
+            ttl_ms,
+            period_ms: ttl_ms / 3,
+            deadline_ms: ttl_ms * 2 / 3,
+            lease: None,
+            token: None,
+            is_waiting: false,
+            rest_until_ms: 0,
+        }
+    }
+
+    /// Sets the time between two renewals, and the time without a renewal after which the leader stops. The defaults
+    /// are a third and two thirds of the TTL.
+    #[must_use]
+    pub fn renewing(self, period_ms: u64, deadline_ms: u64) -> Self {
+        Self { period_ms, deadline_ms, ..self }
+    }
+
+    /// The component's name.
+    pub fn component(&self) -> &str {
+        &self.component
+    }
+
+    /// The fencing token, if this replica is the leader as far as it knows.
+    pub fn token(&self) -> Option<Revision> {
+        self.token
+    }
+
+    /// The fencing token, if this replica is the leader and its lease was renewed recently.
+    pub fn active(&self, now_ms: u64) -> Option<Revision> {
+        let lease = self.lease.as_ref()?;
+        self.token.filter(|_| now_ms < lease.renewed_ms + self.deadline_ms)
+    }
+
+    /// The lease. Revoked when the replica stops, it lets another one take over at once.
+    pub fn lease(&self) -> Option<LeaseId> {
+        self.lease.map(|lease| lease.id)
+    }
+
+    /// The next request, if there is one. There is none while a response is outstanding.
+    ///
+    /// - Shape: `held` is the election's key in a cache that is at revision `at`.
+    pub fn next_request(&mut self, held: Option<&KeyValue>, at: Revision, now_ms: u64) -> Option<Request> {
+        self.observe(held, at);
+        if self.is_waiting || now_ms < self.rest_until_ms {
+            return None;
+        }
+        let ask = match &self.lease {
+            None => Request::Grant(self.ttl_ms),
+            Some(lease) if now_ms >= lease.due_ms => Request::KeepAlive(lease.id),
+            Some(lease) if self.token.is_none() && at > 0 && held.is_none() => {
+                let key = keys::election(&self.component);
+                let txn = Txn::new().guard(Guard::Absent { key: key.clone().into() });
+                Request::Campaign(txn.put_leased(key, self.identity.clone(), lease.id))
+            }
+            Some(_) => return None,
+        };
+        self.is_waiting = true;
+        Some(ask)
+    }
+
+    /// When to ask for the next request, if nothing happens before.
+    pub fn due_ms(&self) -> u64 {
+        let lease = self.lease.map_or(0, |lease| lease.due_ms);
+        lease.max(self.rest_until_ms)
+    }
+
+    /// Takes the response to [`Request::Grant`], which was sent at `asked_ms`.
+    pub fn granted(&mut self, answer: Result<LeaseId, Error>, asked_ms: u64, now_ms: u64) {
+        self.is_waiting = false;
+        match answer {
+            Ok(id) => self.lease = Some(Lease { id, renewed_ms: asked_ms, due_ms: asked_ms + self.period_ms }),
+            // A lease whose id was lost expires.
+            Err(_) => self.rest_until_ms = now_ms + RETRY_MS,
+        }
+    }
+
+    /// Takes the response to [`Request::KeepAlive`], which was sent at `asked_ms`.
+    pub fn kept_alive(&mut self, answer: Result<(), Error>, asked_ms: u64, now_ms: u64) {
+        self.is_waiting = false;
+        let Some(lease) = &mut self.lease else { return };
+        match answer {
+            Ok(()) => (lease.renewed_ms, lease.due_ms) = (asked_ms, asked_ms + self.period_ms),
+            Err(Error::LeaseNotFound) => (self.lease, self.token) = (None, None),
+            Err(_) => lease.due_ms = now_ms + RETRY_MS,
+        }
+    }
+
+    /// Takes the response to [`Request::Campaign`]. If the outcome is unknown, the cache will show it.
+    pub fn campaigned(&mut self, answer: Result<Outcome, Error>, now_ms: u64) {
+        self.is_waiting = false;
+        match answer {
+            Ok(Outcome::Committed(revision)) => self.token = Some(revision),
+            Ok(Outcome::Refused { .. }) => self.rest_until_ms = now_ms + RETRY_MS,
+            Err(Error::LeaseNotFound) => self.lease = None,
+            Err(_) => self.rest_until_ms = now_ms + RETRY_MS,
+        }
+    }
+
+    /// Updates the leadership from the cache.
+    fn observe(&mut self, held: Option<&KeyValue>, at: Revision) {
+        let own = held.filter(|held| self.lease.is_some_and(|lease| lease.id == held.lease));
+        match (self.token, own) {
+            // The election was won, but the response was lost.
+            (None, Some(own)) => self.token = Some(own.created),
+            // The cache is at least as new as the token, and the key is gone or another replica's.
+            (Some(token), None) if at >= token => self.token = None,
+            _ => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::kv::memory::Memory;
+
+    struct Replica(Elector);
+
+    impl Replica {
+        fn new(name: &str) -> Self {
+            Self(Elector::new("scheduler", name, 3_000))
+        }
+
+        fn next_request(&mut self, store: &Memory, now_ms: u64) -> Option<Request> {
+            self.0.next_request(store.get(keys::election("scheduler").as_bytes()), store.revision(), now_ms)
+        }
+
+        /// Sends the next request and takes the response.
+        fn turn(&mut self, store: &mut Memory, now_ms: u64) {
+            store.expire(now_ms);
+            match self.next_request(store, now_ms) {
+                Some(Request::Grant(ttl)) => self.0.granted(Ok(store.grant(ttl, now_ms)), now_ms, now_ms),
+                Some(Request::KeepAlive(id)) => self.0.kept_alive(store.keep_alive(id, now_ms), now_ms, now_ms),
+                Some(Request::Campaign(txn)) => self.0.campaigned(store.txn(&txn), now_ms),
+                None => {}
+            }
+        }
+    }
+
+    #[test]
+    fn another_replica_takes_over_when_the_leaders_lease_expires() {
+        let mut store = Memory::new(1);
+        let (mut one, mut two) = (Replica::new("one"), Replica::new("two"));
+        for now in (0..10_000).step_by(100) {
+            one.turn(&mut store, now);
+            two.turn(&mut store, now);
+        }
+        let token = one.0.active(10_000).expect("the first one leads");
+        assert_eq!(two.0.token(), None);
+        // The first replica is paused. The second one takes over when the lease has expired, under a larger token.
+        for now in (10_000..14_000).step_by(100) {
+            two.turn(&mut store, now);
+        }
+        let next = two.0.active(13_900).expect("the second one leads");
+        assert!(next > token);
+        let late = Txn::new().fenced("scheduler", token).put("/mechi-control/pods/a/b", "late");
+        assert!(matches!(store.txn(&late), Ok(Outcome::Refused { .. })));
+        assert!(matches!(store.txn(&Txn::new().fenced("scheduler", next).put("x", "y")), Ok(Outcome::Committed(_))));
+        // When it continues, it knows that it is not the leader even before it has seen the cache.
+        assert_eq!(one.0.active(14_000), None);
+        one.turn(&mut store, 14_000);
+        assert_eq!(one.0.token(), None);
+    }
+
+    #[test]
+    fn a_stopped_leader_is_replaced_at_once() {
+        let mut store = Memory::new(1);
+        let (mut one, mut two) = (Replica::new("one"), Replica::new("two"));
+        for now in (0..1_000).step_by(100) {
+            one.turn(&mut store, now);
+            two.turn(&mut store, now);
+        }
+        store.revoke(one.0.lease().expect("it has one")).expect("it lives");
+        two.turn(&mut store, 1_000);
+        two.turn(&mut store, 1_200);
+        assert!(two.0.active(1_200).is_some());
+    }
+
+    #[test]
+    fn a_campaign_without_an_answer_is_recognised_as_won() {
+        let mut store = Memory::new(1);
+        let mut one = Replica::new("one");
+        one.turn(&mut store, 0);
+        let Some(Request::Campaign(txn)) = one.next_request(&store, 0) else { panic!("it campaigns") };
+        let won = store.txn(&txn);
+        one.0.campaigned(Err(Error::Unknown("the connection broke".to_owned())), 10);
+        assert_eq!(one.0.token(), None);
+        one.turn(&mut store, 300);
+        assert_eq!(won, Ok(Outcome::Committed(one.0.token().expect("it sees that it won"))));
+    }
+
+    #[test]
+    fn a_leader_without_renewals_stops_before_its_lease_expires() {
+        let mut store = Memory::new(1);
+        let mut one = Replica::new("one");
+        for now in (0..1_000).step_by(100) {
+            one.turn(&mut store, now);
+        }
+        assert!(one.0.active(1_000).is_some());
+        // Renewed at 0 ms; the next renewal at 1,000 ms fails.
+        let Some(Request::KeepAlive(_)) = one.next_request(&store, 1_000) else { panic!("it renews") };
+        one.0.kept_alive(Err(Error::Unavailable("no leader".to_owned())), 1_000, 1_100);
+        assert!(one.0.active(1_999).is_some());
+        assert_eq!(one.0.active(2_000), None);
+    }
+
+    #[test]
+    fn with_the_default_lease_a_leader_that_starves_for_nine_seconds_stays_the_leader() {
+        let mut store = Memory::new(1);
+        let [mut one, mut two] =
+            ["one", "two"].map(|name| Replica(Elector::new("scheduler", name, TTL_MS).renewing(2_000, 10_000)));
+        one.turn(&mut store, 0);
+        one.turn(&mut store, 0);
+        let token = one.0.active(0).expect("it leads");
+        assert_eq!(one.0.due_ms(), 2_000);
+        for now in (0..60_000).step_by(100) {
+            assert_eq!(one.0.active(now), Some(token), "at {now} ms");
+            if now % 9_000 == 0 {
+                one.turn(&mut store, now);
+            }
+            two.turn(&mut store, now);
+        }
+        assert_eq!(two.0.token(), None);
+    }
+}

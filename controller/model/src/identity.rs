@@ -1,0 +1,107 @@
+//! Uids: each identifies one object for its whole life, and is stored with it.
+//!
+//! A uid must not depend on where the object is stored: after a restore the cluster's id is another one, after a
+//! migration the key and the creation revision are, and the objects are still the same.
+
+use crate::digest::{fnv, mix};
+use crate::kv::Revision;
+use crate::types::time::Time;
+use std::hash::{BuildHasher as _, RandomState};
+
+/// Draws a random uid, a UUID of version 4: for objects that a user creates.
+pub fn random_uid() -> String {
+    // Each `RandomState` has different keys, which come from the system's random numbers.
+    let number = || RandomState::new().hash_one(0_u8);
+    uuid(number(), number(), 4)
+}
+
+/// The name of [`random_uid`] in version 0.1.0.
+#[deprecated(note = "renamed to `random_uid`")]
+pub fn drawn() -> String {
+    random_uid()
+}
+
+/// Derives the uid of an object that a controller creates for an owner: a UUID of version 8.
+///
+/// It is unique: the transaction that creates the object also compares and rewrites the owner, so only one transaction
+/// can start from `at`. The time distinguishes it from an object that was created at the same revision before the store
+/// was restored from an older snapshot.
+///
+/// - Shape: `at` is the owner's last change, and `name` the new object's.
+#[doc(hidden)]
+pub fn derived(owner_uid: &str, at: Revision, now: Time, name: &str) -> String {
+    let half = |number: u8| {
+        let numbers = [number].into_iter().chain(at.to_le_bytes()).chain(now.0.to_le_bytes());
+        mix(fnv(numbers.chain(owner_uid.bytes()).chain([0]).chain(name.bytes())))
+    };
+    uuid(half(0), half(1), 8)
+}
+
+/// The uid of an object that was stored without one, for example by hand. It does not change when the store is
+/// restored, and the next update of the object stores it.
+pub fn assumed(key: &[u8], created: Revision) -> String {
+    computed(0, key, created)
+}
+
+/// The uid of an object of the first format, which did not store uids: the first half is a hash of the cluster's id and
+/// the key, the second half the creation revision.
+#[doc(hidden)]
+pub fn computed(cluster_id: u64, key: &[u8], created: Revision) -> String {
+    uuid(mix(fnv(cluster_id.to_le_bytes().into_iter().chain(key.iter().copied()))), created as u64, 8)
+}
+
+/// Formats 122 bits of two numbers as a UUID.
+fn uuid(high: u64, low: u64, version: u64) -> String {
+    let high = high & !0xf000 | version << 12;
+    let low = low & (u64::MAX >> 2) | 1 << 63;
+    format!(
+        "{:08x}-{:04x}-{:04x}-{:04x}-{:012x}",
+        high >> 32,
+        high >> 16 & 0xffff,
+        high & 0xffff,
+        low >> 48,
+        low & 0xffff_ffff_ffff
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::collections::BTreeSet;
+
+    #[test]
+    fn all_uids_are_uuids() {
+        let now = Time(1_800_000_000);
+        for (uid, version) in
+            [(random_uid(), "4"), (derived("owner", 7, now, "web-1"), "8"), (assumed(b"/key", 7), "8")]
+        {
+            let lengths: Vec<usize> = uid.split('-').map(str::len).collect();
+            assert_eq!((lengths, &uid[14..15]), (vec![8, 4, 4, 4, 12], version), "{uid}");
+            assert!("89ab".contains(&uid[19..20]), "{uid}");
+        }
+    }
+
+    #[test]
+    fn uids_differ_if_any_input_differs() {
+        let drawn: BTreeSet<String> = (0..1_000).map(|_| random_uid()).collect();
+        assert_eq!(drawn.len(), 1_000);
+        let mut derived_ones = BTreeSet::new();
+        for (owner, at, now) in [("a", 7, 1), ("b", 7, 1), ("a", 8, 1), ("a", 7, 2)] {
+            derived_ones.extend((0..1_000).map(|n| derived(owner, at, Time(now), &format!("web-{n}"))));
+        }
+        assert_eq!(derived_ones.len(), 4_000);
+        assert_eq!(derived("a", 7, Time(1), "web-1"), derived("a", 7, Time(1), "web-1"));
+    }
+
+    #[test]
+    fn computed_uids_equal_those_of_version_0_1_0() {
+        // The ReplicaSet and the Deployment of the data directories that the released version wrote.
+        let cluster = 1_314_590_137_626_661_166;
+        let set = computed(cluster, b"/registry/replicasets/shop/web-gf8bncz5zh", 308);
+        let deployment = computed(cluster, b"/registry/deployments/shop/web", 305);
+        assert_eq!(
+            (set.as_str(), deployment.as_str()),
+            ("eb2e5d5e-91ce-805b-8000-000000000134", "b6c7ba01-7eb5-8007-8000-000000000131")
+        );
+    }
+}

@@ -1,0 +1,352 @@
+//! The layout of the store.
+//!
+//! ```text
+//! /mechi-control/<resource>/<name>             namespaces, nodes
+//! /mechi-control/<resource>/<namespace>/<name> pods, replicasets, deployments
+//! /mechi-control/<resource>[.<group>]/…        likewise for all other kinds
+//! /mechi-control/_coord/format                 the format of the data: see `format`
+//! /mechi-control/_coord/election/<component>   under a lease; its creation revision is the fencing token
+//! /mechi-control/_coord/node/<name>            a node's heartbeat: under a lease, or kept by the API for a kubelet
+//! /mechi-control/_coord/presence/…             the last sign of life of a kubelet or an API server
+//! /mechi-control/_coord/alloc/<name>           a node's allocation key: its version counts binds and changes of the node
+//! /mechi-control/_coord/binds/<which>          their versions count the scheduler's transactions with binds
+//! /mechi-control/_coord/brake/<region>:<zone>  a zone's brake: whether and when pods are evicted
+//! /mechi-control-events/<namespace>/<name>     under a lease, outside the prefix that caches watch
+//! ```
+//!
+//! The control plane has its own root. Kubernetes keeps its objects under `/registry/`, and both may share a store.
+
+use crate::identity::computed;
+use crate::kv::Revision;
+use std::fmt;
+use std::sync::Arc;
+
+/// The prefix of all keys that caches watch.
+pub const ROOT: &str = "/mechi-control/";
+
+/// The prefix of all events.
+pub const EVENTS: &str = "/mechi-control-events/";
+
+/// The key with the format of the stored data.
+pub const FORMAT: &str = "/mechi-control/_coord/format";
+
+/// Written together with a pod, ReplicaSet, Job, claim, namespace or CRD that an API client writes. Kubernetes allows
+/// users what the auditor forbids controllers, such as more pods than the owner wants.
+#[doc(hidden)]
+pub const BY_USER: &str = "/mechi-control/_coord/by-user";
+
+/// Every transaction with binds rewrites this key.
+#[doc(hidden)]
+pub const ALL_BINDS: &str = "/mechi-control/_coord/binds/all";
+
+/// A transaction also rewrites this key if it binds a pod whose hard constraints span nodes.
+#[doc(hidden)]
+pub const SPANNING_BINDS: &str = "/mechi-control/_coord/binds/spanning";
+
+/// Begins the path of an object whose kind is no [`Kind`].
+const OTHER: char = '\0';
+
+const COORD: &str = "/mechi-control/_coord/";
+
+/// A kind of object.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[allow(missing_docs)]
+pub enum Kind {
+    Namespace,
+    Node,
+    Pod,
+    ReplicaSet,
+    Deployment,
+}
+
+impl Kind {
+    /// All kinds, in the order of their keys.
+    pub const ALL: [Self; 5] = [Self::Deployment, Self::Namespace, Self::Node, Self::Pod, Self::ReplicaSet];
+
+    /// The value of `kind` in an object.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Namespace => "Namespace",
+            Self::Node => "Node",
+            Self::Pod => "Pod",
+            Self::ReplicaSet => "ReplicaSet",
+            Self::Deployment => "Deployment",
+        }
+    }
+
+    /// The name in keys and paths.
+    pub fn resource(self) -> &'static str {
+        match self {
+            Self::Namespace => "namespaces",
+            Self::Node => "nodes",
+            Self::Pod => "pods",
+            Self::ReplicaSet => "replicasets",
+            Self::Deployment => "deployments",
+        }
+    }
+
+    /// The resource with its group, as in error messages.
+    pub fn qualified(self) -> String {
+        let group = if self.api_version() == "v1" { "" } else { ".apps" };
+        format!("{}{group}", self.resource())
+    }
+
+    /// The value of `apiVersion` in an object.
+    pub fn api_version(self) -> &'static str {
+        match self {
+            Self::Namespace | Self::Node | Self::Pod => "v1",
+            Self::ReplicaSet | Self::Deployment => "apps/v1",
+        }
+    }
+
+    /// Whether its objects belong to a namespace.
+    pub fn is_namespaced(self) -> bool {
+        !matches!(self, Self::Namespace | Self::Node)
+    }
+
+    /// The kind with this name.
+    pub fn of_name(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|kind| kind.name() == name)
+    }
+
+    /// The prefix of the kind's keys.
+    pub fn prefix(self) -> String {
+        format!("{ROOT}{}/", self.resource())
+    }
+}
+
+/// The name of an object: kind, namespace and name. Names of one kind sort like their keys in the store.
+///
+/// Clones share their text: there are several for each pod.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ObjectKey {
+    /// Its kind. The garbage collector's work may also name an object of a kind that [`Kind`] lacks; this is then
+    /// `Namespace`, and only [`ObjectKey::resource`] tells the kind.
+    pub kind: Kind,
+    /// `namespace/name`, or `name` if the kind has no namespaces; for the other kinds [`OTHER`] and
+    /// `namespace/resource/name`, so that the objects of a namespace are neighbours.
+    path: Arc<str>,
+}
+
+impl ObjectKey {
+    /// An object's name; `namespace` is ignored if the kind has none.
+    pub fn new(kind: Kind, namespace: &str, name: &str) -> Self {
+        let path = if kind.is_namespaced() { format!("{namespace}/{name}").into() } else { name.into() };
+        Self { kind, path }
+    }
+
+    /// The name of an object of any kind. `resource` is as in the store's keys; `namespace` is empty if it has none.
+    #[doc(hidden)]
+    pub fn of_resource(resource: &str, namespace: &str, name: &str) -> Self {
+        match Kind::ALL.into_iter().find(|kind| kind.resource() == resource) {
+            Some(kind) => Self::new(kind, namespace, name),
+            None => Self { kind: Kind::Namespace, path: format!("{OTHER}{namespace}/{resource}/{name}").into() },
+        }
+    }
+
+    /// Parses the key of an object whose kind is no [`Kind`].
+    #[doc(hidden)]
+    pub fn parse_other(key: &[u8]) -> Option<Self> {
+        let (resource, path) = std::str::from_utf8(key).ok()?.strip_prefix(ROOT)?.split_once('/')?;
+        let (namespace, name) = path.split_once('/').unwrap_or(("", path));
+        let is_whole = !resource.is_empty() && !resource.starts_with('_') && !name.is_empty() && !path.starts_with('/');
+        is_whole.then(|| Self::of_resource(resource, namespace, name)).filter(Self::is_other)
+    }
+
+    /// Less than the names of all such objects in a namespace.
+    pub(crate) fn below_others(namespace: &str) -> Self {
+        Self { kind: Kind::Namespace, path: format!("{OTHER}{namespace}/").into() }
+    }
+
+    #[doc(hidden)]
+    pub fn is_other(&self) -> bool {
+        self.other_parts().is_some()
+    }
+
+    /// Namespace, resource and name.
+    fn other_parts(&self) -> Option<(&str, &str, &str)> {
+        let path = self.path.strip_prefix(OTHER).filter(|_| self.kind == Kind::Namespace)?;
+        let (namespace, rest) = path.split_once('/')?;
+        rest.split_once('/').map(|(resource, name)| (namespace, resource, name))
+    }
+
+    /// The resource as in the store's keys: `deployments`, `secrets`, `widgets.example.com`.
+    pub fn resource(&self) -> &str {
+        self.other_parts().map_or(self.kind.resource(), |(_, resource, _)| resource)
+    }
+
+    /// The resource with its group.
+    #[doc(hidden)]
+    pub fn qualified(&self) -> String {
+        if self.is_other() { self.resource().to_owned() } else { self.kind.qualified() }
+    }
+
+    /// Less than all names of a kind, including invalid ones that other programs wrote.
+    pub(crate) fn below_all(kind: Kind) -> Self {
+        Self { kind, path: "".into() }
+    }
+
+    /// The namespace; empty if the kind has none.
+    pub fn namespace(&self) -> &str {
+        self.parts().0
+    }
+
+    /// The name within the namespace.
+    pub fn name(&self) -> &str {
+        self.parts().1
+    }
+
+    fn parts(&self) -> (&str, &str) {
+        if let Some((namespace, _, name)) = self.other_parts() {
+            return (namespace, name);
+        }
+        self.path.split_once('/').filter(|_| self.kind.is_namespaced()).unwrap_or(("", &self.path))
+    }
+
+    /// Parses a key of the store; `None` if it is not an object's.
+    pub fn parse(key: &[u8]) -> Option<Self> {
+        let rest = std::str::from_utf8(key).ok()?.strip_prefix(ROOT)?;
+        let (resource, path) = rest.split_once('/')?;
+        let kind = Kind::ALL.into_iter().find(|kind| kind.resource() == resource)?;
+        let (namespace, name) = if kind.is_namespaced() { path.split_once('/')? } else { ("", path) };
+        let is_whole = !name.is_empty() && !name.contains('/') && kind.is_namespaced() != namespace.is_empty();
+        is_whole.then(|| Self { kind, path: path.into() })
+    }
+}
+
+/// Formats the key in the store.
+impl fmt::Display for ObjectKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.other_parts() {
+            None => write!(f, "{ROOT}{}/{}", self.kind.resource(), self.path),
+            Some(("", resource, name)) => write!(f, "{ROOT}{resource}/{name}"),
+            Some((namespace, resource, name)) => write!(f, "{ROOT}{resource}/{namespace}/{name}"),
+        }
+    }
+}
+
+/// The key of a component's election.
+pub fn election(component: &str) -> String {
+    format!("{COORD}election/{component}")
+}
+
+/// The key of a node's heartbeat.
+pub fn heartbeat(node: &str) -> String {
+    format!("{COORD}node/{node}")
+}
+
+/// A node's allocation key.
+pub fn alloc(node: &str) -> String {
+    format!("{COORD}alloc/{node}")
+}
+
+/// The key of a zone's brake.
+pub fn brake(zone: &str) -> String {
+    format!("{COORD}brake/{zone}")
+}
+
+/// A key that is not an object's.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Coord {
+    /// A component's election.
+    Election(String),
+    /// A node's heartbeat.
+    Heartbeat(String),
+    /// A node's allocation key.
+    Alloc(String),
+    /// A zone's brake.
+    Brake(String),
+}
+
+impl Coord {
+    /// Parses a key of the store; `None` if it is none of these.
+    pub fn parse(key: &[u8]) -> Option<Self> {
+        let rest = std::str::from_utf8(key).ok()?.strip_prefix(COORD)?;
+        let (what, name) = rest.split_once('/')?;
+        match what {
+            "election" => Some(Self::Election(name.to_owned())),
+            "node" => Some(Self::Heartbeat(name.to_owned())),
+            "alloc" => Some(Self::Alloc(name.to_owned())),
+            "brake" => Some(Self::Brake(name.to_owned())),
+            _ => None,
+        }
+    }
+}
+
+/// The end of the range of all keys with a prefix.
+///
+/// - Panics: if the prefix is empty or ends with the byte 0xff.
+pub fn prefix_end(prefix: &str) -> Vec<u8> {
+    let mut end = prefix.as_bytes().to_vec();
+    let last = end.last_mut().expect("a prefix has bytes");
+    *last = last.checked_add(1).expect("prefixes end with a slash or a letter");
+    end
+}
+
+/// The uid that version 0.1.0 computed for an object with this key and creation revision.
+#[deprecated(note = "an object's uid is stored with it: read `metadata.uid`")]
+pub fn uid(cluster_id: u64, key: &[u8], created: Revision) -> String {
+    computed(cluster_id, key, created)
+}
+
+/// The creation revision in a uid of version 0.1.0; `None` if the uid is not of this key in this cluster.
+#[deprecated(note = "an object's uid is stored with it and says nothing of its creation: read the object")]
+pub fn created_of(cluster_id: u64, key: &ObjectKey, text: &str) -> Option<Revision> {
+    let hex: String = text.chars().filter(|at| *at != '-').collect();
+    let low = u64::from_str_radix(hex.get(16..)?, 16).ok()?;
+    let created = (low & (u64::MAX >> 2)) as Revision;
+    (computed(cluster_id, key.to_string().as_bytes(), created) == text).then_some(created)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_are_formatted_and_parsed() {
+        let pod = ObjectKey::new(Kind::Pod, "default", "web-1");
+        assert_eq!(pod.to_string(), "/mechi-control/pods/default/web-1");
+        assert_eq!(ObjectKey::parse(pod.to_string().as_bytes()), Some(pod));
+        let node = ObjectKey::new(Kind::Node, "ignored", "n1");
+        assert_eq!(node.to_string(), "/mechi-control/nodes/n1");
+        assert_eq!(ObjectKey::parse(b"/mechi-control/nodes/n1"), Some(node.clone()));
+        assert_eq!((node.namespace(), node.name()), ("", "n1"));
+        let odd = ObjectKey::parse(b"/mechi-control/pods/-a/b").expect("an invalid namespace, but a key");
+        assert_eq!((odd.namespace(), odd.name()), ("-a", "b"));
+        assert!(ObjectKey::below_all(Kind::Pod) < odd && node < ObjectKey::below_all(Kind::Pod));
+        for other in [
+            "/mechi-control/pods/web",
+            "/mechi-control/pods//web",
+            "/mechi-control/nodes/a/b",
+            "/mechi-control/_coord/node/n1",
+            "/mechi-control-events/a/b",
+            "/registry/pods/a/b",
+            "x",
+        ] {
+            assert_eq!(ObjectKey::parse(other.as_bytes()), None, "{other}");
+        }
+        assert_eq!(Coord::parse(alloc("n1").as_bytes()), Some(Coord::Alloc("n1".to_owned())));
+        assert_eq!(Coord::parse(election("scheduler").as_bytes()), Some(Coord::Election("scheduler".to_owned())));
+        assert_eq!(Coord::parse(heartbeat("n1").as_bytes()), Some(Coord::Heartbeat("n1".to_owned())));
+        assert_eq!(Coord::parse(brake("eu:a").as_bytes()), Some(Coord::Brake("eu:a".to_owned())));
+        assert_eq!(Coord::parse(b"/mechi-control/_coord/else/n1"), None);
+        assert_eq!(prefix_end("/mechi-control/pods/"), b"/mechi-control/pods0");
+    }
+
+    #[test]
+    #[allow(deprecated, reason = "programs written against the released version use them")]
+    fn a_computed_uid_identifies_one_object_in_one_cluster() {
+        let (cluster, other) = (0x1234_5678_9abc_def0, 0x9abc_def0_1234_5678);
+        let (pod, other_pod) = (ObjectKey::new(Kind::Pod, "a", "web-1"), ObjectKey::new(Kind::Pod, "a", "web-2"));
+        for created in [1, 77, 1 << 40, (1 << 62) - 1] {
+            let text = uid(cluster, pod.to_string().as_bytes(), created);
+            assert_eq!(created_of(cluster, &pod, &text), Some(created), "{text}");
+            assert_eq!((created_of(other, &pod, &text), created_of(cluster, &other_pod, &text)), (None, None));
+            assert_eq!((text.len(), &text[14..15]), (36, "8"));
+            assert!("89ab".contains(&text[19..20]), "{text}");
+        }
+        for text in ["", "x", "12345678-9abc-8ef0-8000-00000000000g", "12345678-9abc-8ef0-8000-0000000000"] {
+            assert_eq!(created_of(cluster, &pod, text), None, "{text}");
+        }
+    }
+}

@@ -1,0 +1,98 @@
+//! The schemas of Kubernetes' own kinds, made from the generated table when they are first needed.
+//!
+//! Two keywords are Mechi's own, and are not published: [`GO_TYPE`] and [`GO_ZERO`].
+
+use super::{PRESERVE, Schema};
+use crate::json::Json;
+use mechi_kubernetes::{Field, Form, Message};
+use serde_json::{Value, json};
+use std::collections::HashMap;
+use std::sync::{LazyLock, OnceLock};
+
+/// The name of the type in Go.
+pub const GO_TYPE: &str = "x-go-type";
+
+/// What Go's encoder does with a field that has no value: `written` as zero, or `omitted` even if it is zero. A field
+/// without this keyword is written if it was given.
+pub const GO_ZERO: &str = "x-go-zero";
+
+/// The types that JSON has as one value.
+const SCALARS: [&str; 6] = ["Time", "MicroTime", "Quantity", "IntOrString", "FieldsV1", "RawExtension"];
+
+static SCHEMAS: LazyLock<HashMap<&str, OnceLock<Value>>> =
+    LazyLock::new(|| Message::names().chain(SCALARS).map(|name| (name, OnceLock::new())).collect());
+
+/// The schema of a message that the code or the table of resources names.
+pub fn schema(name: &str) -> Schema<'static> {
+    Schema::new(message(name).expect("the table has the messages of all built-in kinds"))
+}
+
+/// The schema of a message, such as `apps/v1.Deployment`.
+pub fn message(name: &str) -> Option<&'static Value> {
+    Some(SCHEMAS.get(name)?.get_or_init(|| {
+        let mut schema = match name {
+            "Time" | "MicroTime" => json!({"type": "string", "format": "date-time"}),
+            "Quantity" => json!({"oneOf": [{"type": "string"}, {"type": "number"}]}),
+            "IntOrString" => json!({"oneOf": [{"type": "integer"}, {"type": "string"}], "format": "int-or-string"}),
+            "FieldsV1" | "RawExtension" => json!({"type": "object", PRESERVE: true}),
+            _ => of_message(Message::named(name).expect("the other names are those of messages")),
+        };
+        schema.set(GO_TYPE, name.rsplit('.').next());
+        schema
+    }))
+}
+
+fn of_message(message: Message) -> Value {
+    let mut schema = json!({"type": "object", "properties": {}});
+    if message.is_atomic() {
+        schema.set("x-kubernetes-map-type", "atomic");
+    }
+    if message.has_kind() {
+        schema["properties"] = json!({"apiVersion": {"type": "string"}, "kind": {"type": "string"}});
+    }
+    add_fields(message, &mut schema);
+    schema
+}
+
+fn add_fields(message: Message, schema: &mut Value) {
+    for field in message.fields() {
+        if let ("", Some(inner)) = (field.name, Message::named(field.kind)) {
+            add_fields(inner, schema);
+            continue;
+        }
+        schema["properties"][field.name] = of_field(&field);
+        if field.attribute("required").is_some() {
+            schema.push("required", field.name);
+        }
+    }
+}
+
+fn of_field(field: &Field) -> Value {
+    let list = |name| field.attribute(name).map(|values| values.split(',').collect::<Vec<_>>());
+    let mut one = match field.kind {
+        "string" => json!({"type": "string"}),
+        "bytes" => json!({"type": "string", "format": "byte"}),
+        "bool" => json!({"type": "boolean"}),
+        "double" => json!({"type": "number", "format": "double"}),
+        "int32" | "int64" => json!({"type": "integer", "format": field.kind}),
+        "ExtraValue" => json!({"type": "array", "items": {"type": "string"}}),
+        name if SCHEMAS.contains_key(name) => json!({"$ref": name}),
+        _ => json!({PRESERVE: true}),
+    };
+    one.set("enum", list("enum"));
+    let (mut schema, zero) = match field.form {
+        Form::List => (json!({"type": "array", "items": one}), Some("omitted")),
+        Form::Map => (json!({"type": "object", "additionalProperties": one}), Some("omitted")),
+        Form::Optional => (one, None),
+        // Go never omits a struct.
+        Form::UnlessZero if !one.has("$ref") => (one, Some("omitted")),
+        Form::UnlessZero | Form::Always => (one, Some("written")),
+    };
+    schema.set(GO_ZERO, zero);
+    for name in ["list-type", "map-type", "patch-strategy", "patch-merge-key"] {
+        schema.set(&format!("x-kubernetes-{name}"), field.attribute(name));
+    }
+    schema.set("x-kubernetes-list-map-keys", list("list-map-keys"));
+    schema.set("default", field.attribute("default").and_then(|text| serde_json::from_str::<Value>(text).ok()));
+    schema
+}

@@ -1,0 +1,41 @@
+//! Writes and locks files, and finds programs.
+
+use anyhow::{Context as _, Result};
+use rustix::fs::{FlockOperation, flock};
+use std::fs::{File, OpenOptions};
+use std::io::Write as _;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+
+/// Writes a file that only its owner can read, completely or not at all.
+pub fn replace(path: &Path, text: &str) -> Result<()> {
+    let write = || {
+        let mut file = tempfile::NamedTempFile::new_in(path.parent().unwrap_or(Path::new(".")))?;
+        file.write_all(text.as_bytes())?;
+        file.as_file().sync_all()?;
+        file.persist(path)?;
+        anyhow::Ok(())
+    };
+    write().with_context(|| format!("write {}", path.display()))
+}
+
+/// Locks a file until the result is dropped; `None` if another process has it.
+pub fn try_lock(path: &Path) -> Result<Option<File>> {
+    let file = OpenOptions::new().create(true).append(true).mode(0o600).open(path);
+    let file = file.with_context(|| format!("open {}", path.display()))?;
+    match flock(&file, FlockOperation::NonBlockingLockExclusive) {
+        Err(rustix::io::Errno::WOULDBLOCK) => Ok(None),
+        locked => locked.map(|()| Some(file)).with_context(|| format!("lock {}", path.display())),
+    }
+}
+
+/// The folder of this program, and those of PATH.
+pub fn program_folders() -> Vec<PathBuf> {
+    let beside = std::env::current_exe().ok().map(|own| own.with_file_name(""));
+    beside.into_iter().chain(std::env::split_paths(&std::env::var_os("PATH").unwrap_or_default())).collect()
+}
+
+/// A program beside this one, or in PATH.
+pub fn find_program(name: &str) -> Option<PathBuf> {
+    program_folders().iter().map(|folder| folder.join(name)).find(|path| path.is_file())?.canonicalize().ok()
+}

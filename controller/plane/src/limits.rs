@@ -1,0 +1,147 @@
+//! The program's bounds: timeouts, concurrency, sizes of requests.
+
+use std::time::Duration;
+
+/// Wait before another read from a store that did not answer.
+pub(crate) const READ_RETRY: Duration = Duration::from_millis(200);
+
+/// Interval at which a start or a migration checks whether an older replica still leads.
+pub(crate) const OLD_LEADER_LOOK: Duration = Duration::from_millis(500);
+
+/// How long a migration waits for a leader to stop. A killed leader's lease lasts another 3 s.
+pub(crate) const MIGRATE_WAIT_MAX: Duration = Duration::from_secs(9);
+
+/// Unparsable objects that the controllers log by name at once; of the others they log the number.
+pub(crate) const UNREADABLE_NAMED_MAX: usize = 10;
+
+/// A watcher that received nothing for so long checks the cluster's id.
+pub(crate) const QUIET_MAX: Duration = Duration::from_secs(10);
+
+/// Batches of a watch that are processed in a row.
+pub(crate) const BATCHES_MAX: usize = 64;
+
+/// An election's lease. etcd grants no shorter one.
+pub(crate) const LEASE_SECONDS: std::ops::RangeInclusive<u64> = 2..=3_600;
+
+/// Timeout of a request for the nodes' heartbeat.
+pub(crate) const HEARTBEAT_ANSWER_MAX: Duration = Duration::from_secs(1);
+
+/// Timeout for reading the objects that a role asked for.
+pub(crate) const READ_MAX: Duration = Duration::from_secs(2);
+
+/// Timeout for revoking the leader's lease at the end.
+pub(crate) const REVOKE_MAX: Duration = Duration::from_secs(2);
+
+/// Wait before a transaction with an unknown outcome is sent again; doubled each time.
+pub(crate) const UNKNOWN_RETRY_MIN: Duration = Duration::from_millis(50);
+
+/// The longest of these waits.
+pub(crate) const UNKNOWN_RETRY_MAX: Duration = Duration::from_secs(2);
+
+/// Pause in milliseconds after a transaction that the store did not execute.
+pub(crate) const FAILURE_REST_MS: u64 = 200;
+
+/// After so many milliseconds behind the newest known revision, a cache is helped: see `replica.rs`.
+pub(crate) const BEHIND_MS_MAX: u64 = 1_000;
+
+/// Interval at which a role updates its gauges, in milliseconds.
+pub(crate) const MEASURE_MS: u64 = 1_000;
+
+/// The controllers' plans in flight.
+pub(crate) const PLANS_MAX: usize = 32;
+
+/// Keys that the controllers reconcile in a row; then the lease may need its renewal.
+pub(crate) const KEYS_MAX: usize = 1_000;
+
+/// Open connections for metrics.
+pub(crate) const SCRAPES_MAX: usize = 16;
+
+/// Bytes of a request for metrics.
+pub(crate) const REQUEST_BYTES_MAX: usize = 8 << 10;
+
+/// Timeout of a request for metrics.
+pub(crate) const SCRAPE_MAX: Duration = Duration::from_secs(5);
+
+/// Simulated nodes of one process.
+pub const NODES_MAX: usize = 100_000;
+
+/// Labels in `--node-labels`.
+pub(crate) const NODE_LABELS_MAX: usize = 100;
+
+/// An audit without `--follow` fails if the store sends nothing for so long.
+pub(crate) const AUDIT_SILENCE_MAX: Duration = Duration::from_secs(60);
+
+/// Bytes of a value that an audit shows.
+pub(crate) const SHOWN_BYTES_MAX: usize = 4 << 10;
+
+/// How long a process that this program started may take to stop.
+pub(crate) const STOP_MAX: Duration = Duration::from_secs(10);
+
+/// How long the demonstration's store may take to start.
+pub(crate) const STORE_START_MAX: Duration = Duration::from_secs(60);
+
+/// Nodes that wait to be killed; further orders are dropped and logged.
+pub(crate) const KILLS_MAX: usize = 1_000;
+
+/// Reports of events that wait for the recorder; further ones are dropped.
+pub(crate) const EVENT_REPORTS_MAX: usize = 1_000;
+
+/// Interval at which a start checks whether the simulated nodes have registered.
+pub(crate) const NODES_START_LOOK: Duration = Duration::from_millis(2);
+
+/// Interval at which the auditor checks the new revisions of the store in memory.
+pub(crate) const AUDIT_EVERY: Duration = Duration::from_millis(200);
+
+/// The store in memory keeps between so many revisions and twice as many.
+pub(crate) const REVISIONS_KEPT: i64 = 10_000;
+
+/// The stack of a thread: the parser of CEL recurses deeply.
+pub const STACK_BYTES: usize = 32 << 20;
+
+/// Runs of a command that shrink the faults of one seed.
+pub(crate) const SHRINK_RUNS_MAX: u32 = 120;
+
+/// Rounds in a row without progress that end the shrinking, if every replay has failed.
+pub(crate) const SHRINK_ROUNDS_MAX: u32 = 2;
+
+/// The same if a replay has passed: a run that passes then says little.
+pub(crate) const SHRINK_UNSTEADY_ROUNDS_MAX: u32 = 8;
+
+/// A rerun is stopped when it has taken so many times as long as the failed run.
+pub(crate) const RERUN_FACTOR_MAX: u32 = 10;
+
+/// But it is not stopped before this time.
+pub(crate) const RERUN_MIN: Duration = Duration::from_secs(60);
+
+/// Faults that a report tells in sentences; the file has all.
+pub(crate) const FAULTS_TOLD_MAX: usize = 10;
+
+/// Timeout of a command that asks a running control plane.
+pub(crate) const REMOTE_ANSWER_MAX: Duration = Duration::from_secs(60);
+
+/// Members of the store in a `--data-dir`: as many as Mechi allows.
+pub(crate) const MEMBERS_MAX: i64 = 7;
+
+/// How long these members may take to start.
+pub(crate) const MEMBERS_START_MAX: Duration = Duration::from_secs(300);
+
+/// How long they may take to stop.
+pub(crate) const MEMBERS_STOP_MAX: Duration = Duration::from_secs(60);
+
+/// Interval at which a start checks whether the members of an earlier start have stopped.
+pub(crate) const MEMBERS_RESTART_PAUSE: Duration = Duration::from_secs(1);
+
+/// The default interval of compactions, as in Kubernetes.
+pub(crate) const COMPACTION_SECONDS: u64 = 300;
+
+/// Interval at which a start on a real store checks whether the simulated nodes have registered.
+pub(crate) const DURABLE_NODES_LOOK: Duration = Duration::from_millis(20);
+
+/// Interval at which `up` checks that its store has not been replaced by another.
+pub(crate) const DURABLE_STORE_LOOK: Duration = Duration::from_secs(1);
+
+/// How long it waits for them.
+pub(crate) const DURABLE_NODES_WAIT_MAX: Duration = Duration::from_secs(30);
+
+/// Columns to which `failing` pads a reason; a longer one pushes only its own next step to the right.
+pub(crate) const REASON_COLUMNS_MAX: usize = 80;

@@ -1,0 +1,211 @@
+//! A control plane on a store that outlives it. Any number of them share a store: each serves the API, and they elect
+//! one leader for each role.
+
+use super::{Nodes, spawn_roles};
+use crate::election::Election;
+use crate::limits::{DURABLE_NODES_LOOK, DURABLE_NODES_WAIT_MAX, DURABLE_STORE_LOOK, REVOKE_MAX};
+use crate::metrics::Metrics;
+use crate::role::{Next, Role, TxnRequest};
+use crate::store::Store;
+use crate::{nodes, replica};
+use anyhow::{Context as _, Result, ensure};
+use mechi_apiserver::{ApiServer, Options};
+use mechi_model::cache::ReflectorCache;
+use mechi_model::json::Json;
+use mechi_model::keys::{self, Kind, ObjectKey};
+use mechi_model::kv::{Batch, Error, Etcd, KeyValue, Kv, Outcome, Page, Range, Revision, WatchEvent};
+use mechi_node::Network;
+use mechi_reconcile::control::Now;
+use mechi_reconcile::fake::Fleet;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+pub(super) struct Durable {
+    pub(super) api: Arc<ApiServer>,
+    /// Each ends once `running` changes.
+    roles: JoinSet<()>,
+    running: watch::Sender<bool>,
+}
+
+impl Durable {
+    pub(super) async fn start(
+        store: &Store,
+        nodes: &Arc<Nodes>,
+        election: Election,
+        compact: Duration,
+        services: Option<Network>,
+    ) -> Result<Self> {
+        let (kv, mut options) = (store.open()?, Options::default());
+        (options.has_controllers, options.is_durable) = (true, true);
+        options.service_network = service_network(&kv, services).await?.unwrap_or(options.service_network);
+        let api = ApiServer::start(store.open()?, options).await.context("start the API server")?;
+        let ((running, mut stop), mut roles) = (watch::channel(false), JoinSet::new());
+        let (metrics, identity) = (Arc::new(Metrics::default()), crate::identity_of_process());
+        spawn_roles(&mut roles, &kv, &nodes.selection, election, &metrics, &stop);
+        if nodes.count > 0 {
+            let (shape, metrics) = (nodes.clone(), metrics.clone());
+            let fleet = Box::new(move || shape.shape.fleet(shape.names()));
+            let role = SimulatedNodes { kv: kv.clone(), fleet, metrics: metrics.clone(), running: None };
+            roles.spawn(replica::run(kv.clone(), role, identity.clone(), election, metrics, stop.clone()));
+            // The API works without nodes, so a start does not fail for them.
+            let _ = timeout(DURABLE_NODES_WAIT_MAX, wait_for_nodes(&kv, nodes, &identity)).await;
+        }
+        if !compact.is_zero() {
+            roles.spawn(async move {
+                tokio::select! { () = compact_history(kv, compact) => {} _ = stop.changed() => {} }
+            });
+        }
+        Ok(Self { api, roles, running })
+    }
+
+    /// Waits until a role has ended by itself, or the store is no longer this control plane's; returns what has happened.
+    pub(super) async fn failed(&mut self) -> String {
+        let replaced = async {
+            while !self.api.has_lost_its_store().await {
+                sleep(DURABLE_STORE_LOOK).await;
+            }
+        };
+        tokio::select! {
+            ended = self.roles.join_next() => format!("a part of the control plane has ended: {ended:?}"),
+            () = replaced => {
+                "the store no longer has this control plane's credentials: check that it runs on its own data".to_owned()
+            }
+        }
+    }
+
+    /// Lets the leaders resign, so that other processes, or the next start, take over at once.
+    pub(super) async fn stop(mut self) {
+        self.running.send_replace(true);
+        // Leases that are not revoked expire.
+        let _ = timeout(REVOKE_MAX * 2, async { while self.roles.join_next().await.is_some() {} }).await;
+    }
+}
+
+async fn read(kv: &Etcd, key: &str) -> Result<Page, Error> {
+    kv.range(Range { key: key.to_owned().into(), end: format!("{key}\0").into(), limit: 1, revision: 0 }).await
+}
+
+/// A cluster keeps the network of its first start: that of the Service `kubernetes`.
+async fn service_network(kv: &Etcd, given: Option<Network>) -> Result<Option<String>> {
+    let found = read(kv, &format!("{}services/default/kubernetes", keys::ROOT)).await.context("read the Services")?;
+    let service = found.items.first().and_then(|item| serde_json::from_slice::<serde_json::Value>(&item.value).ok());
+    let kept = service.and_then(|service| service.text("spec.clusterIP").parse().ok()).map(Network::of_service);
+    if let Some((kept, given)) = kept.zip(given) {
+        ensure!(kept == given, "--service-network {given}: this cluster's Services are in {kept}, which cannot change");
+    }
+    Ok(kept.or(given).map(|network| network.to_string()))
+}
+
+/// Waits until the nodes have registered, or another process runs the simulated nodes.
+async fn wait_for_nodes(kv: &Etcd, nodes: &Nodes, identity: &str) -> Result<(), Error> {
+    for name in nodes.names() {
+        while read(kv, &ObjectKey::new(Kind::Node, "", &name).to_string()).await?.items.is_empty() {
+            let leader = read(kv, &keys::election(SimulatedNodes::COMPONENT)).await?;
+            if leader.items.first().is_some_and(|leader| leader.value != identity.as_bytes()) {
+                return Ok(());
+            }
+            sleep(DURABLE_NODES_LOOK).await;
+        }
+    }
+    Ok(())
+}
+
+/// Compacts the revisions that are at least one interval old. Several processes may do so: each keeps an interval.
+async fn compact_history(kv: Etcd, interval: Duration) {
+    loop {
+        let seen = read(&kv, keys::FORMAT).await;
+        sleep(interval).await;
+        let Ok(Page { revision, .. }) = seen else { continue };
+        match kv.compact(revision).await {
+            Ok(()) | Err(Error::Compacted(_)) => tracing::debug!(revision, "compacted the history"),
+            Err(error) => tracing::warn!(revision, %error, "the history was not compacted, and grows until it is"),
+        }
+    }
+}
+
+/// The role `nodes`: runs the fleet while it leads. Two fleets with the same names would take each other's heartbeats.
+struct SimulatedNodes {
+    kv: Etcd,
+    fleet: Box<dyn Fn() -> Fleet + Send>,
+    metrics: Arc<Metrics>,
+    /// The fleet stops when this is dropped.
+    running: Option<watch::Sender<bool>>,
+}
+
+impl Role for SimulatedNodes {
+    type Cache = ElectionOnly;
+
+    const COMPONENT: &'static str = "nodes";
+
+    fn election(cache: &ElectionOnly) -> Option<&KeyValue> {
+        cache.election.as_ref()
+    }
+
+    fn cache_updated(&mut self, _: &mut ElectionOnly, (): (), _: bool, _: Now) {}
+
+    fn begin(&mut self, _: &mut ElectionOnly, _: Revision) {
+        let (running, stop) = watch::channel(false);
+        tokio::spawn(nodes::run(self.kv.clone(), (self.fleet)(), None, None, self.metrics.clone(), stop));
+        self.running = Some(running);
+    }
+
+    fn end(&mut self, _: &mut ElectionOnly) {
+        self.running = None;
+    }
+
+    fn plan(&mut self, _: &mut ElectionOnly, _: Now) -> Option<TxnRequest> {
+        assert!(self.running.as_ref().is_none_or(|running| !running.is_closed()), "the simulated nodes have ended");
+        None
+    }
+
+    fn answered(&mut self, _: &mut ElectionOnly, _: &TxnRequest, _: Result<Outcome, Error>, _: Now) -> Next {
+        Next::Nothing
+    }
+
+    fn due_ms(&self) -> Option<u64> {
+        None
+    }
+
+    fn measure(&self, _: &Metrics) {}
+}
+
+/// A cache of one key: the election of [`SimulatedNodes`].
+#[derive(Default)]
+struct ElectionOnly {
+    cluster_id: u64,
+    at: Revision,
+    election: Option<KeyValue>,
+}
+
+impl ReflectorCache for ElectionOnly {
+    type Staged = Option<KeyValue>;
+    type Changes = ();
+
+    fn at(&self) -> Revision {
+        self.at
+    }
+
+    fn cluster_id(&self) -> u64 {
+        self.cluster_id
+    }
+
+    fn stage(&self, staged: &mut Option<KeyValue>, _: u64, page: Vec<KeyValue>) {
+        let key = keys::election(SimulatedNodes::COMPONENT);
+        *staged = page.into_iter().find(|item| item.key == key).or(staged.take());
+    }
+
+    fn replace(&mut self, election: Option<KeyValue>, cluster_id: u64, at: Revision) {
+        *self = Self { cluster_id, at, election };
+    }
+
+    fn apply(&mut self, batch: Batch) {
+        let key = keys::election(SimulatedNodes::COMPONENT);
+        for event in batch.events.into_iter().filter(|event| event.revision() > self.at && *event.key() == key) {
+            self.election = if let WatchEvent::Put(now) = event { Some(now) } else { None };
+        }
+        self.at = self.at.max(batch.through);
+    }
+}

@@ -1,0 +1,111 @@
+//! The program's log: a line on standard error for each event, written by a separate thread.
+
+use mechi_logging::{Output, Stream, Writer};
+use std::fmt::Write as _;
+use std::io;
+use std::sync::OnceLock;
+use tracing::field::{Field, Visit};
+use tracing::span::{Attributes, Id, Record};
+use tracing::{Event, Level, Metadata, Subscriber};
+
+/// The variable with the log level: error, warn, info, debug or trace.
+const VARIABLE: &str = "MECHI_CONTROL_LOG";
+
+/// Writes to standard error, once the log is installed.
+static WRITER: OnceLock<Writer> = OnceLock::new();
+
+/// Installs the process's log, which panics are written to, too.
+///
+/// - Errors: the operating system gives no thread or no file descriptor.
+pub fn install(default: Level) -> io::Result<()> {
+    let level = std::env::var(VARIABLE).ok().and_then(|text| text.parse().ok()).unwrap_or(default);
+    let writer = Writer::start(StandardError(Stream::stderr()?))?;
+    WRITER.get_or_init(|| writer.clone());
+    // It is installed once, by `main`.
+    let _ = tracing::subscriber::set_global_default(Lines { level, writer });
+    std::panic::set_hook(Box::new(|panic| {
+        let thread = std::thread::current();
+        let name = thread.name().unwrap_or("unnamed");
+        print(&format!("thread '{name}' {panic}"));
+        if name == "main" {
+            // The process ends with this thread.
+            flush();
+        }
+    }));
+    Ok(())
+}
+
+/// Writes a line without a timestamp and a level: the error with which the program ends.
+pub fn print(line: &str) {
+    match WRITER.get() {
+        Some(writer) => writer.push(format!("{line}\n").into_bytes().into()),
+        None => eprintln!("{line}"),
+    }
+}
+
+/// Waits, with a short timeout, until all lines are written. For the end of the process.
+pub fn flush() {
+    // Lines that are lost now cannot be reported any more.
+    let _ = mechi_logging::flush(WRITER.get().map_or(&[], std::slice::from_ref));
+}
+
+struct StandardError(Stream);
+
+impl Output for StandardError {
+    fn write(&mut self, line: &[u8]) -> io::Result<()> {
+        self.0.write(line)
+    }
+
+    fn report(&self, dropped: u64) -> Vec<u8> {
+        let now = crate::clock::now();
+        format!("{now} {:<5} {dropped} log lines were dropped, since standard error did not take them\n", Level::WARN)
+            .into_bytes()
+    }
+}
+
+struct Lines {
+    level: Level,
+    writer: Writer,
+}
+
+impl Subscriber for Lines {
+    fn enabled(&self, metadata: &Metadata<'_>) -> bool {
+        // Of other libraries only warnings and errors are of interest.
+        let most = if metadata.target().starts_with("mechi") { self.level } else { self.level.min(Level::WARN) };
+        metadata.is_event() && *metadata.level() <= most
+    }
+
+    fn event(&self, event: &Event<'_>) {
+        let mut fields = Fields::default();
+        event.record(&mut fields);
+        let level = event.metadata().level();
+        let Fields { message, others } = fields;
+        let line = format!("{} {level:<5} {message}{others}\n", crate::clock::now());
+        self.writer.push(line.into_bytes().into());
+    }
+
+    // Spans are not used.
+    fn new_span(&self, _: &Attributes<'_>) -> Id {
+        Id::from_u64(1)
+    }
+    fn record(&self, _: &Id, _: &Record<'_>) {}
+    fn record_follows_from(&self, _: &Id, _: &Id) {}
+    fn enter(&self, _: &Id) {}
+    fn exit(&self, _: &Id) {}
+}
+
+#[derive(Default)]
+struct Fields {
+    message: String,
+    others: String,
+}
+
+impl Visit for Fields {
+    fn record_debug(&mut self, field: &Field, value: &dyn std::fmt::Debug) {
+        let written = match field.name() {
+            "message" => write!(self.message, "{value:?}"),
+            name => write!(self.others, " {name}={value:?}"),
+        };
+        written.expect("writing to a text does not fail");
+    }
+}

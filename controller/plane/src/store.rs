@@ -1,0 +1,226 @@
+//! Connects to the store, with etcdctl's flags and variables.
+
+use anyhow::{Context as _, Result};
+use clap::Args;
+use mechi_client::{Client, Config, Tls};
+use mechi_model::kv::Etcd;
+use mechi_text::number::parse_bool;
+use std::fmt;
+use std::path::PathBuf;
+
+const ENDPOINT: &str = "127.0.0.1:2379";
+
+/// Options for the connection to the store. After [`Store::complete`], those that are not on the command line have the
+/// values of etcdctl's variables.
+#[derive(Args, Clone, Debug, Default)]
+pub struct Store {
+    /// Addresses of the store's members: host:port, http://host:port or https://host:port [default: 127.0.0.1:2379];
+    /// like the other options for the store also set by etcdctl's variables (ETCDCTL_ENDPOINTS)
+    #[arg(long, value_delimiter = ',', value_name = "URL,...")]
+    endpoints: Vec<String>,
+    /// File with the CA certificates for TLS
+    #[arg(long, value_name = "FILE")]
+    cacert: Option<PathBuf>,
+    /// File with the client certificate
+    #[arg(long, value_name = "FILE")]
+    cert: Option<PathBuf>,
+    /// File with the key of --cert
+    #[arg(long, value_name = "FILE")]
+    key: Option<PathBuf>,
+    /// With =false, addresses without http:// or https:// use TLS, as they do with a certificate
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = parse_bool)]
+    insecure_transport: Option<bool>,
+    /// Accepts any server certificate, for tests only
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = parse_bool)]
+    insecure_skip_tls_verify: Option<bool>,
+    /// User of the store
+    #[arg(long, value_name = "NAME[:PASSWORD]")]
+    user: Option<Hidden>,
+    /// The user's password
+    #[arg(long, value_name = "PASSWORD", conflicts_with = "password_file")]
+    password: Option<Hidden>,
+    /// File with the user's password
+    #[arg(long, value_name = "FILE")]
+    password_file: Option<PathBuf>,
+}
+
+/// A text that may hold a password, so it is not printed.
+#[derive(Clone)]
+struct Hidden(String);
+
+impl From<String> for Hidden {
+    fn from(text: String) -> Self {
+        Self(text)
+    }
+}
+
+impl fmt::Debug for Hidden {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("(hidden)")
+    }
+}
+
+impl Store {
+    /// A store on this machine, without TLS.
+    pub fn local(port: u16) -> Self {
+        Self::at(vec![format!("127.0.0.1:{port}")])
+    }
+
+    /// A store without TLS and authentication.
+    pub fn at(endpoints: Vec<String>) -> Self {
+        Self { endpoints, ..Self::default() }
+    }
+
+    /// Sets options that are not on the command line from the environment. As with etcdctl, an empty variable counts as
+    /// absent.
+    ///
+    /// - Errors: an option lacks another one, or a variable is malformed.
+    pub fn complete(&mut self, variable: impl Fn(&str) -> Option<String>) -> Result<(), String> {
+        let variable = |name: &str| variable(&format!("ETCDCTL_{name}")).filter(|value| !value.is_empty());
+        if self.endpoints.is_empty() {
+            let endpoints = variable("ENDPOINTS").unwrap_or_else(|| ENDPOINT.to_owned());
+            self.endpoints = mechi_text::list(&endpoints).map(str::to_owned).collect();
+        }
+        for (file, name) in [(&mut self.cacert, "CACERT"), (&mut self.cert, "CERT"), (&mut self.key, "KEY")] {
+            *file = file.take().or_else(|| variable(name).map(PathBuf::from));
+        }
+        let switches = [
+            (&mut self.insecure_transport, "INSECURE_TRANSPORT"),
+            (&mut self.insecure_skip_tls_verify, "INSECURE_SKIP_TLS_VERIFY"),
+        ];
+        for (switch, name) in switches {
+            if let (None, Some(value)) = (&switch, variable(name)) {
+                *switch = Some(parse_bool(&value).map_err(|_| format!("ETCDCTL_{name} must be true or false"))?);
+            }
+        }
+        self.user = self.user.take().or_else(|| variable("USER").map(Hidden)).filter(|user| !user.0.is_empty());
+        if self.password_file.is_none() {
+            self.password = self.password.take().or_else(|| variable("PASSWORD").map(Hidden));
+        }
+        match (&self.cert, &self.key) {
+            (Some(_), None) => return Err("--cert needs --key".to_owned()),
+            (None, Some(_)) => return Err("--key needs --cert".to_owned()),
+            _ => {}
+        }
+        let has_password = self.password.is_some() || self.password_file.is_some();
+        match &self.user {
+            None if has_password => Err("a password needs --user".to_owned()),
+            Some(Hidden(user)) if !has_password && !user.contains(':') => {
+                Err("--user needs --password-file, --password, or a password behind the name".to_owned())
+            }
+            _ => Ok(()),
+        }
+    }
+
+    pub fn has_endpoints(&self) -> bool {
+        !self.endpoints.is_empty()
+    }
+
+    /// Whether any server certificate is accepted.
+    pub fn skips_verification(&self) -> bool {
+        self.insecure_skip_tls_verify == Some(true)
+    }
+
+    /// Creates a client with a connection of its own, which connects when it is first used, and reconnects when
+    /// necessary.
+    ///
+    /// - Errors: an endpoint is invalid, or a file cannot be read.
+    pub fn open(&self) -> Result<Etcd> {
+        Ok(Etcd::new(Client::lazy(self.config()?)?))
+    }
+
+    fn config(&self) -> Result<Config> {
+        // etcdctl's rule.
+        let is_secure = self.insecure_transport == Some(false) || self.cacert.is_some() || self.cert.is_some();
+        let address = |endpoint: &String| match is_secure && !endpoint.contains("://") {
+            true => format!("https://{endpoint}"),
+            false => endpoint.clone(),
+        };
+        let mut tls = Tls::default();
+        tls.ca_file = self.cacert.clone();
+        if let (Some(cert), Some(key)) = (&self.cert, &self.key) {
+            tls = tls.identity_files(cert, key);
+        }
+        tls.insecure_skip_verify = self.skips_verification();
+        let mut config = Config::new(self.endpoints.iter().filter(|endpoint| !endpoint.trim().is_empty()).map(address))
+            .require_leader()
+            .tls(tls);
+        if let Some(Hidden(user)) = &self.user {
+            let from_file = self.password_file.as_ref().map(|path| {
+                let password = std::fs::read_to_string(path).with_context(|| format!("read {}", path.display()))?;
+                anyhow::Ok(password.trim_end_matches(['\r', '\n']).to_owned())
+            });
+            let password = from_file.transpose()?.or_else(|| self.password.clone().map(|password| password.0));
+            config = match (password, user.split_once(':')) {
+                (Some(password), _) => config.credentials(user, password),
+                (None, Some((user, password))) => config.credentials(user, password),
+                (None, None) => unreachable!("a user without a password was refused"),
+            };
+        }
+        Ok(config)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use clap::Parser;
+
+    #[derive(Parser)]
+    struct Line {
+        #[command(flatten)]
+        store: Store,
+    }
+
+    /// The configuration for a command line and variables without their prefix.
+    fn config(words: &str, variables: &[(&str, &str)]) -> Result<Config, String> {
+        let words = std::iter::once("mechi-control").chain(words.split_whitespace());
+        let mut store = Line::try_parse_from(words).map_err(|error| error.to_string())?.store;
+        store.complete(|name| {
+            let found = variables.iter().find(|(variable, _)| name == format!("ETCDCTL_{variable}"));
+            found.map(|(_, value)| value.to_string())
+        })?;
+        assert!(!format!("{store:?}").contains("secret"), "{store:?}");
+        store.config().map_err(|error| error.to_string())
+    }
+
+    fn endpoints(words: &str, variables: &[(&str, &str)]) -> Vec<String> {
+        config(words, variables).unwrap().endpoints
+    }
+
+    #[test]
+    fn addresses_without_a_scheme_use_tls_under_etcdctls_conditions() {
+        assert_eq!(endpoints("", &[]), [ENDPOINT]);
+        assert_eq!(endpoints("--endpoints a:1,http://b:2 --cacert=ca", &[]), ["https://a:1", "http://b:2"]);
+        assert_eq!(endpoints("--endpoints a:1 --insecure-transport=false", &[]), ["https://a:1"]);
+        assert_eq!(endpoints("--endpoints a:1 --insecure-transport", &[]), ["a:1"]);
+        assert_eq!(endpoints("--endpoints a:1, --cacert=ca", &[]), ["https://a:1"]);
+        assert_eq!(endpoints("", &[("ENDPOINTS", "a:1,b:2,")]), ["a:1", "b:2"]);
+    }
+
+    #[test]
+    fn variables_set_what_the_command_line_leaves_out() {
+        let variables = [("ENDPOINTS", "a:1, b:2"), ("CACERT", "ca"), ("CERT", "cert"), ("KEY", ""), ("USER", "")];
+        assert_eq!(config("", &variables).unwrap_err(), "--cert needs --key");
+        assert_eq!(endpoints("--key=key", &variables), ["https://a:1", "https://b:2"]);
+        assert_eq!(endpoints("--key=key --endpoints=c:3", &variables), ["https://c:3"]);
+        let skips = |variables: &[_]| config("", variables).map(|config| config.tls.unwrap().insecure_skip_verify);
+        assert_eq!(skips(&[("INSECURE_SKIP_TLS_VERIFY", "true")]), Ok(true));
+        let refused = "ETCDCTL_INSECURE_SKIP_TLS_VERIFY must be true or false";
+        assert_eq!(skips(&[("INSECURE_SKIP_TLS_VERIFY", "maybe")]), Err(refused.to_owned()));
+    }
+
+    #[test]
+    fn a_password_comes_from_the_user_option_the_password_option_or_a_variable() {
+        let credentials = |words: &str, variables: &[(&str, &str)]| {
+            config(words, variables).map(|config| config.credentials.map(|given| (given.user, given.password)))
+        };
+        let wanted = Ok(Some(("u".to_owned(), "secret".to_owned())));
+        assert_eq!(credentials("--user u:secret", &[]), wanted);
+        assert_eq!(credentials("--user u --password secret", &[]), wanted);
+        assert_eq!(credentials("--user u", &[("PASSWORD", "secret")]), wanted);
+        assert_eq!(credentials("", &[("USER", "u:secret")]), wanted);
+        assert!(credentials("--user u", &[]).unwrap_err().starts_with("--user needs --password-file"));
+        assert_eq!(credentials("--password secret", &[]).unwrap_err(), "a password needs --user");
+    }
+}
