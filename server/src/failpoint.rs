@@ -10,7 +10,7 @@ mod control;
 mod sites;
 
 #[cfg(feature = "failpoints")]
-pub use control::{Refused, arm, begin};
+pub use control::{Refused, allow, arm, begin};
 #[cfg(feature = "failpoints")]
 pub use sites::{SITES, hit, is_hit};
 
@@ -42,7 +42,7 @@ pub(crate) use failpoint;
 /// Adds the failpoint routes to a listener's router, if the listener is local.
 #[cfg(feature = "failpoints")]
 pub(crate) fn beside(router: axum::Router, address: &str) -> axum::Router {
-    if control::is_near(address) { router.merge(control::routes()) } else { router }
+    if control::serves_at(address) { router.merge(control::routes()) } else { router }
 }
 
 /// Without the feature, adds no routes.

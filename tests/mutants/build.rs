@@ -2,25 +2,30 @@
 
 // The tests read the other fields.
 #[allow(dead_code)]
+#[path = "src/patch.rs"]
+mod patch;
 #[path = "src/table.rs"]
 mod table;
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
-use table::{Form, Mutant, Patch, TABLE};
+use table::TABLE;
 
 const CORE: &str = "../../server/core/src";
 
 fn main() {
     println!("cargo::rerun-if-changed={CORE}");
-    println!("cargo::rerun-if-changed=src/table.rs");
     let mut files = BTreeMap::new();
     read(Path::new(CORE), &mut files);
     let mut failures = Vec::new();
-    for mutant in TABLE {
+    for mutant in TABLE.iter().filter(|mutant| !mutant.is_of_server()) {
         for patch in mutant.patches {
-            failures.extend(apply(mutant, patch, &mut files).err());
+            let text = files.entry(patch.file.into()).or_default();
+            match patch.apply(text, &format!("crate::mutants::active({:?})", mutant.name)) {
+                Ok(patched) => *text = patched,
+                Err(why) => failures.push(format!("mutant {}: {why}", mutant.name)),
+            }
         }
     }
     if !failures.is_empty() {
@@ -53,23 +58,4 @@ fn read(folder: &Path, files: &mut BTreeMap<PathBuf, String>) {
             files.insert(name, fs::read_to_string(&path).expect("read a file of the core"));
         }
     }
-}
-
-fn apply(mutant: &Mutant, patch: &Patch, files: &mut BTreeMap<PathBuf, String>) -> Result<(), String> {
-    let Mutant { name, .. } = mutant;
-    let Patch { form, file, old, new } = patch;
-    let text = files.get_mut(Path::new(file)).ok_or(format!("mutant {name}: the core has no file {file}"))?;
-    let found = text.matches(old).count();
-    if found != 1 {
-        return Err(format!("mutant {name}: {file} has this text {found} times, wanted it once: {old}"));
-    }
-    let switch = format!("if crate::mutants::active({name:?})");
-    let patched = match form {
-        Form::Instead if old.ends_with(';') => format!("{switch} {{ {new} }} else {{ {old} }}"),
-        Form::Instead => format!("({switch} {{ {new} }} else {{ {old} }})"),
-        Form::Before => format!("{switch} {{ {new} }} {old}"),
-        Form::Always => (*new).to_owned(),
-    };
-    *text = text.replacen(old, &patched, 1);
-    Ok(())
 }

@@ -1,12 +1,13 @@
 //! Histories of clients, a model of the store, and checkers that compare the two.
 //!
-//! The simulator and the runner of real processes use it. It does no I/O of its own: callers pass open files.
+//! Every test that judges a history or a watch uses it. It does no I/O of its own: callers pass open files.
 
 pub mod limits;
 pub mod verdict;
 pub mod edn;
 pub mod history;
 pub mod model;
+pub mod realtime;
 pub mod revision;
 pub mod set;
 pub mod watch;

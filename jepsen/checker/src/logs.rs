@@ -4,6 +4,9 @@ use crate::limits::{LOG_LINE_BYTES_MAX, LOG_LINES_MAX};
 use crate::verdict::{Finding, Verdict};
 use std::io::{self, BufRead};
 
+/// Begins a violation that the harness has recorded. No fault excuses it, whatever it quotes.
+const HARNESS: &str = "fatal: harness:";
+
 /// Searches one log. Lines with one of the `expected` texts are effects of a fault.
 ///
 /// - Source: raft logs `to_commit X is out of range [last index Y]` if a follower has lost acknowledged entries.
@@ -13,7 +16,7 @@ pub fn check(name: &str, log: impl BufRead, expected: &[&str]) -> io::Result<Ver
         let line = line?;
         let line = String::from_utf8_lossy(&line);
         let Some(rule) = suspicious(&line) else { continue };
-        if expected.iter().any(|expected| line.contains(expected)) {
+        if !line.starts_with(HARNESS) && expected.iter().any(|expected| line.contains(expected)) {
             continue;
         }
         let end = (0..=line.len().min(LOG_LINE_BYTES_MAX)).rev().find(|end| line.is_char_boundary(*end)).unwrap_or(0);

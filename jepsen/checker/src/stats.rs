@@ -8,7 +8,7 @@ use crate::verdict::{Finding, Verdict};
 /// What a run needs.
 #[derive(Clone, Copy, Debug)]
 pub struct Wanted {
-    /// Successful operations per second before the first fault.
+    /// Successful operations before the first fault, for each of its first five seconds.
     pub ok_per_second: u64,
     /// Faults with an effect.
     pub effects: u64,
@@ -38,6 +38,9 @@ pub struct Run {
     /// Number of unknown verdicts.
     pub unknown: u64,
 }
+
+/// Seconds of load before the first fault; less in a short run.
+pub const WARM_UP_SECONDS: u64 = 5;
 
 const SECOND_NS: u64 = 1_000_000_000;
 
@@ -77,8 +80,8 @@ pub fn check(history: &History, run: &Run, wanted: &Wanted) -> Result<Verdict, M
     ok.sort_unstable();
     let first = history.nemesis().next().map_or(run.ended_ns, |op| op.time_ns);
     let before = ok.partition_point(|at| *at < first) as u64;
-    if u128::from(before) * u128::from(SECOND_NS) < u128::from(wanted.ok_per_second) * u128::from(first) || before == 0
-    {
+    // On a busy machine, the runner prolongs the warm-up until it has these successes.
+    if before * SECOND_NS < wanted.ok_per_second * first.min(WARM_UP_SECONDS * SECOND_NS) || before == 0 {
         bad(format!(
             "{before} successes in the {} ms before the first fault, of at least {} per second",
             first / 1_000_000,
@@ -88,7 +91,7 @@ pub fn check(history: &History, run: &Run, wanted: &Wanted) -> Result<Verdict, M
     if run.effects < wanted.effects {
         bad(format!("{} faults had an effect, of at least {}", run.effects, wanted.effects));
     }
-    let after = ok.iter().copied().filter(|at| *at >= run.healed_ns).chain([run.ended_ns]);
+    let after = ok.iter().copied().filter(|at| (run.healed_ns..=run.ended_ns).contains(at)).chain([run.ended_ns]);
     let mut last = run.healed_ns;
     for at in after {
         if at.saturating_sub(last) > wanted.silence_ns {

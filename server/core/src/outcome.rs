@@ -157,9 +157,6 @@ pub enum Error {
     NoPasswordUser,
     #[error("bcrypt: password length exceeds 72 bytes")]
     PasswordTooLong,
-    /// A service or option that Mechi does not support yet; the text is for operators.
-    #[error("{0}")]
-    Unimplemented(&'static str),
 }
 
 /// This member can no longer be trusted: it stops, and a person or a restart repairs it.

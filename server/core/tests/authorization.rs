@@ -4,6 +4,10 @@
 //! other keys and values where it may do neither. Every request of the user must get the same answer from both. Its
 //! permissions are judged key by key, so that the judge shares no code with the merged ranges.
 
+#[allow(dead_code, unreachable_pub, clippy::disallowed_methods)]
+#[path = "../../../tests/harness/src/size.rs"]
+mod size;
+
 use bytes::Bytes;
 use mechi_core::apply::state::State;
 use mechi_core::apply::{AnswerTo, Outcomes, apply, kv, txn};
@@ -285,11 +289,10 @@ fn member(case: &Case, may: &[May], is_second: bool) -> Member {
 }
 
 #[test]
-#[allow(clippy::disallowed_methods, reason = "the long run asks for more cases")]
 fn a_user_learns_and_changes_only_what_its_roles_permit() {
-    let cases = std::env::var("MECHI_AUTH_CASES").ok().and_then(|cases| cases.parse().ok()).unwrap_or(2_000);
+    let cases = size::scaled(2_000, 30_000) as u32;
     let mut runner = TestRunner::new(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(cases) });
-    let (answered, refused) = (Cell::new(0_u32), Cell::new(0_u32));
+    let (answered, refused, reads) = (Cell::new(0_u32), Cell::new(0_u32), Cell::new(0_u32));
     let run = runner.run(&case(), |case| {
         let permits = |key: &str, kind: Type| {
             case.permissions.iter().any(|(_, perm_type, from, to)| {
@@ -304,6 +307,7 @@ fn a_user_learns_and_changes_only_what_its_roles_permit() {
             let before = one.records();
             let (first, second) = (one.answer(&caller, ask), two.answer(&caller, ask));
             prop_assert_eq!(&first, &second, "{:?}", ask);
+            reads.set(reads.get() + u32::from(matches!(ask, Ask::Range(_)) && first.is_ok()));
             match first {
                 Err(Error::PermissionDenied) => refused.set(refused.get() + 1),
                 _ => answered.set(answered.get() + 1),
@@ -319,4 +323,5 @@ fn a_user_learns_and_changes_only_what_its_roles_permit() {
     let (answered, refused) = (answered.get(), refused.get());
     println!("{cases} users: {answered} requests answered, {refused} refused");
     assert!(answered * 10 > refused && refused * 10 > answered, "most users may do some things");
+    assert!(reads.get() > cases / 100, "only {} reads were permitted", reads.get());
 }

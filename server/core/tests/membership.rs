@@ -1,10 +1,13 @@
 //! A simulated cluster changes its members by the commands that clients use: 1 → 3 → 5 → 3, and then each is replaced.
 //!
 //! New members begin with an empty log and a new id, which the simulator in `tests/sim` cannot do. Messages are lost and
-//! reordered, and after each change a member loses its memory and its unsynced writes. `MECHI_MEMBERSHIP_SEEDS` sets the
-//! number of runs.
+//! reordered, and after each change a member loses its memory and its unsynced writes.
 //!
 //! In a second scenario a careless operator removes members at once and without a pause, while others are down.
+
+#[allow(dead_code, unreachable_pub, clippy::disallowed_methods)]
+#[path = "../../../tests/harness/src/size.rs"]
+mod size;
 
 use mechi_core::apply::state::State;
 use mechi_core::apply::{AnswerTo, Outcomes, apply};
@@ -308,9 +311,8 @@ fn run_carelessly(seed: u64) -> usize {
 }
 
 /// Runs a scenario with each seed; returns the number of seeds and the sum of the results.
-#[allow(clippy::disallowed_methods, reason = "the long run asks for more seeds")]
 fn with_each_seed(scenario: fn(u64) -> usize) -> (u64, u64) {
-    let seeds = std::env::var("MECHI_MEMBERSHIP_SEEDS").map_or(200, |seeds| seeds.parse().expect("a number"));
+    let seeds = size::scaled(200, 1_000);
     let checked = |seed| std::panic::catch_unwind(|| scenario(seed)).unwrap_or_else(|_| panic!("seed {seed}"));
     (seeds, (0..seeds).map(checked).sum::<usize>() as u64)
 }

@@ -11,9 +11,18 @@ use axum::routing::{get, put};
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 /// The variable that holds `name=actions;name=actions`.
 const VARIABLE: &str = "FAILPOINTS";
+
+/// Whether places can be set.
+static IS_ALLOWED: AtomicBool = AtomicBool::new(false);
+
+/// Lets places be set. Only the program `mechi-failpoints` calls this, so `mechi` can share its build of this crate.
+pub fn allow() {
+    IS_ALLOWED.store(true, Relaxed);
+}
 
 /// Why a place is not set.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -30,7 +39,7 @@ pub enum Refused {
 ///
 /// - Errors: the first place that is not set: a test that hits nothing would prove nothing.
 pub fn begin() -> Result<(), Refused> {
-    let wanted = std::env::var(VARIABLE).unwrap_or_default();
+    let wanted = std::env::var(VARIABLE).ok().filter(|_| IS_ALLOWED.load(Relaxed)).unwrap_or_default();
     for setting in wanted.split(';').map(str::trim).filter(|setting| !setting.is_empty()) {
         let malformed = || Refused::Malformed(format!("{VARIABLE} wants name=actions, found {setting:?}"));
         let (name, actions) = setting.split_once('=').ok_or_else(malformed)?;
@@ -51,8 +60,12 @@ fn known(name: &str) -> Result<&'static str, Refused> {
     SITES.iter().find(|site| **site == name).copied().ok_or_else(|| Refused::Unknown(name.to_owned()))
 }
 
-/// Whether an address is of this machine alone: loopback, or a socket's file.
-pub(super) fn is_near(address: &str) -> bool {
+/// Whether a listener gets the routes: only one of this machine alone, on loopback or a socket's file.
+pub(super) fn serves_at(address: &str) -> bool {
+    IS_ALLOWED.load(Relaxed) && is_near(address)
+}
+
+fn is_near(address: &str) -> bool {
     address.parse::<SocketAddr>().map_or(true, |address| address.ip().is_loopback())
 }
 

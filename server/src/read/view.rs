@@ -9,12 +9,13 @@ use crate::fairness::{Class, Queues, Seats};
 use crate::limits;
 use crate::read::pages::PageCounts;
 use bytes::Bytes;
+use mechi_core::apply::kv::{has_filters, key_record, passes_filters};
 use mechi_core::apply::state::State;
 use mechi_core::auth::Caller;
 use mechi_core::limits::SLICE_KEYS_MAX;
 use mechi_core::mvcc::{Item, Mvcc, Totals};
 use mechi_core::outcome::{Error, Fatal};
-use mechi_core::record::{Fields, Record};
+use mechi_core::record::Record;
 use mechi_core::store::Values;
 use mechi_core::types::KeyRange;
 use mechi_proto::etcdserverpb::RangeRequest;
@@ -540,18 +541,6 @@ fn framed(wire_len: u64) -> u64 {
     1 + prost::length_delimiter_len(wire_len as usize) as u64 + wire_len
 }
 
-/// etcd 3.7 answers keys_only from its index: no value, and no lease (0) unless it has read the record to sort by value.
-fn key_record(item: &Item, lease: i64) -> Record {
-    Record::encode(&Fields {
-        key: item.key(),
-        create_revision: item.create_revision,
-        mod_revision: item.mod_revision.main,
-        version: item.version,
-        value: &[],
-        lease,
-    })
-}
-
 fn wire_len(item: &Item, keys_only: bool) -> u64 {
     if keys_only { key_record(item, 0).wire().len() as u64 } else { u64::from(item.wire_len) }
 }
@@ -559,19 +548,6 @@ fn wire_len(item: &Item, keys_only: bool) -> u64 {
 /// In key order and without filters: the index alone finds what to answer.
 fn is_plain(request: &RangeRequest) -> bool {
     !has_filters(request) && request.sort_target() == SortTarget::Key && request.sort_order() != SortOrder::Descend
-}
-
-fn has_filters(request: &RangeRequest) -> bool {
-    request.min_mod_revision != 0
-        || request.max_mod_revision != 0
-        || request.min_create_revision != 0
-        || request.max_create_revision != 0
-}
-
-fn passes_filters(request: &RangeRequest, item: &Item) -> bool {
-    let within = |revision: i64, min: i64, max: i64| (min == 0 || revision >= min) && (max == 0 || revision <= max);
-    within(item.mod_revision.main, request.min_mod_revision, request.max_mod_revision)
-        && within(item.create_revision, request.min_create_revision, request.max_create_revision)
 }
 
 /// Sorts by everything but the value. The sort is stable, so ties stay in ascending key order, also descending.

@@ -6,5 +6,7 @@
 #![allow(warnings, clippy::all)]
 
 pub mod mutants;
+mod patch;
+mod table;
 
 include!(concat!(env!("OUT_DIR"), "/core/lib.rs"));

@@ -1,9 +1,7 @@
 //! The switch: at most one known bug is on, for the current thread.
 
-#[path = "table.rs"]
-mod table;
-
-pub use table::{Mutant, TABLE};
+pub use crate::patch::{Finder, Mutant};
+pub use crate::table::TABLE;
 
 use std::cell::Cell;
 

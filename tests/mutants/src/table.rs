@@ -1,88 +1,33 @@
-//! The known bugs and the patches that put them back. The build script and the tests read it.
+//! All known bugs: the patches that put each back, and the violation by which a test must find it.
 
-/// A known bug that a test can switch on.
-#[derive(Clone, Copy, Debug)]
-pub struct Mutant {
-    /// Its name.
-    pub name: &'static str,
-    /// What is wrong with it.
-    pub wrong: &'static str,
-    /// Whether the crash images of one member must find it.
-    pub by_images: bool,
-    /// Whether the simulator must find it.
-    pub by_simulator: bool,
-    /// The changes to the core.
-    pub patches: &'static [Patch],
-}
-
-/// One change to a file of the core.
-#[derive(Clone, Copy, Debug)]
-pub struct Patch {
-    pub form: Form,
-    /// The file below `server/core/src`.
-    pub file: &'static str,
-    /// A text that the file has exactly once.
-    pub old: &'static str,
-    /// The text of the bug.
-    pub new: &'static str,
-}
-
-/// How a patch changes the text.
-#[derive(Clone, Copy, Debug)]
-pub enum Form {
-    /// With the mutant on, `new` runs instead of `old`: an expression, or statements that end with a semicolon.
-    Instead,
-    /// With the mutant on, the statements `new` run before `old`.
-    Before,
-    /// `new` replaces `old` whether the mutant is on or not: for a field that the bug needs.
-    Always,
-}
-
-const fn instead(file: &'static str, old: &'static str, new: &'static str) -> Patch {
-    Patch { form: Form::Instead, file, old, new }
-}
-
-const fn before(file: &'static str, old: &'static str, new: &'static str) -> Patch {
-    Patch { form: Form::Before, file, old, new }
-}
-
-const fn always(file: &'static str, old: &'static str, new: &'static str) -> Patch {
-    Patch { form: Form::Always, file, old, new }
-}
-
-const fn by_images(name: &'static str, wrong: &'static str, patches: &'static [Patch]) -> Mutant {
-    Mutant { name, wrong, by_images: true, by_simulator: false, patches }
-}
-
-const fn by_simulator(name: &'static str, wrong: &'static str, patches: &'static [Patch]) -> Mutant {
-    Mutant { name, wrong, by_images: false, by_simulator: true, patches }
-}
-
-const fn by_both(name: &'static str, wrong: &'static str, patches: &'static [Patch]) -> Mutant {
-    Mutant { name, wrong, by_images: true, by_simulator: true, patches }
-}
+use crate::patch::Finder::{Damage, Images, Lives, Operator, Simulator};
+use crate::patch::{Mutant, always, before, instead, mutant};
 
 /// All mutants.
 pub const TABLE: &[Mutant] = &[
     // The log.
-    by_both(
+    mutant(
         "ack_before_fsync",
         "a write is acknowledged before its fsync",
+        &[Simulator(0, "R8"), Images("acknowledged up to")],
         &[instead("wal/writer.rs", "self.file.sync()", "Ok(())")],
     ),
-    by_simulator(
+    mutant(
         "sync_error_ignored",
         "a failed fsync is taken for a finished one",
+        &[Simulator(0, "D5")],
         &[instead("wal/writer.rs", r#"return Err(self.poison("sync WAL", error));"#, "return Ok(());")],
     ),
-    by_simulator(
+    mutant(
         "log_sums_skipped",
         "the log is read without checking its sums",
+        &[Simulator(15, "R2")],
         &[instead("wal/segment.rs", "chain(header.previous, payload) == header.chain", "true")],
     ),
-    by_both(
+    mutant(
         "cut_at_first_bad_crc",
         "the log is cut at the first damage, wherever that is",
+        &[Simulator(0, "D2"), Damage("acknowledged up to")],
         &[
             instead("wal/recover.rs", "head && at >= self.log.vouched", "true"),
             // These bugs take everything that is read for durable.
@@ -107,76 +52,87 @@ pub const TABLE: &[Mutant] = &[
             ),
         ],
     ),
-    by_both(
+    mutant(
         "midlog_damage_as_tail",
         "damage amid the newest segment is taken for a torn tail",
+        &[Simulator(9, "D2"), Damage("acknowledged up to")],
         &[instead("wal/recover.rs", "head && at >= self.log.vouched", "head")],
     ),
-    by_simulator(
+    mutant(
         "conflict_kept_at_open",
         "an entry that was replaced leaves those behind it in the log",
+        &[Simulator(34, "D2")],
         &[instead(
             "wal/recover.rs",
             "entries.truncate(place);",
             "if place < entries.len() { entries[place] = (entry.clone(), at); return Ok(()); }",
         )],
     ),
-    by_images(
+    mutant(
         "trim_before_snapshot_durable",
         "the log is trimmed before its snapshot is noted durably",
+        &[Images("wanted a file with batches up to")],
         &[instead("wal/writer.rs", "below.min(self.verified + 1)", "below")],
     ),
-    by_both(
+    mutant(
         "unsynced_tail_taken_for_durable",
         "what an open reads back counts as synced",
+        &[Simulator(4, "D1"), Images("second open: corrupt WAL")],
         &[before(
             "wal/takeover.rs",
             "let (mut first, mut bytes) = (log.entries.len(), First::RECORDS_BYTES);",
             "return most;",
         )],
     ),
-    by_simulator(
+    mutant(
         "snapshot_not_synced",
         "a snapshot's chunks are renamed without an fsync",
+        &[Simulator(0, "D1")],
         &[instead("snapshot/build.rs", "handle.sync()?;", "")],
     ),
     // Opening.
-    by_both(
+    mutant(
         "checkpoint_without_seal",
         "a checkpoint names generations that are not sealed",
+        &[Simulator(0, "D2"), Lives("is damaged")],
         &[instead("store/checkpoint.rs", "self.unsealed.iter().try_for_each(|id| store.seal(*id))?;", "")],
     ),
-    by_both(
+    mutant(
         "applied_above_commit_at_open",
         "raft starts with an applied index above its commit index",
+        &[Simulator(1, "R9"), Lives("above the commit index")],
         &[before(
             "recovery.rs",
             "hard_state.commit = hard_state.commit.max(index);",
             "return Ok(Tail { before, entries, hard_state });",
         )],
     ),
-    by_simulator(
+    mutant(
         "applied_from_commit_on_restart",
         "an open calls applied what is only committed",
+        &[Simulator(0, "A6")],
         &[before(
             "recovery.rs",
             "let base = state.applied_index;",
             "state.applied_index = state.applied_index.max(commit);",
         )],
     ),
-    by_simulator(
+    mutant(
         "sled_ahead_of_commit_at_open",
         "a store is used that is ahead of the log",
+        &[Simulator(6, "R6")],
         &[instead("store/usable.rs", "applied > last", "false")],
     ),
-    by_simulator(
+    mutant(
         "snapshot_conf_ignored",
         "a restored state forgets who votes",
+        &[Simulator(0, "A6")],
         &[instead("apply/state.rs", "meta.conf_state.unwrap_or_default()", "Default::default()")],
     ),
-    by_simulator(
+    mutant(
         "revision_from_keys_at_open",
         "the revision at open is that of the newest key that lives",
+        &[Simulator(0, "D2")],
         &[before(
             "mvcc/restore.rs",
             "mvcc.compact_revision = compact_revision;",
@@ -184,25 +140,29 @@ pub const TABLE: &[Mutant] = &[
             mvcc.revision = live.max().unwrap_or(1);",
         )],
     ),
-    by_simulator(
+    mutant(
         "dedupe_forgotten_at_open",
         "a restored state forgets which batches it has taken",
+        &[Simulator(0, "H1")],
         &[instead("apply/state.rs", "Windows::from_meta(meta.windows)", "Windows::from_meta(Vec::new())")],
     ),
     // The order of effects.
-    by_simulator(
+    mutant(
         "vote_not_synced",
         "a vote is sent without an fsync",
+        &[Simulator(0, "R8")],
         &[instead("raft/ready.rs", "ready.must_sync()", "ready.must_sync() && !ready.entries().is_empty()")],
     ),
-    by_simulator(
+    mutant(
         "message_before_ticket",
         "an acknowledgement leaves before the write that it promises",
+        &[Simulator(0, "R8")],
         &[instead("raft/ready.rs", "must_sync || self.is_open()", "false")],
     ),
-    by_simulator(
+    mutant(
         "hard_state_before_entries",
         "the hard state is written before its entries",
+        &[Simulator(0, "R9")],
         &[instead(
             "raft/ready.rs",
             "records.push(Record::HardState(newest));",
@@ -210,70 +170,82 @@ pub const TABLE: &[Mutant] = &[
         )],
     ),
     // Membership and snapshots of others.
-    by_simulator(
+    mutant(
         "conf_change_after_advance",
         "raft hears of a change after the applied index has passed it",
+        &[Simulator(0, "R10")],
         &[before("raft/mod.rs", "conf_changes.iter().for_each(|change| self.follow(change));", "self.advance(index);")],
     ),
-    by_simulator(
+    mutant(
         "two_changes_at_once",
         "a membership change is proposed while another one is open",
+        &[Simulator(16, "raft takes a change that was checked before")],
         &[instead("raft/members.rs", "raft.has_pending_conf()", "false")],
     ),
-    by_simulator(
+    mutant(
         "removed_member_counts",
         "a removed member counts towards the quorum",
+        &[Simulator(0, "raft and the replicated state agree on the configuration")],
         &[instead(
             "conf.rs",
             "after.voters.remove(&member);\n                    after.learners.remove(&member);",
             "after.learners.remove(&member);",
         )],
     ),
-    by_simulator(
+    mutant(
         "removed_leader_leads",
         "a leader goes on after it was removed",
+        &[Simulator(23, "R11")],
         &[instead("raft/members.rs", "!applied.now.members().any(|member| member == own)", "false")],
     ),
-    by_simulator(
+    mutant(
         "snapshot_report_dropped",
         "raft is not told what became of a snapshot that it sent",
+        &[Simulator(2, "V4")],
         &[instead("raft/mod.rs", "self.raw.report_snapshot(to.0, status);", "")],
     ),
-    by_simulator(
+    mutant(
         "repaired_votes_early",
         "a repaired member votes with a snapshot that lacks what it has acknowledged",
+        &[Simulator(8, "R7")],
         &[instead("repair.rs", "newest.index() >= barrier", "newest.index() > 0")],
     ),
     // Forwarding and reading.
-    by_simulator(
+    mutant(
         "batch_applied_twice",
         "a batch that was sent twice is applied twice",
+        &[Simulator(0, "K1")],
         &[instead("apply/dedupe.rs", "window.admit(number)", "window.admit(number); true")],
     ),
-    by_simulator(
+    mutant(
         "read_context_reused",
         "a read round is asked again under the same context",
+        &[Simulator(6, "K3")],
         &[instead("raft/reads.rs", "self.attempts += 1;", "self.attempts = 1;")],
     ),
-    by_simulator(
+    mutant(
         "read_context_shared",
         "two members ask read rounds under the same context",
+        &[Simulator(224, "V2")],
         &[instead("raft/reads.rs", "[self.member.0, self.boot, self.attempts]", "[0, 0, self.attempts]")],
     ),
-    by_simulator(
+    mutant(
         "read_before_applied",
         "a read is served before its read point is applied",
+        &[Simulator(0, "K7")],
         &[instead("member/readers.rs", "*at <= applied", "true")],
     ),
-    by_simulator(
+    mutant(
         "compacted_read_by_sweep",
         "a compacted revision can be read until the sweep has come by",
+        &[Simulator(0, "K7")],
         &[instead("apply/kv.rs", "requested < mvcc.compact_revision()", "requested < mvcc.history_from()")],
     ),
     // Leases.
-    by_simulator(
+    mutant(
         "lease_ended_by_wall_clock",
         "leases end by the wall clock",
+        &[Simulator(5, "L1")],
         &[
             always("member/mod.rs", "    settled: Vec<Effect>,", "    settled: Vec<Effect>, wall_began: Option<u64>,"),
             always("member/mod.rs", "settled: Vec::new(),", "settled: Vec::new(), wall_began: None,"),
@@ -281,7 +253,7 @@ pub const TABLE: &[Mutant] = &[
                 "member/mod.rs",
                 "if let Some(command) = self.lessor.checkpoints(now) {",
                 r#"
-                let now = if crate::mutants::active("lease_ended_by_wall_clock") {
+                let now = if ACTIVE {
                     let wall = u64::try_from(wall_ms).unwrap_or(0);
                     let began = *self.wall_began.get_or_insert(wall - now.0.min(wall));
                     MonoMillis(wall.saturating_sub(began))
@@ -293,23 +265,26 @@ pub const TABLE: &[Mutant] = &[
             ),
         ],
     ),
-    by_simulator(
+    mutant(
         "lease_revoked_by_deposed_leader",
         "the lease end that an earlier leader proposed counts",
+        &[Simulator(6, "K1")],
         &[
             instead("apply/lease.rs", "expiry.term == term", "true"),
             before("propose/mod.rs", "let refused = self.own.drain()", "return;"),
             instead("propose/open.rs", "batch.bound.is_some() && batch.bound != leads", "false"),
         ],
     ),
-    by_simulator(
+    mutant(
         "lingers_without_end",
         "a leader waits for the commands that it expects, however long that takes",
+        &[Simulator(0, "L2")],
         &[instead("pace.rs", "self.now < self.end(self.appended_at)", "true")],
     ),
-    by_simulator(
+    mutant(
         "keep_alive_without_round",
         "a keep-alive is answered by a member that only believes to lead",
+        &[Simulator(106, "L4")],
         &[instead(
             "member/mod.rs",
             "self.read(Reader::KeepAlive { id, token })",
@@ -318,51 +293,141 @@ pub const TABLE: &[Mutant] = &[
         )],
     ),
     // History.
-    by_simulator(
+    mutant(
         "tombstone_dropped_at_compact_revision",
         "a deletion at the compact revision is forgotten",
-        &[instead("mvcc/key_index.rs", "self.main < compact", "self.main <= compact")],
+        &[Simulator(14, "W5")],
+        &[
+            instead("mvcc/key_index.rs", "self.main < compact", "self.main <= compact"),
+            always("mvcc/log.rs", "filter(|change| change.tombstone)", "filter(|change| change.tombstone && !ACTIVE)"),
+        ],
     ),
-    by_simulator(
+    mutant(
         "merge_misses_a_sweep",
         "records that die during a merge stay alive in its copy",
+        &[Simulator(0, "the store holds Tally")],
         &[instead(
             "store/catalog.rs",
             "self.merge.as_mut().map(|merge| &mut merge.writer.generation)",
             "None::<&mut Generation>",
         )],
     ),
-    by_simulator(
+    mutant(
         "watch_cursor_reset_by_snapshot",
         "a watch goes on from now instead of from its revision",
+        &[Simulator(0, "W5")],
         &[instead("watch/hub.rs", "if start == 0 { current + 1 } else { start }", "start.max(current + 1)")],
     ),
-    by_simulator(
+    mutant(
         "progress_before_events",
         "a progress notification overtakes events",
+        &[Simulator(2, "W7")],
         &[instead(
             "watch/progress.rs",
             "asked && state.has_room() && state.lagging.is_empty() && state.gates.is_empty()",
             "asked",
         )],
     ),
-    by_simulator(
+    mutant(
         "revision_split",
         "the events of one revision come in two responses",
+        &[Simulator(2, "W4")],
         &[instead("watch/deliver.rs", "event(a).revision == event(b).revision", "false")],
     ),
-    by_simulator(
+    mutant(
         "slow_watcher_skips",
         "a slow watcher goes on behind what it had no room for",
+        &[Simulator(2, "W5")],
         &[instead("watch/deliver.rs", "self.lag(slot, missed);", "self.lag(slot, slice.end + 1);")],
     ),
-    by_simulator(
+    mutant(
         "future_watch_from_now",
         "a watch from a revision to come is told what comes before",
+        &[Simulator(0, "W10")],
         &[instead(
             "watch/hub.rs",
             "if start == 0 { current + 1 } else { start }",
             "match start { 0 => current + 1, start => start.min(current + 1) }",
+        )],
+    ),
+    // The guards against an operator's slips. These patches name files from the top of the repository.
+    mutant(
+        "failed_handshake_counts_as_stopped",
+        "a member whose TLS handshake fails is taken for stopped",
+        &[Operator(&["has_tls: true", "(Recover, FlagForgotten)"], &["O1"])],
+        &[always(
+            "server/src/member/survey.rs",
+            "Found::Failed(_) => census",
+            "Found::Failed(_) if ACTIVE => None, Found::Failed(_) => census",
+        )],
+    ),
+    mutant(
+        "predecessor_not_fenced",
+        "a recovered cluster does not stop the members that it replaced",
+        &[Operator(&["members: 3", "(Force, None)"], &["O1"])],
+        &[always("server/core/src/apply/member.rs", "|id| !self.is_unproven()", "|id| !ACTIVE && !self.is_unproven()")],
+    ),
+    mutant(
+        "force_acts_at_each_start",
+        "--force-new-cluster begins a new cluster at every start",
+        &[Operator(&["(Force, FlagLeftIn)"], &["O1", "O2"])],
+        &[always(
+            "server/src/member/recover.rs",
+            "    if Note::Forced.is_in(",
+            "    if !ACTIVE && Note::Forced.is_in(",
+        )],
+    ),
+    mutant(
+        "one_member_imported_alone",
+        "one member of a running etcd becomes a cluster of its own",
+        &[Operator(&["members: 3", "(Import, WrongMember)"], &["O1"])],
+        &[
+            always(
+                "server/src/backup/import.rs",
+                "if wanted.allows_fewer_members {",
+                "if ACTIVE || wanted.allows_fewer_members {",
+            ),
+            always(
+                "server/src/member/bootstrap/succession.rs",
+                "Some(old) if state.is_unproven()",
+                "Some(old) if !ACTIVE && state.is_unproven()",
+            ),
+        ],
+    ),
+    mutant(
+        "removal_acknowledged_before_its_effect",
+        "a removal is acknowledged while the quorum still needs the member",
+        &[Operator(&["members: 2", "steps: [(Remove"], &["O4"])],
+        &[instead("server/src/member/changes.rs", "self.in_effect(id, State::left).await", "Ok(())")],
+    ),
+    mutant(
+        "removal_under_way_not_counted",
+        "two concurrent removals each count the other member as staying",
+        &[Operator(&["members: 4", "(Remove, StepRepeated)"], &["O4"])],
+        &[always(
+            "server/core/src/apply/member.rs",
+            "        self.conf.all_voters().any(|voter|",
+            "        !ACTIVE && self.conf.all_voters().any(|voter|",
+        )],
+    ),
+    mutant(
+        "takeover_chooses_the_oldest_log",
+        "a takeover begins with the oldest of etcd's logs",
+        &[Operator(&["members: 3", "TakeOver"], &["K2", "K3"])],
+        &[always(
+            "server/src/takeover/decide.rs",
+            ".max_by_key(|log| log.last)",
+            ".max_by_key(|log| if ACTIVE { (!log.last.0, !log.last.1) } else { log.last })",
+        )],
+    ),
+    mutant(
+        "takeover_without_a_fence",
+        "etcd can start on a directory that Mechi has taken over",
+        &[Operator(&["TakeOver"], &["O5"])],
+        &[always(
+            "server/src/takeover/directory.rs",
+            "fn fence_file() -> &'static str {",
+            r#"fn fence_file() -> &'static str { if ACTIVE { return "no-fence"; }"#,
         )],
     ),
 ];

@@ -1,7 +1,6 @@
 //! The checks after a run: the merged committed log is replayed into the model, whose answers must equal those of the
 //! members.
 
-use super::watcher::{Stretch, Watcher};
 use super::work::{Ask, Op, Outcome};
 use super::world::World;
 use crate::model::Model;
@@ -13,10 +12,11 @@ use crate::tested_core::mvcc::HashJob;
 use crate::tested_core::raft::decode_change;
 use crate::tested_core::types::{Index, MemberId, Term};
 use bytes::Bytes;
+use mechi_checker::realtime::{self, Placed};
+use mechi_checker::verdict::Finding;
+use mechi_checker::watch::{self, Ending, Stream, Truth};
 use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mechipb::command::Request;
-use mechi_proto::mvccpb::event::EventType;
-use mechi_proto::mvccpb::{Event, KeyValue};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// How a lease ended.
@@ -28,13 +28,6 @@ enum Ended {
     Expired { committed: u64 },
 }
 
-/// One change of one key.
-struct Change {
-    revision: i64,
-    event: Event,
-    previous: Option<KeyValue>,
-}
-
 /// The state after the committed log.
 struct Replay<'a> {
     world: &'a World,
@@ -42,8 +35,6 @@ struct Replay<'a> {
     windows: BTreeMap<u64, (u64, BTreeSet<u64>)>,
     grants: BTreeMap<i64, Index>,
     ended: BTreeMap<i64, Ended>,
-    keys: BTreeMap<Bytes, KeyValue>,
-    changes: Vec<Change>,
     /// The index at which each operation was applied.
     applied: BTreeMap<u64, Index>,
     compactions: Vec<i64>,
@@ -58,8 +49,6 @@ pub(super) fn judge(world: &World) -> Result<(), String> {
         windows: BTreeMap::new(),
         grants: BTreeMap::new(),
         ended: BTreeMap::new(),
-        keys: BTreeMap::new(),
-        changes: Vec::new(),
         applied: BTreeMap::new(),
         compactions: Vec::new(),
         conf: Configuration::founding((1..=world.options.members).map(MemberId)),
@@ -85,11 +74,7 @@ pub(super) fn judge(world: &World) -> Result<(), String> {
     }
     replay.answers()?;
     order(world, &replay.applied)?;
-    for (number, watcher) in world.watchers.iter().enumerate() {
-        for stretch in &watcher.stretches {
-            replay.stretch(watcher, stretch).map_err(|error| format!("watcher {number}: {error}"))?;
-        }
-    }
+    replay.watches()?;
     replay.leases()?;
     replay.members()
 }
@@ -196,35 +181,7 @@ impl Replay<'_> {
             Request::Compaction(compaction) if outcome.is_ok() => self.compactions.push(compaction.revision),
             _ => {}
         }
-        self.diff();
         outcome
-    }
-
-    /// Finds the changes of the last command.
-    fn diff(&mut self) {
-        let revision = self.model.revision();
-        if self.changes.last().map_or(1, |change| change.revision) == revision {
-            return;
-        }
-        let all = pb::RangeRequest {
-            key: Bytes::from_static(&[0]),
-            range_end: Bytes::from_static(&[0]),
-            ..Default::default()
-        };
-        let found = self.model.range(&all).expect("the newest revision can be read");
-        let now: BTreeMap<Bytes, KeyValue> = found.kvs.into_iter().map(|kv| (kv.key.clone(), kv)).collect();
-        let mut changes = Vec::new();
-        for (key, kv) in now.iter().filter(|(_, kv)| kv.mod_revision == revision) {
-            let event = Event { r#type: EventType::Put as i32, kv: Some(kv.clone()), prev_kv: None };
-            changes.push(Change { revision, event, previous: self.keys.get(key).cloned() });
-        }
-        for (key, previous) in self.keys.iter().filter(|(key, _)| !now.contains_key(*key)) {
-            let kv = KeyValue { key: key.clone(), mod_revision: revision, ..Default::default() };
-            let event = Event { r#type: EventType::Delete as i32, kv: Some(kv), prev_kv: None };
-            changes.push(Change { revision, event, previous: Some(previous.clone()) });
-        }
-        self.changes.extend(changes);
-        self.keys = now;
     }
 
     fn read(&self, number: u64, op: &Op) -> Result<(), String> {
@@ -259,54 +216,12 @@ impl Replay<'_> {
         Ok(())
     }
 
-    /// The rules for watches, compared with all changes.
-    fn stretch(&self, watcher: &Watcher, stretch: &Stretch) -> Result<(), String> {
-        let through = stretch.through;
-        if through > self.model.revision() {
-            return Err(format!("W7: told everything up to {through}, and the newest is {}", self.model.revision()));
-        }
-        let first = self.changes.partition_point(|change| change.revision < stretch.start);
-        let mut wanted: Vec<&Change> = self.changes[first..]
-            .iter()
-            .take_while(|change| change.revision <= through)
-            .filter(|change| {
-                let key = &change.event.kv.as_ref().expect("a change has a key").key;
-                watcher.range.contains(key) && !(watcher.no_delete && change.event.r#type() == EventType::Delete)
-            })
-            .collect();
-        wanted.sort_by_key(|change| (change.revision, change.event.kv.as_ref().map(|kv| kv.key.clone())));
-        let mut got: Vec<&Event> = stretch.events.iter().collect();
-        let place = |event: &Event| event.kv.as_ref().map(|kv| (kv.mod_revision, kv.key.clone()));
-        // W2 was checked for each response; within a revision, the order is that of the transaction.
-        got.sort_by_key(|event| place(event));
-        for (change, event) in wanted.iter().zip(&got) {
-            let mut plain = (*event).clone();
-            let previous = plain.prev_kv.take();
-            if plain != change.event {
-                return Err(format!("W5: wanted {:?}, got {event:?}", change.event));
-            }
-            let compacted = self.compactions.iter().any(|at| *at >= change.revision);
-            let right = if watcher.prev_kv {
-                previous == change.previous || (previous.is_none() && compacted)
-            } else {
-                previous.is_none()
-            };
-            if !right {
-                return Err(format!("W8: {event:?} should show {:?} before it", change.previous));
-            }
-        }
-        if wanted.len() != got.len() {
-            return Err(format!(
-                "W5: from {} through {through} there were {} events, {} came",
-                stretch.start,
-                wanted.len(),
-                got.len()
-            ));
-        }
-        match stretch.compacted {
-            Some(at) if !self.compactions.contains(&at) => Err(format!("W9: nobody compacted at {at}")),
-            _ => Ok(()),
-        }
+    /// The rules for watches. The schedule has waited until all watchers have caught up.
+    fn watches(&self) -> Result<(), String> {
+        let changes = (2..=self.model.revision()).flat_map(|revision| self.model.changes(revision));
+        let truth = Truth::new(changes, BTreeMap::new(), self.compactions.iter().map(|revision| (*revision, 0)));
+        let streams: Vec<Stream> = self.world.watchers.iter().flat_map(|watcher| watcher.streams.clone()).collect();
+        first(watch::check(&streams, &truth, &Ending { healed_ns: None, catch_up_ns: 0 }).findings())
     }
 
     /// L1: no lease expired early. L4: no expired lease was renewed.
@@ -382,37 +297,19 @@ impl Replay<'_> {
     }
 }
 
-/// K1, K3: an operation that was answered before another one was sent precedes it in the order of all.
+/// K3: the order of the log agrees with real time.
 fn order(world: &World, applied: &BTreeMap<u64, Index>) -> Result<(), String> {
-    let mut placed: Vec<(Index, u8, u64, u64, u64)> = Vec::new();
-    for (op, number) in world.ops.iter().zip(1..) {
+    let placed = world.ops.iter().zip(1..).filter_map(|(op, id)| {
+        let (index, writes) = match (&op.ask, &op.outcome) {
+            (Ask::Range(range), Some(Outcome::Read { at, .. })) if !range.serializable => (*at, false),
+            _ => (*applied.get(&id)?, true),
+        };
         let returned = op.returned.unwrap_or(u64::MAX);
-        match (&op.ask, &op.outcome) {
-            (Ask::Range(range), Some(Outcome::Read { at, .. })) if !range.serializable => {
-                placed.push((*at, 1, op.invoked, returned, number));
-            }
-            _ => {
-                if let Some(index) = applied.get(&number) {
-                    placed.push((*index, 0, op.invoked, returned, number));
-                }
-            }
-        }
-    }
-    placed.sort_unstable();
-    let mut newest = (0, 0);
-    for group in placed.chunk_by(|a, b| (a.0, a.1) == (b.0, b.1)) {
-        for (index, _, _, returned, number) in group {
-            if *returned < newest.0 {
-                return Err(format!(
-                    "K1: operation {number} stands at index {index} and was answered at {returned}, before operation {} \
-                     was asked at {}, which stands before it",
-                    newest.1, newest.0
-                ));
-            }
-        }
-        for (_, _, invoked, _, number) in group {
-            newest = newest.max((*invoked, *number));
-        }
-    }
-    Ok(())
+        Some(Placed { id, position: index as i64, writes, invoked: op.invoked, returned })
+    });
+    first(&realtime::check("index", placed.collect()))
+}
+
+fn first(findings: &[Finding]) -> Result<(), String> {
+    findings.first().map_or(Ok(()), |finding| Err(finding.to_string()))
 }

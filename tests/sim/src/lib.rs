@@ -5,8 +5,8 @@
 //! part all faults end, and within time limits all members must agree, serve, and have all acknowledged data. The same
 //! seed repeats the same run, byte for byte.
 //!
-//! In reading order: `world`, `process` and `chaos`; then the checks in `ledger`, `shadow` and `judge`. `campaign` and
-//! `mutants` run many seeds; `shrink` and `page` help with a failed one.
+//! In reading order: `world`, `process` and `chaos`; then the checks in `ledger`, `shadow` and `judge`. `campaign`
+//! runs many seeds; `shrink` and `page` help with a failed one.
 
 pub mod campaign;
 mod chaos;
@@ -18,8 +18,6 @@ mod ledger;
 mod log;
 mod machine;
 pub mod model;
-#[cfg(feature = "mutants")]
-pub mod mutants;
 mod network;
 mod options;
 pub mod page;
@@ -48,6 +46,7 @@ pub use mechi_core as tested_core;
 pub use mechi_mutants as tested_core;
 
 use log::EventLog;
+use mechi_checker::watch::Stream;
 use mechi_proto::mechipb::command::Request;
 use std::collections::BTreeMap;
 use std::fmt;
@@ -157,7 +156,11 @@ pub fn run(seed: u64, keep: Keep) -> Report {
 
 /// Runs the part of a seed that a plan leaves, with a trace for a drawing on request.
 pub fn run_by(seed: u64, plan: &Plan, keep: Keep, traced: bool) -> Report {
-    let options = Options::new(seed);
+    run_with(Options::new(seed), plan, keep, traced)
+}
+
+/// The same with other options than the seed's own.
+pub fn run_with(options: Options, plan: &Plan, keep: Keep, traced: bool) -> Report {
     let mut world = World::new(options.clone(), plan, EventLog::new(keep), traced);
     // A panic in raft or in an assertion counts as a failure.
     let result = catch_unwind(AssertUnwindSafe(|| schedule::run(&mut world))).unwrap_or_else(|panic| {
@@ -195,7 +198,7 @@ fn stats(world: &World) -> Stats {
         installs: world.installs,
         rebuilds: world.rebuilds,
         repairs: world.repairs,
-        watched: world.watchers.iter().flat_map(|watcher| &watcher.stretches).map(|s| s.events.len() as u64).sum(),
+        watched: world.watchers.iter().flat_map(|watcher| &watcher.streams).flat_map(Stream::events).count() as u64,
         leases: world
             .ops
             .iter()

@@ -75,12 +75,9 @@ struct Wanted {
     /// Send only these requests of clients
     #[arg(long, value_name = "LIST")]
     ops: Option<Numbers>,
-    /// Put this known bug back; needs the feature mutants
+    /// Put this known bug back
     #[arg(long, value_name = "NAME", value_parser = mutant)]
     mutant: Option<String>,
-    /// Put back each known bug in turn, and write what found it to this file
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["seed", "seeds", "mutant"])]
-    mutants: Option<PathBuf>,
 }
 
 /// The largest time on the command line: a day.
@@ -114,11 +111,7 @@ impl Wanted {
     /// The command that repeats a seed.
     fn command(&self, seed: u64, plan: &Plan) -> String {
         let mutant = self.mutant.as_ref().map(|name| format!(" --mutant {name}")).unwrap_or_default();
-        let cargo = match mutant.is_empty() {
-            true => "cargo sim".to_owned(),
-            false => "cargo run --locked -p mechi-sim --features mutants --".to_owned(),
-        };
-        format!("{cargo} --seed {seed}{plan}{mutant}")
+        format!("cargo sim --seed {seed}{plan}{mutant}")
     }
 }
 
@@ -141,11 +134,7 @@ fn main() -> ExitCode {
     let wanted = mechi_text::arguments::parse::<Wanted>();
     // A failure is reported with its seed; the panic's own message would lack it.
     std::panic::set_hook(Box::new(|_| {}));
-    let well = match (&wanted.mutants, wanted.seed) {
-        (Some(file), _) => mutants(file, wanted.threads()),
-        (None, Some(seed)) => one(seed, &wanted),
-        (None, None) => many(&wanted),
-    };
+    let well = wanted.seed.map_or_else(|| many(&wanted), |seed| one(seed, &wanted));
     if well { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
@@ -232,24 +221,6 @@ fn one(seed: u64, wanted: &Wanted) -> bool {
         println!("drawn: {}", file.display());
     }
     report.broken.is_none()
-}
-
-#[cfg(feature = "mutants")]
-fn mutants(file: &std::path::Path, threads: usize) -> bool {
-    use mechi_sim::mutants::{hunt_all, table};
-    let caught = hunt_all(threads, &mut |row| println!("{row}"));
-    if let Err(error) = std::fs::write(file, table(&caught)) {
-        eprintln!("write {}: {error}", file.display());
-        return false;
-    }
-    println!("written: {}", file.display());
-    caught.iter().all(|hunt| hunt.found.is_some())
-}
-
-#[cfg(not(feature = "mutants"))]
-fn mutants(_: &std::path::Path, _: usize) -> bool {
-    eprintln!("known bugs are built in only with --features mutants: cargo mutants-table");
-    false
 }
 
 #[cfg(feature = "mutants")]

@@ -16,7 +16,7 @@ use crate::tested_core::apply::{self, Outcomes, kv};
 use crate::tested_core::conf::Configuration;
 use crate::tested_core::disk::sim::SimDisk;
 use crate::tested_core::disk::{self, Disk};
-use crate::tested_core::effect::{Answer, Effect, Role};
+use crate::tested_core::effect::{Answer, Effect, Role, RoleKind};
 use crate::tested_core::entry::Entry;
 use crate::tested_core::entry::LogTail;
 use crate::tested_core::feature;
@@ -263,6 +263,10 @@ impl Process {
                 self.perform(now, effect, acts)?;
             }
             self.effects = effects;
+            let conf = self.core.configuration();
+            if self.core.role().kind == RoleKind::Leader && !conf.members().any(|member| member.0 == self.id) {
+                return Err(format!("R11: {} leads after its removal, under {conf:?}", self.id));
+            }
             if !more {
                 return Ok(());
             }
@@ -315,7 +319,9 @@ impl Process {
                     self.caught_up = true;
                     self.range(&waiting.range)?
                 }
-                Ok(answer) => return Err(format!("read {op} is answered {answer:?} at {}", self.state.applied_index)),
+                Ok(answer) => {
+                    return Err(format!("K7: read {op} is answered {answer:?} at {}", self.state.applied_index));
+                }
                 Err(why) => Outcome::Refused(why),
             };
             acts.push(Act::Reply { op, outcome });

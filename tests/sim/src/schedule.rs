@@ -33,7 +33,7 @@ pub(super) fn run(world: &mut World) -> Result<(), String> {
         let until = world.now + election;
         world.run(until)?;
         if world.now > limit {
-            return Err(format!("the work is not done after {} ms", limit / 1_000));
+            return Err(format!("V4: the work is not done after {} ms", limit / 1_000));
         }
     }
     world.busy = false;
@@ -67,6 +67,7 @@ pub(super) fn run(world: &mut World) -> Result<(), String> {
     if stats.operations < OPERATIONS_MIN
         || stats.ok * 100 < stats.operations * OK_PERCENT_MIN
         || stats.faults < EFFECTS_MIN
+        || stats.watched == 0
     {
         return Err(format!("{TOO_QUIET}: {stats}"));
     }
@@ -198,8 +199,8 @@ fn quiet(world: &mut World) -> Result<(), String> {
 fn watched(world: &World) -> Result<(), String> {
     let revision = world.nodes.values().filter_map(|node| node.process.as_ref()).map(|p| p.state.mvcc.revision()).max();
     for (number, watcher) in world.watchers.iter().enumerate() {
-        if Some(watcher.through()) < revision {
-            return Err(format!("watcher {number} is at {} of {revision:?}", watcher.through()));
+        if Some(watcher.through) < revision {
+            return Err(format!("watcher {number} is at {} of {revision:?}", watcher.through));
         }
     }
     Ok(())

@@ -56,8 +56,8 @@ pub fn kind(text: &str) -> String {
         true => part.chars().filter(|c| !c.is_ascii_digit()).collect::<String>().trim().to_owned(),
         false => part.to_owned(),
     };
-    // The message of a panic or a watcher says more than its prefix.
-    if first == "panic" || first.starts_with("watcher") || first.contains("does not open") {
+    // The message of a panic or of a failed open says more than its prefix.
+    if first == "panic" || first.contains("does not open") {
         return format!("{}: {}", plain(first), parts.next().map(plain).unwrap_or_default());
     }
     plain(first)
@@ -166,7 +166,6 @@ mod tests {
         assert_eq!(kind("R8: in term 4 3 votes for 1 and for 2"), "R8");
         assert_eq!(kind("W13: watcher 2 is at 5 of Some(9)"), "W13");
         assert_eq!(kind("panic: to_commit 17 is out of range"), "panic: to_commit  is out of range");
-        assert_eq!(kind("watcher 2 at 1: W3: revision 7 after"), "watcher  at: W3");
         assert_eq!(kind("2 does not open: D1: open: corrupt WAL"), "does not open: D1");
         assert_eq!(kind("read 7 is answered 8"), kind("read 12 is answered 3"));
     }

@@ -1,60 +1,30 @@
 //! A client that watches a range during the whole run, at one member after the other, and records what it receives.
 
-use crate::tested_core::types::KeyRange;
 use bytes::Bytes;
+use mechi_checker::watch::{Received, Request, Stream};
 use mechi_harness::rng::Rng;
 use mechi_proto::etcdserverpb as pb;
-use mechi_proto::mvccpb::Event;
 use pb::watch_request::RequestUnion;
 use prost::Message;
 
-/// A part of history that a watcher received without a gap.
-#[derive(Clone, Debug)]
-pub(super) struct Stretch {
-    /// Its first requested revision.
-    pub(super) start: i64,
-    /// Its last revision, according to the last event or progress notification.
-    pub(super) through: i64,
-    /// The events, in order.
-    pub(super) events: Vec<Event>,
-    /// The compacted revision at which it ended, if it did.
-    pub(super) compacted: Option<i64>,
-}
-
 /// The client.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Watcher {
-    /// What it watches.
-    pub(super) range: KeyRange,
-    key: Bytes,
-    range_end: Bytes,
-    /// Whether it asks for previous values.
-    pub(super) prev_kv: bool,
-    /// Whether deletions are filtered out.
-    pub(super) no_delete: bool,
+    request: Request,
     /// The stream that it is on now, by its number, and the member.
     pub(super) stream: Option<(u64, u64)>,
     /// The number of its streams; responses of earlier streams are ignored.
     pub(super) session: u64,
-    created: bool,
-    /// The newest header on this stream.
-    header: i64,
     /// Everything that it received.
-    pub(super) stretches: Vec<Stretch>,
+    pub(super) streams: Vec<Stream>,
+    /// The revision up to which it has received everything.
+    pub(super) through: i64,
+    /// The same by its events and compactions alone, without progress notifications.
+    last_event: i64,
     /// Whether it has stopped reading.
     pub(super) stalled: bool,
     /// The cost of its unread messages.
     pub(super) owed: usize,
-    open_fragment: bool,
-}
-
-/// What follows from a response.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Taken {
-    /// More may follow.
-    Going,
-    /// The watch is canceled, and a new one must be created.
-    Canceled,
 }
 
 impl Watcher {
@@ -68,30 +38,8 @@ impl Watcher {
                 (format!("k{from:02}").into(), format!("k{:02}", from + 1 + rng.below(keys)).into())
             }
         };
-        Self {
-            range: KeyRange::new(&key, &range_end),
-            key,
-            range_end,
-            prev_kv: rng.chance(40),
-            no_delete: rng.chance(20),
-            stream: None,
-            session: 0,
-            created: false,
-            header: 0,
-            stretches: vec![Stretch { start: 1, through: 0, events: Vec::new(), compacted: None }],
-            stalled: false,
-            owed: 0,
-            open_fragment: false,
-        }
-    }
-
-    fn stretch(&mut self) -> &mut Stretch {
-        self.stretches.last_mut().expect("there is always one")
-    }
-
-    /// The revision up to which it has received everything.
-    pub(super) fn through(&self) -> i64 {
-        self.stretches.last().map_or(0, |stretch| stretch.through)
+        let (prev_kv, no_delete) = (rng.chance(40), rng.chance(20));
+        Self { request: Request { key, range_end, prev_kv, no_delete, ..Request::default() }, ..Self::default() }
     }
 
     /// Opens a new stream; returns its first request.
@@ -99,87 +47,34 @@ impl Watcher {
     /// It resumes after the last progress notification or after its last event; both kinds of clients exist.
     pub(super) fn begin(&mut self, stream: u64, member: u64, after_event: bool) -> pb::WatchRequest {
         self.session += 1;
-        (self.created, self.header, self.open_fragment) = (false, 0, false);
-        (self.stalled, self.owed) = (false, 0);
-        self.stream = Some((stream, member));
-        let stretch = self.stretch();
+        (self.stalled, self.owed, self.stream) = (false, 0, Some((stream, member)));
         if after_event {
-            let last = stretch.events.last().and_then(|event| event.kv.as_ref()).map_or(0, |kv| kv.mod_revision);
-            stretch.through = last.max(stretch.start - 1);
+            self.through = self.last_event;
         }
-        let start_revision = stretch.through.max(stretch.start - 1) + 1;
-        stretch.through = start_revision - 1;
-        let filters = if self.no_delete { vec![pb::watch_create_request::FilterType::Nodelete as i32] } else { vec![] };
-        pb::WatchRequest {
-            request_union: Some(RequestUnion::CreateRequest(pb::WatchCreateRequest {
-                key: self.key.clone(),
-                range_end: self.range_end.clone(),
-                start_revision,
-                prev_kv: self.prev_kv,
-                filters,
-                ..Default::default()
-            })),
-        }
+        let request = Request { start_revision: self.through + 1, ..self.request.clone() };
+        let message = RequestUnion::CreateRequest(request.to_message());
+        self.streams.push(Stream { id: stream, node: member.to_string(), request, received: vec![], closed_ns: None });
+        pb::WatchRequest { request_union: Some(message) }
     }
 
-    /// Receives a response, and checks what can be checked without the history.
-    pub(super) fn take(&mut self, message: &Bytes) -> Result<Taken, String> {
-        let response =
-            pb::WatchResponse::decode(message.clone()).map_err(|error| format!("W: no response: {error}"))?;
-        let revision = response.header.as_ref().ok_or("W: a response without a header")?.revision;
-        if response.created {
-            if self.created || response.canceled {
-                return Err("W11: created twice, or refused".into());
+    /// Records a response; returns whether it cancels the watch.
+    pub(super) fn receive(&mut self, message: &Bytes) -> Result<bool, String> {
+        let response = pb::WatchResponse::decode(message.clone()).map_err(|error| format!("W1: {error}"))?;
+        let received = Received::from(&response);
+        match &received {
+            Received::Created { .. } => {}
+            Received::Progress { revision } => self.through = self.through.max(*revision),
+            Received::Events { events, .. } => {
+                self.last_event = events.last().map_or(0, |event| event.kv.mod_revision);
+                self.through = self.through.max(self.last_event);
             }
-            self.created = true;
-            return Ok(Taken::Going);
-        }
-        if !self.created {
-            return Err("W11: something came before created".into());
-        }
-        if response.canceled {
-            if response.compact_revision == 0 {
-                return Err(format!("W9: canceled because {:?}", response.cancel_reason));
+            Received::Cancelled { compact_revision: 0, reason, .. } => return Err(format!("W9: canceled: {reason:?}")),
+            Received::Cancelled { compact_revision, .. } => {
+                (self.through, self.last_event, self.stream) = (compact_revision - 1, compact_revision - 1, None);
             }
-            let at = response.compact_revision;
-            let stretch = self.stretch();
-            if stretch.through + 1 >= at {
-                return Err(format!(
-                    "W9: canceled by compaction {at}, and the next revision is {}",
-                    stretch.through + 1
-                ));
-            }
-            stretch.compacted = Some(at);
-            self.stretches.push(Stretch { start: at, through: at - 1, events: Vec::new(), compacted: None });
-            self.stream = None;
-            return Ok(Taken::Canceled);
         }
-        if revision < self.header {
-            return Err(format!("W12: a header with {revision} after one with {}", self.header));
-        }
-        self.header = revision;
-        if response.events.is_empty() {
-            // A progress notification: everything up to this revision was sent.
-            let stretch = self.stretch();
-            stretch.through = stretch.through.max(revision);
-            return Ok(Taken::Going);
-        }
-        let mut last = 0;
-        for event in response.events {
-            let at = event.kv.as_ref().ok_or("W: an event without a key")?.mod_revision;
-            let stretch = self.stretch();
-            if at <= stretch.through {
-                return Err(format!("W3: revision {at} after everything up to {} was told", stretch.through));
-            }
-            stretch.events.push(event);
-            last = at;
-        }
-        // The header has the store's revision, and more events up to that may follow.
-        if !response.fragment {
-            let stretch = self.stretch();
-            stretch.through = stretch.through.max(last);
-        }
-        Ok(Taken::Going)
+        self.streams.last_mut().expect("a response follows a request").received.push((0, received));
+        Ok(response.canceled)
     }
 
     /// Requests a progress notification.

@@ -19,7 +19,7 @@ use super::process::{Act, Process, Wire};
 use super::raft_peek::{self, peek};
 use super::trace::Trace;
 use super::transfer::Fetch;
-use super::watcher::{Taken, Watcher};
+use super::watcher::Watcher;
 use super::work::{Ask, Op, Outcome, Work};
 use crate::tested_core::conf::Configuration;
 use crate::tested_core::effect::{Role, RoleKind};

@@ -1,32 +1,45 @@
 //! Many seeds of the simulator keep every promise, a seed always gives the same run, and known bugs are found.
 
+use mechi_harness::size;
 use mechi_harness::usage::{helps, refuses};
-use mechi_sim::campaign::{across, campaign};
-use mechi_sim::{Keep, Plan, run};
+use mechi_sim::campaign::campaign;
+use mechi_sim::{Keep, Options, Plan, Stats, run};
 use std::path::Path;
 use std::process::Command;
 
-/// Seeds in each run of the tests; `cargo sim --seeds A..B` runs any others.
-const SEEDS: u64 = 50;
+/// Seeds in `./test`.
+const SEEDS: u64 = 30;
 
 /// The number of these seeds that are run again in another process.
 const SEEDS_TWICE: u64 = 4;
 
-fn threads() -> usize {
-    std::thread::available_parallelism().map_or(1, std::num::NonZero::get)
-}
-
 #[test]
 fn every_promise_is_kept_with_every_seed() {
-    let sums = campaign(0..SEEDS, threads(), &Plan::default(), |body| body(), |_, _| {});
+    let sums = campaign(0..size::scaled(SEEDS, 800), 1, &Plan::default(), |body| body(), |_, _| {});
     println!("{sums}");
     let broken: Vec<_> =
         sums.broken.iter().map(|(seed, text)| format!("{text}\n  again: cargo sim --seed {seed}")).collect();
-    assert!(broken.is_empty(), "{} of {SEEDS} seeds are broken:\n{}", broken.len(), broken.join("\n"));
+    assert!(broken.is_empty(), "{} seeds are broken:\n{}", broken.len(), broken.join("\n"));
     // A kind of fault without any effect was not tested.
     let quiet: Vec<_> = Plan::classes().into_iter().filter(|class| !sums.all.by_kind.contains_key(class)).collect();
     assert!(quiet.is_empty(), "no seed felt {quiet:?}");
-    assert!(sums.all.repairs > 0, "no member was repaired from another one");
+    let Stats { repairs, installs, rebuilds, leases, .. } = sums.all;
+    assert!([repairs, installs, rebuilds, leases].iter().all(|count| *count > 0), "{sums}");
+}
+
+#[test]
+fn a_run_in_which_no_fault_takes_effect_fails() {
+    let mut options = Options::new(0);
+    options.faults = 0;
+    let broken = mechi_sim::run_with(options, &Plan::default(), Keep::Nothing, false).broken;
+    assert!(broken.is_some(), "it passed");
+}
+
+#[test]
+fn a_run_in_which_no_watcher_connects_fails() {
+    let options = Options { watchers: 0, ..Options::new(0) };
+    let (_, why) = mechi_sim::run_with(options, &Plan::default(), Keep::Nothing, false).broken.expect("it fails");
+    assert!(why.starts_with("statistics") && why.contains(" watched=0 "), "{why}");
 }
 
 /// Half of this seed's faults fill a disk, on which frequent snapshots always leave room.
@@ -62,38 +75,61 @@ fn writes_resume_after_a_full_disk_has_delayed_a_snapshot_for_a_peer() {
 /// The hash is over every event of the run, so equal hashes are equal runs.
 #[test]
 fn a_seed_gives_the_same_run_in_another_process() {
-    across(0..SEEDS_TWICE, threads(), |seed| {
+    for seed in 0..SEEDS_TWICE {
         let here = run(seed, Keep::Nothing);
         let output = Command::new(env!("CARGO_BIN_EXE_sim")).args(["--seed", &seed.to_string()]).output();
         let output = output.expect("the simulator's own program");
         let text = String::from_utf8_lossy(&output.stdout);
         let wanted = here.stats.to_string();
         assert!(text.contains(&wanted), "seed {seed} went another way: wanted {wanted}, got {text}");
-        true
-    });
+    }
 }
 
 #[cfg(feature = "mutants")]
 mod mutants {
-    use super::threads;
-    use mechi_sim::mutants::{SEEDS_MAX, hunt_known, known};
-    use mechi_sim::tested_core::mutants::with;
+    use mechi_sim::tested_core::mutants::{Finder, TABLE, with};
     use mechi_sim::{Keep, Plan, run, run_by, shrink};
 
-    /// Written by `cargo mutants-table`. If it is out of date, the tests take longer and find the same.
-    const TABLE: &str = include_str!("../../../docs/internals/mutants.md");
+    /// Each known bug must be found within this many seeds.
+    const SEEDS_MAX: u64 = 1_000;
 
     /// The largest number of runs for shrinking a failure.
     const RUNS_MAX: u64 = 40;
 
+    /// The first seed with which the simulator reports the violation that the table names for this bug.
+    fn seed_that_finds(name: &str, finder: &Finder) -> Option<Result<u64, String>> {
+        let Finder::Simulator(known, violation) = *finder else { return None };
+        let mut others = Vec::new();
+        let found = [known].into_iter().chain(0..SEEDS_MAX).find(|seed| {
+            let report = with(name, || run(*seed, Keep::Nothing));
+            others.extend(report.finding().map(shrink::kind));
+            // The seeds below `SEEDS` also run without a bug.
+            let is_sound = || *seed < super::SEEDS || run(*seed, Keep::Nothing).broken.is_none();
+            report.finding().is_some_and(|text| names(text, violation)) && is_sound()
+        });
+        others.sort();
+        others.dedup();
+        println!("{name}: {violation} with seed {found:?}; the table says {known}");
+        Some(found.ok_or(format!("{name}: no seed reports {violation}, only {others:?}")))
+    }
+
+    /// Whether a finding has this rule, or this message of an assertion.
+    fn names(finding: &str, violation: &str) -> bool {
+        if violation.contains(' ') {
+            finding.contains(violation)
+        } else {
+            finding.split(": ").any(|it| it == violation)
+        }
+    }
+
     #[test]
-    fn each_known_bug_is_caught() {
-        // A panic of raft counts as a finding; its message would only interrupt the list.
+    fn each_known_bug_is_found_by_its_named_violation() {
+        // The simulator reports a panic as a finding.
         std::panic::set_hook(Box::new(|_| {}));
-        let hunts = hunt_known(&known(TABLE), threads(), &mut |hunt| println!("{hunt}"));
+        let found = TABLE.iter().flat_map(|bug| bug.finders.iter().filter_map(|it| seed_that_finds(bug.name, it)));
+        let (found, missed): (Vec<_>, Vec<_>) = found.partition(Result::is_ok);
         let _ = std::panic::take_hook();
-        let missed: Vec<_> = hunts.iter().filter(|hunt| hunt.found.is_none()).map(|hunt| hunt.bug.name).collect();
-        assert!(missed.is_empty(), "nobody noticed within {SEEDS_MAX} seeds: {missed:?}");
+        assert!(missed.is_empty() && found.len() >= 40, "{missed:#?}");
     }
 
     /// A bug is found, its run is shrunk without losing it, and drawn.
@@ -102,7 +138,7 @@ mod mutants {
         let name = "batch_applied_twice";
         std::panic::set_hook(Box::new(|_| {}));
         let finds = |seed: &u64| with(name, || run(*seed, Keep::Nothing)).finding().is_some();
-        let seed = known(TABLE).get(name).copied().into_iter().chain(0..SEEDS_MAX).find(finds);
+        let seed = (0..SEEDS_MAX).find(finds);
         let seed = seed.expect("the hunts find it, too");
         let whole = with(name, || run(seed, Keep::Nothing));
         let shrunk = with(name, || shrink::shrink(seed, &Plan::default(), RUNS_MAX, &mut |_| {})).expect("it fails");

@@ -8,7 +8,6 @@
 //! which one; without that log, the oracle guesses and backtracks at contradictions.
 
 mod items;
-mod realtime;
 mod compaction;
 mod holes;
 mod compare;
@@ -17,6 +16,7 @@ use crate::history::store::Request;
 use crate::history::{History, Kind, Malformed};
 use crate::limits::ORACLE_CHOICES_MAX;
 use crate::model::{Change, Model};
+use crate::realtime::{self, Placed};
 use crate::verdict::{Finding, Verdict};
 use crate::watch::Stream;
 use bytes::Bytes;
@@ -72,7 +72,15 @@ pub fn check(history: &History, log: Option<&[Logged]>) -> Result<Replay, Malfor
 pub fn check_watched(history: &History, log: Option<&[Logged]>, streams: &[Stream]) -> Result<Replay, Malformed> {
     let pairs = history.pairs()?;
     let items = items(&pairs);
-    let mut findings = realtime::check(&items);
+    let known = items.iter().filter(|item| item.kind == Kind::Ok && !item.serializable && item.revision > 0);
+    let placed = known.map(|&Item { id, revision, writes, invoked_ns, returned_ns, .. }| Placed {
+        id,
+        position: revision,
+        writes,
+        invoked: invoked_ns,
+        returned: returned_ns,
+    });
+    let mut findings = realtime::check("revision", placed.collect());
     findings.extend(compaction::check(&items));
     let oracle = Oracle::new(&items, log, streams);
     Ok(oracle.run(findings))

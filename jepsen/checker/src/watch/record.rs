@@ -3,7 +3,10 @@
 use crate::edn::{Edn, read_lines};
 use crate::history::codec::Codec;
 use bytes::Bytes;
-use mechi_proto::mvccpb::KeyValue;
+use mechi_proto::etcdserverpb as pb;
+use mechi_proto::etcdserverpb::watch_create_request::FilterType;
+use mechi_proto::mvccpb::event::EventType;
+use mechi_proto::mvccpb::{self, KeyValue};
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, Write};
 
@@ -20,6 +23,16 @@ pub struct Stream {
     pub received: Vec<(u64, Received)>,
     /// When the watcher closed it or lost the connection; `None` if it was open to the end.
     pub closed_ns: Option<u64>,
+}
+
+impl Stream {
+    /// All events with their times, in order.
+    pub fn events(&self) -> impl DoubleEndedIterator<Item = (u64, &Event)> {
+        self.received.iter().flat_map(|(at, received)| {
+            let events = if let Received::Events { events, .. } = received { &events[..] } else { &[] };
+            events.iter().map(move |event| (*at, event))
+        })
+    }
 }
 
 /// A watch request.
@@ -41,6 +54,22 @@ pub struct Request {
     pub no_delete: bool,
     /// Whether a large revision may be split.
     pub fragment: bool,
+}
+
+impl Request {
+    /// The message that creates the watch, without periodic progress notifications.
+    pub fn to_message(&self) -> pb::WatchCreateRequest {
+        let filters = [(self.no_put, FilterType::Noput), (self.no_delete, FilterType::Nodelete)];
+        pb::WatchCreateRequest {
+            key: self.key.clone(),
+            range_end: self.range_end.clone(),
+            start_revision: self.start_revision,
+            filters: filters.into_iter().filter(|(is_on, _)| *is_on).map(|(_, filter)| filter.into()).collect(),
+            prev_kv: self.prev_kv,
+            fragment: self.fragment,
+            ..Default::default()
+        }
+    }
 }
 
 /// One event.
@@ -76,6 +105,27 @@ pub enum Received {
         compact_revision: i64,
         reason: String,
     },
+}
+
+impl From<&pb::WatchResponse> for Received {
+    fn from(response: &pb::WatchResponse) -> Self {
+        let revision = response.header.map_or(0, |header| header.revision);
+        let event = |event: &mvccpb::Event| Event {
+            delete: event.r#type() == EventType::Delete,
+            kv: event.kv.clone().unwrap_or_default(),
+            prev_kv: event.prev_kv.clone(),
+        };
+        if response.canceled {
+            let (compact_revision, reason) = (response.compact_revision, response.cancel_reason.clone());
+            Self::Cancelled { revision, compact_revision, reason }
+        } else if response.created {
+            Self::Created { revision }
+        } else if response.events.is_empty() {
+            Self::Progress { revision }
+        } else {
+            Self::Events { revision, fragment: response.fragment, events: response.events.iter().map(event).collect() }
+        }
+    }
 }
 
 impl Received {

@@ -224,7 +224,7 @@ impl Walk<'_> {
             (Some(_), false) => self.bad("W8", format!("{place} shows the version before, which was not asked for")),
             (None, false) => {}
             (prev, true) if *prev == change.before => {}
-            (None, true) if self.truth.compacted(change.revision - 1, at) => {}
+            (None, true) if self.truth.compacted(change.revision, at) => {}
             (prev, true) => {
                 self.bad("W8", format!("{place} shows {prev:?} as the version before, wanted {:?}", change.before));
             }
@@ -282,7 +282,7 @@ impl Walk<'_> {
             );
         }
         let next = self.through.map_or(0, |through| through + 1);
-        if next >= compact_revision && self.stream.request.start_revision >= compact_revision {
+        if next >= compact_revision {
             self.bad(
                 "W9",
                 format!("it was cancelled for a compaction at {compact_revision}, and stood at {next} already"),

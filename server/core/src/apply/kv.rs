@@ -73,7 +73,7 @@ pub fn select(mvcc: &Mvcc, request: &pb::RangeRequest, now: i64, values: &dyn Va
     });
     // A scan below its maximum has seen every key.
     let count = if items.len() < fetch_max { items.len() as i64 } else { count(mvcc, &keys, at, now) };
-    items.retain(|item| passes(request, item));
+    items.retain(|item| passes_filters(request, item));
     order.sort(&mut items, values)?;
     let more = items.len() > limit;
     items.truncate(limit);
@@ -96,14 +96,16 @@ fn count(mvcc: &Mvcc, keys: &KeyRange, at: i64, now: i64) -> i64 {
     }
 }
 
-fn has_filters(request: &pb::RangeRequest) -> bool {
+/// Whether a range has a filter by revision.
+pub fn has_filters(request: &pb::RangeRequest) -> bool {
     request.min_mod_revision != 0
         || request.max_mod_revision != 0
         || request.min_create_revision != 0
         || request.max_create_revision != 0
 }
 
-fn passes(request: &pb::RangeRequest, item: &Item) -> bool {
+/// Whether an item passes the filters of a range.
+pub fn passes_filters(request: &pb::RangeRequest, item: &Item) -> bool {
     let within = |revision: i64, min: i64, max: i64| (min == 0 || revision >= min) && (max == 0 || revision <= max);
     within(item.mod_revision.main, request.min_mod_revision, request.max_mod_revision)
         && within(item.create_revision, request.min_create_revision, request.max_create_revision)
@@ -119,14 +121,19 @@ fn record(request: &pb::RangeRequest, item: &Item, values: &dyn Values) -> Resul
     }
     let lease =
         if request.sort_target == i32::from(SortTarget::Value) { fields(&item.record(values)?)?.lease } else { 0 };
-    Ok(Record::encode(&Fields {
+    Ok(key_record(item, lease))
+}
+
+/// The record of `item` without its value.
+pub fn key_record(item: &Item, lease: i64) -> Record {
+    Record::encode(&Fields {
         key: item.key(),
         create_revision: item.create_revision,
         mod_revision: item.mod_revision.main,
         version: item.version,
         value: &[],
         lease,
-    }))
+    })
 }
 
 /// The order of a range.

@@ -347,11 +347,6 @@ impl<D: Disk> Wal<D> {
         self.last.0
     }
 
-    /// The end of the last finished sync.
-    pub fn durable(&self) -> Position {
-        self.durable
-    }
-
     /// Where the next batch goes, if it fits.
     pub fn end(&self) -> Position {
         self.end

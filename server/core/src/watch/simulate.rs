@@ -1,18 +1,15 @@
-//! Random writes, compactions, watches and slow clients, checked against a list of all changes.
-//!
-//! The checks are the guarantees of etcd's watch: events are ordered, unique, atomic per revision, without gaps from
-//! the start revision on, and have the right previous version; compacted ones cancel the watch; no progress
-//! notification overtakes one.
+//! Random writes, compactions, watches and slow clients. `mechi-checker` judges what each watch receives.
 
 use super::testing::{World, create, small};
 use super::{Config, Input, StreamId};
 use crate::types::KeyRange;
+use mechi_checker::model::Model;
+use mechi_checker::watch::{self, Ending, Received, Request, Stream, Truth};
 use mechi_proto::etcdserverpb as pb;
-use mechi_proto::mvccpb::event::EventType;
-use mechi_proto::mvccpb::{Event, KeyValue};
+use mechi_proto::mvccpb::KeyValue;
 use pb::watch_request::RequestUnion;
 use proptest::prelude::*;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 const KEYS: [&str; 5] = ["a", "b", "ba", "c", "d"];
 const STREAMS: u64 = 3;
@@ -53,185 +50,107 @@ fn op() -> impl Strategy<Value = Op> {
     ]
 }
 
-/// One change of the list.
-#[derive(Clone)]
-struct Plain {
-    revision: i64,
-    event: Event,
-    previous: Option<KeyValue>,
-}
-
-/// One watch in the model.
-struct Watch {
-    range: KeyRange,
-    start: i64,
-    flags: [bool; 4],
-    got: Vec<Event>,
-    /// All events up to this revision were sent: that of the last event, or of a progress notification.
-    vouched: i64,
-    /// The newest revision in a header.
-    header: i64,
-    /// The last fragment has not come yet.
-    open_fragment: bool,
-}
-
+/// What happened, and what the watches received.
 #[derive(Default)]
-struct Model {
-    changes: Vec<Plain>,
-    live: BTreeMap<String, KeyValue>,
-    asked: BTreeMap<u64, std::collections::VecDeque<pb::WatchCreateRequest>>,
-    watches: BTreeMap<(u64, i64), Watch>,
+struct Record {
+    model: Model,
+    /// The time: the number of operations so far.
+    now: u64,
+    compactions: Vec<(i64, u64)>,
+    asked: BTreeMap<u64, VecDeque<Request>>,
+    /// The open watches by stream and watch id.
+    open: BTreeMap<(u64, i64), Stream>,
+    canceled: Vec<Stream>,
 }
 
-impl Model {
+impl Record {
     fn write(&mut self, world: &mut World, changes: &[(usize, Option<usize>)]) {
         // As in etcd, a transaction changes a key once.
-        let changes: BTreeMap<usize, Option<usize>> = changes.iter().copied().collect();
-        let values: Vec<(&str, Option<String>)> =
+        let values: BTreeMap<_, _> =
             changes.iter().map(|(key, len)| (KEYS[*key], len.map(|len| "x".repeat(len)))).collect();
-        let before = world.mvcc.revision();
         let revision = world.write(&values.iter().map(|(key, value)| (*key, value.as_deref())).collect::<Vec<_>>());
-        for (key, value) in values {
-            let previous = self.live.get(key).cloned();
-            let (kind, kv) = match value {
-                Some(value) => {
-                    let kv = KeyValue {
-                        key: key.into(),
-                        value: value.into(),
-                        mod_revision: revision,
-                        create_revision: previous.as_ref().map_or(revision, |kv| kv.create_revision),
-                        version: previous.as_ref().map_or(1, |kv| kv.version + 1),
-                        lease: 0,
-                    };
-                    self.live.insert(key.to_owned(), kv.clone());
-                    (EventType::Put, kv)
-                }
-                None if previous.is_none() => continue,
-                None => {
-                    self.live.remove(key);
-                    (EventType::Delete, KeyValue { key: key.into(), mod_revision: revision, ..Default::default() })
-                }
-            };
-            assert_eq!(revision, before + 1);
-            let event = Event { r#type: kind as i32, kv: Some(kv), prev_kv: None };
-            self.changes.push(Plain { revision, event, previous });
+        let change = |(key, value): (&'static str, Option<String>)| {
+            let previous = self.model.get(key.as_bytes());
+            let now = value.map(|value| KeyValue {
+                key: key.into(),
+                value: value.into(),
+                mod_revision: revision,
+                create_revision: previous.map_or(revision, |kv| kv.create_revision),
+                version: previous.map_or(1, |kv| kv.version + 1),
+                lease: 0,
+            });
+            (now.is_some() || previous.is_some()).then(|| (key.into(), now))
+        };
+        let changes: Vec<_> = values.into_iter().filter_map(change).collect();
+        if !changes.is_empty() {
+            self.model.change(changes);
         }
+        assert_eq!(world.mvcc.revision(), self.model.revision());
     }
 
-    fn wanted<'a>(&'a self, watch: &'a Watch) -> impl Iterator<Item = &'a Plain> + 'a {
-        let [_, no_put, no_delete, _] = watch.flags;
-        self.changes.iter().filter(move |plain| {
-            let kv = plain.event.kv.as_ref().unwrap();
-            let unwanted = if plain.event.r#type() == EventType::Put { no_put } else { no_delete };
-            plain.revision >= watch.start && watch.range.contains(&kv.key) && !unwanted
-        })
-    }
-
-    fn check(&mut self, world: &World, stream: u64, response: pb::WatchResponse) {
-        let revision = response.header.as_ref().unwrap().revision;
+    /// Adds a response to its watches, and checks what depends on the hub's state at this moment.
+    fn receive(&mut self, world: &World, stream: u64, response: &pb::WatchResponse) {
+        let (received, id) = ((self.now, Received::from(response)), (stream, response.watch_id));
+        assert!(received.1.revision() <= world.mvcc.revision());
         if response.created {
-            let request =
-                self.asked.get_mut(&stream).and_then(|asked| asked.pop_front()).expect("created was asked for");
-            assert_eq!(revision, world.mvcc.revision());
-            let range = KeyRange::new(&request.key, &request.range_end);
-            assert_eq!(response.canceled, range.is_empty() || request.start_revision < 0);
-            if response.canceled {
-                assert_eq!(response.watch_id, -1);
-                return;
-            }
-            let start = match request.start_revision {
-                0 => revision + 1,
-                start => start,
-            };
-            let has = |kind: i32| request.filters.contains(&kind);
-            let flags = [request.prev_kv, has(0), has(1), request.fragment];
-            let watch =
-                Watch { range, start, flags, got: Vec::new(), vouched: 0, header: revision, open_fragment: false };
-            assert!(self.watches.insert((stream, response.watch_id), watch).is_none(), "an id is given once");
-            return;
-        }
-        if response.canceled {
-            let watch = self.watches.remove(&(stream, response.watch_id)).expect("canceled once, after created");
+            let request = self.asked.get_mut(&stream).and_then(VecDeque::pop_front).expect("created was asked for");
+            assert_eq!(received.1.revision(), world.mvcc.revision());
+            let is_invalid = KeyRange::new(&request.key, &request.range_end).is_empty() || request.start_revision < 0;
+            assert_eq!((response.canceled, response.watch_id == -1), (is_invalid, is_invalid));
+            let number = (self.open.len() + self.canceled.len()) as u64;
+            let watch = Stream { id: number, node: String::new(), request, received: vec![received], closed_ns: None };
+            assert!(is_invalid || self.open.insert(id, watch).is_none(), "an id is given once");
+        } else if response.canceled {
+            let mut watch = self.open.remove(&id).expect("canceled once, after created");
             if response.compact_revision != 0 {
-                assert_eq!((revision, response.compact_revision), (0, world.mvcc.compact_revision()));
-                let next = watch.got.last().map_or(watch.start, |event| event.kv.as_ref().unwrap().mod_revision + 1);
-                assert!(next < response.compact_revision, "nothing that it needed was compacted");
+                assert_eq!((received.1.revision(), response.compact_revision), (0, world.mvcc.compact_revision()));
             }
-            return;
+            watch.received.push(received);
+            self.canceled.push(watch);
+        } else if response.events.is_empty() {
+            assert_eq!(response.watch_id, -1, "no interval passes here, so it is for every watch of the stream");
+            let watches = self.open.range_mut((stream, i64::MIN)..=(stream, i64::MAX));
+            watches.for_each(|(_, watch)| watch.received.push(received.clone()));
+        } else {
+            self.open.get_mut(&id).expect("events come after created").received.push(received);
         }
-        if response.events.is_empty() {
-            // A progress notification covers everything up to its revision, for every watch of the stream.
-            assert_eq!(response.watch_id, -1, "no interval passes here");
-            let ids: Vec<(u64, i64)> = self.watches.keys().copied().filter(|(other, _)| *other == stream).collect();
-            for id in ids {
-                let wanted = self.wanted(&self.watches[&id]).filter(|plain| plain.revision <= revision).count();
-                let watch = self.watches.get_mut(&id).unwrap();
-                assert_eq!(watch.got.len(), wanted, "progress at {revision} ran ahead of events");
-                assert!(revision >= watch.start - 1 && revision >= watch.header);
-                (watch.vouched, watch.header) = (revision, revision);
-            }
-            return;
-        }
-        let mut watch = self.watches.remove(&(stream, response.watch_id)).expect("events come after created");
-        let first = response.events[0].kv.as_ref().unwrap().mod_revision;
-        if !watch.open_fragment {
-            let last = watch.got.last().map_or(0, |event| event.kv.as_ref().unwrap().mod_revision);
-            assert!(first > last, "a revision is in one response");
-            assert!(first > watch.vouched, "an event comes after a notification with its revision");
-        }
-        assert!(!response.fragment || watch.flags[3]);
-        let last = response.events.last().unwrap().kv.as_ref().unwrap().mod_revision;
-        for event in response.events {
-            let position = watch.got.len();
-            let plain = self.wanted(&watch).nth(position).expect("the event happened").clone();
-            assert_eq!((event.r#type, &event.kv), (plain.event.r#type, &plain.event.kv), "ordered, unique, no gap");
-            match (&event.prev_kv, watch.flags[0]) {
-                (None, false) => {}
-                // It may be missing only if the previous revision was compacted when the event was sent.
-                (None, true) => assert!(plain.previous.is_none() || plain.revision <= world.mvcc.compact_revision()),
-                (Some(_), wanted) => assert!(wanted && event.prev_kv == plain.previous),
-            }
-            watch.got.push(event);
-        }
-        assert!(revision >= last && revision >= watch.header && revision <= world.mvcc.revision());
-        watch.header = revision;
-        watch.open_fragment = response.fragment;
-        if !response.fragment {
-            let complete = self.wanted(&watch).filter(|plain| plain.revision <= last).count();
-            assert_eq!(complete, watch.got.len(), "revision {last} came in part");
-            watch.vouched = last;
-        }
-        self.watches.insert((stream, response.watch_id), watch);
+    }
+
+    fn judge(self) {
+        let changes = (2..=self.model.revision()).flat_map(|revision| self.model.changes(revision));
+        let truth = Truth::new(changes, BTreeMap::new(), self.compactions);
+        let streams: Vec<Stream> = self.open.into_values().chain(self.canceled).collect();
+        let verdict = watch::check(&streams, &truth, &Ending { healed_ns: Some(self.now), catch_up_ns: 0 });
+        assert!(verdict.is_valid(), "{verdict:?}");
     }
 }
 
-fn run(config: Config, ops: Vec<Op>) -> usize {
-    let (mut world, mut model) = (World::new(config), Model::default());
+fn run(config: Config, ops: Vec<Op>) {
+    let (mut world, mut record) = (World::new(config), Record::default());
     (0..STREAMS).for_each(|stream| world.open(stream));
     for op in ops {
+        record.now += 1;
         match op {
-            Op::Write(changes) => model.write(&mut world, &changes),
+            Op::Write(changes) => record.write(&mut world, &changes),
             Op::Compact(back) => {
-                // The compaction may be refused.
-                let _ = world.mvcc.compact(world.mvcc.revision() - back);
+                let revision = world.mvcc.revision() - back;
+                record.compactions.extend(world.mvcc.compact(revision).is_ok().then_some((revision, record.now)));
             }
             Op::Evict => world.evict(),
             Op::Sweep => {
                 world.mvcc.sweep(i64::MAX, 1_000);
             }
-            Op::Watch(stream, key, end, start, flags) => {
+            Op::Watch(stream, key, end, start, [prev_kv, no_put, no_delete, fragment]) => {
                 let end = match end {
                     None => "",
                     Some(end) => KEYS.get(end).copied().unwrap_or("\0"),
                 };
-                let mut request = create(KEYS[key], end);
-                request.start_revision = start.map_or(0, |start| (world.mvcc.revision() + start).max(-1));
-                request.prev_kv = flags[0];
-                request.filters =
-                    [(flags[1], 0), (flags[2], 1)].iter().filter(|(on, _)| *on).map(|(_, kind)| *kind).collect();
-                request.fragment = flags[3];
-                model.asked.entry(stream).or_default().push_back(request.clone());
-                world.ask(stream, RequestUnion::CreateRequest(request));
+                let (key, range_end) = (KEYS[key].into(), end.into());
+                let start_revision = start.map_or(0, |start| (world.mvcc.revision() + start).max(-1));
+                let request =
+                    Request { asked_ns: 0, key, range_end, start_revision, prev_kv, no_put, no_delete, fragment };
+                world.ask(stream, RequestUnion::CreateRequest(request.to_message()));
+                record.asked.entry(stream).or_default().push_back(request);
             }
             Op::Cancel(stream, watch_id) => {
                 world.ask(stream, RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id }));
@@ -240,7 +159,7 @@ fn run(config: Config, ops: Vec<Op>) -> usize {
             Op::Take(stream) => world.take(StreamId(stream)),
             Op::Step => {
                 let (_, responses) = world.step();
-                responses.into_iter().for_each(|(stream, response)| model.check(&world, stream, response));
+                responses.into_iter().for_each(|(stream, response)| record.receive(&world, stream, &response));
             }
             Op::Quiet(quiet) => {
                 world.quiet = quiet;
@@ -252,15 +171,12 @@ fn run(config: Config, ops: Vec<Op>) -> usize {
     world.quiet = false;
     world.announce();
     (0..STREAMS).for_each(|stream| world.take(StreamId(stream)));
-    world.settle().into_iter().for_each(|(stream, response)| model.check(&world, stream, response));
-    for watch in model.watches.values() {
-        assert_eq!(watch.got.len(), model.wanted(watch).count(), "a living watch misses nothing");
-    }
+    world.settle().into_iter().for_each(|(stream, response)| record.receive(&world, stream, &response));
     let counters = world.hub.counters();
-    assert_eq!((counters.watchers, counters.slow_watchers), (model.watches.len(), 0));
+    assert_eq!((counters.watchers, counters.slow_watchers), (record.open.len(), 0));
     (0..STREAMS).for_each(|stream| world.hub.feed(Input::Close(StreamId(stream))));
     assert_eq!((world.hub.counters().streams, world.hub.counters().watchers), (0, 0));
-    model.watches.values().map(|watch| watch.got.len()).sum()
+    record.judge();
 }
 
 proptest! {

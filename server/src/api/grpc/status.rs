@@ -320,7 +320,6 @@ pub fn code(error: &Error) -> Code {
         Error::WatchCanceled => Code::Cancelled,
         Error::PermissionDenied => Code::PermissionDenied,
         Error::InvalidAuthToken => Code::Unauthenticated,
-        Error::Unimplemented(_) => Code::Unimplemented,
     }
 }
 
@@ -386,7 +385,6 @@ mod tests {
             (Error::UserEmpty, 3, "etcdserver: user name is empty"),
             (Error::UserExists, 9, "etcdserver: user name already exists"),
             (Error::UserNotFound, 9, "etcdserver: user name not found"),
-            (Error::Unimplemented("not today"), 12, "not today"),
         ];
         for (error, code, text) in rows {
             let status = Status::from(error);

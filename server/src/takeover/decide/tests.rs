@@ -240,14 +240,19 @@ fn run(seed: u64, mutant: Option<Mutant>) -> Result<bool, &'static str> {
     let agreeing = |log: &Log| all.iter().filter(|it| it.counts() && it.log.has_members_of(log)).count();
     let can_decide = all.iter().any(|it| agreeing(&it.log) >= it.log.quorum());
     let has_decided = all.iter().all(|it| it.decided.is_some());
-    if can_decide && !has_decided { Err("a majority waits forever") } else { Ok(has_decided) }
+    let is_changing = all.iter().any(|it| !it.counts() || !it.log.has_members_of(&all[0].log));
+    match has_decided {
+        false if can_decide => Err("a majority waits forever"),
+        false if !is_changing => Err("members wait although no change of members was under way"),
+        _ => Ok(has_decided),
+    }
 }
 
 #[test]
 fn every_history_decides_one_log_with_all_committed_entries() {
-    let seeds = std::env::var("TAKEOVER_SEEDS").map_or(SEEDS, |seeds| seeds.parse().unwrap());
+    let seeds = mechi_harness::size::scaled(SEEDS, 10 * SEEDS);
     let decided = (0..seeds).filter(|seed| run(*seed, None).unwrap_or_else(|why| panic!("seed {seed}: {why}"))).count();
-    // In the others, a change of members was under way, and the members refuse each other.
+    // `run` has checked that in each of the others a change of members was under way, so the members refuse each other.
     assert!(decided as u64 > seeds * 8 / 10, "only {decided} histories have come to an end");
 }
 
@@ -256,15 +261,16 @@ fn each_mutant_of_the_choice_and_of_the_fence_is_found() {
     use Mutant::*;
     let (lost, two) = ("a committed entry is lost", "two logs are decided");
     let mut missed = BTreeSet::new();
-    for (mutant, failure) in [
-        (LongestLogWins, lost),
-        (OwnLogWins, lost),
-        (EtcdStartsBehindTheFence, lost),
-        (UnfencedLogsCount, lost),
-        (EarlierVotesAreIgnored, two),
-        (OpenChangeIsIgnored, "a change is lost"),
+    // Each search begins with the seed that has found the mutant.
+    for (mutant, failure, known) in [
+        (LongestLogWins, lost, 160),
+        (OwnLogWins, lost, 16),
+        (EtcdStartsBehindTheFence, lost, 5),
+        (UnfencedLogsCount, lost, 285),
+        (EarlierVotesAreIgnored, two, 2_518),
+        (OpenChangeIsIgnored, "a change is lost", 61),
     ] {
-        let found = (0..10 * SEEDS).find(|seed| run(*seed, Some(mutant)) == Err(failure));
+        let found = [known].into_iter().chain(0..10 * SEEDS).find(|seed| run(*seed, Some(mutant)) == Err(failure));
         println!("{mutant:?}: seed {found:?}");
         missed.extend(found.is_none().then(|| format!("{mutant:?}")));
     }

@@ -148,14 +148,14 @@ impl World {
     ) -> Result<(), String> {
         let found = &mut self.watchers[watcher];
         let Some((stream, member)) = found.stream.filter(|_| found.session == session) else { return Ok(()) };
-        let taken = found.take(message).map_err(|error| format!("watcher {watcher} at {member}: {error}"))?;
+        let is_canceled = found.receive(message)?;
         if found.stalled {
             found.owed += cost;
         } else {
             let delay = self.options.latency.min;
             self.after(delay, Event::Credit { member, stream, cost });
         }
-        if taken == Taken::Canceled {
+        if is_canceled {
             if let Some(process) = &mut self.node(member).process {
                 process.close_stream(stream);
             }

@@ -117,6 +117,7 @@ pub(crate) struct Run {
 /// Distinct images by kind.
 #[derive(Default)]
 pub(crate) struct Counts {
+    checked: BTreeSet<(u64, [u64; 3])>,
     all: BTreeSet<u64>,
     kinds: BTreeMap<&'static str, usize>,
     judged: usize,
@@ -131,14 +132,15 @@ impl Counts {
         self.kinds.get(kind).copied().unwrap_or_default()
     }
 
-    /// Counts an image; returns whether it is new.
-    pub(crate) fn add(&mut self, kind: &'static str, image: &SimDisk) -> bool {
+    /// Counts an image; returns whether it is new under this promise. The same bytes are legal before an
+    /// acknowledgement, and a loss after it.
+    pub(crate) fn add(&mut self, kind: &'static str, image: &SimDisk, promise: [u64; 3]) -> bool {
         self.judged += 1;
-        let new = self.all.insert(image.fingerprint());
-        if new {
+        let fingerprint = image.fingerprint();
+        if self.all.insert(fingerprint) {
             *self.kinds.entry(kind).or_default() += 1;
         }
-        new
+        self.checked.insert((fingerprint, promise))
     }
 }
 
@@ -152,8 +154,9 @@ impl fmt::Display for Counts {
 /// Stops `program` at every operation, and checks the images that each stop may leave.
 pub(crate) fn judge_program(program: &Program, seed: u64, counts: &mut Counts) -> Result<(), String> {
     let mut numbers = Numbers::new(seed ^ 0xdead);
-    let operations = run(program, &SimDisk::new()).disk.operations();
-    for stop in 0..=operations {
+    let mut whole = Run::on(&SimDisk::new());
+    whole.all(&program.0).map_err(|error| format!("the program ended early on a whole disk: {error:?}"))?;
+    for stop in 0..=whole.disk.operations() {
         let disk = SimDisk::new();
         disk.halt_at(stop);
         let run = run(program, &disk);
@@ -163,7 +166,7 @@ pub(crate) fn judge_program(program: &Program, seed: u64, counts: &mut Counts) -
         let mut result = Ok(());
         let mut again = Vec::new();
         images::power_cuts(&disk, &mut numbers.clone(), IMAGES_PER_STOP, TORN_PER_STOP, &mut |image| {
-            if result.is_ok() && counts.add(run.kind, &image) {
+            if result.is_ok() && counts.add(run.kind, &image, run.promise()) {
                 if again.is_empty() && stop.is_multiple_of(3) {
                     again.push(image.fork());
                 }
@@ -192,7 +195,7 @@ fn judge_recovery(run: &Run, image: &SimDisk, numbers: &mut Numbers, counts: &mu
         disk.heal();
         let run = Run { disk: disk.clone(), states: run.states.clone(), opening: true, ..*run };
         for image in [disk.power_cut(|_| Fate::Lost), images::torn_power_cut(&disk, numbers), disk.fork()] {
-            if counts.add("during recovery", &image) {
+            if counts.add("during recovery", &image, run.promise()) {
                 run.judge(&image).map_err(|why| format!("recovery stopped at {stop}: {why}"))?;
             }
         }
@@ -223,14 +226,17 @@ fn open(disk: &SimDisk) -> Result<(Wal<SimDisk>, Recovered), Fatal> {
 
 /// Runs `program` on `disk` until its end or the first error.
 pub(crate) fn run(program: &Program, disk: &SimDisk) -> Run {
-    let mut run =
-        Run { disk: disk.clone(), states: vec![State::default()], boot: 0, kind: "first start", opening: false };
+    let mut run = Run::on(disk);
     // The error is the planned stop, or a fault; `run` has everything acknowledged before it.
     let _ = run.all(&program.0);
     run
 }
 
 impl Run {
+    fn on(disk: &SimDisk) -> Self {
+        Self { disk: disk.clone(), states: vec![State::default()], boot: 0, kind: "first start", opening: false }
+    }
+
     fn all(&mut self, steps: &[Step]) -> Result<(), Error> {
         disk::ensure_dir(&self.disk, "snap").map_err(disk::fatal("create"))?;
         let mut wal = self.open()?;
@@ -370,6 +376,11 @@ impl Run {
         Ok(())
     }
 
+    /// What was acknowledged: the boot, the last index and the term.
+    fn promise(&self) -> [u64; 3] {
+        [self.boot, self.states[0].last(), self.states[0].hard_state.term]
+    }
+
     /// Which state was recovered: the last acknowledged one or a later one.
     fn matching(&self, recovered: &Recovered) -> Option<&State> {
         self.states.iter().find(|state| {
@@ -407,6 +418,10 @@ impl Run {
     pub(crate) fn judge(&self, image: &SimDisk) -> Result<(), String> {
         let recovered = reopen(image).map_err(|fatal| fatal.to_string())?;
         self.judge_recovered(&recovered)?;
+        let (from, last) = (newest_snapshot(image).map_or(0, |(index, _)| index) + 1, recovered.last_index);
+        if from <= last && !(from..=last).all(|index| recovered.entries.iter().any(|entry| entry.index == index)) {
+            return Err(format!("an open returned only some of the entries {from} to {last}"));
+        }
         let again = reopen(&image.power_cut(|_| Fate::Lost)).map_err(|fatal| format!("second open: {fatal}"))?;
         if again.boot <= recovered.boot {
             return Err(format!("boot {} was given twice", recovered.boot));

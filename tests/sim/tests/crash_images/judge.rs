@@ -54,7 +54,7 @@ pub(crate) fn judge_life(life: &Life, counts: &mut Counts) -> Result<(), String>
         judge_killed(&run, &expected, &mut numbers).map_err(|why| at("killed", why))?;
         let (mut result, mut again) = (Ok(()), None);
         images::power_cuts(&disk, &mut numbers, IMAGES_PER_STOP, TORN_PER_STOP, &mut |image| {
-            if result.is_ok() && counts.add(run.kind, &image) {
+            if result.is_ok() && counts.add(run.kind, &image, [run.boot, run.acknowledged, 0]) {
                 if stop.is_multiple_of(RECOVERIES_EACH) && again.is_none() {
                     again = Some(image.fork());
                 }
@@ -110,7 +110,7 @@ fn judge_recovery(
         let _ = Member::open(&disk, &mut MemStore::default());
         disk.heal();
         for image in [disk.power_cut(|_| Fate::Lost), images::torn_power_cut(&disk, numbers), disk.fork()] {
-            if counts.add("during recovery", &image) {
+            if counts.add("during recovery", &image, [run.boot, run.acknowledged, 0]) {
                 judge(run, expected, &image, MemStore::default()).map_err(|why| format!("stopped at {stop}: {why}"))?;
             }
         }

@@ -14,7 +14,7 @@ mod mutants;
 
 use harness::{Counts, Program, judge_program};
 use judge::judge_life;
-use mechi_harness::arguments::from_env;
+use mechi_harness::size;
 use mechi_sim::tested_core::disk::Disk;
 use mechi_sim::tested_core::disk::images::Numbers;
 use mechi_sim::tested_core::disk::sim::{Fate, Fault, SimDisk};
@@ -24,9 +24,9 @@ use member::Life;
 /// With fewer different images for each program, a run proves too little.
 const DISTINCT_IMAGES_MIN: u64 = 300;
 
-/// Programs of the WAL alone; `MECHI_CRASH_SEEDS` sets their number. A whole member runs a third as many.
+/// Programs of the WAL alone. A whole member runs a third as many.
 fn seeds() -> u64 {
-    from_env("MECHI_CRASH_SEEDS", 24)
+    size::scaled(12, 96)
 }
 
 #[test]
