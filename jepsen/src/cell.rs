@@ -2,22 +2,21 @@
 
 use crate::cluster::{Needs, Program, start};
 use crate::judge;
-use crate::nemesis::{self, Nemesis};
+use crate::limits::CONVERGE_MAX;
+use crate::nemesis::{self, Nemesis, Schedule};
 use crate::recorder::Recorder;
 use crate::resolve;
 use crate::watcher;
 use crate::workload::{self, PAUSE_MS, Workload, WorkloadOptions};
 use anyhow::{Context, Result, bail};
 use mechi_checker::edn::Edn;
+use mechi_checker::stats::WARM_UP_SECONDS;
 use mechi_checker::verdict::{Results, Verdict};
 use mechi_harness::cluster::{Cluster, member_name};
 use mechi_harness::process::Kind;
 use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
-
-/// Seconds of load before the first fault; less in a short run.
-const WARM_UP_SECONDS: u64 = 5;
 
 /// One run in so many is first judged without the members' logs, since their reader may have bugs.
 const WITHOUT_LOGS: u64 = 10;
@@ -32,7 +31,7 @@ pub struct CellOptions {
     pub workload: Workload,
     /// The faults.
     pub nemesis: Nemesis,
-    /// Seconds of load, including faults and healing.
+    /// Seconds of load, including faults and healing. Each phase goes on until it has enough evidence for a verdict.
     pub seconds: u64,
     /// The server, as it was named.
     pub server: String,
@@ -123,7 +122,7 @@ pub async fn run(options: &CellOptions) -> Result<Results> {
 async fn run_load(options: &CellOptions, cluster: &Cluster, needs: Needs) -> Result<()> {
     let recorder = Recorder::create(&options.dir)?;
     let workload_options = WorkloadOptions::new(options.seed, options.seconds, options.pause_ms);
-    let (warm_up, faults, _) = options.parts();
+    let (warm_up, faults, after) = options.parts();
     let load = {
         let (members, recorder, workload) = (cluster.addresses(), recorder.clone(), options.workload);
         let options = workload_options.clone();
@@ -138,15 +137,21 @@ async fn run_load(options: &CellOptions, cluster: &Cluster, needs: Needs) -> Res
         let (members, recorder, seed) = (cluster.addresses(), recorder.clone(), options.seed);
         Abort(tokio::spawn(async move { nemesis::ballast::write(&members, &recorder, seed).await }))
     });
-    tokio::time::sleep(Duration::from_secs(warm_up)).await;
-    let end = Instant::now() + Duration::from_secs(faults);
-    nemesis::run(options.nemesis, cluster, &recorder, options.seed, end).await.context("inject faults")?;
+    let rate = options.workload.ok_per_second();
+    load_for(warm_up, || recorder.successes() >= rate * WARM_UP_SECONDS).await;
+    let (end, effects) = (Instant::now() + Duration::from_secs(faults), options.nemesis.effects_wanted(faults));
+    let schedule = Schedule { end, effects };
+    nemesis::run(options.nemesis, cluster, &recorder, options.seed, schedule).await.context("inject faults")?;
     if let Err(error) = nemesis::heal(cluster, &recorder).await {
         // Each such member has a violation in its log.
         eprintln!("after healing: {error:#}");
     }
     recorder.healed();
     drop(ballast);
+    let (successes, deliveries) = (recorder.successes(), recorder.watchers.deliveries());
+    let has_events = || options.workload.checker() != "watch" || recorder.watchers.deliveries() > deliveries;
+    load_for(after, || recorder.successes() >= successes + rate && has_events()).await;
+    recorder.end_load();
     load.join().await.context("the workload")?;
     if let Err(error) = workload::last_reads(options.workload, &cluster.addresses(), &workload_options, &recorder).await
     {
@@ -158,14 +163,23 @@ async fn run_load(options: &CellOptions, cluster: &Cluster, needs: Needs) -> Res
     recorder.finish()
 }
 
+/// Lets the clients work for so many seconds, and then until there is evidence. The judge reports a lack of it.
+async fn load_for(seconds: u64, has_evidence: impl Fn() -> bool) {
+    tokio::time::sleep(Duration::from_secs(seconds)).await;
+    let deadline = Instant::now() + CONVERGE_MAX;
+    while !has_evidence() && Instant::now() < deadline {
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}
+
 /// Merges the stopped members' logs and judges the run.
 fn conclude(options: &CellOptions, program: &Program, cluster: &Cluster) -> Result<Results> {
     let dir = &options.dir;
     if program.kind == Kind::Mechi {
         if options.seed.is_multiple_of(WITHOUT_LOGS) {
             let results = judge::judge(dir).context("judge the run without the members' logs")?;
-            // After many requests without a response, the search reaches its bound.
-            if !matches!(results.verdict(), Verdict::Unknown(_)) {
+            // Otherwise the logs are checked, too.
+            if matches!(results.verdict(), Verdict::Invalid(_)) {
                 return Ok(results);
             }
         }

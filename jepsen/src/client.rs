@@ -154,7 +154,10 @@ impl Client {
     }
 
     /// Sends one request, once, and records its outcome.
-    pub async fn ask(&mut self, request: Request) -> Outcome<Response> {
+    pub async fn ask(&mut self, mut request: Request) -> Outcome<Response> {
+        if let Request::Compaction(compaction) = &mut request {
+            compaction.revision = self.recorder.watchers.compactable(compaction.revision);
+        }
         self.at = match self.pinned {
             Some(member) => member,
             None => self.rng.below(self.links.len() as u64) as usize,

@@ -89,7 +89,10 @@ pub fn judge(dir: &Path) -> Result<Results> {
     for (name, verdict) in of_requests.each().chain(of_operations.each()) {
         // Without a fence, the lock's set may lose elements: they are counted.
         if run.workload == Workload::Lock && name == "set" {
-            notes.push(("lost-without-a-fence", Edn::from(verdict.findings().len() as u64)));
+            let is_lost = |finding: &Finding| ["lost", "stale"].contains(&&finding.rule[..]);
+            let (lost, others): (Vec<_>, Vec<_>) = verdict.findings().iter().cloned().partition(is_lost);
+            notes.push(("lost-without-a-fence", Edn::from(lost.len() as u64)));
+            results.note("lock", Verdict::of(others));
             continue;
         }
         results.note(name, excused(verdict.clone(), timed));
@@ -102,9 +105,8 @@ pub fn judge(dir: &Path) -> Result<Results> {
     for verdict in run.logs(dir)? {
         results.note("logs", excused(verdict, timed));
     }
-    let checker = run.workload.checker();
-    if results.each().all(|(name, _)| name != checker) {
-        results.note("stats", Verdict::Unknown(vec![format!("the run recorded nothing for the checker {checker}")]));
+    for gap in run.gaps(&results) {
+        results.note("stats", Verdict::Unknown(vec![gap]));
     }
     let judged = results.each().count() as u64;
     let unknown = results.each().filter(|(_, verdict)| matches!(verdict, Verdict::Unknown(_))).count() as u64;
@@ -174,6 +176,23 @@ impl Run {
             ending: Ending { healed_ns: self.facts.get("quiet").unsigned(), catch_up_ns: ns(CATCH_UP) },
             ..Evidence::of(requests)
         }
+    }
+
+    /// The checkers that had nothing to check.
+    fn gaps(&self, results: &Results) -> Vec<String> {
+        let checker = self.workload.checker();
+        let missing = [checker, "revision", "hash", "logs"].into_iter();
+        let missing = missing.filter(|wanted| results.each().all(|(name, _)| name != *wanted));
+        let mut gaps: Vec<_> = missing.map(|name| format!("the run recorded nothing for the checker {name}")).collect();
+        let healed = self.facts.get("healed").unsigned().unwrap_or(0);
+        if checker == "watch" && !self.streams.iter().flat_map(Stream::events).any(|(at, _)| at >= healed) {
+            gaps.push("no watcher got an event after healing".to_owned());
+        }
+        let mut ops = self.requests.iter().chain([&self.history]).flat_map(History::ops);
+        if !ops.any(|op| op.kind == Kind::Ok && op.time_ns < healed && self.workload.is_about(&op.value)) {
+            gaps.push("the workload's own operation never succeeded".to_owned());
+        }
+        gaps
     }
 
     /// Whether the runner waited for a CPU for a tenth of the time.

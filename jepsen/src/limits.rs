@@ -63,8 +63,8 @@ pub const URGENT_USERS_MAX: usize = 2;
 /// One node of so many may be needed by one user's urgent pods, so that all other pods still fit.
 pub const NODES_PER_URGENT: u64 = 20;
 
-/// Nodes that one user keeps cordoned at once.
-pub const CORDONED_PER_USER_MAX: usize = 3;
+/// Nodes that are cordoned at once.
+pub const CORDONED_MAX: usize = 6;
 
 /// One node of so many may be deleted in a run, so that all pods still fit.
 pub const NODES_PER_DELETION: u64 = 20;

@@ -16,8 +16,9 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// Added to the process number of a thread after an unknown outcome; larger than the number of threads.
 const CONCURRENCY: u64 = 32;
@@ -78,6 +79,10 @@ pub struct Recorder {
     streams: Mutex<File>,
     facts: Mutex<Facts>,
     pulse: Pulse,
+    /// Successful requests.
+    successes: AtomicU64,
+    /// Whether the clients are to stop.
+    is_load_over: AtomicBool,
     pub(crate) watchers: Watchers,
 }
 
@@ -119,6 +124,8 @@ impl Recorder {
             streams: Mutex::new(file(WATCH)?),
             facts: Mutex::default(),
             pulse: Pulse::start(),
+            successes: AtomicU64::new(0),
+            is_load_over: AtomicBool::new(false),
             watchers: Watchers::default(),
         }))
     }
@@ -147,6 +154,26 @@ impl Recorder {
     pub fn effect(&self, what: &str) {
         let at = self.now_ns();
         self.facts().effects.push((at, what.to_owned()));
+    }
+
+    /// When the faults had their `count`th effect; `None` if they have had fewer.
+    pub(crate) fn time_of_effects(&self, count: u64) -> Option<Instant> {
+        let Some(place) = count.checked_sub(1) else { return Some(self.start) };
+        self.facts().effects.get(place as usize).map(|(at, _)| self.start + Duration::from_nanos(*at))
+    }
+
+    /// The number of successful requests so far.
+    pub(crate) fn successes(&self) -> u64 {
+        self.successes.load(Relaxed)
+    }
+
+    /// Tells the clients to stop.
+    pub(crate) fn end_load(&self) {
+        self.is_load_over.store(true, Relaxed);
+    }
+
+    pub(crate) fn is_load_over(&self) -> bool {
+        self.is_load_over.load(Relaxed)
     }
 
     /// Records that all faults are healed.
@@ -191,6 +218,9 @@ impl Recorder {
             raft_term: done.raft_term,
             error: done.error,
         };
+        if level == Level::Request && done.kind == Kind::Ok {
+            self.successes.fetch_add(1, Relaxed);
+        }
         if done.kind == Kind::Info {
             *log.processes.entry(thread).or_insert(thread) += CONCURRENCY;
         }

@@ -3,12 +3,10 @@
 use crate::limits::SECONDS_MAX;
 use crate::recorder::Recorder;
 use bytes::Bytes;
-use mechi_checker::watch::{Event, Received, Request, Stream};
+use mechi_checker::watch::{Received, Request, Stream};
 use mechi_harness::cluster::Address;
 use mechi_proto::etcdserverpb as pb;
-use mechi_proto::mvccpb::event::EventType;
 use pb::watch_client::WatchClient;
-use pb::watch_create_request::FilterType;
 use pb::watch_request::RequestUnion;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -36,6 +34,10 @@ pub struct Watchers {
     next: AtomicU64,
     /// The newest revision in any response to a client or a watcher.
     newest: AtomicI64,
+    /// Responses with events.
+    deliveries: AtomicU64,
+    /// The newest revision that a witness has seen; 0 without witnesses.
+    witnessed: AtomicI64,
     /// The open streams with the revision that each has reached.
     open: Mutex<Vec<(u64, Arc<AtomicI64>)>>,
 }
@@ -66,6 +68,19 @@ impl Watchers {
     pub(crate) fn are_through(&self, revision: i64) -> bool {
         let open = self.open.lock().expect("no panic while locked");
         open.iter().all(|(_, through)| through.load(Ordering::Relaxed) >= revision)
+    }
+
+    /// The number of responses with events so far.
+    pub(crate) fn deliveries(&self) -> u64 {
+        self.deliveries.load(Ordering::Relaxed)
+    }
+
+    /// Lowers the revision of a compaction, so that it removes nothing that every witness still lacks.
+    pub(crate) fn compactable(&self, revision: i64) -> i64 {
+        match self.witnessed.load(Ordering::Relaxed) {
+            0 => revision,
+            witnessed => revision.min(witnessed),
+        }
     }
 
     /// Notes the revision of a response.
@@ -133,6 +148,7 @@ pub(crate) fn is_of_everything(request: &Request) -> bool {
 
 /// Starts a witness of each member: it watches all keys for the whole run, and resumes after each failure.
 pub fn witnesses(recorder: &Arc<Recorder>, members: &[Address]) {
+    recorder.watchers.witnessed.fetch_max(1, Ordering::Relaxed);
     for member in members {
         let (own, member) = (recorder.clone(), member.clone());
         recorder.watchers.keep(tokio::spawn(async move {
@@ -169,7 +185,12 @@ impl Open<'_> {
     async fn run(&mut self, mut client: WatchClient<tonic::transport::Channel>, ended: &mut Ended) {
         let (tx, rx) = mpsc::channel(16);
         let ask = |request| tx.try_send(pb::WatchRequest { request_union: Some(request) });
-        if ask(RequestUnion::CreateRequest(create(self.request))).is_err() {
+        if ask(RequestUnion::CreateRequest(pb::WatchCreateRequest {
+            progress_notify: true,
+            ..self.request.to_message()
+        }))
+        .is_err()
+        {
             return;
         }
         // The response's headers may come only with the first message, so that this needs a limit, too.
@@ -220,8 +241,8 @@ impl Open<'_> {
     /// Records one response; returns whether it is the last.
     fn receive(&mut self, response: &pb::WatchResponse, ended: &mut Ended) -> bool {
         let watchers = &self.recorder.watchers;
-        let revision = response.header.as_ref().map_or(0, |header| header.revision);
-        let received = received(response, revision);
+        let received = Received::from(response);
+        let revision = received.revision();
         watchers.heard(revision);
         self.recorder.received(self.id, &received);
         match &received {
@@ -235,6 +256,10 @@ impl Open<'_> {
                 let last = events.last().map_or(0, |event| event.kv.mod_revision);
                 // The last revision is incomplete.
                 ended.through = ended.through.max(if *fragment { last - 1 } else { last });
+                watchers.deliveries.fetch_add(1, Ordering::Relaxed);
+                if is_of_everything(self.request) {
+                    watchers.witnessed.fetch_max(ended.through, Ordering::Relaxed);
+                }
             }
             Received::Progress { .. } => ended.through = ended.through.max(revision),
             Received::Cancelled { compact_revision, .. } => {
@@ -244,45 +269,6 @@ impl Open<'_> {
         self.through.store(ended.through, Ordering::Relaxed);
         matches!(received, Received::Cancelled { .. })
     }
-}
-
-fn create(request: &Request) -> pb::WatchCreateRequest {
-    let mut filters = Vec::new();
-    if request.no_put {
-        filters.push(FilterType::Noput as i32);
-    }
-    if request.no_delete {
-        filters.push(FilterType::Nodelete as i32);
-    }
-    pb::WatchCreateRequest {
-        key: request.key.clone(),
-        range_end: request.range_end.clone(),
-        start_revision: request.start_revision,
-        progress_notify: true,
-        filters,
-        prev_kv: request.prev_kv,
-        fragment: request.fragment,
-        ..Default::default()
-    }
-}
-
-fn received(response: &pb::WatchResponse, revision: i64) -> Received {
-    if response.canceled {
-        let (compact_revision, reason) = (response.compact_revision, response.cancel_reason.clone());
-        return Received::Cancelled { revision, compact_revision, reason };
-    }
-    if response.created {
-        return Received::Created { revision };
-    }
-    if response.events.is_empty() {
-        return Received::Progress { revision };
-    }
-    let event = |event: &mechi_proto::mvccpb::Event| Event {
-        delete: event.r#type == EventType::Delete as i32,
-        kv: event.kv.clone().unwrap_or_default(),
-        prev_kv: event.prev_kv.clone(),
-    };
-    Received::Events { revision, fragment: response.fragment, events: response.events.iter().map(event).collect() }
 }
 
 /// The end of the range of all keys that begin with `prefix`.

@@ -1,11 +1,12 @@
 //! The end of a run: heals all faults, waits until the desired state is reached, and compares it with the history, the
 //! journals and the logs.
 
+use super::api::Api;
 use super::plane::{JOURNAL, Plane};
 use super::record::{Record, whereabouts};
-use super::settle::{forgotten, unsettled};
+use super::settle::unsettled;
 use super::trace::Trace;
-use super::users::User;
+use super::users::release;
 use super::watchers::Watcher;
 use crate::limits::{QUIET, REQUEST_MAX, SETTLE_MAX};
 use anyhow::{Context, Result};
@@ -53,31 +54,14 @@ pub(super) async fn catch_up(store: &Etcd, record: &Record) -> Result<()> {
     timeout(SETTLE_MAX, record.reached(at)).await.context("the recorder does not reach the store's revision")
 }
 
-/// Checks that acknowledged requests of the users took effect; then each user sets its final desired state.
-pub(super) async fn final_requests(users: &mut [User], record: &Record, trace: &Trace) {
-    for user in users.iter() {
-        for lost in record.with(|cache| forgotten(cache, user.requested())) {
-            trace.finding(format!("an acknowledged request is lost: {lost}"));
-        }
-    }
-    let deadline = Instant::now() + SETTLE_MAX;
-    for user in users {
-        if let Err(error) = user.settle(deadline).await {
-            trace.finding(format!("after healing: {error:#}"));
-        }
-        for lost in user.lost() {
-            trace.finding(format!("an acknowledged request is lost: {lost} was created, and was not found"));
-        }
-    }
-}
-
 /// Waits until the desired state is reached and only the nodes' Leases are written; returns how long that took.
 ///
 /// - Errors: the remaining differences.
-pub(super) async fn settle(record: &Record, since: Instant) -> Result<Duration, Vec<String>> {
+pub(super) async fn settle(api: &Api, record: &Record, since: Instant) -> Result<Duration, Vec<String>> {
     let deadline = Instant::now() + SETTLE_MAX;
     let (mut seen, mut quiet_since) = (record.last_work(), Instant::now());
     loop {
+        release(api, record).await;
         let now = record.last_work();
         if now != seen {
             (seen, quiet_since) = (now, Instant::now());

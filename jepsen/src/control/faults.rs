@@ -2,7 +2,7 @@
 //!
 //! Two faults at a time, as in [`crate::nemesis`]: one of processes, one of links and history. So no fault undoes another.
 
-use super::plane::{COMPONENTS, Plane};
+use super::plane::{API, COMPONENTS, Plane};
 use super::record::Record;
 use super::trace::Trace;
 use crate::nemesis::{draw_cut, move_leader, sample};
@@ -76,11 +76,14 @@ impl How {
 impl Context<'_> {
     /// Returns whether there was a process.
     fn stop(&self, side: Side, how: How, n: usize) -> Result<bool> {
+        // A process that has crashed must not pass for a killed one.
+        self.plane.ended().into_iter().for_each(|why| self.trace.finding(why));
         match (how, side) {
             (How::Kill, Side::Store) => self.cluster.kill(n),
-            (How::Kill, Side::Control) => self.plane.kill(n),
+            (How::Kill, Side::Control) => self.plane.server(n).kill(),
             (How::Pause, Side::Store) => self.cluster.freeze(n),
-            (How::Pause, Side::Control) => self.plane.freeze(n),
+            (How::Pause, Side::Control) if self.plane.server(n).pid().is_none() => Ok(false),
+            (How::Pause, Side::Control) => self.plane.server(n).freeze().map(|()| true),
         }
     }
 
@@ -170,7 +173,7 @@ impl Series<'_> {
         }
     }
 
-    /// Mostly a leading replica, sometimes any, rarely both of a component, rarely the fake nodes.
+    /// Mostly a leading replica, sometimes an API server or any process, rarely both of a component, rarely the fake nodes.
     fn processes(&mut self) -> Vec<usize> {
         let plane = self.ctx.plane;
         let component = *self.rng.pick(&COMPONENTS);
@@ -181,8 +184,9 @@ impl Series<'_> {
         });
         let any = self.rng.below(plane.nodes() as u64) as usize;
         match self.rng.below(10) {
-            0..6 => vec![leader.and_then(|name| plane.of_name(&name)).unwrap_or(any)],
-            6..8 => vec![any],
+            0..4 => vec![leader.and_then(|name| plane.of_identity(&name)).unwrap_or(any)],
+            4..7 => vec![*self.rng.pick(&of(API))],
+            7 => vec![any],
             8 => of(component),
             _ => vec![plane.nodes()],
         }

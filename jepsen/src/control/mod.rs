@@ -1,14 +1,15 @@
-//! The control plane under faults: a store of three members, two schedulers, two sets of controllers and 200 fake nodes are
-//! killed, paused and cut off, and the history is compacted, while users change Deployments, pods and nodes.
+//! The control plane under faults: a store of three members, two schedulers, two sets of controllers, two API servers
+//! and 200 fake nodes are killed, paused and cut off, and the history is compacted, while users change objects.
 //!
-//! In reading order: `trace` (the log of a run), `record` (the store's history, audited as it comes), `watchers` (clients whose
-//! events are compared with it), `plane` (the processes), `users`, `tenant`, `faults`, `progress` (a line every ten seconds), `settle`
-//! and `end` (whether the desired state is reached), `report`. This file runs them.
+//! In reading order: `trace` (the log of a run), `record` (the store's history, audited as it comes), `watchers`
+//! (clients whose events are compared with it), `plane` (the processes), `api`, `users`, `tenant`, `faults`, `progress`
+//! (a line every ten seconds), `settle` and `end` (whether the desired state is reached), `report`. This file runs them.
 
 mod trace;
 mod record;
 mod watchers;
 mod plane;
+mod api;
 mod users;
 mod tenant;
 mod faults;
@@ -23,10 +24,10 @@ use crate::cluster::{self, Needs, Program};
 use crate::limits::CONVERGE_MAX;
 use crate::pulse::Pulse;
 use anyhow::{Context, Result, bail, ensure};
+use api::Api;
 use faults::Context as Faults;
+use futures_util::future::join_all;
 use mechi_client::{Client, Config};
-use mechi_controller::api::Api;
-use mechi_controller::apiserver::{self, ApiServer};
 use mechi_controller::kv::Etcd;
 use mechi_controller::types::node::Node;
 use mechi_harness::cluster::Cluster;
@@ -41,7 +42,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use trace::Trace;
-use users::{Counts, User};
+use users::User;
 use watchers::Watcher;
 
 /// Members of the store.
@@ -119,7 +120,6 @@ struct Run<'a> {
     /// A client of all members, without proxies.
     operator: Client,
     store: Etcd,
-    counts: Arc<Counts>,
     lists: Arc<AtomicU64>,
     sums: Sums,
     facts: Facts,
@@ -150,7 +150,7 @@ impl<'a> Run<'a> {
         }
         let plane = Plane::start(cluster, options)?;
         let trace = trace.clone();
-        let (counts, lists) = (Arc::new(Counts::default()), Arc::new(AtomicU64::new(0)));
+        let lists = Arc::new(AtomicU64::new(0));
         let (sums, facts, gaps) = (Sums::default(), Facts::default(), Vec::new());
         Ok(Self {
             options,
@@ -160,7 +160,6 @@ impl<'a> Run<'a> {
             plane,
             operator,
             store,
-            counts,
             lists,
             sums,
             facts,
@@ -174,35 +173,35 @@ impl<'a> Run<'a> {
     /// The whole run while processes live: load, faults, healing, convergence.
     async fn run(&mut self) -> Result<()> {
         let mut watchers = self.watch()?;
-        self.wait_for_nodes().await?;
-        let through_proxies = self.cluster.addresses().iter().map(|member| member.endpoint.clone()).collect();
-        let kv = Etcd::new(client(through_proxies)?);
-        let (api, mut options, mut tenant) = (Api::new(kv.clone()), apiserver::Options::default(), JoinSet::new());
+        let api = self.wait_until_ready(self.options.nodes as usize).await?;
         users::prepare(&api).await?;
-        options.has_controllers = true;
-        tenant.spawn(tenant::run(ApiServer::start(kv, options).await?, self.trace.clone()));
-        let (stop, stopped) = watch::channel(false);
-        let mut users = JoinSet::new();
-        for number in 0..self.options.users {
-            let (record, counts, options) = (&self.record, &self.counts, self.options);
-            let user = User::new(number, api.clone(), record, counts, options.nodes, options.seed);
-            users.spawn(user.run(stopped.clone()));
-        }
-        self.inject_faults().await?;
-
-        if let Err(error) = end::heal(self.cluster, &self.plane).await {
-            // Each such member has a violation in its log.
-            self.trace.say(&format!("after healing: {error:#}"));
-        }
-        let healed = Instant::now();
-        self.trace.say("healed");
-        stop.send_replace(true);
-        tenant.shutdown().await;
-        let mut users = users.join_all().await;
+        tenant::prepare(&api).await?;
+        let (record, trace, options) = (self.record.clone(), self.trace.clone(), self.options);
+        let user = |number| User::new(number, &api, &record, options.nodes, options.seed);
+        let mut users: Vec<User<'_>> = (0..options.users).map(user).collect();
+        let ((stop, stopped), mut namespaces) = (watch::channel(false), 0);
+        let faults = async {
+            let injected = self.inject_faults(&api).await;
+            if let Err(error) = end::heal(self.cluster, &self.plane).await {
+                // Each such member has a violation in its log.
+                self.trace.say(&format!("after healing: {error:#}"));
+            }
+            self.trace.say("healed");
+            stop.send_replace(true);
+            injected.map(|()| Instant::now())
+        };
+        let load = async { tokio::join!(faults, join_all(users.iter_mut().map(|user| user.run(stopped.clone())))).0 };
+        let healed = tokio::select! {
+            healed = load => healed?,
+            () = tenant::run(&api, &trace, &mut namespaces) => unreachable!("it never returns"),
+        };
         end::catch_up(&self.store, &self.record).await?;
-        end::final_requests(&mut users, &self.record, &self.trace).await;
-        end::catch_up(&self.store, &self.record).await?;
-        self.settle(healed).await;
+        for lost in users.iter().flat_map(|user| record.with(|cache| user.lost(cache))) {
+            trace.finding(format!("an acknowledged request is lost: {lost}"));
+        }
+        self.wait_until_ready(0).await?;
+        self.settle(&api, healed).await;
+        (self.facts.requests, self.facts.namespaces) = (api.counts(), namespaces);
 
         let stores = (0..self.cluster.len()).map(|n| {
             let kv = Etcd::new(client(vec![self.cluster.members[n].endpoint()])?);
@@ -216,7 +215,7 @@ impl<'a> Run<'a> {
             self.trace.finding(format!("{error:#}"));
         }
         end::catch_up(&self.store, &self.record).await?;
-        println!("{}", progress::line(&self.record, &self.trace, &self.counts));
+        println!("{}", progress::line(&self.record, &self.trace, &api));
         self.check_recorder()
     }
 
@@ -232,26 +231,25 @@ impl<'a> Run<'a> {
         Ok(watchers)
     }
 
-    /// Waits until all fake nodes are ready.
-    async fn wait_for_nodes(&mut self) -> Result<()> {
-        let wanted = self.options.nodes as usize;
+    /// Waits until all API servers serve, and so many nodes are ready.
+    async fn wait_until_ready(&mut self, wanted: usize) -> Result<Api> {
         let deadline = Instant::now() + CONVERGE_MAX;
         loop {
             let ready = self.record.with(|cache| cache.all::<Node>().filter(|node| node.is_ready()).count());
-            if ready == wanted {
-                return Ok(());
+            if let Some(kubeconfigs) = self.plane.kubeconfigs().filter(|_| ready >= wanted) {
+                return Api::new(&kubeconfigs);
             }
             if let Some(why) = self.plane.ended() {
                 bail!("{why}; its log is in {}", self.options.dir.join("logs").display());
             }
             self.check_recorder()?;
-            ensure!(Instant::now() < deadline, "{ready} of {wanted} nodes are ready after {CONVERGE_MAX:?}");
+            ensure!(Instant::now() < deadline, "the API does not serve, or only {ready} of {wanted} nodes are ready");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
 
     /// Injects faults after the warm-up, and prints a line every ten seconds.
-    async fn inject_faults(&mut self) -> Result<()> {
+    async fn inject_faults(&mut self, api: &Api) -> Result<()> {
         let (warm_up, faulty) = self.options.parts();
         let begun = Instant::now();
         let end = begun + warm_up + faulty;
@@ -267,7 +265,7 @@ impl<'a> Run<'a> {
             tokio::time::sleep(warm_up).await;
             faults::run(&ctx, seed, end).await.context("inject faults")
         };
-        let shown = progress::show(&self.plane, &self.record, &self.trace, &self.counts, &mut self.sums);
+        let shown = progress::show(&self.plane, &self.record, &self.trace, api, &mut self.sums);
         tokio::select! {
             done = work => done?,
             () = shown => unreachable!("it never returns"),
@@ -281,8 +279,8 @@ impl<'a> Run<'a> {
     }
 
     /// Waits until the desired state is reached.
-    async fn settle(&mut self, healed: Instant) {
-        match end::settle(&self.record, healed).await {
+    async fn settle(&mut self, api: &Api, healed: Instant) {
+        match end::settle(api, &self.record, healed).await {
             Ok(after) => self.facts.settled = Some(after),
             Err(left) => {
                 let text = format!("L1: the desired state is not reached after healing: {}", end::first_of(&left));
@@ -315,14 +313,12 @@ impl<'a> Run<'a> {
         let journal_lines = end::journal(&self.options.dir, &running, &self.trace)?;
         let is_starved = late_percent >= STARVED_PERCENT;
         end::read_logs(&self.plane, stores, is_starved, &self.trace, &mut self.gaps)?;
-        let of = |count: &AtomicU64| count.load(Ordering::Relaxed);
         let metrics = self.sums.all();
         let (findings, more) = self.trace.findings();
         let facts = Facts {
             faults: self.trace.faults(),
             looked: self.record.looked(),
-            requests: [of(&self.counts.done), of(&self.counts.refused), of(&self.counts.unknown)],
-            lists: of(&self.lists),
+            lists: self.lists.load(Ordering::Relaxed),
             journal_lines,
             queue_audits: metrics.get(progress::QUEUE_AUDITS).copied().unwrap_or(0),
             metrics,

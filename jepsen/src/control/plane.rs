@@ -7,12 +7,18 @@ use mechi_harness::cluster::proxy::{Diallers, Proxy};
 use mechi_harness::oracle;
 use mechi_harness::port::Port;
 use mechi_harness::process::{STOP_MAX, Server, http_get};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// The components that elect a leader, with so many replicas each.
 pub(super) const COMPONENTS: [&str; 2] = ["scheduler", "controllers"];
 const REPLICAS: usize = 2;
+
+/// The name of the processes that serve the API. They also stand by for the controllers.
+pub(super) const API: &str = "api";
+
+/// What such a process logs once it serves.
+const READY: &str = "ready; set KUBECONFIG";
 
 /// Shorter than most faults, so that leaders change.
 const LEASE: &str = "--leader-elect-lease-duration=3s";
@@ -34,7 +40,8 @@ struct Process {
     server: Server,
     /// One proxy in front of each member, in their order.
     links: Vec<Proxy>,
-    metrics: Port,
+    /// Of its metrics, or of its API.
+    port: Port,
 }
 
 impl Process {
@@ -46,14 +53,21 @@ impl Process {
             links.push(Proxy::start(to, Diallers::Anybody, seed ^ n << 40)?);
         }
         let endpoints: Vec<_> = links.iter().map(Proxy::endpoint).collect();
-        let metrics = Port::keep();
-        let listen = format!("--listen-metrics=127.0.0.1:{metrics}");
-        let server = Server::control(oracle::mechi_control(), dir, name, &endpoints, &[args, &[&listen]].concat())?;
-        Ok(Self { server, links, metrics })
+        let port = Port::keep();
+        let mut server = Server::control(oracle::mechi_control(), dir, name, &endpoints, args)?;
+        let line = server.command_line.get_or_insert_default();
+        if name.starts_with(API) {
+            line.retain(|word| word != "--with-parent");
+            line.push(format!("--kubeconfig={}", server.home.join("kubeconfig").display()));
+            line.push(format!("--listen=127.0.0.1:{port}"));
+        } else {
+            line.push(format!("--listen-metrics=127.0.0.1:{port}"));
+        }
+        Ok(Self { server, links, port })
     }
 }
 
-/// All processes: the schedulers, the controllers, and last the fake nodes.
+/// All processes: the schedulers, the controllers, the API servers, and last the fake nodes.
 pub(super) struct Plane {
     processes: Vec<Process>,
 }
@@ -63,22 +77,32 @@ impl Plane {
     pub(super) fn start(cluster: &Cluster, options: &ControlOptions) -> Result<Self> {
         let logs = options.dir.join("logs");
         let mut processes = Vec::new();
-        for component in COMPONENTS {
-            for replica in 1..=REPLICAS {
-                let name = format!("{component}-{replica}");
-                let args = ["run", "--roles", component, "--identity", name.as_str(), "--audit-queues", LEASE];
-                let seed = options.seed ^ (processes.len() as u64 + 1) << 48;
-                processes.push(Process::prepare(cluster, &name, &args, &logs, seed)?);
-            }
+        let mut add = |name: &str, args: &[&str]| {
+            let seed = options.seed ^ (processes.len() as u64 + 1) << 48;
+            Process::prepare(cluster, name, args, &logs, seed).map(|process| processes.push(process))
+        };
+        for (component, replica) in COMPONENTS.into_iter().flat_map(|it| (1..=REPLICAS).map(move |n| (it, n))) {
+            let name = format!("{component}-{replica}");
+            add(&name, &["run", "--roles", component, "--identity", &name, "--audit-queues", LEASE])?;
+        }
+        for replica in 1..=REPLICAS {
+            let args = ["up", "--nodes=0", "--controllers=-scheduler", "--compaction-interval=0s", LEASE];
+            add(&format!("{API}-{replica}"), &args)?;
         }
         let (count, journal) = (options.nodes.to_string(), options.dir.join(JOURNAL));
         let journal = journal.to_str().context("the run's folder has no name in UTF-8")?;
-        let args =
-            ["nodes", "--count", &count, "--script", SCRIPT, "--journal", journal, "--cpu", NODE_CPU, "--memory=32Gi"];
-        let seed = options.seed ^ (processes.len() as u64 + 1) << 48;
-        processes.push(Process::prepare(cluster, "nodes", &args, &logs, seed)?);
+        add(
+            "nodes",
+            &["nodes", "--count", &count, "--script", SCRIPT, "--journal", journal, "--cpu", NODE_CPU, "--memory=32Gi"],
+        )?;
         processes.iter().try_for_each(|process| process.server.spawn_only())?;
         Ok(Self { processes })
+    }
+
+    /// The kubeconfigs of the API servers; `None` unless all of them serve.
+    pub(super) fn kubeconfigs(&self) -> Option<Vec<PathBuf>> {
+        let servers = self.processes.iter().map(|it| &it.server).filter(|it| it.name.starts_with(API));
+        servers.map(|server| server.log().contains(READY).then(|| server.home.join("kubeconfig"))).collect()
     }
 
     /// Number of processes.
@@ -91,41 +115,29 @@ impl Plane {
         self.len() - 1
     }
 
-    /// A process's name, which is its identity in elections.
+    /// A process's name.
     pub(super) fn name(&self, n: usize) -> &str {
         &self.processes[n].server.name
     }
 
-    /// The process with this name.
-    pub(super) fn of_name(&self, name: &str) -> Option<usize> {
-        (0..self.len()).find(|n| self.name(*n) == name)
+    /// The process that has this identity in elections: its name, or its host and process id.
+    pub(super) fn of_identity(&self, identity: &str) -> Option<usize> {
+        let has_id = |server: &Server| server.pid().is_some_and(|pid| identity.ends_with(&format!("-{pid}")));
+        self.processes.iter().position(|it| it.server.name == identity || has_id(&it.server))
+    }
+
+    pub(super) fn server(&self, n: usize) -> &Server {
+        &self.processes[n].server
     }
 
     /// Starts a process, if it does not run.
     pub(super) fn spawn(&self, n: usize) -> Result<()> {
-        let server = &self.processes[n].server;
-        if server.pid().is_some() { Ok(()) } else { server.spawn_only() }
-    }
-
-    /// kill -9, and waits until the process is gone; returns whether there was one.
-    pub(super) fn kill(&self, n: usize) -> Result<bool> {
-        self.processes[n].server.kill()
-    }
-
-    /// SIGSTOP; returns whether there was a process.
-    pub(super) fn freeze(&self, n: usize) -> Result<bool> {
-        let server = &self.processes[n].server;
-        let is_running = server.pid().is_some();
-        if is_running {
-            server.freeze()?;
-        }
-        Ok(is_running)
+        if self.server(n).pid().is_some() { Ok(()) } else { self.server(n).spawn_only() }
     }
 
     /// SIGCONT, if there is a process.
     pub(super) fn thaw(&self, n: usize) -> Result<()> {
-        let server = &self.processes[n].server;
-        if server.pid().is_some() { server.thaw() } else { Ok(()) }
+        if self.server(n).pid().is_some() { self.server(n).thaw() } else { Ok(()) }
     }
 
     /// Cuts or heals the links of a process to some members.
@@ -155,13 +167,18 @@ impl Plane {
     pub(super) fn ended(&self) -> Option<String> {
         self.processes.iter().find_map(|process| {
             let status = process.server.wait_exit(Duration::ZERO).ok()?;
+            // `up` gives up if its start finds no store. A supervisor then starts it again.
+            let gave_up = process.server.name.starts_with(API) && !process.server.log().contains(READY);
+            if gave_up && status.code() == Some(1) {
+                return process.server.spawn_only().err().map(|error| format!("{error:#}"));
+            }
             Some(format!("{} ended by itself with {status}", process.server.name))
         })
     }
 
     /// A process's metrics in Prometheus' text format; `None` if it does not answer.
     pub(super) async fn metrics(&self, n: usize) -> Option<String> {
-        let endpoint = format!("127.0.0.1:{}", self.processes[n].metrics);
+        let endpoint = format!("127.0.0.1:{}", self.processes[n].port);
         let asked = tokio::task::spawn_blocking(move || http_get(&endpoint, "/metrics"));
         let (code, text) = tokio::time::timeout(SCRAPE_MAX, asked).await.ok()?.ok()?.ok()?;
         (code == 200).then_some(text)

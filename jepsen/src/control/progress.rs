@@ -1,14 +1,13 @@
 //! A line about the run every ten seconds, and the sums of the processes' counters over their restarts.
 
+use super::api::Api;
 use super::plane::{Plane, sum_of};
 use super::record::Record;
 use super::trace::Trace;
-use super::users::Counts;
 use mechi_controller::keys;
 use mechi_controller::types::node::Node;
 use mechi_controller::types::pod::Pod;
 use std::collections::BTreeMap;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// Between two lines.
@@ -63,19 +62,16 @@ impl Sums {
 }
 
 /// Prints a line every ten seconds; never returns.
-pub(super) async fn show(plane: &Plane, record: &Record, trace: &Trace, counts: &Counts, sums: &mut Sums) {
+pub(super) async fn show(plane: &Plane, record: &Record, trace: &Trace, api: &Api, sums: &mut Sums) {
     loop {
         tokio::time::sleep(PAUSE).await;
         sums.ask(plane).await;
-        if let Some(why) = plane.ended() {
-            trace.finding(why);
-        }
-        println!("{}", line(record, trace, counts));
+        println!("{}", line(record, trace, api));
     }
 }
 
 /// The current state in one line.
-pub(super) fn line(record: &Record, trace: &Trace, counts: &Counts) -> String {
+pub(super) fn line(record: &Record, trace: &Trace, api: &Api) -> String {
     let (pods, ready, pending, nodes, leaders) = record.with(|cache| {
         let active: Vec<_> = cache.all::<Pod>().filter(|pod| pod.is_active()).collect();
         let ready = active.iter().filter(|pod| pod.is_ready()).count();
@@ -92,15 +88,12 @@ pub(super) fn line(record: &Record, trace: &Trace, counts: &Counts) -> String {
         .values()
         .fold((0, 0), |(rounds, effects), tally| (rounds + tally.rounds, effects + tally.effects));
     let (findings, more) = trace.findings();
-    let of = |count: &std::sync::atomic::AtomicU64| count.load(Ordering::Relaxed);
+    let [done, refused, unknown] = api.counts();
     format!(
-        "{:5.0} s  revision {}  nodes {nodes}  pods {pods}, {ready} ready, {pending} pending  requests {} done, {} refused, \
-         {} unknown  faults {rounds}, {effects} effects  leaders {}  findings {}",
+        "{:5.0} s  revision {}  nodes {nodes}  pods {pods}, {ready} ready, {pending} pending  requests {done} done, {refused} refused, \
+         {unknown} unknown  faults {rounds}, {effects} effects  leaders {}  findings {}",
         trace.seconds(),
         record.through(),
-        of(&counts.done),
-        of(&counts.refused),
-        of(&counts.unknown),
         leaders.join(" "),
         findings.len() + more,
     )

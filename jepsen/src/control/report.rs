@@ -53,6 +53,8 @@ pub(super) struct Facts {
     pub(super) looked: Looked,
     /// Requests of users: done, refused, of unknown outcome.
     pub(super) requests: [u64; 3],
+    /// Namespaces that the tenant has filled.
+    pub(super) namespaces: u64,
     /// Lists by the run's watchers.
     pub(super) lists: u64,
     /// Lines of the fake nodes' journal.
@@ -100,6 +102,7 @@ impl Outcome {
         at_least("revisions", self.facts.looked.revisions, seconds * REVISIONS_PER_SECOND_MIN, gaps);
         at_least("changes of objects", self.facts.looked.objects, 1, gaps);
         at_least("successful requests of users", self.facts.requests[0], seconds / 2, gaps);
+        at_least("namespaces of the tenant", self.facts.namespaces, 1, gaps);
         at_least("pages and batches of watchers (S9)", self.facts.looked.judged, 1, gaps);
         at_least("lines of the nodes' journal (S10)", self.facts.journal_lines, 1, gaps);
         at_least("checks of schedulers' queues (S11)", self.facts.queue_audits, 1, gaps);
@@ -221,6 +224,7 @@ mod tests {
             faults,
             looked,
             requests: [1_000, 0, 0],
+            namespaces: 1,
             journal_lines: 1,
             queue_audits: 1,
             metrics: [(PREEMPTIONS, 1)].into(),
@@ -235,19 +239,24 @@ mod tests {
         outcome.find_gaps();
         assert_eq!(outcome.verdict(), Verdict::Valid, "{:?}", outcome.gaps);
 
-        let mut idle = enough();
-        idle.facts.faults.remove("compact");
-        idle.facts.looked.revisions = 2_999;
-        idle.facts.requests[0] = 299;
-        idle.facts.metrics.clear();
-        idle.find_gaps();
-        let gaps = [
-            "revisions: 2999 of at least 3000",
-            "successful requests of users: 299 of at least 300",
-            "preemption attempts (S13): 0 of at least 1",
-            "effects of compact: 0 of at least 1",
+        type Edit = fn(&mut Facts);
+        let breaks: [(Edit, &str); 9] = [
+            (|facts| facts.faults.clear(), "faults with an effect: 0 of at least 40"),
+            (|facts| _ = facts.faults.remove("compact"), "effects of compact: 0 of at least 1"),
+            (|facts| facts.looked.revisions = 2_999, "revisions: 2999 of at least 3000"),
+            (|facts| facts.looked.judged = 0, "pages and batches of watchers (S9): 0 of at least 1"),
+            (|facts| facts.requests = [299, 0, 701], "successful requests of users: 299 of at least 300"),
+            (|facts| facts.namespaces = 0, "namespaces of the tenant: 0 of at least 1"),
+            (|facts| facts.journal_lines = 0, "lines of the nodes' journal (S10): 0 of at least 1"),
+            (|facts| facts.queue_audits = 0, "checks of schedulers' queues (S11): 0 of at least 1"),
+            (|facts| facts.metrics.clear(), "preemption attempts (S13): 0 of at least 1"),
         ];
-        assert_eq!((idle.verdict(), idle.gaps), (Verdict::Unknown, gaps.map(str::to_owned).to_vec()));
+        for (change, gap) in breaks {
+            let mut outcome = enough();
+            change(&mut outcome.facts);
+            outcome.find_gaps();
+            assert_eq!((outcome.verdict(), outcome.gaps[0].as_str()), (Verdict::Unknown, gap));
+        }
 
         let mut wrong = enough();
         wrong.more = 1;

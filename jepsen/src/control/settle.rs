@@ -1,7 +1,7 @@
 //! Compares the desired state with the actual one, in a cache of the whole store.
 
 use super::plane::COMPONENTS;
-use super::users::{Desired, GIANT, NAMESPACE, Requested};
+use super::users::GIANT;
 use mechi_controller::cache::{Cache, Object};
 use mechi_controller::keys::{self, Kind, ObjectKey};
 use mechi_controller::types::meta::ObjectMeta;
@@ -9,7 +9,7 @@ use mechi_controller::types::node::Node;
 use mechi_controller::types::pod::Pod;
 use mechi_controller::types::resource::{Resource as _, Stored};
 use mechi_controller::types::workload::{Deployment, ReplicaSet};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 /// The differences between desired and actual state; empty once the control plane has converged.
 pub(super) fn unsettled(cache: &Cache) -> Vec<String> {
@@ -57,20 +57,16 @@ fn deployment(cache: &Cache, deployment: &Stored<Deployment>, left: &mut Vec<Str
         ));
     }
     // The pods must agree with the reported status.
-    let newest = Desired::of(deployment);
     let sets: BTreeSet<&str> = cache.owned_by::<ReplicaSet>(&meta.uid).map(|set| set.metadata.uid.as_str()).collect();
     let own = cache.in_namespace::<Pod>(&meta.namespace).filter(|pod| pod.is_active());
     let own = own.filter(|pod| pod.metadata.controller().is_some_and(|owner| sets.contains(owner.uid.as_str())));
-    let is_new = |pod: &Pod| {
-        let image = pod.spec.containers.first().map(|container| container.image.as_str());
-        let template = deployment.spec.template.spec.containers.first().map(|container| container.image.as_str());
-        image == template
-    };
+    let version = |meta: &ObjectMeta| meta.annotations.get("version").cloned();
+    let newest = version(&deployment.spec.template.metadata);
     let (mut count, mut ready) = (0, 0);
     for pod in own {
         count += 1;
         ready += i32::from(pod.is_ready());
-        if !is_new(pod) {
+        if version(&pod.metadata) != newest {
             left.push(format!("{} is not of the newest version, {newest:?}", pod.key()));
         }
     }
@@ -119,23 +115,13 @@ fn pod(cache: &Cache, pod: &Stored<Pod>, left: &mut Vec<String>) {
     }
 }
 
-/// Acknowledged requests without an effect.
-pub(super) fn forgotten(cache: &Cache, requested: &BTreeMap<String, Requested>) -> Vec<String> {
-    let acknowledged = requested.iter().filter(|(_, requested)| requested.is_acknowledged);
-    let differs = |(name, requested): (&String, &Requested)| {
-        let is = cache.get::<Deployment>(NAMESPACE, name).map(|deployment| Desired::of(deployment));
-        (is != requested.desired.clone().map(Some))
-            .then(|| format!("{name} was acknowledged as {:?}, and is {is:?}", requested.desired))
-    };
-    acknowledged.filter_map(differs).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use mechi_controller::audit::Auditor;
     use mechi_controller::kv::KeyValue;
     use serde_json::{Value, json};
+    use std::collections::BTreeMap;
 
     const CLUSTER: u64 = 7;
 

@@ -1,416 +1,199 @@
 //! Users: they create, scale, roll out, pause and delete Deployments, delete pods and nodes, and cordon nodes.
 //!
-//! Each user has its own Deployments, so that the last acknowledged request decides their final state. A request without an
-//! answer is repeated before the state is checked.
+//! A request without a response may take effect much later. So no name is used twice, and each change adds an
+//! annotation of its own, which must be there in the end if the change was acknowledged.
 
+use super::api::{Api, Outcome};
 use super::plane::NODE_CPU;
 use super::record::Record;
 use crate::limits::{
-    CORDONED_PER_USER_MAX, DEPLOYMENTS_PER_USER_MAX, NODES_PER_DELETION, NODES_PER_URGENT, REPLICAS_MAX, REQUEST_MAX,
-    URGENT_USERS_MAX,
+    CORDONED_MAX, DEPLOYMENTS_PER_USER_MAX, NODES_PER_DELETION, NODES_PER_URGENT, REPLICAS_MAX, URGENT_USERS_MAX,
 };
-use anyhow::{Context, Result, ensure};
-use mechi_controller::api::change::{Deletion, UpdateScope};
+use anyhow::{Context, Result};
 use mechi_controller::api::defaults::{NOT_READY, UNREACHABLE};
-use mechi_controller::api::status::Status;
-use mechi_controller::api::{Api, read};
-use mechi_controller::kv::Etcd;
-use mechi_controller::types::node::{Namespace, Node};
+use mechi_controller::cache::Cache;
+use mechi_controller::types::node::Node;
 use mechi_controller::types::pod::Pod;
-use mechi_controller::types::time::Time;
 use mechi_controller::types::workload::Deployment;
 use mechi_harness::rng::Rng;
-use serde_json::json;
-use std::collections::{BTreeMap, BTreeSet};
-use std::future::Future;
-use std::ops::Range;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use std::time::Duration;
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
 
-/// The namespace of all Deployments.
-pub(super) const NAMESPACE: &str = "default";
+const NAMESPACE: &str = "default";
+const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
 
 /// A Deployment whose pods fit on no node. They must stay pending, with a reason.
 pub(super) const GIANT: &str = "giant";
 
-/// Its number of pods.
-const GIANT_REPLICAS: i32 = 2;
-
-/// Suffix of Deployments whose pods need a whole node and preempt others.
-const URGENT: &str = "-urgent";
-
-/// Their priority.
+/// The priority of pods that need a whole node and preempt others.
 const URGENT_PRIORITY: i32 = 1_000;
 
-/// Between two requests of one user, in milliseconds.
-const PAUSE_MS: Range<u64> = 100..600;
-
-/// Between two tries of a request that must succeed.
-const AGAIN: Duration = Duration::from_millis(200);
-
-/// The desired state of a Deployment.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Desired {
-    /// Number of pods.
-    pub(super) replicas: i32,
-    /// Version of their template.
-    pub(super) version: u64,
-    /// Whether the rollout is paused.
-    pub(super) is_paused: bool,
-}
-
-/// The last request for a Deployment.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Requested {
-    /// `None` if the Deployment was deleted.
-    pub(super) desired: Option<Desired>,
-    /// Whether the request was acknowledged.
-    pub(super) is_acknowledged: bool,
-}
-
-/// Outcomes of requests, over all users.
-#[derive(Debug, Default)]
-pub(super) struct Counts {
-    pub(super) done: AtomicU64,
-    pub(super) refused: AtomicU64,
-    pub(super) unknown: AtomicU64,
-    nodes_deleted: AtomicU64,
-}
-
-/// The outcome of a request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Answer {
-    Done,
-    NotFound,
-    AlreadyExists,
-    /// Refused for another reason, without an effect.
-    Refused,
-    /// It may have taken effect.
-    Unknown,
+/// A Deployment that a user has asked for.
+#[derive(Default)]
+struct Own {
+    name: String,
+    /// Known once a response has shown it.
+    uid: Option<String>,
+    /// The annotations of acknowledged changes.
+    changes: Vec<String>,
+    /// Whether its deletion was requested; that is repeated until it is acknowledged.
+    is_leaving: bool,
 }
 
 /// One user.
-pub(super) struct User {
+pub(super) struct User<'a> {
     number: usize,
-    api: Api<Etcd>,
-    record: Arc<Record>,
-    counts: Arc<Counts>,
+    api: &'a Api,
+    record: &'a Record,
     rng: Rng,
     nodes: u64,
-    requested: BTreeMap<String, Requested>,
-    cordoned: BTreeSet<String>,
-    /// Deployments that were acknowledged and later not found.
-    lost: Vec<String>,
+    /// Numbers its names and annotations.
+    serial: u64,
+    /// Its Deployments by slot. The slot after the ordinary ones has urgent pods.
+    own: BTreeMap<usize, Own>,
+    /// Those whose deletion was acknowledged.
+    deleted: Vec<Own>,
 }
 
-/// The wall clock's time.
-pub(super) fn now() -> Time {
-    let seconds = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
-    Time(i64::try_from(seconds).unwrap_or(0))
+/// Creates the Deployment that fits on no node.
+pub(super) async fn prepare(api: &Api) -> Result<()> {
+    let created = api.send("POST", DEPLOYMENTS, deployment(GIANT, 2, ("1000", 0), "RollingUpdate")).await;
+    created.done().map(drop).context("the Deployment that fits on no node is not created")
 }
 
-/// Creates the namespace, and the Deployment that fits on no node.
-///
-/// - Errors: the store refuses them.
-pub(super) async fn prepare(api: &Api<Etcd>) -> Result<()> {
-    let namespace = json!({"metadata": {"name": NAMESPACE}}).to_string();
-    let namespace: Namespace = read(namespace.as_bytes(), true)?;
-    api.create(namespace, now()).await.context("create the namespace")?;
-    let desired = Desired { replicas: GIANT_REPLICAS, version: 1, is_paused: false };
-    let giant = deployment(GIANT, &desired, "1000", 0, "RollingUpdate")?;
-    api.create(giant, now()).await.context("create the Deployment that fits on no node")?;
-    Ok(())
-}
-
-fn image(version: u64) -> String {
-    format!("app:{version}")
-}
-
-fn deployment(name: &str, desired: &Desired, cpu: &str, priority: i32, strategy: &str) -> Result<Deployment, Status> {
+fn deployment(name: &str, replicas: u64, (cpu, priority): (&str, i32), strategy: &str) -> Value {
     // With the default of five minutes, no fault would last until an eviction.
     let tolerations = [NOT_READY, UNREACHABLE]
         .map(|key| json!({"key": key, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 30}));
-    let text = json!({
-        "metadata": {"name": name, "namespace": NAMESPACE},
-        "spec": {
-            "replicas": desired.replicas,
-            "paused": desired.is_paused,
-            "selector": {"matchLabels": {"app": name}},
-            "strategy": {"type": strategy},
-            "template": {
-                "metadata": {"labels": {"app": name}},
-                "spec": {"priority": priority, "tolerations": tolerations, "containers": [{
-                    "name": "app",
-                    "image": image(desired.version),
-                    "resources": {"requests": {"cpu": cpu, "memory": "64Mi"}},
-                }]},
-            },
-        },
+    let container = json!({"name": "app", "image": "app", "resources": {"requests": {"cpu": cpu, "memory": "64Mi"}}});
+    let pod = json!({"priority": priority, "tolerations": tolerations, "containers": [container]});
+    let spec = json!({
+        "replicas": replicas, "selector": {"matchLabels": {"app": name}}, "strategy": {"type": strategy},
+        "template": {"metadata": {"labels": {"app": name}}, "spec": pod},
     });
-    read(text.to_string().as_bytes(), true)
+    json!({"metadata": {"name": name}, "spec": spec})
 }
 
-impl Desired {
-    /// Writes it into a Deployment.
-    fn write(&self, deployment: &mut Deployment) {
-        deployment.spec.replicas = Some(self.replicas);
-        deployment.spec.paused = self.is_paused;
-        for container in &mut deployment.spec.template.spec.containers {
-            container.image = image(self.version);
-        }
-    }
+fn cordoned(cache: &Cache) -> Vec<String> {
+    cache.all::<Node>().filter(|node| node.spec.unschedulable).map(|node| node.metadata.name.clone()).collect()
+}
 
-    /// Reads it from a Deployment; `None` if no user wrote that.
-    pub(super) fn of(deployment: &Deployment) -> Option<Self> {
-        let container = deployment.spec.template.spec.containers.first()?;
-        let version = container.image.strip_prefix("app:")?.parse().ok()?;
-        Some(Self { replicas: deployment.desired_replicas(), version, is_paused: deployment.spec.paused })
+async fn set_cordoned(api: &Api, node: &str, is_cordoned: bool) {
+    api.send("PATCH", &format!("/api/v1/nodes/{node}"), json!({"spec": {"unschedulable": is_cordoned}})).await;
+}
+
+/// Uncordons all nodes and resumes all rollouts, so that the desired state can be reached.
+pub(super) async fn release(api: &Api, record: &Record) {
+    for node in record.with(cordoned) {
+        set_cordoned(api, &node, false).await;
+    }
+    let paused = |cache: &Cache| -> Vec<String> {
+        cache.all::<Deployment>().filter(|one| one.spec.paused).map(|one| one.metadata.name.clone()).collect()
+    };
+    for name in record.with(paused) {
+        api.send("PATCH", &format!("{DEPLOYMENTS}/{name}"), json!({"spec": {"paused": false}})).await;
     }
 }
 
-impl User {
+impl<'a> User<'a> {
     /// A user that has sent nothing yet; `nodes` is the number of fake nodes.
-    pub(super) fn new(
-        number: usize,
-        api: Api<Etcd>,
-        record: &Arc<Record>,
-        counts: &Arc<Counts>,
-        nodes: u32,
-        seed: u64,
-    ) -> Self {
+    pub(super) fn new(number: usize, api: &'a Api, record: &'a Record, nodes: u32, seed: u64) -> Self {
         let rng = Rng::new(seed ^ (number as u64 + 1) << 24);
-        let (record, counts, nodes) = (record.clone(), counts.clone(), u64::from(nodes));
-        let (requested, cordoned, lost) = (BTreeMap::new(), BTreeSet::new(), Vec::new());
-        Self { number, api, record, counts, rng, nodes, requested, cordoned, lost }
+        Self { number, api, record, rng, nodes: nodes.into(), serial: 0, own: BTreeMap::new(), deleted: Vec::new() }
     }
 
     /// Sends requests until `stop` is true.
-    pub(super) async fn run(mut self, stop: watch::Receiver<bool>) -> Self {
+    pub(super) async fn run(&mut self, stop: watch::Receiver<bool>) {
         while !*stop.borrow() {
-            self.act().await;
-            sleep(Duration::from_millis(PAUSE_MS.start + self.rng.below(PAUSE_MS.end - PAUSE_MS.start))).await;
-        }
-        self
-    }
-
-    /// Its last requests, by the Deployment's name.
-    pub(super) fn requested(&self) -> &BTreeMap<String, Requested> {
-        &self.requested
-    }
-
-    /// Deployments that were acknowledged and later not found.
-    pub(super) fn lost(&self) -> &[String] {
-        &self.lost
-    }
-
-    async fn act(&mut self) {
-        match self.rng.below(100) {
-            0..15 => self.create_one().await,
-            15..40 => self.change(|rng, desired, most| desired.replicas = rng.below(most + 1) as i32).await,
-            40..55 => self.change(|_, desired, _| desired.version += 1).await,
-            55..63 => self.change(|_, desired, _| desired.is_paused = !desired.is_paused).await,
-            63..70 => self.delete().await,
-            70..88 => self.delete_pod().await,
-            88..97 => self.cordon().await,
-            _ => self.delete_node().await,
-        }
-    }
-
-    /// Waits for an answer, and counts it.
-    async fn answer<T>(&self, asked: impl Future<Output = Result<T, Status>>) -> Answer {
-        let (answer, count) = match timeout(REQUEST_MAX, asked).await {
-            Ok(Ok(_)) => (Answer::Done, &self.counts.done),
-            Ok(Err(status)) if status.code < 500 => {
-                let answer = match status.reason {
-                    "NotFound" => Answer::NotFound,
-                    "AlreadyExists" => Answer::AlreadyExists,
-                    _ => Answer::Refused,
-                };
-                (answer, &self.counts.refused)
+            self.serial += 1;
+            match self.rng.below(100) {
+                0..70 => self.manage().await,
+                70..88 => self.delete_pod().await,
+                88..97 => self.cordon().await,
+                _ => self.delete_node().await,
             }
-            _ => (Answer::Unknown, &self.counts.unknown),
-        };
-        count.fetch_add(1, Ordering::Relaxed);
-        answer
+            tokio::time::sleep(Duration::from_millis(100 + self.rng.below(500))).await;
+        }
     }
 
-    /// Sets or deletes a Deployment, whatever its state is now.
-    async fn request(&mut self, name: &str, mut desired: Option<Desired>) -> Answer {
-        // An earlier request without an answer may still take effect; a new version makes its guard fail.
-        let before = self.requested.get(name);
-        let is_clear = before.is_none_or(|before| before.is_acknowledged);
-        let is_there = before.is_some_and(|before| before.is_acknowledged && before.desired.is_some());
-        if let Some(desired) = desired.as_mut().filter(|_| !is_clear) {
-            desired.version += 1;
-        }
-        let mut answer = match &desired {
-            Some(desired) => self.set(name, desired).await,
-            None => self.remove(name).await,
+    /// The acknowledged requests whose effect the store lacks.
+    pub(super) fn lost(&self, cache: &Cache) -> Vec<String> {
+        let find = |own: &Own| {
+            let found = cache.get::<Deployment>(NAMESPACE, &own.name);
+            found.filter(|found| Some(&found.metadata.uid) == own.uid.as_ref())
         };
-        if let (Answer::NotFound, Some(desired)) = (answer, &desired) {
-            if is_there {
-                self.lost.push(name.to_owned());
+        let back = self.deleted.iter().filter(|own| find(own).is_some());
+        let mut lost: Vec<String> = back.map(|own| format!("the deletion of {}", own.name)).collect();
+        for own in self.own.values().filter(|own| own.uid.is_some() && !own.is_leaving) {
+            let Some(found) = find(own) else {
+                lost.push(format!("the creation of {}", own.name));
+                continue;
+            };
+            let missing = own.changes.iter().filter(|change| !found.metadata.annotations.contains_key(*change));
+            lost.extend(missing.map(|change| format!("{change} of {}", own.name)));
+        }
+        lost
+    }
+
+    /// Creates, changes or deletes the Deployment of one slot.
+    async fn manage(&mut self) {
+        let slots = DEPLOYMENTS_PER_USER_MAX + usize::from(self.number < URGENT_USERS_MAX);
+        let slot = self.rng.below(slots as u64) as usize;
+        let is_urgent = slot == DEPLOYMENTS_PER_USER_MAX;
+        // All pods must fit in the end.
+        let replicas = self.rng.below(if is_urgent { self.nodes / NODES_PER_URGENT } else { REPLICAS_MAX } + 1);
+        let (name, change) = (format!("u{}-{}", self.number, self.serial), format!("change-{}", self.serial));
+        let own = self.own.entry(slot).or_insert_with(|| Own { name, ..Own::default() });
+        let (path, choice) = (format!("{DEPLOYMENTS}/{}", own.name), self.rng.below(100));
+        if own.uid.is_none() {
+            let needs = if is_urgent { (NODE_CPU, URGENT_PRIORITY) } else { ("100m", 0) };
+            let new = deployment(&own.name, replicas, needs, if slot == 0 { "Recreate" } else { "RollingUpdate" });
+            let created = match self.api.send("POST", DEPLOYMENTS, new).await {
+                Outcome::Refused(409) => self.api.send("GET", &path, Value::Null).await,
+                outcome => outcome,
+            };
+            own.uid = created.done().and_then(|object| Some(object["metadata"]["uid"].as_str()?.to_owned()));
+        } else if own.is_leaving || choice < 12 {
+            own.is_leaving = true;
+            if matches!(self.api.send("DELETE", &path, Value::Null).await, Outcome::Done(_) | Outcome::Refused(404)) {
+                self.deleted.extend(self.own.remove(&slot));
             }
-            answer = self.create(name, desired).await;
-        }
-        let is_acknowledged = answer == Answer::Done && (is_clear || desired.is_some());
-        self.requested.insert(name.to_owned(), Requested { desired, is_acknowledged });
-        answer
-    }
-
-    async fn set(&self, name: &str, desired: &Desired) -> Answer {
-        let change = |new: &mut Deployment| {
-            desired.write(new);
-            Ok(())
-        };
-        self.answer(self.api.modify(NAMESPACE, name, UpdateScope::Spec, change)).await
-    }
-
-    async fn create(&self, name: &str, desired: &Desired) -> Answer {
-        // One in three stops all old pods before the first new one.
-        let strategy = if name.ends_with('0') { "Recreate" } else { "RollingUpdate" };
-        let (cpu, priority) = if name.ends_with(URGENT) { (NODE_CPU, URGENT_PRIORITY) } else { ("100m", 0) };
-        match deployment(name, desired, cpu, priority, strategy) {
-            Ok(new) => self.answer(self.api.create(new, now())).await,
-            Err(_) => Answer::Refused,
-        }
-    }
-
-    async fn remove(&self, name: &str) -> Answer {
-        let how = Deletion::default();
-        match self.answer(self.api.delete::<Deployment>(NAMESPACE, name, &how, now())).await {
-            Answer::NotFound => Answer::Done,
-            answer => answer,
-        }
-    }
-
-    async fn create_one(&mut self) {
-        let urgent = (self.number < URGENT_USERS_MAX).then(|| format!("p{}{URGENT}", self.number));
-        let mut names = (0..DEPLOYMENTS_PER_USER_MAX).map(|n| format!("p{}-{n}", self.number)).chain(urgent);
-        let free = |name: &String| self.requested.get(name).is_none_or(|requested| requested.desired.is_none());
-        let Some(name) = names.find(free) else { return };
-        let replicas = self.rng.below(self.most(&name) + 1) as i32;
-        let desired = Desired { replicas, version: 1, is_paused: false };
-        self.request(&name, Some(desired)).await;
-    }
-
-    /// The largest number of pods of a Deployment, so that all fit in the end.
-    fn most(&self, name: &str) -> u64 {
-        if name.ends_with(URGENT) { (self.nodes / NODES_PER_URGENT).max(1) } else { REPLICAS_MAX }
-    }
-
-    /// One of its Deployments with the desired state.
-    fn any(&mut self) -> Option<(String, Desired)> {
-        let own =
-            self.requested.iter().filter_map(|(name, requested)| Some((name.clone(), requested.desired.clone()?)));
-        let own: Vec<(String, Desired)> = own.collect();
-        if own.is_empty() { None } else { Some(self.rng.pick(&own).clone()) }
-    }
-
-    async fn change(&mut self, change: impl FnOnce(&mut Rng, &mut Desired, u64)) {
-        let Some((name, mut desired)) = self.any() else { return };
-        let most = self.most(&name);
-        change(&mut self.rng, &mut desired, most);
-        self.request(&name, Some(desired)).await;
-    }
-
-    async fn delete(&mut self) {
-        if let Some((name, _)) = self.any() {
-            self.request(&name, None).await;
+        } else {
+            let spec = match choice {
+                ..58 => json!({"replicas": replicas}),
+                58..85 => json!({"template": {"metadata": {"annotations": {"version": change}}}}),
+                _ => json!({"paused": self.rng.chance(50)}),
+            };
+            let patch = json!({"metadata": {"annotations": {&change: ""}}, "spec": spec});
+            own.changes.extend(self.api.send("PATCH", &path, patch).await.done().map(|_| change));
         }
     }
 
     async fn delete_pod(&mut self) {
         let pods: Vec<String> = self.record.with(|cache| {
-            let own = cache.in_namespace::<Pod>(NAMESPACE).filter(|pod| pod.is_active());
-            own.map(|pod| pod.metadata.name.clone()).collect()
+            let active = cache.in_namespace::<Pod>(NAMESPACE).filter(|pod| pod.is_active());
+            active.map(|pod| format!("/api/v1/namespaces/{NAMESPACE}/pods/{}", pod.metadata.name)).collect()
         });
-        if pods.is_empty() {
-            return;
+        if !pods.is_empty() {
+            self.api.send("DELETE", self.rng.pick(&pods).as_str(), Value::Null).await;
         }
-        let name = self.rng.pick(&pods).clone();
-        let how = Deletion::default();
-        self.answer(self.api.delete::<Pod>(NAMESPACE, &name, &how, now())).await;
-    }
-
-    fn any_node(&mut self) -> String {
-        format!("node-{}", self.rng.below(self.nodes))
-    }
-
-    async fn set_cordoned(&self, name: &str, is_cordoned: bool) -> Answer {
-        let change = |node: &mut Node| {
-            node.spec.unschedulable = is_cordoned;
-            Ok(())
-        };
-        self.answer(self.api.modify("", name, UpdateScope::Spec, change)).await
     }
 
     async fn cordon(&mut self) {
-        if self.cordoned.len() < CORDONED_PER_USER_MAX {
-            let name = self.any_node();
-            // Uncordoned at the end, whatever the outcome is.
-            self.cordoned.insert(name.clone());
-            self.set_cordoned(&name, true).await;
-        } else if let Some(name) = self.cordoned.first().cloned()
-            && matches!(self.set_cordoned(&name, false).await, Answer::Done | Answer::NotFound)
-        {
-            self.cordoned.remove(&name);
+        match &self.record.with(cordoned)[..] {
+            [first, ..] if self.rng.chance(30) => set_cordoned(self.api, first, false).await,
+            all if all.len() < CORDONED_MAX => {
+                set_cordoned(self.api, &format!("node-{}", self.rng.below(self.nodes)), true).await;
+            }
+            _ => {}
         }
     }
 
+    /// Deletes one of the first few nodes, so that the others suffice for all pods.
     async fn delete_node(&mut self) {
-        let most = self.nodes / NODES_PER_DELETION;
-        if self.counts.nodes_deleted.fetch_add(1, Ordering::Relaxed) >= most {
-            return;
-        }
-        let name = self.any_node();
-        let how = Deletion::default();
-        self.answer(self.api.delete::<Node>("", &name, &how, now())).await;
-    }
-
-    /// After healing: uncordons its nodes, resumes rollouts, and repeats requests until they are acknowledged.
-    ///
-    /// - Errors: a request does not succeed until `deadline`.
-    pub(super) async fn settle(&mut self, deadline: Instant) -> Result<()> {
-        for name in std::mem::take(&mut self.cordoned) {
-            loop {
-                match self.set_cordoned(&name, false).await {
-                    Answer::Done | Answer::NotFound => break,
-                    other => ensure!(Instant::now() < deadline, "{name} stays cordoned: {other:?}"),
-                }
-                sleep(AGAIN).await;
-            }
-        }
-        for (name, Requested { desired, .. }) in self.requested.clone() {
-            let desired = desired.map(|desired| Desired { is_paused: false, ..desired });
-            loop {
-                match self.request(&name, desired.clone()).await {
-                    Answer::Done => break,
-                    other => {
-                        ensure!(Instant::now() < deadline, "the last request for {name} does not succeed: {other:?}")
-                    }
-                }
-                sleep(AGAIN).await;
-            }
-        }
-        Ok(())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_desired_state_is_read_back_from_a_deployment() {
-        let desired = Desired { replicas: 3, version: 7, is_paused: true };
-        let first = Desired { replicas: 1, version: 1, is_paused: false };
-        let mut deployment = deployment("p0-1", &first, "100m", 0, "Recreate").expect("a Deployment");
-        assert_eq!(Desired::of(&deployment), Some(first));
-        desired.write(&mut deployment);
-        assert_eq!(Desired::of(&deployment), Some(desired));
+        let path = format!("/api/v1/nodes/node-{}", self.rng.below(self.nodes / NODES_PER_DELETION));
+        self.api.send("DELETE", &path, Value::Null).await;
     }
 }

@@ -1,5 +1,6 @@
 //! What every kind of fault uses: the cluster, the recorder, random numbers, the time left.
 
+use crate::limits::CONVERGE_MAX;
 use crate::recorder::Recorder;
 use mechi_checker::edn::Edn;
 use mechi_harness::cluster::{Cluster, LATE, Outcome};
@@ -11,12 +12,24 @@ use std::time::{Duration, Instant};
 /// How long a majority without faults may take to serve again.
 const FAILOVER_MAX: Duration = Duration::from_secs(30);
 
+/// How long the fault goes on whose effect completes a run's evidence.
+const LAST_FAULT: Duration = Duration::from_secs(1);
+
+/// When the faults end.
+#[derive(Clone, Copy, Debug)]
+pub struct Schedule {
+    /// The planned end.
+    pub end: Instant,
+    /// Faults go on after it until they have had so many effects, at most for [`CONVERGE_MAX`].
+    pub effects: u64,
+}
+
 /// Injects one fault after the other.
 pub(super) struct Context<'a> {
     pub(super) cluster: &'a Cluster,
     pub(super) recorder: &'a Arc<Recorder>,
     pub(super) rng: Rng,
-    pub(super) end: Instant,
+    schedule: Schedule,
     /// Whether another context injects faults at the same time.
     pub(super) is_shared: bool,
     /// A minority that stays the same during the whole run. Only its files are damaged, so that a majority of disks is
@@ -25,22 +38,28 @@ pub(super) struct Context<'a> {
 }
 
 impl<'a> Context<'a> {
-    pub(super) fn new(cluster: &'a Cluster, recorder: &'a Arc<Recorder>, seed: u64, end: Instant) -> Self {
+    pub(super) fn new(cluster: &'a Cluster, recorder: &'a Arc<Recorder>, seed: u64, schedule: Schedule) -> Self {
         // Drawn from the seed alone, so that two contexts have the same victims.
         let mut rng = Rng::new(seed ^ 0x6e65_6d65_7369);
         let victims = sample(&mut rng, cluster.len(), minority(cluster.len()));
-        Self { cluster, recorder, rng, end, is_shared: false, victims }
+        Self { cluster, recorder, rng, schedule, is_shared: false, victims }
+    }
+
+    /// When the faults end, by their effects so far.
+    pub(super) fn end(&self) -> Instant {
+        let Schedule { end, effects } = self.schedule;
+        self.recorder.time_of_effects(effects).map_or(end + CONVERGE_MAX, |enough| end.max(enough + LAST_FAULT))
     }
 
     /// Whether there is no time for another fault.
     pub(super) fn is_over(&self) -> bool {
-        Instant::now() >= self.end
+        Instant::now() >= self.end()
     }
 
     /// Waits so many milliseconds, but not beyond the end.
     pub(super) async fn hold(&mut self, milliseconds: Range<u64>) {
         let wait = milliseconds.start + self.rng.below(milliseconds.end.saturating_sub(milliseconds.start));
-        let until = (Instant::now() + Duration::from_millis(wait)).min(self.end);
+        let until = (Instant::now() + Duration::from_millis(wait)).min(self.end());
         tokio::time::sleep_until(until.into()).await;
     }
 
@@ -110,7 +129,6 @@ impl<'a> Context<'a> {
                 self.cluster.violation(n, &format!("{LATE} did not serve within {FAILOVER_MAX:?}, with a majority"));
             }
         }
-        self.effect("the other members served");
     }
 }
 

@@ -18,7 +18,7 @@ const ENDS_WITHIN: Duration = Duration::from_secs(5);
 const DISCARDED: [&str; 2] = ["the database is rebuilt", "the sled database is lost"];
 
 /// How long disarming the alarms may take.
-const DISARM_MAX: Duration = Duration::from_millis(800);
+const DISARM_MAX: Duration = Duration::from_secs(10);
 
 /// Fills the disks of some members for a while.
 pub(super) async fn fill(ctx: &mut Context<'_>) -> Result<()> {
@@ -95,7 +95,7 @@ pub(super) async fn disarm(cluster: &Cluster, n: usize) {
         }
         anyhow::Ok(())
     };
-    // An alarm that is still there at the end refuses the workload's last writes, which the checkers report.
+    // An alarm that is still there at the end refuses the last writes, which fails the run.
     let _ = tokio::time::timeout(DISARM_MAX, asked).await;
 }
 

@@ -29,7 +29,7 @@ pub(super) async fn hit(ctx: &mut Context<'_>) -> Result<()> {
     cluster.allow_end(n, true);
     if send(cluster, n, "PUT", &site, &actions) == Some(200) {
         if ends {
-            let deadline = (Instant::now() + REACHED_WITHIN).min(ctx.end);
+            let deadline = (Instant::now() + REACHED_WITHIN).min(ctx.end());
             if !cluster.ends_within(n, deadline.saturating_duration_since(Instant::now())).await {
                 // It may end at the failpoint instead.
                 let _ = tokio::task::block_in_place(|| cluster.stop(n));
@@ -39,7 +39,6 @@ pub(super) async fn hit(ctx: &mut Context<'_>) -> Result<()> {
             }
         } else {
             ctx.hold(500..2_000).await;
-            ctx.effect(format!("{} may have waited at {site}", cluster.name(n)));
         }
     }
     send(cluster, n, "DELETE", &site, "");

@@ -3,6 +3,7 @@
 
 use super::context::Context;
 use super::damage::{Damage, used_bytes};
+use crate::limits::CONVERGE_MAX;
 use anyhow::{Context as _, Result, ensure};
 use mechi_checker::edn::Edn;
 use mechi_harness::cluster::{Cluster, LATE, Outcome};
@@ -71,6 +72,8 @@ pub(super) async fn corrupt(ctx: &mut Context<'_>, part: Part) -> Result<()> {
     }
     let in_order = ctx.rng.chance(50);
     ctx.begin(part.name(), ctx.each(&[n], if in_order { "stopped" } else { "killed" }));
+    // An end before this fault is a violation.
+    cluster.ended(n);
     cluster.allow_end(n, true);
     tokio::task::block_in_place(|| {
         if in_order && cluster.is_running(n) && cluster.stop(n).is_err() {
@@ -137,7 +140,7 @@ async fn start(ctx: &mut Context<'_>, n: usize, backup: &Backup, f: &str, is_cha
     ctx.hold(0..500).await;
     cluster.spawn_only(n)?;
     cluster.allow_end(n, true);
-    let outcome = cluster.serves_within(n, STARTS_WITHIN).await;
+    let outcome = cluster.serves_within(n, if ctx.is_shared { STARTS_WITHIN } else { CONVERGE_MAX }).await;
     cluster.allow_end(n, false);
     match outcome {
         Outcome::Serves if is_changed => ctx.effect(format!("{name} serves with changed files ({f})")),
@@ -156,6 +159,7 @@ async fn start(ctx: &mut Context<'_>, n: usize, backup: &Backup, f: &str, is_cha
             backup.restore(cluster, n)?;
             cluster.spawn_only(n)?;
         }
+        Outcome::Late if !ctx.is_shared => cluster.violation(n, &format!("{LATE} neither serves nor refuses ({f})")),
         Outcome::Late => ctx.begin(&format!("{f}-late"), ctx.each(&[n], "late")),
     }
     ctx.healed(f);

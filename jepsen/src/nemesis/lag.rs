@@ -3,7 +3,9 @@
 
 use super::ballast::burst;
 use super::context::Context;
+use crate::limits::CONVERGE_MAX;
 use anyhow::Result;
+use mechi_harness::cluster::{LATE, Outcome};
 use std::time::{Duration, Instant};
 
 /// Delay of each piece, so that the transfer takes long enough to be disturbed.
@@ -56,8 +58,8 @@ pub(super) async fn fall_behind(ctx: &mut Context<'_>) -> Result<()> {
     cluster.heal();
     ctx.healed("lag");
     // Otherwise the leader would still keep its log in the next round.
-    if !ctx.is_shared {
-        cluster.serves_within(n, FETCH_MAX).await;
+    if !ctx.is_shared && cluster.serves_within(n, CONVERGE_MAX).await == Outcome::Late {
+        cluster.violation(n, &format!("{LATE} did not catch up within {CONVERGE_MAX:?}"));
     }
     ctx.hold(200..1_000).await;
     Ok(())

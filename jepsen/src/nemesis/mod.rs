@@ -17,6 +17,7 @@ mod failpoint;
 mod swarm;
 
 pub(crate) use admin::move_leader;
+pub use context::Schedule;
 pub(crate) use context::sample;
 pub(crate) use network::draw as draw_cut;
 
@@ -30,7 +31,6 @@ use mechi_harness::process::Kind;
 use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
-use std::time::Instant;
 
 /// A kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -215,17 +215,23 @@ impl FromStr for Nemesis {
     }
 }
 
-/// Injects one fault after the other until `end`, and records them with their effects.
+/// Injects one fault after the other until the schedule ends, and records them with their effects.
 ///
 /// - Errors: a process or a file could not be handled; a fault may still be there.
-pub async fn run(nemesis: Nemesis, cluster: &Cluster, recorder: &Arc<Recorder>, seed: u64, end: Instant) -> Result<()> {
-    let mut ctx = Context::new(cluster, recorder, seed, end);
+pub async fn run(
+    nemesis: Nemesis,
+    cluster: &Cluster,
+    recorder: &Arc<Recorder>,
+    seed: u64,
+    schedule: Schedule,
+) -> Result<()> {
+    let mut ctx = Context::new(cluster, recorder, seed, schedule);
     match nemesis {
         N::None => {
-            tokio::time::sleep_until(end.into()).await;
+            tokio::time::sleep_until(schedule.end.into()).await;
             Ok(())
         }
-        N::All => swarm::run(cluster, recorder, seed, end).await,
+        N::All => swarm::run(cluster, recorder, seed, schedule).await,
         one => {
             while !ctx.is_over() {
                 inject(one, &mut ctx).await?;

@@ -1,6 +1,6 @@
 //! A random half of all kinds of faults, two at a time: one of processes and disks, one of links, clocks and operators.
 
-use super::context::Context;
+use super::context::{Context, Schedule};
 use super::{Nemesis, has_failpoints, inject};
 use crate::recorder::Recorder;
 use anyhow::Result;
@@ -8,7 +8,6 @@ use mechi_checker::edn::Edn;
 use mechi_harness::cluster::Cluster;
 use mechi_harness::rng::Rng;
 use std::sync::Arc;
-use std::time::Instant;
 
 use Nemesis as N;
 
@@ -23,7 +22,7 @@ fn is_of_links(one: Nemesis) -> bool {
     matches!(one, N::Partition | N::Slow | N::Clock | N::Admin)
 }
 
-pub(super) async fn run(cluster: &Cluster, recorder: &Arc<Recorder>, seed: u64, end: Instant) -> Result<()> {
+pub(super) async fn run(cluster: &Cluster, recorder: &Arc<Recorder>, seed: u64, schedule: Schedule) -> Result<()> {
     let mut rng = Rng::new(seed ^ 0x73_7761_726d);
     let kind = cluster.members[0].kind;
     let without = |one: &Nemesis| *one == N::Failpoint && !has_failpoints(cluster, 0);
@@ -37,7 +36,7 @@ pub(super) async fn run(cluster: &Cluster, recorder: &Arc<Recorder>, seed: u64, 
     let names = |kinds: &Vec<Nemesis>| Edn::Vector(kinds.iter().map(|one| Edn::keyword(one.name())).collect());
     recorder.nemesis("swarm", Edn::Vector(drawn.iter().map(names).collect()));
     let run = |number: u64, kinds: Vec<Nemesis>| async move {
-        let mut ctx = Context::new(cluster, recorder, seed, end);
+        let mut ctx = Context::new(cluster, recorder, seed, schedule);
         ctx.is_shared = true;
         // Both have the same victims, and other random numbers.
         ctx.rng = Rng::new(seed ^ number.wrapping_mul(0x9e37_79b9));

@@ -1,12 +1,13 @@
 //! The end of a run: reads the whole store through each member, waits for the watchers, and compares the members' hashes.
 
-use super::requests::{get_all, get_prefix, number, range, revision};
+use super::requests::{get_all, get_prefix, number, put, range, revision};
 use super::{LAST_READER, Workload, WorkloadOptions, lock, register, set};
-use crate::client::{Client, Outcome};
+use crate::client::Client;
 use crate::limits::CONVERGE_MAX;
 use crate::recorder::Recorder;
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use mechi_checker::edn::Edn;
+use mechi_checker::history::store::Request;
 use mechi_checker::history::value::RegisterCall;
 use mechi_checker::verdict::Verdict;
 use mechi_checker::{hash, history};
@@ -30,22 +31,34 @@ pub(crate) const CATCH_UP: Duration = CONVERGE_MAX;
 const AGAIN: Duration = Duration::from_millis(200);
 
 /// Reads the final state after healing and the end of [`super::run`]. The files show members that have not converged.
+///
+/// - Errors: a member accepts no write or serves no read; keys outlive their leases.
 pub async fn last_reads(
     workload: Workload,
     members: &[Address],
     options: &WorkloadOptions,
     recorder: &Arc<Recorder>,
 ) -> Result<()> {
+    let client = |number: usize| {
+        let thread = LAST_READER + number as u64;
+        anyhow::Ok(Client::new(thread, members, Some(number), recorder, options.seed ^ thread)?.with_timeout(READ_MAX))
+    };
+    let mut clients = (0..members.len()).map(client).collect::<Result<Vec<_>>>()?;
+    for client in &mut clients {
+        let write = async || client.ask(Request::Put(put("healed", recorder.now_ns().to_string()))).await.ok();
+        retry("a write", write).await?;
+    }
+    if let Some(prefix) = leased(workload) {
+        let expired = async || range(&mut clients[0], get_prefix(prefix)).await.ok().filter(|it| it.kvs.is_empty());
+        retry("the expiry of all leases (L2)", expired).await?;
+    }
     recorder.quiet();
     recorder.watchers.settle();
     let quiet = Instant::now();
     let mut newest = 0;
-    for number in 0..members.len() {
-        let thread = LAST_READER + number as u64;
-        let client = Client::new(thread, members, Some(number), recorder, options.seed ^ thread)?;
-        let mut client = client.with_timeout(READ_MAX);
-        newest = newest.max(everything(&mut client).await);
-        of_workload(&mut client, workload).await;
+    for client in &mut clients {
+        newest = newest.max(everything(client).await?);
+        of_workload(client, workload).await?;
     }
     while quiet.elapsed() < CATCH_UP && !recorder.watchers.are_through(newest) {
         tokio::time::sleep(AGAIN).await;
@@ -67,41 +80,59 @@ pub async fn last_reads(
     });
     std::fs::write(recorder.dir().join(HASHES), lines.collect::<String>()).context("write the hashes")?;
     // A run is valid only if its last request succeeds.
-    let mut client = Client::new(LAST_READER, members, Some(0), recorder, options.seed)?.with_timeout(READ_MAX);
-    everything(&mut client).await;
-    of_workload(&mut client, workload).await;
-    Ok(())
+    everything(&mut clients[0]).await?;
+    of_workload(&mut clients[0], workload).await
 }
 
-/// Reads the whole store, serializable and linearizable; returns the revision, or 0 after [`CONVERGE_MAX`].
-async fn everything(client: &mut Client) -> i64 {
-    let start = Instant::now();
-    while start.elapsed() < CONVERGE_MAX {
-        let serializable = pb::RangeRequest { serializable: true, ..get_all() };
-        let _ = range(client, serializable).await;
-        match range(client, get_all()).await {
-            Outcome::Ok(answer) => return revision(&answer.header),
-            _ => tokio::time::sleep(AGAIN).await,
-        }
+/// The prefix of a workload's keys that have leases.
+fn leased(workload: Workload) -> Option<&'static str> {
+    match workload {
+        Workload::Lease => Some("l/"),
+        Workload::Lock | Workload::LockFenced => Some("lock/"),
+        Workload::Election => Some("election/"),
+        _ => None,
     }
-    0
+}
+
+/// Repeats an attempt until it succeeds.
+///
+/// - Errors: it does not within [`CONVERGE_MAX`].
+async fn retry<T>(what: &str, mut attempt: impl AsyncFnMut() -> Option<T>) -> Result<T> {
+    let start = Instant::now();
+    loop {
+        if let Some(done) = attempt().await {
+            return Ok(done);
+        }
+        ensure!(start.elapsed() < CONVERGE_MAX, "{what} does not succeed within {CONVERGE_MAX:?} after healing");
+        tokio::time::sleep(AGAIN).await;
+    }
+}
+
+/// Reads the whole store, serializable and linearizable; returns the revision.
+async fn everything(client: &mut Client) -> Result<i64> {
+    let read = async || {
+        range(client, pb::RangeRequest { serializable: true, ..get_all() }).await.ok()?;
+        range(client, get_all()).await.ok()
+    };
+    Ok(revision(&retry("a read", read).await?.header))
 }
 
 /// Reads what the workload wrote with the workload's own operations, so that its checker sees the final state.
-async fn of_workload(client: &mut Client, workload: Workload) {
-    let start = Instant::now();
-    let late = || start.elapsed() >= CONVERGE_MAX;
+async fn of_workload(client: &mut Client, workload: Workload) -> Result<()> {
     match workload {
         Workload::Register => {
-            let Some(found) = range(client, get_prefix(register::PREFIX)).await.ok() else { return };
+            let found = retry("a list", async || range(client, get_prefix(register::PREFIX)).await.ok()).await?;
             let key = |name: &[u8]| number(name.strip_prefix(register::PREFIX.as_bytes())?);
             for key in found.kvs.iter().filter_map(|kv| key(&kv.key)) {
-                while register::call_one(client, key, RegisterCall::Read).await.is_none() && !late() {}
+                retry("a read", async || register::call_one(client, key, RegisterCall::Read).await).await?;
             }
+            Ok(())
         }
-        Workload::Set => while !set::read(client, set::KEY).await && !late() {},
-        Workload::Lock | Workload::LockFenced => while !set::read(client, lock::KEY).await && !late() {},
-        _ => {}
+        Workload::Set | Workload::Lock | Workload::LockFenced => {
+            let key = if workload == Workload::Set { set::KEY } else { lock::KEY };
+            retry("a read", async || set::read(client, key).await.then_some(())).await
+        }
+        _ => Ok(()),
     }
 }
 

@@ -32,7 +32,7 @@ pub(super) async fn run(crew: &Crew) -> Result<()> {
     for number in 0..crew.members.len() {
         let client = crew.client(INFORMERS + number as u64, Some(number))?;
         let member = crew.members[number].clone();
-        crew.recorder.watchers.keep(tokio::spawn(informer(client, member, crew.until)));
+        crew.recorder.watchers.keep(tokio::spawn(informer(client, member)));
     }
     let mut compactor = crew.client(COMPACTOR, None)?;
     let compacting = async {
@@ -95,14 +95,14 @@ async fn pages(client: &mut Client) -> Option<i64> {
 }
 
 /// Lists, watches from the list's revision, and repeats that when the watch ends.
-async fn informer(mut client: Client, member: mechi_harness::cluster::Address, until: Instant) {
+async fn informer(mut client: Client, member: mechi_harness::cluster::Address) {
     let recorder = client.recorder().clone();
     let mut resume: Option<i64> = None;
     while !recorder.watchers.is_stopped() {
         let next = match resume.take() {
             Some(next) => next,
             // After the last write it lists no more, so that no request is open at the end.
-            None if Instant::now() < until => match pages(&mut client).await {
+            None if !recorder.is_load_over() => match pages(&mut client).await {
                 Some(at) => at + 1,
                 None => {
                     tokio::time::sleep(Duration::from_millis(100)).await;

@@ -21,6 +21,8 @@ pub(crate) use register::PREFIX as REGISTERS;
 use crate::client::Client;
 use crate::recorder::Recorder;
 use anyhow::Result;
+use mechi_checker::history::store::Response;
+use mechi_checker::history::value::{Election, Lock, Set, Value};
 use mechi_harness::cluster::Address;
 use mechi_harness::rng::Rng;
 use std::fmt;
@@ -28,7 +30,6 @@ use std::future::Future;
 use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::Instant;
 
 /// The keys that contain a set.
 pub(crate) const SETS: [&str; 2] = [set::KEY, lock::KEY];
@@ -125,6 +126,18 @@ impl Workload {
             Self::None => "hash",
         }
     }
+
+    /// Whether a successful operation is the one that this workload is about.
+    pub(crate) fn is_about(self, value: &Value) -> bool {
+        match self {
+            Self::Set => matches!(value, Value::Set(Set::Add(_))),
+            Self::Lock | Self::LockFenced => matches!(value, Value::Lock(Lock::Acquire { .. })),
+            Self::Election => matches!(value, Value::Election(Election::Campaign { .. })),
+            Self::Lease => matches!(value, Value::Answer(Response::LeaseGrant(_))),
+            Self::Compact => matches!(value, Value::Answer(Response::Compaction(_))),
+            _ => matches!(value, Value::Answer(Response::Put(_) | Response::Txn(_))),
+        }
+    }
 }
 
 impl fmt::Display for Workload {
@@ -150,7 +163,7 @@ impl FromStr for Workload {
 pub struct WorkloadOptions {
     /// Seed of the clients' random choices.
     pub seed: u64,
-    /// Length of the workload.
+    /// Planned length of the workload.
     pub seconds: u64,
     /// Between two operations of a client.
     pub pause: Duration,
@@ -166,7 +179,7 @@ impl WorkloadOptions {
     }
 }
 
-/// Runs a workload to its end.
+/// Runs a workload until the recorder ends the load.
 ///
 /// - Errors: an invalid address. Failed requests are no errors.
 pub async fn run(
@@ -202,13 +215,11 @@ struct Crew {
     members: Vec<Address>,
     options: WorkloadOptions,
     recorder: Arc<Recorder>,
-    until: Instant,
 }
 
 impl Crew {
     fn new(members: &[Address], options: &WorkloadOptions, recorder: &Arc<Recorder>) -> Self {
-        let until = Instant::now() + Duration::from_secs(options.seconds);
-        Self { members: members.to_vec(), options: options.clone(), recorder: recorder.clone(), until }
+        Self { members: members.to_vec(), options: options.clone(), recorder: recorder.clone() }
     }
 
     /// Creates a client of one member or of all.
@@ -233,9 +244,9 @@ impl Crew {
         for thread in 0..PINNED + FREE {
             let pinned = (thread < PINNED).then(|| thread as usize % self.members.len());
             let mut client = self.client(thread, pinned)?;
-            let (work, until, pause) = (work.clone(), self.until, self.options.pause);
+            let (work, pause) = (work.clone(), self.options.pause);
             tasks.spawn(async move {
-                while Instant::now() < until {
+                while !client.recorder().is_load_over() {
                     let succeeded = work.step(&mut client).await;
                     tokio::time::sleep(if succeeded { pause } else { pause + BACKOFF }).await;
                 }
@@ -249,8 +260,8 @@ impl Crew {
 
     /// Waits for a period; returns whether the end is not reached yet.
     async fn wait(&self, period: Duration) -> bool {
-        tokio::time::sleep_until((Instant::now() + period).min(self.until)).await;
-        Instant::now() < self.until
+        tokio::time::sleep(period).await;
+        !self.recorder.is_load_over()
     }
 }
 

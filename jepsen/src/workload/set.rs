@@ -27,7 +27,7 @@ pub(super) struct Sets {
 
 impl Sets {
     pub(super) fn new(crew: &Crew) -> Self {
-        Self { next: AtomicI64::new(0), start: Instant::now(), all: crew.until - Instant::now() }
+        Self { next: AtomicI64::new(0), start: Instant::now(), all: Duration::from_secs(crew.options.seconds) }
     }
 
     /// The next element if it is due; elements are spread over the whole run.
