@@ -3,8 +3,8 @@
 use super::limits::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES};
 use anyhow::{Context, Result, bail, ensure};
 use bytes::{BufMut, Bytes, BytesMut};
+use h2::RecvStream;
 use h2::client::SendRequest;
-use h2::{RecvStream, SendStream};
 use http::uri::{Authority, PathAndQuery, Scheme};
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Uri};
 use tokio::net::TcpStream;
@@ -16,11 +16,9 @@ pub enum Method {
     Put,
     Range,
     Txn,
-    Compact,
     Watch,
     LeaseGrant,
     LeaseKeepAlive,
-    Status,
 }
 
 impl Method {
@@ -29,11 +27,9 @@ impl Method {
             Method::Put => "/etcdserverpb.KV/Put",
             Method::Range => "/etcdserverpb.KV/Range",
             Method::Txn => "/etcdserverpb.KV/Txn",
-            Method::Compact => "/etcdserverpb.KV/Compact",
             Method::Watch => "/etcdserverpb.Watch/Watch",
             Method::LeaseGrant => "/etcdserverpb.Lease/LeaseGrant",
             Method::LeaseKeepAlive => "/etcdserverpb.Lease/LeaseKeepAlive",
-            Method::Status => "/etcdserverpb.Maintenance/Status",
         }
     }
 }
@@ -137,64 +133,6 @@ impl Connection {
         }
         Ok(response.into_body())
     }
-
-    /// Starts a streaming call with its first message.
-    pub async fn talk(&mut self, method: Method, frame: Bytes) -> Result<Talk> {
-        std::future::poll_fn(|cx| self.send.poll_ready(cx)).await?;
-        let (response, mut send) = self.send.send_request(self.request(method)?, false)?;
-        send.send_data(frame, false)?;
-        let response = response.await?;
-        ensure!(response.status() == 200, "HTTP status {}", response.status());
-        Ok(Talk { send, body: response.into_body(), rest: BytesMut::new() })
-    }
-}
-
-/// A streaming call in both directions.
-pub struct Talk {
-    send: SendStream<Bytes>,
-    body: RecvStream,
-    rest: BytesMut,
-}
-
-impl Talk {
-    /// Sends a message.
-    pub fn send(&mut self, frame: Bytes) -> Result<()> {
-        Ok(self.send.send_data(frame, false)?)
-    }
-
-    /// Waits for data, and passes each complete message to `see`.
-    ///
-    /// - Errors: a broken connection, and the end of the stream.
-    pub async fn receive(&mut self, mut see: impl FnMut(&[u8]) -> Result<()>) -> Result<()> {
-        let Some(data) = self.body.data().await else {
-            status(self.body.trailers().await?.as_ref())?;
-            bail!("the server ended the stream");
-        };
-        let data = data?;
-        self.body.flow_control().release_capacity(data.len())?;
-        if self.rest.is_empty() {
-            let used = whole(&data, &mut see)?;
-            self.rest.extend_from_slice(&data[used..]);
-        } else {
-            self.rest.extend_from_slice(&data);
-            let used = whole(&self.rest, &mut see)?;
-            drop(self.rest.split_to(used));
-        }
-        Ok(())
-    }
-}
-
-/// Passes each complete message of `data` to `see`; returns their length, with prefixes.
-fn whole(data: &[u8], see: &mut impl FnMut(&[u8]) -> Result<()>) -> Result<usize> {
-    let mut used = 0;
-    while let Some(header) = data.get(used..used + 5) {
-        ensure!(header[0] == 0, "a compressed message");
-        let len = u32::from_be_bytes(header[1..5].try_into().expect("four bytes")) as usize;
-        let Some(message) = data.get(used + 5..used + 5 + len) else { break };
-        see(message)?;
-        used += 5 + len;
-    }
-    Ok(used)
 }
 
 /// The message after its prefix; `None` if it is incomplete.
@@ -233,17 +171,6 @@ pub fn frame(message: &impl prost::Message) -> Bytes {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn messages_are_split_at_their_boundaries() {
-        let data = [0, 0, 0, 0, 2, 7, 8, 0, 0, 0, 0, 0, 0, 0, 0, 0, 3, 1];
-        let mut seen = Vec::new();
-        let used = whole(&data, &mut |message| {
-            seen.push(message.to_vec());
-            Ok(())
-        });
-        assert_eq!((used.expect("well-formed"), seen), (12, vec![vec![7, 8], vec![]]));
-    }
 
     #[test]
     fn an_incomplete_message_is_none_and_a_longer_one_fails() {

@@ -144,6 +144,11 @@ impl BackgroundLoad {
         Ok(Self(TASKS.iter().map(start).collect::<Result<_>>()?))
     }
 
+    /// Whether a thread has not finished its first operation.
+    pub(crate) fn has_idle_task(&self) -> bool {
+        self.0.iter().any(|(_, background, _)| background.done.load(Relaxed) == 0)
+    }
+
     /// The first error of a thread.
     pub(crate) fn failed(&self) -> Option<String> {
         let error = |background: &Background| {
@@ -310,15 +315,17 @@ fn leases(endpoints: &[String], _keys: u64, background: &Background) -> Result<(
             renewals.push(frame(&pb::LeaseKeepAliveRequest { id: id as i64 }));
             calls.begin(n, renewals[n].clone(), Instant::now());
         }
-        let (mut listener, mut turn) = (KeepAliveListener(background), 0);
+        let (mut listener, mut sent) = (KeepAliveListener(background), 0);
         while background.is_running() {
             calls.flush()?;
             tokio::select! {
                 failed = std::future::poll_fn(|cx| calls.poll(cx, &mut listener)) => failed?,
                 () = tokio::time::sleep(RENEWAL_INTERVAL / LEASES as u32) => {}
             }
-            calls.send(turn, renewals[turn].clone())?;
-            turn = (turn + 1) % LEASES;
+            calls.send(sent % LEASES, renewals[sent % LEASES].clone())?;
+            sent += 1;
+            let unanswered = (sent as u64).saturating_sub(background.done.load(Relaxed));
+            ensure!(unanswered <= 5 * LEASES as u64, "{unanswered} keep-alives have no response");
         }
         Ok(())
     })

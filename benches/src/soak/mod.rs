@@ -26,6 +26,9 @@ const CONNECTIONS: usize = 16;
 /// rate that cannot be sustained.
 const MAXIMUM: Duration = Duration::from_secs(60);
 
+/// How long a short soak goes on until each kind of background work has begun.
+const OVERTIME_MAX: Duration = Duration::from_secs(60);
+
 /// The servers, the load and the duration.
 #[derive(Clone, Debug)]
 pub struct Plan {
@@ -147,8 +150,9 @@ pub fn run(programs: &Programs, plan: &Plan, mut each: impl FnMut(&Record) -> Re
         background: Vec::new(),
         error: None,
     };
-    let begun = Instant::now();
-    while begun.elapsed() < plan.settling + plan.time && record.error.is_none() {
+    let (begun, planned) = (Instant::now(), plan.settling + plan.time);
+    let goes_on = |elapsed| elapsed < planned || (background.has_idle_task() && elapsed < planned + OVERTIME_MAX);
+    while goes_on(begun.elapsed()) && record.error.is_none() {
         let time = (Duration::ZERO, plan.interval);
         match open(&to, CONNECTIONS, rate, time, work.clone(), &|| servers.cpu()) {
             Ok(report) => {

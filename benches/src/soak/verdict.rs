@@ -8,6 +8,9 @@ const FLAT: f64 = 0.10;
 /// The accepted disk space, as a multiple of the live data: once for the database, and once for all other files.
 const DISK: f64 = 4.0;
 
+/// The same for all files together, which peak at different times: the formula of docs/operate/sizing.md.
+const DISK_IN_ALL: f64 = 7.0;
+
 /// The verdict and its figures.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Verdict {
@@ -52,9 +55,15 @@ pub fn judge(record: &Record) -> Verdict {
             FLAT * 100.0
         ));
     }
-    for (files, times) in [("the database", database), ("snapshots and WAL", base)] {
-        if times > DISK {
-            wrong.push(format!("{files} reached {times:.2} times the live data, more than {DISK} times"));
+    if points.len() < 2 || record.background.is_empty() {
+        wrong.push("the run is incomplete".to_owned());
+    }
+    wrong.extend(record.background.iter().filter(|(_, done)| *done == 0).map(|(name, _)| format!("no {name}")));
+    let spaces =
+        [("the database", database, DISK), ("snapshots and WAL", base, DISK), ("all files", disk, DISK_IN_ALL)];
+    for (files, times, most) in spaces {
+        if times > most {
+            wrong.push(format!("{files} reached {times:.2} times the live data, more than {most} times"));
         }
     }
     wrong.extend(record.error.as_ref().map(|error| format!("an error: {error}")));
@@ -108,7 +117,7 @@ mod tests {
             live_bytes: 1_000,
             settling: 200.0,
             samples: (0..=100).map(sample).collect(),
-            background: Vec::new(),
+            background: vec![("gets".into(), 1)],
             error: None,
         }
     }
@@ -129,7 +138,7 @@ mod tests {
 
     #[test]
     fn neither_the_database_nor_the_other_files_may_use_the_limit_of_the_other() {
-        for (database, base, failures) in [(12_000, 12_000, 0), (13_000, 1, 1), (1, 13_000, 1)] {
+        for (database, base, failures) in [(9_000, 12_000, 0), (12_000, 12_000, 1), (13_000, 1, 1), (1, 13_000, 1)] {
             let mut record = record(|_| 5e6, |_| 1.0);
             record.samples[7].disk = database + base;
             record.samples[7].disk_parts.insert("store".into(), database);
@@ -146,5 +155,7 @@ mod tests {
         }
         let failed = Record { error: Some("broken".into()), ..record(|_| 5e6, |_| 1.0) };
         assert_eq!(judge(&failed).wrong, ["an error: broken"]);
+        let killed = Record { background: Vec::new(), ..record(|_| 5e6, |_| 1.0) };
+        assert_eq!(judge(&killed).wrong, ["the run is incomplete"]);
     }
 }

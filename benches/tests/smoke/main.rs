@@ -1,6 +1,9 @@
 //! Runs every scenario and a soak with the smallest sizes on Mechi. Nothing may fail and every figure must be there;
 //! its value does not matter.
 
+mod command_lines;
+mod control;
+
 use mechi_benches::metrics::{METRICS, find};
 use mechi_benches::results::{Results, Run};
 use mechi_benches::scenario::{SCENARIOS, Scale, Setting};
@@ -97,4 +100,27 @@ fn bench_a_soak_ends_without_an_error() {
         assert!(*done > 0, "{name} did nothing");
     }
     assert!(folder.path().join("SOAK.md").exists() && folder.path().join("soak-memory.svg").exists());
+}
+
+mod long {
+    use super::*;
+    use mechi_harness::size;
+
+    /// The published soak has a million keys, half of the highest rate, and a quiet machine.
+    #[test]
+    fn memory_and_disk_stay_bounded_under_steady_writes() {
+        let compaction = ["mode=revision", "retention=20000", "revision-interval=10s"];
+        let plan = Plan {
+            kind: Kind::Mechi,
+            members: 3,
+            keys: 300_000,
+            settling: Duration::from_secs(size::scaled(150, 240)),
+            time: Duration::from_secs(size::scaled(60, 240)),
+            interval: Duration::from_secs(5),
+            rate: Some(2_000.0),
+            flags: compaction.map(|flag| format!("--auto-compaction-{flag}")).into(),
+        };
+        let verdict = soak::judge(&soak::run(&programs(), &plan, |_| Ok(())).expect("it begins"));
+        assert!(verdict.wrong.is_empty(), "{verdict:#?}");
+    }
 }
