@@ -1,4 +1,4 @@
-//! Test code that needs the server's crates or has a program of its own.
+//! Test code that needs the server's crates.
 
 pub mod careless;
 pub mod fuzz;

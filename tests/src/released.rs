@@ -5,9 +5,10 @@
 //! Commit `a059cfc` wrote those of level 2: `stamps` has changes with authors and times in snapshot and log.
 //! Commit `742eb62` wrote those of level 3: `members` has a learner that was never started, and a removed member.
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
+use mechi_harness::command;
+use mechi_harness::process::Server;
 use std::path::Path;
-use std::process::Command;
 
 /// A data directory.
 #[derive(Clone, Copy, Debug)]
@@ -65,16 +66,39 @@ pub const RECOVERED: Released =
 pub const GENERATIONS: Released =
     Released { archive: "database-3-35f4d79.tar.xz", name: "generations", revision: 10, hash: 1_145_944_626 };
 
+const THIRD: &str = "released-f07bdbdd.tar.xz";
+
+/// A directory of release 0.2.0, with authentication. The password of each user is its name.
+pub const ONE: Released = Released { archive: THIRD, name: "one", revision: 39, hash: 1_764_000_294 };
+
+/// A directory that 0.2.0 took over from etcd 3.7.4, at revision 34.
+pub const TAKEN: Released = Released { archive: THIRD, name: "taken", revision: 35, hash: 3_602_961_279 };
+
+/// A folder with the directories `n1` to `n3` of a cluster of 0.2.0. `n3` was killed, and lacks three revisions.
+pub const THREE: Released = Released { archive: THIRD, name: "three", revision: 42, hash: 2_101_341_214 };
+
 impl Released {
-    /// Unpacks the directory to `to`, which must not exist, with the system's `tar` and `xz`.
+    /// Unpacks the directory to `to`, which must not exist.
     pub fn unpack(&self, to: &Path) -> Result<()> {
+        self.unpack_item(self.name, to)
+    }
+
+    /// Unpacks another file or folder of the same archive, with the system's `tar` and `xz`.
+    pub fn unpack_item(&self, name: &str, to: &Path) -> Result<()> {
         let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("data").join(self.archive);
         let parent = to.parent().context("a data directory has a parent")?;
         let unpacked = tempfile::Builder::new().prefix("unpacked-").tempdir_in(parent)?;
-        let status =
-            Command::new("tar").arg("-xJSf").arg(&archive).arg("-C").arg(unpacked.path()).arg(self.name).status()?;
-        ensure!(status.success(), "unpack {}", archive.display());
-        std::fs::rename(unpacked.path().join(self.name), to)?;
-        Ok(())
+
+        command::run("tar", [Path::new("-xJSf"), &archive, Path::new("-C"), unpacked.path(), Path::new(name)]).ok();
+        Ok(std::fs::rename(unpacked.path().join(name), to)?)
+    }
+
+    /// Describes a member of this build on a copy of the directory.
+    ///
+    /// - Panics: it cannot be unpacked.
+    pub fn member(&self, flags: &[&str]) -> Server {
+        let server = Server::mechi(flags);
+        self.unpack(&server.data_dir()).expect("the archive has the directory");
+        server
     }
 }

@@ -1,5 +1,5 @@
 //! Members that end at named places in their code: a panic in each of their threads, and kills in the database and
-//! during the transfer of a snapshot. `cargo failpoints` runs these tests; `jepsen run --nemesis failpoint` runs all failpoints under load.
+//! during the transfer of a snapshot. `jepsen run --nemesis failpoint` runs all failpoints under load.
 
 #[path = "failpoints/generations.rs"]
 mod generations;
@@ -12,6 +12,7 @@ use mechi_harness::client::Client;
 use mechi_harness::cluster::{Cluster, NO_ELECTIONS, Setup};
 use mechi_harness::process::{Kind, Server, http};
 use mechi_harness::usage::words_in;
+use mechi_harness::wait::SOON;
 use mechi_harness::wire::{Watching, put_all};
 use mechi_proto::etcdserverpb as pb;
 use mechi_server::failpoint::SITES;
@@ -19,13 +20,9 @@ use mechi_server::limits::UNFLUSHED_BYTES_MAX;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
-use tokio::task::block_in_place;
 
 /// The exit code of a member that can no longer be trusted.
 const ENDED: i32 = 70;
-
-/// How long a member may take to end.
-const SOON: Duration = Duration::from_secs(90);
 
 /// The program with failpoints, built with this test.
 fn program() -> PathBuf {
@@ -34,10 +31,7 @@ fn program() -> PathBuf {
 
 fn start(members: usize, flags: &[&str]) -> Cluster {
     let setup = Setup { program: Some(program()), ..Setup::new(Kind::Mechi, members, flags) };
-    let cluster = Cluster::prepare(&setup).expect("ports and folders");
-    (0..members).for_each(|n| cluster.spawn_only(n).expect("it starts"));
-    cluster.members.iter().for_each(|member| member.wait_ready().expect("it serves"));
-    cluster
+    Cluster::prepare(&setup).and_then(Cluster::started).expect("the members start")
 }
 
 /// Sets a failpoint of a running member.
@@ -51,13 +45,9 @@ fn set(server: &Server, site: &str, actions: &str) {
     }
 }
 
-/// Waits until a member has ended with [`ENDED`]; returns its log.
-fn wait_for_end(server: &Server, site: &str) -> String {
-    let status = block_in_place(|| server.wait_exit(SOON));
-    let log = server.log();
-    let status = status.unwrap_or_else(|error| panic!("{site}: {error}: {log}"));
-    assert_eq!(status.code(), Some(ENDED), "{site}: {log}");
-    log
+/// Waits until a member has ended with [`ENDED`], and with `text` in its log.
+fn wait_for_end(server: &Server, text: &str) {
+    assert_eq!(server.ends_with(text).code(), Some(ENDED), "{text}");
 }
 
 #[test]
@@ -80,7 +70,7 @@ async fn a_panic_in_a_member_thread_ends_the_process_and_loses_nothing() {
     let cluster = start(1, &["--snapshot-log-bytes=1MiB"]);
     let server = &cluster.members[0];
     for (done, (thread, site)) in THREADS.iter().enumerate() {
-        let mut client = Client::connect(&server.endpoint()).await.expect("connects");
+        let mut client = server.client().await;
         client.put(*thread, "kept").await.expect("puts");
         let watch = Watching::on(&mut client, mechi_harness::wire::prefix("key")).await;
         set(server, site, "return(bug)");
@@ -93,12 +83,11 @@ async fn a_panic_in_a_member_thread_ends_the_process_and_loses_nothing() {
                 }
             }
         });
-        let log = wait_for_end(server, site);
-        assert!(log.contains(&format!("the thread {thread} panicked: a bug at {site}")), "{thread}: {log}");
+        wait_for_end(server, &format!("the thread {thread} panicked: a bug at {site}"));
         drop(watch);
         load.abort();
         server.spawn().expect("it serves again");
-        let mut client = Client::connect(&server.endpoint()).await.expect("connects");
+        let mut client = server.client().await;
         for (key, _) in &THREADS[..=done] {
             assert_eq!(client.get(*key).await.expect("gets").kvs.len(), 1, "{key} after a panic in {thread}");
         }
@@ -110,13 +99,13 @@ async fn while_the_flush_lags_puts_of_many_clients_do_not_time_out() {
     let cluster = start(1, &[]);
     let server = &cluster.members[0];
     set(server, "engine_after_commit", "sleep(1000)");
-    let mut client = Client::connect(&server.endpoint()).await.expect("connects");
+    let mut client = server.client().await;
     for n in 0..2 * (UNFLUSHED_BYTES_MAX >> 20) {
         client.put(format!("large/{n}"), vec![b'v'; 1 << 20]).await.expect("puts");
     }
     let mut puts = Vec::new();
     for n in 0..40 {
-        let mut client = Client::connect(&server.endpoint()).await.expect("connects");
+        let mut client = server.client().await;
         puts.push(tokio::spawn(async move { client.put(format!("small/{n}"), "v").await }));
         // Raft commits each put as a batch of its own.
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -130,14 +119,14 @@ async fn while_the_flush_lags_puts_of_many_clients_do_not_time_out() {
 async fn a_panic_in_a_request_fails_only_that_request() {
     let cluster = start(1, &[]);
     let server = &cluster.members[0];
-    let mut client = Client::connect(&server.endpoint()).await.expect("connects");
+    let mut client = server.client().await;
     client.put("key", "value").await.expect("puts");
     set(server, "readindex_before_respond", "1*return(bug)");
     let failed = tokio::time::timeout(SOON, client.get("key")).await.expect("an answer in time");
     assert!(failed.is_err(), "{failed:?}");
-    let mut client = Client::connect(&server.endpoint()).await.expect("connects");
+    let mut client = server.client().await;
     assert_eq!(client.get("key").await.expect("gets").kvs.len(), 1);
-    assert!(server.log().contains("a bug at readindex_before_respond"), "{}", server.log());
+    server.log_with("a bug at readindex_before_respond");
 }
 
 /// The failpoints between the first piece of a snapshot from another member and its installation, with the action and a text
@@ -162,8 +151,8 @@ async fn a_member_that_ends_in_a_snapshot_transfer_fetches_it_again() {
     let cluster = start(3, &[&["--snapshot-log-bytes=1MiB"], &NO_ELECTIONS[..]].concat());
     let leader = cluster.leader().await.expect("a leader");
     let member = &cluster.members[(leader + 1) % 3];
-    let mut client = Client::connect(&cluster.members[leader].endpoint()).await.expect("connects");
-    member.kill().expect("it runs");
+    let mut client = cluster.members[leader].client().await;
+    member.must_kill();
     for (round, (site, action, text)) in TRANSFER.iter().enumerate() {
         // Without a snapshot of its own after each round, the member needs the leader's.
         for first in (0..KEYS).step_by(KEYS_PER_REQUEST) {
@@ -172,13 +161,12 @@ async fn a_member_that_ends_in_a_snapshot_transfer_fetches_it_again() {
             put_all(&mut client, values).await.expect("puts");
         }
         member.spawn_with(&[("FAILPOINTS", &format!("{site}={action}"))]).expect("it starts");
-        let log = wait_for_end(member, site);
-        assert!(log.contains(text), "{site}: {log}");
+        wait_for_end(member, text);
     }
     member.spawn().expect("it serves again");
     cluster.wait_until_equal().await.expect("equal members");
     let request = pb::RangeRequest { key: "key/7".into(), serializable: true, ..Default::default() };
-    let mut client = Client::connect(&member.endpoint()).await.expect("connects");
+    let mut client = member.client().await;
     let found = client.kv.range(request).await.expect("gets").into_inner();
     assert_eq!(found.kvs[0].value, vec![TRANSFER.len() as u8 - 1; VALUE_BYTES]);
 }

@@ -61,6 +61,35 @@ impl Client {
         let request = pb::RangeRequest { key: zero.clone(), range_end: zero, ..Default::default() };
         Ok(self.kv.range(request).await?.into_inner())
     }
+
+    /// The value of a key as text, linearizable.
+    ///
+    /// - Panics: the read fails.
+    pub async fn value(&mut self, key: impl Into<bytes::Bytes>) -> Option<String> {
+        let found = self.get(key).await.expect("the server reads").kvs.pop();
+        found.map(|found| String::from_utf8_lossy(&found.value).into_owned())
+    }
+
+    /// Deletes one key; returns the revision.
+    pub async fn delete(&mut self, key: impl Into<bytes::Bytes>) -> Result<i64, tonic::Status> {
+        let request = pb::DeleteRangeRequest { key: key.into(), ..Default::default() };
+        Ok(revision(self.kv.delete_range(request).await?.into_inner().header))
+    }
+
+    /// The member's status.
+    pub async fn status(&mut self) -> Result<pb::StatusResponse, tonic::Status> {
+        Ok(self.maintenance.status(pb::StatusRequest {}).await?.into_inner())
+    }
+
+    /// The raised alarms.
+    pub async fn alarms(&mut self) -> Result<Vec<pb::AlarmMember>, tonic::Status> {
+        Ok(self.maintenance.alarm(pb::AlarmRequest::default()).await?.into_inner().alarms)
+    }
+
+    /// `HashKV` at a revision; 0 is the newest.
+    pub async fn hash_kv(&mut self, revision: i64) -> Result<pb::HashKvResponse, tonic::Status> {
+        Ok(self.maintenance.hash_kv(pb::HashKvRequest { revision }).await?.into_inner())
+    }
 }
 
 /// The revision of a header; 0 if there is none.

@@ -1,17 +1,17 @@
-//! What the tests of the client library share: servers, clients, and `on_both`, which runs a test on Mechi and on
-//! etcd.
+//! What tests share: clients of the client library, `on_both`, which runs a test on Mechi and on etcd, and
+//! [`each_seed`].
 
 use crate::cluster::Cluster;
 use crate::process::{Kind, Server};
+use crate::wait::SOON;
+use futures_util::StreamExt;
 use mechi_client::{Client, Config};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// The time limit of one call with all its retries; longer than an election of etcd on a busy machine.
 pub const CALL_MAX: Duration = Duration::from_secs(30);
-
-/// How long a test waits for an expected event.
-pub const COMES_MAX: Duration = Duration::from_secs(60);
 
 /// Makes two tests of each function: one on Mechi, one on etcd.
 #[macro_export]
@@ -42,6 +42,21 @@ pub async fn client(server: &Server) -> Client {
     Client::connect(config([server.endpoint()])).await.expect("the server is reached")
 }
 
+/// A new server, and a client of it.
+pub async fn served(kind: Kind) -> (Server, Client) {
+    let server = Server::start(kind, &[]).expect("the server starts");
+    let client = client(&server).await;
+    (server, client)
+}
+
+/// Three new members with a leader, and a client that tries them in their order.
+pub async fn three(kind: Kind) -> (Cluster, Client) {
+    let cluster = Cluster::start(kind, 3, &[]).expect("the members start");
+    cluster.leader().await.expect("a member leads");
+    let client = client_of(&cluster, &[0, 1, 2]).await;
+    (cluster, client)
+}
+
 /// Runs a doc test with a client of a new member.
 ///
 /// - Panics: the test fails, or `mechi` is not built.
@@ -50,12 +65,11 @@ pub fn doc_test(test: impl AsyncFnOnce(Client) -> anyhow::Result<()>) {
     let variable = |name| std::env::var_os(name).map(PathBuf::from);
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let target = root.join(variable("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into()));
-    let home = tempfile::tempdir().expect("a temporary folder");
-    let mut server = Server::at(Kind::Mechi, home.path(), &[]);
+    let mut server = Server::mechi(&[]);
     server.program = variable("MECHI_BIN").or_else(|| Some(target.join("debug/mechi")));
     server.spawn().expect("the member starts; `cargo build` builds it");
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    let result = runtime.block_on(async { tokio::time::timeout(COMES_MAX, test(client(&server).await)).await });
+    let result = runtime.block_on(async { tokio::time::timeout(SOON, test(client(&server).await)).await });
     result.expect("the doc test ends").expect("the doc test passes");
 }
 
@@ -68,4 +82,15 @@ pub async fn client_of(cluster: &Cluster, order: &[usize]) -> Client {
 /// The revision in a header.
 pub fn revision(header: &Option<mechi_client::pb::ResponseHeader>) -> i64 {
     header.as_ref().expect("every answer of the store has a header").revision
+}
+
+/// Runs a round for each seed, `at_once` at a time, since each mostly waits for its servers.
+///
+/// - Panics: as a round does.
+pub async fn each_seed<F>(seeds: Range<u64>, at_once: usize, round: impl Fn(u64) -> F) -> Vec<F::Output>
+where
+    F: Future<Output: Send> + Send + 'static,
+{
+    let rounds = futures_util::stream::iter(seeds).map(|seed| tokio::spawn(round(seed))).buffer_unordered(at_once);
+    rounds.map(|ended| ended.unwrap_or_else(|failed| std::panic::resume_unwind(failed.into_panic()))).collect().await
 }

@@ -1,6 +1,10 @@
 //! Real processes, clusters, clients and random requests, for tests, fault injection and benchmarks.
 
 pub mod process;
+mod steps;
+pub mod wait;
+pub mod command;
+pub mod files;
 pub mod cluster;
 pub mod port;
 pub mod small_disk;
@@ -15,6 +19,8 @@ pub mod generate;
 pub mod run;
 pub mod fixtures;
 pub mod writers;
+pub mod counter;
 pub mod arguments;
+pub mod size;
 pub mod usage;
 pub mod progress;

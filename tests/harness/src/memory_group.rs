@@ -2,6 +2,7 @@
 
 use anyhow::{Context, Result};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 /// Names of the files of one version of cgroups, and where it is mounted.
 struct Version {
@@ -68,11 +69,6 @@ impl MemoryGroup {
 impl Drop for MemoryGroup {
     fn drop(&mut self) {
         // The kernel releases a process shortly after it was waited for.
-        for _ in 0..100 {
-            if std::fs::remove_dir(&self.path).is_ok() {
-                return;
-            }
-            std::thread::sleep(std::time::Duration::from_millis(10));
-        }
+        let _ = crate::wait::blocking_within(Duration::from_secs(1), || std::fs::remove_dir(&self.path));
     }
 }

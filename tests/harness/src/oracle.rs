@@ -1,5 +1,6 @@
 //! The programs that tests start: the real etcd binaries, which `tests/oracles.sh` fetches, and those of this build.
 
+use crate::process::Kind;
 use std::fs::OpenOptions;
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -27,6 +28,11 @@ pub fn etcd_3_7(program: &str) -> PathBuf {
     need(&format!("etcd-3.7.4/{program}"))
 }
 
+/// The `mechi` of this build, or etcd 3.7.4, whose behaviour that has.
+pub fn newest(kind: Kind) -> PathBuf {
+    if kind == Kind::Etcd { etcd_3_7("etcd") } else { mechi() }
+}
+
 /// Debian's etcd 3.4.
 pub fn etcd_3_4() -> PathBuf {
     need("etcd-3.4/etcd")
@@ -42,7 +48,7 @@ pub fn proxies() -> PathBuf {
     need("proxies")
 }
 
-/// SeaweedFS, which `tests/oracles.sh` fetches only with `MECHI_ARCHIVE_S3=1`.
+/// SeaweedFS, which `tests/oracles.sh` fetches only for the long tier.
 pub fn seaweedfs() -> PathBuf {
     need("seaweedfs-4.18/weed")
 }
@@ -61,9 +67,15 @@ pub fn released_mechi(commit: &str) -> Option<PathBuf> {
 /// - Panics: without that variable, as in CI: nobody would see that the test did not run.
 pub fn skip(reason: &str) {
     let path = std::env::var_os("MECHI_SKIPS").unwrap_or_else(|| panic!("this test cannot run: {reason}"));
-    let line = format!("{}: {reason}\n", std::thread::current().name().unwrap_or("a test"));
+    let line = format!("{}: {reason}\n", test_name());
     let file = OpenOptions::new().create(true).append(true).open(path);
     file.and_then(|mut file| file.write_all(line.as_bytes())).expect("MECHI_SKIPS is writable");
+}
+
+/// The running test's name: that of its thread, unless it runs on the main thread.
+pub fn test_name() -> String {
+    let of_thread = std::thread::current().name().filter(|name| *name != "main").map(str::to_owned);
+    of_thread.or_else(|| std::env::var("NEXTEST_TEST_NAME").ok()).unwrap_or_else(|| "a test".to_owned())
 }
 
 fn need(name: &str) -> PathBuf {

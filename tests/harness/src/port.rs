@@ -62,7 +62,6 @@ impl fmt::Display for Port {
 mod tests {
     use super::*;
     use std::net::{TcpListener, TcpStream};
-    use std::time::Duration;
 
     #[test]
     fn a_kept_port_is_free_only_for_its_server() {
@@ -73,11 +72,7 @@ mod tests {
                 TcpStream::connect(address).unwrap();
                 drop(server);
                 // A process that another test starts at this moment has a copy of the listener until it runs its program.
-                let is_refused = (0..1_000).any(|_| {
-                    std::thread::sleep(Duration::from_millis(1));
-                    TcpStream::connect(address).is_err()
-                });
-                assert!(is_refused, "no server listens");
+                crate::wait::blocking("no server listens", || TcpStream::connect(address).is_err());
             }
             assert!(Port::bind(port.number()).is_err(), "it is taken");
         }

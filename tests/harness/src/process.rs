@@ -2,30 +2,30 @@
 
 use crate::oracle;
 use crate::port::Port;
-use anyhow::{Context, Result, bail, ensure};
+use crate::small_disk::SmallDisk;
+use crate::wait::{self, SOON};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs::{DirEntry, File};
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::os::unix::fs::MetadataExt;
+use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tempfile::TempDir;
-
-/// How long a start may take; rebuilding a store of some GiB fits.
-const START_MAX: Duration = Duration::from_secs(120);
-
-/// How long a logged line may take to reach the file.
-const LOG_DELAY_MAX: Duration = Duration::from_secs(30);
 
 /// How long a process may take to stop after SIGTERM.
 pub const STOP_MAX: Duration = Duration::from_secs(60);
 
 /// How long the answer to one HTTP request may take.
 const ANSWER_MAX: Duration = Duration::from_secs(10);
+
+/// Lines of a log that a failure shows.
+const TAIL_LINES: usize = 30;
 
 /// Which server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -66,16 +66,26 @@ pub struct Server {
     pub client_port: Port,
     /// The port for other members.
     pub peer_port: Port,
+    /// A port on which clients are served with TLS. With it, `client_port` serves only health and metrics.
+    pub tls_port: Option<Port>,
+    /// Whether its peer URL has TLS.
+    pub has_peer_tls: bool,
     starts: AtomicU32,
 }
 
 impl Server {
     /// Starts a server with an empty data directory and waits until it serves.
     pub fn start(kind: Kind, flags: &[&str]) -> Result<Self> {
+        let server = Self::temporary(kind, flags)?;
+        server.spawn()?;
+        Ok(server)
+    }
+
+    /// Describes a server in a temporary folder; [`Server::spawn`] starts it.
+    pub fn temporary(kind: Kind, flags: &[&str]) -> Result<Self> {
         let temp = tempfile::Builder::new().prefix("mechi-test-").tempdir()?;
         let mut server = Self::at(kind, temp.path(), flags);
         server._temp = Some(temp);
-        server.spawn()?;
         Ok(server)
     }
 
@@ -97,6 +107,8 @@ impl Server {
             initial_cluster: None,
             client_port: Port::keep(),
             peer_port: Port::keep(),
+            tls_port: None,
+            has_peer_tls: false,
             starts: AtomicU32::new(0),
         }
     }
@@ -117,6 +129,52 @@ impl Server {
     /// `127.0.0.1:PORT` of the client URL.
     pub fn endpoint(&self) -> String {
         format!("127.0.0.1:{}", self.client_port)
+    }
+
+    /// The URL for clients.
+    pub fn client_url(&self) -> String {
+        let secure = self.tls_port.as_ref().map(|port| format!("https://127.0.0.1:{port}"));
+        secure.unwrap_or_else(|| format!("http://{}", self.endpoint()))
+    }
+
+    /// The advertised peer URL.
+    pub fn peer_url(&self) -> String {
+        self.advertised_peer_url.clone().unwrap_or_else(|| self.listen_peer_url())
+    }
+
+    fn listen_peer_url(&self) -> String {
+        format!("{}://127.0.0.1:{}", if self.has_peer_tls { "https" } else { "http" }, self.peer_port)
+    }
+
+    /// The flags that say which member it is, as a start, an import and a restore take them.
+    pub fn identity_flags(&self) -> [String; 4] {
+        [
+            format!("--name={}", self.name),
+            format!("--data-dir={}", self.data_dir().display()),
+            format!("--initial-advertise-peer-urls={}", self.peer_url()),
+            format!("--initial-cluster={}", self.initial_cluster.clone().unwrap_or_else(|| initial_cluster([self]))),
+        ]
+    }
+
+    /// The flags of its listeners.
+    pub fn url_flags(&self) -> Vec<String> {
+        let mut flags = vec![
+            format!("--listen-client-urls={}", self.client_url()),
+            format!("--advertise-client-urls={}", self.client_url()),
+            format!("--listen-peer-urls={}", self.listen_peer_url()),
+        ];
+        flags.extend(self.tls_port.as_ref().map(|_| format!("--listen-metrics-urls=http://{}", self.endpoint())));
+        flags
+    }
+
+    /// Puts the data directory on a disk of `mib` MiB, which exists until the result is dropped.
+    ///
+    /// - Panics: the data directory exists, or the disk cannot be mounted.
+    pub fn on_small_disk(&mut self, mib: u64) -> SmallDisk {
+        let disk = SmallDisk::mount(&self.home.join("disk"), mib);
+        std::os::unix::fs::symlink(self.home.join("disk"), self.data_dir()).expect("there is no data directory yet");
+        self.wrapper = disk.enter();
+        disk
     }
 
     /// The data directory.
@@ -160,10 +218,6 @@ impl Server {
         ensure!(running.is_none(), "the server already runs");
         self.starts.fetch_add(1, Ordering::Relaxed);
         let log = File::create(self.log_path())?;
-        let (client, peer) = (format!("http://{}", self.endpoint()), format!("http://127.0.0.1:{}", self.peer_port));
-        let advertised = self.advertised_peer_url.as_ref().unwrap_or(&peer);
-        let alone = format!("{}={advertised}", self.name);
-        let cluster = self.initial_cluster.as_ref().unwrap_or(&alone);
         let program = match (&self.program, self.kind) {
             (Some(program), _) => program.clone(),
             (None, Kind::Mechi) => oracle::mechi(),
@@ -177,18 +231,9 @@ impl Server {
             }
             None => Command::new(&program),
         };
-        let usual = [
-            format!("--name={}", self.name),
-            format!("--data-dir={}", self.data_dir().display()),
-            format!("--listen-client-urls={client}"),
-            format!("--advertise-client-urls={client}"),
-            format!("--listen-peer-urls={peer}"),
-            format!("--initial-advertise-peer-urls={advertised}"),
-            format!("--initial-cluster={cluster}"),
-        ];
         match &self.command_line {
             Some(whole) => command.args(whole),
-            None => command.args(usual).args(&self.flags),
+            None => command.args(self.identity_flags()).args(self.url_flags()).args(&self.flags),
         };
         let child = command
             .envs(self.env.iter().cloned())
@@ -208,35 +253,31 @@ impl Server {
     ///
     /// - Errors: the process ends, or does not serve in time; with its log.
     pub fn wait_ready(&self) -> Result<()> {
-        let deadline = Instant::now() + START_MAX;
-        loop {
-            if let Some(status) = self.child().as_mut().and_then(|child| child.try_wait().transpose()).transpose()? {
-                bail!("the server ended at start with {status}; its log:\n{}", self.log());
-            }
-            if http_get(&self.endpoint(), "/health").is_ok_and(|(code, _)| code == 200) {
-                return Ok(());
-            }
-            ensure!(Instant::now() < deadline, "the server does not serve; its log:\n{}", self.log());
-            std::thread::sleep(Duration::from_millis(20));
+        let serves = || http_get(&self.endpoint(), "/health").is_ok_and(|(code, _)| code == 200);
+        match wait::blocking_within(SOON, || self.exit_status().map(Err).or_else(|| serves().then_some(Ok(())))) {
+            Ok(Ok(())) => Ok(()),
+            Ok(Err(status)) => bail!("the server ended at start with {status}; its log:\n{}", self.log()),
+            Err(_) => bail!("the server does not serve; its log:\n{}", self.log()),
         }
+    }
+
+    /// The exit status of a process that has ended and was not waited for yet.
+    fn exit_status(&self) -> Option<ExitStatus> {
+        self.child().as_mut()?.try_wait().expect("the process is a child")
     }
 
     /// Waits for the process to end by itself; returns its exit status.
     ///
     /// - Errors: there is no process, or it runs on after `max`.
     pub fn wait_exit(&self, max: Duration) -> Result<ExitStatus> {
-        let deadline = Instant::now() + max;
-        loop {
-            {
-                let mut child = self.child();
-                if let Some(status) = child.as_mut().context("the server does not run")?.try_wait()? {
-                    self.forget(&mut child);
-                    return Ok(status);
-                }
-            }
-            ensure!(Instant::now() < deadline, "the server did not end within {max:?}");
-            std::thread::sleep(Duration::from_millis(10));
-        }
+        let poll = || {
+            let mut child = self.child();
+            let Some(running) = child.as_mut() else { return Some(Err(anyhow!("the server does not run"))) };
+            let status = running.try_wait().expect("the process is a child")?;
+            self.forget(&mut child);
+            Some(Ok(status))
+        };
+        wait::blocking_within(max, poll).map_err(|_| anyhow!("the server did not end within {max:?}"))?
     }
 
     fn forget(&self, child: &mut Option<Child>) {
@@ -246,11 +287,15 @@ impl Server {
 
     /// Sends a signal.
     ///
-    /// - Errors: there is no process.
+    /// - Errors: there is no process, or it has ended by itself.
     pub fn signal(&self, signal: i32) -> Result<()> {
         // While this is locked, no other process can get the number.
-        let child = self.child();
-        send_signal(child.as_ref().context("the server does not run")?.id(), signal)
+        let mut child = self.child();
+        let running = child.as_mut().context("the server does not run")?;
+        if let Some(status) = running.try_wait()? {
+            bail!("the server has ended by itself with {status}");
+        }
+        send_signal(running.id(), signal)
     }
 
     /// SIGSTOP, and waits until every thread has stopped, so that no later request is handled.
@@ -259,40 +304,37 @@ impl Server {
     pub fn freeze(&self) -> Result<()> {
         self.signal(19)?;
         let tasks = format!("/proc/{}/task", self.process_id.load(Ordering::Relaxed));
-        let deadline = Instant::now() + ANSWER_MAX;
         let has_stopped =
             |stat: String| stat.rsplit_once(") ").is_none_or(|(_, fields)| fields.starts_with(['T', 't']));
-        loop {
-            let stats = std::fs::read_dir(&tasks)?.flatten();
+        let have_all_stopped = || {
+            let stats = std::fs::read_dir(&tasks).into_iter().flatten().flatten();
             // The file of a thread that has just ended cannot be read.
-            if stats.flat_map(|task| std::fs::read_to_string(task.path().join("stat"))).all(has_stopped) {
-                return Ok(());
-            }
-            ensure!(Instant::now() < deadline, "the process does not stop at SIGSTOP");
-            std::thread::sleep(Duration::from_millis(1));
-        }
+            stats.flat_map(|task| std::fs::read_to_string(task.path().join("stat"))).all(has_stopped)
+        };
+        wait::blocking_within(ANSWER_MAX, have_all_stopped).context("the process does not stop at SIGSTOP")
     }
 
     /// SIGCONT.
     ///
     /// - Errors: there is no process.
     pub fn thaw(&self) -> Result<()> {
-        self.signal(18)
+        // A process that has ended is left for `wait_exit` to report.
+        self.signal(18).or_else(|error| self.exit_status().map(drop).ok_or(error))
     }
 
-    /// kill -9, and waits until the process is gone; returns whether there was one.
+    /// kill -9, and waits until the process is gone; returns whether this ended it, and not a crash before it.
     pub fn kill(&self) -> Result<bool> {
         let mut child = self.child();
         let Some(running) = child.as_mut() else { return Ok(false) };
         running.kill()?;
-        running.wait()?;
+        let status = running.wait()?;
         self.forget(&mut child);
-        Ok(true)
+        Ok(status.signal() == Some(9))
     }
 
     /// SIGTERM, and waits until the process is gone.
     ///
-    /// - Errors: there is no process, or it does not stop in time.
+    /// - Errors: there is no process, it had ended by itself, or it does not stop in time.
     pub fn stop(&self) -> Result<ExitStatus> {
         self.signal(15)?;
         self.wait_exit(STOP_MAX)
@@ -315,16 +357,30 @@ impl Server {
     /// The same, once it contains `text`: a member serves before its log's thread has written the lines of its start.
     ///
     /// - Panics: the text does not come.
+    #[track_caller]
     pub fn log_with(&self, text: &str) -> String {
-        let deadline = Instant::now() + LOG_DELAY_MAX;
-        loop {
-            let log = self.log();
-            if log.contains(text) {
-                return log;
-            }
-            assert!(Instant::now() < deadline, "{text:?} is not in the log:\n{log}");
-            std::thread::sleep(Duration::from_millis(20));
-        }
+        let log = wait::blocking(text, || {
+            let has_ended = self.pid().is_none() || self.exit_status().is_some();
+            Some(self.log()).filter(|log| has_ended || log.contains(text))
+        });
+        assert!(log.contains(text), "{} has ended without {text:?}", self.name);
+        log
+    }
+
+    /// The last lines of the log.
+    pub fn log_tail(&self) -> String {
+        let log = self.log();
+        let lines: Vec<&str> = log.lines().collect();
+        lines[lines.len().saturating_sub(TAIL_LINES)..].join("\n")
+    }
+
+    /// Asserts that no start has logged `text`. The log of a process is complete only after its end.
+    #[track_caller]
+    pub fn never_logged(&self, text: &str) {
+        let mut logs = Vec::new();
+        self.write_logs(&mut logs).expect("each start has a log");
+        let logs = String::from_utf8_lossy(&logs);
+        assert_eq!(logs.lines().find(|line| line.contains(text)), None, "{} has logged {text:?}", self.name);
     }
 
     /// Writes the logs of all starts, one after the other.
@@ -340,7 +396,22 @@ impl Server {
 impl Drop for Server {
     fn drop(&mut self) {
         let _ = self.kill();
+        if std::thread::panicking() {
+            eprintln!("=== the end of the log of {} at {}\n{}", self.name, self.endpoint(), self.log_tail());
+        }
     }
+}
+
+/// The value of `--initial-cluster` for these members.
+pub fn initial_cluster<'a>(members: impl IntoIterator<Item = &'a Server>) -> String {
+    let entries = members.into_iter().map(|member| format!("{}={}", member.name, member.peer_url()));
+    entries.collect::<Vec<_>>().join(",")
+}
+
+/// Starts members that need each other for a quorum, and waits until all serve.
+pub fn start_all(members: &[Server]) -> Result<()> {
+    members.iter().try_for_each(Server::spawn_only)?;
+    members.iter().try_for_each(Server::wait_ready)
 }
 
 /// The disk space of all files below `folder`, as `du` counts it.

@@ -1,32 +1,18 @@
 //! Checks help texts and error messages of this project's own command lines.
 
+use crate::command::{Ran, run};
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::process::Command;
 
 /// The longest line of a help text.
 const LINE_CHARS_MAX: usize = 130;
-
-/// The output and exit code of a call.
-struct Said {
-    code: Option<i32>,
-    out: String,
-    err: String,
-}
-
-fn call(program: &Path, words: &[&str]) -> Said {
-    let ran = Command::new(program).args(words).output();
-    let ran = ran.unwrap_or_else(|error| panic!("{} does not start: {error}", program.display()));
-    let text = |bytes: Vec<u8>| String::from_utf8(bytes).expect("is text");
-    Said { code: ran.status.code(), out: text(ran.stdout), err: text(ran.stderr) }
-}
 
 /// Calls `words… --help` and checks that the output contains `promised`: options with their values and defaults.
 ///
 /// - Panics: the exit code is not 0, the first line does not describe the program, or text is missing.
 pub fn helps(program: &Path, words: &[&str], promised: &[&str]) {
     for wish in ["--help", "-h"] {
-        let Said { code, out, err } = call(program, &[words, &[wish]].concat());
+        let Ran { code, out, err, .. } = run(program, [words, &[wish]].concat());
         assert_eq!((code, err.as_str()), (Some(0), ""), "{out}");
         let mut lines = out.lines();
         assert!(
@@ -46,8 +32,7 @@ pub fn helps(program: &Path, words: &[&str], promised: &[&str]) {
 /// - Panics: the exit code is not 2, as etcd's for an invalid flag, or the message differs.
 pub fn refuses(program: &Path, table: &[(&str, &str)]) {
     for (line, sentence) in table {
-        let words: Vec<&str> = line.split_whitespace().collect();
-        let Said { code, out, err } = call(program, &words);
+        let Ran { code, out, err, .. } = run(program, line.split_whitespace());
         assert_eq!((code, out.as_str()), (Some(2), ""), "{line}: {err}");
         assert!(err.starts_with(&format!("error: {sentence}")), "{line}: {sentence:?} is not what begins\n{err}");
         assert!(err.contains("--help"), "{line}: help is not named in\n{err}");

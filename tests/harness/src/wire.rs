@@ -1,32 +1,16 @@
-//! Watch streams, plain HTTP/2 calls, metrics, and waiting for a condition.
+//! Watch streams, plain HTTP/2 calls, and metrics.
 
 use crate::client::Client;
+use crate::wait::{SOON, until};
 use anyhow::{Context, Result, ensure};
 use bytes::{Buf, Bytes, BytesMut};
 use h2::RecvStream;
 use mechi_proto::etcdserverpb as pb;
 use pb::watch_request::RequestUnion;
-use std::time::{Duration, Instant};
+
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
 use tonic::{Status, Streaming};
-
-/// The time limit of conditions and responses; long, since it only ends a failing test.
-pub const SOON: Duration = Duration::from_secs(60);
-
-/// Calls `look` every few milliseconds until it returns a value.
-///
-/// - Panics: it returns none within [`SOON`].
-pub async fn until<T>(what: &str, mut look: impl AsyncFnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + SOON;
-    loop {
-        if let Some(found) = look().await {
-            return found;
-        }
-        assert!(Instant::now() < deadline, "not within {SOON:?}: {what}");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-}
 
 /// A watch stream: requests in, responses out.
 pub struct Watching {
@@ -218,15 +202,11 @@ pub async fn finish(mut body: RecvStream) -> Result<Bytes> {
 ///
 /// - Panics: it has another value after [`SOON`].
 pub async fn counts(endpoint: &str, line: &str, wanted: f64) {
-    let deadline = Instant::now() + SOON;
-    loop {
-        let found = metric(endpoint, line);
-        if found == Some(wanted) {
-            return;
-        }
-        assert!(Instant::now() < deadline, "{line}: {found:?} after {SOON:?}, wanted {wanted}");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    let poll = async || match metric(endpoint, line) {
+        Some(found) if found == wanted => Ok(()),
+        other => Err(other),
+    };
+    until(&format!("{line} is {wanted}"), poll).await;
 }
 
 /// The value of a metric; `None` if there is no such line.

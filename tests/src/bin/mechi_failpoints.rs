@@ -1,4 +1,4 @@
-//! `mechi` with failpoints, for tests. A separate program, so that no build leaves them in `mechi`.
+//! `mechi` with failpoints, for tests. `mechi` itself lets nobody set one, whatever its build.
 
 use mechi_server::member::allocator::Allocator;
 use std::process::ExitCode;
@@ -7,5 +7,6 @@ use std::process::ExitCode;
 static ALLOCATOR: Allocator = Allocator;
 
 fn main() -> ExitCode {
+    mechi_server::failpoint::allow();
     mechi_server::cli::main(concat!(env!("CARGO_PKG_VERSION"), "+failpoints"))
 }

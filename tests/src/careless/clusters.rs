@@ -18,7 +18,7 @@ impl Operator {
                 _ => self.site.unit_flags(*n),
             };
             if self.site.mechi(&["recover", "--new-cluster"], &flags).is_done {
-                ensure!(!is_serving, "a recovery has begun a second cluster while the first one serves");
+                ensure!(!is_serving, "O1: a recovery has begun a second cluster while the first one serves");
                 self.judge.announce_recovery(*n);
             }
         }
@@ -38,7 +38,10 @@ impl Operator {
             }
             let serving = self.try_start(&[*n])?;
             let is_spent = self.site.machines[*n].server.log().contains("has acted at an earlier start");
-            ensure!(!is_serving || is_spent || !serving.contains(n), "a member with {FORCE} serves the old cluster");
+            ensure!(
+                !is_serving || is_spent || !serving.contains(n),
+                "O1: a member with {FORCE} serves the old cluster"
+            );
             if slip != Slip::FlagLeftIn {
                 self.unforce(*n);
             }

@@ -1,17 +1,18 @@
-//! Clients that write and read one key through every member, and the check that their history is linearizable.
-//!
-//! Each response has a revision, and the cluster's history of the key says what was written at which. That is the one
-//! order which can explain the responses, so there is nothing to search.
+//! Clients that write and read one key through every member. `mechi-checker` judges their history.
 
 use super::site::MUST_MAX;
 use anyhow::{Context, Result, bail, ensure};
-use bytes::Bytes;
 use futures_util::{StreamExt, stream};
+use mechi_checker::history::store::{Request, Response};
+use mechi_checker::history::value::Value;
+use mechi_checker::history::{self, Kind, Op, Process};
+use mechi_checker::revision::{self, Logged};
+use mechi_checker::verdict::Verdict;
 use mechi_harness::client::Client;
 use mechi_harness::cluster::Cluster;
 use mechi_harness::rng::Rng;
 use mechi_proto::etcdserverpb as pb;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 use tokio::runtime::Runtime;
@@ -34,25 +35,22 @@ pub(super) enum Program {
     Mechi,
 }
 
-/// A successful request.
-#[derive(Clone, Debug)]
-struct Operation {
+/// An acknowledged write.
+struct Write {
     machine: usize,
     /// The program that responded; `None` if another one was started meanwhile.
     program: Option<Program>,
-    is_write: bool,
-    /// The revision at which the value was written.
     revision: i64,
-    value: Bytes,
     begun: Instant,
-    ended: Instant,
 }
 
 #[derive(Default)]
 struct Seen {
     /// For each machine, the programs that were started.
     starts: BTreeMap<usize, Vec<Program>>,
-    operations: Vec<Operation>,
+    writes: Vec<Write>,
+    /// The start and the end of each request, in the order of their times.
+    ops: Vec<Op>,
 }
 
 /// The clients, and what they have seen.
@@ -69,7 +67,8 @@ impl History {
     /// Starts a client for each machine.
     pub(super) fn record(runtime: &Runtime, cluster: &Cluster, seed: u64) -> Self {
         let seen = Arc::<Mutex<Seen>>::default();
-        let start = |n: usize| runtime.spawn(client(n, cluster.members[n].endpoint(), seen.clone(), seed));
+        let epoch = Instant::now();
+        let start = |n: usize| runtime.spawn(client(n, cluster.members[n].endpoint(), seen.clone(), seed, epoch));
         let clients = (0..cluster.len()).map(start).collect();
         Self { seen, clients }
     }
@@ -82,7 +81,7 @@ impl History {
     /// The machine of each acknowledged write that was sent after `time`.
     pub(super) fn writers_since(&self, time: Instant) -> Vec<usize> {
         let seen = lock(&self.seen);
-        seen.operations.iter().filter(|one| one.is_write && one.begun > time).map(|one| one.machine).collect()
+        seen.writes.iter().filter(|one| one.begun > time).map(|one| one.machine).collect()
     }
 
     /// Ends the clients.
@@ -96,106 +95,90 @@ impl History {
     /// Compares all responses with the key's history in the cluster; returns the number of acknowledged writes.
     pub(super) async fn judge(&self, cluster: &Cluster) -> Result<u64> {
         let written = timeout(MUST_MAX, written(cluster)).await.context("a watch does not reach the last write")??;
-        check(&lock(&self.seen).operations, &written)
+        let mut seen = lock(&self.seen);
+        seen.ops.sort_by_key(|op| op.time_ns);
+        let numbered = seen.ops.iter().zip(0..).map(|(op, index)| Op { index, ..op.clone() });
+        match revision::check(&history::History::from_ops(numbered.collect()), Some(&written))?.verdict {
+            Verdict::Valid => {}
+            Verdict::Unknown(why) => bail!("no verdict: {why:?}"),
+            Verdict::Invalid(findings) => bail!("{}", findings[0]),
+        }
+        let revisions =
+            |program| seen.writes.iter().filter(move |it| it.program == Some(program)).map(|it| it.revision);
+        let (last, first) = (revisions(Program::Etcd).max(), revisions(Program::Mechi).min());
+        ensure!(last.is_some() && first.is_some(), "no verdict: etcd or Mechi has acknowledged no write");
+        ensure!(last < first, "O5: etcd wrote revision {last:?}, and Mechi {first:?}");
+        Ok(seen.writes.len() as u64)
     }
 }
 
-async fn client(machine: usize, endpoint: String, seen: Arc<Mutex<Seen>>, seed: u64) {
+async fn client(machine: usize, endpoint: String, seen: Arc<Mutex<Seen>>, seed: u64, epoch: Instant) {
     let (mut rng, mut connection) = (Rng::new(seed ^ (machine as u64) << 32), None);
     let starts = || lock(&seen).starts.get(&machine).cloned().unwrap_or_default();
     for number in 0_u64.. {
-        let (is_write, value) = (rng.chance(70), Bytes::from(format!("{machine}/{number}")));
-        let (before, begun) = (starts(), Instant::now());
-        let request = async {
-            let mut client = match connection.take() {
-                Some(client) => client,
-                None => Client::connect(&endpoint).await.ok()?,
-            };
-            let found = if is_write {
-                (client.put(KEY, value.clone()).await.ok()?, value)
-            } else {
-                client.get(KEY).await.ok()?.kvs.pop().map(|kv| (kv.mod_revision, kv.value)).unwrap_or_default()
-            };
-            Some((client, found))
+        if connection.is_none() {
+            connection = timeout(REQUEST_MAX, Client::connect(&endpoint)).await.ok().and_then(Result::ok);
+        }
+        let Some(mut client) = connection.take() else {
+            sleep(AFTER_ERROR).await;
+            continue;
         };
-        let Ok(Some((client, (revision, value)))) = timeout(REQUEST_MAX, request).await else {
+        let put = pb::PutRequest { key: KEY.into(), value: format!("{machine}/{number}").into(), ..Default::default() };
+        let get = pb::RangeRequest { key: KEY.into(), ..Default::default() };
+        let is_write = rng.chance(70);
+        let asked = Value::Ask(if is_write { Request::Put(put.clone()) } else { Request::Range(get.clone()) });
+        // Each request is a process of its own, whose outcome is unknown until a response replaces it.
+        let process = Process::Client(number << 8 | machine as u64);
+        let op = |kind, value| Op::new(epoch.elapsed().as_nanos() as u64, kind, process, value);
+        let (before, begun) = (starts(), Instant::now());
+        let end = {
+            let ops = &mut lock(&seen).ops;
+            ops.extend([op(Kind::Invoke, asked.clone()), op(Kind::Info, asked)]);
+            ops.len() - 1
+        };
+        let request = async {
+            match is_write {
+                true => client.kv.put(put).await.map(|it| Response::Put(it.into_inner())),
+                false => client.kv.range(get).await.map(|it| Response::Range(it.into_inner())),
+            }
+        };
+        let Ok(Ok(response)) = timeout(REQUEST_MAX, request).await else {
             sleep(AFTER_ERROR).await;
             continue;
         };
         connection = Some(client);
-        let (program, ended) = (before.last().copied().filter(|_| before == starts()), Instant::now());
-        lock(&seen).operations.push(Operation { machine, program, is_write, revision, value, begun, ended });
+        let (program, revision) = (before.last().copied().filter(|_| before == starts()), response.revision());
+        lock(&seen).ops[end] = op(Kind::Ok, Value::Answer(response));
+        lock(&seen).writes.extend(is_write.then_some(Write { machine, program, revision, begun }));
         sleep(AGAIN).await;
     }
 }
 
-/// All values of the key, by their revisions.
-async fn written(cluster: &Cluster) -> Result<BTreeMap<i64, Bytes>> {
+/// All changes of the key, as the cluster has them.
+async fn written(cluster: &Cluster) -> Result<Vec<Logged>> {
     let mut client = cluster.connect(0).await?;
     let last = loop {
         match client.get(KEY).await {
-            Ok(mut found) => break found.kvs.pop().context("the key is lost")?.mod_revision,
+            Ok(mut found) => break found.kvs.pop().context("O3: the key is lost")?.mod_revision,
             Err(_) => sleep(AFTER_ERROR).await,
         }
     };
     let create = pb::WatchCreateRequest { key: KEY.into(), start_revision: 1, ..Default::default() };
     let request = pb::WatchRequest { request_union: Some(pb::watch_request::RequestUnion::CreateRequest(create)) };
     let mut responses = client.watch.watch(stream::iter([request]).chain(stream::pending())).await?.into_inner();
-    let mut written = BTreeMap::new();
-    while !written.contains_key(&last) {
+    let mut written = Vec::new();
+    while written.len() as i64 + 1 < last {
         let response = responses.message().await?.context("the watch has ended")?;
         ensure!(!response.canceled, "the watch is cancelled: {response:?}");
         for kv in response.events.into_iter().filter_map(|event| event.kv) {
-            let next = written.len() as i64 + 2;
-            ensure!(kv.mod_revision == next, "the watch has revision {} instead of {next}", kv.mod_revision);
-            written.insert(next, kv.value);
+            let revision = written.len() as i64 + 2;
+            ensure!(
+                kv.mod_revision == revision,
+                "W5: the watch has revision {} instead of {revision}",
+                kv.mod_revision
+            );
+            written.push(Logged { revision, changes: vec![(kv.key.clone(), Some(kv))] });
         }
     }
     Ok(written)
-}
-
-/// `operations` are in the order of their ends.
-fn check(operations: &[Operation], written: &BTreeMap<i64, Bytes>) -> Result<u64> {
-    ensure!(written.values().collect::<BTreeSet<_>>().len() == written.len(), "a write was applied twice");
-    let writes = |program| operations.iter().filter(move |one| one.is_write && one.program == Some(program));
-    if let Some(first) = writes(Program::Mechi).min_by_key(|one| one.revision)
-        && let Some(late) = writes(Program::Etcd).find(|one| one.revision >= first.revision)
-    {
-        bail!("etcd and Mechi both accept writes: {late:?} and {first:?}");
-    }
-    // For each operation, the highest revision among it and those that ended before.
-    let mut highest = vec![0];
-    for one in operations {
-        let found = written.get(&one.revision).cloned().unwrap_or_default();
-        ensure!(found == one.value, "an acknowledged write is lost: the cluster has {found:?} instead of {one:?}");
-        let known = highest[operations.partition_point(|earlier| earlier.ended < one.begun)];
-        ensure!(one.revision >= known + i64::from(one.is_write), "not linearizable: {one:?} follows revision {known}");
-        highest.push(one.revision.max(highest[highest.len() - 1]));
-    }
-    Ok(operations.iter().filter(|one| one.is_write).count() as u64)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::Program::{Etcd, Mechi};
-    use super::*;
-
-    /// Judges requests that follow each other, against the values `a` and `b` at the revisions 2 and 3.
-    fn verdict(requests: &[(Program, bool, i64, &'static str)]) -> String {
-        let start = Instant::now();
-        let operation = |(&(program, is_write, revision, value), n): (&(_, _, _, &'static str), u32)| {
-            let (begun, ended) = (start + AGAIN * 2 * n, start + AGAIN * (2 * n + 1));
-            Operation { machine: 0, program: Some(program), is_write, revision, value: value.into(), begun, ended }
-        };
-        let operations: Vec<_> = requests.iter().zip(0..).map(operation).collect();
-        format!("{:?}", check(&operations, &[(2, "a".into()), (3, "b".into())].into()).map_err(|why| why.to_string()))
-    }
-
-    #[test]
-    fn a_lost_write_a_stale_read_and_a_late_write_of_etcd_are_violations() {
-        assert_eq!(verdict(&[(Etcd, false, 0, ""), (Etcd, true, 2, "a"), (Mechi, true, 3, "b")]), "Ok(2)");
-        assert!(verdict(&[(Etcd, true, 3, "c")]).contains("is lost"));
-        assert!(verdict(&[(Mechi, true, 3, "b"), (Etcd, false, 2, "a")]).contains("not linearizable"));
-        assert!(verdict(&[(Mechi, true, 2, "a"), (Etcd, true, 3, "b")]).contains("both accept"));
-    }
 }

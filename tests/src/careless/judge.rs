@@ -2,6 +2,7 @@
 
 use super::site::{MUST_MAX, Site};
 use anyhow::{Result, bail, ensure};
+use mechi_proto::etcdserverpb::{PutRequest, RangeResponse};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
@@ -23,7 +24,10 @@ pub struct Judge {
     /// The cluster that has accepted writes last.
     newest: u64,
     /// The number of acknowledged writes.
-    pub writes: u64,
+    writes: u64,
+    /// The reads that were checked for lost writes, and those that failed or timed out.
+    checked: u64,
+    skipped: u64,
 }
 
 impl Judge {
@@ -59,21 +63,24 @@ impl Judge {
             if clusters.len() <= 1 {
                 return Ok(clusters.pop_first().map(|(_, machines)| machines).unwrap_or_default());
             }
-            ensure!(Instant::now() < deadline, "two clusters accept writes: {clusters:x?}");
+            ensure!(Instant::now() < deadline, "O1: two clusters accept writes: {clusters:x?}");
         }
     }
 
-    /// Checks the running members until some accept writes; returns them.
+    /// Checks the running members until some accept writes, and one has served the check for lost writes; returns them.
     ///
     /// - Errors: a violation; one is that none does in time.
     pub fn check_quorum(&mut self, site: &Site) -> Result<Vec<usize>> {
         let deadline = Instant::now() + MUST_MAX;
         loop {
-            let serving = self.check(site)?;
-            if !serving.is_empty() {
+            let (checked, serving) = (self.checked, self.check(site)?);
+            if !serving.is_empty() && self.checked > checked {
                 return Ok(serving);
             }
-            ensure!(Instant::now() < deadline, "the quorum is lost");
+            if Instant::now() >= deadline {
+                ensure!(serving.is_empty(), "no verdict: machines {serving:?} accept writes, and serve no read");
+                bail!("O4: the quorum is lost");
+            }
             std::thread::sleep(Duration::from_millis(50));
         }
     }
@@ -85,7 +92,7 @@ impl Judge {
         let key = |n: usize| format!("{}/{n}", self.rounds);
         let running: Vec<usize> = (0..site.machines.len()).filter(|n| site.runs(*n)).collect();
         let put = site.ask(&running, async |mut client, n| {
-            let request = mechi_proto::etcdserverpb::PutRequest { key: key(n).into(), ..Default::default() };
+            let request = PutRequest { key: key(n).into(), ..Default::default() };
             Ok((client.kv.put(request).await?.into_inner().header.unwrap_or_default().cluster_id, key(n)))
         });
         let mut clusters = BTreeMap::<u64, Vec<usize>>::new();
@@ -94,7 +101,7 @@ impl Judge {
             if !self.owed.contains_key(cluster) {
                 let announced = machines.iter().find_map(|n| self.announced.get(n));
                 let Some(keys) = announced.cloned().or_else(|| self.owed.is_empty().then(Keys::new)) else {
-                    bail!("machines {machines:?} serve a new cluster {cluster:x}, which no command has announced");
+                    bail!("O2: machines {machines:?} serve a new cluster {cluster:x}, which no command has announced");
                 };
                 self.owed.insert(*cluster, keys);
             }
@@ -106,15 +113,53 @@ impl Judge {
             self.owed.entry(cluster).or_default().insert(key);
             self.writes += 1;
         }
-        for (n, found) in site.ask(&writers, async |mut client, _| client.all().await) {
-            let cluster = found.header.unwrap_or_default().cluster_id;
-            let keys: Keys = found.kvs.iter().map(|kv| String::from_utf8_lossy(&kv.key).into_owned()).collect();
-            let lost: Vec<&String> =
-                self.owed.get(&cluster).into_iter().flat_map(|owed| owed.difference(&keys)).collect();
-            ensure!(lost.is_empty(), "acknowledged writes are lost: machine {n} of cluster {cluster:x} lacks {lost:?}");
-            self.held.insert(n, keys);
-        }
+        let read = site.ask(&writers, async |mut client, _| client.all().await);
+        self.compare(writers.len(), read)?;
         site.note(format!("round {}: writes are accepted by {clusters:x?}", self.rounds));
         Ok(clusters)
+    }
+
+    /// Compares the responses to so many `reads` of all keys with what was acknowledged.
+    fn compare(&mut self, reads: usize, responses: Vec<(usize, RangeResponse)>) -> Result<()> {
+        self.skipped += (reads - responses.len()) as u64;
+        for (n, found) in responses {
+            let cluster = found.header.unwrap_or_default().cluster_id;
+            let keys: Keys = found.kvs.iter().map(|kv| String::from_utf8_lossy(&kv.key).into_owned()).collect();
+            let Some(owed) = self.owed.get(&cluster) else { bail!("O2: machine {n} serves a new cluster {cluster:x}") };
+            let lost: Vec<&String> = owed.difference(&keys).collect();
+            ensure!(lost.is_empty(), "O3: writes are lost: machine {n} of cluster {cluster:x} lacks {lost:?}");
+            self.held.insert(n, keys);
+            self.checked += 1;
+        }
+        Ok(())
+    }
+
+    /// Ends a sequence; returns the number of acknowledged writes.
+    ///
+    /// - Errors: more than a quarter of the checks for lost writes were skipped.
+    pub fn finish(&self) -> Result<u64> {
+        let Self { checked, skipped, .. } = self;
+        ensure!(*checked > 0 && skipped * 3 <= *checked, "no verdict: {skipped} reads failed, {checked} were checked");
+        Ok(self.writes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sequence_fails_if_a_write_is_lost_or_too_many_reads_time_out() {
+        let verdict = |acknowledged: &[&str], reads: usize, responses: usize| {
+            let owed = [(0, acknowledged.iter().map(ToString::to_string).collect())].into();
+            let mut judge = Judge { owed, ..Judge::default() };
+            let judged = judge.compare(reads, vec![Default::default(); responses]).and_then(|()| judge.finish());
+            judged.map_err(|why| why.to_string().split(':').next().unwrap().to_owned())
+        };
+        assert_eq!(verdict(&[], 4, 3), Ok(0));
+        assert_eq!(verdict(&["k"], 1, 1), Err("O3".into()));
+        for (reads, responses) in [(0, 0), (4, 0), (4, 2)] {
+            assert_eq!(verdict(&[], reads, responses), Err("no verdict".into()));
+        }
     }
 }

@@ -139,7 +139,7 @@ impl Operator {
         self.site.must_serve(to)?;
         if has_witnesses && slip != Slip::None {
             let serving = self.try_start(&[from])?;
-            ensure!(!serving.contains(&from), "machines {from} and {to} are the same member");
+            ensure!(!serving.contains(&from), "O1: machines {from} and {to} are the same member");
         }
         if !has_witnesses {
             self.wipe(from)?;

@@ -1,7 +1,12 @@
 //! A careless operator as a fault: sequences of the documented procedures on real processes, each with a slip.
 //!
-//! After every step [`judge`] checks that only one cluster accepts writes, that no acknowledged write is lost unless a command
-//! has announced it, and that no successful command has cost the quorum. A refusal is always allowed.
+//! After every step [`judge`] checks the rules below. A refusal is always allowed.
+//!
+//! - O1: only one cluster accepts writes, and no member runs twice.
+//! - O2: no cluster appears that no command has announced.
+//! - O3: no acknowledged write is lost, unless a command has announced it.
+//! - O4: no successful command has cost the quorum.
+//! - O5: once Mechi has taken over, etcd neither starts nor accepts a write.
 //!
 //! In reading order: [`Plan`], [`site`], [`judge`], `operator` (common steps), `members` and `clusters` (the procedures),
 //! `takeover` and `history` (from a running etcd to Mechi), [`mutants`].
@@ -15,7 +20,7 @@ mod operator;
 pub mod site;
 mod takeover;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use mechi_harness::rng::Rng;
 use operator::Operator;
 use std::path::Path;
@@ -101,15 +106,14 @@ impl Plan {
 
     /// Runs it with this build of `mechi`; returns the number of acknowledged writes.
     ///
-    /// - Errors: the violation, with the plan and all steps.
+    /// - Errors: the violation, which begins with its rule, or another failure; with the plan and all steps.
     pub fn run(&self, program: &Path) -> Result<u64> {
         if self.steps[0].0 == Procedure::TakeOver {
-            return takeover::run(self, program).with_context(|| format!("takeover with seed {}", self.seed));
+            return takeover::run(self, program);
         }
         let mut operator = Operator::new(self, program)?;
-        let ran = operator.follow(self).map(|()| operator.judge.writes);
+        let ran = operator.follow(self).and_then(|()| operator.judge.finish());
         ran.map_err(|violation| anyhow::anyhow!("{violation:#}\n{self:?}\n{}", operator.site.record()))
-            .with_context(|| format!("seed {}", self.seed))
     }
 }
 

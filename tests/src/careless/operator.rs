@@ -3,8 +3,9 @@
 use super::judge::Judge;
 use super::site::{FORCE, MUST_MAX, Site};
 use super::{Plan, Procedure};
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use mechi_harness::rng::Rng;
+use mechi_harness::wait;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -68,10 +69,13 @@ impl Operator {
                 continue;
             }
             self.site.kill(*n)?;
-            let deadline = Instant::now() + MUST_MAX;
-            while self.site.members(via)?.contains(&(*n, *id)) {
+            let remove = || {
                 let removed = self.site.mechictl(via, &["member", "remove", &format!("{id:x}")]);
-                ensure!(Instant::now() < deadline, "a stopped member cannot be removed: {}", removed.said);
+                ensure!(!self.site.members(via)?.contains(&(*n, *id)), "{}", removed.said);
+                Ok(())
+            };
+            if self.site.members(via)?.contains(&(*n, *id)) {
+                wait::blocking_within(MUST_MAX, remove).context("a stopped member cannot be removed")?;
             }
         }
         self.judge.check_quorum(&self.site)?;

@@ -1,17 +1,19 @@
 //! A few machines on loopback, as their operator sees them: units with flags, data directories, and commands.
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use futures_util::future::join_all;
 use mechi_harness::certificates::Authority;
 use mechi_harness::client::Client;
+use mechi_harness::command::{self, Ran};
 use mechi_harness::oracle;
 use mechi_harness::port::Port;
 use mechi_harness::process::{Kind, Server, http_get};
+use mechi_harness::{files, wait};
 use mechi_proto::etcdserverpb as pb;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+
 use std::sync::Mutex;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
@@ -20,9 +22,6 @@ pub const MUST_MAX: Duration = Duration::from_secs(40);
 
 /// The time limit of one request.
 const REQUEST_MAX: Duration = Duration::from_secs(1);
-
-/// Time between two looks at a process.
-const AGAIN: Duration = Duration::from_millis(20);
 
 /// The flag of a member that joins.
 pub const EXISTING: &str = "--initial-cluster-state=existing";
@@ -42,15 +41,6 @@ pub struct Machine {
     pub flags: Vec<String>,
     /// The program that the unit starts.
     pub program: PathBuf,
-}
-
-/// The outcome of a command.
-#[derive(Clone, Debug)]
-pub struct Ran {
-    /// Whether its exit code was 0.
-    pub is_done: bool,
-    /// All that it printed.
-    pub said: String,
 }
 
 /// The machines. Dropped, their processes and files are gone.
@@ -78,7 +68,8 @@ impl Site {
         }
         let machine = |n| {
             let name = format!("m{n}");
-            let server = Server::at(Kind::Mechi, &home.path().join(&name), &[]);
+            let mut server = Server::at(Kind::Mechi, &home.path().join(&name), &[]);
+            server.has_peer_tls = has_tls;
             std::fs::create_dir(&server.home)?;
             Ok(Machine { server, name, cluster: String::new(), flags: Vec::new(), program: program.to_owned() })
         };
@@ -117,7 +108,7 @@ impl Site {
 
     /// Machine `n`'s peer URL.
     pub fn peer_url(&self, n: usize) -> String {
-        format!("{}://127.0.0.1:{}", if self.has_tls { "https" } else { "http" }, self.machines[n].server.peer_port)
+        self.machines[n].server.peer_url()
     }
 
     /// Gives machine `n` another peer URL.
@@ -145,10 +136,8 @@ impl Site {
     pub fn unit_flags(&self, n: usize) -> Vec<String> {
         let Machine { server, cluster, flags: more, .. } = &self.machines[n];
         let mut flags = self.identity_flags(n);
+        flags.extend(server.url_flags());
         flags.extend([
-            format!("--listen-client-urls=http://{}", server.endpoint()),
-            format!("--advertise-client-urls=http://{}", server.endpoint()),
-            format!("--listen-peer-urls={}", self.peer_url(n)),
             format!("--initial-cluster={cluster}"),
             "--heartbeat-interval=50".into(),
             "--election-timeout=500".into(),
@@ -189,7 +178,8 @@ impl Site {
     /// Sends SIGTERM, and waits for the end.
     pub fn stop(&self, n: usize) -> Result<()> {
         self.note(format!("stop machine {n}"));
-        if self.runs(n) { self.machines[n].server.stop().map(drop) } else { Ok(()) }
+        // A member may have ended by itself, as after its removal.
+        self.machines[n].server.stop().map(drop).or_else(|error| if self.runs(n) { Err(error) } else { Ok(()) })
     }
 
     /// Sends SIGKILL, and waits for the end.
@@ -200,14 +190,7 @@ impl Site {
 
     /// Waits at most `max` until machine `n` serves or has ended; returns whether it serves.
     pub fn serves_within(&self, n: usize, max: Duration) -> bool {
-        let deadline = Instant::now() + max;
-        while self.runs(n) && Instant::now() < deadline {
-            if self.ask(&[n], async |mut client, _| client.get("ready").await).pop().is_some() {
-                return true;
-            }
-            std::thread::sleep(AGAIN);
-        }
-        false
+        !max.is_zero() && self.ask_within(n, max, async |mut client, _| client.get("ready").await).is_some()
     }
 
     /// Waits until machine `n` serves.
@@ -218,11 +201,7 @@ impl Site {
 
     /// Waits until machine `n`'s process has ended without having been found serving; returns its log.
     pub fn must_end(&self, n: usize) -> Result<String> {
-        let deadline = Instant::now() + MUST_MAX;
-        while self.runs(n) {
-            ensure!(Instant::now() < deadline, "machine {n} does not end");
-            std::thread::sleep(AGAIN);
-        }
+        ensure!(wait::blocking_within(MUST_MAX, || !self.runs(n)).is_ok(), "machine {n} does not end");
         Ok(self.machines[n].server.log())
     }
 
@@ -241,11 +220,9 @@ impl Site {
 
     /// Replaces the folder `to` with a copy of `from`.
     pub fn copy(&self, from: &Path, to: &Path) -> Result<()> {
-        if to.exists() {
-            std::fs::remove_dir_all(to)?;
-        }
-        let copied = self.run(Path::new("cp"), &["-a".into(), from.display().to_string(), to.display().to_string()]);
-        ensure!(copied.is_done, "{}", copied.said);
+        self.note(format!("copy {} to {}", from.display(), to.display()));
+        ensure!(from.exists(), "{} does not exist", from.display());
+        files::copy(from, to);
         Ok(())
     }
 
@@ -303,13 +280,7 @@ impl Site {
     }
 
     fn run(&self, program: &Path, arguments: &[String]) -> Ran {
-        let ran = match Command::new(program).args(arguments).output() {
-            Ok(ran) => Ran {
-                is_done: ran.status.success(),
-                said: String::from_utf8_lossy(&[ran.stdout, ran.stderr].concat()).into_owned(),
-            },
-            Err(error) => panic!("start {}: {error}", program.display()),
-        };
+        let ran = command::run(program, arguments);
         let (name, outcome) =
             (program.file_name().unwrap_or_default().display(), if ran.is_done { "ok" } else { "FAILS" });
         self.note(format!(
@@ -338,14 +309,18 @@ impl Site {
 
     /// Repeats a request to machine `n` until it succeeds.
     pub fn must<T>(&self, n: usize, request: impl AsyncFn(Client, usize) -> Result<T, tonic::Status>) -> Result<T> {
-        let deadline = Instant::now() + MUST_MAX;
-        while self.runs(n) && Instant::now() < deadline {
-            if let Some((_, response)) = self.ask(&[n], &request).pop() {
-                return Ok(response);
-            }
-            std::thread::sleep(AGAIN);
-        }
-        bail!("machine {n} does not serve")
+        self.ask_within(n, MUST_MAX, request).with_context(|| format!("machine {n} does not serve"))
+    }
+
+    /// Repeats a request for at most `max`, and only while machine `n` runs.
+    fn ask_within<T>(
+        &self,
+        n: usize,
+        max: Duration,
+        request: impl AsyncFn(Client, usize) -> Result<T, tonic::Status>,
+    ) -> Option<T> {
+        let poll = || if self.runs(n) { self.ask(&[n], &request).pop().map(Some) } else { Some(None) };
+        wait::blocking_within(max, poll).ok()?.map(|(_, response)| response)
     }
 
     /// The ids of the members that machine `via` lists, by their machines.
@@ -366,8 +341,8 @@ impl Site {
     /// The machine of the leader that machine `via` knows.
     pub fn leader(&self, via: usize) -> Result<usize> {
         let members = self.members(via)?;
-        let status = self.must(via, async |mut client, _| client.maintenance.status(pb::StatusRequest {}).await)?;
-        Ok(members.iter().find(|(_, id)| *id == status.get_ref().leader).map_or(via, |(n, _)| *n))
+        let status = self.must(via, async |mut client, _| client.status().await)?;
+        Ok(members.iter().find(|(_, id)| *id == status.leader).map_or(via, |(n, _)| *n))
     }
 
     /// Gets `path` from the peer URL of machine `n`, which must not use TLS.
@@ -386,9 +361,7 @@ impl Site {
     pub fn record(&self) -> String {
         let mut text = self.steps.lock().expect("no panic while locked").join("\n");
         for (n, machine) in self.machines.iter().enumerate() {
-            let log = machine.server.log();
-            let lines: Vec<&str> = log.lines().collect();
-            text += &format!("\n=== machine {n}\n{}", lines[lines.len().saturating_sub(12)..].join("\n"));
+            text += &format!("\n=== machine {n}\n{}", machine.server.log_tail());
         }
         text
     }
@@ -397,7 +370,7 @@ impl Site {
 impl Drop for Site {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            eprintln!("{}", self.record());
+            eprintln!("{}", self.steps.lock().expect("no panic while locked").join("\n"));
         }
     }
 }

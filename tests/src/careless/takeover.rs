@@ -9,6 +9,7 @@ use mechi_harness::cluster::{Cluster, Setup};
 use mechi_harness::oracle;
 use mechi_harness::process::Kind;
 use mechi_harness::rng::Rng;
+use mechi_harness::wait;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tokio::runtime::Runtime;
@@ -153,9 +154,9 @@ impl Run {
     /// Checks that etcd ends at the fence, and not at some later obstacle.
     fn must_be_fenced(&self, n: usize) -> Result<()> {
         let etcd = &self.cluster.members[n];
-        let has_ended = etcd.wait_exit(MUST_MAX / 3).is_ok();
-        ensure!(has_ended && !etcd.log().contains(ETCD_STARTS), "etcd passes the fence on machine {n}");
-        Ok(())
+        let ended = etcd.wait_exit(MUST_MAX / 3);
+        ensure!(!etcd.log().contains(ETCD_STARTS), "O5: etcd passes the fence on machine {n}");
+        ended.map(drop)
     }
 
     /// Pauses; mostly for so short a time that the next step hits a start or a switch.
@@ -205,33 +206,27 @@ impl Run {
 
     /// Waits until each of these machines has acknowledged a new write.
     fn must_serve(&self, machines: &[usize]) -> Result<()> {
-        let (begun, deadline) = (Instant::now(), Instant::now() + MUST_MAX);
+        let begun = Instant::now();
         for n in machines {
-            while !self.history.writers_since(begun).contains(n) {
-                ensure!(self.cluster.is_running(*n), "machine {n} has ended");
-                ensure!(Instant::now() < deadline, "machine {n} does not serve");
-                std::thread::sleep(Duration::from_millis(20));
-            }
+            let has_written = || self.history.writers_since(begun).contains(n);
+            let waited = wait::blocking_within(MUST_MAX, || has_written() || !self.cluster.is_running(*n));
+            ensure!(waited.is_ok(), "machine {n} does not serve");
+            ensure!(has_written(), "machine {n} has ended");
         }
         Ok(())
     }
 
     fn must_write(&self, writes: usize) -> Result<()> {
         let begun = Instant::now();
-        while self.history.writers_since(begun).len() < writes {
-            MUST_MAX.checked_sub(begun.elapsed()).context("the quorum is lost")?;
-            std::thread::sleep(Duration::from_millis(20));
-        }
-        Ok(())
+        wait::blocking_within(MUST_MAX, || self.history.writers_since(begun).len() >= writes)
+            .context("O4: the quorum is lost")
     }
 
     /// All steps so far, and the end of each machine's log.
     fn record(&self) -> String {
         let mut text = self.steps.join("\n");
         for (n, member) in self.cluster.members.iter().enumerate() {
-            let log = member.log();
-            let lines: Vec<&str> = log.lines().collect();
-            text += &format!("\n=== machine {n}\n{}", lines[lines.len().saturating_sub(12)..].join("\n"));
+            text += &format!("\n=== machine {n}\n{}", member.log_tail());
         }
         text
     }

@@ -48,3 +48,16 @@ pub const TARGETS: [(&str, Target); 10] = [
 pub fn target(name: &str) -> Option<Target> {
     TARGETS.iter().find(|(known, _)| *known == name).map(|(_, target)| *target)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A reader that refused everything would pass every target.
+    #[test]
+    fn intact_inputs_are_accepted() {
+        assert!(wal::opens(&corpus::made("wal")["made-one-boot"]));
+        assert!(snapshot::restores(&corpus::made("snapshot")["made-records"]));
+        assert!(token::is_signed(&corpus::made("token")["made-signed"]));
+    }
+}

@@ -34,15 +34,19 @@ pub(super) const DIR: &str = "snap";
 ///
 /// - Panics: a reader panics, or the state changes when it is written and read again.
 pub fn snapshot(input: &[u8]) {
+    restores(input);
+}
+
+pub(super) fn restores(input: &[u8]) -> bool {
     let input = split(input, CHUNKS_MAX + 1);
-    let Some((first, parts)) = input.parts.split_first() else { return };
+    let Some((first, parts)) = input.parts.split_first() else { return false };
     let mut bytes = first.to_vec();
     if input.flags & REPAIRED != 0 && bytes.len() > 4 {
         let at = bytes.len() - 4;
         let sum = crc32c::crc32c(&bytes[..at]);
         bytes[at..].copy_from_slice(&sum.to_le_bytes());
     }
-    let Ok(mut manifest) = Manifest::decode(&bytes, "manifest") else { return };
+    let Ok(mut manifest) = Manifest::decode(&bytes, "manifest") else { return false };
     let again = Manifest::decode(&manifest.encode(), "manifest").expect("what was read can be written");
     assert_eq!(again, manifest);
     let mut files: Vec<Vec<u8>> = parts.iter().map(|part| part.to_vec()).collect();
@@ -61,13 +65,14 @@ pub fn snapshot(input: &[u8]) {
     let store = MemStore::default();
     let (state, catalog) = match restore::rebuild(&store, &disk, DIR, &manifest, Sizes::default()) {
         Ok(restored) => restored,
-        Err(Fatal::Corrupt { .. } | Fatal::EngineLost(_) | Fatal::Bug(_)) => return,
+        Err(Fatal::Corrupt { .. } | Fatal::EngineLost(_) | Fatal::Bug(_)) => return false,
         // The manifest names a chunk that the input lacks.
-        Err(Fatal::Io { .. }) if files.len() < manifest.chunks.len() => return,
+        Err(Fatal::Io { .. }) if files.len() < manifest.chunks.len() => return false,
         Err(other) => panic!("a snapshot is damaged or it is not, but {other}"),
     };
     assert_eq!(verified.as_ref(), Some(&manifest), "what is restored was verified");
     come_back(&disk, &store, &state, catalog, &manifest);
+    true
 }
 
 /// Writes the state as a new snapshot and reads that.

@@ -34,13 +34,17 @@ static SIGNED: LazyLock<(JwtOptions, Arc<Jwt>, hmac::Key)> = LazyLock::new(|| {
 ///
 /// - Panics: a token proves a user although it was neither granted nor signed, or one whom its claims do not name.
 pub fn token(input: &[u8]) {
+    is_signed(input);
+}
+
+pub(super) fn is_signed(input: &[u8]) -> bool {
     let (input, (options, jwt, key)) = (split(input, 2), &*SIGNED);
     let token = match input.parts[..] {
         [header, claims] if input.flags & REPAIRED != 0 => sign(header, claims).into_bytes(),
         [token, ..] => token.to_vec(),
-        [] => return,
+        [] => return false,
     };
-    let Ok(value) = HeaderValue::from_bytes(&token) else { return };
+    let Ok(value) = HeaderValue::from_bytes(&token) else { return false };
     let headers = HeaderMap::from_iter([(http::header::AUTHORIZATION, value)]);
     let token = token.strip_prefix(b"Bearer ").unwrap_or(&token);
     let user = |authenticator: &Authenticator| match authenticator.identify(&Credentials::read(&headers, None), 5) {
@@ -54,7 +58,7 @@ pub fn token(input: &[u8]) {
     assert!(user(&simple).is_none() || token.starts_with(format!("{GRANTED}.").as_bytes()), "it was not granted");
 
     let signed = Authenticator::new(&AuthToken::Jwt(options.clone()), Some(jwt.clone()), TTL, 4);
-    let Some(name) = user(&signed) else { return };
+    let Some(name) = user(&signed) else { return false };
     let (message, signature) =
         str::from_utf8(token).ok().and_then(|token| token.rsplit_once('.')).expect("three parts");
     hmac::verify(key, message.as_bytes(), &BASE64.decode(signature).expect("base64")).expect("it is signed");
@@ -63,6 +67,7 @@ pub fn token(input: &[u8]) {
     if let Ok(claims) = serde_json::from_slice::<serde_json::Value>(&claims) {
         assert_eq!(claims["username"], *name);
     }
+    true
 }
 
 fn sign(header: &[u8], claims: &[u8]) -> String {

@@ -16,6 +16,9 @@ const SEGMENTS_MAX: usize = 6;
 /// The flag of a log that follows a snapshot; the first part's first two bytes are the snapshot's index and term.
 const SNAPSHOT: u8 = 2;
 
+/// The flag of segments that end with the input's bytes. Others are padded with zeros, as the WAL allocates them.
+const TRUNCATED: u8 = 4;
+
 pub(super) const DIR: &str = "wal";
 pub(super) const OPTIONS: WalOptions =
     WalOptions { segment_bytes: 8 << 10, reserve_segments: 1, memory_bytes: u64::MAX };
@@ -35,6 +38,10 @@ fn text(index: Index, term: Term) -> String {
 /// - Panics: the reader panics; it returns an entry that was not written, unless checksums were corrected; the opened
 ///   log cannot be written and read again.
 pub fn wal(input: &[u8]) {
+    opens(input);
+}
+
+pub(super) fn opens(input: &[u8]) -> bool {
     let input = split(input, SEGMENTS_MAX + 1);
     let mut parts = input.parts.into_iter();
     let snapshot = match input.flags & SNAPSHOT {
@@ -46,6 +53,9 @@ pub fn wal(input: &[u8]) {
     if is_repaired {
         repair(&mut segments);
     }
+    for bytes in segments.iter_mut().filter(|_| input.flags & TRUNCATED == 0) {
+        bytes.resize(bytes.len().max(OPTIONS.segment_bytes as usize), 0);
+    }
     let disk = SimDisk::new();
     disk.create_dir(DIR).expect("an empty disk takes a folder");
     for (n, bytes) in segments.iter().enumerate() {
@@ -55,7 +65,7 @@ pub fn wal(input: &[u8]) {
     look(&disk, snapshot);
     let (wal, recovered) = match Wal::open(disk.clone(), DIR, OPTIONS, snapshot) {
         Ok(opened) => opened,
-        Err(Fatal::Corrupt { .. }) => return,
+        Err(Fatal::Corrupt { .. }) => return false,
         Err(other) => panic!("a log is damaged or it is not, but {other}"),
     };
     for (entry, index) in recovered.entries.iter().zip(recovered.first_index..) {
@@ -66,6 +76,7 @@ pub fn wal(input: &[u8]) {
         assert!(is_repaired || is_written, "nobody wrote entry {index} of term {}", entry.term);
     }
     go_on(disk, wal, &recovered.entries, recovered.last_index, snapshot);
+    true
 }
 
 /// Reads the log as `mechi dump` does, with any result.
@@ -86,7 +97,8 @@ fn go_on(disk: SimDisk, mut wal: Wal<SimDisk>, found: &[Entry], last: Index, sna
     drop(wal);
     let (_, again) = Wal::open(disk, DIR, OPTIONS, snapshot).expect("what was opened and written opens again");
     assert_eq!(again.entries.last(), Some(&more), "what was synced is there");
-    let kept = again.entries.len() - 1;
+    let (kept, covered) = (again.entries.len() - 1, snapshot.map_or(0, |(index, _)| index));
+    assert!(kept >= found.iter().filter(|entry| entry.index > covered).count(), "entries are lost");
     assert_eq!(again.entries[..kept], found[found.len() - kept.min(found.len())..], "what was there still is");
 }
 

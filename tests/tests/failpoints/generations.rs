@@ -1,21 +1,23 @@
 //! The database under readers, watchers, compactions and kills: nothing is lost, wrong or stuck.
 //!
 //! One writer makes key and value a function of the revision, so every response can be checked by itself.
-//! `MECHI_STORE_KILLS` sets the number of kills, and `MECHI_STORE_SECONDS` the time without a kill at the end.
 
-use crate::{SOON, start, wait_for_end};
+use crate::{start, wait_for_end};
 use mechi_core::store::checkpoint::Checkpoint;
-use mechi_harness::arguments::from_env;
 use mechi_harness::client::{Client, revision};
 use mechi_harness::process::Server;
 use mechi_harness::rng::Rng;
+use mechi_harness::wait::SOON;
+use mechi_harness::{files, size};
 use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mvccpb::KeyValue;
 use mechi_server::storage::disk::RealDisk;
-use mechi_server::storage::recovery::{SNAP_DIR, folder::STORE_DIR};
+use mechi_server::storage::recovery::SNAP_DIR;
+use mechi_server::storage::recovery::folder::STORE_DIR;
 use mechi_server::storage::store::SledStore;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::SeqCst};
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicBool, AtomicI64};
 use std::time::Duration;
 use tokio::task::block_in_place;
 use tokio::time::{sleep, timeout};
@@ -150,6 +152,7 @@ async fn watch(client: &mut Client, start: i64, shared: &Shared, last_event: &mu
             next += 1;
         }
     }
+    anyhow::ensure!(next > start, "no event was checked");
     Ok(())
 }
 
@@ -158,8 +161,8 @@ fn cut_power(server: &Server, rng: &mut Rng) {
     let store = SledStore::new(RealDisk::new(server.data_dir()), STORE_DIR, SNAP_DIR);
     let sealed = Checkpoint::load(&store).expect("it is intact").map(|found| found.generations).unwrap_or_default();
     for id in store.list().expect("readable").into_iter().filter(|id| sealed.iter().all(|one| one.id() != *id)) {
-        for file in std::fs::read_dir(server.data_dir().join(format!("{STORE_DIR}/{id:08}"))).expect("readable") {
-            let (path, length) = (file.expect("readable").path(), rng.below(5_000) as usize);
+        for path in files::named(&server.data_dir().join(format!("{STORE_DIR}/{id:08}")), "") {
+            let length = rng.below(5_000) as usize;
             if path.is_file() {
                 std::fs::write(path, rng.bytes(length)).expect("writable");
             }
@@ -170,41 +173,37 @@ fn cut_power(server: &Server, rng: &mut Rng) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn kills_and_power_cuts_under_readers_and_watchers_lose_nothing_and_need_no_rebuild() {
     let cluster = start(1, &["--memory-limit=64MiB", "--snapshot-log-bytes=8MiB", "--store-flush-interval=100ms"]);
-    let (server, shared, mut rng) = (&cluster.members[0], Arc::new(Shared::default()), Rng::new(35));
+    let (server, shared, mut rng) =
+        (&cluster.members[0], Arc::new(Shared::default()), Rng::new(size::chosen_seed().unwrap_or(35)));
     let spawn = |(role, seed)| tokio::spawn(play(role, seed, server.endpoint(), shared.clone()));
     let writer = spawn((Role::Writer, 0));
     let others = (0..READERS + WATCHERS).map(|n| (if n < READERS { Role::Reader } else { Role::Watcher }, n));
     let others: Vec<_> = others.map(spawn).collect();
-    let kills = from_env("MECHI_STORE_KILLS", ENDS.len() as u64);
+    let kills = size::scaled(ENDS.len() as u64, 3 * ENDS.len() as u64);
     let assert_clients_run = |phase: &str| {
         let has_failed = writer.is_finished() || others.iter().any(|other| other.is_finished());
-        assert!(!has_failed, "a client failed {phase}: {}", server.log());
+        assert!(!has_failed, "a client failed {phase}");
     };
     for site in ENDS.iter().cycle().take(kills as usize) {
         assert_clients_run("between kills");
         if ["any", "open"].contains(site) {
             sleep(Duration::from_millis(rng.below(1_500))).await;
-            server.kill().expect("it runs");
+            server.must_kill();
         } else {
             crate::set(server, site, "panic");
-            assert!(
-                wait_for_end(server, site).contains(&format!("failpoint {site} panic")),
-                "{site}: {}",
-                server.log()
-            );
+            wait_for_end(server, &format!("failpoint {site} panic"));
         }
         if *site == "open" {
             server.spawn_only().expect("it starts");
             sleep(Duration::from_millis(rng.below(150))).await;
-            server.kill().expect("it runs");
+            server.must_kill();
         }
         if rng.chance(50) {
             cut_power(server, &mut rng);
         }
         block_in_place(|| server.spawn()).expect("it serves again");
-        assert!(!server.log().contains("rebuilt"), "after {site}: {}", server.log());
     }
-    for second in 0..from_env("MECHI_STORE_SECONDS", 5) {
+    for second in 0..size::scaled(5, 60) {
         assert_clients_run(&format!("{second} s after the last kill"));
         sleep(Duration::from_secs(1)).await;
     }
@@ -212,18 +211,20 @@ async fn kills_and_power_cuts_under_readers_and_watchers_lose_nothing_and_need_n
     let last = shared.acknowledged.load(SeqCst);
     shared.stop.store(true, SeqCst);
     writer.await.expect("the writer has found nothing wrong");
-    let mut client = Client::connect(&server.endpoint()).await.expect("connects");
+    let mut client = server.client().await;
     let now = revision(client.get("none").await.expect("reads").header);
     write(&mut client, now, &shared).await.expect("writes");
-    let mut rounds = 0;
-    for other in others {
-        rounds += other.await.expect("no reader or watcher has found anything wrong");
-    }
+    let rounds =
+        futures_util::future::try_join_all(others).await.expect("no reader or watcher has found anything wrong");
+    let (reads, watches) = rounds.split_at(READERS as usize);
+    let [reads, watches] = [reads, watches].map(|rounds| rounds.iter().sum::<u64>());
+    assert!(reads > 0 && watches > 0, "{reads} rounds of readers and {watches} of watchers were checked");
     for kv in client.all().await.expect("lists").kvs {
         check(std::str::from_utf8(&kv.key).expect("text"), now + 20, Some(&kv));
     }
-    let (log, memory) = (server.log(), server.memory_mib("VmHWM"));
-    assert!(rounds > 0 && !log.contains("damaged") && !log.contains("is lost"), "{log}");
-    println!("{kills} kills, {last} revisions, {rounds} rounds of readers and watchers, at most {memory} MiB");
+    let memory = server.memory_mib("VmHWM");
+    server.stop().expect("it stops");
+    ["rebuilt", "damaged", "is lost"].iter().for_each(|text| server.never_logged(text));
+    println!("{kills} kills, {last} revisions, {reads} reads, {watches} watches, at most {memory} MiB");
     assert!(memory <= MEMORY_MIB_MAX, "the member took {memory} MiB");
 }

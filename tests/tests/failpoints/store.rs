@@ -1,8 +1,8 @@
 //! A database that hangs: cached keys are served meanwhile, and the member then rebuilds it in the same process.
 
 use crate::{set, start};
-use mechi_harness::client::Client;
-use mechi_harness::wire::{Watching, metric, prefix, until};
+use mechi_harness::wait::until;
+use mechi_harness::wire::{Watching, metric, prefix};
 use mechi_proto::etcdserverpb as pb;
 use std::time::{Duration, Instant};
 
@@ -14,9 +14,6 @@ const KEYS: usize = 64;
 
 const VALUE_BYTES: usize = 1 << 20;
 
-/// How long the member may take to serve again: the store's time limit, and the rebuild.
-const SOON: Duration = Duration::from_secs(120);
-
 fn key(n: usize) -> String {
     format!("value/{n:04}")
 }
@@ -26,7 +23,7 @@ async fn a_store_that_hangs_is_replaced_in_the_same_process() {
     let cluster = start(1, &["--memory-limit=64MiB"]);
     let server = &cluster.members[0];
     let pid = server.pid();
-    let mut client = Client::connect(&server.endpoint()).await.expect("answers");
+    let mut client = server.client().await;
     for n in 0..KEYS {
         client.put(key(n), vec![n as u8; VALUE_BYTES]).await.expect("writes");
     }
@@ -34,8 +31,7 @@ async fn a_store_that_hangs_is_replaced_in_the_same_process() {
         let began = Instant::now();
         set(server, site, "1*sleep(3600000)");
         let opened = || server.log().matches("opened the data directory").count();
-        while opened() <= lost {
-            assert!(began.elapsed() < SOON, "{site}: the member is not opened again:\n{}", server.log());
+        until("the member is opened again", async || {
             // Until then some wait and some are refused.
             let work = async {
                 for n in 0..KEYS {
@@ -44,10 +40,10 @@ async fn a_store_that_hangs_is_replaced_in_the_same_process() {
                 }
             };
             let _ = tokio::time::timeout(Duration::from_secs(1), work).await;
-        }
-        while client.get("other").await.is_err() {
-            assert!(began.elapsed() < SOON, "{site}: the member does not serve again:\n{}", server.log());
-        }
+            opened() > lost
+        })
+        .await;
+        until("the member serves again", async || client.get("other").await).await;
         for n in 0..KEYS {
             let found = client.get(key(n)).await.expect("reads");
             assert!(found.kvs[0].value == vec![n as u8; VALUE_BYTES], "{site}: key {n}");
@@ -55,21 +51,20 @@ async fn a_store_that_hangs_is_replaced_in_the_same_process() {
         println!("{site}: the store hung, and the member served everything again after {:.1?}", began.elapsed());
     }
     assert_eq!(server.pid(), pid);
-    let stopped = tokio::task::block_in_place(|| server.stop()).expect("it ends at SIGTERM");
-    assert!(stopped.success(), "{stopped}:\n{}", server.log());
+    server.must_stop();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn while_reads_of_history_wait_for_sled_cached_keys_are_read_written_and_watched() {
     let cluster = start(1, &["--store-flush-interval=50ms"]);
     let server = &cluster.members[0];
-    let mut client = Client::connect(&server.endpoint()).await.expect("answers");
+    let mut client = server.client().await;
     let old = client.put("key", vec![1; VALUE_BYTES]).await.expect("writes");
     let cached = client.put("key", "cached").await.expect("writes");
     let resident = || metric(&server.endpoint(), "mechi_resident_bytes");
     let is_flushed = || metric(&server.endpoint(), "mechi_store_flushed_revision") == Some(cached as f64);
     let is_evicted = || is_flushed() && resident().is_some_and(|bytes| bytes < VALUE_BYTES as f64);
-    until("the old version is evicted", async || is_evicted().then_some(())).await;
+    until("the old version is evicted", async || is_evicted()).await;
 
     set(server, "engine_read", "pause");
     let from = |start_revision| pb::WatchCreateRequest { start_revision, ..prefix("key") };
@@ -87,5 +82,6 @@ async fn while_reads_of_history_wait_for_sled_cached_keys_are_read_written_and_w
     set(server, "engine_read", "off");
     assert!(read.await.expect("no panic").expect("reads").get_ref().kvs[0].value == vec![1; VALUE_BYTES]);
     lagging.events(3).await;
-    assert!(!server.log().contains("is lost"), "{}", server.log());
+    server.stop().expect("it stops");
+    server.never_logged("is lost");
 }

@@ -11,19 +11,20 @@ use rig::Site;
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_is_killed_at_each_step_goes_on_and_etcd_starts_only_before_the_fence() {
     let mut site = Site::new(etcd_3_7("etcd"), 3, &["--wal-dir={home}/wal"]).found().await;
-    site.run(0, program(), &[]);
+    site.members[0].swap(&program());
     site.put(1, "k", "only on two").await;
     for name in SITES.iter().filter(|name| name.starts_with("takeover_")) {
-        site.run(1, program(), &[("FAILPOINTS", &format!("{name}=panic"))]);
-        assert!(site.failure(1).contains(name), "{name}: {}", site.members[1].log());
+        site.members[1].env = vec![("FAILPOINTS".into(), format!("{name}=panic"))];
+        site.members[1].swap(&program());
+        assert!(!site.members[1].ends_with(name).success(), "{name}");
         site.run_etcd(1);
         match *name {
             "takeover_after_convert" => site.put(1, "k", "after a return").await,
-            _ => assert!(site.failure(1).contains("proxy"), "{name}: {}", site.members[1].log()),
+            _ => drop(site.members[1].fails_with("proxy")),
         }
     }
-    site.run(1, program(), &[]);
-    site.run(2, program(), &[]);
+    site.members[1].env.clear();
+    site.members[1..].iter_mut().for_each(|member| member.swap(&program()));
     for place in 0..3 {
         assert_eq!(site.value(place, "k").await.as_deref(), Some("after a return"));
     }

@@ -1,11 +1,11 @@
 //! The rules of `ARCHITECTURE.md`, checked in the sources: which names may occur where, and no unused files or
 //! dependencies.
 
-use mechi_harness::oracle;
-use mechi_harness::usage::words_in;
+use mechi_harness::process::{Kind, Server, http_get};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 /// The largest number of lines in one file; a longer one holds more than one idea.
 const LINES_MAX: usize = 700;
@@ -120,12 +120,6 @@ fn the_core_has_no_clock_thread_lock_or_io() {
             assert_eq!(found, None, "{file}:{}: {line}", number + 1);
         }
     }
-    // A lint also finds method calls; tests/purity.sh checks that it does.
-    let lint = fs::read_to_string(root().join("server/core/clippy.toml")).expect("the core has its own lints");
-    for path in ["std::time::Instant", "std::time::SystemTime::now", "std::collections::HashMap", "std::thread::spawn"]
-    {
-        assert!(lint.contains(&format!("{{ path = \"{path}\"")), "{path} is not banned");
-    }
     let manifest = fs::read_to_string(root().join("server/core/Cargo.toml")).expect("a manifest");
     let foreign: Vec<_> = dependencies(&manifest, "[dependencies]");
     let known = "bytes crc32c crc32fast lz4_flex mechi-proto prost protobuf raft slog thiserror";
@@ -190,7 +184,7 @@ fn failpoints(sources: &BTreeMap<String, String>) -> Vec<String> {
 }
 
 #[test]
-fn every_failpoint_is_documented_and_absent_from_the_program() {
+fn every_failpoint_is_documented_and_the_ordinary_program_lets_nobody_set_one() {
     let sources = sources();
     let used: BTreeSet<String> = failpoints(&sources).into_iter().collect();
     assert!(used.len() > 30, "only {} places found", used.len());
@@ -203,11 +197,11 @@ fn every_failpoint_is_documented_and_absent_from_the_program() {
     for place in &used {
         assert!(page.contains(&format!("| `{place}` |")), "docs/internals/failpoints.md does not tell of {place}");
     }
-    // The test of the failpoints themselves finds all of these in the program that has them.
-    let control = "wal_fsync_duration_seconds";
-    let words: Vec<&str> = used.iter().map(String::as_str).chain(["FAILPOINTS", control]).collect();
-    let held = words_in(&oracle::mechi(), &words);
-    assert_eq!(held, BTreeSet::from([control]), "the ordinary program has failpoints");
+    // tests/readme.sh checks that a release build does not even contain them.
+    let mut server = Server::temporary(Kind::Mechi, &[]).expect("a folder");
+    server.env.push(("FAILPOINTS".into(), "malformed".into()));
+    server.spawn().expect("the ordinary program ignores the variable");
+    assert_eq!(http_get(&server.endpoint(), "/failpoints").expect("a response").0, 404);
 }
 
 /// Whether a text names a test: a rule's by number, or a sentence.
@@ -299,7 +293,9 @@ fn crates_depend_only_on_those_below_them_in_the_drawing() {
             let is_named = |text: &String| text.contains(&format!("[package]\nname = \"{name}\""));
             let Some((other, _)) = crates.iter().find(|(_, text)| is_named(text)) else { continue };
             assert!(row(folder) < row(other), "{folder} depends on {other}, which is not below it");
-            let is_apart = ["client/", "controller/", "jepsen/", "benches/", "tests/harness/"].contains(folder);
+            let is_apart = ["client/", "controller/", "jepsen/", "benches/", "tests/harness/"]
+                .iter()
+                .any(|top| folder.starts_with(top));
             assert!(!(is_apart && other.starts_with("server/")), "{folder} depends on {other}");
         }
     }
@@ -345,14 +341,14 @@ fn every_listed_dependency_is_used() {
     let included = [("server/core/", "tests/sim/src/model.rs"), ("tests/mutants/", "server/core/src/")];
     let generated = ["bytes", "prost", "tonic", "tonic-prost"];
     let (sources, mut listed) = (sources(), Vec::new());
-    for (folder, text) in crates(&sources) {
+    for (folder, text) in crates(&sources).into_iter().filter(|(folder, _)| *folder != "tests/features/") {
         let mut places = Vec::from(["src/", "tests/", "examples/", "build.rs"].map(|place| format!("{folder}{place}")));
         places.extend(included.iter().filter(|(by, _)| *by == folder).map(|(_, place)| place.to_string()));
         for heading in ["[dependencies]", "[dev-dependencies]", "[build-dependencies]"] {
             for name in dependencies(&text, heading) {
                 let word = name.replace('-', "_");
                 let own = sources.iter().filter(|(file, _)| places.iter().any(|place| file.starts_with(place)));
-                let in_doc_test = format!("/// # {word}::");
+                let in_doc_test = format!(" # {word}::");
                 let mut lines = own.flat_map(|(_, text)| text.lines());
                 let used = lines.any(|line| names(code(line), &word, true) || line.contains(&in_doc_test));
                 let generated = folder == "proto/" && generated.contains(&name);
@@ -363,5 +359,23 @@ fn every_listed_dependency_is_used() {
     }
     for name in dependencies(&manifest("Cargo.toml"), "[workspace.dependencies]") {
         assert!(listed.iter().any(|listed| listed == name), "no crate of the workspace uses {name}");
+    }
+}
+
+/// Cargo builds a dependency again for each set of features.
+#[test]
+fn dependencies_have_the_same_features_in_every_build() {
+    let features = |selection: &str| -> BTreeSet<String> {
+        let line = format!("tree --locked --offline --prefix=none --format={{p}}={{f}} {selection}");
+        let tree = Command::new("cargo").args(line.split(' ')).current_dir(root()).output().expect("it starts");
+        assert!(tree.status.success(), "{}", String::from_utf8_lossy(&tree.stderr));
+        let tree = String::from_utf8_lossy(&tree.stdout).replace(" (*)", "");
+        tree.lines().filter(|line| !line.starts_with("mechi-")).map(str::to_owned).collect()
+    };
+    let all = features("--workspace --all-features");
+    assert!(all.len() > 100, "{all:?}");
+    for selection in ["--workspace --edges=no-dev", "-pmechi-core -pmechi-server -pmechi-sim -pmechi-features"] {
+        let others: Vec<_> = features(selection).difference(&all).cloned().collect();
+        assert!(others.is_empty(), "{selection} gives other features; add them to tests/features: {others:#?}");
     }
 }

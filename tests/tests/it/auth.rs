@@ -3,11 +3,12 @@
 mod remote;
 
 use mechi_client::{Client, Config, Error, Kind as Why, Tls, WatchOptions};
-use mechi_harness::certificates::{Authority, replace};
+use mechi_harness::certificates::Authority;
 use mechi_harness::cluster::{Cluster, NO_ELECTIONS};
-use mechi_harness::port::Port;
-use mechi_harness::process::{Kind, Server};
-use mechi_proto::authpb::{Permission, permission::Type};
+use mechi_harness::files;
+use mechi_harness::process::{Kind, Server, start_all};
+use mechi_proto::authpb::Permission;
+use mechi_proto::authpb::permission::Type;
 use mechi_proto::etcdserverpb as pb;
 use pb::auth_client::AuthClient;
 use pb::kv_client::KvClient;
@@ -81,8 +82,7 @@ async fn a_token_is_valid_at_every_member_and_users_survive_restarts() {
         }
     }
     cluster.stop_all().expect("they stop");
-    (0..3).for_each(|n| cluster.spawn_only(n).expect("starts"));
-    cluster.members.iter().for_each(|member| member.wait_ready().expect("serves"));
+    start_all(&cluster.members).expect("they serve");
     let ann = connect(&endpoints, "ann", ANN).await;
     ann.put("ann/k", "v").await.expect("her key");
     assert_eq!(ann.put("other", "v").await.expect_err("not hers").kind(), Why::PermissionDenied);
@@ -97,7 +97,7 @@ async fn a_call_with_an_unknown_token_ends_at_its_deadline_without_a_quorum() {
     let cluster = Cluster::start(Kind::Mechi, 2, &NO_ELECTIONS).expect("two members start");
     let endpoint = cluster.members[0].endpoint();
     set_up(std::slice::from_ref(&endpoint)).await;
-    cluster.members[1].kill().expect("it runs");
+    cluster.members[1].must_kill();
     // tonic's client would end the call by itself.
     let socket = tokio::net::TcpStream::connect(&endpoint).await.expect("connects");
     let (mut client, connection) = h2::client::handshake(socket).await.expect("speaks HTTP/2");
@@ -114,7 +114,7 @@ async fn a_call_with_an_unknown_token_ends_at_its_deadline_without_a_quorum() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_token_ends_with_its_password_and_with_its_time() {
-    let server = Server::start(Kind::Mechi, &["--auth-token-ttl=2"]).expect("starts");
+    let server = Server::mechi(&["--auth-token-ttl=2"]).started();
     let endpoint = server.endpoint();
     let root = set_up(std::slice::from_ref(&endpoint)).await;
     let first = token(&endpoint, "ann", ANN).await.expect("logs in");
@@ -138,7 +138,7 @@ async fn a_token_ends_with_its_password_and_with_its_time() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_watch_ends_when_its_permission_is_revoked() {
-    let server = Server::start(Kind::Mechi, &NO_ELECTIONS).expect("starts");
+    let server = Server::mechi(&NO_ELECTIONS).started();
     let endpoints = [server.endpoint()];
     let root = set_up(&endpoints).await;
     let ann = connect(&endpoints, "ann", ANN).await;
@@ -166,7 +166,7 @@ async fn a_signed_token_is_valid_until_permissions_change() {
         key("rsa.pub").display(),
         key("rsa.key").display()
     );
-    let server = Server::start(Kind::Mechi, &[&flag]).expect("starts");
+    let server = Server::mechi(&[&flag]).started();
     let endpoint = server.endpoint();
     let root = set_up(std::slice::from_ref(&endpoint)).await;
     let signed = token(&endpoint, "ann", ANN).await.expect("logs in");
@@ -188,7 +188,7 @@ async fn a_signed_token_is_valid_until_permissions_change() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_signed_token_from_before_a_new_password_cannot_read_its_own_user() {
     let flag = format!("--auth-token=jwt,sign-method=HS256,priv-key={}", key("ed25519.key").display());
-    let server = Server::start(Kind::Mechi, &[&flag, "--bcrypt-cost=4"]).expect("starts");
+    let server = Server::mechi(&[&flag, "--bcrypt-cost=4"]).started();
     let endpoint = server.endpoint();
     let root = set_up(std::slice::from_ref(&endpoint)).await;
     let read = async |token: &str| {
@@ -209,51 +209,34 @@ async fn a_signed_token_from_before_a_new_password_cannot_read_its_own_user() {
     assert_eq!(read(&second).await, old, "another user of this name");
 }
 
-fn files(folder: &Path, found: &mut Vec<PathBuf>) {
-    for entry in std::fs::read_dir(folder).expect("a folder").flatten() {
-        match entry.path() {
-            path if path.is_dir() => files(&path, found),
-            path => found.push(path),
-        }
-    }
-}
-
 /// CVE-2021-28235 and the credentials in plain text that an audit found in etcd's log.
 #[tokio::test(flavor = "multi_thread")]
 async fn neither_files_nor_log_lines_hold_a_password_or_a_token() {
     let flags = ["--log-level=debug", "--warning-unary-request-duration=1ns"];
-    let server = Server::start(Kind::Mechi, &flags).expect("starts");
+    let server = Server::mechi(&flags).started();
     let endpoint = server.endpoint();
     let root = set_up(std::slice::from_ref(&endpoint)).await;
     let token = token(&endpoint, "ann", ANN).await.expect("logs in");
     put(&endpoint, "authorization", &format!("Bearer {token}")).await.expect("knows it");
-    token_of_nobody(&endpoint).await;
+    let refused = self::token(&endpoint, "nobody", "a wrong secret").await.expect_err("no such user");
+    assert_eq!(refused.code(), Code::InvalidArgument);
     root.user_change_password("ann".into(), "a third secret".into()).await.expect("changes");
-    let log = server.log_with("UserChangePassword");
+    server.log_with("UserChangePassword");
     server.stop().expect("stops");
     let (random, _) = token.split_once('.').expect("its random part");
     let secrets = [ROOT, ANN, "a third secret", "a wrong secret", random];
-    let mut all = Vec::new();
-    files(&server.data_dir(), &mut all);
-    assert!(all.len() > 3, "{all:?}");
-    for secret in secrets {
-        assert!(!log.contains(secret), "the log holds {secret:?}");
-        for file in &all {
-            let bytes = std::fs::read(file).expect("a file");
-            let holds = bytes.windows(secret.len()).any(|part| part == secret.as_bytes());
-            assert!(!holds, "{} holds {secret:?}", file.display());
-        }
+    // The log is beside the data directory.
+    let all = files::walk(&server.home, files::content);
+    assert!(all.len() > 8, "{:?}", all.keys());
+    for (file, bytes) in &all {
+        let text = String::from_utf8_lossy(bytes);
+        assert_eq!(secrets.iter().find(|secret| text.contains(**secret)), None, "{}", file.display());
     }
-}
-
-async fn token_of_nobody(endpoint: &str) {
-    let refused = token(endpoint, "nobody", "a wrong secret").await.expect_err("no such user");
-    assert_eq!(refused.code(), Code::InvalidArgument);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_hundred_logins_at_once_are_all_served() {
-    let server = Server::start(Kind::Mechi, &["--bcrypt-cost=8"]).expect("starts");
+    let server = Server::mechi(&["--bcrypt-cost=8"]).started();
     set_up(&[server.endpoint()]).await;
     let mut logins = JoinSet::new();
     for endpoint in std::iter::repeat_n(server.endpoint(), 100) {
@@ -266,7 +249,7 @@ async fn a_hundred_logins_at_once_are_all_served() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_login_and_a_write_overtake_a_crowd_of_wrong_logins() {
     const CROWD: usize = 300;
-    let server = Server::start(Kind::Mechi, &NO_ELECTIONS).expect("starts");
+    let server = Server::mechi(&NO_ELECTIONS).started();
     let endpoint = server.endpoint();
     let root = set_up(std::slice::from_ref(&endpoint)).await;
     let shared = channel(&endpoint).await;
@@ -294,24 +277,13 @@ async fn a_login_and_a_write_overtake_a_crowd_of_wrong_logins() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_certificate_names_its_user() {
-    let (home, authority, port) = (tempfile::tempdir().expect("a folder"), Authority::new("ca"), Port::keep());
-    authority.issue("server", &["127.0.0.1"]).write(home.path(), "server");
-    replace(&home.path().join("ca.crt"), &authority.pem());
-    let file = |name: &str| home.path().join(name).display().to_string();
-    let mut server = Server::at(Kind::Mechi, home.path(), &[]);
-    server.flags = vec![
-        format!("--cert-file={}", file("server.crt")),
-        format!("--key-file={}", file("server.key")),
-        "--client-cert-auth".to_owned(),
-        format!("--trusted-ca-file={}", file("ca.crt")),
-        format!("--listen-client-urls=https://127.0.0.1:{port}"),
-        format!("--listen-metrics-urls=http://{}", server.endpoint()),
-    ];
+    let (authority, mut server) = (Authority::new("ca"), Server::mechi(&["--client-cert-auth"]));
+    server.certify(&authority, &["127.0.0.1"]);
     server.spawn().expect("it serves");
     let connect = async |name: &str| {
         let me = authority.issue(name, &[]);
         let tls = Tls::ca(authority.pem()).identity(me.certificate.clone(), me.key.clone());
-        Client::connect(config([format!("https://127.0.0.1:{port}")]).tls(tls)).await.expect("its certificate is valid")
+        Client::connect(config([server.client_url()]).tls(tls)).await.expect("its certificate is valid")
     };
     let root = connect("root").await;
     add_users(&root).await;

@@ -3,21 +3,16 @@
 
 use bytes::Bytes;
 use mechi_harness::client::Client;
-use mechi_harness::cluster::Cluster;
-use mechi_harness::oracle;
-use mechi_harness::process::Kind;
+use mechi_harness::process::{Kind, Server};
 use mechi_harness::rng::Rng;
+use mechi_harness::size;
 use mechi_proto::authpb::Permission;
 use mechi_proto::etcdserverpb as pb;
-use pb::auth_client::AuthClient;
 use pb::compare::TargetUnion;
 use pb::request_op::Request as Op;
 use std::collections::BTreeMap;
-use std::path::Path;
 use tonic::Request;
-use tonic::transport::Channel;
 
-const SEEDS: u64 = 2;
 const INVALID_TOKEN: &str = "etcdserver: invalid auth token";
 const REQUESTS: usize = 1_500;
 const USERS: [&str; 3] = ["ann", "bob", "cat"];
@@ -161,9 +156,8 @@ fn is_refused_twice(ours: &Answer, theirs: &Answer) -> bool {
 /// One server and the tokens of its users.
 struct Side {
     client: Client,
-    auth: AuthClient<Channel>,
     tokens: BTreeMap<String, String>,
-    _server: Cluster,
+    _server: Server,
 }
 
 type Answer = Result<String, (i32, String)>;
@@ -183,11 +177,9 @@ macro_rules! call {
 }
 
 impl Side {
-    async fn start(kind: Kind, program: Option<&Path>) -> Self {
-        let server = Cluster::direct(kind, program, 1, &["--bcrypt-cost=4"]).expect("a server starts");
-        let client = server.connect(0).await.expect("it answers");
-        let auth = AuthClient::new(client.channel.clone());
-        let mut side = Self { client, auth, tokens: BTreeMap::new(), _server: server };
+    async fn start(kind: Kind) -> Self {
+        let (server, client) = Server::newest(kind, &["--bcrypt-cost=4"]).connected().await;
+        let mut side = Self { client, tokens: BTreeMap::new(), _server: server };
         for user in ["root"].iter().chain(&USERS) {
             side.ask("root", &Ask::UserAdd((*user).to_owned())).await.expect("adds");
         }
@@ -195,7 +187,7 @@ impl Side {
             side.ask("root", &Ask::RoleAdd(role.to_owned())).await.expect("adds");
         }
         side.ask("root", &Ask::GiveRole("root".into(), "root".into())).await.expect("grants");
-        side.auth.auth_enable(pb::AuthEnableRequest {}).await.expect("enables");
+        side.client.auth.auth_enable(pb::AuthEnableRequest {}).await.expect("enables");
         for user in ["root"].iter().chain(&USERS) {
             side.ask("", &Ask::LogIn((*user).to_owned())).await.expect("logs in");
         }
@@ -212,32 +204,20 @@ impl Side {
 
     async fn ask(&mut self, user: &str, ask: &Ask) -> Answer {
         let shown = |answer: &dyn std::fmt::Debug| format!("{answer:?}");
-        macro_rules! kv {
-            ($method:ident, $message:expr) => {{
+        macro_rules! send {
+            ($service:ident.$method:ident, $message:expr) => {{
                 let request = self.request(user, $message);
-                call!(self.client.kv, $method, request).map(|answer| shown(&answer))
-            }};
-        }
-        macro_rules! auth {
-            ($method:ident, $message:expr) => {{
-                let request = self.request(user, $message);
-                call!(self.auth, $method, request).map(|answer| shown(&answer))
+                call!(self.client.$service, $method, request).map(|answer| shown(&answer))
             }};
         }
         match ask.clone() {
-            Ask::Range(request) => kv!(range, request),
-            Ask::Put(request) => kv!(put, request),
-            Ask::Delete(request) => kv!(delete_range, request),
-            Ask::Txn(request) => kv!(txn, request),
-            Ask::Compact(request) => kv!(compact, request),
-            Ask::Grant(request) => {
-                let request = self.request(user, request);
-                call!(self.client.lease, lease_grant, request).map(|answer| shown(&answer))
-            }
-            Ask::Revoke(request) => {
-                let request = self.request(user, request);
-                call!(self.client.lease, lease_revoke, request).map(|answer| shown(&answer))
-            }
+            Ask::Range(request) => send!(kv.range, request),
+            Ask::Put(request) => send!(kv.put, request),
+            Ask::Delete(request) => send!(kv.delete_range, request),
+            Ask::Txn(request) => send!(kv.txn, request),
+            Ask::Compact(request) => send!(kv.compact, request),
+            Ask::Grant(request) => send!(lease.lease_grant, request),
+            Ask::Revoke(request) => send!(lease.lease_revoke, request),
             Ask::TimeToLive(request) => {
                 let request = self.request(user, request);
                 call!(self.client.lease, lease_time_to_live, request).map(|mut answer| {
@@ -252,34 +232,37 @@ impl Side {
                     shown(&answer)
                 })
             }
-            Ask::UserGet(name) => auth!(user_get, pb::AuthUserGetRequest { name }),
-            Ask::UserList => auth!(user_list, pb::AuthUserListRequest {}),
+            Ask::UserGet(name) => send!(auth.user_get, pb::AuthUserGetRequest { name }),
+            Ask::UserList => send!(auth.user_list, pb::AuthUserListRequest {}),
             Ask::UserAdd(name) => {
                 let password = name.clone();
-                auth!(user_add, pb::AuthUserAddRequest { name, password, ..Default::default() })
+                send!(auth.user_add, pb::AuthUserAddRequest { name, password, ..Default::default() })
             }
-            Ask::UserDelete(name) => auth!(user_delete, pb::AuthUserDeleteRequest { name }),
+            Ask::UserDelete(name) => send!(auth.user_delete, pb::AuthUserDeleteRequest { name }),
             Ask::Password(name) => {
                 let password = name.clone();
-                auth!(user_change_password, pb::AuthUserChangePasswordRequest { name, password, ..Default::default() })
+                send!(
+                    auth.user_change_password,
+                    pb::AuthUserChangePasswordRequest { name, password, ..Default::default() }
+                )
             }
             Ask::GiveRole(user_name, role) => {
-                auth!(user_grant_role, pb::AuthUserGrantRoleRequest { user: user_name, role })
+                send!(auth.user_grant_role, pb::AuthUserGrantRoleRequest { user: user_name, role })
             }
-            Ask::TakeRole(name, role) => auth!(user_revoke_role, pb::AuthUserRevokeRoleRequest { name, role }),
-            Ask::RoleGet(role) => auth!(role_get, pb::AuthRoleGetRequest { role }),
-            Ask::RoleList => auth!(role_list, pb::AuthRoleListRequest {}),
-            Ask::RoleAdd(name) => auth!(role_add, pb::AuthRoleAddRequest { name }),
-            Ask::RoleDelete(role) => auth!(role_delete, pb::AuthRoleDeleteRequest { role }),
+            Ask::TakeRole(name, role) => send!(auth.user_revoke_role, pb::AuthUserRevokeRoleRequest { name, role }),
+            Ask::RoleGet(role) => send!(auth.role_get, pb::AuthRoleGetRequest { role }),
+            Ask::RoleList => send!(auth.role_list, pb::AuthRoleListRequest {}),
+            Ask::RoleAdd(name) => send!(auth.role_add, pb::AuthRoleAddRequest { name }),
+            Ask::RoleDelete(role) => send!(auth.role_delete, pb::AuthRoleDeleteRequest { role }),
             Ask::Permit(name, perm) => {
-                auth!(role_grant_permission, pb::AuthRoleGrantPermissionRequest { name, perm: Some(perm) })
+                send!(auth.role_grant_permission, pb::AuthRoleGrantPermissionRequest { name, perm: Some(perm) })
             }
             Ask::Forbid(role, key, range_end) => {
-                auth!(role_revoke_permission, pb::AuthRoleRevokePermissionRequest { role, key, range_end })
+                send!(auth.role_revoke_permission, pb::AuthRoleRevokePermissionRequest { role, key, range_end })
             }
             Ask::LogIn(name) => {
                 let request = pb::AuthenticateRequest { name: name.clone(), password: name.clone() };
-                call!(self.auth, authenticate, request).map(|answer| {
+                call!(self.client.auth, authenticate, request).map(|answer| {
                     self.tokens.insert(name, answer.token);
                     "a token".to_owned()
                 })
@@ -290,13 +273,9 @@ impl Side {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn users_have_the_permissions_that_etcd_gives_them() {
-    let number = |name, default| std::env::var(name).ok().and_then(|n| n.parse().ok()).unwrap_or(default);
-    let (first, seeds) = (number("MECHI_DIFF_FIRST", 1), number("MECHI_DIFF_SEEDS", SEEDS));
-    let program = oracle::etcd_3_7("etcd");
     let (mut equal, mut denied) = (0, 0);
-    for seed in first..first + seeds {
-        let (mut mechi, mut etcd) =
-            (Side::start(Kind::Mechi, None).await, Side::start(Kind::Etcd, Some(&program)).await);
+    for seed in size::seeds(2, 30) {
+        let (mut mechi, mut etcd) = (Side::start(Kind::Mechi).await, Side::start(Kind::Etcd).await);
         let (mut rng, mut compacted) = (Rng::new(seed), 1);
         for n in 0..REQUESTS {
             let is_change = rng.chance(25);
@@ -323,6 +302,6 @@ async fn users_have_the_permissions_that_etcd_gives_them() {
             }
         }
     }
-    println!("{seeds} seeds: {equal} equal answers, {denied} of them refusals");
+    println!("{equal} equal answers, {denied} of them refusals");
     assert!(denied * 10 > equal && denied * 4 < equal * 3, "users may do a part of what they ask for");
 }

@@ -1,24 +1,28 @@
-//! Invalid flags, each on Mechi and on a real etcd 3.5.1.
+//! Invalid flags, each on Mechi and on a real etcd 3.7.4.
 
+use Expect::{Differs, Ours, Same};
+use mechi_harness::command::{self, Ran};
 use mechi_harness::oracle;
 use mechi_harness::process::{Kind, Server, http};
+use mechi_harness::wait::SOON;
 use std::path::Path;
-use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::process::Command;
 
 /// How Mechi's error message compares with etcd's.
 enum Expect {
     /// The same text and the same exit code.
     Same,
-    /// etcd 3.5.1 has another text; this is Mechi's, and the reason.
-    Differs(&'static str, &'static str),
+    /// etcd has another text; this is Mechi's.
+    Differs(&'static str),
     /// Only Mechi refuses; its text contains this.
     Ours(&'static str),
 }
-use Expect::{Differs, Ours, Same};
 
 /// Flags, environment, expectation.
 struct Row(&'static [&'static str], &'static [(&'static str, &'static str)], Expect);
+
+/// The exit code of `timeout` for a program that it has ended.
+const TIMED_OUT: i32 = 124;
 
 const LISTEN: &str = "--listen-client-urls=http://127.0.0.1:0";
 const ADVERTISE: &str = "--advertise-client-urls=http://127.0.0.1:1";
@@ -29,7 +33,7 @@ const FLAGS: &[Row] = &[
     Row(&["-nothing=1"], &[], Same),
     Row(&["---name=a"], &[], Same),
     Row(&["--=a"], &[], Same),
-    Row(&["positional"], &[], Differs("\"positional\" is not a valid flag", "etcd 3.6 and later quote with %q, 3.5.1 with '%s'")),
+    Row(&["positional"], &[], Same),
     Row(&["--snapshot-count=x"], &[], Same),
     Row(&["--snapshot-count=-1"], &[], Same),
     Row(&["--snapshot-count=99999999999999999999"], &[], Same),
@@ -54,10 +58,10 @@ const FLAGS: &[Row] = &[
     Row(&["--initial-cluster-state=old"], &[], Same),
     Row(&["--auto-compaction-mode=sometimes"], &[], Same),
     Row(&["--auto-compaction-retention=x"], &[], Same),
+    // etcd logs the sentence as fatal, with the variable in a field and a stack trace; Mechi says it in one line.
     Row(&["--name=a"], &[("ETCD_NAME", "b")], Differs(
         "conflicting environment variable is shadowed by corresponding command-line flag (either unset environment \
-         variable or disable flag)): ETCD_NAME",
-        "every etcd logs the sentence as fatal, with the variable in a field and a stack trace; Mechi says it in one line")),
+         variable or disable flag)): ETCD_NAME")),
     Row(&[], &[("ETCD_PRE_VOTE", "maybe")], Same),
     Row(&["--config-file=/nonexistent.yml"], &[], Same),
     Row(&["--listen-client-urls=http://0.0.0.0:0", ADVERTISE], &[], Ours("--insecure-listen allows")),
@@ -81,29 +85,14 @@ const FLAGS: &[Row] = &[
 /// of its log line, or else the first line.
 fn refusal(program: &Path, home: &Path, row: &Row) -> (Option<i32>, String, String) {
     let Row(flags, env, _) = row;
-    let mut child = Command::new(program)
-        .args(*flags)
-        .env_clear()
-        .envs(env.iter().copied())
-        .current_dir(home)
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn()
-        .expect("starts");
-    let deadline = Instant::now() + Duration::from_secs(20);
-    while child.try_wait().expect("waits").is_none() {
-        if Instant::now() > deadline {
-            child.kill().expect("it runs");
-            panic!("{} {flags:?} goes on", program.display());
-        }
-        std::thread::sleep(Duration::from_millis(10));
-    }
-    let done = child.wait_with_output().expect("ends");
-    let text = String::from_utf8_lossy(&done.stdout).into_owned() + &String::from_utf8_lossy(&done.stderr);
+    let mut command = Command::new("timeout");
+    command.arg(SOON.as_secs().to_string()).arg(program).args(*flags);
+    let Ran { code, said: text, .. } = command::output(command.env_clear().envs(env.iter().copied()).current_dir(home));
+    assert_ne!(code, Some(TIMED_OUT), "{} {flags:?} goes on", program.display());
     let json = text.lines().filter_map(|line| serde_json::from_str::<serde_json::Value>(line).ok());
     let logged = json.filter_map(|line| line["error"].as_str().map(str::to_owned)).next_back();
     let sentence = logged.or_else(|| text.lines().next().map(str::to_owned)).unwrap_or_default();
-    (done.status.code(), text, sentence)
+    (code, text, sentence)
 }
 
 #[test]
@@ -116,36 +105,24 @@ fn wrong_flags_end_the_start_with_an_error() {
         assert!(code.is_some_and(|code| code != 0), "{flags:?}: {code:?} {text}");
         assert!(!text.contains("panicked"), "{flags:?}: {text}");
         assert!(std::fs::read_dir(home.path()).expect("reads").next().is_none(), "{flags:?} left files");
-        let right = match expect {
-            Ours(part) => sentence.contains(part),
-            Same | Differs(..) => {
-                let elsewhere = tempfile::tempdir().expect("a folder");
-                let (etcds, _, real) = refusal(&oracle::etcd(), elsewhere.path(), row);
-                let right = match expect {
-                    Differs(ours, _) => sentence == *ours && sentence != real,
-                    _ => sentence == real,
-                };
-                if let Differs(_, reason) = expect {
-                    println!("flags: {flags:?}\n  mechi {sentence}\n  etcd  {real}\n  {reason}");
-                }
-                if !right || code != etcds {
-                    wrong.push(format!("{flags:?} {env:?}\n  mechi {code:?} {sentence}\n  etcd  {etcds:?} {real}"));
-                }
-                true
-            }
+        let etcds = || refusal(&oracle::newest(Kind::Etcd), tempfile::tempdir().expect("a folder").path(), row);
+        let real = (!matches!(expect, Ours(_))).then(etcds).map(|(code, _, sentence)| (code, sentence));
+        let is_right = match (expect, &real) {
+            (Ours(part), _) => sentence.contains(part),
+            (Same, Some((its_code, its))) => code == *its_code && sentence == *its,
+            (Differs(ours), Some((its_code, its))) => code == *its_code && sentence == *ours && sentence != *its,
+            (_, None) => unreachable!("etcd was asked"),
         };
-        if !right {
-            wrong.push(format!("{flags:?} {env:?}\n  mechi {code:?} {sentence}"));
+        if !is_right {
+            wrong.push(format!("{flags:?} {env:?}\n  mechi {code:?} {sentence}\n  etcd  {real:?}"));
         }
     }
     assert!(wrong.is_empty(), "{} of {}:\n{}", wrong.len(), FLAGS.len(), wrong.join("\n"));
-    println!("flags: {} starts refused", FLAGS.len());
 }
 
 #[test]
 fn invalid_http_requests_are_refused_like_by_etcd() {
-    let (mechi, etcd) =
-        (Server::start(Kind::Mechi, &[]).expect("mechi starts"), Server::start(Kind::Etcd, &[]).expect("etcd starts"));
+    let [mechi, etcd] = [Kind::Mechi, Kind::Etcd].map(|kind| Server::newest(kind, &[]).started());
     for request in [
         "POST /health",
         "GET /nothing",

@@ -1,4 +1,4 @@
-//! Invalid requests, each on Mechi and on a real etcd 3.5.1; for invalid flags see `bad_flags.rs`.
+//! Invalid requests, each on Mechi and on a real etcd 3.7.4; for invalid flags see `bad_flags.rs`.
 
 use bytes::Bytes;
 use mechi_harness::client::Client;
@@ -16,14 +16,10 @@ enum Expect {
     Same,
     /// Code and text are equal; the message contains addresses, sizes or versions.
     Alike,
-    /// Mechi answers with this code and text, etcd 3.5.1 otherwise, for this reason.
-    Differs(i32, &'static str, &'static str),
-    /// Not sent to etcd 3.5.1, which would crash; Mechi answers with this code and text.
-    Ours(i32, &'static str, &'static str),
+    /// Not sent to etcd, which would crash; Mechi refuses it as an invalid argument, with this text.
+    Ours(&'static str),
 }
-use Expect::{Alike, Differs, Ours, Same};
-
-const SORT: &str = "etcd 3.6 and later check the sort options; 3.5.1 takes an unknown order for one that is none";
+use Expect::{Alike, Ours, Same};
 
 /// Path, message, metadata and expectation of a request.
 struct Row(String, Bytes, Vec<(&'static str, &'static [u8])>, Expect);
@@ -88,21 +84,9 @@ fn requests() -> Vec<Row> {
         row("KV/Range", range(""), Same),
         row("KV/Range", pb::RangeRequest { range_end: bytes("z"), ..range("") }, Same),
         row("KV/Range", pb::RangeRequest { range_end: bytes("a"), ..range("b") }, Same),
-        row(
-            "KV/Range",
-            pb::RangeRequest { sort_order: 7, ..range("a") },
-            Differs(3, "etcdserver: invalid sort option", SORT),
-        ),
-        row(
-            "KV/Range",
-            pb::RangeRequest { sort_target: 9, ..range("a") },
-            Ours(3, "etcdserver: invalid sort option", SORT),
-        ),
-        row(
-            "KV/Range",
-            pb::RangeRequest { sort_order: -1, ..range("a") },
-            Differs(3, "etcdserver: invalid sort option", SORT),
-        ),
+        row("KV/Range", pb::RangeRequest { sort_order: 7, ..range("a") }, Same),
+        row("KV/Range", pb::RangeRequest { sort_target: 9, ..range("a") }, Same),
+        row("KV/Range", pb::RangeRequest { sort_order: -1, ..range("a") }, Same),
         row("KV/Range", pb::RangeRequest { limit: -5, ..range("a") }, Same),
         row("KV/Range", pb::RangeRequest { limit: i64::MAX, range_end: bytes("\0"), ..range("a") }, Same),
         row("KV/Range", pb::RangeRequest { revision: -9, ..range("a") }, Same),
@@ -148,21 +132,9 @@ fn requests() -> Vec<Row> {
         row("KV/Txn", txn(vec![delete_op("", "")]), Same),
         row("KV/Txn", pb::TxnRequest { compare: vec![pb::Compare::default()], ..Default::default() }, Same),
         row("KV/Txn", pb::TxnRequest::default(), Same),
-        row("KV/Txn", txn(vec![pb::RequestOp { request: Some(Op::RequestRange(range(""))) }]), Same),
-        row(
-            "KV/Txn",
-            txn(vec![pb::RequestOp {
-                request: Some(Op::RequestRange(pb::RangeRequest { sort_order: 5, ..range("a") })),
-            }]),
-            Differs(3, "etcdserver: invalid sort option", SORT),
-        ),
-        row(
-            "KV/Txn",
-            txn(vec![pb::RequestOp {
-                request: Some(Op::RequestRange(pb::RangeRequest { revision: 1 << 40, ..range("a") })),
-            }]),
-            Same,
-        ),
+        row("KV/Txn", txn(vec![range_op(range(""))]), Same),
+        row("KV/Txn", txn(vec![range_op(pb::RangeRequest { sort_order: 5, ..range("a") })]), Same),
+        row("KV/Txn", txn(vec![range_op(pb::RangeRequest { revision: 1 << 40, ..range("a") })]), Same),
         row(
             "KV/Txn",
             txn(vec![
@@ -179,6 +151,10 @@ fn requests() -> Vec<Row> {
         // Short leases are revoked at once, since they might expire on one server first.
         row("Lease/LeaseRevoke", pb::LeaseRevokeRequest { id: 77 }, Same),
         row("Lease/LeaseGrant", pb::LeaseGrantRequest { id: 78, ttl: -3 }, Same),
+        row("Lease/LeaseRevoke", pb::LeaseRevokeRequest { id: 78 }, Same),
+        row("Lease/LeaseGrant", pb::LeaseGrantRequest { id: 78, ttl: 1 }, Same),
+        row("Lease/LeaseRevoke", pb::LeaseRevokeRequest { id: 78 }, Same),
+        row("Lease/LeaseGrant", pb::LeaseGrantRequest { id: 78, ttl: 9_000_000_000 }, Same),
         row("Lease/LeaseRevoke", pb::LeaseRevokeRequest { id: 78 }, Same),
         row("Lease/LeaseGrant", pb::LeaseGrantRequest { id: 77, ttl: 600 }, Same),
         row("Lease/LeaseGrant", pb::LeaseGrantRequest { id: 79, ttl: 9_000_000_001 }, Same),
@@ -200,53 +176,21 @@ fn requests() -> Vec<Row> {
         row("Maintenance/Status", pb::StatusRequest {}, Alike),
         row("Maintenance/Defragment", pb::DefragmentRequest {}, Same),
         row("Maintenance/MoveLeader", pb::MoveLeaderRequest { target_id: 404 }, Same),
-        row(
-            "Maintenance/Downgrade",
-            pb::DowngradeRequest { action: 0, version: "3.4.0".into() },
-            Differs(3, "etcdserver: invalid downgrade target version", "Mechi's versions are feature levels"),
-        ),
+        row("Maintenance/Downgrade", pb::DowngradeRequest { action: 0, version: "3.4.0".into() }, Same),
         row("Cluster/MemberList", pb::MemberListRequest { linearizable: false }, Alike),
         row("Cluster/MemberList", pb::MemberListRequest { linearizable: true }, Alike),
-        row("KV/RangeStream", range(""), Differs(3, "etcdserver: key is not provided", STREAM)),
-        row(
-            "KV/RangeStream",
-            pb::RangeRequest { sort_target: 9, ..range("a") },
-            Differs(3, "etcdserver: invalid sort option", STREAM),
-        ),
-        row(
-            "KV/RangeStream",
-            pb::RangeRequest { sort_order: 2, ..range("a") },
-            Differs(12, "RangeStream does not support custom sort orders", STREAM),
-        ),
-        row(
-            "KV/RangeStream",
-            pb::RangeRequest { min_mod_revision: 1, ..range("a") },
-            Differs(12, "RangeStream does not support revision filters", STREAM),
-        ),
-        row(
-            "KV/RangeStream",
-            pb::RangeRequest { revision: 1 << 40, ..range("a") },
-            Differs(11, "etcdserver: mvcc: required revision is a future revision", STREAM),
-        ),
-        row(
-            "KV/RangeStream",
-            pb::RangeRequest { revision: 1, ..range("a") },
-            Differs(11, "etcdserver: mvcc: required revision has been compacted", STREAM),
-        ),
+        row("KV/RangeStream", range(""), Same),
+        row("KV/RangeStream", pb::RangeRequest { sort_order: 1, sort_target: 3, ..range("a") }, Same),
+        row("KV/RangeStream", pb::RangeRequest { sort_target: 9, ..range("a") }, Same),
+        row("KV/RangeStream", pb::RangeRequest { sort_order: 2, ..range("a") }, Same),
+        row("KV/RangeStream", pb::RangeRequest { min_mod_revision: 1, ..range("a") }, Same),
+        row("KV/RangeStream", pb::RangeRequest { revision: 1 << 40, ..range("a") }, Same),
+        row("KV/RangeStream", pb::RangeRequest { revision: 1, ..range("a") }, Same),
         row("Auth/AuthStatus", pb::AuthStatusRequest {}, Same),
         row("Auth/Authenticate", pb::AuthenticateRequest { name: "a".into(), password: "b".into() }, Same),
         row("KV/Nothing", pb::HashRequest {}, Same),
         row("Nothing/Range", pb::HashRequest {}, Same),
-        Row(
-            "/nothing".into(),
-            Bytes::new(),
-            Vec::new(),
-            Differs(
-                12,
-                "malformed method name: \"/nothing\"",
-                "the grpc-go of etcd 3.7 answers Unimplemented, that of 3.5.1 ResourceExhausted",
-            ),
-        ),
+        Row("/nothing".into(), Bytes::new(), Vec::new(), Same),
         Row("/etcdserverpb.KV/".into(), Bytes::new(), Vec::new(), Same),
         Row("/grpc.health.v1.Health/Check".into(), Bytes::new(), Vec::new(), Same),
         Row("/grpc.health.v1.Health/Check".into(), Bytes::from_static(b"\x0a\x04etcd"), Vec::new(), Same),
@@ -276,74 +220,66 @@ fn requests() -> Vec<Row> {
         asked_with("hasleader", b"perhaps", Same),
         asked_with("client-api-version", b"3.5", Same),
         asked_with("client-api-version", b"no version at all", Same),
-        asked_with(
-            "client-api-version",
-            b"\xff\xfe",
-            Ours(
-                3,
-                "etcdserver: invalid client api version",
-                "etcd 3.6 and later refuse it; 3.5.1 gives it to its metrics, which panic",
-            ),
-        ),
-        asked_with("token", b"none", Differs(0, "", TOKEN)),
-        asked_with("authorization", b"Bearer none", Differs(0, "", TOKEN)),
+        asked_with("client-api-version", b"\xff\xfe", Same),
+        asked_with("token", b"none", Same),
+        asked_with("authorization", b"Bearer none", Same),
     ]);
-    let text = "etcd 3.7 decodes with protobuf-go, which has one text for all; 3.5.1's gogo/protobuf has several";
     for broken in [&b"\xff"[..], b"\x0a\x05ab", b"\x0a\xff\xff\xff\xff\xff\xff\xff\xff\xff\x7f"] {
-        let differs =
-            Differs(13, "grpc: error unmarshalling request: proto: cannot parse invalid wire-format data", text);
-        rows.push(Row("/etcdserverpb.KV/Range".into(), Bytes::from_static(broken), Vec::new(), differs));
+        rows.push(Row("/etcdserverpb.KV/Range".into(), Bytes::from_static(broken), Vec::new(), Same));
     }
     rows.extend([alarm(1, 404, 1, Same), row("KV/Put", put("a"), Same), alarm(2, 404, 1, Same)]);
     rows
 }
 
-const TOKEN: &str =
-    "etcd 3.5.10 and later do not look at a token while authentication is off; 3.5.1 refuses one that it does not know";
-const STREAM: &str = "etcd 3.7 and later serve RangeStream";
-
 /// Raises and disarms alarms of every kind, with requests that are refused meanwhile. None remains.
 #[rustfmt::skip]
 fn alarms() -> Vec<Row> {
     let write = || txn(vec![put_op("k")]);
-    let mut rows = vec![
+    vec![
         alarm(0, 0, 0, Same),
         alarm(2, 404, 1, Same),
         alarm(1, 404, 0, Same),
-        alarm(9, 0, 0, Ours(3, "etcdserver: unknown alarm action 9", "etcd 3.5.1 and 3.7.1 make no answer of it and die of using it")),
+        // etcd makes no response, and dies of using it.
+        alarm(9, 0, 0, Ours("etcdserver: unknown alarm action 9")),
         alarm(0, 0, 9, Same),
         alarm(2, 404, 9, Same),
-        alarm(1, 404, 9, Ours(3, "etcdserver: unknown alarm type 9", "etcd 3.5.1 and 3.7.1 panic on every member, and again at each start")),
+        // etcd panics on every member, and again at each start.
+        alarm(1, 404, 9, Ours("etcdserver: unknown alarm type 9")),
+        row("Lease/LeaseGrant", pb::LeaseGrantRequest { id: 91, ttl: 600 }, Same),
         alarm(1, 404, 1, Same),
         alarm(1, 404, 1, Same),
         alarm(0, 404, 0, Same),
         row("KV/DeleteRange", pb::DeleteRangeRequest { key: bytes("none"), ..Default::default() }, Same),
         row("KV/Range", range("none"), Same),
+        row("KV/Put", put("a"), Same),
+        row("KV/Txn", write(), Same),
+        row("KV/Txn", txn(vec![delete_op("k", "")]), Same),
+        row("KV/Compact", pb::CompactionRequest { revision: 4, physical: true }, Same),
+        row("Lease/LeaseGrant", pb::LeaseGrantRequest { id: 90, ttl: 600 }, Same),
+        row("Lease/LeaseRevoke", pb::LeaseRevokeRequest { id: 91 }, Same),
         alarm(2, 404, 1, Same),
         row("KV/Put", put("a"), Same),
         alarm(1, 404, 2, Same),
         alarm(0, 0, 2, Same),
         alarm(0, 0, 1, Same),
-    ];
-    rows.extend([
         row("KV/Put", put("a"), Same),
         row("KV/DeleteRange", pb::DeleteRangeRequest { key: bytes("a"), ..Default::default() }, Same),
         row("KV/Txn", write(), Same),
         row("KV/Txn", txn(vec![range_op(range("none"))]), Same),
         row("KV/Range", range("none"), Same),
-        row("KV/Compact", pb::CompactionRequest { revision: 4, physical: false }, Same),
+        row("KV/Compact", pb::CompactionRequest { revision: 5, physical: false }, Same),
         row("Lease/LeaseGrant", pb::LeaseGrantRequest { id: 90, ttl: 600 }, Same),
         row("Lease/LeaseRevoke", pb::LeaseRevokeRequest { id: 77 }, Same),
         row("Lease/LeaseTimeToLive", pb::LeaseTimeToLiveRequest { id: 404, keys: false }, Same),
+        row("Maintenance/Status", pb::StatusRequest {}, Alike),
         alarm(2, 404, 2, Same),
         alarm(2, 404, 2, Same),
         row("KV/Txn", write(), Same),
         alarm(0, 0, 0, Same),
-    ]);
-    rows
+    ]
 }
 
-/// The time limit of a response. Each run in which etcd 3.5.1 does not answer takes that long: sometimes it loses a
+/// The time limit of a response. Each run in which etcd does not answer takes that long: sometimes it loses a
 /// call that changes an unknown member.
 const ANSWER_MAX: Duration = Duration::from_secs(20);
 
@@ -368,64 +304,46 @@ async fn ask(client: &Client, Row(path, message, metadata, _): &Row) -> Answer {
     let late = || Err(tonic::Status::deadline_exceeded("timed out"));
     match tokio::time::timeout(ANSWER_MAX, call).await.unwrap_or_else(|_| late()) {
         Ok(message) => (0, String::new(), masked(path, &message)),
-        Err(status) => (status.code() as i32, status.message().to_owned(), Vec::new()),
+        // Some builds of protobuf-go put a no-break space into their errors, so that no program relies on them.
+        Err(status) => (status.code() as i32, status.message().replace('\u{a0}', " "), Vec::new()),
     }
+}
+
+async fn start(kind: Kind) -> (Server, Client) {
+    // The smallest TTL is 1.5 election timeouts.
+    let (server, mut client) = Server::newest(kind, &NO_ELECTIONS).connected().await;
+    for key in ["a", "b", "c"] {
+        client.put(key, "1").await.expect("puts");
+    }
+    client.kv.compact(pb::CompactionRequest { revision: 3, physical: true }).await.expect("compacts");
+    (server, client)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn malformed_requests_are_answered_like_by_etcd() {
-    // The smallest TTL is 1.5 election timeouts.
-    let mechi = Server::start(Kind::Mechi, &NO_ELECTIONS).expect("mechi starts");
-    let etcd = Server::start(Kind::Etcd, &NO_ELECTIONS).expect("etcd starts");
-    let mut clients = Vec::new();
-    for server in [&mechi, &etcd] {
-        let mut client = Client::connect(&server.endpoint()).await.expect("answers");
-        for key in ["a", "b", "c"] {
-            client.put(key, "1").await.expect("puts");
-        }
-        client.kv.compact(pb::CompactionRequest { revision: 3, physical: true }).await.expect("compacts");
-        clients.push(client);
-    }
-    let [mut ours, mut theirs] = <[Client; 2]>::try_from(clients).unwrap_or_else(|_| unreachable!("two servers"));
-    let (mut same, mut differ, mut wrong) = (0, 0, Vec::new());
+    let ((_mechi, mut ours), (_etcd, mut theirs)) = (start(Kind::Mechi).await, start(Kind::Etcd).await);
+    let mut wrong = Vec::new();
     for row in requests() {
         let Row(path, message, metadata, expect) = &row;
-        let shown = format!("{path} {:?} {metadata:?}", &message[..message.len().min(64)]);
         let mine = ask(&ours, &row).await;
-        if let Ours(code, text, reason) = expect {
-            println!("bad input: {shown}\n  mechi {mine:?}\n  etcd 3.5.1 is not asked\n  {reason}");
-            differ += 1;
-            if (mine.0, &mine.1[..]) != (*code, *text) {
-                wrong.push(format!("{shown}\n  wanted ({code}, {text:?})\n  mechi  {mine:?}"));
-            }
-            continue;
-        }
-        let mut real = ask(&theirs, &row).await;
-        // etcd's raft drops a change of the members without an answer while it takes the previous one for pending.
-        if real.0 == tonic::Code::DeadlineExceeded as i32 && path.contains(".Cluster/") {
-            real = ask(&theirs, &row).await;
-        }
-        let right = match expect {
-            Same => mine == real,
-            Alike => (mine.0, &mine.1) == (real.0, &real.1),
-            // A difference that another version explains must still exist.
-            Differs(code, text, _) => (mine.0, &mine.1[..]) == (*code, *text) && mine != real,
-            Ours(..) => unreachable!("handled above"),
+        let mut wanted = match expect {
+            Ours(text) => (tonic::Code::InvalidArgument as i32, (*text).to_owned(), Vec::new()),
+            Same | Alike => ask(&theirs, &row).await,
         };
-        match expect {
-            Differs(_, _, reason) => {
-                println!("bad input: {shown}\n  mechi {mine:?}\n  etcd  {real:?}\n  {reason}");
-                differ += 1;
-            }
-            _ => same += 1,
+        // etcd's raft drops a change of the members without an answer while it takes the previous one for pending.
+        if wanted.0 == tonic::Code::DeadlineExceeded as i32 && path.contains(".Cluster/") {
+            wanted = ask(&theirs, &row).await;
         }
-        if !right {
-            wrong.push(format!("{shown}\n  mechi {mine:?}\n  etcd  {real:?}"));
+        if matches!(expect, Alike) {
+            wanted.2.clone_from(&mine.2);
+        }
+        if mine != wanted {
+            let shown = &message[..message.len().min(64)];
+            wrong.push(format!("{path} {shown:?} {metadata:?}\n  mechi  {mine:?}\n  wanted {wanted:?}"));
         }
     }
-    assert!(wrong.is_empty(), "{} of {}:\n{}", wrong.len(), same + differ, wrong.join("\n"));
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
     // Refused requests changed nothing, and both stores are still equal.
     let (mine, real) = (ours.all().await.expect("reads"), theirs.all().await.expect("reads"));
-    assert_eq!((mine.kvs.len(), mine.count), (real.kvs.len(), real.count));
-    println!("bad input: {same} requests equal, {differ} explained");
+    assert!(mine.count > 0 && mine.kvs == real.kvs, "the stores differ");
 }

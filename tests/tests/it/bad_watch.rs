@@ -1,4 +1,4 @@
-//! Invalid watch requests, response by response as a real etcd 3.5.1.
+//! Invalid watch requests, response by response as a real etcd 3.7.4.
 
 use mechi_harness::client::Client;
 use mechi_harness::process::{Kind, Server};
@@ -6,16 +6,15 @@ use mechi_harness::wire::{Watching, range};
 use mechi_proto::etcdserverpb as pb;
 use pb::watch_request::RequestUnion;
 
-/// One step: a request (`None` is an empty one), the number of its responses, and, where etcd 3.5.1 differs, its number
-/// of responses and the reason.
-struct Step(&'static str, Option<RequestUnion>, usize, Option<(usize, &'static str)>);
+/// One step: a request (`None` is an empty one), and the number of its responses.
+struct Step(&'static str, Option<RequestUnion>, usize);
 
 fn watch(what: &'static str, request: pb::WatchCreateRequest, responses: usize) -> Step {
-    Step(what, Some(RequestUnion::CreateRequest(request)), responses, None)
+    Step(what, Some(RequestUnion::CreateRequest(request)), responses)
 }
 
 fn cancel(what: &'static str, watch_id: i64, responses: usize) -> Step {
-    Step(what, Some(cancel_of(watch_id)), responses, None)
+    Step(what, Some(cancel_of(watch_id)), responses)
 }
 
 fn cancel_of(watch_id: i64) -> RequestUnion {
@@ -23,7 +22,7 @@ fn cancel_of(watch_id: i64) -> RequestUnion {
 }
 
 fn progress(what: &'static str) -> Step {
-    Step(what, Some(RequestUnion::ProgressRequest(pb::WatchProgressRequest {})), 1, None)
+    Step(what, Some(RequestUnion::ProgressRequest(pb::WatchProgressRequest {})), 1)
 }
 
 /// The script; the store is at revision 5 and compacted at 4.
@@ -31,11 +30,8 @@ fn script() -> Vec<Step> {
     let a = || range(b"a", b"");
     let with_id = |watch_id| pb::WatchCreateRequest { watch_id, ..a() };
     let from = |start_revision| pb::WatchCreateRequest { start_revision, ..a() };
-    let negative = "etcd 3.7 refuses a negative start with the create; 3.5.1 creates the watch and then cancels it";
-    let ended = "in every etcd a watch that compaction has ended keeps its id until it is canceled once more; in Mechi it \
-         is gone, as the client was told";
     vec![
-        watch("the first id is 0", a(), 1),
+        watch("the next id", a(), 1),
         progress("progress, while all watches are synced"),
         watch("an id of the client's", with_id(7), 1),
         watch("an id that is in use", with_id(7), 1),
@@ -50,20 +46,19 @@ fn script() -> Vec<Step> {
         watch("a start at the compact revision", pb::WatchCreateRequest { start_revision: 4, ..range(b"zz", b"") }, 1),
         watch("a start before it: created, then canceled", from(3), 2),
         watch("a filter that does not exist", pb::WatchCreateRequest { filters: vec![9], ..a() }, 1),
-        Step("a request that says nothing", None, 0, None),
+        Step("a request that says nothing", None, 0),
         cancel("an id that is not there", 404, 0),
         cancel("a watch", 7, 1),
         cancel("the same watch again", 7, 0),
         watch("an id that is free again", with_id(7), 1),
-        Step("the cancel of a watch that compaction has ended", Some(cancel_of(9)), 0, Some((1, ended))),
         cancel("the watch with a start in the future", 6, 1),
-        Step("a negative start", Some(RequestUnion::CreateRequest(from(-3))), 1, Some((2, negative))),
+        watch("a negative start", from(-3), 1),
+        cancel("the first watch of the script", 1, 1),
     ]
 }
 
 async fn start(kind: Kind) -> (Server, Client) {
-    let server = Server::start(kind, &[]).expect("starts");
-    let mut client = Client::connect(&server.endpoint()).await.expect("answers");
+    let (server, mut client) = Server::newest(kind, &[]).connected().await;
     for key in ["a", "b", "c", "d"] {
         client.put(key, "1").await.expect("puts");
     }
@@ -78,25 +73,38 @@ async fn watch_errors_equal_etcds() {
     let mut mine = Watching::open(&mut ours, first()).await.expect("the stream opens");
     let mut real = Watching::open(&mut theirs, first()).await.expect("the stream opens");
     assert_eq!(mine.next_without_ids().await, real.next_without_ids().await);
-    let (mut same, mut wrong) = (0, Vec::new());
-    for Step(what, request, responses, reason) in script() {
-        let mut all = [Vec::new(), Vec::new()];
-        let theirs = reason.map_or(responses, |(theirs, _)| theirs);
-        for (watching, answers, responses) in [(&mut mine, 0, responses), (&mut real, 1, theirs)] {
-            let request = pb::WatchRequest { request_union: request.clone() };
-            watching.requests.send(request).await.expect("the stream is open");
-            // A step without a response is followed by one with a response, so an unexpected one is noticed there.
-            for _ in 0..responses {
-                all[answers].push(watching.next_without_ids().await);
-            }
+    for Step(what, request, responses) in script() {
+        for watching in [&mine, &real] {
+            watching
+                .requests
+                .send(pb::WatchRequest { request_union: request.clone() })
+                .await
+                .expect("the stream is open");
         }
-        let [mine, real] = all;
-        match reason {
-            Some((_, reason)) => println!("watch: {what}\n  mechi {mine:?}\n  etcd  {real:?}\n  {reason}"),
-            None if mine == real => same += 1,
-            None => wrong.push(format!("{what}\n  mechi {mine:?}\n  etcd  {real:?}")),
+        // A step without a response is followed by one with a response, so an unexpected one is noticed there.
+        for _ in 0..responses {
+            assert_eq!(mine.next_without_ids().await, real.next_without_ids().await, "{what} (left: mechi)");
         }
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-    println!("watch: {same} steps equal");
+
+    // The one difference: in etcd, a watch that compaction has ended keeps its id until it is canceled once more. In
+    // Mechi it is gone, as the client was told, so the next response below is an event.
+    mine.ask(cancel_of(9)).await;
+    real.ask(cancel_of(9)).await;
+    let again = real.next().await;
+    assert_eq!((again.watch_id, again.canceled), (9, true));
+
+    // Only the remaining watches of a key get its event; the progress notification follows all events.
+    for (client, watching) in [(&mut ours, &mut mine), (&mut theirs, &mut real)] {
+        client.put("a", "2").await.expect("puts");
+        let mut ids = Vec::new();
+        for _ in 0..6 {
+            let response = watching.next().await;
+            assert_eq!(response.events.len(), 1, "{response:?}");
+            ids.push(response.watch_id);
+        }
+        ids.sort_unstable();
+        watching.ask_progress().await;
+        assert_eq!((ids, watching.next().await.watch_id), (vec![-5, 2, 4, 5, 7, 10], -1));
+    }
 }

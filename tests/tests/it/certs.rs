@@ -1,27 +1,21 @@
 //! Certificates from `mechi certs` in use: by servers, `etcdctl`, `mechictl` and openssl, and while they are renewed.
 
 use mechi_client::{Client, Tls};
+use mechi_harness::cluster::member_name;
+use mechi_harness::command::{self, Ran};
 use mechi_harness::fixtures::config;
 use mechi_harness::oracle;
 use mechi_harness::port::Port;
-use mechi_harness::process::{Kind, Server};
+use mechi_harness::process::{Kind, Server, start_all};
 use serde_json::Value;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output};
+use std::process::Command;
 use std::time::Duration;
 use tempfile::TempDir;
 
 /// Calls `mechi certs` with a folder; returns its JSON.
 fn certs(dir: &Path, line: &str) -> Value {
-    let mut command = Command::new(oracle::mechi());
-    command.args(["certs", "-o", "json", "--dir"]).arg(dir).args(line.split(' '));
-    let output = command.output().expect("mechi runs");
-    assert!(output.status.success(), "{line}: {}", text(&output.stderr));
-    serde_json::from_slice(&output.stdout).expect("JSON")
-}
-
-fn text(bytes: &[u8]) -> String {
-    String::from_utf8_lossy(bytes).into_owned()
+    serde_json::from_str(&command::mechi(&format!("certs -o json --dir {} {line}", dir.display())).ok()).expect("JSON")
 }
 
 /// The flags that a command has printed for `user`.
@@ -34,8 +28,6 @@ fn flags(made: &Value, user: &str) -> Vec<String> {
 struct Cluster {
     home: TempDir,
     members: Vec<Server>,
-    /// The members' client ports.
-    ports: Vec<Port>,
 }
 
 impl Cluster {
@@ -44,37 +36,15 @@ impl Cluster {
         let home = tempfile::tempdir().expect("a folder");
         let dir = home.path().join("certs");
         certs(&dir, "init");
-        let ports: Vec<Port> = (0..count).map(|_| Port::keep()).collect();
-        let mut members: Vec<Server> = (1..=count)
-            .map(|n| {
-                let own = home.path().join(format!("m{n}"));
-                std::fs::create_dir(&own).expect("a folder");
-                Server::at(kind, &own, &[])
-            })
-            .collect();
-        let peer = |member: &Server| format!("https://127.0.0.1:{}", member.peer_port);
-        let all: Vec<String> = members.iter().enumerate().map(|(n, m)| format!("m{}={}", n + 1, peer(m))).collect();
-        for (n, member) in members.iter_mut().enumerate() {
-            let name = format!("m{}", n + 1);
-            let made = certs(&dir, &format!("add-member {name} --hosts 127.0.0.1"));
-            let client = format!("https://127.0.0.1:{}", ports[n]);
-            let mut line = vec![
-                format!("--name={name}"),
-                format!("--data-dir={}", member.data_dir().display()),
-                format!("--listen-client-urls={client}"),
-                format!("--advertise-client-urls={client}"),
-                format!("--listen-peer-urls={}", peer(member)),
-                format!("--initial-advertise-peer-urls={}", peer(member)),
-                format!("--initial-cluster={}", all.join(",")),
-                format!("--listen-metrics-urls=http://{}", member.endpoint()),
-            ];
-            let printed = flags(&made, "member").into_iter();
-            line.extend(printed.filter(|flag| !without.iter().any(|name| flag.starts_with(name))));
-            member.command_line = Some(line);
-        }
-        members.iter().for_each(|member| member.spawn_only().expect("starts"));
-        members.iter().for_each(|member| member.wait_ready().expect("serves"));
-        Self { home, members, ports }
+        let members = Server::group(count, |n| {
+            let made = certs(&dir, &format!("add-member {} --hosts 127.0.0.1", member_name(n)));
+            let mut member = Server::temporary(kind, &[]).expect("a folder");
+            (member.tls_port, member.has_peer_tls, member.flags) = (Some(Port::keep()), true, flags(&made, "member"));
+            member.flags.retain(|flag| !without.iter().any(|name| flag.starts_with(name)));
+            member
+        });
+        start_all(&members).expect("they serve");
+        Self { home, members }
     }
 
     fn dir(&self) -> PathBuf {
@@ -82,7 +52,7 @@ impl Cluster {
     }
 
     fn endpoints(&self) -> String {
-        self.ports.iter().map(|port| format!("https://127.0.0.1:{port}")).collect::<Vec<_>>().join(",")
+        self.members.iter().map(Server::client_url).collect::<Vec<_>>().join(",")
     }
 
     /// Makes the certificate of a client; returns its flags for etcdctl.
@@ -95,9 +65,8 @@ impl Cluster {
     }
 }
 
-fn call(program: &Path, flags: &[String], line: &str) -> Output {
-    let mut command = Command::new(program);
-    command.env_clear().args(flags).args(line.split(' ')).output().expect("the program runs")
+fn call(program: &Path, flags: &[String], line: &str) -> Ran {
+    command::run(program, flags.iter().map(String::as_str).chain(line.split(' ')))
 }
 
 #[test]
@@ -115,9 +84,8 @@ fn members_and_clients_work(kind: Kind) {
     let root = cluster.client("root");
     for program in [oracle::etcdctl_3_5(), oracle::mechictl()] {
         let put = call(&program, &root, "put k v");
-        assert_eq!((text(&put.stdout).as_str(), text(&put.stderr).as_str()), ("OK\n", ""), "{}", program.display());
-        let health = call(&program, &root, "endpoint health");
-        assert!(health.status.success(), "{}", text(&health.stderr));
+        assert_eq!((put.out.as_str(), put.err.as_str()), ("OK\n", ""), "{}", program.display());
+        call(&program, &root, "endpoint health").ok();
     }
     for member in &cluster.members {
         // Among others from the gateway, which is a client of its own member.
@@ -132,9 +100,7 @@ fn members_and_clients_work(kind: Kind) {
     let file = |flag: &str, name: &str| format!("--{flag}={}", own.join(name).display());
     let as_member = [root[0].clone(), root[1].clone(), file("cert", "peer.crt"), file("key", "peer.key")];
     for flags in [&root[..2], &as_member[..]] {
-        let refused = call(&oracle::mechictl(), flags, "get k --command-timeout=2s");
-        assert!(!refused.status.success(), "{flags:?}: {}", text(&refused.stdout));
-        assert!(text(&refused.stderr).contains("requires a client certificate"), "{}", text(&refused.stderr));
+        call(&oracle::mechictl(), flags, "get k --command-timeout=2s").fails_with("requires a client certificate");
     }
 }
 
@@ -159,9 +125,8 @@ fn openssl_accepts_each_certificate_for_its_role_only() {
         let mut verify = Command::new("openssl");
         verify.args(["verify", "-x509_strict", "-purpose", purpose, "-CAfile"]);
         verify.arg(dir.join(format!("ca/{ca}-ca.crt"))).arg(dir.join(file));
-        let said = verify.output().expect("openssl runs");
-        let text = text(&[said.stdout, said.stderr].concat());
-        assert_eq!(said.status.success(), is_accepted, "{file} by {ca} as {purpose}: {text}");
+        let Ran { is_done, said, .. } = command::output(&mut verify);
+        assert_eq!(is_done, is_accepted, "{file} by {ca} as {purpose}: {said}");
     }
 }
 
@@ -217,25 +182,24 @@ fn an_unverified_server_is_used_with_a_warning() {
     let other_ca = format!("--cacert={}", cluster.dir().join("ca/clients-ca.crt").display());
     let distrusting = [root[0].clone(), other_ca, root[2].clone(), root[3].clone()];
     let refused = call(&oracle::mechictl(), &distrusting, "put k v --command-timeout=2s");
-    assert!(text(&refused.stderr).contains("trust the CA that issued the server's certificate"), "{refused:?}");
+    assert!(refused.err.contains("trust the CA that issued the server's certificate"), "{refused:?}");
     let served = call(&oracle::mechictl(), &distrusting, "put k v --insecure-skip-tls-verify");
-    assert_eq!(text(&served.stdout), "OK\n", "{}", text(&served.stderr));
+    assert_eq!(served.out, "OK\n", "{}", served.err);
     let warning = "Warning: --insecure-skip-tls-verify: any machine on the way to the server can read and change";
-    assert!(text(&served.stderr).starts_with(warning), "{}", text(&served.stderr));
+    assert!(served.err.starts_with(warning), "{}", served.err);
 }
 
 /// Calls `mechictl security status`; returns whether nothing failed, and the result of each check by target and name.
 fn status(flags: &[String], line: &str) -> (bool, Vec<String>) {
     let output = call(&oracle::mechictl(), flags, &format!("security status -o json{line}"));
-    let findings: Vec<Value> = serde_json::from_slice(&output.stdout)
-        .unwrap_or_else(|error| panic!("{error}: {}{}", text(&output.stdout), text(&output.stderr)));
+    let findings: Vec<Value> = serde_json::from_str(&output.out).expect(&output.said);
     let field = |finding: &Value, name: &str| finding[name].as_str().unwrap_or_default().to_owned();
     let row = |finding: &Value| {
         let fix = field(finding, "fix");
         assert_eq!(field(finding, "result") == "pass", fix.is_empty(), "{finding}");
         format!("{} {}", field(finding, "check"), field(finding, "result"))
     };
-    (output.status.success(), findings.iter().map(row).collect())
+    (output.is_done, findings.iter().map(row).collect())
 }
 
 #[test]
@@ -245,8 +209,7 @@ fn security_status_passes_a_closed_member_and_fails_an_open_one() {
     let (_, before) = status(&root, "");
     assert!(before.contains(&"authentication warn".to_owned()), "{before:?}");
     for line in ["user add root:secret", "auth enable"] {
-        let done = call(&oracle::mechictl(), &root, line);
-        assert!(done.status.success(), "{line}: {}", text(&done.stderr));
+        call(&oracle::mechictl(), &root, line).ok();
     }
     let files = format!(
         " --data-dir={} --certs-dir={}",

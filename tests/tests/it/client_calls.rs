@@ -1,9 +1,10 @@
 //! Calls of the client library, on Mechi and on etcd.
 
-use mechi_client::{Client, Config, pb};
-use mechi_client::{Code, Compare, Delete, Error, Get, Keys, Kind as Why, Outcome, Put, SortOrder, SortTarget, Txn};
+use mechi_client::{
+    Client, Code, Compare, Config, Delete, Error, Get, Keys, Kind as Why, Outcome, Put, SortOrder, SortTarget, Txn, pb,
+};
 use mechi_harness::cluster::{Cluster, NO_ELECTIONS};
-use mechi_harness::fixtures::{client, client_of, config, revision};
+use mechi_harness::fixtures::{client, client_of, config, revision, served};
 use mechi_harness::on_both;
 use mechi_harness::port::Port;
 use mechi_harness::process::{Kind, Server};
@@ -21,13 +22,8 @@ on_both!(
     tokens_of_users_are_renewed,
 );
 
-fn start(kind: Kind) -> Server {
-    Server::start(kind, &[]).expect("starts")
-}
-
 async fn keys_are_written_read_and_deleted(kind: Kind) {
-    let server = start(kind);
-    let client = client(&server).await;
+    let (_server, client) = served(kind).await;
     assert_eq!(client.get("a").await.expect("reads"), None);
     let first = revision(&client.put("a", "1").await.expect("writes").header);
     let second = client.put_with(Put::new("a", "2").prev_kv()).await.expect("writes");
@@ -68,8 +64,7 @@ async fn keys_are_written_read_and_deleted(kind: Kind) {
 }
 
 async fn a_txn_runs_one_branch(kind: Kind) {
-    let server = start(kind);
-    let client = client(&server).await;
+    let (_server, client) = served(kind).await;
     let create = || {
         Txn::new()
             .when(Compare::create_revision("k").equal(0))
@@ -100,8 +95,7 @@ async fn a_txn_runs_one_branch(kind: Kind) {
 }
 
 async fn errors_have_their_kinds(kind: Kind) {
-    let server = start(kind);
-    let client = client(&server).await;
+    let (_server, client) = served(kind).await;
     let newest = revision(&client.put("k", "v").await.expect("writes").header);
     client.put("k", "v").await.expect("writes");
     client.compact(newest + 1).await.expect("compacts");
@@ -151,8 +145,7 @@ async fn errors_have_their_kinds(kind: Kind) {
 }
 
 async fn pages_stay_at_one_revision_under_writes(kind: Kind) {
-    let server = start(kind);
-    let client = client(&server).await;
+    let (_server, client) = served(kind).await;
     for n in 0..200 {
         client.put(format!("p/{n:04}"), "before").await.expect("writes");
     }
@@ -184,8 +177,7 @@ async fn pages_stay_at_one_revision_under_writes(kind: Kind) {
 }
 
 async fn a_list_at_a_compacted_revision_fails_as_compacted(kind: Kind) {
-    let server = start(kind);
-    let client = client(&server).await;
+    let (_server, client) = served(kind).await;
     for n in 0..10 {
         client.put(format!("p/{n}"), "v").await.expect("writes");
     }
@@ -206,8 +198,7 @@ async fn a_list_at_a_compacted_revision_fails_as_compacted(kind: Kind) {
 }
 
 async fn a_list_is_streamed_or_paged(kind: Kind) {
-    let server = start(kind);
-    let client = client(&server).await;
+    let (_server, client) = served(kind).await;
     for n in 0..600 {
         client.put(format!("s/{n:04}"), vec![b'x'; 100]).await.expect("writes");
     }

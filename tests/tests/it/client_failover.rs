@@ -2,11 +2,11 @@
 //! write is applied twice.
 
 use mechi_client::{Client, Error, Get, Outcome};
-use mechi_harness::cluster::Cluster;
-use mechi_harness::fixtures::{CALL_MAX, COMES_MAX, client_of, config};
+use mechi_harness::fixtures::{CALL_MAX, config, three};
 use mechi_harness::on_both;
 use mechi_harness::port::Port;
 use mechi_harness::process::Kind;
+use mechi_harness::wait::until;
 use std::time::Duration;
 
 on_both!(
@@ -17,20 +17,13 @@ on_both!(
     the_client_leaves_a_paused_member,
 );
 
-async fn three(kind: Kind) -> Cluster {
-    let cluster = Cluster::start(kind, 3, &[]).expect("starts");
-    cluster.leader().await.expect("a leader");
-    cluster
-}
-
 /// The key's version; 0 if it does not exist.
 async fn version(client: &Client, key: &str) -> i64 {
     client.get(key.to_owned()).await.expect("reads").map_or(0, |found| found.version)
 }
 
 async fn requests_continue_after_their_member_is_killed(kind: Kind) {
-    let cluster = three(kind).await;
-    let client = client_of(&cluster, &[0, 1, 2]).await;
+    let (cluster, client) = three(kind).await;
     client.put("k", "1").await.expect("writes");
     // A read is retried until it is answered.
     let reader = tokio::spawn({
@@ -43,7 +36,7 @@ async fn requests_continue_after_their_member_is_killed(kind: Kind) {
         }
     });
     tokio::time::sleep(Duration::from_millis(200)).await;
-    cluster.kill(0).expect("kills");
+    cluster.members[0].must_kill();
     reader.await.expect("no read failed");
     // The connection is known to be broken and no write is pending, so the next write goes to another member at once.
     // It may time out there during the election, and is not repeated then.
@@ -62,8 +55,7 @@ async fn requests_continue_after_their_member_is_killed(kind: Kind) {
 }
 
 async fn an_interrupted_write_is_unknown_and_not_repeated(kind: Kind) {
-    let cluster = three(kind).await;
-    let client = client_of(&cluster, &[0, 1, 2]).await;
+    let (cluster, client) = three(kind).await;
     client.put("warm", "1").await.expect("writes");
     // The socket accepts the request, but the paused member does not read it; the kill closes the connection.
     cluster.freeze(0).expect("freezes");
@@ -77,7 +69,7 @@ async fn an_interrupted_write_is_unknown_and_not_repeated(kind: Kind) {
     });
     tokio::time::sleep(Duration::from_millis(500)).await;
     assert!(!write.is_finished(), "nobody can have answered");
-    cluster.kill(0).expect("kills");
+    cluster.members[0].must_kill();
     let error = write.await.expect("no panic").expect_err("no answer can come");
     let Error::OutcomeUnknown { cause } = &error else { panic!("{error:?}") };
     assert!(
@@ -90,31 +82,31 @@ async fn an_interrupted_write_is_unknown_and_not_repeated(kind: Kind) {
     assert_eq!(version(&client, "k").await, 0);
     assert!(client.leases().await.expect("lists").leases.is_empty());
     // The caller now knows that the write had no effect, and may retry.
-    while client.put("k", "1").await.is_err() {}
+    until("a write", async || client.put("k", "1").await).await;
     assert!(version(&client, "k").await >= 1);
 }
 
 async fn writes_take_effect_at_most_once_under_faults(kind: Kind) {
-    let cluster = three(kind).await;
-    let client = client_of(&cluster, &[0, 1, 2]).await;
-    let mut writers = Vec::new();
+    let (cluster, client) = three(kind).await;
+    let (mut writers, (kill, killed)) = (Vec::new(), tokio::sync::watch::channel(false));
     for writer in 0..8 {
-        let client = client.clone();
+        let (client, killed) = (client.clone(), killed.clone());
         writers.push(tokio::spawn(async move {
-            let mut told = Vec::new();
-            for n in 0..300 {
-                let key = format!("w/{writer}/{n}");
-                let outcome = match client.put(key.clone(), "v").await {
-                    Ok(_) => None,
-                    Err(error) => Some(error.outcome()),
-                };
-                told.push((key, outcome));
+            let (mut told, mut after_the_kill) = (Vec::new(), 0);
+            while after_the_kill < 200 {
+                let key = format!("w/{writer}/{}", told.len());
+                after_the_kill += usize::from(*killed.borrow());
+                told.push((key.clone(), client.put(key, "v").await.err().map(|error| error.outcome())));
             }
             told
         }));
     }
-    tokio::time::sleep(Duration::from_millis(300)).await;
-    cluster.kill(0).expect("kills");
+    until("the writers run", async || {
+        client.get_with(Get::prefix("w/").count_only()).await.expect("reads").count > 400
+    })
+    .await;
+    cluster.members[0].must_kill();
+    kill.send_replace(true);
     let (mut done, mut unknown, mut refused) = (0, 0, 0);
     for writer in writers {
         for (key, outcome) in writer.await.expect("no panic") {
@@ -131,7 +123,7 @@ async fn writes_take_effect_at_most_once_under_faults(kind: Kind) {
 }
 
 async fn the_client_leaves_a_member_without_a_leader(kind: Kind) {
-    let cluster = three(kind).await;
+    let (cluster, _) = three(kind).await;
     let endpoints = (0..3).map(|n| cluster.members[n].endpoint());
     let client = Client::connect(config(endpoints).require_leader()).await.expect("connects");
     client.put("k", "1").await.expect("writes");
@@ -139,16 +131,14 @@ async fn the_client_leaves_a_member_without_a_leader(kind: Kind) {
     // The member may answer until it notices; then it answers `no leader`, and a read is retried elsewhere.
     cluster.wait_for_leader(&[1, 2]).await.expect("a leader");
     let lone = client.at(&cluster.members[0].endpoint()).expect("is an endpoint");
-    let alone = async { while lone.status().await.is_ok_and(|status| status.leader != 0) {} };
-    tokio::time::timeout(COMES_MAX, alone).await.expect("it notices");
+    until("it notices", async || !lone.status().await.is_ok_and(|status| status.leader != 0)).await;
     client.get("k").await.expect("reads elsewhere").expect("is there");
     client.put("k", "2").await.expect("stays there");
     cluster.heal();
 }
 
 async fn the_client_leaves_a_paused_member(kind: Kind) {
-    let cluster = three(kind).await;
-    let client = client_of(&cluster, &[0, 1, 2]).await;
+    let (cluster, client) = three(kind).await;
     client.put("k", "1").await.expect("writes");
     cluster.freeze(0).expect("freezes");
     let hasty = client.with_timeout(Duration::from_secs(4));

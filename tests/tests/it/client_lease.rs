@@ -1,11 +1,10 @@
 //! The client library's lease keepers, on Mechi and on etcd.
 
 use mechi_client::{Error, LeaseEnd, Put};
-use mechi_harness::cluster::Cluster;
-use mechi_harness::fixtures::{COMES_MAX, client, client_of};
+use mechi_harness::fixtures::{served, three};
 use mechi_harness::on_both;
-use mechi_harness::process::{Kind, Server};
-use mechi_harness::wire::until;
+use mechi_harness::process::Kind;
+use mechi_harness::wait::{SOON, until};
 use std::time::Duration;
 
 on_both!(
@@ -15,29 +14,26 @@ on_both!(
 );
 
 async fn a_kept_lease_survives_its_ttl_and_a_killed_member(kind: Kind) {
-    let cluster = Cluster::start(kind, 3, &[]).expect("starts");
-    cluster.leader().await.expect("a leader");
-    let client = client_of(&cluster, &[0, 1, 2]).await;
+    let (cluster, client) = three(kind).await;
     // Longer than a few elections of etcd on a busy machine, shorter than the test.
     let lease = client.lease_grant(12, 0).await.expect("grants");
     client.put_with(Put::new("mine", "1").lease(lease.id)).await.expect("writes");
     let mut kept = client.lease_keep_alive(lease.id).await.expect("is kept");
     assert_eq!((kept.id(), kept.latest().expect("is kept").ttl), (lease.id, 12));
     kept.next().await.expect("is kept again");
-    cluster.kill(0).expect("kills");
+    cluster.members[0].must_kill();
     for _ in 0..4 {
-        let answer = tokio::time::timeout(COMES_MAX, kept.next()).await.expect("comes").expect("is kept");
+        let answer = tokio::time::timeout(SOON, kept.next()).await.expect("comes").expect("is kept");
         assert_eq!(answer.ttl, 12);
     }
     client.get("mine").await.expect("reads").expect("is there: more than its time has passed");
     // It expires without keep-alives.
     drop(kept);
-    until("the lease ends", async || client.get("mine").await.expect("reads").is_none().then_some(())).await;
+    until("the lease ends", async || client.get("mine").await.expect("reads").is_none()).await;
 }
 
 async fn a_lost_lease_is_reported(kind: Kind) {
-    let server = Server::start(kind, &[]).expect("starts");
-    let client = client(&server).await;
+    let (_server, client) = served(kind).await;
     let none = client.lease_keep_alive(4711).await.expect_err("nobody knows it");
     assert!(matches!(none, Error::LeaseLost(LeaseEnd::Gone { id: 4711 })), "{none:?}");
     assert_eq!(client.lease_keep_alive_once(4711).await.expect("an answer").ttl, 0);
@@ -46,20 +42,19 @@ async fn a_lost_lease_is_reported(kind: Kind) {
     let lease = client.lease_grant(15, 0).await.expect("grants");
     let mut kept = client.lease_keep_alive(lease.id).await.expect("is kept");
     client.lease_revoke(lease.id).await.expect("ends it");
-    let end = tokio::time::timeout(COMES_MAX, kept.lost()).await.expect("is told");
+    let end = tokio::time::timeout(SOON, kept.lost()).await.expect("is told");
     assert_eq!(end, LeaseEnd::Gone { id: lease.id });
     assert_eq!(kept.latest().expect_err("stays lost"), end);
     assert_eq!(kept.next().await.expect_err("stays lost"), end);
 }
 
 async fn a_lease_without_a_reachable_server_is_unconfirmed(kind: Kind) {
-    let server = Server::start(kind, &[]).expect("starts");
-    let client = client(&server).await;
+    let (server, client) = served(kind).await;
     let lease = client.lease_grant(6, 0).await.expect("grants");
     let mut kept = client.lease_keep_alive(lease.id).await.expect("is kept");
     let lives = tokio::time::timeout(Duration::from_secs(10), kept.lost()).await;
     assert!(lives.is_err(), "it is kept beyond its time: {lives:?}");
-    server.kill().expect("kills");
-    let end = tokio::time::timeout(COMES_MAX, kept.lost()).await.expect("is told");
+    server.must_kill();
+    let end = tokio::time::timeout(SOON, kept.lost()).await.expect("is told");
     assert_eq!(end, LeaseEnd::Unconfirmed { id: lease.id });
 }

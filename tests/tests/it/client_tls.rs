@@ -1,37 +1,18 @@
 //! The client library over TLS, with Mechi and with etcd.
 
 use mechi_client::{Client, Error, Tls, WatchOptions};
-use mechi_harness::certificates::{Authority, replace};
+use mechi_harness::certificates::Authority;
 use mechi_harness::fixtures::config;
 use mechi_harness::on_both;
-use mechi_harness::port::Port;
 use mechi_harness::process::{Kind, Server};
+use mechi_harness::wait::until;
 
-/// Starts a server that also listens for TLS; returns that endpoint.
-fn start(
-    kind: Kind,
-    authority: &Authority,
-    names: &[&str],
-    flags: &[&str],
-) -> (Server, String, (tempfile::TempDir, Port)) {
-    let home = tempfile::tempdir().expect("a folder");
-    authority.issue("server", names).write(home.path(), "server");
-    replace(&home.path().join("ca.pem"), &authority.pem());
-    let flag = |name: &str, file: &str| format!("--{name}={}", home.path().join(file).display());
-    let mut server = Server::at(kind, home.path(), flags);
-    let port = Port::keep();
-    let secure = format!("https://127.0.0.1:{port}");
-    server.flags.push(flag("cert-file", "server.crt"));
-    server.flags.push(flag("key-file", "server.key"));
-    if flags.contains(&"--client-cert-auth") {
-        // With this file, a certificate is required of every client.
-        server.flags.push(flag("trusted-ca-file", "ca.pem"));
-    }
-    // The test waits at the plain endpoint until the server is ready.
-    server.flags.push(format!("--listen-client-urls=http://{},{secure}", server.endpoint()));
-    server.flags.push(format!("--advertise-client-urls={secure}"));
-    server.spawn().expect("starts");
-    (server, secure, (home, port))
+/// Starts a server that serves TLS; returns that endpoint.
+fn start(kind: Kind, authority: &Authority, names: &[&str], flags: &[&str]) -> (Server, String) {
+    let mut server = Server::temporary(kind, flags).expect("a folder");
+    server.certify(authority, names);
+    let secure = server.client_url();
+    (server.started(), secure)
 }
 
 fn refusal(error: Error) -> String {
@@ -45,7 +26,7 @@ on_both!(the_servers_certificate_is_checked, a_client_certificate_is_sent);
 
 async fn the_servers_certificate_is_checked(kind: Kind) {
     let authority = Authority::new("ca");
-    let (_server, secure, _home) = start(kind, &authority, &["127.0.0.1", "etcd.example"], &[]);
+    let (_server, secure) = start(kind, &authority, &["127.0.0.1", "etcd.example"], &[]);
     let client = Client::connect(config([secure.clone()]).tls(Tls::ca(authority.pem()))).await.expect("trusts it");
     client.put("k", "v").await.expect("writes");
     let mut watch = client.watch(WatchOptions::key("k")).await.expect("watches");
@@ -69,7 +50,7 @@ async fn the_servers_certificate_is_checked(kind: Kind) {
 
 async fn a_client_certificate_is_sent(kind: Kind) {
     let authority = Authority::new("ca");
-    let (_server, secure, _home) = start(kind, &authority, &["127.0.0.1"], &["--client-cert-auth"]);
+    let (_server, secure) = start(kind, &authority, &["127.0.0.1"], &["--client-cert-auth"]);
     let me = authority.issue("me", &["client.example"]);
     let with = |tls: Tls| config([secure.clone()]).tls(tls);
     let client = Client::connect(with(Tls::ca(authority.pem()).identity(me.certificate, me.key))).await;
@@ -77,7 +58,11 @@ async fn a_client_certificate_is_sent(kind: Kind) {
     // With TLS 1.3 the client may connect before the server refuses its certificate; no request succeeds.
     let hasty = with(Tls::ca(authority.pem())).request_timeout(std::time::Duration::from_secs(3));
     let stranger = Client::lazy(hasty).expect("is a configuration");
-    assert!(stranger.get("k").await.is_err());
+    until("the server's alert arrives before the deadline", async || {
+        let error = stranger.get("k").await.expect_err("it has no certificate");
+        if format!("{error:?}").contains("requires a client certificate") { Ok(()) } else { Err(error) }
+    })
+    .await;
     let broken =
         Client::lazy(with(Tls::ca(authority.pem()).identity("no PEM", "no PEM"))).expect_err("is no certificate");
     assert!(matches!(&broken, Error::Config(text) if text.contains("client certificate")), "{broken:?}");

@@ -1,11 +1,12 @@
 //! Watches of the client library: every change once and in order, whatever happens to their member.
 
 use futures_util::future::join_all;
-use mechi_client::{Compare, Delete, Error, Get, Put, Txn, Watch, WatchOptions, proto::mvccpb};
-use mechi_harness::cluster::Cluster;
-use mechi_harness::fixtures::{COMES_MAX, client, client_of, revision};
+use mechi_client::proto::mvccpb;
+use mechi_client::{Compare, Delete, Error, Get, Put, Txn, Watch, WatchOptions};
+use mechi_harness::fixtures::{client, client_of, revision, served, three};
 use mechi_harness::on_both;
 use mechi_harness::process::{Kind, Server};
+use mechi_harness::wait::{SOON, until};
 use mechi_harness::wire::counts;
 
 on_both!(
@@ -18,7 +19,7 @@ on_both!(
 );
 
 async fn next(watch: &mut Watch) -> Result<mechi_client::Batch, Error> {
-    tokio::time::timeout(COMES_MAX, watch.next()).await.expect("something comes").expect("has not ended")
+    tokio::time::timeout(SOON, watch.next()).await.expect("something comes").expect("has not ended")
 }
 
 /// Reads `count` events.
@@ -36,8 +37,7 @@ fn key(event: &mvccpb::Event) -> String {
 }
 
 async fn a_watch_gets_the_requested_events(kind: Kind) {
-    let server = Server::start(kind, &[]).expect("starts");
-    let client = client(&server).await;
+    let (server, client) = served(kind).await;
     let begun = revision(&client.put("w/a", "1").await.expect("writes").header);
     let mut all = client.watch(WatchOptions::prefix("w/").prev_kv()).await.expect("watches");
     let mut past = client.watch(WatchOptions::prefix("w/").from_revision(begun)).await.expect("watches");
@@ -94,9 +94,7 @@ async fn a_watch_gets_the_requested_events(kind: Kind) {
 }
 
 async fn a_watch_survives_its_member(kind: Kind) {
-    let cluster = Cluster::start(kind, 3, &[]).expect("starts");
-    cluster.leader().await.expect("a leader");
-    let watcher = client_of(&cluster, &[0, 1, 2]).await;
+    let (cluster, watcher) = three(kind).await;
     let mut watch = watcher.watch(WatchOptions::prefix("e/")).await.expect("watches");
     // This key never changes; the watch must still resume after the last revision it knows, and not at the next
     // member's current one.
@@ -119,13 +117,13 @@ async fn a_watch_survives_its_member(kind: Kind) {
     loop {
         told.extend(next(&mut watch).await.expect("goes on").events().iter().cloned());
         if told.len() > 50 && kills == 0 {
-            cluster.kill(0).expect("kills");
+            cluster.members[0].must_kill();
             kills += 1;
         }
         if told.len() > 200 && kills == 1 {
             // Started again to keep a majority, before the next member is killed, which has the watch by then.
             cluster.spawn(0).expect("comes back");
-            cluster.kill(1).expect("kills");
+            cluster.members[1].must_kill();
             kills += 1;
         }
         if told.last().is_some_and(|event| key(event) == "e/last") {
@@ -160,8 +158,7 @@ fn revision_of(event: &mvccpb::Event) -> i64 {
 }
 
 async fn a_compaction_while_a_watch_is_down_is_reported(kind: Kind) {
-    let cluster = Cluster::start(kind, 3, &[]).expect("starts");
-    cluster.leader().await.expect("a leader");
+    let (cluster, _) = three(kind).await;
     // The watcher knows only the first member, so the watch is interrupted while that is down.
     let watcher = client_of(&cluster, &[0]).await;
     let mut watch = watcher.watch(WatchOptions::key("k")).await.expect("watches");
@@ -169,13 +166,9 @@ async fn a_compaction_while_a_watch_is_down_is_reported(kind: Kind) {
     let writer = client_of(&cluster, &[1, 2]).await;
     writer.put("k", "seen").await.expect("writes");
     assert_eq!(events(&mut watch, 1).await.len(), 1);
-    cluster.kill(0).expect("kills");
-    let newest = loop {
-        if let Ok(answer) = writer.put("k", "unseen").await {
-            break revision(&answer.header);
-        }
-    };
-    while writer.put("k", "newer").await.is_err() {}
+    cluster.members[0].must_kill();
+    let newest = revision(&until("a write", async || writer.put("k", "unseen").await).await.header);
+    until("another write", async || writer.put("k", "newer").await).await;
     writer.compact(newest + 1).await.expect("compacts");
     cluster.spawn(0).expect("comes back");
     for watch in [&mut watch, &mut new] {
@@ -194,8 +187,7 @@ async fn a_compaction_while_a_watch_is_down_is_reported(kind: Kind) {
 }
 
 async fn a_slow_reader_gets_all_events_and_delays_no_other(kind: Kind) {
-    let server = Server::start(kind, &[]).expect("starts");
-    let client = client(&server).await;
+    let (_server, client) = served(kind).await;
     let mut slow = client.watch(WatchOptions::prefix("s/")).await.expect("watches");
     let mut quick = client.watch(WatchOptions::prefix("s/")).await.expect("watches");
     let count = 600;
@@ -205,10 +197,7 @@ async fn a_slow_reader_gets_all_events_and_delays_no_other(kind: Kind) {
     }
     // 19 MiB, more than the client buffers for a watch that is not read. The other watch receives all of it.
     let seen = events(&mut quick, count).await;
-    let mut also_seen = Vec::new();
-    while also_seen.len() < count {
-        also_seen.extend(next(&mut slow).await.expect("goes on").events().iter().cloned());
-    }
+    let also_seen = events(&mut slow, count).await;
     assert_eq!(also_seen.iter().map(revision_of).collect::<Vec<_>>(), seen.iter().map(revision_of).collect::<Vec<_>>());
     assert!(also_seen == seen);
 }
@@ -237,8 +226,7 @@ async fn a_large_revision_arrives_complete(kind: Kind) {
 }
 
 async fn a_thousand_watches_share_a_stream(kind: Kind) {
-    let server = Server::start(kind, &[]).expect("starts");
-    let client = client(&server).await;
+    let (server, client) = served(kind).await;
     let made = (0..1000).map(|n| client.watch(WatchOptions::key(format!("many/{n}"))));
     let watches: Vec<_> = join_all(made).await.into_iter().map(|watch| watch.expect("watches")).collect();
     counts(&server.endpoint(), "etcd_debugging_mvcc_watcher_total", 1000.0).await;

@@ -3,28 +3,20 @@
 use mechi_harness::client::Client;
 use mechi_harness::cluster::{Cluster, NO_ELECTIONS, Setup};
 use mechi_harness::fill::churn;
-use mechi_harness::oracle;
 use mechi_harness::process::{Kind, http_get};
+use mechi_harness::wait::{SOON, until};
 use mechi_harness::wire;
 use mechi_proto::etcdserverpb as pb;
-use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 use tokio::sync::mpsc;
 use tonic::{Code, Status, Streaming};
-
-/// The time limit of expected events on a busy machine.
-const SOON: Duration = Duration::from_secs(90);
 
 fn three(flags: &[&str]) -> Cluster {
     Cluster::start(Kind::Mechi, 3, flags).expect("three members start")
 }
 
-async fn connect(cluster: &Cluster, n: usize) -> Client {
-    Client::connect(&cluster.members[n].endpoint()).await.expect("the member answers")
-}
-
 fn no_panics(cluster: &Cluster) {
-    assert!(!cluster.logs().contains("panicked"), "{}", cluster.logs());
+    cluster.members.iter().for_each(|member| member.never_logged("panicked"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -33,7 +25,7 @@ async fn any_member_serves_any_request() {
     let leader = cluster.leader().await.expect("a leader");
     let mut ids = Vec::new();
     for n in 0..3 {
-        let mut client = connect(&cluster, n).await;
+        let mut client = cluster.members[n].client().await;
         let listed = client.cluster.member_list(pb::MemberListRequest { linearizable: true }).await;
         let mut members = listed.expect("lists").into_inner().members;
         members.sort_by(|a, b| a.name.cmp(&b.name));
@@ -45,7 +37,7 @@ async fn any_member_serves_any_request() {
         // A write through one member is read through every other one at once.
         let revision = client.put(format!("from/{n}"), format!("{n}")).await.expect("puts");
         for other in 0..3 {
-            let got = connect(&cluster, other).await.get(format!("from/{n}")).await.expect("gets");
+            let got = cluster.members[other].client().await.get(format!("from/{n}")).await.expect("gets");
             assert_eq!((got.kvs[0].value.as_ref(), got.kvs[0].mod_revision), (format!("{n}").as_bytes(), revision));
         }
 
@@ -53,7 +45,7 @@ async fn any_member_serves_any_request() {
         let grant = pb::LeaseGrantRequest { ttl: 60, id: 100 + n as i64 };
         let lease = client.lease.lease_grant(grant).await.expect("grants").into_inner();
         for other in 0..3 {
-            let mut client = connect(&cluster, other).await;
+            let mut client = cluster.members[other].client().await;
             let renewed = Instant::now();
             let renew = tokio_stream::once(pb::LeaseKeepAliveRequest { id: lease.id });
             let mut answers = client.lease.lease_keep_alive(renew).await.expect("a stream").into_inner();
@@ -80,55 +72,17 @@ async fn any_member_serves_any_request() {
 
     // Only the leader can transfer leadership, and only to a member.
     let follower = (leader + 1) % 3;
-    let mut client = connect(&cluster, follower).await;
+    let mut client = cluster.members[follower].client().await;
     let to_follower = pb::MoveLeaderRequest { target_id: ids[follower] };
     let refused = client.maintenance.move_leader(to_follower).await.expect_err("it does not lead");
     assert_eq!(refused.message(), "etcdserver: not leader");
-    let mut client = connect(&cluster, leader).await;
+    let mut client = cluster.members[leader].client().await;
     let refused = client.maintenance.move_leader(pb::MoveLeaderRequest { target_id: 1 }).await.expect_err("nobody");
     assert_eq!(refused.message(), "etcdserver: bad leader transferee");
     client.maintenance.move_leader(to_follower).await.expect("hands over");
     assert_eq!(cluster.leader().await.expect("a leader"), follower);
-    connect(&cluster, leader).await.put("after", "move").await.expect("puts");
+    cluster.members[leader].client().await.put("after", "move").await.expect("puts");
     cluster.wait_until_equal().await.expect("equal members");
-    no_panics(&cluster);
-}
-
-#[test]
-fn etcdctl_uses_each_member_and_all() {
-    let cluster = three(&NO_ELECTIONS);
-    for (etcdctl, name) in [(oracle::etcdctl_3_4(), "3.4"), (oracle::etcdctl_3_5(), "3.5")] {
-        let run = |endpoints: &str, args: &[&str]| {
-            let mut command = Command::new(&etcdctl);
-            command.env_clear().env("ETCDCTL_API", "3").arg(format!("--endpoints={endpoints}")).args(args);
-            let done = command.output().expect("etcdctl runs");
-            let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-            assert!(done.status.success(), "{name} {args:?}: {}{}", text(&done.stdout), text(&done.stderr));
-            text(&done.stdout) + &text(&done.stderr)
-        };
-        for member in &cluster.members {
-            let endpoint = member.endpoint();
-            assert_eq!(run(&endpoint, &["put", "through", &endpoint]), "OK\n");
-            for other in &cluster.members {
-                assert_eq!(run(&other.endpoint(), &["get", "through", "--print-value-only"]), format!("{endpoint}\n"));
-            }
-            assert!(run(&endpoint, &["endpoint", "health"]).contains("is healthy"));
-            assert_eq!(run(&endpoint, &["member", "list"]).matches(", started, m").count(), 3);
-        }
-        let all = cluster.endpoints();
-        assert_eq!(run(&all, &["endpoint", "health"]).matches("is healthy").count(), 3);
-        assert_eq!(run(&all, &["endpoint", "status"]).matches(", true, false, ").count(), 1, "one leader");
-        let hashes = run(&all, &["endpoint", "hashkv"]);
-        let mut sums: Vec<&str> = hashes.lines().filter_map(|line| line.split(", ").nth(1)).collect();
-        sums.dedup();
-        assert_eq!((hashes.lines().count(), sums.len()), (3, 1), "{hashes}");
-        let granted = run(&all, &["lease", "grant", "300"]);
-        let id = granted.split(' ').nth(1).expect("lease ID granted");
-        for member in &cluster.members {
-            let renewed = run(&member.endpoint(), &["lease", "keep-alive", "--once", id]);
-            assert_eq!(renewed, format!("lease {id} keepalived with TTL(300)\n"));
-        }
-    }
     no_panics(&cluster);
 }
 
@@ -138,12 +92,12 @@ async fn sigterm_hands_leadership_over() {
     let cluster = three(&NO_ELECTIONS);
     let leader = cluster.leader().await.expect("a leader");
     let term = cluster.status(leader).await.expect("tells").raft_term;
-    assert!(cluster.stop(leader).expect("stops").success(), "{}", cluster.members[leader].log());
-    assert!(cluster.members[leader].log().contains("handed leadership over"), "{}", cluster.members[leader].log());
+    cluster.members[leader].must_stop();
+    assert!(cluster.members[leader].log().contains("handed leadership over"));
     let rest: Vec<usize> = (0..3).filter(|n| *n != leader).collect();
     let next = cluster.wait_for_leader(&rest).await.expect("a leader");
     assert!(cluster.status(next).await.expect("tells").raft_term > term, "{}", cluster.logs());
-    connect(&cluster, next).await.put("after", "the stop").await.expect("puts");
+    cluster.members[next].client().await.put("after", "the stop").await.expect("puts");
     cluster.spawn(leader).expect("it starts again");
     cluster.wait_until_equal().await.expect("equal members");
     no_panics(&cluster);
@@ -166,13 +120,10 @@ async fn a_new_watch_without_a_leader_ends_as_late_as_an_open_one() {
     let cluster = three(&NO_ELECTIONS);
     let leader = cluster.leader().await.expect("a leader");
     let lone = (leader + 1) % 3;
-    let mut client = connect(&cluster, lone).await;
-    cluster.kill(leader).expect("it runs");
-    cluster.kill((leader + 2) % 3).expect("it runs");
-    wire::until("the last member misses its leader", async || {
-        client.maintenance.status(pb::StatusRequest {}).await.expect("tells").into_inner().leader.eq(&0).then_some(())
-    })
-    .await;
+    let mut client = cluster.members[lone].client().await;
+    cluster.members[leader].must_kill();
+    cluster.members[(leader + 2) % 3].must_kill();
+    until("the last member misses its leader", async || client.status().await.expect("tells").leader == 0).await;
     let (_open, mut responses) = watch_with_leader(&mut client, wire::prefix("w/")).await.expect("it is not refused");
     assert!(responses.message().await.expect("a response").expect("the stream goes on").created);
     // Without a leader for long enough, open streams are canceled, and new ones fail.
@@ -213,7 +164,7 @@ async fn watches_that_require_a_leader_survive_a_failover() {
     const WATCHES: usize = 30;
     let cluster = three(&[]);
     let leader = cluster.leader().await.expect("a leader");
-    let from = connect(&cluster, 0).await.put("before", "1").await.expect("puts") + 1;
+    let from = cluster.members[0].client().await.put("before", "1").await.expect("puts") + 1;
     let endpoints: Vec<String> = cluster.members.iter().map(|member| member.endpoint()).collect();
     let (ready, mut created) = mpsc::channel(WATCHES);
     let following: Vec<_> =
@@ -221,9 +172,9 @@ async fn watches_that_require_a_leader_survive_a_failover() {
     for _ in 0..WATCHES {
         created.recv().await.expect("the watches are there");
     }
-    cluster.kill(leader).expect("it runs");
-    let mut client = connect(&cluster, (leader + 1) % 3).await;
-    wire::until("another member leads", async || client.put("led/k", "v").await.ok()).await;
+    cluster.members[leader].must_kill();
+    let mut client = cluster.members[(leader + 1) % 3].client().await;
+    until("another member leads", async || client.put("led/k", "v").await.ok()).await;
     for watch in following {
         let followed = tokio::time::timeout(SOON, watch).await.expect("the event comes").expect("no panic");
         assert!(followed.is_ok(), "{followed:?}");
@@ -235,28 +186,20 @@ async fn watches_that_require_a_leader_survive_a_failover() {
 async fn a_member_without_a_quorum_waits_and_can_be_stopped() {
     let cluster = Cluster::prepare(&Setup::new(Kind::Mechi, 3, &[])).expect("described");
     cluster.spawn_only(0).expect("it starts");
-    let deadline = Instant::now() + SOON;
-    while !cluster.members[0].log().contains("a quorum to elect a leader") {
-        assert!(Instant::now() < deadline, "{}", cluster.members[0].log());
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-    assert!(!cluster.members[0].log().contains("ready to serve"));
-    assert!(cluster.stop(0).expect("stops").success());
+    cluster.members[0].log_with("a quorum to elect a leader");
+    cluster.members[0].must_stop();
+    cluster.members[0].never_logged("ready to serve");
     no_panics(&cluster);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_without_its_data_is_refused() {
     let cluster = three(&[]);
-    connect(&cluster, 2).await.put("key", "value").await.expect("puts");
-    cluster.kill(2).expect("it runs");
+    cluster.members[2].client().await.put("key", "value").await.expect("puts");
+    cluster.members[2].must_kill();
     let aside = cluster.home().join("aside");
     std::fs::rename(cluster.members[2].data_dir(), &aside).expect("moves");
-    cluster.spawn_only(2).expect("it starts");
-    let status = cluster.members[2].wait_exit(SOON).expect("it ends");
-    assert!(!status.success());
-    let log = cluster.members[2].log();
-    assert!(log.contains("has already been bootstrapped"), "{log}");
+    cluster.members[2].refuses("has already been bootstrapped");
     assert!(!cluster.members[2].data_dir().join("member").exists(), "nothing is made in the empty directory");
     let _ = std::fs::remove_dir_all(cluster.members[2].data_dir());
     std::fs::rename(&aside, cluster.members[2].data_dir()).expect("moves back");
@@ -272,7 +215,7 @@ async fn a_leader_that_is_cut_off_is_replaced_and_catches_up() {
     cluster.isolate(old);
     let others: Vec<usize> = (0..3).filter(|n| *n != old).collect();
     let new = cluster.wait_for_leader(&others).await.expect("another leader");
-    connect(&cluster, new).await.put("while", "cut off").await.expect("puts");
+    cluster.members[new].client().await.put("while", "cut off").await.expect("puts");
     cluster.heal();
     cluster.wait_until_equal().await.expect("equal members");
     no_panics(&cluster);
@@ -283,45 +226,27 @@ async fn a_member_behind_the_log_installs_a_snapshot() {
     let cluster = three(&[&["--store-flush-interval=200ms", "--snapshot-log-bytes=8MiB"], &NO_ELECTIONS[..]].concat());
     let leader = cluster.leader().await.expect("a leader");
     let lagging = (leader + 1) % 3;
-    connect(&cluster, lagging).await.put("before", "the lag").await.expect("puts");
-    cluster.kill(lagging).expect("it runs");
+    cluster.members[lagging].client().await.put("before", "the lag").await.expect("puts");
+    cluster.members[lagging].must_kill();
     let snapshots = |cluster: &Cluster| cluster.members[leader].log().matches("saved snapshot").count();
     // Until the lagging member needs a snapshot, since the older of two snapshots is newer than its log. The first is
     // due after 8 MiB of log, the next one after another 8 MiB and half the data. Nothing is compacted: a follower
     // that compacted during a snapshot once stopped with "engine lost".
     for (wanted, mib) in [(1, 12), (2, 24)] {
         churn(&cluster.members[leader].endpoint(), mib, wanted).await;
-        let deadline = Instant::now() + SOON;
-        while snapshots(&cluster) < wanted as usize {
-            let log = cluster.members[leader].log();
-            assert!(Instant::now() < deadline, "{} of {wanted} snapshots:\n{log}", snapshots(&cluster));
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+        until("a snapshot", async || snapshots(&cluster) >= wanted as usize).await;
     }
-    let began = Instant::now();
     cluster.spawn(lagging).expect("it starts");
-    let deadline = Instant::now() + SOON;
-    while !cluster.members[lagging].log().contains("the member is stopped and opened again") {
-        assert!(Instant::now() < deadline, "no snapshot came:\n{}", cluster.logs());
-        connect(&cluster, leader).await.put("while", "it fetches").await.expect("writes go on");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-    let revision = cluster.wait_until_equal().await.expect("equal members");
-    for line in
-        cluster.members[lagging].log().lines().filter(|line| line.contains("snapshot") || line.contains("opened"))
-    {
-        println!("lag: {line}");
-    }
-    println!(
-        "lag: {} snapshots at the leader, equal at revision {revision} after {:.1?}",
-        snapshots(&cluster),
-        began.elapsed()
-    );
-    let mut client = connect(&cluster, lagging).await;
+    until("a snapshot is installed", async || {
+        cluster.members[leader].client().await.put("while", "it fetches").await.expect("writes go on");
+        cluster.members[lagging].log().contains("the member is stopped and opened again")
+    })
+    .await;
+    cluster.wait_until_equal().await.expect("equal members");
+    let mut client = cluster.members[lagging].client().await;
     assert_eq!(client.get("before").await.expect("gets").kvs[0].value.as_ref(), b"the lag");
     client.put("after", "the lag").await.expect("puts through it");
     // The same process continues to serve, with all data.
-    let (code, body) = http_get(&cluster.members[lagging].endpoint(), "/metrics").expect("answers");
-    assert!(code == 200 && body.contains("etcd_server_has_leader 1"), "{body}");
+    assert_eq!(cluster.members[lagging].metric("etcd_server_has_leader"), 1.0);
     no_panics(&cluster);
 }

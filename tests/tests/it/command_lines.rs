@@ -2,7 +2,6 @@
 
 use mechi_harness::oracle;
 use mechi_harness::usage::{helps, refuses};
-use std::path::Path;
 
 #[test]
 fn the_commands_of_mechi_help_and_refuse() {
@@ -36,25 +35,6 @@ fn the_commands_of_mechi_help_and_refuse() {
             ("dump --limit many", "invalid value 'many' for '--limit <N>'"),
             ("dump --nonsense", "unexpected argument '--nonsense' found"),
             ("dump -w yaml", "invalid value 'yaml' for '--write-out <FORMAT>'\n  [possible values: simple, json]"),
-        ],
-    );
-}
-
-#[test]
-fn fuzzing_helps_and_refuses() {
-    let fuzz = Path::new(env!("CARGO_BIN_EXE_fuzz"));
-    let commands =
-        ["Usage: cargo fuzz-long <COMMAND>", "run ", "replay ", "corpus ", "cargo fuzz-long run --target peer"];
-    helps(fuzz, &[], &commands);
-    refuses(
-        fuzz,
-        &[
-            ("run --seconds x", "invalid value 'x' for '--seconds <N>'"),
-            (
-                "run --target disk",
-                "invalid value 'disk' for '--target <NAME>'\n  [possible values: wal, snapshot, peer, request, token, gateway, certificate, key, bbolt, etcd_wal]",
-            ),
-            ("replay wal", "the following required arguments were not provided:\n  <FILE>"),
         ],
     );
 }

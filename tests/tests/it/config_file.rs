@@ -1,21 +1,23 @@
 //! Config files and environment variables in the forms that editors and templates produce.
 
-use mechi_harness::client::{Client, revision};
+use mechi_harness::client::revision;
+use mechi_harness::command::{self, Ran};
 use mechi_harness::oracle;
-use mechi_harness::process::{Kind, Server};
+use mechi_harness::process::Server;
 use mechi_harness::wire::{Watching, prefix};
 use mechi_proto::etcdserverpb as pb;
 use serde_json::Value;
 use std::path::Path;
-use std::process::{Command, Output};
+use std::process::Command;
 
 /// Runs `mechi config` in an empty directory, which must stay empty.
-fn config(args: &[&str], env: &[(&str, &str)]) -> Output {
+fn config(args: &[&str], env: &[(&str, &str)]) -> Ran {
     let home = tempfile::tempdir().expect("a folder");
     let mut command = Command::new(oracle::mechi());
-    let ran = command.arg("config").args(args).env_clear().envs(env.iter().copied()).current_dir(home.path()).output();
+    let ran =
+        command::output(command.arg("config").args(args).env_clear().envs(env.iter().copied()).current_dir(&home));
     assert!(std::fs::read_dir(home.path()).expect("reads").next().is_none(), "{args:?} left files");
-    ran.expect("mechi runs")
+    ran
 }
 
 fn sample(name: &str) -> String {
@@ -24,23 +26,22 @@ fn sample(name: &str) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_config_file_from_windows_is_read() {
-    let home = tempfile::tempdir().expect("a folder");
-    let mut server = Server::at(Kind::Mechi, home.path(), &[]);
-    let (client, peer) = (format!("http://{}", server.endpoint()), format!("http://127.0.0.1:{}", server.peer_port));
+    let mut server = Server::mechi(&[]);
+    let (client, peer) = (server.client_url(), server.peer_url());
     let text = format!(
         "\u{feff}name: 1.10\nDATA-DIR: {}\nlisten-client-urls: {client}\nadvertise-client-urls: {client}\n\
          listen-peer-urls: {peer}\ninitial-advertise-peer-urls: {peer}\nunsafe-no-fsync: on\nlog-level: INFO\n\
          quota-backend-bytes: 2e9\nwatch-progress-notify-interval: 500us\n",
         server.data_dir().display(),
     );
-    let path = home.path().join("mechi.yml");
+    let path = server.home.join("mechi.yml");
     std::fs::write(&path, text.replace('\n', "\r\n")).expect("writes");
     server.flags = vec![format!("--config-file={}", path.display())];
     server.env = vec![("ETCD_ROOT_PASSWORD".into(), "hunter2".into())];
     server.spawn().expect("mechi starts");
 
     // A watch gets progress notifications even if the file asks for 2,000 a second.
-    let mut client = Client::connect(&server.endpoint()).await.expect("answers");
+    let mut client = server.client().await;
     let mut watching = Watching::on(&mut client, pb::WatchCreateRequest { progress_notify: true, ..prefix("a") }).await;
     let now = client.put("b", "1").await.expect("puts");
     while revision(watching.next().await.header) < now {}
@@ -60,8 +61,7 @@ async fn a_config_file_from_windows_is_read() {
 #[test]
 fn mechi_config_prints_settings_with_their_sources_and_starts_nothing() {
     let ran = config(&["--name=a"], &[("ETCD_MAX_TXN_OPS", "\"5\"\r"), ("ETCD_ROOT_PASSWORD", "hunter2")]);
-    let (out, err) = (String::from_utf8_lossy(&ran.stdout), String::from_utf8_lossy(&ran.stderr));
-    assert_eq!(ran.status.code(), Some(0), "{err}");
+    let (out, err) = (ran.ok(), ran.err);
     let rows: Vec<Vec<&str>> = out.lines().map(|line| line.split_whitespace().collect()).collect();
     for row in [["name", "flag", "--name", "a"], ["max-txn-ops", "variable", "ETCD_MAX_TXN_OPS", "5"]] {
         assert!(rows.contains(&row.to_vec()), "{row:?} is not in\n{out}");
@@ -78,11 +78,8 @@ fn mechi_config_prints_settings_with_their_sources_and_starts_nothing() {
 fn mechi_config_prints_json() {
     let path = sample("mechi.conf.yml");
     let ran = config(&["--config-file", &path, "-w", "json"], &[]);
-    let said: Value = serde_json::from_slice(&ran.stdout).expect("is JSON");
-    assert_eq!(
-        (ran.status.code(), &said["errors"], &said["warnings"]),
-        (Some(0), &Value::Array(vec![]), &Value::Array(vec![]))
-    );
+    let said: Value = serde_json::from_str(&ran.out).expect("is JSON");
+    assert_eq!((ran.code, &said["errors"], &said["warnings"]), (Some(0), &Value::Array(vec![]), &Value::Array(vec![])));
     let settings = said["settings"].as_array().expect("a list");
     let name = settings.iter().find(|setting| setting["name"] == "name").expect("the name");
     assert_eq!((&name["value"], &name["acts"]), (&"default".into(), &true.into()));
@@ -92,15 +89,14 @@ fn mechi_config_prints_json() {
 #[test]
 fn mechi_config_reports_all_errors_at_once() {
     let ran = config(&["--max-txn-ops=many", "--log-level=loud", "-w=json"], &[("ETCD_PRE_VOTE", "maybe")]);
-    let said: Value = serde_json::from_slice(&ran.stdout).expect("is JSON");
+    let said: Value = serde_json::from_str(&ran.out).expect("is JSON");
     let errors = [
         "invalid value \"many\" for flag -max-txn-ops: parse error",
         "invalid value \"maybe\" for ETCD_PRE_VOTE: parse error",
         "--log-level: unrecognized level: \"loud\" (debug, info, warn, error, panic or fatal)",
     ];
-    assert_eq!((ran.status.code(), &said["errors"]), (Some(1), &errors.to_vec().into()));
-    let ran = config(&["-w", "yaml"], &[]);
-    let err = String::from_utf8_lossy(&ran.stderr);
-    assert_eq!(ran.status.code(), Some(1), "{err}");
+    assert_eq!((ran.code, &said["errors"]), (Some(1), &errors.to_vec().into()));
+    let Ran { code, err, .. } = config(&["-w", "yaml"], &[]);
+    assert_eq!(code, Some(1), "{err}");
     assert!(err.starts_with("error: invalid value 'yaml' for '--write-out <FORMAT>'"), "{err}");
 }

@@ -6,16 +6,15 @@ use mechi_controller::kv::{Error, Etcd, Guard, Kv, Local, Range, Txn, Watch as _
 use mechi_controller::types::node::Namespace;
 use mechi_controller::types::pod::Pod;
 use mechi_controller::types::time::Time;
-use mechi_harness::fixtures::client;
+use mechi_harness::fixtures::served;
 use mechi_harness::on_both;
-use mechi_harness::process::{Kind, Server};
+use mechi_harness::process::Kind;
 use std::time::Duration;
 
 on_both!(the_store_in_memory_equals_a_real_one);
 
 async fn the_store_in_memory_equals_a_real_one(kind: Kind) {
-    let server = Server::start(kind, &[]).expect("starts");
-    let real = client(&server).await;
+    let (_server, real) = served(kind).await;
     let memory = Local::new(7);
     let wanted = script(&memory, |revision| memory.with(|store| store.compact(revision))).await;
     let compacting = real.clone();

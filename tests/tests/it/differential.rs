@@ -1,104 +1,60 @@
-//! Random histories on Mechi and on a real etcd 3.5.1, with equal answers.
+//! Random histories on Mechi and on a real etcd 3.7.4, with equal answers.
 //!
-//! Where versions of etcd differ, [`explained`] names the version and the reason. Any other difference fails with the
-//! seed and the number of the operation. Watches of the past, `HashKV` of past revisions and a watch over the whole run
-//! are compared, too. In clusters of three, each operation goes to the same member of both clusters.
+//! [`is_explained`] names the two known differences. Any other one fails with the seed and the number of the operation.
+//! Watches of the past, `HashKV` of past revisions and a watch over the whole run are compared, too. In clusters of
+//! three, each operation goes to the same member of both clusters.
 
-use bytes::Bytes;
-use mechi_harness::arguments::from_env;
-use mechi_harness::client::Client;
-use mechi_harness::cluster::{Cluster, NO_ELECTIONS};
+use mechi_harness::client::{Client, revision};
+use mechi_harness::cluster::NO_ELECTIONS;
+use mechi_harness::fixtures::each_seed;
 use mechi_harness::generate::{self, Known, Op};
-use mechi_harness::process::{Kind, Server};
+use mechi_harness::process::{Kind, Server, start_all};
 use mechi_harness::rng::Rng;
 use mechi_harness::run::{Answer, run};
+use mechi_harness::size;
 use mechi_harness::wire::{Watching, range};
 use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mvccpb::Event;
 use pb::watch_create_request::FilterType;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
-/// Histories with one member each; `MECHI_DIFF_SEEDS` and `MECHI_DIFF_FIRST` choose others.
-const SEEDS: u64 = 2;
-/// Histories with three members.
-const CLUSTER_SEEDS: u64 = 1;
-/// Operations of a history; `MECHI_DIFF_OPERATIONS` chooses another number.
-const OPERATIONS: u64 = 1_000;
 /// Operations between two comparisons of the past.
 const LOOK_EVERY: usize = 250;
-/// Histories that run at once, since each mostly waits for its servers.
-const TOGETHER: usize = 2;
-
-const KEYS_ONLY: &str = "etcd 3.7 answers keys_only from its index, without the lease; 3.5 and 3.6 show the lease";
-const HASH_REVISION: &str = "etcd 3.6 and later say in hash_revision what they hashed; 3.5.1 does not know the field";
-const COMPACTION_HASH: &str = "etcd 3.5.5 and later answer HashKV of a compaction's revision with the hash that the \
-     compaction stored; 3.5.1 refuses it";
-const CHECKED_IN_ORDER: &str = "etcd 3.6 and later check the steps of a txn in their order, 3.5.1 all puts before all \
-     ranges; 3.7 looks for a put's lease before the key whose value it keeps, 3.5.1 and 3.6 after it";
-const TIES: &str = "etcd sorts with Go's sort.Sort, which orders ties as it happens: in 3.5.1 (Go 1.16) from 7 keys on, \
-     in 3.7 from 13 on; Mechi orders them by key";
 
 /// The result of one history.
-#[derive(Default)]
+#[derive(Debug, Default)]
 struct Count {
     operations: usize,
     refused: usize,
-    /// Operations that were not sent, since they would crash a real etcd or make its members differ.
-    deadly: usize,
     watched: usize,
     hashes: usize,
-    explained: BTreeMap<&'static str, usize>,
+    explained: usize,
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn responses_equal_etcds() {
-    compare(1, SEEDS, TOGETHER).await;
+    compare(1, size::seeds(2, 16), 2).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn responses_of_three_members_equal_those_of_three_etcds() {
-    compare(3, CLUSTER_SEEDS, 1).await;
+    compare(3, size::seeds(1, 4), 1).await;
 }
 
-async fn compare(members: usize, seeds: u64, together: usize) {
-    let (first, seeds) = (from_env("MECHI_DIFF_FIRST", 1), from_env("MECHI_DIFF_SEEDS", seeds));
-    let mut total = Count::default();
-    let all: Vec<u64> = (first..first + seeds).collect();
-    for seeds in all.chunks(together) {
-        let histories: Vec<_> = seeds.iter().map(|&seed| tokio::spawn(history(members, seed))).collect();
-        for history in histories {
-            let count = history.await.expect("the history is etcd's");
-            total.operations += count.operations;
-            total.refused += count.refused;
-            total.deadly += count.deadly;
-            total.watched += count.watched;
-            total.hashes += count.hashes;
-            for (reason, times) in count.explained {
-                *total.explained.entry(reason).or_default() += times;
-            }
-        }
+async fn compare(members: usize, seeds: Range<u64>, at_once: usize) {
+    for count in each_seed(seeds, at_once, |seed| history(members, seed)).await {
+        println!("differential, {members} members: {count:?}");
+        let Count { operations, refused, watched, hashes, explained } = count;
+        assert!((refused + explained) * 2 < operations, "most operations must do something, and be compared");
+        assert!(watched > 0 && hashes > 0);
     }
-    let Count { operations, refused, deadly, watched, hashes, explained } = total;
-    println!(
-        "differential, {members} members: {seeds} seeds, {operations} operations, {refused} of them refused by both"
-    );
-    println!(
-        "differential: {deadly} txns not sent: they delete a key and then keep its value, which stops a real etcd, or \
-         read the past, which makes the members of a real cluster differ"
-    );
-    println!("differential: {watched} watched events and {hashes} hashes of past revisions equal");
-    for (reason, times) in explained {
-        println!("differential: {times} times: {reason}");
-    }
-    assert!(operations > 0 && refused * 2 < operations, "most operations must do something");
-    assert!(watched > 0 && hashes > 0);
 }
 
 /// The members of one cluster, and a client of each.
 struct Side {
     clients: Vec<Client>,
-    _one: Option<Server>,
-    _cluster: Option<Cluster>,
+    _members: Vec<Server>,
 }
 
 impl Side {
@@ -111,14 +67,17 @@ impl Side {
             // The disk has no influence on etcd's answers, and it is not killed here.
             flags.push("--unsafe-no-fsync");
         }
-        let one = (members == 1).then(|| Server::start(kind, &flags).expect("a server starts"));
-        let cluster = (members > 1).then(|| Cluster::start(kind, members, &flags).expect("the members start"));
-        let all = one.iter().chain(cluster.iter().flat_map(|cluster| &cluster.members));
-        let mut clients = Vec::new();
-        for endpoint in all.map(Server::endpoint) {
-            clients.push(Client::connect(&endpoint).await.expect("it answers"));
+        let members = Server::group(members, |_| Server::newest(kind, &flags));
+        start_all(&members).expect("the members start");
+        Self { clients: futures_util::future::join_all(members.iter().map(Server::client)).await, _members: members }
+    }
+
+    /// Waits until every member of etcd has finished a compaction: only then does it keep the compaction's hash.
+    async fn finish_compaction(&mut self, revision: i64) {
+        for client in &mut self.clients {
+            let again = pb::CompactionRequest { revision, physical: true };
+            client.kv.compact(again).await.expect_err("it is refused after the first one has ended");
         }
-        Self { clients, _one: one, _cluster: cluster }
     }
 
     /// Waits until every member has applied every acknowledged write.
@@ -149,10 +108,9 @@ async fn history(members: usize, seed: u64) -> Count {
     let (mut known, mut compactions) = (Known { revision: 1, compacted: 0 }, BTreeSet::new());
     let mut count = Count::default();
     let (mut our_live, mut their_live) = (everything(&mut ours).await, everything(&mut theirs).await);
-    for n in 0..from_env("MECHI_DIFF_OPERATIONS", OPERATIONS) as usize {
+    for n in 0..size::fixed(1_000, 2_500) as usize {
         let op = generate::op(&mut rng, known);
-        if generate::stops_etcd(&op) || members > 1 && generate::splits_etcd(&op) {
-            count.deadly += 1;
+        if generate::stops_etcd(&op) {
             continue;
         }
         let turn = turns.below(members as u64) as usize;
@@ -162,18 +120,16 @@ async fn history(members: usize, seed: u64) -> Count {
         }
         let (mine, real) = tokio::join!(run(&mut ours, &op), run(&mut theirs, &op));
         if mine != real {
-            match explained(&op, &mine, &real, known, &compactions) {
-                Some(reasons) => reasons.into_iter().for_each(|why| *count.explained.entry(why).or_default() += 1),
-                None => {
-                    panic!("seed {seed}, operation {n} at member {turn}: {op:#?}\nmechi: {mine:#?}\netcd:  {real:#?}")
-                }
-            }
+            let place = format!("seed {seed}, operation {n} at member {turn}");
+            assert!(is_explained(&op, &mine, &real), "{place}: {op:#?}\nmechi: {mine:#?}\netcd:  {real:#?}");
+            count.explained += 1;
         }
         count.operations += 1;
         count.refused += usize::from(matches!(real, Answer::Refused(..)));
         real.teach(&op, &mut known);
         if let (Op::Compact(request), Answer::Compact(_)) = (&op, &real) {
             compactions.insert(request.revision);
+            etcd.finish_compaction(request.revision).await;
         }
         if n % LOOK_EVERY == LOOK_EVERY - 1 {
             let place = format!("seed {seed}, after operation {n}");
@@ -189,58 +145,28 @@ async fn history(members: usize, seed: u64) -> Count {
     count
 }
 
-type Reasons = BTreeSet<&'static str>;
-
-/// Looks up a known difference; each names the etcd version that behaves as Mechi does.
-fn explained(op: &Op, mine: &Answer, real: &Answer, known: Known, compactions: &BTreeSet<i64>) -> Option<Reasons> {
-    let mut reasons = Reasons::new();
-    match (op, mine, real) {
-        (Op::Range(request), Answer::Range(mine), Answer::Range(real)) => {
-            let mut real = real.clone();
-            explain_range(request, mine, &mut real, &mut reasons);
-            (*mine == real).then_some(reasons)
-        }
-        (Op::Txn(request), Answer::Txn(mine), Answer::Txn(real)) => {
-            let mut real = real.clone();
-            explain_txn(request, mine, &mut real, &mut reasons);
-            (*mine == real).then_some(reasons)
-        }
-        (Op::Txn(_), Answer::Refused(5 | 11, _), Answer::Refused(3 | 5, text))
-            if text.ends_with("key not found") || text.ends_with("requested lease not found") =>
-        {
-            Some(Reasons::from([CHECKED_IN_ORDER]))
-        }
+/// Whether two answers differ only in a known way.
+fn is_explained(op: &Op, mine: &Answer, real: &Answer) -> bool {
+    let mut real = real.clone();
+    match (op, mine, &mut real) {
+        (Op::Range(request), Answer::Range(mine), Answer::Range(real)) => explain_range(request, mine, real),
+        (Op::Txn(request), Answer::Txn(mine), Answer::Txn(real)) => explain_txn(request, mine, real),
+        // After a compaction to revision 0, etcd answers a request for the newest hash with that compaction's.
         (Op::HashKv(request), Answer::HashKv(mine), Answer::HashKv(real)) => {
-            let hashed = if request.revision == 0 { known.revision } else { request.revision };
-            let real = pb::HashKvResponse { hash_revision: hashed, ..*real };
-            (*mine == real).then(|| Reasons::from([HASH_REVISION]))
+            return (request.revision, real.hash_revision) == (0, 0) && mine.hash_revision == revision(real.header);
         }
-        (Op::HashKv(request), Answer::HashKv(mine), Answer::Refused(11, _)) => {
-            let before = compactions.range(..request.revision).next_back();
-            let stored = compactions.contains(&request.revision)
-                && mine.hash_revision == request.revision
-                && mine.compact_revision == before.copied().unwrap_or(-1);
-            stored.then(|| Reasons::from([COMPACTION_HASH]))
-        }
-        _ => None,
+        _ => {}
     }
+    *mine == real
 }
 
-/// Converts a range response of etcd 3.5.1 to that of 3.7, as far as a known difference allows.
-fn explain_range(
-    request: &pb::RangeRequest,
-    mine: &pb::RangeResponse,
-    real: &mut pb::RangeResponse,
-    reasons: &mut Reasons,
-) {
-    use pb::range_request::SortTarget;
-    if request.keys_only && request.sort_target != SortTarget::Value as i32 && real.kvs.iter().any(|kv| kv.lease != 0) {
-        real.kvs.iter_mut().for_each(|kv| kv.lease = 0);
-        reasons.insert(KEYS_ONLY);
-    }
-    if request.sort_target != SortTarget::Key as i32 && *mine != *real && ties_differ(request, mine, real) {
+/// Gives etcd's response Mechi's order of ties, which is by key. Go's `sort.Sort` is stable only up to 12 elements.
+fn explain_range(request: &pb::RangeRequest, mine: &pb::RangeResponse, real: &mut pb::RangeResponse) {
+    if request.sort_target != pb::range_request::SortTarget::Key as i32
+        && real.count > 12
+        && ties_differ(request, mine, real)
+    {
         real.kvs.clone_from(&mine.kvs);
-        reasons.insert(TIES);
     }
 }
 
@@ -271,7 +197,7 @@ fn ties_differ(request: &pb::RangeRequest, mine: &pb::RangeResponse, real: &pb::
 }
 
 /// The same for each range in a transaction, at any depth.
-fn explain_txn(request: &pb::TxnRequest, mine: &pb::TxnResponse, real: &mut pb::TxnResponse, reasons: &mut Reasons) {
+fn explain_txn(request: &pb::TxnRequest, mine: &pb::TxnResponse, real: &mut pb::TxnResponse) {
     use pb::request_op::Request;
     use pb::response_op::Response;
     let branch = if real.succeeded { &request.success } else { &request.failure };
@@ -281,12 +207,12 @@ fn explain_txn(request: &pb::TxnRequest, mine: &pb::TxnResponse, real: &mut pb::
                 Some(Request::RequestRange(request)),
                 Some(Response::ResponseRange(mine)),
                 Some(Response::ResponseRange(real)),
-            ) => explain_range(request, mine, real, reasons),
+            ) => explain_range(request, mine, real),
             (
                 Some(Request::RequestTxn(request)),
                 Some(Response::ResponseTxn(mine)),
                 Some(Response::ResponseTxn(real)),
-            ) => explain_txn(request, mine, real, reasons),
+            ) => explain_txn(request, mine, real),
             _ => {}
         }
     }
@@ -299,9 +225,7 @@ async fn end_of_history(ours: &mut Client, theirs: &mut Client) -> i64 {
     let mut ends = Vec::new();
     for client in [ours, theirs] {
         client.put(LAST, "now").await.expect("a put");
-        let delete = pb::DeleteRangeRequest { key: Bytes::from_static(LAST), ..Default::default() };
-        let deleted = client.kv.delete_range(delete).await.expect("a delete").into_inner();
-        ends.push(mechi_harness::client::revision(deleted.header));
+        ends.push(client.delete(LAST).await.expect("a delete"));
     }
     assert_eq!(ends[0], ends[1], "both histories are at the same revision");
     ends[0]
@@ -379,9 +303,11 @@ async fn compare_hashes(
     for revision in revisions {
         let op = Op::HashKv(pb::HashKvRequest { revision });
         let (mine, real) = tokio::join!(run(ours, &op), run(theirs, &op));
-        let reason = explained(&op, &mine, &real, known, compactions);
-        assert!(mine == real || reason.is_some(), "{place}: HashKV of {revision}:\nmechi {mine:?}\netcd  {real:?}");
-        equal += usize::from(matches!((mine, real), (Answer::HashKv(_), Answer::HashKv(_))));
+        assert!(
+            mine == real || is_explained(&op, &mine, &real),
+            "{place}: HashKV of {revision}:\nmechi {mine:?}\netcd  {real:?}"
+        );
+        equal += usize::from(mine == real && matches!(mine, Answer::HashKv(_)));
     }
     equal
 }

@@ -3,89 +3,69 @@
 //!
 //! The disk is a small tmpfs in its own mount namespace, which needs no root.
 
-use mechi_harness::client::Client;
-use mechi_harness::process::{Kind, Server};
+use mechi_harness::process::Server;
 use mechi_harness::rng::Rng;
 use mechi_harness::small_disk::{DISK_MIB, SmallDisk};
+use mechi_harness::wait::until;
 use mechi_proto::etcdserverpb as pb;
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Write;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tonic::Code;
 
 /// How long a container may take to stop before it is killed.
 const GRACE: Duration = Duration::from_secs(10);
 
+/// Twice as many values as the disk could hold.
+const PUTS_MAX: u64 = 2 * (DISK_MIB << 20) / VALUE_BYTES as u64;
+
+const VALUE_BYTES: usize = 32 << 10;
+
 /// A member whose data directory is on a small disk.
-fn on_small_disk(home: &Path) -> (Server, SmallDisk) {
-    let disk = SmallDisk::mount(&home.join("disk"), DISK_MIB);
-    // The server's data directory home/data is a link to the small disk.
-    std::os::unix::fs::symlink(home.join("disk"), home.join("data")).expect("a link");
-    let mut server = Server::at(Kind::Mechi, home, &["--quota-backend-bytes=-1"]);
-    server.wrapper = disk.enter();
-    server.spawn().expect("mechi starts on a small disk");
-    (server, disk)
+fn on_small_disk() -> (Server, SmallDisk) {
+    let mut server = Server::mechi(&["--quota-backend-bytes=-1"]);
+    let disk = server.on_small_disk(DISK_MIB);
+    (server.started(), disk)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_full_disk_refuses_growth_and_recovers() {
-    let home = tempfile::tempdir().expect("a folder");
-    let (server, disk) = on_small_disk(home.path());
+    let (server, _disk) = on_small_disk();
 
-    let mut acknowledged = BTreeMap::new();
-    let refused = fill(&server.endpoint(), &mut acknowledged, 20_000).await;
-    assert!(refused > 0, "the disk of {DISK_MIB} MiB took everything");
-    let full = acknowledged.len();
+    let mut acknowledged = fill(&server, PUTS_MAX).await;
+    assert!(
+        (100..PUTS_MAX / 2).contains(&(acknowledged.len() as u64)),
+        "{DISK_MIB} MiB took {} puts",
+        acknowledged.len()
+    );
 
     // Reads continue, with every acknowledged write.
-    check(&server.endpoint(), &acknowledged).await;
+    check(&server, &acknowledged).await;
 
     // Deletes and compaction use a reserve of disk space, and free some.
-    let mut client = Client::connect(&server.endpoint()).await.expect("answers");
-    let half: Vec<u64> = acknowledged.keys().copied().filter(|n| n % 2 == 0).collect();
-    for n in &half {
-        let delete = pb::DeleteRangeRequest { key: key(*n).into(), ..Default::default() };
-        let deadline = Instant::now() + Duration::from_secs(60);
-        while let Err(error) = client.kv.delete_range(delete.clone()).await {
-            assert!(Instant::now() < deadline, "a full disk must take deletes: {error}");
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
-        acknowledged.remove(n);
+    let mut client = server.client().await;
+    for n in acknowledged.iter().filter(|n| *n % 2 == 0) {
+        until("a full disk takes a delete", async || client.delete(key(*n)).await).await;
     }
+    acknowledged.retain(|n| n % 2 == 1);
     let revision = client.all().await.expect("reads").header.expect("a header").revision;
-    client
-        .kv
-        .compact(pb::CompactionRequest { revision, physical: true })
-        .await
-        .expect("a full disk must take compaction");
+    client.kv.compact(pb::CompactionRequest { revision, physical: true }).await.expect("a full disk compacts");
 
     // Writes succeed again as soon as there is space.
-    let deadline = Instant::now() + Duration::from_secs(120);
-    while client.put("again", "grown").await.is_err() {
-        assert!(Instant::now() < deadline, "growth did not return; log:\n{}", server.log());
-        tokio::time::sleep(Duration::from_millis(200)).await;
-    }
-    check(&server.endpoint(), &acknowledged).await;
+    until("growth returns", async || client.put("again", "grown").await).await;
+    check(&server, &acknowledged).await;
 
     // A full disk concerns only this member: it raises no cluster alarm, which an operator would have to disarm.
-    let get = pb::AlarmRequest { action: pb::alarm_request::AlarmAction::Get as i32, ..Default::default() };
-    let listed = client.maintenance.alarm(get).await.expect("lists").into_inner().alarms;
-    assert_eq!(listed, []);
+    assert_eq!(client.alarms().await.expect("lists"), []);
 
     // A kill in addition loses nothing.
-    server.kill().expect("runs");
-    server.spawn().expect("mechi starts again");
-    check(&server.endpoint(), &acknowledged).await;
-    let data = disk.path();
-    println!(
-        "disk full: {full} writes acknowledged on {DISK_MIB} MiB, {refused} refused, {} left, {}",
-        acknowledged.len(),
-        data.display()
-    );
+    server.restart();
+    check(&server, &acknowledged).await;
 }
 
 /// Mebibytes of a log's disk that is smaller than what the log of [`WRITTEN_MIB`] needs between two snapshots.
@@ -95,31 +75,27 @@ const WRITTEN_MIB: usize = 256;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_log_on_a_small_disk_of_its_own_refuses_growth_until_a_snapshot_frees_it() {
-    let home = tempfile::tempdir().expect("a folder");
-    let folder = home.path().join("log");
+    let mut server = Server::mechi(&["--quota-backend-bytes=-1"]);
+    let folder = server.home.join("log");
     let disk = SmallDisk::mount(&folder, LOG_DISK_MIB);
-    let mut server =
-        Server::at(Kind::Mechi, home.path(), &["--quota-backend-bytes=-1", &format!("--wal-dir={}", folder.display())]);
+    server.flags.push(format!("--wal-dir={}", folder.display()));
     server.wrapper = disk.enter();
     server.spawn().expect("mechi starts with a log on a small disk");
-    let mut client = Client::connect(&server.endpoint()).await.expect("answers");
+    let mut client = server.client().await;
     let mut refused = 0;
-    let deadline = Instant::now() + Duration::from_secs(120);
     for n in 0..WRITTEN_MIB {
-        while let Err(status) = client.put(format!("log/{n:03}"), vec![n as u8; 1 << 20]).await {
-            assert_eq!(status.code(), tonic::Code::ResourceExhausted, "{status}");
-            assert!(Instant::now() < deadline, "growth did not return; log:\n{}", server.log());
-            refused += 1;
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
+        until("growth returns", async || {
+            client.put(format!("log/{n:03}"), vec![n as u8; 1 << 20]).await.inspect_err(|status| {
+                assert_eq!(status.code(), Code::ResourceExhausted, "{status}");
+                refused += 1;
+            })
+        })
+        .await;
     }
     println!("a log on {LOG_DISK_MIB} MiB took {WRITTEN_MIB} MiB, {refused} puts were refused meanwhile");
-    let log = server.log();
-    assert!(
-        refused > 0 && log.contains("the disk of --wal-dir is almost full"),
-        "the disk had room for all; log:\n{log}"
-    );
-    assert!(!log.contains("the WAL waits for space"), "every write waited for the WAL's disk; log:\n{log}");
+    assert!(refused > 0, "the disk had room for all");
+    server.log_with("the disk of --wal-dir is almost full");
+    server.never_logged("the WAL waits for space");
 }
 
 /// Takes all free space of a disk until it is dropped.
@@ -156,68 +132,58 @@ impl Drop for Filler {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_with_a_full_disk_stops_in_time_and_loses_nothing() {
-    let home = tempfile::tempdir().expect("a folder");
-    let (server, disk) = on_small_disk(home.path());
-    let mut acknowledged = BTreeMap::new();
-    fill(&server.endpoint(), &mut acknowledged, 100).await;
+    let (server, disk) = on_small_disk();
+    let acknowledged = fill(&server, 100).await;
     assert_eq!(acknowledged.len(), 100);
 
     let filler = Filler::start(&disk);
-    let client = Client::connect(&server.endpoint()).await.expect("answers");
-    let deadline = Instant::now() + Duration::from_secs(120);
-    while !server.log().contains("the WAL waits for space") {
-        assert!(Instant::now() < deadline, "the log has room; log:\n{}", server.log());
+    let client = server.client().await;
+    until("the WAL is full", async || {
         // A full disk accepts deletes; each of these needs 1 MiB of log.
         let delete = pb::DeleteRangeRequest { key: vec![b'x'; 1 << 20].into(), ..Default::default() };
         let mut client = client.clone();
         tokio::spawn(async move { client.kv.delete_range(delete).await });
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+        server.log().contains("the WAL waits for space")
+    })
+    .await;
     server.signal(15).expect("runs");
-    server.wait_exit(GRACE).unwrap_or_else(|error| panic!("{error}; log:\n{}", server.log()));
+    server.wait_exit(GRACE).expect("it stops in time");
     drop(filler);
 
     server.spawn().expect("mechi starts again");
-    check(&server.endpoint(), &acknowledged).await;
+    check(&server, &acknowledged).await;
 }
 
 fn key(n: u64) -> String {
     format!("full/{n:06}")
 }
 
-/// Puts values of 32 KiB until ten in a row are refused, or `max` are written; returns the number of refused ones.
-async fn fill(endpoint: &str, acknowledged: &mut BTreeMap<u64, ()>, max: u64) -> u64 {
-    let mut client = Client::connect(endpoint).await.expect("answers");
-    let mut refused = 0;
+/// Puts values until ten are refused for lack of space, or `max` are sent; returns the acknowledged ones.
+async fn fill(server: &Server, max: u64) -> Vec<u64> {
+    let (mut client, mut acknowledged, mut refused) = (server.client().await, Vec::new(), 0);
     for n in 0..max {
-        let value = Rng::new(n).bytes(32 << 10);
-        match tokio::time::timeout(Duration::from_secs(20), client.put(key(n), value)).await {
-            Ok(Ok(_)) => {
-                acknowledged.insert(n, ());
+        let put = until("a put is acknowledged or refused", async || {
+            match client.put(key(n), Rng::new(n).bytes(VALUE_BYTES)).await {
+                Err(late) if late.code() == Code::Unavailable => Err(late),
+                answered => Ok(answered),
             }
-            Ok(Err(status)) => {
-                assert!(
-                    matches!(status.code(), tonic::Code::ResourceExhausted | tonic::Code::Unavailable),
-                    "put {n}: {status}"
-                );
-                refused += 1;
-            }
-            Err(_) => refused += 1,
+        });
+        match put.await {
+            Ok(_) => acknowledged.push(n),
+            Err(status) if status.code() == Code::ResourceExhausted => refused += 1,
+            Err(status) => panic!("put {n}: {status}"),
         }
-        if refused >= 10 {
+        if refused == 10 {
             break;
         }
     }
-    refused
+    acknowledged
 }
 
-async fn check(endpoint: &str, acknowledged: &BTreeMap<u64, ()>) {
-    let mut client = Client::connect(endpoint).await.expect("answers");
-    let request =
-        pb::RangeRequest { key: "full/".into(), range_end: "full0".into(), keys_only: true, ..Default::default() };
-    let found = client.kv.range(request).await.expect("reads").into_inner();
-    let keys: std::collections::BTreeSet<_> = found.kvs.iter().map(|kv| kv.key.clone()).collect();
-    for n in acknowledged.keys() {
-        assert!(keys.contains(key(*n).as_bytes()), "{} was acknowledged and is gone", key(*n));
+async fn check(server: &Server, acknowledged: &[u64]) {
+    let mut client = server.client().await;
+    for n in acknowledged {
+        let found = client.get(key(*n)).await.expect("reads").kvs.pop();
+        assert!(found.is_some_and(|kv| kv.value == Rng::new(*n).bytes(VALUE_BYTES)), "{} is lost or wrong", key(*n));
     }
 }

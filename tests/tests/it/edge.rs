@@ -1,8 +1,8 @@
 //! Unusual HTTP and gRPC requests get etcd's answers.
 
 use http::{Method, Request};
-use mechi_harness::client::Client;
-use mechi_harness::process::{Kind, Server};
+use mechi_harness::process::Server;
+use mechi_harness::wait::until;
 use mechi_harness::wire::{self, metric};
 use mechi_proto::etcdserverpb as pb;
 use prost::Message;
@@ -31,7 +31,7 @@ async fn ask(server: &Server, method: Method, path: &str, headers: &[(&str, &str
 /// The answers of etcd 3.7.1.
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_grpc_requests_are_refused_like_by_grpc_go() {
-    let server = Server::start(Kind::Mechi, &PATIENT).expect("mechi starts");
+    let server = Server::mechi(&PATIENT).started();
     let range = "/etcdserverpb.KV/Range";
     let (get, post, grpc) = (Method::GET, Method::POST, ("content-type", "application/grpc"));
     let no_type = "invalid gRPC request content-type \"\"";
@@ -54,7 +54,7 @@ async fn invalid_grpc_requests_are_refused_like_by_grpc_go() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn metadata_above_its_bound_is_refused() {
-    let server = Server::start(Kind::Mechi, &PATIENT).expect("mechi starts");
+    let server = Server::mechi(&PATIENT).started();
     let range = pb::RangeRequest { key: "k".into(), ..Default::default() };
     let call = async |bytes: usize| {
         let io = TcpStream::connect(server.endpoint()).await.expect("connects");
@@ -72,17 +72,16 @@ async fn metadata_above_its_bound_is_refused() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slow_request_is_logged_without_its_value() {
-    let server = Server::start(Kind::Mechi, &["--warning-unary-request-duration=1ns"]).expect("mechi starts");
-    let mut client = Client::connect(&server.endpoint()).await.expect("answers");
+    let (server, mut client) = Server::mechi(&["--warning-unary-request-duration=1ns"]).connected().await;
     client.put("visible", "hunter2").await.expect("puts");
     client.get("visible").await.expect("reads");
     let line = async |method: &str| {
-        let found = wire::until("the line of the request", async || {
+        let poll = async || {
             let log = server.log();
-            let lines = log.lines().filter_map(|line| serde_json::from_str::<serde_json::Value>(line).ok());
-            lines.into_iter().find(|line| line["msg"] == "request stats" && line["response type"] == method)
-        });
-        found.await
+            let mut lines = log.lines().filter_map(|line| serde_json::from_str::<serde_json::Value>(line).ok());
+            lines.find(|line| line["msg"] == "request stats" && line["response type"] == method)
+        };
+        until("the line of the request", poll).await
     };
     let put = line("/etcdserverpb.KV/Put").await;
     assert_eq!((&put["level"], &put["request count"], &put["response count"]), (&"warn".into(), &1.into(), &0.into()));
@@ -92,21 +91,18 @@ async fn a_slow_request_is_logged_without_its_value() {
     assert!(put["start time"].is_string() && put["time spent"].is_string(), "{put}");
     let range = line("/etcdserverpb.KV/Range").await;
     assert_eq!((&range["request content"], &range["response count"]), (&"key:\"visible\"".into(), &1.into()));
-    assert!(!server.log().contains("hunter2"), "{}", server.log());
+    server.stop().expect("it stops");
+    server.never_logged("hunter2");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_slow_requests_are_logged() {
-    let server = Server::start(Kind::Mechi, &PATIENT).expect("mechi starts");
+    let (server, mut client) = Server::mechi(&PATIENT).connected().await;
     let at = server.endpoint();
-    let mut client = Client::connect(&at).await.expect("answers");
     client.put("k", "v").await.expect("puts");
     client.put("", "v").await.expect_err("no key");
-    client
-        .kv
-        .range(pb::RangeRequest { key: "k".into(), revision: 99, ..Default::default() })
-        .await
-        .expect_err("future");
+    let future = pb::RangeRequest { key: "k".into(), revision: 99, ..Default::default() };
+    client.kv.range(future).await.expect_err("future");
     for (labels, count) in [("success=\"true\",type=\"Put\"", 1.0), ("success=\"false\",type=\"Range\"", 1.0)] {
         let line = format!("etcd_server_request_duration_seconds_count{{{labels}}}");
         assert_eq!(metric(&at, &line), Some(count), "{line}");
@@ -115,5 +111,6 @@ async fn only_slow_requests_are_logged() {
         assert!(metric(&at, there) > Some(0.0), "{there}");
     }
     assert!(metric(&at, "promhttp_metric_handler_requests_total{code=\"200\"}") > Some(0.0));
-    assert!(!server.log().contains("request stats"), "{}", server.log());
+    server.stop().expect("it stops");
+    server.never_logged("request stats");
 }

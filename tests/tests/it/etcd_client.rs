@@ -2,21 +2,18 @@
 //! in turn.
 
 use mechi_harness::cluster::{Cluster, NO_ELECTIONS};
-use mechi_harness::oracle;
-use mechi_harness::process::{Kind, Server};
+use mechi_harness::command::{self, Ran};
+use mechi_harness::process::{Kind, Server, initial_cluster};
+use mechi_harness::{oracle, wait};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
 
 /// The test that changes the members.
 const CLUSTER_TEST: &str = "test_cluster";
 
 /// The variable with the peer URL of its new member.
 const NEW_MEMBER: &str = "MECHI_NEW_MEMBER";
-
-/// How long the new member may take to start or to stop.
-const JOIN_MAX: Duration = Duration::from_secs(60);
 
 /// Tests that write to one member and read from another without waiting, and so fail at random with any cluster.
 const ONE_MEMBER_ONLY: [(&str, &str); 2] = [
@@ -27,15 +24,22 @@ const ONE_MEMBER_ONLY: [(&str, &str); 2] = [
 /// The suite waits 4 s for its tokens to expire.
 const TOKEN_TTL: &str = "--auth-token-ttl=2";
 
-#[test]
-fn the_suite_of_the_rust_client_passes() {
-    let server = Server::start(Kind::Mechi, &[TOKEN_TTL]).expect("mechi starts");
+/// It compiles a crate.
+mod long {
+    #[test]
+    fn the_suite_of_the_rust_client_passes() {
+        super::run_suite();
+    }
+}
+
+fn run_suite() {
+    let server = Server::mechi(&[TOKEN_TTL]).started();
     let flags = [&NO_ELECTIONS[..], &[TOKEN_TTL]].concat();
     let cluster = Cluster::direct(Kind::Mechi, None, 3, &flags).expect("three members start");
     for endpoints in [server.endpoint(), cluster.endpoints()] {
         // The suite expects this user.
-        for arguments in [&["user", "add", "root:rootpwd"][..], &["user", "grant-role", "root", "root"]] {
-            output(Command::new(oracle::etcdctl_3_5()).arg(format!("--endpoints={endpoints}")).args(arguments));
+        for line in ["user add root:rootpwd", "user grant-role root root"] {
+            command::ctl(oracle::etcdctl_3_5(), &endpoints, line).ok();
         }
     }
     let suite = oracle::dir().join("etcd-client-0.21.1");
@@ -50,52 +54,39 @@ fn the_suite_of_the_rust_client_passes() {
 /// Runs the suite's test that adds a learner, promotes and removes it. The new member is to be started as soon as it is on the
 /// list.
 fn change_members(binaries: &[PathBuf], cluster: &Cluster) {
-    let home = tempfile::tempdir().expect("a folder");
-    let mut new = Server::at(Kind::Mechi, home.path(), &["--initial-cluster-state=existing"]);
+    let mut new = Server::mechi(&["--initial-cluster-state=existing"]);
     new.name = "m4".into();
-    let url = format!("http://127.0.0.1:{}", new.peer_port);
-    let others = cluster.members[0].initial_cluster.as_ref().expect("a list");
-    new.initial_cluster = Some(format!("{others},m4={url}"));
-    let listed = |binary: &&PathBuf| output(Command::new(binary).arg("--list")).contains(&format!("{CLUSTER_TEST}: "));
+    let url = new.peer_url();
+    new.initial_cluster = Some(initial_cluster(cluster.members.iter().chain([&new])));
+    let listed = |binary: &&PathBuf| command::run(binary, ["--list"]).ok().contains(&format!("{CLUSTER_TEST}: "));
     let binary = binaries.iter().find(listed).expect("the suite has the test");
     let mut running = Command::new(binary);
     // One endpoint: the test lists the members right after each change, and another member may not have applied it yet.
     running.env(ENDPOINTS, cluster.members[1].endpoint()).env(NEW_MEMBER, &url);
     running.args(["--exact", CLUSTER_TEST, "--include-ignored"]).stdout(Stdio::piped()).stderr(Stdio::piped());
     let running = running.spawn().expect("the suite runs");
-    let deadline = Instant::now() + JOIN_MAX;
-    while let Err(refused) = new.spawn() {
-        assert!(Instant::now() < deadline && new.log().contains("expects no member"), "{refused:#}");
-        new.wait_exit(JOIN_MAX).expect("it has ended");
-    }
+    wait::blocking("the new member is listed", || new.spawn().inspect_err(|_| _ = new.ends_with("expects no member")));
     let ended = running.wait_with_output().expect("it ends");
     let text = String::from_utf8_lossy(&ended.stdout);
     assert!(ended.status.success() && text.contains("1 passed"), "{text}\n{}", new.log());
-    assert!(new.wait_exit(JOIN_MAX).expect("a removed member stops").success(), "{}", new.log());
+    assert!(new.ends_with("was removed from its cluster").success());
 }
 
 fn run(binaries: &[PathBuf], servers: &str, endpoints: &str, left_out: &[(&str, &str)]) {
     let mut results = BTreeMap::new();
     for binary in binaries {
-        let listed = output(Command::new(binary).args(["--list", "--format=terse"]));
+        let listed = command::run(binary, ["--list", "--format=terse"]).ok();
         let names: Vec<&str> = listed.lines().filter_map(|line| line.strip_suffix(": test")).collect();
-        if names.is_empty() {
-            continue;
-        }
         // Each test runs alone, since some enable authentication.
         for name in names {
             if let Some((name, reason)) = left_out.iter().find(|(left_out, _)| *left_out == name) {
                 println!("etcd-client, {servers}: {name} left out: {reason}");
                 continue;
             }
-            let ran = Command::new(binary)
-                .env(ENDPOINTS, endpoints)
-                .args(["--exact", name, "--include-ignored", "--test-threads=1"])
-                .output()
-                .expect("the suite runs");
-            let text = String::from_utf8_lossy(&ran.stdout).into_owned() + &String::from_utf8_lossy(&ran.stderr);
-            let passed = ran.status.success() && text.contains("1 passed");
-            results.insert(name.to_owned(), (passed, text));
+            let mut test = Command::new(binary);
+            test.env(ENDPOINTS, endpoints).args(["--exact", name, "--include-ignored", "--test-threads=1"]);
+            let Ran { is_done, said, .. } = command::output(&mut test);
+            results.insert(name.to_owned(), (is_done && said.contains("1 passed"), said));
         }
     }
     let failed = results.iter().filter(|(_, (passed, _))| !passed);
@@ -121,7 +112,7 @@ pub fn default_test_endpoint() -> &'static str {
 /// A copy of the suite that reads its endpoint from a variable.
 fn copy_for(suite: &Path) -> PathBuf {
     let copy = suite.with_file_name("etcd-client-run");
-    output(Command::new("cp").args(["-a", "--update", "--no-target-directory"]).arg(suite).arg(&copy));
+    command::output(Command::new("cp").args(["-a", "--update", "--no-target-directory"]).arg(suite).arg(&copy)).ok();
     let change = |name: &str, changes: &[(&str, &str)]| {
         let path = copy.join(name);
         let mut text = std::fs::read_to_string(suite.join(name)).unwrap_or_else(|error| panic!("{name}: {error}"));
@@ -144,7 +135,7 @@ fn copy_for(suite: &Path) -> PathBuf {
 }
 
 fn build(suite: &Path) -> Vec<PathBuf> {
-    let built = output(
+    let built = command::output(
         Command::new("cargo")
             .args(["test", "--no-run", "--tests", "--message-format=json", "--quiet"])
             .arg("--target-dir")
@@ -153,15 +144,10 @@ fn build(suite: &Path) -> Vec<PathBuf> {
             .env("PROTOC", oracle::dir().join("protoc/bin/protoc"))
             .env_remove("CARGO_TARGET_DIR"),
     );
+    let built = built.ok();
     let messages = built.lines().filter_map(|line| serde_json::from_str::<serde_json::Value>(line).ok());
     messages
         .filter(|message| message["profile"]["test"] == true)
         .filter_map(|message| message["executable"].as_str().map(PathBuf::from))
         .collect()
-}
-
-fn output(command: &mut Command) -> String {
-    let ran = command.output().unwrap_or_else(|error| panic!("{command:?}: {error}"));
-    assert!(ran.status.success(), "{command:?}: {}\n{}", ran.status, String::from_utf8_lossy(&ran.stderr));
-    String::from_utf8(ran.stdout).expect("programs print UTF-8")
 }

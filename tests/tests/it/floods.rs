@@ -5,13 +5,11 @@ mod unfinished;
 use mechi_client::{Client, Tls};
 use mechi_harness::certificates::Authority;
 use mechi_harness::fixtures::config;
-use mechi_harness::port::Port;
-use mechi_harness::process::{Kind, Server};
+use mechi_harness::process::Server;
+use mechi_harness::wait::SOON;
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
-use std::time::{Duration, Instant};
-
-const WAIT_MAX: Duration = Duration::from_secs(60);
+use std::time::Instant;
 
 // RFC 9113, 6.
 const HEADERS: u8 = 1;
@@ -35,8 +33,8 @@ fn flood(endpoint: &str, count: usize, bytes: &[u8]) -> Vec<TcpStream> {
     let open = |_| {
         // This process may run out of descriptors.
         let mut socket = TcpStream::connect(endpoint).ok()?;
-        socket.set_write_timeout(Some(WAIT_MAX)).expect("a socket");
-        socket.set_read_timeout(Some(WAIT_MAX)).expect("a socket");
+        socket.set_write_timeout(Some(SOON)).expect("a socket");
+        socket.set_read_timeout(Some(SOON)).expect("a socket");
         let _ = socket.write_all(bytes);
         Some(socket)
     };
@@ -54,7 +52,7 @@ async fn check(server: &Server, client: mechi_client::Config, beside: &str, mib_
 }
 
 async fn check_frames(frames: impl Iterator<Item = Vec<u8>>, connections: usize, what: &str) {
-    let server = Server::start(Kind::Mechi, &[]).expect("mechi starts");
+    let server = Server::mechi(&[]).started();
     let begin = [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(), frame(SETTINGS, 0, 0, &[])];
     let _open = flood(&server.endpoint(), connections, &begin.into_iter().chain(frames).collect::<Vec<_>>().concat());
     check(&server, config([server.endpoint()]), &format!("{connections} connections with {what}"), 200).await;
@@ -77,16 +75,9 @@ async fn cve_2023_45288_unfinished_headers_take_bounded_memory() {
 
 #[tokio::test]
 async fn cve_2026_73500_unfinished_handshakes_are_closed() {
-    let (home, authority, port) = (tempfile::tempdir().expect("a folder"), Authority::new("ca"), Port::keep());
-    authority.issue("server", &["127.0.0.1"]).write(home.path(), "server");
-    let (folder, endpoint) = (home.path().display(), format!("127.0.0.1:{port}"));
-    let mut server = Server::at(Kind::Mechi, home.path(), &[]);
-    server.flags = vec![
-        format!("--cert-file={folder}/server.crt"),
-        format!("--key-file={folder}/server.key"),
-        format!("--listen-client-urls=https://{endpoint}"),
-        format!("--listen-metrics-urls=http://{}", server.endpoint()),
-    ];
+    let (authority, mut server) = (Authority::new("ca"), Server::mechi(&[]));
+    server.certify(&authority, &["127.0.0.1"]);
+    let endpoint = server.client_url().replace("https://", "");
     server.spawn().expect("it serves");
     // Before the flood, only the deadline can close a connection.
     let ended = flood(&endpoint, 1, HALF_A_HELLO)[0].read_to_end(&mut Vec::new());
@@ -95,7 +86,7 @@ async fn cve_2026_73500_unfinished_handshakes_are_closed() {
     for (what, bytes) in [("silent connections", &b""[..]), ("unfinished handshakes", HALF_A_HELLO)] {
         open.clear();
         open = flood(&endpoint, 10_000, bytes);
-        let client = config([format!("https://{endpoint}")]).tls(Tls::ca(authority.pem()));
+        let client = config([server.client_url()]).tls(Tls::ca(authority.pem()));
         check(&server, client, &format!("{} {what}", open.len()), 150).await;
     }
 }

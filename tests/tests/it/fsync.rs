@@ -1,16 +1,12 @@
 //! A write is acknowledged only after its fsync. A preloaded library delays fsyncs and lets them fail.
 
-use mechi_harness::client::Client;
 use mechi_harness::cluster::{Cluster, Setup};
 use mechi_harness::process::Kind;
+use mechi_harness::wait::SOON;
 use std::time::{Duration, Instant};
-use tokio::task::block_in_place;
 
 /// The delay of each fsync: much longer than a put takes otherwise.
 const DELAY: Duration = Duration::from_secs(1);
-
-/// How long the member may take to end.
-const SOON: Duration = Duration::from_secs(90);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_put_waits_for_its_fsync_and_fails_with_it() {
@@ -18,7 +14,7 @@ async fn a_put_waits_for_its_fsync_and_fails_with_it() {
     let cluster = Cluster::prepare(&setup).expect("ports and folders");
     cluster.spawn(0).expect("it serves");
     let (member, shim) = (&cluster.members[0], cluster.shim(0).expect("it was asked for"));
-    let mut client = Client::connect(&member.endpoint()).await.expect("connects");
+    let mut client = member.client().await;
 
     shim.slow_fsyncs(DELAY).expect("writes");
     let began = Instant::now();
@@ -30,10 +26,9 @@ async fn a_put_waits_for_its_fsync_and_fails_with_it() {
     shim.fail_fsyncs(1).expect("writes");
     let failed = client.put("failed", "1").await;
     assert!(failed.is_err(), "acknowledged without an fsync: {failed:?}");
-    let status = block_in_place(|| member.wait_exit(SOON)).expect("it ends");
-    assert_eq!(status.code(), Some(70), "{}", member.log());
+    assert_eq!(member.wait_exit(SOON).expect("it ends").code(), Some(70));
 
     cluster.spawn(0).expect("it serves again");
-    let mut client = Client::connect(&member.endpoint()).await.expect("connects");
+    let mut client = member.client().await;
     assert_eq!(client.get("slow").await.expect("gets").kvs.len(), 1);
 }

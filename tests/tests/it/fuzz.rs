@@ -1,17 +1,11 @@
 //! The fuzzing targets as tests: the whole corpus, and random changes of it from a seed.
 
+use mechi_harness::size;
 use mechi_tests::fuzz::corpus::{self, MADE};
 use mechi_tests::fuzz::{TARGETS, mutate};
 
-/// Random inputs of each target; `MECHI_FUZZ_ROUNDS` sets another number.
-const ROUNDS: u64 = 500;
-
 /// The largest size of the corpus in the repository.
 const CORPUS_BYTES: usize = 200 << 10;
-
-fn setting(name: &str, otherwise: u64) -> u64 {
-    std::env::var(name).ok().and_then(|n| n.parse().ok()).unwrap_or(otherwise)
-}
 
 #[test]
 fn the_corpus_causes_no_panic() {
@@ -33,9 +27,15 @@ fn the_stored_corpus_is_current() {
         let mut there = corpus::read(name).expect("the corpus is in the repository");
         there.retain(|input, _| input.starts_with(MADE));
         let made = corpus::made(name);
-        assert!(there.keys().eq(made.keys()), "{name}: `cargo fuzz-long corpus` makes other inputs");
+        if std::env::var_os("MECHI_UPDATE").is_some() {
+            let file = |input: &String| corpus::folder().join(name).join(input);
+            there.keys().for_each(|input| std::fs::remove_file(file(input)).expect("removed"));
+            made.iter().for_each(|(input, content)| std::fs::write(file(input), content).expect("written"));
+            continue;
+        }
+        assert!(there.keys().eq(made.keys()), "{name}: the inputs differ; MECHI_UPDATE=1 writes them");
         for (input, content) in made {
-            assert!(there[&input] == content, "{name}/{input}: `cargo fuzz-long corpus` makes another");
+            assert!(there[&input] == content, "{name}/{input} differs; MECHI_UPDATE=1 writes it");
         }
     }
 }
@@ -43,13 +43,13 @@ fn the_stored_corpus_is_current() {
 /// CVE-2020-15106, CVE-2020-15112: a malformed log made etcd panic.
 #[test]
 fn changed_inputs_cause_no_panic() {
-    let (seed, rounds) = (setting("MECHI_FUZZ_SEED", 1), setting("MECHI_FUZZ_ROUNDS", ROUNDS));
+    let (seed, rounds) = (size::chosen_seed().unwrap_or(1), size::scaled(500, 20_000));
     for (name, target) in TARGETS {
         let corpus: Vec<_> = corpus::read(name).expect("the corpus is in the repository").into_values().collect();
         if let Err(found) = mutate::rounds(target, &corpus, seed, rounds) {
             let path = std::env::temp_dir().join(format!("mechi-fuzz-{name}-{seed}"));
             std::fs::write(&path, &found.input).expect("the input is kept");
-            panic!("{name}, MECHI_FUZZ_SEED={seed}: {}; cargo fuzz-long replay {name} {}", found.why, path.display());
+            panic!("{name}, seed {seed}: {}; add {} to its corpus", found.why, path.display());
         }
     }
     println!("fuzz: {rounds} changed inputs of each of {} targets, seed {seed}", TARGETS.len());

@@ -3,9 +3,9 @@
 pub(crate) mod gateway;
 
 use bytes::Bytes;
-use mechi_harness::client::Client;
 use mechi_harness::port::Port;
 use mechi_harness::process::{Kind, Server, http, http_get};
+use mechi_harness::wait::until;
 use mechi_harness::wire::{self, Watching, metric, prefix, put_op};
 use mechi_proto::etcdserverpb as pb;
 use prost::Message;
@@ -14,17 +14,13 @@ use std::time::Duration;
 use tokio::net::{TcpStream, UnixStream};
 use tonic::Code;
 
-async fn connect(server: &Server) -> Client {
-    Client::connect(&server.endpoint()).await.expect("answers")
-}
-
 fn get(endpoint: &str, path: &str) -> (u16, String) {
     http_get(endpoint, path).expect("answers")
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn health_checks_answer_as_kubernetes_expects() {
-    let server = Server::start(Kind::Mechi, &[]).expect("mechi starts");
+    let server = Server::mechi(&[]).started();
     let at = server.endpoint();
     let ok = |text: &str| (200, text.to_owned());
     let healthy = ok("{\"health\":\"true\",\"reason\":\"\"}");
@@ -50,7 +46,7 @@ async fn health_checks_answer_as_kubernetes_expects() {
     let version = ok("{\"etcdserver\":\"3.7.1\",\"etcdcluster\":\"3.7.0\",\"storage\":\"3.7.0\"}");
     assert_eq!(get(&at, "/version"), version);
 
-    let mut client = connect(&server).await;
+    let mut client = server.client().await;
     let member = client.all().await.expect("reads").header.expect("a header").member_id;
     let corrupt = pb::AlarmRequest { action: 1, member_id: member, alarm: pb::AlarmType::Corrupt as i32 };
     client.maintenance.alarm(corrupt).await.expect("raises");
@@ -66,6 +62,8 @@ async fn health_checks_answer_as_kubernetes_expects() {
     assert!(metric(&at, "etcd_server_health_success") >= Some(3.0));
     let failed = "etcd_server_healthchecks_total{name=\"data_corruption\",status=\"error\",type=\"readyz\"}";
     assert_eq!(metric(&at, failed), Some(2.0));
+    client.maintenance.alarm(pb::AlarmRequest { action: 2, ..corrupt }).await.expect("disarms");
+    assert_eq!(get(&at, "/readyz"), ok("ok\n"));
 }
 
 /// Metrics that have equal values on both servers after the same calls, including those of the mixin's alerts and
@@ -91,17 +89,13 @@ const COUNTED: &[&str] = &[
 ];
 
 async fn exercise(server: &Server) -> Vec<String> {
-    let mut client = connect(server).await;
+    let mut client = server.client().await;
     let mut watching = Watching::on(&mut client, prefix("k")).await;
     for n in 0..5 {
         client.put(format!("k{n}"), "v").await.expect("puts");
     }
     for key in ["k1", "k2", "none"] {
-        client
-            .kv
-            .delete_range(pb::DeleteRangeRequest { key: key.into(), ..Default::default() })
-            .await
-            .expect("deletes");
+        client.delete(key).await.expect("deletes");
     }
     let success = vec![put_op("k8", "v"), put_op("k9", "v")];
     client.kv.txn(pb::TxnRequest { success, ..Default::default() }).await.expect("puts");
@@ -117,15 +111,15 @@ async fn exercise(server: &Server) -> Vec<String> {
     client.kv.compact(pb::CompactionRequest { revision: 99, physical: false }).await.expect_err("future");
     client.lease.lease_revoke(pb::LeaseRevokeRequest { id: 2 }).await.expect_err("gone");
     for _ in 0..3 {
-        let mut other = connect(server).await;
+        let mut other = server.client().await;
         Watching::on(&mut other, prefix("k")).await;
     }
     let endpoint = server.endpoint();
     let left = "grpc_server_handled_total{grpc_code=\"Canceled\",grpc_method=\"Watch\",\
                 grpc_service=\"etcdserverpb.Watch\",grpc_type=\"bidi_stream\"}";
-    wire::until("three streams are left by their clients", async || {
+    until("three streams are left by their clients", async || {
         let streams = metric(&endpoint, "etcd_debugging_mvcc_watch_stream_total");
-        (metric(&endpoint, left) == Some(3.0) && streams == Some(1.0)).then_some(())
+        metric(&endpoint, left) == Some(3.0) && streams == Some(1.0)
     })
     .await;
     let (_, text) = get(&endpoint, "/metrics");
@@ -151,9 +145,7 @@ async fn metrics_equal_etcds() {
 /// Every metric of etcd's alerts and dashboards exists after a few calls.
 #[tokio::test(flavor = "multi_thread")]
 async fn all_metrics_of_etcds_mixin_exist() {
-    let server =
-        Server::start(Kind::Mechi, &["--metrics=extensive", "--store-flush-interval=10ms"]).expect("mechi starts");
-    let mut client = connect(&server).await;
+    let (server, mut client) = Server::mechi(&["--metrics=extensive", "--store-flush-interval=10ms"]).connected().await;
     for n in 0..3 {
         client.put(format!("k{n}"), "v").await.expect("puts");
     }
@@ -167,6 +159,7 @@ async fn all_metrics_of_etcds_mixin_exist() {
         "etcd_server_quota_backend_bytes",
         "etcd_disk_wal_fsync_duration_seconds_count",
         "etcd_disk_wal_write_bytes_total",
+        "etcd_disk_backend_commit_duration_seconds_count",
         "etcd_mvcc_db_total_size_in_bytes",
         "etcd_mvcc_db_total_size_in_use_in_bytes",
         "etcd_mvcc_range_total",
@@ -187,7 +180,7 @@ async fn all_metrics_of_etcds_mixin_exist() {
         "etcd_cluster_version{cluster_version=\"3.7\"}",
     ] {
         // On a fast machine, a clock that counts hundredths of a second may not have advanced yet.
-        wire::until(positive, async || (metric(&at, positive) > Some(0.0)).then_some(())).await;
+        until(positive, async || metric(&at, positive) > Some(0.0)).await;
     }
     for there in
         ["etcd_server_proposals_failed_total", "etcd_server_proposals_pending", "etcd_server_read_indexes_failed_total"]
@@ -195,19 +188,14 @@ async fn all_metrics_of_etcds_mixin_exist() {
         assert_eq!(metric(&at, there), Some(0.0), "{there}");
     }
     assert!(get(&at, "/metrics").1.contains("\netcd_network_known_peers{Local=\""));
-    wire::until("the store's commits are timed", async || {
-        (metric(&at, "etcd_disk_backend_commit_duration_seconds_count") > Some(0.0)).then_some(())
-    })
-    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_listener_serves_its_own_paths() {
-    let home = tempfile::tempdir().expect("a folder");
-    let mut server = Server::at(Kind::Mechi, home.path(), &["--host-whitelist=127.0.0.1,good.example"]);
+    let mut server = Server::mechi(&["--host-whitelist=127.0.0.1,good.example"]);
     let ports = [Port::keep(), Port::keep()];
     let [metrics, http_only] = ports.each_ref().map(|port| format!("127.0.0.1:{port}"));
-    let socket = home.path().join("client.sock");
+    let socket = server.home.join("client.sock");
     server.flags.push(format!("--listen-client-urls=http://{},unix://{}", server.endpoint(), socket.display()));
     server.flags.push(format!("--listen-metrics-urls=http://{metrics}"));
     server.spawn().expect("starts");
@@ -225,25 +213,21 @@ async fn each_listener_serves_its_own_paths() {
     let answer =
         wire::call(io, "/etcdserverpb.KV/Put", &[], wire::frame(&put.encode_to_vec(), false)).await.expect("answers");
     wire::finish(answer).await.expect("puts");
-    assert_eq!(connect(&server).await.get("u").await.expect("reads").count, 1);
+    assert_eq!(server.client().await.get("u").await.expect("reads").count, 1);
     server.stop().expect("stops");
     assert!(!socket.exists(), "the socket's file goes with the process");
     // A killed process leaves the socket's file; the next one replaces it.
     server.spawn().expect("starts again");
-    server.kill().expect("kills");
+    server.must_kill();
     assert!(socket.exists());
     server.flags.push(format!("--listen-client-http-urls=http://{http_only}"));
     server.spawn_only().expect("starts again");
-    wire::until("health on its own port", async || (http_get(&http_only, "/health").ok()?.0 == 200).then_some(()))
-        .await;
+    until("health on its own port", async || matches!(http_get(&http_only, "/health"), Ok((200, _)))).await;
     assert!(http_get(&server.endpoint(), "/health").is_err(), "the client URL serves gRPC only");
-    assert_eq!(connect(&server).await.get("u").await.expect("reads").count, 1);
-    let ready = wire::until("the ready line", async || {
-        server.log().lines().find(|line| line.contains("ready to serve client requests")).map(str::to_owned)
-    })
-    .await;
-    let log = server.log();
-    let line: serde_json::Value = serde_json::from_str(&ready).expect("is JSON");
+    assert_eq!(server.client().await.get("u").await.expect("reads").count, 1);
+    let log = server.log_with("ready to serve client requests");
+    let ready = log.lines().find(|line| line.contains("ready to serve client requests")).expect("it is there");
+    let line: serde_json::Value = serde_json::from_str(ready).expect("is JSON");
     for field in ["level", "ts", "caller", "msg"] {
         assert!(line.get(field).is_some_and(serde_json::Value::is_string), "{field} in {ready}");
     }
@@ -253,10 +237,10 @@ async fn each_listener_serves_its_own_paths() {
 /// Opens 500 connections with streams, then sends calls on all of them.
 #[tokio::test(flavor = "multi_thread")]
 async fn hundreds_of_connections_and_streams_are_all_served() {
-    let server = Server::start(Kind::Mechi, &[]).expect("mechi starts");
+    let server = Server::mechi(&[]).started();
     let mut clients = Vec::new();
     for _ in 0..500 {
-        let mut client = connect(&server).await;
+        let mut client = server.client().await;
         let watching = Watching::on(&mut client, prefix("m/")).await;
         clients.push((client, watching));
     }
@@ -277,8 +261,7 @@ async fn hundreds_of_connections_and_streams_are_all_served() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_keeps_serving_after_deadlines_cancels_and_large_messages() {
-    let server = Server::start(Kind::Mechi, &[]).expect("mechi starts");
-    let mut client = connect(&server).await;
+    let (server, mut client) = Server::mechi(&[]).connected().await;
     // A call to the paused process reaches its deadline in the client; the server later finds the deadline exceeded.
     server.signal(19).expect("stops");
     let mut request = tonic::Request::new(pb::PutRequest { key: "late".into(), ..Default::default() });
@@ -319,7 +302,7 @@ fn gzip(bytes: &[u8]) -> Vec<u8> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_with_gzip_are_read() {
-    let server = Server::start(Kind::Mechi, &[]).expect("mechi starts");
+    let server = Server::mechi(&[]).started();
     let call = async |path: &'static str, headers: &[(&str, &str)], body: Bytes| {
         let io = TcpStream::connect(server.endpoint()).await.expect("connects");
         match wire::call(io, path, headers, body).await {
@@ -334,7 +317,7 @@ async fn requests_with_gzip_are_read() {
     call("/etcdserverpb.KV/Put", &[("grpc-encoding", "gzip")], packed.clone()).await.expect("puts");
     let plain = wire::frame(&put.encode_to_vec(), false);
     call("/etcdserverpb.KV/Put", &[("grpc-encoding", "gzip")], plain).await.expect("a single message may be plain");
-    let answer = connect(&server).await.get("z").await.expect("reads");
+    let answer = server.client().await.get("z").await.expect("reads");
     assert_eq!((answer.kvs[0].value.len(), answer.kvs[0].version), (100_000, 2));
     // 100 MB of zeros, compressed to 100 kB.
     let bomb = wire::frame(&gzip(&vec![0; 100_000_000]), true);
@@ -347,7 +330,7 @@ async fn requests_with_gzip_are_read() {
 /// Clients may send pings more often than etcd allows.
 #[tokio::test(flavor = "multi_thread")]
 async fn many_pings_are_answered() {
-    let server = Server::start(Kind::Mechi, &[]).expect("mechi starts");
+    let server = Server::mechi(&[]).started();
     let tcp = TcpStream::connect(server.endpoint()).await.expect("connects");
     let (_send, mut connection) = h2::client::handshake(tcp).await.expect("speaks HTTP/2");
     let mut pings = connection.ping_pong().expect("the first to ask");
@@ -356,5 +339,5 @@ async fn many_pings_are_answered() {
         pings.ping(h2::Ping::opaque()).await.expect("is answered");
     }
     assert!(!running.is_finished());
-    connect(&server).await.put("k", "v").await.expect("puts");
+    server.client().await.put("k", "v").await.expect("puts");
 }

@@ -1,71 +1,36 @@
 //! Members find their cluster without `--initial-cluster`: with a join token, or in DNS.
 
-use mechi_harness::fixtures::COMES_MAX;
-use mechi_harness::oracle;
 use mechi_harness::port::Port;
-use mechi_harness::process::{Kind, Server};
+use mechi_harness::process::{Kind, Server, initial_cluster};
+use mechi_harness::{command, oracle, wait};
 use simple_dns::rdata::{RData, SRV};
 use simple_dns::{CLASS, Name, Packet, PacketFlag, ResourceRecord};
 use std::io::{Read, Write};
 use std::net::{TcpListener, UdpSocket};
 use std::path::Path;
 use std::process::Command;
-use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
 /// Runs a program in `folder`; returns its output, or its errors if it fails.
 fn run(program: &Path, folder: &Path, line: &str) -> Result<String, String> {
-    let ran = Command::new(program).current_dir(folder).args(line.split(' ')).output().expect("it runs");
-    let text = |bytes| String::from_utf8_lossy(bytes).trim().to_owned();
-    if ran.status.success() { Ok(text(&ran.stdout)) } else { Err(text(&ran.stderr)) }
+    command::output(Command::new(program).current_dir(folder).args(line.split(' ')))
+        .result()
+        .map(|out| out.trim().to_owned())
 }
 
-fn eventually(what: &str, holds: impl Fn() -> bool) {
-    let deadline = Instant::now() + COMES_MAX;
-    while !holds() {
-        assert!(Instant::now() < deadline, "{what}");
-        std::thread::sleep(Duration::from_millis(100));
-    }
-}
-
-/// A member with TLS.
-struct Machine {
-    server: Server,
-    client_port: Port,
-}
-
-impl Machine {
-    /// `line` comes before the member's name, directory and URLs.
-    fn new(home: &Path, name: &str, line: &str) -> Self {
-        std::fs::create_dir_all(home.join(name)).expect("a folder");
-        let mut machine = Self { server: Server::at(Kind::Mechi, &home.join(name), &[]), client_port: Port::keep() };
-        let (peer, client, metrics) = (machine.peer_url(), machine.client_url(), machine.server.endpoint());
-        let line = format!(
-            "{line} --name={name} --data-dir={} --listen-peer-urls={peer} --initial-advertise-peer-urls={peer} \
-             --listen-client-urls={client} --advertise-client-urls={client} --listen-metrics-urls=http://{metrics}",
-            machine.server.data_dir().display()
-        );
-        machine.server.command_line = Some(line.split(' ').map(str::to_owned).collect());
-        machine
-    }
-
-    fn peer_url(&self) -> String {
-        format!("https://127.0.0.1:{}", self.server.peer_port)
-    }
-
-    fn client_url(&self) -> String {
-        format!("https://127.0.0.1:{}", self.client_port)
-    }
-
-    fn is_refused(&self, reason: &str) {
-        let said = self.server.spawn().expect_err(reason).to_string();
-        assert!(said.contains(reason), "{said}");
-    }
+/// Describes a member with TLS, and without `--initial-cluster`. `line` comes before its name, directory and URLs.
+fn machine(home: &Path, name: &str, line: &str) -> Server {
+    std::fs::create_dir_all(home.join(name)).expect("a folder");
+    let mut server = Server::at(Kind::Mechi, &home.join(name), &[]);
+    (server.name, server.tls_port, server.has_peer_tls) = (name.to_owned(), Some(Port::keep()), true);
+    let [identity @ .., _] = server.identity_flags();
+    server.command_line = Some(line.split(' ').map(str::to_owned).chain(identity).chain(server.url_flags()).collect());
+    server
 }
 
 /// A cluster whose first member has the CA's key.
 struct Signed {
-    first: Machine,
+    first: Server,
     home: TempDir,
 }
 
@@ -84,12 +49,12 @@ impl Signed {
             run(&oracle::mechi(), home.path(), line).expect(line);
         }
         let key = format!("--ca-key-file={}/certs/ca/members-ca.key", home.path().display());
-        let first = Machine::new(home.path(), "m1", &format!("{key} {}", certified(home.path(), "m1")));
-        first.server.spawn().expect("it serves");
+        let first = machine(home.path(), "m1", &format!("{key} {}", certified(home.path(), "m1")));
+        first.spawn().expect("it serves");
         Self { first, home }
     }
 
-    fn ctl_as(&self, user: &str, at: &Machine, line: &str) -> Result<String, String> {
+    fn ctl_as(&self, user: &str, at: &Server, line: &str) -> Result<String, String> {
         let tls = "--cacert=@members-ca.crt --cert=@client.crt --key=@client.key"
             .replace('@', &format!("certs/clients/{user}/"));
         run(
@@ -103,8 +68,8 @@ impl Signed {
         self.ctl_as("root", &self.first, line).expect(line)
     }
 
-    fn joining(&self, name: &str, through: &Machine, token: &str) -> Machine {
-        Machine::new(self.home.path(), name, &format!("join {} --token {token}", through.peer_url()))
+    fn joining(&self, name: &str, through: &Server, token: &str) -> Server {
+        machine(self.home.path(), name, &format!("join {} --token {token}", through.peer_url()))
     }
 }
 
@@ -112,9 +77,9 @@ impl Signed {
 fn a_recovery_of_a_joined_member_asks_the_others_with_the_certificates_in_its_directory() {
     let cluster = Signed::start();
     let second = cluster.joining("m2", &cluster.first, &cluster.ctl("member token"));
-    second.server.spawn().expect("it joins");
-    second.server.stop().expect("it stops");
-    let line = format!("recover --data-dir={} --new-cluster", second.server.data_dir().display());
+    second.spawn().expect("it joins");
+    second.stop().expect("it stops");
+    let line = format!("recover --data-dir={} --new-cluster", second.data_dir().display());
     let refused = run(&oracle::mechi(), cluster.home.path(), &line).expect_err("the first member runs");
     assert!(refused.contains("part of a majority"), "{refused}");
 }
@@ -123,23 +88,23 @@ fn a_recovery_of_a_joined_member_asks_the_others_with_the_certificates_in_its_di
 fn a_joined_member_starts_with_its_data_directory_alone() {
     let cluster = Signed::start();
     let mut second = cluster.joining("m2", &cluster.first, &cluster.ctl("member token"));
-    second.server.spawn().expect("it joins");
-    second.server.stop().expect("it stops");
-    let line = second.server.command_line.as_mut().expect("it has one");
+    second.spawn().expect("it joins");
+    second.stop().expect("it stops");
+    let line = second.command_line.as_mut().expect("it has one");
     line.retain(|word| word.starts_with("--data-dir") || word.starts_with("--listen-metrics-urls"));
-    second.server.spawn().expect("it serves");
+    second.spawn().expect("it serves");
     assert_eq!(cluster.ctl_as("root", &second, "put a 1").as_deref(), Ok("OK"));
 }
 
 #[test]
 fn a_join_under_a_name_that_the_members_would_refuse_leaves_the_token_unused() {
     let mut cluster = Signed::start();
-    cluster.first.server.stop().expect("it stops");
-    cluster.first.server.command_line.as_mut().expect("it has one").push("--peer-cert-allowed-cn=m1,m3".into());
-    cluster.first.server.spawn().expect("it serves");
+    cluster.first.stop().expect("it stops");
+    cluster.first.command_line.as_mut().expect("it has one").push("--peer-cert-allowed-cn=m1,m3".into());
+    cluster.first.spawn().expect("it serves");
     let token = cluster.ctl("member token");
-    cluster.joining("m2", &cluster.first, &token).is_refused("allows only m1,m3");
-    cluster.joining("m3", &cluster.first, &token).server.spawn().expect("it joins");
+    cluster.joining("m2", &cluster.first, &token).refuses("allows only m1,m3");
+    cluster.joining("m3", &cluster.first, &token).spawn().expect("it joins");
 }
 
 #[test]
@@ -150,25 +115,23 @@ fn a_token_adds_one_machine_that_has_no_certificate() {
     }
     assert!(cluster.ctl_as("app", &cluster.first, "member token").expect_err("not root").contains("permission denied"));
     let token = cluster.ctl("member token");
-    cluster.first.server.kill().expect("it runs");
-    cluster.first.server.spawn().expect("it serves again");
+    cluster.first.restart();
     let second = cluster.joining("m2", &cluster.first, &token);
-    second.server.spawn().expect("it joins");
+    second.spawn().expect("it joins");
     assert_eq!(cluster.ctl_as("root", &second, "get a").as_deref(), Ok("a\n1"));
-    cluster.joining("m3", &cluster.first, &token).is_refused("unknown, used or expired");
+    cluster.joining("m3", &cluster.first, &token).refuses("unknown, used or expired");
 
     // Only the first member signs, but a machine with certificates joins through any.
     let next = cluster.ctl("member token");
-    cluster.joining("m3", &second, &next).is_refused("--ca-key-file");
+    cluster.joining("m3", &second, &next).refuses("--ca-key-file");
     let third = cluster.joining("m3", &second, &format!("{next} {}", certified(cluster.home.path(), "m3")));
-    third.server.spawn().expect("it joins");
+    third.spawn().expect("it joins");
 
-    second.server.kill().expect("it runs");
-    second.server.spawn().expect("the same command starts it again");
+    second.restart();
     let list = cluster.ctl("member list");
     let id = list.lines().find(|line| line.contains("m2")).and_then(|line| line.split(',').next()).expect("listed");
     let leads = |at| cluster.ctl_as("root", at, &format!("move-leader {id}")).is_ok();
-    eventually("m2 gets a vote", || [&cluster.first, &second, &third].into_iter().any(leads));
+    wait::blocking("m2 gets a vote", || [&cluster.first, &second, &third].into_iter().any(leads));
 
     cluster.ctl("snapshot save m1/backup.db");
     let key = std::fs::read_to_string(cluster.home.path().join("certs/ca/members-ca.key")).expect("the key");
@@ -186,10 +149,10 @@ fn a_new_member_with_a_certificate_of_another_ca_says_that_tls_refused_it() {
     let flags = certified(other.path(), "m2");
     let trusted = |home: &Path, name| home.join(format!("certs/members/{name}/members-ca.crt"));
     std::fs::copy(trusted(cluster.home.path(), "m1"), trusted(other.path(), "m2")).expect("it trusts the cluster");
-    let mut second = Machine::new(other.path(), "m2", &format!("--initial-cluster-state=existing {flags}"));
-    let members = format!("--initial-cluster=m1={},m2={}", cluster.first.peer_url(), second.peer_url());
-    second.server.command_line.as_mut().expect("it has one").push(members);
-    second.is_refused("received fatal alert");
+    let mut second = machine(other.path(), "m2", &format!("--initial-cluster-state=existing {flags}"));
+    let members = format!("--initial-cluster={}", initial_cluster([&cluster.first, &second]));
+    second.command_line.as_mut().expect("it has one").push(members);
+    second.refuses("received fatal alert");
 }
 
 #[test]
@@ -201,14 +164,14 @@ fn a_wrong_token_is_refused_and_a_member_that_never_starts_is_removed() {
         (token.replacen('.', ".x", 1), "unknown, used or expired"),
         (token[..token.len() - 3].to_owned(), "malformed"),
     ] {
-        cluster.joining("m2", &cluster.first, &token).is_refused(reason);
+        cluster.joining("m2", &cluster.first, &token).refuses(reason);
     }
     let brief = cluster.ctl("member token --ttl=8s");
-    cluster.joining("m2", &cluster.first, &format!("{brief} --heartbeat-interval=0")).is_refused("must be >0");
+    cluster.joining("m2", &cluster.first, &format!("{brief} --heartbeat-interval=0")).refuses("must be >0");
     assert!(cluster.ctl("member list").contains("unstarted"));
     cluster.ctl("put a 1");
-    eventually("the leader removes it", || !cluster.ctl("member list").contains("unstarted"));
-    cluster.joining("m2", &cluster.first, &token).server.spawn().expect("the same directory joins with another token");
+    wait::blocking("the leader removes it", || !cluster.ctl("member list").contains("unstarted"));
+    cluster.joining("m2", &cluster.first, &token).spawn().expect("the same directory joins with another token");
 }
 
 #[tokio::test]
@@ -217,7 +180,7 @@ async fn a_machine_without_a_certificate_reaches_no_other_route() {
     let cluster = Signed::start();
     let token = mechi_server::member::join::token::Token::parse(&cluster.ctl("member token")).expect("a token");
     for request in ["GET /members HTTP/1.0\r\n\r\n", "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"] {
-        let socket = tokio::net::TcpStream::connect(("127.0.0.1", cluster.first.server.peer_port.number())).await;
+        let socket = tokio::net::TcpStream::connect(("127.0.0.1", cluster.first.peer_port.number())).await;
         let stream = mechi_server::tls::join::connect("127.0.0.1", socket.expect("listens"), &token.authorities).await;
         let (mut stream, mut answer) = (stream.expect("a handshake"), Vec::new());
         stream.write_all(request.as_bytes()).await.expect("sends");
@@ -253,10 +216,10 @@ fn serve_names(port: &Port, records: Vec<(&'static str, u16)>) {
 
 #[test]
 fn srv_records_found_a_cluster_and_lead_clients_to_it() {
-    let (homes, port) = ([(); 4].map(|()| tempfile::tempdir().expect("a folder")), Port::keep());
+    let port = Port::keep();
     let variable = ("MECHI_NAME_SERVER".to_owned(), format!("127.0.0.1:{port}"));
     let flags = ["--discovery-srv=example.test", "--discovery-srv-name=one"];
-    let mut members = homes.each_ref().map(|home| Server::at(Kind::Mechi, home.path(), &flags));
+    let mut members = [(); 4].map(|()| Server::mechi(&flags));
     for (n, member) in members.iter_mut().enumerate() {
         (member.name, member.initial_cluster, member.env) =
             (format!("m{n}"), Some(String::new()), vec![variable.clone()]);
@@ -270,9 +233,9 @@ fn srv_records_found_a_cluster_and_lead_clients_to_it() {
     listed.iter().for_each(|member| member.spawn_only().expect("it starts"));
     listed.iter().for_each(|member| drop(member.log_with("ready to serve")));
     let list =
-        Command::new(oracle::mechictl()).envs([variable]).args(flags).args(["member", "list"]).output().expect("runs");
-    assert_eq!(String::from_utf8_lossy(&list.stdout).matches(", started").count(), 3, "{list:?}");
-    assert!(stranger.spawn().expect_err("not listed").to_string().contains("in SRV records"));
+        command::output(Command::new(oracle::mechictl()).envs([variable]).args(flags).args(["member", "list"])).ok();
+    assert_eq!(list.matches(", started").count(), 3, "{list}");
+    stranger.refuses("in SRV records");
     listed[0].stop().expect("it runs");
     listed[0].spawn_with(&[("MECHI_NAME_SERVER", "none")]).expect("it starts");
     listed[0].wait_ready().expect("a restart needs no DNS");

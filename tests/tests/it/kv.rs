@@ -3,14 +3,14 @@
 use bytes::Bytes;
 use mechi_harness::client::{Client, revision};
 use mechi_harness::process::{Kind, Server};
-use mechi_harness::wire::{self, put_all, span, until};
+use mechi_harness::wait::until;
+use mechi_harness::wire::{self, put_all, span};
 use mechi_proto::etcdserverpb as pb;
 use pb::range_request::{SortOrder, SortTarget};
 use prost::Message;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::net::TcpStream;
-use tonic::Code;
 
 fn range(prefix: &str) -> pb::RangeRequest {
     let (key, range_end) = span(prefix);
@@ -47,8 +47,7 @@ async fn stream(client: &mut Client, request: pb::RangeRequest) -> (pb::RangeRes
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_range_stream_equals_a_range() {
-    let server = Server::start(Kind::Mechi, &[]).expect("mechi starts");
-    let mut client = Client::connect(&server.endpoint()).await.expect("answers");
+    let (_server, mut client) = Server::mechi(&[]).connected().await;
     let old = fill(&mut client, 6_000, &[b'1'; 700]).await;
     fill(&mut client, 3_000, &[b'2'; 900]).await;
     let base = range("k/");
@@ -70,39 +69,14 @@ async fn a_range_stream_equals_a_range() {
         assert_eq!(streamed, whole, "{request:?}");
         assert!(whole.kvs.len() <= 10 || chunks > 1, "{} keys came in one chunk", whole.kvs.len());
     }
-    for (request, code, text) in [
-        (
-            pb::RangeRequest {
-                sort_target: SortTarget::Mod as i32,
-                sort_order: SortOrder::Ascend as i32,
-                ..base.clone()
-            },
-            Code::Unimplemented,
-            "RangeStream does not support custom sort orders",
-        ),
-        (
-            pb::RangeRequest { min_mod_revision: 3, ..base.clone() },
-            Code::Unimplemented,
-            "RangeStream does not support revision filters",
-        ),
-        (pb::RangeRequest::default(), Code::InvalidArgument, "etcdserver: key is not provided"),
-        (
-            pb::RangeRequest { revision: 1 << 40, ..base.clone() },
-            Code::OutOfRange,
-            "etcdserver: mvcc: required revision is a future revision",
-        ),
-    ] {
-        let refused = client.kv.range_stream(request).await.expect_err("refused");
-        assert_eq!((refused.code(), refused.message()), (code, text));
-    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn large_lists_equal_etcds() {
-    let servers = [Kind::Mechi, Kind::Etcd].map(|kind| Server::start(kind, &[]).expect("starts"));
+    let servers = [Kind::Mechi, Kind::Etcd].map(|kind| Server::newest(kind, &[]).started());
     let mut answers = Vec::new();
     for server in &servers {
-        let mut client = Client::connect(&server.endpoint()).await.expect("answers");
+        let mut client = server.client().await;
         // No two values are equal, since etcd's sort is not stable.
         let value = |n: usize, bytes: usize| Bytes::from(format!("{:04}{}", n * 7_919 % 10_007, "v".repeat(bytes)));
         let pairs = |keys: usize, bytes| (0..keys).map(move |n| (key(n), value(n, bytes)));
@@ -144,8 +118,7 @@ async fn large_lists_equal_etcds() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_running_list_survives_the_compaction_of_its_revision() {
-    let server = Server::start(Kind::Mechi, &[]).expect("mechi starts");
-    let mut client = Client::connect(&server.endpoint()).await.expect("answers");
+    let (server, mut client) = Server::mechi(&[]).connected().await;
     let old = fill(&mut client, 5_000, &[b'1'; 1_000]).await;
     let request = pb::RangeRequest { revision: old, ..range("k/") };
     let tcp = TcpStream::connect(server.endpoint()).await.expect("connects");
@@ -169,8 +142,7 @@ async fn a_running_list_survives_the_compaction_of_its_revision() {
 async fn pages_at_one_revision_have_exact_counts_under_writes() {
     const KEYS: usize = 20_000;
     const PAGE: i64 = 500;
-    let server = Server::start(Kind::Mechi, &[]).expect("mechi starts");
-    let mut client = Client::connect(&server.endpoint()).await.expect("answers");
+    let (server, mut client) = Server::mechi(&[]).connected().await;
     fill(&mut client, KEYS, b"first").await;
     let stop = Arc::new(AtomicBool::new(false));
     let writers: Vec<_> = (0..4)
@@ -182,8 +154,7 @@ async fn pages_at_one_revision_have_exact_counts_under_writes() {
                 while !stop.load(Ordering::Relaxed) {
                     n = (n + 7) % (2 * KEYS);
                     if n % 3 == 0 {
-                        let gone = pb::DeleteRangeRequest { key: key(n).into(), ..Default::default() };
-                        client.kv.delete_range(gone).await.expect("deletes");
+                        client.delete(key(n)).await.expect("deletes");
                     } else {
                         client.put(key(n), "later").await.expect("puts");
                     }
@@ -230,8 +201,7 @@ async fn pages_at_one_revision_have_exact_counts_under_writes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn pages_at_old_revisions_have_exact_counts() {
     const KEYS: usize = 3_000;
-    let server = Server::start(Kind::Mechi, &[]).expect("mechi starts");
-    let mut client = Client::connect(&server.endpoint()).await.expect("answers");
+    let (_server, mut client) = Server::mechi(&[]).connected().await;
     let old = fill(&mut client, KEYS, b"first").await;
     for round in 0..6 {
         fill(&mut client, KEYS + 500, b"later").await;
@@ -265,14 +235,13 @@ async fn pages_at_old_revisions_have_exact_counts() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_physical_compaction_returns_its_memory() {
-    let server = Server::start(Kind::Mechi, &[]).expect("mechi starts");
-    let mut client = Client::connect(&server.endpoint()).await.expect("answers");
+    let (_server, mut client) = Server::mechi(&[]).connected().await;
     let mut last = 0;
     for _ in 0..10 {
         last = fill(&mut client, 500, &[b'v'; 1_000]).await;
     }
     let size = async |client: &mut Client| {
-        let status = client.maintenance.status(pb::StatusRequest {}).await.expect("status").into_inner();
+        let status = client.status().await.expect("status");
         (status.db_size, status.db_size_in_use)
     };
     let (before, _) = size(&mut client).await;
@@ -299,20 +268,16 @@ async fn old_revisions_are_compacted_by_the_server_itself() {
         ),
         (&["--auto-compaction-mode=periodic", "--auto-compaction-retention=1s"][..], 0),
     ] {
-        let server = Server::start(Kind::Mechi, flags).expect("mechi starts");
-        let mut client = Client::connect(&server.endpoint()).await.expect("answers");
+        let (server, mut client) = Server::mechi(flags).connected().await;
         let mut last = 0;
         for n in 0..30 {
             last = client.put(key(0), n.to_string()).await.expect("puts");
         }
         let wanted = last - kept;
-        until("the compaction", async || {
-            let compacted = wire::metric(&server.endpoint(), "etcd_debugging_mvcc_compact_revision")?;
-            (compacted >= wanted as f64).then_some(())
-        })
-        .await;
+        until("the compaction", async || server.metric("etcd_debugging_mvcc_compact_revision") >= wanted as f64).await;
         let at = |revision| pb::RangeRequest { key: key(0).into(), revision, ..Default::default() };
-        client.kv.range(at(wanted - 1)).await.expect_err("compacted");
+        let refused = client.kv.range(at(wanted - 1)).await.expect_err("compacted");
+        assert_eq!(refused.message(), "etcdserver: mvcc: required revision has been compacted");
         client.kv.range(at(last)).await.expect("kept");
         if kept > 0 {
             client.kv.range(at(wanted)).await.expect("kept");

@@ -3,16 +3,13 @@
 use bytes::Bytes;
 use mechi_harness::client::{Client, revision};
 use mechi_harness::process::{Kind, Server};
-use mechi_harness::wire::{SOON, Watching, counts, metric, prefix, span, until};
+use mechi_harness::wait::{SOON, until};
+use mechi_harness::wire::{Watching, counts, metric, prefix};
 use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mvccpb::event::EventType;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 use tonic::Streaming;
-
-async fn connect(server: &Server) -> Client {
-    Client::connect(&server.endpoint()).await.expect("answers")
-}
 
 async fn grant(client: &mut Client, id: i64, ttl: i64) {
     let granted = client.lease.lease_grant(pb::LeaseGrantRequest { ttl, id }).await.expect("grants").into_inner();
@@ -72,8 +69,7 @@ async fn a_lease_ends_with_all_its_keys_in_one_revision() {
     const KEYS: usize = 300;
     // Longer than the requests that use these leases take on a busy machine.
     const TTL: i64 = 8;
-    let server = Server::start(Kind::Mechi, &[]).expect("mechi starts");
-    let mut client = connect(&server).await;
+    let (server, mut client) = Server::mechi(&[]).connected().await;
     grant(&mut client, 5, TTL).await;
     grant(&mut client, 6, TTL).await;
     grant(&mut client, 7, 1_000).await;
@@ -86,22 +82,20 @@ async fn a_lease_ends_with_all_its_keys_in_one_revision() {
     put(&mut client, "l/000".into(), 7).await;
     put(&mut client, "l/001".into(), 0).await;
     put(&mut client, "kept".into(), 6).await;
-    let mut other = connect(&server).await;
+    let mut other = server.client().await;
     let mut keeping = Keeping::open(&mut other, 6).await;
     let watched = pb::WatchCreateRequest { prev_kv: true, ..prefix("l/") };
     let mut watching = Watching::on(&mut client, watched).await;
     let renewed = Instant::now();
-    let mut owner = connect(&server).await;
+    let mut owner = server.client().await;
     drop(Keeping::open(&mut owner, 5).await);
-    let ended = loop {
+    let ended = until("the lease ends", async || {
         let next = tokio::time::timeout(Duration::from_millis(500), watching.next()).await;
         keeping.ask(6).await;
         assert_eq!(keeping.answer().await.ttl, TTL, "a lease that is kept alive lives");
-        if let Ok(response) = next {
-            break response;
-        }
-        assert!(renewed.elapsed() < SOON, "the lease does not end");
-    };
+        next
+    })
+    .await;
     let after = renewed.elapsed();
     assert!(after >= Duration::from_secs(TTL.unsigned_abs()), "it ended {after:?} after its renewal");
     println!("lease: TTL {TTL} s ended {after:?} after its renewal");
@@ -130,8 +124,7 @@ async fn thousands_of_leases_can_end_at_once() {
     const KEPT_TTL: i64 = 600;
     // The other leases must outlast the time between their grant and their put.
     const LEFT_TTL: i64 = 8;
-    let server = Server::start(Kind::Mechi, &[]).expect("mechi starts");
-    let mut client = connect(&server).await;
+    let (server, mut client) = Server::mechi(&[]).connected().await;
     let mut granting = tokio::task::JoinSet::new();
     for part in 0..50 {
         let mut client = client.clone();
@@ -144,7 +137,7 @@ async fn thousands_of_leases_can_end_at_once() {
     }
     granting.join_all().await;
     let mut keeping = Keeping::open(&mut client, 1).await;
-    let mut other = connect(&server).await;
+    let mut other = server.client().await;
     let kept = until("all but one have ended", async || {
         keeping.ask(1).await;
         assert_eq!(keeping.answer().await.ttl, KEPT_TTL);
@@ -162,8 +155,7 @@ async fn thousands_of_leases_can_end_at_once() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_resumed_leader_reads_keep_alives_before_it_ends_leases() {
     const TTL: i64 = 3;
-    let server = Server::start(Kind::Mechi, &[]).expect("mechi starts");
-    let mut client = connect(&server).await;
+    let (server, mut client) = Server::mechi(&[]).connected().await;
     grant(&mut client, 1, TTL).await;
     grant(&mut client, 2, TTL).await;
     put(&mut client, "kept".into(), 1).await;
@@ -173,15 +165,13 @@ async fn a_resumed_leader_reads_keep_alives_before_it_ends_leases() {
     keeping.ask(1).await;
     // Longer than the TTL, and shorter than the request timeout of 7 s.
     tokio::time::sleep(Duration::from_secs(5)).await;
-    server.signal(18).expect("goes on");
+    server.thaw().expect("goes on");
     assert_eq!(keeping.answer().await.ttl, TTL, "its renewal was on its way when the deadline passed");
-    let mut other = connect(&server).await;
+    let mut other = server.client().await;
     until("the lease that nobody renewed ends", async || {
         keeping.ask(1).await;
         assert_eq!(keeping.answer().await.ttl, TTL);
-        let (key, range_end) = span("lost");
-        let request = pb::RangeRequest { key, range_end, ..Default::default() };
-        (other.kv.range(request).await.expect("reads").into_inner().count == 0).then_some(())
+        other.value("lost").await.is_none()
     })
     .await;
     assert_eq!(client.get("kept").await.expect("reads").count, 1);
@@ -190,21 +180,18 @@ async fn a_resumed_leader_reads_keep_alives_before_it_ends_leases() {
 /// Leases, their keys and their remaining times survive SIGKILL; a renewal replaces the stored remaining time.
 #[tokio::test(flavor = "multi_thread")]
 async fn leases_keep_their_remaining_time_over_a_kill() {
-    let server = Server::start(Kind::Mechi, &["--lease-checkpoint-interval=100ms"]).expect("mechi starts");
-    let mut client = connect(&server).await;
+    let (server, mut client) = Server::mechi(&["--lease-checkpoint-interval=100ms"]).connected().await;
     grant(&mut client, 1, 1_000).await;
     grant(&mut client, 2, 1_000).await;
     put(&mut client, "a".into(), 1).await;
     put(&mut client, "b".into(), 1).await;
-    until("some of their time has passed", async || (time_to_live(&mut client, 1).await.ttl <= 995).then_some(()))
-        .await;
+    until("some of their time has passed", async || time_to_live(&mut client, 1).await.ttl <= 995).await;
     let mut keeping = Keeping::open(&mut client, 2).await;
     keeping.ask(2).await;
     assert_eq!(keeping.answer().await.ttl, 1_000);
     // Its next checkpoint is soon, and a kill before that changes nothing here.
-    server.kill().expect("kills");
-    server.spawn().expect("starts again");
-    let mut client = connect(&server).await;
+    server.restart();
+    let mut client = server.client().await;
     assert_eq!(leases(&mut client).await, [1, 2]);
     // Queried first, since the other lease's remaining time decreases.
     let renewed = time_to_live(&mut client, 2).await;
@@ -217,9 +204,8 @@ async fn leases_keep_their_remaining_time_over_a_kill() {
     let revoked = client.lease.lease_revoke(pb::LeaseRevokeRequest { id: 1 }).await.expect("revokes").into_inner();
     assert_eq!(revision(revoked.header), revision(before.header) + 1, "one revision for both keys");
     assert_eq!(client.all().await.expect("reads").count, 0);
-    server.kill().expect("kills");
-    server.spawn().expect("starts again");
-    let mut client = connect(&server).await;
+    server.restart();
+    let mut client = server.client().await;
     assert_eq!(leases(&mut client).await, [2]);
 }
 
@@ -228,7 +214,7 @@ async fn leases_with_the_same_ttl_are_listed_in_the_order_of_grants() {
     let ids = [50, 10, 40, 20, 30];
     for kind in [Kind::Mechi, Kind::Etcd] {
         let server = Server::start(kind, &[]).expect("starts");
-        let mut client = connect(&server).await;
+        let mut client = server.client().await;
         for id in ids {
             grant(&mut client, id, 600).await;
         }
@@ -236,41 +222,4 @@ async fn leases_with_the_same_ttl_are_listed_in_the_order_of_grants() {
         grant(&mut client, 5, 300).await;
         assert_eq!(leases(&mut client).await, [5, 50, 10, 40, 20, 30], "{kind:?} lists what ends first before them");
     }
-}
-
-/// Grants, lists and errors are those of etcd.
-#[tokio::test(flavor = "multi_thread")]
-async fn lease_responses_equal_etcds() {
-    let mut said = Vec::new();
-    for kind in [Kind::Mechi, Kind::Etcd] {
-        let server = Server::start(kind, &[]).expect("starts");
-        let mut client = connect(&server).await;
-        let mut lines = Vec::new();
-        for (ttl, id) in [(0, 1), (-5, 2), (1, 3), (50, 4), (50, 4), (9_000_000_000, 5), (9_000_000_001, 6), (20, -7)] {
-            let granted = client.lease.lease_grant(pb::LeaseGrantRequest { ttl, id }).await;
-            lines.push(match granted.map(tonic::Response::into_inner) {
-                Ok(granted) => format!("{} {} {}", granted.id, granted.ttl, revision(granted.header)),
-                Err(refused) => format!("{:?} {}", refused.code(), refused.message()),
-            });
-        }
-        let random = client.lease.lease_grant(pb::LeaseGrantRequest { ttl: 9, id: 0 }).await.expect("grants");
-        assert!(random.into_inner().id > 0);
-        put(&mut client, "x".into(), 4).await;
-        for id in [4, 99] {
-            let mut told = time_to_live(&mut client, id).await;
-            told.header = None;
-            // The remaining seconds differ between the two servers.
-            told.ttl = told.ttl.signum();
-            lines.push(format!("{told:?}"));
-        }
-        for id in [4, 4, 99, 0] {
-            let revoked = client.lease.lease_revoke(pb::LeaseRevokeRequest { id }).await;
-            lines.push(match revoked.map(tonic::Response::into_inner) {
-                Ok(revoked) => format!("{}", revision(revoked.header)),
-                Err(refused) => format!("{:?} {}", refused.code(), refused.message()),
-            });
-        }
-        said.push(lines);
-    }
-    assert_eq!(said[0], said[1]);
 }

@@ -2,11 +2,13 @@
 
 use mechi_harness::client::{Client, revision};
 use mechi_harness::cluster::{Cluster, NO_ELECTIONS};
-use mechi_harness::fixtures::COMES_MAX;
 use mechi_harness::process::{Kind, Server};
+use mechi_harness::wait::until;
 use mechi_proto::etcdserverpb as pb;
-use mechi_proto::v3electionpb::{self as election, election_client::ElectionClient};
-use mechi_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, lock_client::LockClient};
+use mechi_proto::v3electionpb as election;
+use mechi_proto::v3electionpb::election_client::ElectionClient;
+use mechi_proto::v3lockpb::lock_client::LockClient;
+use mechi_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest};
 use tokio::task::JoinSet;
 
 async fn lock(client: Client, lease: i64) -> Result<LockResponse, tonic::Status> {
@@ -14,8 +16,7 @@ async fn lock(client: Client, lease: i64) -> Result<LockResponse, tonic::Status>
 }
 
 async fn wait_for_keys(client: &mut Client, count: i64) {
-    let counted = async { while client.all().await.expect("reads").count != count {} };
-    tokio::time::timeout(COMES_MAX, counted).await.expect("the number of keys is reached");
+    until("the number of keys is reached", async || client.all().await.expect("reads").count == count).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -41,8 +42,7 @@ async fn holders_on_different_members_never_overlap_and_get_rising_revisions() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_waiter_leaves_the_queue_when_it_gives_up_or_loses_its_lease() {
-    let server = Server::start(Kind::Mechi, &[]).expect("it starts");
-    let mut client = Client::connect(&server.endpoint()).await.expect("answers");
+    let (_server, mut client) = Server::mechi(&[]).connected().await;
     let mut calls = Vec::new();
     for id in 1..=4 {
         client.lease.lease_grant(pb::LeaseGrantRequest { id, ttl: 600 }).await.expect("grants");
@@ -60,8 +60,7 @@ async fn a_waiter_leaves_the_queue_when_it_gives_up_or_loses_its_lease() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_observer_sees_each_proclamation_and_then_the_next_leader() {
-    let server = Server::start(Kind::Mechi, &[]).expect("it starts");
-    let mut client = Client::connect(&server.endpoint()).await.expect("answers");
+    let (_server, mut client) = Server::mechi(&[]).connected().await;
     let mut service = ElectionClient::new(client.channel.clone());
     let mut observed = service.observe(election::LeaderRequest { name: "e".into() }).await.expect("opens").into_inner();
     let mut next =
@@ -84,8 +83,7 @@ async fn an_observer_sees_each_proclamation_and_then_the_next_leader() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn calls_that_end_at_any_moment_keep_the_holders_key_and_leave_no_other() {
-    let server = Server::start(Kind::Mechi, &[]).expect("it starts");
-    let mut client = Client::connect(&server.endpoint()).await.expect("answers");
+    let (_server, mut client) = Server::mechi(&[]).connected().await;
     client.lease.lease_grant(pb::LeaseGrantRequest { id: 1, ttl: 600 }).await.expect("grants");
     let held = lock(client.clone(), 1).await.expect("locks");
     for n in 0..400 {

@@ -1,15 +1,12 @@
 //! Log outputs that block, rotate or are reopened never delay a member.
 
-use mechi_harness::client::Client;
-use mechi_harness::process::{Kind, Server, http_get};
+use mechi_harness::process::{Server, http_get};
+use mechi_harness::{command, files, wait};
 use serde_json::Value;
 use std::fs::{self, File, OpenOptions};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
-
-/// How long writing the log or ending the process may take on a busy machine.
-const SOON: Duration = Duration::from_secs(60);
+use std::time::Duration;
 
 /// How long a container may take to stop before it is killed.
 const GRACE: Duration = Duration::from_secs(10);
@@ -27,45 +24,35 @@ fn chatter(server: &Server, count: usize) {
 }
 
 /// A member whose standard error is a full pipe that is never read. Dropping the returned file closes the pipe.
-fn blocked(home: &Path) -> (Server, PathBuf, File) {
-    let pipe = home.join("pipe");
-    assert!(std::process::Command::new("mkfifo").arg(&pipe).status().expect("mkfifo runs").success());
+fn blocked() -> (Server, PathBuf, File) {
+    let mut server = Server::mechi(&[]);
+    let pipe = server.home.join("pipe");
+    command::run("mkfifo", [&pipe]).ok();
     // Opening a pipe for both directions does not wait for a second process on Linux.
     let mut held = OpenOptions::new().read(true).write(true).open(&pipe).expect("the pipe opens");
     held.write_all(&[b'\n'; 60_000]).expect("a pipe has room for 64 KiB");
-    let mut server = Server::at(Kind::Mechi, home, &[]);
     let script = format!("exec \"$0\" \"$@\" 2>'{}'", pipe.display());
     server.wrapper = ["sh", "-c", &script].map(str::to_owned).into();
-    server.spawn().expect("mechi starts");
-    (server, pipe, held)
+    (server.started(), pipe, held)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_with_a_blocked_log_serves_and_stops() {
-    let home = tempfile::tempdir().expect("a folder");
-    let (server, _, _held) = blocked(home.path());
+    let (server, _, _held) = blocked();
     chatter(&server, 900);
-    let mut client = Client::connect(&server.endpoint()).await.expect("answers");
+    let mut client = server.client().await;
     client.put("a", "b").await.expect("puts");
     assert_eq!(client.get("a").await.expect("reads").kvs[0].value.as_ref(), b"b");
-    assert!(dropped(&server) > 0);
+    assert!(server.metric("mechi_log_lines_dropped_total") as u64 > 0);
     server.signal(15).expect("runs");
     assert!(server.wait_exit(GRACE).expect("it stops in time").success());
 }
 
-/// The number of dropped log lines, from the member's metrics.
-fn dropped(server: &Server) -> u64 {
-    let (_, metrics) = http_get(&server.endpoint(), "/metrics").expect("metrics");
-    let line = metrics.lines().find_map(|line| line.strip_prefix("mechi_log_lines_dropped_total "));
-    line.expect("the metric is there").parse().expect("a number")
-}
-
 #[test]
 fn a_blocked_log_counts_its_lost_lines() {
-    let home = tempfile::tempdir().expect("a folder");
-    let (server, pipe, held) = blocked(home.path());
+    let (server, pipe, held) = blocked();
     chatter(&server, 400);
-    let dropped = dropped(&server);
+    let dropped = server.metric("mechi_log_lines_dropped_total") as u64;
     assert!(dropped > 0);
     let reader = BufReader::new(File::open(pipe).expect("the pipe opens"));
     drop(held);
@@ -73,51 +60,42 @@ fn a_blocked_log_counts_its_lost_lines() {
         let lines = reader.lines().map(|line| line.expect("text")).filter(|line| !line.is_empty());
         lines.map(|line| serde_json::from_str::<Value>(&line).expect("a whole line")).collect::<Vec<_>>()
     });
-    assert!(server.stop().expect("stops").success());
+    server.must_stop();
     let lines = reading.join().expect("reads to the end");
     let reports: Vec<u64> = lines.iter().filter_map(|line| line["lines"].as_u64()).collect();
     assert!(reports.len() == 1 && reports[0] >= dropped, "{reports:?} of {dropped}");
     assert_eq!(lines.last().expect("lines")["msg"], "the member has stopped");
 }
 
-/// Waits until a file contains `text`; returns its content.
-fn wait_for(file: &Path, text: &str) -> String {
-    let deadline = Instant::now() + SOON;
-    loop {
-        let said = fs::read_to_string(file).unwrap_or_default();
-        if said.contains(text) {
-            return said;
-        }
-        assert!(Instant::now() < deadline, "{text:?} is not in {}:\n{said}", file.display());
-        std::thread::sleep(Duration::from_millis(10));
-    }
+/// Waits until a file contains `text`.
+fn is_written(file: &Path, text: &str) {
+    wait::blocking(text, || fs::read_to_string(file).is_ok_and(|said| said.contains(text)));
 }
 
 #[test]
 fn sighup_reopens_a_renamed_log_file() {
     let home = tempfile::tempdir().expect("a folder");
     let (log, old) = (home.path().join("m.log"), home.path().join("m.log.1"));
-    let server = Server::at(Kind::Mechi, home.path(), &[&format!("--log-outputs={}", log.display())]);
-    server.spawn().expect("mechi starts");
-    wait_for(&log, "ready to serve client requests");
+    let server = Server::mechi(&[&format!("--log-outputs={}", log.display())]).started();
+    is_written(&log, "ready to serve client requests");
     fs::rename(&log, &old).expect("logrotate renames it");
     http_get(&server.endpoint(), "/livez?exclude=one").expect("an answer");
-    wait_for(&old, "\"one\"");
+    is_written(&old, "\"one\"");
     server.signal(HANG_UP).expect("runs");
-    wait_for(&log, "opened the log file again");
+    is_written(&log, "opened the log file again");
     http_get(&server.endpoint(), "/livez?exclude=two").expect("an answer");
-    wait_for(&log, "\"two\"");
-    assert!(server.stop().expect("stops").success());
-    wait_for(&log, "the member has stopped");
+    is_written(&log, "\"two\"");
+    server.must_stop();
+    is_written(&log, "the member has stopped");
     assert!(!fs::read_to_string(&old).expect("the old file").contains("\"two\""));
 }
 
 #[test]
 fn sighup_without_log_files_changes_nothing() {
-    let server = Server::start(Kind::Mechi, &[]).expect("mechi starts");
+    let server = Server::mechi(&[]).started();
     server.signal(HANG_UP).expect("runs");
     // Signals are processed in order: if the first had ended the process, the exit code would differ.
-    assert!(server.stop().expect("stops").success());
+    server.must_stop();
     assert!(server.log().contains("the member has stopped"));
 }
 
@@ -133,20 +111,13 @@ fn full_log_files_are_rotated_compressed_and_deleted() {
         "--enable-log-rotation".to_owned(),
         format!("--log-rotation-config-json={rotation}"),
     ];
-    let server = Server::at(Kind::Mechi, home.path(), &flags.each_ref().map(String::as_str));
-    server.spawn().expect("mechi starts");
+    let server = Server::mechi(&flags.each_ref().map(String::as_str)).started();
     chatter(&server, 300);
     let is_compressed = |path: &PathBuf| path.extension().is_some_and(|end| end == "gz");
-    let deadline = Instant::now() + SOON;
-    let old = loop {
-        let files = fs::read_dir(&logs).expect("a folder").map(|entry| entry.expect("an entry").path());
-        let old: Vec<PathBuf> = files.filter(|path| *path != log).collect();
-        if old.len() == 2 && old.iter().all(is_compressed) {
-            break old;
-        }
-        assert!(Instant::now() < deadline, "{old:?}");
-        std::thread::sleep(Duration::from_millis(10));
-    };
+    let old = wait::blocking("two compressed files remain", || {
+        let old: Vec<PathBuf> = files::named(&logs, "").into_iter().filter(|path| *path != log).collect();
+        if old.len() == 2 && old.iter().all(is_compressed) { Ok(old) } else { Err(old) }
+    });
     for path in old {
         let name = path.file_name().expect("a name").to_string_lossy();
         assert!(name.starts_with("m-20") && name.ends_with(".log.gz"), "{name}");
@@ -156,6 +127,6 @@ fn full_log_files_are_rotated_compressed_and_deleted() {
         assert!(text.len() <= 1 << 20 && text.lines().count() > 10, "{} bytes", text.len());
         text.lines().for_each(|line| drop(serde_json::from_str::<Value>(line).expect("a whole line")));
     }
-    assert!(server.stop().expect("stops").success());
+    server.must_stop();
     assert!(fs::read_to_string(&log).expect("the current file").contains("the member has stopped"));
 }

@@ -1,14 +1,13 @@
 //! Disk use does not grow with the number of starts; after every second one, the member is killed. The time of a start is
 //! printed.
 //!
-//! CI starts the member a few times with one key. `MECHI_RESTARTS=1000` sets the number of starts, `MECHI_DATA_MIB=1024` the
-//! size of the data.
+//! CI starts the member with one key, the long tier with 1 GiB. `MECHI_DATA_MIB` sets another size.
 
 use mechi_harness::arguments::from_env;
-use mechi_harness::client::Client;
 use mechi_harness::fill::fill;
-use mechi_harness::process::{Kind, Server};
-use mechi_harness::wire::until;
+use mechi_harness::process::Server;
+use mechi_harness::size;
+use mechi_harness::wait::until;
 use std::time::{Duration, Instant};
 
 const MIB: u64 = 1 << 20;
@@ -17,6 +16,10 @@ const VALUE_BYTES: usize = 64 << 10;
 
 /// The largest disk use of a member with one key: a short log, its reserve and the ballast.
 const EMPTY_MIB: u64 = 12;
+
+/// Each start adds a generation of 0.5 MB, which a merge removes a moment later unless a kill comes first. After so
+/// many starts the test waits for the merges, so that at most this many generations and the open one are left over.
+const UNMERGED_MAX: u64 = 4;
 
 /// Disk use after a start, and how long the start took.
 struct Start {
@@ -35,24 +38,27 @@ fn median(starts: &[Start]) -> Start {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn disk_use_stays_flat_over_many_restarts() {
-    let (restarts, mib) = (from_env("MECHI_RESTARTS", 20), from_env("MECHI_DATA_MIB", 0));
-    let server = Server::start(Kind::Mechi, &["--quota-backend-bytes=-1"]).expect("mechi starts");
+    let (restarts, mib) = (size::scaled(20, 30), from_env("MECHI_DATA_MIB", size::fixed(0, 1_024)));
+    let server = Server::mechi(&["--quota-backend-bytes=-1"]).started();
     fill(&server.endpoint(), 0, mib * MIB / VALUE_BYTES as u64, VALUE_BYTES, |n| format!("data/{n:08}")).await;
     let mut starts = Vec::new();
     for n in 0..restarts {
-        let mut client = Client::connect(&server.endpoint()).await.expect("answers");
+        let mut client = server.client().await;
         client.put("the only", n.to_string()).await.expect("puts");
         if n % 2 == 0 {
-            server.kill().expect("runs");
+            server.must_kill();
         } else {
-            assert!(server.stop().expect("stops").success(), "{}", server.log());
+            server.must_stop();
         }
         let began = Instant::now();
         server.spawn().expect("mechi starts again");
         let took = began.elapsed();
         starts.push(Start { bytes: server.disk_bytes(), took });
-        let mut client = Client::connect(&server.endpoint()).await.expect("answers");
+        let mut client = server.client().await;
         assert_eq!(client.get("the only").await.expect("reads").kvs[0].value, n.to_string());
+        if mib == 0 && n % UNMERGED_MAX == 0 {
+            until("the merges end", async || server.disk_bytes() <= EMPTY_MIB * MIB).await;
+        }
     }
     let part = starts.len().div_ceil(5);
     let (first, last) = (median(&starts[..part]), median(&starts[starts.len() - part..]));
@@ -66,8 +72,10 @@ async fn disk_use_stays_flat_over_many_restarts() {
         last.bytes >> 10,
         most >> 10
     );
-    // Each start adds a generation, and a kill may interrupt the merge that removes it.
-    let is_flat = async || Some(server.disk_bytes()).filter(|bytes| *bytes <= first.bytes + MIB);
-    let settled = until("the member takes no more room than after its first starts", is_flat).await;
-    assert!(mib > 0 || settled <= EMPTY_MIB * MIB, "{} MiB with one key", settled / MIB);
+    // With data, the bound is the formula of docs/operate/sizing.md.
+    let peak_max = if mib == 0 { EMPTY_MIB * MIB + (UNMERGED_MAX + 1) * MIB / 2 } else { (500 + 7 * mib) * MIB };
+    assert!(most <= peak_max, "{} KiB after a start", most >> 10);
+    let settled_max = if mib == 0 { (first.bytes + MIB).min(EMPTY_MIB * MIB) } else { first.bytes + MIB };
+    until("the member takes no more room than after its first starts", async || server.disk_bytes() <= settled_max)
+        .await;
 }

@@ -1,8 +1,8 @@
 //! A store larger than its memory limit serves many large lists at once; the process survives, and keep-alives are
 //! answered.
 //!
-//! CI runs 20 lists of 72 MiB on one member with a limit of 64. `MECHI_MEMORY_MIB=2048` runs 100 lists of 2 GiB on three
-//! members, whose leader has default flags and a cgroup of half that size.
+//! CI runs 20 lists of 72 MiB on one member with a limit of 64. The long tier runs 20 of 1 GiB on three members, whose
+//! leader has default flags and a cgroup of half that size. `MECHI_MEMORY_MIB=2048` runs 100 of 2 GiB there.
 
 use mechi_harness::arguments::from_env;
 use mechi_harness::client::Client;
@@ -10,7 +10,9 @@ use mechi_harness::cluster::Cluster;
 use mechi_harness::fill::fill;
 use mechi_harness::memory_group::MemoryGroup;
 use mechi_harness::process::{Kind, Server};
+use mechi_harness::wire::{self, put_op};
 use mechi_harness::writers::p99;
+use mechi_harness::{oracle, size};
 use mechi_proto::etcdserverpb as pb;
 use prost::Message;
 use std::sync::Arc;
@@ -32,22 +34,25 @@ const RECORD_OVERHEAD_BYTES: u64 = 48;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn many_full_lists_need_little_memory() {
-    let mib = from_env("MECHI_MEMORY_MIB", 72);
-    let group = (mib > 128).then(|| MemoryGroup::make("lists", mib << 19).expect("a cgroup"));
+    let mib = from_env("MECHI_MEMORY_MIB", size::fixed(72, 1_024));
+    let group = match (mib > 128).then(|| MemoryGroup::make("lists", mib << 19)).transpose() {
+        Ok(group) => group,
+        Err(error) => return oracle::skip(&format!("no memory cgroup can be created: {error:#}")),
+    };
     let (members, flag) = if group.is_some() { (3, "--quota-backend-bytes=-1") } else { (1, "--memory-limit=64MiB") };
-    let count = if group.is_some() { 100 } else { 20 };
+    let count = if mib > 1_024 { 100 } else { 20 };
     let mut cluster = Cluster::direct(Kind::Mechi, None, members, &[flag]).expect("mechi starts");
     if let Some(group) = &group {
         cluster.stop(0).expect("it runs");
         cluster.members[0].wrapper = group.enter();
         cluster.spawn(0).expect("it starts in its cgroup");
-        cluster.move_leader(0).await.expect("it leads");
+        cluster.make_leader(0).await.expect("it leads");
     }
     let server = &cluster.members[0];
     let keys = (mib << 20) / VALUE_BYTES as u64;
     fill(&server.endpoint(), 0, keys, VALUE_BYTES, |n| format!("big/{n:08}")).await;
     if listed(keys) < keys {
-        let mut client = Client::connect(&server.endpoint()).await.expect("answers");
+        let mut client = server.client().await;
         let refused = client.all().await.expect_err("longer than any client could take");
         assert!(refused.message().contains("trying to send message larger than max"), "{refused}");
     }
@@ -122,10 +127,7 @@ async fn list(endpoint: String, keys: u64) -> anyhow::Result<u64> {
     let (response, mut body) = send.send_request(request, false)?;
     let range_end = format!("big/{keys:08}").into();
     let range = pb::RangeRequest { key: "big/".into(), range_end, ..Default::default() }.encode_to_vec();
-    let mut frame = vec![0];
-    frame.extend((range.len() as u32).to_be_bytes());
-    frame.extend(range);
-    body.send_data(frame.into(), true)?;
+    body.send_data(wire::frame(&range, false), true)?;
     let mut body = response.await?.into_body();
     let mut bytes = 0;
     while let Some(data) = body.data().await {
@@ -144,18 +146,14 @@ async fn list(endpoint: String, keys: u64) -> anyhow::Result<u64> {
 async fn an_index_above_the_memory_budget_slows_nothing_down() {
     const TXNS: u64 = 1_600;
     const OPS: u64 = 128;
-    let server = Server::start(Kind::Mechi, &["--memory-limit=64MiB"]).expect("mechi starts");
+    let server = Server::mechi(&["--memory-limit=64MiB"]).started();
     let writers: Vec<_> = (0..8)
         .map(|writer| {
             let endpoint = server.endpoint();
             tokio::spawn(async move {
                 let mut client = Client::connect(&endpoint).await.expect("answers");
                 for txn in (writer..TXNS).step_by(8) {
-                    let put = |op| {
-                        let put =
-                            pb::PutRequest { key: format!("small/{txn:06}/{op:03}").into(), ..Default::default() };
-                        pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) }
-                    };
+                    let put = |op| put_op(format!("small/{txn:06}/{op:03}"), "");
                     let txn = pb::TxnRequest { success: (0..OPS).map(put).collect(), ..Default::default() };
                     client.kv.txn(txn).await.expect("puts");
                 }
@@ -165,26 +163,7 @@ async fn an_index_above_the_memory_budget_slows_nothing_down() {
     for writer in writers {
         writer.await.expect("no panic");
     }
-    // Compared with a member that has enough memory, on the same disk and by turns: a put that waits for eviction costs
-    // much more than a slow disk or a busy machine.
-    let roomy = Server::start(Kind::Mechi, &[]).expect("mechi starts");
-    let mut clients = Vec::new();
-    for server in [&server, &roomy] {
-        clients.push(Client::connect(&server.endpoint()).await.expect("answers"));
-    }
-    let mut took = [Duration::ZERO; 2];
-    for n in 0..200 {
-        for (client, took) in clients.iter_mut().zip(&mut took) {
-            let began = Instant::now();
-            client.put("one", n.to_string()).await.expect("puts");
-            *took += began.elapsed();
-        }
-    }
-    let [full, free] = took;
-    assert!(
-        full < free * 5 + Duration::from_secs(20),
-        "200 puts took {full:?}, {free:?} with room: the keeper is slow"
-    );
+
     // The first flush of old data may still run; after that there is nothing to do.
     let pid = server.pid().expect("runs");
     let mut ticks = Vec::new();
@@ -194,11 +173,20 @@ async fn an_index_above_the_memory_budget_slows_nothing_down() {
         tokio::time::sleep(Duration::from_secs(5)).await;
         ticks.push(cpu_ticks(pid) - before);
     }
-    println!(
-        "index above the budget: {} keys, 200 puts in {full:.1?} ({free:.1?} with room), hundredths of a second of CPU \
-         in each 5 idle seconds: {ticks:?}",
-        TXNS * OPS
-    );
+    // Compared with a member that has enough memory, on the same disk and by turns. A wait for eviction would delay
+    // every put; a busy machine delays some, on either member.
+    let (_roomy, free) = Server::mechi(&[]).connected().await;
+    let (mut clients, mut delayed) = ([server.client().await, free], 0);
+    for n in 0..200 {
+        let mut took = [Duration::ZERO; 2];
+        for (client, took) in clients.iter_mut().zip(&mut took) {
+            let began = Instant::now();
+            client.put("one", n.to_string()).await.expect("puts");
+            *took = began.elapsed();
+        }
+        delayed += usize::from(took[0] > took[1] * 5 + Duration::from_millis(10));
+    }
+    assert!(delayed < 100, "{delayed} of 200 puts were delayed: the keeper is slow");
 }
 
 /// The CPU time that five idle seconds may cost, in hundredths of a second.

@@ -2,11 +2,10 @@
 //! space never are.
 
 use bytes::Bytes;
-use mechi_harness::client::{Client, revision};
 use mechi_harness::cluster::{Cluster, NO_ELECTIONS};
 use mechi_harness::process::{Kind, Server, http_get};
-use mechi_harness::small_disk::SmallDisk;
-use mechi_harness::wire::{metric, put_op, until};
+use mechi_harness::wait::until;
+use mechi_harness::wire::{metric, put_op};
 use mechi_proto::etcdserverpb as pb;
 use pb::alarm_request::AlarmAction;
 use pb::request_op::Request as Op;
@@ -23,15 +22,10 @@ fn assert_full<T: std::fmt::Debug>(refused: Result<T, Status>) {
     );
 }
 
-async fn alarms(client: &mut Client) -> Vec<pb::AlarmMember> {
-    client.maintenance.alarm(pb::AlarmRequest::default()).await.expect("lists").into_inner().alarms
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn growth_stops_at_the_quota_until_the_alarm_is_disarmed() {
-    let server = Server::start(Kind::Mechi, &[&format!("--quota-backend-bytes={QUOTA}")]).expect("mechi starts");
+    let (server, mut client) = Server::mechi(&[&format!("--quota-backend-bytes={QUOTA}")]).connected().await;
     let endpoint = server.endpoint();
-    let mut client = Client::connect(&endpoint).await.expect("answers");
     assert_eq!(metric(&endpoint, "etcd_server_quota_backend_bytes"), Some(QUOTA as f64));
     client.lease.lease_grant(pb::LeaseGrantRequest { ttl: 1_000, id: 7 }).await.expect("grants");
     client.kv.put(pb::PutRequest { key: "leased".into(), lease: 7, ..Default::default() }).await.expect("puts");
@@ -48,7 +42,7 @@ async fn growth_stops_at_the_quota_until_the_alarm_is_disarmed() {
     };
     assert!(warned && puts > 90, "{puts} puts");
     assert_full::<()>(Err(refused));
-    let raised = alarms(&mut client).await;
+    let raised = client.alarms().await.expect("lists");
     assert_eq!(raised.len(), 1);
     assert_eq!(raised[0].alarm(), pb::AlarmType::Nospace);
     assert_eq!(
@@ -60,7 +54,7 @@ async fn growth_stops_at_the_quota_until_the_alarm_is_disarmed() {
     let member = format!("{:x}", raised[0].member_id);
     let alarm = format!("etcd_debugging_server_alarms{{alarm_type=\"NOSPACE\",server_id=\"{member}\"}}");
     assert_eq!(metric(&endpoint, &alarm), Some(1.0));
-    let status = client.maintenance.status(pb::StatusRequest {}).await.expect("answers").into_inner();
+    let status = client.status().await.expect("answers");
     assert_eq!(status.errors, [format!("memberID:{} alarm:NOSPACE", raised[0].member_id)]);
     assert_eq!(status.db_size_quota as u64, QUOTA);
 
@@ -77,14 +71,13 @@ async fn growth_stops_at_the_quota_until_the_alarm_is_disarmed() {
     let delete = pb::DeleteRangeRequest { key: "nothing".into(), ..Default::default() };
     let delete_op = pb::RequestOp { request: Some(Op::RequestDeleteRange(delete)) };
     client.kv.txn(txn(delete_op)).await.expect("a txn that only deletes passes");
-    let gone = pb::DeleteRangeRequest { key: "grow".into(), ..Default::default() };
-    let now = revision(client.kv.delete_range(gone).await.expect("deletes").into_inner().header);
+    let now = client.delete("grow").await.expect("deletes");
     client.kv.compact(pb::CompactionRequest { revision: now, physical: true }).await.expect("compacts");
 
     // There is space again, but the alarm remains until an operator disarms it.
     assert_full(client.put("grow", VALUE).await);
     assert_full(client.lease.lease_grant(pb::LeaseGrantRequest { ttl: 1_000, id: 8 }).await);
-    assert_eq!(alarms(&mut client).await, raised);
+    assert_eq!(client.alarms().await.expect("lists"), raised);
     assert_eq!(http_get(&endpoint, "/health").expect("answers").0, 503);
     let disarm = pb::AlarmRequest {
         action: AlarmAction::Deactivate as i32,
@@ -92,7 +85,7 @@ async fn growth_stops_at_the_quota_until_the_alarm_is_disarmed() {
         alarm: pb::AlarmType::Nospace as i32,
     };
     assert_eq!(client.maintenance.alarm(disarm).await.expect("disarms").into_inner().alarms, raised);
-    assert_eq!(alarms(&mut client).await, []);
+    assert_eq!(client.alarms().await.expect("lists"), []);
     assert_eq!(http_get(&endpoint, "/health").expect("answers"), (200, "{\"health\":\"true\",\"reason\":\"\"}".into()));
     assert_eq!(metric(&endpoint, &alarm), None);
     client.put("grow", VALUE).await.expect("puts");
@@ -102,22 +95,20 @@ async fn growth_stops_at_the_quota_until_the_alarm_is_disarmed() {
     // It is raised again when space runs out again, also by a lease grant.
     while client.put("grow", VALUE).await.is_ok() {}
     while client.put("grow", Bytes::new()).await.is_ok() {}
-    assert_eq!(alarms(&mut client).await, raised);
+    assert_eq!(client.alarms().await.expect("lists"), raised);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_lease_counts_as_growth() {
-    let mut server = Server::start(Kind::Mechi, &["--quota-backend-bytes=100000"]).expect("mechi starts");
-    let mut client = Client::connect(&server.endpoint()).await.expect("answers");
+    let (mut server, mut client) = Server::mechi(&["--quota-backend-bytes=100000"]).connected().await;
     client.put("k", vec![b'v'; 2_000]).await.expect("puts");
     server.stop().expect("stops");
     server.flags.push("--quota-backend-bytes=1000".into());
     server.spawn().expect("starts again");
-    let mut client = Client::connect(&server.endpoint()).await.expect("answers");
+    let mut client = server.client().await;
     assert_full(client.lease.lease_grant(pb::LeaseGrantRequest { ttl: 1_000, id: 7 }).await);
-    assert_eq!(alarms(&mut client).await.len(), 1);
-    let negative = Server::start(Kind::Mechi, &["--quota-backend-bytes=-1"]).expect("mechi starts");
-    let mut client = Client::connect(&negative.endpoint()).await.expect("answers");
+    assert_eq!(client.alarms().await.expect("lists").len(), 1);
+    let (negative, mut client) = Server::mechi(&["--quota-backend-bytes=-1"]).connected().await;
     client.put("k", "v").await.expect("no quota");
     assert_eq!(metric(&negative.endpoint(), "mechi_quota_used_ratio"), Some(0.0));
 }
@@ -130,29 +121,26 @@ async fn a_member_above_its_quota_raises_the_alarm() {
     cluster.members[0].flags.push("--quota-backend-bytes=65536".into());
     cluster.spawn(0).expect("starts again");
     let small = cluster.status(0).await.expect("tells").header.expect("a header").member_id;
-    let mut client = Client::connect(&cluster.members[1].endpoint()).await.expect("answers");
+    let mut client = cluster.members[1].client().await;
     client.put("k", vec![b'v'; 64 << 10]).await.expect("the write's own result is not touched");
-    let raised = until("the member raises the alarm", async || alarms(&mut client).await.pop()).await;
+    let raised = until("the member raises the alarm", async || client.alarms().await.expect("lists").pop()).await;
     assert_eq!((raised.member_id, raised.alarm()), (small, pb::AlarmType::Nospace));
     for member in &cluster.members {
-        let mut client = Client::connect(&member.endpoint()).await.expect("answers");
+        let mut client = member.client().await;
         // The list is linearizable, so this member has applied the alarm.
-        assert_eq!(alarms(&mut client).await.len(), 1);
+        assert_eq!(client.alarms().await.expect("lists").len(), 1);
         assert_full(client.put("k", "v").await);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_default_quota_stays_the_same_over_restarts() {
-    let home = tempfile::tempdir().expect("a folder");
-    let disk = SmallDisk::mount(&home.path().join("disk"), 640);
-    std::os::unix::fs::symlink(home.path().join("disk"), home.path().join("data")).expect("a link");
-    let mut server = Server::at(Kind::Mechi, home.path(), &[]);
-    server.wrapper = disk.enter();
+    let mut server = Server::mechi(&[]);
+    let _disk = server.on_small_disk(640);
     server.spawn().expect("mechi starts");
     let quota = metric(&server.endpoint(), "etcd_server_quota_backend_bytes").expect("a number");
     assert!((150e6..220e6).contains(&quota), "{quota} bytes of 640 MiB");
-    let mut client = Client::connect(&server.endpoint()).await.expect("answers");
+    let mut client = server.client().await;
     for n in 0..60 {
         client.put(format!("k{n}"), vec![b'v'; 1 << 20]).await.expect("puts");
     }

@@ -1,16 +1,16 @@
 //! Restarts: the database is reused, or rebuilt from snapshot and WAL if it is lost; and the WAL stays bounded.
 
-use mechi_harness::arguments::from_env;
 use mechi_harness::client::Client;
-use mechi_harness::cluster::{Cluster, Setup};
+use mechi_harness::cluster::Cluster;
 use mechi_harness::fill::churn;
 use mechi_harness::process::{Kind, Server};
 use mechi_harness::rng::Rng;
+use mechi_harness::wait::until;
+use mechi_harness::{files, size};
 use mechi_proto::etcdserverpb as pb;
 use mechi_server::storage::recovery::folder::STORE_DIR;
 use std::fs;
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -30,17 +30,8 @@ const SEGMENTS_MAX: usize = 5;
 const FREE_MIN: usize = 1;
 const FREE_MAX: usize = 4;
 
-/// The time limit of expected events on a busy machine with a slow disk.
-const SOON: Duration = Duration::from_secs(60);
-
 fn member(server: &Server) -> PathBuf {
     server.data_dir().join("member")
-}
-
-fn names(dir: &Path, part: &str) -> Vec<PathBuf> {
-    let Ok(found) = fs::read_dir(dir) else { return Vec::new() };
-    let named = |path: &PathBuf| path.file_name().is_some_and(|name| name.to_string_lossy().contains(part));
-    found.flatten().map(|entry| entry.path()).filter(named).collect()
 }
 
 fn remove_store(server: &Server) {
@@ -57,49 +48,42 @@ fn rebuilt(server: &Server) -> bool {
 #[derive(PartialEq, Debug)]
 struct Seen {
     revision: i64,
-    kvs: Vec<(bytes::Bytes, bytes::Bytes, i64, i64, i64, i64)>,
+    kvs: Vec<mechi_proto::mvccpb::KeyValue>,
     hash: u32,
 }
 
-async fn look(endpoint: &str) -> Seen {
-    let mut client = Client::connect(endpoint).await.expect("answers");
-    let all = client.all().await.expect("reads");
-    let hash = client.maintenance.hash_kv(pb::HashKvRequest { revision: 0 }).await.expect("hashes").into_inner().hash;
-    let kvs = all.kvs.into_iter();
-    Seen {
-        revision: all.header.expect("a header").revision,
-        kvs: kvs.map(|kv| (kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease)).collect(),
-        hash,
-    }
+async fn look(server: &Server) -> Seen {
+    let mut client = server.client().await;
+    let (all, hash) = (client.all().await.expect("reads"), client.hash_kv(0).await.expect("hashes").hash);
+    Seen { revision: all.header.expect("a header").revision, kvs: all.kvs, hash }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_store_survives_stops_and_kills_and_is_rebuilt_if_lost() {
-    let server = Server::start(Kind::Mechi, &[]).expect("mechi starts");
+    let server = Server::mechi(&[]).started();
     churn(&server.endpoint(), 4, 1).await;
-    let before = look(&server.endpoint()).await;
+    let before = look(&server).await;
 
-    assert!(server.stop().expect("stops").success(), "{}", server.log());
+    server.must_stop();
     server.spawn().expect("mechi starts again");
-    assert!(!rebuilt(&server), "after a clean stop the store is used:\n{}", server.log());
-    assert_eq!(look(&server.endpoint()).await, before);
+    assert!(!rebuilt(&server), "after a clean stop the store is used");
+    assert_eq!(look(&server).await, before);
 
-    server.kill().expect("runs");
-    server.spawn().expect("mechi starts again");
-    assert!(!rebuilt(&server), "after a kill the store is used:\n{}", server.log());
-    assert_eq!(look(&server.endpoint()).await, before);
+    server.restart();
+    assert!(!rebuilt(&server), "after a kill the store is used");
+    assert_eq!(look(&server).await, before);
 
-    assert!(server.stop().expect("stops").success(), "{}", server.log());
+    server.must_stop();
     remove_store(&server);
     server.spawn().expect("mechi starts again");
-    assert!(rebuilt(&server), "{}", server.log());
-    assert_eq!(look(&server.endpoint()).await, before);
+    assert!(rebuilt(&server));
+    assert_eq!(look(&server).await, before);
 }
 
 /// Flips a bit in a stopped member's database, where opening it does not read.
 fn damage_first_value(server: &Server, before: &Seen) {
     let log = server.data_dir().join(STORE_DIR).join("00000001/db");
-    let (mut bytes, value) = (fs::read(&log).expect("readable"), &before.kvs[0].1[1_000..1_064]);
+    let (mut bytes, value) = (fs::read(&log).expect("readable"), &before.kvs[0].value[1_000..1_064]);
     let at = bytes.windows(value.len()).position(|window| window == value).expect("the value is in sled");
     bytes[at] ^= 1;
     fs::write(log, bytes).expect("writable");
@@ -108,49 +92,45 @@ fn damage_first_value(server: &Server, before: &Seen) {
 /// Only the WAL has the value: the member restarts itself, and rebuilds its database.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_damaged_value_that_no_snapshot_has_is_never_served() {
-    let server = Server::start(Kind::Mechi, &[]).expect("mechi starts");
+    let server = Server::mechi(&[]).started();
     churn(&server.endpoint(), 4, 1).await;
-    let before = look(&server.endpoint()).await;
-    assert!(server.stop().expect("stops").success(), "{}", server.log());
+    let before = look(&server).await;
+    server.must_stop();
     damage_first_value(&server, &before);
     server.spawn_only().expect("mechi starts again");
     assert!(server.log_with(r#""boot":3"#).contains("the sled database is lost"));
     server.wait_ready().expect("it serves");
-    assert_eq!(look(&server.endpoint()).await, before);
+    assert_eq!(look(&server).await, before);
 }
 
 /// The failure of the start's proposal races with the request to reopen, so the test repeats the start.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_loses_its_database_while_it_waits_for_a_quorum_rebuilds_it() {
-    let cluster = Cluster::prepare(&Setup::new(Kind::Mechi, 2, &[])).expect("is prepared");
-    (0..2).for_each(|n| cluster.spawn_only(n).expect("starts"));
-    cluster.members.iter().for_each(|member| member.wait_ready().expect("serves"));
+    let cluster = Cluster::start(Kind::Mechi, 2, &[]).expect("they start");
     let server = &cluster.members[0];
     churn(&server.endpoint(), 4, 1).await;
-    let before = look(&server.endpoint()).await;
-    assert!((0..2).all(|n| cluster.stop(n).expect("stops").success()));
+    let before = look(server).await;
+    cluster.members.iter().for_each(Server::must_stop);
     damage_first_value(server, &before);
     let damaged = server.home.join("damaged");
-    let copy = |from: &Path, to: &Path| {
-        assert!(Command::new("cp").arg("-a").args([from, to]).status().expect("runs").success());
-    };
-    copy(&server.data_dir(), &damaged);
+    files::copy(&server.data_dir(), &damaged);
     for _ in 0..10 {
-        server.kill().expect("ends");
-        fs::remove_dir_all(server.data_dir()).expect("removes");
-        copy(&damaged, &server.data_dir());
+        if server.pid().is_some() {
+            server.must_kill();
+        }
+        files::copy(&damaged, &server.data_dir());
         server.spawn_only().expect("mechi starts again");
         assert!(server.log_with(r#""boot":3"#).contains("the sled database is lost"));
     }
     cluster.spawn(1).expect("starts");
     server.wait_ready().expect("it serves");
-    assert_eq!(look(&server.endpoint()).await, before);
+    assert_eq!(look(server).await, before);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_database_of_another_cluster_or_a_file_in_its_place_is_rebuilt() {
     let start = |token| {
-        let server = Server::start(Kind::Mechi, &[token]).expect("mechi starts");
+        let server = Server::mechi(&[token]).started();
         server.stop().expect("stops");
         server
     };
@@ -161,16 +141,16 @@ async fn the_database_of_another_cluster_or_a_file_in_its_place_is_rebuilt() {
         fs::remove_dir_all(own.data_dir()).expect("removes");
         own.spawn().expect("mechi starts");
         if is_twin {
-            Client::connect(&own.endpoint()).await.expect("answers").put("key", "twin").await.expect("puts");
+            own.client().await.put("key", "twin").await.expect("puts");
             own.stop().expect("stops");
             fs::rename(own.data_dir().join(STORE_DIR), &twin).expect("moves");
         }
     }
     other.spawn().expect("mechi starts");
     for server in [&own, &other] {
-        Client::connect(&server.endpoint()).await.expect("answers").put("key", server.endpoint()).await.expect("puts");
+        server.client().await.put("key", server.endpoint()).await.expect("puts");
     }
-    let before = look(&own.endpoint()).await;
+    let before = look(&own).await;
     other.stop().expect("stops");
     let (store, file) = (own.data_dir().join(STORE_DIR), own.home.join("file"));
     fs::write(&file, "").expect("writable");
@@ -179,7 +159,7 @@ async fn the_database_of_another_cluster_or_a_file_in_its_place_is_rebuilt() {
         fs::remove_dir_all(&store).expect("removes");
         fs::rename(stray, &store).expect("moves");
         own.spawn().expect("mechi starts again");
-        assert_eq!(look(&own.endpoint()).await, before);
+        assert_eq!(look(&own).await, before);
     }
 }
 
@@ -195,12 +175,12 @@ struct Kept {
 impl Kept {
     fn look(server: &Server) -> Self {
         let wal = member(server).join("wal");
-        let segments = names(&wal, ".wal");
+        let segments = files::named(&wal, ".wal");
         let oldest = segments.iter().min().and_then(|path| path.file_name());
         Self {
             snapshots: server.log().matches("saved snapshot").count(),
             in_use: segments.len(),
-            free: names(&wal, ".free").len(),
+            free: files::named(&wal, ".free").len(),
             oldest: oldest.map(|name| name.to_string_lossy().into_owned()),
         }
     }
@@ -232,83 +212,66 @@ fn trickle(endpoint: String) -> (Arc<AtomicBool>, JoinHandle<u64>) {
 /// its speed. Each step therefore makes one more snapshot due, and waits until the bounds hold.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_log_stays_bounded_under_load() {
-    let server = Server::start(Kind::Mechi, &[]).expect("mechi starts");
+    let server = Server::mechi(&[]).started();
     let (stop, putting) = trickle(server.endpoint());
-    let mut client = Client::connect(&server.endpoint()).await.expect("answers");
+    let mut client = server.client().await;
     for step in 1..=STEPS {
         // 8 MiB are live after compaction.
         churn(&server.endpoint(), STEP_MIB, 100 + step as u64).await;
-        let written = Kept::look(&server);
         let revision = client.get("churn/00").await.expect("reads").header.expect("a header").revision;
         client.kv.compact(pb::CompactionRequest { revision, physical: true }).await.expect("compacts");
-        let began = Instant::now();
-        let kept = loop {
+        let kept = until(&format!("the log is trimmed after step {step}"), async || {
             let kept = Kept::look(&server);
-            if kept.is_bounded(step) {
-                break kept;
-            }
-            assert!(
-                began.elapsed() < SOON,
-                "step {step} of {STEPS}, {STEP_MIB} MiB each: after {SOON:?} {kept:?}, and right after the writes \
-                 {written:?}; wanted {step} snapshots or more, {SEGMENTS_MAX} segments in use or fewer, {FREE_MIN} to \
-                 {FREE_MAX} free:\n{}",
-                server.log()
-            );
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        };
-        println!("log: step {step}: {written:?}, {:.1?} later {kept:?}", began.elapsed());
+            if kept.is_bounded(step) { Ok(kept) } else { Err(kept) }
+        })
+        .await;
         // One snapshot each time one is due, and no more.
-        assert!(kept.snapshots <= 2 * step, "step {step} of {STEPS}: {kept:?}:\n{}", server.log());
+        assert!(kept.snapshots <= 2 * step, "step {step} of {STEPS}: {kept:?}");
     }
     stop.store(true, Ordering::Relaxed);
     println!("log: {} puts beside", putting.await.expect("no panic"));
     let kept = Kept::look(&server);
     assert_ne!(kept.oldest.as_deref(), Some("0000000000000001.wal"), "the oldest segment is still there: {kept:?}");
-    let snap = names(&member(&server).join("snap"), "");
+    let snap = files::named(&member(&server).join("snap"), "");
     assert!(snap.len() >= 2, "manifest and chunk: {snap:?}, {kept:?}");
 
     // Snapshot and log are sufficient.
-    let before = look(&server.endpoint()).await;
-    server.kill().expect("runs");
+    let before = look(&server).await;
+    server.must_kill();
     remove_store(&server);
     let began = Instant::now();
     server.spawn().expect("mechi starts from snapshot and WAL");
     println!("rebuilt from snapshot and WAL in {:.1?}", began.elapsed());
-    assert!(rebuilt(&server), "{}", server.log());
-    assert_eq!(look(&server.endpoint()).await, before);
+    assert!(rebuilt(&server));
+    assert_eq!(look(&server).await, before);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_kill_during_a_snapshot_loses_nothing() {
-    let server = Server::start(Kind::Mechi, &[]).expect("mechi starts");
+    let server = Server::mechi(&[]).started();
     let mut rng = Rng::new(11);
     let (mut half_written, mut newest) = (0, 0);
-    let rounds = from_env("MECHI_KILL_ROUNDS", 2);
+    let rounds = size::scaled(2, 12);
     for round in 0..rounds {
         // 70 MiB of log make a snapshot due, and the kill comes while it is made.
-        let endpoint = server.endpoint();
         let snap = member(&server).join("snap");
-        let known = names(&snap, "");
-        let writing = tokio::spawn(async move { churn(&endpoint, 70, 200 + round).await });
-        writing.await.expect("no panic");
+        let known = files::named(&snap, "");
+        churn(&server.endpoint(), 70, 200 + round).await;
         // Only chunks of this round's snapshot are new; it may be complete already.
-        let deadline = Instant::now() + Duration::from_secs(5);
-        while names(&snap, "").iter().all(|name| known.contains(name)) && Instant::now() < deadline {
-            std::thread::sleep(Duration::from_millis(2));
-        }
-        let before = look(&server.endpoint()).await;
+        until("a snapshot begins", async || files::named(&snap, "").iter().any(|name| !known.contains(name))).await;
+        let before = look(&server).await;
         std::thread::sleep(Duration::from_millis(rng.below(30)));
-        server.kill().expect("runs");
-        half_written += u64::from(!names(&snap, ".tmp").is_empty());
+        server.must_kill();
+        half_written += u64::from(!files::named(&snap, ".tmp").is_empty());
         if rng.chance(50) {
             remove_store(&server);
         }
         server.spawn().expect("mechi starts again");
-        let after = look(&server.endpoint()).await;
+        let after = look(&server).await;
         assert_eq!(after, before);
         assert!(after.revision >= newest);
         newest = after.revision;
-        let mut client = Client::connect(&server.endpoint()).await.expect("answers");
+        let mut client = server.client().await;
         client.kv.compact(pb::CompactionRequest { revision: newest, physical: false }).await.expect("compacts");
     }
     println!("kill in a snapshot: {rounds} rounds, {half_written} with a half-written file");
@@ -318,19 +281,17 @@ async fn a_kill_during_a_snapshot_loses_nothing() {
 /// last tombstones decreased it.
 #[tokio::test(flavor = "multi_thread")]
 async fn reg_17780_revision_after_compaction_crash() {
-    let server = Server::start(Kind::Mechi, &["--store-flush-interval=50ms"]).expect("mechi starts");
+    let server = Server::mechi(&["--store-flush-interval=50ms"]).started();
     let mut rng = Rng::new(17_780);
     let mut newest = 1;
     for round in 0..10 {
-        let mut client = Client::connect(&server.endpoint()).await.expect("answers");
+        let mut client = server.client().await;
         for n in 0..60 {
             newest = client.put(format!("gone/{n:03}"), format!("{round}")).await.expect("puts");
         }
         // The newest revisions are only tombstones, all of which compaction may remove.
         for n in 0..60 {
-            let delete = pb::DeleteRangeRequest { key: format!("gone/{n:03}").into(), ..Default::default() };
-            let deleted = client.kv.delete_range(delete).await.expect("deletes").into_inner();
-            newest = deleted.header.expect("a header").revision;
+            newest = client.delete(format!("gone/{n:03}")).await.expect("deletes");
         }
         if rng.chance(50) {
             tokio::time::sleep(Duration::from_millis(rng.below(120))).await;
@@ -338,9 +299,8 @@ async fn reg_17780_revision_after_compaction_crash() {
         let compact = pb::CompactionRequest { revision: newest, physical: rng.chance(30) };
         client.kv.compact(compact).await.expect("compacts");
         std::thread::sleep(Duration::from_millis(rng.below(60)));
-        server.kill().expect("runs");
-        server.spawn().expect("mechi starts again");
-        let mut client = Client::connect(&server.endpoint()).await.expect("answers");
+        server.restart();
+        let mut client = server.client().await;
         let all = client.all().await.expect("reads");
         assert!(all.kvs.is_empty());
         assert_eq!(all.header.expect("a header").revision, newest, "round {round}: the revision went back");
@@ -348,7 +308,6 @@ async fn reg_17780_revision_after_compaction_crash() {
         assert!(compacted.message().contains("has been compacted"), "{compacted}");
         let next = client.put("next", "n").await.expect("puts");
         assert_eq!(next, newest + 1);
-        let delete = pb::DeleteRangeRequest { key: "next".into(), ..Default::default() };
-        client.kv.delete_range(delete).await.expect("deletes");
+        client.delete("next").await.expect("deletes");
     }
 }

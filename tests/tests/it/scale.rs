@@ -1,26 +1,23 @@
-//! Many leases, watchers and connections take bounded memory. CI runs 2 % of each; `MECHI_SCALE_PERCENT=100` runs all.
+//! Many leases, watchers and connections take bounded memory. CI runs 2 % of each; the long tier all.
+//! `MECHI_SCALE_PERCENT` sets another part.
 
 use futures_util::{StreamExt, stream};
 use mechi_harness::arguments::from_env;
 use mechi_harness::client::Client;
-use mechi_harness::process::{Kind, Server};
+use mechi_harness::process::Server;
+use mechi_harness::size;
+use mechi_harness::wait::until;
 use mechi_harness::writers::p99;
 use mechi_proto::etcdserverpb as pb;
 use pb::watch_request::RequestUnion;
 use std::time::{Duration, Instant};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 /// The memory of a member under load, without its data.
 const FIXED_MIB: u64 = 96;
 
 fn scaled(count: u64) -> i64 {
-    (count * from_env("MECHI_SCALE_PERCENT", 2) / 100) as i64
-}
-
-async fn start() -> (Server, Client) {
-    let server = Server::start(Kind::Mechi, &[]).expect("mechi starts");
-    let client = Client::connect(&server.endpoint()).await.expect("answers");
-    (server, client)
+    (count * from_env("MECHI_SCALE_PERCENT", size::fixed(2, 100)) / 100) as i64
 }
 
 /// Runs `work` for each number from 1 to `count`, many at once.
@@ -51,14 +48,14 @@ async fn leased_keys(client: &Client) -> i64 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lease_takes_less_than_a_kilobyte() {
-    let ((server, client), count) = (start().await, scaled(1_000_000));
+    let ((server, client), count) = (Server::mechi(&[]).connected().await, scaled(1_000_000));
     each(count, async |id| grant(&client, id, 3_600).await).await;
     check_memory(&server, count, "leases", 1_000);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn revoking_a_lease_with_many_keys_deletes_all_in_bounded_memory() {
-    let ((server, mut client), count) = (start().await, scaled(100_000));
+    let ((server, mut client), count) = (Server::mechi(&[]).connected().await, scaled(100_000));
     grant(&client, 1, 3_600).await;
     each(count, async |key| attach(&client, key, 1).await).await;
     client.lease.lease_revoke(pb::LeaseRevokeRequest { id: 1 }).await.expect("revokes");
@@ -68,7 +65,7 @@ async fn revoking_a_lease_with_many_keys_deletes_all_in_bounded_memory() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_of_many_watchers_gets_its_event_in_bounded_memory() {
-    let ((server, mut client), count) = (start().await, scaled(1_000));
+    let ((server, mut client), count) = (Server::mechi(&[]).connected().await, scaled(1_000));
     let create = pb::WatchCreateRequest { key: "a".into(), start_revision: 2, ..Default::default() };
     let requests = vec![pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }; 10];
     let streams = each(count, async |_| client.watch.clone().watch(stream::iter(requests.clone())).await).await;
@@ -83,9 +80,9 @@ async fn each_of_many_watchers_gets_its_event_in_bounded_memory() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_of_many_connections_is_served_in_bounded_memory() {
-    let ((server, _), count) = (start().await, scaled(10_000));
+    let ((server, _), count) = (Server::mechi(&[]).connected().await, scaled(10_000));
     let connect = async |_| {
-        let mut client = Client::connect(&server.endpoint()).await.expect("answers");
+        let mut client = server.client().await;
         client.put("a", "1").await.expect("puts");
         client
     };
@@ -95,7 +92,7 @@ async fn each_of_many_connections_is_served_in_bounded_memory() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn writes_go_on_while_many_leases_expire_at_once() {
-    let ((server, client), count) = (start().await, scaled(100_000));
+    let ((server, client), count) = (Server::mechi(&[]).connected().await, scaled(100_000));
     let lease = async |id| {
         grant(&client, id, 15 + count / 4_000).await;
         attach(&client, id, id).await;
@@ -104,15 +101,10 @@ async fn writes_go_on_while_many_leases_expire_at_once() {
     // A start renews all leases at the same moment.
     server.stop().expect("it runs");
     server.spawn().expect("it starts");
-    let client = Client::connect(&server.endpoint()).await.expect("answers");
+    let client = server.client().await;
     let fewer_than = async |keys| {
-        let waiting = async {
-            while leased_keys(&client).await >= keys {
-                sleep(Duration::from_millis(50)).await;
-            }
-            sleep(Duration::from_millis(200)).await;
-        };
-        timeout(Duration::from_secs(300), waiting).await.expect("the leases expire");
+        until("the leases expire", async || leased_keys(&client).await < keys).await;
+        sleep(Duration::from_millis(200)).await;
     };
     let before = p99(&server.endpoint(), fewer_than(count)).await;
     let began = Instant::now();

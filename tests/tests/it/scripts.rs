@@ -1,21 +1,16 @@
 //! What start scripts, templates and tools for etcd rely on: log lines, lists, spellings of addresses, and probes.
 
+use mechi_harness::command::{self, Ran};
 use mechi_harness::oracle;
 use mechi_harness::port::Port;
-use mechi_harness::process::{Kind, Server, http_get};
+use mechi_harness::process::{Server, http_get};
+use mechi_harness::wait::SOON;
 use mechi_tests::careless::site::{EXISTING, Site};
 use std::io::Write;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
-use std::process::Command;
-use std::time::Duration;
 
 const REMOVED: &str = "the member has been permanently removed from the cluster";
-
-fn output(program: &std::path::Path, arguments: &[&str]) -> (bool, String) {
-    let ran = Command::new(program).args(arguments).output().expect("it runs");
-    (ran.status.success(), String::from_utf8_lossy(&[ran.stdout, ran.stderr].concat()).into_owned())
-}
 
 #[test]
 fn a_member_logs_etcds_lines_when_it_is_back_and_at_each_start_after_its_removal() {
@@ -25,7 +20,7 @@ fn a_member_logs_etcds_lines_when_it_is_back_and_at_each_start_after_its_removal
     site.machines[2].server.log_with("established TCP streaming connection with remote peer");
     site.stop(2).expect("it stops");
     let id = format!("{:x}", site.members(0).expect("it serves")[2].1);
-    assert!(site.mechictl(0, &["member", "remove", &id]).is_done);
+    site.mechictl(0, &["member", "remove", &id]).ok();
     for _ in 0..2 {
         site.start(2).expect("it starts");
         let log = site.must_end(2).expect("it ends");
@@ -49,7 +44,7 @@ fn compactions_and_refused_connections_are_logged_in_etcds_words_and_no_field_sh
     let site = Site::founded(1, 1, true).expect("the member starts");
     let server = &site.machines[0].server;
     for words in [&["put", "a", "1"][..], &["put", "a", "2"], &["compaction", "3"]] {
-        assert!(site.mechictl(0, words).is_done);
+        site.mechictl(0, words).ok();
     }
     server.log_with(r#""msg":"finished scheduled compaction","compact-revision":3"#);
     let mut stream = std::net::TcpStream::connect(("127.0.0.1", server.peer_port.number())).expect("it listens");
@@ -73,7 +68,7 @@ fn an_initial_cluster_may_end_in_a_comma_and_spell_an_address_differently() {
     }
     (0..2).for_each(|n| site.must_serve(n).expect("it serves"));
     let url = site.peer_url(2).replace("127.0.0.1", "localhost");
-    assert!(site.mechictl(0, &["member", "add", "m2", &format!("--peer-urls={url}")]).is_done);
+    site.mechictl(0, &["member", "add", "m2", &format!("--peer-urls={url}")]).ok();
     (site.machines[2].cluster, site.machines[2].flags) = (site.initial_cluster(&[0, 1, 2]), vec![EXISTING.into()]);
     site.start(2).expect("it starts");
     site.must_serve(2).expect("it joins");
@@ -83,24 +78,22 @@ fn an_initial_cluster_may_end_in_a_comma_and_spell_an_address_differently() {
 
 #[test]
 fn mechictl_takes_the_endpoints_that_etcdctl_takes() {
-    let server = Server::start(Kind::Mechi, &[]).expect("it starts");
+    let server = Server::mechi(&[]).started();
     let etcdctl = oracle::etcd_3_7("etcdctl");
     for form in ["@,", ",@", "@, @", "HTTP://@", "http://@/v3", ":PORT"] {
         let endpoints = form.replace('@', &server.endpoint()).replace("PORT", &server.client_port.to_string());
         for program in [&etcdctl, &oracle::mechictl()] {
-            let (is_done, said) = output(program, &[&format!("--endpoints={endpoints}"), "put", "a", "1"]);
-            assert!(is_done, "{} with {endpoints}: {said}", program.display());
+            command::run(program, [&format!("--endpoints={endpoints}"), "put", "a", "1"]).ok();
         }
     }
 }
 
 #[test]
 fn a_service_manager_at_an_abstract_socket_is_notified() {
-    let home = tempfile::tempdir().expect("a folder");
-    let name = home.path().display().to_string();
+    let server = Server::mechi(&[]);
+    let name = server.home.display().to_string();
     let socket = UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(&name).expect("a name")).expect("a socket");
-    socket.set_read_timeout(Some(Duration::from_secs(60))).expect("a timeout");
-    let server = Server::at(Kind::Mechi, home.path(), &[]);
+    socket.set_read_timeout(Some(SOON)).expect("a timeout");
     server.spawn_with(&[("NOTIFY_SOCKET", &format!("@{name}"))]).expect("it starts");
     let mut message = [0; 64];
     let bytes = socket.recv(&mut message).expect("a message");
@@ -121,10 +114,10 @@ fn a_member_that_waits_for_its_founders_tells_probes_that_it_is_starting() {
 
 #[test]
 fn help_is_a_command_and_the_flags_for_etcds_gateway_cause_no_warning() {
-    for (command, flag) in [(&["help"][..], &["--help"][..]), (&["help", "recover"], &["recover", "--help"])] {
-        assert_eq!(output(&oracle::mechi(), command), (true, output(&oracle::mechi(), flag).1));
+    for (word, flag) in [("help", "--help"), ("help recover", "recover --help")] {
+        assert_eq!(command::mechi(word).ok(), command::mechi(flag).said);
     }
-    let (is_done, said) = output(&oracle::mechi(), &["config", "--client-cert-file=a", "--client-key-file=b"]);
+    let Ran { is_done, said, .. } = command::mechi("config --client-cert-file=a --client-key-file=b");
     assert!(is_done && !said.contains("do not act"), "{said}");
 }
 
@@ -132,9 +125,7 @@ fn help_is_a_command_and_the_flags_for_etcds_gateway_cause_no_warning() {
 fn a_dump_calls_a_learner_a_learner() {
     let site = Site::founded(2, 1, false).expect("the member starts");
     site.machines[0].server.log_with("all members support this feature level");
-    assert!(
-        site.mechictl(0, &["member", "add", "m1", "--learner", &format!("--peer-urls={}", site.peer_url(1))]).is_done
-    );
+    site.mechictl(0, &["member", "add", "m1", "--learner", &format!("--peer-urls={}", site.peer_url(1))]).ok();
     site.stop(0).expect("it stops");
     let dump = site.mechi(&["dump", "--wal", &format!("--data-dir={}", site.data_dir(0).display())], &[]).said;
     assert!(dump.contains(&format!("{} learner", site.peer_url(1))) || dump.contains("\" learner"), "{dump}");
@@ -144,9 +135,8 @@ fn a_dump_calls_a_learner_a_learner() {
 fn etcdutl_finds_a_version_in_a_snapshot() {
     let site = Site::founded(1, 1, false).expect("the member starts");
     let backup = site.path("backup.db").display().to_string();
-    assert!(site.mechictl(0, &["snapshot", "save", &backup]).is_done);
-    let etcdutl = oracle::etcd_3_7("etcdutl");
-    let (_, status) = output(&etcdutl, &["snapshot", "status", "--write-out=json", &backup]);
+    site.mechictl(0, &["snapshot", "save", &backup]).ok();
+    let status = command::run(oracle::etcd_3_7("etcdutl"), ["snapshot", "status", "--write-out=json", &backup]).ok();
     assert!(status.contains(r#""version":"3.6.0""#), "{status}");
 }
 
@@ -160,33 +150,28 @@ fn values_from_templates_are_read_by_a_member_as_by_etcd() {
             "--initial-cluster=default=http://127.0.0.1:2\r",
         ],
     ] {
-        let (is_valid, said) = output(&oracle::mechi(), &[&["config"], flags].concat());
-        assert!(is_valid, "{flags:?}: {said}");
+        command::run(oracle::mechi(), [&["config"], flags].concat()).ok();
     }
     let folder = tempfile::tempdir().expect("a folder");
     for line in [&["init"][..], &["add-member", "m", "--hosts", "10.0.0.1, a.example.,"]] {
         let dir = format!("--dir={}", folder.path().join("certs").display());
-        let (is_done, said) = output(&oracle::mechi(), &[&["certs"], line, &[&dir]].concat());
-        assert!(is_done, "{said}");
+        command::run(oracle::mechi(), [&["certs"], line, &[&dir]].concat()).ok();
     }
 }
 
 #[test]
 fn mechi_control_takes_the_lists_booleans_and_addresses_that_etcdctl_takes() {
-    let server = Server::start(Kind::Mechi, &[]).expect("starts");
+    let server = Server::mechi(&[]).started();
     let endpoints = format!("--endpoints=\"{0}\", http://{0}\r,", server.endpoint());
-    let (is_done, said) =
-        output(&oracle::mechi_control(), &["audit", &endpoints, "--insecure-transport=True", "--user="]);
-    assert!(is_done, "{said}");
+    command::run(oracle::mechi_control(), ["audit", &endpoints, "--insecure-transport=True", "--user="]).ok();
     // The last flag is refused only if those before it are valid.
-    let (_, said) =
-        output(&oracle::mechi_control(), &["run", "--roles", "scheduler,", "--listen-metrics=localhost:0", "--cert=a"]);
-    assert!(said.contains("--cert needs --key"), "{said}");
+    let words = ["run", "--roles", "scheduler,", "--listen-metrics=localhost:0", "--cert=a"];
+    command::run(oracle::mechi_control(), words).fails_with("--cert needs --key");
 }
 
 #[test]
 fn a_whitelisted_ipv6_address_may_stand_in_brackets() {
-    let server = Server::start(Kind::Mechi, &["--host-whitelist=[::1],127.0.0.1"]).expect("starts");
+    let server = Server::mechi(&["--host-whitelist=[::1],127.0.0.1"]).started();
     let request = "GET /health HTTP/1.1\r\nHost: [::1]\r\nConnection: close\r\n\r\n";
     assert_eq!(mechi_harness::process::http(&server.endpoint(), request).expect("responds").0, 200);
 }

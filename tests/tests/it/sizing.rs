@@ -1,8 +1,9 @@
 //! The formulas of docs/operate/sizing.md for memory and disk space hold at every moment of a load.
 
-use mechi_harness::client::{Client, revision};
+use mechi_harness::client::revision;
 use mechi_harness::fill::fill;
-use mechi_harness::process::{Kind, Server};
+use mechi_harness::process::Server;
+use mechi_harness::wire::put_op;
 use mechi_proto::etcdserverpb as pb;
 use std::time::Duration;
 
@@ -40,47 +41,46 @@ async fn check(server: &Server, data: &Data, limit: u64, load: impl Future<Outpu
     };
     tokio::select! { () = load => {}, () = measure => {} }
     let loaded = server.memory_mib("VmHWM");
-    server.kill().expect("it runs");
-    tokio::task::block_in_place(|| server.spawn()).expect("it starts again");
+    server.restart();
     let memory = loaded.max(server.memory_mib("VmHWM")) * MIB;
     let [memory, memory_max, disk, disk_max] = [memory, data.memory(limit), disk, data.disk()].map(|bytes| bytes / MIB);
     println!("sizing: memory {memory} of {memory_max} MiB, disk {disk} of {disk_max} MiB");
     assert!(memory <= memory_max && disk <= disk_max);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_gibibyte_of_overwrites_with_compactions_stays_within_both_formulas() {
-    const KEYS: u64 = 1_000;
-    let data = Data { keys: KEYS, key_bytes: 10, value_bytes: 32 << 10, history: 2 * KEYS };
-    let server = Server::start(Kind::Mechi, &["--memory-limit=8GiB"]).expect("mechi starts");
-    let load = async {
-        let mut client = Client::connect(&server.endpoint()).await.expect("connects");
-        for round in 0..16 {
-            fill(&server.endpoint(), round, data.history, 32 << 10, |n| format!("large/{:04}", n % KEYS)).await;
-            let revision = revision(client.get("none").await.expect("reads").header);
-            client.kv.compact(pb::CompactionRequest { revision, physical: true }).await.expect("compacts");
-        }
-    };
-    check(&server, &data, 8 << 30, load).await;
-}
+mod long {
+    use super::*;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn many_keys_above_the_memory_limit_stay_within_both_formulas() {
-    const OPS: u64 = 128;
-    let data = Data { keys: 4_000 * OPS, key_bytes: 14, value_bytes: 500, history: 0 };
-    let server = Server::start(Kind::Mechi, &["--memory-limit=256MiB"]).expect("mechi starts");
-    let load = async {
-        let mut client = Client::connect(&server.endpoint()).await.expect("connects");
-        let mut rng = mechi_harness::rng::Rng::new(1);
-        for txn in 0..data.keys / OPS {
-            let put = |op| {
-                let (key, value) = (format!("small/{op:03}/{txn:04}").into(), rng.bytes(500).into());
-                let put = pb::PutRequest { key, value, ..Default::default() };
-                pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) }
-            };
-            let txn = pb::TxnRequest { success: (0..OPS).map(put).collect(), ..Default::default() };
-            client.kv.txn(txn).await.expect("puts");
-        }
-    };
-    check(&server, &data, 256 * MIB, load).await;
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_gibibyte_of_overwrites_with_compactions_stays_within_both_formulas() {
+        const KEYS: u64 = 1_000;
+        let data = Data { keys: KEYS, key_bytes: 10, value_bytes: 32 << 10, history: 2 * KEYS };
+        let server = Server::mechi(&["--memory-limit=8GiB"]).started();
+        let load = async {
+            let mut client = server.client().await;
+            for round in 0..16 {
+                fill(&server.endpoint(), round, data.history, 32 << 10, |n| format!("large/{:04}", n % KEYS)).await;
+                let revision = revision(client.get("none").await.expect("reads").header);
+                client.kv.compact(pb::CompactionRequest { revision, physical: true }).await.expect("compacts");
+            }
+        };
+        check(&server, &data, 8 << 30, load).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn many_keys_above_the_memory_limit_stay_within_both_formulas() {
+        const OPS: u64 = 128;
+        let data = Data { keys: 4_000 * OPS, key_bytes: 14, value_bytes: 500, history: 0 };
+        let server = Server::mechi(&["--memory-limit=256MiB"]).started();
+        let load = async {
+            let mut client = server.client().await;
+            let mut rng = mechi_harness::rng::Rng::new(1);
+            for txn in 0..data.keys / OPS {
+                let put = |op| put_op(format!("small/{op:03}/{txn:04}"), rng.bytes(500));
+                let txn = pb::TxnRequest { success: (0..OPS).map(put).collect(), ..Default::default() };
+                client.kv.txn(txn).await.expect("puts");
+            }
+        };
+        check(&server, &data, 256 * MIB, load).await;
+    }
 }

@@ -2,7 +2,7 @@
 
 use mechi_harness::cluster::{Cluster, Setup};
 use mechi_harness::process::{Kind, http_get};
-use mechi_harness::wire::until;
+use mechi_harness::wait::until;
 use mechi_harness::writers::{Rate, Writers};
 use std::time::{Duration, Instant};
 
@@ -10,9 +10,8 @@ const RATE: Rate = Rate { every: Duration::from_millis(10), give_up: Duration::f
 
 /// Three members, their leader, and another member.
 async fn three() -> (Cluster, usize, usize) {
-    let cluster = Cluster::prepare(&Setup { shim: true, ..Setup::new(Kind::Mechi, 3, &[]) }).expect("is prepared");
-    (0..3).for_each(|n| cluster.spawn_only(n).expect("starts"));
-    cluster.members.iter().for_each(|member| member.wait_ready().expect("serves"));
+    let cluster = Cluster::prepare(&Setup { shim: true, ..Setup::new(Kind::Mechi, 3, &[]) });
+    let cluster = cluster.and_then(Cluster::started).expect("they serve");
     let leader = cluster.leader().await.expect("there is one");
     (cluster, leader, (leader + 1) % 3)
 }
@@ -61,5 +60,5 @@ async fn a_leader_whose_fsync_hangs_hands_over_and_fails_livez() {
     let (_, body) = until("/livez fails", async || Some(livez(hung)).filter(|(code, _)| *code == 503)).await;
     assert!(body.contains("hangs") && body.contains("member/wal"), "{body}");
     assert_eq!(livez(other).0, 200);
-    cluster.kill(hung).expect("is killed");
+    cluster.members[hung].must_kill();
 }

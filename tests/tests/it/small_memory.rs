@@ -1,17 +1,19 @@
 //! A member with default flags in a small cgroup, with twice as much data as memory. It is stopped and killed under load, and
 //! starts again each time; the kernel never kills it.
 //!
-//! CI runs one restart in 256 MiB. `MECHI_GROUP_MIB=1024 MECHI_RESTARTS=20` runs 20 in 1 GiB, and `MECHI_VALUE_BYTES=4096`
-//! uses small values.
+//! CI runs one restart in 256 MiB, the long tier more, and also with small values. `MECHI_GROUP_MIB` and
+//! `MECHI_VALUE_BYTES` set other sizes.
 
 use mechi_harness::arguments::from_env;
 use mechi_harness::client::Client;
 use mechi_harness::memory_group::MemoryGroup;
-use mechi_harness::process::{Kind, Server};
+use mechi_harness::process::Server;
 use mechi_harness::rng::Rng;
+use mechi_harness::size;
 use mechi_proto::etcdserverpb as pb;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 const WRITERS: u64 = 16;
@@ -88,14 +90,23 @@ async fn list(endpoint: String) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_with_twice_as_much_data_as_its_cgroup_has_memory_is_never_killed_by_the_kernel() {
-    let (mib, restarts) = (from_env("MECHI_GROUP_MIB", 256), from_env("MECHI_RESTARTS", 1));
-    let value_bytes = from_env("MECHI_VALUE_BYTES", 50_000) as usize;
-    let group = match MemoryGroup::make("small", mib << 20) {
+    run(from_env("MECHI_VALUE_BYTES", 50_000) as usize).await;
+}
+
+mod long {
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_member_with_small_values_is_never_killed_by_the_kernel() {
+        super::run(4_096).await;
+    }
+}
+
+async fn run(value_bytes: usize) {
+    let (mib, restarts) = (from_env("MECHI_GROUP_MIB", 256), size::scaled(1, 6));
+    let group = match MemoryGroup::make(&format!("small-{value_bytes}"), mib << 20) {
         Ok(group) => group,
         Err(error) => return mechi_harness::oracle::skip(&format!("no memory cgroup can be created: {error:#}")),
     };
-    let home = tempfile::tempdir().expect("a folder");
-    let mut server = Server::at(Kind::Mechi, home.path(), &["--quota-backend-bytes=-1"]);
+    let mut server = Server::mechi(&["--quota-backend-bytes=-1"]);
     server.wrapper = group.enter();
     server.spawn().expect("mechi starts");
     let per_writer = ((2 * mib) << 20) / value_bytes as u64 / WRITERS + 1;
@@ -120,24 +131,24 @@ async fn a_member_with_twice_as_much_data_as_its_cgroup_has_memory_is_never_kill
         group.kills(),
     );
     assert_eq!(group.kills(), 0, "the kernel killed the member while it was filled");
-    assert_eq!(puts, per_writer * WRITERS, "the member went away:\n{}", server.log());
+    assert_eq!(puts, per_writer * WRITERS, "the member went away");
     let mut rng = Rng::new(7);
     for round in 0..restarts {
         let writers = load(server.endpoint(), u64::MAX, false);
         let lister = tokio::spawn(list(server.endpoint()));
         tokio::time::sleep(Duration::from_millis(1_000 + rng.below(4_000))).await;
-        let mut client = Client::connect(&server.endpoint()).await.expect("answers");
+        let mut client = server.client().await;
         let revision = client.put("now", "now").await.expect("puts");
         client.kv.compact(pb::CompactionRequest { revision, physical: false }).await.expect("compacts");
         tokio::time::sleep(Duration::from_millis(rng.below(2_000))).await;
         let (kills, by_signal) = (group.kills(), round % 2 == 1);
         let before = group.peak() >> 20;
         if by_signal {
-            // A stop that takes too long ends with SIGKILL, which the test allows.
+            // With little memory, a stop may take so long that the member cuts it off.
             let ended = server.stop().expect("it runs");
-            assert!(ended.code().is_some(), "round {round}: {ended}");
+            assert!(ended.success() || server.log().contains("is cut off"), "round {round}: {ended}");
         } else {
-            server.kill().expect("it runs");
+            server.must_kill();
         }
         let mut puts = 0;
         for writer in writers {

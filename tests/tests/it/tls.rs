@@ -8,25 +8,18 @@ use mechi_client::{Client, Tls};
 use mechi_harness::certificates::{Authority, Made, replace};
 use mechi_harness::cluster::NO_ELECTIONS;
 use mechi_harness::fixtures::config;
-use mechi_harness::oracle;
 use mechi_harness::port::Port;
-use mechi_harness::process::{Kind, Server, http, http_get};
+use mechi_harness::process::{Server, http, http_get, start_all};
+use mechi_harness::{command, oracle, wait};
 use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
-use tempfile::TempDir;
-
-/// The time limit of expected events on a busy machine.
-const SOON: Duration = Duration::from_secs(60);
+use std::time::Duration;
 
 /// Three members, each started by the command line that kubeadm writes, on an address of its own.
 struct Cluster {
     members: Vec<Server>,
-    /// Where clients connect.
-    ports: Vec<Port>,
-    home: TempDir,
 }
 
 /// The hosts that kubeadm writes into a node's certificates.
@@ -43,42 +36,32 @@ fn issue(authority: &Authority, name: &str, n: usize) -> Made {
 }
 
 impl Cluster {
-    /// Writes all files, as `kubeadm init phase certs` does; no member runs yet. `peers` signs the certificates between
-    /// members.
-    fn prepare(authority: &Authority, peers: &Authority, more: &[&str]) -> Self {
-        let home = tempfile::tempdir().expect("a folder");
-        let ports: Vec<_> = (0..3).map(|_| Port::keep()).collect();
-        let mut members: Vec<_> = (0..3)
-            .map(|n| {
-                let folder = home.path().join(format!("m{n}"));
-                std::fs::create_dir(&folder).expect("a folder");
-                issue(authority, "server", n).write(&folder, "server");
-                issue(peers, "peer", n).write(&folder, "peer");
-                replace(&folder.join("ca.crt"), &authority.pem());
-                replace(&folder.join("peer-ca.crt"), &peers.pem());
-                replace(&folder.join("crl.pem"), &authority.revoke(&[]));
-                Server::at(Kind::Mechi, &folder, &[])
-            })
-            .collect();
-        let peer = |n: usize, member: &Server| format!("https://{}:{}", address(n), member.peer_port);
-        let all: Vec<_> = members.iter().enumerate().map(|(n, member)| format!("m{n}={}", peer(n, member))).collect();
+    /// Writes all files, as `kubeadm init phase certs` does; no member runs yet.
+    fn prepare(authority: &Authority, more: &[&str]) -> Self {
+        let mut members = Server::group(3, |n| {
+            let mut member = Server::mechi(&[]);
+            issue(authority, "server", n).write(&member.home, "server");
+            issue(authority, "peer", n).write(&member.home, "peer");
+            replace(&member.home.join("ca.crt"), &authority.pem());
+            replace(&member.home.join("peer-ca.crt"), &authority.pem());
+            replace(&member.home.join("crl.pem"), &authority.revoke(&[]));
+            member.advertised_peer_url = Some(format!("https://{}:{}", address(n), member.peer_port));
+            member.tls_port = Some(Port::keep());
+            member
+        });
         for (n, member) in members.iter_mut().enumerate() {
             let pki = |name: &str| member.home.join(name).display().to_string();
-            let client = format!("https://{}:{}", address(n), ports[n]);
+            let client = member.client_url().replace("127.0.0.1", &address(n));
             let mut line = vec![
                 format!("--advertise-client-urls={client}"),
                 format!("--cert-file={}", pki("server.crt")),
                 "--client-cert-auth=true".into(),
-                format!("--data-dir={}", member.data_dir().display()),
                 "--feature-gates=InitialCorruptCheck=true".into(),
-                format!("--initial-advertise-peer-urls={}", peer(n, member)),
-                format!("--initial-cluster={}", all.join(",")),
                 format!("--key-file={}", pki("server.key")),
-                format!("--listen-client-urls=https://127.0.0.1:{},{client}", ports[n]),
+                format!("--listen-client-urls={},{client}", member.client_url()),
                 // The harness asks here whether the member serves, as the kubelet does.
                 format!("--listen-metrics-urls=http://{}", member.endpoint()),
-                format!("--listen-peer-urls={}", peer(n, member)),
-                format!("--name=m{n}"),
+                format!("--listen-peer-urls={}", member.peer_url()),
                 format!("--peer-cert-file={}", pki("peer.crt")),
                 "--peer-client-cert-auth=true".into(),
                 format!("--peer-key-file={}", pki("peer.key")),
@@ -87,21 +70,21 @@ impl Cluster {
                 format!("--trusted-ca-file={}", pki("ca.crt")),
                 "--watch-progress-notify-interval=5s".into(),
             ];
+            line.extend(member.identity_flags());
             line.extend(more.iter().map(|flag| flag.replace("PKI", &member.home.display().to_string())));
             member.command_line = Some(line);
         }
-        Self { members, ports, home }
+        Self { members }
     }
 
     fn start(authority: &Authority, more: &[&str]) -> Self {
-        let cluster = Self::prepare(authority, authority, more);
-        cluster.members.iter().for_each(|member| member.spawn_only().expect("it starts"));
-        cluster.members.iter().for_each(|member| member.wait_ready().expect("it serves"));
+        let cluster = Self::prepare(authority, more);
+        start_all(&cluster.members).expect("they serve");
         cluster
     }
 
     fn endpoints(&self) -> Vec<String> {
-        (0..3).map(|n| format!("https://{}:{}", address(n), self.ports[n])).collect()
+        (0..3).map(|n| self.members[n].client_url().replace("127.0.0.1", &address(n))).collect()
     }
 
     /// Replaces a file of every member.
@@ -111,42 +94,28 @@ impl Cluster {
 
     /// Waits until every member has taken new files into use so many times.
     fn wait_for_files(&self, times: usize) {
-        let deadline = Instant::now() + SOON;
-        for member in &self.members {
-            while member.log().matches("took new TLS files into use").count() < times {
-                assert!(Instant::now() < deadline, "{}", member.log());
-                std::thread::sleep(Duration::from_millis(50));
-            }
-        }
+        let has_them = |member: &Server| member.log().matches("took new TLS files into use").count() >= times;
+        wait::blocking("the members use the new files", || self.members.iter().all(has_them));
     }
 }
 
 /// Runs etcdctl with a certificate; returns what it prints.
-fn etcdctl(program: &Path, cluster: &Cluster, args: &[&str]) -> String {
-    let file = |name: &str| cluster.home.path().join(name).display().to_string();
-    let done = Command::new(program)
-        .env_clear()
-        .env("ETCDCTL_API", "3")
-        .args(["--endpoints", &cluster.endpoints().join(","), "--cacert", &file("m0/ca.crt")])
-        .args(["--cert", &file("me.crt"), "--key", &file("me.key")])
-        .args(args)
-        .output()
-        .expect("etcdctl runs");
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    assert!(done.status.success(), "{args:?}: {}{}", text(&done.stdout), text(&done.stderr));
-    text(&done.stdout) + &text(&done.stderr)
+fn etcdctl(program: &Path, cluster: &Cluster, line: &str) -> String {
+    let tls = format!("--cacert {0}/ca.crt --cert {0}/me.crt --key {0}/me.key", cluster.members[0].home.display());
+    let ran = command::ctl(program, &cluster.endpoints().join(","), &format!("{tls} {line}"));
+    ran.ok() + &ran.err
 }
 
 #[test]
 fn kubeadms_flags_start_a_cluster_that_etcdctl_uses() {
     let authority = Authority::new("etcd-ca");
     let cluster = Cluster::start(&authority, &[]);
-    authority.issue("kube-apiserver-etcd-client", &[]).write(cluster.home.path(), "me");
+    authority.issue("kube-apiserver-etcd-client", &[]).write(&cluster.members[0].home, "me");
     for program in [oracle::etcdctl_3_4(), oracle::etcdctl_3_5()] {
-        assert_eq!(etcdctl(&program, &cluster, &["put", "a", "b"]), "OK\n");
-        assert_eq!(etcdctl(&program, &cluster, &["get", "a"]), "a\nb\n");
-        assert_eq!(etcdctl(&program, &cluster, &["endpoint", "health"]).matches("is healthy").count(), 3);
-        assert_eq!(etcdctl(&program, &cluster, &["member", "list"]).matches("started").count(), 3);
+        assert_eq!(etcdctl(&program, &cluster, "put a b"), "OK\n");
+        assert_eq!(etcdctl(&program, &cluster, "get a"), "a\nb\n");
+        assert_eq!(etcdctl(&program, &cluster, "endpoint health").matches("is healthy").count(), 3);
+        assert_eq!(etcdctl(&program, &cluster, "member list").matches("started").count(), 3);
     }
     let (_, metrics) = http_get(&cluster.members[0].endpoint(), "/metrics").expect("answers");
     for flag in ["cert-file", "trusted-ca-file", "peer-cert-file", "peer-trusted-ca-file"] {
@@ -214,7 +183,7 @@ async fn new_certificates_are_taken_into_use_without_a_failed_request() {
 #[test]
 fn a_member_of_another_ca_stays_out_and_both_logs_say_why() {
     let (authority, stranger) = (Authority::new("ca"), Authority::new("stranger"));
-    let cluster = Cluster::prepare(&authority, &authority, &[]);
+    let cluster = Cluster::prepare(&authority, &[]);
     issue(&stranger, "peer", 2).write(&cluster.members[2].home, "peer");
     cluster.members.iter().for_each(|member| member.spawn_only().expect("it starts"));
     cluster.members[..2].iter().for_each(|member| member.wait_ready().expect("two of three serve"));
@@ -226,7 +195,7 @@ fn a_member_of_another_ca_stays_out_and_both_logs_say_why() {
 #[test]
 fn a_plain_client_is_told_to_use_tls() {
     let cluster = Cluster::start(&Authority::new("ca"), &[]);
-    let endpoint = format!("127.0.0.1:{}", cluster.ports[0]);
+    let endpoint = cluster.members[0].client_url().replace("https://", "");
     let (code, text) = http(&endpoint, "GET /health HTTP/1.1\r\nHost: a\r\n\r\n").expect("an answer");
     assert_eq!((code, text.as_str()), (400, "Client sent an HTTP request to an HTTPS server.\n"));
     cluster.members[0].log_with("Client sent an HTTP request to an HTTPS server.");
@@ -253,6 +222,5 @@ fn other_machines_are_served_without_certificates_only_while_authentication_is_e
     let mut script = Command::new("unshare");
     script.args(["--map-root-user", "--net", "--pid", "--kill-child", "bash", "-c", include_str!("passwords.sh")]);
     script.env("MECHI", oracle::mechi()).env("MECHICTL", oracle::mechictl()).current_dir(home.path());
-    let ran = script.output().expect("unshare runs");
-    assert!(ran.status.success(), "{}", String::from_utf8_lossy(&ran.stderr));
+    command::output(&mut script).ok();
 }

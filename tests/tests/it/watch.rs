@@ -4,27 +4,23 @@ use bytes::Bytes;
 use mechi_harness::client::{Client, revision};
 use mechi_harness::cluster::{Cluster, NO_ELECTIONS};
 use mechi_harness::process::{Kind, Server};
-use mechi_harness::wire::{
-    SOON, Watching, call, counts, create, frame, metric, prefix, put_all, put_op, range, span, until,
-};
-use mechi_proto::etcdserverpb as pb;
-use mechi_proto::mvccpb;
+use mechi_harness::wait::{SOON, until};
+use mechi_harness::wire::{Watching, call, counts, create, frame, metric, prefix, put_all, put_op, range, span};
+use mechi_proto::{etcdserverpb as pb, mvccpb};
 use pb::watch_create_request::FilterType;
 use pb::watch_request::RequestUnion;
 use prost::Message;
 use std::collections::BTreeMap;
+use std::time::Duration;
 use tokio::net::TcpStream;
+use tokio::time::timeout;
 use tonic::Code;
-
-async fn connect(server: &Server) -> Client {
-    Client::connect(&server.endpoint()).await.expect("answers")
-}
 
 /// Two puts, a delete, a transaction with three puts, and a delete of all at revision 7; compacted at 3.
 async fn history(client: &mut Client) {
     client.put("w/a", "1").await.expect("puts");
     client.put("w/a", "2").await.expect("puts");
-    client.kv.delete_range(pb::DeleteRangeRequest { key: "w/a".into(), ..Default::default() }).await.expect("deletes");
+    client.delete("w/a").await.expect("deletes");
     let success = vec![put_op("w/b", "1"), put_op("w/c", "1"), put_op("w/d", "1")];
     client.kv.txn(pb::TxnRequest { success, ..Default::default() }).await.expect("puts");
     client.put("w/b", "2").await.expect("puts");
@@ -42,6 +38,29 @@ struct Said {
 }
 
 impl Said {
+    /// Reads a new watch until it ends, or until a progress notification says that it has caught up.
+    async fn of(client: &mut Client, request: &pb::WatchCreateRequest) -> Self {
+        let (mut watching, mut said) = (Watching::open(client, request.clone()).await.expect("opens"), Self::default());
+        let created = watching.next().await;
+        // A watch from a future revision gets no notification before that revision.
+        let is_over = created.canceled || request.start_revision > 1_000;
+        said.take(created);
+        if !is_over {
+            until("the watch catches up", async || {
+                // etcd drops the request while the watch lags.
+                watching.ask_progress().await;
+                let Ok(response) = timeout(Duration::from_millis(200), watching.next()).await else { return false };
+                let (is_progress, is_canceled) = (response.watch_id == -1, response.canceled);
+                if !is_progress {
+                    said.take(response);
+                }
+                is_progress || is_canceled
+            })
+            .await;
+        }
+        said
+    }
+
     fn take(&mut self, response: pb::WatchResponse) {
         if response.events.is_empty() {
             let pb::WatchResponse { created, canceled, compact_revision, watch_id, cancel_reason, .. } = response;
@@ -54,9 +73,9 @@ impl Said {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn watch_responses_equal_etcds() {
-    let servers = [Kind::Mechi, Kind::Etcd].map(|kind| Server::start(kind, &[]).expect("starts"));
-    let mut mine = connect(&servers[0]).await;
-    let mut theirs = connect(&servers[1]).await;
+    let servers = [Kind::Mechi, Kind::Etcd].map(|kind| Server::newest(kind, &[]).started());
+    let mut mine = servers[0].client().await;
+    let mut theirs = servers[1].client().await;
     history(&mut mine).await;
     history(&mut theirs).await;
     let all = || prefix("w/");
@@ -88,60 +107,23 @@ async fn watch_responses_equal_etcds() {
         },
     ];
     for case in cases {
-        // Mechi answers a progress request after everything else, etcd 3.5.1 maybe earlier; so only as many responses
-        // are read from etcd as from Mechi.
-        let mut watching = Watching::open(&mut mine, case.clone()).await.expect("opens");
-        watching.ask_progress().await;
-        let mut ours = Said::default();
-        loop {
-            let response = watching.next().await;
-            let progress = response.watch_id == -1 && !response.canceled;
-            if progress {
-                break;
-            }
-            let ended = response.canceled;
-            ours.take(response);
-            // A watch from a future revision delays the answer to a progress request until that revision.
-            if ended || case.start_revision > 1_000 {
-                break;
-            }
-        }
-        let mut watching = Watching::open(&mut theirs, case.clone()).await.expect("opens");
-        let mut real = Said::default();
-        while real.events.len() < ours.events.len() || real.controls.len() < ours.controls.len() {
-            let response = watching.next().await;
-            real.take(response);
-        }
-        assert_eq!(ours, real, "{case:?}");
+        assert_eq!(Said::of(&mut mine, &case).await, Said::of(&mut theirs, &case).await, "{case:?}");
     }
-}
-
-/// etcd 3.5.1 ignores a negative start; 3.6 and later refuse it as compacted.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_watch_with_a_negative_start_is_compacted() {
-    let server = Server::start(Kind::Mechi, &[]).expect("mechi starts");
-    let mut client = connect(&server).await;
-    let request = pb::WatchCreateRequest { start_revision: -1, ..prefix("w/") };
-    let refused = Watching::open(&mut client, request).await.expect("opens").next().await;
-    assert_eq!((refused.created, refused.canceled, refused.watch_id), (true, true, -1));
-    assert_eq!(refused.cancel_reason, "etcdserver: mvcc: required revision has been compacted");
 }
 
 /// etcd 18089 and 19179: a watch from the compacted revision receives a delete at that revision.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_watch_gets_a_delete_at_the_compacted_revision() {
-    let server = Server::start(Kind::Mechi, &[]).expect("mechi starts");
-    let mut client = connect(&server).await;
+    let (server, mut client) = Server::mechi(&[]).connected().await;
     client.put("e/a", "1").await.expect("puts");
-    client.kv.delete_range(pb::DeleteRangeRequest { key: "e/a".into(), ..Default::default() }).await.expect("deletes");
+    client.delete("e/a").await.expect("deletes");
     client.put("e/b", "1").await.expect("puts");
     client.kv.compact(pb::CompactionRequest { revision: 3, physical: true }).await.expect("compacts");
     for restart in [false, true] {
         if restart {
-            server.kill().expect("kills");
-            server.spawn().expect("starts again");
+            server.restart();
         }
-        let mut client = connect(&server).await;
+        let mut client = server.client().await;
         let request = pb::WatchCreateRequest { start_revision: 3, prev_kv: true, ..prefix("e/") };
         let events = Watching::on(&mut client, request).await.events(2).await;
         let told = |event: &mvccpb::Event| {
@@ -154,46 +136,8 @@ async fn a_watch_gets_a_delete_at_the_compacted_revision() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn watch_ids_and_cancels_equal_etcds() {
-    let mut said = Vec::new();
-    for kind in [Kind::Mechi, Kind::Etcd] {
-        let server = Server::start(kind, &[]).expect("starts");
-        let mut client = connect(&server).await;
-        let mut watching = Watching::on(&mut client, prefix("a")).await;
-        let mut controls = Vec::new();
-        for request in [
-            RequestUnion::CreateRequest(pb::WatchCreateRequest { watch_id: 2, ..prefix("b") }),
-            RequestUnion::CreateRequest(prefix("c")),
-            RequestUnion::CreateRequest(prefix("d")),
-            RequestUnion::CreateRequest(pb::WatchCreateRequest { watch_id: 2, ..prefix("e") }),
-            RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: 1 }),
-            RequestUnion::CreateRequest(prefix("f")),
-            RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: 2 }),
-            RequestUnion::CreateRequest(pb::WatchCreateRequest { watch_id: 2, ..prefix("g") }),
-        ] {
-            watching.ask(request).await;
-            let response = watching.next().await;
-            assert!(response.header.is_some(), "a client would crash without it");
-            controls.push((response.watch_id, response.created, response.canceled, response.cancel_reason));
-        }
-        // An unknown id gets no response, so the next response answers the next request.
-        watching.ask(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: 99 })).await;
-        watching.ask(RequestUnion::CreateRequest(prefix("h"))).await;
-        controls.push((watching.next().await.watch_id, true, false, String::new()));
-        client.put("b", "1").await.expect("puts");
-        client.put("g", "1").await.expect("puts");
-        let response = watching.next().await;
-        assert_eq!((response.watch_id, response.events.len()), (2, 1), "the canceled watch of b is silent");
-        assert_eq!(response.events[0].kv.as_ref().expect("a kv").key, "g");
-        said.push(controls);
-    }
-    assert_eq!(said[0], said[1]);
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_large_txn_is_fragmented_on_request() {
-    let server = Server::start(Kind::Mechi, &[]).expect("mechi starts");
-    let mut client = connect(&server).await;
+    let (_server, mut client) = Server::mechi(&[]).connected().await;
     let big = |byte: u8| (0..40).map(move |n| put_op(format!("f/{n:02}"), vec![byte; 35_000])).collect();
     let fragmented = pb::WatchCreateRequest { prev_kv: true, fragment: true, start_revision: 3, ..prefix("f/") };
     let whole = pb::WatchCreateRequest { fragment: false, ..fragmented.clone() };
@@ -222,8 +166,7 @@ async fn a_large_txn_is_fragmented_on_request() {
 async fn headers_of_old_events_have_the_current_revision() {
     const PUTS: usize = 2_500;
     for kind in [Kind::Mechi, Kind::Etcd] {
-        let server = Server::start(kind, &[]).expect("starts");
-        let mut client = connect(&server).await;
+        let (_server, mut client) = Server::newest(kind, &[]).connected().await;
         let mut writers = tokio::task::JoinSet::new();
         for _ in 0..50 {
             let mut client = client.clone();
@@ -249,8 +192,7 @@ async fn headers_of_old_events_have_the_current_revision() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn progress_notifications_are_sent_on_request() {
-    let server = Server::start(Kind::Mechi, &["--watch-progress-notify-interval=100ms"]).expect("mechi starts");
-    let mut client = connect(&server).await;
+    let (_server, mut client) = Server::mechi(&["--watch-progress-notify-interval=100ms"]).connected().await;
     let mut told = Watching::on(&mut client, pb::WatchCreateRequest { progress_notify: true, ..prefix("p/") }).await;
     let mut untold = Watching::on(&mut client, prefix("p/")).await;
     for n in 0..3 {
@@ -270,8 +212,7 @@ async fn progress_notifications_are_sent_on_request() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_thousand_watches_on_one_stream_each_get_every_event() {
     const WATCHES: i64 = 1_000;
-    let server = Server::start(Kind::Mechi, &[]).expect("mechi starts");
-    let mut client = connect(&server).await;
+    let (server, mut client) = Server::mechi(&[]).connected().await;
     let mut watching = Watching::on(&mut client, prefix("many/")).await;
     for _ in 1..WATCHES {
         watching.ask(RequestUnion::CreateRequest(prefix("many/"))).await;
@@ -303,11 +244,10 @@ async fn a_thousand_watches_on_one_stream_each_get_every_event() {
 #[tokio::test(flavor = "multi_thread")]
 async fn slow_watchers_lose_nothing_and_need_little_memory() {
     const EVENTS: usize = 50_000;
-    let server = Server::start(Kind::Mechi, &[]).expect("mechi starts");
-    let mut client = connect(&server).await;
+    let (server, mut client) = Server::mechi(&[]).connected().await;
     let mut slow = Vec::new();
     for _ in 0..10 {
-        let mut client = connect(&server).await;
+        let mut client = server.client().await;
         slow.push(Watching::on(&mut client, prefix("s/")).await);
     }
     let pairs = (0..EVENTS).map(|n| (format!("s/{:04}", n % 5_000), Bytes::from(format!("{n:01000}"))));
@@ -333,8 +273,8 @@ async fn slow_watchers_lose_nothing_and_need_little_memory() {
 #[tokio::test(flavor = "multi_thread")]
 async fn unread_streams_share_one_budget_and_do_not_hold_up_a_reader() {
     const EVENTS: usize = 8_000;
-    let server = Server::start(Kind::Mechi, &[]).expect("mechi starts");
-    let (mut client, mut stalled, mut unread) = (connect(&server).await, connect(&server).await, Vec::new());
+    let server = Server::mechi(&[]).started();
+    let (mut client, mut stalled, mut unread) = (server.client().await, server.client().await, Vec::new());
     for _ in 0..100 {
         unread.push(Watching::on(&mut stalled, prefix("s/")).await);
     }
@@ -356,10 +296,9 @@ async fn unread_streams_share_one_budget_and_do_not_hold_up_a_reader() {
 /// etcd 15220: a progress notification must not overtake events that it covers.
 #[tokio::test(flavor = "multi_thread")]
 async fn progress_never_overtakes_events() {
-    let server = Server::start(Kind::Mechi, &[]).expect("mechi starts");
-    let mut client = connect(&server).await;
+    let (server, mut client) = Server::mechi(&[]).connected().await;
     let mut watching = Watching::on(&mut client, prefix("o/")).await;
-    let mut writer = connect(&server).await;
+    let mut writer = server.client().await;
     let writing = tokio::spawn(async move {
         let mut last = 0;
         for n in 0..2_000 {
@@ -393,9 +332,8 @@ async fn progress_never_overtakes_events() {
 /// etcd 17529: a slow watcher that compaction overtakes must be canceled, and must not skip events silently.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slow_watch_gets_every_event_or_the_compact_revision() {
-    let server = Server::start(Kind::Mechi, &[]).expect("mechi starts");
-    let mut client = connect(&server).await;
-    let mut reader = connect(&server).await;
+    let (server, mut client) = Server::mechi(&[]).connected().await;
+    let mut reader = server.client().await;
     let mut watching = Watching::on(&mut reader, prefix("c/")).await;
     let mut last = 0;
     for round in 0..20 {
@@ -430,8 +368,7 @@ async fn a_slow_watch_gets_every_event_or_the_compact_revision() {
 /// etcd 20221: a watch from a future revision receives no earlier events or progress notifications.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_future_watch_gets_nothing_before_its_start() {
-    let server = Server::start(Kind::Mechi, &["--watch-progress-notify-interval=50ms"]).expect("mechi starts");
-    let mut client = connect(&server).await;
+    let (_server, mut client) = Server::mechi(&["--watch-progress-notify-interval=50ms"]).connected().await;
     let request = pb::WatchCreateRequest { start_revision: 12, progress_notify: true, ..prefix("u/") };
     let mut watching = Watching::on(&mut client, request).await;
     watching.ask_progress().await;
@@ -455,8 +392,7 @@ async fn a_future_watch_gets_nothing_before_its_start() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_half_closed_stream_keeps_its_watches() {
-    let server = Server::start(Kind::Mechi, &[]).expect("mechi starts");
-    let mut client = connect(&server).await;
+    let (_server, mut client) = Server::mechi(&[]).connected().await;
     let mut watching = Watching::on(&mut client, prefix("h/")).await;
     let (unused, _) = tokio::sync::mpsc::channel(1);
     drop(std::mem::replace(&mut watching.requests, unused));
@@ -470,8 +406,7 @@ async fn a_half_closed_stream_keeps_its_watches() {
 /// time out (after [`SOON`] and more).
 #[tokio::test(flavor = "multi_thread")]
 async fn sigterm_ends_streams_and_the_process() {
-    let server = Server::start(Kind::Mechi, &[]).expect("mechi starts");
-    let mut client = connect(&server).await;
+    let (server, mut client) = Server::mechi(&[]).connected().await;
     let mut watching = Watching::on(&mut client, prefix("t/")).await;
     let (keep, requests) = tokio::sync::mpsc::channel(1);
     let id = client.lease.lease_grant(pb::LeaseGrantRequest { ttl: 60, id: 0 }).await.expect("grants").into_inner().id;
@@ -492,7 +427,7 @@ async fn sigterm_ends_streams_and_the_process() {
     server.signal(15).expect("signals");
     let ended = watching.message().await.expect_err("the stream ends with a status");
     assert_eq!((ended.code(), ended.message()), (Code::Unavailable, "etcdserver: server stopped"));
-    let ended = tokio::time::timeout(SOON, kept.message()).await.expect("soon").expect_err("a status");
+    let ended = timeout(SOON, kept.message()).await.expect("soon").expect_err("a status");
     assert_eq!(ended.code(), Code::Unavailable);
     let status = tokio::task::spawn_blocking(move || server.wait_exit(SOON / 2));
     assert!(status.await.expect("no panic").expect("soon").success());
@@ -502,8 +437,7 @@ async fn sigterm_ends_streams_and_the_process() {
 /// one between any two large events.
 #[tokio::test(flavor = "multi_thread")]
 async fn many_large_events_do_not_break_the_connection() {
-    let server = Server::start(Kind::Mechi, &[]).expect("mechi starts");
-    let mut client = Client::connect(&server.endpoint()).await.expect("answers");
+    let (_server, mut client) = Server::mechi(&[]).connected().await;
     let mut last = 0;
     for n in 0..250 {
         last = client.put(format!("big/{n:03}"), vec![b'v'; 17 << 10]).await.expect("puts");

@@ -3,11 +3,12 @@
 use super::{Cluster, LATE};
 use crate::client::Client;
 use crate::process::Kind;
+use crate::wait;
 use anyhow::{Context, Result, ensure};
 use mechi_proto::etcdserverpb as pb;
 use std::process::ExitStatus;
-use std::time::{Duration, Instant};
-use tokio::time::{sleep, timeout};
+use std::time::Duration;
+use tokio::time::timeout;
 
 /// How long an election, a restart or catching up may take on a busy machine.
 const CONVERGE_MAX: Duration = Duration::from_secs(120);
@@ -17,12 +18,6 @@ const ASK_MAX: Duration = Duration::from_secs(10);
 
 /// The time limit of one question while members may be paused or cut off.
 const GLANCE_MAX: Duration = Duration::from_millis(800);
-
-/// Time between two questions to members that are starting.
-const LOOK_AGAIN: Duration = Duration::from_millis(25);
-
-/// Lines of a log that an error message shows.
-const LOG_LINES: usize = 20;
 
 /// What a member did after its start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,10 +43,7 @@ impl Cluster {
 
     async fn status_within(&self, n: usize, max: Duration) -> Result<pb::StatusResponse> {
         let endpoint = self.members[n].endpoint();
-        let asked = async {
-            let mut client = Client::connect(&endpoint).await?;
-            Ok(client.maintenance.status(pb::StatusRequest {}).await?.into_inner())
-        };
+        let asked = async { Ok(Client::connect(&endpoint).await?.status().await?) };
         timeout(max, asked).await?
     }
 
@@ -66,23 +58,21 @@ impl Cluster {
 
     /// Waits until one of `among` leads and a majority of all members agree on it; returns its number.
     pub async fn wait_for_leader(&self, among: &[usize]) -> Result<usize> {
-        let deadline = Instant::now() + CONVERGE_MAX;
-        while Instant::now() < deadline {
-            let mut answers = Vec::new();
-            for n in among {
-                if let Ok(status) = self.status(*n).await {
-                    answers.push((*n, own_id(&status), status.leader, status.raft_term));
-                }
+        let leader = wait::within(CONVERGE_MAX, || self.agreed_leader(among)).await;
+        leader.with_context(|| format!("no leader among {among:?}:\n{}", self.logs()))
+    }
+
+    async fn agreed_leader(&self, among: &[usize]) -> Option<usize> {
+        let mut answers = Vec::new();
+        for n in among {
+            if let Ok(status) = self.status(*n).await {
+                answers.push((*n, own_id(&status), status.leader, status.raft_term));
             }
-            for (n, own, leader, term) in &answers {
-                let agree = answers.iter().filter(|(.., its, at)| its == own && at == term).count();
-                if own == leader && agree > self.len() / 2 {
-                    return Ok(*n);
-                }
-            }
-            sleep(Duration::from_millis(20)).await;
         }
-        anyhow::bail!("no leader among {among:?}:\n{}", self.logs())
+        answers.iter().find_map(|(n, own, leader, term)| {
+            let agree = answers.iter().filter(|(.., its, at)| its == own && at == term).count();
+            (own == leader && agree > self.len() / 2).then_some(*n)
+        })
     }
 
     /// Waits for a leader among all.
@@ -101,6 +91,15 @@ impl Cluster {
         Ok(())
     }
 
+    /// Repeats the handover until member `to` leads: after a start it may have to catch up first.
+    pub async fn make_leader(&self, to: usize) -> Result<()> {
+        let poll = || async move {
+            let moved = self.move_leader(to).await;
+            if self.leader_now().await == Some(to) { Ok(()) } else { Err(moved) }
+        };
+        wait::within(CONVERGE_MAX, poll).await.with_context(|| format!("{} does not lead", self.name(to)))
+    }
+
     /// Whether member `n` answers a linearizable read.
     pub async fn serves(&self, n: usize) -> bool {
         let Ok(mut client) = self.connect(n).await else { return false };
@@ -109,31 +108,18 @@ impl Cluster {
 
     /// Waits until member `n` serves or has ended by itself.
     pub async fn serves_within(&self, n: usize, max: Duration) -> Outcome {
-        let deadline = Instant::now() + max;
-        loop {
-            if let Some(status) = self.ended(n) {
-                return Outcome::Ended(status);
+        let poll = || async move {
+            match self.ended(n) {
+                Some(status) => Some(Outcome::Ended(status)),
+                None => self.serves(n).await.then_some(Outcome::Serves),
             }
-            if self.serves(n).await {
-                return Outcome::Serves;
-            }
-            if Instant::now() >= deadline {
-                return Outcome::Late;
-            }
-            sleep(LOOK_AGAIN).await;
-        }
+        };
+        wait::within(max, poll).await.unwrap_or(Outcome::Late)
     }
 
     /// Waits until member `n` ends by itself; returns whether it does within the time limit.
     pub async fn ends_within(&self, n: usize, max: Duration) -> bool {
-        let deadline = Instant::now() + max;
-        while self.is_running(n) {
-            if Instant::now() >= deadline {
-                return false;
-            }
-            sleep(LOOK_AGAIN).await;
-        }
-        true
+        wait::within(max, || std::future::ready(!self.is_running(n))).await.is_ok()
     }
 
     /// Waits until all members serve, after all faults are over.
@@ -149,10 +135,7 @@ impl Cluster {
                 Outcome::Late => format!("{LATE} does not serve within {CONVERGE_MAX:?}"),
             };
             self.violation(n, &format!("{what}, although no fault was left"));
-            let log = self.members[n].log();
-            let skip = log.lines().count().saturating_sub(LOG_LINES);
-            let log: Vec<_> = log.lines().skip(skip).collect();
-            wrong.push(format!("{} {what}; its log:\n{}", self.members[n].name, log.join("\n")));
+            wrong.push(format!("{} {what}; its log:\n{}", self.name(n), self.members[n].log_tail()));
         }
         ensure!(wrong.is_empty(), "{}", wrong.join("\n"));
         Ok(())
@@ -161,21 +144,15 @@ impl Cluster {
     /// Waits until all members have applied the same entries, and compares HashKV and the hash of the whole state. Returns
     /// the revision.
     pub async fn wait_until_equal(&self) -> Result<i64> {
-        let deadline = Instant::now() + CONVERGE_MAX;
-        loop {
-            let mut answers = Vec::new();
-            for n in 0..self.len() {
-                answers.push(self.hashes(n).await);
-            }
-            let all: Vec<_> = answers.iter().flatten().collect();
-            if all.len() == answers.len() && all.windows(2).all(|pair| pair[0].0 == pair[1].0) {
-                let equal = all.windows(2).all(|pair| pair[0] == pair[1]);
-                ensure!(equal, "the members differ: {all:?}\n{}", self.logs());
-                return Ok(all[0].1);
-            }
-            ensure!(Instant::now() < deadline, "the members do not converge: {answers:?}\n{}", self.logs());
-            sleep(Duration::from_millis(50)).await;
-        }
+        let poll = || async move {
+            let all = futures_util::future::try_join_all((0..self.len()).map(|n| self.hashes(n))).await?;
+            ensure!(all.windows(2).all(|pair| pair[0].0 == pair[1].0), "their applied indexes differ: {all:?}");
+            Ok(all)
+        };
+        let all = wait::within(CONVERGE_MAX, poll).await;
+        let all = all.with_context(|| format!("the members do not converge:\n{}", self.logs()))?;
+        ensure!(all.windows(2).all(|pair| pair[0] == pair[1]), "the members differ: {all:?}\n{}", self.logs());
+        Ok(all[0].1)
     }
 
     /// Applied index, revision, HashKV and the hash of the whole state of member `n`. etcd's `Hash` covers its bbolt

@@ -12,7 +12,7 @@ pub mod shim;
 pub use ask::Outcome;
 
 use crate::port::Port;
-use crate::process::{Kind, STOP_MAX, Server};
+use crate::process::{Kind, STOP_MAX, Server, initial_cluster};
 use crate::small_disk::{DISK_MIB, SmallDisk};
 use anyhow::{Context, Result};
 use dialler::Pids;
@@ -99,7 +99,7 @@ pub fn member_name(n: usize) -> String {
 impl Cluster {
     /// Starts `count` members with empty data directories and waits until all serve.
     pub fn start(kind: Kind, count: usize, flags: &[&str]) -> Result<Self> {
-        Self::start_all(Self::prepare(&Setup::new(kind, count, flags))?)
+        Self::prepare(&Setup::new(kind, count, flags))?.started()
     }
 
     /// Starts `count` members that talk to each other without proxies, for measurements, and waits until all serve. With
@@ -108,20 +108,24 @@ impl Cluster {
         let mut cluster = Self::prepare(&Setup::new(kind, count, flags))?;
         cluster.peers.clear();
         cluster.clients.clear();
-        let url = |member: &Server| format!("http://127.0.0.1:{}", member.peer_port);
-        let all: Vec<_> = cluster.members.iter().map(|member| format!("{}={}", member.name, url(member))).collect();
         for member in &mut cluster.members {
             member.program = program.map(Path::to_owned);
             member.advertised_peer_url = None;
-            member.initial_cluster = Some(all.join(","));
         }
-        Self::start_all(cluster)
+        cluster.list_members();
+        cluster.started()
     }
 
-    fn start_all(cluster: Self) -> Result<Self> {
-        (0..cluster.members.len()).try_for_each(|n| cluster.spawn_only(n))?;
-        cluster.members.iter().try_for_each(Server::wait_ready)?;
-        Ok(cluster)
+    /// Starts the members of a prepared cluster, and waits until all serve.
+    pub fn started(self) -> Result<Self> {
+        (0..self.len()).try_for_each(|n| self.spawn_only(n))?;
+        self.members.iter().try_for_each(Server::wait_ready)?;
+        Ok(self)
+    }
+
+    fn list_members(&mut self) {
+        let all = initial_cluster(&self.members);
+        self.members.iter_mut().for_each(|member| member.initial_cluster = Some(all.clone()));
     }
 
     /// Prepares the members and the network; no member runs yet.
@@ -140,12 +144,7 @@ impl Cluster {
                 server.env.extend(shim.env(library));
                 shims.push(shim);
             }
-            if setup.small_disks {
-                let disk = SmallDisk::mount(&home.join("disk"), DISK_MIB);
-                std::os::unix::fs::symlink(home.join("disk"), server.data_dir())?;
-                server.wrapper = disk.enter();
-                disks.push(disk);
-            }
+            disks.extend(setup.small_disks.then(|| server.on_small_disk(DISK_MIB)));
             members.push(server);
         }
         let pids: Pids = members.iter().map(|member| member.process_id.clone()).collect();
@@ -160,14 +159,13 @@ impl Cluster {
                 clients.push(Proxy::start(client, Diallers::Anybody, !seed)?);
             }
         }
-        let url = |peer: &Proxy| format!("http://{}", peer.endpoint());
-        let all: Vec<_> = peers.iter().zip(&members).map(|(peer, it)| format!("{}={}", it.name, url(peer))).collect();
         for (member, peer) in members.iter_mut().zip(&peers) {
-            member.advertised_peer_url = Some(url(peer));
-            member.initial_cluster = Some(all.join(","));
+            member.advertised_peer_url = Some(format!("http://{}", peer.endpoint()));
         }
         let [may_end, joins] = [(); 2].map(|()| members.iter().map(|_| AtomicBool::new(false)).collect());
-        Ok(Self { members, peers, clients, shims, disks, may_end, joins, runtime: Some(runtime), temp })
+        let mut cluster = Self { members, peers, clients, shims, disks, may_end, joins, runtime: Some(runtime), temp };
+        cluster.list_members();
+        Ok(cluster)
     }
 
     /// The folder of all members.
@@ -240,6 +238,8 @@ impl Cluster {
 
     /// kill -9, and waits until the process is gone; returns whether there was one.
     pub fn kill(&self, n: usize) -> Result<bool> {
+        // A member that has crashed must not pass for a killed one.
+        self.ended(n);
         let ran = self.members[n].kill();
         self.open(n, false);
         ran

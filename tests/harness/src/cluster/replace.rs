@@ -1,11 +1,12 @@
 //! Gives a member a new place in the cluster, as after the loss of its machine.
 
 use super::Cluster;
-use anyhow::{Context, Result, ensure};
+use crate::wait;
+use anyhow::{Context, Result};
 use mechi_proto::etcdserverpb as pb;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
-use tokio::time::{sleep, timeout};
+use std::time::Duration;
+use tokio::time::timeout;
 
 /// How long the cluster may take to accept a change of its members while there are faults.
 const CHANGE_MAX: Duration = Duration::from_secs(60);
@@ -13,22 +14,16 @@ const CHANGE_MAX: Duration = Duration::from_secs(60);
 /// The time limit of one request.
 const ASK_MAX: Duration = Duration::from_secs(8);
 
-/// Time between two requests.
-const AGAIN: Duration = Duration::from_millis(100);
-
 impl Cluster {
     /// Removes a stopped member whose directory is empty, and adds a new one at its URL; then it can be started.
     ///
     /// - Errors: the other members do not accept the changes in time.
     pub async fn replace(&self, n: usize) -> Result<()> {
-        let url = self.members[n].advertised_peer_url.clone().context("it advertises a URL")?;
+        let url = &self.members[n].peer_url();
         self.joins[n].store(true, Ordering::Relaxed);
-        let deadline = Instant::now() + CHANGE_MAX;
-        while !self.try_replace(n, &url).await.unwrap_or(false) {
-            ensure!(Instant::now() < deadline, "{} was not replaced:\n{}", self.name(n), self.logs());
-            sleep(AGAIN).await;
-        }
-        Ok(())
+        let replaced =
+            wait::within(CHANGE_MAX, || async move { self.try_replace(n, url).await.unwrap_or(false) }).await;
+        replaced.with_context(|| format!("{} was not replaced:\n{}", self.name(n), self.logs()))
     }
 
     /// One step; returns whether the new member is listed.

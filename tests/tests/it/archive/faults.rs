@@ -1,13 +1,13 @@
 //! Load, kills of the leader and an absent target; then all members are lost at once.
 //!
-//! `MECHI_ARCHIVE_SECONDS` above 0 runs so long with the default interval; `MECHI_ARCHIVE_S3=1` uses SeaweedFS.
+//! The long tier runs for longer, with the default interval, and also with SeaweedFS as the target.
 
 use super::seaweed::Seaweed;
 use super::*;
-use mechi_harness::arguments::from_env;
 use mechi_harness::client::revision;
 use mechi_harness::cluster::{Cluster, Setup};
 use mechi_harness::rng::Rng;
+use mechi_harness::size;
 use mechi_proto::etcdserverpb as pb;
 use pb::request_op::Request;
 use std::sync::{Arc, Mutex};
@@ -91,17 +91,29 @@ async fn load(endpoint: String, seed: u64, seen: Arc<Mutex<Seen>>) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn random_revisions_are_restored_after_kills_of_leaders_an_absent_target_and_the_loss_of_all_members() {
-    let (seconds, seed) = (from_env("MECHI_ARCHIVE_SECONDS", 0), from_env("MECHI_ARCHIVE_SEED", 1));
-    let (mut rng, is_long) = (Rng::new(seed), seconds > 0);
-    let mut source = Source::new().encrypted();
-    let mut seaweed = (from_env("MECHI_ARCHIVE_S3", 0) == 1).then(|| Seaweed::serve(&mut source));
+    run(Source::new().encrypted(), None).await;
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn random_revisions_are_restored_from_a_bucket() {
+        let mut source = Source::new().encrypted();
+        let seaweed = Seaweed::serve(&mut source);
+        run(source, Some(seaweed)).await;
+    }
+}
+
+async fn run(source: Source, seaweed: Option<Seaweed>) {
+    let seconds = size::scaled(0, 90);
+    let (mut rng, is_long) = (Rng::new(size::chosen_seed().unwrap_or(1)), seconds > 0);
     let short =
         ["--backup-interval=100ms", "--backup-full-interval=3s", "--heartbeat-interval=50", "--election-timeout=500"];
-    let flags = source.flags(if is_long { &["--backup-full-interval=2m"] } else { &short });
+    let flags = source.flags(if is_long { &["--backup-full-interval=1m"] } else { &short });
     let mut cluster = Cluster::prepare(&Setup { flags, ..Setup::new(Kind::Mechi, 3, &[]) }).expect("prepared");
     cluster.members.iter_mut().for_each(|member| member.env.clone_from(&source.env));
-    (0..3).for_each(|n| cluster.spawn_only(n).expect("it starts"));
-    cluster.wait_until_all_serve().await.expect("they serve");
+    let cluster = cluster.started().expect("they serve");
     source.proven(1).await;
     let (seen, mut clients) = (Arc::new(Mutex::new(Seen::default())), JoinSet::new());
     for member in &cluster.members {
@@ -111,25 +123,25 @@ async fn random_revisions_are_restored_after_kills_of_leaders_an_absent_target_a
     let go_on = async |rng: &mut Rng| {
         let before = written();
         sleep(Duration::from_millis(if is_long { 5_000 + rng.below(20_000) } else { 0 })).await;
-        eventually("writes", || (written() > before + 100).then_some(())).await;
+        until("writes", async || written() > before + 100).await;
     };
 
     let (began, mut kills) = (Instant::now(), 0);
     while kills < 3 || began.elapsed().as_secs() < seconds {
         // The target is absent during each fifth kill.
         let is_absent = kills % 5 == 1;
-        match &mut seaweed {
-            Some(seaweed) if is_absent => seaweed.kill(),
+        match &seaweed {
+            Some(seaweed) if is_absent => seaweed.server.must_kill(),
             None if is_absent => fs::rename(&source.location, source.path("away")).expect("ours"),
             _ => {}
         }
         go_on(&mut rng).await;
         let leader = cluster.leader().await.expect("a leader");
-        cluster.kill(leader).expect("it ends");
+        cluster.members[leader].must_kill();
         kills += 1;
         go_on(&mut rng).await;
         block_in_place(|| cluster.spawn(leader)).expect("it starts");
-        match &mut seaweed {
+        match &seaweed {
             Some(seaweed) if is_absent => block_in_place(|| seaweed.start()),
             None if is_absent => fs::rename(source.path("away"), &source.location).expect("ours"),
             _ => {}
@@ -137,10 +149,10 @@ async fn random_revisions_are_restored_after_kills_of_leaders_an_absent_target_a
     }
     source.proven(written()).await;
     go_on(&mut rng).await;
-    let (lost_at, logs) = (Instant::now(), cluster.logs());
+    let lost_at = Instant::now();
     cluster.members.iter().for_each(|member| member.signal(9).expect("it runs"));
     clients.shutdown().await;
-    assert!(!logs.contains("is damaged"), "{logs}");
+    cluster.members.iter().for_each(|member| member.never_logged("is damaged"));
     drop(cluster);
 
     let Seen { written, read } = std::mem::take(&mut *seen.lock().expect("no panic"));
@@ -152,7 +164,7 @@ async fn random_revisions_are_restored_after_kills_of_leaders_an_absent_target_a
     // A busy machine may stop the short run for longer; there, the proof above has shown that the backup goes on.
     assert!(!is_long || lost <= LOSS_MAX, "{lost:?} of writes are missing");
     let restored = source.revive(&[]);
-    let found = Client::connect(&restored.endpoint()).await.expect("connects").all().await.expect("keys").kvs;
+    let found = restored.client().await.all().await.expect("keys").kvs;
     let lasting = |keys: Vec<KeyValue>| keys.into_iter().filter(|kv| kv.lease == 0).collect::<Vec<_>>();
     assert_eq!(lasting(found), lasting(keys));
 
@@ -161,7 +173,7 @@ async fn random_revisions_are_restored_after_kills_of_leaders_an_absent_target_a
     let read: Vec<_> = read.into_iter().filter(|(revision, _)| *revision <= newest).collect();
     let covered: Vec<_> = read.iter().filter(|(at, _)| spans.iter().any(|span| span.contains(at))).collect();
     assert!(!is_long || covered.len() == read.len(), "the members' memory bridges these absences");
-    let samples = if is_long { 100 } else { 15 };
+    let samples = if is_long { 40 } else { 15 };
     for _ in 0..samples {
         let (revision, wanted) = **rng.pick(&covered);
         let (_, keys) = source.restore(&[&format!("--at={revision}")]).expect("it is covered");

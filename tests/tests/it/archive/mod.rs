@@ -8,8 +8,10 @@ mod seaweed;
 use mechi_etcd::database::Seen;
 use mechi_etcd::{schema, snapshot};
 use mechi_harness::client::Client;
-use mechi_harness::oracle;
-use mechi_harness::process::{Kind, Server, http_get};
+use mechi_harness::command::{self, Ran};
+use mechi_harness::process::{Kind, Server};
+use mechi_harness::wait::until;
+use mechi_harness::{files, oracle};
 use mechi_proto::mvccpb::KeyValue;
 use prost::Message;
 use serde_json::Value;
@@ -22,8 +24,6 @@ use tempfile::TempDir;
 
 /// Changes are written each 20 ms, and proven each 240 ms.
 const OFTEN: &str = "--backup-interval=20ms";
-
-const WAIT_MAX: Duration = Duration::from_secs(120);
 
 /// A target, as an operator reaches it with `mechictl backup`.
 struct Source {
@@ -61,19 +61,16 @@ impl Source {
     /// Starts a cluster of one member that writes here.
     async fn member(&self, more: &[&str]) -> (Server, Client) {
         let flags = self.flags(&[&[OFTEN], more].concat());
-        let server = Server::start(Kind::Mechi, &flags.iter().map(String::as_str).collect::<Vec<_>>()).expect("starts");
-        let client = Client::connect(&server.endpoint()).await.expect("connects");
-        (server, client)
+        Server::mechi(&flags.iter().map(String::as_str).collect::<Vec<_>>()).connected().await
     }
 
-    /// Runs `mechictl backup COMMAND`; returns its output, as an error if it fails.
-    fn run(&self, command: &str, flags: &[&str]) -> Result<String, String> {
+    /// Runs `mechictl backup VERB`; returns its output, as an error if it fails.
+    fn run(&self, verb: &str, flags: &[&str]) -> Result<String, String> {
         let key = self.key_file.iter().map(|file| format!("--key-file={file}"));
         let mut program = Command::new(oracle::mechictl());
-        program.args(["backup", command, &self.location]).args(key).args(flags).envs(self.env.clone());
-        let done = program.output().expect("it starts");
-        let text = String::from_utf8_lossy(&[done.stdout, done.stderr].concat()).into_owned();
-        if done.status.success() { Ok(text) } else { Err(text) }
+        program.args(["backup", verb, &self.location]).args(key).args(flags).envs(self.env.clone());
+        let Ran { is_done, said, .. } = command::output(&mut program);
+        if is_done { Ok(said) } else { Err(said) }
     }
 
     /// The backups; none while the target has none.
@@ -84,7 +81,7 @@ impl Source {
     /// Waits until a backup is proven up to `revision`; returns its folder.
     async fn proven(&self, revision: i64) -> PathBuf {
         let is_it = |it: &Value| it["proven"]["revision"].as_i64() >= Some(revision) && it["damage"].is_null();
-        let backup = eventually("a proof", || self.list().into_iter().rfind(is_it)).await;
+        let backup = until("a proof", async || self.list().into_iter().rfind(is_it)).await;
         Path::new(&self.location).join(backup["folder"].as_str().expect("a folder"))
     }
 
@@ -102,13 +99,10 @@ impl Source {
 
     /// Restores into a data directory, and starts its member.
     fn revive(&self, flags: &[&str]) -> Server {
-        let home = tempfile::tempdir_in(self.home.path()).expect("a folder").keep();
-        let server = Server::at(Kind::Mechi, &home, &[]);
-        let peer = format!("http://127.0.0.1:{}", server.peer_port);
-        let (folder, urls) = (server.data_dir().display().to_string(), format!("--initial-advertise-peer-urls={peer}"));
-        self.run("restore", &[&["--name=m1", "--data-dir", &folder, &urls], flags].concat()).expect("it is restored");
-        server.spawn().expect("it starts");
-        server
+        let server = Server::mechi(&[]);
+        self.run("restore", &[&server.identity_flags().each_ref().map(String::as_str), flags].concat())
+            .expect("it is restored");
+        server.started()
     }
 }
 
@@ -128,39 +122,14 @@ fn keys_of(file: &Path) -> Vec<KeyValue> {
     keys.into_values().collect()
 }
 
-async fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
-    let began = Instant::now();
-    loop {
-        if let Some(found) = tokio::task::block_in_place(&mut look) {
-            return found;
-        }
-        assert!(began.elapsed() < WAIT_MAX, "waited in vain for {what}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-}
-
-async fn logged(server: &Server, text: &str) {
-    eventually(text, || server.log().contains(text).then_some(())).await;
-}
-
 fn metric(server: &Server, name: &str) -> f64 {
-    let (_, text) = http_get(&server.endpoint(), "/metrics").expect("metrics");
-    let value = text.lines().find_map(|line| line.strip_prefix("mechi_backup_")?.strip_prefix(name)?.strip_prefix(' '));
-    value.expect("the metric").parse().expect("a number")
+    server.metric(&format!("mechi_backup_{name}"))
 }
 
 /// The objects of a backup whose names begin with `kind`, ascending.
 fn objects(folder: &Path, kind: &str) -> Vec<PathBuf> {
-    let names = fs::read_dir(folder).expect("a folder").map(|entry| entry.expect("a name").file_name());
-    let names = names.filter_map(|name| name.into_string().ok());
-    let names = names.filter(|name| name.starts_with(kind) && !name.ends_with(".part"));
-    let mut paths: Vec<_> = names.map(|name| folder.join(name)).collect();
-    paths.sort();
-    paths
-}
-
-fn copy(from: &Path, to: &Path) {
-    assert!(Command::new("cp").arg("-aT").args([from, to]).status().expect("cp runs").success());
+    let is_object = |name: &str| name.starts_with(kind) && !name.ends_with(".part");
+    files::named(folder, "").into_iter().filter(|path| is_object(files::name(path))).collect()
 }
 
 #[track_caller]

@@ -21,7 +21,7 @@ async fn a_restored_member_has_the_keys_leases_and_users_of_the_moment() {
     // The clock of a change lags by up to a tick, so the backup must go on for a while.
     for _ in 0..3 {
         let last = source.list()[0]["proven"]["time"].clone();
-        eventually("a later proof", || (source.list()[0]["proven"]["time"] != last).then_some(())).await;
+        until("a later proof", async || source.list()[0]["proven"]["time"] != last).await;
     }
     client.lease.lease_revoke(pb::LeaseRevokeRequest { id: 7 }).await.expect("revoked");
     client.auth.user_delete(pb::AuthUserDeleteRequest { name: "ann".into() }).await.expect("deleted");
@@ -35,7 +35,7 @@ async fn a_restored_member_has_the_keys_leases_and_users_of_the_moment() {
     assert_eq!(source.restore(&[]), Ok((last, newest)));
     assert_eq!(source.restore(&["--at", &time]), Ok((good, wanted.clone())));
     let restored = source.revive(&[&format!("--at={good}")]);
-    let mut client = Client::connect(&restored.endpoint()).await.expect("connects");
+    let mut client = restored.client().await;
     let all = client.all().await.expect("keys");
     assert_eq!((all.kvs, all.header.expect("a header").revision), (wanted, good + 1_000_000_000));
     let lease = client.lease.lease_time_to_live(pb::LeaseTimeToLiveRequest { id: 7, keys: true }).await.expect("asked");
@@ -55,10 +55,13 @@ async fn undo_takes_a_compacted_state_from_the_backup() {
     let revision = client.put("/a", "bad").await.expect("put");
     client.kv.compact(pb::CompactionRequest { revision, physical: true }).await.expect("compacted");
     source.proven(revision).await;
-    let mut undo = Command::new(oracle::mechictl());
-    undo.args(["--endpoints", &server.endpoint(), "undo", "--prefix=/a", "--yes", "--to", &good.to_string()]);
-    let done = undo.args(["--from", &source.location, "--key-file", &source.path("key")]).output().expect("it starts");
-    assert!(done.status.success(), "{done:?}");
+    server
+        .mechictl(&format!(
+            "undo --prefix=/a --yes --to {good} --from {} --key-file {}",
+            source.location,
+            source.path("key")
+        ))
+        .ok();
     assert_eq!(client.get("/a").await.expect("read").kvs[0].value, "good");
 }
 
@@ -104,8 +107,7 @@ async fn a_flipped_truncated_swapped_or_missing_object_is_reported_before_anythi
     // The next backup has a chunk.
     fs::remove_dir_all(&source.location).and_then(|()| fs::create_dir(&source.location)).expect("ours");
     server.spawn().expect("it starts");
-    let (mut client, mut folder) =
-        (Client::connect(&server.endpoint()).await.expect("connects"), source.proven(2).await);
+    let (mut client, mut folder) = (server.client().await, source.proven(2).await);
     for key in ["a", "b", "c"] {
         folder = source.proven(client.put(key, "1").await.expect("put")).await;
     }
@@ -122,7 +124,7 @@ async fn a_flipped_truncated_swapped_or_missing_object_is_reported_before_anythi
         flipped[whole.len() - 9] ^= 1;
         for damaged in [Some(flipped), Some(whole[..whole.len() - 1].to_vec()), fs::read(other).ok(), None] {
             let words = match &damaged {
-                Some(_) => object.file_name().and_then(|name| name.to_str()).expect("a name"),
+                Some(_) => files::name(object),
                 None => "missing",
             };
             damaged.map_or_else(|| fs::remove_file(object), |bytes| fs::write(object, bytes)).expect("ours");

@@ -1,23 +1,24 @@
 //! A real S3 server on loopback, with TLS and credentials: SeaweedFS.
 
-use super::{Source, WAIT_MAX};
+use super::Source;
 use mechi_harness::certificates::Authority;
-use mechi_harness::oracle;
 use mechi_harness::port::Port;
-use mechi_harness::process::http;
+use mechi_harness::process::{Kind, Server, http};
+use mechi_harness::{oracle, wait};
 use serde_json::json;
-use std::fs::{self, File};
+use std::fs;
 use std::path::PathBuf;
-use std::process::{Child, Command};
-use std::time::{Duration, Instant};
 
 /// Each has a port for HTTP and one for gRPC.
 const SERVICES: [&str; 4] = ["s3", "filer", "master", "volume"];
 
+const FLAGS: &str = "-logtostderr server -dir=. -ip=127.0.0.1 -ip.bind=127.0.0.1 -master.telemetry=false \
+    -master.volumeSizeLimitMB=256 -volume.max=64 -s3 -s3.config=s3.json -s3.cert.file=s3.crt -s3.key.file=s3.key \
+    -s3.port.iceberg=0 -s3.localSocket=s3.sock -filer.localSocket=filer.sock";
+
 pub(super) struct Seaweed {
-    home: PathBuf,
+    pub(super) server: Server,
     ports: [(Port, Port); 4],
-    child: Option<Child>,
 }
 
 impl Seaweed {
@@ -35,11 +36,19 @@ impl Seaweed {
         ] {
             fs::write(home.join(name), content).expect("ours");
         }
-        let mut seaweed = Self { home, ports: SERVICES.map(|_| (Port::keep(), Port::keep())), child: None };
+        let ports = SERVICES.map(|_| (Port::keep(), Port::keep()));
+        let mut line: Vec<String> = FLAGS.split_whitespace().map(str::to_owned).collect();
+        for (service, (http, grpc)) in SERVICES.iter().zip(&ports) {
+            line.extend([format!("-{service}.port={http}"), format!("-{service}.port.grpc={grpc}")]);
+        }
+        let mut server = Server::at(Kind::Mechi, &home, &[]);
+        (server.program, server.command_line) = (Some(oracle::seaweedfs()), Some(line));
+        server.wrapper = vec!["env".into(), format!("--chdir={}", home.display())];
+        let seaweed = Self { server, ports };
         seaweed.start();
         let env = [
             ("AWS_ENDPOINT_URL_S3", format!("https://127.0.0.1:{}", seaweed.ports[0].0)),
-            ("AWS_CA_BUNDLE", seaweed.home.join("ca.crt").display().to_string()),
+            ("AWS_CA_BUNDLE", home.join("ca.crt").display().to_string()),
             ("AWS_ACCESS_KEY_ID", "mechi".into()),
             ("AWS_SECRET_ACCESS_KEY", "only-for-tests".into()),
         ];
@@ -48,41 +57,11 @@ impl Seaweed {
     }
 
     /// Starts the process, and waits until it has the bucket.
-    pub(super) fn start(&mut self) {
-        let log = File::options().create(true).append(true).open(self.home.join("log")).expect("ours");
-        let mut command = Command::new(oracle::seaweedfs());
-        command.current_dir(&self.home).args([
-            "-logtostderr",
-            "server",
-            "-dir=.",
-            "-ip=127.0.0.1",
-            "-ip.bind=127.0.0.1",
-        ]);
-        command.args(["-master.telemetry=false", "-master.volumeSizeLimitMB=256", "-volume.max=64", "-s3"]);
-        command.args(["-s3.config=s3.json", "-s3.cert.file=s3.crt", "-s3.key.file=s3.key", "-s3.port.iceberg=0"]);
-        command.args(["-s3.localSocket=s3.sock", "-filer.localSocket=filer.sock"]);
-        for (service, (http, grpc)) in SERVICES.iter().zip(&self.ports) {
-            command.args([format!("-{service}.port={http}"), format!("-{service}.port.grpc={grpc}")]);
-        }
-        self.child = Some(command.stdout(log.try_clone().expect("a file")).stderr(log).spawn().expect("it starts"));
+    pub(super) fn start(&self) {
+        self.server.spawn_only().expect("it starts");
         // A bucket is a folder of the filer.
         let request = "POST /buckets/backups/ HTTP/1.0\r\nContent-Length: 0\r\n\r\n";
-        let (began, filer) = (Instant::now(), format!("127.0.0.1:{}", self.ports[1].0));
-        while !matches!(http(&filer, request), Ok((201 | 409, _))) {
-            assert!(began.elapsed() < WAIT_MAX, "{}", fs::read_to_string(self.home.join("log")).expect("a log"));
-            std::thread::sleep(Duration::from_millis(200));
-        }
-    }
-
-    pub(super) fn kill(&mut self) {
-        if let Some(mut child) = self.child.take() {
-            child.kill().and_then(|()| child.wait()).expect("it ends");
-        }
-    }
-}
-
-impl Drop for Seaweed {
-    fn drop(&mut self) {
-        self.kill();
+        let filer = format!("127.0.0.1:{}", self.ports[1].0);
+        wait::blocking("the bucket exists", || matches!(http(&filer, request), Ok((201 | 409, _))));
     }
 }

@@ -3,11 +3,13 @@
 use super::{ANN, ROOT, add_users, config};
 use mechi_client::{Client, Error, Kind as Why, Tls, WatchOptions};
 use mechi_harness::certificates::Authority;
-use mechi_harness::process::{Kind, Server};
-use mechi_harness::wire::{SOON, until};
+use mechi_harness::process::Server;
+use mechi_harness::wait::{SOON, until};
+use mechi_harness::{command, oracle};
 use std::process::Command;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 
 /// Set in the network namespace.
 const INSIDE: &str = "MECHI_TEST_IN_NAMESPACE";
@@ -19,12 +21,8 @@ fn repeat_in_namespace() {
     let script = r#"ip link set lo up && ip address add 192.0.2.1/32 dev lo && exec "$0" --exact "$1""#;
     let mut command = Command::new("unshare");
     command.args(["--map-root-user", "--net", "--pid", "--kill-child", "sh", "-c", script]).env(INSIDE, "1");
-    command
-        .arg(std::env::current_exe().expect("a program"))
-        .arg(std::thread::current().name().expect("the test's name"));
-    let ran = command.output().expect("unshare runs");
-    let said = String::from_utf8_lossy(&[ran.stdout, ran.stderr].concat()).into_owned();
-    assert!(ran.status.success() && said.contains("1 passed"), "{said}");
+    let ran = command::output(command.arg(std::env::current_exe().expect("a program")).arg(oracle::test_name()));
+    assert!(ran.ok().contains("1 passed"), "{}", ran.said);
 }
 
 /// Tries to use a key that only root may use.
@@ -41,16 +39,9 @@ async fn disabling_authentication_gives_a_remote_client_no_permission_and_ends_i
     if std::env::var_os(INSIDE).is_none() {
         return repeat_in_namespace();
     }
-    let (home, authority) = (tempfile::tempdir().expect("a folder"), Authority::new("ca"));
-    authority.issue("server", &["127.0.0.1", "192.0.2.1"]).write(home.path(), "server");
-    let (mut server, folder) = (Server::at(Kind::Mechi, home.path(), &[]), home.path().display());
-    server.flags = vec![
-        format!("--cert-file={folder}/server.crt"),
-        format!("--key-file={folder}/server.key"),
-        format!("--listen-metrics-urls=http://{}", server.endpoint()),
-        "--bcrypt-cost=4".to_owned(),
-        format!("--listen-client-urls={NEAR}"),
-    ];
+    let (authority, mut server) = (Authority::new("ca"), Server::mechi(&["--bcrypt-cost=4"]));
+    server.certify(&authority, &["127.0.0.1", "192.0.2.1"]);
+    server.flags.push(format!("--listen-client-urls={NEAR}"));
     let at = |url: &str| config([url.to_owned()]).tls(Tls::ca(authority.pem()));
     let client = |config| Client::lazy(config).expect("a configuration");
     server.spawn().expect("starts");
@@ -77,7 +68,7 @@ async fn disabling_authentication_gives_a_remote_client_no_permission_and_ends_i
                 0
             });
         }
-        until("the intruders are refused", async || (refused.load(Relaxed) > 60).then_some(())).await;
+        until("the intruders are refused", async || refused.load(Relaxed) > 60).await;
         root.auth_disable().await.expect("disables");
         is_over.store(true, Relaxed);
         served += intruders.join_all().await.into_iter().sum::<usize>();

@@ -3,13 +3,11 @@
 use super::rig::*;
 use super::*;
 use generate::Op;
+use mechi_harness::fixtures::each_seed;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use tokio::sync::Notify;
-use tokio::task::JoinSet;
-
-/// Histories in continuous integration; `MECHI_IMPORT_ROUNDS` sets another number, `MECHI_IMPORT_SEED` the first seed.
-const ROUNDS: u64 = 6;
 
 /// Histories that run at the same time: most of their time goes into starts.
 const ROUNDS_AT_ONCE: usize = 3;
@@ -24,19 +22,9 @@ const PASSWORDS: [&str; 2] = ["secret", "other"];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn random_histories_of_a_killed_etcd_are_imported_as_etcd_restarts_with_them() {
-    let (first, rounds) = (from_env("MECHI_IMPORT_SEED", 0), from_env("MECHI_IMPORT_ROUNDS", ROUNDS));
-    let (mut seeds, mut running, mut replayed) = (first..first + rounds, JoinSet::new(), 0);
-    loop {
-        while running.len() < ROUNDS_AT_ONCE
-            && let Some(seed) = seeds.next()
-        {
-            running.spawn(round(seed));
-        }
-        let Some(ended) = running.join_next().await else { break };
-        replayed += ended.unwrap_or_else(|failed| std::panic::resume_unwind(failed.into_panic()));
-    }
-    println!("import: {rounds} histories, {replayed} requests came from WALs");
-    assert!(replayed > 0 || rounds < ROUNDS, "no WAL was needed");
+    let replayed: u64 = each_seed(size::seeds(4, 50), ROUNDS_AT_ONCE, round).await.iter().sum();
+    println!("import: {replayed} requests came from WALs");
+    assert!(replayed > 0 || size::chosen_seed().is_some(), "no WAL was needed");
 }
 
 /// One history; returns the number of requests that were only in the WAL.
@@ -44,12 +32,12 @@ async fn round(seed: u64) -> u64 {
     let mut rng = Rng::new(seed);
     // With few entries between two snapshots, a start reads only the end of the WAL.
     let has_snapshots = seed % 3 == 2;
-    let etcd = Etcd::start(if has_snapshots { &["--snapshot-count=20"] } else { &[] }).await;
+    let etcd = start_etcd(if has_snapshots { &["--snapshot-count=20"] } else { &[] }).await;
     let mut history = History::begin(etcd.client().await, Rng::new(rng.next_u64())).await;
     let requests = rng.below(REQUESTS);
     let early = rng.below(requests + 1);
     history.run(early).await;
-    let old = etcd.database();
+    let old = database(&etcd);
     history.run(requests - early).await;
     // The kill meets requests that are under way.
     let (due, more) = (Arc::new(Notify::new()), rng.below(20));
@@ -62,18 +50,18 @@ async fn round(seed: u64) -> u64 {
     due.notified().await;
     // Deletions make etcd write its database at once. Only an older database has them replayed, as after a slow disk.
     if has_snapshots {
-        etcd.kill()
+        etcd.must_kill()
     } else {
-        etcd.kill_with(&old)
+        kill_with(&etcd, &old)
     }
     writer.await.expect("no panic");
 
     let (plain, bumped) =
-        (Import::of(&etcd.dir(), &[]), Import::of(&etcd.dir(), &[&format!("--bump-revision={BUMP}")]));
-    etcd.restart().await;
-    etcd.server.stop().expect("it runs");
-    let restarted = Import::of(&etcd.dir(), &[]);
-    etcd.restart().await;
+        (Import::of(&etcd.data_dir(), &[]), Import::of(&etcd.data_dir(), &[&format!("--bump-revision={BUMP}")]));
+    restart(&etcd).await;
+    etcd.stop().expect("it runs");
+    let restarted = Import::of(&etcd.data_dir(), &[]);
+    restart(&etcd).await;
     let wanted = Seen::of(etcd.client().await).await;
     assert_eq!(Seen::of(plain.serve().await).await, wanted, "seed {seed}");
     assert_eq!(plain.cluster(), restarted.cluster(), "seed {seed}: the cluster depends on the WAL");
@@ -85,7 +73,7 @@ async fn round(seed: u64) -> u64 {
     // A bump compacts the history.
     (found.revision, found.facts.hash) = (found.revision - BUMP, wanted.facts.hash);
     assert_eq!(found, wanted, "seed {seed}, with a bump");
-    let replayed = plain.said.lines().find(|line| line.contains("later requests"));
+    let replayed = plain.ran.said.lines().find(|line| line.contains("later requests"));
     replayed.and_then(|line| line.split(' ').next()?.parse().ok()).unwrap_or(0)
 }
 
@@ -112,7 +100,7 @@ impl Seen {
         }
         let root = log_in(&mut client, "root", PASSWORDS[0]).await;
         client.auth.auth_disable(by(&root, pb::AuthDisableRequest {})).await.expect("root may");
-        let alarms = client.maintenance.alarm(pb::AlarmRequest::default()).await.expect("alarms").into_inner().alarms;
+        let alarms = client.alarms().await.expect("alarms");
         let mut alarms: Vec<_> = alarms.iter().map(|alarm| (alarm.member_id, alarm.alarm)).collect();
         alarms.sort_unstable();
         for &(member_id, alarm) in &alarms {
@@ -238,32 +226,27 @@ impl History {
 async fn the_directory_of_a_killed_etcd_is_imported_with_every_acknowledged_write() {
     let mut behind = 0;
     for round in 0..3 {
-        let home = tempfile::tempdir().expect("a folder");
-        let mut etcd = Server::at(Kind::Etcd, home.path(), &[]);
         // A single member of etcd 3.5.1 may acknowledge a write before its WAL has it.
-        etcd.program = Some(oracle::etcd_3_7("etcd"));
-        etcd.spawn().expect("etcd starts");
-        let refused = Command::new(oracle::mechi()).arg("import").arg(etcd.data_dir()).output().expect("it starts");
-        assert!(String::from_utf8_lossy(&refused.stderr).contains("an etcd runs on"), "{refused:?}");
+        let (etcd, mut client) = Server::newest(Kind::Etcd, &[]).connected().await;
+        Import::of(&etcd.data_dir(), &[]).assert_refused("an etcd runs on");
         let done = Arc::new(AtomicU64::new(0));
-        let (count, endpoint) = (done.clone(), etcd.endpoint());
+        let count = done.clone();
         let writer = tokio::spawn(async move {
-            let mut client = Client::connect(&endpoint).await.expect("it answers");
             while client.put("counter", (count.load(Relaxed) + 1).to_string()).await.is_ok() {
                 count.fetch_add(1, Relaxed);
             }
         });
+        until("a write", async || done.load(Relaxed) > 0).await;
         tokio::time::sleep(Duration::from_millis(700 + round * 130)).await;
-        etcd.kill().expect("it runs");
+        etcd.must_kill();
         writer.await.expect("no panic");
         let done = done.load(Relaxed);
-        let (_home, mechi) = restored(Kind::Mechi, &etcd.data_dir(), &[]);
-        let found = connect(&mechi).await.get("counter").await.expect("reads").kvs.remove(0);
-        let found: u64 = String::from_utf8_lossy(&found.value).parse().expect("a number");
+        let imported = async |flags: &[&str]| {
+            let counter = restored(Kind::Mechi, &etcd.data_dir(), flags).client().await.value("counter").await;
+            counter.map_or(0, |text| text.parse::<u64>().expect("a number"))
+        };
+        let (found, kept) = (imported(&[]).await, imported(&["--without-log"]).await);
         assert!(found == done || found == done + 1, "{done} writes were acknowledged, {found} are there");
-        let (_home, without) = restored(Kind::Mechi, &etcd.data_dir(), &["--without-log"]);
-        let kept = connect(&without).await.get("counter").await.expect("reads").kvs;
-        let kept = kept.first().map_or(0, |kv| String::from_utf8_lossy(&kv.value).parse().expect("a number"));
         assert!(kept <= found);
         behind += found - kept;
     }

@@ -2,41 +2,38 @@
 
 use super::rig::*;
 use super::*;
+use mechi_harness::process::{initial_cluster, start_all};
 
 /// Imports the directory of `etcd` for its place in the whole cluster.
-fn import(etcd: &Etcd, cluster: &[Etcd], flags: &[&str]) -> Import {
-    let own = [
-        format!("--name={}", etcd.server.name),
-        format!("--initial-advertise-peer-urls={}", etcd.peer_url()),
-        format!("--initial-cluster={}", initial_cluster(cluster)),
-    ];
-    Import::of(&etcd.dir(), &[&own.each_ref().map(String::as_str), flags].concat())
+fn import(etcd: &Server, flags: &[&str]) -> Import {
+    let [name, _, url, members] = etcd.identity_flags();
+    Import::of(&etcd.data_dir(), &[&[name.as_str(), &url, &members], flags].concat())
 }
 
-async fn status(etcd: &Etcd) -> pb::StatusResponse {
-    etcd.client().await.maintenance.status(pb::StatusRequest {}).await.expect("a status").into_inner()
+async fn status(etcd: &Server) -> pb::StatusResponse {
+    etcd.client().await.status().await.expect("a status")
 }
 
 fn fingerprint(import: &Import) -> String {
     import.assert_done("fingerprint of the data");
-    import.said.lines().find(|line| line.starts_with("fingerprint")).expect("a line").to_owned()
+    import.ran.said.lines().find(|line| line.starts_with("fingerprint")).expect("a line").to_owned()
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_of_three_members_is_not_imported_alone_without_the_flag() {
-    let cluster = Etcd::three().await;
-    let (old, snapshot) = (status(&cluster[0]).await.header.expect("a header"), save(&cluster[0].server));
-    cluster[0].server.stop().expect("it runs");
-    let refused = Import::of(&cluster[0].dir(), &[]);
+    let cluster = three_etcds().await;
+    let (old, snapshot) = (status(&cluster[0]).await.header.expect("a header"), save(&cluster[0]));
+    cluster[0].stop().expect("it runs");
+    let refused = Import::of(&cluster[0].data_dir(), &[]);
     refused.assert_refused("has 3 members, --initial-cluster has 1").assert_refused("--fewer-members");
     refused.assert_refused(&format!("m2={}", cluster[1].peer_url()));
-    Import::of(&cluster[0].dir(), &["--without-log"]).assert_refused("--fewer-members");
-    let copy = cluster[0].server.home.join("copy.db");
-    fs::copy(cluster[0].dir().join("member/snap/db"), &copy).expect("copied");
+    Import::of(&cluster[0].data_dir(), &["--without-log"]).assert_refused("--fewer-members");
+    let copy = cluster[0].home.join("copy.db");
+    fs::copy(cluster[0].data_dir().join("member/snap/db"), &copy).expect("copied");
     Import::of(&copy, &["--skip-hash-check"]).assert_refused("--fewer-members");
 
     let predecessor =
-        Import::of(&cluster[0].dir(), &["--fewer-members"]).assert_done("must stay stopped").predecessor();
+        Import::of(&cluster[0].data_dir(), &["--fewer-members"]).assert_done("must stay stopped").predecessor();
     let mut members: Vec<_> =
         predecessor.members.iter().map(|it| format!("{}={}", it.name, it.peer_ur_ls[0])).collect();
     members.sort();
@@ -46,122 +43,107 @@ async fn one_of_three_members_is_not_imported_alone_without_the_flag() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn members_that_are_added_and_removed_only_in_the_wal_count() {
-    let etcd = Etcd::start(&[]).await;
-    let (old, mut client, absent) = (etcd.database(), etcd.client().await, Etcd::new(&[]));
+    let etcd = start_etcd(&[]).await;
+    let (old, mut client, absent) = (database(&etcd), etcd.client().await, Server::mechi(&[]));
     let add = pb::MemberAddRequest { peer_ur_ls: vec![absent.peer_url()], is_learner: true };
     let learner = client.cluster.member_add(add).await.expect("adds").into_inner().member.expect("a member");
-    etcd.kill_with(&old);
-    Import::of(&etcd.dir(), &[]).assert_refused("has 2 members");
-    Import::of(&etcd.dir(), &["--without-log"]).assert_refused("has 2 members");
-    etcd.restart().await;
-    let old = etcd.database();
+    kill_with(&etcd, &old);
+    Import::of(&etcd.data_dir(), &[]).assert_refused("has 2 members");
+    Import::of(&etcd.data_dir(), &["--without-log"]).assert_refused("has 2 members");
+    restart(&etcd).await;
+    let old = database(&etcd);
     etcd.client().await.cluster.member_remove(pb::MemberRemoveRequest { id: learner.id }).await.expect("removes");
-    etcd.kill_with(&old);
-    assert_eq!(Import::of(&etcd.dir(), &[]).predecessor().members.len(), 1);
+    kill_with(&etcd, &old);
+    assert_eq!(Import::of(&etcd.data_dir(), &[]).predecessor().members.len(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_directory_of_a_removed_member_is_refused_without_the_flag() {
-    let cluster = Etcd::three().await;
-    let leader = status(&cluster[0]).await.leader;
-    let removed = &cluster[leader_of(&cluster, leader).await];
+    let cluster = three_etcds().await;
+    let removed = &cluster[leader_of(&cluster).await];
+    let id = status(removed).await.leader;
     // A leader applies its own removal. etcd refuses that while its connections are young.
-    let deadline = Instant::now() + WAIT_MAX;
     let mut client = removed.client().await;
-    while client
-        .cluster
-        .member_remove(pb::MemberRemoveRequest { id: leader })
-        .await
-        .is_err_and(|why| why.message().contains("unhealthy"))
-    {
-        assert!(Instant::now() < deadline, "the cluster stays unhealthy");
-        tokio::time::sleep(Duration::from_millis(200)).await;
-    }
-    removed.server.wait_exit(WAIT_MAX).expect("it stops by itself");
-    Import::of(&removed.dir(), &["--fewer-members"]).assert_refused("--removed-member");
-    Import::of(&removed.dir(), &["--fewer-members", "--removed-member"]).assert_done("imported 1 keys");
+    until("the cluster is healthy", async || {
+        let removal = client.cluster.member_remove(pb::MemberRemoveRequest { id }).await;
+        !removal.is_err_and(|why| why.message().contains("unhealthy"))
+    })
+    .await;
+    removed.wait_exit(SOON).expect("it stops by itself");
+    Import::of(&removed.data_dir(), &["--fewer-members"]).assert_refused("--removed-member");
+    Import::of(&removed.data_dir(), &["--fewer-members", "--removed-member"]).assert_done("imported 1 keys");
 }
 
-async fn leader_of(cluster: &[Etcd], leader: u64) -> usize {
-    for (place, etcd) in cluster.iter().enumerate() {
-        if status(etcd).await.header.is_some_and(|header| header.member_id == leader) {
-            return place;
-        }
-    }
-    panic!("no member leads");
+async fn leader_of(cluster: &[Server]) -> usize {
+    let leads = |etcd: &Server| etcd.metric("etcd_server_is_leader") == 1.0;
+    until("a member leads", async || cluster.iter().position(leads)).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn members_with_equal_data_and_different_wals_import_one_cluster_and_one_that_lags_another() {
-    let cluster = Etcd::three().await;
-    cluster[0].server.stop().expect("it runs");
-    cluster[1].server.wait_ready().expect("two members serve");
+    let cluster = three_etcds().await;
+    cluster[0].stop().expect("it runs");
+    cluster[1].wait_ready().expect("two members serve");
     let mut client = cluster[1].client().await;
     client.kv.txn(guarded("k", 1, "its guard fails")).await.expect("runs");
-    cluster[1].server.stop().expect("it runs");
-    cluster[2].server.stop().expect("it runs");
-    let imports = cluster.each_ref().map(|etcd| import(etcd, &cluster, &[]));
+    cluster[1].stop().expect("it runs");
+    cluster[2].stop().expect("it runs");
+    let imports = [0, 1, 2].map(|n| import(&cluster[n], &[]));
     for other in &imports[1..] {
         assert_eq!(other.state(), imports[0].state());
         assert_eq!(fingerprint(other), fingerprint(&imports[0]));
     }
 
-    cluster[1..].iter().for_each(|etcd| etcd.server.spawn_only().expect("it starts"));
-    cluster[1].server.wait_ready().expect("two members serve");
+    start_all(&cluster[1..]).expect("two members serve");
     cluster[1].client().await.lease.lease_grant(pb::LeaseGrantRequest { id: 7, ttl: 1_000 }).await.expect("grants");
-    cluster[1].server.stop().expect("it runs");
-    let later = import(&cluster[1], &cluster, &[]);
+    cluster[1].stop().expect("it runs");
+    let later = import(&cluster[1], &[]);
     assert_ne!(later.assert_done("that with the highest term and then index").cluster(), imports[0].cluster());
     assert_ne!(fingerprint(&later), fingerprint(&imports[0]));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_write_above_the_commit_index_of_one_of_three_members_needs_a_decision() {
-    let cluster = Etcd::three().await;
-    let place = leader_of(&cluster, status(&cluster[0]).await.leader).await;
+    let cluster = three_etcds().await;
+    let place = leader_of(&cluster).await;
     let (leader, others) = (&cluster[place], [1, 2].map(|step| &cluster[(place + step) % 3]));
     let mut client = leader.client().await;
-    others.iter().for_each(|etcd| etcd.kill());
+    others.into_iter().for_each(Server::must_kill);
     let put = tokio::spawn(async move { client.put("open", "never acknowledged").await });
-    let deadline = Instant::now() + WAIT_MAX;
     let is_logged =
-        || fs::read(&leader.segments()[0]).expect("a segment")[..1 << 16].windows(5).any(|it| it == b"never");
-    while !is_logged() {
-        assert!(Instant::now() < deadline, "the leader did not log the put");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-    leader.kill();
+        || fs::read(&segments(leader)[0]).expect("a segment")[..1 << 16].windows(5).any(|it| it == b"never");
+    until("the leader logs the put", async || is_logged()).await;
+    leader.must_kill();
     put.await.expect("no panic").expect_err("no quorum");
-    import(leader, &cluster, &[]).assert_refused("--uncommitted=apply");
-    import(leader, &cluster, &["--uncommitted=apply"]).assert_done("imported 2 keys");
-    import(leader, &cluster, &["--uncommitted=drop"]).assert_done("imported 1 keys").assert_done("lost: the last 1");
+    import(leader, &[]).assert_refused("--uncommitted=apply");
+    import(leader, &["--uncommitted=apply"]).assert_done("imported 2 keys");
+    import(leader, &["--uncommitted=drop"]).assert_done("imported 1 keys").assert_done("lost: the last 1");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_caught_up_by_a_snapshot_is_imported_before_and_after_it_installed_that() {
-    let mut cluster = Etcd::three().await;
+    let mut cluster = three_etcds().await;
     for etcd in &mut cluster {
-        etcd.server.stop().expect("it runs");
-        etcd.server.flags.extend(["--snapshot-count=5".into(), "--snapshot-catchup-entries=1".into()]);
+        etcd.stop().expect("it runs");
+        etcd.flags.extend(["--snapshot-count=5".into(), "--snapshot-catchup-entries=1".into()]);
     }
-    let path = cluster[0].dir().join("member/snap/db");
+    let path = cluster[0].data_dir().join("member/snap/db");
     let old = fs::read(&path).expect("a database");
-    cluster[1..].iter().for_each(|etcd| etcd.server.spawn_only().expect("it starts"));
-    cluster[1].server.wait_ready().expect("two members serve");
+    start_all(&cluster[1..]).expect("two members serve");
     let mut client = cluster[1].client().await;
     for count in 0..150 {
         client.put("count", count.to_string()).await.expect("puts");
     }
-    cluster[0].server.spawn().expect("it catches up");
-    cluster[0].server.log_with("applied snapshot");
-    cluster[0].server.stop().expect("it runs");
-    let installed = import(&cluster[0], &cluster, &[]);
+    cluster[0].spawn().expect("it catches up");
+    cluster[0].log_with("applied snapshot");
+    cluster[0].stop().expect("it runs");
+    let installed = import(&cluster[0], &[]);
     installed.assert_done("imported 2 keys at revision 152");
 
     let received = path.with_file_name(format!("{:016x}.snap.db", 150));
     fs::rename(&path, &received).expect("moved");
     fs::write(&path, old).expect("written");
-    assert_eq!(import(&cluster[0], &cluster, &[]).state(), installed.state());
+    assert_eq!(import(&cluster[0], &[]).state(), installed.state());
     fs::remove_file(received).expect("removed");
-    import(&cluster[0], &cluster, &[]).assert_refused("are missing");
+    import(&cluster[0], &[]).assert_refused("are missing");
 }

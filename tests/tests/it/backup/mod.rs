@@ -19,6 +19,8 @@ use mechi_harness::generate::{self, Known};
 use mechi_harness::oracle;
 use mechi_harness::process::{Kind, Server};
 use mechi_harness::rng::Rng;
+use mechi_harness::wait::{self, SOON, until};
+use mechi_harness::{command, files, size};
 use mechi_proto::{authpb, etcdserverpb as pb};
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -55,49 +57,26 @@ impl Facts {
             let request = pb::AuthRoleGetRequest { role: role.clone() };
             roles.push((role, client.auth.role_get(request).await.expect("a role").into_inner().perm));
         }
-        let hash =
-            client.maintenance.hash_kv(pb::HashKvRequest { revision: 0 }).await.expect("a hash").into_inner().hash;
+        let hash = client.hash_kv(0).await.expect("a hash").hash;
         Self { hash, keys: client.all().await.expect("keys").kvs, leases, users, roles }
     }
 }
 
-/// Runs a program that must succeed; returns its output.
-fn ran(program: &Path, words: &[&str]) -> String {
-    let done = Command::new(program).args(words).env("ETCDCTL_API", "3").output().expect("it starts");
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    assert!(done.status.success(), "{} {words:?}: {}{}", program.display(), text(&done.stdout), text(&done.stderr));
-    text(&done.stdout)
-}
-
 /// Begins a server of one member with the data of `source`.
-fn restored(kind: Kind, source: &Path, with: &[&str]) -> (tempfile::TempDir, Server) {
-    let home = tempfile::tempdir().expect("a folder");
-    let mut server = Server::at(kind, home.path(), if kind == Kind::Etcd { &["--unsafe-no-fsync"] } else { &[] });
-    let peer = format!("http://127.0.0.1:{}", server.peer_port);
-    let flags = [
-        "--name=m1".to_owned(),
-        format!("--initial-cluster=m1={peer}"),
-        format!("--initial-advertise-peer-urls={peer}"),
-        format!("--data-dir={}", server.data_dir().display()),
-    ];
-    let (program, words): (PathBuf, Vec<&str>) = match kind {
-        Kind::Mechi => (oracle::mechi(), vec!["import"]),
+fn restored(kind: Kind, source: &Path, with: &[&str]) -> Server {
+    let mut server =
+        Server::temporary(kind, if kind == Kind::Etcd { &["--unsafe-no-fsync"] } else { &[] }).expect("a folder");
+    let (program, words) = match kind {
+        Kind::Mechi => (oracle::mechi(), "import"),
         // Its databases need an etcd of the same version.
         Kind::Etcd if with.contains(&"3.7") => {
             server.program = Some(oracle::etcd_3_7("etcd"));
-            (oracle::etcd_3_7("etcdutl"), vec!["snapshot", "restore"])
+            (oracle::etcd_3_7("etcdutl"), "snapshot restore")
         }
-        Kind::Etcd => (oracle::etcdctl_3_5(), vec!["snapshot", "restore"]),
+        Kind::Etcd => (oracle::etcdctl_3_5(), "snapshot restore"),
     };
-    let with = with.iter().copied().filter(|word| word.starts_with('-'));
-    let source = source.to_str().expect("text");
-    let words: Vec<&str> =
-        words.into_iter().chain([source]).chain(flags.iter().map(String::as_str)).chain(with).collect();
-    ran(&program, &words);
-    server.spawn().unwrap_or_else(|error| panic!("{error:#}\n{}", server.log()));
-    (home, server)
-}
-
-async fn connect(server: &Server) -> Client {
-    Client::connect(&server.endpoint()).await.expect("it answers")
+    let with = with.iter().filter(|word| word.starts_with('-'));
+    command::output(Command::new(program).args(words.split(' ')).arg(source).args(server.identity_flags()).args(with))
+        .ok();
+    server.started()
 }

@@ -5,14 +5,14 @@ use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn guarded_transactions_in_the_wal_run_before_the_bump() {
-    let etcd = Etcd::start(&[]).await;
-    let (old, mut client, mut revision) = (etcd.database(), etcd.client().await, 0);
+    let etcd = start_etcd(&[]).await;
+    let (old, mut client, mut revision) = (database(&etcd), etcd.client().await, 0);
     for count in 1..=300 {
         let done = client.kv.txn(guarded("k", revision, &count.to_string())).await.expect("runs").into_inner();
         revision = mechi_harness::client::revision(done.header);
     }
-    etcd.kill_with(&old);
-    let import = Import::of(&etcd.dir(), &["--bump-revision=1000"]);
+    kill_with(&etcd, &old);
+    let import = Import::of(&etcd.data_dir(), &["--bump-revision=1000"]);
     let found = import.serve().await.get("k").await.expect("reads");
     assert_eq!((&found.kvs[0].value[..], found.kvs[0].mod_revision), (&b"300"[..], 301));
     assert_eq!(mechi_harness::client::revision(found.header), 1_301);
@@ -20,62 +20,62 @@ async fn guarded_transactions_in_the_wal_run_before_the_bump() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_that_nospace_refused_stay_refused() {
-    let etcd = Etcd::start(&[]).await;
-    let (old, mut client) = (etcd.database(), etcd.client().await);
+    let etcd = start_etcd(&[]).await;
+    let (old, mut client) = (database(&etcd), etcd.client().await);
     client.put("k", "good").await.expect("puts");
     client.put("gone", "").await.expect("puts");
     set_alarm(&mut client, pb::AlarmType::Nospace, true).await;
     client.put("k", "refused").await.expect_err("no space");
     client.kv.txn(guarded("k", 2, "refused")).await.expect_err("no space");
     client.lease.lease_grant(pb::LeaseGrantRequest { id: 7, ttl: 1_000 }).await.expect_err("no space");
-    client.kv.delete_range(pb::DeleteRangeRequest { key: "gone".into(), ..Default::default() }).await.expect("deletes");
-    etcd.kill_with(&old);
-    let import = Import::of(&etcd.dir(), &[]);
+    client.delete("gone").await.expect("deletes");
+    kill_with(&etcd, &old);
+    let import = Import::of(&etcd.data_dir(), &[]);
     let mut client = import.serve().await;
-    assert_eq!((value(&mut client, "k").await, value(&mut client, "gone").await), (Some("good".into()), None));
+    assert_eq!((client.value("k").await, client.value("gone").await), (Some("good".into()), None));
     assert_eq!((import.state().leases.len(), import.state().alarms.len()), (0, 1));
 }
 
 /// etcd 3.5.1 checks no permission for these requests, and logs them without a user.
 #[tokio::test(flavor = "multi_thread")]
 async fn leases_that_etcd_granted_and_revoked_without_a_user_are_granted_and_revoked() {
-    let etcd = Etcd::start_3_5();
-    for words in [&["user", "add", "root:secret"][..], &["user", "grant-role", "root", "root"], &["auth", "enable"]] {
-        ran(&oracle::etcdctl_3_5(), &[&["--endpoints", &etcd.server.endpoint()], words].concat());
+    let etcd = start_etcd_3_5();
+    for line in ["user add root:secret", "user grant-role root root", "auth enable"] {
+        command::ctl(oracle::etcdctl_3_5(), &etcd.endpoint(), line).ok();
     }
-    let (old, mut client) = (etcd.database(), etcd.client().await);
+    let (old, mut client) = (database(&etcd), etcd.client().await);
     for id in [7, 8] {
         client.lease.lease_grant(pb::LeaseGrantRequest { id, ttl: 1_000 }).await.expect("grants");
     }
     client.lease.lease_revoke(pb::LeaseRevokeRequest { id: 7 }).await.expect("revokes");
     client.put("k", "v").await.expect_err("no user");
-    etcd.kill_with(&old);
-    let state = Import::of(&etcd.dir(), &[]).state();
+    kill_with(&etcd, &old);
+    let state = Import::of(&etcd.data_dir(), &[]).state();
     assert_eq!((state.leases.iter().map(|lease| lease.id).collect::<Vec<_>>(), state.revision), (vec![8], 1));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_request_whose_outcome_differs_between_old_releases_refuses_the_import_until_etcd_has_applied_it() {
-    let etcd = Etcd::start_3_5();
-    let (old, mut client) = (etcd.database(), etcd.client().await);
+    let etcd = start_etcd_3_5();
+    let (old, mut client) = (database(&etcd), etcd.client().await);
     set_alarm(&mut client, pb::AlarmType::Nospace, true).await;
     let nested = pb::RequestOp { request: Some(pb::request_op::Request::RequestTxn(guarded("k", 0, "nested"))) };
     client.kv.txn(pb::TxnRequest { success: vec![nested], ..Default::default() }).await.expect("3.5.1 lets it pass");
     set_alarm(&mut client, pb::AlarmType::Nospace, false).await;
-    etcd.kill_with(&old);
-    Import::of(&etcd.dir(), &[]).assert_refused("its releases differ").assert_refused("stop them with SIGTERM");
-    etcd.server.spawn().expect("it starts");
-    etcd.server.stop().expect("it runs");
-    assert_eq!(value(&mut Import::of(&etcd.dir(), &[]).serve().await, "k").await.as_deref(), Some("nested"));
+    kill_with(&etcd, &old);
+    Import::of(&etcd.data_dir(), &[]).assert_refused("its releases differ").assert_refused("stop them with SIGTERM");
+    etcd.spawn().expect("it starts");
+    etcd.stop().expect("it runs");
+    assert_eq!(Import::of(&etcd.data_dir(), &[]).serve().await.value("k").await.as_deref(), Some("nested"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_same_data_in_the_wal_or_in_the_database_gives_the_same_directory() {
     // It writes its database after every request.
-    let etcd = Etcd::start(&["--backend-batch-limit=1"]).await;
+    let etcd = start_etcd(&["--backend-batch-limit=1"]).await;
     let mut client = etcd.client().await;
     client.put("kept", vec![7; 10_000]).await.expect("puts");
-    let old = etcd.database();
+    let old = database(&etcd);
     let keep = pb::PutRequest { key: "kept".into(), ignore_value: true, ..Default::default() };
     client.kv.put(keep).await.expect("puts");
     client.auth.user_add(new_user("alice", "secret")).await.expect("adds");
@@ -87,10 +87,10 @@ async fn the_same_data_in_the_wal_or_in_the_database_gives_the_same_directory() 
     client.auth.user_change_password(malformed).await.expect_err("no hash");
     client.kv.compact(pb::CompactionRequest { revision: 3, physical: true }).await.expect("compacts");
     client.lease.lease_grant(pb::LeaseGrantRequest { id: 7, ttl: 1 }).await.expect("grants");
-    etcd.server.stop().expect("it runs");
-    let from_database = Import::of(&etcd.dir(), &[]);
-    fs::write(etcd.dir().join("member/snap/db"), old).expect("written");
-    let from_wal = Import::of(&etcd.dir(), &[]);
+    etcd.stop().expect("it runs");
+    let from_database = Import::of(&etcd.data_dir(), &[]);
+    fs::write(etcd.data_dir().join("member/snap/db"), old).expect("written");
+    let from_wal = Import::of(&etcd.data_dir(), &[]);
     assert_eq!(from_wal.assert_done("later requests").state(), from_database.state());
     assert!(from_wal.files() == from_database.files(), "the files differ");
 }

@@ -1,179 +1,111 @@
 //! An etcd to import from, an import to look at, and the requests that several tests send.
 
 use super::*;
-use mechi_harness::oracle::etcd_3_7;
+use mechi_harness::command::Ran;
+use mechi_harness::process::{http_get, start_all};
 use mechi_proto::mechipb::{Predecessor, StateMeta};
 use mechi_server::storage::disk::RealDisk;
-use tempfile::TempDir;
+use std::collections::BTreeMap;
 
-/// How long a server may take until it answers, or until it ends.
-pub(super) const WAIT_MAX: Duration = Duration::from_secs(60);
-
-/// A member of etcd 3.7.4.
-pub(super) struct Etcd {
-    pub(super) server: Server,
-    _home: TempDir,
+/// Describes a member of etcd 3.7.4.
+fn new_etcd(flags: &[&str]) -> Server {
+    Server::newest(Kind::Etcd, &[&["--bcrypt-cost=4"], flags].concat())
 }
 
-impl Etcd {
-    /// Describes a member that does not run yet.
-    pub(super) fn new(flags: &[&str]) -> Self {
-        let home = tempfile::tempdir().expect("a folder");
-        let mut server = Server::at(Kind::Etcd, home.path(), &[&["--bcrypt-cost=4"], flags].concat());
-        server.program = Some(etcd_3_7("etcd"));
-        Self { server, _home: home }
-    }
-
-    /// Starts a cluster of one.
-    pub(super) async fn start(flags: &[&str]) -> Self {
-        let etcd = Self::new(flags);
-        etcd.restart().await;
-        etcd.commit();
-        etcd
-    }
-
-    /// Starts a cluster of one member of etcd 3.5.1.
-    pub(super) fn start_3_5() -> Self {
-        let mut etcd = Self::new(&[]);
-        etcd.server.program = None;
-        etcd.server.spawn().expect("etcd starts");
-        etcd.commit();
-        etcd
-    }
-
-    /// Starts a cluster of three, with one key.
-    pub(super) async fn three() -> [Self; 3] {
-        let mut members = [1, 2, 3].map(|number| {
-            let mut etcd = Self::new(&[]);
-            etcd.server.name = format!("m{number}");
-            etcd
-        });
-        let cluster = initial_cluster(&members);
-        for etcd in &mut members {
-            etcd.server.initial_cluster = Some(cluster.clone());
-            etcd.server.spawn_only().expect("etcd starts");
-        }
-        members.iter().for_each(|etcd| etcd.server.wait_ready().expect("etcd serves"));
-        members[0].client().await.put("k", "v").await.expect("puts");
-        for etcd in &members {
-            etcd.client().await.get("k").await.expect("reads");
-            etcd.commit();
-        }
-        members
-    }
-
-    /// Starts the process, and waits until it has applied its WAL and its cluster has a version.
-    pub(super) async fn restart(&self) {
-        self.server.spawn_only().expect("etcd starts");
-        answering(&self.server).await;
-        let deadline = Instant::now() + WAIT_MAX;
-        let version = || mechi_harness::process::http_get(&self.server.endpoint(), "/version").expect("a version").1;
-        while !version().contains(r#""etcdcluster":"3.7"#) {
-            assert!(Instant::now() < deadline, "the cluster has no version:\n{}", self.server.log());
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    }
-
-    /// Makes it commit its bbolt transaction, which it otherwise does every 100 ms. Until its first commit, a member
-    /// serves with a database that names no member.
-    fn commit(&self) {
-        fs::remove_file(save(&self.server)).expect("removed");
-    }
-
-    pub(super) async fn client(&self) -> Client {
-        connect(&self.server).await
-    }
-
-    /// Runs etcdctl, which must succeed.
-    pub(super) fn ctl(&self, words: &[&str]) -> String {
-        ran(&etcd_3_7("etcdctl"), &[&["--endpoints", &self.server.endpoint()], words].concat())
-    }
-
-    pub(super) fn dir(&self) -> PathBuf {
-        self.server.data_dir()
-    }
-
-    pub(super) fn peer_url(&self) -> String {
-        format!("http://127.0.0.1:{}", self.server.peer_port)
-    }
-
-    /// The segments of its WAL, oldest first.
-    pub(super) fn segments(&self) -> Vec<PathBuf> {
-        let files =
-            fs::read_dir(self.dir().join("member/wal")).expect("a WAL").map(|file| file.expect("a file").path());
-        let mut segments: Vec<_> = files.filter(|path| path.extension().is_some_and(|kind| kind == "wal")).collect();
-        segments.sort();
-        segments
-    }
-
-    /// Its database, as a kill would leave it now.
-    pub(super) fn database(&self) -> Vec<u8> {
-        self.server.freeze().expect("it runs");
-        let database = fs::read(self.dir().join("member/snap/db")).expect("a database");
-        self.server.thaw().expect("it runs");
-        database
-    }
-
-    pub(super) fn kill(&self) {
-        assert!(self.server.kill().expect("it ends"));
-    }
-
-    /// Kills it as if it had last written its database when that was `old`: all later requests are only in its WAL.
-    pub(super) fn kill_with(&self, old: &[u8]) {
-        self.kill();
-        fs::write(self.dir().join("member/snap/db"), old).expect("written");
-    }
+/// Starts a cluster of one member of etcd 3.7.4.
+pub(super) async fn start_etcd(flags: &[&str]) -> Server {
+    let etcd = new_etcd(flags);
+    restart(&etcd).await;
+    commit(&etcd);
+    etcd
 }
 
-pub(super) fn initial_cluster(members: &[Etcd]) -> String {
-    members.iter().map(|etcd| format!("{}={}", etcd.server.name, etcd.peer_url())).collect::<Vec<_>>().join(",")
+/// Starts a cluster of one member of etcd 3.5.1.
+pub(super) fn start_etcd_3_5() -> Server {
+    let etcd = Server::start(Kind::Etcd, &["--bcrypt-cost=4"]).expect("etcd starts");
+    commit(&etcd);
+    etcd
 }
 
-/// Waits until a server answers; its health says nothing while an alarm is raised.
+/// Starts a cluster of three, with one key.
+pub(super) async fn three_etcds() -> Vec<Server> {
+    let members = Server::group(3, |_| new_etcd(&[]));
+    start_all(&members).expect("etcd serves");
+    members[0].client().await.put("k", "v").await.expect("puts");
+    for etcd in &members {
+        etcd.client().await.get("k").await.expect("reads");
+        commit(etcd);
+    }
+    members
+}
+
+/// Starts etcd, and waits until it has applied its WAL and its cluster has a version.
+pub(super) async fn restart(etcd: &Server) {
+    answering(etcd).await;
+    let version = || http_get(&etcd.endpoint(), "/version").expect("a version").1;
+    wait::blocking("the cluster has a version", || version().contains(r#""etcdcluster":"3.7"#));
+}
+
+/// Makes etcd commit its bbolt transaction, which it otherwise does every 100 ms. Until its first commit, a member
+/// serves with a database that names no member.
+fn commit(etcd: &Server) {
+    fs::remove_file(save(etcd)).expect("removed");
+}
+
+/// The segments of etcd's WAL, oldest first.
+pub(super) fn segments(etcd: &Server) -> Vec<PathBuf> {
+    files::named(&etcd.data_dir().join("member/wal"), ".wal")
+}
+
+/// etcd's database, as a kill would leave it now.
+pub(super) fn database(etcd: &Server) -> Vec<u8> {
+    etcd.freeze().expect("it runs");
+    let database = fs::read(etcd.data_dir().join("member/snap/db")).expect("a database");
+    etcd.thaw().expect("it runs");
+    database
+}
+
+/// Kills etcd as if it had last written its database when that was `old`: all later requests are only in its WAL.
+pub(super) fn kill_with(etcd: &Server, old: &[u8]) {
+    etcd.must_kill();
+    fs::write(etcd.data_dir().join("member/snap/db"), old).expect("written");
+}
+
+/// Starts a server, and waits until it answers; its health says nothing while an alarm is raised.
 async fn answering(server: &Server) -> Client {
-    let deadline = Instant::now() + WAIT_MAX;
-    loop {
-        if let Ok(mut client) = Client::connect(&server.endpoint()).await
-            && client.auth.auth_status(pb::AuthStatusRequest {}).await.is_ok()
-        {
-            return client;
-        }
-        assert!(Instant::now() < deadline, "it does not answer:\n{}", server.log());
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    server.spawn_only().expect("it starts");
+    let attempt = || async move {
+        let mut client = Client::connect(&server.endpoint()).await?;
+        client.auth.auth_status(pb::AuthStatusRequest {}).await?;
+        anyhow::Ok(client)
+    };
+    wait::within(SOON, attempt).await.expect("it answers")
 }
 
 /// One run of `mechi import`.
 pub(super) struct Import {
-    /// Its output and its errors.
-    pub(super) said: String,
-    is_done: bool,
+    pub(super) ran: Ran,
     server: Server,
-    _home: TempDir,
 }
 
 impl Import {
     /// Imports a source. Unless `flags` say otherwise, all imports are for the same single member.
     pub(super) fn of(source: &Path, flags: &[&str]) -> Self {
-        let home = tempfile::tempdir().expect("a folder");
-        let server = Server::at(Kind::Mechi, home.path(), &[]);
-        let mut command = Command::new(oracle::mechi());
-        let done = command.arg("import").arg(source).arg("--data-dir").arg(server.data_dir()).args(flags).output();
-        let done = done.expect("it starts");
-        let said = String::from_utf8_lossy(&[done.stdout, done.stderr].concat()).into_owned();
-        Self { said, is_done: done.status.success(), server, _home: home }
+        let (server, mut import) = (Server::mechi(&[]), Command::new(oracle::mechi()));
+        import.arg("import").arg(source).arg("--data-dir").arg(server.data_dir()).args(flags);
+        Self { ran: command::output(&mut import), server }
     }
 
     #[track_caller]
     pub(super) fn assert_refused(&self, reason: &str) -> &Self {
-        assert!(!self.is_done && self.said.contains(reason), "no refusal with {reason:?}: {}", self.said);
+        self.ran.fails_with(reason);
         assert!(!self.server.data_dir().exists(), "a refusal left a data directory");
         self
     }
 
     #[track_caller]
     pub(super) fn assert_done(&self, note: &str) -> &Self {
-        assert!(self.is_done && self.said.contains(note), "no import with {note:?}: {}", self.said);
+        assert!(self.ran.is_done && self.ran.said.contains(note), "no import with {note:?}: {}", self.ran.said);
         self
     }
 
@@ -181,7 +113,7 @@ impl Import {
     #[track_caller]
     pub(super) fn cluster(&self) -> String {
         self.assert_done(") of cluster ");
-        self.said.split(") of cluster ").nth(1).and_then(|rest| rest.split(' ').next()).expect("an id").to_owned()
+        self.ran.said.split(") of cluster ").nth(1).and_then(|rest| rest.split(' ').next()).expect("an id").to_owned()
     }
 
     /// The state in the new data directory.
@@ -202,31 +134,15 @@ impl Import {
     }
 
     /// The paths and contents of the new data directory's files.
-    pub(super) fn files(&self) -> Vec<(PathBuf, Vec<u8>)> {
-        files(&self.server.data_dir())
+    pub(super) fn files(&self) -> BTreeMap<PathBuf, Vec<u8>> {
+        files::walk(&self.server.data_dir(), files::content)
     }
 
     /// Starts a member on the new data directory.
     pub(super) async fn serve(&self) -> Client {
         self.assert_done("imported");
-        self.server.spawn_only().expect("it starts");
         answering(&self.server).await
     }
-}
-
-/// The paths below a folder, with their contents.
-pub(super) fn files(folder: &Path) -> Vec<(PathBuf, Vec<u8>)> {
-    let mut found = Vec::new();
-    for entry in fs::read_dir(folder).expect("a folder") {
-        let entry = entry.expect("an entry");
-        let name = PathBuf::from(entry.file_name());
-        match entry.path().is_dir() {
-            true => found.extend(files(&entry.path()).into_iter().map(|(path, bytes)| (name.join(path), bytes))),
-            false => found.push((name, fs::read(entry.path()).expect("a file"))),
-        }
-    }
-    found.sort();
-    found
 }
 
 pub(super) fn text(path: &Path) -> &str {
@@ -236,14 +152,8 @@ pub(super) fn text(path: &Path) -> &str {
 /// Saves a snapshot beside a server's data directory.
 pub(super) fn save(server: &Server) -> PathBuf {
     let path = server.home.join("saved.db");
-    ran(&oracle::mechictl(), &["--endpoints", &server.endpoint(), "snapshot", "save", text(&path)]);
+    server.mechictl(&format!("snapshot save {}", text(&path))).ok();
     path
-}
-
-/// The value of a key; `None` if it does not exist.
-pub(super) async fn value(client: &mut Client, key: &'static str) -> Option<String> {
-    let found = client.get(key).await.expect("reads").kvs.pop();
-    found.map(|found| String::from_utf8_lossy(&found.value).into_owned())
 }
 
 /// A request by the user of a token, if there is one.

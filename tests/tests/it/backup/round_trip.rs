@@ -1,14 +1,12 @@
 //! Random histories go from etcd to Mechi and back by snapshots.
 
+use super::rig::text;
 use super::*;
+use mechi_harness::fixtures::each_seed;
 use mechi_harness::run::run;
-use tokio::task::JoinSet;
-
-/// Random histories in continuous integration; `MECHI_BACKUP_ROUNDS` sets another number.
-const ROUNDS: u64 = 20;
 
 /// Rounds that run at the same time: most of their time goes into starts.
-const ROUNDS_AT_ONCE: u64 = 3;
+const ROUNDS_AT_ONCE: usize = 3;
 
 /// Operations before and between the snapshots of a round.
 const OPS: usize = 200;
@@ -45,61 +43,44 @@ async fn add_users(client: &mut Client, rng: &mut Rng) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn data_goes_from_etcd_to_mechi_and_back_with_equal_hashes_leases_and_users() {
-    let rounds = from_env("MECHI_BACKUP_ROUNDS", ROUNDS);
-    let (mut running, mut came_back) = (JoinSet::new(), [0; 3]);
-    for round in 0..rounds + ROUNDS_AT_ONCE {
-        if round < rounds {
-            running.spawn(there_and_back(round));
-        }
-        if round >= ROUNDS_AT_ONCE
-            && let Some(ended) = running.join_next().await
-        {
-            let counts = ended.unwrap_or_else(|failed| std::panic::resume_unwind(failed.into_panic()));
-            came_back.iter_mut().zip(counts).for_each(|(all, one)| *all += one);
-        }
-    }
-    let [revisions, leases, users] = came_back;
-    println!("backup: {rounds} rounds, {revisions} revisions, {leases} leases and {users} users came back");
+    let counts = each_seed(size::seeds(6, 80), ROUNDS_AT_ONCE, there_and_back).await;
+    let [revisions, leases, users] = [0, 1, 2].map(|at| counts.iter().map(|count| count[at]).sum::<usize>());
+    println!("backup: {revisions} revisions, {leases} leases and {users} users came back");
+    assert!(revisions > counts.len() && leases > 0 && users > 0 || size::chosen_seed().is_some());
 }
 
 /// One random history; returns how many revisions, leases and users came back.
 async fn there_and_back(round: u64) -> [usize; 3] {
     let mut rng = Rng::new(round);
-    let (mut known, files) = (Known { revision: 1, compacted: 0 }, tempfile::tempdir().expect("a folder"));
+    let mut known = Known { revision: 1, compacted: 0 };
     // A round goes from one of the versions to the other.
     let (from, to) = if round.is_multiple_of(2) { ("3.5", "3.7") } else { ("3.7", "3.5") };
-    let first = match (from == "3.7").then(|| oracle::etcd_3_7("etcd")) {
-        None => Server::start(Kind::Etcd, &["--unsafe-no-fsync"]).expect("etcd starts"),
-        Some(program) => {
-            let mut server = Server::at(Kind::Etcd, files.path(), &["--unsafe-no-fsync"]);
-            server.program = Some(program);
-            server.spawn().expect("etcd 3.7 starts");
-            server
-        }
-    };
-    let mut client = connect(&first).await;
+    let mut first = Server::temporary(Kind::Etcd, &["--unsafe-no-fsync"]).expect("a folder");
+    first.program = (from == "3.7").then(|| oracle::etcd_3_7("etcd"));
+    let (first, mut client) = first.connected().await;
     apply(&mut [&mut client], &mut rng, &mut known).await;
     add_users(&mut client, &mut rng).await;
-    let path = files.path().join("etcd.db");
-    ran(&oracle::etcdctl_3_5(), &["--endpoints", &first.endpoint(), "snapshot", "save", path.to_str().expect("text")]);
+    let path = first.home.join("etcd.db");
+    command::ctl(oracle::etcdctl_3_5(), &first.endpoint(), &format!("snapshot save {}", text(&path))).ok();
 
-    let (_home, mechi) = restored(Kind::Mechi, &path, &[]);
-    let (_home, etcd) = restored(Kind::Etcd, &path, &[from]);
-    let (mut ours, mut theirs) = (connect(&mechi).await, connect(&etcd).await);
+    let mechi = restored(Kind::Mechi, &path, &[]);
+    let etcd = restored(Kind::Etcd, &path, &[from]);
+    let (mut ours, mut theirs) = (mechi.client().await, etcd.client().await);
     assert_eq!(Facts::of(&mut ours).await, Facts::of(&mut theirs).await, "round {round}: from etcd {from}");
     apply(&mut [&mut ours, &mut theirs], &mut rng, &mut known).await;
-    let path = files.path().join("mechi.db");
-    let text = path.to_str().expect("text");
-    let etcdctl_3_7 = oracle::etcd_3_7("etcdctl");
-    let savers = [oracle::mechictl(), oracle::etcdctl_3_5(), etcdctl_3_7];
-    ran(&savers[round as usize % 3], &["--endpoints", &mechi.endpoint(), "snapshot", "save", text]);
+    // Versions of etcd differ in the hash at the revision of a compaction. The way back compares hashes again.
+    let (found, real) = (Facts::of(&mut ours).await, Facts::of(&mut theirs).await);
+    assert_eq!(Facts { hash: real.hash, ..found }, real, "round {round}: after more writes beside etcd {from}");
+    let path = mechi.home.join("mechi.db");
+    let savers = [oracle::mechictl(), oracle::etcdctl_3_5(), oracle::etcd_3_7("etcdctl")];
+    command::ctl(&savers[round as usize % 3], &mechi.endpoint(), &format!("snapshot save {}", text(&path))).ok();
     // A restart ends the hash of the last compaction, as a restore does.
     mechi.stop().expect("it runs");
     mechi.spawn().expect("it starts again");
-    let wanted = Facts::of(&mut connect(&mechi).await).await;
-    let (_home, back) = restored(Kind::Etcd, &path, &[to]);
-    assert_eq!(Facts::of(&mut connect(&back).await).await, wanted, "round {round}: to etcd {to}");
-    let status = |program: &Path| ran(program, &["-w", "json", "snapshot", "status", text]);
+    let wanted = Facts::of(&mut mechi.client().await).await;
+    let back = restored(Kind::Etcd, &path, &[to]);
+    assert_eq!(Facts::of(&mut back.client().await).await, wanted, "round {round}: to etcd {to}");
+    let status = |program: &Path| command::run(program, ["-w", "json", "snapshot", "status", text(&path)]).ok();
     assert_eq!(status(&oracle::mechictl()), status(&oracle::etcd_3_7("etcdutl")), "round {round}");
     [known.revision as usize, wanted.leases.len(), wanted.users.len()]
 }

@@ -1,26 +1,21 @@
 //! What saving a snapshot costs, and what a kill leaves of it.
 
+use super::rig::text;
 use super::*;
 use mechi_harness::writers::{idle_p99, p99};
 
 /// `MECHI_SAVE_MIB=1024` saves a GiB, and also shows what a real etcd needs for it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn saving_a_snapshot_needs_little_memory() {
-    let mib = from_env("MECHI_SAVE_MIB", 96);
-    let files = tempfile::tempdir().expect("a folder");
-    let etcd = (mib > 96).then(|| oracle::etcd_3_7("etcd"));
-    for program in [None].into_iter().chain(etcd.map(Some)) {
-        let kind = if program.is_some() { Kind::Etcd } else { Kind::Mechi };
-        let home = tempfile::tempdir().expect("a folder");
-        let mut server = Server::at(kind, home.path(), &["--quota-backend-bytes=8589934592"]);
-        server.program = program;
-        server.spawn().expect("it starts");
+    let mib = from_env("MECHI_SAVE_MIB", size::fixed(96, 512));
+    for kind in [Kind::Mechi].into_iter().chain((mib > 96).then_some(Kind::Etcd)) {
+        let server = Server::newest(kind, &["--quota-backend-bytes=8589934592"]).started();
         fill(&server.endpoint(), 1, mib << 8, 4 << 10, |n| format!("data/{n:08}")).await;
         let alone = idle_p99(&server.endpoint(), 1 + mib / 100).await;
         // This makes the highest use so far the present one.
         fs::write(format!("/proc/{}/clear_refs", server.pid().expect("it runs")), "5").expect("own process");
         let (before, began) = (server.memory_mib("VmRSS"), Instant::now());
-        let path = files.path().join("saved.db");
+        let path = server.home.join("saved.db");
         let saver = if kind == Kind::Etcd { oracle::etcd_3_7("etcdctl") } else { oracle::mechictl() };
         let mut saving = tokio::process::Command::new(saver);
         saving.args(["--endpoints", &server.endpoint(), "snapshot", "save"]).arg(&path);
@@ -43,61 +38,63 @@ async fn saving_a_snapshot_needs_little_memory() {
 /// After a kill, the file or directory is complete or not there, and the source is as before.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_killed_save_or_import_leaves_nothing_incomplete() {
-    let server = Server::start(Kind::Mechi, &[]).expect("mechi starts");
+    let server = Server::mechi(&[]).started();
     fill(&server.endpoint(), 1, 1_500, 8 << 10, |n| format!("data/{n:06}")).await;
-    let files = tempfile::tempdir().expect("a folder");
-    let whole = files.path().join("whole.db");
+    let whole = server.home.join("whole.db");
     let save = |path: &Path| {
         let mut command = Command::new(oracle::mechictl());
         command.args(["--endpoints", &server.endpoint(), "snapshot", "save"]).arg(path);
         command
     };
-    let began = Instant::now();
-    assert!(save(&whole).output().expect("it starts").status.success());
-    let saving = began.elapsed();
-    let content = fs::read(&whole).expect("a file");
     let import = |path: &Path| {
         let mut command = Command::new(oracle::mechi());
         command.arg("import").arg(&whole).arg("--data-dir").arg(path);
         command
     };
-    let began = Instant::now();
-    assert!(import(&files.path().join("whole")).output().expect("it starts").status.success());
-    let importing = began.elapsed();
-    let (mut complete, rounds) = (0, from_env("MECHI_KILL_ROUNDS", 6).max(3) as u32);
-    for round in 0..rounds {
-        let (saved, imported) = (files.path().join(format!("{round}.db")), files.path().join(format!("{round}")));
-        for (mut command, time) in [(save(&saved), saving), (import(&imported), importing)] {
+    let times = [save(&whole), import(&server.home.join("whole"))].map(|mut command| {
+        let began = Instant::now();
+        command::output(&mut command).ok();
+        began.elapsed()
+    });
+    let content = fs::read(&whole).expect("a file");
+    let (mut rng, mut interrupted) = (Rng::new(size::chosen_seed().unwrap_or(1)), [0; 2]);
+    // Returns whether kills have left a part of a file and a part of a directory so far.
+    let mut round = || {
+        let folders = [(); 2].map(|()| tempfile::tempdir().expect("a folder"));
+        let [saved, imported] = folders.each_ref().map(|folder| folder.path().join("result"));
+        for (mut command, time) in [save(&saved), import(&imported)].into_iter().zip(times) {
             let mut child = command.stdout(std::process::Stdio::null()).spawn().expect("it starts");
-            tokio::time::sleep(time * round / (rounds - 2)).await;
-            let _ = child.kill();
-            child.wait().expect("it ends");
+            std::thread::sleep(time * rng.below(125) as u32 / 100);
+            child.kill().and_then(|()| child.wait()).expect("it ends");
         }
+        let has_begun = folders.each_ref().map(|folder| !files::named(folder.path(), "").is_empty());
         if saved.exists() {
-            ran(&oracle::mechictl(), &["snapshot", "status", saved.to_str().expect("text")]);
-            complete += 1;
+            command::run(oracle::mechictl(), ["snapshot", "status", text(&saved)]).ok();
+        } else {
+            interrupted[0] += u32::from(has_begun[0]);
         }
         if imported.join("member").exists() {
-            ran(&oracle::mechi(), &["dump", "--data-dir", imported.to_str().expect("text")]);
-            complete += 1;
+            command::mechi(&format!("dump --data-dir {}", text(&imported))).ok();
         } else {
+            interrupted[1] += u32::from(has_begun[1]);
             // The killed import's files do not block the next attempt.
-            assert!(import(&imported).output().expect("it starts").status.success());
+            command::output(&mut import(&imported)).ok();
         }
-    }
-    println!("backup: {complete} of {} killed saves and imports were complete", 2 * rounds);
-    assert!(complete < 2 * rounds, "none was killed in time");
+        !interrupted.contains(&0)
+    };
+    (1..size::scaled(6, 100)).for_each(|_| _ = round());
+    wait::blocking("kills interrupt a save and an import", round);
+    println!("backup: {interrupted:?} saves and imports were interrupted");
     assert!(fs::read(&whole).expect("a file") == content, "the source has changed");
 }
 
 #[test]
 fn commands_without_a_timeout_warn_while_they_cannot_connect() {
     use std::io::{BufRead, BufReader};
-    let home = tempfile::tempdir().expect("a folder");
-    let stopped = Server::at(Kind::Mechi, home.path(), &[]);
+    let stopped = Server::mechi(&[]);
     for words in [&["snapshot", "save", "backup.db"][..], &["user", "list"], &["watch", "k"]] {
         let mut command = Command::new(oracle::mechictl());
-        command.current_dir(&home).args(["--endpoints", &stopped.endpoint()]).args(words);
+        command.current_dir(&stopped.home).args(["--endpoints", &stopped.endpoint()]).args(words);
         let mut child = command.stderr(std::process::Stdio::piped()).spawn().expect("it runs");
         let mut line = String::new();
         BufReader::new(child.stderr.take().expect("it is piped")).read_line(&mut line).expect("text");

@@ -4,18 +4,15 @@ mod peers;
 mod running;
 mod stopped;
 
-use mechi_harness::client::Client;
-use mechi_harness::oracle;
+use mechi_harness::command::{self, Ran};
+use mechi_harness::files::{self, name, named};
 use mechi_harness::process::{Kind, Server, http_get};
 use mechi_harness::rng::Rng;
-use mechi_harness::wire::until;
+use mechi_harness::wait::until;
 use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mvccpb::KeyValue;
 use std::fs;
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output};
-use tempfile::TempDir;
 
 const SMALL_LOG: &str = "--snapshot-log-bytes=1MiB";
 
@@ -30,14 +27,10 @@ enum Harm {
 
 impl Harm {
     fn apply(self, path: &Path) {
-        let file = fs::OpenOptions::new().read(true).write(true).open(path).expect("opens");
+        let file = fs::OpenOptions::new().write(true).open(path).expect("opens");
         let length = file.metadata().expect("is there").len();
         match self {
-            Self::Flip => {
-                let (mut byte, offset) = ([0], if length > 10_000 { 100 } else { 4 });
-                file.read_exact_at(&mut byte, offset).expect("reads");
-                file.write_all_at(&[byte[0] ^ 0x10], offset).expect("writes");
-            }
+            Self::Flip => files::flip(path, if length > 10_000 { 100 } else { 4 }),
             Self::Truncate => file.set_len((length / 2).min(1_000)).expect("cuts"),
             Self::Empty => file.set_len(0).expect("cuts"),
             Self::Delete => fs::remove_file(path).expect("removes"),
@@ -48,17 +41,14 @@ impl Harm {
 /// A single member with a folder of its own for the log, so that it has every kind of file.
 struct Single {
     server: Server,
-    _home: TempDir,
 }
 
 impl Single {
     /// Starts it with snapshots, a trimmed log of several segments, and a last write that only the log has.
     async fn filled() -> Self {
-        let home = tempfile::tempdir().expect("a folder");
-        let wal_dir = format!("--wal-dir={}", home.path().join("wal").display());
-        let server = Server::at(Kind::Mechi, home.path(), &[SMALL_LOG, &wal_dir]);
-        server.spawn().expect("starts");
-        let single = Self { server, _home: home };
+        let mut server = Server::mechi(&[SMALL_LOG]);
+        server.flags.push(format!("--wal-dir={}", server.home.join("wal").display()));
+        let single = Self { server: server.started() };
         put_large(&single.server, 0..3).await;
         snapshot(&single.server).await;
         put_large(&single.server, 3..7).await;
@@ -87,23 +77,10 @@ impl Single {
         ]
     }
 
-    fn dump(&self) -> Output {
-        let mut dump = Command::new(oracle::mechi());
-        dump.args(["dump", "--limit=1", "--data-dir"]).arg(self.server.data_dir());
-        dump.arg("--wal-dir").arg(self.wal_dir()).output().expect("runs")
+    fn dump(&self) -> Ran {
+        let (data, wal) = (self.server.data_dir(), self.wal_dir());
+        command::mechi(&format!("dump --limit=1 --data-dir {} --wal-dir {}", data.display(), wal.display()))
     }
-}
-
-/// The files of a folder whose names end so, ascending.
-fn named(folder: &Path, suffix: &str) -> Vec<PathBuf> {
-    let all = fs::read_dir(folder).expect("lists").map(|entry| entry.expect("lists").path());
-    let mut found: Vec<_> = all.filter(|path| name(path).ends_with(suffix)).collect();
-    found.sort();
-    found
-}
-
-fn name(path: &Path) -> &str {
-    path.file_name().and_then(|name| name.to_str()).expect("a name")
 }
 
 fn oldest_chunk(server: &Server) -> PathBuf {
@@ -111,7 +88,7 @@ fn oldest_chunk(server: &Server) -> PathBuf {
 }
 
 async fn put(server: &Server, key: &str, value: Vec<u8>) {
-    Client::connect(&server.endpoint()).await.expect("answers").put(key.to_owned(), value).await.expect("puts");
+    server.client().await.put(key.to_owned(), value).await.expect("puts");
 }
 
 /// Puts a megabyte that no compression shortens for each of `numbers`.
@@ -122,17 +99,14 @@ async fn put_large(server: &Server, numbers: std::ops::Range<u64>) {
 }
 
 async fn all(server: &Server) -> Vec<KeyValue> {
-    Client::connect(&server.endpoint()).await.expect("answers").all().await.expect("reads").kvs
+    server.client().await.all().await.expect("reads").kvs
 }
 
 /// Lengthens the WAL with deletes of nothing, until a snapshot has all earlier writes and no further one is due.
 async fn snapshot(server: &Server) {
     const FILLER_BYTES: usize = 512 << 10;
-    let mut client = Client::connect(&server.endpoint()).await.expect("answers");
-    let status = async |client: &mut Client| {
-        client.maintenance.status(pb::StatusRequest {}).await.expect("answers").into_inner()
-    };
-    let first = status(&mut client).await;
+    let mut client = server.client().await;
+    let first = client.status().await.expect("answers");
     let due = (first.db_size_in_use as usize / 2).max(1 << 20);
     let mut fillers = Vec::new();
     until("a snapshot", async || {
@@ -141,24 +115,21 @@ async fn snapshot(server: &Server) {
         let saved = serde_json::from_str::<serde_json::Value>(line).expect("JSON")["index"].as_u64().unwrap_or(0);
         let since = fillers.iter().filter(|index| **index > saved).count() * FILLER_BYTES;
         if saved >= first.raft_applied_index && since + FILLER_BYTES < due {
-            return Some(());
+            return true;
         }
         if since < due + FILLER_BYTES {
             let filler = pb::DeleteRangeRequest { key: vec![b'x'; FILLER_BYTES].into(), ..Default::default() };
             client.kv.delete_range(filler).await.expect("deletes");
-            fillers.push(status(&mut client).await.raft_applied_index);
+            fillers.push(client.status().await.expect("answers").raft_applied_index);
         }
-        None
+        false
     })
     .await;
 }
 
 /// Saves a backup; `mechictl` checks the file.
 fn backup(server: &Server) {
-    let mut save = Command::new(oracle::mechictl());
-    save.args(["--endpoints", &server.endpoint(), "snapshot", "save"]).arg(server.home.join("backup.db"));
-    let saved = save.output().expect("runs");
-    assert!(saved.status.success(), "{}\n{}", String::from_utf8_lossy(&saved.stderr), server.log());
+    server.mechictl(&format!("snapshot save {}", server.home.join("backup.db").display())).ok();
 }
 
 /// The sum of all series whose name and labels begin so.
@@ -174,13 +145,13 @@ fn metric(server: &Server, series: &str) -> u64 {
 async fn repaired(server: &Server, kind: &str, path: &Path) {
     for event in ["a file is damaged", "repaired a damaged file"] {
         let is_logged = || server.log().lines().any(|line| line.contains(event) && line.contains(name(path)));
-        until(&format!("{event}: {}", path.display()), async || is_logged().then_some(())).await;
+        until(&format!("{event}: {}", path.display()), async || is_logged()).await;
     }
-    assert!(metric(server, &format!("mechi_damaged_files_total{{kind=\"{kind}\"}}")) > 0, "{}", server.log());
+    assert!(metric(server, &format!("mechi_damaged_files_total{{kind=\"{kind}\"}}")) > 0);
 }
 
 /// Waits until the scrubber has checked every file once more.
 async fn scrubbed(server: &Server) {
     let before = metric(server, "mechi_scrub_passes_total");
-    until("a whole pass", async || (metric(server, "mechi_scrub_passes_total") >= before + 2).then_some(())).await;
+    until("a whole pass", async || metric(server, "mechi_scrub_passes_total") >= before + 2).await;
 }

@@ -3,9 +3,9 @@
 use super::stopped::refusal;
 use super::*;
 use mechi_harness::cluster::{Cluster, Setup};
-use mechi_harness::writers::{Rate, Writers};
+use mechi_harness::counter::Counter;
+use mechi_harness::process::start_all;
 use mechi_server::storage::recovery::folder::STORE_DIR;
-use std::time::Duration;
 
 const REPAIRED: &str = "repaired this member from its peers";
 
@@ -18,8 +18,7 @@ async fn three(has_wal_dir: bool) -> (Cluster, PathBuf) {
     let victim = &mut cluster.members[VICTIM];
     let wal = if has_wal_dir { victim.home.join("wal") } else { victim.data_dir().join("member/wal") };
     victim.flags.extend(has_wal_dir.then(|| format!("--wal-dir={}", wal.display())));
-    (0..3).for_each(|n| cluster.spawn_only(n).expect("starts"));
-    cluster.members.iter().for_each(|member| member.wait_ready().expect("serves"));
+    start_all(&cluster.members).expect("they serve");
     put(&cluster.members[VICTIM], "key", b"value".to_vec()).await;
     (cluster, wal)
 }
@@ -30,7 +29,7 @@ async fn repairs(cluster: &Cluster, what: &str, harm: impl FnOnce()) {
     harm();
     cluster.spawn(VICTIM).unwrap_or_else(|error| panic!("{what}: {error:#}"));
     let victim = &cluster.members[VICTIM];
-    assert!(victim.log().contains(REPAIRED), "{what}: {}", victim.log());
+    victim.log_with(REPAIRED);
     put(victim, "after", what.into()).await;
 }
 
@@ -43,8 +42,7 @@ async fn each_kind_of_damage_on_one_of_three_members_under_load_is_repaired_with
     let (cluster, wal) = three(true).await;
     let member = cluster.data_dir(VICTIM).join("member");
     let id = cluster.status(VICTIM).await.expect("responds").header.expect("has one").member_id;
-    let rate = Rate { every: Duration::from_millis(10), give_up: Duration::from_secs(4) };
-    let writers = Writers::start(&[cluster.members[0].endpoint()], rate).await.expect("connects");
+    let counter = Counter::start("load", &cluster.members[..1]);
     let files: [(&str, &dyn Fn() -> PathBuf); 5] = [
         ("segment", &|| newest(&wal, ".wal")),
         ("identity", &|| member.join("identity")),
@@ -60,9 +58,10 @@ async fn each_kind_of_damage_on_one_of_three_members_under_load_is_repaired_with
                 fs::remove_dir_all(cluster.data_dir(VICTIM).join(STORE_DIR)).expect("removes");
             })
             .await;
+            counter.goes_on(1).await;
         }
     }
-    writers.stop().await.expect("they end");
+    counter.finish(&cluster.members).await;
     cluster.wait_until_equal().await.expect("the hashes are equal");
     assert_eq!(cluster.status(VICTIM).await.expect("responds").header.expect("has one").member_id, id);
     assert!(!named(&wal.join("damaged"), ".wal").is_empty() && member.join("damaged/identity").exists());
@@ -77,9 +76,7 @@ async fn each_kind_of_damage_on_one_of_three_members_under_load_is_repaired_with
 async fn a_member_whose_flags_name_no_peer_is_repaired_also_after_an_interrupted_repair() {
     let (mut cluster, wal) = three(false).await;
     let member = cluster.data_dir(VICTIM).join("member");
-    let victim = &mut cluster.members[VICTIM];
-    let url = victim.advertised_peer_url.clone().expect("it is behind a proxy");
-    victim.initial_cluster = Some(format!("{}={url}", victim.name));
+    cluster.members[VICTIM].initial_cluster = None;
     repairs(&cluster, "the WAL's folder is gone", || fs::remove_dir_all(&wal).expect("removes")).await;
     repairs(&cluster, "a crash while the files were moved", || {
         fs::write(member.join("repairing"), "").expect("writes");
@@ -94,7 +91,7 @@ async fn a_member_whose_flags_name_no_peer_is_repaired_also_after_an_interrupted
 #[tokio::test(flavor = "multi_thread")]
 async fn without_a_healthy_majority_a_damaged_member_refuses_and_keeps_its_files() {
     let (cluster, wal) = three(false).await;
-    assert!([VICTIM, 1].into_iter().all(|n| cluster.stop(n).expect("stops").success()));
+    [VICTIM, 1].into_iter().for_each(|n| cluster.members[n].must_stop());
     let segment = newest(&wal, ".wal");
     Harm::Flip.apply(&segment);
     let damaged = fs::read(&segment).expect("reads");

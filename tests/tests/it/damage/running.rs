@@ -3,6 +3,7 @@
 use super::*;
 use mechi_harness::cluster::Cluster;
 use mechi_harness::fill::churn;
+use mechi_harness::process::start_all;
 use mechi_server::storage::recovery::folder::STORE_DIR;
 use tokio::runtime::Runtime;
 
@@ -20,13 +21,12 @@ fn at_once<T: Send>(cases: impl IntoIterator<Item = T>, run: impl AsyncFn(T) + S
 async fn assert_intact(single: &Single, before: &[KeyValue]) {
     let server = &single.server;
     backup(server);
-    until("all is repaired", async || (metric(server, "mechi_unrepaired_files") == 0).then_some(())).await;
-    server.kill().expect("ends");
-    let dumped = single.dump();
-    assert!(dumped.status.success(), "{}\n{}", String::from_utf8_lossy(&dumped.stdout), server.log());
+    until("all is repaired", async || metric(server, "mechi_unrepaired_files") == 0).await;
+    server.must_kill();
+    single.dump().ok();
     server.spawn().expect("starts again");
     assert!(all(server).await == before, "the data differs");
-    assert_eq!(metric(server, "mechi_damaged_files_total"), 0, "{}", server.log());
+    assert_eq!(metric(server, "mechi_damaged_files_total"), 0);
 }
 
 #[test]
@@ -36,7 +36,7 @@ fn a_flipped_bit_in_any_kind_of_file_is_reported_and_repaired_and_a_restart_lose
         let ((kind, path), before) = (single.files().remove(place), all(&single.server).await);
         Harm::Flip.apply(&path);
         repaired(&single.server, kind, &path).await;
-        assert_eq!(metric(&single.server, "mechi_damaged_files_total"), 1, "{}", single.server.log());
+        assert_eq!(metric(&single.server, "mechi_damaged_files_total"), 1);
         assert_intact(&single, &before).await;
     });
 }
@@ -70,7 +70,7 @@ fn a_deleted_generation_and_a_damaged_checkpoint_are_repaired_without_a_rebuild(
         }
         repaired(&single.server, "store", &harm.map_or(store.clone(), |_| store.join("checkpoint"))).await;
         assert_intact(&single, &before).await;
-        assert!(!single.server.log().contains("is rebuilt"), "{}", single.server.log());
+        assert!(!single.server.log().contains("is rebuilt"));
     });
 }
 
@@ -88,14 +88,13 @@ async fn deleted_folders_of_log_and_snapshots_are_made_again() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_damaged_sealed_segment_of_a_member_without_a_snapshot_is_replaced() {
-    let server = Server::start(Kind::Mechi, &[]).expect("starts");
+    let server = Server::mechi(&[]).started();
     put_large(&server, 0..3).await;
     let (segments, before) = (named(&server.data_dir().join("member/wal"), ".wal"), all(&server).await);
     assert!(segments.len() > 1);
     Harm::Flip.apply(&segments[0]);
     repaired(&server, "segment", &segments[0]).await;
-    server.kill().expect("ends");
-    server.spawn().expect("starts again");
+    server.restart();
     assert!(all(&server).await == before, "the data differs");
 }
 
@@ -110,8 +109,7 @@ async fn later_snapshots_do_not_share_a_damaged_chunk() {
         number += 1;
     }
     let before = all(&single.server).await;
-    single.server.kill().expect("ends");
-    single.server.spawn().expect("starts again");
+    single.server.restart();
     assert!(all(&single.server).await == before, "the data differs");
 }
 
@@ -129,16 +127,15 @@ async fn a_backup_does_not_depend_on_the_files_of_snapshots() {
 async fn a_new_member_catches_up_from_members_with_a_damaged_chunk() {
     let cluster = Cluster::start(Kind::Mechi, 3, &[SMALL_LOG]).expect("they start");
     put_large(&cluster.members[0], 0..7).await;
-    cluster.kill(2).expect("ends");
+    cluster.members[2].must_kill();
     fs::remove_dir_all(cluster.data_dir(2)).expect("removes");
     cluster.replace(2).await.expect("the others accept it");
     for member in &cluster.members[..2] {
         snapshot(member).await;
         Harm::Flip.apply(&oldest_chunk(member));
     }
-    cluster.spawn_only(2).expect("starts");
+    cluster.spawn(2).expect("it serves");
     let new = &cluster.members[2];
-    until("it serves", async || http_get(&new.endpoint(), "/health").ok().filter(|(code, _)| *code == 200)).await;
     assert!(all(new).await == all(&cluster.members[0]).await, "the data differs");
 }
 
@@ -149,15 +146,14 @@ async fn a_leader_without_a_quorum_keeps_its_uncommitted_entry_when_its_segment_
     let leads = |member: &Server| metric(member, "etcd_server_is_leader") == 1;
     let place = cluster.members.iter().position(leads).expect("a leader");
     let (leader, other) = (&cluster.members[place], 1 - place);
-    let mut client = Client::connect(&leader.endpoint()).await.expect("answers");
-    cluster.kill(other).expect("ends");
+    let mut client = leader.client().await;
+    cluster.members[other].must_kill();
     client.put("uncommitted", "2").await.expect_err("there is no quorum");
     let segment = named(&leader.data_dir().join("member/wal"), ".wal").pop().expect("a segment");
     Harm::Flip.apply(&segment);
     repaired(leader, "segment", &segment).await;
-    cluster.kill(place).expect("ends");
-    (0..2).for_each(|n| cluster.spawn_only(n).expect("starts"));
-    leader.wait_ready().expect("serves");
+    cluster.members[place].must_kill();
+    start_all(&cluster.members).expect("they serve");
     // Only the longer log can win the election.
     let keys: Vec<_> = all(leader).await.into_iter().map(|found| found.key).collect();
     assert_eq!(keys, ["committed", "uncommitted"]);
@@ -165,31 +161,29 @@ async fn a_leader_without_a_quorum_keeps_its_uncommitted_entry_when_its_segment_
 
 #[tokio::test(flavor = "multi_thread")]
 async fn files_that_are_replaced_and_trimmed_all_the_time_are_not_reported() {
-    let server = Server::start(Kind::Mechi, &[SMALL_LOG]).expect("starts");
-    let mut client = Client::connect(&server.endpoint()).await.expect("answers");
+    let (server, mut client) = Server::mechi(&[SMALL_LOG]).connected().await;
     until("two passes", async || {
         churn(&server.endpoint(), 2, 1).await;
         let revision = client.put("k", "v").await.expect("puts");
         let request = mechi_proto::etcdserverpb::CompactionRequest { revision, physical: true };
         client.kv.compact(request).await.expect("compacts");
         tokio::time::sleep(std::time::Duration::from_millis(200)).await;
-        (metric(&server, "mechi_scrub_passes_total") >= 2).then_some(())
+        metric(&server, "mechi_scrub_passes_total") >= 2
     })
     .await;
     assert!(server.log().matches("saved snapshot").count() > 2);
-    assert_eq!(metric(&server, "mechi_damaged_files_total"), 0, "{}", server.log());
+    assert_eq!(metric(&server, "mechi_damaged_files_total"), 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_whose_directory_was_moved_ends_and_leaves_another_in_its_place_alone() {
-    let server = Server::start(Kind::Mechi, &[]).expect("starts");
+    let server = Server::mechi(&[]).started();
     let identity = server.data_dir().join("member/identity");
     server.freeze().expect("runs");
     fs::rename(server.data_dir(), server.home.join("moved")).expect("moves");
     fs::create_dir_all(server.data_dir().join("member")).expect("creates");
     fs::write(&identity, "of another member").expect("writes");
     server.thaw().expect("runs");
-    server.log_with("the data directory was moved or removed");
-    assert_eq!(server.wait_exit(mechi_harness::process::STOP_MAX).expect("it ends").code(), Some(70));
+    assert_eq!(server.ends_with("the data directory was moved or removed").code(), Some(70));
     assert_eq!(fs::read_to_string(&identity).expect("reads"), "of another member");
 }

@@ -4,10 +4,6 @@ use super::*;
 use mechi_harness::cluster::Cluster;
 use mechi_server::storage::recovery::folder::STORE_DIR;
 use std::collections::BTreeMap;
-use std::time::Duration;
-
-/// How long a refused start may take.
-const REFUSED_MAX: Duration = Duration::from_secs(30);
 
 const HARMS: [Harm; 4] = [Harm::Flip, Harm::Truncate, Harm::Empty, Harm::Delete];
 
@@ -21,25 +17,25 @@ fn contents(single: &Single) -> BTreeMap<PathBuf, Vec<u8>> {
 
 /// Makes the directory what it was.
 fn reset(single: &Single, intact: &BTreeMap<PathBuf, Vec<u8>>) {
-    for path in contents(single).keys().filter(|path| !intact.contains_key(*path)) {
+    let now = contents(single);
+    for path in now.keys().filter(|path| !intact.contains_key(*path)) {
         fs::remove_file(path).expect("removes");
     }
-    intact.iter().for_each(|(path, bytes)| fs::write(path, bytes).expect("writes"));
+    let changed = intact.iter().filter(|(path, bytes)| now.get(*path) != Some(bytes));
+    changed.for_each(|(path, bytes)| fs::write(path, bytes).expect("writes"));
 }
 
 /// Starts a member that must refuse; returns the reason.
 pub(super) fn refusal(server: &Server) -> String {
     server.spawn_only().expect("the program starts");
-    let status = server.wait_exit(REFUSED_MAX).unwrap_or_else(|error| panic!("{error}; log:\n{}", server.log()));
-    assert_eq!(status.code(), Some(1), "{}", server.log());
+    assert_eq!(server.ends_with("").code(), Some(1));
     server.log().lines().last().expect("a reason").to_owned()
 }
 
 /// The lines of a dump that report damage.
 fn damage_lines(single: &Single) -> String {
-    let dumped = single.dump();
-    let out = String::from_utf8_lossy(&dumped.stdout);
-    assert_eq!(dumped.status.code(), Some(1), "{out}");
+    let Ran { code, out, .. } = single.dump();
+    assert_eq!(code, Some(1), "{out}");
     out.lines().filter(|line| line.starts_with("DAMAGE")).collect::<Vec<_>>().join("\n")
 }
 
@@ -110,7 +106,7 @@ async fn a_start_that_can_do_without_a_damaged_file_reports_and_repairs_it() {
         }
     }
     single.server.stop().expect("stops");
-    assert!(single.dump().status.success());
+    single.dump().ok();
     single.server.spawn().expect("starts");
     assert!(all(&single.server).await[..7] == before[..7], "the data differs");
 }
@@ -127,13 +123,13 @@ async fn a_damaged_chunk_of_the_only_snapshot_is_repaired_from_the_database_afte
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_wiped_log_without_its_file_vouched_does_not_start_as_an_empty_one() {
-    let server = Server::start(Kind::Mechi, &[]).expect("starts");
+    let server = Server::mechi(&[]).started();
     put(&server, "key", b"value".to_vec()).await;
     server.stop().expect("stops");
     let wal = server.data_dir().join("member/wal");
     let segment = named(&wal, ".wal").remove(0);
     [&segment, &wal.join("vouched")].into_iter().for_each(|path| Harm::Empty.apply(path));
-    assert!(refusal(&server).contains(name(&segment)), "{}", server.log());
+    assert!(refusal(&server).contains(name(&segment)));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -145,7 +141,7 @@ async fn a_dump_names_every_damaged_or_missing_file() {
     for marker in ["forced", "removed"] {
         fs::write(single.server.data_dir().join("member").join(marker), "").expect("writes");
     }
-    assert!(single.dump().status.success());
+    single.dump().ok();
     for harm in HARMS {
         // A directory may lack these two, and the second line of `pair` is only a hint.
         let is_harmless = |kind: &str, path: &Path| match harm {
@@ -170,12 +166,11 @@ async fn a_dump_names_every_damaged_or_missing_file() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_lost_its_identity_is_not_called_empty() {
-    let server = Server::start(Kind::Mechi, &[]).expect("starts");
+    let server = Server::mechi(&[]).started();
     put(&server, "key", b"value".to_vec()).await;
     server.stop().expect("stops");
     Harm::Delete.apply(&server.data_dir().join("member/identity"));
-    let recover = Command::new(oracle::mechi()).args(["recover", "--data-dir"]).arg(server.data_dir()).output();
-    let recover = String::from_utf8(recover.expect("runs").stderr).expect("text");
+    let recover = command::mechi(&format!("recover --data-dir {}", server.data_dir().display())).err;
     for reason in [refusal(&server), recover] {
         assert!(reason.contains("holds data, but the file member/identity is missing"), "{reason}");
     }
@@ -192,12 +187,8 @@ async fn a_damaged_member_of_three_serves_again_after_the_steps_in_its_message()
     (0..2).for_each(|n| cluster.spawn_only(n).expect("starts"));
     let command = reason.split('`').find_map(|part| part.strip_prefix("mechictl member replace "));
     let id = command.unwrap_or_else(|| panic!("no step in {reason}"));
-    let printed = until("the member is replaced", async || {
-        let mut replace = Command::new(oracle::mechictl());
-        let ran = replace.args(["--endpoints", &intact.endpoint(), "member", "replace", id]).output().expect("runs");
-        ran.status.success().then(|| String::from_utf8(ran.stdout).expect("text"))
-    })
-    .await;
+    let printed =
+        until("the member is replaced", async || intact.mechictl(&format!("member replace {id}")).result()).await;
     fs::rename(damaged.data_dir(), damaged.home.join("aside")).expect("moves");
     // The other variables that it prints repeat this member's flags.
     let state = printed.lines().find_map(|line| line.strip_prefix("ETCD_INITIAL_CLUSTER_STATE=")).expect("is printed");

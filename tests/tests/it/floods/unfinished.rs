@@ -1,10 +1,10 @@
 //! Clients that stop in the middle of a head, a frame, a body or a message.
 
-use super::{CONTINUATION, END_HEADERS, HEADERS, SETTINGS, WAIT_MAX, WATCH, frame};
+use super::{CONTINUATION, END_HEADERS, HEADERS, SETTINGS, WATCH, frame};
 use mechi_harness::client::Client;
 use mechi_harness::port::Port;
-use mechi_harness::process::{Kind, Server};
-use mechi_harness::wire::until;
+use mechi_harness::process::Server;
+use mechi_harness::wait::{SOON, until};
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
 
@@ -38,7 +38,7 @@ impl Input {
     /// Connects, and sends about `bytes` for each input, as far as the member takes them.
     fn send(self, endpoint: &str, bytes: usize) -> TcpStream {
         let mut socket = TcpStream::connect(endpoint).expect("connects");
-        socket.set_read_timeout(Some(WAIT_MAX)).expect("a socket");
+        socket.set_read_timeout(Some(SOON)).expect("a socket");
         let filler = vec![b'A'; bytes];
         let sent = match self {
             Self::Head => [b"GET /health HTTP/1.1\r\nCookie: ", &filler[..]].concat(),
@@ -124,7 +124,7 @@ fn start() -> (Server, [String; 3], Port) {
     let port = Port::keep();
     let metrics = format!("127.0.0.1:{port}");
     let flags = ["--memory-limit=64MiB", &format!("--listen-metrics-urls=http://{metrics}")];
-    let server = Server::start(Kind::Mechi, &flags).expect("mechi starts");
+    let server = Server::mechi(&flags).started();
     let endpoints = [server.endpoint(), format!("127.0.0.1:{}", server.peer_port), metrics];
     (server, endpoints, port)
 }
@@ -144,8 +144,8 @@ async fn a_thousand_unfinished_inputs_stay_within_the_documented_memory_and_keep
     ] {
         let (server, endpoints, _port) = start();
         let _open: Vec<_> = (0..connections).map(|_| input.send(&endpoints[listener], bytes)).collect();
-        until("the member has read all", async || is_drained(&endpoints[listener]).then_some(())).await;
-        let mut client = Client::connect(&endpoints[0]).await.expect("answers");
+        until("the member has read all", async || is_drained(&endpoints[listener])).await;
+        let mut client = server.client().await;
         client.put("small", vec![0; 30_000]).await.expect("a small request is never refused");
         until("a large request is served", async || client.put("large", vec![0; 1_400_000]).await.ok()).await;
         let mib = server.memory_mib("VmHWM");
@@ -170,13 +170,13 @@ async fn connections_that_keep_too_much_memory_of_earlier_input_are_closed() {
         socket
     };
     let mut first = open(0);
-    until("the member has read all", async || is_drained(&clients).then_some(())).await;
+    until("the member has read all", async || is_drained(&clients)).await;
     let mut others: Vec<_> = (0..40).map(open).collect();
     first.set_nonblocking(true).expect("a socket");
     until("the oldest WebSocket is closed", async || {
         // While it is young, a newer one gives way.
         others.extend((others.len() < 300).then(|| open(0)));
-        Input::WebSocket.is_ended(&mut first).then_some(())
+        Input::WebSocket.is_ended(&mut first)
     })
     .await;
 }

@@ -1,9 +1,8 @@
 //! The JSON gateway beside etcd's: the forms of a request, WebSockets, and web pages.
 
 use mechi_client::{Client, Config};
-use mechi_harness::oracle;
 use mechi_harness::process::{Kind, Server, http};
-use mechi_harness::wire::SOON;
+use mechi_harness::wait::SOON;
 use serde_json::Value;
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -82,12 +81,9 @@ impl WebSocket {
 
 /// Checks Mechi, and confirms the expectation with etcd 3.7. The gateway of 3.5 has other rules.
 fn check_with_both(check: impl Fn(&Server)) {
-    check(&Server::start(Kind::Mechi, &[]).expect("starts"));
-    let home = tempfile::tempdir().expect("a folder");
-    let mut server = Server::at(Kind::Etcd, home.path(), &[]);
-    server.program = Some(oracle::etcd_3_7("etcd"));
-    server.spawn().expect("starts");
-    check(&server);
+    for kind in [Kind::Mechi, Kind::Etcd] {
+        check(&Server::newest(kind, &[]).started());
+    }
 }
 
 #[test]
@@ -195,7 +191,7 @@ fn every_request_on_a_websocket_is_answered_however_messages_divide_them() {
 
 #[test]
 fn a_malformed_or_oversized_message_on_a_websocket_is_answered_with_an_error() {
-    let server = Server::start(Kind::Mechi, &[]).expect("starts");
+    let server = Server::mechi(&[]).started();
     let mut socket = WebSocket::open(&server.endpoint(), "watch");
     socket.send("{} and more");
     assert!(socket.receive().contains("no WatchRequest"));
@@ -206,7 +202,7 @@ fn a_malformed_or_oversized_message_on_a_websocket_is_answered_with_an_error() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_websocket_from_the_members_own_origin_needs_a_valid_token() {
-    let server = Server::start(Kind::Mechi, &["--bcrypt-cost=4"]).expect("starts");
+    let server = Server::mechi(&["--bcrypt-cost=4"]).started();
     let open = |origin: &str, credentials: &str| {
         let mut socket = TcpStream::connect(server.endpoint()).expect("connects");
         let code = upgrade(&mut socket, "member:1", "kv/put", &format!("Origin: http://{origin}\r\n{credentials}"));

@@ -3,7 +3,7 @@
 use super::script::Call;
 use super::{Tool, run_as};
 use mechi_harness::cluster::NO_ELECTIONS;
-use mechi_harness::process::{Kind, Server};
+use mechi_harness::process::Server;
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 
@@ -38,7 +38,7 @@ fn latin(template: &str) -> Vec<u8> {
 
 #[test]
 fn binary_data_is_kept_from_every_input() {
-    let rig = Rig(Server::start(Kind::Mechi, &NO_ELECTIONS).expect("mechi starts"));
+    let rig = Rig(Server::mechi(&NO_ELECTIONS).started());
     let stored = |key: &[u8]| rig.words(&[b"get", key, b"--print-value-only"]);
     let value = latin("LATIN\n");
 

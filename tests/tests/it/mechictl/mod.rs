@@ -9,9 +9,10 @@ mod secrets;
 
 use crate::mask::{digits, mask};
 use mechi_harness::cluster::{Cluster, NO_ELECTIONS};
-use mechi_harness::oracle;
 use mechi_harness::process::{Kind, Server};
-use script::{Call, Differs};
+use mechi_harness::wait::SOON;
+use mechi_harness::{command, oracle};
+use script::Call;
 use std::ffi::OsStr;
 use std::io::{Read, Write};
 use std::os::unix::ffi::OsStrExt;
@@ -19,16 +20,16 @@ use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::sync::mpsc;
-use std::time::Duration;
 
-/// Longer than any call of the script takes.
-const CALL_MAX: Duration = Duration::from_secs(60);
-/// Replaces the output of a call that takes longer.
+const SCRIPT: &str = include_str!("script.txt");
+
+/// Replaces the output of a call that does not end.
 const LATE: &str = "did not end in time";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Tool {
     Etcdctl,
+    Etcdctl34,
     Mechictl,
 }
 
@@ -36,6 +37,7 @@ impl Tool {
     fn path(self) -> PathBuf {
         match self {
             Self::Etcdctl => oracle::etcdctl_3_5(),
+            Self::Etcdctl34 => oracle::etcdctl_3_4(),
             Self::Mechictl => oracle::mechictl(),
         }
     }
@@ -59,13 +61,15 @@ struct Ended {
 
 #[test]
 fn mechictl_equals_etcdctl() {
-    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/mechictl/script.txt");
-    let calls = script::parse(&std::fs::read_to_string(script).expect("the script is there"));
+    let calls = script::parse(SCRIPT);
     assert!(calls.len() >= 200, "only {} calls", calls.len());
     let columns: Vec<Vec<String>> = std::thread::scope(|scope| {
         let run = |(tool, kind)| {
             let calls = &calls;
-            scope.spawn(move || column(tool, kind, calls))
+            scope.spawn(move || {
+                let server = Server::start(kind, &NO_ELECTIONS).expect("a server starts");
+                column(tool, calls, |_| server.endpoint())
+            })
         };
         let running: Vec<_> = COLUMNS.map(run).into();
         running.into_iter().map(|column| column.join().expect("a column runs to its end")).collect()
@@ -74,12 +78,8 @@ fn mechictl_equals_etcdctl() {
     let mut listed = 0;
     for (n, call) in calls.iter().enumerate() {
         let [a, b, c, d] = [0, 1, 2, 3].map(|column| &columns[column][n]);
-        let same = match &call.differs {
-            None => a == b && a == c && a == d,
-            Some((Differs::Server, _)) => a == b && c == d,
-            Some((Differs::Tool, _)) => a == c && b == d,
-            Some((Differs::Both, _)) => a == b,
-        };
+        let same = a == c && b == d && (a == b || call.differs.is_some());
+        assert!(![b, d].iter().any(|ended| ended.contains("panicked")), "{}: {b}{d}", call.name);
         listed += usize::from(call.differs.is_some());
         // A listed difference that no longer exists must be removed.
         let is_stale = call.differs.is_some() && a == b && a == c && a == d;
@@ -101,14 +101,37 @@ fn mechictl_equals_etcdctl() {
     assert!(failed.is_empty(), "{} calls:\n{}", failed.len(), failed.join("\n"));
 }
 
-/// Runs all calls with one tool on a new server; returns their masked results.
-fn column(tool: Tool, kind: Kind, calls: &[Call]) -> Vec<String> {
-    let server = Server::start(kind, &NO_ELECTIONS).expect("a server starts");
-    let endpoint = server.endpoint();
+#[test]
+fn etcdctl_3_4_sees_no_difference_between_clusters_at_any_member() {
+    let mut calls = script::parse(SCRIPT);
+    let groups = ["get", "put", "del", "txn", "lease", "rev", "watch", "compact", "alarm", "defrag", "move"];
+    calls.retain(|call| groups.contains(&call.name.split('.').next().expect("a group")));
+    // A member may lag, and this etcdctl prints fewer lines in some formats.
+    let has_same_lines = |call: &Call| ["watch.rev", "watch.prev", "watch.prefix"].contains(&call.name.as_str());
+    calls.retain(|call| call.name != "get.serializable" && (call.lines.is_none() || has_same_lines(call)));
+    // A known difference: it sends a URL as `:authority`, and Mechi resets the call.
+    calls.retain(|call| call.name != "defrag.cluster");
+    let [etcd, mechi] = [Kind::Etcd, Kind::Mechi].map(|kind| {
+        let cluster = Cluster::start(kind, 3, &NO_ELECTIONS).expect("three members start");
+        let mut members = cluster.members.iter().cycle();
+        // A member lists leases from its own state, so those calls stay at one.
+        let mut next =
+            |call: &Call| if call.name.starts_with("lease") { cluster.members.first() } else { members.next() };
+        column(Tool::Etcdctl34, &calls, |call| next(call).expect("a member").endpoint())
+    });
+    for ((call, etcd), mechi) in calls.iter().zip(&etcd).zip(&mechi) {
+        assert_eq!(mechi, etcd, "{} (left: Mechi)", call.name);
+    }
+    let succeeded = mechi.iter().filter(|ended| ended.starts_with("code Some(0)")).count();
+    assert!(succeeded > 100 && !mechi.concat().contains(LATE), "{succeeded} calls succeeded");
+}
+
+/// Runs all calls with one tool; returns their masked results.
+fn column(tool: Tool, calls: &[Call], mut endpoint_of: impl FnMut(&Call) -> String) -> Vec<String> {
     let (mut lease, mut revision) = (String::new(), String::new());
     let mut results = Vec::new();
     for call in calls {
-        let mut call = call.clone();
+        let (endpoint, mut call) = (endpoint_of(call), call.clone());
         for word in &mut call.words {
             for (name, value) in [("$lease", &lease), ("$rev", &revision)] {
                 if word.ends_with(name.as_bytes()) {
@@ -196,7 +219,7 @@ fn run_as(name: &str, tool: Tool, endpoint: &str, call: &Call) -> Ended {
             read
         });
         let err = scope.spawn(move || read(&mut err, None));
-        let in_time = told.recv_timeout(CALL_MAX);
+        let in_time = told.recv_timeout(SOON);
         if in_time.is_err() {
             let _ = child.kill();
         } else if lines.is_some() {
@@ -264,6 +287,7 @@ fn mechictl_prints_the_same_bytes_as_etcdctl() {
         for words in SAME_SERVER {
             let [etcdctl, mechictl] =
                 [Tool::Etcdctl, Tool::Mechictl].map(|tool| run(tool, &server.endpoint(), &call(words)));
+            assert_eq!(etcdctl.code, Some(0), "{words} on {kind:?}");
             assert_eq!(text(&mechictl.out), text(&etcdctl.out), "{words} on {kind:?} (left: mechictl)");
             assert_eq!(mechictl, etcdctl, "{words} on {kind:?} (left: mechictl)");
         }
@@ -272,7 +296,7 @@ fn mechictl_prints_the_same_bytes_as_etcdctl() {
 
 #[test]
 fn mechictl_adds_its_own_help() {
-    let server = Server::start(Kind::Mechi, &NO_ELECTIONS).expect("a server starts");
+    let server = Server::mechi(&NO_ELECTIONS).started();
     let own = |words: &str| {
         let ended = run_as("/usr/bin/mechictl", Tool::Mechictl, &server.endpoint(), &call(words));
         (ended.code, text(&ended.out), text(&ended.err))
@@ -307,7 +331,8 @@ fn etcdctl_and_mechictl_agree_on_a_cluster() {
             // Health is printed in the order of the answers.
             let mut lines: Vec<String> = mask(&text(&ended.out), &endpoints).lines().map(str::to_owned).collect();
             lines.sort();
-            (ended.code, lines, text(&ended.err))
+            assert_eq!(ended.code, Some(0), "{tool:?} {words}");
+            (lines, text(&ended.err))
         };
         assert_eq!(lines(Tool::Mechictl), lines(Tool::Etcdctl), "{words}");
     }
@@ -322,7 +347,7 @@ fn etcdctl_and_mechictl_agree_on_a_cluster() {
     // Only the variable names the endpoints: etcdctl 3.5.1 would report a conflict here.
     let mut moving = Command::new(oracle::mechictl());
     moving.env_clear().env("ETCDCTL_ENDPOINTS", &endpoints).args(["move-leader", &format!("{follower:x}")]);
-    let moved = moving.output().expect("mechictl runs");
+    let moved = command::output(&mut moving);
     let want = format!("Leadership transferred from {leader:x} to {follower:x}\n");
-    assert_eq!((text(&moved.stdout), text(&moved.stderr)), (want, String::new()));
+    assert_eq!((moved.out, moved.err), (want, String::new()));
 }

@@ -2,22 +2,12 @@
 
 use std::ffi::OsString;
 
-/// A listed difference.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Differs {
-    /// Mechi differs from etcd: the tools are compared on each server.
-    Server,
-    /// mechictl differs from etcdctl: the servers are compared for each tool.
-    Tool,
-    /// Both differ: the tools are compared on etcd.
-    Both,
-}
-
 /// One call.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Call {
     pub(super) name: String,
-    pub(super) differs: Option<(Differs, String)>,
+    /// Why mechictl differs from etcdctl here, if it does.
+    pub(super) differs: Option<String>,
     pub(super) variables: Vec<(String, OsString)>,
     pub(super) words: Vec<Vec<u8>>,
     pub(super) input: Vec<u8>,
@@ -30,15 +20,8 @@ pub(super) fn parse(text: &str) -> Vec<Call> {
     let mut calls: Vec<Call> = Vec::new();
     let mut differs = None;
     for line in text.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
-        if let Some(difference) = line.strip_prefix('%') {
-            let (kind, why) = difference.split_once(' ').expect("a difference has a reason");
-            let kind = match kind {
-                "server" => Differs::Server,
-                "tool" => Differs::Tool,
-                "etcd" => Differs::Both,
-                other => panic!("no such difference: {other}"),
-            };
-            differs = Some((kind, why.to_owned()));
+        if let Some(why) = line.strip_prefix("%tool ") {
+            differs = Some(why.to_owned());
             continue;
         }
         let (name, rest) = line.split_once(':').unwrap_or_else(|| panic!("a call has a name: {line}"));
@@ -104,7 +87,7 @@ fn split(line: &str) -> Vec<(Vec<u8>, bool)> {
 #[test]
 fn a_script_line_is_parsed() {
     let calls = parse("# nothing\n%tool because\na.b: ETCDCTL_X=1 get \"q\\x41\\n\" '' < \"in\" ~ 3\nc:\n");
-    assert_eq!(calls[0].differs, Some((Differs::Tool, "because".to_owned())));
+    assert_eq!(calls[0].differs, Some("because".to_owned()));
     assert_eq!(calls[0].variables, [("ETCDCTL_X".to_owned(), "1".into())]);
     assert_eq!(calls[0].words, [b"get".to_vec(), b"qA\n".to_vec(), Vec::new()]);
     assert_eq!((calls[0].input.as_slice(), calls[0].lines), (&b"in"[..], Some(3)));

@@ -3,7 +3,7 @@
 use super::script::Call;
 use super::{Tool, run_as};
 use mechi_harness::cluster::NO_ELECTIONS;
-use mechi_harness::process::{Kind, Server};
+use mechi_harness::process::Server;
 
 const SECRET: &str = "hunter2";
 
@@ -12,7 +12,7 @@ type Row = (&'static [(&'static str, &'static str)], &'static str, &'static str)
 
 #[test]
 fn no_output_contains_a_password() {
-    let server = Server::start(Kind::Mechi, &NO_ELECTIONS).expect("mechi starts");
+    let server = Server::mechi(&NO_ELECTIONS).started();
     let calls: [Row; 9] = [
         (&[("ETCDCTL_PASWORD", "hunter2")], "get k", "ETCDCTL_PASWORD"),
         (&[("ETCDCTL_PASSWORD", "hunter2"), ("ETCDCTL_USER", "root")], "get k --debug", "ETCDCTL_PASSWORD=xxxxx"),

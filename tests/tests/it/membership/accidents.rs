@@ -1,20 +1,18 @@
 //! Accidents that cost clusters of etcd their quorum, each with its result in Mechi.
 
 use super::*;
+use mechi_harness::command::Ran;
 use mechi_harness::port::Port;
+use mechi_harness::process::start_all;
 
-/// Runs `mechictl` against these members; returns whether it succeeded, and all that it printed.
-fn mechictl(cluster: &Changing, arguments: &[&str]) -> (bool, String) {
-    let endpoints = cluster.endpoints.lock().expect("no panic").join(",");
-    let ran = Command::new(oracle::mechictl()).arg(format!("--endpoints={endpoints}")).args(arguments).output();
-    let ran = ran.expect("mechictl runs");
-    (ran.status.success(), String::from_utf8_lossy(&[ran.stdout, ran.stderr].concat()).into_owned())
+/// Runs `mechictl` at the first member.
+fn mechictl(cluster: &Changing, line: &str) -> Ran {
+    command::ctl(oracle::mechictl(), &cluster.members[0].endpoint(), line)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_was_never_started_does_not_count_and_can_be_removed() {
-    let home = tempfile::tempdir().expect("a folder");
-    let mut cluster = Changing::start(home.path());
+    let mut cluster = Changing::start(Server::mechi(&[]));
     let (wrong, _) = cluster.add(false).await;
     let (learner, _) = cluster.add(true).await;
     let full = cluster.client().await.cluster;
@@ -37,14 +35,14 @@ async fn a_member_that_was_never_started_does_not_count_and_can_be_removed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn two_members_are_added_at_once_while_another_is_down() {
-    let home = tempfile::tempdir().expect("a folder");
-    let mut cluster = Changing::of_three(home.path()).await;
-    cluster.members.pop().expect("three members").kill().expect("it runs");
+    let mut cluster = Changing::of_three().await;
+    let down = cluster.members.pop().expect("three members");
+    down.must_kill();
     let added = [cluster.add(false).await, cluster.add(false).await];
     cluster.client().await.put("a", "1").await.expect("two of five listed members are still a quorum");
     added.iter().for_each(|(_, server)| server.spawn_only().expect("it starts"));
     for (id, server) in added {
-        block_in_place(|| server.wait_ready()).expect("it serves");
+        server.wait_ready().expect("it serves");
         cluster.take_in(server);
         cluster.wait_for_vote(id).await;
     }
@@ -52,97 +50,79 @@ async fn two_members_are_added_at_once_while_another_is_down() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_with_a_new_address_is_found_although_the_quorum_needs_it() {
-    let home = tempfile::tempdir().expect("a folder");
-    let mut cluster = Changing::start(home.path());
+    let mut cluster = Changing::start(Server::mechi(&[]));
     let id = cluster.grow().await;
     let moved = &mut cluster.members[1];
-    moved.kill().expect("it runs");
+    moved.must_kill();
     let _old = std::mem::replace(&mut moved.peer_port, Port::keep());
-    block_in_place(|| moved.spawn()).expect("it serves");
-    let url = format!("http://127.0.0.1:{}", moved.peer_port);
+    moved.spawn().expect("it serves");
+    let url = moved.peer_url();
     assert!(cluster.list().await.iter().any(|member| member.id == id && member.peer_ur_ls == [url.clone()]));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_removal_that_would_end_the_quorum_is_refused_and_a_removed_member_cannot_return() {
-    let home = tempfile::tempdir().expect("a folder");
-    let mut cluster = Changing::start(home.path());
+    let mut cluster = Changing::start(Server::mechi(&[]));
     let (running, dead) = (cluster.grow().await, cluster.grow().await);
     let server = cluster.members.pop().expect("three members");
-    server.kill().expect("it runs");
+    server.must_kill();
     cluster.client().await.put("a", "1").await.expect("the others have noticed, and elected a leader");
-    let (is_done, said) = mechictl(&cluster, &["member", "remove", &format!("{running:x}")]);
-    assert!(!is_done && said.contains("unhealthy cluster"), "{said}");
-    let (is_done, said) = mechictl(&cluster, &["member", "remove", &format!("{dead:x}")]);
-    assert!(is_done, "{said}");
+    mechictl(&cluster, &format!("member remove {running:x}")).fails_with("unhealthy cluster");
+    mechictl(&cluster, &format!("member remove {dead:x}")).ok();
     server.spawn_only().expect("the program starts");
-    block_in_place(|| server.wait_exit(CHANGE_MAX)).expect("it stops");
-    assert!(server.log().contains("was removed from its cluster"), "{}", server.log());
+    server.ends_with("was removed from its cluster");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_lost_its_disk_or_got_an_old_one_is_refused_until_it_is_replaced() {
-    let home = tempfile::tempdir().expect("a folder");
-    let mut cluster = Changing::of_three(home.path()).await;
+    let mut cluster = Changing::of_three().await;
     let broken = cluster.members.pop().expect("three members");
-    cluster.endpoints.lock().expect("no panic").pop();
     let (data, old) = (broken.data_dir(), broken.home.join("backup"));
-    let refused = |server: &Server, because: &str| {
-        server.spawn_only().expect("the program starts");
-        let ended = server.wait_exit(CHANGE_MAX).unwrap_or_else(|why| panic!("{why}:\n{}", server.log()));
-        let log = server.log();
-        assert!(!ended.success() && log.contains(because) && log.contains("mechictl member replace"), "{log}");
-    };
+    let refused = |because: &str| assert!(broken.refuses(because).contains("mechictl member replace"));
 
     // An older copy of the directory comes back.
-    block_in_place(|| broken.stop()).expect("it runs");
-    assert!(Command::new("cp").arg("-a").args([&data, &old]).status().expect("copies").success());
-    block_in_place(|| broken.spawn()).expect("it starts again");
-    block_in_place(|| broken.stop()).expect("it runs");
-    std::fs::remove_dir_all(&data).expect("ours");
-    std::fs::rename(&old, &data).expect("ours");
-    block_in_place(|| refused(&broken, "is older than what its cluster knows"));
+    broken.stop().expect("it runs");
+    files::copy(&data, &old);
+    broken.spawn().expect("it starts again");
+    broken.stop().expect("it runs");
+    files::copy(&old, &data);
+    refused("is older than what its cluster knows");
 
     // The disk is empty.
     std::fs::remove_dir_all(&data).expect("ours");
-    block_in_place(|| refused(&broken, "its data directory"));
+    refused("its data directory");
 
-    let (is_done, said) = mechictl(&cluster, &["member", "replace", &broken.name]);
-    assert!(is_done && said.contains("ETCD_INITIAL_CLUSTER_STATE=\"existing\""), "{said}");
-    block_in_place(|| broken.spawn()).expect("it starts as a new member");
+    let said = mechictl(&cluster, &format!("member replace {}", broken.name)).ok();
+    assert!(said.contains("ETCD_INITIAL_CLUSTER_STATE=\"existing\""), "{said}");
+    broken.spawn().expect("it starts as a new member");
     let id = cluster.list().await.iter().find(|member| member.name == broken.name).expect("it is listed").id;
     cluster.take_in(broken);
     cluster.wait_for_vote(id).await;
 }
 
-/// Runs `mechi recover` on a stopped member's directory; returns whether it succeeded, and all that it printed.
-fn recover(server: &Server, more: &[&str]) -> (bool, String) {
-    let directory = format!("--data-dir={}", server.data_dir().display());
-    let ran = Command::new(oracle::mechi()).args(["recover", &directory]).args(more).output().expect("mechi runs");
-    (ran.status.success(), String::from_utf8_lossy(&[ran.stdout, ran.stderr].concat()).into_owned())
+/// Runs `mechi recover` on a stopped member's directory.
+fn recover(server: &Server, flags: &str) -> Ran {
+    command::mechi(&format!("recover --data-dir={} {flags}", server.data_dir().display()))
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_member_goes_on_alone_after_the_majority_is_lost() {
-    let home = tempfile::tempdir().expect("a folder");
-    let mut cluster = Changing::of_three(home.path()).await;
+    let mut cluster = Changing::of_three().await;
     let before = cluster.client().await.put("a", "1").await.expect("puts");
     let left = cluster.members.pop().expect("three members");
-    block_in_place(|| left.stop()).expect("it runs");
-    let (is_done, said) = recover(&left, &["--new-cluster"]);
-    assert!(!is_done && said.contains("part of a majority"), "{said}");
+    left.stop().expect("it runs");
+    recover(&left, "--new-cluster").fails_with("part of a majority");
 
     let mut lost = std::mem::take(&mut cluster.members);
-    block_in_place(|| lost[0].kill()).expect("it runs");
-    let (is_done, said) = recover(&left, &["--new-cluster"]);
-    assert!(!is_done && said.contains("part of a majority"), "two of three would go on: {said}");
-    block_in_place(|| lost.iter().for_each(|member| drop(member.kill())));
-    let (is_done, said) = recover(&left, &[]);
+    lost[0].must_kill();
+    // Two of three would go on.
+    recover(&left, "--new-cluster").fails_with("part of a majority");
+    lost[1].must_kill();
+    let Ran { is_done, said, .. } = recover(&left, "");
     assert!(is_done && said.contains("nothing was changed"), "{said}");
-    let (is_done, said) = recover(&left, &["--new-cluster"]);
+    let Ran { is_done, said, .. } = recover(&left, "--new-cluster");
     assert!(is_done && said.contains(&lost[0].endpoint()), "the endpoints of lost members are named: {said}");
-    block_in_place(|| left.spawn()).expect("it starts alone");
-    cluster.endpoints = Endpoints::default();
+    left.spawn().expect("it starts alone");
     cluster.take_in(left);
     let found = cluster.client().await.get("a").await.expect("reads");
     assert_eq!(&found.kvs[0].value[..], b"1");
@@ -151,16 +131,14 @@ async fn one_member_goes_on_alone_after_the_majority_is_lost() {
     // A lost member comes back.
     let stranger = lost.pop().expect("two members were lost");
     stranger.spawn_only().expect("the program starts");
-    block_in_place(|| stranger.wait_exit(CHANGE_MAX)).expect("it stops");
-    assert!(stranger.log().contains("was removed from its cluster"), "{}", stranger.log());
+    stranger.ends_with("was removed from its cluster");
     // A new member gets all data, also what is older than the new cluster.
     cluster.grow().await;
-    let mut client = Client::connect(&cluster.members[1].endpoint()).await.expect("answers");
+    let mut client = cluster.members[1].client().await;
     assert_eq!(&client.get("a").await.expect("reads").kvs[0].value[..], b"1");
     client.put("a", "2").await.expect("both members vote");
     for member in &cluster.members {
-        block_in_place(|| member.stop()).expect("it runs");
+        member.stop().expect("it runs");
     }
-    cluster.members.iter().for_each(|member| member.spawn_only().expect("the program starts"));
-    block_in_place(|| cluster.members.iter().for_each(|member| member.wait_ready().expect("it serves")));
+    start_all(&cluster.members).expect("they serve");
 }

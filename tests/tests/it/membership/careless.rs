@@ -1,36 +1,7 @@
-//! A slice of the campaign of the careless operator, and helpers for the tests of single slips.
+//! Helpers for the tests of single slips.
 
-use mechi_harness::oracle;
 use mechi_proto::etcdserverpb as pb;
-use mechi_tests::careless::site::{Ran, Site};
-use mechi_tests::careless::{Plan, run_all};
-
-/// The sequences that `./test` runs; `target/debug/careless` runs more.
-const SEEDS: std::ops::Range<u64> = 0..16;
-const TAKEOVERS: std::ops::Range<u64> = 0..2;
-
-#[test]
-fn no_sequence_of_slips_splits_a_cluster_or_loses_a_write_or_the_quorum() {
-    have_no_violation(SEEDS.map(Plan::draw).collect());
-}
-
-#[test]
-fn a_takeover_with_kills_partitions_and_returns_to_etcd_is_linearizable() {
-    have_no_violation(TAKEOVERS.map(Plan::draw_takeover).collect());
-}
-
-fn have_no_violation(plans: Vec<Plan>) {
-    let (mut writes, mut violations, count) = (0, Vec::new(), plans.len() as u64);
-    run_all(plans.into_iter(), &oracle::mechi(), 2, |_, outcome| {
-        match outcome {
-            Ok(acknowledged) => writes += acknowledged,
-            Err(violation) => violations.push(format!("{violation:#}")),
-        }
-        true
-    });
-    assert!(violations.is_empty(), "{}", violations.join("\n\n"));
-    assert!(writes > 10 * count, "only {writes} writes were acknowledged");
-}
+use mechi_tests::careless::site::Site;
 
 /// Five machines, with a cluster on the first `members`.
 pub(super) fn site(members: usize) -> Site {
@@ -82,14 +53,4 @@ pub(super) fn ends_with(site: &Site, n: usize, text: &str) {
 pub(super) fn is_refused(site: &mut Site, n: usize, text: &str) {
     start(site, &[n]);
     ends_with(site, n, text);
-}
-
-#[track_caller]
-pub(super) fn fails_with(ran: &Ran, text: &str) {
-    assert!(!ran.is_done && ran.said.contains(text), "{text:?} is not the error of {ran:?}");
-}
-
-#[track_caller]
-pub(super) fn succeeds(ran: &Ran) {
-    assert!(ran.is_done, "{}", ran.said);
 }

@@ -1,8 +1,10 @@
 //! A membership call responds once its change is in effect, and no successful one costs the quorum.
 
 use super::careless::*;
+use mechi_harness::command::Ran;
+use mechi_harness::wait;
 use mechi_proto::etcdserverpb as pb;
-use mechi_tests::careless::site::{Ran, Site};
+use mechi_tests::careless::site::Site;
 
 fn id(site: &Site, via: usize, n: usize) -> String {
     let members = site.members(via).expect("it serves");
@@ -26,7 +28,7 @@ fn of_two_members_either_can_be_killed_as_soon_as_its_removal_is_acknowledged() 
         let mut site = site(2);
         let machines = by_role(&site);
         let (removed, via, left) = (machines[removed], machines[via], machines[1 - removed]);
-        succeeds(&remove(&site, via, &id(&site, via, removed)));
+        remove(&site, via, &id(&site, via, removed)).ok();
         kill(&site, &[removed, left]);
         start(&mut site, &[left]);
         put(&site, left, "a");
@@ -42,14 +44,12 @@ fn with_one_of_four_down_only_one_running_member_can_be_removed() {
         kill(&site, &[down]);
         let outcomes = std::thread::scope(|scope| {
             let first = scope.spawn(|| remove(&site, third, &ids[0]));
-            while !is_concurrent && !first.is_finished() {
-                std::thread::sleep(std::time::Duration::from_millis(1));
-            }
+            wait::blocking("the first removal ends", || is_concurrent || first.is_finished());
             [remove(&site, second, &ids[1]), first.join().expect("no panic")]
         });
         let refused: Vec<_> = outcomes.iter().filter(|ran| !ran.is_done).collect();
         assert_eq!(refused.len(), 1, "{outcomes:?}");
-        fails_with(refused[0], "unhealthy cluster");
+        refused[0].fails_with("unhealthy cluster");
         put(&site, third, "a");
     }
 }
@@ -60,7 +60,7 @@ fn a_member_that_has_just_begun_to_hang_does_not_count_as_running() {
     let [leader, second, third] = by_role(&site)[..] else { panic!("three members") };
     let id = id(&site, leader, second);
     freeze(&site, &[third]);
-    fails_with(&remove(&site, leader, &id), "unhealthy cluster");
+    remove(&site, leader, &id).fails_with("unhealthy cluster");
     put(&site, leader, "a");
 }
 
@@ -68,7 +68,7 @@ fn a_member_that_has_just_begun_to_hang_does_not_count_as_running() {
 fn a_new_member_votes_as_soon_as_it_serves_and_a_learner_as_soon_as_it_is_promoted() {
     let mut site = site(1);
     site.grow(0, 1).expect("it joins");
-    succeeds(&remove(&site, 1, &id(&site, 1, 0)));
+    remove(&site, 1, &id(&site, 1, 0)).ok();
 
     let urls = format!("--peer-urls={}", site.peer_url(2));
     let added = site.mechictl(1, &["member", "add", "m2", "--learner", &urls]);
@@ -90,12 +90,12 @@ fn a_new_member_votes_as_soon_as_it_serves_and_a_learner_as_soon_as_it_is_promot
 #[test]
 fn a_member_can_be_replaced_through_itself_and_again_within_a_second() {
     let mut site = site(3);
-    succeeds(&site.mechictl(0, &["member", "replace", "m0"]));
+    site.mechictl(0, &["member", "replace", "m0"]).ok();
     site.must_end(0).expect("it stops");
     let mut replaced = None;
     for _ in 0..4 {
         let ran = site.mechictl(1, &["member", "replace", &id(&site, 1, 0)]);
-        succeeds(&ran);
+        ran.ok();
         replaced = Some(ran);
     }
     site.take_printed_flags(0, &replaced.expect("it was replaced"));
@@ -114,7 +114,7 @@ fn a_wrong_url_in_an_update_does_not_keep_two_members_apart_after_a_restart() {
     let mut site = site(2);
     for n in [0, 1] {
         let urls = format!("--peer-urls={}", site.peer_url(n + 3));
-        succeeds(&site.mechictl(0, &["member", "update", &id(&site, 0, n), &urls]));
+        site.mechictl(0, &["member", "update", &id(&site, 0, n), &urls]).ok();
     }
     put(&site, 1, "a");
     [0, 1].iter().for_each(|n| site.stop(*n).expect("it stops"));
@@ -126,7 +126,7 @@ fn a_wrong_url_in_an_update_does_not_keep_two_members_apart_after_a_restart() {
 fn a_downgrade_is_not_ready_while_a_listed_member_cannot_be_asked() {
     let mut site = site(1);
     site.machines[0].server.log_with("all members support this feature level");
-    succeeds(&site.add(0, 1));
-    succeeds(&site.mechictl(0, &["downgrade", "enable", "4"]));
-    fails_with(&site.mechictl(0, &["downgrade", "status"]), "it has not started");
+    site.add(0, 1).ok();
+    site.mechictl(0, &["downgrade", "enable", "4"]).ok();
+    site.mechictl(0, &["downgrade", "status"]).fails_with("it has not started");
 }

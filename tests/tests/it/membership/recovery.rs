@@ -1,7 +1,8 @@
 //! `mechi recover` and `--force-new-cluster` never leave two clusters that accept writes.
 
 use super::careless::*;
-use mechi_tests::careless::site::{FORCE, Ran, Site};
+use mechi_harness::command::Ran;
+use mechi_tests::careless::site::{FORCE, Site};
 
 const REMOVED: &str = "was removed from its cluster";
 
@@ -21,12 +22,12 @@ fn a_recovery_without_certificates_is_refused_while_members_with_tls_listen() {
     let mut site = Site::founded(3, 3, true).expect("the cluster starts");
     let cluster = put(&site, 0, "a");
     site.stop(0).expect("it stops");
-    fails_with(&recover(&site, 0, &[]), "cannot tell whether the old cluster still runs");
-    fails_with(&site.mechi(&["recover", "--new-cluster"], &site.unit_flags(0)), "part of a majority");
+    recover(&site, 0, &[]).fails_with("cannot tell whether the old cluster still runs");
+    site.mechi(&["recover", "--new-cluster"], &site.unit_flags(0)).fails_with("part of a majority");
     start(&mut site, &[0]);
     assert_eq!(put(&site, 0, "b"), cluster);
     kill(&site, &[0, 1, 2]);
-    succeeds(&recover(&site, 0, &[]));
+    recover(&site, 0, &[]).ok();
 }
 
 #[test]
@@ -35,8 +36,8 @@ fn members_that_time_out_must_be_named_as_lost_and_stop_when_they_return() {
     put(&site, 0, "a");
     freeze(&site, &[1, 2]);
     kill(&site, &[0]);
-    fails_with(&recover(&site, 0, &[]), "--assume-lost=m");
-    fails_with(&recover(&site, 0, &["--assume-lost=m1"]), "--assume-lost=m1,m2");
+    recover(&site, 0, &[]).fails_with("--assume-lost=m");
+    recover(&site, 0, &["--assume-lost=m1"]).fails_with("--assume-lost=m1,m2");
     force(&mut site, 0);
     ends_with(&site, 0, "--assume-lost=m");
     site.machines[0].flags.push("--assume-lost=m1,m2".into());
@@ -56,7 +57,7 @@ fn old_members_stop_when_they_reach_a_forced_cluster_and_stay_stopped_without_it
     [1, 2].iter().for_each(|n| ends_with(&site, *n, REMOVED));
     kill(&site, &[0]);
     [1, 2].iter().for_each(|n| is_refused(&mut site, *n, REMOVED));
-    fails_with(&recover(&site, 1, &[]), "this member was removed");
+    recover(&site, 1, &[]).fails_with("this member was removed");
 }
 
 #[test]
@@ -75,18 +76,18 @@ fn a_recovered_cluster_at_a_new_address_stops_old_members_that_cannot_find_it() 
 fn of_two_members_that_were_both_recovered_only_one_serves() {
     let mut site = site(3);
     kill(&site, &[0, 1, 2]);
-    [0, 1].iter().for_each(|n| succeeds(&recover(&site, *n, &[])));
+    [0, 1].iter().for_each(|n| _ = recover(&site, *n, &[]).ok());
     start(&mut site, &[0]);
     put(&site, 0, "a");
     is_refused(&mut site, 1, "only one of them may accept writes");
-    fails_with(&recover(&site, 2, &[]), "was recovered already");
+    recover(&site, 2, &[]).fails_with("was recovered already");
 }
 
 #[test]
 fn a_recovered_member_does_not_start_while_the_old_cluster_serves_newer_writes() {
     let mut site = site(3);
     kill(&site, &[0, 1, 2]);
-    succeeds(&recover(&site, 0, &[]));
+    recover(&site, 0, &[]).ok();
     start(&mut site, &[1, 2]);
     put(&site, 1, "later");
     is_refused(&mut site, 0, "still serves");
@@ -97,7 +98,7 @@ fn a_recovered_member_does_not_start_while_the_old_cluster_serves_newer_writes()
 fn of_two_recovered_clusters_that_meet_while_they_run_one_stops() {
     let mut site = site(3);
     kill(&site, &[0, 1, 2]);
-    [0, 1].iter().for_each(|n| succeeds(&recover(&site, *n, &[])));
+    [0, 1].iter().for_each(|n| _ = recover(&site, *n, &[]).ok());
     start(&mut site, &[0]);
     site.grow(0, 3).expect("it joins");
     freeze(&site, &[0]);
@@ -117,7 +118,7 @@ fn a_stale_member_that_was_recovered_does_not_stop_its_cluster_at_new_addresses(
     [1, 2].iter().for_each(|n| site.machines[*n].cluster = site.initial_cluster(&[0, 1, 2]));
     start(&mut site, &[1, 2]);
     assert_eq!(put(&site, 1, "later"), put(&site, 2, "later"));
-    succeeds(&recover(&site, 0, &[]));
+    recover(&site, 0, &[]).ok();
     is_refused(&mut site, 0, "still serves");
     assert!(has(&site, 2, "later"));
 }
@@ -152,7 +153,7 @@ fn a_member_with_the_force_flag_never_serves_the_old_cluster() {
     kill(&site, &[0]);
     force(&mut site, 0);
     ends_with(&site, 0, "part of a majority");
-    succeeds(&site.add(1, 3));
+    site.add(1, 3).ok();
     force(&mut site, 3);
     ends_with(&site, 3, "holds none");
 }
@@ -160,7 +161,7 @@ fn a_member_with_the_force_flag_never_serves_the_old_cluster() {
 #[test]
 fn the_force_flag_leaves_one_member_also_if_that_was_the_only_voter() {
     let mut site = site(1);
-    succeeds(&site.add(0, 1));
+    site.add(0, 1).ok();
     kill(&site, &[0]);
     force(&mut site, 0);
     assert_eq!(listed(&site, 0), [0]);
@@ -172,13 +173,13 @@ fn an_interrupted_recovery_is_named_at_the_start_and_can_be_repeated() {
     put(&site, 0, "a");
     kill(&site, &[0, 1, 2]);
     site.copy(&site.data_dir(0), &site.data_dir(3)).expect("copies");
-    succeeds(&recover(&site, 3, &[]));
+    recover(&site, 3, &[]).ok();
     // A recovery writes these files before its WAL entry.
     for file in ["member/founders", "member/identity"] {
         std::fs::copy(site.data_dir(3).join(file), site.data_dir(0).join(file)).expect("copies");
     }
     is_refused(&mut site, 0, "was interrupted");
-    succeeds(&recover(&site, 0, &[]));
+    recover(&site, 0, &[]).ok();
     start(&mut site, &[0]);
     assert!(has(&site, 0, "a"));
 }

@@ -5,12 +5,13 @@ mod rig;
 
 use mechi_harness::certificates::Authority;
 use mechi_harness::client::Client;
+use mechi_harness::command::{self, Ran};
 use mechi_harness::oracle::{self, etcd_3_7};
-use mechi_harness::process::{Kind, Server, http_get};
+use mechi_harness::process::{Server, http_get, initial_cluster};
 use mechi_proto::etcdserverpb as pb;
 use rig::{Facts, Site, listing};
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 
 fn versions() -> [PathBuf; 3] {
@@ -19,7 +20,7 @@ fn versions() -> [PathBuf; 3] {
 
 /// Gives the cluster a history, a compaction, a lease and a user.
 async fn fill(site: &Site) {
-    let mut client = Client::connect(&site.members[0].endpoint()).await.expect("connects");
+    let mut client = site.members[0].client().await;
     client.lease.lease_grant(pb::LeaseGrantRequest { id: 7, ttl: 600 }).await.expect("grants");
     for count in 0..20 {
         let put =
@@ -27,7 +28,7 @@ async fn fill(site: &Site) {
         client.kv.put(put).await.expect("puts");
     }
     client.kv.compact(pb::CompactionRequest { revision: 9, physical: true }).await.expect("compacts");
-    client.kv.delete_range(pb::DeleteRangeRequest { key: "k3".into(), ..Default::default() }).await.expect("deletes");
+    client.delete("k3").await.expect("deletes");
     let user = pb::AuthUserAddRequest { name: "root".into(), password: "secret".into(), ..Default::default() };
     client.auth.user_add(user).await.expect("adds");
 }
@@ -38,27 +39,19 @@ fn assert_kept(found: Facts, before: &Facts) {
     assert_eq!(Facts { hash: before.hash, ..found }, *before);
 }
 
-fn ran(program: &Path, words: &[&str]) {
-    let done = Command::new(program).args(words).output().expect("it starts");
-    assert!(done.status.success(), "{words:?}: {}", String::from_utf8_lossy(&done.stderr));
-}
-
 /// Restores a snapshot of `source` with etcd's own program, for one member of `site`.
 fn restore(source: &Server, site: &Site, place: usize, flags: &[&str]) {
-    let (member, file) = (&site.members[place], source.home.join("saved.db").display().to_string());
-    ran(&etcd_3_7("etcdctl"), &["--endpoints", &source.endpoint(), "snapshot", "save", &file]);
-    let own = [
-        format!("--name={}", member.name),
-        format!("--data-dir={}", member.data_dir().display()),
-        format!("--initial-cluster={}", site.initial_cluster()),
-        format!("--initial-advertise-peer-urls={}", site.peer_url(place)),
-    ];
+    let file = source.home.join("saved.db").display().to_string();
+    command::ctl(etcd_3_7("etcdctl"), &source.endpoint(), &format!("snapshot save {file}")).ok();
     let tool = match versions().iter().position(|etcd| *etcd == site.etcd) {
         Some(0) => oracle::etcdctl_3_4(),
         Some(1) => oracle::etcdctl_3_5(),
         _ => etcd_3_7("etcdutl"),
     };
-    ran(&tool, &[&["snapshot", "restore", &file], &own.each_ref().map(String::as_str)[..], flags].concat());
+    command::output(
+        Command::new(tool).args(["snapshot", "restore", &file]).args(site.members[place].identity_flags()).args(flags),
+    )
+    .ok();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -68,23 +61,24 @@ async fn a_killed_single_member_of_each_version_starts_and_no_etcd_starts_there_
     {
         let mut site = Site::new(etcd, 1, flags).found().await;
         fill(&site).await;
-        let (before, status) = (site.facts(0).await, site.status(0).await);
+        let (before, status) =
+            (site.facts(0).await, site.members[0].call(async |mut client| client.status().await).await);
         site.run_mechi(0);
         assert_kept(site.facts(0).await, &before);
-        let now = site.status(0).await;
+        let now = site.members[0].call(async |mut client| client.status().await).await;
         assert!(now.raft_term > status.raft_term && now.raft_index > status.raft_index, "{now:?}");
         site.put(0, "k", "mechi's").await;
         site.members[0].stop().expect("it runs");
         let files = listing(&site.members[0].data_dir());
         for etcd in versions() {
-            site.run(0, etcd, &[]);
-            assert!(site.failure(0).contains("proxy"), "{}", site.members[0].log());
+            site.members[0].swap(&etcd);
+            site.members[0].fails_with("proxy");
         }
         assert_eq!(listing(&site.members[0].data_dir()), files);
         let (member, aside) = (site.members[0].data_dir().join("member"), site.members[0].home.join("aside"));
         fs::rename(&member, &aside).expect("moves");
         site.run_mechi(0);
-        assert!(site.failure(0).contains("is missing or empty"), "{}", site.members[0].log());
+        site.members[0].fails_with("is missing or empty");
         fs::rename(&aside, &member).expect("moves back");
         fs::remove_dir_all(site.members[0].data_dir().join("etcd-backup")).expect("etcd's files are kept");
         site.run_mechi(0);
@@ -107,7 +101,7 @@ async fn three_members_with_tls_are_replaced_in_turn_and_the_first_may_go_back_a
     let files = [listing(&site.members[0].data_dir()), listing(&site.members[0].home.join("wal"))];
     site.run_mechi(0);
     site.waits(0, "waits for 1 more of the 3 voters to run mechi").await;
-    site.waits(0, &format!("m2 at {}: an etcd runs there", site.peer_url(1))).await;
+    site.waits(0, &format!("m2 at {}: an etcd runs there", site.members[1].peer_url())).await;
     site.members[0].log_with("waits for 1 more");
     let endpoint = site.members[0].endpoint();
     let code = |path| http_get(&endpoint, path).ok().map(|(code, _)| code);
@@ -143,15 +137,15 @@ async fn three_members_with_tls_are_replaced_in_turn_and_the_first_may_go_back_a
     copy.members[0].flags.push(format!("--wal-dir={}", kept.home.join("wal/etcd-backup").display()));
     copy.run_etcd(0);
     let (own, revision) = (copy.facts(0).await, before.revisions.1);
-    let hash = site.call(2, async |mut client| client.maintenance.hash_kv(pb::HashKvRequest { revision }).await).await;
-    assert_eq!((own.revisions.1, own.hash), (revision, hash.into_inner().hash));
+    let hash = site.members[2].call(async |mut client| client.hash_kv(revision).await).await;
+    assert_eq!((own.revisions.1, own.hash), (revision, hash.hash));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn three_of_five_members_take_over_with_users_and_alarms_and_old_tokens_are_invalid() {
     let mut site = Site::new(oracle::etcd(), 5, &[]).found().await;
     fill(&site).await;
-    let mut client = Client::connect(&site.members[2].endpoint()).await.expect("connects");
+    let mut client = site.members[2].client().await;
     let alarm = pb::AlarmRequest { action: 1, member_id: 7, alarm: pb::AlarmType::Nospace.into() };
     client.maintenance.alarm(alarm).await.expect("raises");
     client.auth.role_add(pb::AuthRoleAddRequest { name: "root".into() }).await.expect("adds");
@@ -166,8 +160,9 @@ async fn three_of_five_members_take_over_with_users_and_alarms_and_old_tokens_ar
     site.run_mechi(0);
     site.waits(0, "waits for 1 more of the 5 voters").await;
     site.run_mechi(2);
-    let new = site.call(0, async |mut client| client.auth.authenticate(root.clone()).await).await.into_inner().token;
-    let mut client = Client::connect(&site.members[0].endpoint()).await.expect("connects");
+    let new =
+        site.members[0].call(async |mut client| client.auth.authenticate(root.clone()).await).await.into_inner().token;
+    let mut client = site.members[0].client().await;
     let disable = |token: &str| {
         let mut request = tonic::Request::new(pb::AuthDisableRequest {});
         request.metadata_mut().insert("token", token.parse().expect("text"));
@@ -188,15 +183,19 @@ async fn three_of_five_members_take_over_with_users_and_alarms_and_old_tokens_ar
 async fn a_promoted_member_counts_as_a_voter_and_a_learner_follows() {
     let mut site = Site::new(oracle::etcd(), 1, &["--strict-reconfig-check=false"]).found().await;
     for place in [1, 2] {
-        site.describe_member(&["--initial-cluster-state=existing", "--strict-reconfig-check=false"]);
-        let add = pb::MemberAddRequest { peer_ur_ls: vec![site.peer_url(place)], is_learner: true };
-        let added = site.call(0, async |mut client| client.cluster.member_add(add.clone()).await).await.into_inner();
-        site.members[place].initial_cluster = Some(site.initial_cluster());
+        site.members.push(rig::member(&["--initial-cluster-state=existing", "--strict-reconfig-check=false"]));
+        site.members[place].name = format!("m{}", place + 1);
+        let add = pb::MemberAddRequest { peer_ur_ls: vec![site.members[place].peer_url()], is_learner: true };
+        let added =
+            site.members[0].call(async |mut client| client.cluster.member_add(add.clone()).await).await.into_inner();
+        site.members[place].initial_cluster = Some(initial_cluster(&site.members));
         site.run_etcd(place);
         site.members[place].log_with("ready to serve client requests");
         if place == 1 {
             let id = added.member.expect("a member").id;
-            site.call(0, async |mut client| client.cluster.member_promote(pb::MemberPromoteRequest { id }).await).await;
+            site.members[0]
+                .call(async |mut client| client.cluster.member_promote(pb::MemberPromoteRequest { id }).await)
+                .await;
         }
     }
     site.put(1, "k", "all have started").await;
@@ -208,7 +207,7 @@ async fn a_promoted_member_counts_as_a_voter_and_a_learner_follows() {
     site.run_mechi(1);
     assert_kept(site.facts(1).await, &before);
     site.members[2].log_with("ready to serve client requests");
-    assert!(site.status(2).await.is_learner);
+    assert!(site.members[2].call(async |mut client| client.status().await).await.is_learner);
 }
 
 /// Such a member has no WAL from before the snapshot, and its members are in a file `*.snap`.
@@ -219,7 +218,7 @@ async fn members_that_caught_up_by_a_snapshot_take_over() {
         site.members[0].stop().expect("it runs");
         site.put(1, "k", "two serve").await;
         // etcd keeps 5,000 entries for members that lag.
-        let client = Client::connect(&site.members[1].endpoint()).await.expect("connects");
+        let client = site.members[1].client().await;
         let writers = (0..100).map(|_| async {
             for _ in 0..62 {
                 client.clone().put("k", "many").await.expect("puts");
@@ -268,8 +267,7 @@ async fn a_short_wal_is_taken_over_and_one_that_ends_within_a_record_only_after_
     let torn = [&wal[..end], &64_u64.to_le_bytes(), &[8; 16]].concat();
     fs::write(&path, torn).expect("written");
     site.run_mechi(0);
-    let refusal = site.failure(0);
-    assert!(refusal.contains("it is truncated") && refusal.contains("start etcd here again"), "{refusal}");
+    assert!(site.members[0].fails_with("it is truncated").contains("start etcd here again"));
     site.run_etcd(0);
     site.put(0, "k", "repaired").await;
     site.members[0].stop().expect("it runs");

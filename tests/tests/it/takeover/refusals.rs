@@ -4,18 +4,12 @@ use super::*;
 
 /// Starts Mechi on a member, where it must fail with `reason` and change nothing.
 fn assert_refused(site: &mut Site, place: usize, reason: &str) {
+    // It may have ended before.
     site.members[place].kill().expect("it ends");
     let files = listing(&site.members[place].data_dir());
     site.run_mechi(place);
-    assert!(site.failure(place).contains(reason), "{}", site.members[place].log());
+    site.members[place].fails_with(reason);
     assert_eq!(listing(&site.members[place].data_dir()), files);
-}
-
-/// Runs `mechi config` on a member's directory; returns whether it succeeds, and its warnings and errors.
-fn config(member: &Server, flags: &[&str]) -> (bool, String) {
-    let mut command = Command::new(oracle::mechi());
-    let done = command.arg("config").arg("--data-dir").arg(member.data_dir()).args(flags).output().expect("it starts");
-    (done.status.success(), String::from_utf8_lossy(&done.stderr).into_owned())
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -29,15 +23,14 @@ async fn wrong_flags_and_a_running_etcd_are_refused_and_mechi_config_tells_befor
         (&[wal, "--force-new-cluster"], false, "--force-new-cluster does not act"),
         (&[too_deep.as_str()], false, "give the directory above it"),
     ] {
-        let (is_accepted, text) = config(first, given);
-        assert!(is_accepted == is_right && text.contains(said), "{given:?}: {text}");
+        let Ran { is_done, err, .. } =
+            command::mechi(&format!("config --data-dir {} {}", first.data_dir().display(), given.join(" ")));
+        assert!(is_done == is_right && err.contains(said), "{given:?}: {err}");
     }
-    let beside =
-        Server::at(Kind::Mechi, site.home.path(), &[wal, &format!("--data-dir={}", first.data_dir().display())]);
-    beside.spawn().expect_err("etcd runs");
-    assert!(beside.log().contains("an etcd runs on data directory"), "{}", beside.log());
+    Server::mechi(&[wal, &format!("--data-dir={}", first.data_dir().display())])
+        .refuses("an etcd runs on data directory");
 
-    let foreign = format!("--initial-advertise-peer-urls={}", site.peer_url(1));
+    let foreign = format!("--initial-advertise-peer-urls={}", site.members[1].peer_url());
     for (given, reason) in [
         (&[][..], "holds no WAL of etcd"),
         (&[wal, "--force-new-cluster"], "start without it"),
@@ -56,7 +49,7 @@ async fn an_empty_member_and_an_old_copy_of_etcds_directory_are_refused() {
     let mut site = Site::new(oracle::etcd(), 3, &[]).found().await;
     site.run_mechi(0);
     site.waits(0, "waits for 1 more").await;
-    site.members[1..].iter().for_each(|member| assert!(member.kill().expect("it ends")));
+    site.members[1..].iter().for_each(Server::must_kill);
     let (data, aside) = (site.members[1].data_dir(), site.members[1].home.join("aside"));
     fs::rename(&data, &aside).expect("moved");
     fs::create_dir(&data).expect("made");
@@ -66,7 +59,7 @@ async fn an_empty_member_and_an_old_copy_of_etcds_directory_are_refused() {
     site.run_mechi(1);
     site.put(1, "k", "mechi's").await;
     site.put(0, "k", "mechi's").await;
-    site.members[1].kill().expect("it ends");
+    site.members[1].must_kill();
     fs::rename(data.join("member"), &aside).expect("moved");
     fs::rename(data.join("etcd-backup/member"), data.join("member")).expect("moved");
     assert_refused(&mut site, 1, "etcd's files were put back");
@@ -85,7 +78,7 @@ async fn members_from_different_snapshots_wait_and_only_one_with_older_data_foll
     site.waits(0, "it has other data at the same log position").await;
     assert!(site.members[..2].iter().all(|member| !member.data_dir().join("proxy").exists()));
 
-    site.members[0].kill().expect("it ends");
+    site.members[0].must_kill();
     site.run_mechi(2);
     site.put(1, "other", "two serve").await;
     let (data, older) = (site.members[0].data_dir(), site.members[0].home.join("older"));

@@ -1,7 +1,6 @@
 //! Certificates of many kinds, made by the Go program in `pki/`, and members that use them.
 
-use mechi_harness::oracle;
-use mechi_harness::oracle::etcd_3_7;
+use mechi_harness::command;
 use mechi_harness::port::Port;
 use mechi_harness::process::{Kind, Server};
 use std::path::{Path, PathBuf};
@@ -20,9 +19,7 @@ pub(super) fn keys() -> PathBuf {
 
 /// Runs a program that must succeed; returns what it prints.
 pub(super) fn run(command: &mut Command) -> String {
-    let done = command.output().unwrap_or_else(|why| panic!("{command:?}: {why}"));
-    assert!(done.status.success(), "{command:?}: {}", String::from_utf8_lossy(&done.stderr));
-    String::from_utf8_lossy(&done.stdout).into_owned()
+    command::output(command).ok()
 }
 
 /// The Go program.
@@ -30,7 +27,10 @@ pub(super) fn pki() -> Command {
     static PROGRAM: LazyLock<PathBuf> = LazyLock::new(|| {
         let program = Path::new(env!("CARGO_TARGET_TMPDIR")).join("pki");
         let files = ["main.go", "issue.go", "traits.go"];
-        run(Command::new("go").current_dir(source("pki")).args(["build", "-o"]).arg(&program).args(files));
+        // Several test processes may get here at once.
+        let mut build = Command::new("flock");
+        build.current_dir(source("pki")).args(["main.go", "go", "build", "-o"]).arg(&program).args(files);
+        run(&mut build);
         program
     });
     Command::new(&*PROGRAM)
@@ -71,26 +71,20 @@ impl Case {
 pub(super) struct Member {
     pub(super) server: Server,
     pub(super) port: Port,
-    _home: TempDir,
 }
 
 impl Member {
     /// Describes it; with `--peer-cert-file` among the flags, its peer URL has TLS.
     pub(super) fn new(kind: Kind, flags: &[[String; 2]]) -> Self {
-        let (home, port) = (tempfile::tempdir().expect("a folder"), Port::keep());
+        let port = Port::keep();
         let quick =
             ["--heartbeat-interval=20", "--election-timeout=200", "--unsafe-no-fsync", "--enable-grpc-gateway=false"];
-        let mut server = Server::at(kind, home.path(), &quick);
-        server.program = (kind == Kind::Etcd).then(|| etcd_3_7("etcd"));
+        let mut server = Server::newest(kind, &quick);
         server.flags.extend(flags.concat());
         server.flags.push(format!("--listen-client-urls=http://{},https://127.0.0.1:{port}", server.endpoint()));
         server.flags.push(format!("--advertise-client-urls=https://127.0.0.1:{port}"));
-        if server.flags.iter().any(|flag| flag.starts_with("--peer-cert-file")) {
-            let url = format!("https://127.0.0.1:{}", server.peer_port);
-            server.flags.push(format!("--listen-peer-urls={url}"));
-            server.advertised_peer_url = Some(url);
-        }
-        Self { server, port, _home: home }
+        server.has_peer_tls = server.flags.iter().any(|flag| flag.starts_with("--peer-cert-file"));
+        Self { server, port }
     }
 
     pub(super) fn start(kind: Kind, flags: &[[String; 2]]) -> Self {
@@ -109,15 +103,8 @@ impl Member {
             lines.push(format!("user grant-role {user} {user}"));
         }
         for line in lines.iter().map(String::as_str).chain(["auth enable"]) {
-            run(self.plain_ctl().args(line.split(' ')));
+            self.server.mechictl(line).ok();
         }
-    }
-
-    /// mechictl at the plain URL.
-    pub(super) fn plain_ctl(&self) -> Command {
-        let mut command = Command::new(oracle::mechictl());
-        command.args(["--endpoints", &self.server.endpoint(), "--dial-timeout=60s", "--command-timeout=60s"]);
-        command
     }
 
     /// mechictl or etcdctl, which trusts the CAs of a case and calls this member by the case's host.

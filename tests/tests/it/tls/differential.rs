@@ -4,25 +4,20 @@ use super::cases::{Case, Member, keys, pki, run};
 use mechi_client::{Client, Tls};
 use mechi_harness::certificates::replace;
 use mechi_harness::fixtures::config;
-use mechi_harness::oracle;
-use mechi_harness::oracle::etcd_3_7;
+use mechi_harness::oracle::{self, etcd_3_7};
 use mechi_harness::process::Kind;
+use mechi_harness::size;
+use mechi_harness::wait::SOON;
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
-
-/// Cases by default: one for each trait, and a few mixtures. `MECHI_CERTIFICATES` sets another number.
-const CASES: usize = 100;
 
 /// Cases whose CAs share a file. A handshake has room for the names of some hundreds.
 const BATCH: usize = 100;
 
-fn setting(name: &str, otherwise: usize) -> usize {
-    std::env::var(name).map_or(otherwise, |text| text.parse().expect("a number"))
-}
-
 #[test]
 fn certificates_of_many_kinds_get_etcds_verdict_and_user() {
-    let (count, seed) = (setting("MECHI_CERTIFICATES", CASES), setting("MECHI_CERTIFICATE_SEED", 1));
+    // The first 100 are one for each trait, and a few mixtures.
+    let (count, seed) = (size::scaled(100, 200) as usize, size::chosen_seed().unwrap_or(1));
     let home = tempfile::tempdir().expect("a folder");
     run(pki().arg("make").arg(home.path()).arg(keys()).args([seed.to_string(), count.to_string()]));
     let cases: Vec<_> = (0..count).map(|n| Case(home.path().join(n.to_string()))).collect();
@@ -51,6 +46,7 @@ fn certificates_of_many_kinds_get_etcds_verdict_and_user() {
         }
     }
     println!("certificates: of {count} with seed {seed}, {accepted:?} are accepted as client, peer and server");
+    assert!(accepted.iter().all(|accepted| (count / 10..count).contains(accepted)), "a role accepts all or too few");
     assert!(differences.is_empty(), "{} differences with seed {seed}:\n{}", differences.len(), differences.join("\n"));
 }
 
@@ -95,7 +91,7 @@ fn mechi_serves(case: &Case) -> bool {
     }
     let endpoint = format!("https://{}:{}", case.read("host"), member.port);
     let mut config = config([endpoint]).tls(Tls::ca(case.read("ca.pem")));
-    config.dial_timeout = super::SOON;
+    config.dial_timeout = SOON;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     let by_library = runtime.block_on(Client::connect(config)).is_ok();
     let mut mechictl = member.ctl(oracle::mechictl(), case);

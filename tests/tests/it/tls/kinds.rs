@@ -4,11 +4,12 @@ use super::cases::{Case, Member, keys, pki, run};
 use super::{Cluster, address};
 use mechi_client::{Client, Tls};
 use mechi_harness::certificates::{Authority, replace};
+use mechi_harness::command::{self, Ran};
 use mechi_harness::fixtures::config;
-use mechi_harness::oracle;
-use mechi_harness::oracle::etcd_3_7;
+use mechi_harness::oracle::{self, etcd_3_7};
 use mechi_harness::port::Port;
-use mechi_harness::process::{Kind, Server};
+use mechi_harness::process::{Kind, Server, start_all};
+use mechi_harness::wait::SOON;
 use simple_dns::rdata::{PTR, RData};
 use simple_dns::{CLASS, Name, Packet, ResourceRecord};
 use std::net::UdpSocket;
@@ -22,19 +23,18 @@ fn openssl(folder: &Path, line: &str) {
 #[test]
 fn three_members_that_share_one_self_signed_certificate_have_a_quorum() {
     let authority = Authority::new("ca");
-    let cluster = Cluster::prepare(&authority, &authority, &[]);
+    let cluster = Cluster::prepare(&authority, &[]);
     let hosts = (0..3).map(|n| format!("IP:{}", address(n))).collect::<Vec<_>>().join(",");
     let key = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout key";
     openssl(
-        cluster.home.path(),
+        &cluster.members[0].home,
         &format!("req -x509 {key} -out crt -subj /CN=etcd -addext subjectAltName=IP:127.0.0.1,{hosts}"),
     );
     for (name, source) in [("peer.key", "key"), ("peer.crt", "crt"), ("peer-ca.crt", "crt")] {
-        cluster.replace(name, &std::fs::read_to_string(cluster.home.path().join(source)).expect("it was made"));
+        cluster.replace(name, &std::fs::read_to_string(cluster.members[0].home.join(source)).expect("it was made"));
     }
-    cluster.members.iter().for_each(|member| member.spawn_only().expect("it starts"));
-    cluster.members.iter().for_each(|member| member.wait_ready().expect("it serves"));
-    assert!(!cluster.members[0].log().contains("will refuse"), "{}", cluster.members[0].log());
+    start_all(&cluster.members).expect("they serve");
+    assert!(!cluster.members[0].log_with("ready to serve").contains("will refuse"));
 }
 
 #[test]
@@ -69,7 +69,7 @@ fn a_token_that_is_signed_with_an_unusual_key_is_accepted_by_etcd() {
             ]);
             member.server.spawn().expect("it starts");
             for line in ["user add root:secret", "user grant-role root root", "auth enable"] {
-                run(member.plain_ctl().args(line.split(' ')));
+                member.server.mechictl(line).ok();
             }
             member
         });
@@ -97,14 +97,15 @@ fn a_certificate_whose_name_is_no_user_may_probe_and_not_read() {
         let ctl = |line: &str| {
             let mut command = member.ctl(oracle::mechictl(), case);
             command.args([case.flag("cert", "cert.pem"), case.flag("key", "key.pem")]).args(line.split(' '));
-            command.output().expect("it runs")
+            command::output(&mut command)
         };
         for line in ["endpoint health", "endpoint status", "alarm list", "member list"] {
-            let done = ctl(line);
-            assert!(done.status.success(), "{kind:?}, {line}: {done:?}");
+            ctl(line).ok();
         }
         for line in ["get k", "put k v", "user list", "defrag"] {
-            assert!(!ctl(line).status.success(), "{kind:?}, {line}");
+            let Ran { is_done, err, .. } = ctl(line);
+            let reasons = ["permission denied", "user name is empty", "user name not found"];
+            assert!(!is_done && reasons.iter().any(|reason| err.contains(reason)), "{kind:?}, {line}: {err}");
         }
     }
 }
@@ -112,7 +113,7 @@ fn a_certificate_whose_name_is_no_user_may_probe_and_not_read() {
 /// A name server for so many questions, at which 127.0.0.77 has these names; returns its address.
 fn name_server(names: &'static [&'static str], questions: usize) -> String {
     let socket = UdpSocket::bind("127.0.0.1:0").expect("a port");
-    socket.set_read_timeout(Some(super::SOON)).expect("a timeout");
+    socket.set_read_timeout(Some(SOON)).expect("a timeout");
     let address = socket.local_addr().expect("an address").to_string();
     std::thread::spawn(move || {
         for _ in 0..questions {
@@ -152,7 +153,7 @@ async fn the_name_of_a_server_is_matched_as_in_go() {
     for (name, is_accepted) in accepted.into_iter().chain(refused) {
         let tls = Tls::ca(authority.pem()).server_name(name);
         let mut config = config([format!("https://127.0.0.1:{}", member.port)]).tls(tls);
-        config.dial_timeout = super::SOON;
+        config.dial_timeout = SOON;
         let connected = Client::connect(config).await;
         assert_eq!(connected.is_ok(), is_accepted, "{name}: {:?}", connected.err());
     }
@@ -228,9 +229,8 @@ fn a_file_in_another_format_is_refused_by_its_name_with_etcdctls_exit_code() {
     let formats = [("p12", "PKCS #12"), ("p7", "PKCS #7"), ("p7der", "PKCS #7"), ("trusted", "trust settings")];
     for (file, format) in formats.into_iter().chain([("base64", "PEM in base64"), ("utf16", "UTF-16")]) {
         let flags = ["--endpoints=https://127.0.0.1:1", "--key=key", "--cert", file, "get", "a"];
-        let ran = Command::new(oracle::mechictl()).current_dir(folder).args(flags).output().expect("runs");
-        let said = String::from_utf8_lossy(&ran.stderr);
-        assert!(ran.status.code() == Some(128) && said.contains(format), "{file}: {}: {said}", ran.status);
+        let Ran { code, err, .. } = command::output(Command::new(oracle::mechictl()).current_dir(folder).args(flags));
+        assert!(code == Some(128) && err.contains(format), "{file}: {code:?}: {err}");
     }
     let bundle = mechi_pki::file::certificates(format!("\u{feff}{pem}").repeat(2).as_bytes()).expect("is valid");
     assert_eq!(bundle.len(), 2, "a byte order mark hides the second certificate");

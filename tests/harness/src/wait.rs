@@ -1,0 +1,100 @@
+//! Waiting for a condition. A test that fails here also prints the logs of its servers, as it drops them.
+
+use anyhow::{Result, anyhow};
+use std::fmt::Debug;
+use std::time::{Duration, Instant};
+
+/// The time limit of everything that must happen; long, since it only ends a failing test.
+pub const SOON: Duration = Duration::from_secs(180);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The result of one poll. `true`, `Some` and `Ok` end the wait; the last `Err` is shown if the wait fails.
+pub trait Observation {
+    /// What the wait returns.
+    type Value;
+
+    /// The value, or a description of what was observed in its place.
+    fn into_value(self) -> Result<Self::Value, String>;
+}
+
+impl Observation for bool {
+    type Value = ();
+
+    fn into_value(self) -> Result<(), String> {
+        self.then_some(()).ok_or_else(|| "false".to_owned())
+    }
+}
+
+impl<T> Observation for Option<T> {
+    type Value = T;
+
+    fn into_value(self) -> Result<T, String> {
+        self.ok_or_else(|| "None".to_owned())
+    }
+}
+
+impl<T, E: Debug> Observation for Result<T, E> {
+    type Value = T;
+
+    fn into_value(self) -> Result<T, String> {
+        self.map_err(|error| format!("{error:?}"))
+    }
+}
+
+/// Polls until the condition `what` holds.
+///
+/// - Panics: it does not within [`SOON`], or a poll hangs for that long.
+pub async fn until<O: Observation>(what: &str, mut poll: impl AsyncFnMut() -> O) -> O::Value {
+    let began = Instant::now();
+    loop {
+        let observed = tokio::time::timeout(SOON, poll()).await.unwrap_or_else(|_| panic!("{what}: a poll hangs"));
+        if let Some(outcome) = outcome(observed, began, SOON) {
+            return outcome.unwrap_or_else(|error| panic!("{what}: {error}"));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// [`until`] on a thread.
+#[track_caller]
+pub fn blocking<O: Observation>(what: &str, poll: impl FnMut() -> O) -> O::Value {
+    match blocking_within(SOON, poll) {
+        Ok(value) => value,
+        Err(error) => panic!("{what}: {error}"),
+    }
+}
+
+/// Polls at least once and for at most `max`, for callers that report a failure themselves. Unlike [`until`], it can
+/// run in a spawned task.
+pub async fn within<O: Observation, F: Future<Output = O>>(
+    max: Duration,
+    mut poll: impl FnMut() -> F,
+) -> Result<O::Value> {
+    let began = Instant::now();
+    loop {
+        if let Some(outcome) = outcome(poll().await, began, max) {
+            return outcome;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// [`within`] on a thread.
+pub fn blocking_within<O: Observation>(max: Duration, mut poll: impl FnMut() -> O) -> Result<O::Value> {
+    let began = Instant::now();
+    loop {
+        if let Some(outcome) = outcome(poll(), began, max) {
+            return outcome;
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+/// `None` while the wait goes on.
+fn outcome<O: Observation>(observed: O, began: Instant, max: Duration) -> Option<Result<O::Value>> {
+    match observed.into_value() {
+        Ok(value) => Some(Ok(value)),
+        Err(last) => (began.elapsed() >= max).then(|| Err(anyhow!("not within {max:?}; last observed: {last}"))),
+    }
+}

@@ -1,0 +1,53 @@
+//! The campaign of the careless operator. `MECHI_TEST_SEED` repeats one sequence.
+
+use mechi_harness::{oracle, size};
+use mechi_tests::careless::{Plan, run_all};
+
+#[test]
+fn no_sequence_of_slips_splits_a_cluster_or_loses_a_write_or_the_quorum() {
+    have_no_violation(size::seeds(10, 100).map(Plan::draw).collect());
+}
+
+#[test]
+fn a_takeover_with_kills_partitions_and_returns_to_etcd_is_linearizable() {
+    have_no_violation(size::seeds(2, 40).map(Plan::draw_takeover).collect());
+}
+
+fn have_no_violation(plans: Vec<Plan>) {
+    let (mut writes, mut violations, count) = (0, Vec::new(), plans.len() as u64);
+    run_all(plans.into_iter(), &oracle::mechi(), 2, |_, outcome| {
+        match outcome {
+            Ok(acknowledged) => writes += acknowledged,
+            Err(violation) => violations.push(format!("{violation:#}")),
+        }
+        true
+    });
+    assert!(violations.is_empty(), "{}", violations.join("\n\n"));
+    assert!(writes > 10 * count, "only {writes} writes were acknowledged");
+}
+
+mod long {
+    use mechi_tests::careless::{mutants, run_all};
+    use std::path::Path;
+
+    /// Sequences within which each mutant must be found.
+    const SEQUENCES_MAX: usize = 60;
+
+    #[test]
+    fn each_mutant_of_the_server_is_found_by_its_named_violation() {
+        let (folder, mut missed) = (Path::new(env!("CARGO_TARGET_TMPDIR")).join("mutants"), Vec::new());
+        mutants::build(&folder).expect("the mutants are built");
+        for (mutant, plans, rules) in mutants::all() {
+            let (program, mut is_found) = (mutants::program(mutant, &folder).expect("a program"), false);
+            run_all(plans.into_iter().take(SEQUENCES_MAX), &program, 3, |plan, outcome| {
+                if let Err(failure) = outcome.map_err(|failure| failure.to_string()) {
+                    println!("{}, seed {}: {}", mutant.name, plan.seed, failure.lines().next().unwrap_or_default());
+                    is_found |= failure.split_once(": ").is_some_and(|(rule, _)| rules.contains(&rule));
+                }
+                !is_found
+            });
+            missed.extend((!is_found).then_some(mutant.name));
+        }
+        assert!(missed.is_empty(), "no sequence found {missed:?}");
+    }
+}

@@ -1,0 +1,74 @@
+//! The data directories, snapshot file and continuous backups that release 0.2.0 wrote have the same content in this
+//! version. For those of older versions see `start.rs`.
+
+use mechi_client::{Client, Get, Kind as Why};
+use mechi_harness::command;
+use mechi_harness::fixtures::config;
+use mechi_harness::oracle;
+use mechi_harness::process::{Server, start_all};
+use mechi_tests::released::{ONE, TAKEN, THREE};
+
+/// The revision and hash of `one.db`.
+const SAVED: (i64, u32) = (38, 366_582_128);
+
+/// Checks a member's newest revision and its hash, and the users, permissions and leases that all samples have.
+async fn check(server: &Server, (revision, hash): (i64, u32), what: &str) -> Client {
+    let log_in = async |user| Client::connect(config([server.endpoint()]).credentials(user, user)).await.expect(what);
+    let (root, app, viewer) = (log_in("root").await, log_in("app").await, log_in("viewer").await);
+    let leased = root.get_with(Get::prefix("/app/leased/")).await.expect(what).kvs;
+    let found = root.hash_kv(0).await.expect(what);
+    assert_eq!((found.hash_revision, found.hash), (revision, hash), "{what}");
+    assert_eq!(root.user_list().await.expect(what).users, ["app", "cert-only", "root", "viewer"], "{what}");
+    assert_eq!((leased.len(), root.leases().await.expect(what).leases.len()), (2, 2), "{what}");
+    for kv in leased {
+        assert_eq!(root.lease_time_to_live(kv.lease, true).await.expect(what).keys, [kv.key], "{what}");
+    }
+    // A delete of nothing needs the permission to write, and makes no revision.
+    app.delete("/app/none").await.expect(what);
+    assert!(viewer.get("/app/config").await.expect(what).is_some(), "{what}");
+    for refused in [app.delete("/other").await, viewer.delete("/app/config").await] {
+        assert_eq!(refused.expect_err(what).kind(), Why::PermissionDenied, "{what}");
+    }
+    root
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn single_members_of_0_2_0_open_whole() {
+    check(&ONE.member(&[]).started(), (ONE.revision, ONE.hash), ONE.name).await;
+    let taken = TAKEN.member(&[]).started();
+    let root = check(&taken, (TAKEN.revision, TAKEN.hash), TAKEN.name).await;
+    assert_eq!(root.hash_kv(34).await.expect("a hash").hash, 3_119_183_281, "the hash that etcd had");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn three_members_of_0_2_0_open_whole_at_new_addresses() {
+    let mut members = Server::group(3, |_| Server::mechi(&[]));
+    for member in &mut members {
+        member.name = member.name.replace('m', "n");
+        member.initial_cluster = member.initial_cluster.as_ref().map(|all| all.replace('m', "n"));
+        THREE.unpack_item(&format!("{}/{}", THREE.name, member.name), &member.data_dir()).expect("unpacks");
+    }
+    start_all(&members).expect("they serve");
+    for member in &members {
+        check(member, (THREE.revision, THREE.hash), &member.name).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_snapshot_and_the_backups_of_0_2_0_are_restored_whole() {
+    let folder = tempfile::tempdir().expect("a folder");
+    for item in ["one.db", "backup-plain", "backup-encrypted", "backup.key"] {
+        ONE.unpack_item(item, &folder.path().join(item)).expect("unpacks");
+    }
+    for (line, wanted) in [
+        ("snapshot restore one.db", SAVED),
+        ("backup restore backup-plain", (ONE.revision, ONE.hash)),
+        ("backup restore backup-plain --backup 2 --at 38", SAVED),
+        ("backup restore backup-encrypted --key-file backup.key", (THREE.revision, THREE.hash)),
+    ] {
+        let (server, mut restore) = (Server::mechi(&[]), std::process::Command::new(oracle::mechictl()));
+        restore.current_dir(&folder).args(line.split(' ')).arg("--bump-revision=0").args(server.identity_flags());
+        command::output(&mut restore).ok();
+        check(&server.started(), wanted, line).await;
+    }
+}
