@@ -11,14 +11,14 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from conftest import WAIT_SECONDS, eventually
+from conftest import WAIT_SECONDS, Process, eventually
 
 FLAGS = """--headless --disable-gpu --disable-quic --no-first-run --disable-background-networking
     --disable-component-update --disable-sync --remote-debugging-pipe"""
 
 
 class Browser:
-    def __init__(self, process: subprocess.Popen[bytes]) -> None:
+    def __init__(self, process: Process) -> None:
         self.process, self.unread, self.calls, self.session = process, b"", 0, {}
         self.events: list[Any] = []
         target = self.call("Target.createTarget", url="about:blank")
@@ -56,10 +56,10 @@ class Browser:
         return self.value(f"[...document.querySelectorAll({selector!r})].map(n => n.textContent).join('|')") or ""
 
     def shows(self, selector: str, *texts: str) -> None:
-        try:
-            eventually(f"{selector} shows {texts}", lambda: all(text in self.text(selector) for text in texts))
-        except AssertionError as error:
-            raise AssertionError(f"{error}: {self.text('main')!r}, {self.problems()}") from None
+        eventually(
+            lambda: f"{selector} shows {texts}: {self.text('main')!r}, {self.problems()}",
+            lambda: all(text in self.text(selector) for text in texts),
+        )
 
     def press(self, *keys: str) -> None:
         for key in keys:
@@ -92,7 +92,7 @@ class Browser:
 def chromium(home: Path) -> Iterator[Browser]:
     flags = [*FLAGS.split(), f"--user-data-dir={home}/chromium", *(["--no-sandbox"] if os.geteuid() == 0 else [])]
     line = ["sh", "-c", f'exec chromium "$@" 3<&0 4>&1 </dev/null >{home}/chromium.log 2>&1', "sh", *flags]
-    with subprocess.Popen(line, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0, process_group=0) as process:
+    with Process(line, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0, process_group=0) as process:
         try:
             yield Browser(process)
         finally:

@@ -1,12 +1,14 @@
-"""Starts members for the tests, and ends them."""
+"""The harness: starts processes and members, waits, reserves ports, and sizes the tests."""
 
 import os
+import select
 import shutil
+import signal
 import socket
 import subprocess
 import time
 from collections.abc import Callable, Generator, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -16,8 +18,24 @@ import requests
 
 TOP = Path(__file__).resolve().parents[2]
 PROGRAMS = Path(os.environ.get("MECHI_PROGRAMS", TOP / "target/debug"))
+MECHI = TOP / os.environ.get("MECHI_BIN", PROGRAMS / "mechi")
 ORACLES = Path(os.environ["MECHI_ORACLES"])
 WAIT_SECONDS = 120
+# 0 in `./test`, and the value of `--scale` in `./test --long`.
+SCALE = int(os.environ.get("MECHI_TEST_SCALE", 0))
+# Repeats one run of a randomised test.
+CHOSEN_SEED = int(os.environ["MECHI_TEST_SEED"]) if "MECHI_TEST_SEED" in os.environ else None
+RESERVED: list[socket.socket] = []
+
+
+def scaled(short: int, long: int) -> int:
+    """A number of rounds or seeds: `short`, or in the long tier `long` times its scale."""
+    return long * SCALE if SCALE else short
+
+
+def fixed(short: int, long: int) -> int:
+    """An amount that the scale does not multiply, such as a size of data: `short`, or in the long tier `long`."""
+    return long if SCALE else short
 
 
 def needs(*programs: str, packages: str) -> pytest.MarkDecorator:
@@ -53,32 +71,88 @@ def post(port: int, path: str, body: str = "", **options: Any) -> requests.Respo
     return requests.post(url, data=body.encode(), stream=True, timeout=WAIT_SECONDS, **options)
 
 
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return listener.getsockname()[1]
+def reserve_port() -> int:
+    """A port that no other test and no outgoing connection gets until pytest ends.
+
+    A bound socket that does not listen holds it. Servers bind it with SO_REUSEADDR.
+    """
+    kept = socket.socket()
+    RESERVED.append(kept)
+    kept.bind(("127.0.0.1", 0))
+    # After binding, so that the port is not one that another process has reserved.
+    kept.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    return kept.getsockname()[1]
 
 
-def eventually(what: str, holds: Callable[[], Any]) -> Any:
+def eventually(what: str | Callable[[], str], holds: Callable[[], Any]) -> Any:
+    """Returns the first true result of `holds`. `what` describes it after a timeout."""
     deadline = time.monotonic() + WAIT_SECONDS
     while not (found := holds()):
-        assert time.monotonic() < deadline, what
+        assert time.monotonic() < deadline, what() if callable(what) else what
         time.sleep(0.1)
     return found
 
 
-@contextmanager
-def running(home: Path, *flags: str, program: Path = PROGRAMS / "mechi", scheme: str = "http") -> Iterator[int]:
-    """Runs one member, and yields its client port."""
-    port = free_port()
-    url, log = f"{scheme}://127.0.0.1:{port}", home / f"{port}.log"
-    urls = [f"--listen-client-urls={url}", f"--advertise-client-urls={url}", "--listen-peer-urls=http://127.0.0.1:0"]
-    line = [program, f"--data-dir={port}", "--bcrypt-cost=4", *urls, *flags]
-    with log.open("w") as output, subprocess.Popen(line, cwd=home, stderr=output) as member:
+class Process(subprocess.Popen):
+    """A program in the background. Its errors are appended to `log`. The end of `with` sends it the signal `ending`."""
+
+    def __init__(self, line: list[Any], log: Path | None = None, ending: int = signal.SIGKILL, **options: Any) -> None:
+        self.log, self.ending = log, ending
+        with log.open("ab") if log else nullcontext() as errors:
+            self.log_offset = errors.tell() if errors else 0
+            super().__init__(line, **{"stderr": errors} | options)
+
+    def __exit__(self, *error: Any) -> None:
         try:
-            eventually(f"the member serves, see {log}", lambda: "serving client traffic" in log.read_text())
-            yield port
+            self.stop(self.ending)
         finally:
-            member.kill()
+            self.kill()
+            super().__exit__(*error)
+
+    def stop(self, how: int = signal.SIGTERM) -> int:
+        """Returns the exit code."""
+        self.send_signal(how)
+        return self.wait(WAIT_SECONDS)
+
+    def logged(self) -> str:
+        """The log since this start."""
+        return self.log.read_bytes()[self.log_offset :].decode(errors="replace") if self.log else ""
+
+    def until(self, what: str, holds: Callable[[], Any]) -> Any:
+        """Like `eventually`, but fails with the end of the log, and at once if the program has ended."""
+
+        def check() -> Any:
+            code, found = self.poll(), holds()
+            assert found or code is None, f"{what}, but it has ended with {code}: {self.logged()[-3000:]}"
+            return found
+
+        return eventually(lambda: f"{what}: {self.logged()[-3000:]}", check)
+
+    def says(self, text: str) -> None:
+        self.until(f"{self.log} says {text!r}", lambda: text in self.logged())
+
+    def first_line(self) -> str:
+        """Of the output, which must be a pipe with text."""
+        self.until("it prints a line", lambda: select.select([self.stdout], [], [], 0)[0])
+        line = self.stdout.readline().strip()
+        assert line, self.logged()[-3000:]
+        return line
+
+
+def start_member(home: Path, port: int, *flags: str, program: Path = MECHI, scheme: str = "http") -> Process:
+    """Its directory and its log are named after its client port."""
+    url = f"{scheme}://127.0.0.1:{port}"
+    urls = [f"--listen-client-urls={url}", f"--advertise-client-urls={url}", "--listen-peer-urls=http://127.0.0.1:0"]
+    return Process([program, f"--data-dir={port}", "--bcrypt-cost=4", *urls, *flags], home / f"{port}.log", cwd=home)
+
+
+@contextmanager
+def running(home: Path, *flags: str, program: Path = MECHI, scheme: str = "http") -> Iterator[int]:
+    """Runs one member, and yields its client port once it serves."""
+    port = reserve_port()
+    with start_member(home, port, *flags, program=program, scheme=scheme) as member:
+        member.says("serving client traffic")
+        yield port
 
 
 @dataclass

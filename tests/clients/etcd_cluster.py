@@ -1,20 +1,18 @@
 """Three members of a real etcd, with TLS by openssl, whose program is replaced as docs/operate/migration.md says."""
 
 import json
-import os
 import re
-import socket
+import signal
 import subprocess
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
 import requests
 
-from conftest import ORACLES, PROGRAMS, WAIT_SECONDS, eventually
+from conftest import MECHI, ORACLES, PROGRAMS, Process, eventually, reserve_port
 
-MECHI = Path(os.environ.get("MECHI_BIN", PROGRAMS / "mechi")).absolute()
 P256 = "ec -pkeyopt ec_paramgen_curve:P-256"
 NAMES = ["m1", "m2", "m3"]
 USERS = ["user add root:root", "user grant-role root root", "user add app:secret", "role add app"]
@@ -35,7 +33,7 @@ class Cluster:
     # Each member's ports for clients, peers and probes.
     ports: dict[str, list[int]]
     flags: list[str]
-    processes: dict[str, subprocess.Popen[bytes]] = field(default_factory=dict)
+    processes: dict[str, Process] = field(default_factory=dict)
 
     def url(self, name: str, port: int = 0) -> str:
         return f"{'http' if port == 2 else 'https'}://127.0.0.1:{self.ports[name][port]}"
@@ -52,17 +50,16 @@ class Cluster:
             --cert-file=server.crt --key-file=server.key --trusted-ca-file=ca.crt --client-cert-auth=true
             --peer-cert-file=peer.crt --peer-key-file=peer.key --peer-trusted-ca-file=ca.crt
             --peer-client-cert-auth=true --bcrypt-cost=4 --quota-backend-bytes=8000000000"""
-        with (self.home / f"{name}.log").open("a") as log:
-            self.processes[name] = subprocess.Popen([program, *flags.split(), *self.flags], cwd=self.home, stderr=log)
+        line = [program, *flags.split(), *self.flags]
+        self.processes[name] = Process(line, self.home / f"{name}.log", cwd=self.home)
 
     def wait_for(self, name: str, probe: str) -> None:
         def passes() -> bool:
-            assert self.processes[name].poll() is None, (self.home / f"{name}.log").read_text()[-3000:]
             with suppress(requests.RequestException):
                 return requests.get(self.url(name, 2) + probe, timeout=5).ok
             return False
 
-        eventually(f"{name} passes {probe}; the logs are in {self.home}", passes)
+        self.processes[name].until(f"{name} passes {probe}", passes)
 
     def mechictl(self, line: str, endpoints: str = "") -> subprocess.CompletedProcess[str]:
         flags = f"--endpoints={endpoints or self.endpoints} --cacert=ca.crt --cert=root.crt --key=root.key"
@@ -76,8 +73,7 @@ class Cluster:
         )
 
     def replace(self, name: str) -> None:
-        self.processes[name].terminate()
-        self.processes[name].wait(WAIT_SECONDS)
+        self.processes[name].stop()
         self.start(name, MECHI)
         self.wait_for(name, "/livez")
 
@@ -106,28 +102,18 @@ def etcd_cluster(
     for name, subject in subjects.items():
         if not (home / f"{name}.crt").exists():
             issue(home, name, subject, "rsa:2048" if name == "peer" else P256)
-    with ExitStack() as stack:
-
-        def reserve() -> int:
-            """No other program gets the port while its member is down."""
-            kept = stack.enter_context(socket.socket())
-            kept.bind(("127.0.0.1", 0))
-            kept.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            return kept.getsockname()[1]
-
-        cluster = Cluster(home, {name: [reserve() for _ in range(3)] for name in names}, list(flags))
-        try:
-            for name in names:
-                cluster.start(name, ORACLES / f"etcd-{version}/etcd")
-            for name in names:
-                cluster.wait_for(name, "/health")
-            for line in USERS if has_users else []:
-                # An election may interrupt a command that has had its effect.
-                eventually(
-                    line, lambda line=line: re.fullmatch("(.*already exists.*)?", cluster.mechictl(line).stderr, re.S)
-                )
-            yield cluster
-        finally:
-            for process in cluster.processes.values():
-                process.kill()
-                process.wait()
+    cluster = Cluster(home, {name: [reserve_port() for _ in range(3)] for name in names}, list(flags))
+    try:
+        for name in names:
+            cluster.start(name, ORACLES / f"etcd-{version}/etcd")
+        for name in names:
+            cluster.wait_for(name, "/health")
+        for line in USERS if has_users else []:
+            # An election may interrupt a command that has had its effect.
+            eventually(
+                line, lambda line=line: re.fullmatch("(.*already exists.*)?", cluster.mechictl(line).stderr, re.S)
+            )
+        yield cluster
+    finally:
+        for process in cluster.processes.values():
+            process.stop(signal.SIGKILL)

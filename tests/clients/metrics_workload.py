@@ -1,15 +1,13 @@
-"""Takes a cluster through the events that etcd's metrics count, and reports which metrics leave zero."""
+"""Takes a cluster through the events that etcd's metrics count, and checks that the metrics leave zero."""
 
 import re
-import time
 from pathlib import Path
 
 import requests
 
-from conftest import WAIT_SECONDS, eventually, free_port, mechictl, post, running
+from conftest import WAIT_SECONDS, eventually, mechictl, post, reserve_port, running
 
 FLAGS = ["--metrics=extensive", "--snapshot-log-bytes=1MiB", "--store-flush-interval=100ms", "--election-timeout=3000"]
-SETTLE_SECONDS = 30
 
 
 def above_zero(port: int) -> set[str]:
@@ -38,8 +36,8 @@ def use_keys_and_leases(port: int) -> None:
         requests.get(f"http://127.0.0.1:{port}/{probe}", timeout=WAIT_SECONDS)
 
 
-def moving_metrics(home: Path, wanted: set[str]) -> set[str]:
-    first_url, second_url = (f"http://127.0.0.1:{free_port()}" for _ in range(2))
+def move_metrics(home: Path, wanted: set[str]) -> None:
+    first_url, second_url = (f"http://127.0.0.1:{reserve_port()}" for _ in range(2))
     with running(home, *peer_flags(first_url)) as first, post(first, "watch", '{"create_request":{"key":"YQ=="}}'):
         use_keys_and_leases(first)
         eventually("a snapshot", lambda: "etcd_disk_backend_snapshot_duration_seconds" in above_zero(first))
@@ -57,8 +55,9 @@ def moving_metrics(home: Path, wanted: set[str]) -> set[str]:
             slow = {"etcd_debugging_server_lease_expired_total", "etcd_network_peer_round_trip_time_seconds"}
             eventually("an expiry and a probe", lambda: slow <= above_zero(first))
             seen |= above_zero(first)
-        deadline = time.monotonic() + SETTLE_SECONDS
-        while not wanted <= seen and time.monotonic() < deadline:
-            time.sleep(0.5)
-            seen |= above_zero(first)
-    return seen
+
+        def have_all_moved() -> bool:
+            seen.update(above_zero(first))
+            return wanted <= seen
+
+        eventually(lambda: f"neither above zero nor in compatibility.txt: {sorted(wanted - seen)}", have_all_moved)

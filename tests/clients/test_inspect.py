@@ -21,7 +21,18 @@ import requests
 import etcd_surface
 import kubernetes_schema
 from browser import Browser, chromium
-from conftest import PROGRAMS, WAIT_SECONDS, eventually, free_port, mechictl, needs, post, running
+from conftest import (
+    PROGRAMS,
+    WAIT_SECONDS,
+    Process,
+    eventually,
+    mechictl,
+    needs,
+    post,
+    reserve_port,
+    running,
+    start_member,
+)
 
 ODD = {
     b"/odd/<img src=x onerror=alert(1)>": "<img src=x onerror=alert(1)>",
@@ -63,29 +74,22 @@ def secure(port: int) -> None:
 @contextmanager
 def ui(port: int, *flags: str) -> Iterator[Iterator[str]]:
     """Yields the links."""
-    with subprocess.Popen(line_for(port, *flags, "ui"), stdout=subprocess.PIPE, text=True) as server:
-        try:
-            yield map(str.strip, server.stdout)
-        finally:
-            server.kill()
+    with Process(line_for(port, *flags, "ui"), stdout=subprocess.PIPE, text=True) as server:
+        yield map(str.strip, server.stdout)
 
 
 @contextmanager
-def three_members(home: Path, *flags: str) -> Iterator[list[tuple[int, subprocess.Popen[bytes]]]]:
-    peers = [f"http://127.0.0.1:{free_port()}" for _ in range(3)]
+def three_members(home: Path) -> Iterator[list[tuple[int, Process]]]:
+    peers = {f"m{n}": f"http://127.0.0.1:{reserve_port()}" for n in (1, 2, 3)}
     with ExitStack() as stack:
         members = []
-        for n, peer in enumerate(peers, 1):
-            port = free_port()
-            line = f"""--name=m{n} --listen-peer-urls={peer} --initial-advertise-peer-urls={peer} --unsafe-no-fsync
-                --listen-client-urls=http://127.0.0.1:{port} --advertise-client-urls=http://127.0.0.1:{port}
-                --initial-cluster={",".join(f"m{n}={peer}" for n, peer in enumerate(peers, 1))} --bcrypt-cost=4"""
-            log = stack.enter_context((home / f"m{n}.log").open("w"))
-            line = [PROGRAMS / "mechi", *line.split(), *flags]
-            members.append((port, stack.enter_context(subprocess.Popen(line, cwd=home, stderr=log))))
-            stack.callback(members[-1][1].kill)
-        logs = [home / f"m{n}.log" for n in (1, 2, 3)]
-        eventually("all serve", lambda: all("serving client traffic" in log.read_text() for log in logs))
+        for name, peer in peers.items():
+            port = reserve_port()
+            flags = f"""--name={name} --listen-peer-urls={peer} --initial-advertise-peer-urls={peer} --unsafe-no-fsync
+                --initial-cluster={",".join(map("=".join, peers.items()))}"""
+            members.append((port, stack.enter_context(start_member(home, port, *flags.split()))))
+        for _, member in members:
+            member.says("serving client traffic")
         yield members
 
 
@@ -148,8 +152,7 @@ def test_top_names_the_client_with_a_fifth_of_the_load_among_200_behind_one_addr
             client.connect()
             stack.callback(client.close)
         heavy, turns = clients.pop(), iter(range(10**9))
-        top = stack.enter_context(subprocess.Popen(line_for(members[0][0], "top", "-wjson"), stdout=subprocess.PIPE))
-        stack.callback(top.kill)
+        top = stack.enter_context(Process(line_for(members[0][0], "top", "-wjson"), stdout=subprocess.PIPE))
         os.set_blocking(top.stdout.fileno(), False)
         printed = bytearray()
         wanted = (f"127.0.0.1:{heavy.sock.getsockname()[1]}", "/jobs/heavy/", "/jobs/heavy/key")
@@ -166,40 +169,35 @@ def test_top_names_the_client_with_a_fifth_of_the_load_among_200_behind_one_addr
             return wanted in [(connection["name"], connection["prefix"], key["name"]) for connection, key in firsts]
 
         eventually(f"top names {wanted}", is_named)
-        members[0][1].kill()
-        members[0][1].wait()
+        members[0][1].stop(signal.SIGKILL)
         assert "without m1: no response in time" in mechictl(members[1][0], "top", "--once")
 
 
 def test_top_names_a_watcher_that_does_not_read_and_fits_a_small_terminal(tmp_path: Path) -> None:
     with running(tmp_path, "--unsafe-no-fsync") as port:
         line = line_for(port)
-        with subprocess.Popen([*line, "watch", "/big/\x1b", "--rev=1"], stdout=subprocess.PIPE) as watcher:
-            try:
-                mechictl(port, "put", "/big/\x1b", "first")
-                assert watcher.stdout.readline() == b"PUT\n"
-                watcher.send_signal(signal.SIGSTOP)
+        with Process([*line, "watch", "/big/\x1b", "--rev=1"], stdout=subprocess.PIPE, text=True) as watcher:
+            mechictl(port, "put", "/big/\x1b", "first")
+            assert watcher.first_line() == "PUT"
+            watcher.send_signal(signal.SIGSTOP)
 
-                def lagging() -> str | None:
-                    for _ in range(4):
-                        mechictl(port, "put", "/big/\x1b", value=b"v" * 1_000_000)
-                    view = mechictl(port, "top", "--once")
-                    return view if "BEHIND" in view else None
+            def lagging() -> str | None:
+                for _ in range(4):
+                    mechictl(port, "put", "/big/\x1b", value=b"v" * 1_000_000)
+                view = mechictl(port, "top", "--once")
+                return view if "BEHIND" in view else None
 
-                view = eventually("the watcher lags", lagging)
-                assert re.search(r'WATCHER\n +\d+  127.0.0.1:\d+  "/big/\\x1b"', view) and "\x1b" not in view
-                near, far = pty.openpty()
-                fcntl.ioctl(far, termios.TIOCSWINSZ, struct.pack("4H", 6, 40, 0, 0))
-                with subprocess.Popen([*line, "top"], stdout=far, env={"TERM": "xterm"}) as top:
-                    os.close(far)
-                    screen = b""
-                    while b"\x1b[J" not in screen:
-                        screen += os.read(near, 1)
-                    top.kill()
-                os.close(near)
-                assert screen.count(b"\n") <= 5 and b"1 of 1 members" in screen and b"BYTES/S" not in screen
-            finally:
-                watcher.kill()
+            view = eventually("the watcher lags", lagging)
+            assert re.search(r'WATCHER\n +\d+  127.0.0.1:\d+  "/big/\\x1b"', view) and "\x1b" not in view
+            near, far = pty.openpty()
+            fcntl.ioctl(far, termios.TIOCSWINSZ, struct.pack("4H", 6, 40, 0, 0))
+            with Process([*line, "top"], stdout=far, env={"TERM": "xterm"}):
+                os.close(far)
+                screen = b""
+                while b"\x1b[J" not in screen:
+                    screen += os.read(near, 1)
+            os.close(near)
+            assert screen.count(b"\n") <= 5 and b"1 of 1 members" in screen and b"BYTES/S" not in screen
 
 
 def test_ui_gives_nothing_without_its_token_or_to_another_origin(tmp_path: Path) -> None:
@@ -277,8 +275,7 @@ def test_the_page_shows_each_view_follows_changes_and_outlives_its_endpoint(tmp_
 
             mechictl(second, "--user=root:root", "put", "/odd/live", "same\nold")
             browser.click("#changes a", "/odd/live")
-            lost.kill()
-            lost.wait()
+            lost.stop(signal.SIGKILL)
             browser.shows("#health", "2 of 3 members up")
             line = line_for(second, "--user=root:root")
             eventually("a put", lambda: subprocess.run([*line, "put", "/odd/live", "same\nnew"]).returncode == 0)
@@ -289,7 +286,8 @@ def test_the_page_shows_each_view_follows_changes_and_outlives_its_endpoint(tmp_
             browser.press("1")
             browser.shows("#members", "m1unreachable")
             origin = page.rsplit("/", 2)[0]
-            assert all(request["url"].startswith(origin) for request in browser.requests())
+            urls = [request["url"] for request in browser.requests()]
+            assert urls and all(url.startswith(origin) for url in urls)
 
         with ui(second, "--user=app:app") as links:
             mechictl(second, "--user=root:root", "put", "/app/own", "v")

@@ -1,7 +1,6 @@
 """Patroni keeps its leader in Mechi, with TLS and a password, and PostgreSQL fails over."""
 
 import json
-import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -9,13 +8,13 @@ from pathlib import Path
 
 import psycopg
 
-from conftest import ORACLES, Secured, eventually, free_port
+from conftest import ORACLES, Process, Secured, eventually, reserve_port
 
 
 @contextmanager
 def patroni(name: str, home: Path, store: Secured, *more_ports: int) -> Iterator[int]:
     """Runs Patroni and yields the port of its PostgreSQL. In the end both are killed, as by a power cut."""
-    port, api = free_port(), f"127.0.0.1:{free_port()}"
+    port, api = reserve_port(), f"127.0.0.1:{reserve_port()}"
     tls = {"protocol": "https", "cacert": store.ca, "cert": store.cert, "key": store.key}
     hosts = [f"127.0.0.1:{member}" for member in [store.port, *more_ports]]
     config = {
@@ -40,11 +39,8 @@ def patroni(name: str, home: Path, store: Secured, *more_ports: int) -> Iterator
     (home / f"{name}.yml").write_text(json.dumps(config))
     # PostgreSQL refuses to run as root. The namespace of process ids ends it together with Patroni.
     alone = ["unshare", "--map-user=nobody", "--pid", "--mount-proc", "--kill-child"]
-    with subprocess.Popen([*alone, sys.executable, "-m", "patroni", f"{name}.yml"], cwd=home) as process:
-        try:
-            yield port
-        finally:
-            process.kill()
+    with Process([*alone, sys.executable, "-m", "patroni", f"{name}.yml"], cwd=home):
+        yield port
 
 
 def ask(port: int, query: str) -> object:

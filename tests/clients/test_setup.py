@@ -25,10 +25,11 @@ FETCHED = [
     "protoc",
     "proxies",
     "python",
+    "tool-nextest-0.9.132",
 ]
 CARGO = """case $1 in
     --version) echo cargo 9.0.0 ;;
-    test) echo "test result: ok. $PASSED passed"; echo "a_test: no cgroup" >>"${MECHI_SKIPS:?}" ;;
+    test) echo "test result: ok. $PASSED passed"; seq -f 'test_%g: no cgroup' "$SKIPS" >>"${MECHI_SKIPS:?}" ;;
 esac"""
 
 
@@ -71,37 +72,23 @@ def test_a_skip_of_pytest_is_recorded_or_fails(tmp_path: Path) -> None:
     assert (tmp_path / "skips").read_text() == "test_b.py: no module\ntest_a.py::test_one: no tool\n"
 
 
-def test_the_summary_names_skips_and_a_strict_or_empty_run_fails(tmp_path: Path) -> None:
-    line, fakes = [TOP / "test", "--quick"], {"cargo": CARGO}
-    code, output = run(tmp_path, line, fakes, PASSED="1")
-    assert code == 0 and "SKIPPED a_test: no cgroup" in output, output
-    for variables in [{"PASSED": "1", "MECHI_STRICT": "1", "MECHI_SKIPS": "/dev/null"}, {"PASSED": "0"}]:
+def test_the_summary_counts_skips_and_a_run_fails_with_too_many_or_without_a_test(tmp_path: Path) -> None:
+    (tmp_path / "tests").mkdir()
+    for name in ["test", "Cargo.toml", "tests/prerequisites.sh"]:
+        shutil.copy(TOP / name, tmp_path / name)
+    line, fakes = [tmp_path / "test", "--quick"], {"cargo": CARGO}
+    code, output = run(tmp_path, line, fakes, PASSED="1", SKIPS="1")
+    assert code == 0 and "SKIPPED test_1: no cgroup\n  1 skipped" in output, output
+    for variables, text in [
+        ({"PASSED": "1", "SKIPS": "1", "MECHI_STRICT": "1", "MECHI_SKIPS": "/dev/null"}, "quick tests    FAILED"),
+        ({"PASSED": "0", "SKIPS": "0"}, "no test ran"),
+        ({"PASSED": "1", "SKIPS": "41"}, "41 skipped, of at most 40"),
+    ]:
         code, output = run(tmp_path, line, fakes, **variables)
-        assert code != 0 and "quick tests    FAILED" in output, output
+        assert code == 1 and text in output, output
 
 
-def test_long_campaigns_run_by_name_and_keep_their_results(tmp_path: Path) -> None:
-    def long(*words: str, passed: str = "1", skips: str = "/dev/null") -> tuple[int, str]:
-        fakes = {"cargo": CARGO.replace("test)", "*)").replace("${MECHI_SKIPS:?}", skips)}
-        return run(tmp_path, [TOP / "test", "--long", *words], fakes, PASSED=passed, MECHI_LONG_OUT=f"{tmp_path}")
-
-    assert long("no-such-campaign")[0] == 2
-    assert long("mutants", "cluster-mut*")[0] == 0
-    assert long("failpoints", passed="0")[0] == 1
-    assert long("cluster-mutants", skips="$MECHI_SKIPS")[0] == 0
-    results = {row.split()[0]: row.split()[2] for row in long("--list")[1].splitlines()}
-    wanted = {"mutants": "passed", "cluster-mutants": "with-skips", "failpoints": "no-test-ran", "soak": "-"}
-    assert wanted.items() <= results.items(), results
-
-    with (tmp_path / "long.results").open("a") as file:
-        file.writelines(f"{name} passed 1m 0000000 2026-01-01\n" for name, result in results.items() if result == "-")
-    code, output = long("--missing")
-    ran = [row for row in output.splitlines() if row.startswith("<==")]
-    assert (code, ran) == (0, ["<== cluster-mutants: passed", "<== failpoints: passed"]), output
-
-
-@pytest.mark.parametrize("name", ["fuzzing", "imports", "mutants", "cluster-mutants", "database", "takeovers"])
-def test_a_long_campaign_builds_before_its_time_limit_starts(tmp_path: Path, name: str) -> None:
-    fakes = {"cargo": CARGO.replace("esac", "*build) echo built ;; esac"), "timeout": "echo started"}
-    code, output = run(tmp_path, [TOP / "test", "--long", name], fakes, MECHI_LONG_OUT=f"{tmp_path}")
-    assert (code, (tmp_path / f"{name}.log").read_text()) == (0, "built\nstarted\n"), output
+@pytest.mark.parametrize("words", ["--scale 2", "--long --scale 0", "--long --scale", "--quick --long", "--list"])
+def test_wrong_arguments_are_refused(tmp_path: Path, words: str) -> None:
+    code, output = run(tmp_path, [TOP / "test", *words.split()], {})
+    assert code == 2 and "./test --quick" in output, output

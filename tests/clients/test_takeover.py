@@ -1,6 +1,6 @@
 """Mechi takes over etcd under the Go client, and `mechictl migrate check` judges real members.
 
-MECHI_TAKEOVER_MB sets the size of the data and adds etcd 3.5; MECHI_BIN names another `mechi`. `-s` shows the pauses.
+MECHI_TAKEOVER_MB sets the size of the data; above 1 it adds etcd 3.5. `-s` shows the pauses.
 """
 
 import json
@@ -11,35 +11,32 @@ from pathlib import Path
 
 import pytest
 
-from conftest import WAIT_SECONDS
+from conftest import WAIT_SECONDS, Process, fixed
 from etcd_cluster import etcd_cluster, issue
 
-MEGABYTES = os.environ.get("MECHI_TAKEOVER_MB")
+MEGABYTES = int(os.environ.get("MECHI_TAKEOVER_MB", fixed(1, 100)))
 
 
-@pytest.mark.parametrize("version", ["3.5.1", "3.7.4"] if MEGABYTES else ["3.7.4"])
+@pytest.mark.parametrize("version", ["3.5.1", "3.7.4"] if MEGABYTES > 1 else ["3.7.4"])
 def test_go_clients_lose_no_write_event_or_lease(version: str, tmp_path: Path) -> None:
-    program, size = tmp_path / "clients", int(MEGABYTES or 1)
+    program, size = tmp_path / "clients", MEGABYTES
     subprocess.run(["go", "build", "-o", program, "./takeover"], cwd=Path(__file__).with_name("go"), check=True)
     with etcd_cluster(tmp_path, version) as cluster:
         # The client gives a lease up after one TTL without a response.
         variables = {"ENDPOINTS": cluster.endpoints, "MEGABYTES": str(size), "TTL": str(45 + size // 10)}
         variables["ETCD_CLIENT_DEBUG"] = "fatal"
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "bufsize": 1, "text": True}
-        with subprocess.Popen([program], cwd=tmp_path, env=variables, **pipes) as clients:
+        with Process([program], cwd=tmp_path, env=variables, **pipes) as clients:
 
             def progress(phase: str) -> None:
                 clients.stdin.write("\n")
                 pause = float(clients.stdout.readline())
                 print(f"\netcd {version}, {size} MB, {phase}: writes paused for {pause} s", end="")
 
-            try:
-                progress("the first writes")
-                cluster.take_over(progress)
-                clients.stdin.close()
-                assert clients.wait(3 * WAIT_SECONDS) == 0
-            finally:
-                clients.kill()
+            progress("the first writes")
+            cluster.take_over(progress)
+            clients.stdin.close()
+            assert clients.wait(3 * WAIT_SECONDS) == 0
     for name in cluster.ports:
         shutil.rmtree(tmp_path / name)
 
@@ -62,8 +59,7 @@ def test_the_check_finds_all_members_through_one_and_fails_for_one_that_is_down(
         cluster.check()
         ran = cluster.mechictl("migrate check", cluster.url("m1"))
         assert (ran.returncode, ran.stdout.count("etcd 3.5.1"), ran.stdout.count("Replace etcd")) == (0, 3, 3), ran
-        cluster.processes["m3"].terminate()
-        cluster.processes["m3"].wait()
+        cluster.processes["m3"].stop()
         cluster.wait_for("m1", "/health")
         ran = cluster.mechictl("migrate check -w json --command-timeout=3s", cluster.url("m1"))
         assert (ran.returncode, json.loads(ran.stdout).get("steps")) == (1, None)

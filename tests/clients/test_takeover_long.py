@@ -1,10 +1,9 @@
 """Mechi takes over etcd under Kubernetes' control plane, and under Patroni. `-s` shows the pauses.
 
-It runs only if the command line names it.
+Only `./test --long` runs it.
 """
 
 import json
-import subprocess
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -14,7 +13,7 @@ from pathlib import Path
 import pytest
 import requests
 
-from conftest import ORACLES, WAIT_SECONDS, Secured, eventually, free_port
+from conftest import ORACLES, WAIT_SECONDS, Process, Secured, eventually, reserve_port
 from etcd_cluster import etcd_cluster, issue
 from test_patroni import ask, patroni
 
@@ -51,7 +50,7 @@ def writing(what: str, write: Callable[[int], object]) -> Iterator[tuple[list[fl
 
 @VERSIONS
 def test_kubernetes_keeps_its_objects_its_watch_and_its_leader(version: str, tmp_path: Path) -> None:
-    port = free_port()
+    port = reserve_port()
     server = f"https://127.0.0.1:{port}"
     tls = {"verify": str(tmp_path / "ca.crt"), "cert": (tmp_path / "admin.crt", tmp_path / "admin.key")}
 
@@ -82,12 +81,9 @@ def test_kubernetes_keeps_its_objects_its_watch_and_its_leader(version: str, tmp
     (tmp_path / "kubeconfig").write_text(json.dumps(config))
     with etcd_cluster(tmp_path, version, has_users=False) as cluster, ExitStack() as stack:
 
-        def start(program: str, flags: str) -> subprocess.Popen[bytes]:
+        def start(program: str, flags: str) -> Process:
             line = [ORACLES / "kube-apiserver-1.34.3" / program, *flags.split()]
-            log = stack.enter_context((tmp_path / f"{program}.log").open("w"))
-            process = stack.enter_context(subprocess.Popen(line, cwd=tmp_path, stderr=log))
-            stack.callback(process.kill)
-            return process
+            return stack.enter_context(Process(line, tmp_path / f"{program}.log", cwd=tmp_path))
 
         flags = f"""--etcd-servers={cluster.endpoints} --etcd-cafile=ca.crt --etcd-certfile=root.crt
             --etcd-keyfile=root.key --bind-address=127.0.0.1 --secure-port={port} --advertise-address=127.0.0.1
@@ -95,7 +91,7 @@ def test_kubernetes_keeps_its_objects_its_watch_and_its_leader(version: str, tmp
             --service-cluster-ip-range=10.0.0.0/24 --service-account-key-file=ca.crt --endpoint-reconciler-type=none
             --service-account-signing-key-file=ca.key --service-account-issuer={server}"""
         processes = [start("kube-apiserver", flags)]
-        eventually(f"the API server starts, see {tmp_path}", lambda: api("/api/v1/namespaces/default").get("spec"))
+        processes[0].until("the API server starts", lambda: api("/api/v1/namespaces/default").get("spec"))
         flags = "--kubeconfig=kubeconfig --secure-port=0 --controllers=deployment,replicaset,serviceaccount,namespace"
         processes.append(start("kube-controller-manager", flags))
         deploy("first")
@@ -103,7 +99,13 @@ def test_kubernetes_keeps_its_objects_its_watch_and_its_leader(version: str, tmp
         query = f"?labelSelector=test&watch=true&resourceVersion={api(MAPS, timeout=60)['metadata']['resourceVersion']}"
         watch = stack.enter_context(requests.get(server + MAPS + query, stream=True, timeout=WAIT_SECONDS, **tls))
         added = []
-        threading.Thread(target=lambda: added.extend(map(json.loads, watch.iter_lines(None))), daemon=True).start()
+
+        def read_watch() -> None:
+            # In the end the API server is killed. An earlier break shows as missing events.
+            with suppress(Exception):
+                added.extend(map(json.loads, watch.iter_lines(None)))
+
+        threading.Thread(target=read_watch, daemon=True).start()
         with writing(f"kube-apiserver on etcd {version}", lambda n: create(MAPS, f"m{n}")) as (times, progress):
             cluster.take_over(progress)
         deploy("second")

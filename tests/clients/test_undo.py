@@ -19,15 +19,15 @@ from typing import Any
 
 import pytest
 
-from conftest import ORACLES, PROGRAMS, WAIT_SECONDS, eventually, mechictl, post, running
+from conftest import MECHI, ORACLES, PROGRAMS, WAIT_SECONDS, Process, eventually, fixed, mechictl, post, running
 
 SERVERS = {
-    "mechi": PROGRAMS / "mechi",
+    "mechi": MECHI,
     "etcd-3.5": ORACLES / "etcd-3.5.1/etcd",
     "etcd-3.7": ORACLES / "etcd-3.7.4/etcd",
 }
 # Above 10,000 changes, the server walks the keys to measure a list at an old revision.
-KEYS = int(os.environ.get("MECHI_UNDO_KEYS", "11000"))
+KEYS = int(os.environ.get("MECHI_UNDO_KEYS", fixed(11_000, 200_000)))
 PIPES = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
 
 
@@ -76,7 +76,7 @@ class Store:
     def asked(self, words: str, meanwhile: Callable[[], Any], answer: bytes, code: int) -> str:
         """Runs an undo on a terminal, and calls `meanwhile` while it waits for the answer."""
         keyboard, terminal = pty.openpty()
-        with subprocess.Popen(self.line(f"undo {words}"), stdin=terminal, **PIPES) as undo:
+        with Process(self.line(f"undo {words}"), stdin=terminal, **PIPES) as undo:
             said = ""
             try:
                 while "[y/N]" not in said:
@@ -87,6 +87,7 @@ class Store:
             finally:
                 os.write(keyboard, answer)
             said += undo.stdout.read()
+            undo.wait(WAIT_SECONDS)
         os.close(keyboard)
         os.close(terminal)
         assert undo.returncode == code, said
@@ -116,6 +117,12 @@ def proxied(store: Store, at_fault: Callable[[], Any]) -> Iterator[Store]:
     """Passes connections on. After 30 kB of requests it withholds responses, calls `at_fault`, and closes; once."""
     faults = threading.Semaphore()
 
+    def cut(source: socket.socket) -> None:
+        at_fault()
+        # The client may have left meanwhile.
+        with suppress(OSError):
+            source.shutdown(socket.SHUT_RDWR)
+
     def copy(source: socket.socket, target: socket.socket, muted: threading.Event, counts: bool) -> None:
         sent = 0
         with suppress(OSError), source, target:
@@ -123,7 +130,7 @@ def proxied(store: Store, at_fault: Callable[[], Any]) -> Iterator[Store]:
                 sent += len(data)
                 if counts and sent > 30_000 and faults.acquire(blocking=False):
                     muted.set()
-                    threading.Thread(target=lambda: (at_fault(), source.shutdown(socket.SHUT_RDWR))).start()
+                    threading.Thread(target=cut, args=[source]).start()
                 if counts or not muted.is_set():
                     target.sendall(data)
 
@@ -294,10 +301,10 @@ def test_a_lost_response_is_survived_and_an_interrupted_undo_can_be_repeated(sto
     store.ctl("del --prefix /a/")
     ended = threading.Event()
     with proxied(store, ended.wait) as stalled:
-        with subprocess.Popen(stalled.line(f"undo --prefix /a/ --to {good} --yes"), **PIPES) as undo:
+        with Process(stalled.line(f"undo --prefix /a/ --to {good} --yes"), **PIPES) as undo:
             second_transaction_is_written()
             undo.send_signal(signal.SIGINT)
-            said = undo.stdout.read()
+            said, _ = undo.communicate(timeout=WAIT_SECONDS)
         ended.set()
     assert undo.returncode == 5 and f"repeat the command with --to={good}" in said
     assert len(store.all()) < 500
@@ -367,12 +374,12 @@ def test_many_keys_are_undone_in_bounded_memory(store, tmp_path):
     for source in [f"--to={good}", f"--from={tmp_path}/backup.db"]:
         store.ctl("del --prefix /a/")
         began = time.monotonic()
-        with subprocess.Popen(store.line(f"undo --prefix /a/ {source} --yes"), **PIPES) as undo:
+        with Process(store.line(f"undo --prefix /a/ {source} --yes"), **PIPES) as undo:
             mib = 0
             while found := re.search(r"VmHWM:\s*(\d+)", Path(f"/proc/{undo.pid}/status").read_text()):
                 mib = int(found[1]) >> 10
                 time.sleep(0.02)
-            said = undo.stdout.read()
+            said, _ = undo.communicate(timeout=WAIT_SECONDS)
         print(f"undo {source}: {KEYS} keys in {time.monotonic() - began:.1f} s with {mib} MiB")
-        assert f"{KEYS} keys undone, 0 left" in said and mib < 200
+        assert f"{KEYS} keys undone, 0 left" in said and undo.returncode == 0 and 0 < mib < 200
         assert int(store.call("kv/range", key="AA==", range_end="AA==", count_only=True)["count"]) == KEYS

@@ -21,7 +21,7 @@ def test_programs_log_and_metric_show_version_and_commit(tmp_path: Path) -> None
     assert f"\n## {version}\n" in (TOP / "CHANGELOG.md").read_text()
     assert output(PROGRAMS / "mechictl", "--version").startswith(f"mechictl version: {version}+{commit}\n")
     assert output(PROGRAMS / "mechi-control", "--version") == f"mechi-control {version}+{commit}"
-    with running(tmp_path) as port:
+    with running(tmp_path, program=PROGRAMS / "mechi") as port:
         metrics = requests.get(f"http://127.0.0.1:{port}/metrics", timeout=WAIT_SECONDS).text
     assert f'mechi_build_info{{commit="{commit}",version="{version}"}} 1\n' in metrics
     assert f'"mechi-version":"{version}","git-sha":"{commit}"' in (tmp_path / f"{port}.log").read_text()

@@ -13,7 +13,9 @@ trap 'rm -rf "$work"' EXIT
 cargo clippy --quiet --locked --manifest-path kube-rs/Cargo.toml -- -D warnings
 cargo build --quiet --locked --manifest-path kube-rs/Cargo.toml
 mechi-control test -- "$CARGO_TARGET_DIR/debug/kube-rs-operator"
-mechi-control test --seeds 3 --faults-to "$work/faults" -- "$CARGO_TARGET_DIR/debug/kube-rs-operator"
+mechi-control test --seeds 3 --faults-to "$work/faults" -- "$CARGO_TARGET_DIR/debug/kube-rs-operator" 2>&1 |
+  tee "$work/seeds.log"
+grep -q 'faults in all: [1-9]' "$work/seeds.log" || { echo "the operator met no fault" >&2 && exit 1; }
 
 cd "$work"
 KUBEBUILDER_ASSETS=$(mechi-control envtest assets)

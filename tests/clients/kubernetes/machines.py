@@ -19,7 +19,7 @@ from typing import Any
 
 import pytest
 
-from conftest import ORACLES, PROGRAMS, WAIT_SECONDS, eventually
+from conftest import ORACLES, PROGRAMS, WAIT_SECONDS, Process, eventually
 
 BUSYBOX = "localhost/mechi/busybox:1"
 NAMESPACES = "--mount --pid --net --uts --ipc --cgroup"
@@ -99,9 +99,9 @@ class Machine:
             make_cgroup(cgroup / "programs")
         line = in_cgroups(self.cgroups, f"unshare {NAMESPACES} --fork --kill-child --mount-proc --propagation private")
         line += [str(Path(__file__).with_name("machine.sh")), str(self.folder), name, str(ORACLES.resolve())]
-        self.first = subprocess.Popen(line, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env={"PATH": PATH})
+        self.first = Process(line, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env={"PATH": PATH}, text=True)
         stack.callback(self.cut_power)
-        assert self.first.stdout.readline() == b"up\n"
+        assert self.first.first_line() == "up"
         self.id = int(Path(f"/proc/{self.first.pid}/task/{self.first.pid}/children").read_text())
 
     def cut_power(self) -> None:
@@ -109,12 +109,12 @@ class Machine:
         self.first.stdin.close()
         self.first.wait(WAIT_SECONDS)
 
-    def popen(self, script: str, **options: Any) -> subprocess.Popen[str]:
+    def popen(self, script: str, **options: Any) -> Process:
         assert self.first.poll() is None, "the machine is off, so its id may be another process's"
         enter = f"nsenter --target {self.id} {NAMESPACES} --wdns={shlex.quote(str(self.folder))}"
         line = in_cgroups([cgroup / "programs" for cgroup in self.cgroups], enter) + ["bash", "-c", script]
         variables = {"PATH": PATH, "HOME": str(self.folder), "TMPDIR": str(self.folder), "KUBECONFIG": self.kubeconfig}
-        return subprocess.Popen(line, env=variables, text=True, **options)
+        return Process(line, env=variables, text=True, **options)
 
     def attempt(self, script: str, text: str = "", seconds: int = WAIT_SECONDS) -> tuple[int, str]:
         """The exit code, and both outputs."""
@@ -134,37 +134,35 @@ class Machine:
         return json.loads(self.run(f"kubectl get -o json {words}"))
 
     def state(self) -> list[str]:
-        return sorted(self.attempt(f"exec 2>/dev/null; {STATE.format(self.folder)}")[1].splitlines())
+        lines = self.attempt(f"exec 2>/dev/null; {STATE.format(self.folder)}")[1].splitlines()
+        assert any(line.startswith("lo ") for line in lines), f"the machine's links are listed: {lines}"
+        return sorted(lines)
 
     def start(self, name: str, flags: str) -> "Program":
         """Starts `mechi-control`."""
-        log = self.folder / f"{name}.log"
-        with log.open("w") as errors:
-            script = f"echo $$; exec mechi-control {flags}"
-            child = self.popen(script, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=errors)
-        return Program(self, child, int(child.stdout.readline()), log)
+        log, script = self.folder / f"{name}.log", f"echo $$; exec mechi-control {flags}"
+        child = self.popen(script, log=log, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE)
+        return Program(self, child, int(child.first_line()))
 
     def up(self, flags: str) -> "Program":
         program = self.start("up", f"up {flags}")
         self.kubeconfig = program.child.stdout.readline().strip()
-        assert self.kubeconfig, program.log.read_text()
+        assert self.kubeconfig, program.child.logged()
         return program
 
 
 @dataclass
 class Program:
     machine: Machine
-    child: subprocess.Popen[str]
+    child: Process
     id: int
-    log: Path
 
     def says(self, text: str) -> None:
-        eventually(f"{self.log} says {text!r}", lambda: text in self.log.read_text() or self.child.poll() is not None)
-        assert text in self.log.read_text(), self.log.read_text()
+        self.child.says(text)
 
     def stop(self, signal: str = "TERM") -> None:
         self.machine.run(f"kill -{signal} {self.id}")
-        assert self.child.wait(WAIT_SECONDS) == 0 or signal == "KILL", self.log.read_text()
+        assert self.child.wait(WAIT_SECONDS) == 0 or signal == "KILL", self.child.logged()
 
 
 @contextmanager

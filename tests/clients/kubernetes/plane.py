@@ -1,6 +1,7 @@
 """Starts `mechi-control up` for the tests, and ends it."""
 
 import os
+import signal
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -10,7 +11,7 @@ from typing import Any
 
 from operators import Api, Object
 
-from conftest import ORACLES, PROGRAMS, WAIT_SECONDS
+from conftest import ORACLES, PROGRAMS, WAIT_SECONDS, Process
 
 CONTROL = PROGRAMS / "mechi-control"
 ENVIRONMENT = os.environ | {"PATH": f"{PROGRAMS}:{ORACLES}/kubectl-1.37:{os.environ['PATH']}", "TZ": "UTC"}
@@ -21,6 +22,12 @@ def control(folder: Path, *words: str | Path) -> subprocess.CompletedProcess[str
     variables = ENVIRONMENT | {"TMPDIR": str(folder)}
     options = {"stdin": subprocess.DEVNULL, "capture_output": True, "text": True, "timeout": 20 * WAIT_SECONDS}
     return subprocess.run([CONTROL, *words], cwd=folder, env=variables, **options)
+
+
+def start_up(log: Path, *flags: str, **variables: str) -> Process:
+    """Starts `up` in the folder of the log. Once it is ready, its first line is the path of the kubeconfig."""
+    options = {"cwd": log.parent, "env": ENVIRONMENT | variables, "stdout": subprocess.PIPE, "text": True}
+    return Process([CONTROL, "up", *flags], log, signal.SIGTERM, **options)
 
 
 @dataclass
@@ -51,14 +58,9 @@ class Plane:
 @contextmanager
 def up(home: Path, *flags: str) -> Iterator[Plane]:
     """Also checks that the control plane stops cleanly, without a violation, and removes its kubeconfig."""
-    log, variables = home / "log", ENVIRONMENT | {"MECHI_CONTROL_LOG": "debug"}
-    line = [CONTROL, "up", "--script=start=0ms,ready=0ms,stop=0ms", *flags]
-    with log.open("w") as errors, subprocess.Popen(line, stdout=subprocess.PIPE, stderr=errors, env=variables) as child:
-        try:
-            path = child.stdout.readline().decode().strip()
-            assert path, log.read_text()
-            yield Plane(Api(path), Path(path), log)
-        finally:
-            child.terminate()
+    log = home / "log"
+    with start_up(log, "--script=start=0ms,ready=0ms,stop=0ms", *flags, MECHI_CONTROL_LOG="debug") as child:
+        path = child.first_line()
+        yield Plane(Api(path), Path(path), log)
     problems = [line for line in log.read_text().splitlines() if " ERROR " in line or "panicked" in line]
     assert (child.returncode, problems, Path(path).exists()) == (0, [], False)

@@ -253,7 +253,12 @@ def test_the_pods_of_a_killed_node_are_replaced_once_the_clock_has_passed_their_
     plane.create(DEPLOYMENTS, "web", spec=workload(resources={"limits": {"cpu": "2"}}) | {"replicas": 2})
     eventually("both nodes have a pod", lambda: running_on() == ["node-0", "node-1"])
     assert plane.run("mechi-control kill-node node-0").returncode == 0
-    eventually("the pod moved", lambda: plane.run("mechi-control advance 1m") and running_on() == ["node-1"] * 2)
+
+    def has_moved() -> bool:
+        plane.run("mechi-control advance 1m").check_returncode()
+        return running_on() == ["node-1"] * 2
+
+    eventually("the pod moved", has_moved)
     assert "node node-0 has not stopped it" in plane.run("mechi-control failing").stdout
 
 

@@ -1,4 +1,4 @@
-"""Mechi's Helm chart on a real node. It needs root and minutes, so pytest.ini leaves it to tests/long.sh."""
+"""Mechi's Helm chart on a real node. It needs root and minutes, so only `./test --long` runs it."""
 
 import json
 import re

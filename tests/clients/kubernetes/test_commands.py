@@ -9,7 +9,7 @@ from pathlib import Path
 import requests
 from plane import CONTROL, ENVIRONMENT, control, up
 
-from conftest import PROGRAMS, TOP, WAIT_SECONDS, eventually, free_port, running
+from conftest import PROGRAMS, TOP, WAIT_SECONDS, Process, eventually, reserve_port, running
 
 
 def test_parallel_runs_are_separate_return_the_exit_code_and_leave_nothing(tmp_path: Path) -> None:
@@ -21,7 +21,7 @@ def test_parallel_runs_are_separate_return_the_exit_code_and_leave_nothing(tmp_p
 
 
 def test_under_the_name_kube_apiserver_it_takes_envtests_flags_and_runs_no_controller(tmp_path: Path) -> None:
-    assets, port = Path(control(tmp_path, "envtest", "assets").stdout.strip()), free_port()
+    assets, port = Path(control(tmp_path, "envtest", "assets").stdout.strip()), reserve_port()
     for line in ["init", "add-member m --hosts 127.0.0.1"]:
         subprocess.run([PROGRAMS / "mechi", "certs", *line.split()], cwd=tmp_path, check=True, capture_output=True)
     for suffix in ["crt", "key"]:
@@ -33,24 +33,21 @@ def test_under_the_name_kube_apiserver_it_takes_envtests_flags_and_runs_no_contr
     options = {"verify": str(next(tmp_path.glob("certs/members/m/members-ca.crt"))), "timeout": WAIT_SECONDS}
     client = (str(tmp_path / "a.crt"), str(tmp_path / "a.key"))
     url, log = f"https://127.0.0.1:{port}/api/v1/namespaces", tmp_path / "log"
-    with running(tmp_path, program=assets / "etcd") as store, log.open("w") as errors:
+    with running(tmp_path, program=assets / "etcd") as store:
         flags = f"""--allow-privileged=true --authorization-mode=RBAC --bind-address=127.0.0.1 --cert-dir=.
             --client-ca-file=ca.crt --disable-admission-plugins=ServiceAccount --etcd-servers=http://127.0.0.1:{store}
             --secure-port={port} --service-account-issuer=https://127.0.0.1/ --service-cluster-ip-range=10.0.0.0/24"""
-        with subprocess.Popen([assets / "kube-apiserver", *flags.split()], cwd=tmp_path, stderr=errors) as server:
-            try:
-                eventually(f"it serves, see {log}", lambda: "serves the API" in log.read_text())
-                assert requests.get(url, **options).status_code == 401
-                assert requests.post(url, json={"metadata": {"name": "a"}}, cert=client, **options).status_code == 201
-                assert requests.delete(f"{url}/a", cert=client, **options).ok
-                assert requests.get(f"{url}/default/serviceaccounts", cert=client, **options).json()["items"] == []
-                spec = {"serviceAccountName": "none", "containers": [{"name": "c", "image": "i"}]}
-                pod = {"metadata": {"name": "a"}, "spec": spec}
-                created = requests.post(f"{url}/default/pods", json=pod, cert=client, **options).json()
-                assert "volumes" not in created["spec"]
-                assert requests.get(f"{url}/a", cert=client, **options).json()["status"]["phase"] == "Terminating"
-            finally:
-                server.terminate()
+        with Process([assets / "kube-apiserver", *flags.split()], log, signal.SIGTERM, cwd=tmp_path) as server:
+            server.says("serves the API")
+            assert requests.get(url, **options).status_code == 401
+            assert requests.post(url, json={"metadata": {"name": "a"}}, cert=client, **options).status_code == 201
+            assert requests.delete(f"{url}/a", cert=client, **options).ok
+            assert requests.get(f"{url}/default/serviceaccounts", cert=client, **options).json()["items"] == []
+            spec = {"serviceAccountName": "none", "containers": [{"name": "c", "image": "i"}]}
+            pod = {"metadata": {"name": "a"}, "spec": spec}
+            created = requests.post(f"{url}/default/pods", json=pod, cert=client, **options).json()
+            assert "volumes" not in created["spec"]
+            assert requests.get(f"{url}/a", cert=client, **options).json()["status"]["phase"] == "Terminating"
     assert server.returncode == 0
 
 
@@ -85,8 +82,8 @@ def test_the_deleted_service_of_the_api_returns_with_its_address(tmp_path: Path)
 def test_a_hangup_stops_up_in_order_unless_it_runs_under_nohup() -> None:
     for wrapper, stops in [([], True), (["nohup"], False)]:
         options = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.DEVNULL, "text": True}
-        with subprocess.Popen(["env", "--default-signal=HUP", *wrapper, CONTROL, "up"], **options) as child:
-            kubeconfig = child.stdout.readline().strip()
+        with Process(["env", "--default-signal=HUP", *wrapper, CONTROL, "up"], **options) as child:
+            kubeconfig = child.first_line()
             child.send_signal(signal.SIGHUP)
             if not stops:
                 assert control(Path(kubeconfig).parent, "failing", f"--kubeconfig={kubeconfig}").returncode == 0

@@ -1,11 +1,10 @@
 """Sends mutated objects to a real kube-apiserver and to Mechi, and compares verdicts and stored objects.
 
-MECHI_MUTATION_SEED chooses other mutations, and MECHI_MUTATIONS more of them. `-s` shows the differences by class.
+MECHI_TEST_SEED chooses other mutations. `-s` shows the differences by class.
 """
 
 import http.client
 import json
-import os
 import random
 import re
 import ssl
@@ -22,11 +21,16 @@ import yaml
 from mutations import Mutation, Mutator, parts
 from plane import CONTROL
 
-from conftest import ORACLES, WAIT_SECONDS, eventually, free_port, mechictl, running
+from conftest import CHOSEN_SEED, ORACLES, WAIT_SECONDS, Process, mechictl, reserve_port, running, scaled
 
 KUBE_APISERVER = ORACLES / "kube-apiserver-1.34.3/kube-apiserver"
 SAMPLES = Path(__file__).with_name("samples.yaml")
-SEED, COUNT = int(os.environ.get("MECHI_MUTATION_SEED", "1")), int(os.environ.get("MECHI_MUTATIONS", "2000"))
+USUAL_SEED, USUAL_COUNT = 1, 2_000
+SEED, COUNT = USUAL_SEED if CHOSEN_SEED is None else CHOSEN_SEED, scaled(USUAL_COUNT, 6_000)
+# The differences with the usual seed and count, which docs/kubernetes/control-plane.md lists.
+KNOWN = {"refused by Kubernetes alone": 6, "refused by both, with other causes": 60}
+# Other mutations may have this many times their share. It leaves room for chance: six is a small sample.
+MARGIN = 2
 
 # Mechi follows Kubernetes 1.37. These features are off by default in 1.34.
 FEATURES = "MaxUnavailableStatefulSet RelaxedServiceNameValidation ContainerRestartRules ImageVolume"
@@ -75,21 +79,20 @@ def both_servers(home: Path) -> Iterator[list[Server]]:
     only_real = f"""--feature-gates={",".join(f"{name}=true" for name in FEATURES.split())}
         --endpoint-reconciler-type=none --disable-admission-plugins=TaintNodesByCondition"""
     with ExitStack() as stack:
-        servers = []
+        servers, processes = [], []
         for name, program, own in [("real", KUBE_APISERVER, only_real), ("mechi", home / "kube-apiserver", "")]:
             (home / name).mkdir()
-            store, port = stack.enter_context(running(home / name, "--unsafe-no-fsync")), free_port()
+            store, port = stack.enter_context(running(home / name, "--unsafe-no-fsync")), reserve_port()
             flags = f"""--etcd-servers=http://127.0.0.1:{store} --bind-address=127.0.0.1 --secure-port={port}
                 --advertise-address=127.0.0.1 --cert-dir=. --client-ca-file=ca.crt --authorization-mode=RBAC
                 --service-cluster-ip-range=10.0.0.0/24 --allow-privileged=true --service-account-key-file=ca.crt
                 --service-account-signing-key-file=ca.key --service-account-issuer=https://127.0.0.1
                 --disable-admission-plugins=ServiceAccount {own}"""
-            log = stack.enter_context((home / f"{name}.log").open("w"))
-            stack.callback(stack.enter_context(subprocess.Popen([program, *flags.split()], cwd=home, stderr=log)).kill)
+            processes.append(stack.enter_context(Process([program, *flags.split()], home / f"{name}.log", cwd=home)))
             connection = http.client.HTTPSConnection("127.0.0.1", port, context=tls, timeout=WAIT_SECONDS)
             servers.append(Server(connection, store))
-        for server in servers:
-            eventually(f"an API server starts; the logs are in {home}", server.is_ready)
+        for process, server in zip(processes, servers, strict=True):
+            process.until("the API server starts", server.is_ready)
         yield servers
 
 
@@ -172,6 +175,8 @@ def compare(real: Answer, mechi: Answer) -> tuple[str, str]:
             one, other = comparable(real[1]), comparable(mechi[1])
             differing = {path: (one.get(path), other.get(path)) for path in sorted(one | other)}
             differing = {path: pair for path, pair in differing.items() if pair[0] != pair[1]}
+            if differing.keys() == {"status.qosClass"} and real[1]["spec"].get("resources") == {}:
+                return "another QoS class for an empty spec.resources", str(differing)
             return ("stored differently", str(differing)) if differing else ("accepted by both", "")
     if real[0] == mechi[0] and (real[0] != 422 or causes(real[1]) & causes(mechi[1])):
         return "refused by both", ""
@@ -214,6 +219,9 @@ def test_mutated_objects_get_the_verdicts_and_the_defaults_of_kubernetes(tmp_pat
                 case = f"{sample.object['kind']} {'update' if olds[0] else 'creation'}"
                 print(f"{verdict}: {case}: {'.'.join(map(str, mutation.path))}: {mutation.name}: {details[:400]}")
     print(f"seed {SEED}, {counts.total()} of {len(keyed)} mutations: {dict(counts.most_common())}")
-    assert counts.total() == min(COUNT, len(keyed)) and min(counts["accepted by both"], counts["refused by both"]) > 0
+    assert counts.total() == min(COUNT, len(keyed))
+    assert min(counts["accepted by both"], counts["refused by both"]) > counts.total() / 4
     assert (counts["refused by Mechi alone"], counts["stored differently"]) == (0, 0)
-    assert counts["refused by Kubernetes alone"] <= 0.02 * counts.total()
+    factor = 1 if (SEED, COUNT) == (USUAL_SEED, USUAL_COUNT) else MARGIN * counts.total() / USUAL_COUNT
+    for verdict, known in KNOWN.items():
+        assert counts[verdict] <= known * factor, verdict

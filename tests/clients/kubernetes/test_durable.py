@@ -1,22 +1,15 @@
-"""`up` on a real store: restarts, several processes, and faults under real kubectl."""
+"""`up` on a real store: restarts, released data, and several processes. `jepsen control` injects the faults."""
 
 import json
-import os
-import random
 import signal
 import subprocess
-import threading
-import time
-from contextlib import ExitStack, suppress
-from pathlib import Path
+from base64 import b64decode
 
 import pytest
-from plane import CONTROL, ENVIRONMENT
+from plane import CONTROL, ENVIRONMENT, start_up
 
-from conftest import ORACLES, PROGRAMS, WAIT_SECONDS, eventually, free_port, mechictl, running
+from conftest import MECHI, ORACLES, TOP, WAIT_SECONDS, eventually, mechictl, post, reserve_port, running
 
-# tests/long.sh sets ten minutes.
-FAULT_SECONDS = int(os.environ.get("MECHI_CONTROL_FAULT_SECONDS", 30))
 QUICK = ["--script=start=0ms,ready=0ms,stop=0ms", "--leader-elect-lease-duration=3s"]
 OBJECTS = """
 apiVersion: apiextensions.k8s.io/v1
@@ -36,31 +29,7 @@ spec:
   selector: {matchLabels: {app: web}}
   template: {metadata: {labels: {app: web}}, spec: {containers: [{name: web, image: "web:0"}]}}
 """
-WIDGET = "{apiVersion: example.com/v1, kind: Widget, metadata: {name: %s}}"
-
-
-class Process:
-    """A program that can be stopped and started again. Its first line of output with `marker` says that it is ready."""
-
-    def __init__(self, stack, log, *line, marker=""):
-        self.line, self.log, self.marker = line, log, marker
-        self.start()
-        stack.callback(self.stop)
-
-    def start(self):
-        with self.log.open("a") as log:
-            self.child = subprocess.Popen(self.line, stdout=subprocess.PIPE, stderr=log, env=ENVIRONMENT, text=True)
-
-    def ready(self):
-        found = next((line.strip() for line in self.child.stdout if self.marker in line), None)
-        assert found, self.log.read_text()
-        return found
-
-    def stop(self, how=signal.SIGTERM):
-        self.child.send_signal(signal.SIGCONT)
-        self.child.send_signal(how)
-        self.child.stdout.close()
-        return self.child.wait(WAIT_SECONDS)
+WIDGET = "---\n{apiVersion: example.com/v1, kind: Widget, metadata: {name: one}}"
 
 
 class Kubectl:
@@ -105,22 +74,23 @@ def refusal(*flags):
 
 
 def test_a_data_dir_keeps_objects_pods_and_kubeconfig_over_a_stop_and_a_kill(tmp_path):
-    data = tmp_path / "data"
-    with ExitStack() as stack:
-        up = Process(stack, tmp_path / "log", CONTROL, "up", f"--data-dir={data}", "--members=3", *QUICK)
-        assert up.ready() == str(data / "kubeconfig")
-        kubectl = Kubectl(tmp_path, data / "kubeconfig")
+    data, log = tmp_path / "data", tmp_path / "log"
+    flags, kubectl = [f"--data-dir={data}", "--members=3", *QUICK], Kubectl(tmp_path, data / "kubeconfig")
+    # The later starts take this address from the folder.
+    with start_up(log, *flags, f"--listen=127.0.0.1:{reserve_port()}") as up:
+        assert up.first_line() == str(data / "kubeconfig")
         kubectl("apply", "-f-", text=OBJECTS)
         kubectl("config", "set-context", "--current", "--namespace=default")
         pods, kubeconfig = kubectl.settled_pods(), (data / "kubeconfig").read_text()
         assert "another `mechi-control up` uses" in refusal(f"--data-dir={data}")
         advanced = subprocess.run([CONTROL, "advance", "1h"], env=kubectl.variables, capture_output=True, text=True)
         assert "need a control plane in memory" in advanced.stderr
-        for how, code in [(signal.SIGTERM, 0), (signal.SIGKILL, -9)]:
-            assert up.stop(how) == code, up.log.read_text()
-            up.start()
-            up.ready()
+        assert up.stop() == 0, up.logged()
+    for how, code in [(signal.SIGKILL, -9), (signal.SIGTERM, 0)]:
+        with start_up(log, *flags) as up:
+            up.first_line()
             assert (kubectl.settled_pods(), (data / "kubeconfig").read_text()) == (pods, kubeconfig)
+            assert up.stop(how) == code, up.logged()
     assert "holds a cluster of 3 members" in refusal(f"--data-dir={data}", "--members=1")
     (data / "store").rename(tmp_path / "moved")
     assert "store is missing" in refusal(f"--data-dir={data}")
@@ -129,32 +99,56 @@ def test_a_data_dir_keeps_objects_pods_and_kubeconfig_over_a_stop_and_a_kill(tmp
 
 def test_a_backup_is_restored_into_a_new_data_dir_and_a_lost_member_is_never_replaced_by_an_empty_one(tmp_path):
     old, new, backup = tmp_path / "old", tmp_path / "new", tmp_path / "backup.db"
-    with ExitStack() as stack:
-        kubectl = Kubectl(tmp_path, Process(stack, tmp_path / "log", CONTROL, "up", f"--data-dir={old}").ready())
+    listen = f"--listen=127.0.0.1:{reserve_port()}"
+    with start_up(tmp_path / "log", f"--data-dir={old}", listen) as up:
+        kubectl = Kubectl(tmp_path, up.first_line())
         kubectl("create", "configmap", "kept")
         mechictl(int((old / "endpoints").read_text().split(":")[1]), "snapshot", "save", str(backup))
     (old / "mechi-control.lock").unlink()
     (old / "store/m1").rename(tmp_path / "aside")
     assert "has lost the data of m1" in refusal(f"--data-dir={old}")
-    flags = [
-        f"--data-dir={new}",
-        f"--restore={backup}",
-        "--members=3",
-        f"--listen={(old / 'address').read_text().strip()}",
-    ]
-    with ExitStack() as stack:
-        Process(stack, tmp_path / "log", CONTROL, "up", *flags).ready()
+    flags = [f"--data-dir={new}", f"--restore={backup}", "--members=3", listen]
+    with start_up(tmp_path / "log", *flags) as up:
+        up.first_line()
         assert kubectl.get("configmap", "kept")["metadata"]["name"] == "kept"
     assert "leave --restore out" in refusal(*flags)
 
 
+def test_the_data_dir_of_0_2_0_opens_with_its_hash_kubeconfig_and_uids(tmp_path):
+    subprocess.run(["tar", "-xf", TOP / "tests/data/released-f07bdbdd.tar.xz", "plane"], cwd=tmp_path, check=True)
+    # No flag moves the store, so it listens on its recorded ports, 25269 and 25349.
+    data, store, address, revision = tmp_path / "plane", 25269, f"127.0.0.1:{reserve_port()}", 182
+    # A copy, since `up` would replace a kubeconfig that it no longer accepts.
+    (tmp_path / "released").write_text((data / "kubeconfig").read_text().replace("127.0.0.1:25143", address))
+    kubectl = Kubectl(tmp_path, tmp_path / "released")
+
+    def uids(items):
+        return {item["metadata"]["name"]: item["metadata"]["uid"] for item in items}
+
+    with start_up(
+        tmp_path / "log", f"--data-dir={data}", f"--listen={address}", "--compaction-interval=0s", *QUICK
+    ) as up:
+        up.first_line()
+        hashed = post(store, "maintenance/hashkv", json.dumps({"revision": revision})).json()
+        assert (hashed["hash"], int(hashed["hash_revision"])) == (3034520008, revision)
+        # Once new pods run, the controllers and the nodes have also seen the old objects.
+        kubectl("create", "deployment", "new", "--image=new:1")
+        kubectl.settled_pods()
+        for resource, count in [("pods", 8), ("replicasets", 3), ("persistentvolumeclaims", 2)]:
+            old = mechictl(store, "get", "--prefix", f"/mechi-control/{resource}/shop/", f"--rev={revision}", "-wjson")
+            released = uids(json.loads(b64decode(kv["value"])) for kv in json.loads(old)["kvs"])
+            items = kubectl.get("--namespace=shop", resource)["items"]
+            assert len(released) == count and uids(items) == released
+            assert not [item for item in items if "deletionTimestamp" in item["metadata"]]
+        assert up.stop() == 0, up.logged()
+
+
 def test_up_stops_when_its_store_loses_the_credentials(tmp_path):
-    with running(tmp_path) as port, ExitStack() as stack:
-        up = Process(stack, tmp_path / "up.log", CONTROL, "up", f"--endpoints=127.0.0.1:{port}")
-        up.ready()
+    with running(tmp_path) as port, start_up(tmp_path / "up.log", f"--endpoints=127.0.0.1:{port}") as up:
+        up.first_line()
         mechictl(port, "del", "--prefix", "/")
-        assert up.child.wait(WAIT_SECONDS) == 1
-    assert "no longer has this control plane's credentials" in up.log.read_text()
+        assert up.wait(WAIT_SECONDS) == 1
+    assert "no longer has this control plane's credentials" in up.logged()
 
 
 @pytest.mark.parametrize(
@@ -169,124 +163,43 @@ def test_up_stops_when_its_store_loses_the_credentials(tmp_path):
     ],
 )
 def test_a_flag_that_would_have_no_effect_is_refused(flags):
-    assert "error:" in refusal(*flags)
+    said = refusal(*flags)
+    assert "error:" in said and "unexpected argument" not in said, said
 
 
-@pytest.mark.parametrize("program", [PROGRAMS / "mechi", ORACLES / "etcd-3.7.4/etcd"], ids=["mechi", "etcd"])
+@pytest.mark.parametrize("program", [MECHI, ORACLES / "etcd-3.7.4/etcd"], ids=["mechi", "etcd"])
 def test_up_on_a_store_with_users_compacts_it_and_keeps_a_foreign_kubeconfig(tmp_path, program):
-    with running(tmp_path, program=program) as port, ExitStack() as stack:
+    with running(tmp_path, program=program) as port:
         for words in ["user add root:secret", "role add root", "user grant-role root root", "auth enable"]:
             mechictl(port, *words.split())
         store, foreign = [f"--endpoints=127.0.0.1:{port}", "--user=root:secret"], tmp_path / "foreign"
         foreign.write_text("users: []\n")
         assert "is not this control plane's kubeconfig" in refusal(*store, f"--kubeconfig={foreign}")
         assert foreign.read_text() == "users: []\n"
-        up = Process(stack, tmp_path / "up.log", CONTROL, "up", *store, "--compaction-interval=1s", *QUICK)
-        kubectl = Kubectl(tmp_path, up.ready())
-        kubectl("apply", "-f-", text=OBJECTS)
-        kubectl.settled_pods()
-        old = "/api/v1/namespaces?resourceVersionMatch=Exact&resourceVersion=2"
-        eventually("a compaction", lambda: "too old resource version" in kubectl.attempt("get", "--raw", old).stderr)
+        with start_up(tmp_path / "up.log", *store, "--compaction-interval=1s", *QUICK) as up:
+            kubectl = Kubectl(tmp_path, up.first_line())
+            kubectl("apply", "-f-", text=OBJECTS)
+            kubectl.settled_pods()
+            old = ["get", "--raw", "/api/v1/namespaces?resourceVersionMatch=Exact&resourceVersion=2"]
+            eventually("a compaction", lambda: "too old resource version" in kubectl.attempt(*old).stderr)
 
 
-class User:
-    """Changes objects through either API server, and remembers what was acknowledged."""
-
-    def __init__(self, kubectl, servers):
-        self.kubectl, self.servers, self.random, self.count = kubectl, servers, random.Random(1), 0
-        self.changes = {"deployment/web": set(), "widget/one": set()}
-        self.contents, self.deleted, self.namespaces = set(), set(), 0
-
-    def attempt(self, *words, text=""):
-        return self.kubectl.attempt(f"--server={self.random.choice(self.servers)}", *words, text=text)
-
-    def change(self, name, spec):
-        """Each change has an annotation of its own, since an unanswered one may be applied late."""
-        self.count += 1
-        patch = json.dumps({"metadata": {"annotations": {f"change-{self.count}": ""}}} | spec)
-        kind = "strategic" if spec else "merge"
-        if self.attempt("patch", name, f"--type={kind}", f"--patch={patch}").returncode == 0:
-            self.changes[name].add(f"change-{self.count}")
-
-    def cycle_namespace(self):
-        if "NotFound" in self.attempt("get", "namespace", "shop").stderr:
-            self.namespaces += bool(self.contents)
-            self.deleted, self.contents = self.deleted | self.contents, set()
-            self.attempt("create", "namespace", "shop")
-        name = f"item-{self.count}"
-        secret = f"{{apiVersion: v1, kind: Secret, metadata: {{name: {name}}}}}"
-        both = f"---\n{secret}\n---\n{WIDGET % name}"
-        self.contents |= set(
-            self.attempt("create", "-nshop", "-f-", "-oname", "--validate=false", text=both).stdout.split()
-        )
-        assert not self.deleted & set(self.attempt("get", "secrets,widgets", "-A", "-oname").stdout.split())
-        self.attempt("delete", "namespace", "shop", "--wait=false")
-
-    def act(self):
-        self.change("deployment/web", {"spec": {"replicas": self.random.randint(1, 8)}})
-        containers = [{"name": "web", "image": f"web:{self.count}"}]
-        self.change("deployment/web", {"spec": {"template": {"spec": {"containers": containers}}}})
-        self.change("widget/one", {})
-        self.cycle_namespace()
-
-
-def disturb(store, planes, stop, faults):
-    """Kills or pauses one member or one control plane at a time. One of the two planes has each leader."""
-    rng = random.Random(2)
-    while not stop.wait(rng.uniform(1, 4)):
-        plane, pauses = rng.choice([None, None, *planes]), rng.random() < 0.5
-        members = Path(f"/proc/{store.child.pid}/task/{store.child.pid}/children").read_text().split()
-        pid = plane.child.pid if plane else int(rng.choice(members))
-        faults.append((bool(plane), pauses))
-        with suppress(ProcessLookupError):
-            os.kill(pid, signal.SIGSTOP if pauses else signal.SIGKILL)
-            stop.wait(rng.uniform(1, 6))
-            if pauses:
-                os.kill(pid, signal.SIGCONT)
-        if plane and not pauses:
-            plane.stop(signal.SIGKILL)
-            plane.start()
-
-
-def test_two_control_planes_on_three_members_lose_nothing_under_kills_and_pauses(tmp_path):
-    with ExitStack() as stack:
-        local = [PROGRAMS / "mechi", "local", f"--dir={tmp_path}/store"]
-        store = Process(stack, tmp_path / "store.log", *local, "--base-port=0", marker="ENDPOINTS=")
-        store.line, endpoints = local, "--endpoints=" + store.ready().split("=")[-1]
-        addresses = [f"127.0.0.1:{free_port()}" for _ in range(2)]
-        up = [CONTROL, "up", endpoints, "--compaction-interval=0s", *QUICK]
-        planes = [
-            Process(stack, tmp_path / f"{n}.log", *up, f"--listen={address}", f"--kubeconfig={tmp_path}/config-{n}")
-            for n, address in enumerate(addresses)
-        ]
-        kubectl = Kubectl(tmp_path, [plane.ready() for plane in planes][0])
-        kubectl("apply", "-f-", text=OBJECTS)
-        kubectl("apply", "-f-", text="---\n" + WIDGET % "one")
-
-        user, stop, faults = User(kubectl, [f"https://{address}" for address in addresses]), threading.Event(), []
-        nemesis, until = (
-            threading.Thread(target=disturb, args=(store, planes, stop, faults)),
-            time.time() + FAULT_SECONDS,
-        )
-        nemesis.start()
-        try:
-            while time.time() < until or not user.namespaces:
-                assert time.time() < until + WAIT_SECONDS, "no namespace was ever emptied"
-                user.act()
-        finally:
-            stop.set()
-            nemesis.join()
-
-        pods = kubectl.settled_pods()
-        assert [plane.stop() for plane in planes] + [store.stop()] == [0, 0, 0]
-        for process in [store, *planes]:
-            process.start()
-            process.ready()
-        assert kubectl.settled_pods() == pods
-        for name, changes in user.changes.items():
-            assert changes and changes <= set(kubectl.get(name)["metadata"]["annotations"]), name
-        assert not user.deleted & set(kubectl("get", "secrets,widgets", "-A", "-oname").split())
-        audit = subprocess.run([CONTROL, "audit", endpoints], capture_output=True, text=True)
+def test_two_control_planes_serve_the_same_objects_and_the_second_goes_on_when_the_first_stops(tmp_path):
+    with running(tmp_path) as port:
+        store = f"--endpoints=127.0.0.1:{port}"
+        flags = [store, "--compaction-interval=0s", *QUICK]
+        with start_up(tmp_path / "first.log", *flags) as first:
+            one = Kubectl(tmp_path, first.first_line())
+            one("apply", "-f-", text=OBJECTS)
+            # The first plane now leads every role that pods need.
+            pods = one.settled_pods()
+            with start_up(tmp_path / "second.log", *flags) as second:
+                other = Kubectl(tmp_path, second.first_line())
+                assert other.settled_pods() == pods
+                other("apply", "-f-", text=WIDGET)
+                assert one.get("widget/one") == other.get("widget/one")
+                assert first.stop() == 0, first.logged()
+                other("scale", "deployment/web", "--replicas=5")
+                assert set(pods) < set(other.settled_pods())
+        audit = subprocess.run([CONTROL, "audit", store], capture_output=True, text=True, timeout=WAIT_SECONDS)
         assert (audit.returncode, ", from 1 to " in audit.stdout) == (0, True), audit.stdout + audit.stderr
-        acknowledged = sum(map(len, user.changes.values()))
-        print(f"{len(faults)} faults, {acknowledged} changes, {user.namespaces} namespaces; {audit.stdout}")

@@ -1,7 +1,6 @@
 """`mechi-control test` with faults: the example operators, the observer, nodes, and the report of a failed seed."""
 
 import json
-import os
 import re
 import signal
 import subprocess
@@ -13,10 +12,10 @@ from pathlib import Path
 from operators import BUGGY, CORRECT
 from plane import CONTROL, ENVIRONMENT, control
 
-from conftest import TOP, WAIT_SECONDS, eventually
+from conftest import CHOSEN_SEED, TOP, WAIT_SECONDS, Process, fixed, scaled
 
-# tests/long.sh sets more of both.
-SEEDS, REPLAYS = int(os.environ.get("MECHI_OPERATOR_SEEDS", 2)), int(os.environ.get("MECHI_REPLAYS", 0))
+FIRST_SEED, SEED_COUNT = (1, scaled(2, 20)) if CHOSEN_SEED is None else (CHOSEN_SEED, 1)
+SEEDS, REPLAYS = [f"--seed={FIRST_SEED}", f"--seeds={SEED_COUNT}"], fixed(0, 10)
 EXAMPLES = TOP / "controller/examples"
 # The beginning of a tested program in Python.
 CLIENTS = f"""import sys; sys.path.insert(0, {str(EXAMPLES)!r})
@@ -48,39 +47,53 @@ def replay(folder: Path, faults: list[tuple[str, str, int]], program: str) -> No
     assert run.returncode == 0 and f"faults: {len(faults)};" in run.stderr, run.stderr
 
 
+def fault_counts(run: subprocess.CompletedProcess[str]) -> list[int]:
+    return [int(count) for count in re.findall(r"faults: (\d+);", run.stderr)]
+
+
 def hunt(folder: Path, name: str) -> None:
     command, file = ["--nodes=0", "--", sys.executable, EXAMPLES / "operators.py", name], folder / f"{name}.jsonl"
-    # To save time, CI skips the seeds that have no fault at the one step that matters here.
-    first = 20 if name == "stale-cache" and not REPLAYS else 1
+    # To save time, it skips the seeds that have no fault at the one step that matters here.
+    first = 20 if name == "stale-cache" else 1
     # Two bugs are races, which a busy machine can provoke without any fault. The report then says so.
     for _ in range(5):
         found = control(folder, "test", f"--seed={first}", "--seeds=200", f"--faults-to={file}", *command)
         if not re.search("no seed is to blame|but in none of", found.stderr):
             break
+    else:
+        raise AssertionError(f"the bug of {name} is never traced to a fault: {found.stderr}")
     assert found.returncode == 1 and "failed: " in found.stderr and file.exists(), found.stderr
     assert 1 <= len(faults_in(file)) == found.stderr.count("\n  - ") <= 3, found.stderr
     if REPLAYS:
-        repeated = sum(control(folder, "test", f"--replay={file}", *command).returncode for _ in range(REPLAYS))
+        runs = [control(folder, "test", f"--replay={file}", *command) for _ in range(REPLAYS)]
+        # The first text is the operator's verdict. A crash has the same exit code.
+        texts = ["failed: ", "the replay failed with these faults"]
+        repeated = sum(run.returncode == 1 and all(text in run.stderr for text in texts) for run in runs)
         seed = re.findall(r"seed [0-9]+", found.stderr)[0]
         print(f"{name}: {seed}; {faults_in(file)}; found again in {repeated} of {REPLAYS} replays")
         assert repeated >= 0.9 * REPLAYS
-    fixed = control(folder, "test", f"--seeds={SEEDS}", *command, "--fixed")
-    assert fixed.returncode == 0, fixed.stderr
+    runs = [control(folder, "test", f"--replay={file}", *command, "--fixed")]
+    # The fixed program makes other requests, and with some seeds none of them gets a fault.
+    for start in range(first, first + 200, SEED_COUNT):
+        runs.append(control(folder, "test", f"--seed={start}", f"--seeds={SEED_COUNT}", *command, "--fixed"))
+        if has_faults := any(count for run in runs for count in fault_counts(run)):
+            break
+    assert has_faults and all(run.returncode == 0 for run in runs), runs
 
 
 def test_the_bug_of_each_example_is_found_and_shrunk_to_three_faults_at_most_and_its_fix_passes(tmp_path: Path) -> None:
-    with ThreadPoolExecutor(1 if REPLAYS else 5) as pool:
+    with ThreadPoolExecutor(len(BUGGY)) as pool:
         list(pool.map(partial(hunt, tmp_path), BUGGY))
 
 
 def test_the_correct_examples_pass_every_seed(tmp_path: Path) -> None:
-    command = partial(control, tmp_path, "test", f"--seeds={SEEDS}", "--", sys.executable, EXAMPLES / "operators.py")
+    command = partial(control, tmp_path, "test", *SEEDS, "--", sys.executable, EXAMPLES / "operators.py")
     with ThreadPoolExecutor(3) as pool:
         runs = list(pool.map(command, CORRECT))
     for name, run in zip(CORRECT, runs, strict=True):
-        counts = [int(count) for count in re.findall(r"faults: (\d+);", run.stderr)]
+        counts = fault_counts(run)
         print(f"{name}: {len(counts) - 1} seeds, {sum(counts)} faults")
-        assert (run.returncode, len(counts), counts[0]) == (0, SEEDS + 1, 0) and sum(counts) > 0, run.stderr
+        assert (run.returncode, len(counts), counts[0]) == (0, SEED_COUNT + 1, 0) and sum(counts) > 0, run.stderr
 
 
 def test_a_restart_cuts_the_programs_write_and_watch_and_not_the_observers_watch(tmp_path: Path) -> None:
@@ -175,11 +188,9 @@ def test_ctrl_c_while_shrinking_keeps_the_fewest_faults_so_far(tmp_path: Path) -
     program = WRITER + "if len(lost) == 1: Path('hangs').touch(); time.sleep(600)\nsys.exit(7 * ('c' in lost))"
     line = [CONTROL, "test", SEED, "--faults-to=faults", *FAILS_AT_C[:-1], program]
     options = {"stdin": subprocess.DEVNULL, "stdout": subprocess.DEVNULL, "stderr": subprocess.PIPE, "text": True}
-    with subprocess.Popen(line, cwd=tmp_path, env=ENVIRONMENT, **options) as child:
-        try:
-            eventually("a rerun hangs", (tmp_path / "hangs").exists)
-        finally:
-            child.send_signal(signal.SIGINT)
+    with Process(line, ending=signal.SIGINT, cwd=tmp_path, env=ENVIRONMENT, **options) as child:
+        child.until("a rerun hangs", (tmp_path / "hangs").exists)
+        child.send_signal(signal.SIGINT)
         _, errors = child.communicate(timeout=WAIT_SECONDS)
     assert (child.returncode, len(faults_in(tmp_path / "faults"))) == (7, 2), errors
     assert "2 of 4 faults (fewer may do: the search was stopped)" in errors and "configmaps/default/c" in errors

@@ -7,9 +7,9 @@ import subprocess
 import pytest
 from machines import CERTIFICATE, machines, needs_machines
 from operators import Api
-from plane import CONTROL, control
+from plane import CONTROL, control, start_up
 
-from conftest import TOP, WAIT_SECONDS
+from conftest import TOP, WAIT_SECONDS, reserve_port
 
 
 def unprivileged(folder, *words):
@@ -59,15 +59,13 @@ def test_up_refuses_a_wrong_address(tmp_path, flags, message):
 
 
 def test_a_cluster_keeps_the_service_network_of_its_first_start(tmp_path):
+    listen = f"--listen=127.0.0.1:{reserve_port()}"
+
     def address_of_new_service(name, *flags):
-        line = [CONTROL, "up", "--nodes=0", "--data-dir=data", *flags]
-        with subprocess.Popen(line, cwd=tmp_path, stdout=subprocess.PIPE, text=True) as child:
-            try:
-                service = {"metadata": {"name": name}, "spec": {"ports": [{"port": 80}]}}
-                created = Api(child.stdout.readline().strip())("POST", "/api/v1/namespaces/default/services", service)
-                return created.json()["spec"]["clusterIP"]
-            finally:
-                child.terminate()
+        with start_up(tmp_path / "log", "--nodes=0", "--data-dir=data", listen, *flags) as child:
+            service = {"metadata": {"name": name}, "spec": {"ports": [{"port": 80}]}}
+            created = Api(child.first_line())("POST", "/api/v1/namespaces/default/services", service)
+            return created.json()["spec"]["clusterIP"]
 
     assert address_of_new_service("first", "--service-network=10.96.0.0/16") == "10.96.0.2"
     assert address_of_new_service("second") == "10.96.0.3"

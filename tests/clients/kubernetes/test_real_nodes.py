@@ -1,4 +1,4 @@
-"""Real pods on one and on two machines. It needs root and minutes, so pytest.ini leaves it to tests/long.sh."""
+"""Real pods on one and on two machines. It needs root and minutes, so only `./test --long` runs it."""
 
 import json
 import re
@@ -24,11 +24,9 @@ def prints(machine: Machine, script: str, pattern: str) -> None:
         last[:] = machine.attempt(script)
         return bool(re.fullmatch(pattern, last[1].strip(), re.DOTALL))
 
-    try:
-        eventually("", matches)
-    except AssertionError:
-        failing = machine.attempt("mechi-control failing")[1]
-        raise AssertionError(f"{script} prints {last[1]!r}, not {pattern!r}\n{failing}") from None
+    eventually(
+        lambda: f"{script} prints {last[1]!r}, not {pattern!r}\n{machine.attempt('mechi-control failing')[1]}", matches
+    )
 
 
 def has(machine: Machine, what: str, path: str, pattern: str) -> None:

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from conftest import ORACLES, WAIT_SECONDS, eventually, free_port, mechictl, running
+from conftest import ORACLES, WAIT_SECONDS, Process, eventually, mechictl, reserve_port, running
 
 KUBERNETES = ORACLES / "kube-apiserver-1.34.3"
 KINDS = "deploy,rs,sts,controllerrevisions,jobs,cronjobs,pods,svc,endpoints,endpointslices,cm,secrets,sa,widgets"
@@ -23,18 +23,24 @@ pytestmark = pytest.mark.skipif(not KUBERNETES.exists(), reason="needs Kubernete
 class Cluster:
     home: Path
     store: int
-    programs: list[subprocess.Popen[bytes]]
+    programs: list[Process]
 
-    def kubectl(self, line: str, given: Any = None) -> str:
-        """Returns the output, or nothing after an error."""
+    def attempt(self, line: str, given: Any = None) -> subprocess.CompletedProcess[str]:
         words = [ORACLES / "kubectl-1.37/kubectl", "--kubeconfig=kubeconfig", "--cache-dir=cache", *line.split()]
         options = {"input": json.dumps(given), "stdout": subprocess.PIPE, "text": True, "timeout": WAIT_SECONDS}
-        ran = subprocess.run(words, cwd=self.home, **options)
-        return ran.stdout if ran.returncode == 0 else ""
+        return subprocess.run(words, cwd=self.home, **options)
+
+    def kubectl(self, line: str) -> str:
+        ran = self.attempt(line)
+        ran.check_returncode()
+        return ran.stdout
+
+    def exists(self, name: str) -> bool:
+        return self.attempt(f"get {name}").returncode == 0
 
     def create(self, version: str, kind: str, metadata: Any, **fields: Any) -> Any:
         given = {"apiVersion": version, "kind": kind, "metadata": metadata} | fields
-        return json.loads(eventually(f"a {kind} is created", lambda: self.kubectl("create -f - -o json", given)))
+        return json.loads(eventually(f"a {kind} is created", lambda: self.attempt("create -f - -o json", given).stdout))
 
     def objects(self, namespace: str) -> dict[str, tuple[str, list[str]]]:
         """The uid and the owners of a namespace and of each object in it."""
@@ -66,7 +72,7 @@ class Cluster:
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    home, port = tmp_path_factory.mktemp("kubernetes"), free_port()
+    home, port = tmp_path_factory.mktemp("kubernetes"), reserve_port()
     new = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"
     script = f"""{new} -subj /CN=ca -keyout ca.key -out ca.crt &&
         {new} -subj /O=system:masters/CN=admin -keyout apiserver.key -out apiserver.crt -CA ca.crt -CAkey ca.key \
@@ -85,10 +91,8 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         cluster = Cluster(home, stack.enter_context(running(home, "--unsafe-no-fsync")), [])
 
         def start(name: str, flags: str) -> None:
-            log = stack.enter_context((home / f"{name}.log").open("w"))
-            program = stack.enter_context(subprocess.Popen([KUBERNETES / name, *flags.split()], cwd=home, stderr=log))
-            stack.callback(program.kill)
-            cluster.programs.append(program)
+            line = [KUBERNETES / name, *flags.split()]
+            cluster.programs.append(stack.enter_context(Process(line, home / f"{name}.log", cwd=home)))
 
         start(
             "kube-apiserver",
@@ -97,7 +101,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
             --authorization-mode=RBAC --service-cluster-ip-range=10.0.0.0/24 --service-account-key-file=ca.crt
             --service-account-signing-key-file=ca.key --service-account-issuer=https://127.0.0.1""",
         )
-        eventually(f"the API server starts; the logs are in {home}", lambda: cluster.kubectl("get ns/default"))
+        cluster.programs[0].until("the API server starts", lambda: cluster.exists("ns/default"))
         schema = {"openAPIV3Schema": {"type": "object"}}
         spec = {"group": "example.com", "scope": "Namespaced", "names": {"kind": "Widget", "plural": "widgets"}}
         spec["versions"] = [{"name": "v1", "served": True, "storage": True, "schema": schema}]
@@ -145,14 +149,15 @@ def populate(cluster: Cluster, namespace: str, pods: int) -> dict[str, tuple[str
 
 
 def assert_back(cluster: Cluster, namespace: str, before: Any, since: int) -> None:
-    """Checks uids and owners, that no other pod was ever created, and that the controllers serve the namespace."""
+    """Checks uids and owners, that each pod was written and none deleted, and that the controllers go on."""
     cluster.collect_garbage()
     assert cluster.objects(namespace) == before
     words = ["history", "--prefix", f"/registry/pods/{namespace}/", "--limit=10000", "-w", "json"]
-    rows = json.loads(mechictl(cluster.store, *words))
-    assert sum(row["deletes"] for row in rows if row["revision"] > since) == 0
+    rows = [row for row in json.loads(mechictl(cluster.store, *words)) if row["revision"] > since]
+    assert sum(row["puts"] for row in rows) >= sum(name.startswith("Pod/") for name in before) > 0
+    assert sum(row["deletes"] for row in rows) == 0
     assert cluster.kubectl(f"scale -n {namespace} sts/db --replicas=3")
-    eventually("the StatefulSet grows", lambda: cluster.kubectl(f"get -n {namespace} pod/db-2"))
+    eventually("the StatefulSet grows", lambda: cluster.exists(f"-n {namespace} pod/db-2"))
 
 
 def test_the_deleted_keys_of_a_namespace_come_back_with_their_uids(cluster):
