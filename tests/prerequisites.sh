@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Checks what `./test` cannot fetch, and names all that is missing. The argument is its mode: quick, some, all or long.
+# Checks what `./test` cannot fetch, and names all that is missing. The argument is its tier: quick, default or long.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 missing=() packages=() afterwards=''
@@ -30,7 +30,7 @@ if [ "$1" != quick ]; then
   has git || [ ! -e .git ] || lacks git git
   if ! has unshare || ! has flock; then
     lacks "unshare and flock" util-linux
-  elif [ "$1" != some ] && ! unshare --map-root-user --net --pid --fork --mount-proc true 2>/dev/null; then
+  elif ! unshare --map-root-user --net --pid --fork --mount-proc true 2>/dev/null; then
     lacks "user namespaces, which this machine or container forbids"
   fi
 fi

@@ -1,24 +1,33 @@
 #!/usr/bin/env bash
-# Runs the README's commands as a newcomer does: in an empty environment, and on the default ports. The member must print
-# what the README shows, keep its key over a restart, and stop cleanly.
+# Runs the README's commands as a newcomer does: in an empty environment, and on the default ports, in a network
+# namespace. The member must print what the README shows, keep its key over a restart, and stop cleanly.
 #
-#   tests/readme.sh           first runs the builds of the README and of the tutorial
-#   tests/readme.sh FOLDER    takes programs that are built already
+#   tests/readme.sh --build    first runs the README's builds, and checks that they compile nothing twice
+#   tests/readme.sh FOLDER     takes programs that are built already
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 source tests/env.sh
 readme=$PWD/README.md home=$(mktemp -d)
 trap 'rm -rf "$home"' EXIT
 
-if [ $# = 0 ]; then grep -h '^cargo build' "$readme" docs/start/tutorial.md | bash -e; fi
-path=$(realpath "${1:-target/release}"):$MECHI_ORACLES/kubectl-1.37:$PATH
+if [ "${1:?--build or a folder}" = --build ]; then
+  # Within one build, Cargo may compile a crate for the target and for build scripts.
+  grep '^cargo build' "$readme" | while read -r build; do
+    RUSTC_WRAPPER='' CARGO_TERM_COLOR=never $build 2>&1 | tee /dev/stderr | awk '$1 == "Compiling" && !seen[$2, $3]++'
+  done >"$home/compiled"
+  if sort "$home/compiled" | uniq -d | grep .; then echo "the README's builds compile these twice" >&2 && exit 1; fi
+  if grep -qa FAILPOINTS target/release/mechi; then echo "the release build has failpoints" >&2 && exit 1; fi
+  set -- target/release
+fi
+path=$(realpath "$1"):$MECHI_ORACLES/kubectl-1.37:$PATH
 
 blocks() { # blocks LANGUAGE: the README's blocks, without those that build or test
   awk -v first="\`\`\`$1" '/^```$/ { if (block !~ /^(cargo|\.\/test)/) printf "%s", block; within = 0; block = "" }
     within { block = block $0 "\n" } $0 == first { within = 1 }' "$readme"
 }
 run() { # run COMMANDS: fails unless they and their last background job succeed
-  (cd "$home" && env -i HOME="$home" PATH="$path" timeout 300 bash -ec "trap 'jobs -p | xargs -r kill' EXIT
+  (cd "$home" && env -i HOME="$home" PATH="$path" timeout 300 unshare --map-root-user --net bash -ec "ip link set lo up
+trap 'jobs -p | xargs -r kill' EXIT
 $1
 wait \$!")
 }
