@@ -1,0 +1,126 @@
+//! Runs every scenario and a soak with the smallest sizes on Mechi. Nothing may fail and every figure must be there;
+//! its value does not matter.
+
+mod command_lines;
+mod control;
+
+use mechi_benches::metrics::{METRICS, find};
+use mechi_benches::results::{Results, Run};
+use mechi_benches::scenario::{SCENARIOS, Scale, Setting};
+use mechi_benches::servers::Programs;
+use mechi_benches::soak::{self, Plan};
+use mechi_benches::{plot, table};
+use mechi_harness::oracle;
+use mechi_harness::process::Kind;
+use std::time::Duration;
+
+fn programs() -> Programs {
+    Programs::find(oracle::etcd(), oracle::mechi()).expect("both programs run")
+}
+
+#[test]
+fn bench_every_scenario_gives_its_figures() {
+    let setting = Setting { programs: programs(), scale: Scale::SMOKE, half_rate: Some(200.0) };
+    let mut runs = Vec::new();
+    for scenario in SCENARIOS {
+        let samples =
+            (scenario.run)(&setting, Kind::Mechi).unwrap_or_else(|error| panic!("{}: {error:#}", scenario.name));
+        for sample in &samples {
+            assert!(
+                find(&sample.metric).is_some(),
+                "{} returns {}, which is not in METRICS",
+                scenario.name,
+                sample.metric
+            );
+            assert!(sample.value.is_finite() && sample.value >= 0.0, "{sample:?}");
+            if let (Some(_), Some(client_us)) = (sample.server_us, sample.client_us) {
+                assert!(sample.value > 0.0 && client_us > 0.0, "no operation: {sample:?}");
+            }
+        }
+        let server = "mechi".to_owned();
+        runs.push(Run {
+            round: 1,
+            scenario: scenario.name.into(),
+            server,
+            load_average: [0.0; 3],
+            seconds: 0.0,
+            samples,
+        });
+    }
+    for metric in METRICS {
+        let given = runs.iter().flat_map(|run| &run.samples).filter(|sample| sample.metric == metric.name).count();
+        assert_eq!(given, 1, "{} is measured by {given} scenarios", metric.name);
+    }
+    let text = String::new;
+    let mut results = Results {
+        command: text(),
+        date: text(),
+        machine: text(),
+        etcd: text(),
+        mechi: text(),
+        commit: text(),
+        half_rate: None,
+        runs,
+    };
+    let twin: Vec<Run> = results.runs.iter().map(|run| Run { server: "etcd".into(), ..run.clone() }).collect();
+    results.runs.extend(twin);
+    let page = table::page(&results);
+    for metric in METRICS {
+        assert!(page.contains(metric.title), "{} is missing in the table", metric.title);
+    }
+    assert!(plot::ratios(&results).contains("puts, three members"));
+}
+
+#[test]
+fn bench_failovers_of_etcd_3_7_leave_equal_members() {
+    let programs = Programs::find(oracle::etcd_3_7("etcd"), oracle::mechi()).expect("both programs run");
+    let setting = Setting { programs, scale: Scale::FULL, half_rate: None };
+    let failover = SCENARIOS.iter().find(|scenario| scenario.name == "failover").expect("listed");
+    let samples = (failover.run)(&setting, Kind::Etcd).unwrap_or_else(|error| panic!("{error:#}"));
+    assert!(samples[0].value > 0.0, "{samples:?}");
+}
+
+#[test]
+fn bench_a_soak_ends_without_an_error() {
+    let plan = Plan {
+        kind: Kind::Mechi,
+        members: 3,
+        keys: 1_000,
+        settling: Duration::from_secs(1),
+        time: Duration::from_secs(2),
+        interval: Duration::from_secs(1),
+        rate: Some(100.0),
+        flags: vec!["--auto-compaction-mode=revision".into(), "--auto-compaction-retention=100".into()],
+    };
+    let folder = tempfile::tempdir().expect("a folder");
+    let record = soak::run(&programs(), &plan, |record| soak::write(record, folder.path())).expect("it begins");
+    assert_eq!(record.error, None);
+    assert!(record.samples.len() >= 2 && record.samples.iter().all(|sample| sample.disk > 0 && sample.anonymous > 0));
+    for (name, done) in &record.background {
+        assert!(*done > 0, "{name} did nothing");
+    }
+    assert!(folder.path().join("SOAK.md").exists() && folder.path().join("soak-memory.svg").exists());
+}
+
+mod long {
+    use super::*;
+    use mechi_harness::size;
+
+    /// The published soak has a million keys, half of the highest rate, and a quiet machine.
+    #[test]
+    fn memory_and_disk_stay_bounded_under_steady_writes() {
+        let compaction = ["mode=revision", "retention=20000", "revision-interval=10s"];
+        let plan = Plan {
+            kind: Kind::Mechi,
+            members: 3,
+            keys: 300_000,
+            settling: Duration::from_secs(size::scaled(150, 240)),
+            time: Duration::from_secs(size::scaled(60, 240)),
+            interval: Duration::from_secs(5),
+            rate: Some(2_000.0),
+            flags: compaction.map(|flag| format!("--auto-compaction-{flag}")).into(),
+        };
+        let verdict = soak::judge(&soak::run(&programs(), &plan, |_| Ok(())).expect("it begins"));
+        assert!(verdict.wrong.is_empty(), "{verdict:#?}");
+    }
+}
