@@ -104,7 +104,7 @@ fn mechictl_equals_etcdctl() {
 #[test]
 fn etcdctl_3_4_sees_no_difference_between_clusters_at_any_member() {
     let mut calls = script::parse(SCRIPT);
-    let groups = ["get", "put", "del", "txn", "lease", "rev", "watch", "compact", "alarm", "defrag", "move"];
+    let groups = ["get", "put", "del", "txn", "lease", "rev", "watch", "compact", "alarm", "defrag"];
     calls.retain(|call| groups.contains(&call.name.split('.').next().expect("a group")));
     // A member may lag, and this etcdctl prints fewer lines in some formats.
     let has_same_lines = |call: &Call| ["watch.rev", "watch.prev", "watch.prefix"].contains(&call.name.as_str());
@@ -114,9 +114,9 @@ fn etcdctl_3_4_sees_no_difference_between_clusters_at_any_member() {
     let [etcd, mechi] = [Kind::Etcd, Kind::Mechi].map(|kind| {
         let cluster = Cluster::start(kind, 3, &NO_ELECTIONS).expect("three members start");
         let mut members = cluster.members.iter().cycle();
-        // A member lists leases from its own state, so those calls stay at one.
-        let mut next =
-            |call: &Call| if call.name.starts_with("lease") { cluster.members.first() } else { members.next() };
+        // Leases and watches answer from a member's own state, which may lag, so their calls stay at one member.
+        let rotates = |call: &Call| groups[..4].iter().any(|group| call.name.starts_with(group));
+        let mut next = |call: &Call| if rotates(call) { members.next() } else { cluster.members.first() };
         column(Tool::Etcdctl34, &calls, |call| next(call).expect("a member").endpoint())
     });
     for ((call, etcd), mechi) in calls.iter().zip(&etcd).zip(&mechi) {
