@@ -29,7 +29,7 @@ pub struct Migrate {
 impl Migrate {
     /// Migrates the store's data.
     ///
-    /// - Errors: a replica still leads after [`MIGRATE_WAIT_MAX`]; a newer version wrote the data; the store does not
+    /// - Errors: a replica still leads after `MIGRATE_WAIT_MAX`; a newer version wrote the data; the store does not
     ///   answer.
     pub async fn run(&self) -> Result<bool> {
         let mode = match (self.dry_run, self.start_empty) {

@@ -17,7 +17,7 @@ pub enum Next {
     Then(Txn),
     /// Its outcome is unknown: write it again after a wait.
     Again,
-    /// Plan nothing for [`FAILURE_REST_MS`].
+    /// Plan nothing for `FAILURE_REST_MS`.
     Rest,
 }
 

@@ -40,7 +40,7 @@ impl Scheduler {
         Self { events, ..self }
     }
 
-    /// Audits its own queues every [`MEASURE_MS`].
+    /// Audits its own queues every `MEASURE_MS`.
     pub fn auditing(mut self, audits: bool) -> Self {
         self.audits = audits;
         self

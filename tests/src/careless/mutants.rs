@@ -1,4 +1,4 @@
-//! A build of `mechi` with the server's mutants, of which the variable [`VARIABLE`] switches one on.
+//! A build of `mechi` with the server's mutants, of which the variable `VARIABLE` switches one on.
 //!
 //! Their guards are in the server, so the patches are applied to a copy of the whole tree.
 

@@ -21,7 +21,7 @@ const DAY: i64 = 86_400;
 const QUARTER: i64 = 900;
 
 pub enum Schedule {
-    /// For each of [`FIELDS`], a bit for each of its numbers.
+    /// For each of `FIELDS`, a bit for each of its numbers.
     Fields([u64; 5]),
     /// Seconds between two runs.
     Every(i64),

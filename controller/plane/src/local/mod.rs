@@ -1,6 +1,6 @@
 //! A whole control plane in this process: the API, controllers, a scheduler and simulated nodes.
 //!
-//! In reading order: [`Plane`] here (on a store in memory) with `history` (its audit and compaction), `durable` (on a
+//! In reading order: `Plane` here (on a store in memory) with `history` (its audit and compaction), `durable` (on a
 //! real store) with `members`, `files`, and the commands: `up`, `test`, `envtest`, `remote` (`failing`, `advance`,
 //! `kill-node`).
 
