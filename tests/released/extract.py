@@ -19,6 +19,11 @@ MEMBERS = [
 ]
 # The types that the controller's macro `object!` defines, and their fields.
 OBJECT, OBJECT_FIELD = r"^    ([A-Z]\w+) \[[^\]]*\] \{\n(.*?)^    \}", r"^        (\w+):"
+# The snippets of 0.2.0 get their client from the harness. They are only compiled here.
+HARNESS = """mod mechi_harness { pub mod fixtures {
+pub const CALL_MAX: std::time::Duration = std::time::Duration::MAX;
+pub fn doc_test(_: impl AsyncFnOnce(mechi_client::Client) -> anyhow::Result<()>) {}
+} }"""
 
 
 def find(pattern: str, text: str) -> list[re.Match[str]]:
@@ -70,8 +75,10 @@ def main(release: Path) -> None:
     for crate in crates:
         for name in sorted(set(public_names(f"mechi_{crate.name}", crate / "src/lib.rs"))):
             print(f"//! [`{name}`]")
+    print(HARNESS)
     for number, code in enumerate(code for crate in crates for code in snippets(crate)):
-        print(f"async fn snippet_{number}() -> anyhow::Result<()> {{\n{code}Ok(())\n}}")
+        body = code.removesuffix("anyhow::Ok(())\n")
+        print(f"async fn snippet_{number}() -> anyhow::Result<()> {{\n{body}Ok(())\n}}")
 
 
 if __name__ == "__main__":
