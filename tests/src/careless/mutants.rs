@@ -45,7 +45,9 @@ pub fn build(folder: &Path) -> Result<()> {
         }
     }
     let mut cargo = Command::new("cargo");
-    cargo.args(["build", "--locked", "--bin=mechi", "--target-dir=../build"]);
+    // With the features of the other tests, tests/rustc builds the server in a quarter of the time.
+    cargo.args(["build", "--locked", "--workspace", "--features=mechi-tests/failpoints"]);
+    cargo.args(["--bin=mechi", "--target-dir=../build"]);
     ensure!(cargo.current_dir(&tree).status().context("start cargo")?.success(), "build the mutants");
     Ok(())
 }
