@@ -78,11 +78,11 @@ def test_the_summary_counts_skips_and_a_run_fails_with_too_many_or_without_a_tes
         shutil.copy(TOP / name, tmp_path / name)
     line, fakes = [tmp_path / "test", "--quick"], {"cargo": CARGO}
     code, output = run(tmp_path, line, fakes, PASSED="1", SKIPS="1")
-    assert code == 0 and "SKIPPED test_1: no cgroup\n  1 skipped" in output, output
+    assert code == 0 and "SKIPPED test_1: no cgroup\n  skipped: 1 " in output, output
     for variables, text in [
         ({"PASSED": "1", "SKIPS": "1", "MECHI_STRICT": "1", "MECHI_SKIPS": "/dev/null"}, "quick tests    FAILED"),
         ({"PASSED": "0", "SKIPS": "0"}, "no test ran"),
-        ({"PASSED": "1", "SKIPS": "41"}, "41 skipped, of at most 40"),
+        ({"PASSED": "1", "SKIPS": "41"}, "skipped: 41 (more than 40 fail the run)"),
     ]:
         code, output = run(tmp_path, line, fakes, **variables)
         assert code == 1 and text in output, output
