@@ -380,7 +380,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "one_member_imported_alone",
         "one member of a running etcd becomes a cluster of its own",
-        &[Operator(&["members: 3", "(Import, WrongMember)"], &["O1"])],
+        &[Operator(&["members: 3", "(Import, WrongMember)"], &["O3"])],
         &[
             always(
                 "server/src/backup/import.rs",
@@ -413,7 +413,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "takeover_chooses_the_oldest_log",
         "a takeover begins with the oldest of etcd's logs",
-        &[Operator(&["members: 3", "TakeOver"], &["K2", "K3"])],
+        &[Operator(&["members: 3", "TakeOver"], &["O6"])],
         &[always(
             "server/src/takeover/decide.rs",
             ".max_by_key(|log| log.last)",

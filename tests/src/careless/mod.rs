@@ -7,6 +7,7 @@
 //! - O3: no acknowledged write is lost, unless a command has announced it.
 //! - O4: no successful command has cost the quorum.
 //! - O5: once Mechi has taken over, etcd neither starts nor accepts a write.
+//! - O6: no member ends by itself in a takeover.
 //!
 //! In reading order: [`Plan`], [`site`], [`judge`], `operator` (common steps), `members` and `clusters` (the procedures),
 //! `takeover` and `history` (from a running etcd to Mechi), [`mutants`].

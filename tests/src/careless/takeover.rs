@@ -211,7 +211,7 @@ impl Run {
             let has_written = || self.history.writers_since(begun).contains(n);
             let waited = wait::blocking_within(MUST_MAX, || has_written() || !self.cluster.is_running(*n));
             ensure!(waited.is_ok(), "machine {n} does not serve");
-            ensure!(has_written(), "machine {n} has ended");
+            ensure!(has_written(), "O6: machine {n} has ended");
         }
         Ok(())
     }
