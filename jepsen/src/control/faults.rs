@@ -173,7 +173,7 @@ impl Series<'_> {
         }
     }
 
-    /// Mostly a leading replica, sometimes an API server or any process, rarely both of a component, rarely the fake nodes.
+    /// Mostly a leading replica, sometimes an API server or any process, rarely a whole component or the fake nodes.
     fn processes(&mut self) -> Vec<usize> {
         let plane = self.ctx.plane;
         let component = *self.rng.pick(&COMPONENTS);

@@ -3,7 +3,8 @@
 //!
 //! In reading order: `trace` (the log of a run), `record` (the store's history, audited as it comes), `watchers`
 //! (clients whose events are compared with it), `plane` (the processes), `api`, `users`, `tenant`, `faults`, `progress`
-//! (a line every ten seconds), `settle` and `end` (whether the desired state is reached), `report`. This file runs them.
+//! (a line every ten seconds), `settle` and `end` (whether the desired state is reached), `report`. This file runs
+//! them.
 
 mod trace;
 mod record;

@@ -90,8 +90,8 @@ pub(super) fn line(record: &Record, trace: &Trace, api: &Api) -> String {
     let (findings, more) = trace.findings();
     let [done, refused, unknown] = api.counts();
     format!(
-        "{:5.0} s  revision {}  nodes {nodes}  pods {pods}, {ready} ready, {pending} pending  requests {done} done, {refused} refused, \
-         {unknown} unknown  faults {rounds}, {effects} effects  leaders {}  findings {}",
+        "{:5.0} s  revision {}  nodes {nodes}  pods {pods}, {ready} ready, {pending} pending  requests {done} done, \
+         {refused} refused, {unknown} unknown  faults {rounds}, {effects} effects  leaders {}  findings {}",
         trace.seconds(),
         record.through(),
         leaders.join(" "),

@@ -2,9 +2,9 @@
 //! the next node.
 //!
 //! When most nodes of a zone are lost at once, the cause is rarely the nodes, but the network or the control plane
-//! itself. The brake is stored ([`mechi_model::keys::brake`]), and every transaction that adds a NoExecute taint compares and
-//! rewrites it. So two controllers cannot both taint a node in the same interval, and one whose cache has an old brake
-//! is refused.
+//! itself. The brake is stored ([`mechi_model::keys::brake`]), and every transaction that adds a NoExecute taint
+//! compares and rewrites it. So two controllers cannot both taint a node in the same interval, and one whose cache has
+//! an old brake is refused.
 
 use super::health::{has_heartbeat, is_not_ready};
 use crate::control::Plan;
