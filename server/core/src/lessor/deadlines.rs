@@ -141,11 +141,8 @@ impl Deadlines {
         let Some(held) = self.leases.get_mut(&id).filter(|held| !held.is_ending) else { return Renewal::Gone };
         if held.has_checkpoint {
             // No new checkpoint before the clearing one is applied: nothing must be left to clear then.
-            if let Some(due) = held.next_checkpoint {
-                let next = after(now, self.checkpoint_interval_ms);
-                held.next_checkpoint = Some(next);
+            if let Some(due) = held.next_checkpoint.take() {
                 self.checkpoints.remove(&(due, id));
-                self.checkpoints.insert((next, id));
             }
             return Renewal::NeedsClear(LeaseCheckpoint { id: id.0, remaining_ttl: 0 });
         }
@@ -388,7 +385,8 @@ mod tests {
         assert_eq!(deadlines.checkpoints(at(CHECKPOINT_INTERVAL_MS), 9), [checkpoint], "the short lease gets none");
         assert!(matches!(deadlines.renew(ONE, at(CHECKPOINT_INTERVAL_MS)), Renewal::NeedsClear(_)));
         assert!(deadlines.checkpoints(at(CHECKPOINT_INTERVAL_MS), 9).is_empty());
-        assert_eq!(deadlines.checkpoints(at(2 * CHECKPOINT_INTERVAL_MS), 9).len(), 1);
+        // It would be applied after the renewal, however long the clearing takes.
+        assert!(deadlines.checkpoints(at(2 * CHECKPOINT_INTERVAL_MS), 9).is_empty());
         assert!(matches!(deadlines.renew(ONE, at(2 * CHECKPOINT_INTERVAL_MS + 1)), Renewal::NeedsClear(_)));
     }
 

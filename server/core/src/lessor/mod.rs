@@ -157,7 +157,7 @@ impl Lessor {
         let outcome = match self.deadlines.renew(id, now) {
             Renewal::Ok(ttl) => Ok(ttl),
             Renewal::Gone => Ok(0),
-            // There is a new checkpoint, for which a whole interval must have passed. The client asks again anyway.
+            // No checkpoint is made while one is cleared. The client would ask again.
             Renewal::NeedsClear(_) => Err(Error::Timeout),
         };
         self.renewed.extend(tokens.into_iter().map(|token| (token, outcome.clone())));
