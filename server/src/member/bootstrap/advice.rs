@@ -1,6 +1,7 @@
 //! The next steps that refused starts name. Each must be safe to follow word by word.
 
 use crate::config::Config;
+use crate::member::cluster::ClusterInfo;
 
 /// How a member whose data is lost or outdated gets a new place in its cluster.
 pub(crate) fn replace(config: &Config, member: u64) -> String {
@@ -28,6 +29,21 @@ pub(crate) fn add_again(config: &Config) -> String {
         "move {} aside, {}. If the cluster still lists this machine, use `mechictl member replace` instead of `member add`",
         config.data_dir.display(),
         add(config)
+    )
+}
+
+/// Why a member without data does not bootstrap a cluster with another token at the address of `member`.
+pub(super) fn other_token(config: &Config, old: &ClusterInfo, member: u64, url: &impl std::fmt::Display) -> String {
+    let others: Vec<_> = old.members.iter().filter(|it| it.id != member).map(|it| format!("{:x}", it.id)).collect();
+    format!(
+        "member {member:x} has already been bootstrapped at this address, with another --initial-cluster-token than \
+         {:?}: its cluster {:x} still runs at {url}, and these flags would bootstrap a new, empty one. To replace \
+         that cluster and give up its data, stop all its members before you start the new ones, or pass \
+         --assume-lost={}. To keep it, start this member with its volume, or else with \
+         --initial-cluster-state=existing, which names the next step",
+        config.cluster_token,
+        old.cluster_id,
+        others.join(",")
     )
 }
 

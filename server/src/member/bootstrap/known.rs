@@ -10,7 +10,7 @@ use super::notes::Note;
 use super::{Bootstrap, COMPLAIN_INTERVAL, RETRY_INTERVAL, advice, moved};
 use crate::config::Config;
 use crate::limits::{CALLERS_WAIT, KNOWN_ANSWER_TIMEOUT};
-use crate::member::cluster::ClusterInfo;
+use crate::member::cluster::{ClusterInfo, Known};
 use crate::member::settings;
 use crate::member::survey::{self, Found, Reply};
 use crate::peer::hello::Expecting;
@@ -75,6 +75,7 @@ impl Bootstrap {
             for reply in &replies {
                 match &reply.found {
                     Found::Etcd => bail!(advice::beside_etcd(config, &reply.url)),
+                    Found::Member(info) if is_given_up(config, info, self.identity.cluster_id) => continue,
                     Found::Member(info) => self.check_against(config, reply, info).await?,
                     Found::Blank => {}
                     Found::Loading | Found::Failed(_) => continue,
@@ -110,6 +111,10 @@ impl Bootstrap {
         let found = if by_id.is_some() { by_id } else { info.member_at(&config.advertise_peer_urls).await };
         match found {
             _ if info.members.is_empty() => Ok(()),
+            // An initial member's id is a hash of its URLs and the token.
+            Some(known) if known.has_taken_part() && known.id != own && info.founders.contains(&known.id) => {
+                bail!(advice::other_token(config, info, known.id, url))
+            }
             Some(known) if known.has_taken_part() => bail!(
                 "member {:x} has already been bootstrapped: its cluster knows it, but its data directory is empty. It may \
                  have voted for and acknowledged what it does not know any more. {}",
@@ -130,6 +135,13 @@ impl Bootstrap {
             ),
         }
     }
+}
+
+/// Whether `info` is from a member of another cluster than `own`, and `--assume-lost` names that member.
+fn is_given_up(config: &Config, info: &ClusterInfo, own: u64) -> bool {
+    let is_named =
+        |member: &&Known| survey::is_assumed_lost(config, member.id) || config.assumed_lost.contains(&member.name);
+    !info.may_be_of(own) && info.members.iter().filter(is_named).any(|member| member.id == info.member_id)
 }
 
 /// Refuses to found a cluster at an address where the `caller`, of a running cluster, expects a member.
