@@ -1,9 +1,9 @@
 //! The file `vouched` beside the segments, which records how far the WAL is durable.
 //!
 //! The mark behind the last batch records the same. But damage to the end of the newest segment can destroy both the batch and
-//! its mark, and the rest looks like a torn tail. So the place is also written to this file, in turns to two slots, after the
-//! WAL was synced up to it. The file itself is synced only at a clean stop: after a power cut it may contain an older place,
-//! but never one that is too high.
+//! its mark, and the rest looks like a torn tail. So the place is also written to this file, in turns to two slots,
+//! after each sync of the WAL. No write waits for a sync of the file itself: after a power cut it may contain an older
+//! place, but never one that is too high.
 
 use super::segment::Position;
 use crate::disk::{self, Disk, File};

@@ -34,7 +34,7 @@ impl<D: Disk> Wal<D> {
         Ok(())
     }
 
-    /// Makes all appended records durable.
+    /// Makes all appended records durable, and records that in the file `vouched`.
     ///
     /// - Errors: after a failed sync the WAL is unusable, since the kernel may have dropped the pages, and the next sync would
     ///   succeed without them (Rebello et al., ATC '20).
@@ -49,14 +49,19 @@ impl<D: Disk> Wal<D> {
         self.dirty = false;
         self.durable = self.end;
         self.verified = self.snapshot.map_or(0, |(index, _)| index);
-        Ok(())
+        // The next header will say the same, but one lost page could take it together with the batches before it.
+        self.write_vouched()
     }
 
-    /// Records that everything synced so far is durable; called when there is nothing else to write. Does not wait for the
-    /// disk.
-    ///
-    /// The record is written twice: as a batch behind the last one, and to the file `vouched`. Damage to the end of the segment
-    /// could destroy the first together with the batches that it is about.
+    fn write_vouched(&mut self) -> Result<(), Fatal> {
+        match self.vouch.say(self.durable) {
+            Err(error) if !disk::is_full(&error) => Err(self.poison("write the WAL's file `vouched`", error)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Appends an empty batch whose header says that everything synced so far is durable, in case the file `vouched` is
+    /// lost. Called when there is nothing else to write; does not wait for the disk.
     pub fn mark(&mut self) -> Result<(), Error> {
         self.check_usable()?;
         if self.reserve.is_short() {
@@ -68,12 +73,7 @@ impl<D: Disk> Wal<D> {
     /// Like [`Wal::mark`]; writes only if something was synced since the last record.
     pub(super) fn say_durable(&mut self) -> Result<(), Error> {
         let speaks_for = self.durable.min(self.records_end);
-        // Also if a header has recorded it: that header may be in the same page as the batches that it is about.
-        if let Err(error) = self.vouch.say(self.durable)
-            && !disk::is_full(&error)
-        {
-            return Err(self.poison("write the WAL's file `vouched`", error).into());
-        }
+        self.write_vouched()?;
         let room = self.head.length - self.end.offset;
         // A mark vouches only for batches with records, not for marks; otherwise an idle WAL would grow. It never
         // begins a new segment, whose first batch would record the same.
