@@ -404,7 +404,7 @@ fn replica_config(config: &Config, own: u64, boot: u64, state: &State) -> Replic
         member: MemberId(own),
         conf: state.conf.clone(),
         boot,
-        seed: own ^ boot.rotate_left(32),
+        seed: boot,
         tick_ms: millis(tick),
         heartbeat_ticks: 1,
         election_ticks: ticks(config.election_timeout, tick),

@@ -12,7 +12,8 @@ pub struct ReplicaConfig {
     pub conf: Configuration,
     /// The boot counter, which is durable.
     pub boot: u64,
-    /// Spreads election timeouts; the same seed and inputs give the same effects.
+    /// Spreads election timeouts; the same seed and inputs give the same effects. It is XORed with the member's id, so
+    /// it must not contain that: all members would time out together.
     pub seed: u64,
     /// Milliseconds per raft tick.
     pub tick_ms: u64,
