@@ -1,29 +1,18 @@
-//! The keeper: the thread that flushes changes to the database, evicts values from memory, makes snapshots, removes
-//! compacted revisions, merges generations, and checks and repairs files, in small slices.
-//!
-//! One thread does all of this because the order matters: nothing is swept during a flush, no generation is merged while a
-//! snapshot reads it, and a value is evicted only after its flush.
+//! The thread that runs the core's keeper (flushes, eviction, snapshots, sweeps and merges) and the scrubber, and the
+//! handle by which other threads ask it for work.
 
-mod caching;
-mod flushing;
-mod hooks;
-mod merging;
-mod repairs;
-mod rest;
+mod host;
 mod scrubbing;
-mod slice;
-mod snapshots;
-mod sweeping;
 mod work;
 
-use crate::limits::{FLUSH_BYTES, KEEPER_ASKS_MAX, UNFLUSHED_BYTES_MAX};
+use crate::limits::{KEEPER_REQUESTS_MAX, UNFLUSHED_BYTES_MAX};
 use crate::storage::disk::RealDisk;
 use crate::storage::recovery::Audit;
 use crate::storage::recovery::small::SmallFile;
-use crate::storage::store::Database;
-use crate::storage::store::budget::MemoryBudget;
-pub use hooks::Hooks;
+pub use host::Hooks;
 use mechi_core::apply::state::State;
+use mechi_core::keeper::{Files, Policy};
+use mechi_core::limits::FLUSH_BYTES;
 use mechi_core::snapshot::manifest::Manifest;
 use parking_lot::{Condvar, Mutex, RwLock};
 use std::sync::Arc;
@@ -35,23 +24,17 @@ use work::Work;
 
 /// The keeper's folders and limits.
 pub struct KeeperConfig {
-    /// The data directory's disk.
-    pub disk: RealDisk,
-    /// The snapshots' directory on it.
+    /// The snapshots' folder in the data directory.
     pub snapshots: String,
     /// This member.
     pub member: u64,
-    /// The limit on the memory that values take.
-    pub budget: MemoryBudget,
     /// The most that sled's caches may hold.
     pub cache_bytes: u64,
-    /// How long a change may wait for its flush.
-    pub flush_age: Duration,
-    /// No snapshot is made before the WAL has this many bytes.
-    pub snapshot_log_bytes: u64,
+    /// When work is due.
+    pub policy: Policy,
 }
 
-enum Ask {
+enum Request {
     Wake,
     Snapshot(SyncSender<()>),
     Sweep(SyncSender<()>),
@@ -63,22 +46,22 @@ enum Ask {
 
 /// A handle to the keeper's thread; dropping it stops the thread without a last flush.
 pub struct Keeper {
-    asks: SyncSender<Ask>,
+    requests: SyncSender<Request>,
     disk: RealDisk,
     state: Arc<RwLock<State>>,
-    room: Arc<Room>,
+    backpressure: Arc<Backpressure>,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
 /// What the keeper's thread shows to others.
 #[derive(Default)]
-struct Room {
+struct Backpressure {
     /// The last entry of the newest snapshot.
     snapshot_index: AtomicU64,
     /// Apply waits above this many bytes of records in memory.
     ceiling: AtomicU64,
     /// The keeper cannot free any memory now, so apply goes on.
-    helpless: Mutex<bool>,
+    cannot_evict: Mutex<bool>,
     changed: Condvar,
     /// Apply has woken the keeper for a flush that has not ended.
     is_woken: AtomicBool,
@@ -90,33 +73,31 @@ impl Keeper {
     /// Starts the thread; `snapshots` are the verified ones, oldest first.
     ///
     /// - Errors: the operating system's, if no thread can be made.
-    pub fn start(
-        config: KeeperConfig,
-        state: Arc<RwLock<State>>,
-        database: Arc<Database>,
-        snapshots: Vec<Manifest>,
-        hooks: Hooks,
-    ) -> std::io::Result<Self> {
-        let (asks, queue) = sync_channel(KEEPER_ASKS_MAX);
-        let room = Arc::new(Room { ceiling: config.budget.ceiling().into(), ..Room::default() });
-        let (disk, seen, work_room) = (config.disk.clone(), state.clone(), room.clone());
-        let work = Work::new(config, state, database, snapshots, hooks, work_room);
+    pub fn start(config: KeeperConfig, snapshots: Vec<Manifest>, hooks: Hooks) -> std::io::Result<Self> {
+        let KeeperConfig { snapshots: folder, member, cache_bytes, policy } = config;
+        let (requests, queue) = sync_channel(KEEPER_REQUESTS_MAX);
+        let (disk, state) = (hooks.disk.clone(), hooks.state.clone());
+        let files = Files { disk: disk.clone(), snapshots: folder, store: hooks.database.store.dir().into(), member };
+        let keeper = mechi_core::keeper::Keeper::new(files, policy, snapshots);
+        let (ceiling, snapshot_index) = (policy.budget.ceiling().into(), keeper.snapshot_index().into());
+        let backpressure = Arc::new(Backpressure { ceiling, snapshot_index, ..Backpressure::default() });
+        let work = Work::new(keeper, hooks, backpressure.clone(), cache_bytes);
         let thread = thread::Builder::new().name("keeper".into()).spawn(move || work.run(&queue))?;
-        Ok(Self { asks, disk, state: seen, room, thread: Mutex::new(Some(thread)) })
+        Ok(Self { requests, disk, state, backpressure, thread: Mutex::new(Some(thread)) })
     }
 
     /// Waits while memory is far above its budget or the flush lags, and the keeper can change that. Apply calls it before each
     /// batch of entries; after `timeout` it goes on in any case.
     pub fn wait_for_room(&self, timeout: Duration) {
         let deadline = Instant::now() + timeout;
-        if self.state.read().mvcc.unflushed_bytes() >= FLUSH_BYTES && !self.room.is_woken.swap(true, Relaxed) {
+        if self.state.read().mvcc.unflushed_bytes() >= FLUSH_BYTES && !self.backpressure.is_woken.swap(true, Relaxed) {
             self.wake();
         }
-        let mut helpless = self.room.helpless.lock();
+        let mut cannot_evict = self.backpressure.cannot_evict.lock();
         // Measured here too: the keeper may be busy with a snapshot while memory fills.
-        while !*helpless && !self.has_room(&self.state.read()) {
+        while !*cannot_evict && !self.has_room(&self.state.read()) {
             self.wake();
-            if self.room.changed.wait_until(&mut helpless, deadline).timed_out() {
+            if self.backpressure.changed.wait_until(&mut cannot_evict, deadline).timed_out() {
                 return;
             }
         }
@@ -125,58 +106,59 @@ impl Keeper {
     /// Whether apply need not wait for memory or for a flush.
     pub fn has_room(&self, state: &State) -> bool {
         let mvcc = &state.mvcc;
-        mvcc.resident_bytes() <= self.room.ceiling.load(Relaxed) && mvcc.unflushed_bytes() <= UNFLUSHED_BYTES_MAX
+        mvcc.resident_bytes() <= self.backpressure.ceiling.load(Relaxed)
+            && mvcc.unflushed_bytes() <= UNFLUSHED_BYTES_MAX
     }
 
     /// The last entry of the newest snapshot.
     pub fn snapshot_index(&self) -> u64 {
-        self.room.snapshot_index.load(Relaxed)
+        self.backpressure.snapshot_index.load(Relaxed)
     }
 
     /// Wakes the keeper, as after a compaction.
     pub fn wake(&self) {
-        let _ = self.asks.try_send(Ask::Wake);
+        let _ = self.requests.try_send(Request::Wake);
     }
 
     /// Makes a snapshot of all changes applied so far; returns once it is durable, or has failed on a full disk.
     pub fn snapshot(&self) {
-        self.ask(Ask::Snapshot);
+        self.request(Request::Snapshot);
     }
 
     /// Asks for a snapshot that a peer needs, without waiting for it. The keeper retries until it has made one: if writes
     /// wait for that peer, no other snapshot becomes due.
     pub fn want_snapshot(&self) {
-        *self.room.peer_needs_snapshot.lock() = true;
+        *self.backpressure.peer_needs_snapshot.lock() = true;
         self.wake();
     }
 
     /// Returns once all compacted revisions are removed from memory, except those that open views need.
     pub fn sweep(&self) {
-        self.ask(Ask::Sweep);
+        self.request(Request::Sweep);
     }
 
     /// Starts the scrubber, and the repair of what the start has found.
     pub fn scrub(&self, audit: Audit) {
         // An error says that the keeper has failed and reported it.
-        let _ = self.asks.send(Ask::Scrub(audit));
+        let _ = self.requests.send(Request::Scrub(audit));
     }
 
     /// Lets the scrubber check one more small file, which does not change any more.
     pub fn guard(&self, path: &'static str) {
         if let Some(file) = SmallFile::remember(&self.disk, path) {
-            let _ = self.asks.send(Ask::Guard(file));
+            let _ = self.requests.send(Request::Guard(file));
         }
     }
 
     /// Checks the file of a snapshot with this name. If it is damaged, returns once it is repaired, or that has failed.
     pub fn repair(&self, name: &str) {
-        self.ask(|done| Ask::Repair(name.to_owned(), done));
+        self.request(|done| Request::Repair(name.to_owned(), done));
     }
 
     /// Ends the thread after a last checkpoint, and returns its index; `None` if there is none.
     pub fn stop(&self) -> Option<u64> {
         let (done, result) = sync_channel(1);
-        let sent = self.asks.send(Ask::Stop(done)).is_ok();
+        let sent = self.requests.send(Request::Stop(done)).is_ok();
         let index = if sent { result.recv().ok().flatten() } else { None };
         if let Some(thread) = self.thread.lock().take() {
             let _ = thread.join();
@@ -184,9 +166,9 @@ impl Keeper {
         index
     }
 
-    fn ask(&self, ask: impl FnOnce(SyncSender<()>) -> Ask) {
+    fn request(&self, request: impl FnOnce(SyncSender<()>) -> Request) {
         let (done, result) = sync_channel(1);
-        if self.asks.send(ask(done)).is_ok() {
+        if self.requests.send(request(done)).is_ok() {
             // If the sender was dropped, the keeper has failed and reported it.
             let _ = result.recv();
         }

@@ -92,20 +92,13 @@ pub const SCRUB_PAUSE: Duration = Duration::from_secs(5);
 pub const DAMAGED_FILES_NAMED_MAX: usize = 8;
 
 /// Requests in the keeper's queue; further callers wait.
-pub const KEEPER_ASKS_MAX: usize = 64;
+pub const KEEPER_REQUESTS_MAX: usize = 64;
 
-/// How long the keeper may hold the state's write lock at a time; a slice that took longer is followed by a smaller
-/// one.
-pub const KEEPER_LOCK_TIME: Duration = Duration::from_micros(500);
+/// Unreadable blocks in a row after which a salvage takes a generation to have ended.
+pub const SALVAGE_MISSES_MAX: u32 = 256;
 
-/// Keys of its smallest slice, however long that takes.
-pub const KEEPER_SLICE_KEYS_MIN: usize = 16;
-
-/// Removals by which a sweep may lag behind the writes; beyond, it goes before the keeper's other work, without pauses.
-pub const SWEEP_LAG_MAX: u64 = 8_192;
-
-/// Slices of a lagging sweep in a row; then the keeper's other work gets a slice.
-pub const SWEEP_SLICES_MAX: usize = 500;
+/// The shortest time between two fsyncs of the WAL's file `vouched`, which follow writes.
+pub const VOUCHED_SYNC_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Bytes of the ballast on a large disk; a log segment has half of it.
 pub const DISK_PART_BYTES_MAX: u64 = 64 << 20;
@@ -133,14 +126,8 @@ pub const STORE_OPEN_TIMEOUT: Duration = Duration::from_secs(120);
 /// Records that are loaded from the database under one lock of its catalog; the keeper waits for these at most.
 pub const STORE_LOAD_RECORDS: usize = 256;
 
-/// Bytes of changes at which a flush begins.
-pub const FLUSH_BYTES: u64 = 4 << 20;
-
 /// Bytes of changes that are not flushed; above this apply waits for the keeper.
 pub const UNFLUSHED_BYTES_MAX: u64 = 16_000_000;
-
-/// The age of a change at which a flush begins, unless `--store-flush-interval` is shorter.
-pub const FLUSH_AGE_MAX: Duration = Duration::from_secs(5);
 
 /// Free bytes that a write to the database needs beside its records; with fewer it waits, since sled does not survive a
 /// full disk.
@@ -247,6 +234,9 @@ pub const PEER_DIAL_PAUSE_MIN: Duration = Duration::from_millis(20);
 
 /// The longest pause before a member is dialled again.
 pub const PEER_DIAL_PAUSE_MAX: Duration = Duration::from_millis(320);
+
+/// An offer of a snapshot is repeated whenever its receiver has asked for nothing for this time.
+pub const PEER_OFFER_REPEAT: Duration = Duration::from_millis(250);
 
 /// A connection that was up for this long is dialled again at once when it breaks; a shorter one after a pause, so that
 /// a member that breaks every connection is not dialled without end.

@@ -347,6 +347,9 @@ impl Run<'_> {
         if for_good && !self.listeners.close_clients(STOP_DRAIN_MAX).await {
             tracing::warn!("some calls did not end in time and are cut off");
         }
+        if !for_good {
+            member.fail_calls();
+        }
         let drain = if for_good { Duration::ZERO } else { PAUSE_DRAIN_MAX };
         if !self.current.clear(drain).await && !for_good {
             tracing::warn!("some calls did not end in time and find the database closed");

@@ -110,6 +110,12 @@ pub enum Effect {
         /// The first index at which the digests were seen to differ.
         index: Index,
     },
+    /// The leader has replaced entries that are committed here, so a majority has lost them. This member takes no part
+    /// any more, and its process must end.
+    LeaderLacks {
+        /// This member's commit index.
+        committed: Index,
+    },
 }
 
 /// The answer to a question.

@@ -98,6 +98,8 @@ pub enum Input {
         /// That entry's term.
         term: Term,
     },
+    /// So many bytes of entries may be appended before the member's files reach their bound.
+    Writable(u64),
     /// The result of a [`crate::effect::Effect::SendSnapshot`]; comes once for each.
     SnapshotSent {
         /// The receiver.

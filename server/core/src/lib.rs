@@ -2,7 +2,8 @@
 //!
 //! Nothing here has a clock, a thread, a lock, a random number or a socket. A disk is touched only through
 //! [`disk::Disk`], the database only through [`store::Store`]. A [`member::Member`] takes [`input::Input`]s and
-//! returns [`effect::Effect`]s; the simulator and production run the same code.
+//! returns [`effect::Effect`]s, and a [`keeper::Keeper`] works through its [`keeper::Host`]; the simulator and
+//! production run the same code.
 //!
 //! Each module imports only those that are listed before it:
 pub mod limits;
@@ -34,6 +35,8 @@ pub mod space;
 pub mod restore;
 pub mod recovery;
 pub mod repair;
+pub mod salvage;
+pub mod keeper;
 pub mod watch;
 pub mod lessor;
 mod pace;

@@ -2,6 +2,8 @@
 //!
 //! For a bound with a flag, this is the flag's default; the server passes the value.
 
+use std::time::Duration;
+
 /// Bytes of one request in its log form (`--max-request-bytes`); above: `request is too large`.
 pub const REQUEST_BYTES_MAX: usize = 1_572_864;
 
@@ -207,6 +209,52 @@ pub const FILE_PIECE_BYTES: usize = 128 << 10;
 
 /// LZ4's maximum decompression ratio: each length byte adds at most 255 bytes.
 pub const LZ4_RATIO_MAX: usize = 255;
+
+/// How long the keeper may hold the state's write lock at a time; a slice that took longer is followed by a smaller
+/// one.
+pub const KEEPER_LOCK_TIME: Duration = Duration::from_micros(500);
+
+/// Keys of its smallest slice, however long that takes.
+pub const KEEPER_SLICE_KEYS_MIN: usize = 16;
+
+/// Removals by which a sweep may lag behind the writes; beyond, it goes before the keeper's other work, without pauses.
+pub const SWEEP_LAG_MAX: u64 = 8_192;
+
+/// Slices of a lagging sweep in a row; then the keeper's other work gets a slice.
+pub const SWEEP_SLICES_MAX: usize = 500;
+
+/// Bytes of changes at which a flush begins.
+pub const FLUSH_BYTES: u64 = 4 << 20;
+
+/// The age of a change at which a flush begins, unless `--store-flush-interval` is shorter.
+pub const FLUSH_AGE_MAX: Duration = Duration::from_secs(5);
+
+/// Block numbers that a salvage tries for a frame in each direction; with none of them, the frame counts as damaged.
+pub const CARVE_SEARCH_BLOCKS_MAX: usize = 16_384;
+
+/// It tries fewer for a large frame, so that it computes a CRC of at most this many bytes.
+pub const CARVE_SEARCH_BYTES_MAX: usize = 64 << 20;
+
+/// The newest records of the database whose entries a salvage looks for, to know where the WAL takes over.
+pub const SALVAGE_ANCHORS_MAX: usize = 4_096;
+
+/// The time to live, in seconds, of a lease whose grant is lost while its keys are saved.
+pub const SALVAGED_LEASE_TTL: i64 = 3_600;
+
+/// The fixed part of the bound on a member's files, and of that on its WAL.
+pub const DISK_FIXED_BYTES: u64 = 500 << 20;
+
+/// Beyond that part, all files may take this multiple of the peak of the live data; near it, writes slow down.
+pub const DISK_LIVE_MULTIPLE: u64 = 7;
+
+/// The same for the WAL alone, which may have a disk of its own.
+pub const WAL_LIVE_MULTIPLE: u64 = 2;
+
+/// A member appends at most at the rate that would use up its writable bytes in this many milliseconds.
+pub const THROTTLE_HORIZON_MS: u64 = 500;
+
+/// Milliseconds by which appends may be ahead of that rate.
+pub const THROTTLE_BURST_MS: u64 = 50;
 
 /// A snapshot is made when the log since the last one exceeds this part of the live bytes (1/n).
 pub const SNAPSHOT_LOG_FRACTION: u64 = 2;

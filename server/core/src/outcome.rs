@@ -195,6 +195,17 @@ pub enum Fatal {
         /// The last entry in its log.
         last: Index,
     },
+    /// A majority has lost committed entries, and has gone on without them.
+    #[error(
+        "the leader lacks entries that this member has committed, up to entry {committed}: the other members have \
+         lost acknowledged writes, as by damaged or restored files, and have gone on without them. Keep this data \
+         directory, and save those writes with `mechi export`. Then run `mechictl member replace` for this member \
+         against the others, or restore the export on all members, which loses what they have written since"
+    )]
+    LeaderLacks {
+        /// This member's commit index.
+        committed: Index,
+    },
     /// The cluster's feature level is higher than this version supports.
     #[error(
         "the cluster has feature level {needed}, and this version of mechi supports {}: start a newer version",

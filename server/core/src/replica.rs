@@ -137,6 +137,11 @@ impl Replica {
         self.node.snapshot_made(index, term);
     }
 
+    /// Takes the bytes of entries that the disk's bound still allows.
+    pub fn set_writable(&mut self, bytes: u64) {
+        self.node.set_writable(bytes);
+    }
+
     /// The result of an [`Effect::SendSnapshot`].
     pub fn snapshot_sent(&mut self, to: MemberId, ok: bool) {
         self.node.snapshot_sent(to, ok);
@@ -160,7 +165,7 @@ impl Replica {
         }
         let leader = self.leader();
         self.proposals.lead(leader);
-        self.proposals.is_unsettled(leader, self.gathers() || self.lingers()) || self.node.is_unsettled()
+        self.proposals.is_unsettled(leader, self.holds_back()) || self.node.is_unsettled()
     }
 
     /// Runs a step that may commit entries. If an entry follows soon, it carries the new commit index.
@@ -179,6 +184,11 @@ impl Replica {
     /// Whether this member appends entries that other members receive.
     fn is_pacing(&self) -> bool {
         self.node.takes_proposals() && self.configuration().voters.len() + self.configuration().learners.len() > 1
+    }
+
+    /// Whether a leader appends nothing now.
+    fn holds_back(&self) -> bool {
+        self.gathers() || self.lingers() || self.node.is_throttled()
     }
 
     /// Whether a leader waits for commands that it expects.
@@ -239,7 +249,7 @@ impl Replica {
         let waiting = self.proposals.waiting_commands();
         self.pace.observe(waiting, self.node.has_uncommitted());
         match leader {
-            Leader::Own(_) if self.gathers() || self.lingers() => {}
+            Leader::Own(_) if self.holds_back() => {}
             Leader::Own(term) => {
                 self.is_busy = waiting >= BUSY_ENTRY_COMMANDS;
                 let mut taken = self.proposals.for_log(term);

@@ -1,7 +1,9 @@
 //! `mechi export`: writes a snapshot in etcd's format from the data directory of a stopped member, which it only reads.
 //!
 //! sled writes when it opens a database, and released versions had other formats. So the state comes from the durable
-//! base, snapshot and WAL, which is replayed into a scratch database.
+//! base, snapshot and WAL, which is replayed into a scratch database. If those are damaged, it is salvaged.
+
+mod losses;
 
 use super::dump::ReadOnly;
 use crate::backup::Exports;
@@ -10,12 +12,17 @@ use crate::read::view::Reads;
 use crate::storage::disk::RealDisk;
 use crate::storage::recovery::identity::{self, Identity, UnknownFormat};
 use crate::storage::recovery::pair::{self, Tie};
+use crate::storage::recovery::salvage::DatabaseFiles;
 use crate::storage::recovery::{LOCK, folder};
 use crate::storage::store::{Database, SledStore};
 use anyhow::{Context, Result, bail, ensure};
 use clap::Parser;
 use mechi_core::apply::state::State;
+use mechi_core::disk::Disk;
+use mechi_core::outcome::Fatal;
 use mechi_core::recovery::catch_up;
+use mechi_core::salvage::{self, Damaged, Salvage};
+use mechi_core::snapshot::manifest::Manifest;
 use mechi_core::store::catalog::{Catalog, Sizes};
 use mechi_core::types::MemberId;
 use mechi_core::wal::inspect;
@@ -37,7 +44,8 @@ const SNAP: &str = "snap";
 
 const EXAMPLES: &str = "\
 The data directory is only read, and may be on a full or read-only disk. The folder of FILE needs room for about twice
-the data. Of several members, export the one with the highest term and index in this command's output.
+the data, or four times if files are damaged. Of several members, export the one with the highest term and index in
+this command's output.
 
 Examples:
   mechi export /mnt/backup.db --data-dir=/var/lib/mechi";
@@ -57,8 +65,11 @@ struct Arguments {
     /// Leave out the last entries of the WAL, which are not known to be committed but may have been acknowledged
     #[arg(long)]
     only_committed: bool,
-    /// Ignore a damaged or lost WAL, and lose all writes since the member's newest snapshot
-    #[arg(long, conflicts_with_all = ["only_committed", "wal_dir"])]
+    /// If some data has no intact copy, save the rest, and list what is missing
+    #[arg(long)]
+    allow_loss: bool,
+    /// Ignore a damaged or lost WAL, and lose all writes that only it has
+    #[arg(long, conflicts_with_all = ["only_committed", "wal_dir", "allow_loss"])]
     without_log: bool,
 }
 
@@ -95,7 +106,7 @@ fn export(arguments: &Arguments) -> Result<Vec<String>> {
     eprintln!("reading {shown}");
     let store = SledStore::new(RealDisk::new(&scratch.0).with_syncs(false), "store", SNAP);
     let mut notes = Vec::new();
-    let (state, catalog) = read(arguments, &store, &mut notes)?;
+    let (state, catalog) = read(arguments, &scratch.0, &store, &mut notes)?;
     let (keys, revision, cluster) = (state.mvcc.live_keys(), state.mvcc.revision(), state.cluster_id);
     let (term, index) = (state.applied_term, state.applied_index);
     let database = Arc::new(Database { catalog: catalog.into(), store });
@@ -130,45 +141,61 @@ fn lock(data_dir: &Path) -> Result<Option<File>> {
 }
 
 /// Computes the state, with its older values in `store`.
-fn read(arguments: &Arguments, store: &SledStore, notes: &mut Vec<String>) -> Result<(State, Catalog)> {
-    let disk = ReadOnly::new(&arguments.data_dir.join("member"), arguments.wal_dir.as_deref());
+fn read(arguments: &Arguments, scratch: &Path, store: &SledStore, notes: &mut Vec<String>) -> Result<(State, Catalog)> {
+    let disk = &ReadOnly::new(&arguments.data_dir.join("member"), arguments.wal_dir.as_deref());
     let identity = fs::read(arguments.data_dir.join(identity::PATH)).map_err(anyhow::Error::from);
-    let voters = match identity.and_then(|bytes| Identity::decode(&bytes)) {
-        Ok(identity) => identity.voters,
+    let (cluster_id, voters) = match identity.and_then(|bytes| Identity::decode(&bytes)) {
+        Ok(identity) => (identity.cluster_id, identity.voters),
         Err(error) if error.is::<UnknownFormat>() => return Err(error.context(identity::PATH)),
         Err(error) => {
             notes.push(format!("{} was not used: {error:#}", identity::PATH));
-            Vec::new()
+            (0, Vec::new())
         }
     };
-    let (newest, damaged) = snapshot::newest_verified(&disk, SNAP)?;
-    notes.extend(damaged.iter().map(|error| format!("a snapshot was not used: {error}")));
-    let (mut state, mut catalog) = match &newest {
-        Some(manifest) => restore::rebuild(store, &disk, SNAP, manifest, Sizes::default())?,
-        None => (State::empty(), Catalog::new(Sizes::default())),
-    };
-    state.found(voters.into_iter().map(MemberId));
+    let (database, out) =
+        (&DatabaseFiles::find(&arguments.data_dir, scratch), &RealDisk::new(scratch).with_syncs(false));
+    out.create_dir(SNAP)?;
+    let member = Damaged { disk, wal: WAL, snapshots: SNAP, database, cluster_id, voters: &voters };
+    let scratch = salvage::Scratch { disk: out, dir: SNAP, store, resident_bytes: EXPORT_RESIDENT_BYTES_MAX };
+    let mut salvage = Salvage::new(member, scratch);
     if arguments.without_log {
-        ensure!(newest.is_some(), "without its WAL the directory holds nothing: it has no intact snapshot");
-        notes.push(format!("the WAL was ignored: all writes after revision {} are missing", state.mvcc.revision()));
-        return Ok((state, catalog));
+        let newest = salvage.newest()?.context(
+            "without its WAL the directory has no complete snapshot or checkpoint: --allow-loss saves what is left",
+        )?;
+        notes.push(format!("the WAL was ignored: all writes after revision {} are missing", newest.meta.revision));
+        return Ok(salvage.load(Some(&newest))?);
     }
-    check_pair(&disk, arguments)?;
-    let base = newest.as_ref().map(|manifest| (manifest.index(), manifest.term()));
-    let mut wal = inspect::recovered(&disk, WAL, base, EXPORT_RESIDENT_BYTES_MAX).with_context(|| {
-        let advice = "snapshot and WAL are incomplete. Export another member, or start this one and use `mechictl \
-                      snapshot save`";
-        let last = newest.as_ref().map(|newest| {
-            format!("--without-log exports revision {}, and loses all later writes", newest.meta.revision)
-        });
-        [advice.to_owned()].into_iter().chain(last).chain(notes.iter().cloned()).collect::<Vec<_>>().join(". ")
-    })?;
+    check_pair(disk, arguments)?;
+    let open_wal = |base: Option<&Manifest>| {
+        inspect::recovered(disk, WAL, base.map(|base| (base.index(), base.term())), EXPORT_RESIDENT_BYTES_MAX)
+    };
+    let (newest, damaged) = match snapshot::newest_verified(disk, SNAP) {
+        Err(Fatal::Io { source, .. }) if source.kind() == ErrorKind::NotFound => Default::default(),
+        listed => listed?,
+    };
+    let (damaged, too_new): (Vec<_>, Vec<_>) = damaged.into_iter().partition(|it| !matches!(it, Fatal::TooOld { .. }));
+    too_new.into_iter().try_for_each(Err)?;
+    notes.extend(damaged.iter().map(|error| format!("a snapshot was not used: {error}")));
+    let ((mut state, mut catalog), mut wal) = match (open_wal(newest.as_ref()), &newest) {
+        (Ok(wal), Some(manifest)) => (restore::rebuild(store, disk, SNAP, manifest, Sizes::default())?, wal),
+        (Ok(wal), None) => (salvage.load(None)?, wal),
+        (Err(error @ Fatal::Corrupt { .. }), _) => {
+            eprintln!("snapshot and WAL are incomplete ({error}): looking for intact copies");
+            let Some(complete) = salvage.complete()? else {
+                return losses::accept(salvage.partial(!arguments.only_committed)?, arguments.allow_loss, notes);
+            };
+            notes.push("files are damaged, but all data had an intact copy: nothing is missing".into());
+            (salvage.load(Some(&complete))?, open_wal(Some(&complete))?)
+        }
+        (Err(error), _) => return Err(error).context("check disk, mount and permissions"),
+    };
+    state.found(voters.iter().copied().map(MemberId));
     // The commit index is recorded late, so a kill leaves acknowledged writes above it.
     let unknown = wal.last_index.saturating_sub(wal.hard_state.commit.max(state.applied_index));
     if !arguments.only_committed {
         wal.hard_state.commit = wal.last_index;
     }
-    catch_up(&mut state, store, &mut catalog, &disk, wal, EXPORT_RESIDENT_BYTES_MAX)?;
+    catch_up(&mut state, store, &mut catalog, disk, wal, EXPORT_RESIDENT_BYTES_MAX)?;
     ensure!(!state.members.is_empty(), "{} holds no cluster's data", arguments.data_dir.display());
     if unknown > 0 && (arguments.only_committed || state.members.len() > 1) {
         let fate = if arguments.only_committed { "left out" } else { "included" };
@@ -182,7 +209,12 @@ fn check_pair(disk: &ReadOnly, arguments: &Arguments) -> Result<()> {
     let (data, log) = (arguments.data_dir.display(), disk.resolve(WAL));
     if !pair::has_log(disk, WAL)? {
         let last = Tie::read(disk, "").ok().flatten().map(|tie| format!("; it was last in {}", tie.other));
-        bail!("{} holds no WAL{}: name its folder with --wal-dir", log.display(), last.unwrap_or_default());
+        let (log, last) = (log.display(), last.unwrap_or_default());
+        ensure!(
+            arguments.allow_loss,
+            "{log} holds no WAL{last}: name its folder with --wal-dir. If it is lost, --allow-loss saves what is left"
+        );
+        return Ok(());
     }
     if arguments.wal_dir.is_some() {
         let (own, its) = (Tie::read(disk, "")?, Tie::read(disk, WAL)?);

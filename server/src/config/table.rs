@@ -117,7 +117,7 @@ pub static FLAGS: &[Flag] = &[
     flag(Member, "max-snapshots", Uint, "5", Inert, "Snapshot files to retain (deprecated by etcd)."),
     flag(Member, "max-wals", Uint, "5", Inert, "WAL files to retain; Mechi keeps what recovery needs."),
     flag(Member, "memory-mlock", Bool, "false", Inert, "Keep the database's pages in RAM."),
-    flag(Member, "quota-backend-bytes", Int, "0", Acts, "Quota of live data in bytes, above which writes are refused; 0 derives it from the free disk space, -1 means no quota."),
+    flag(Member, "quota-backend-bytes", Int, "0", Acts, "Quota of live data in bytes, above which writes are refused; 0 derives it from the size of the disk, -1 means no quota."),
     flag(Member, "backend-bbolt-freelist-type", Text, "map", Inert, "bbolt's freelist; Mechi has none."),
     flag(Member, "backend-batch-interval", Duration, "0s", Inert, "bbolt's commit interval; Mechi has none."),
     flag(Member, "backend-batch-limit", Int, "0", Inert, "bbolt's commit size; Mechi has none."),
@@ -238,7 +238,7 @@ pub static FLAGS: &[Flag] = &[
 
     flag(Unsafe, "unsafe-no-fsync", Bool, "false", Acts, "Disable fsync, for tests only: a power cut may lose acknowledged writes."),
     flag(Unsafe, "force-new-cluster", Bool, "false", Acts, "Force a new cluster with this member's data, as `mechi recover` does. It acts once, and again only after a start without it."),
-    flag(Unsafe, "assume-lost", Strings, "", Acts, "Names or ids of members that do not respond and are known to be stopped permanently, separated by commas; for a recovery or the first start after a restore."),
+    flag(Unsafe, "assume-lost", Strings, "", Acts, "Names or ids of members that do not respond and are known to be stopped permanently, separated by commas; for a recovery, the first start after a restore, or a new cluster at their URLs."),
 
     flag(Misc, "config-file", Text, "", Acts, "Path to a config file in YAML or JSON; all other flags and variables are then ignored."),
     flag(Misc, "version", Bool, "false", Acts, "Print the version and exit."),

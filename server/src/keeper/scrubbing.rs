@@ -4,19 +4,18 @@
 //! It runs on the keeper's thread, so no snapshot is replaced under it. The WAL is trimmed by another thread, which therefore
 //! has the last word on whether a segment that failed its check is damaged or just gone.
 
-use super::rest::Rest;
-use super::work::{LOOK, Work};
+use super::work::{POLL_INTERVAL, Work};
 use crate::limits::{SCRUB_BYTES_PER_SECOND, SCRUB_PAUSE, SCRUB_STEP_BYTES_MIN};
 use crate::pipeline::wal_thread::{Retired, Survey};
-use crate::storage::damage::{self, is_evidence};
+use crate::storage::damage::is_evidence;
 use crate::storage::recovery::small::SmallFile;
 use crate::storage::recovery::{Audit, WAL_DIR, identity};
 use mechi_core::disk::{self, Disk, join};
+use mechi_core::keeper::{Host, Pause};
 use mechi_core::limits::FILE_PIECE_BYTES;
 use mechi_core::outcome::Fatal;
+use mechi_core::snapshot::Damage;
 use mechi_core::snapshot::chunk::Chunk;
-use mechi_core::snapshot::manifest::Manifest;
-use mechi_core::snapshot::{self, Damage};
 use mechi_core::wal::SegmentCheck;
 use mechi_core::wal::inspect::VOUCHED;
 use std::collections::{BTreeSet, VecDeque};
@@ -30,11 +29,14 @@ const MEMBER: &str = "member";
 /// Frames of the database that one step checks.
 const STEP_FRAMES: usize = 8;
 
+/// While apply waits for memory, the scrubber reads this many times more slowly.
+const PRESSED_SLOWDOWN: u32 = 4;
+
 /// The scrubber's progress.
 #[derive(Default)]
 pub(super) struct Scrubber {
     /// The pause before its next step; there is none before [`Work::begin_scrubbing`].
-    pub(super) rest: Rest,
+    pub(super) pause: Pause,
     pub(super) small_files: Vec<SmallFile>,
     /// Device and inode of the member's folder; `None` while the scrubber is off.
     folder: Option<(u64, u64)>,
@@ -64,26 +66,26 @@ impl Work {
         self.scrubber.small_files.extend(audit.small_files);
         self.scrubber.folder = self.member_folder().ok();
         if self.scrubber.folder.is_some() {
-            self.scrubber.rest.begin(SCRUB_PAUSE);
+            self.scrubber.pause.begin(self.hooks.now(), SCRUB_PAUSE);
         }
-        self.show_unrepaired();
         for damage in audit.repaired {
-            damage::report(&self.hooks.metrics, &damage);
-            self.repaired(&damage.path);
+            self.keeper.rewritten(&self.hooks, &damage, Ok(()));
         }
-        audit.snapshots.into_iter().for_each(|damage| self.replace_by_snapshot(damage, 0));
+        audit.snapshots.into_iter().for_each(|damage| self.keeper.replace_by_snapshot(&self.hooks, damage, 0));
     }
 
-    /// Does one step, unless it is too early. While apply waits for memory (`is_pressed`) it only pauses.
-    pub(super) fn step_scrub(&mut self, is_pressed: bool) -> Result<(), Fatal> {
-        if self.scrubber.folder.is_none() || self.scrubber.rest.is_on() {
+    /// Does one step, unless it is too early. While apply waits for memory, the pauses are longer.
+    pub(super) fn step_scrub(&mut self) -> Result<(), Fatal> {
+        if self.scrubber.folder.is_none() || self.scrubber.pause.is_on(self.hooks.now()) {
             return Ok(());
         }
+        let is_pressed = self.hooks.state.read().mvcc.resident_bytes() > self.keeper.budget().ceiling();
         let time = |bytes: u64| {
-            Duration::from_secs_f64(bytes.max(SCRUB_STEP_BYTES_MIN) as f64 / SCRUB_BYTES_PER_SECOND as f64)
+            let time = Duration::from_secs_f64(bytes.max(SCRUB_STEP_BYTES_MIN) as f64 / SCRUB_BYTES_PER_SECOND as f64);
+            if is_pressed { time * PRESSED_SLOWDOWN } else { time }
         };
-        let pause = if is_pressed || !self.owns_folder() {
-            LOOK
+        let pause = if !self.owns_folder() {
+            POLL_INTERVAL
         } else {
             match self.scrubber.steps.pop_front() {
                 None => {
@@ -94,7 +96,7 @@ impl Work {
                 Some(step) => time(self.scrub(step)?),
             }
         };
-        self.scrubber.rest.begin(pause);
+        self.scrubber.pause.begin(self.hooks.now(), pause);
         Ok(())
     }
 
@@ -102,30 +104,36 @@ impl Work {
         let steps = &mut self.scrubber.steps;
         steps.extend(self.scrubber.small_files.iter().cloned().map(Step::Small));
         let mut planned = BTreeSet::new();
-        for manifest in self.snapshots.iter().rev() {
+        for manifest in self.keeper.snapshots().iter().rev() {
             steps.push_back(Step::Manifest(manifest.name()));
             steps.extend(manifest.chunks.iter().filter(|chunk| planned.insert(chunk.name())).copied().map(Step::Chunk));
         }
         steps.extend([Step::AskForSegments, Step::Checkpoint]);
-        steps.extend(self.database.catalog.read().generations().map(|generation| Step::Generation(generation.id(), 0)));
+        steps.extend(
+            self.hooks.database.catalog.read().generations().map(|generation| Step::Generation(generation.id(), 0)),
+        );
         steps.push_back(Step::End);
     }
 
     /// Checks some frames of a generation, unless a merge has replaced it; returns their bytes.
     fn scrub_generation(&mut self, id: u64, first: usize) -> Result<u64, Fatal> {
-        let database = self.database.clone();
+        let database = self.hooks.database.clone();
         let catalog = database.catalog.read();
         let Some(generation) = catalog.generations().find(|generation| generation.id() == id) else { return Ok(0) };
         let mut bytes = 0;
         for frame in first..first + STEP_FRAMES {
             match generation.check(&database.store, frame)? {
                 Some(Ok(_)) if frame == 0 && database.store.is_deleted(id) => {
-                    self.merge_damaged(id, Fatal::EngineLost(format!("the file of generation {id} was deleted")));
+                    self.keeper.merge_damaged(
+                        &self.hooks,
+                        id,
+                        Fatal::EngineLost(format!("the file of generation {id} was deleted")),
+                    );
                     return Ok(bytes);
                 }
                 Some(Ok(checked)) => bytes += checked,
                 Some(Err(error)) => {
-                    self.merge_damaged(id, error);
+                    self.keeper.merge_damaged(&self.hooks, id, error);
                     return Ok(bytes);
                 }
                 None => return Ok(bytes),
@@ -137,14 +145,14 @@ impl Work {
 
     /// Does a step; returns the bytes that it has read.
     fn scrub(&mut self, step: Step) -> Result<u64, Fatal> {
-        let disk = self.config.disk.clone();
+        let disk = self.hooks.disk.clone();
         match step {
             Step::Small(file) => self.scrub_small(&file),
             Step::Manifest(name) => {
-                self.check_manifest(&name);
+                self.keeper.check_manifest(&self.hooks, &name);
             }
             Step::Chunk(chunk) => {
-                self.check_chunk(&chunk);
+                self.keeper.check_chunk(&self.hooks, &chunk);
                 return Ok(chunk.file_bytes.into());
             }
             Step::AskForSegments => {
@@ -152,7 +160,7 @@ impl Work {
                 let path = join(WAL_DIR, VOUCHED);
                 disk.uncache(&path);
                 let _ = disk.open(&path).and_then(|file| disk::File::read_at(&file, &mut vec![0; FILE_PIECE_BYTES], 0));
-                self.restore_folder(WAL_DIR);
+                self.keeper.restore_folder(WAL_DIR);
                 self.scrubber.steps.push_front(Step::AwaitSegments(self.hooks.wal.survey()));
             }
             Step::AwaitSegments(response) => match response.try_recv() {
@@ -166,13 +174,13 @@ impl Work {
             }
             Step::Segment(check) => return Ok(self.scrub_segment(check)),
             Step::AwaitRetired(damage, response) => match response.try_recv() {
-                Ok(Retired::NeedsSnapshot(index)) => self.replace_by_snapshot(damage, index),
-                Ok(Retired::Full(error)) => self.not_repaired(&damage, &error),
+                Ok(Retired::NeedsSnapshot(index)) => self.keeper.replace_by_snapshot(&self.hooks, damage, index),
+                Ok(Retired::Full(error)) => self.keeper.not_repaired(&self.hooks, &damage, &error),
                 Ok(Retired::Trimmed) | Err(TryRecvError::Disconnected) => {}
                 Err(TryRecvError::Empty) => self.scrubber.steps.push_front(Step::AwaitRetired(damage, response)),
             },
             Step::Checkpoint => {
-                if let Some((path, bytes)) = self.database.store.checkpoint_file() {
+                if let Some((path, bytes)) = self.hooks.database.store.checkpoint_file() {
                     let length = bytes.len() as u64;
                     self.scrub_small(&SmallFile::new(path, bytes));
                     return Ok(length);
@@ -185,17 +193,17 @@ impl Work {
     }
 
     fn scrub_small(&mut self, file: &SmallFile) {
-        let error = match file.check(&self.config.disk) {
-            Ok(()) => return self.forget_damage(|path| path == file.path),
+        let error = match file.check(&self.hooks.disk) {
+            Ok(()) => return self.keeper.forget_damage(|path| path == file.path),
             Err(error) if is_evidence(&error) => error,
             Err(_) => return,
         };
-        self.restore_folder(disk::parent(&file.path));
-        let written = file.rewrite(&self.config.disk);
-        if let Some(newest) = self.snapshots.last().filter(|_| file.path == identity::PATH) {
-            identity::mark_level(&self.config.disk, newest.meta.feature_level);
+        self.keeper.restore_folder(disk::parent(&file.path));
+        let written = file.rewrite(&self.hooks.disk);
+        if let Some(newest) = self.keeper.snapshots().last().filter(|_| file.path == identity::PATH) {
+            identity::mark_level(&self.hooks.disk, newest.meta.feature_level);
         }
-        self.rewritten(&Damage { path: file.path.clone(), error }, written);
+        self.keeper.rewritten(&self.hooks, &Damage { path: file.path.clone(), error }, written);
     }
 
     fn surveyed(&mut self, survey: Survey) {
@@ -205,25 +213,25 @@ impl Work {
         if let Some((error, written)) = survey.vouched {
             let path = join(WAL_DIR, VOUCHED);
             failing.insert(path.clone());
-            self.rewritten(&Damage { path, error }, written);
+            self.keeper.rewritten(&self.hooks, &Damage { path, error }, written);
         }
-        self.forget_damage(|path| path.starts_with(WAL_DIR) && !failing.contains(path));
+        self.keeper.forget_damage(|path| path.starts_with(WAL_DIR) && !failing.contains(path));
         // The newest first: only there can damage hide entries that no snapshot has.
         survey.segments.into_iter().for_each(|check| self.scrubber.steps.push_front(Step::UncacheSegment(check)));
     }
 
     fn scrub_segment(&mut self, mut check: SegmentCheck) -> u64 {
         let (path, before) = (join(WAL_DIR, &check.name()), check.bytes_left());
-        if self.repairs.awaits_snapshot(&path) {
+        if self.keeper.awaits_snapshot(&path) {
             return 0;
         }
-        let file = self.config.disk.open_without_readahead(&path).map_err(disk::fatal("read WAL"));
+        let file = self.hooks.disk.open_without_readahead(&path).map_err(disk::fatal("read WAL"));
         let checked = file.and_then(|file| check.step(&file));
         let bytes = before - check.bytes_left();
         match checked {
             Ok(()) if check.bytes_left() > 0 => self.scrubber.steps.push_front(Step::Segment(check)),
             Err(error) if is_evidence(&error) => {
-                self.restore_folder(WAL_DIR);
+                self.keeper.restore_folder(WAL_DIR);
                 let response = self.hooks.wal.retire(check.segment());
                 self.scrubber.steps.push_front(Step::AwaitRetired(Damage { path, error }, response));
             }
@@ -232,56 +240,12 @@ impl Work {
         bytes
     }
 
-    /// Checks a file of a snapshot that a reader has found damaged, if the snapshot is still kept.
-    pub(super) fn check_suspect(&mut self, name: &str) {
-        let mut chunks = self.snapshots.iter().flat_map(|manifest| &manifest.chunks);
-        match chunks.find(|chunk| chunk.name() == name).copied() {
-            Some(chunk) => self.check_chunk(&chunk),
-            None => self.check_manifest(name),
-        };
-    }
-
-    /// Checks all files of the newest snapshot; returns whether it is known to be intact.
-    pub(super) fn check_newest(&mut self) -> bool {
-        let Some(newest) = self.snapshots.last().cloned() else { return false };
-        self.check_manifest(&newest.name()) && newest.chunks.iter().all(|chunk| self.check_chunk(chunk))
-    }
-
-    /// Checks the manifest of a kept snapshot, and plans its repair; returns whether it is known to be intact.
-    pub(super) fn check_manifest(&mut self, name: &str) -> bool {
-        let path = join(&self.config.snapshots, name);
-        self.config.disk.uncache(&path);
-        let checked = snapshot::read_manifest(&self.config.disk, &path).map(drop);
-        self.judge(path, checked, |manifest| manifest.name() == name)
-    }
-
-    /// The same for a chunk.
-    fn check_chunk(&mut self, chunk: &Chunk) -> bool {
-        let checked = snapshot::scrub_chunk(&self.config.disk, &self.config.snapshots, chunk);
-        self.judge(join(&self.config.snapshots, &chunk.name()), checked, |manifest| manifest.chunks.contains(chunk))
-    }
-
-    /// Plans a repair if a check has failed and a snapshot that is still kept `needs` the file; returns whether it has passed.
-    fn judge(&mut self, path: String, checked: Result<(), Fatal>, needs: impl Fn(&Manifest) -> bool) -> bool {
-        let Err(error) = checked else { return true };
-        // On a full disk other threads remove older snapshots, the manifest first.
-        if self.hooks.space.has_deleted_files() {
-            let (folder, newest) = (self.config.disk.resolve(&self.config.snapshots), self.snapshots.pop());
-            self.snapshots.retain(|older| folder.join(older.name()).try_exists().unwrap_or(true));
-            self.snapshots.extend(newest);
-        }
-        if is_evidence(&error) && self.snapshots.iter().any(needs) {
-            self.replace_by_snapshot(Damage { path, error }, 0);
-        }
-        false
-    }
-
     /// Whether the member's folder is still the one that was opened. After it was moved, its path may lead to the files of another
     /// member, which must not be repaired; the process ends then.
     fn owns_folder(&mut self) -> bool {
         let error = match self.member_folder() {
             Ok(found) if Some(found) == self.scrubber.folder => {
-                self.forget_damage(|path| path == MEMBER);
+                self.keeper.forget_damage(|path| path == MEMBER);
                 return true;
             }
             Ok(_) => std::io::Error::other("another folder has taken its place"),
@@ -289,7 +253,11 @@ impl Work {
             Err(error) => {
                 let damage =
                     Damage { path: MEMBER.to_owned(), error: disk::fatal("list the member's directory")(error) };
-                self.not_repaired(&damage, &std::io::Error::other("check disk, mount and permissions"));
+                self.keeper.not_repaired(
+                    &self.hooks,
+                    &damage,
+                    &std::io::Error::other("check disk, mount and permissions"),
+                );
                 return false;
             }
         };
@@ -301,13 +269,6 @@ impl Work {
     }
 
     fn member_folder(&self) -> std::io::Result<(u64, u64)> {
-        std::fs::metadata(self.config.disk.resolve(MEMBER)).map(|found| (found.dev(), found.ino()))
-    }
-
-    /// Creates a folder of the member again if it was deleted. If that fails, so does the repair that needs it.
-    pub(super) fn restore_folder(&self, path: &str) {
-        if self.config.disk.resolve(path).try_exists().is_ok_and(|exists| !exists) {
-            let _ = disk::ensure_dir(&self.config.disk, path);
-        }
+        std::fs::metadata(self.hooks.disk.resolve(MEMBER)).map(|found| (found.dev(), found.ino()))
     }
 }

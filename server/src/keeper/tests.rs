@@ -5,12 +5,13 @@ use crate::pipeline::driver;
 use crate::pipeline::pending::Pending;
 use crate::pipeline::wal_thread::{Request as WalRequest, WalQueue, wal_queue};
 use crate::storage::space::Space;
-use crate::storage::store::SledStore;
+use crate::storage::store::{Database, SledStore};
 use crate::telemetry::metrics::Metrics;
 use mechi_core::apply::{AnswerTo, Outcomes, apply};
 use mechi_core::command;
 use mechi_core::disk;
 use mechi_core::entry::{Entry, EntryKind};
+use mechi_core::keeper::MemoryBudget;
 use mechi_core::limits::SNAPSHOT_LOG_BYTES_MIN;
 use mechi_core::restore::{rebuild, restore};
 use mechi_core::snapshot;
@@ -56,7 +57,7 @@ impl Ends {
     }
 }
 
-fn hooks(disk: &RealDisk) -> (Hooks, Ends) {
+fn hooks(disk: &RealDisk, state: Arc<RwLock<State>>, database: Arc<Database>) -> (Hooks, Ends) {
     let config = crate::config::testing::of_flags(&[""; 0]);
     let (driver, _) = driver::queue(Pending::default(), NEVER);
     let (wal, wal_queue) = wal_queue();
@@ -64,6 +65,10 @@ fn hooks(disk: &RealDisk) -> (Hooks, Ends) {
     let ends = Ends { floor, full, fatal: Arc::default(), wal: wal_queue, made: Mutex::default() };
     let (floor, full, fatal) = (ends.floor.clone(), ends.full.clone(), ends.fatal.clone());
     let hooks = Hooks {
+        disk: disk.clone(),
+        state,
+        database,
+        started: Instant::now(),
         floor: Box::new(move || floor.load(Ordering::SeqCst)),
         dispatched: Box::new(|| i64::MAX),
         has_room: Box::new(move |_| !full.load(Ordering::SeqCst)),
@@ -88,19 +93,18 @@ struct Kept {
 
 impl Kept {
     fn new(limit: u64, flush_age: Duration) -> Self {
-        let dir = tempfile::tempdir().unwrap();
-        Self::over(dir, State::empty(), Catalog::new(SIZES), limit, flush_age)
+        Self::over(tempfile::tempdir().unwrap(), State::empty(), Catalog::new(SIZES), policy(limit, flush_age))
     }
 
-    fn over(dir: TempDir, state: State, catalog: Catalog, limit: u64, flush_age: Duration) -> Self {
+    fn over(dir: TempDir, state: State, catalog: Catalog, policy: Policy) -> Self {
         let disk = RealDisk::new(dir.path());
         disk::ensure_dir(&disk, "snap").unwrap();
         let (snapshots, _) = snapshot::list(&disk, "snap").unwrap();
-        let (hooks, ends) = hooks(&disk);
-        let config = config(disk, MemoryBudget { limit }, flush_age);
         let (state, database) =
             (Arc::new(RwLock::new(state)), Arc::new(Database { catalog: catalog.into(), store: open(dir.path()) }));
-        let keeper = Keeper::start(config, state.clone(), database.clone(), snapshots, hooks).unwrap();
+        let (hooks, ends) = hooks(&disk, state.clone(), database.clone());
+        let config = KeeperConfig { snapshots: "snap".into(), member: 1, cache_bytes: 0, policy };
+        let keeper = Keeper::start(config, snapshots, hooks).unwrap();
         Self { dir, state, database, keeper, ends }
     }
 
@@ -113,7 +117,7 @@ impl Kept {
         let store = open(self.dir.path());
         let (state, catalog) = restore(&store, Checkpoint::load(&store).unwrap().unwrap(), SIZES).unwrap();
         store.close().unwrap();
-        Self::over(self.dir, state, catalog, limit, NEVER)
+        Self::over(self.dir, state, catalog, policy(limit, NEVER))
     }
 
     fn propose(&self, request: Request) {
@@ -166,9 +170,8 @@ fn value(key: u32, bytes: usize) -> Vec<u8> {
     (0..bytes).map(|_| numbers.below(256) as u8).collect()
 }
 
-fn config(disk: RealDisk, budget: MemoryBudget, flush_age: Duration) -> KeeperConfig {
-    let (snapshots, snapshot_log_bytes) = ("snap".into(), SNAPSHOT_LOG_BYTES_MIN);
-    KeeperConfig { disk, snapshots, member: 1, budget, cache_bytes: 0, flush_age, snapshot_log_bytes }
+fn policy(limit: u64, flush_age: Duration) -> Policy {
+    Policy { budget: MemoryBudget { limit }, flush_age, ..Policy::default() }
 }
 
 fn open(dir: &Path) -> SledStore {
@@ -218,7 +221,7 @@ fn a_snapshot_for_a_peer_is_made_although_the_queue_was_full() {
     let kept = Kept::new(64 << 20, NEVER);
     kept.put(1, 300);
     let blocks_the_keeper = kept.state.write();
-    while kept.keeper.asks.try_send(Ask::Wake).is_ok() {}
+    while kept.keeper.requests.try_send(super::Request::Wake).is_ok() {}
     // The keeper takes at most one request before it waits for the lock.
     thread::sleep(Duration::from_millis(100));
     kept.keeper.wake();
@@ -344,120 +347,22 @@ fn a_snapshot_rebuilds_the_state_and_frees_its_predecessor() {
     assert_eq!(shown(&state, &Stored(&catalog, &store)), kept.shown());
 }
 
-/// Stops the keeper's thread and returns its work, which the test then does step by step.
-fn work(kept: &mut Kept) -> Work {
-    kept.keeper.stop();
-    let disk = RealDisk::new(kept.dir.path());
-    let (hooks, ends) = hooks(&disk);
-    kept.ends = ends;
-    let config = config(disk, MemoryBudget { limit: 64 << 20 }, NEVER);
-    Work::new(config, kept.state.clone(), kept.database.clone(), Vec::new(), hooks, Arc::default())
-}
-
 #[test]
-fn an_idle_member_makes_a_snapshot_if_its_log_is_too_long() {
-    let mut kept = Kept::new(64 << 20, NEVER);
-    let mut work = work(&mut kept);
-    // There is too little WAL for a snapshot, but two snapshots are kept, with as much WAL behind each.
-    kept.ends.log(SNAPSHOT_LOG_BYTES_MIN - 1);
-    let finish = |work: &mut Work| {
-        while stepped(work) {
-            work.snapshot_rest.end();
+fn only_an_idle_member_takes_a_snapshot_for_the_wal_between_its_two_snapshots() {
+    for (idle_after, newest) in [(NEVER, 2), (Duration::ZERO, 3)] {
+        let policy = Policy { idle_after, ..policy(64 << 20, NEVER) };
+        let kept = Kept::over(tempfile::tempdir().unwrap(), State::empty(), Catalog::new(SIZES), policy);
+        // There is too little WAL for a snapshot, but two snapshots are kept, with as much WAL behind each.
+        kept.ends.log(SNAPSHOT_LOG_BYTES_MIN - 1);
+        for key in 0..2 {
+            kept.put(key, 1_000);
+            kept.keeper.snapshot();
         }
-    };
-    for key in 0..2 {
-        kept.put(key, 1_000);
-        work.wants_snapshot = true;
-        finish(&mut work);
+        kept.put(2, 1_000);
+        // Each call waits for at least one step.
+        (0..20).for_each(|_| kept.keeper.sweep());
+        assert_eq!(kept.keeper.snapshot_index(), newest);
     }
-    kept.put(2, 1_000);
-    finish(&mut work);
-    let made = || kept.ends.made().iter().map(|(index, _)| *index).collect::<Vec<_>>();
-    assert_eq!(made(), [1, 2], "more may be written at any moment");
-    work.quiet_since = Instant::now().checked_sub(Duration::from_secs(60)).expect("the machine runs for a minute");
-    finish(&mut work);
-    assert_eq!(made(), [1, 2, 3]);
-    work.quiet_since = Instant::now().checked_sub(Duration::from_secs(60)).expect("the machine runs for a minute");
-    finish(&mut work);
-    assert_eq!(made(), [1, 2, 3], "there is nothing new");
-}
-
-/// Does one step, without the sweep's pause.
-fn stepped(work: &mut Work) -> bool {
-    work.sweep_rest.end();
-    let more = work.step().unwrap();
-    more || work.sweep_rest.is_on()
-}
-
-/// On a busy machine, clients write more between two of the keeper's steps than one slice removes.
-#[test]
-fn when_overwrites_outpace_the_slices_the_index_and_the_database_stay_bounded() {
-    const KEYS: u32 = 3_000;
-    for flush_age in [NEVER, AT_ONCE] {
-        let mut kept = Kept::new(64 << 20, NEVER);
-        let mut work = work(&mut kept);
-        work.config.flush_age = flush_age;
-        for round in 0..60 {
-            (0..KEYS).for_each(|key| kept.put(key, 10));
-            kept.compact();
-            work.merge_rest.end();
-            work.step().unwrap();
-            while work.flush.is_some() {
-                work.merge_rest.end();
-                work.step().unwrap();
-            }
-            let indexed = kept.state.read().mvcc.tally().records;
-            let stored: u64 = kept.database.catalog.read().generations().map(|one| u64::from(one.records())).sum();
-            assert!(indexed.max(stored) < 20 * u64::from(KEYS), "round {round}: {indexed} indexed, {stored} stored");
-        }
-    }
-}
-
-#[test]
-fn when_the_wal_outgrows_its_trigger_merges_and_the_snapshot_neither_pause_nor_wait_for_the_sweep() {
-    let mut kept = Kept::new(64 << 20, NEVER);
-    (0..3).for_each(|_| (0..100).for_each(|key| kept.put(key, 10_000)));
-    let mut work = work(&mut kept);
-    kept.compact();
-    work.merge_rest.begin(NEVER);
-    while stepped(&mut work) {}
-    let merge_is_due = || kept.database.catalog.read().wants_merge(true, &Default::default());
-    let mut write_beside_pauses = |log_bytes| {
-        kept.ends.log(log_bytes);
-        for _ in 0..50 {
-            kept.put(100, 10);
-            for rest in [&mut work.merge_rest, &mut work.sweep_rest, &mut work.snapshot_rest] {
-                rest.begin(NEVER);
-            }
-            work.step().unwrap();
-        }
-    };
-    write_beside_pauses(SNAPSHOT_LOG_BYTES_MIN);
-    assert!(merge_is_due() && kept.ends.made().is_empty());
-    write_beside_pauses(SNAPSHOT_LOG_BYTES_MIN * 3 / 2);
-    assert!(!kept.ends.made().is_empty(), "the snapshot still waits");
-    assert!(kept.database.catalog.read().generations().all(|one| one.dead_bytes() <= one.live_bytes()));
-}
-
-#[test]
-fn a_snapshot_has_the_state_of_its_checkpoint_although_a_compaction_is_swept_meanwhile() {
-    let mut kept = Kept::new(64 << 20, NEVER);
-    (0..100).for_each(|key| kept.put(key, 10_000));
-    let (mut work, whole) = (work(&mut kept), kept.shown());
-    work.wants_snapshot = true;
-    assert!(work.step().unwrap() && work.builder.is_some());
-    (0..100).for_each(|key| kept.put(key, 10));
-    kept.compact();
-    work.snapshot_rest.begin(NEVER);
-    assert!((0..10_000).any(|_| !stepped(&mut work)), "there is always something to do at once");
-    assert_eq!((work.builder.is_some(), kept.state.read().mvcc.unreclaimed_bytes()), (true, 0));
-    while work.builder.is_some() {
-        work.snapshot_rest.end();
-        stepped(&mut work);
-    }
-    let ((disk, found), store) = (newest_snapshot(&kept), MemStore::default());
-    let (state, catalog) = rebuild(&store, &disk, "snap", &found, SIZES).unwrap();
-    assert_eq!(shown(&state, &Stored(&catalog, &store)), whole);
 }
 
 #[test]

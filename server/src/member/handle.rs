@@ -113,7 +113,7 @@ impl MemberHandle {
     ///
     /// - Panics: outside of a runtime.
     pub fn new(inner: Inner) -> Self {
-        inner.progress.quota.store(inner.quota.bytes().unsigned_abs(), Relaxed);
+        inner.progress.quota.store(inner.quota.bytes(), Relaxed);
         let guarding = inner.quota.clone().guard_applied(inner.driver.clone(), inner.progress.clone());
         let mut stopping = inner.stopping.clone();
         let handle = Self(Arc::new(inner));
@@ -383,10 +383,19 @@ impl MemberHandle {
     where
         F: Future<Output = Result<T, Error>>,
     {
+        let mut roles = self.0.driver.role_changes();
         let asked = async {
             loop {
-                let leader = self.0.driver.role().leader.filter(|leader| leader.0 != self.0.member_id);
-                match ask(leader).await {
+                let known = roles.borrow_and_update().leader;
+                let leader = known.filter(|leader| leader.0 != self.0.member_id);
+                let is_replaced =
+                    async { roles.wait_for(|role| role.leader.is_some() && role.leader != known).await.is_ok() };
+                let answer = tokio::select! {
+                    answer = ask(leader) => answer,
+                    // A leader that hangs never answers.
+                    true = is_replaced => continue,
+                };
+                match answer {
                     // Another member may lead by now, or the new leader is not ready.
                     Err(Error::NotLeader | Error::NoLeader | Error::LeaderChanged) => {}
                     // If the remote leader stops, retry with its successor. If this member stops, return the error.
@@ -552,7 +561,7 @@ impl MemberHandle {
             applied_index: state.applied_index,
             db_size: EMPTY_DB_BYTES.saturating_add(in_use).saturating_add(unreclaimed),
             db_size_in_use: EMPTY_DB_BYTES.saturating_add(in_use),
-            quota: self.0.quota.bytes(),
+            quota: i64::try_from(self.0.quota.bytes()).unwrap_or(i64::MAX),
             revision: mvcc.revision(),
             compact_revision: mvcc.compact_revision(),
             auth_revision: state.auth.revision(),

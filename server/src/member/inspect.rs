@@ -84,10 +84,11 @@ impl MemberHandle {
 
     /// The lines are written here, so that neither the alarm nor a request waits for the pass over all keys.
     async fn report_quota(&self) {
-        let (quota, mut warned) = (self.0.quota.bytes().unsigned_abs(), None::<Instant>);
+        let mut warned = None::<Instant>;
         loop {
             let is_raised = tokio::time::timeout(QUOTA_CHECK_PAUSE, self.0.quota.raised()).await.is_ok();
             let used = self.0.reads.state.read().mvcc.live_bytes();
+            let quota = self.0.quota.bytes();
             let is_near = quota > 0 && used > quota / 5 * 4;
             let is_due = is_near && warned.is_none_or(|warned| warned.elapsed() >= QUOTA_WARNING_PAUSE);
             if !is_raised && !is_due {

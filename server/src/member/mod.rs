@@ -113,6 +113,12 @@ impl Member {
         self.handle.watches().stop();
     }
 
+    /// Leaves raft, and fails the calls that wait for it. A member that is to be opened again may never get their
+    /// entries.
+    pub fn fail_calls(&self) {
+        self.driver.stop();
+    }
+
     /// Stops every thread in the order in which they feed each other, and notes the orderly stop in the WAL.
     pub async fn stop(self) -> Result<()> {
         self.end_streams();

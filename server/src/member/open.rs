@@ -6,15 +6,14 @@ use super::bootstrap::outdated::Position;
 use super::handle::{Inner, MemberHandle};
 use super::load::{LOG_SHARE, Loaded, reachable};
 use super::local::local_member;
-use super::quota::{self, QuotaGuard};
+use super::quota::QuotaGuard;
 use super::{Member, Reopen, Surroundings, Threads};
 use crate::archive::{self, Archive, Tap};
 use crate::auth::Authenticator;
 use crate::backup::Exports;
-use crate::config::{Config, Quota};
+use crate::config::Config;
 use crate::fatal::end_process;
 use crate::keeper::{Hooks, Keeper, KeeperConfig};
-use crate::limits::{DISK_PART_BYTES_MAX, FLUSH_AGE_MAX};
 use crate::peer::{Peers, PeersConfig, Removal, Timeouts, peers};
 use crate::pipeline::apply::{Applier, Progress};
 use crate::pipeline::driver::{self, Committed, Driver, DriverHandle, DriverQueue};
@@ -29,7 +28,6 @@ use crate::storage::pins::Pins;
 use crate::storage::recovery::{self, Opened, Settings};
 use crate::storage::space::{self, Space};
 use crate::storage::store::Database;
-use crate::storage::store::budget::MemoryBudget;
 use crate::watch::{self, Watches};
 use anyhow::{Context, Result};
 use mechi_core::apply::AnswerTo;
@@ -37,7 +35,8 @@ use mechi_core::apply::state::State;
 use mechi_core::auth::users::Auth;
 use mechi_core::entry::LogTail;
 use mechi_core::input::Input;
-use mechi_core::limits::GRPC_OVERHEAD_BYTES;
+use mechi_core::keeper::{MemoryBudget, Policy};
+use mechi_core::limits::{FLUSH_AGE_MAX, GRPC_OVERHEAD_BYTES};
 use mechi_core::member::{Member as Core, MemberConfig};
 use mechi_core::mvcc::Mvcc;
 use mechi_core::outcome::Fatal;
@@ -50,7 +49,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, watch as signals};
 
 /// The share of the memory limit that all reads together may hold.
@@ -71,7 +70,9 @@ impl Member {
     pub fn open(config: &Config, bootstrap: &Bootstrap, around: &Surroundings, loaded: Loaded) -> Result<Self> {
         let Loaded { settings, opened, position } = loaded;
         let Opened { disk, locks, boot, state, database, snapshots, wal: log, applied, tail, audit, .. } = opened;
-        let (space, quota) = measure_disk(config, &disk, &state, snapshots.last())?;
+        let snapshotted = snapshots.last().map_or(0, |manifest| manifest.tally.bytes);
+        let (total, _) = space::disk_bytes(disk.root()).context("query the disk's size")?;
+        let space = Arc::new(Space::new(disk.clone(), total, state.mvcc.live_bytes(), snapshotted));
 
         // The threads feed each other, so all queues come before the first thread.
         let replies = Replies::start();
@@ -97,7 +98,7 @@ impl Member {
         let keeper = Arc::new(parts.start_keeper(snapshots, watches.clone()).context(SPAWN)?);
         keeper.scrub(audit);
         let peers = Arc::new(parts.start_peers(keeper.clone(), position));
-        let handle = parts.handle(quota, &watches, &keeper, &peers, stopped);
+        let handle = parts.handle(&watches, &keeper, &peers, stopped);
         // The core refuses proposals while too many committed bytes wait (`APPLY_BACKLOG_BYTES_MAX`).
         let stage = Stage::new("apply");
         let apply = stage.spawn(parts.applier(&handle, &keeper, &peers, tap.clone())).context(SPAWN)?;
@@ -198,6 +199,10 @@ impl Parts<'_> {
     fn start_keeper(&self, snapshots: Vec<Manifest>, watches: Watches) -> io::Result<Keeper> {
         let (views, space) = (self.views.clone(), self.space.clone());
         let hooks = Hooks {
+            disk: self.disk.clone(),
+            state: self.state.clone(),
+            database: self.database.clone(),
+            started: Instant::now(),
             floor: Box::new(move || views.floor()),
             dispatched: Box::new(move || watches.catch_up()),
             has_room: Box::new(move |bytes| space.has_room(bytes)),
@@ -208,19 +213,17 @@ impl Parts<'_> {
             metrics: self.around.metrics.clone(),
             pins: self.pins.clone(),
         };
-        let config = KeeperConfig {
-            disk: self.disk.clone(),
-            snapshots: recovery::SNAP_DIR.to_owned(),
-            member: self.id(),
+        let policy = Policy {
             budget: MemoryBudget { limit: self.settings.resident_bytes },
-            cache_bytes: self.config.memory_limit / CACHE_SHARE,
             flush_age: match self.config.store_flush_interval {
                 Duration::ZERO => FLUSH_AGE_MAX,
                 interval => interval.min(FLUSH_AGE_MAX),
             },
             snapshot_log_bytes: self.config.snapshot_log_bytes,
+            ..Policy::default()
         };
-        Keeper::start(config, self.state.clone(), self.database.clone(), snapshots, hooks)
+        let (folder, cache_bytes) = (recovery::SNAP_DIR.to_owned(), self.config.memory_limit / CACHE_SHARE);
+        Keeper::start(KeeperConfig { snapshots: folder, member: self.id(), cache_bytes, policy }, snapshots, hooks)
     }
 
     fn start_archive(&self, tap: Option<Arc<Tap>>, keeper: &Arc<Keeper>) -> Option<io::Result<Archive>> {
@@ -240,7 +243,7 @@ impl Parts<'_> {
     fn start_peers(&self, keeper: Arc<Keeper>, position: Position) -> Peers {
         let Self { config, bootstrap, around, .. } = self;
         let (state, weak, progress) = (self.state.read(), Arc::downgrade(&self.state), self.progress.clone());
-        let founders = bootstrap.members.clone();
+        let (founders, space) = (bootstrap.members.clone(), self.space.clone());
         let local = local_member(&self.driver, progress.clone(), weak, (self.boot, position), &around.reopen, founders);
         let peers = PeersConfig {
             cluster_id: self.settings.identity.cluster_id,
@@ -258,7 +261,8 @@ impl Parts<'_> {
             election_timeout: config.election_timeout,
             message_bytes_max: peers::message_bytes_max(config.max_request_bytes),
             snapshot_silence: Timeouts::snapshot_silence(config.election_timeout),
-            reserve_bytes: DISK_PART_BYTES_MAX,
+            reserve_bytes: space::part_bytes(space.total_bytes()),
+            free_spare: Arc::new(move || space.free_spare()),
             metrics: around.metrics.network.clone(),
         };
         drop(state);
@@ -267,7 +271,6 @@ impl Parts<'_> {
 
     fn handle(
         &self,
-        quota: u64,
         watches: &Watches,
         keeper: &Arc<Keeper>,
         peers: &Arc<Peers>,
@@ -289,7 +292,7 @@ impl Parts<'_> {
             peer_source: config.peer_source,
             election_timeout: config.election_timeout,
             driver: self.driver.clone(),
-            quota: QuotaGuard::new(quota, self.id(), reads.clone(), self.space.clone()),
+            quota: QuotaGuard::new(config.quota, self.id(), reads.clone(), self.space.clone()),
             exports: Exports::new(reads.clone()),
             reads,
             watches: watches.clone(),
@@ -373,24 +376,6 @@ impl Parts<'_> {
             diverged: Box::new(move |index| drop(reopen.try_send(Reopen::Diverged { index }))),
         }
     }
-}
-
-/// Returns the disk's space, and the quota in bytes; 0 for none.
-fn measure_disk(
-    config: &Config,
-    disk: &RealDisk,
-    state: &State,
-    newest: Option<&Manifest>,
-) -> Result<(Arc<Space>, u64)> {
-    let (total, free) = space::disk_bytes(disk.root()).context("query the disk's size")?;
-    let snapshotted = newest.map_or(0, |manifest| manifest.tally.bytes);
-    let space = Space::new(disk.clone(), space::part_bytes(total), state.mvcc.live_bytes(), snapshotted);
-    let quota = match config.quota {
-        Quota::Unlimited => 0,
-        Quota::Bytes(bytes) => u64::try_from(bytes).unwrap_or(0),
-        Quota::FromDisk => quota::from_disk(total, free, disk.root()),
-    };
-    Ok((Arc::new(space), quota))
 }
 
 fn request_timeout(config: &Config) -> Duration {

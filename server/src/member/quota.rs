@@ -3,12 +3,11 @@
 //! A member above its quota raises the alarm NOSPACE, which is replicated: until it is disarmed, every member refuses such
 //! requests. A disk that is almost full concerns this member alone and ends by itself, so the member refuses them without an
 //! alarm and the others go on.
+//!
+//! Since the alarm stops the whole cluster until an operator acts, no passing condition of one member may raise it:
+//! neither what other programs have on its disk, nor a state that it only passes through while it catches up.
 
-mod disk;
-mod limits;
-
-pub use disk::from_disk;
-
+use crate::config::Quota;
 use crate::pipeline::apply::Progress;
 use crate::pipeline::driver::DriverHandle;
 use crate::read::view::Reads;
@@ -27,13 +26,18 @@ use tokio::sync::Notify;
 /// Pause before the alarm is proposed again after a failure, as without a leader.
 const RAISE_RETRY: Duration = Duration::from_secs(1);
 
+/// The default quota, in sixteenths of the file system: the WAL, snapshots and the database need the rest.
+const DISK_SIXTEENTHS: u64 = 5;
+
+/// The smallest default quota.
+const FROM_DISK_MIN: u64 = 64 << 20;
+
 /// Checks requests that need more space; cheap to clone.
 #[derive(Clone)]
 pub struct QuotaGuard(Arc<Guard>);
 
 struct Guard {
-    /// The quota in bytes; 0 for none.
-    bytes: u64,
+    quota: Quota,
     member_id: u64,
     reads: Reads,
     space: Arc<Space>,
@@ -46,10 +50,10 @@ struct Guard {
 }
 
 impl QuotaGuard {
-    /// A guard for a quota of `bytes` (0 for none) and for the disk's free space.
-    pub fn new(bytes: u64, member_id: u64, reads: Reads, space: Arc<Space>) -> Self {
+    /// A guard for this `quota` and for the disk's free space.
+    pub fn new(quota: Quota, member_id: u64, reads: Reads, space: Arc<Space>) -> Self {
         Self(Arc::new(Guard {
-            bytes,
+            quota,
             member_id,
             reads,
             space,
@@ -60,9 +64,13 @@ impl QuotaGuard {
         }))
     }
 
-    /// The quota in force, in bytes; 0 if there is none.
-    pub fn bytes(&self) -> i64 {
-        i64::try_from(self.0.bytes).unwrap_or(i64::MAX)
+    /// The quota in force, in bytes; 0 if there is none. The default follows a file system that is resized.
+    pub fn bytes(&self) -> u64 {
+        match self.0.quota {
+            Quota::Unlimited => 0,
+            Quota::Bytes(bytes) => u64::try_from(bytes).unwrap_or(0),
+            Quota::FromDisk => (self.0.space.total_bytes() / 16 * DISK_SIXTEENTHS).max(FROM_DISK_MIN),
+        }
     }
 
     /// Requests refused since the start.
@@ -89,8 +97,8 @@ impl QuotaGuard {
         if cost == 0 {
             return Ok(());
         }
-        let guard = &*self.0;
-        let exceeds = |live: u64| guard.bytes != 0 && live.saturating_add(cost) > guard.bytes;
+        let (guard, quota) = (&*self.0, self.bytes());
+        let exceeds = |live: u64| quota != 0 && live.saturating_add(cost) > quota;
         // The state's lock would make this thread wait for apply. Only a refusal needs it: a sweep may have freed space.
         let (live, is_alarmed) = match (progress.live_bytes.load(Relaxed), progress.is_out_of_space.load(Relaxed)) {
             (live, false) if !exceeds(live) => (live, false),
@@ -103,7 +111,7 @@ impl QuotaGuard {
             if is_full && !is_alarmed {
                 // In a task of its own, so that it is finished even if the client gives up.
                 let (raising, driver) = (self.clone(), driver.clone());
-                let _ = tokio::spawn(async move { raising.raise(&driver).await }).await;
+                let _ = tokio::spawn(async move { raising.raise(&driver, cost).await }).await;
             }
             return Err(Error::NoSpace);
         }
@@ -123,10 +131,9 @@ impl QuotaGuard {
     pub async fn guard_applied(self, driver: DriverHandle, progress: Arc<Progress>) {
         loop {
             progress.outgrown.notified().await;
-            while let (live, false) = self.look()
-                && live > self.0.bytes
-            {
-                if !self.raise(&driver).await {
+            progress.quota.store(self.bytes(), Relaxed);
+            while self.is_alarm_due(0) {
+                if !self.raise(&driver, 0).await {
                     tokio::time::sleep(RAISE_RETRY).await;
                 }
             }
@@ -139,8 +146,15 @@ impl QuotaGuard {
         (state.mvcc.live_bytes(), state.alarms.raised(pb::AlarmType::Nospace))
     }
 
-    /// Proposes this member's NOSPACE; returns whether it is raised then. Only one call does so at a time.
-    async fn raise(&self, driver: &DriverHandle) -> bool {
+    /// Whether `cost` more bytes exceed the quota, and no NOSPACE is raised.
+    fn is_alarm_due(&self, cost: u64) -> bool {
+        let (live, is_alarmed) = self.look();
+        !is_alarmed && live.saturating_add(cost) > self.bytes()
+    }
+
+    /// Proposes this member's NOSPACE, if `cost` more bytes exceed the quota in the cluster's current state. Returns
+    /// whether that is decided. Only one call does so at a time.
+    async fn raise(&self, driver: &DriverHandle, cost: u64) -> bool {
         let guard = &*self.0;
         if guard.raising.swap(true, Relaxed) {
             return false;
@@ -150,11 +164,15 @@ impl QuotaGuard {
             member_id: guard.member_id,
             alarm: pb::AlarmType::Nospace as i32,
         };
-        let raised = driver.propose(&Caller::Member, Request::Alarm(alarm)).await;
+        let raised = match driver.read().await {
+            Ok(_) if self.is_alarm_due(cost) => driver.propose(&Caller::Member, Request::Alarm(alarm)).await.map(Some),
+            read => read.map(|_| None),
+        };
         guard.raising.store(false, Relaxed);
         match &raised {
-            Ok(_) => guard.raised.notify_one(),
-            Err(error) => tracing::warn!(quota = guard.bytes, %error, "raise NOSPACE"),
+            Ok(None) => {}
+            Ok(Some(_)) => guard.raised.notify_one(),
+            Err(error) => tracing::warn!(quota = self.bytes(), %error, "raise NOSPACE"),
         }
         raised.is_ok()
     }

@@ -94,18 +94,23 @@ pub(super) async fn run(shared: Arc<Shared>) {
         let offer = wanted.borrow_and_update().clone();
         let Some(offer) = offer else { continue };
         let Some(member) = shared.member(offer.from) else { continue };
-        let ok = take(&shared, &member, &offer).await;
-        // Without a connection the answer is lost, and the sender gives the offer up after a while.
+        let is_needed = (shared.config.applied)() < offer.index;
+        let ok = !is_needed || take(&shared, &member, &offer).await;
+        // Before the member stops to install it. Without a connection the answer is lost, and the offer is repeated.
         member.bulk.push(Message::Taken(SnapshotTaken { index: offer.index, ok }));
+        if is_needed && ok {
+            // The same offer may have been repeated during the fetch.
+            if wanted.borrow_and_update().as_ref().is_some_and(|next| next.index != offer.index) {
+                wanted.mark_changed();
+            }
+            (shared.local.snapshot_received)(offer.index, offer.term);
+        }
     }
 }
 
-/// Fetches one snapshot and reports it to the member; returns whether the member has its entries now.
+/// Fetches one snapshot; returns whether it is complete.
 async fn take(shared: &Arc<Shared>, member: &Member, offer: &Offer) -> bool {
     let Offer { index, term, .. } = *offer;
-    if (shared.config.applied)() >= index {
-        return true;
-    }
     let (network, label) = (&shared.config.metrics, [member.label.as_str()]);
     let began = Instant::now();
     tracing::info!(from = member.label, index, term, "receiving database snapshot");
@@ -120,7 +125,6 @@ async fn take(shared: &Arc<Shared>, member: &Member, offer: &Offer) -> bool {
             let took = began.elapsed().as_secs_f64();
             network.snapshot_receive_total_duration_seconds.with_label_values(&label).observe(took);
             network.snap_db_save_total_duration_seconds.observe(took);
-            (shared.local.snapshot_received)(index, term);
             true
         }
         Err(FetchError::Unsynced(error)) => end_process(&error),
@@ -165,7 +169,7 @@ impl Taking {
         let missing = self.missing(&manifest).await?;
         // On a full disk, their parts from earlier attempts are removed too.
         self.fetched.extend(missing.iter().map(|chunk| part(&chunk.name())));
-        self.check_room(&missing)?;
+        self.make_room(&missing).await?;
         self.fetched.extend(missing.iter().map(Chunk::name));
         for chunk in &missing {
             self.fetch_chunk(&mut puller, chunk).await?;
@@ -248,14 +252,23 @@ impl Taking {
         .await
     }
 
-    /// Refuses a snapshot that would not leave enough room for the log.
-    fn check_room(&self, missing: &[Chunk]) -> Result<(), FetchError> {
+    /// Deletes spare files until the chunks fit and leave room for the WAL; refuses the snapshot if there are no more.
+    async fn make_room(&self, missing: &[Chunk]) -> Result<(), FetchError> {
         let wanted: u64 = missing.iter().map(|chunk| u64::from(chunk.file_bytes)).sum();
-        let (_, free) = crate::storage::space::disk_bytes(self.shared.config.disk.root())?;
-        if wanted.saturating_add(self.shared.config.reserve_bytes) > free {
-            return Err(FetchError::Full(format!("{wanted} bytes are to come, {free} are free")));
-        }
-        Ok(())
+        self.on_disk(move |Shared { config, .. }| {
+            loop {
+                let ((_, free), reserve) =
+                    (crate::storage::space::disk_bytes(config.disk.root())?, config.reserve_bytes);
+                if wanted.saturating_add(reserve) <= free {
+                    return Ok(());
+                }
+                if !(config.free_spare)() {
+                    let why = format!("{wanted} bytes are to come, {free} are free, and {reserve} must stay free");
+                    return Err(FetchError::Full(why));
+                }
+            }
+        })
+        .await
     }
 
     async fn fetch_chunk(&self, puller: &mut Puller, chunk: &Chunk) -> Result<(), FetchError> {

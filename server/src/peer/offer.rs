@@ -1,7 +1,7 @@
 //! Offers snapshots to one member, one after the other, and reports each result once.
 
 use super::shared::{Member, Shared};
-use crate::limits::PEER_DIAL_PAUSE_MIN;
+use crate::limits::{PEER_DIAL_PAUSE_MIN, PEER_OFFER_REPEAT};
 use mechi_core::disk::{self, join};
 use mechi_core::input::Input;
 use mechi_core::snapshot::manifest::{self, Manifest};
@@ -115,6 +115,12 @@ async fn attempt(
                     Some(new) => (generation, broke_at) = (new, None),
                     None if heard_at.elapsed() < shared.dialer.timeouts.silence => {}
                     None => return Err("the connection broke".into()),
+                }
+            }
+            // The answer is lost if the other member has no connection for it, as while it installs the snapshot.
+            () = sleep(PEER_OFFER_REPEAT) => {
+                if member.fetched_at.lock().elapsed() >= PEER_OFFER_REPEAT {
+                    offer();
                 }
             }
             () = sleep_until(deadline.into()) => {

@@ -69,6 +69,8 @@ pub struct PeersConfig {
     pub snapshot_silence: Duration,
     /// Bytes of the disk that a fetched snapshot must leave free, for the log: `DISK_PART_BYTES_MAX` except in tests.
     pub reserve_bytes: u64,
+    /// Deletes something that this member can do without, for a snapshot that does not fit; returns whether it has.
+    pub free_spare: Arc<dyn Fn() -> bool + Send + Sync>,
     /// Where traffic is counted.
     pub metrics: Network,
 }

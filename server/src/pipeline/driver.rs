@@ -9,6 +9,7 @@ pub(super) use handle::Event;
 pub use handle::{DriverHandle, DriverQueue, queue};
 
 use crate::failpoint::failpoint;
+use crate::fatal::end_process;
 use crate::peer::Outgoing;
 use crate::pipeline::fast;
 use crate::pipeline::pending::Pending;
@@ -21,6 +22,7 @@ use mechi_core::entry::Entry;
 use mechi_core::input::{Input, Token};
 use mechi_core::limits::{DRIVER_TICK_MS, LEASE_PAUSE_MS};
 use mechi_core::member::Member;
+use mechi_core::outcome::Fatal;
 use mechi_core::types::{Index, MemberId, MonoMillis};
 use postponed::Postponed;
 use std::collections::HashMap;
@@ -219,6 +221,7 @@ impl Running {
             Effect::SlowDisk { to, own_ms, others_ms } => slow_disk(to, own_ms, others_ms),
             Effect::LessorActive(term) => tracing::info!(term, "this member decides when leases end"),
             Effect::BuildSnapshot => build_snapshot(),
+            Effect::LeaderLacks { committed } => end_process(&Fatal::LeaderLacks { committed }),
             Effect::Diverged { index } => {
                 tracing::error!(index, "this member's state differs from that of a majority");
                 diverged(index);

@@ -61,6 +61,8 @@ fn stored(bytes: u64) -> u64 {
 /// Watches the free space of the data directory's disk.
 pub struct Space {
     disk: RealDisk,
+    /// The size of the file system at the last check.
+    total: AtomicU64,
     ballast_bytes: u64,
     /// After this many admitted bytes, [`Space::look`] is due.
     look_bytes: u64,
@@ -82,12 +84,14 @@ pub struct Space {
 
 impl Space {
     /// Watches the disk of a data directory that holds `live` bytes of data, of which `snapshotted` are in a snapshot, and
-    /// writes its ballast. The ballast grows with the data up to `ballast_bytes`.
-    pub fn new(disk: RealDisk, ballast_bytes: u64, live: u64, snapshotted: u64) -> Self {
+    /// writes its ballast. The disk has `total` bytes.
+    pub fn new(disk: RealDisk, total: u64, live: u64, snapshotted: u64) -> Self {
+        let ballast_bytes = part_bytes(total);
         // A small disk for the WAL alone fills sooner than the data directory's.
         let log_part = disk_bytes(&disk.resolve(WAL_DIR)).map_or(ballast_bytes, |(total, _)| part_bytes(total));
         let space = Self {
             disk,
+            total: total.into(),
             ballast_bytes,
             look_bytes: ballast_bytes.min(log_part) / 2,
             tight: AtomicBool::new(false),
@@ -105,8 +109,14 @@ impl Space {
 
     /// Bytes that are free.
     fn free_bytes(&self) -> Result<u64> {
-        let (_, free) = disk_bytes(self.disk.root()).context("query the disk's free space")?;
+        let (total, free) = disk_bytes(self.disk.root()).context("query the disk's free space")?;
+        self.total.store(total, Relaxed);
         Ok(free)
+    }
+
+    /// The size of the file system.
+    pub fn total_bytes(&self) -> u64 {
+        self.total.load(Relaxed)
     }
 
     /// Whether requests that need more space are refused.
@@ -184,18 +194,8 @@ impl Space {
             tracing::warn!("the disk of --wal-dir is almost full: growth is refused, deletes and compactions continue");
             return Ok(());
         }
-        if stands && free >= needed {
+        if stands && free >= needed || self.delete_spare() {
             return Ok(());
-        }
-        // Delete spare files first.
-        self.has_deleted.store(true, SeqCst);
-        match space::free_spare(&self.disk, SNAP_DIR) {
-            Ok(Freed::Nothing) => {}
-            Ok(freed) => {
-                tracing::info!(%freed, "deleted files that are not needed, since the disk is almost full");
-                return Ok(());
-            }
-            Err(error) => self.log_failure(&error),
         }
         self.tight.store(true, Relaxed);
         tracing::warn!(free, needed, "the disk is almost full: growth is refused, deletes and compactions continue");
@@ -224,6 +224,21 @@ impl Space {
             Ok(freed) => tracing::warn!(%freed, "deleted files that are not needed, since the disk is full"),
             Err(error) => self.log_failure(&error),
         }
+    }
+
+    /// Deletes one thing that the member can do without, but not the ballast; returns whether there was one.
+    pub fn free_spare(&self) -> bool {
+        let _one = self.changing.lock();
+        self.delete_spare()
+    }
+
+    fn delete_spare(&self) -> bool {
+        self.has_deleted.store(true, SeqCst);
+        let freed = space::free_spare(&self.disk, SNAP_DIR).inspect_err(|error| self.log_failure(error));
+        let freed = freed.ok().filter(|freed| *freed != Freed::Nothing);
+        freed
+            .inspect(|freed| tracing::info!(%freed, "deleted files that are not needed, since the disk is almost full"))
+            .is_some()
     }
 
     /// Whether older snapshots may have been deleted to free space.
@@ -260,7 +275,7 @@ mod tests {
     #[test]
     fn a_failed_disk_check_changes_nothing() {
         let dir = member();
-        let space = Space::new(RealDisk::new(dir.path()), 1 << 20, 0, 0);
+        let space = Space::new(RealDisk::new(dir.path()), 64 << 20, 0, 0);
         let ballast = dir.path().join("member/ballast");
         // With its directory gone, nothing can be opened, made or listed, not even by root.
         std::fs::rename(dir.path().join("member"), dir.path().join("away")).unwrap();
@@ -281,7 +296,7 @@ mod tests {
     #[test]
     fn the_ballast_grows_with_the_data_up_to_its_bound() {
         let dir = member();
-        let space = Space::new(RealDisk::new(dir.path()), 16 << 20, 0, 0);
+        let space = Space::new(RealDisk::new(dir.path()), 1 << 30, 0, 0);
         let bytes = || std::fs::metadata(dir.path().join("member/ballast")).unwrap().len();
         assert_eq!(bytes(), BALLAST_BYTES_MIN);
         for (live, wanted) in [(1, 5 << 20), (3 << 20, 7 << 20), (1 << 20, 7 << 20), (1 << 30, 16 << 20)] {
@@ -293,7 +308,7 @@ mod tests {
     #[test]
     fn a_flush_needs_room_for_admitted_bytes_and_each_half_ballast_triggers_a_disk_check() {
         let dir = member();
-        let space = Space::new(RealDisk::new(dir.path()), 1 << 20, 0, 0);
+        let space = Space::new(RealDisk::new(dir.path()), 64 << 20, 0, 0);
         assert!(!space.is_tight());
         assert!(!space.admitted(1 << 18));
         assert!(space.admitted(1 << 18), "half a ballast");

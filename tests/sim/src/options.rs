@@ -1,8 +1,11 @@
 //! The options of a run, drawn from its seed; they are printed with a failure.
 
 use super::chaos::FaultKind;
+use crate::tested_core::keeper::{MemoryBudget, Policy};
 use mechi_harness::rng::Rng;
 use std::fmt;
+use std::ops::Range;
+use std::time::Duration;
 
 /// A span from which a delay is drawn, in microseconds.
 #[derive(Clone, Copy, Debug)]
@@ -34,14 +37,22 @@ pub struct Options {
     pub election_ticks: u64,
     /// Bytes of a log segment.
     pub segment_bytes: u64,
-    /// Entries after which a member makes a snapshot.
-    pub snapshot_entries: u64,
+    /// Bytes of WAL below which no snapshot is due.
+    pub snapshot_log_bytes: u64,
     /// Bytes of applied entries that a member keeps in memory for others.
     pub log_memory_bytes: usize,
-    /// Snapshots that a member keeps.
-    pub snapshots_kept: usize,
-    /// Entries after which a member flushes into its store.
-    pub flush_entries: u64,
+    /// Whether a member keeps its older snapshot whatever the size of its data.
+    pub keeps_older: bool,
+    /// Bytes of changes at which a member flushes into its store.
+    pub flush_bytes: u64,
+    /// Bytes of records that a member may keep in memory.
+    pub resident_bytes: u64,
+    /// Whether the CPU is so busy that clients write more between two steps of a keeper than one slice handles.
+    pub is_busy: bool,
+    /// The election timeouts during which the keeper of member 1 gets no CPU at all.
+    pub starved: Range<u64>,
+    /// Whether a keeper finds its disk full for an election timeout whenever a peer asks for a snapshot.
+    pub is_full_for_peers: bool,
     /// Bytes at which a generation of the database is full.
     pub generation_bytes: u64,
     /// How long a message takes.
@@ -104,10 +115,16 @@ impl Options {
             tick_ms,
             election_ticks: *rng.pick(&[8, 10, 10]),
             segment_bytes: *rng.pick(&[4 << 10, 8 << 10, 16 << 10, 64 << 10]),
-            snapshot_entries: *rng.pick(&[15, 40, 100, 300]),
+            snapshot_log_bytes: *rng.pick(&[12 << 10, 12 << 10, 40 << 10, 150 << 10]),
             log_memory_bytes: *rng.pick(&[512, 4 << 10, 64 << 10]),
-            snapshots_kept: *rng.pick(&[1, 2]),
-            flush_entries: *rng.pick(&[5, 20, 60]),
+            keeps_older: *rng.pick(&[false, true]),
+            flush_bytes: *rng.pick(&[512, 4 << 10, 16 << 10]),
+            resident_bytes: *store.pick(&[2 << 10, 16 << 10, 1 << 20]),
+            is_busy: store.chance(30),
+            starved: Some(4 + store.below(30))
+                .filter(|_| members > 1 && store.chance(30))
+                .map_or(0..0, |at| at..at + 16),
+            is_full_for_peers: store.chance(20),
             latency: Span { min: 50 + rng.below(200), max: tick_us / *rng.pick(&[4, 10, 20]) },
             loss: *rng.pick(&[0, 0, 5, 20]),
             duplicates: *rng.pick(&[0, 5, 30]),
@@ -130,6 +147,31 @@ impl Options {
     /// The smallest election timeout in microseconds; the largest is less than twice that.
     pub fn election_us(&self) -> u64 {
         self.tick_ms * self.election_ticks * 1_000
+    }
+
+    /// The keeper's thresholds, scaled to this run's data and time.
+    pub(super) fn policy(&self) -> Policy {
+        let election = Duration::from_micros(self.election_us());
+        let spare = self.segment_bytes + self.clients * self.value_bytes + (16 << 10);
+        Policy {
+            budget: MemoryBudget { limit: self.resident_bytes },
+            flush_bytes: self.flush_bytes,
+            flush_age: election * 2,
+            slice_keys: (1, 64),
+            sweep_lag_max: 8,
+            snapshot_log_bytes: self.snapshot_log_bytes,
+            snapshot_older_bytes: if self.keeps_older { u64::MAX } else { 0 },
+            idle_after: election * 2,
+            retry_pause: election * 2,
+            segment_bytes: self.segment_bytes,
+            disk_fixed_bytes: spare + 6 * (self.segment_bytes + self.snapshot_log_bytes) + 2 * self.generation_bytes,
+            disk_spare_bytes: spare,
+        }
+    }
+
+    /// The time between two readings of a keeper's clock. On a busy CPU, its slices shrink to one key.
+    pub(super) fn clock_step(&self) -> Duration {
+        Duration::from_micros(if self.is_busy { 600 } else { 5 })
     }
 
     /// The enabled classes of faults with their weights.
@@ -192,8 +234,17 @@ impl fmt::Display for Options {
             "  log         segments of {} bytes; {} bytes of entries in memory for others",
             self.segment_bytes, self.log_memory_bytes
         )?;
-        writeln!(f, "  snapshots   every {} entries, {} kept", self.snapshot_entries, self.snapshots_kept)?;
-        writeln!(f, "  store       {store}; flushed every {} entries", self.flush_entries)?;
+        writeln!(
+            f,
+            "  snapshots   every {} bytes of WAL; the older is kept: {}",
+            self.snapshot_log_bytes, self.keeps_older
+        )?;
+        writeln!(
+            f,
+            "  store       {store}; flushed every {} bytes; {} in memory",
+            self.flush_bytes, self.resident_bytes
+        )?;
+        writeln!(f, "  keeper      busy CPU: {}; starved in election timeouts {:?}", self.is_busy, self.starved)?;
         writeln!(
             f,
             "  network     {}; of 1000 messages {} lost, {} repeated, {} overtake others",

@@ -1,7 +1,7 @@
 //! One member's process: production code, whose steps the simulator calls.
 //!
 //! In production, the log, apply, the watches, and store and snapshots have threads; here each has a queue and a step
-//! function. The run's options decide when to flush, make snapshots and trim, as the server does in production.
+//! function.
 
 mod keeper;
 mod log;
@@ -20,16 +20,13 @@ use crate::tested_core::effect::{Answer, Effect, Role, RoleKind};
 use crate::tested_core::entry::Entry;
 use crate::tested_core::entry::LogTail;
 use crate::tested_core::feature;
-use crate::tested_core::flush::{Flush, evict_all, flush_all};
 use crate::tested_core::input::{Input, Ticket, Token};
-use crate::tested_core::limits::SLICE_KEYS_MAX;
+use crate::tested_core::keeper::{Files, Keeper};
 use crate::tested_core::member::{Member, MemberConfig};
-use crate::tested_core::mvcc::HashJob;
 use crate::tested_core::outcome::{Error, Fatal};
 use crate::tested_core::raft::ReplicaConfig;
 use crate::tested_core::recovery::{Base, open_base, replay, tail};
 use crate::tested_core::restore;
-use crate::tested_core::snapshot::build::Builder;
 use crate::tested_core::snapshot::manifest::Manifest;
 use crate::tested_core::snapshot::{self};
 use crate::tested_core::store::catalog::{Catalog, Sizes, Stored};
@@ -124,12 +121,13 @@ pub(super) struct Process {
     wal: Wal<SimDisk>,
     store: Rc<MemStore>,
     catalog: Catalog,
-    /// The applied index at the beginning of the last flush, and that of the last checkpoint.
-    flushed_at: Index,
-    checkpoint_at: Index,
+    keeper: Keeper<SimDisk>,
+    observed: keeper::Observed,
+    options: Options,
+    /// The snapshot that the WAL has recorded last.
+    recorded: Index,
     /// The hub's loads, which its next step ends.
     loads: Vec<Load>,
-    snapshots: Vec<Manifest>,
     wal_queue: Vec<WalAsk>,
     /// Records for which the disk had no space.
     unwritten: Option<Writing>,
@@ -142,20 +140,8 @@ pub(super) struct Process {
     renewals: BTreeMap<u64, (u64, LeaseId)>,
     /// A read index of this process is applied, so serializable reads no longer go back in time.
     caught_up: bool,
-    flush: Option<Flush>,
-    builder: Option<Builder<SimDisk>>,
-    wants_snapshot: bool,
-    /// A peer needs a snapshot that reaches this index.
-    needed_by_peer: Index,
-    /// Steps until a snapshot is tried again after the disk was full.
-    patience: u64,
     /// A snapshot is being transferred; its files must not be removed as garbage.
     pub(super) fetching: bool,
-    hash: Option<HashJob>,
-    evictions: u64,
-    flush_entries: u64,
-    snapshot_entries: u64,
-    snapshots_kept: usize,
     effects: Vec<Effect>,
     conf_before: Configuration,
     /// The configuration by which it counted votes after its last step.
@@ -299,7 +285,8 @@ impl Process {
             Effect::Unknown { id, .. } => acts.push(Act::Reply { op: id, outcome: Outcome::Unknown }),
             Effect::Role(role) => acts.push(Act::Role(role)),
             Effect::LessorActive(_) | Effect::SlowDisk { .. } => {}
-            Effect::BuildSnapshot => (self.wants_snapshot, self.needed_by_peer) = (true, self.state.applied_index),
+            Effect::BuildSnapshot => self.want_snapshot(now)?,
+            Effect::LeaderLacks { committed } => return Err(format!("R12: a leader lacks entry {committed}")),
             Effect::SendSnapshot { to, index, term } => acts.push(Act::Offer { to: to.0, index, term }),
             Effect::Diverged { index } => acts.push(Act::Diverged(index)),
         }
@@ -429,21 +416,23 @@ impl Process {
         Stored(&self.catalog, &self.store)
     }
 
-    /// The index of the last checkpoint.
-    pub(super) fn in_store(&self) -> Index {
-        self.checkpoint_at
+    /// The newest revision in the store.
+    pub(super) fn flushed(&self) -> i64 {
+        self.state.mvcc.flushed()
     }
 
     /// The snapshot at `index`, if it exists.
     pub(super) fn snapshot_at(&self, index: Index) -> Option<&Manifest> {
-        self.snapshots.iter().find(|manifest| manifest.index() == index)
+        self.keeper.snapshots().iter().find(|manifest| manifest.index() == index)
     }
 
     /// The snapshot that a damaged member may begin with after `barrier`; asks for one if there is none.
-    pub(super) fn donate(&mut self, barrier: Index) -> Option<Index> {
-        let found = crate::tested_core::repair::covering(&self.snapshots, barrier).map(Manifest::index);
-        self.wants_snapshot |= found.is_none();
-        found
+    pub(super) fn donate(&mut self, barrier: Index) -> Result<Option<Index>, String> {
+        let found = crate::tested_core::repair::covering(self.keeper.snapshots(), barrier).map(Manifest::index);
+        if found.is_none() {
+            self.want_snapshot(MonoMillis(0))?;
+        }
+        Ok(found)
     }
 
     /// The last index that the log holds.

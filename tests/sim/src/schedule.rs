@@ -59,6 +59,7 @@ pub(super) fn run(world: &mut World) -> Result<(), String> {
         }
         world.run(world.now + election / 2)?;
     }
+    rest(world)?;
     judge::judge(world)?;
     if !world.plan.is_whole() {
         return Ok(());
@@ -191,6 +192,20 @@ fn quiet(world: &mut World) -> Result<(), String> {
         if let Some((lease, _)) = process.state.leases.iter().next() {
             return Err(format!("L2: lease {lease} still lives on {id} when all must have ended"));
         }
+    }
+    Ok(())
+}
+
+/// V8: once clients are quiet, every keeper finishes its work.
+fn rest(world: &mut World) -> Result<(), String> {
+    let (begun, election) = (world.now, world.options.election_us());
+    let backlog =
+        |world: &World| world.nodes.iter().find_map(|(id, it)| Some((*id, it.process.as_ref()?.keeper_backlog()?)));
+    while let Some((id, what)) = backlog(world) {
+        if world.now > begun + HEAL_ELECTIONS * election {
+            return Err(format!("V8: the keeper of {id} does not finish: {what}"));
+        }
+        world.run(world.now + election / 2)?;
     }
     Ok(())
 }

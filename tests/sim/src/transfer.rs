@@ -9,8 +9,8 @@ use super::process::{Process, say_io};
 use super::world::{End, Event, World};
 use crate::tested_core::disk;
 use crate::tested_core::disk::sim::SimDisk;
-use crate::tested_core::snapshot::chunk;
 use crate::tested_core::snapshot::manifest::Manifest;
+use crate::tested_core::snapshot::{self, chunk};
 use crate::tested_core::types::{Index, Term};
 use std::io;
 
@@ -43,6 +43,10 @@ impl Fetch {
         }
         let Some(manifest) = &self.manifest else { return Ok(None) };
         let Some(chunk) = manifest.chunks.get(self.done) else {
+            // The keeper may have given up a snapshot of its own that had one of the chunks.
+            if snapshot::verify(own, SNAP_DIR, manifest).is_err() {
+                return Ok(None);
+            }
             let path = disk::join(SNAP_DIR, &manifest.name());
             return disk::write_atomic(own, &path, &manifest.encode()).map(|()| Some(true));
         };

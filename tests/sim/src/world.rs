@@ -2,6 +2,7 @@
 
 mod clients;
 mod disk;
+mod keeper;
 mod members;
 mod operator;
 mod repair;
@@ -119,6 +120,10 @@ pub(super) struct Node {
     /// The last process was stopped or killed, and the machine did not lose power.
     pub(super) killed: bool,
     queued: Queued,
+    /// The keeper of its process has done a step.
+    has_kept: bool,
+    /// Its files were within their bound at the last check, and no fault excused them.
+    is_within_bound: bool,
     /// The role that it last reported.
     pub(super) role: Role,
     /// The highest applied index that its reads have shown, over all processes.
@@ -161,6 +166,8 @@ pub(super) struct World {
     /// The first process that learns that the next membership change is committed ends before it applies it.
     trap: bool,
     streams: u64,
+    /// The peak of the live data, in bytes.
+    live_max: u64,
     /// Clients send requests, and watchers change their members.
     pub(super) busy: bool,
     think: Span,
@@ -210,6 +217,8 @@ impl World {
                     repair: None,
                     killed: true,
                     queued: Queued::default(),
+                    has_kept: false,
+                    is_within_bound: true,
                     role: Role::default(),
                     shown: 0,
                 };
@@ -241,6 +250,7 @@ impl World {
             operator: stream(seed, "operator"),
             trap: false,
             streams: 0,
+            live_max: 0,
             busy: true,
             think: Span { min: think / 8, max: think },
             timeout: election * 4,

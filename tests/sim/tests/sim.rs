@@ -65,13 +65,6 @@ fn a_run_with_much_downtime_still_gets_enough_successful_operations() {
     assert!(sums.broken.is_empty(), "{:?}", sums.broken);
 }
 
-/// The leader's disk is full when a lagging voter needs a snapshot, and no entry commits without that voter.
-#[test]
-fn writes_resume_after_a_full_disk_has_delayed_a_snapshot_for_a_peer() {
-    let sums = campaign(3413..3414, 1, &Plan::default(), |body| body(), |_, _| {});
-    assert!(sums.broken.is_empty(), "{:?}", sums.broken);
-}
-
 /// The hash is over every event of the run, so equal hashes are equal runs.
 #[test]
 fn a_seed_gives_the_same_run_in_another_process() {
@@ -129,7 +122,7 @@ mod mutants {
         let found = TABLE.iter().flat_map(|bug| bug.finders.iter().filter_map(|it| seed_that_finds(bug.name, it)));
         let (found, missed): (Vec<_>, Vec<_>) = found.partition(Result::is_ok);
         let _ = std::panic::take_hook();
-        assert!(missed.is_empty() && found.len() >= 40, "{missed:#?}");
+        assert!(missed.is_empty() && found.len() >= 44, "{missed:#?}");
     }
 
     /// A bug is found, its run is shrunk without losing it, and drawn.

@@ -13,6 +13,7 @@ mod sizing;
 mod slow_disk;
 mod small_memory;
 mod many_restarts;
+mod under_load;
 mod upgrade;
 mod architecture;
 mod bad_flags;

@@ -197,6 +197,11 @@ impl SimDisk {
         self.0.borrow_mut().capacity = bytes;
     }
 
+    /// Bytes that can still be allocated.
+    pub fn free(&self) -> u64 {
+        self.0.borrow().capacity.map_or(u64::MAX, |capacity| capacity.saturating_sub(self.used()))
+    }
+
     /// Bytes in all named files.
     pub fn used(&self) -> u64 {
         self.0.borrow().used()

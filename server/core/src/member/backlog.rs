@@ -31,6 +31,11 @@ impl Backlog {
         }
     }
 
+    /// Bytes of the entries.
+    pub(super) fn bytes(&self) -> u64 {
+        self.bytes as u64
+    }
+
     /// Whether new commands are to be refused.
     pub(super) fn is_full(&self) -> bool {
         self.bytes > APPLY_BACKLOG_BYTES_MAX

@@ -172,6 +172,8 @@ impl Member {
             Input::Leaderless => self.replica.leaderless(self.now),
             Input::Transfer(to) => self.replica.transfer(to),
             Input::SnapshotMade { index, term } => self.replica.snapshot_made(index, term),
+            // The keeper has not seen the entries that wait for apply.
+            Input::Writable(bytes) => self.replica.set_writable(bytes.saturating_sub(self.backlog.bytes())),
             Input::SnapshotSent { to, ok } => self.replica.snapshot_sent(to, ok),
             Input::Members(roster) => self.changes.want(roster),
             Input::Reached { token, member } => {

@@ -37,6 +37,18 @@ impl Node {
         }
     }
 
+    /// Whether an append shows that its leader has replaced entries which are committed here. Raft would ignore it.
+    pub(super) fn is_contradicted_by(&self, message: &Message) -> bool {
+        let (raft, log) = (&self.raw.raft, &self.raw.raft.raft_log);
+        if message.get_msg_type() != MessageType::MsgAppend || message.term < raft.term {
+            return false;
+        }
+        let entries = message.entries.iter().map(|entry| (entry.index, entry.term));
+        let places = [(message.index, message.log_term)].into_iter().chain(entries);
+        let last = places.take_while(|(index, _)| *index <= log.committed).last();
+        last.is_some_and(|(_, term)| log.term(log.committed).is_ok_and(|newest| term > newest))
+    }
+
     /// Whether a follower rejects entries because its log lacks some that it has acknowledged to this leader.
     pub(super) fn has_forgotten(&self, answer: &Message) -> bool {
         let progress = self.raw.raft.prs().get(answer.from);

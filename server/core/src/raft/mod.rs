@@ -10,6 +10,7 @@ mod timeout;
 mod pins;
 mod failover;
 mod slow_disk;
+mod throttle;
 
 pub use config::ReplicaConfig;
 pub use convert::{decode_change, encode_change};
@@ -36,6 +37,7 @@ use raft::{Config, INVALID_ID, RawNode, SnapshotStatus, StateRole};
 use reads::Reads;
 use ready::Writes;
 use slow_disk::SlowDisk;
+use throttle::Throttle;
 use timeout::Clock;
 
 /// One member's raft state machine, with its clock, its open writes and its reads.
@@ -58,6 +60,9 @@ pub(crate) struct Node {
     pins: Pins,
     failover: Failover,
     slow_disk: SlowDisk,
+    throttle: Throttle,
+    /// Ticks for which this leader has been throttled without a break.
+    throttled_ticks: usize,
 }
 
 /// Whether the numbers of a message are plausible: raft uses them unchecked, in arithmetic and as log indexes.
@@ -117,6 +122,8 @@ impl Node {
             pins: Pins::default(),
             failover: Failover::default(),
             slow_disk: SlowDisk::default(),
+            throttle: Throttle::default(),
+            throttled_ticks: 0,
             config,
         };
         node.shrink(applied);
@@ -141,6 +148,16 @@ impl Node {
     /// Whether this member leads and takes proposals; it takes none while it transfers leadership.
     pub(crate) fn takes_proposals(&self) -> bool {
         self.raw.raft.state == StateRole::Leader && self.raw.raft.lead_transferee.is_none() && !self.is_outdated
+    }
+
+    /// Takes the bytes of entries that the disk's bound still allows.
+    pub(crate) fn set_writable(&mut self, bytes: u64) {
+        self.throttle.set_writable(bytes);
+    }
+
+    /// Whether new entries have to wait for the keeper.
+    pub(crate) fn is_throttled(&self) -> bool {
+        !self.throttle.admits(self.now)
     }
 
     /// Whether a write is not yet durable.
@@ -222,7 +239,16 @@ impl Node {
         }
     }
 
+    /// Transfers leadership after an election timeout without an append: the other members may have room.
+    fn tick_throttled(&mut self) {
+        self.throttled_ticks = if self.takes_proposals() && self.is_throttled() { self.throttled_ticks + 1 } else { 0 };
+        if self.throttled_ticks > self.config.election_ticks {
+            self.transfer(MemberId(INVALID_ID));
+        }
+    }
+
     fn tick_once(&mut self) {
+        self.tick_throttled();
         let raft = &mut self.raw.raft;
         if raft.state == StateRole::Leader {
             self.raw.tick();
@@ -279,6 +305,17 @@ impl Node {
             self.is_outdated = true;
             let last_write = self.writes.outdated(acknowledged);
             return self.due.push(last_write);
+        }
+        if self.is_contradicted_by(&message) {
+            self.is_outdated = true;
+            return self.due.push(Effect::LeaderLacks { committed: self.raw.raft.raft_log.committed });
+        }
+        if message.get_msg_type() == MessageType::MsgAppend && !message.entries.is_empty() {
+            // The leader sends them again, as after a lost message.
+            if self.is_throttled() {
+                return;
+            }
+            self.throttle.spend(self.now, message.entries.iter().map(|entry| entry.data.len()).sum());
         }
         // An error says that raft ignored the message: it has a local type, or answers an unknown member.
         let _ = self.raw.step(message);
@@ -363,6 +400,8 @@ impl Node {
     /// - Panics: unless [`Node::takes_proposals`].
     pub(crate) fn propose(&mut self, data: Vec<Bytes>) -> bool {
         assert!(self.takes_proposals(), "only a leader proposes");
+        self.throttle.spend(self.now, data.iter().map(Bytes::len).sum());
+        self.throttled_ticks = 0;
         // RawNode::propose would copy the data.
         let entries = data.into_iter().map(|data| raft::eraftpb::Entry { data, ..Default::default() });
         let mut message = Message::default();

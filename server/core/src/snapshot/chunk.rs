@@ -4,6 +4,7 @@ use crate::disk::{self, Disk, File};
 use crate::limits::{ENTRY_HEAD_BYTES_MAX, FILE_PIECE_BYTES, LZ4_RATIO_MAX};
 use crate::outcome::Fatal;
 use crate::store::entry::{self, Entry};
+use crate::store::frame;
 use crate::store::tally::Tally;
 use crate::types::Revision;
 
@@ -219,6 +220,19 @@ pub(super) fn decode_with(chunk: &Chunk, file: &[u8], path: &str, between: impl 
         return Err(corrupt(path, HEADER_BYTES, format!("{:?} wanted, {tally:?} found", chunk.tally)));
     }
     Ok(entries)
+}
+
+/// Decodes as much as possible of the chunk with this file name, without a manifest. Also returns whether it is intact.
+pub(crate) fn carve(name: &str, file: &[u8]) -> (Vec<Entry>, bool) {
+    let numbers: Vec<u64> = name.split(['-', '.']).map_while(|part| u64::from_str_radix(part, 16).ok()).collect();
+    let (&[main, sub, _, crc], Some((header, payload))) = (&numbers[..], file.split_first_chunk::<HEADER_BYTES>())
+    else {
+        return (Vec::new(), false);
+    };
+    let raw_bytes = u32::from_le_bytes([header[20], header[21], header[22], header[23]]) as usize;
+    let raw = if header[9] == LZ4 { frame::unpack_partly(payload, raw_bytes) } else { payload.to_vec() };
+    let entries = entry::decode_entries(Revision::new(main as i64, sub as u32), &raw, header[8] == FORMAT_STAMPS);
+    (entries, u64::from(crc_of(file, || {})) == crc && [FORMAT, FORMAT_STAMPS].contains(&header[8]))
 }
 
 fn corrupt(path: &str, offset: usize, detail: String) -> Fatal {

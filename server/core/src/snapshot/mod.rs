@@ -9,7 +9,6 @@ pub mod chunk;
 pub mod manifest;
 
 use crate::disk::{self, Disk, File, join};
-use crate::limits;
 use crate::outcome::Fatal;
 use crate::store::entry::Entry;
 use crate::types::{Index, Revision, Term};
@@ -241,62 +240,4 @@ pub fn collect_garbage_but<D: Disk>(
         }
     }
     Ok(freed)
-}
-
-/// Whether a new snapshot is due: the log since the last one is larger than a fraction of the live data.
-///
-/// - Units: bytes; below `log_bytes_min` of log no snapshot is due.
-pub fn is_due(log_since: u64, live: u64, log_bytes_min: u64) -> bool {
-    log_since >= log_between(live, log_bytes_min)
-}
-
-/// Whether the older snapshot and its log may stay beside the newest.
-///
-/// - Units: bytes; `used` counts snapshots, log, and a snapshot that is about to be written; `coming` is the log that
-///   grows until the older snapshot is removed anyway. Up to a fixed size the older snapshot always stays.
-pub fn keeps_older(used: u64, coming: u64, live: u64) -> bool {
-    let standing = limits::WAL_SEGMENT_BYTES * limits::WAL_STANDING_SEGMENTS;
-    let bound = live.saturating_mul(limits::SNAPSHOT_DISK_HALVES) / 2;
-    used < limits::SNAPSHOT_OLDER_BYTES || used.saturating_add(coming).saturating_add(standing) < bound
-}
-
-/// The log that grows between two snapshots, in bytes.
-pub fn log_between(live: u64, log_bytes_min: u64) -> u64 {
-    (live / limits::SNAPSHOT_LOG_FRACTION).max(log_bytes_min)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const MIB: u64 = 1 << 20;
-
-    /// The maximum of snapshots, log and reserved files, in halves of the live data.
-    fn most(live: u64) -> u64 {
-        let log = log_between(live, limits::SNAPSHOT_LOG_BYTES_MIN);
-        // Right after a snapshot: both snapshots, and the log since the older one.
-        let older = keeps_older(2 * live + log, log, live);
-        let before_next = if older { 2 * live + 2 * log } else { live + log };
-        // Before the next snapshot the older one may be removed, with its log.
-        let stays = older && keeps_older(3 * live + 2 * log, 0, live);
-        let while_building = if stays { 3 * live + 2 * log } else { 2 * live + log };
-        (before_next.max(while_building) + limits::WAL_STANDING_SEGMENTS * limits::WAL_SEGMENT_BYTES) * 2 / live
-    }
-
-    #[test]
-    fn the_disk_holds_at_most_four_times_the_live_data() {
-        for live in [280 * MIB, 400 * MIB, 450 * MIB, 1 << 30, 4 << 30, 100 << 30] {
-            assert!(most(live) < 8, "{} halves of {} MiB", most(live), live / MIB);
-        }
-    }
-
-    #[test]
-    fn two_snapshots_are_kept_of_little_and_of_much_data() {
-        let log = |live| log_between(live, limits::SNAPSHOT_LOG_BYTES_MIN);
-        for live in [0, MIB, 40 * MIB, 1 << 30, 10 << 30] {
-            assert!(keeps_older(2 * live + log(live), log(live), live), "{live}");
-        }
-        let live = 300 * MIB;
-        assert!(!keeps_older(2 * live + log(live), log(live), live));
-    }
 }

@@ -46,8 +46,8 @@ pub struct Catalog {
     pub(super) merge: Option<Merge>,
     /// The closed generations that the next checkpoint seals.
     pub(super) unsealed: Vec<u64>,
-    /// Whether merges have replaced generations, which the next checkpoint removes.
-    pub(super) has_replaced: bool,
+    /// Bytes of the generations that merges have replaced, which the next checkpoint removes.
+    pub(super) replaced_bytes: u64,
     next_id: u64,
 }
 
@@ -60,7 +60,7 @@ impl Catalog {
     /// Makes the catalog of a store that has exactly these sealed generations.
     pub fn of(sizes: Sizes, closed: Vec<Generation>) -> Self {
         let next_id = closed.iter().map(Generation::id).max().unwrap_or(0) + 1;
-        Self { sizes, closed, open: None, merge: None, unsealed: Vec::new(), has_replaced: false, next_id }
+        Self { sizes, closed, open: None, merge: None, unsealed: Vec::new(), replaced_bytes: 0, next_id }
     }
 
     /// All generations, oldest records first.
@@ -107,7 +107,13 @@ impl Catalog {
         let is_mostly_dead = |open: &Generation| open.dead_bytes() > open.live_bytes().max(dead_min);
         self.open_bytes() >= self.full_bytes()
             || self.open.as_ref().is_some_and(|writer| is_mostly_dead(&writer.generation))
-            || self.has_replaced && self.closed.iter().all(|generation| generation.live_records() > 0)
+            || self.replaced_bytes > 0 && self.closed.iter().all(|generation| generation.live_records() > 0)
+    }
+
+    /// Bytes of all blocks in the store, and of the copy that the current or the next merge adds.
+    pub fn disk_bytes_max(&self) -> u64 {
+        let sum = |of: fn(&Generation) -> u64| self.generations().map(of).sum::<u64>();
+        sum(Generation::stored_bytes) + self.replaced_bytes + self.full_bytes().min(sum(Generation::live_bytes))
     }
 
     /// Whether this generation still takes records, so that only a checkpoint lets a merge replace it.
@@ -119,7 +125,7 @@ impl Catalog {
     /// records are exactly the live ones.
     pub fn checkpoint(&mut self, store: &impl Store, meta: StateMeta, tally: Tally) -> Result<Checkpoint, Fatal> {
         self.close(store)?;
-        self.has_replaced = false;
+        self.replaced_bytes = 0;
         let (generations, unsealed) = (self.closed.clone(), std::mem::take(&mut self.unsealed));
         let merging = self.merge.as_ref().map(|merge| merge.writer.generation.id());
         Ok(Checkpoint { meta, tally, generations, unsealed, merging })

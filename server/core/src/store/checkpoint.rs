@@ -84,12 +84,13 @@ impl Checkpoint {
     /// - Errors: [`Fatal::EngineLost`] if it is damaged, or of a newer version.
     pub fn load(store: &impl Store) -> Result<Option<Self>, Fatal> {
         let Some(bytes) = store.checkpoint()? else { return Ok(None) };
-        let checkpoint = frame::decode(Kind::Checkpoint, PLACE, bytes).and_then(|raw| Self::decode(&raw));
+        let checkpoint = Self::from_bytes(bytes);
         checkpoint.map(Some).ok_or_else(|| Fatal::EngineLost("the checkpoint is damaged or of a newer version".into()))
     }
 
-    fn decode(raw: &[u8]) -> Option<Self> {
-        let File { meta, tally, generations } = File::decode(raw).ok()?;
+    /// Decodes the stored form; `None` if it is damaged, or of a newer version.
+    pub fn from_bytes(bytes: Vec<u8>) -> Option<Self> {
+        let File { meta, tally, generations } = File::decode(&*frame::decode(Kind::Checkpoint, PLACE, bytes)?).ok()?;
         let [records, bytes, sum] = tally.try_into().ok()?;
         Some(Self {
             meta: meta.filter(|meta| meta.feature_level <= feature::LEVEL)?,

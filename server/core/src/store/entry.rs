@@ -115,6 +115,19 @@ pub(crate) fn decode_entry(
     Some((Encoded { revision, tombstone: length & 1 == 1, stamp, wire }, input.at))
 }
 
+/// Reads records up to the first place that holds none.
+pub(crate) fn decode_entries(base: Revision, payload: &[u8], is_stamped: bool) -> Vec<Entry> {
+    let (mut entries, mut at) = (Vec::new(), 0);
+    // Zeros would read as any number of empty records.
+    let is_new = |(found, _): &(Encoded<'_>, usize)| !found.wire.is_empty() || found.revision != base;
+    while let Some((found, next)) = decode_entry(base, payload, at, is_stamped).filter(|found| at == 0 || is_new(found))
+    {
+        entries.push(found.entry());
+        at = next;
+    }
+    entries
+}
+
 /// Appends the head of `entry` to the payload of a key frame.
 pub(super) fn encode_head(entry: &Entry, out: &mut Vec<u8>) {
     let Summary { revision, tombstone, crc, wire_len } = entry.summary();

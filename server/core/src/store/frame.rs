@@ -72,6 +72,31 @@ pub(super) fn decode(kind: Kind, place: Place, mut frame: Vec<u8>) -> Option<Vec
     }
 }
 
+/// The kind and the length of a frame of records, if `bytes` begin with a header that one can have.
+pub(super) fn sniff(bytes: &[u8]) -> Option<(Kind, usize)> {
+    let [FORMAT, kind @ (0 | 1), compression, 0] = *bytes.first_chunk()? else { return None };
+    let (raw_bytes, payload) = (u32_at(bytes, 4)? as usize, u32_at(bytes, 8)? as usize);
+    let fits = match compression {
+        PLAIN => raw_bytes == payload && payload > 0,
+        LZ4 => payload < raw_bytes && raw_bytes <= payload.saturating_mul(LZ4_RATIO_MAX),
+        _ => false,
+    };
+    fits.then_some((if kind == Kind::Values as u8 { Kind::Values } else { Kind::Keys }, HEADER_BYTES + payload))
+}
+
+/// The raw bytes of a frame that [`sniff`] has found, as far as they can be unpacked.
+pub(super) fn unpack_unchecked(frame: &[u8]) -> Vec<u8> {
+    let payload = &frame[HEADER_BYTES..];
+    if frame[2] == LZ4 { unpack_partly(payload, u32_at(frame, 4).unwrap_or(0) as usize) } else { payload.to_vec() }
+}
+
+/// Decompresses up to the first error; the rest of the `raw_bytes` is zeros.
+pub(crate) fn unpack_partly(payload: &[u8], raw_bytes: usize) -> Vec<u8> {
+    let mut raw = vec![0; raw_bytes.min(payload.len().saturating_mul(LZ4_RATIO_MAX))];
+    let _ = lz4_flex::block::decompress_into(payload, &mut raw);
+    raw
+}
+
 fn crc((generation, block): Place, header: &[u8], payload: &[u8]) -> u32 {
     [&generation.to_le_bytes()[..], &block.to_le_bytes(), header, payload].into_iter().fold(0, crc32c::crc32c_append)
 }

@@ -53,6 +53,11 @@ impl MemStore {
         self.0.borrow().generations.iter().map(|(id, one)| (*id, one.blocks.len() as u32)).collect()
     }
 
+    /// Bytes of all blocks.
+    pub fn bytes(&self) -> u64 {
+        self.0.borrow().generations.values().flat_map(|one| &one.blocks).map(|block| block.len() as u64).sum()
+    }
+
     /// Flips a bit in the middle of a block.
     pub fn damage(&self, generation: u64, block: u32) {
         let mut content = self.0.borrow_mut();

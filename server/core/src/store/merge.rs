@@ -60,8 +60,8 @@ impl Catalog {
         let Some(Merge { sources, writer, .. }) = self.merge.take() else { return Ok(()) };
         let copy = Some(writer.generation).filter(|copy| copy.records() > 0);
         self.unsealed.extend(copy.as_ref().map(Generation::id));
-        self.has_replaced = true;
         for source in self.closed.splice(sources, copy) {
+            self.replaced_bytes += source.stored_bytes();
             self.unsealed.retain(|id| *id != source.id());
         }
         Ok(())

@@ -3,12 +3,13 @@
 //! It can be rebuilt from snapshot and WAL at any time. In reading order: [`entry`] (a record), [`tally`] (a sum over
 //! records), `frame` (records in blocks), [`generation`] (where a record is), `writer` (fills a generation), [`catalog`]
 //! (all generations), `merge` (frees space), [`checkpoint`] (what survives the process), [`usable`] (whether a
-//! checkpoint fits the WAL), [`mem`] (a store in memory, for tests).
+//! checkpoint fits the WAL), `carve` (frames in a damaged generation), [`mem`] (a store in memory, for tests).
 
+pub(crate) mod carve;
 pub mod catalog;
 pub mod checkpoint;
 pub mod entry;
-mod frame;
+pub(crate) mod frame;
 pub mod generation;
 pub mod mem;
 mod merge;
@@ -32,6 +33,11 @@ pub trait Store {
 
     /// Returns the blocks, concatenated; `None` if one is missing or unreadable.
     fn read(&self, generation: u64, blocks: Range<u32>) -> Result<Option<Vec<u8>>, Fatal>;
+
+    /// Passes what is buffered of a generation to the operating system, without an fsync.
+    fn flush(&self, _generation: u64) -> Result<(), Fatal> {
+        Ok(())
+    }
 
     /// Makes a generation durable. Nothing is appended to it afterwards.
     fn seal(&self, generation: u64) -> Result<(), Fatal>;

@@ -2,7 +2,7 @@
 //!
 //! The WAL is a chain of segments: files that are allocated ahead and reused. [`Wal::append`] writes a batch of records with
 //! one contiguous, sector-aligned write, and [`Wal::sync`] makes it durable. Each batch records how far the WAL was durable
-//! when it was written, and so does the file `vouched` when there is nothing left to write. Recovery needs that to tell a torn
+//! when it was written, and so does the file `vouched` after each sync. Recovery needs that to tell a torn
 //! tail ([`Recovered::cut`]) from corruption ([`Fatal::Corrupt`]).
 //!
 //! Opening the WAL never appends to a segment of an earlier process: its tail may have been read from the page cache, and be

@@ -11,15 +11,15 @@ use super::cluster::ClusterInfo;
 use super::survey::{self, Reply};
 use super::{ask, settings};
 use crate::config::Config;
-use crate::limits::{
-    CALLERS_WAIT, DISK_PART_BYTES_MAX, REPAIR_ATTEMPTS_MAX, REPAIR_MAJORITY_WAIT_MAX, REPAIR_SNAPSHOT_WAIT_MAX,
-};
+use crate::limits::{CALLERS_WAIT, REPAIR_ATTEMPTS_MAX, REPAIR_MAJORITY_WAIT_MAX, REPAIR_SNAPSHOT_WAIT_MAX};
 use crate::peer::hello::Expecting;
 use crate::peer::{Peers, PeersConfig, Timeouts, Transport, peers};
 use crate::storage::disk::RealDisk;
 use crate::storage::recovery::identity::Identity;
 use crate::storage::recovery::replace::{self, DAMAGED_DIR, FETCHED_DIR, Remains};
+use crate::storage::recovery::space::{Freed, free_ballast, free_evidence};
 use crate::storage::recovery::{self, folder};
+use crate::storage::space;
 use crate::telemetry::metrics::Metrics;
 use crate::tls::Tls;
 use anyhow::{Context, Result, anyhow, bail, ensure};
@@ -178,6 +178,11 @@ impl<F: Fn() -> Option<Expecting>> Repair<'_, F> {
 
     /// Waits for the donor's snapshot and fetches it, with a log line from time to time.
     async fn fetch(&self, disk: &RealDisk, donor: &Donor) -> Result<Manifest> {
+        // The manifest says how much room the chunks need, but must fit itself.
+        let (total, free) = space::disk_bytes(disk.root()).context("query the disk's free space")?;
+        if free < space::part_bytes(total) && free_evidence(disk)? == 0 {
+            free_ballast(disk)?;
+        }
         disk::ensure_dir(disk, FETCHED_DIR).with_context(|| format!("create {FETCHED_DIR}"))?;
         let from = donor.reply.label();
         tracing::info!(from, barrier = donor.request.barrier, "a majority is healthy: fetching a snapshot");
@@ -185,7 +190,7 @@ impl<F: Fn() -> Option<Expecting>> Repair<'_, F> {
             let made = timeout(REPAIR_SNAPSHOT_WAIT_MAX, self.wait_for_snapshot(donor)).await;
             let (index, term) = made.context("it has made no snapshot")??;
             let id = MemberId(donor.info.member_id);
-            Peers::fetch_donated(self.peers_config(disk, donor), id, index, term).await.map_err(|why| anyhow!(why))?;
+            Peers::fetch_donated(self.peers_config(disk, donor)?, id, index, term).await.map_err(|why| anyhow!(why))?;
             anyhow::Ok(read_manifest(disk, &join(FETCHED_DIR, &manifest::name(index, term)))?)
         };
         tokio::pin!(fetched);
@@ -209,9 +214,15 @@ impl<F: Fn() -> Option<Expecting>> Repair<'_, F> {
         }
     }
 
-    fn peers_config(&self, disk: &RealDisk, donor: &Donor) -> PeersConfig {
+    fn peers_config(&self, disk: &RealDisk, donor: &Donor) -> Result<PeersConfig> {
         let Config { election_timeout, max_request_bytes, .. } = *self.config;
-        PeersConfig {
+        let (total, _) = space::disk_bytes(disk.root()).context("query the disk's size")?;
+        // The damaged files themselves stay until the snapshot is complete.
+        let own = disk.clone();
+        let free_spare = move || {
+            free_evidence(&own).is_ok_and(|bytes| bytes > 0) || matches!(free_ballast(&own), Ok(Freed::Ballast(_)))
+        };
+        Ok(PeersConfig {
             cluster_id: donor.request.cluster_id,
             own: MemberId(donor.request.member_id),
             own_urls: Vec::new(),
@@ -227,8 +238,9 @@ impl<F: Fn() -> Option<Expecting>> Repair<'_, F> {
             election_timeout,
             message_bytes_max: peers::message_bytes_max(max_request_bytes),
             snapshot_silence: Timeouts::snapshot_silence(election_timeout),
-            reserve_bytes: DISK_PART_BYTES_MAX,
+            reserve_bytes: space::part_bytes(total),
+            free_spare: Arc::new(free_spare),
             metrics: self.metrics.network.clone(),
-        }
+        })
     }
 }

@@ -168,6 +168,7 @@ impl Place {
             message_bytes_max: message_bytes_max(1 << 20),
             snapshot_silence: DEADLINE,
             reserve_bytes: 0,
+            free_spare: Arc::new(|| false),
             metrics: Network::new(&prometheus::Registry::new()),
         }
     }

@@ -15,7 +15,8 @@ use mechi_core::store::Store;
 use mechi_core::store::catalog::{Catalog, Sizes};
 use mechi_core::store::checkpoint::Checkpoint;
 use mechi_core::store::usable::{self, Unusable};
-use mechi_core::{restore, snapshot};
+use mechi_core::{command, restore, snapshot};
+use mechi_proto::mechipb::{Command, command::Request};
 use std::path::Path;
 
 /// The state as of the checkpoint.
@@ -39,9 +40,11 @@ pub(super) fn restore(
     let (own, mut others) = (disk.resolve(STORE_DIR), folder::stores(&disk.resolve("member"))?);
     others.retain(|path| *path != own);
     others.iter().try_for_each(|path| folder::set_aside(disk, path))?;
-    // Opening sled writes to its files.
-    make_room(disk, 0)?;
     let has_checkpoint = matches!(checkpoint, Ok(Some(_)));
+    // Opening sled writes to its files. Without a checkpoint, a database that was set aside may still be needed.
+    if has_checkpoint {
+        make_room(disk, 0)?;
+    }
     let damaged = |error: Fatal| Unusable::Damaged(error.to_string());
     let restored = checkpoint.map_err(damaged).and_then(|checkpoint| match checkpoint {
         Some(checkpoint) => {
@@ -73,11 +76,9 @@ pub(super) fn restore(
     }
     base.check_meets()?;
     let store = SledStore::new(disk.clone(), STORE_DIR, SNAP_DIR);
+    make_room(disk, base.snapshot.as_ref().map_or(0, |manifest| manifest.tally.bytes))?;
     let (state, catalog) = match &base.snapshot {
-        Some(manifest) => {
-            make_room(disk, manifest.tally.bytes)?;
-            restore::rebuild(&store, disk, SNAP_DIR, manifest, Sizes::default())?
-        }
+        Some(manifest) => restore::rebuild(&store, disk, SNAP_DIR, manifest, Sizes::default())?,
         None => (State::empty(), Catalog::new(Sizes::default())),
     };
     Ok(Restored { state, store, catalog, rebuilt: Some(why) })
@@ -85,28 +86,35 @@ pub(super) fn restore(
 
 /// Whether the checkpoint has another cluster id than the member, or another founding than its snapshot or WAL.
 fn is_foreign(disk: &RealDisk, checkpoint: &Checkpoint, cluster_id: u64, base: &Base<RealDisk>) -> Result<bool, Fatal> {
-    let differ = |one: u64, other: u64| one != 0 && other != 0 && one != other;
-    let founding = checkpoint.meta.founding;
-    Ok(differ(checkpoint.meta.cluster_id, cluster_id)
+    let (meta, differ) = (&checkpoint.meta, |one: u64, other: u64| one != 0 && other != 0 && one != other);
+    // A recovery gives the member a new cluster id by an entry after the checkpoint.
+    let is_reset =
+        |command: &Command| matches!(&command.request, Some(Request::ClusterReset(to)) if to.cluster_id == cluster_id);
+    let resets = |entry: &Entry| {
+        entry.index > meta.applied_index
+            && command::decode(&entry.data).is_ok_and(|it| it.commands.iter().any(is_reset))
+    };
+    // The founding is computed from one of a cluster's first entries.
+    let founds = |entry: &Entry| State::founding_of(entry) == meta.founding;
+    Ok(differ(meta.cluster_id, cluster_id) && !has_entry(disk, base, resets)?
         || match &base.snapshot {
-            Some(manifest) => differ(founding.into(), manifest.meta.founding.into()),
-            None => founding != 0 && base.recovered.first_index <= 1 && !has_founding(disk, base, founding)?,
+            Some(manifest) => differ(meta.founding.into(), manifest.meta.founding.into()),
+            None => meta.founding != 0 && base.recovered.first_index <= 1 && !has_entry(disk, base, founds)?,
         })
 }
 
-/// Whether the WAL has the entry from which `founding` was computed, which is one of a cluster's first.
-fn has_founding(disk: &RealDisk, base: &Base<RealDisk>, founding: u32) -> Result<bool, Fatal> {
-    let is_among = |entries: &[Entry]| entries.iter().any(|entry| State::founding_of(entry) == founding);
+/// Whether the WAL has an entry that is `wanted`.
+fn has_entry(disk: &RealDisk, base: &Base<RealDisk>, wanted: impl Fn(&Entry) -> bool) -> Result<bool, Fatal> {
     let mut unread = base.recovered.unread.clone();
     while !unread.is_empty() {
-        if is_among(&unread.read_some(disk)?) {
+        if unread.read_some(disk)?.iter().any(&wanted) {
             return Ok(true);
         }
     }
-    Ok(is_among(&base.recovered.entries))
+    Ok(base.recovered.entries.iter().any(wanted))
 }
 
-/// Deletes the databases that were set aside, and then the ballast, while the disk may lack room for `bytes` of records.
+/// Deletes what was set aside, and then the ballast, while the disk may lack room for `bytes` of records.
 fn make_room(disk: &RealDisk, bytes: u64) -> Result<()> {
     let is_short = || -> Result<bool> {
         let (_, free) = disk_bytes(disk.root()).context("query the disk's free space")?;
@@ -114,6 +122,9 @@ fn make_room(disk: &RealDisk, bytes: u64) -> Result<()> {
     };
     if is_short()? {
         folder::remove_aside(&disk.resolve("member"))?;
+    }
+    if is_short()? {
+        space::free_evidence(disk)?;
     }
     if is_short()? {
         space::free_ballast(disk)?;

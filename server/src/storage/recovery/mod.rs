@@ -11,6 +11,7 @@ mod owner;
 pub mod pair;
 mod refusal;
 pub mod replace;
+pub mod salvage;
 pub mod small;
 pub mod space;
 mod unsynced;
@@ -124,7 +125,7 @@ pub type Locks = Vec<<RealDisk as Disk>::Lock>;
 /// Opens a data directory.
 ///
 /// - Errors: a sentence for the person who starts the member, with the directory and the cause. Nothing was changed then,
-///   except that an unusable store may have been set aside.
+///   except that an unusable database may have been set aside, or a salvaged snapshot added.
 pub fn open(settings: &Settings) -> Result<Opened> {
     let dir = &settings.data_dir;
     let disk = RealDisk::new(dir).with_log_in(settings.wal_dir.clone()).with_syncs(settings.syncs);
@@ -143,16 +144,40 @@ pub fn open(settings: &Settings) -> Result<Opened> {
         folder::ensure(&disk, log, "the WAL's directory")?;
         locks.push(lock(&disk, LOG_LOCK, log, "the WAL's directory")?);
     }
-    let opened = match open_files(settings, disk.clone(), known) {
+    salvage::remove_scratch(&disk)?;
+    let opened = match (open_or_rebuild(settings, &disk), &known) {
+        (Err(error), Some(identity)) if error.is::<Damaged>() => open_salvaged(settings, &disk, identity, error),
+        (opened, _) => opened,
+    };
+    Ok(Opened { locks, ..opened.with_context(|| format!("open data directory {}", dir.display()))? })
+}
+
+fn open_or_rebuild(settings: &Settings, disk: &RealDisk) -> Result<Opened> {
+    match open_files(settings, disk.clone(), owner::read(disk)?) {
         // The replay has needed a damaged value that no snapshot has.
         Err(error) if matches!(error.downcast_ref(), Some(Fatal::EngineLost(_))) => {
             tracing::warn!(why = format!("{error:#}"), "the database is set aside");
-            set_stores_aside(dir)?;
-            open_files(settings, disk.clone(), owner::read(&disk)?)
+            set_stores_aside(disk.root())?;
+            open_files(settings, disk.clone(), owner::read(disk)?)
         }
         opened => opened,
+    }
+}
+
+/// Opens a directory whose start has failed with `damage`, if other files have intact copies of all that is damaged.
+fn open_salvaged(settings: &Settings, disk: &RealDisk, identity: &Identity, damage: anyhow::Error) -> Result<Opened> {
+    let what = damage.downcast_ref::<Damaged>().map(|damaged| damaged.what.clone()).unwrap_or_default();
+    tracing::warn!(what, "looking for intact copies in the database, the snapshots and the WAL");
+    let index = match salvage::add_snapshot(disk, identity, settings.resident_bytes) {
+        Ok(Some(index)) => index,
+        Ok(None) => return Err(damage),
+        Err(error) => return Err(damage.context(format!("the search for intact copies has failed ({error:#})"))),
     };
-    Ok(Opened { locks, ..opened.with_context(|| format!("open data directory {}", dir.display()))? })
+    tracing::warn!(index, "salvaged all data from intact copies: check the disk");
+    let mut opened = open_or_rebuild(settings, disk)?;
+    let error = Fatal::Io { context: "start".into(), source: std::io::Error::other(what) };
+    opened.audit.repaired.push(Damage { path: "member".into(), error });
+    Ok(opened)
 }
 
 /// Locks a folder; this also finds out whether it can be written.

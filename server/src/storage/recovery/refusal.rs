@@ -42,12 +42,13 @@ fn with_steps(what: impl Display, member: Option<u64>) -> String {
         None => ("NAME".to_owned(), " with this member's --name"),
     };
     format!(
-        "{what}. Next step, if the cluster has other members: run `mechictl member replace {member}`{name} against them, move \
-         the data directory and any --wal-dir aside, and start this member as that command prints (if they have no quorum \
-         without this member, follow `mechi recover --help` on one with intact data instead). If this is the only member, \
-         or no other has its newest writes: `mechi export` may still save them as a snapshot. Move the data directory and any \
-         --wal-dir aside, and restore the newest data with `mechictl snapshot restore` or `mechictl backup restore`. An older copy of a \
-         file or of the directory lacks acknowledged writes and votes, and must not be used"
+        "{what}. Next step, if the cluster has other members: run `mechictl member replace {member}`{name} against \
+         them, move the data directory and any --wal-dir aside, and start this member as that command prints (if they \
+         have no quorum without this member, follow `mechi recover --help` on one with intact data instead). If this \
+         is the only member, or no other has its newest writes: `mechi export` saves what is left as a snapshot, and \
+         lists what is missing. Move the data directory and any --wal-dir aside, and restore the newest data with \
+         `mechictl snapshot restore` or `mechictl backup restore`. An older copy of a file or of the directory lacks \
+         acknowledged writes and votes, and must not be used"
     )
 }
 

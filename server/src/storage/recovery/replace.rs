@@ -67,7 +67,7 @@ pub fn examine(disk: &RealDisk) -> Result<(Remains, Locks)> {
 ///
 /// - Shape: the directory is locked, and the snapshot covers a barrier ([`repair`]).
 pub fn install(disk: &RealDisk, settings: &Settings, snapshot: &Manifest) -> Result<()> {
-    let wal_aside = if disk.has_log_elsewhere() { join(WAL_DIR, DAMAGED) } else { join(DAMAGED_DIR, "wal") };
+    let [wal_aside, snap_aside] = aside(disk);
     // After an interrupted repair, the folders have the files that were damaged at first.
     if !disk.resolve(UNDER_WAY).try_exists()? {
         [DAMAGED_DIR, &wal_aside].into_iter().try_for_each(|older| remove(&disk.resolve(older)))?;
@@ -75,7 +75,6 @@ pub fn install(disk: &RealDisk, settings: &Settings, snapshot: &Manifest) -> Res
     // A start after a crash finds the cluster through this file.
     founders::store(disk, settings.identity.cluster_id, &settings.founders)?;
     disk::write_atomic(disk, UNDER_WAY, b"damaged files are being replaced\n")?;
-    let snap_aside = join(DAMAGED_DIR, "snap");
     for dir in [WAL_DIR, SNAP_DIR, DAMAGED_DIR, &wal_aside, &snap_aside] {
         disk::ensure_dir(disk, dir)?;
     }
@@ -91,6 +90,26 @@ pub fn install(disk: &RealDisk, settings: &Settings, snapshot: &Manifest) -> Res
     disk::remove(disk, UNDER_WAY)?;
     remove(&disk.resolve(FETCHED_DIR))?;
     Ok(disk.sync_dir("member")?)
+}
+
+/// The folders to which a repair moves the WAL and the snapshots.
+fn aside(disk: &RealDisk) -> [String; 2] {
+    let wal = if disk.has_log_elsewhere() { join(WAL_DIR, DAMAGED) } else { join(DAMAGED_DIR, "wal") };
+    [wal, join(DAMAGED_DIR, "snap")]
+}
+
+/// Deletes the WAL and the snapshots that a finished repair has replaced; returns their bytes. [`done_at`] stays.
+pub(super) fn remove_replaced(disk: &RealDisk) -> Result<u64> {
+    let mut freed = 0;
+    for dir in aside(disk) {
+        if folder::is_there(&disk.resolve(&dir))? && !folder::is_there(&disk.resolve(UNDER_WAY))? {
+            for path in disk.list(&dir)?.iter().map(|name| join(&dir, name)) {
+                freed += fs::metadata(disk.resolve(&path))?.len();
+                disk.unlink(&path)?;
+            }
+        }
+    }
+    Ok(freed)
 }
 
 /// The Unix time of the last repair, as long as its damaged files are kept; else 0.

@@ -1,6 +1,6 @@
 //! Deletes files on a full disk, those first that matter least.
 
-use super::folder;
+use super::{folder, replace};
 use crate::storage::disk::RealDisk;
 use anyhow::{Context, Result};
 use mechi_core::disk::{self, Disk, File};
@@ -17,7 +17,7 @@ const BALLAST: &str = "member/ballast";
 /// What was deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Freed {
-    /// Stores that had been set aside or kept for operators; the freed bytes.
+    /// Files that had been set aside or kept for operators; the freed bytes.
     Aside(u64),
     /// The snapshots older than the newest undamaged one. The WAL below `trim` is not needed any more.
     Older {
@@ -35,7 +35,7 @@ pub enum Freed {
 impl fmt::Display for Freed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Aside(bytes) => write!(f, "{bytes} bytes of stores that were set aside"),
+            Self::Aside(bytes) => write!(f, "{bytes} bytes of files that were set aside"),
             Self::Older { bytes, .. } => write!(f, "{bytes} bytes of older snapshots"),
             Self::Ballast(bytes) => write!(f, "{bytes} bytes of reserve"),
             Self::Nothing => write!(f, "nothing"),
@@ -60,16 +60,21 @@ pub fn free_spare(disk: &RealDisk, snapshots: &str) -> Result<Freed> {
     if freed > 0 {
         return Ok(Freed::Aside(freed));
     }
-    // The store of a member that differed is kept for operators only, so it goes first.
-    let freed = folder::remove_diverged(&disk.resolve("member"))?;
+    let freed = free_evidence(disk)?;
     if freed > 0 {
         return Ok(Freed::Aside(freed));
     }
     Ok(drop_older(disk, snapshots)?.unwrap_or(Freed::Nothing))
 }
 
+/// Deletes what is kept for operators only: the store of a member that differed, and the files that a repair has
+/// replaced. Returns the freed bytes.
+pub fn free_evidence(disk: &RealDisk) -> Result<u64> {
+    Ok(folder::remove_diverged(&disk.resolve("member"))? + replace::remove_replaced(disk)?)
+}
+
 /// Removes the ballast.
-pub(super) fn free_ballast(disk: &RealDisk) -> Result<Freed> {
+pub fn free_ballast(disk: &RealDisk) -> Result<Freed> {
     let Some(bytes) = held(disk)? else { return Ok(Freed::Nothing) };
     disk.unlink(BALLAST).context("remove the ballast")?;
     disk.sync_dir("member").context("sync member")?;

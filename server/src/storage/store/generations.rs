@@ -99,11 +99,6 @@ impl SledStore {
         self.folder(id).join(LOG).try_exists().is_ok_and(|exists| !exists)
     }
 
-    /// Writes what sled has buffered of a generation to its file.
-    pub fn flush(&self, id: u64) -> Result<(), Fatal> {
-        self.with(id, |sled| sled.flush())?.map_err(|error| self.failed("write", id, &error))
-    }
-
     /// Sets the bound on the blocks in sled's caches, and trims them towards their minimum. Call it regularly.
     pub fn tend_caches(&self, bytes: u64) {
         self.cache_bytes.store(bytes.max(STORE_CACHE_BYTES_MIN), Relaxed);
@@ -275,6 +270,10 @@ impl Store for SledStore {
         self.reads.fetch_add(1, Relaxed);
         self.cached(id, bytes.as_ref().map_or(0, Vec::len));
         Ok(bytes)
+    }
+
+    fn flush(&self, id: u64) -> Result<(), Fatal> {
+        self.with(id, |sled| sled.flush())?.map_err(|error| self.failed("write", id, &error))
     }
 
     /// sled saves its page table only when it opens. Without that, the next start would read all values.

@@ -1,10 +1,10 @@
 //! The database of a running member: the core's catalog over generations in sled.
 
-pub mod budget;
 mod generations;
 mod sled;
 mod workers;
 
+pub(crate) use self::sled::LOG;
 pub use generations::SledStore;
 
 use crate::limits::STORE_LOAD_RECORDS;

@@ -9,6 +9,7 @@ use rustix::io::{Errno, retry_on_intr};
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::ops::Range;
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -29,7 +30,10 @@ const SHARD_ACCESSES: usize = 65;
 const CACHE_BYTES: u64 = 256;
 
 /// sled's log. It is locked as long as any of sled's threads uses it.
-pub(super) const LOG: &str = "db";
+pub(crate) const LOG: &str = "db";
+
+/// The end of the log that an open may overwrite: two of sled's segments.
+const TAIL_BYTES: u64 = 1 << 20;
 
 /// How long sled's threads may take to close the log, and the time between two checks.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -59,7 +63,12 @@ impl Sled {
         }
         // This also fails without a log, where sled would create an empty one.
         wait_until_closed(folder)?;
-        Self::start(folder)
+        // sled overwrites all that follows damage in its last segment, and then fails. A salvage needs those records.
+        let log = File::options().read(true).write(true).open(folder.join(LOG))?;
+        let length = log.metadata()?.len();
+        let (mut tail, at) = (vec![0; length.min(TAIL_BYTES) as usize], length.saturating_sub(TAIL_BYTES));
+        log.read_exact_at(&mut tail, at)?;
+        Self::start(folder).or_else(|error| log.write_all_at(&tail, at).and_then(|()| log.sync_data()).and(Err(error)))
     }
 
     fn start(folder: &Path) -> io::Result<Self> {
@@ -133,6 +142,23 @@ mod tests {
     use mechi_core::limits::BLOCK_BYTES_MAX;
 
     const BLOCKS: u32 = 600;
+
+    #[test]
+    fn an_open_that_fails_on_damage_leaves_the_later_records_in_the_file() {
+        let home = tempfile::tempdir().unwrap();
+        let (folder, log) = (home.path().join("1"), home.path().join("1").join(LOG));
+        let sled = Sled::create(&folder).unwrap();
+        sled.append(0, vec![vec![0xa1; 999], vec![0xa2; 999]]).and_then(|()| sled.flush()).unwrap();
+        drop(sled);
+        drop(Sled::open(&folder).unwrap());
+        wait_until_closed(&folder).unwrap();
+        let mut bytes = fs::read(&log).unwrap();
+        let at = bytes.windows(99).position(|window| window == [0xa1; 99]).unwrap();
+        bytes[at] = 0;
+        fs::write(&log, &bytes).unwrap();
+        assert!(Sled::open(&folder).is_err());
+        assert!(fs::read(&log).unwrap() == bytes, "the open has changed the file");
+    }
 
     fn filled(folder: &Path) -> Sled {
         let sled = Sled::create(folder).unwrap();

@@ -180,6 +180,7 @@ metrics! {
         store_dead_bytes: IntGauge = gauge("mechi_store_dead_bytes", "Bytes of compacted revisions that no merge has removed yet, before compression.");
         store_stored_bytes: IntGauge = gauge("mechi_store_stored_bytes", "Bytes of all blocks in the database, after compression.");
         store_flushed_revision: IntGauge = gauge("mechi_store_flushed_revision", "The newest revision in the database.");
+        writable_bytes: IntGauge = gauge("mechi_writable_bytes", "Bytes of writes until the disk's bound.");
         store_unflushed_bytes: IntGauge = gauge("mechi_store_unflushed_bytes", "Bytes of the revisions that wait for a flush to the database.");
         store_reads_total: IntCounter = counter("mechi_store_reads_total", "Frames that were read from the database, also for snapshots, merges and scrubbing.");
         resident_bytes: IntGauge = gauge("mechi_resident_bytes", "Bytes of the key index and of the values in memory.");

@@ -203,7 +203,7 @@ impl World {
         if how == End::Kill(StoreLoss::Foreign) {
             // The one that is furthest shows most.
             let others = self.nodes.values().filter_map(|node| node.process.as_ref());
-            let other = others.max_by_key(|process| process.in_store());
+            let other = others.max_by_key(|process| process.flushed());
             if let Some(store) = other.map(|process| process.values().1.crashed()) {
                 let machine = &mut self.node(member).machine;
                 (machine.store, machine.is_store_spoilt) = (Some(store.into()), true);

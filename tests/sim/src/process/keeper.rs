@@ -1,127 +1,223 @@
-//! The thread for store and snapshots in small steps: it flushes, makes snapshots, sweeps, merges, evicts and warms.
+//! The core's keeper in a simulated process, and the rules that its steps must keep.
 
 use super::*;
+use crate::tested_core::keeper::{Awaited, Event, Host, Step};
+use crate::tested_core::mvcc::Mvcc;
+use crate::tested_core::store::Store;
+use std::cell::{Cell, Ref, RefCell, RefMut};
+use std::ops::{Deref, DerefMut};
+use std::time::Duration;
 
-/// After the disk was full, no snapshot is tried for this many steps.
-const FULL_PAUSE: u64 = 10;
+/// The process as its keeper sees it during one call.
+struct Around<'a> {
+    state: RefCell<&'a mut State>,
+    catalog: RefCell<&'a mut Catalog>,
+    store: &'a MemStore,
+    disk: &'a SimDisk,
+    wal: &'a Wal<SimDisk>,
+    wal_queue: RefCell<&'a mut Vec<WalAsk>>,
+    /// The snapshot that the WAL has recorded last.
+    recorded: Index,
+    dispatched: i64,
+    is_fetching: bool,
+    /// Another program has filled the disk for a moment.
+    is_full: bool,
+    segment_bytes: u64,
+    /// The time, and what passes between two readings of it.
+    clock: (Cell<Duration>, Duration),
+    writable: Cell<Option<u64>>,
+    failure: RefCell<Option<String>>,
+}
+
+impl Host for Around<'_> {
+    fn now(&self) -> Duration {
+        self.clock.0.replace(self.clock.0.get() + self.clock.1)
+    }
+
+    fn state(&self) -> impl Deref<Target = State> {
+        Ref::map(self.state.borrow(), |state| &**state)
+    }
+
+    fn with_mvcc<T>(&self, change: impl FnOnce(&mut Mvcc) -> T) -> T {
+        change(&mut self.state.borrow_mut().mvcc)
+    }
+
+    fn catalog(&self) -> impl Deref<Target = Catalog> {
+        Ref::map(self.catalog.borrow(), |catalog| &**catalog)
+    }
+
+    fn catalog_mut(&self) -> impl DerefMut<Target = Catalog> {
+        RefMut::map(self.catalog.borrow_mut(), |catalog| &mut **catalog)
+    }
+
+    fn store(&self) -> &impl Store {
+        self.store
+    }
+
+    fn oldest_view(&self) -> i64 {
+        i64::MAX
+    }
+
+    fn dispatched(&self) -> i64 {
+        self.dispatched
+    }
+
+    fn wal_bytes(&self) -> u64 {
+        self.wal.bytes()
+    }
+
+    fn wal_bytes_since(&self, index: Index) -> u64 {
+        if self.recorded < index { 0 } else { self.wal.bytes_since(index) }
+    }
+
+    fn has_room(&self, bytes: u64) -> bool {
+        !self.is_full && self.disk.free() >= bytes + self.segment_bytes / 4
+    }
+
+    fn is_disk_tight(&self) -> bool {
+        self.disk.free() < self.segment_bytes
+    }
+
+    fn may_have_deleted_snapshots(&self) -> bool {
+        false
+    }
+
+    fn is_pinned(&self, _: &str) -> bool {
+        self.is_fetching
+    }
+
+    fn is_evidence(&self, _: &Fatal) -> bool {
+        true
+    }
+
+    fn report(&self, event: Event<'_>) {
+        match event {
+            Event::SnapshotMade { manifest, trim } => {
+                let (index, term) = (manifest.index(), manifest.term());
+                self.wal_queue.borrow_mut().extend([WalAsk::Snapshot { index, term }, WalAsk::Trim(trim)]);
+            }
+            Event::Trim(index) => self.wal_queue.borrow_mut().push(WalAsk::Trim(index)),
+            Event::Writable(bytes) => self.writable.set(Some(bytes)),
+            // The server would go on, but here only the end of a process clears a failed fsync.
+            Event::RepairFailed(error) => *self.failure.borrow_mut() = Some(format!("{DISK}repair: {error}")),
+            _ => {}
+        }
+    }
+}
+
+/// What the rules remember of the keeper's earlier steps.
+#[derive(Default)]
+pub(super) struct Observed {
+    /// The keeper's clock.
+    time: Duration,
+    /// A peer needs a snapshot that reaches this index.
+    needed_by_peer: Index,
+    /// The time until which the keeper finds its disk full.
+    full_until: u64,
+    /// The applied index at the last step.
+    applied: Index,
+    /// The revisions in the index when it was last swept completely, or has had fewest since.
+    revisions_min: u64,
+}
+
+/// Revisions that may be written while flushes and pauses hold a sweep up.
+const SWEEP_SLACK: u64 = 200;
 
 impl Process {
-    /// Does one step; returns whether there is more to do at once.
-    pub(crate) fn keep(&mut self) -> Result<bool, String> {
-        let applied = self.state.applied_index;
-        let newest = self.snapshots.last().map_or(0, Manifest::index);
-        self.patience = self.patience.saturating_sub(1);
-        let is_wanted = applied >= newest + self.snapshot_entries || self.needed_by_peer > newest;
-        if self.builder.is_none() && !self.fetching && self.patience == 0 && is_wanted {
-            self.wants_snapshot = true;
-        }
-        let mut more = self.step_flush()?;
-        more |= self.step_snapshot()?;
-        more |= self.step_sweep()?;
-        if self.builder.is_none() && self.catalog.begin_merge(&Default::default(), |_| true) {
-            self.catalog.step_merge(&*self.store).map_err(say("merge"))?;
-        }
-        self.step_cache().map_err(say("cache"))?;
-        Ok(more)
+    /// Calls the keeper at the process's time `now`.
+    fn with_keeper<T>(
+        &mut self,
+        now: MonoMillis,
+        call: impl FnOnce(&mut Keeper<SimDisk>, &Around<'_>) -> Result<T, Fatal>,
+    ) -> Result<T, String> {
+        let around = Around {
+            state: RefCell::new(&mut self.state),
+            catalog: RefCell::new(&mut self.catalog),
+            store: &self.store,
+            disk: &self.disk,
+            wal: &self.wal,
+            wal_queue: RefCell::new(&mut self.wal_queue),
+            recorded: self.recorded,
+            dispatched: self.hub.cursor(),
+            is_fetching: self.fetching,
+            is_full: now.0 < self.observed.full_until,
+            segment_bytes: self.options.segment_bytes,
+            clock: (Cell::new(self.observed.time.max(Duration::from_millis(now.0))), self.options.clock_step()),
+            writable: Cell::default(),
+            failure: RefCell::default(),
+        };
+        let result = call(&mut self.keeper, &around).map_err(say("keeper"))?;
+        let Around { clock, writable, failure, .. } = around;
+        self.observed.time = clock.0.get();
+        writable.get().into_iter().for_each(|bytes| self.core.feed(now, Input::Writable(bytes)));
+        failure.into_inner().map_or(Ok(result), Err)
     }
 
-    fn step_cache(&mut self) -> Result<(), Fatal> {
-        let mvcc = &mut self.state.mvcc;
-        self.evictions += 1;
-        if self.evictions.is_multiple_of(8) {
-            return evict_all(mvcc, 0, &self.catalog, &*self.store);
+    /// Asks for a snapshot that a peer needs.
+    pub(super) fn want_snapshot(&mut self, now: MonoMillis) -> Result<(), String> {
+        // A peer repeats its request.
+        if self.options.is_full_for_peers && self.observed.needed_by_peer <= self.keeper.snapshot_index() {
+            self.observed.full_until = now.0 + self.options.election_us() / 1_000;
         }
-        mvcc.evict_history(self.hub.cursor(), SLICE_KEYS_MAX);
-        mvcc.warm(self.catalog.entries_below(&*self.store, mvcc.cached_from())?);
+        self.observed.needed_by_peer = self.state.applied_index;
+        self.with_keeper(now, |keeper, around| {
+            keeper.want_snapshot(around);
+            Ok(())
+        })
+    }
+
+    /// Makes the last checkpoint; returns its index.
+    pub(super) fn close_keeper(&mut self) -> Result<Option<Index>, String> {
+        self.observed.full_until = 0;
+        self.with_keeper(MonoMillis(0), |keeper, around| keeper.close(around))
+    }
+
+    /// Does one step of the keeper.
+    pub(crate) fn keep(&mut self, now: MonoMillis) -> Result<Step, String> {
+        let (id, applied, newest) = (self.id, self.state.applied_index, self.keeper.snapshot_index());
+        let trigger = self.options.snapshot_log_bytes.max(self.state.mvcc.live_bytes() / 2);
+        let is_late = self.recorded >= newest && self.wal.bytes_since(newest) >= 2 * trigger;
+        let step = self.with_keeper(now, |keeper, around| keeper.step(around, Awaited::default()))?;
+        if is_late && std::mem::replace(&mut self.observed.applied, applied) != applied && step.yields {
+            return Err(format!("V7: the keeper of {id} yields the CPU with twice the WAL that calls for a snapshot"));
+        }
+        self.observed.applied = applied;
+        let rests = !step.has_more && step.pause.is_none() && !step.is_stuck;
+        if rests && self.observed.needed_by_peer > self.keeper.snapshot_index() {
+            return Err(format!("V5: the keeper of {id} rests while a peer waits for a snapshot"));
+        }
+        self.check_sweep(&step).map(|()| step)
+    }
+
+    /// V6: an unfinished sweep keeps the index from doubling.
+    fn check_sweep(&mut self, step: &Step) -> Result<(), String> {
+        let (mvcc, least) = (&self.state.mvcc, &mut self.observed.revisions_min);
+        let records = mvcc.tally().records;
+        *least = if step.is_swept || mvcc.unreclaimed_bytes() == 0 || *least == 0 { records } else { *least };
+        if records > *least + SWEEP_SLACK {
+            return Err(format!(
+                "V6: the sweep of {} lags: the index grew from {least} to {records} revisions",
+                self.id
+            ));
+        }
         Ok(())
     }
 
-    pub(super) fn step_flush(&mut self) -> Result<bool, String> {
-        let applied = self.state.applied_index;
-        let with_checkpoint = self.wants_snapshot && !self.fetching || self.catalog.wants_checkpoint();
-        if self.flush.is_none() && (with_checkpoint || applied >= self.flushed_at + self.flush_entries) {
-            self.flush = Some(Flush::begin(&self.state.mvcc, with_checkpoint.then(|| self.state.to_meta())));
-            self.flushed_at = applied;
-        }
-        let Some(mut flush) = self.flush.take() else { return Ok(false) };
-        if let Some(entries) = flush.slice(&self.state.mvcc) {
-            self.catalog.append(&*self.store, &entries).map_err(say("flush"))?;
-            self.flush = Some(flush);
-            return Ok(true);
-        }
-        let revision = flush.revision();
-        if let Some(checkpoint) = flush.finish(&mut self.catalog, &*self.store).map_err(say("flush"))? {
-            checkpoint.commit(&*self.store).map_err(say("checkpoint"))?;
-            self.checkpoint_at = checkpoint.meta.applied_index;
-            let previous = self.snapshots.last();
-            let is_newer = self.checkpoint_at > previous.map_or(0, Manifest::index);
-            if !self.fetching && std::mem::take(&mut self.wants_snapshot) && self.builder.is_none() && is_newer {
-                self.builder = Some(Builder::of_checkpoint(self.disk.clone(), SNAP_DIR, self.id, checkpoint, previous));
-            }
-        }
-        self.state.mvcc.set_flushed(revision);
-        Ok(true)
+    /// Why the keeper has not done all its work.
+    pub(crate) fn keeper_backlog(&self) -> Option<&'static str> {
+        let mvcc = &self.state.mvcc;
+        let backlogs = [
+            (mvcc.flushed() < mvcc.revision(), "changes are not flushed"),
+            (mvcc.unreclaimed_bytes() > 0, "revisions are not swept"),
+            (self.catalog.wants_merge(true, &Default::default()), "generations are not merged"),
+            (self.keeper.unrepaired_files() > 0, "files are not repaired"),
+        ];
+        backlogs.into_iter().find(|(is_left, _)| *is_left).map(|(_, what)| what)
     }
 
-    fn step_snapshot(&mut self) -> Result<bool, String> {
-        let Some(builder) = &mut self.builder else { return Ok(false) };
-        let stepped = builder.step(&*self.store);
-        let result = match stepped {
-            Ok(true) => return Ok(true),
-            Ok(false) => self.builder.take().expect("it was there above").finish(),
-            Err(error) => {
-                self.builder.take().expect("it was there above").abandon();
-                Err(error)
-            }
-        };
-        let manifest = match result {
-            Ok(manifest) => manifest,
-            Err(snapshot::Error::Fatal(fatal)) => return Err(say("snapshot")(fatal)),
-            Err(snapshot::Error::Full(_)) => {
-                self.patience = FULL_PAUSE;
-                self.collect_garbage()?;
-                return Ok(true);
-            }
-        };
-        let (index, term) = (manifest.index(), manifest.term());
-        self.snapshots.push(manifest);
-        let drop = self.snapshots.len().saturating_sub(self.snapshots_kept);
-        self.snapshots.drain(..drop);
-        self.collect_garbage()?;
-        let trim = self.snapshots.first().map_or(0, Manifest::index);
-        self.wal_queue.push(WalAsk::Snapshot { index, term, trim });
-        Ok(true)
-    }
-
-    fn collect_garbage(&self) -> Result<(), String> {
-        if self.fetching {
-            return Ok(());
-        }
-        let kept: Vec<&Manifest> = self.snapshots.iter().collect();
-        snapshot::collect_garbage(&self.disk, SNAP_DIR, &kept).map_err(say("garbage"))?;
-        Ok(())
-    }
-
-    pub(super) fn step_sweep(&mut self) -> Result<bool, String> {
-        if let Some(job) = &mut self.hash {
-            match job.step(&self.state.mvcc) {
-                Ok(true) => {}
-                Ok(false) => {
-                    let job = self.hash.take().expect("it was there above");
-                    let hash = job.finish().map_err(say("hash"))?;
-                    self.state.mvcc.remember_hash(hash);
-                }
-                // Compacted meanwhile, so its hash is not needed any more.
-                Err(_) => self.hash = None,
-            }
-            return Ok(true);
-        }
-        if self.flush.is_some() {
-            return Ok(false);
-        }
-        let sweep = self.state.mvcc.sweep(self.hub.cursor(), SLICE_KEYS_MAX);
-        self.hash = sweep.hash;
-        self.catalog.remove(&sweep.removed);
-        Ok(!sweep.removed.is_empty() && !sweep.done)
+    /// Bytes of all its files, and the most live data that it has or that one of its snapshots shows.
+    pub(crate) fn disk_use(&self) -> (u64, u64) {
+        let held = self.keeper.snapshots().iter().map(|manifest| manifest.tally.bytes);
+        (self.disk.used() + self.store.bytes(), held.fold(self.state.mvcc.live_bytes(), u64::max))
     }
 }

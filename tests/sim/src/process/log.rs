@@ -6,7 +6,8 @@ use super::*;
 /// A request to the log.
 pub(super) enum WalAsk {
     Persist { ticket: Ticket, records: Vec<Record>, sync: bool },
-    Snapshot { index: Index, term: Term, trim: Index },
+    Snapshot { index: Index, term: Term },
+    Trim(Index),
 }
 
 /// Records that are written together.
@@ -21,7 +22,8 @@ pub(super) struct Writing {
 #[derive(Default)]
 pub(super) struct Round {
     durable: Option<Ticket>,
-    snapshots: Vec<(Index, Term, Index)>,
+    snapshots: Vec<(Index, Term)>,
+    trim: Option<Index>,
 }
 
 impl Process {
@@ -48,9 +50,10 @@ impl Process {
                         sync = true;
                     }
                 }
-                WalAsk::Snapshot { index, term, trim } => {
+                WalAsk::Trim(index) => (round.trim, sync) = (round.trim.max(Some(index)), true),
+                WalAsk::Snapshot { index, term } => {
                     records.push(Record::Snapshot { index, term });
-                    round.snapshots.push((index, term, trim));
+                    round.snapshots.push((index, term));
                     sync = true;
                 }
             }
@@ -83,8 +86,9 @@ impl Process {
         if let Some(ticket) = round.durable {
             self.core.feed(now, Input::Persisted(ticket));
         }
-        for (index, term, trim) in round.snapshots {
-            self.wal.trim(trim).map_err(say("trim"))?;
+        round.trim.into_iter().try_for_each(|index| self.wal.trim(index)).map_err(say("trim"))?;
+        for (index, term) in round.snapshots {
+            self.recorded = index;
             self.core.feed(now, Input::SnapshotMade { index, term });
         }
         if self.wal_queue.is_empty() {
@@ -100,21 +104,14 @@ impl Process {
     /// Stops in order: writes everything that was requested, flushes and closes the store, and records that in the log. On a
     /// full disk it does as much as possible; then the process is killed.
     pub(crate) fn close(mut self, machine: &mut Machine) -> Result<(), String> {
-        if let Some(builder) = self.builder.take() {
-            builder.abandon();
-        }
         if !self.wal_queue.is_empty() || self.unwritten.is_some() {
             let Some((_, records)) = self.begin_write()? else { return Ok(()) };
             machine.shadow.write(&records);
         }
         self.wal.sync().map_err(say("sync"))?;
         machine.shadow.sync();
-        while self.flush.is_some() {
-            self.step_flush()?;
-        }
-        let meta = Some(self.state.to_meta());
-        flush_all(&mut self.state.mvcc, meta, &mut self.catalog, &*self.store).map_err(say("last flush"))?;
-        match self.wal.close_clean(self.state.applied_index) {
+        let Some(applied) = self.close_keeper()? else { return Ok(()) };
+        match self.wal.close_clean(applied) {
             Ok(()) | Err(wal::Error::Full(_)) => Ok(()),
             Err(wal::Error::Fatal(fatal)) => Err(say("close")(fatal)),
         }

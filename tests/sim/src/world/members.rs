@@ -274,19 +274,6 @@ impl World {
         Ok(())
     }
 
-    pub(super) fn keep(&mut self, member: u64, life: u64) -> Result<(), String> {
-        if !self.is_alive(member, life) {
-            return Ok(());
-        }
-        let more = self.node(member).process.as_mut().expect("it is alive").keep();
-        let Some(more) = self.survives(member, more)? else { return Ok(()) };
-        self.begin_write(member, life)?;
-        let tick = self.options.tick_ms * 1_000;
-        let delay = if more { self.disk.below(tick / 4) } else { tick + self.disk.below(2 * tick) };
-        self.after(delay, Event::Keep { member, life });
-        Ok(())
-    }
-
     pub(super) fn start(&mut self, member: u64, life: u64) -> Result<(), String> {
         let now = self.now;
         let node = self.nodes.get_mut(&member).expect("a member");
@@ -301,7 +288,7 @@ impl World {
         node.life += 1;
         node.killed = true;
         node.clock.start(now);
-        node.queued = Queued::default();
+        (node.queued, node.has_kept) = (Queued::default(), false);
         let durable = node.machine.shadow.durable.hard_state.term;
         if durable < node.role.term && node.role.kind == RoleKind::Leader && node.role.settled {
             return Err(format!("R7: {member} led in term {} and is back in term {durable}", node.role.term));
@@ -320,8 +307,7 @@ impl World {
         let life = node.life;
         node.process = Some(opened.process);
         self.after(0, Event::Tick { member, life });
-        let delay = self.disk.below(self.options.tick_ms * 1_000);
-        self.after(delay, Event::Keep { member, life });
+        self.after(0, Event::Keep { member, life });
         Ok(())
     }
 

@@ -76,7 +76,7 @@ impl World {
         let is_in_time = self.now < repair.deadline;
         let donor = self.node(from).process.as_mut().expect("it is alive");
         let Some(fetch) = &mut repair.fetch else {
-            repair.fetch = donor.donate(barrier).map(|index| Fetch::new(from, repair.life, index));
+            repair.fetch = donor.donate(barrier)?.map(|index| Fetch::new(from, repair.life, index));
             return Ok(is_in_time.then_some(false));
         };
         fetch.next(donor, &repair.machine.disk).map_err(say_io("fetch a snapshot"))

@@ -2,6 +2,7 @@
 
 mod peers;
 mod running;
+mod salvage;
 mod stopped;
 
 use mechi_harness::command::{self, Ran};

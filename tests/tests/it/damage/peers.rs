@@ -29,7 +29,8 @@ async fn repairs(cluster: &Cluster, what: &str, harm: impl FnOnce()) {
     harm();
     cluster.spawn(VICTIM).unwrap_or_else(|error| panic!("{what}: {error:#}"));
     let victim = &cluster.members[VICTIM];
-    victim.log_with(REPAIRED);
+    victim.log_with("ready to serve client requests");
+    assert!(victim.log().contains(REPAIRED), "{what}: it has not asked its peers");
     put(victim, "after", what.into()).await;
 }
 
@@ -51,7 +52,8 @@ async fn each_kind_of_damage_on_one_of_three_members_under_load_is_repaired_with
         ("chunk", &|| newest(&member.join("snap"), ".chunk")),
     ];
     for (kind, file) in files {
-        for harm in [Harm::Flip, Harm::Delete] {
+        // After a flipped bit, the member may find all records in its own files.
+        for harm in [if kind == "pair" { Harm::Flip } else { Harm::Truncate }, Harm::Delete] {
             repairs(&cluster, &format!("{harm:?} {kind}"), || {
                 harm.apply(&file());
                 // With its database, the member would repair a snapshot alone.
@@ -93,7 +95,8 @@ async fn without_a_healthy_majority_a_damaged_member_refuses_and_keeps_its_files
     let (cluster, wal) = three(false).await;
     [VICTIM, 1].into_iter().for_each(|n| cluster.members[n].must_stop());
     let segment = newest(&wal, ".wal");
-    Harm::Flip.apply(&segment);
+    Harm::Truncate.apply(&segment);
+    fs::remove_dir_all(cluster.data_dir(VICTIM).join(STORE_DIR)).expect("removes");
     let damaged = fs::read(&segment).expect("reads");
     let reason = refusal(&cluster.members[VICTIM]);
     for part in ["no healthy majority", name(&segment), "`mechictl member replace "] {
@@ -117,4 +120,20 @@ async fn a_wal_disk_that_is_not_mounted_or_is_another_members_is_not_taken_for_d
     fs::create_dir(&wal).expect("creates");
     assert!(refusal(&cluster.members[VICTIM]).contains("mount it and start again"));
     assert!(named(&wal, "").is_empty(), "it has written to the mount point");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_repair_deletes_the_files_that_an_earlier_one_has_replaced_if_the_snapshot_needs_their_space() {
+    let setup = Setup { small_disks: true, ..Setup::new(Kind::Mechi, 3, &[]) };
+    let cluster = Cluster::prepare(&setup).and_then(Cluster::started).expect("they serve");
+    put_large(&cluster.members[0], 0..8).await;
+    let disk = cluster.disk(VICTIM).expect("it has one");
+    let identity = disk.join("member/identity");
+    repairs(&cluster, "first", || Harm::Flip.apply(&identity)).await;
+    repairs(&cluster, "second", || {
+        Harm::Flip.apply(&identity);
+        assert!(fs::write(disk.join("member/damaged/snap/rest"), vec![0; 400 << 20]).is_err(), "the disk is not full");
+    })
+    .await;
+    cluster.wait_until_equal().await.expect("the hashes are equal");
 }

@@ -182,7 +182,8 @@ async fn a_damaged_member_of_three_serves_again_after_the_steps_in_its_message()
     let (intact, damaged) = (&cluster.members[0], &cluster.members[2]);
     put(intact, "key", b"value".to_vec()).await;
     cluster.stop_all().expect("they stop");
-    Harm::Flip.apply(&named(&damaged.data_dir().join("member/wal"), ".wal")[0]);
+    Harm::Truncate.apply(&named(&damaged.data_dir().join("member/wal"), ".wal")[0]);
+    fs::remove_dir_all(damaged.data_dir().join(STORE_DIR)).expect("removes");
     let reason = refusal(damaged);
     (0..2).for_each(|n| cluster.spawn_only(n).expect("starts"));
     let command = reason.split('`').find_map(|part| part.strip_prefix("mechictl member replace "));

@@ -97,7 +97,7 @@ fn the_wiped_founder_of_a_grown_cluster_does_not_found_it_again() {
     put(&site, 1, "a");
     is_refused(&mut site, 0, "expects a member at this address");
     let replaced = site.mechictl(1, &["member", "replace", "m0"]);
-    site.take_printed_flags(0, &replaced);
+    site.take_printed_flags(0, &replaced.said);
     start(&mut site, &[0]);
     assert!(has(&site, 0, "a"));
 }
@@ -173,4 +173,41 @@ fn a_member_without_data_beside_etcd_is_told_that_the_cluster_is_etcds() {
     is_refused(&mut site, 0, "is empty: if --data-dir is wrong");
     site.machines[0].flags.push(EXISTING.into());
     is_refused(&mut site, 0, "is etcd's");
+}
+
+#[test]
+fn an_empty_member_with_another_token_names_the_running_cluster_and_replaces_it_when_told() {
+    let mut site = site(3);
+    let old = put(&site, 0, "a");
+    for n in 0..3 {
+        site.stop(n).expect("it stops");
+        site.wipe(n).expect("ours");
+        site.machines[n].flags.push("--initial-cluster-token=new".into());
+        if n == 0 {
+            is_refused(&mut site, 0, "with another --initial-cluster-token");
+        }
+        site.machines[n].flags.push("--assume-lost=m1,m2".into());
+        start(&mut site, &[n]);
+    }
+    assert!((0..3).all(|n| put(&site, n, "b") != old) && !has(&site, 0, "a"));
+}
+
+#[test]
+fn a_member_whose_committed_entries_the_others_have_lost_stops_and_says_so() {
+    let mut site = site(3);
+    let copy = |site: &Site, n: usize| site.path(&format!("copy-{n}"));
+    (0..3).for_each(|n| site.stop(n).expect("it stops"));
+    start(&mut site, &[0, 1]);
+    put(&site, 0, "a");
+    // The copy of a frozen member has the same start as the original, so no other member can tell them apart.
+    freeze(&site, &[1]);
+    site.copy(&site.data_dir(1), &copy(&site, 1)).expect("copies");
+    thaw(&site, &[1]);
+    (0..20).for_each(|_| assert_ne!(put(&site, 0, "b"), 0));
+    site.stop(0).expect("it stops");
+    kill(&site, &[1]);
+    site.copy(&copy(&site, 1), &site.data_dir(1)).expect("copies");
+    start(&mut site, &[1, 2]);
+    (0..40).for_each(|_| assert_ne!(put(&site, 2, "c"), 0));
+    is_refused(&mut site, 0, "the leader lacks entries that this member has committed");
 }

@@ -1,0 +1,125 @@
+//! What the keeper needs of the member around it, and what it reports.
+
+use crate::apply::state::State;
+use crate::mvcc::Mvcc;
+use crate::outcome::Fatal;
+use crate::snapshot::Damage;
+use crate::snapshot::manifest::Manifest;
+use crate::store::Store;
+use crate::store::catalog::Catalog;
+use crate::types::Index;
+use std::io;
+use std::ops::{Deref, DerefMut};
+use std::time::Duration;
+
+/// The member around a [`Keeper`](super::Keeper): the server with its locks and threads, or the simulator.
+pub trait Host {
+    /// Monotonic time since any fixed moment.
+    fn now(&self) -> Duration;
+
+    /// The state, for reading.
+    fn state(&self) -> impl Deref<Target = State>;
+
+    /// Runs `change` under the state's write lock.
+    fn with_mvcc<T>(&self, change: impl FnOnce(&mut Mvcc) -> T) -> T;
+
+    /// The catalog, for reading. The keeper does not ask for the state while it holds this.
+    fn catalog(&self) -> impl Deref<Target = Catalog>;
+
+    /// The catalog, for writing.
+    fn catalog_mut(&self) -> impl DerefMut<Target = Catalog>;
+
+    /// The database.
+    fn store(&self) -> &impl Store;
+
+    /// The oldest revision that an open view still needs.
+    fn oldest_view(&self) -> i64;
+
+    /// The revision up to which synced watchers have their events.
+    fn dispatched(&self) -> i64;
+
+    /// Bytes of disk that the WAL's files take.
+    fn wal_bytes(&self) -> u64;
+
+    /// Bytes of WAL since the newest snapshot, which is at `index`.
+    fn wal_bytes_since(&self, index: Index) -> u64;
+
+    /// Whether the disk has room for so many more bytes of records.
+    fn has_room(&self, bytes: u64) -> bool;
+
+    /// Whether the disk is almost full.
+    fn is_disk_tight(&self) -> bool;
+
+    /// Whether another thread may have deleted an older snapshot to free space.
+    fn may_have_deleted_snapshots(&self) -> bool;
+
+    /// Whether a file of the snapshots' folder must stay, as for a transfer.
+    fn is_pinned(&self, name: &str) -> bool;
+
+    /// Whether a failed check says something about its file, and not only about this process.
+    fn is_evidence(&self, error: &Fatal) -> bool;
+
+    /// Takes an event, at the moment when it happens.
+    fn report(&self, event: Event<'_>);
+}
+
+/// What the keeper has done, or asks for.
+#[derive(Debug)]
+pub enum Event<'a> {
+    /// No change waits for a flush.
+    NothingToFlush,
+    /// A flush of all changes so far begins.
+    FlushBegins,
+    /// A write to the database took this long.
+    Written(Duration),
+    /// The flush is complete.
+    Flushed,
+    /// A slice of a merge was copied.
+    Merged,
+    /// A slice of a sweep has removed revisions from the index.
+    Swept {
+        /// Their number.
+        revisions: usize,
+        /// How long the slice held the state's lock.
+        took: Duration,
+    },
+    /// All revisions that a compaction covers are removed.
+    SweepEnded {
+        /// The compact revision.
+        compacted: i64,
+        /// The time since the first removal; `None` if there was none.
+        took: Option<Duration>,
+    },
+    /// The first file of a snapshot is about to be written.
+    SnapshotBegins,
+    /// A snapshot is durable and verified; its predecessors still exist.
+    SnapshotDurable {
+        /// The snapshot.
+        manifest: &'a Manifest,
+        /// The time since it began.
+        took: Duration,
+        /// The part of that time in which its manifest was committed.
+        commit: Duration,
+    },
+    /// The host must record this snapshot in the WAL, trim the WAL below `trim`, and tell raft.
+    SnapshotMade {
+        /// The snapshot.
+        manifest: &'a Manifest,
+        /// The index of the older snapshot, as long as that one is kept.
+        trim: Index,
+    },
+    /// The host must trim the WAL below this index.
+    Trim(Index),
+    /// A full disk has ended a snapshot; the keeper tries again.
+    DiskFull(&'a io::Error),
+    /// An error has ended the snapshot that was to repair files; the keeper tries again.
+    RepairFailed(&'a Fatal),
+    /// A file has failed a check.
+    Damaged(&'a Damage),
+    /// This damaged file cannot be repaired now.
+    Unrepairable(&'a str, &'a io::Error),
+    /// This file is repaired.
+    Repaired(&'a str),
+    /// The host must pass this to the member as [`Input::Writable`](crate::input::Input::Writable).
+    Writable(u64),
+}

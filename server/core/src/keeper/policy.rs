@@ -1,0 +1,135 @@
+//! The sizes and times by which the keeper decides. The simulator scales them down.
+
+use crate::limits;
+use std::time::Duration;
+
+/// The keeper's thresholds; [`Policy::default`] has those of production.
+#[derive(Clone, Copy, Debug)]
+pub struct Policy {
+    /// The limit on the memory that values take.
+    pub budget: MemoryBudget,
+    /// Bytes of changes at which a flush begins.
+    pub flush_bytes: u64,
+    /// The age of a change at which a flush begins.
+    pub flush_age: Duration,
+    /// The fewest and the most keys of a slice under the state's write lock.
+    pub slice_keys: (usize, usize),
+    /// Removals by which a sweep may lag behind the writes.
+    pub sweep_lag_max: u64,
+    /// No snapshot is due before the WAL has this many bytes.
+    pub snapshot_log_bytes: u64,
+    /// Bytes of snapshots and WAL up to which the older snapshot is always kept.
+    pub snapshot_older_bytes: u64,
+    /// A member that has applied nothing for this time is idle.
+    pub idle_after: Duration,
+    /// The pause after a failed snapshot.
+    pub retry_pause: Duration,
+    /// Bytes of the largest segment of the WAL.
+    pub segment_bytes: u64,
+    /// The fixed part of the bound on the member's files.
+    pub disk_fixed_bytes: u64,
+    /// The part of that which the keeper does not see coming: the ballast, small files, and the WAL's next segment.
+    pub disk_spare_bytes: u64,
+}
+
+impl Default for Policy {
+    fn default() -> Self {
+        Self {
+            budget: MemoryBudget { limit: u64::MAX },
+            flush_bytes: limits::FLUSH_BYTES,
+            flush_age: limits::FLUSH_AGE_MAX,
+            slice_keys: (limits::KEEPER_SLICE_KEYS_MIN, limits::SLICE_KEYS_MAX),
+            sweep_lag_max: limits::SWEEP_LAG_MAX,
+            snapshot_log_bytes: limits::SNAPSHOT_LOG_BYTES_MIN,
+            snapshot_older_bytes: limits::SNAPSHOT_OLDER_BYTES,
+            idle_after: Duration::from_secs(5),
+            retry_pause: Duration::from_secs(10),
+            segment_bytes: limits::WAL_SEGMENT_BYTES,
+            disk_fixed_bytes: limits::DISK_FIXED_BYTES,
+            disk_spare_bytes: limits::WAL_SEGMENT_BYTES * 3 + limits::FLUSH_BYTES,
+        }
+    }
+}
+
+impl Policy {
+    /// The WAL that grows between two snapshots of `live` bytes.
+    pub(super) fn log_between(&self, live: u64) -> u64 {
+        (live / limits::SNAPSHOT_LOG_FRACTION).max(self.snapshot_log_bytes)
+    }
+
+    /// Whether the older snapshot and its WAL may stay beside the newest.
+    ///
+    /// - Units: bytes; `used` counts snapshots, WAL, and a snapshot that is about to be written; `coming` is the WAL
+    ///   that grows until the older snapshot is removed anyway.
+    pub(super) fn keeps_older(&self, used: u64, coming: u64, live: u64) -> bool {
+        let standing = self.segment_bytes * limits::WAL_STANDING_SEGMENTS;
+        let bound = live.saturating_mul(limits::SNAPSHOT_DISK_HALVES) / 2;
+        used < self.snapshot_older_bytes || used.saturating_add(coming).saturating_add(standing) < bound
+    }
+}
+
+/// The limit on the memory that values take.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MemoryBudget {
+    /// Above this many bytes of records in memory, the keeper flushes and evicts.
+    pub limit: u64,
+}
+
+impl MemoryBudget {
+    /// Values are loaded into memory up to this many bytes: well below the limit, so that they are not evicted at once.
+    pub fn warm(&self) -> u64 {
+        self.limit / 4 * 3
+    }
+
+    /// At this many bytes apply waits for the keeper: an eighth above the limit.
+    pub fn ceiling(&self) -> u64 {
+        self.limit.saturating_add(self.limit / 8)
+    }
+
+    /// Eviction ends at this many bytes: an eighth below the limit, so that it does not run all the time.
+    pub fn target(&self) -> u64 {
+        self.limit - self.limit / 8
+    }
+
+    /// The budget when `floor` bytes cannot leave memory, as the index. It allows an eighth more than those; else a
+    /// large index would cause a flush for every entry.
+    pub fn above(&self, floor: u64) -> Self {
+        Self { limit: self.limit.max(floor.saturating_add(self.limit / 8)) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    /// The maximum of snapshots, log and reserved files, in halves of the live data.
+    fn most(live: u64) -> u64 {
+        let log = Policy::default().log_between(live);
+        // Right after a snapshot: both snapshots, and the log since the older one.
+        let older = Policy::default().keeps_older(2 * live + log, log, live);
+        let before_next = if older { 2 * live + 2 * log } else { live + log };
+        // Before the next snapshot the older one may be removed, with its log.
+        let stays = older && Policy::default().keeps_older(3 * live + 2 * log, 0, live);
+        let while_building = if stays { 3 * live + 2 * log } else { 2 * live + log };
+        (before_next.max(while_building) + limits::WAL_STANDING_SEGMENTS * limits::WAL_SEGMENT_BYTES) * 2 / live
+    }
+
+    #[test]
+    fn the_disk_holds_at_most_four_times_the_live_data() {
+        for live in [280 * MIB, 400 * MIB, 450 * MIB, 1 << 30, 4 << 30, 100 << 30] {
+            assert!(most(live) < 8, "{} halves of {} MiB", most(live), live / MIB);
+        }
+    }
+
+    #[test]
+    fn two_snapshots_are_kept_of_little_and_of_much_data() {
+        let log = |live| Policy::default().log_between(live);
+        for live in [0, MIB, 40 * MIB, 1 << 30, 10 << 30] {
+            assert!(Policy::default().keeps_older(2 * live + log(live), log(live), live), "{live}");
+        }
+        let live = 300 * MIB;
+        assert!(!Policy::default().keeps_older(2 * live + log(live), log(live), live));
+    }
+}

@@ -1,0 +1,59 @@
+//! Tells the operator what a partial export lacks.
+
+use anyhow::{Result, ensure};
+use mechi_core::apply::state::State;
+use mechi_core::limits::SALVAGED_LEASE_TTL;
+use mechi_core::salvage::{Loss, Partial};
+use mechi_core::store::catalog::Catalog;
+use mechi_text::quote::quote;
+use std::fmt::Display;
+use std::ops::RangeInclusive;
+
+/// Adds a line for each loss to `notes`, and returns the state.
+///
+/// - Errors: something is missing, and that `is_allowed` is false; with the same lines.
+pub(super) fn accept(partial: Partial, is_allowed: bool, notes: &mut Vec<String>) -> Result<(State, Catalog)> {
+    let Partial { state, catalog, losses } = partial;
+    let mut lines: Vec<String> = losses.iter().map(describe).collect();
+    if losses.iter().any(|loss| matches!(loss, Loss::Value(..) | Loss::Revisions(_) | Loss::Entries(..))) {
+        lines.push("note: a key whose newest change is missing has an older state, also if it was deleted".into());
+    }
+    if state.auth.enforced() == 0 && losses.iter().any(|loss| matches!(loss, Loss::Metadata(_) | Loss::Entries(..))) {
+        lines.push("note: authentication is disabled in this state; a missing entry may have enabled it".into());
+    }
+    ensure!(
+        is_allowed || losses.is_empty(),
+        "some data has no intact copy here, so nothing was exported:\n{}\nExport another member, or restore a backup. \
+         Otherwise --allow-loss saves the other {} keys; --without-log saves the last complete state, if there is one",
+        lines.join("\n"),
+        state.mvcc.live_keys()
+    );
+    notes.extend(lines);
+    Ok((state, catalog))
+}
+
+fn describe(loss: &Loss) -> String {
+    let entries = |range| span("entry", "entries", range);
+    match loss {
+        Loss::Value(revision, key) => format!("missing: revision {revision}, the value of {}", quote(key)),
+        Loss::Revisions(range) => format!("missing: {}, with unknown keys", span("revision", "revisions", range)),
+        Loss::Metadata(range) => format!("missing: {} of the WAL, apart from changes to keys", entries(range)),
+        Loss::Entries(range, after) => {
+            format!("missing: {} of the WAL, written after revision {after}", entries(range))
+        }
+        Loss::End(last) => format!("missing: whatever the WAL had after entry {last}"),
+        Loss::Lease(id) => format!("missing: the grant of lease {id:x}, which now has {SALVAGED_LEASE_TTL} s to live"),
+        Loss::History(revision) => format!("note: the history up to revision {revision} has gaps, and is compacted"),
+        Loss::Outcomes(range) => {
+            format!(
+                "note: {} met incomplete data, and may have other outcomes and revisions than before",
+                entries(range)
+            )
+        }
+    }
+}
+
+fn span<T: Display + PartialEq>(one: &str, many: &str, range: &RangeInclusive<T>) -> String {
+    let (first, last) = (range.start(), range.end());
+    if first == last { format!("{one} {first}") } else { format!("{many} {first} to {last}") }
+}

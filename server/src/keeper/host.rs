@@ -1,0 +1,172 @@
+//! The member as the core's keeper sees it: its locks, its clock, and what follows from the keeper's events.
+
+use crate::failpoint::failpoint;
+use crate::pipeline::driver::DriverHandle;
+use crate::pipeline::wal_thread::WalHandle;
+use crate::storage::damage;
+use crate::storage::disk::RealDisk;
+use crate::storage::pins::Pins;
+use crate::storage::recovery::identity;
+use crate::storage::space::Space;
+use crate::storage::store::Database;
+use crate::telemetry::metrics::Metrics;
+use mechi_core::apply::state::State;
+use mechi_core::input::Input;
+use mechi_core::keeper::{Event, Host};
+use mechi_core::mvcc::Mvcc;
+use mechi_core::outcome::Fatal;
+use mechi_core::store::Store;
+use mechi_core::store::catalog::Catalog;
+use mechi_core::types::Index;
+use parking_lot::{RwLock, RwLockWriteGuard};
+use std::ops::{Deref, DerefMut};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// The parts of the member that the keeper uses.
+pub struct Hooks {
+    /// The data directory.
+    pub disk: RealDisk,
+    /// The replicated state.
+    pub state: Arc<RwLock<State>>,
+    /// The database.
+    pub database: Arc<Database>,
+    /// Returns the oldest revision that an open view still needs; it and all newer ones are kept.
+    pub floor: Box<dyn Fn() -> i64 + Send>,
+    /// Returns the revision up to which synced watchers have their events.
+    pub dispatched: Box<dyn Fn() -> i64 + Send>,
+    /// Returns whether the disk has room for so many more bytes in the database.
+    pub has_room: Box<dyn Fn(u64) -> bool + Send>,
+    /// Ends the member: its state or its disk can no longer be trusted.
+    pub fatal: Arc<dyn Fn(&Fatal) + Send + Sync>,
+    /// The disk's free space.
+    pub space: Arc<Space>,
+    /// The WAL, which is trimmed once a snapshot covers it.
+    pub wal: WalHandle,
+    /// The driver, which offers snapshots to members that lag.
+    pub driver: DriverHandle,
+    /// Files of snapshots that another member is fetching; they must stay.
+    pub pins: Arc<Pins>,
+    /// Counts and times the work.
+    pub metrics: Arc<Metrics>,
+    /// The origin of the keeper's clock.
+    pub started: Instant,
+}
+
+impl Host for Hooks {
+    fn now(&self) -> Duration {
+        self.started.elapsed()
+    }
+
+    fn state(&self) -> impl Deref<Target = State> {
+        self.state.read()
+    }
+
+    fn with_mvcc<T>(&self, change: impl FnOnce(&mut Mvcc) -> T) -> T {
+        let mut state = self.state.write();
+        let result = change(&mut state.mvcc);
+        // A waiting thread gets the lock before the next slice.
+        RwLockWriteGuard::unlock_fair(state);
+        result
+    }
+
+    fn catalog(&self) -> impl Deref<Target = Catalog> {
+        self.database.catalog.read()
+    }
+
+    fn catalog_mut(&self) -> impl DerefMut<Target = Catalog> {
+        self.database.catalog.write()
+    }
+
+    fn store(&self) -> &impl Store {
+        &self.database.store
+    }
+
+    fn oldest_view(&self) -> i64 {
+        (self.floor)()
+    }
+
+    fn dispatched(&self) -> i64 {
+        (self.dispatched)()
+    }
+
+    fn wal_bytes(&self) -> u64 {
+        self.wal.bytes()
+    }
+
+    fn wal_bytes_since(&self, index: Index) -> u64 {
+        self.wal.bytes_since_snapshot(index)
+    }
+
+    fn has_room(&self, bytes: u64) -> bool {
+        (self.has_room)(bytes)
+    }
+
+    fn is_disk_tight(&self) -> bool {
+        self.space.is_tight()
+    }
+
+    fn may_have_deleted_snapshots(&self) -> bool {
+        self.space.has_deleted_files()
+    }
+
+    fn is_pinned(&self, name: &str) -> bool {
+        self.pins.is_pinned(name)
+    }
+
+    fn is_evidence(&self, error: &Fatal) -> bool {
+        damage::is_evidence(error)
+    }
+
+    fn report(&self, event: Event<'_>) {
+        let Metrics { disk, mvcc, mechi, .. } = &*self.metrics;
+        let millis = |time: Duration| time.as_secs_f64() * 1e3;
+        match event {
+            Event::NothingToFlush => self.space.nothing_to_flush(),
+            Event::FlushBegins => self.space.flush_begins(),
+            Event::Written(took) => disk.backend_commit_duration_seconds.observe(took.as_secs_f64()),
+            Event::Flushed => self.space.flushed(),
+            Event::Merged => {
+                failpoint!("store_mid_merge");
+            }
+            Event::Swept { revisions, took } => {
+                mvcc.db_compaction_keys_total.inc_by(revisions as u64);
+                mvcc.db_compaction_pause_duration_milliseconds.observe(millis(took));
+                mvcc.index_compaction_pause_duration_milliseconds.observe(millis(took));
+                failpoint!("compact_mid_batch");
+            }
+            Event::SweepEnded { compacted, took } => {
+                took.inspect(|took| mvcc.db_compaction_total_duration_milliseconds.observe(millis(*took)));
+                failpoint!("compact_after_batch_before_finish");
+                tracing::info!("compact-revision" = compacted, "finished scheduled compaction");
+                failpoint!(if took.is_some(), "compact_after_finish");
+            }
+            Event::SnapshotBegins => {
+                failpoint!("snap_before_write");
+            }
+            Event::SnapshotDurable { manifest, took, commit } => {
+                disk.backend_snapshot_duration_seconds.observe(took.as_secs_f64());
+                disk.snap_fsync_duration_seconds.observe(commit.as_secs_f64());
+                identity::mark_level(&self.disk, manifest.meta.feature_level);
+            }
+            Event::SnapshotMade { manifest, trim } => {
+                let (index, term) = (manifest.index(), manifest.term());
+                tracing::info!(index, bytes = manifest.bytes(), trim, "saved snapshot");
+                self.space.snapshot_made(manifest.tally.bytes);
+                self.wal.snapshot(index, term);
+                self.wal.trim(trim);
+                self.driver.feed(Input::SnapshotMade { index, term });
+            }
+            Event::Trim(index) => self.wal.trim(index),
+            Event::DiskFull(error) => tracing::warn!(%error, "no snapshot: the disk is full"),
+            Event::RepairFailed(error) => tracing::error!(%error, "damaged files cannot be repaired yet"),
+            Event::Damaged(found) => damage::report(&self.metrics, found),
+            Event::Unrepairable(file, error) => tracing::error!(file, %error, "a damaged file cannot be repaired yet"),
+            Event::Repaired(file) => tracing::info!(file, "repaired a damaged file"),
+            Event::Writable(bytes) => {
+                mechi.writable_bytes.set(i64::try_from(bytes).unwrap_or(i64::MAX));
+                self.driver.feed(Input::Writable(bytes));
+            }
+        }
+    }
+}

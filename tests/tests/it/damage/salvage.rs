@@ -1,0 +1,186 @@
+//! A single member with damaged files: a start and an export use every intact copy, and name what has none.
+
+use super::*;
+use mechi_harness::size;
+use std::collections::{BTreeSet, HashMap};
+use std::os::unix::fs::FileExt;
+
+/// Key `n` is written once, at revision `n + 2`.
+const KEYS: u64 = 700;
+
+const VALUE_BYTES: usize = 4_000;
+
+/// The first byte of each value.
+const MARK: u8 = 0xa7;
+
+/// A stopped member with two snapshots, a trimmed WAL and a database.
+struct Stopped {
+    server: Server,
+    /// The values, which do not compress, and their keys, by their first eight bytes.
+    values: HashMap<Vec<u8>, (u64, Vec<u8>)>,
+}
+
+impl Stopped {
+    async fn new(is_killed: bool) -> Self {
+        let (server, mut client) = Server::mechi(&[SMALL_LOG]).connected().await;
+        let mut values = HashMap::new();
+        for n in 0..KEYS {
+            let value = [vec![MARK], Rng::new(n).bytes(VALUE_BYTES)].concat();
+            assert_eq!(client.put(format!("key/{n}"), value.clone()).await.expect("puts"), n as i64 + 2);
+            values.insert(value[..8].to_vec(), (n, value));
+            if n == 300 || n == 600 {
+                snapshot(&server).await;
+            }
+        }
+        if is_killed {
+            server.must_kill()
+        } else {
+            server.must_stop()
+        }
+        Self { server, values }
+    }
+
+    /// The keys whose values a file has, with their offsets.
+    fn find(&self, path: &Path) -> Vec<(u64, usize)> {
+        let bytes = fs::read(path).expect("reads");
+        let (mut found, mut at) = (Vec::new(), 0);
+        while at + 8 <= bytes.len() {
+            if bytes[at] == MARK
+                && let Some((n, value)) = self.values.get(&bytes[at..at + 8])
+                && bytes[at..].starts_with(value)
+            {
+                found.push((*n, at));
+                at += VALUE_BYTES;
+            }
+            at += 1;
+        }
+        found
+    }
+
+    /// The files of the WAL, the snapshots and the database, below the data directory.
+    fn files(&self) -> Vec<PathBuf> {
+        let data = self.server.data_dir();
+        let is_data = |path: &PathBuf| {
+            ["wal", "snap", "store-v3"].iter().any(|it| path.starts_with(Path::new("member").join(it)))
+                && !name(path).ends_with(".free")
+                && fs::metadata(data.join(path)).is_ok_and(|about| about.is_file() && about.len() > 0)
+        };
+        let all = files::walk(&data, |_, _| ()).into_keys();
+        all.map(|path| path.strip_prefix(&data).unwrap_or(&path).to_owned()).filter(is_data).collect()
+    }
+
+    /// Flips a bit in each copy of key `n`'s value whose file has this text in its path; there must be one.
+    fn flip(&self, n: u64, text: &str) {
+        let files = self.files().into_iter().filter(|path| path.to_string_lossy().contains(text));
+        let paths = files.map(|path| self.server.data_dir().join(path));
+        let copies = paths.flat_map(|path| self.find(&path).into_iter().map(move |found| (path.clone(), found)));
+        let copies: Vec<_> = copies.filter(|(_, (key, _))| *key == n).collect();
+        assert!(!copies.is_empty(), "no file {text:?} has key {n}");
+        copies.iter().for_each(|(path, (_, at))| files::flip(path, *at as u64 + 100));
+    }
+
+    /// Exports a directory; returns the command's outcome, and the keys that the file has.
+    fn export(&self, data: &Path, flags: &str) -> (Ran, BTreeSet<u64>) {
+        let file = self.server.home.join("export.db");
+        let ran = command::mechi(&format!("export {} --data-dir={} {flags}", file.display(), data.display()));
+        assert_eq!(ran.is_done, file.exists(), "{}", ran.said);
+        let keys = if ran.is_done { self.find(&file).into_iter().map(|(n, _)| n).collect() } else { BTreeSet::new() };
+        let _ = fs::remove_file(file);
+        (ran, keys)
+    }
+
+    /// Checks that an export and a start have every key.
+    async fn has_lost_nothing(&self) {
+        let (ran, keys) = self.export(&self.server.data_dir(), "");
+        assert_eq!(keys.len() as u64, KEYS, "{}", ran.said);
+        for _ in 0..2 {
+            self.server.spawn().expect("starts");
+            // A member that meets a damaged value restarts itself.
+            let found = self.server.call(async |mut client| client.all().await).await.kvs;
+            assert_eq!(found.len() as u64, KEYS);
+            assert!(found.iter().all(|kv| self.values.get(&kv.value[..8]).is_some_and(|(_, it)| *it == kv.value)));
+            self.server.must_kill();
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_flipped_bit_in_the_wal_beside_an_intact_database_loses_nothing() {
+    let stopped = Stopped::new(false).await;
+    stopped.flip(650, "wal/");
+    stopped.has_lost_nothing().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn flipped_bits_in_a_chunk_and_in_another_record_of_the_database_lose_nothing() {
+    let stopped = Stopped::new(false).await;
+    stopped.flip(10, "snap/");
+    stopped.flip(200, "store-v3/");
+    stopped.has_lost_nothing().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_export_names_a_record_without_an_intact_copy_and_saves_the_rest_only_when_told() {
+    let stopped = Stopped::new(false).await;
+    stopped.flip(10, "");
+    let (data, line) = (stopped.server.data_dir(), r#"missing: revision 12, the value of "key/10""#);
+    stopped.export(&data, "").0.fails_with(line);
+    let (ran, keys) = stopped.export(&data, "--allow-loss");
+    assert_eq!(ran.said.lines().filter(|it| it.starts_with("missing")).collect::<Vec<_>>(), [line]);
+    assert_eq!(keys, (0..KEYS).filter(|n| *n != 10).collect());
+}
+
+/// Whether a line of an export says that this revision may be missing.
+fn names(line: &str, revision: u64) -> bool {
+    let numbers: Vec<u64> = line.split([' ', ',']).filter_map(|word| word.parse().ok()).collect();
+    match line.strip_prefix("missing: ").unwrap_or_default().split(' ').next() {
+        Some("revision") => numbers[0] == revision,
+        Some("revisions") => (numbers[0]..=numbers[1]).contains(&revision),
+        Some("entry" | "entries") => line.contains("after revision") && numbers.last() < Some(&revision),
+        Some("whatever") => true,
+        _ => false,
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn after_two_random_damages_every_record_with_an_intact_copy_is_exported_and_every_other_named() {
+    let bases = [Stopped::new(false).await, Stopped::new(true).await].map(|stopped| {
+        let with_keys = |path: PathBuf| (stopped.find(&stopped.server.data_dir().join(&path)), path);
+        (stopped.files().into_iter().map(with_keys).collect::<Vec<_>>(), stopped)
+    });
+    let mut wrong = Vec::new();
+    for seed in size::seeds(12, 500) {
+        let (mut rng, (files, stopped)) = (Rng::new(seed), &bases[seed as usize % 2]);
+        let (data, mut files) = (stopped.server.home.join("damaged"), files.clone());
+        files::copy(&stopped.server.data_dir(), &data);
+        // Files with records are drawn more often than the small ones.
+        files.sort_by_cached_key(|(keys, _)| rng.below(if keys.is_empty() { 1_000 } else { 300 }));
+        let mut harm = |(keys, path): &(Vec<(u64, usize)>, PathBuf)| {
+            let file = fs::File::options().write(true).open(data.join(path)).expect("opens");
+            // A segment ends with zeros.
+            let end = keys.last().map_or(file.metadata().expect("is there").len(), |(_, at)| (at + 4_096) as u64);
+            let at = rng.below(end.min(file.metadata().expect("is there").len()));
+            let how = *rng.pick(&["flip", "flip", "flip", "zero", "truncate", "delete"]);
+            match how {
+                "flip" => files::flip(&data.join(path), at),
+                "zero" => file.write_all_at(&[0; 4_096], at / 4_096 * 4_096).expect("writes"),
+                "truncate" => file.set_len(at).expect("cuts"),
+                _ => fs::remove_file(data.join(path)).expect("removes"),
+            }
+            format!("{how} {} at {at}", path.display())
+        };
+        let harms = [harm(&files[0]), harm(&files[1])];
+        let left = files[..2].iter().map(|(_, path)| data.join(path)).filter(|path| path.exists());
+        let left: Vec<_> = left.flat_map(|path| stopped.find(&path)).collect();
+        let intact: BTreeSet<u64> = files[2..].iter().flat_map(|(keys, _)| keys).chain(&left).map(|it| it.0).collect();
+        let (ran, exported) = stopped.export(&data, "--allow-loss");
+        let lost: Vec<_> = intact.difference(&exported).collect();
+        let is_unnamed = |n: &u64| !exported.contains(n) && !ran.said.lines().any(|line| names(line, n + 2));
+        let unnamed: Vec<_> = (0..KEYS).filter(is_unnamed).collect();
+        if !lost.is_empty() || !unnamed.is_empty() {
+            let [lost, unnamed] = [(lost.len(), lost.first().copied()), (unnamed.len(), unnamed.first())];
+            wrong.push(format!("seed {seed}, {harms:?}: lost {lost:?}, not named {unnamed:?}\n{}", ran.said));
+        }
+    }
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
