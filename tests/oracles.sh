@@ -199,6 +199,7 @@ want etcd-3.5.1 'etcd etcdctl' fetch_etcd_3_5
 want etcd-3.4 etcd fetch_program etcd etcd-server
 want etcdctl-3.4 etcdctl fetch_program etcdctl etcd-client
 want prometheus prometheus fetch_program prometheus prometheus
+want promtool promtool fetch_program promtool prometheus
 want proxies 'haproxy nginx' fetch_proxies
 want postgresql 'bin/initdb bin/postgres' fetch_postgresql
 want kubectl-1.37 kubectl fetch_kubectl

@@ -1,6 +1,7 @@
 //! A plain client over the generated stubs: it never retries, and uses one server.
 
 use anyhow::Result;
+use hyper_util::rt::TokioIo;
 use mechi_proto::etcdserverpb as pb;
 use pb::auth_client::AuthClient;
 use pb::cluster_client::ClusterClient;
@@ -8,6 +9,12 @@ use pb::kv_client::KvClient;
 use pb::lease_client::LeaseClient;
 use pb::maintenance_client::MaintenanceClient;
 use pb::watch_client::WatchClient;
+use std::path::Path;
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::rustls::pki_types::pem::PemObject;
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 use tonic::transport::{Channel, Endpoint};
 
 /// One connection and its service stubs.
@@ -26,9 +33,28 @@ pub struct Client {
 impl Client {
     /// Connects to `host:port`.
     pub async fn connect(endpoint: &str) -> Result<Self> {
-        let channel = Endpoint::from_shared(format!("http://{endpoint}"))?.connect().await?;
+        Ok(Self::over(Endpoint::from_shared(format!("http://{endpoint}"))?.connect().await?))
+    }
+
+    /// Connects to a port of 127.0.0.1 with TLS, with the files that `mechi certs add-client` has put into `folder`.
+    pub async fn connect_tls(endpoint: &str, folder: &Path) -> Result<Self> {
+        let chain = |name| CertificateDer::pem_file_iter(folder.join(name))?.collect::<Result<Vec<_>, _>>();
+        let (mut roots, key) = (RootCertStore::empty(), PrivateKeyDer::from_pem_file(folder.join("client.key"))?);
+        roots.add_parsable_certificates(chain("members-ca.crt")?);
+        let config = ClientConfig::builder().with_root_certificates(roots);
+        let mut config = config.with_client_auth_cert(chain("client.crt")?, key)?;
+        config.alpn_protocols = vec![b"h2".to_vec()];
+        let stream = TcpStream::connect(endpoint).await?;
+        stream.set_nodelay(true)?;
+        let connector = TlsConnector::from(std::sync::Arc::new(config));
+        let mut stream = Some(TokioIo::new(connector.connect(ServerName::try_from("127.0.0.1")?, stream).await?));
+        let once = tower::service_fn(move |_| std::future::ready(stream.take().ok_or("the connection has ended")));
+        Ok(Self::over(Endpoint::from_shared(format!("https://{endpoint}"))?.connect_with_connector(once).await?))
+    }
+
+    fn over(channel: Channel) -> Self {
         let max = usize::MAX;
-        Ok(Self {
+        Self {
             kv: KvClient::new(channel.clone()).max_decoding_message_size(max).max_encoding_message_size(max),
             watch: WatchClient::new(channel.clone()).max_decoding_message_size(max),
             lease: LeaseClient::new(channel.clone()),
@@ -36,7 +62,7 @@ impl Client {
             maintenance: MaintenanceClient::new(channel.clone()),
             auth: AuthClient::new(channel.clone()),
             channel,
-        })
+        }
     }
 
     /// Puts; returns the revision.

@@ -18,8 +18,7 @@ impl SmallDisk {
     /// - Panics: this system does not let its users create namespaces.
     pub fn mount(at: &Path, mib: u64) -> Self {
         std::fs::create_dir_all(at).expect("a folder");
-        let script =
-            format!("mount -t tmpfs -o size={mib}m,mode=700 none '{}' && echo ready && exec sleep 3600", at.display());
+        let script = format!("{} && echo ready && exec sleep 3600", mount_command(at, mib));
         let mut holder = Command::new("unshare")
             .args(["--map-root-user", "--mount", "sh", "-c", &script])
             .stdout(Stdio::piped())
@@ -32,6 +31,14 @@ impl SmallDisk {
         Self { holder, mount: at.to_owned() }
     }
 
+    /// Mounts another one in the same namespace.
+    pub fn add(&self, at: &Path, mib: u64) {
+        std::fs::create_dir_all(at).expect("a folder");
+        let enter = self.enter();
+        crate::command::output(Command::new(&enter[0]).args(&enter[1..]).args(["sh", "-c", &mount_command(at, mib)]))
+            .ok();
+    }
+
     /// The command that starts a program inside.
     pub fn enter(&self) -> Vec<String> {
         let pid = self.holder.id().to_string();
@@ -40,8 +47,17 @@ impl SmallDisk {
 
     /// The disk's folder as seen from outside.
     pub fn path(&self) -> PathBuf {
-        PathBuf::from(format!("/proc/{}/root{}", self.holder.id(), self.mount.display()))
+        self.outside(&self.mount)
     }
+
+    /// An absolute path in the namespace as seen from outside.
+    pub fn outside(&self, path: &Path) -> PathBuf {
+        PathBuf::from(format!("/proc/{}/root{}", self.holder.id(), path.display()))
+    }
+}
+
+fn mount_command(at: &Path, mib: u64) -> String {
+    format!("mount -t tmpfs -o size={mib}m,mode=700 none '{}'", at.display())
 }
 
 impl Drop for SmallDisk {

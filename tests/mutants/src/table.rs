@@ -350,11 +350,40 @@ pub const TABLE: &[Mutant] = &[
             "match start { 0 => current + 1, start => start.min(current + 1) }",
         )],
     ),
+    // The keeper.
+    mutant(
+        "writes_not_throttled",
+        "writes go on at full speed however far the keeper lags",
+        &[Simulator(0, "D6")],
+        &[instead("raft/mod.rs", "!self.throttle.admits(self.now)", "false")],
+    ),
+    mutant(
+        "peer_request_dropped",
+        "a peer's request for a snapshot is forgotten if the disk is full",
+        &[Simulator(0, "V5")],
+        &[before("keeper/flushing.rs", "self.snapshotting.wanted_at = None;", "self.snapshotting.needed_by_peer = 0;")],
+    ),
+    mutant(
+        "sweep_not_paced",
+        "a sweep gets one slice in each step, however much is written meanwhile",
+        &[Simulator(0, "V6")],
+        &[instead(
+            "keeper/sweeping.rs",
+            "written * REMOVALS_PER_WRITE > pace.removed + self.policy.sweep_lag_max",
+            "false",
+        )],
+    ),
+    mutant(
+        "overdue_snapshot_yields",
+        "a late snapshot and its merges pause and yield the CPU like any other",
+        &[Simulator(0, "V7")],
+        &[instead("keeper/mod.rs", "self.is_snapshot_overdue(&usage)", "false")],
+    ),
     // The guards against an operator's slips. These patches name files from the top of the repository.
     mutant(
         "failed_handshake_counts_as_stopped",
         "a member whose TLS handshake fails is taken for stopped",
-        &[Operator(&["has_tls: true", "(Recover, FlagForgotten)"], &["O1"])],
+        &[Operator(&["(Recover, FlagForgotten)"], &["O1"])],
         &[always(
             "server/src/member/survey.rs",
             "Found::Failed(_) => census",
@@ -408,6 +437,40 @@ pub const TABLE: &[Mutant] = &[
             "server/core/src/apply/member.rs",
             "        self.conf.all_voters().any(|voter|",
             "        !ACTIVE && self.conf.all_voters().any(|voter|",
+        )],
+    ),
+    mutant(
+        "quota_from_free_space_at_start",
+        "a member that starts on a full disk keeps a tiny quota, and raises NOSPACE for all",
+        &[Operator(&["is_large: true", "full disk"], &["O4", "O9"])],
+        &[always(
+            "server/src/member/quota.rs",
+            "            Quota::FromDisk =>",
+            "Quota::FromDisk if ACTIVE && {
+                static WAS_FULL: std::sync::OnceLock<bool> = std::sync::OnceLock::new();
+                *WAS_FULL.get_or_init(|| !self.0.space.has_room(3 * FROM_DISK_MIN))
+            } => FROM_DISK_MIN,
+            Quota::FromDisk =>",
+        )],
+    ),
+    mutant(
+        "vouched_only_when_idle",
+        "under load, the loss of the WAL's last pages looks like a torn write",
+        &[Operator(&["lost pages"], &["O3", "O7"])],
+        &[always(
+            "server/core/src/wal/writer.rs",
+            "        self.write_vouched()\n    }",
+            "if ACTIVE { Ok(()) } else { self.write_vouched() } }",
+        )],
+    ),
+    mutant(
+        "recovered_database_counts_as_foreign",
+        "after a recovery, a member reports its own database as damaged",
+        &[Operator(&["Manual(\"recover\")"], &["O10", "O11"])],
+        &[always(
+            "server/src/storage/recovery/database.rs",
+            "!has_entry(disk, base, resets)?",
+            "(ACTIVE || !has_entry(disk, base, resets)?)",
         )],
     ),
     mutant(

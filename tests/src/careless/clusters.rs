@@ -76,9 +76,9 @@ impl Operator {
 
     pub(super) fn restore(&mut self, slip: Slip) -> Result<()> {
         let (old, backup) = (self.shuffled(self.machines()), self.site.path("backup.db"));
+        let keys = self.judge.acknowledged();
         let saved = self.site.mechictl(old[0], &["snapshot", "save", &backup.display().to_string()]);
         ensure!(saved.is_done, "snapshot save fails: {}", saved.said);
-        let keys = self.judge.acknowledged();
         self.judge.check_quorum(&self.site)?;
         let restore = |operator: &mut Self, machines: &[usize], forgets: Option<usize>| {
             let token = operator.new_name();
@@ -115,10 +115,15 @@ impl Operator {
     }
 
     /// Lets all units start etcd.
-    pub(super) fn install_etcd(&mut self) -> Result<()> {
+    pub(super) fn install_etcd(&mut self) {
         let etcd = oracle::etcd_3_7("etcd");
         self.site.machines.iter_mut().for_each(|machine| machine.program.clone_from(&etcd));
-        Ok(())
+    }
+
+    /// Lets all units start the program under test.
+    pub(super) fn install_mechi(&mut self) {
+        let program = self.site.program.clone();
+        self.site.machines.iter_mut().for_each(|machine| machine.program.clone_from(&program));
     }
 
     pub(super) fn import(&mut self, slip: Slip) -> Result<()> {
@@ -141,8 +146,7 @@ impl Operator {
         }
         let leader = self.site.leader(first)?;
         self.take_down(&old, false)?;
-        let program = self.site.program.clone();
-        self.site.machines.iter_mut().for_each(|machine| machine.program.clone_from(&program));
+        self.install_mechi();
         self.site.copy(&self.site.data_dir(leader), &source)?;
         if slip == Slip::StepRepeated {
             // Each machine imports its own directory.

@@ -1,19 +1,23 @@
 //! Writes through every running member, and checks that one cluster accepts the writes and keeps them.
 
+use super::load::Load;
 use super::site::{MUST_MAX, Site};
 use anyhow::{Result, bail, ensure};
-use mechi_proto::etcdserverpb::{PutRequest, RangeResponse};
+use mechi_proto::etcdserverpb::{PutRequest, RangeRequest, RangeResponse};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 /// How long two clusters may both accept writes after they can reach each other.
 const FENCE_MAX: Duration = Duration::from_secs(10);
 
-type Keys = BTreeSet<String>;
+/// A set of keys.
+pub type Keys = BTreeSet<String>;
 
 /// What clients were promised.
 #[derive(Debug, Default)]
 pub struct Judge {
+    /// The clients that write all the time.
+    pub(super) load: Option<Load>,
     rounds: u64,
     /// The keys that each cluster must have, by its id.
     owed: BTreeMap<u64, Keys>,
@@ -33,7 +37,13 @@ pub struct Judge {
 impl Judge {
     /// All keys that the cluster which served last has acknowledged or taken over.
     pub fn acknowledged(&self) -> Keys {
-        self.owed.get(&self.newest).cloned().unwrap_or_default()
+        let written = self.load.iter().flat_map(|load| load.keys(self.newest));
+        self.owed.get(&self.newest).into_iter().flatten().cloned().chain(written).collect()
+    }
+
+    /// The cluster that served last has acknowledged a write of `key`.
+    pub(super) fn owe(&mut self, key: &str) {
+        self.owed.entry(self.newest).or_default().insert(key.to_owned());
     }
 
     /// A command has said that a new cluster begins on machine `n` with only these keys.
@@ -113,8 +123,13 @@ impl Judge {
             self.owed.entry(cluster).or_default().insert(key);
             self.writes += 1;
         }
-        let read = site.ask(&writers, async |mut client, _| client.all().await);
+        for (cluster, owed) in &mut self.owed {
+            owed.extend(self.load.iter().flat_map(|load| load.keys(*cluster)));
+        }
+        let all = RangeRequest { key: "\0".into(), range_end: "\0".into(), keys_only: true, ..Default::default() };
+        let read = site.ask(&writers, async |mut client, _| Ok(client.kv.range(all.clone()).await?.into_inner()));
         self.compare(writers.len(), read)?;
+        self.load.iter().try_for_each(Load::check)?;
         site.note(format!("round {}: writes are accepted by {clusters:x?}", self.rounds));
         Ok(clusters)
     }
@@ -128,7 +143,8 @@ impl Judge {
             let Some(owed) = self.owed.get(&cluster) else { bail!("O2: machine {n} serves a new cluster {cluster:x}") };
             let lost: Vec<&String> = owed.difference(&keys).collect();
             ensure!(lost.is_empty(), "O3: writes are lost: machine {n} of cluster {cluster:x} lacks {lost:?}");
-            self.held.insert(n, keys);
+            // Scripts delete other keys, and leases expire.
+            self.held.insert(n, owed.clone());
             self.checked += 1;
         }
         Ok(())
@@ -140,7 +156,7 @@ impl Judge {
     pub fn finish(&self) -> Result<u64> {
         let Self { checked, skipped, .. } = self;
         ensure!(*checked > 0 && skipped * 3 <= *checked, "no verdict: {skipped} reads failed, {checked} were checked");
-        Ok(self.writes)
+        Ok(self.writes + self.load.as_ref().map_or(0, Load::writes) as u64)
     }
 }
 

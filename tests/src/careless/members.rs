@@ -100,15 +100,15 @@ impl Operator {
         if slip == Slip::StepRepeated {
             self.site.mechictl(via, &["member", "replace", &name]);
         }
-        self.site.take_printed_flags(lost, &replaced);
+        self.site.take_printed_flags(lost, &replaced.said);
         if replaced.is_done { self.join(lost, via, slip) } else { Ok(()) }
     }
 
     pub(super) fn copy(&mut self, slip: Slip) -> Result<()> {
         let running = self.shuffled(self.machines());
-        let (from, aside) = (running[0], self.site.path("copy"));
+        let from = running[0];
         self.site.stop(from)?;
-        self.site.copy(&self.site.data_dir(from), &aside)?;
+        self.site.copy_aside(from)?;
         // Without the others as witnesses, no guard can know of a copy that does not run.
         let has_witnesses = running.len() > 2;
         let to = match slip {
@@ -123,7 +123,7 @@ impl Operator {
             self.judge.check_quorum(&self.site)?;
         }
         self.wipe(to)?;
-        self.site.copy(&aside, &self.site.data_dir(to))?;
+        self.site.put_copy(from, to)?;
         if running.contains(&to) {
             return self.try_start(&[to]).map(drop);
         }

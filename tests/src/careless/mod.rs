@@ -1,6 +1,7 @@
-//! A careless operator as a fault: sequences of the documented procedures on real processes, each with a slip.
+//! An operator as a fault: sequences of the documented procedures on a cluster that has been lived in. The operator
+//! follows the manual to the letter, or makes a slip.
 //!
-//! After every step [`judge`] checks the rules below. A refusal is always allowed.
+//! These rules hold after every step. After a slip, a refusal is always allowed.
 //!
 //! - O1: only one cluster accepts writes, and no member runs twice.
 //! - O2: no cluster appears that no command has announced.
@@ -8,13 +9,28 @@
 //! - O4: no successful command has cost the quorum.
 //! - O5: once Mechi has taken over, etcd neither starts nor accepts a write.
 //! - O6: no member ends by itself in a takeover.
+//! - O7: a watcher gets every acknowledged write, once and in order.
+//! - O8: no user, permission or lease is lost.
 //!
-//! In reading order: [`Plan`], [`site`], [`judge`], `operator` (common steps), `members` and `clusters` (the procedures),
+//! And these after a procedure of the [`manual`]:
+//!
+//! - O9: within [`site::MUST_MAX`], every member has caught up and accepts writes.
+//! - O10: no member logs an error that the page does not name.
+//! - O11: no shipped alert fires that the page does not name.
+//! - O12: every command of the page succeeds.
+//!
+//! In reading order: [`Plan`], [`site`] and `conditions`, `life` and `load` (the cluster's past and its clients),
+//! [`judge`] and `audit`, `operator` (common steps), [`manual`], `members` and `clusters` (procedures with slips),
 //! `takeover` and `history` (from a running etcd to Mechi), [`mutants`].
 
+mod audit;
 mod clusters;
+mod conditions;
 mod history;
 pub mod judge;
+mod life;
+mod load;
+pub mod manual;
 mod members;
 pub mod mutants;
 mod operator;
@@ -22,6 +38,7 @@ pub mod site;
 mod takeover;
 
 use anyhow::Result;
+pub use conditions::Conditions;
 use mechi_harness::rng::Rng;
 use operator::Operator;
 use std::path::Path;
@@ -53,6 +70,8 @@ pub enum Procedure {
     Restart,
     /// Mechi replaces etcd on each machine; it is a whole sequence, with slips of its own.
     TakeOver,
+    /// The script of this name in [`manual::SCRIPTS`]; it has no slip.
+    Manual(&'static str),
 }
 
 /// What the operator does wrongly; each procedure has its own form of each slip.
@@ -76,8 +95,8 @@ pub struct Plan {
     pub members: usize,
     /// Whether the first member founds the cluster alone, and the others are added.
     pub is_grown: bool,
-    /// Whether members use TLS between them.
-    pub has_tls: bool,
+    /// What the site is like.
+    pub conditions: Conditions,
     /// What the operator does.
     pub steps: Vec<(Procedure, Slip)>,
 }
@@ -89,20 +108,42 @@ impl Plan {
         use Slip::{FlagForgotten, FlagLeftIn, NoPause, StepRepeated, WrongMember};
         let mut rng = Rng::new(seed);
         let (is_etcd, members) = (rng.chance(15), *rng.pick(&[1, 2, 2, 3, 3, 3, 4, 4]));
-        let (is_grown, has_tls) = (rng.chance(30) && !is_etcd, rng.chance(40));
+        let (is_grown, conditions) = (rng.chance(30) && !is_etcd, Conditions::draw(&mut rng));
         let mut procedures: Vec<Procedure> = is_etcd.then_some(Import).into_iter().collect();
         procedures.extend(
             (0..STEPS).map(|_| *rng.pick(&[Add, Remove, Remove, Replace, Recover, Force, Restore, Copy, Restart])),
         );
         let slips = [Slip::None, FlagForgotten, FlagLeftIn, StepRepeated, WrongMember, NoPause];
-        let steps = procedures.into_iter().map(|procedure| (procedure, *rng.pick(&slips))).collect();
-        Self { seed, members, is_grown, has_tls, steps }
+        let step = |procedure| match procedure != Import && rng.chance(60) {
+            true => (Procedure::Manual(rng.pick(manual::SCRIPTS).name), Slip::None),
+            false => (procedure, *rng.pick(&slips)),
+        };
+        let steps = procedures.into_iter().map(step).collect();
+        Self { seed, members, is_grown, conditions, steps }.fitted()
+    }
+
+    /// Draws the conditions and the order in which three members go through these scripts.
+    pub fn draw_manual(seed: u64, scripts: impl Iterator<Item = &'static str>) -> Self {
+        let mut rng = Rng::new(seed);
+        let mut steps: Vec<_> = scripts.map(|name| (Procedure::Manual(name), Slip::None)).collect();
+        steps.sort_by_cached_key(|_| rng.next_u64());
+        Self { seed, members: 3, is_grown: false, conditions: Conditions::draw(&mut rng), steps }.fitted()
+    }
+
+    /// Adapts the conditions to the steps.
+    fn fitted(mut self) -> Self {
+        let has = |procedure| self.steps.iter().any(|step| step.0 == procedure);
+        self.conditions.has_small_disks |= has(Procedure::Manual(manual::FULL_DISK));
+        // The slips of an import copy only data directories.
+        self.conditions.has_wal_mounts &= !has(Procedure::Import);
+        self
     }
 
     /// Draws the takeover of an etcd cluster.
     pub fn draw_takeover(seed: u64) -> Self {
         let members = *Rng::new(seed).pick(&[1, 2, 3, 3, 3, 3, 3, 3, 3, 4, 5, 5]);
-        Self { seed, members, is_grown: false, has_tls: false, steps: vec![(Procedure::TakeOver, Slip::None)] }
+        let steps = vec![(Procedure::TakeOver, Slip::None)];
+        Self { seed, members, is_grown: false, conditions: Conditions::default(), steps }
     }
 
     /// Runs it with this build of `mechi`; returns the number of acknowledged writes.

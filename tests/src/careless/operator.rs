@@ -6,6 +6,7 @@ use super::{Plan, Procedure};
 use anyhow::{Context, Result, ensure};
 use mechi_harness::rng::Rng;
 use mechi_harness::wait;
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -21,25 +22,26 @@ pub(super) struct Operator {
     pub(super) rng: Rng,
     /// The machines of the cluster's members, with their ids. All of them serve when a procedure begins.
     pub(super) members: Vec<(usize, u64)>,
+    /// The commands of the manual that the present procedure has run: their sections and positions.
+    pub(super) typed: BTreeSet<(String, usize)>,
     /// Counts the names and tokens that were given out.
     named: usize,
 }
 
 impl Operator {
     pub(super) fn new(plan: &Plan, program: &Path) -> Result<Self> {
-        let site = Site::new(MACHINES, plan.has_tls, program)?;
-        Ok(Self { site, judge: Judge::default(), rng: Rng::new(!plan.seed), members: Vec::new(), named: MACHINES })
+        let site = Site::secured(MACHINES, plan.conditions, program)?;
+        let (judge, members, typed) = Default::default();
+        Ok(Self { site, judge, rng: Rng::new(!plan.seed), members, typed, named: MACHINES })
     }
 
     pub(super) fn follow(&mut self, plan: &Plan) -> Result<()> {
-        let first: Vec<usize> = (0..plan.members).collect();
-        if plan.steps[0].0 == Procedure::Import {
-            self.install_etcd()?;
-        }
-        self.site.found(if plan.is_grown { &first[..1] } else { &first })?;
-        first[1..].iter().filter(|_| plan.is_grown).try_for_each(|n| self.site.grow(0, *n))?;
+        self.move_in(plan)?;
         for (procedure, slip) in plan.steps.iter().copied() {
             self.tidy()?;
+            if self.rng.chance(30) {
+                self.compact()?;
+            }
             self.site.note(format!("--- {procedure:?} with slip {slip:?} on {:x?}", self.members));
             match procedure {
                 Procedure::Add => self.add(slip),
@@ -51,6 +53,7 @@ impl Operator {
                 Procedure::Force => self.force(slip),
                 Procedure::Restore => self.restore(slip),
                 Procedure::Import => self.import(slip),
+                Procedure::Manual(name) => self.follow_manual(name),
                 Procedure::TakeOver => unreachable!("it is a sequence of its own"),
             }?;
         }
@@ -58,7 +61,7 @@ impl Operator {
     }
 
     /// Ends a procedure: starts the members that are down, and removes those that do not serve then.
-    fn tidy(&mut self) -> Result<()> {
+    pub(super) fn tidy(&mut self) -> Result<()> {
         let via = self.judge.check_quorum(&self.site)?[0];
         let listed = self.site.members(via)?;
         for (n, id) in &listed {
@@ -80,12 +83,23 @@ impl Operator {
         }
         self.judge.check_quorum(&self.site)?;
         self.members = self.site.members(via)?;
+        self.judge.load.iter().try_for_each(|_| self.check_rights(via))?;
         self.others().into_iter().filter(|n| self.site.runs(*n)).try_for_each(|n| self.site.kill(n))
     }
 
     /// The machines of the members.
     pub(super) fn machines(&self) -> Vec<usize> {
         self.members.iter().map(|(n, _)| *n).collect()
+    }
+
+    /// The machine of a random member.
+    pub(super) fn any(&mut self) -> usize {
+        *self.rng.pick(&self.machines())
+    }
+
+    /// The machines of `N` different members.
+    pub(super) fn some<const N: usize>(&mut self) -> Result<[usize; N]> {
+        self.shuffled(self.machines()).first_chunk().copied().context("too few members")
     }
 
     /// The machines without a member.

@@ -1,17 +1,20 @@
 //! A few machines on loopback, as their operator sees them: units with flags, data directories, and commands.
 
+use super::Conditions;
 use anyhow::{Context, Result, ensure};
 use futures_util::future::join_all;
 use mechi_harness::certificates::Authority;
 use mechi_harness::client::Client;
+use mechi_harness::cluster::proxy::Proxy;
 use mechi_harness::command::{self, Ran};
 use mechi_harness::oracle;
 use mechi_harness::port::Port;
 use mechi_harness::process::{Kind, Server, http_get};
+use mechi_harness::small_disk::SmallDisk;
 use mechi_harness::{files, wait};
 use mechi_proto::etcdserverpb as pb;
 use std::path::{Path, PathBuf};
-
+use std::process::Command;
 use std::sync::Mutex;
 use std::time::Duration;
 use tempfile::TempDir;
@@ -41,6 +44,11 @@ pub struct Machine {
     pub flags: Vec<String>,
     /// The program that the unit starts.
     pub program: PathBuf,
+    pub(super) tls_flags: Vec<String>,
+    /// `--wal-dir`.
+    pub(super) wal_dir: Option<PathBuf>,
+    /// The slow link to its peer port.
+    pub(super) link: Option<Proxy>,
 }
 
 /// The machines. Dropped, their processes and files are gone.
@@ -49,11 +57,13 @@ pub struct Site {
     pub machines: Vec<Machine>,
     /// The build of `mechi` under test.
     pub program: PathBuf,
-    has_tls: bool,
+    /// The namespace with the machines' small disks.
+    pub(super) disks: Option<SmallDisk>,
     /// Ports that machines have left; no other test may get them.
     left: Vec<Port>,
+    pub(super) left_links: Vec<Proxy>,
     steps: Mutex<Vec<String>>,
-    runtime: Runtime,
+    pub(super) runtime: Runtime,
     home: TempDir,
 }
 
@@ -66,17 +76,30 @@ impl Site {
             authority.issue("member", &["127.0.0.1"]).write(home.path(), "peer");
             std::fs::write(home.path().join("ca.crt"), authority.pem())?;
         }
+        let files = [("cert", "peer.crt"), ("key", "peer.key"), ("trusted-ca", "ca.crt")];
+        let tls_flags = files.map(|(flag, file)| format!("--peer-{flag}-file={}", home.path().join(file).display()));
         let machine = |n| {
             let name = format!("m{n}");
             let mut server = Server::at(Kind::Mechi, &home.path().join(&name), &[]);
             server.has_peer_tls = has_tls;
             std::fs::create_dir(&server.home)?;
-            Ok(Machine { server, name, cluster: String::new(), flags: Vec::new(), program: program.to_owned() })
+            let (cluster, flags, wal_dir, link) = Default::default();
+            let tls_flags = if has_tls { tls_flags.to_vec() } else { Vec::new() };
+            Ok(Machine { server, name, cluster, flags, program: program.to_owned(), tls_flags, wal_dir, link })
         };
         let machines = (0..count).map(machine).collect::<Result<_>>()?;
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let (left, steps) = Default::default();
-        Ok(Self { machines, program: program.to_owned(), has_tls, left, steps, runtime, home })
+        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
+        let (disks, left, left_links, steps) = Default::default();
+        Ok(Self { machines, program: program.to_owned(), disks, left, left_links, steps, runtime, home })
+    }
+
+    /// Prepares `count` machines with TLS on all URLs. The operator makes their certificates.
+    pub(super) fn secured(count: usize, conditions: Conditions, program: &Path) -> Result<Self> {
+        let mut site = Self::new(count, false, program)?;
+        for Machine { server, .. } in &mut site.machines {
+            (server.has_peer_tls, server.tls_port) = (true, Some(Port::keep()));
+        }
+        site.equip(conditions).map(|()| site)
     }
 
     /// Prepares `count` machines, and founds a cluster of this build on the first `founders`.
@@ -106,6 +129,21 @@ impl Site {
         self.machines[n].server.data_dir()
     }
 
+    /// The directory of machine `n`'s WAL.
+    pub(super) fn wal_dir(&self, n: usize) -> PathBuf {
+        self.machines[n].wal_dir.clone().unwrap_or_else(|| self.data_dir(n).join("member/wal"))
+    }
+
+    /// The address at which machine `n` serves clients.
+    pub(super) fn endpoint(&self, n: usize) -> String {
+        self.machines[n].server.client_url().rsplit('/').next().unwrap_or_default().to_owned()
+    }
+
+    /// The folder with a user's certificate.
+    pub(super) fn credentials(&self, user: &str) -> PathBuf {
+        self.path("certs/clients").join(user)
+    }
+
     /// Machine `n`'s peer URL.
     pub fn peer_url(&self, n: usize) -> String {
         self.machines[n].server.peer_url()
@@ -114,6 +152,9 @@ impl Site {
     /// Gives machine `n` another peer URL.
     pub fn move_address(&mut self, n: usize) {
         self.left.push(std::mem::replace(&mut self.machines[n].server.peer_port, Port::keep()));
+        if self.machines[n].link.is_some() {
+            self.make_distant(n).expect("a kept port is free");
+        }
         self.note(format!("machine {n} gets the address {}", self.peer_url(n)));
     }
 
@@ -125,16 +166,20 @@ impl Site {
 
     /// The flags that say which member an import makes on machine `n`.
     pub fn identity_flags(&self, n: usize) -> Vec<String> {
-        vec![
-            format!("--name={}", self.machines[n].name),
-            format!("--data-dir={}", self.data_dir(n).display()),
-            format!("--initial-advertise-peer-urls={}", self.peer_url(n)),
-        ]
+        let (name, url) = (&self.machines[n].name, self.peer_url(n));
+        [vec![format!("--name={name}"), format!("--initial-advertise-peer-urls={url}")], self.directory_flags(n)]
+            .concat()
+    }
+
+    /// The flags that name machine `n`'s directories.
+    pub(super) fn directory_flags(&self, n: usize) -> Vec<String> {
+        let wal = self.machines[n].wal_dir.iter().map(|dir| format!("--wal-dir={}", dir.display()));
+        wal.chain([format!("--data-dir={}", self.data_dir(n).display())]).collect()
     }
 
     /// All flags in machine `n`'s unit.
     pub fn unit_flags(&self, n: usize) -> Vec<String> {
-        let Machine { server, cluster, flags: more, .. } = &self.machines[n];
+        let Machine { server, cluster, flags: more, tls_flags, .. } = &self.machines[n];
         let mut flags = self.identity_flags(n);
         flags.extend(server.url_flags());
         flags.extend([
@@ -142,9 +187,7 @@ impl Site {
             "--heartbeat-interval=50".into(),
             "--election-timeout=500".into(),
         ]);
-        let files = [("cert", "peer.crt"), ("key", "peer.key"), ("trusted-ca", "ca.crt")].into_iter();
-        let files = files.map(|(flag, file)| format!("--peer-{flag}-file={}", self.path(file).display()));
-        flags.extend(files.filter(|_| self.has_tls).chain(more.iter().cloned()));
+        flags.extend(tls_flags.iter().chain(more).cloned());
         flags
     }
 
@@ -152,15 +195,22 @@ impl Site {
 
     /// Starts machine `n`'s unit unless it runs; does not wait.
     pub fn start(&mut self, n: usize) -> Result<()> {
-        if self.runs(n) {
-            return Ok(());
-        }
-        let flags = self.unit_flags(n);
+        if self.runs(n) { Ok(()) } else { self.start_with(n, self.unit_flags(n)) }
+    }
+
+    /// Starts machine `n`'s program with other arguments than those of its unit.
+    pub(super) fn start_with(&mut self, n: usize, flags: Vec<String>) -> Result<()> {
         let Machine { name, cluster, flags: more, .. } = &self.machines[n];
         self.note(format!("start machine {n} as {name} at {} with {cluster} {}", self.peer_url(n), more.join(" ")));
         let machine = &mut self.machines[n];
         (machine.server.command_line, machine.server.program) = (Some(flags), Some(machine.program.clone()));
-        machine.server.spawn_only()
+        machine.server.spawn_only().map(|()| self.follow_process(n))
+    }
+
+    /// Lets machine `n`'s link refuse connections while no process runs there.
+    fn follow_process(&self, n: usize) {
+        let Machine { server, link, .. } = &self.machines[n];
+        link.iter().for_each(|link| link.set_open(server.pid().is_some()));
     }
 
     /// Whether machine `n` has a process.
@@ -172,6 +222,7 @@ impl Site {
                 server.log().lines().last().unwrap_or_default()
             ));
         }
+        self.follow_process(n);
         server.pid().is_some()
     }
 
@@ -179,13 +230,15 @@ impl Site {
     pub fn stop(&self, n: usize) -> Result<()> {
         self.note(format!("stop machine {n}"));
         // A member may have ended by itself, as after its removal.
-        self.machines[n].server.stop().map(drop).or_else(|error| if self.runs(n) { Err(error) } else { Ok(()) })
+        self.machines[n].server.stop().map(drop).or_else(|error| if self.runs(n) { Err(error) } else { Ok(()) })?;
+        self.follow_process(n);
+        Ok(())
     }
 
     /// Sends SIGKILL, and waits for the end.
     pub fn kill(&self, n: usize) -> Result<()> {
         self.note(format!("kill machine {n}"));
-        self.machines[n].server.kill().map(drop)
+        self.machines[n].server.kill().map(|_| self.follow_process(n))
     }
 
     /// Waits at most `max` until machine `n` serves or has ended; returns whether it serves.
@@ -209,21 +262,36 @@ impl Site {
 
     /// Whether machine `n` has a member's data.
     pub fn has_data(&self, n: usize) -> bool {
-        self.data_dir(n).join("member").exists()
+        self.seen(&self.data_dir(n)).join("member").exists()
     }
 
     /// Removes the data directory of a stopped machine.
     pub fn wipe(&self, n: usize) -> Result<()> {
         self.note(format!("wipe machine {n}"));
-        if self.data_dir(n).exists() { Ok(std::fs::remove_dir_all(self.data_dir(n))?) } else { Ok(()) }
+        let folders = [self.data_dir(n), self.wal_dir(n)].map(|folder| self.seen(&folder));
+        Ok(folders.iter().filter(|folder| folder.exists()).try_for_each(std::fs::remove_dir_all)?)
     }
 
     /// Replaces the folder `to` with a copy of `from`.
     pub fn copy(&self, from: &Path, to: &Path) -> Result<()> {
         self.note(format!("copy {} to {}", from.display(), to.display()));
-        ensure!(from.exists(), "{} does not exist", from.display());
-        files::copy(from, to);
+        ensure!(self.seen(from).exists(), "{} does not exist", from.display());
+        files::copy(&self.seen(from), &self.seen(to));
         Ok(())
+    }
+
+    /// Copies machine `from`'s data directory and its `--wal-dir` aside.
+    pub(super) fn copy_aside(&self, from: usize) -> Result<()> {
+        self.copy(&self.data_dir(from), &self.path("copy"))?;
+        self.machines[from].wal_dir.iter().try_for_each(|wal| self.copy(wal, &self.path("copy-wal")))
+    }
+
+    /// Puts what was copied aside from machine `from` on machine `to`.
+    pub(super) fn put_copy(&mut self, from: usize, to: usize) -> Result<()> {
+        let own = self.machines[to].wal_dir.clone().unwrap_or_else(|| self.path(&format!("wal-of-{to}")));
+        self.machines[to].wal_dir = self.machines[from].wal_dir.is_some().then_some(own);
+        self.copy(&self.path("copy"), &self.data_dir(to))?;
+        self.machines[to].wal_dir.iter().try_for_each(|wal| self.copy(&self.path("copy-wal"), wal))
     }
 
     // Commands.
@@ -235,7 +303,11 @@ impl Site {
 
     /// Runs `mechictl` against machine `via`.
     pub fn mechictl(&self, via: usize, words: &[&str]) -> Ran {
-        let own = [format!("--endpoints={}", self.machines[via].server.endpoint()), "--command-timeout=15s".into()];
+        let server = &self.machines[via].server;
+        let mut own = vec![format!("--endpoints={}", server.client_url()), "--command-timeout=15s".into()];
+        let files = [("cacert", "members-ca.crt"), ("cert", "client.crt"), ("key", "client.key")];
+        let files = files.map(|(flag, file)| format!("--{flag}={}", self.credentials("root").join(file).display()));
+        own.extend(files.into_iter().filter(|_| server.tls_port.is_some()));
         self.run(&oracle::mechictl(), &words.iter().map(ToString::to_string).chain(own).collect::<Vec<_>>())
     }
 
@@ -257,13 +329,13 @@ impl Site {
     pub fn add(&mut self, via: usize, n: usize) -> Ran {
         let (name, urls) = (self.machines[n].name.clone(), format!("--peer-urls={}", self.peer_url(n)));
         let added = self.mechictl(via, &["member", "add", &name, &urls]);
-        self.take_printed_flags(n, &added);
+        self.take_printed_flags(n, &added.said);
         added
     }
 
     /// Gives machine `n`'s unit the flags that `member add` or `member replace` has printed, if it has.
-    pub fn take_printed_flags(&mut self, n: usize, ran: &Ran) {
-        if let Some(cluster) = ran.said.lines().find_map(|line| line.strip_prefix("ETCD_INITIAL_CLUSTER=")) {
+    pub fn take_printed_flags(&mut self, n: usize, said: &str) {
+        if let Some(cluster) = said.lines().find_map(|line| line.strip_prefix("ETCD_INITIAL_CLUSTER=")) {
             let machine = &mut self.machines[n];
             (machine.cluster, machine.flags) = (cluster.trim_matches('"').to_owned(), vec![EXISTING.into()]);
         }
@@ -280,15 +352,20 @@ impl Site {
     }
 
     fn run(&self, program: &Path, arguments: &[String]) -> Ran {
-        let ran = command::run(program, arguments);
-        let (name, outcome) =
-            (program.file_name().unwrap_or_default().display(), if ran.is_done { "ok" } else { "FAILS" });
-        self.note(format!(
-            "{name} {}\n    {outcome}: {}",
-            arguments.join(" "),
-            ran.said.trim().replace('\n', "\n    ")
-        ));
+        let ran = self.output(program, arguments);
+        self.note_run(&format!("{} {}", files::name(program), arguments.join(" ")), &ran);
         ran
+    }
+
+    /// Runs a program where it sees the machines' disks.
+    pub(super) fn output(&self, program: &Path, arguments: &[String]) -> Ran {
+        let enter = self.disks.iter().flat_map(SmallDisk::enter);
+        command::output(Command::new("env").args(enter).arg(program).args(arguments))
+    }
+
+    pub(super) fn note_run(&self, command: &str, ran: &Ran) {
+        let outcome = if ran.is_done { "ok" } else { "FAILS" };
+        self.note(format!("{command}\n    {outcome}: {}", ran.said.trim().replace('\n', "\n    ")));
     }
 
     // Requests.
@@ -300,8 +377,11 @@ impl Site {
         request: impl AsyncFn(Client, usize) -> Result<T, tonic::Status>,
     ) -> Vec<(usize, T)> {
         let one = async |n: usize| {
-            let client = Client::connect(&self.machines[n].server.endpoint()).await.ok()?;
-            Some((n, request(client, n).await.ok()?))
+            let client = match self.machines[n].server.tls_port {
+                Some(_) => Client::connect_tls(&self.endpoint(n), &self.credentials("root")).await,
+                None => Client::connect(&self.endpoint(n)).await,
+            };
+            Some((n, request(client.ok()?, n).await.ok()?))
         };
         let in_time = async |n: &usize| tokio::time::timeout(REQUEST_MAX, one(*n)).await.ok().flatten();
         self.runtime.block_on(join_all(machines.iter().map(in_time))).into_iter().flatten().collect()

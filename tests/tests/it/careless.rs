@@ -1,11 +1,19 @@
 //! The campaign of the careless operator. `MECHI_TEST_SEED` repeats one sequence.
 
 use mechi_harness::{oracle, size};
+use mechi_tests::careless::manual::SCRIPTS;
 use mechi_tests::careless::{Plan, run_all};
 
 #[test]
 fn no_sequence_of_slips_splits_a_cluster_or_loses_a_write_or_the_quorum() {
-    have_no_violation(size::seeds(10, 100).map(Plan::draw).collect());
+    have_no_violation(size::seeds(3, 150).map(Plan::draw).collect());
+}
+
+#[test]
+fn every_procedure_of_the_manual_keeps_all_guarantees_on_a_cluster_that_was_lived_in() {
+    const CLUSTERS: u64 = 4;
+    let share = |seed| SCRIPTS.iter().skip((seed % CLUSTERS) as usize).step_by(CLUSTERS as usize).map(|it| it.name);
+    have_no_violation(size::seeds(CLUSTERS, CLUSTERS).map(|seed| Plan::draw_manual(seed, share(seed))).collect());
 }
 
 #[test]
@@ -15,14 +23,20 @@ fn a_takeover_with_kills_partitions_and_returns_to_etcd_is_linearizable() {
 
 fn have_no_violation(plans: Vec<Plan>) {
     let (mut writes, mut violations, count) = (0, Vec::new(), plans.len() as u64);
-    run_all(plans.into_iter(), &oracle::mechi(), 2, |_, outcome| {
+    run_all(plans.into_iter(), &oracle::mechi(), size::fixed(2, 5) as usize, |plan, outcome| {
         match outcome {
-            Ok(acknowledged) => writes += acknowledged,
-            Err(violation) => violations.push(format!("{violation:#}")),
+            Ok(acknowledged) => {
+                println!("seed {}: passed", plan.seed);
+                writes += acknowledged;
+            }
+            Err(violation) => {
+                println!("seed {}: FAILED\n\n{violation:#}\n", plan.seed);
+                violations.extend(violation.to_string().lines().next().map(|it| format!("seed {}: {it}", plan.seed)));
+            }
         }
         true
     });
-    assert!(violations.is_empty(), "{}", violations.join("\n\n"));
+    assert!(violations.is_empty(), "{}", violations.join("\n"));
     assert!(writes > 10 * count, "only {writes} writes were acknowledged");
 }
 

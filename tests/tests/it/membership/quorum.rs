@@ -72,7 +72,7 @@ fn a_new_member_votes_as_soon_as_it_serves_and_a_learner_as_soon_as_it_is_promot
 
     let urls = format!("--peer-urls={}", site.peer_url(2));
     let added = site.mechictl(1, &["member", "add", "m2", "--learner", &urls]);
-    site.take_printed_flags(2, &added);
+    site.take_printed_flags(2, &added.said);
     start(&mut site, &[2]);
     put(&site, 2, "a");
     let ids = site.members(1).expect("it serves");
@@ -98,7 +98,7 @@ fn a_member_can_be_replaced_through_itself_and_again_within_a_second() {
         ran.ok();
         replaced = Some(ran);
     }
-    site.take_printed_flags(0, &replaced.expect("it was replaced"));
+    site.take_printed_flags(0, &replaced.expect("it was replaced").said);
     site.machines[0].name = site.machines[0]
         .cluster
         .split(',')
