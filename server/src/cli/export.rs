@@ -176,18 +176,30 @@ fn read(arguments: &Arguments, scratch: &Path, store: &SledStore, notes: &mut Ve
     let (damaged, too_new): (Vec<_>, Vec<_>) = damaged.into_iter().partition(|it| !matches!(it, Fatal::TooOld { .. }));
     too_new.into_iter().try_for_each(Err)?;
     notes.extend(damaged.iter().map(|error| format!("a snapshot was not used: {error}")));
-    let ((mut state, mut catalog), mut wal) = match (open_wal(newest.as_ref()), &newest) {
-        (Ok(wal), Some(manifest)) => (restore::rebuild(store, disk, SNAP, manifest, Sizes::default())?, wal),
-        (Ok(wal), None) => (salvage.load(None)?, wal),
-        (Err(error @ Fatal::Corrupt { .. }), _) => {
-            eprintln!("snapshot and WAL are incomplete ({error}): looking for intact copies");
-            let Some(complete) = salvage.complete()? else {
-                return losses::accept(salvage.partial(!arguments.only_committed)?, arguments.allow_loss, notes);
-            };
-            notes.push("files are damaged, but all data had an intact copy: nothing is missing".into());
-            (salvage.load(Some(&complete))?, open_wal(Some(&complete))?)
+    notes.dedup();
+    let is_damage = |error: &Fatal| match error {
+        Fatal::Io { source, .. } => source.kind() == ErrorKind::NotFound,
+        error => matches!(error, Fatal::Corrupt { .. }),
+    };
+    let (salvaged, wal) = match open_wal(newest.as_ref()) {
+        Ok(wal) => (None, Some(wal)),
+        Err(error) if is_damage(&error) => {
+            eprintln!("the intact snapshots and the WAL do not suffice ({error}): looking for intact copies");
+            let complete = salvage.complete()?;
+            let wal = complete.as_ref().map(|complete| open_wal(Some(complete))).transpose()?;
+            (complete, wal)
         }
-        (Err(error), _) => return Err(error).context("check disk, mount and permissions"),
+        Err(error) => return Err(error).context("check disk, mount and permissions"),
+    };
+    let Some(mut wal) = wal.filter(|wal| !salvage.may_lack_end(wal)) else {
+        return losses::accept(salvage.partial(!arguments.only_committed)?, arguments.allow_loss, notes);
+    };
+    notes.extend(
+        salvaged.as_ref().map(|_| "files are damaged, but all data had an intact copy: nothing is missing".into()),
+    );
+    let (mut state, mut catalog) = match (&salvaged, &newest) {
+        (None, Some(manifest)) => restore::rebuild(store, disk, SNAP, manifest, Sizes::default())?,
+        _ => salvage.load(salvaged.as_ref())?,
     };
     state.found(voters.iter().copied().map(MemberId));
     // The commit index is recorded late, so a kill leaves acknowledged writes above it.

@@ -117,7 +117,7 @@ pub static FLAGS: &[Flag] = &[
     flag(Member, "max-snapshots", Uint, "5", Inert, "Snapshot files to retain (deprecated by etcd)."),
     flag(Member, "max-wals", Uint, "5", Inert, "WAL files to retain; Mechi keeps what recovery needs."),
     flag(Member, "memory-mlock", Bool, "false", Inert, "Keep the database's pages in RAM."),
-    flag(Member, "quota-backend-bytes", Int, "0", Acts, "Quota of live data in bytes, above which writes are refused; 0 derives it from the size of the disk, -1 means no quota."),
+    flag(Member, "quota-backend-bytes", Int, "0", Acts, "Quota of live data in bytes, above which writes are refused; 0 derives it from the disk's size, -1 means no quota."),
     flag(Member, "backend-bbolt-freelist-type", Text, "map", Inert, "bbolt's freelist; Mechi has none."),
     flag(Member, "backend-batch-interval", Duration, "0s", Inert, "bbolt's commit interval; Mechi has none."),
     flag(Member, "backend-batch-limit", Int, "0", Inert, "bbolt's commit size; Mechi has none."),

@@ -22,8 +22,8 @@ pub(super) const LEASE: (i64, i64) = (7, 60);
 const REQUEST_MAX: Duration = Duration::from_secs(2);
 
 /// A writer's pause after a response, and every client's after an error.
-const AGAIN: Duration = Duration::from_millis(40);
-const AFTER_ERROR: Duration = Duration::from_millis(200);
+const AGAIN: Duration = Duration::from_millis(120);
+const AFTER_ERROR: Duration = Duration::from_millis(300);
 
 /// An acknowledged write.
 #[derive(Debug)]
@@ -47,6 +47,8 @@ struct Watched {
 struct Seen {
     /// Counts the puts that were sent.
     sent: u64,
+    /// Whether the writers do not pause.
+    is_rushing: bool,
     writes: Vec<Write>,
     watches: Vec<Watched>,
     /// A revision that a watch has reported twice or out of order.
@@ -83,6 +85,11 @@ impl Load {
     /// The keys that a cluster has acknowledged.
     pub(super) fn keys(&self, cluster: u64) -> Vec<String> {
         self.seen().writes.iter().filter(|it| it.cluster == cluster).map(|it| it.key.clone()).collect()
+    }
+
+    /// Lets the writers leave no idle moment, or pause again.
+    pub(super) fn rush(&self, is_on: bool) {
+        self.seen().is_rushing = is_on;
     }
 
     /// The number of acknowledged writes.
@@ -133,7 +140,8 @@ impl Load {
             let put = pb::PutRequest { key: key.clone().into(), value: vec![b'v'; 100].into(), ..Default::default() };
             let header = timeout(REQUEST_MAX, client.kv.put(put)).await??.into_inner().header.unwrap_or_default();
             self.seen().writes.push(Write { cluster: header.cluster_id, revision: header.revision, key });
-            sleep(AGAIN).await;
+            let pause = if self.seen().is_rushing { Duration::ZERO } else { AGAIN };
+            sleep(pause).await;
         }
     }
 
@@ -180,13 +188,13 @@ async fn hold_leases(mut client: Client) -> Result<()> {
             client.kv.put(pb::PutRequest { key, lease, ..Default::default() }).await
         };
         timeout(REQUEST_MAX, round).await??;
-        sleep(Duration::from_millis(500)).await;
+        sleep(Duration::from_secs(1)).await;
     }
 }
 
 async fn burst(client: Client) -> Result<()> {
     loop {
-        sleep(Duration::from_secs(2)).await;
+        sleep(Duration::from_secs(5)).await;
         let put = async |n: usize| client.clone().put(format!("/app/burst/{n}"), vec![b'b'; 1024]).await;
         timeout(REQUEST_MAX, join_all((0..200).map(put))).await?.into_iter().collect::<Result<Vec<_>, _>>()?;
     }

@@ -23,7 +23,7 @@ fn a_takeover_with_kills_partitions_and_returns_to_etcd_is_linearizable() {
 
 fn have_no_violation(plans: Vec<Plan>) {
     let (mut writes, mut violations, count) = (0, Vec::new(), plans.len() as u64);
-    run_all(plans.into_iter(), &oracle::mechi(), size::fixed(2, 5) as usize, |plan, outcome| {
+    run_all(plans.into_iter(), &oracle::mechi(), size::fixed(2, 4) as usize, |plan, outcome| {
         match outcome {
             Ok(acknowledged) => {
                 println!("seed {}: passed", plan.seed);

@@ -25,7 +25,7 @@ use crate::store::Store;
 use crate::store::catalog::{Catalog, Sizes};
 use crate::store::checkpoint::Checkpoint;
 use crate::types::{Index, MemberId, Revision};
-use crate::wal::inspect;
+use crate::wal::{Recovered, inspect};
 use base::{Base, Files};
 use copies::Copies;
 use log::Log;
@@ -129,12 +129,38 @@ impl<'a, D: Disk, R: Remains, O: Disk, S: Store> Salvage<'a, D, R, O, S> {
             return Ok(None);
         }
         let mut newest = self.newest()?;
+        if self.is_database_ahead(self.found().1.last) {
+            return Ok(None);
+        }
         if !newest.as_ref().is_some_and(|it| self.is_continued(&it.meta))
             && self.replay_to_first_hole(newest.as_ref())?
         {
             newest = self.newest()?;
         }
         Ok(newest.filter(|it| self.is_continued(&it.meta)))
+    }
+
+    /// Whether a WAL that opens may have lost its end all the same: the database has later entries, or the file
+    /// `vouched`, which alone could tell after a kill, is damaged.
+    pub fn may_lack_end(&self, wal: &Recovered) -> bool {
+        // The versions without this database had no such file either.
+        let has_vouched = !self.member.database.generations().is_empty();
+        self.is_database_ahead(wal.last_index) || has_vouched && wal.clean.is_none() && self.is_vouched_damaged()
+    }
+
+    fn is_vouched_damaged(&self) -> bool {
+        inspect::check_vouched(self.member.disk, self.member.wal).is_err()
+    }
+
+    /// Whether the checkpoint is newer than the `last` entry of the WAL and all snapshots. It is made of entries that
+    /// were durable, so the WAL has lost those, and an unknown number after them.
+    fn is_database_ahead(&self, last: Index) -> bool {
+        let mut later = self.bases.iter().filter(|base| base.meta.applied_index > last);
+        // A snapshot from a peer is ahead of the WAL by right, and a checkpoint may have the same index.
+        later.next_back().is_some_and(|newest| {
+            matches!(newest.files, Files::Generations(_))
+                && later.all(|other| other.meta.applied_index < newest.meta.applied_index)
+        })
     }
 
     /// Whether the WAL opens after a snapshot of this state.

@@ -98,7 +98,8 @@ impl<D: Disk, R: Remains, O: Disk, S: Store> Salvage<'_, D, R, O, S> {
         let rest = state.applied_index + 1..=last;
         losses.extend((!rest.is_empty()).then(|| Loss::Entries(rest, state.mvcc.revision())));
         losses.extend(doubtful.map(Loss::Outcomes));
-        losses.extend(log.is_end_lost.then(|| Loss::End(state.applied_index.max(log.last))));
+        let is_end_lost = log.is_end_lost || self.is_vouched_damaged() || self.is_database_ahead(log.last);
+        losses.extend(is_end_lost.then(|| Loss::End(state.applied_index.max(log.last))));
         Ok(Partial { state, catalog, losses })
     }
 

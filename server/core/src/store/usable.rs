@@ -1,5 +1,6 @@
 //! Decides at open whether the database's checkpoint fits the WAL.
 
+use crate::outcome::Fatal;
 use crate::types::{Index, Term};
 use crate::wal::Recovered;
 use mechi_proto::mechipb::StateMeta;
@@ -85,6 +86,19 @@ fn term_at(wal: &Recovered, index: Index) -> Option<Term> {
         wal.entries.get(place).map(|entry| entry.term)
     };
     wal.unread.term_at(index).or_else(in_memory)
+}
+
+/// Checks that the WAL or the `snapshot` reaches a checkpoint of this cluster. Otherwise the database is either another
+/// member's, or the only evidence that the WAL has lost acknowledged entries, and a rebuild would destroy that.
+///
+/// - Errors: [`Fatal::Corrupt`] if neither does.
+pub fn check_wal_reaches(meta: &StateMeta, wal: &Recovered, snapshot: Index) -> Result<(), Fatal> {
+    let (applied, last) = (meta.applied_index, wal.last_index.max(snapshot));
+    if applied <= last {
+        return Ok(());
+    }
+    let detail = format!("it ends at entry {last}, but the database has entry {applied}: is it an old copy?");
+    Err(Fatal::Corrupt { what: "WAL", file: "wal".into(), offset: 0, detail })
 }
 
 #[cfg(test)]

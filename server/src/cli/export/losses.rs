@@ -16,7 +16,9 @@ pub(super) fn accept(partial: Partial, is_allowed: bool, notes: &mut Vec<String>
     let Partial { state, catalog, losses } = partial;
     let mut lines: Vec<String> = losses.iter().map(describe).collect();
     if losses.iter().any(|loss| matches!(loss, Loss::Value(..) | Loss::Revisions(_) | Loss::Entries(..))) {
-        lines.push("note: a key whose newest change is missing has an older state, also if it was deleted".into());
+        lines.push(
+            "note: a key whose newest change is missing has its older state, so a deleted key can reappear".into(),
+        );
     }
     if state.auth.enforced() == 0 && losses.iter().any(|loss| matches!(loss, Loss::Metadata(_) | Loss::Entries(..))) {
         lines.push("note: authentication is disabled in this state; a missing entry may have enabled it".into());

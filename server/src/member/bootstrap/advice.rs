@@ -37,10 +37,10 @@ pub(super) fn other_token(config: &Config, old: &ClusterInfo, member: u64, url: 
     let others: Vec<_> = old.members.iter().filter(|it| it.id != member).map(|it| format!("{:x}", it.id)).collect();
     format!(
         "member {member:x} has already been bootstrapped at this address, with another --initial-cluster-token than \
-         {:?}: its cluster {:x} still runs at {url}, and these flags would bootstrap a new, empty one. To replace \
-         that cluster and give up its data, stop all its members before you start the new ones, or pass \
-         --assume-lost={}. To keep it, start this member with its volume, or else with \
-         --initial-cluster-state=existing, which names the next step",
+         {:?}: its cluster {:x} still runs at {url}, and these flags would bootstrap a new, empty one. To keep that \
+         cluster, start this member with its volume, or else with --initial-cluster-state=existing, which names the \
+         next step. To give up its data, stop all its members before you start the new ones. --assume-lost={} starts \
+         this member without that, and the old members then serve their data until you stop them",
         config.cluster_token,
         old.cluster_id,
         others.join(",")

@@ -41,6 +41,11 @@ pub(super) fn restore(
     others.retain(|path| *path != own);
     others.iter().try_for_each(|path| folder::set_aside(disk, path))?;
     let has_checkpoint = matches!(checkpoint, Ok(Some(_)));
+    if let Ok(Some(checkpoint)) = &checkpoint
+        && !is_foreign(disk, checkpoint, cluster_id, base)?
+    {
+        usable::check_wal_reaches(&checkpoint.meta, &base.recovered, base.snapshot_index())?;
+    }
     // Opening sled writes to its files. Without a checkpoint, a database that was set aside may still be needed.
     if has_checkpoint {
         make_room(disk, 0)?;

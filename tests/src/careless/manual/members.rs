@@ -100,9 +100,11 @@ pub(super) fn lose_pages(operator: &mut Operator) -> Result<()> {
     let followers = operator.shuffled(operator.machines().into_iter().filter(|n| *n != leader).collect());
     let (behind, damaged, load) = (followers[0], followers[1], operator.judge.load.clone().context("no clients")?);
     operator.site.stop(behind)?;
+    load.rush(true);
     let writes = load.writes();
-    wait::blocking_within(MUST_MAX, || load.writes() > writes + 40).context("O9: two of three accept no writes")?;
+    wait::blocking_within(MUST_MAX, || load.writes() > writes + 100).context("O9: two of three accept no writes")?;
     [damaged, leader].iter().try_for_each(|n| operator.site.kill(*n))?;
+    load.rush(false);
     let segments = files::named(&operator.site.seen(&operator.site.wal_dir(damaged)), ".wal");
     let segment = segments.last().context("no segment")?;
     let end = std::fs::read(segment)?.iter().rposition(|byte| *byte != 0).context("an empty segment")?;

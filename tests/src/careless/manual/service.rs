@@ -6,6 +6,7 @@ use anyhow::{Context, Result, ensure};
 use mechi_harness::certificates::replace;
 use mechi_harness::port::Port;
 use mechi_harness::wait;
+use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 
 pub(super) fn look(operator: &mut Operator) -> Result<()> {
@@ -15,7 +16,7 @@ pub(super) fn look(operator: &mut Operator) -> Result<()> {
     let ui = r#"ui() { mechictl ui "$@" <<<secret7 &>ui.txt &
         timeout 40 sh -c 'until grep -s http:// ui.txt; do sleep .1; done' || :; kill $!; rm ui.txt; }; ui"#;
     for (section, expected) in [
-        ("inspect.md#space-du", "/app/"),
+        ("inspect.md#space-du", "(all keys)"),
         ("inspect.md#load-top", "members:"),
         ("inspect.md#the-page-ui", "http://127.0.0.1:"),
         ("keys.md#read-stored-objects", "replicas: 5"),
@@ -145,6 +146,7 @@ pub(super) fn change_ca(operator: &mut Operator) -> Result<()> {
             reload(operator, |_| {
                 for (path, texts) in files {
                     replace(path, &if keeps_both { texts.concat() } else { texts[to].clone() });
+                    std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600))?;
                 }
                 Ok(())
             })?;

@@ -184,3 +184,31 @@ async fn after_two_random_damages_every_record_with_an_intact_copy_is_exported_a
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_database_that_is_ahead_of_an_old_or_lost_wal_is_kept_by_a_start_and_used_by_an_export() {
+    let stopped = Stopped::new(false).await;
+    let (server, data) = (&stopped.server, stopped.server.data_dir());
+    let (wal, old) = (data.join("member/wal"), server.home.join("old-wal"));
+    files::copy(&wal, &old);
+    server.spawn().expect("starts");
+    server.client().await.delete("key/0").await.expect("deletes");
+    server.must_stop();
+    files::copy(&old, &wal);
+    for _ in 0..2 {
+        server.refuses("but the database has entry");
+    }
+    stopped.export(&data, "").0.fails_with("missing: whatever the WAL had after entry");
+    assert_eq!(stopped.export(&data, "--allow-loss").1, (0..KEYS).collect(), "the history has the deleted value");
+    fs::remove_dir_all(wal).expect("removes");
+    assert!(stopped.export(&data, "--allow-loss").0.ok().contains(&format!("exported {} keys", KEYS - 1)));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn without_the_file_vouched_the_export_of_a_killed_member_says_that_the_end_may_be_missing() {
+    let stopped = Stopped::new(true).await;
+    let data = stopped.server.data_dir();
+    Harm::Delete.apply(&data.join("member/wal/vouched"));
+    stopped.export(&data, "").0.fails_with("missing: whatever the WAL had after entry");
+    assert_eq!(stopped.export(&data, "--allow-loss").1.len() as u64, KEYS);
+}
