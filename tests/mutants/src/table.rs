@@ -9,7 +9,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "ack_before_fsync",
         "a write is acknowledged before its fsync",
-        &[Simulator(0, "R8"), Images("acknowledged up to")],
+        &[Simulator(25, "R8"), Images("acknowledged up to")],
         &[instead("wal/writer.rs", "self.file.sync()", "Ok(())")],
     ),
     mutant(
@@ -21,13 +21,13 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "log_sums_skipped",
         "the log is read without checking its sums",
-        &[Simulator(15, "R2")],
+        &[Simulator(27, "R2")],
         &[instead("wal/segment.rs", "chain(header.previous, payload) == header.chain", "true")],
     ),
     mutant(
         "cut_at_first_bad_crc",
         "the log is cut at the first damage, wherever that is",
-        &[Simulator(0, "D2"), Damage("acknowledged up to")],
+        &[Simulator(4, "D2"), Damage("acknowledged up to")],
         &[
             instead("wal/recover.rs", "head && at >= self.log.vouched", "true"),
             // These bugs take everything that is read for durable.
@@ -61,7 +61,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "conflict_kept_at_open",
         "an entry that was replaced leaves those behind it in the log",
-        &[Simulator(34, "D2")],
+        &[Simulator(100, "D2")],
         &[instead(
             "wal/recover.rs",
             "entries.truncate(place);",
@@ -77,7 +77,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "unsynced_tail_taken_for_durable",
         "what an open reads back counts as synced",
-        &[Simulator(4, "D1"), Images("second open: corrupt WAL")],
+        &[Simulator(10, "D1"), Images("second open: corrupt WAL")],
         &[before(
             "wal/takeover.rs",
             "let (mut first, mut bytes) = (log.entries.len(), First::RECORDS_BYTES);",
@@ -179,13 +179,13 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "two_changes_at_once",
         "a membership change is proposed while another one is open",
-        &[Simulator(16, "raft takes a change that was checked before")],
+        &[Simulator(22, "raft takes a change that was checked before")],
         &[instead("raft/members.rs", "raft.has_pending_conf()", "false")],
     ),
     mutant(
         "removed_member_counts",
         "a removed member counts towards the quorum",
-        &[Simulator(0, "raft and the replicated state agree on the configuration")],
+        &[Simulator(1, "raft and the replicated state agree on the configuration")],
         &[instead(
             "conf.rs",
             "after.voters.remove(&member);\n                    after.learners.remove(&member);",
@@ -207,7 +207,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "repaired_votes_early",
         "a repaired member votes with a snapshot that lacks what it has acknowledged",
-        &[Simulator(8, "R7")],
+        &[Simulator(35, "R7")],
         &[instead("repair.rs", "newest.index() >= barrier", "newest.index() > 0")],
     ),
     // Forwarding and reading.
@@ -226,7 +226,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "read_context_shared",
         "two members ask read rounds under the same context",
-        &[Simulator(224, "V2")],
+        &[Simulator(171, "V2")],
         &[instead("raft/reads.rs", "[self.member.0, self.boot, self.attempts]", "[0, 0, self.attempts]")],
     ),
     mutant(
@@ -238,7 +238,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "compacted_read_by_sweep",
         "a compacted revision can be read until the sweep has come by",
-        &[Simulator(0, "K7")],
+        &[Simulator(1, "K7")],
         &[instead("apply/kv.rs", "requested < mvcc.compact_revision()", "requested < mvcc.history_from()")],
     ),
     // Leases.
@@ -268,7 +268,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "lease_revoked_by_deposed_leader",
         "the lease end that an earlier leader proposed counts",
-        &[Simulator(6, "K1")],
+        &[Simulator(21, "K1")],
         &[
             instead("apply/lease.rs", "expiry.term == term", "true"),
             before("propose/mod.rs", "let refused = self.own.drain()", "return;"),
@@ -284,7 +284,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "keep_alive_without_round",
         "a keep-alive is answered by a member that only believes to lead",
-        &[Simulator(106, "L4")],
+        &[Simulator(248, "L4")],
         &[instead(
             "member/mod.rs",
             "self.read(Reader::KeepAlive { id, token })",
@@ -305,7 +305,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "merge_misses_a_sweep",
         "records that die during a merge stay alive in its copy",
-        &[Simulator(0, "the store holds Tally")],
+        &[Simulator(1, "the store holds Tally")],
         &[instead(
             "store/catalog.rs",
             "self.merge.as_mut().map(|merge| &mut merge.writer.generation)",
@@ -315,13 +315,13 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "watch_cursor_reset_by_snapshot",
         "a watch goes on from now instead of from its revision",
-        &[Simulator(0, "W5")],
+        &[Simulator(1, "W5")],
         &[instead("watch/hub.rs", "if start == 0 { current + 1 } else { start }", "start.max(current + 1)")],
     ),
     mutant(
         "progress_before_events",
         "a progress notification overtakes events",
-        &[Simulator(2, "W7")],
+        &[Simulator(8, "W7")],
         &[instead(
             "watch/progress.rs",
             "asked && state.has_room() && state.lagging.is_empty() && state.gates.is_empty()",
@@ -354,19 +354,19 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "writes_not_throttled",
         "writes go on at full speed however far the keeper lags",
-        &[Simulator(0, "D6")],
+        &[Simulator(37, "D6")],
         &[instead("raft/mod.rs", "!self.throttle.admits(self.now)", "false")],
     ),
     mutant(
         "peer_request_dropped",
         "a peer's request for a snapshot is forgotten if the disk is full",
-        &[Simulator(0, "V5")],
+        &[Simulator(1, "V5")],
         &[before("keeper/flushing.rs", "self.snapshotting.wanted_at = None;", "self.snapshotting.needed_by_peer = 0;")],
     ),
     mutant(
         "sweep_not_paced",
         "a sweep gets one slice in each step, however much is written meanwhile",
-        &[Simulator(0, "V6")],
+        &[Simulator(8, "V6")],
         &[instead(
             "keeper/sweeping.rs",
             "written * REMOVALS_PER_WRITE > pace.removed + self.policy.sweep_lag_max",
@@ -376,7 +376,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "overdue_snapshot_yields",
         "a late snapshot and its merges pause and yield the CPU like any other",
-        &[Simulator(0, "V7")],
+        &[Simulator(3, "V7")],
         &[instead("keeper/mod.rs", "self.is_snapshot_overdue(&usage)", "false")],
     ),
     // The guards against an operator's slips. These patches name files from the top of the repository.

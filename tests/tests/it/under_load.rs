@@ -64,7 +64,9 @@ async fn a_follower_that_installs_a_snapshot_under_load_gets_entries_without_a_t
     let (_load, _) = writers(&cluster.members[leader], 1, 0).await;
     let mut client = cluster.members[leader].client().await;
     let applied = async |client: &mut Client| client.status().await.map(|status| status.raft_applied_index);
-    for _ in size::seeds(3, 200) {
+    let wanted = size::scaled(3, 200) as usize;
+    // The leader may still have the entries that the follower lacks.
+    for _ in 0..10 * wanted {
         follower.must_stop();
         // Deletes of nothing lengthen the WAL, and leave the data small.
         let snapshots = || cluster.members[leader].log().matches("saved snapshot").count();
@@ -73,15 +75,22 @@ async fn a_follower_that_installs_a_snapshot_under_load_gets_entries_without_a_t
             let _ = client.delete(vec![b'x'; 512 << 10]).await;
         }
         follower.spawn_only().expect("starts");
-        until("the transfer", async || follower.log().contains("received and saved database snapshot")).await;
-        let (received, index) = (Instant::now(), applied(&mut client).await.expect("responds"));
+        let (index, mut received) = (applied(&mut client).await.expect("responds"), None);
         let has_caught_up = async || {
+            let has_received = follower.log().contains("received and saved database snapshot");
+            received = received.or(has_received.then(Instant::now));
             let mut client = Client::connect(&follower.endpoint()).await.ok()?;
-            applied(&mut client).await.ok().filter(|applied| *applied > index)
+            // A linearizable read needs the entries up to now.
+            let read = tokio::time::timeout(Duration::from_millis(200), client.get("key")).await.ok()?;
+            read.and(applied(&mut client).await).ok().filter(|applied| *applied >= index)
         };
-        until("the follower applies later entries", has_caught_up).await;
-        stalls.push(received.elapsed());
+        until("the follower catches up", has_caught_up).await;
+        stalls.extend(received.map(|received| received.elapsed()));
+        if stalls.len() == wanted {
+            break;
+        }
     }
+    assert_eq!(stalls.len(), wanted, "no verdict: too few snapshots were installed");
     stalls.sort();
     let (median, longest) = (stalls[stalls.len() / 2], stalls[stalls.len() - 1]);
     println!("from transfer to catch-up in {} installs: median {median:?}, longest {longest:?}", stalls.len());

@@ -177,6 +177,10 @@ impl Process {
         let (id, applied, newest) = (self.id, self.state.applied_index, self.keeper.snapshot_index());
         let trigger = self.options.snapshot_log_bytes.max(self.state.mvcc.live_bytes() / 2);
         let is_late = self.recorded >= newest && self.wal.bytes_since(newest) >= 2 * trigger;
+        // What was written while the keeper had no CPU at all says nothing about the pace of its sweep.
+        if Duration::from_millis(now.0) > self.observed.time + Duration::from_micros(4 * self.options.election_us()) {
+            self.observed.revisions_min = 0;
+        }
         let step = self.with_keeper(now, |keeper, around| keeper.step(around, Awaited::default()))?;
         if is_late && std::mem::replace(&mut self.observed.applied, applied) != applied && step.yields {
             return Err(format!("V7: the keeper of {id} yields the CPU with twice the WAL that calls for a snapshot"));
