@@ -147,7 +147,7 @@ fn reconfigure(world: &mut World) -> Result<(), String> {
     let election = world.options.election_us();
     for round in 0..3 {
         let leader = world.leader().ok_or("V2: nobody leads after healing")?;
-        let conf = world.ledger.conf().clone();
+        let (conf, terms) = (world.ledger.conf().clone(), world.ledger.leaders());
         let others = conf.voters.iter().copied().filter(|voter| voter.0 != leader);
         let steps: Vec<Step> = match conf.learners.is_empty() {
             false => conf.learners.iter().copied().map(Step::Promote).collect(),
@@ -174,7 +174,9 @@ fn reconfigure(world: &mut World) -> Result<(), String> {
             world.run(world.now + election / 4)?;
         }
         let found = &world.ops[asked as usize - 1];
-        if !found.outcome.as_ref().is_some_and(Outcome::is_ok) {
+        // A leader that is throttled transfers leadership, also after healing.
+        let is_interrupted = matches!(found.outcome, Some(Outcome::Unknown)) && world.ledger.leaders() > terms;
+        if !found.outcome.as_ref().is_some_and(Outcome::is_ok) && !is_interrupted {
             return Err(format!("V3: {:?} after healing: {:?}", found.ask, found.outcome));
         }
     }
