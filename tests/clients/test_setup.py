@@ -22,6 +22,7 @@ FETCHED = [
     "mechi-891b699",
     "postgresql",
     "prometheus",
+    "promtool",
     "protoc",
     "proxies",
     "python",

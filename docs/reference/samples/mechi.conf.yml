@@ -33,7 +33,7 @@ listen-client-http-urls:
 # URLs to listen on for metrics and health checks only; they may be on any address without TLS.
 listen-metrics-urls:
 
-# Quota of live data in bytes, above which writes are refused; 0 derives it from the free disk space, -1 means no quota.
+# Quota of live data in bytes, above which writes are refused; 0 derives it from the disk's size, -1 means no quota.
 quota-backend-bytes: 0
 
 # Maximum number of operations in a transaction.
@@ -271,7 +271,7 @@ insecure-peers: false
 # Force a new cluster with this member's data, as `mechi recover` does. It acts once, and again only after a start without it.
 force-new-cluster: false
 
-# Names or ids of members that do not respond and are known to be stopped permanently, separated by commas; for a recovery or the first start after a restore.
+# Names or ids of members that do not respond and are known to be stopped permanently, separated by commas; for a recovery, the first start after a restore, or a new cluster at their URLs.
 assume-lost: ''
 
 # Disable fsync, for tests only: a power cut may lose acknowledged writes.
