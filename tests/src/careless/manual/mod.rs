@@ -1,6 +1,6 @@
 //! The manual as a script: every procedure in `docs/operate`, with the commands that its page has now.
 //!
-//! [`page`] reads the commands, and `shell` runs them. The scripts do the steps that a page gives in prose.
+//! `page` reads the commands, and `shell` runs them. The scripts do the steps that a page gives in prose.
 
 mod data;
 mod members;

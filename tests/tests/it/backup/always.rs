@@ -46,7 +46,9 @@ async fn a_member_on_a_full_disk_is_saved_and_exported() {
     server.log_with("almost full");
     fill_disk();
     let (saved, exported) = (server.home.join("saved.db"), server.home.join("exported.db"));
-    server.mechictl(&format!("{ROOT} snapshot save {}", text(&saved))).ok();
+    // If a flush meets the full disk, the member restarts itself.
+    let save = format!("{ROOT} snapshot save {}", text(&saved));
+    mechi_harness::wait::blocking("a snapshot", || server.mechictl(&save).result());
     server.must_kill();
     fill_disk();
     let (enter, mechi, data_dir) = (disk.enter(), oracle::mechi(), server.data_dir());
