@@ -172,7 +172,7 @@ pub struct Discovery {
 /// The bound on live bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Quota {
-    /// Taken from the free disk.
+    /// Derived from the size of the disk.
     #[default]
     FromDisk,
     /// So many bytes.
