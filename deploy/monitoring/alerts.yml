@@ -17,6 +17,21 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} does not answer. Start it, or replace it with `mechictl member replace`."
           page: docs/operate/failed-start.md
+      - alert: MechiMemberUnreachable
+        # Also for a member that Prometheus does not know, such as a pod without a node.
+        expr: max by (Remote) (etcd_network_known_peers{job="mechi"} - etcd_network_active_peers{job="mechi"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A member cannot reach member {{ $labels.Remote }}. Check that it runs, its peer URL and its certificate."
+          page: docs/operate/members.md
+      - alert: MechiMemberRestarts
+        expr: resets(process_cpu_seconds_total{job="mechi"}[30m]) > 3
+        for: 0m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has restarted more than three times in 30 minutes. Read the end of its log, and check its memory."
+          page: docs/operate/restart.md
       - alert: MechiNoLeader
         expr: etcd_server_has_leader{job="mechi"} == 0
         for: 1m
@@ -80,6 +95,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is more than a minute behind the other members. Check its disk, network and CPU."
           page: docs/operate/slow-disk.md
+      - alert: MechiSlowWatchers
+        expr: etcd_debugging_mvcc_slow_watcher_total{job="mechi"} > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Watchers of {{ $labels.instance }} stay behind, and hold its memory. `mechictl top` names their clients."
+          page: docs/operate/inspect.md
       - alert: MechiSlowWalDisk
         expr: mechi_wal_disk_slow{job="mechi"} > 0
         for: 1m
@@ -130,6 +152,13 @@ groups:
         annotations:
           summary: "Changes have not reached the backup for five minutes. Read the leader's log."
           page: docs/operate/continuous-backups.md
+      - alert: MechiBackupFails
+        expr: increase(mechi_backup_failures_total{job="mechi"}[30m]) > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} keeps failing to write, prove or remove backups. Read its log."
+          page: docs/operate/continuous-backups.md
       - alert: MechiBackupDamaged
         expr: increase(mechi_backup_damaged_total{job="mechi"}[1h]) > 0
         for: 0m
@@ -179,6 +208,20 @@ groups:
         annotations:
           summary: "The certificate in {{ $labels.flag }} of {{ $labels.instance }} expires within two weeks."
           page: docs/operate/certificates.md
+      - alert: MechiCertificateExpires
+        expr: mechi_certificate_expiration_timestamp_seconds{job="mechi"} - time() < 172800
+        for: 0m
+        labels: {severity: critical}
+        annotations:
+          summary: "The certificate in {{ $labels.flag }} of {{ $labels.instance }} expires within two days, or has expired."
+          page: docs/operate/certificates.md
+      - alert: MechiLogLinesDropped
+        expr: rate(mechi_log_lines_dropped_total{job="mechi"}[5m]) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} drops log lines, because an output is too slow."
+          page: docs/operate/logs.md
       - alert: MechiFewFileDescriptors
         expr: process_open_fds{job="mechi"} / process_max_fds{job="mechi"} > 0.8
         for: 10m

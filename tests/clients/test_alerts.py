@@ -11,7 +11,7 @@ import yaml
 from conftest import ORACLES, TOP
 
 RULES = TOP / "deploy/monitoring/alerts.yml"
-ALERTS = {rule["alert"]: rule for rule in yaml.safe_load(RULES.read_text())["groups"][0]["rules"]}
+ALERTS = yaml.safe_load(RULES.read_text())["groups"][0]["rules"]
 MEMBERS = ["m1", "m2", "m3"]
 
 # Each series has a sample a minute. It is healthy for two hours, and the last 100 minutes have the trouble.
@@ -21,6 +21,8 @@ WRITES = 'etcd_server_request_duration_seconds_bucket{type="Txn",le='
 CALLS = 'grpc_server_handled_total{grpc_type="unary",grpc_code='
 REVISION = "etcd_debugging_mvcc_current_revision{"
 REFUSALS = "mechi_prefix_quota_refusals_total{mode="
+PEER = "etcd_network_active_peers{Remote="
+CPU = "process_cpu_seconds_total{"
 CERTIFICATE = "mechi_certificate_expiration_timestamp_seconds{"
 
 # A series without its closing brace, its first value, and what it gains in a minute.
@@ -31,6 +33,11 @@ HEALTHY = {
     "etcd_server_proposals_failed_total{": (3, 0),
     'etcd_debugging_server_alarms{alarm_type="NOSPACE"': (0, 0),
     'etcd_debugging_server_alarms{alarm_type="CORRUPT"': (0, 0),
+    'etcd_network_known_peers{Remote="b"': (1, 0),
+    PEER + '"b"': (1, 0),
+    PEER + '"removed"': (0, 0),
+    "etcd_debugging_mvcc_slow_watcher_total{": (0, 0),
+    CPU: (0, 6),
     REVISION: (5, 600),
     FSYNCS + '"0.064"': (0, 600),
     FSYNCS + '"0.256"': (0, 600),
@@ -54,6 +61,8 @@ HEALTHY = {
     "mechi_backup_proven_timestamp_seconds{": (-600, 60),
     "mechi_backup_written_timestamp_seconds{": (-5, 60),
     "mechi_backup_damaged_total{": (0, 0),
+    "mechi_backup_failures_total{": (2, 0),
+    "mechi_log_lines_dropped_total{": (7, 0),
     "mechi_backup_gap_revisions{": (0, 0),
     "mechi_backup_forked{": (0, 0),
     "mechi_refused_requests_total{": (0, 0),
@@ -94,6 +103,14 @@ CASES = {
     ),
     "all members are down": (down(MEMBERS), ["ClusterDown critical failed-start", "MemberDown warning failed-start"]),
     "discovery finds no member": (ends(MEMBERS), ["ClusterDown critical failed-start"]),
+    "discovery loses one member": (
+        ends(["m2"]) | goes_on(PEER + '"b"', value=0),
+        ["MemberUnreachable warning members"],
+    ),
+    "a member restarts once": (goes_on(CPU, 6, value=0), []),
+    "a member keeps crashing": ({(CPU, "m1"): "1+6x3 " * (BAD_MINUTES // 4)}, ["MemberRestarts warning restart"]),
+    "a watcher stalls": (goes_on("etcd_debugging_mvcc_slow_watcher_total{", value=1), ["SlowWatchers warning inspect"]),
+    "the log blocks": (goes_on("mechi_log_lines_dropped_total{", 9), ["LogLinesDropped warning logs"]),
     "leaders change": (goes_on("etcd_server_leader_changes_seen_total{", 1), ["FrequentElections warning failover"]),
     "proposals fail": (goes_on("etcd_server_proposals_failed_total{", 1), ["FailedWrites warning slow-disk"]),
     "requests fail": (goes_on(CALLS + '"Unavailable"', 100), ["FailedRequests critical logs"]),
@@ -119,11 +136,17 @@ CASES = {
         [],
     ),
     "uploads end": (on_all("mechi_backup_written_timestamp_seconds{"), ["BackupLags warning continuous-backups"]),
+    "an upload fails once": (goes_on("mechi_backup_failures_total{", value=3), []),
+    "removals fail": (goes_on("mechi_backup_failures_total{", 0.2), ["BackupFails warning continuous-backups"]),
     "a backup rots": (goes_on("mechi_backup_damaged_total{", value=1), ["BackupDamaged warning continuous-backups"]),
     "a backup has a gap": (goes_on("mechi_backup_gap_revisions{", value=9), ["BackupGap warning continuous-backups"]),
     "a copy runs": (goes_on("mechi_backup_forked{", value=1), ["BackupForked warning continuous-backups"]),
     "a client floods": (goes_on("mechi_refused_requests_total{", 9), ["ClientRefused warning inspect"]),
     "a certificate ages": (goes_on(CERTIFICATE, value=1e6), ["CertificateExpires warning certificates"]),
+    "it expires": (
+        goes_on(CERTIFICATE, value=1e4),
+        ["CertificateExpires warning certificates", "CertificateExpires critical certificates"],
+    ),
     "descriptors leak": (goes_on("process_open_fds{", 9), ["FewFileDescriptors warning sizing"]),
 }
 
@@ -140,7 +163,7 @@ def input_series(trouble):
 def test_each_trouble_raises_exactly_its_alerts_with_severity_and_page(case: str, tmp_path: Path) -> None:
     trouble, alerts = CASES[case]
     # Alerts have no annotations in a query, so the page becomes a label.
-    rules = [rule | {"labels": rule["labels"] | {"page": rule["annotations"]["page"]}} for rule in ALERTS.values()]
+    rules = [rule | {"labels": rule["labels"] | {"page": rule["annotations"]["page"]}} for rule in ALERTS]
     (tmp_path / "rules.json").write_text(json.dumps({"groups": [{"name": "mechi", "rules": rules}]}))
     samples = [
         {"labels": f'{{alertname="Mechi{name}",severity="{severity}",page="docs/operate/{page}.md"}}', "value": 1}
@@ -160,6 +183,27 @@ def test_each_trouble_raises_exactly_its_alerts_with_severity_and_page(case: str
 
 def test_each_alert_has_a_case_a_row_in_the_manual_and_a_page_that_exists() -> None:
     raised = [alert.split() for _, alerts in CASES.values() for alert in alerts]
-    assert {f"Mechi{name}" for name, _, _ in raised} == set(ALERTS)
-    assert set(re.findall(r"`(Mechi\w+)`", (TOP / "docs/operate/monitoring.md").read_text())) == set(ALERTS)
+    shipped = {(rule["alert"], rule["labels"]["severity"]) for rule in ALERTS}
+    assert {(f"Mechi{name}", severity) for name, severity, _ in raised} == shipped
+    manual = (TOP / "docs/operate/monitoring.md").read_text()
+    assert set(re.findall(r"`(Mechi\w+)`", manual)) == {name for name, _ in shipped}
     assert [page for _, _, page in raised if not (TOP / f"docs/operate/{page}.md").is_file()] == []
+
+
+def test_the_rules_pass_the_linter_of_prometheus() -> None:
+    ran = subprocess.run([ORACLES / "promtool/promtool", "check", "rules", RULES], capture_output=True, text=True)
+    assert ran.returncode == 0 and "lint" not in ran.stdout + ran.stderr, ran.stdout + ran.stderr
+
+
+@pytest.mark.parametrize(("enabled", "proven", "shown"), [(1, 20, 40), (1, 0, "none"), (0, 0, "no backups")])
+def test_the_dashboard_shows_an_age_only_for_a_backup_that_exists(enabled, proven, shown, tmp_path: Path) -> None:
+    panels = json.loads(RULES.with_name("dashboard.json").read_text())["panels"]
+    [panel] = [panel for panel in panels if panel["title"] == "Age of the proven backup"]
+    [mapping] = panel["fieldConfig"]["defaults"]["mappings"]
+    value = {option["text"]: int(value) for value, option in mapping["options"].items()}.get(shown, shown)
+    metrics = {"enabled": enabled, "proven_timestamp_seconds": proven}
+    series = [{"series": f'mechi_backup_{name}{{job="$job"}}', "values": str(one)} for name, one in metrics.items()]
+    query = {"expr": panel["targets"][0]["expr"], "eval_time": "1m", "exp_samples": [{"labels": "{}", "value": value}]}
+    test = {"interval": "1m", "input_series": series, "promql_expr_test": [query]}
+    (tmp_path / "test.json").write_text(json.dumps({"tests": [test]}))
+    subprocess.run([ORACLES / "promtool/promtool", "test", "rules", tmp_path / "test.json"], check=True)
