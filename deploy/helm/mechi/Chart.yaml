@@ -5,3 +5,6 @@ type: application
 version: 0.2.0
 appVersion: "0.2.0"
 kubeVersion: ">=1.27.0-0"
+keywords: [etcd, key-value, raft]
+annotations:
+  artifacthub.io/license: Apache-2.0

@@ -8,12 +8,19 @@ image:
   repository: mechi
   # The chart's appVersion if empty.
   tag: ""
+  # sha256:…; it takes the place of the tag.
+  digest: ""
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
-# These two are part of the members' URLs, and cannot change after the installation.
+# These three are part of the members' URLs, and cannot change after the installation.
+nameOverride: ""
 fullnameOverride: ""
 clusterDomain: cluster.local
+
+# For all objects. The labels are also those of the pods.
+commonLabels: {}
+commonAnnotations: {}
 
 tls:
   # Without TLS, every pod that reaches a member can read and change all data. Cannot change after the installation.
@@ -33,7 +40,7 @@ tls:
 # Each member's volume claim. Kubernetes lets no upgrade change these.
 persistence:
   size: 8Gi
-  # The default class if empty.
+  # The default class if empty. With "-", the claims have no class, and bind to volumes that you create.
   storageClass: ""
 
 # Continuous backups, to either a bucket or a volume. There are none by default.
@@ -70,6 +77,24 @@ resources:
 
 podDisruptionBudget:
   enabled: true
+
+# Needs the Prometheus Operator.
+serviceMonitor:
+  enabled: false
+  # Those by which your Prometheus selects ServiceMonitors.
+  labels: {}
+  # Prometheus' own interval if empty.
+  interval: ""
+  # The label `job` of the metrics. The alert rules expect mechi.
+  job: mechi
+
+# Admits only the release's own pods, and these peers of a NetworkPolicy. An empty list admits nobody else.
+networkPolicy:
+  enabled: false
+  # To port 2379: the pods of the release's namespace.
+  clients: [{podSelector: {}}]
+  # To port 2381: the pods of all namespaces.
+  metrics: [{namespaceSelector: {}}]
 
 # By default the members prefer different nodes.
 affinity: {}

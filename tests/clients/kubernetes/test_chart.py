@@ -1,12 +1,15 @@
 """Mechi's own Helm chart, without real pods. test_chart_long.py runs it."""
 
 import base64
+import json
 import re
+import shutil
 import subprocess
 
 import pytest
 import yaml
 from plane import up
+from real import control_plane
 from test_helm import HELM, output, pytestmark  # noqa: F401
 
 from conftest import PROGRAMS, TOP
@@ -19,8 +22,8 @@ def helm(*words):
     return subprocess.run([HELM, *words], capture_output=True, text=True)
 
 
-def render(values):
-    done = helm("template", "db", CHART, "--namespace=shop", f"--set={values}")
+def render(values, *flags, chart=CHART):
+    done = helm("template", "db", chart, "--namespace=shop", f"--set={values}", *flags)
     assert done.returncode == 0, done.stderr
     return {(one["kind"], one["metadata"]["name"]): one for one in yaml.safe_load_all(done.stdout) if one}
 
@@ -72,6 +75,7 @@ def test_mechi_accepts_the_rendered_flags_and_certificates_of_the_last_member(tm
         ("tls.memberSecret=,tls.clientSecret=,tls.enabled=false,service.type=NodePort", "NodePort needs tls.enabled"),
         ("flags.data-dir=/tmp", "flags.data-dir is not allowed"),
         ("flags.force-new-cluster=true", "flags.force-new-cluster is not allowed"),
+        ("networkPolicy.enabled=true,networkPolicy.clients=null", "networkPolicy.clients is not set"),
         ("recovery.action=restore", "restore needs backup.s3 or backup.claim"),
         ("recovery.action=inspect,recovery.member=3", "recovery.member=3 must be below replicas=3"),
         (f"fullnameOverride={'a' * 53}", "at most 52"),
@@ -97,3 +101,75 @@ def test_an_upgrade_keeps_certificates_and_pods_unless_their_values_change(tmp_p
         assert [part for part in first if renamed[part] != first[part]] == ["member"]
         for values, message in [("tls.enabled=false", "cannot change"), ("recovery.action=inspect", "must stay at 5")]:
             assert message in output(plane, f"! helm upgrade mechi {CHART} --set {values}")
+
+
+def test_the_usual_values_of_a_chart_reach_their_objects():
+    digest = "sha256:" + "5f" * 32
+    objects = render(
+        f"nameOverride=store,commonLabels.team=a,commonAnnotations.note=b,image.digest={digest},service.annotations.c=d,"
+        "persistence.storageClass=-,serviceMonitor.enabled=true,serviceMonitor.labels.release=p,networkPolicy.enabled=true",
+        "--set-json=networkPolicy.clients=[]",
+    )
+    for (_, name), one in objects.items():
+        labels = one["metadata"]["labels"]
+        assert name.startswith("db-store") and one["metadata"]["annotations"]["note"] == "b"
+        assert (labels["team"], labels["app.kubernetes.io/name"], labels["helm.sh/chart"][:6]) == (
+            "a",
+            "store",
+            "mechi-",
+        )
+        assert ("c" in one["metadata"]["annotations"]) == (one is objects["Service", "db-store"])
+    spec = objects["StatefulSet", "db-store"]["spec"]
+    pod, [claim] = spec["template"], spec["volumeClaimTemplates"]
+    assert (
+        pod["metadata"]["labels"] == spec["selector"]["matchLabels"] | {"team": "a"} != spec["selector"]["matchLabels"]
+    )
+    assert (pod["spec"]["containers"][0]["image"], claim["spec"]["storageClassName"]) == (f"mechi@{digest}", "")
+
+    monitor, service = objects["ServiceMonitor", "db-store"], objects["Service", "db-store-members"]
+    [endpoint] = monitor["spec"]["endpoints"]
+    assert monitor["spec"]["selector"]["matchLabels"].items() <= service["metadata"]["labels"].items()
+    assert endpoint["port"] in [port["name"] for port in service["spec"]["ports"]]
+    assert (monitor["metadata"]["labels"]["release"], endpoint["relabelings"][0]["replacement"]) == ("p", "mechi")
+
+    own, metrics = objects["NetworkPolicy", "db-store"]["spec"]["ingress"]
+    assert (own["ports"], metrics["ports"]) == ([{"port": 2379}, {"port": 2380}], [{"port": 2381}])
+    for sender in [pod, objects["Job", "db-store-shrink"]["spec"]["template"], objects["Pod", "db-store-test"]]:
+        assert own["from"][0]["podSelector"]["matchLabels"].items() <= sender["metadata"]["labels"].items()
+
+
+def test_null_means_the_same_as_an_empty_value(tmp_path):
+    def nulls(values):
+        if values in ("", [], {}):
+            return None
+        return {key: nulls(one) for key, one in values.items()} if isinstance(values, dict) else values
+
+    values = nulls(yaml.safe_load((CHART / "values.yaml").read_text()))
+    assert values["persistence"]["storageClass"] is None
+    (tmp_path / "values.json").write_text(json.dumps(values))
+    assert render(OWN, f"--values={tmp_path}/values.json") == render(OWN)
+    generated = render("replicas=3", f"--values={tmp_path}/values.json")
+    assert ("Secret", "db-mechi-member") in generated
+
+
+def test_the_chart_installs_twice_as_a_dependency_and_keeps_its_names(tmp_path):
+    parent = tmp_path / "shop"
+    shutil.copytree(CHART, parent / "charts/mechi")
+    first = {"name": "mechi", "version": "*", "condition": "mechi.enabled"}
+    second = first | {"alias": "events", "condition": "events.enabled"}
+    chart = {"apiVersion": "v2", "name": "shop", "version": "1.0.0", "dependencies": [first, second]}
+    (parent / "Chart.yaml").write_text(json.dumps(chart))
+    events = {"enabled": True, "nameOverride": "events", "replicas": 1, "persistence": {"storageClass": None}}
+    values = {"global": {"a": 1}, "mechi": {"enabled": True, "networkPolicy": {"enabled": True}}, "events": events}
+    (parent / "values.yaml").write_text(json.dumps(values))
+    assert render("mechi.enabled=false,events.enabled=false", chart=parent) == {}
+    with control_plane(tmp_path, "", controllers="serviceaccount") as cluster:
+        upgrade = ["upgrade", "--install", "db", parent, "--no-hooks", f"--kubeconfig={tmp_path}/kubeconfig"]
+        for _ in range(2):
+            done = helm(*upgrade)
+            assert done.returncode == 0, done.stderr
+        names = cluster.kubectl("get statefulsets,networkpolicies --output=name").split()
+        assert [name.split("/")[1] for name in names] == ["db-events", "db-mechi", "db-mechi"]
+        for name in ["mechi", "events"]:
+            refusal = helm(*upgrade, f"--set={name}.nameOverride=new").stderr
+            assert f"nameOverride cannot change after the installation: {name} would become new" in refusal

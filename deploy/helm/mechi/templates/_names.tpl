@@ -1,11 +1,17 @@
+{{/* Not .Chart.Name: an alias changes that, which would rename the members of an installed release. */}}
+{{- define "mechi.application" -}}
+{{ .Values.nameOverride | default "mechi" }}
+{{- end -}}
+
 {{/* The name of the StatefulSet and of the clients' Service, and the start of all other names. */}}
 {{- define "mechi.name" -}}
-{{- $usual := ternary .Release.Name (printf "%s-mechi" .Release.Name) (contains "mechi" .Release.Name) -}}
+{{- $own := include "mechi.application" . -}}
+{{- $usual := ternary .Release.Name (printf "%s-%s" .Release.Name $own) (contains $own .Release.Name) -}}
 {{- .Values.fullnameOverride | default $usual -}}
 {{- end -}}
 
 {{- define "mechi.labels" -}}
-app.kubernetes.io/name: mechi
+app.kubernetes.io/name: {{ include "mechi.application" . | quote }}
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- end -}}
 
@@ -15,15 +21,18 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 app.kubernetes.io/component: member
 {{- end -}}
 
-{{/* The metadata of an object; takes the root and the end of its name. */}}
+{{/* The metadata of an object; takes the root, the end of its name, and perhaps a dict of further fields. */}}
 {{- define "mechi.metadata" -}}
 {{- $root := first . -}}
-name: {{ print (include "mechi.name" $root) (last .) | quote }}
-namespace: {{ $root.Release.Namespace | quote }}
-labels:
-  {{- include "mechi.labels" $root | nindent 2 }}
-  app.kubernetes.io/managed-by: {{ $root.Release.Service }}
-  app.kubernetes.io/version: {{ $root.Chart.AppVersion | quote }}
+{{- $labels := merge (include "mechi.labels" $root | fromYaml) (dict
+  "app.kubernetes.io/managed-by" $root.Release.Service
+  "app.kubernetes.io/version" $root.Chart.AppVersion
+  "helm.sh/chart" (printf "%s-%s" $root.Chart.Name $root.Chart.Version | replace "+" "_" | trunc 63)) -}}
+{{- $own := dict "name" (print (include "mechi.name" $root) (index . 1)) "namespace" $root.Release.Namespace -}}
+{{- $common := dict "labels" ($root.Values.commonLabels | default dict) -}}
+{{- with $root.Values.commonAnnotations }}{{ $_ := set $common "annotations" . }}{{ end -}}
+{{- $further := append . dict | rest | rest | first -}}
+{{- merge $own (dict "labels" $labels) (deepCopy $further) (deepCopy $common) | toYaml -}}
 {{- end -}}
 
 {{/* The domain of the members' pods. */}}
@@ -61,5 +70,5 @@ labels:
 
 {{/* The value of --backup-to; empty without backups. */}}
 {{- define "mechi.backupTarget" -}}
-{{ if .Values.backup.claim }}/var/backups/mechi{{ else }}{{ .Values.backup.s3 }}{{ end }}
+{{ if .Values.backup.claim }}/var/backups/mechi{{ else }}{{ .Values.backup.s3 | default "" }}{{ end }}
 {{- end -}}

@@ -90,7 +90,11 @@ volumes:
 {{- define "mechi.container" -}}
 {{- $values := .root.Values -}}
 name: mechi
+{{- if $values.image.digest }}
+image: {{ printf "%s@%s" (trimSuffix "@sha256" $values.image.repository) $values.image.digest | quote }}
+{{- else }}
 image: {{ printf "%s:%s" $values.image.repository ($values.image.tag | default .root.Chart.AppVersion) | quote }}
+{{- end }}
 imagePullPolicy: {{ $values.image.pullPolicy }}
 securityContext: {{ toJson $values.securityContext }}
 terminationMessagePolicy: FallbackToLogsOnError
@@ -143,7 +147,8 @@ volumeMounts:
 {{/* The labels of a pod; takes the root and the pod's component. */}}
 {{- define "mechi.podLabels" -}}
 {{- $own := set (include "mechi.labels" (first .) | fromYaml) "app.kubernetes.io/component" (last .) -}}
-{{- merge $own ((first .).Values.podLabels | default dict) | toJson -}}
+{{- $values := (first .).Values -}}
+{{- merge $own ($values.podLabels | default dict) ($values.commonLabels | default dict) | toJson -}}
 {{- end -}}
 
 {{/* The spec of a member's volume claim. */}}
@@ -151,6 +156,6 @@ volumeMounts:
 accessModes: [ReadWriteOnce]
 resources: {requests: {storage: {{ quote .Values.persistence.size }}}}
 {{- with .Values.persistence.storageClass }}
-storageClassName: {{ quote . }}
+storageClassName: {{ ternary "" . (eq . "-") | quote }}
 {{- end }}
 {{- end -}}

@@ -28,7 +28,7 @@
 {{- end -}}
 
 {{- with .Values.recovery -}}
-  {{- if and (eq .action "restore") (not $target) -}}
+  {{- if and (eq (.action | default "") "restore") (not $target) -}}
     {{- fail "recovery.action=restore needs backup.s3 or backup.claim" -}}
   {{- end -}}
   {{- if and .action (ge (int .member) (int $.Values.replicas)) -}}
@@ -36,11 +36,19 @@
   {{- end -}}
 {{- end -}}
 
-{{- $selected := include "mechi.labels" . | fromYaml -}}
+{{- $wantedName := include "mechi.application" . -}}
 {{- $wanted := include "mechi.members" . | splitList "," -}}
 {{- range (lookup "v1" "ConfigMap" .Release.Namespace "").items -}}
-  {{- $labels := pick (.metadata.labels | default dict) "app.kubernetes.io/instance" "app.kubernetes.io/name" -}}
-  {{- if and (deepEqual $labels $selected) (dig "data" "members" "" .) -}}
+  {{- $application := dig "metadata" "labels" "app.kubernetes.io/name" "" . -}}
+  {{- $isReleased := eq (dig "metadata" "labels" "app.kubernetes.io/instance" "" .) $.Release.Name -}}
+  {{- /* A parent chart may have this one several times. Version 0.2.0 had one name, and no annotation. */ -}}
+  {{- $place := dig "metadata" "annotations" "mechi.dev/chart" "" . -}}
+  {{- $isHere := ternary (eq $application "mechi") (eq $place $.Template.BasePath) (empty $place) -}}
+  {{- if and $isReleased (or $isHere (eq $application $wantedName)) (dig "data" "members" "" .) -}}
+    {{- if ne $application $wantedName -}}
+      {{- $rule := "nameOverride cannot change after the installation" -}}
+      {{- fail (printf "%s: %s would become %s" $rule $application $wantedName) -}}
+    {{- end -}}
     {{- $installed := splitList "," .data.members -}}
     {{- /* Members with old and new URLs could not reach each other, or would be two clusters. */ -}}
     {{- if ne (first $installed) (first $wanted) -}}

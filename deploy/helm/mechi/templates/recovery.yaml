@@ -21,10 +21,9 @@ spec:
 apiVersion: batch/v1
 kind: Job
 metadata:
-  {{- include "mechi.metadata" (list . "-recovery") | nindent 2 }}
-  annotations:
-    # A rollback does not repeat it.
-    helm.sh/hook: post-install,post-upgrade
+  {{- /* A rollback does not repeat it. */}}
+  {{- $hook := dict "helm.sh/hook" "post-install,post-upgrade" }}
+  {{- include "mechi.metadata" (list . "-recovery" (dict "annotations" $hook)) | nindent 2 }}
 spec:
   # The action is refused while the members are still stopping.
   backoffLimit: 2

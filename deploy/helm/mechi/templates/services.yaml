@@ -1,10 +1,9 @@
 apiVersion: v1
 kind: Service
 metadata:
-  {{- include "mechi.metadata" (list . "") | nindent 2 }}
-  {{- with .Values.service.annotations }}
-  annotations: {{ toJson . }}
-  {{- end }}
+  {{- $fields := dict }}
+  {{- with .Values.service.annotations }}{{ $fields = dict "annotations" . }}{{ end }}
+  {{- include "mechi.metadata" (list . "" $fields) | nindent 2 }}
 spec:
   type: {{ .Values.service.type }}
   selector:

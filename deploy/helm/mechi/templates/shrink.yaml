@@ -7,11 +7,11 @@ upgrade also works while the cluster is down.
 apiVersion: batch/v1
 kind: Job
 metadata:
-  {{- include "mechi.metadata" (list . "-shrink") | nindent 2 }}
-  annotations:
-    {{- /* Tools that use `helm template` would run a pre-upgrade hook before the ConfigMap exists. */}}
-    helm.sh/hook: {{ if .Release.IsUpgrade }}pre-upgrade,{{ end }}pre-rollback
-    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+  {{- /* Tools that use `helm template` would run a pre-upgrade hook before the ConfigMap exists. */}}
+  {{- $hook := dict
+    "helm.sh/hook" (ternary "pre-upgrade,pre-rollback" "pre-rollback" .Release.IsUpgrade)
+    "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded" }}
+  {{- include "mechi.metadata" (list . "-shrink" (dict "annotations" $hook)) | nindent 2 }}
 spec:
   backoffLimit: 2
   # A Job that started after Helm has given up would remove members whose pods stay.

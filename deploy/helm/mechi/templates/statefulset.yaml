@@ -1,8 +1,9 @@
 {{- $member := dict "root" . "isMember" true -}}
+{{- $place := dict "mechi.dev/chart" .Template.BasePath -}}
 apiVersion: v1
 kind: ConfigMap
 metadata:
-  {{- include "mechi.metadata" (list . "-members") | nindent 2 }}
+  {{- include "mechi.metadata" (list . "-members" (dict "annotations" $place)) | nindent 2 }}
 data:
   members: {{ include "mechi.members" . | quote }}
 ---

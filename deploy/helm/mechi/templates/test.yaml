@@ -1,11 +1,9 @@
 apiVersion: v1
 kind: Pod
 metadata:
-  name: {{ include "mechi.name" . }}-test
-  namespace: {{ .Release.Namespace | quote }}
-  labels: {{ include "mechi.podLabels" (list . "test") }}
-  annotations:
-    helm.sh/hook: test
+  {{- $labels := include "mechi.podLabels" (list . "test") | fromJson }}
+  {{- $fields := dict "labels" $labels "annotations" (dict "helm.sh/hook" "test") }}
+  {{- include "mechi.metadata" (list . "-test" $fields) | nindent 2 }}
 spec:
   restartPolicy: Never
   {{- include "mechi.pod" (dict "root" .) | nindent 2 }}

@@ -13,17 +13,16 @@
 apiVersion: v1
 kind: Secret
 metadata:
-  {{- include "mechi.metadata" (list . "-ca") | nindent 2 }}
-  annotations:
-    # The volumes outlast the release, and so do the certificates that clients have.
-    helm.sh/resource-policy: keep
+  {{- /* The volumes outlast the release, and so do the certificates that clients have. */}}
+  {{- $kept := dict "annotations" (dict "helm.sh/resource-policy" "keep") }}
+  {{- include "mechi.metadata" (list . "-ca" $kept) | nindent 2 }}
 data: {{ toJson $authorities }}
 
 {{- $service := printf "%s.%s" $name .Release.Namespace }}
-{{- $hosts := concat .Values.tls.extraHosts (list
+{{- $hosts := concat (.Values.tls.extraHosts | default list) (list
   (printf "*.%s" (include "mechi.domain" .)) (printf "*.%s-members.%s.svc" $name .Release.Namespace)
   $name $service (printf "%s.svc" $service) (printf "%s.svc.%s" $service .Values.clusterDomain) "localhost") }}
-{{- $addresses := append .Values.tls.extraIPs "127.0.0.1" }}
+{{- $addresses := append (.Values.tls.extraIPs | default list) "127.0.0.1" }}
 {{- range $role, $subject := dict
   "member" (dict "name" $name "hosts" $hosts "addresses" $addresses)
   "client" (dict "name" "root" "hosts" list "addresses" list) }}
@@ -43,9 +42,8 @@ apiVersion: v1
 kind: Secret
 type: kubernetes.io/tls
 metadata:
-  {{- include "mechi.metadata" (list $ (print "-" $role)) | nindent 2 }}
-  annotations:
-    mechi.dev/issued-for: {{ quote $issuedFor }}
+  {{- $fields := dict "annotations" (dict "mechi.dev/issued-for" $issuedFor) }}
+  {{- include "mechi.metadata" (list $ (print "-" $role) $fields) | nindent 2 }}
 data: {{ toJson $files }}
 {{- end }}
 {{- end }}
