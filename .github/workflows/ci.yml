@@ -4,6 +4,7 @@ on:
   push:
     branches: [main]
   pull_request:
+  workflow_call:
 
 permissions:
   contents: read
@@ -43,6 +44,8 @@ jobs:
       - run: tests/oldest-rust.sh
 
   artifacts:
+    # A release builds them itself.
+    if: github.ref_type != 'tag'
     uses: ./.github/workflows/artifacts.yml
     with:
       profile: quick

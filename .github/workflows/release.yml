@@ -1,4 +1,4 @@
-# A tag vVERSION drafts a release with the artifacts of all platforms. It pushes to no registry.
+# A tag vVERSION drafts a release with the artifacts of all platforms, if the tests pass. It pushes to no registry.
 name: Release
 
 on:
@@ -19,6 +19,17 @@ jobs:
           grep -Fx "## ${GITHUB_REF_NAME#v}" CHANGELOG.md
       - run: tests/crates.sh
 
+  advisories:
+    runs-on: ubuntu-24.04
+    steps:
+      - uses: actions/checkout@v4
+      - run: cargo install --locked cargo-deny@0.19.0
+      - run: cargo deny --locked --workspace --exclude-dev check --config deploy/advisories.toml advisories
+
+  tests:
+    needs: check
+    uses: ./.github/workflows/ci.yml
+
   artifacts:
     needs: check
     uses: ./.github/workflows/artifacts.yml
@@ -26,7 +37,7 @@ jobs:
       profile: dist
 
   draft:
-    needs: artifacts
+    needs: [advisories, tests, artifacts]
     runs-on: ubuntu-24.04
     permissions:
       contents: write
@@ -35,10 +46,17 @@ jobs:
       - uses: actions/download-artifact@v4
         with:
           path: built
+      - name: Join the platforms
+        run: |
+          mkdir release
+          for platform in built/*; do
+            (cd "$platform" && sha256sum --check SHA256SUMS)
+            cp "$platform"/mechi* release
+          done
+          deploy/release --out release index
       - name: Draft the release
         env:
           GH_TOKEN: ${{ github.token }}
         run: |
-          sort -k2 built/*/SHA256SUMS >SHA256SUMS
           awk -v version="${GITHUB_REF_NAME#v}" '/^## / { own = $2 == version; next } own' CHANGELOG.md >notes.md
-          gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes-file notes.md SHA256SUMS built/*/mechi*
+          gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes-file notes.md release/*
