@@ -176,6 +176,10 @@ fetch_python() {
   cp "$top/tests/clients/requirements.txt" "$out"
 }
 
+fetch_cyclonedx() {
+  pip install --no-compile --target "$out" "cyclonedx-python-lib[json-validation]==$1"
+}
+
 fetch_release() { # fetch_release COMMIT
   git -C "$top" archive "$1" | tar xm
   # One profile lets the releases share the builds of their dependencies. Optimising takes longer than their tests run.
@@ -226,9 +230,9 @@ if type -P micromamba >/dev/null; then
     want kube-apiserver-1.23.6 'kube-apiserver kube-controller-manager' \
       conda_forge kubernetes-server=1.23.6 kube-apiserver kube-controller-manager
   fi
-  # Only tests/packages.sh needs them.
+  want actionlint actionlint conda_forge actionlint=1.7.12 actionlint
+  # Only tests/packages.sh needs it.
   if [ "${MECHI_PACKAGES:-}" = 1 ]; then
-    want actionlint actionlint conda_forge actionlint=1.7.12 actionlint
     want docker-compose docker-compose conda_forge docker-compose=5.5.1 docker-compose
   fi
   want container-runtime 'bin/containerd bin/busybox sbin/nft lib/cni/ptp' fetch_container_runtime
@@ -236,6 +240,7 @@ fi
 want protoc bin/protoc fetch_protoc
 want etcd-client-0.21.1 Cargo.toml fetch_etcd_client
 want python 'bin/python etcd3-0.12.0' fetch_python
+want cyclonedx-11.12.0 cyclonedx/__init__.py fetch_cyclonedx 11.12.0
 want etcd-3.7.4 'etcd etcdctl etcdutl' fetch_etcd_3_7
 if [ "${1:-}" = long ]; then want conformance-1.34.3 e2e.test fetch_conformance 34.3; fi
 # Without the history, the tests of an upgrade report that they lack these programs.

@@ -23,7 +23,10 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - run: rustup toolchain install --no-self-update --profile minimal 1.95 && rustup override set 1.95
-      - run: deploy/release --profile "$PROFILE"
+      - name: Install a glibc whose source is still in the archive
+        if: runner.os == 'Linux'
+        run: sudo apt-get update && sudo apt-get install --yes libc6-dev
+      - run: deploy/release --profile "$PROFILE" --url "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY"
         env:
           PROFILE: ${{ inputs.profile }}
       - name: The archive serves a put
