@@ -16,6 +16,7 @@ use mechi_net::Connector;
 use mechi_net::limits::LOOKUP_TIMEOUT;
 use std::future::Future;
 use std::io;
+use std::net::SocketAddr;
 use std::os::fd::AsRawFd as _;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -39,6 +40,8 @@ pub(crate) struct Connection {
     pub(crate) endpoint: Arc<Endpoint>,
     /// The endpoint's index in the pool.
     pub(crate) slot: usize,
+    /// This machine's end; a unix socket has none.
+    pub(crate) local: Option<SocketAddr>,
     scheme: Scheme,
     authority: Authority,
     /// The number of answered requests, including errors: it shows that the server is alive.
@@ -68,19 +71,22 @@ impl Connection {
         config: Arc<Config>,
         secure: Option<Arc<Secure>>,
     ) -> Result<Self, String> {
+        let mut local = None;
         let made = match &endpoint.address {
             Address::Tcp(host, port) => {
                 // A call waits for a slow name server as long as for a slow member.
                 let lookup_timeout = config.request_timeout.unwrap_or(LOOKUP_TIMEOUT).max(config.dial_timeout);
                 let connector = Connector { lookup_timeout, ..Connector::new(config.dial_timeout) };
-                established(connector.connect(host, *port).await, &endpoint, &config, secure).await
+                let stream = connector.connect(host, *port).await;
+                local = stream.as_ref().ok().and_then(|stream| stream.local_addr().ok());
+                established(stream, &endpoint, &config, secure).await
             }
             Address::Unix(path) => established(connect_unix(path).await, &endpoint, &config, secure).await,
         };
         let (sender, broke) = made.map_err(|why| format!("connect to {endpoint}: {why}"))?;
         let authority = endpoint.authority().parse().map_err(|why| format!("endpoint {endpoint}: {why}"))?;
         let scheme = if endpoint.is_secure { Scheme::HTTPS } else { Scheme::HTTP };
-        Ok(Self { sender, endpoint, slot, scheme, authority, answers: Arc::default(), broke })
+        Ok(Self { sender, endpoint, slot, local, scheme, authority, answers: Arc::default(), broke })
     }
 
     /// Whether requests can still be sent.
@@ -103,7 +109,7 @@ impl Connection {
 type Made = (SendRequest<Body>, watch::Receiver<Option<String>>);
 
 /// On Linux, a path that is too long for a socket's address is reached through a descriptor of its folder.
-async fn connect_unix(path: &str) -> io::Result<UnixStream> {
+pub(crate) async fn connect_unix(path: &str) -> io::Result<UnixStream> {
     match (UnixStream::connect(path).await, path.rsplit_once('/')) {
         (Err(error), Some((folder, name)))
             if cfg!(target_os = "linux") && error.kind() == io::ErrorKind::InvalidInput =>

@@ -80,6 +80,7 @@ mod list;
 mod watch;
 mod keep_alive;
 mod services;
+mod member;
 
 pub use client::Client;
 pub use config::{Config, Credentials, FixedToken, Identity, IdentityFiles, Tls};

@@ -17,6 +17,7 @@ use futures_util::future::{BoxFuture, Shared};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use parking_lot::Mutex;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use tokio::time::Instant;
 use tonic::Status;
@@ -26,7 +27,7 @@ type Connecting = Shared<BoxFuture<'static, Result<Connection, String>>>;
 /// The endpoints of one client.
 pub(crate) struct Pool {
     pub(crate) config: Arc<Config>,
-    secure: Option<Arc<Secure>>,
+    pub(crate) secure: Option<Arc<Secure>>,
     state: Mutex<State>,
 }
 
@@ -82,6 +83,14 @@ impl Pool {
             .map(|endpoint| Slot { endpoint, connection: None, connecting: None, failures: 0, back_off_until: None })
             .collect();
         Ok(Self { config: Arc::new(config), secure, state: Mutex::new(State { slots, current, jitter }) })
+    }
+
+    pub(crate) fn first_endpoint(&self) -> Arc<Endpoint> {
+        self.state.lock().slots[0].endpoint.clone()
+    }
+
+    pub(crate) fn local_addresses(&self) -> Vec<SocketAddr> {
+        self.state.lock().slots.iter().filter_map(|slot| slot.connection.as_ref()?.local).collect()
     }
 
     /// Returns the current connection or a new one. Tries each endpoint once, and begins with the next one while a slow

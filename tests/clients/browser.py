@@ -14,7 +14,7 @@ from typing import Any
 from conftest import WAIT_SECONDS, Process, eventually
 
 FLAGS = """--headless --disable-gpu --disable-quic --no-first-run --disable-background-networking
-    --disable-component-update --disable-sync --remote-debugging-pipe"""
+    --disable-component-update --disable-sync --hide-scrollbars --remote-debugging-pipe"""
 
 
 class Browser:
@@ -71,12 +71,18 @@ class Browser:
         found = f"[...document.querySelectorAll({selector!r})].find(n => n.textContent.includes({text!r}))"
         eventually(f"{selector} has {text}", lambda: self.value(f"{found}.click(); true"))
 
+    def point_at(self, selector: str) -> None:
+        box = self.value(f"document.querySelector({selector!r}).getBoundingClientRect().toJSON()")
+        self.call("Input.dispatchMouseEvent", type="mouseMoved", x=box["right"] - 2, y=box["top"] + 2)
+
     def resize(self, width: int, height: int) -> None:
         self.call("Emulation.setDeviceMetricsOverride", width=width, height=height, deviceScaleFactor=1, mobile=False)
 
     def screenshot(self, file: Path, scheme: str) -> None:
         self.call("Emulation.setEmulatedMedia", features=[{"name": "prefers-color-scheme", "value": scheme}])
-        file.write_bytes(base64.b64decode(self.call("Page.captureScreenshot")["data"]))
+        whole = self.call("Page.getLayoutMetrics")["cssContentSize"] | {"scale": 1}
+        shot = self.call("Page.captureScreenshot", clip=whole, captureBeyondViewport=True)
+        file.write_bytes(base64.b64decode(shot["data"]))
 
     def requests(self) -> list[Any]:
         return [event["params"]["request"] for event in self.events if event["method"] == "Network.requestWillBeSent"]

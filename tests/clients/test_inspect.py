@@ -1,6 +1,5 @@
-"""`mechictl du`, `top` and `ui`."""
+"""`mechictl du`, `top`, `ui` and `member versions`."""
 
-import base64
 import fcntl
 import http.client
 import json
@@ -22,6 +21,7 @@ import etcd_surface
 import kubernetes_schema
 from browser import Browser, chromium
 from conftest import (
+    MECHI,
     PROGRAMS,
     WAIT_SECONDS,
     Process,
@@ -33,6 +33,7 @@ from conftest import (
     running,
     start_member,
 )
+from lived_in import LONG, NAMES, PODS, SCALED, deployment, lived_in, pair, put
 
 ODD = {
     b"/odd/<img src=x onerror=alert(1)>": "<img src=x onerror=alert(1)>",
@@ -40,17 +41,11 @@ ODD = {
     b"/odd/\xff\xfe": r'\xff\xfe"',
 }
 OLDEST = "document.querySelector('#detail .list a:last-child').dataset.id"
+# What is wider than its card, or so narrow that it has a few letters to a line.
+CRAMPED = """[...document.querySelectorAll('html, section, .list, .name')].filter(node => node.matches('.name')
+    ? node.getBoundingClientRect().width < Math.min(100, 5 * node.textContent.length)
+    : node.scrollWidth > node.clientWidth).map(node => node.textContent)"""
 needs_chromium = needs("chromium", packages="chromium")
-
-
-def pair(key: bytes, value: bytes) -> dict[str, str]:
-    return {"key": base64.b64encode(key).decode(), "value": base64.b64encode(value).decode()}
-
-
-def put(port: int, pairs: dict[bytes, bytes]) -> None:
-    operations = [{"request_put": pair(*item)} for item in pairs.items()]
-    for at in range(0, len(operations), 128):
-        assert post(port, "kv/txn", json.dumps({"success": operations[at : at + 128]})).json()["succeeded"]
 
 
 def line_for(port: int, *words: str) -> list[str | Path]:
@@ -91,6 +86,19 @@ def three_members(home: Path) -> Iterator[list[tuple[int, Process]]]:
         for _, member in members:
             member.says("serving client traffic")
         yield members
+
+
+def look(browser: Browser, name: str) -> None:
+    """Checks the layout, narrow and wide. The folder MECHI_SCREENSHOTS gets pictures, light and dark."""
+    for width in (390, 1280):
+        browser.resize(width, 800)
+        assert browser.value(CRAMPED) == [], f"{name} at {width} px"
+        for scheme in ("dark", "light") if "MECHI_SCREENSHOTS" in os.environ else ():
+            browser.screenshot(Path(os.environ["MECHI_SCREENSHOTS"], f"{name}-{width}-{scheme}.png"), scheme)
+
+
+def version() -> str:
+    return subprocess.check_output([MECHI, "--version"], text=True).split("Git SHA: mechi-")[1].split()[0]
 
 
 @pytest.fixture(scope="module")
@@ -200,6 +208,94 @@ def test_top_names_a_watcher_that_does_not_read_and_fits_a_small_terminal(tmp_pa
             assert screen.count(b"\n") <= 5 and b"1 of 1 members" in screen and b"BYTES/S" not in screen
 
 
+def test_top_keeps_a_rare_client_for_its_window_and_leaves_itself_out(tmp_path: Path) -> None:
+    with running(tmp_path) as port:
+        assert "--window must be from 2s to 60s" in refusal(port, "top", "--window=61s")
+        with Process(line_for(port, "top", "--window=1m", "-wjson"), stdout=subprocess.PIPE) as top:
+            loads = (json.loads(line)["load"] for line in top.stdout)
+            quiet = next(load for load in loads if load["window_seconds"] >= 4)
+            assert (quiet["total"]["requests_per_second"], quiet["clients"], quiet["p99_ms"]) == (0, [], None)
+            first = eventually("it is seen", lambda: mechictl(port, "get", "/cron/k") or next(loads)["prefixes"])
+            later = [next(loads) for _ in range(4)][-1]
+            assert [row["name"] for row in first] == [row["name"] for row in later["prefixes"]] == ["/cron/"]
+
+
+def test_member_versions_and_top_follow_a_swap_of_the_program_and_admit_an_unknown_one(tmp_path: Path) -> None:
+    port, own = reserve_port(), version()
+    with start_member(tmp_path, port, program=etcd_surface.ETCD / "etcd") as member:
+        member.says("serving client traffic")
+        assert re.fullmatch(r"default: etcd 3\.\d+\.\d+\n", mechictl(port, "member", "versions"))
+        with ui(port) as links:
+            page = requests.get(next(links), timeout=WAIT_SECONDS).url
+
+            def shown() -> str | None:
+                return requests.get(f"{page}cluster", timeout=WAIT_SECONDS).json()["members"][0]["version"]
+
+            assert shown().startswith("etcd 3.")
+            member.stop()
+            with start_member(tmp_path, port, "--data-dir=fresh") as member:
+                member.says("serving client traffic")
+                assert eventually("it answers", shown) == own
+                assert mechictl(port, "member", "versions") == f"default: {own}\n"
+                assert mechictl(port, "top", "--once").splitlines()[1] == f"version {own} on default"
+                mechictl(port, "member", "add", "new", "--learner", f"--peer-urls=http://127.0.0.1:{reserve_port()}")
+                ran = subprocess.run(line_for(port, "member", "versions", "-wjson"), capture_output=True)
+                found = [(row["version"], bool(row["error"])) for row in json.loads(ran.stdout)]
+                assert (ran.returncode, found) == (1, [(None, True), (own, False)])
+
+
+def test_no_own_command_prints_a_name_that_turns_the_text_around(tmp_path: Path) -> None:
+    def check(port: int, lines: str) -> None:
+        for line in lines.split(","):
+            said = subprocess.run(
+                line_for(port, *line.split()), stdout=subprocess.PIPE, stderr=subprocess.STDOUT
+            ).stdout
+            assert "\u202e".encode() not in said and rb"a\u202eb" in said, line
+
+    with running(tmp_path) as port:
+        mechictl(port, "put", "/a\u202eb/k", "v")
+        mechictl(port, "quota", "set", "/a\u202eb/", "--keys=9")
+        check(port, "ls /,du,history --prefix /,undo --all --to 1 --dry-run,get --decode --prefix /,quota list")
+    # Mechi refuses such a name.
+    with running(tmp_path, "--name=a\u202eb", program=etcd_surface.ETCD / "etcd") as port:
+        check(port, "member versions,downgrade status,security status,migrate check,member replace other")
+
+
+def test_undo_and_the_page_hide_the_same_values(tmp_path: Path) -> None:
+    secrets = {
+        b"/app/db-password": b"hunter",
+        b"/app/TLS.key": b"hunter",
+        b"/app/pem": b"hunter\n-----BEGIN EC PRIVATE KEY-----",
+        b"/app/nested": b'{"hunter": "-----BEGIN PRIVATE KEY-----\\n"}',
+        b"/app/manifest": b"hunter: 1\nkind: Secret",
+    }
+    with running(tmp_path) as port, ui(port) as links:
+        put(port, secrets | {b"/app/monkey": b"harmless"})
+        undo = mechictl(port, "undo", "--prefix", "/app/", "--to", "1", "--dry-run")
+        assert "hunter" not in undo and "harmless" in undo
+        page = requests.get(next(links), timeout=WAIT_SECONDS).url
+
+        def text(key: bytes, more: str = "") -> str | None:
+            return requests.get(f"{page}value?key={key.hex()}{more}", timeout=WAIT_SECONDS).json()["text"]
+
+        assert all(text(key) is None and "hunter" in text(key, "&reveal=1") for key in secrets)
+        assert text(b"/app/monkey") == "harmless"
+
+
+def test_bash_completes_after_a_flag_with_an_address() -> None:
+    def completed(line: str) -> list[str]:
+        script = """source <(mechictl completion bash); COMP_LINE=$1 COMP_POINT=${#1}
+            read -ra COMP_WORDS <<<"$(sed 's/[:=]/ & /g' <<<"$1")"; COMP_CWORD=$((${#COMP_WORDS[@]} - 1))
+            _mechictl; echo "${COMPREPLY[@]}" """
+        env = {"PATH": f"{PROGRAMS}:{os.environ['PATH']}"}
+        return subprocess.check_output(["bash", "-c", script, "bash", line], env=env, text=True).split()
+
+    assert completed("mechictl --endpoints 10.0.0.1:2379 member v") == ["versions"]
+    assert completed("mechictl --endpoints=https://10.0.0.1:2379 top --wi") == ["--window"]
+    assert "grant" in completed("mechictl --endpoints a:1 lease ")
+    assert completed("mechictl --cacert ") == []
+
+
 def test_ui_gives_nothing_without_its_token_or_to_another_origin(tmp_path: Path) -> None:
     with running(tmp_path) as port, ui(port) as links:
         link = next(links)
@@ -248,7 +344,8 @@ def test_the_page_shows_each_view_follows_changes_and_outlives_its_endpoint(tmp_
             browser.press("2")
             browser.shows("#sizes", "in 5 keys", *ODD.values())
             browser.press("3")
-            browser.shows("#users", "root@127.0.0.1")
+            reading = ["--user=app:app", "get", "/app/", "-wjson"]
+            eventually("the client is shown", lambda: mechictl(first, *reading) and "app@" in browser.text("#users"))
             browser.press("4")
             browser.shows("#entries", "/")
             browser.press("/", *"/registry/pods/", "Enter")
@@ -260,7 +357,7 @@ def test_the_page_shows_each_view_follows_changes_and_outlives_its_endpoint(tmp_
 
             browser.press("/", *"/moved/", "Enter")
             browser.click("#entries a", "db")
-            browser.shows("#detail", "Secret is hidden")
+            browser.shows("#detail", "looks secret, and is hidden")
             assert not any("reveal" in request["url"] for request in browser.requests())
             page = browser.value("location.origin + location.pathname")
             assert requests.get(f"{page}value?key={b'/moved/db'.hex()}", timeout=WAIT_SECONDS).json()["text"] is None
@@ -293,6 +390,9 @@ def test_the_page_shows_each_view_follows_changes_and_outlives_its_endpoint(tmp_
             mechictl(second, "--user=root:root", "put", "/app/own", "v")
             browser.open(next(links) + "#keys")
             browser.shows("#entries", "You may not read all", "/app/")
+            browser.press("f", *"OW", "Enter")
+            browser.shows("#entries", "You may not read all", "/app/own")
+            browser.value("document.activeElement.blur()")
             browser.press("1")
             browser.shows("main", "needs the role root", "/app/")
             assert not re.search("registry|odd|moved", browser.text("main"))
@@ -313,12 +413,99 @@ def test_the_page_shows_a_value_that_is_older_than_the_last_compaction(tmp_path:
         browser.shows("#detail pre > :is(del, ins)", "old\n|new\n")
 
 
+@needs_chromium
+def test_the_page_shows_a_lived_in_cluster_also_with_two_members_down(tmp_path: Path, browser: Browser) -> None:
+    with lived_in(tmp_path) as cluster, ui(cluster.ports["m1"], *cluster.root) as links:
+        browser.open(next(links))
+        browser.shows("#members", "Last proven backup")
+        browser.shows("#members code", "|".join([version()] * 3))
+        browser.shows("#largest", "/registry/pods/")
+        browser.shows("#latency .now", "no requests")
+        eventually("it has a latency", lambda: cluster.ctl("get /app/config") and "p99" in browser.text("#latency"))
+        assert re.fullmatch(r"[\d.,]+\|[\d.,]+\|0(\|\d\d:\d\d:\d\d){3}", browser.text("#requests .plot small"))
+        look(browser, "overview")
+        browser.point_at("#requests svg")
+        browser.shows("#latency h2 small", "at ")
+        for key, section, texts in [
+            ("2", "sizes", [f"in {PODS + 6} keys"]),
+            ("5", "granted", ["2 leases", cluster.lease, "/service/db/leader", "60 min"]),
+            ("6", "rules", ["/registry/pods/", "90 %", "450 of 500", "/unused/*/"]),
+        ]:
+            browser.press(key)
+            browser.shows(f"#{section}", *texts)
+            look(browser, section)
+
+        browser.press("3")
+        eventually("it has a client", lambda: cluster.ctl("get /app/config") and "root@" in browser.text("#users"))
+        look(browser, "users")
+
+        browser.press("4")
+        browser.shows("#found", "/")
+        browser.press("f", *"web")
+        browser.shows("#found", SCALED, "/registry/pods/shop/web-001", "Next page")
+        browser.press(*" DEPLOY")
+        eventually("one key is left", lambda: browser.text("#found a") == SCALED)
+        browser.press("Enter", "Enter")
+        browser.shows("#detail", "replicas: 2", "managedFields: …", "versions are compacted")
+        cluster.ctl(f"put {SCALED}", deployment(5, ["kubectl", "helm"]))
+        browser.shows("#detail pre > :is(del, ins)", "replicas: 5")
+        assert browser.text("#detail pre > :is(del, ins)") == "  replicas: 2\n|  replicas: 5\n"
+        assert browser.value("(box => box.scrollHeight <= box.clientHeight)(document.querySelector('pre'))")
+        cluster.ctl("put /registry/deployments/web/new {}")
+        browser.shows("#found", "/web/new")
+        look(browser, "difference")
+        browser.click("#detail pre button", "unchanged lines")
+        browser.shows("#detail ins", "manager: kubectl")
+
+        page = browser.value("location.origin + location.pathname")
+        browser.open(f"{page}#keys?key={b'/registry/pods/kube-system/coredns'.hex()}")
+        browser.shows("#detail pre", "kind: Pod", "managedFields: …\n  name: nameValue")
+        browser.open(f"{page}#keys?key={LONG.encode().hex()}&filter=cert")
+        browser.shows("#detail", LONG)
+        cluster.ctl(f"put {LONG} new")
+        browser.shows("#changes", LONG)
+        look(browser, "long")
+        browser.press("1")
+        browser.shows("#largest", "/registry/pods/")
+
+        leader = eventually("there is a leader", cluster.leader)
+        lost = [leader, "m2" if leader == "m1" else "m1"]
+        [left] = set(NAMES) - set(lost)
+        for name in lost:
+            cluster.members[name].stop(signal.SIGKILL)
+        browser.shows("#health", "No quorum, 1 of 3 members up")
+        browser.shows("#members", "Last known backup", f"{leader}unreachableunknown", f"{left}no leader{version()}")
+        browser.shows("#revisions .now", "unknown")
+        browser.shows("#requests", "only 1 of 3 members")
+        browser.shows("#largest", "As at", "there is no quorum", "/registry/pods/")
+        look(browser, "outage")
+        for key, section in [("2", "sizes"), ("5", "granted"), ("6", "rules")]:
+            browser.press(key)
+            browser.shows(f"#{section}", "Unknown, since there is no quorum")
+        with ui(cluster.ports[left], *cluster.root) as late:
+            browser.open(next(late))
+            browser.shows("#health", "No quorum, 1 of 3 members up")
+            assert re.search("Age of the last backup unknown|Last known backup", browser.text("#members"))
+        browser.open(f"{page}#keys?prefix={b'/app/'.hex()}&key={b'/app/config'.hex()}")
+        browser.shows("#found", f"this is what {left} has", "config")
+        browser.shows("#detail", "at rest", "Authors and times are unknown")
+        look(browser, "outage-keys")
+
+        cluster.start(*lost)
+        browser.shows("#health", "3 of 3 members up")
+        cluster.ctl("put /app/config again")
+        browser.shows("#detail pre > :is(del, ins)", "at rest\n|again\n")
+        eventually("the warning is gone", lambda: "quorum" not in browser.text("main"))
+    assert browser.problems() == []
+
+
+@needs_chromium
 def test_with_etcd_the_page_shows_what_etcd_knows_and_says_why_not_the_rest(tmp_path: Path, browser: Browser) -> None:
     with running(tmp_path, program=etcd_surface.ETCD / "etcd") as port, ui(port) as links:
         assert all("it is etcd, or an older Mechi" in refusal(port, command) for command in ["du", "top"])
         mechictl(port, "put", "key", "old")
         browser.open(next(links))
-        browser.shows("#members", "leader")
+        browser.shows("#members", "leader", "etcd 3.")
         browser.shows("#largest, #busiest", "does not know the space", "does not know the load")
         browser.press("4")
         browser.click("#entries a", "key")
@@ -326,4 +513,9 @@ def test_with_etcd_the_page_shows_what_etcd_knows_and_says_why_not_the_rest(tmp_
         mechictl(port, "put", "key", "new")
         browser.shows("#detail pre > :is(del, ins)", "old\n|new\n")
         browser.shows("#detail", "does not know authors")
+        lease = mechictl(port, "lease", "grant", "3600").split()[1]
+        browser.press("5")
+        browser.shows("#granted", lease)
+        browser.press("6")
+        browser.shows("#rules", "does not know quota rules")
     assert browser.problems() == []

@@ -1,7 +1,9 @@
 //! Prints stored values as YAML, for `get --decode`.
 
+use crate::quoting::escaped;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use mechi_text::quote::quote;
 use saphyr::{Scalar, Yaml, YamlEmitter};
 use serde_json::Value;
 
@@ -22,6 +24,15 @@ pub(crate) fn yaml(value: &[u8]) -> String {
     }
 }
 
+/// A value for reading: text as it is, and anything else, JSON too, as YAML.
+pub(crate) fn text(value: &[u8]) -> String {
+    let is_coded = mechi_kubernetes::stored::is_encoded(value) || value.trim_ascii_start().starts_with(b"{");
+    match str::from_utf8(value) {
+        Ok(plain) if !is_coded => plain.to_owned(),
+        _ => yaml(value),
+    }
+}
+
 fn emit(json: Value) -> String {
     let mut text = String::new();
     let mut emitter = YamlEmitter::new(&mut text);
@@ -32,6 +43,10 @@ fn emit(json: Value) -> String {
 
 fn node(json: Value) -> Yaml<'static> {
     match json {
+        // YAML has all of Go's escapes.
+        Value::String(text) if escaped(&text) != text => {
+            Yaml::Representation(quote(text.as_bytes()).into(), saphyr::ScalarStyle::Plain, None)
+        }
         Value::String(text) if !is_ambiguous(&text) => Yaml::Value(Scalar::String(text.into())),
         Value::Array(items) => Yaml::Sequence(items.into_iter().map(node).collect()),
         Value::Object(fields) => {
@@ -42,7 +57,8 @@ fn node(json: Value) -> Yaml<'static> {
     }
 }
 
-/// Whether a string needs quotes that the library omits: YAML 1.1, which kubectl reads, has more booleans, numbers and dates.
+/// Whether a string needs quotes that the library omits: YAML 1.1, which kubectl reads, has more booleans, numbers and
+/// dates.
 fn is_ambiguous(text: &str) -> bool {
     matches!(text, "y" | "Y" | "n" | "N") || text.starts_with(|first: char| first.is_ascii_digit() || first == '+')
 }

@@ -28,6 +28,16 @@ pub(crate) const UI_HEAD_BYTES_MAX: usize = 256 << 10;
 pub(crate) const UI_HEAD_TIME_MAX: Duration = Duration::from_secs(10);
 /// Rows of one list in the page.
 pub(crate) const UI_ROWS_MAX: usize = 200;
+/// Keys that the page's filter searches in one request; the page offers to go on.
+pub(crate) const UI_SEARCHED_KEYS_MAX: usize = 200_000;
+/// Leases on one page.
+pub(crate) const UI_LEASES_MAX: usize = 50;
+/// Leases that are read at once.
+pub(crate) const UI_LEASE_READS_MAX: usize = 8;
+/// Keys that are named for each lease.
+pub(crate) const UI_LEASE_KEYS_MAX: usize = 3;
+/// The longest window of `top` and the page. They keep the members' reports for as long.
+pub(crate) const LOAD_WINDOW_MAX: Duration = Duration::from_secs(60);
 /// Versions of a key that `ui` finds one by one, if the server cannot list them.
 pub(crate) const UI_PAST_READS_MAX: usize = 20;
 /// Revisions by which the page's live changes may lag; it skips older ones.

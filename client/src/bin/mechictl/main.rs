@@ -15,7 +15,9 @@ mod output;
 mod password;
 mod printers;
 mod program;
+mod quoting;
 mod recipes;
+mod secret;
 mod session;
 mod style;
 
@@ -40,6 +42,8 @@ fn main() -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(Exit { code, message }) => {
             if let Some(message) = message {
+                // It may repeat what a server or a file has said.
+                let message = if program.is_etcdctl() { message } else { quoting::escaped(&message) };
                 complain(&format!("{} {message}", style::label("Error:", true)));
             }
             ExitCode::from(code)

@@ -9,6 +9,7 @@ use crate::output::complain;
 use crate::password;
 use crate::printers::{Printer, Reply};
 use crate::program::Program;
+use crate::quoting::one_line;
 use crate::style;
 use mechi_client::{Client, Code, Config, Error, Tls};
 use std::ffi::OsStr;
@@ -135,7 +136,7 @@ async fn warn_if_unreachable(mut config: Config) {
     tokio::time::sleep(PROBE_DELAY).await;
     config.credentials = None;
     if let Err(Error::Unavailable { last }) = Client::connect(config).await {
-        complain(&format!("warning: cannot connect, retrying: {}", last.replace(char::is_control, " ")));
+        complain(&format!("warning: cannot connect, retrying: {}", one_line(&last)));
     }
 }
 

@@ -32,6 +32,7 @@ pub(crate) enum Action {
     MemberUpdate,
     MemberList,
     MemberPromote,
+    MemberVersions,
     SnapshotSave,
     SnapshotStatus,
     SnapshotRestore,

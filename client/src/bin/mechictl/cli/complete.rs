@@ -1,6 +1,7 @@
 //! Shell completion: the candidates, and the shells' scripts.
 
 use super::find;
+use super::flags::Flag;
 use crate::output::{complain, out};
 use crate::program::Program;
 
@@ -18,7 +19,10 @@ fn candidates(program: &Program, words: &[Vec<u8>]) -> Vec<String> {
     let typed = String::from_utf8_lossy(typed);
     let Ok((path, rest)) = find::find(program.root, program.name, before) else { return Vec::new() };
     let mut found = Vec::new();
-    if typed.starts_with('-') {
+    let awaits_value = |flag: &Flag| !flag.is_bool() && before.last() == Some(&format!("--{}", flag.name).into_bytes());
+    if find::flags(&path).iter().any(awaits_value) {
+        return Vec::new();
+    } else if typed.starts_with('-') {
         for flag in find::flags(&path).into_iter().filter(|flag| !flag.is_hidden) {
             let help = if flag.name == "help" {
                 format!("help for {}", path.last().map_or("", |c| c.name))
@@ -50,11 +54,13 @@ pub(crate) fn script(shell: &str, program: &str) -> Option<String> {
 
 const BASH: &str = r#"# bash completion for PROGRAM: source <(PROGRAM completion bash)
 _PROGRAM() {
-    local words=("${COMP_WORDS[@]:1:COMP_CWORD}")
-    local line candidates=()
+    # COMP_WORDS is also split at = and :, as in --endpoints host:2379.
+    local line=${COMP_LINE:0:COMP_POINT} words candidates=()
+    read -ra words <<<"$line"
+    [[ $line != *[[:blank:]] ]] || words+=("")
     while IFS= read -r line; do
         [[ $line == :* ]] || candidates+=("${line%%$'\t'*}")
-    done < <("${COMP_WORDS[0]}" __complete "${words[@]}" 2>/dev/null)
+    done < <("${COMP_WORDS[0]}" __complete "${words[@]:1}" 2>/dev/null)
     COMPREPLY=("${candidates[@]}")
 }
 complete -o default -F _PROGRAM PROGRAM

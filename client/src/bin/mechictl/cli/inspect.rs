@@ -1,6 +1,7 @@
 //! The commands that show what fills the store and who loads it.
 
 use super::command::{Action, Command};
+use super::flags::{Flag, Kind};
 use super::table::{number, switch, text};
 
 pub(super) static DU: Command =
@@ -24,23 +25,36 @@ pub(super) static TOP: Command =
         .long(
             "
 Shows the last two seconds of all members until Ctrl-C: clients, connections and prefixes by requests, bytes and time,
-the most written keys, and watchers that lag. It needs the role root.
+the most written keys, and watchers that lag. It needs the role root. A longer --window also shows clients that come
+now and then.
 
 $ mechictl top --sort=bytes
+$ mechictl top --window=1m
 $ mechictl top --once -w json
 ",
         )
         .flags(&[
-            switch("once", "print one view and exit"),
+            switch("once", "print one view and exit; it first waits for a longer --window to fill"),
+            Flag::new("window", Kind::Duration(2_000_000_000), "the time over which rates are averaged, from 2s to 1m"),
             text("sort", "requests", "requests, bytes or time"),
             number("limit", 10, "rows of each list"),
         ]);
 
+pub(super) static MEMBER_VERSIONS: Command =
+    Command::new("versions", "versions", "Prints each member's version of Mechi", Action::MemberVersions).long(
+        "
+Reads the version and the commit from /metrics at each member's client URL. The exit code is 0 if all are known.
+
+$ mechictl member versions
+$ mechictl member versions -w json
+",
+    );
+
 pub(super) static UI: Command = Command::new("ui", "ui [options]", "Serves a read-only page for a browser", Action::Ui)
     .long(
         "
-Serves members, charts, space, clients and keys on 127.0.0.1 until Ctrl-C, with this command's credentials. It prints a
-link that works once.
+Serves members, charts, space, clients, keys, leases and quotas on 127.0.0.1 until Ctrl-C, with this command's
+credentials. It prints a link that works once.
 
 $ mechictl ui --user=root
 ",

@@ -3,7 +3,7 @@
 use super::backup::BACKUP;
 use super::command::{Action, Command};
 use super::flags::{Flag, Kind};
-use super::inspect::{DU, TOP, UI};
+use super::inspect::{DU, MEMBER_VERSIONS, TOP, UI};
 use super::mirror::MAKE_MIRROR;
 use super::own::{COMPLETION, DOWNGRADE, HISTORY, LS, MIGRATE, OPTIONS, SECURITY, UNDO};
 use super::quota::QUOTA;
@@ -412,6 +412,7 @@ static MECHICTL_MEMBER: Command = Command::group(
         &MEMBER_UPDATE,
         &MEMBER_LIST,
         &MEMBER_PROMOTE,
+        &MEMBER_VERSIONS,
     ],
 );
 

@@ -3,6 +3,7 @@
 use crate::call::Call;
 use crate::exit::{ERROR, Exit, bad_args};
 use crate::output::say;
+use crate::quoting::shown;
 use crate::session::Session;
 use mechi_client::pb::DowngradeRequest;
 use mechi_client::pb::downgrade_request::DowngradeAction;
@@ -45,10 +46,11 @@ pub(super) async fn status(call: &mut Call) -> Result<(), Exit> {
         let target = status.downgrade_info.filter(|info| info.enabled).map(|info| info.target_version);
         let is_ready = target.as_ref() == Some(&status.storage_version);
         (is_enabled, is_known) = (is_enabled || target.is_some(), true);
+        let name = shown(member.name.as_bytes());
         match target {
-            Some(target) if is_ready => say!("{}: ready for version {target}", member.name),
-            Some(target) => say!("{}: writing its data for version {target}", member.name),
-            None => say!("{}: no downgrade is enabled", member.name),
+            Some(target) if is_ready => say!("{name}: ready for version {target}"),
+            Some(target) => say!("{name}: writing its data for version {target}"),
+            None => say!("{name}: no downgrade is enabled"),
         }
         are_ready &= is_ready;
     }

@@ -1,12 +1,12 @@
 //! `get`: reads a key or a range.
 
-use super::ls::shown;
 use crate::call::Call;
 use crate::cli::flags::Flags;
 use crate::decode;
 use crate::exit::{BAD_FEATURE, Exit, bad_args};
 use crate::output::say;
 use crate::printers::{Format, Reply};
+use crate::quoting::shown;
 use crate::session::Session;
 use mechi_client::pb::range_request::{SortOrder, SortTarget};
 use mechi_client::pb::{RangeRequest, RangeResponse};

@@ -1,11 +1,11 @@
 //! `history`: the user and the time of each change of a key, or of each revision that changed a prefix.
 
-use super::ls::shown;
 use crate::call::Call;
 use crate::exit::{ERROR, Exit, bad_args};
 use crate::go::json::{Object, list};
 use crate::limits::{HISTORY_DISORDER_MAX, HISTORY_ROWS_MAX, HISTORY_SEARCHES_MAX, HISTORY_SILENCE_MAX};
 use crate::output::{complain, out, say};
+use crate::quoting::shown;
 use crate::session::Session;
 use mechi_client::proto::mechi::v1::{Change, RevisionSummary};
 use mechi_client::proto::mvccpb::event::EventType;
@@ -214,7 +214,7 @@ fn summary(row: &RevisionSummary) -> String {
 fn table<'a>(rows: impl Iterator<Item = (i64, i64, &'a String, String)>) {
     let rows = rows.map(|(revision, wall_ms, author, what)| {
         let author = if author.is_empty() { UNKNOWN } else { author };
-        [revision.to_string(), time(wall_ms), author.escape_debug().to_string(), what]
+        [revision.to_string(), time(wall_ms), shown(author.as_bytes()), what]
     });
     let titles = ["REVISION", "TIME", "AUTHOR", "CHANGE"].map(str::to_owned);
     let rows: Vec<_> = std::iter::once(titles).chain(rows).collect();

@@ -4,11 +4,11 @@ use super::get::range;
 use crate::call::Call;
 use crate::exit::{Exit, bad_args};
 use crate::output::say;
+use crate::quoting::shown;
 use crate::session::Session;
 use bytes::Bytes;
 use mechi_client::pb::RangeRequest;
 use mechi_client::{Client, Error};
-use mechi_text::quote::quote;
 
 /// Keys of one request. The next request skips the rest of the last folder, however large it is.
 const PAGE_KEYS: i64 = 500;
@@ -44,6 +44,12 @@ impl Level {
         Self { folder_bytes: folder.len(), request, is_done: false }
     }
 
+    /// Reads what the member has, which needs no quorum.
+    pub(super) fn serializable(mut self, is_serializable: bool) -> Self {
+        self.request.serializable = is_serializable;
+        self
+    }
+
     /// The revision of the first page; 0 before it.
     pub(super) fn revision(&self) -> i64 {
         self.request.revision
@@ -70,10 +76,4 @@ impl Level {
         }
         Ok(Some(names))
     }
-}
-
-/// A name as it is, or quoted if it would not be one line of text.
-pub(super) fn shown(name: &[u8]) -> String {
-    let text = str::from_utf8(name).ok().filter(|text| !text.contains(char::is_control) && !text.starts_with('"'));
-    text.map_or_else(|| quote(name), str::to_owned)
 }

@@ -67,6 +67,7 @@ pub(crate) async fn run(action: Action, call: &mut Call) -> Result<(), Exit> {
         Action::MemberUpdate => member::update(call).await,
         Action::MemberList => member::list(call).await,
         Action::MemberPromote => member::promote(call).await,
+        Action::MemberVersions => inspect::versions::run(call).await,
         Action::Lock => lock::run(call).await,
         Action::Elect => elect::run(call).await,
         Action::AuthEnable => auth::enable(call).await,

@@ -1,14 +1,17 @@
 //! Answers the page's requests, which only read. Keys travel in hexadecimal, beside a printable form.
 
-use super::cluster::Cluster;
-use super::{du, hex, quota, text, why_not};
+use super::cluster::{Cluster, Reader};
+use super::{du, hex, leases, load, quota, why_not};
 use crate::commands::ls::Level;
 use crate::decode;
-use crate::limits::{DU_QUOTA_FOLDERS_MAX, UI_CHANGES_BEHIND_MAX, UI_PAST_READS_MAX, UI_ROWS_MAX};
+use crate::limits::{DU_DEPTH_MAX, DU_QUOTA_FOLDERS_MAX, DU_ROWS_MAX, LOAD_WINDOW_MAX};
+use crate::limits::{UI_CHANGES_BEHIND_MAX, UI_PAST_READS_MAX, UI_ROWS_MAX, UI_SEARCHED_KEYS_MAX};
+use crate::quoting::{escaped, shown};
+use crate::secret::is_secret;
 use bytes::Bytes;
 use mechi_client::proto::mechi::v1::SpaceRequest;
-use mechi_client::{Client, Error, Get, Kind, WatchOptions};
-use mechi_text::quote::quote;
+use mechi_client::proto::mvccpb::KeyValue;
+use mechi_client::{Client, Error, Get, Keys, Kind, WatchOptions};
 use serde_json::{Value, json};
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
@@ -16,28 +19,83 @@ use tokio::time::{Instant, timeout_at};
 /// How long a request waits for a first change, and then for further ones or for the watch's progress.
 const CHANGE_WAITS: (Duration, Duration) = (Duration::from_secs(2), Duration::from_millis(200));
 
+/// Keys of one request of a search.
+const SEARCH_PAGE_KEYS: i64 = 10_000;
+
 pub(super) async fn answer(cluster: &Cluster, path: &str, query: &str) -> Result<Value, String> {
+    if path == "cluster" {
+        let mut view = cluster.poll(load::WINDOW).await;
+        view["minute"] = cluster.load(LOAD_WINDOW_MAX);
+        return Ok(view);
+    }
+    let mut readers = cluster.reader();
+    loop {
+        let reader = readers.borrow_and_update().clone().ok_or("unknown, since no member answers")?;
+        // A request does not wait for a member that is gone, or for a quorum that is lost.
+        tokio::select! {
+            answer = read(&reader, path, query) => return answer,
+            _ = readers.changed() => {}
+        }
+    }
+}
+
+async fn read(reader: &Reader, path: &str, query: &str) -> Result<Value, String> {
     let given = |name: &str| query.split('&').find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='));
     let bytes = |name: &str| unhex(given(name).unwrap_or_default()).ok_or_else(|| format!("{name} is not hexadecimal"));
     let number = |name: &str| given(name).map_or(Ok(0), str::parse::<i64>).map_err(|_| format!("{name} is no number"));
     let revision = number("revision")?;
-    let (client, prefix, key) = (cluster.client(), bytes("prefix")?, bytes("key")?);
+    let (client, prefix, key) = (&reader.client, bytes("prefix")?, bytes("key")?);
     let answered = match path {
-        "cluster" => return Ok(cluster.poll().await),
+        "keys" => keys(reader, &prefix, bytes("from")?, &Filter::new(&bytes("filter")?)).await,
+        "history" => history(reader, key).await,
+        "value" => value(reader, key, [revision, number("until")?], given("reveal").is_some()).await,
+        "space" | "quotas" | "leases" | "changes" if !reader.has_quorum => {
+            return Err("unknown, since there is no quorum".to_owned());
+        }
         "space" => {
             let request = SpaceRequest { prefix: prefix.clone(), depth: 2, limit: UI_ROWS_MAX as u32 };
-            let mut json = du::measure(&client, request).await?.json();
+            let mut json = du::measure(client, request).await?.json();
             json["path"] = path_to(&prefix);
-            json["quotas"] = quota::json(&quota::below(&client, &prefix, DU_QUOTA_FOLDERS_MAX).await?);
+            json["quotas"] = quota::json(&quota::below(client, &prefix, DU_QUOTA_FOLDERS_MAX).await?);
             return Ok(json);
         }
-        "keys" => keys(&client, &prefix, bytes("from")?).await,
-        "history" => history(&client, key).await,
-        "value" => value(&client, key, [revision, number("until")?], given("reveal").is_some()).await,
-        "changes" => changes(&client, prefix, revision).await,
+        "quotas" => {
+            let list = client.quota_list(DU_QUOTA_FOLDERS_MAX).await.map_err(|error| why_not("quota rules", &error))?;
+            return Ok(json!({ "quotas": quota::json(&list.rules), "member": reader.name }));
+        }
+        "leases" => {
+            let from = u64::from_str_radix(given("from").unwrap_or("0"), 16).map_err(|_| "from is no lease's id")?;
+            leases::page(client, from).await
+        }
+        "changes" => changes(client, prefix, revision).await,
         _ => return Err("no such page".to_owned()),
     };
     answered.map_err(|error| why_not("this", &error))
+}
+
+impl Reader {
+    /// Without a quorum, it reads what the member has.
+    fn get(&self, keys: Keys) -> Get {
+        if self.has_quorum { Get::keys(keys) } else { Get::keys(keys).serializable() }
+    }
+
+    async fn key(&self, key: &Bytes, revision: i64) -> Result<Option<KeyValue>, Error> {
+        Ok(self.client.get_with(self.get(Keys::one(key.clone())).revision(revision)).await?.kvs.pop())
+    }
+}
+
+/// Words that must all be in a name, in any case.
+struct Filter(Vec<String>);
+
+impl Filter {
+    fn new(typed: &[u8]) -> Self {
+        Self(String::from_utf8_lossy(typed).to_lowercase().split_whitespace().map(str::to_owned).collect())
+    }
+
+    fn matches(&self, name: &[u8]) -> bool {
+        let name = String::from_utf8_lossy(name).to_lowercase();
+        self.0.iter().all(|word| name.contains(word))
+    }
 }
 
 fn unhex(text: &str) -> Option<Bytes> {
@@ -48,107 +106,141 @@ fn unhex(text: &str) -> Option<Bytes> {
 fn path_to(prefix: &[u8]) -> Value {
     let parts = prefix.split_inclusive(|byte| *byte == b'/').scan(0, |end, part| {
         *end += part.len();
-        Some(json!({ "name": text(part), "hex": hex(&prefix[..*end]) }))
+        Some(json!({ "name": shown(part), "hex": hex(&prefix[..*end]) }))
     });
     parts.collect()
 }
 
-/// One page of a level, by name.
-async fn keys(client: &Client, prefix: &Bytes, from: Bytes) -> Result<Value, Error> {
-    let (mut level, mut names, mut note) = (Level::new(prefix, &from), Vec::new(), None);
-    while names.len() <= UI_ROWS_MAX {
-        match level.next_page(client).await {
-            Ok(Some(page)) => {
-                names.extend(page.into_iter().map(|name| (name.len() == prefix.len() || !name.ends_with(b"/"), name)))
+/// Names, each with whether it is a key and no folder.
+#[derive(Default)]
+struct Listed {
+    names: Vec<(bool, Bytes)>,
+    /// Where a search that has reached its bound goes on.
+    unsearched: Option<Bytes>,
+    revision: i64,
+}
+
+/// One page by name: of a level, or with a filter of the matching keys of all levels.
+async fn keys(reader: &Reader, prefix: &Bytes, from: Bytes, filter: &Filter) -> Result<Value, Error> {
+    let listed = if filter.0.is_empty() {
+        level(reader, prefix, &from).await
+    } else {
+        search(reader, prefix, &from, filter).await
+    };
+    let (listed, note) = match listed {
+        // A range needs the permission for all its keys. The space is that of the readable ones.
+        Err(error) if error.kind() == Kind::PermissionDenied && reader.has_quorum => {
+            let depth = if filter.0.is_empty() { 1 } else { DU_DEPTH_MAX };
+            let request = SpaceRequest { prefix: prefix.clone(), depth, limit: DU_ROWS_MAX };
+            let mut trees = du::measure(&reader.client, request).await.map_err(|_| error)?.tree.children;
+            let mut names = Vec::new();
+            while let Some(du::Tree { space, children }) = trees.pop() {
+                let rest = space.name.get(prefix.len()..).unwrap_or_default();
+                let is_wanted = filter.0.is_empty() || (space.is_key && filter.matches(rest));
+                names.extend((is_wanted && space.keys > 0 && space.name >= from).then_some((space.is_key, space.name)));
+                trees.extend(children);
             }
-            Ok(None) => break,
-            // A range needs the permission for all its keys. The space is that of the readable ones.
-            Err(error) if error.kind() == Kind::PermissionDenied => {
-                let request = SpaceRequest { prefix: prefix.clone(), depth: 1, limit: UI_ROWS_MAX as u32 };
-                let measured = du::measure(client, request).await.map_err(|_| error)?;
-                let live = measured.tree.children.into_iter().map(|child| child.space).filter(|space| space.keys > 0);
-                names = live.map(|space| (space.is_key, space.name)).collect();
-                names.sort_by(|one, other| one.1.cmp(&other.1));
-                note = Some(format!(
-                    "You may not read all of this prefix. Up to {UI_ROWS_MAX} readable entries are listed."
-                ));
-                break;
-            }
-            Err(error) => return Err(error),
+            names.sort_by(|one, other| one.1.cmp(&other.1));
+            let note = format!("You may not read all of this prefix. Up to {DU_ROWS_MAX} readable entries are found.");
+            (Listed { names, ..Listed::default() }, Some(note))
         }
-    }
+        listed => {
+            let listed = listed?;
+            let note = format!("{UI_SEARCHED_KEYS_MAX} keys were searched. The next page goes on.");
+            let is_cut = listed.unsearched.is_some();
+            (listed, is_cut.then_some(note))
+        }
+    };
     let folder = &prefix[..prefix.iter().rposition(|byte| *byte == b'/').map_or(0, |at| at + 1)];
     let entry = |(is_key, name): &(bool, Bytes)| {
         let own = name.strip_prefix(folder).filter(|own| !own.is_empty()).unwrap_or(name);
-        json!({ "name": text(own), "hex": hex(name), "is_key": is_key })
+        json!({ "name": shown(own), "hex": hex(name), "is_key": is_key })
     };
+    let next = listed.names.get(UI_ROWS_MAX).map(|(_, name)| name).or(listed.unsearched.as_ref());
     Ok(json!({
         "path": path_to(prefix),
-        "entries": names.iter().take(UI_ROWS_MAX).map(entry).collect::<Value>(),
-        "next": names.get(UI_ROWS_MAX).map(|(_, name)| hex(name)),
-        "revision": level.revision(),
+        "entries": listed.names.iter().take(UI_ROWS_MAX).map(entry).collect::<Value>(),
+        "next": next.map(|name| hex(name)),
+        "revision": listed.revision,
         "note": note,
+        "unconfirmed_by": (!reader.has_quorum).then_some(&reader.name),
     }))
 }
 
-/// The last changes of a key, the newest first.
-async fn history(client: &Client, key: Bytes) -> Result<Value, Error> {
-    let (mut changes, mut note) = (Vec::new(), None);
-    match client.history(key.clone()).await {
-        Ok(history) => changes.extend(history.changes.iter().rev().take(UI_ROWS_MAX).map(|change| {
-            let author = text(change.author.as_bytes());
-            json!({ "revision": change.revision, "version": change.version, "ms": change.wall_ms, "author": author })
-        })),
-        Err(error) if error.kind() == Kind::Unimplemented => {
-            note = Some(why_not("authors and times", &error));
-            let mut at = 0;
-            while changes.len() < UI_PAST_READS_MAX {
-                let found = match client.get_with(Get::key(key.clone()).keys_only().revision(at)).await {
-                    Err(error) if error.kind() == Kind::Compacted => None,
-                    response => response?.kvs.pop(),
-                };
-                let Some(kv) = found else { break };
-                changes.push(json!({ "revision": kv.mod_revision, "version": kv.version }));
-                at = kv.mod_revision - 1;
-            }
-        }
-        Err(error) => return Err(error),
+async fn level(reader: &Reader, prefix: &Bytes, from: &[u8]) -> Result<Listed, Error> {
+    let (mut level, mut names) = (Level::new(prefix, from).serializable(!reader.has_quorum), Vec::new());
+    while names.len() <= UI_ROWS_MAX
+        && let Some(page) = level.next_page(&reader.client).await?
+    {
+        names.extend(page.into_iter().map(|name| (name.len() == prefix.len() || !name.ends_with(b"/"), name)));
     }
-    Ok(json!({ "name": text(&key), "changes": changes, "note": note }))
+    Ok(Listed { names, unsearched: None, revision: level.revision() })
 }
 
-/// A value as text. That of a Secret does not reach the browser unless it is `revealed`.
+async fn search(reader: &Reader, prefix: &Bytes, from: &Bytes, filter: &Filter) -> Result<Listed, Error> {
+    let mut keys = Keys::prefix(prefix.clone());
+    keys.key = keys.key.max(from.clone());
+    let mut pages = reader.client.get_pages(reader.get(keys).keys_only().limit(SEARCH_PAGE_KEYS));
+    let (mut listed, mut searched) = (Listed::default(), 0);
+    while listed.names.len() <= UI_ROWS_MAX
+        && listed.unsearched.is_none()
+        && let Some(page) = pages.next().await?
+    {
+        searched += page.kvs.len();
+        let last = page.kvs.last().filter(|_| page.more && searched >= UI_SEARCHED_KEYS_MAX);
+        listed.unsearched = last.map(|kv| [&kv.key[..], b"\0"].concat().into());
+        let found = page.kvs.into_iter().filter(|kv| filter.matches(&kv.key[prefix.len()..]));
+        listed.names.extend(found.map(|kv| (true, kv.key)));
+    }
+    Ok(Listed { revision: pages.revision(), ..listed })
+}
+
+/// The last changes of a key, the newest first.
+async fn history(reader: &Reader, key: Bytes) -> Result<Value, Error> {
+    let told = if reader.has_quorum { Some(reader.client.history(key.clone()).await) } else { None };
+    let note = match told {
+        Some(Ok(history)) => {
+            let changes = history.changes.iter().rev().take(UI_ROWS_MAX).map(|change| {
+                let (revision, author) = (change.revision, shown(change.author.as_bytes()));
+                json!({ "revision": revision, "version": change.version, "ms": change.wall_ms, "author": author })
+            });
+            return Ok(json!({ "name": shown(&key), "changes": changes.collect::<Value>() }));
+        }
+        Some(Err(error)) if error.kind() == Kind::Unimplemented => why_not("authors and times", &error),
+        Some(Err(error)) => return Err(error),
+        None => "authors and times are unknown, since there is no quorum".to_owned(),
+    };
+    let (mut changes, mut at) = (Vec::new(), 0);
+    while changes.len() < UI_PAST_READS_MAX {
+        let get = reader.get(Keys::one(key.clone())).keys_only().revision(at);
+        let found = match reader.client.get_with(get).await {
+            Err(error) if error.kind() == Kind::Compacted => None,
+            response => response?.kvs.pop(),
+        };
+        let Some(kv) = found else { break };
+        changes.push(json!({ "revision": kv.mod_revision, "version": kv.version }));
+        at = kv.mod_revision - 1;
+    }
+    Ok(json!({ "name": shown(&key), "changes": changes, "note": note }))
+}
+
+/// A value as text. A secret one does not reach the browser unless it is `revealed`.
 ///
 /// A compaction keeps a value whose revision it removes. That is read at `until`, its last revision (0: the newest).
-async fn value(client: &Client, key: Bytes, [revision, until]: [i64; 2], is_revealed: bool) -> Result<Value, Error> {
-    let read =
-        async |revision| Ok::<_, Error>(client.get_with(Get::key(key.clone()).revision(revision)).await?.kvs.pop());
-    let found = match read(revision).await {
+async fn value(reader: &Reader, key: Bytes, [revision, until]: [i64; 2], is_revealed: bool) -> Result<Value, Error> {
+    let found = match reader.key(&key, revision).await {
         Err(error) if error.kind() == Kind::Compacted => {
-            Some(read(until).await?.filter(|kv| kv.mod_revision <= revision).ok_or(error)?)
+            Some(reader.key(&key, until).await?.filter(|kv| kv.mod_revision <= revision).ok_or(error)?)
         }
         found => found?,
     };
     let Some(kv) = found else { return Ok(json!({})) };
-    let is_coded = mechi_kubernetes::stored::is_encoded(&kv.value) || kv.value.trim_ascii_start().starts_with(b"{");
-    let decoded = match str::from_utf8(&kv.value) {
-        Ok(plain) if !is_coded => plain.to_owned(),
-        _ => decode::yaml(&kv.value),
-    };
-    let is_secret = kv.key.split(|byte| *byte == b'/').any(|folder| folder == b"secrets")
-        || decoded.lines().any(|line| line == "kind: Secret");
-    let mut shown = String::new();
-    for letter in decoded.chars() {
-        match letter {
-            '\n' | '\t' | ' '..='~' => shown.push(letter),
-            _ => shown.push_str(quote(letter.encode_utf8(&mut [0; 4]).as_bytes()).trim_matches('"')),
-        }
-    }
+    let is_secret = is_secret(&kv.key, &kv.value);
     Ok(json!({
-        "text": (is_revealed || !is_secret).then_some(shown),
+        "text": (is_revealed || !is_secret).then(|| escaped(&decode::text(&kv.value))),
         "is_secret": is_secret,
         "bytes": kv.value.len(),
-        "lease": (kv.lease != 0).then(|| format!("{:x}", kv.lease)),
+        "lease": (kv.lease != 0).then(|| format!("{:016x}", kv.lease)),
     }))
 }
 
@@ -178,8 +270,9 @@ async fn changes(client: &Client, prefix: Bytes, mut revision: i64) -> Result<Va
         }
     }
     let change = |(key, at, version): &(Bytes, i64, i64)| {
-        let (name, hex) = (text(key), hex(key));
+        let (name, hex) = (shown(key), hex(key));
         json!({ "name": name, "hex": hex, "revision": at, "version": version })
     };
-    Ok(json!({ "changes": changes.iter().rev().take(UI_ROWS_MAX).map(change).collect::<Value>(), "next": revision }))
+    let newest: Value = changes.iter().rev().take(UI_ROWS_MAX).map(change).collect();
+    Ok(json!({ "changes": newest, "is_cut": changes.len() > UI_ROWS_MAX, "next": revision }))
 }

@@ -1,11 +1,12 @@
 //! `du`: keys and bytes of each folder below a prefix.
 
-use super::{hex, number, quota, text, wants_json, why_not};
+use super::{hex, number, quota, wants_json, why_not};
 use crate::call::Call;
 use crate::exit::{ERROR, Exit, bad_args};
 use crate::limits::{DU_DEPTH_MAX, DU_QUOTA_FOLDERS_MAX, DU_ROWS_MAX};
 use crate::output::{complain, say};
 use crate::printers::humanize;
+use crate::quoting::shown;
 use crate::session::Session;
 use bytes::Bytes;
 use mechi_client::Client;
@@ -101,7 +102,7 @@ impl Tree {
             say!("{:>9} {live:>7} {history:>7}  {}{name}", space.keys, "  ".repeat(level));
         };
         let name = &self.space.name;
-        line(&self.space, level, &if name.is_empty() { "(all keys)".to_owned() } else { text(name) });
+        line(&self.space, level, &if name.is_empty() { "(all keys)".to_owned() } else { shown(name) });
         self.children.iter().for_each(|child| child.print(level + 1));
         if let Some(others) = self.others() {
             line(&others, level + 1, "(others)");
@@ -114,7 +115,7 @@ impl Tree {
             json!({ "keys": keys, "live_bytes": live_bytes, "history_bytes": history_bytes })
         };
         let mut json = sizes(&self.space);
-        (json["name"], json["hex"]) = (text(&self.space.name).into(), hex(&self.space.name).into());
+        (json["name"], json["hex"]) = (shown(&self.space.name).into(), hex(&self.space.name).into());
         json["is_key"] = self.space.is_key.into();
         json["children"] = self.children.iter().map(Self::json).collect();
         json["others"] = self.others().as_ref().map(sizes).into();

@@ -1,31 +1,23 @@
 //! What fills the store and who loads it: `du`, `quota`, `top` and `ui`.
 //!
-//! In reading order: `du`, `quota`; `cluster` (asks all members), `load` (adds up their responses), `top`; `ui` (serves
-//! the files in `page/`), `api` (answers the page's requests).
+//! In reading order: `du`, `quota`; `cluster` (asks all members), `load` (adds up their responses), `versions`, `top`;
+//! `ui` (serves the files in `page/`), `api` and `leases` (answer the page's requests).
 
 mod api;
 mod cluster;
 pub(super) mod du;
+mod leases;
 mod load;
 pub(super) mod quota;
 pub(super) mod top;
 pub(super) mod ui;
+pub(super) mod versions;
 
 use crate::call::Call;
 use crate::exit::{BAD_FEATURE, Exit, bad_args};
 use crate::printers::Format;
 use crate::session::words;
 use mechi_client::{Error, Kind};
-use mechi_text::quote::quote;
-
-/// A name as it is, or quoted if it has anything that a terminal or a browser would not show as it is.
-fn text(name: &[u8]) -> String {
-    let quoted = quote(name);
-    let inner = &quoted[1..quoted.len() - 1];
-    // Rows that sum up, such as `(others)`, begin with a parenthesis.
-    let is_plain = inner.as_bytes() == name && inner.trim() == inner && !inner.starts_with('(');
-    if is_plain { inner.to_owned() } else { quoted }
-}
 
 fn hex(bytes: &[u8]) -> String {
     let digit = |half: u8| char::from(b"0123456789abcdef"[usize::from(half)]);

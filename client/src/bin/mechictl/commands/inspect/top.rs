@@ -1,21 +1,19 @@
 //! `top`: the heaviest clients, prefixes and keys of all members, again and again.
 
 use super::cluster::Cluster;
-use super::load::RATES;
-use super::{number, text, wants_json};
+use super::load::{RATES, WINDOW};
+use super::{number, wants_json};
 use crate::call::Call;
 use crate::exit::{ERROR, Exit, bad_args};
-use crate::limits::TOP_ROWS_MAX;
+use crate::limits::{LOAD_WINDOW_MAX, TOP_ROWS_MAX};
 use crate::output::{out, say};
 use crate::printers::humanize;
+use crate::quoting::one_line;
 use crate::style::{self, BOLD, paint};
 use rustix::termios::tcgetwinsize;
 use serde_json::Value;
-use std::time::Duration;
+use std::collections::BTreeMap;
 use tokio::time::MissedTickBehavior;
-
-/// The members' windows are as long.
-const REFRESH: Duration = Duration::from_secs(2);
 
 /// The values of `--sort` and the titles of their columns, in the order of [`RATES`].
 const MEASURES: [(&str, &str); 3] = [("requests", "REQ/S"), ("bytes", "BYTES/S"), ("time", "MS/S")];
@@ -31,14 +29,27 @@ pub(crate) async fn run(call: &mut Call) -> Result<(), Exit> {
     let unknown = || bad_args(format!("--sort must be requests, bytes or time, not {sort:?}"));
     let sort = MEASURES.iter().position(|(name, _)| *name == sort).ok_or_else(unknown)?;
     let limit = number(call, "limit", 1, TOP_ROWS_MAX)? as usize;
+    let window = call.flags.duration("window");
+    if !(WINDOW..=LOAD_WINDOW_MAX).contains(&window) {
+        return Err(bad_args(format!("--window must be from {WINDOW:?} to {LOAD_WINDOW_MAX:?}")));
+    }
     let cluster = Cluster::open(call).await?;
     let (is_json, is_once) = (wants_json(call)?, call.flags.on("once"));
-    let mut view = cluster.poll().await;
+    let mut view = cluster.poll(window).await;
     if let Some(why) = view["error"].as_str() {
         return Err(Exit::new(ERROR, why));
     }
-    let mut ticks = tokio::time::interval_at(tokio::time::Instant::now() + REFRESH, REFRESH);
+    let mut ticks = tokio::time::interval_at(tokio::time::Instant::now() + WINDOW, WINDOW);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    if is_once {
+        for _ in 1..window.div_duration_f64(WINDOW).round() as u32 {
+            ticks.tick().await;
+            view = cluster.poll(window).await;
+        }
+        if let Some(why) = view["error"].as_str() {
+            return Err(Exit::new(ERROR, why));
+        }
+    }
     loop {
         for list in ["clients", "connections", "prefixes", "keys", "watchers"] {
             let Some(Value::Array(rows)) = view["load"].get_mut(list) else { continue };
@@ -55,7 +66,7 @@ pub(crate) async fn run(call: &mut Call) -> Result<(), Exit> {
             return Ok(());
         }
         ticks.tick().await;
-        view = cluster.poll().await;
+        view = cluster.poll(window).await;
     }
 }
 
@@ -79,17 +90,22 @@ fn draw(view: &mut Value, only: Option<usize>, height: usize) {
 fn lines(view: &Value, only: Option<usize>, has_styles: bool) -> Vec<String> {
     let (load, members) = (&view["load"], rows(&view["members"]));
     let failed: Vec<_> = members.iter().filter(|member| member["error"].is_string()).collect();
-    let mut lines = vec![format!(
-        "{} of {} members: {:.0} requests/s, {}/s, p50 {:.1} ms, p99 {:.1} ms",
-        members.len() - failed.len(),
-        members.len(),
+    let figures = format!(
+        "{:.0} requests/s, {}/s, p50 {:.1} ms, p99 {:.1} ms",
         rate(&load["total"], 0),
         humanize::bytes(rate(&load["total"], 1) as u64),
         load["p50_ms"].as_f64().unwrap_or(0.0),
         load["p99_ms"].as_f64().unwrap_or(0.0),
-    )];
+    );
+    let figures = match load["window_seconds"].as_u64() {
+        None => "the load is unknown".to_owned(),
+        Some(seconds) if seconds >= 2 * WINDOW.as_secs() => format!("{figures}, over {seconds} s"),
+        Some(_) => figures,
+    };
+    let counted = format!("{} of {} members", members.len() - failed.len(), members.len());
+    let mut lines = vec![format!("{counted}: {figures}"), versions(members)];
     for member in failed {
-        lines.push(format!("without {}: {}", field(member, "name"), text(field(member, "error").as_bytes())));
+        lines.push(format!("without {}: {}", field(member, "name"), one_line(field(member, "error"))));
     }
     let mut section = |title: String, rows: Vec<String>| {
         if !rows.is_empty() {
@@ -106,7 +122,7 @@ fn lines(view: &Value, only: Option<usize>, has_styles: bool) -> Vec<String> {
         let line = |row: &Value| {
             let figures = cells(&|measure| match measure {
                 1 => humanize::bytes(rate(row, measure) as u64),
-                _ => format!("{:.1}", rate(row, measure)),
+                _ => decimal(rate(row, measure)),
             });
             format!("{figures} {:width$}  {}", field(row, "name"), field(row, "prefix")).trim_end().to_owned()
         };
@@ -114,13 +130,28 @@ fn lines(view: &Value, only: Option<usize>, has_styles: bool) -> Vec<String> {
         let last = if list == "prefixes" { "" } else { "MOSTLY" };
         section(format!("{titles} {title:width$}  {last}").trim_end().to_owned(), rows.iter().map(line).collect());
     }
-    let key = |row: &Value| format!("{:>8.1}  {}", rate(row, 0), field(row, "name"));
+    let key = |row: &Value| format!("{:>8}  {}", decimal(rate(row, 0)), field(row, "name"));
     section("WRITES/S  KEY".to_owned(), rows(&load["keys"]).iter().map(key).collect());
     let watcher = |row: &Value| {
         format!("{:>8}  {}  {}", row["revisions"].to_string(), field(row, "connection"), field(row, "key"))
     };
     section("  BEHIND  WATCHER".to_owned(), rows(&load["watchers"]).iter().map(watcher).collect());
     lines
+}
+
+/// Each version with its members.
+fn versions(members: &[Value]) -> String {
+    let mut names = BTreeMap::<&str, Vec<&str>>::new();
+    for member in members {
+        names.entry(member["version"].as_str().unwrap_or("unknown")).or_default().push(field(member, "name"));
+    }
+    let parts = Vec::from_iter(names.iter().map(|(version, names)| format!("{version} on {}", names.join(", "))));
+    format!("version {}", parts.join("; "))
+}
+
+/// With one decimal, or two for a rate that a long window has made small.
+fn decimal(rate: f64) -> String {
+    if rate > 0.0 && rate < 0.1 { format!("{rate:.2}") } else { format!("{rate:.1}") }
 }
 
 fn rows(list: &Value) -> &[Value] {

@@ -4,7 +4,7 @@
 //! redirects to a path with a second token that is printed nowhere. A cookie would go to all ports of the host.
 
 use super::cluster::Cluster;
-use super::{api, hex, number};
+use super::{api, hex, load, number};
 use crate::call::Call;
 use crate::exit::{ERROR, Exit, bad_args};
 use crate::limits::{UI_CONNECTIONS_MAX, UI_HEAD_BYTES_MAX, UI_HEAD_TIME_MAX};
@@ -27,11 +27,13 @@ use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 
 /// Path, type and content.
-const FILES: [(&str, &str, &str); 6] = [
+const FILES: [(&str, &str, &str); 8] = [
     ("", "text/html; charset=utf-8", include_str!("page/index.html")),
     ("style.css", "text/css; charset=utf-8", include_str!("page/style.css")),
     ("icon.svg", "image/svg+xml", include_str!("page/icon.svg")),
     ("app.js", SCRIPT, include_str!("page/app.js")),
+    ("chart.js", SCRIPT, include_str!("page/chart.js")),
+    ("difference.js", SCRIPT, include_str!("page/difference.js")),
     ("keys.js", SCRIPT, include_str!("page/keys.js")),
     ("parts.js", SCRIPT, include_str!("page/parts.js")),
 ];
@@ -69,7 +71,7 @@ pub(crate) async fn run(call: &mut Call) -> Result<(), Exit> {
     }
     let port = number(call, "port", 0, u16::MAX.into())? as u16;
     let cluster = Cluster::open(call).await?;
-    let view = cluster.poll().await;
+    let view = cluster.poll(load::WINDOW).await;
     if view["revision"].is_null() {
         return Err(Exit::new(ERROR, view["error"].as_str().unwrap_or_default()));
     }

@@ -15,6 +15,7 @@ use crate::exit::{BAD_FEATURE, ERROR, Exit, bad_args};
 use crate::go::json::{Object, string};
 use crate::limits::MIGRATED_MEMBERS_MAX;
 use crate::output::{out, say};
+use crate::quoting::shown;
 use crate::session::Session;
 use crate::style;
 use mechi_client::pb::{AlarmMember, Member, StatusResponse};
@@ -128,6 +129,6 @@ async fn ask(session: &Session, endpoint: &str) -> Result<Answer, String> {
 fn name(member: &Member) -> String {
     match member.name.as_str() {
         "" => format!("{:x}", member.id),
-        name => name.escape_debug().to_string(),
+        name => shown(name.as_bytes()),
     }
 }

@@ -1,6 +1,7 @@
 //! The findings of `security status` and `migrate check`, and their output.
 
 use crate::go::json::{Object, list};
+use crate::quoting::one_line;
 use crate::style::{BOLD, GREEN, RED, paint};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,7 +60,7 @@ pub(crate) fn text(findings: &[Finding], has_colours: bool) -> String {
         let verdict = if has_colours { paint(style, name(*verdict)) } else { name(*verdict).to_owned() };
         let fix = if fix.is_empty() { String::new() } else { format!(". Fix: {fix}") };
         // Names and errors come from servers.
-        let text = format!("{target:targets$}  {check:checks$}  {reason}{fix}").replace(char::is_control, "?");
+        let text = one_line(&format!("{target:targets$}  {check:checks$}  {reason}{fix}"));
         format!("{verdict}  {text}\n")
     };
     findings.iter().map(line).collect()

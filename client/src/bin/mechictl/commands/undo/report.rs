@@ -2,10 +2,11 @@
 
 use super::objects::{self, Object};
 use super::plan::Change;
-use crate::commands::ls::shown;
 use crate::go::json;
 use crate::limits::{PROGRESS_INTERVAL, UNDO_SHOWN_BYTES_MAX, UNDO_SHOWN_CHANGES_MAX};
 use crate::output::{complain, say};
+use crate::quoting::shown;
+use crate::secret::is_secret;
 use mechi_client::proto::mvccpb::KeyValue;
 use mechi_text::quote::quote;
 use std::time::Instant;
@@ -159,11 +160,9 @@ impl Report {
 
 /// A value as one short line. Secrets and the objects of Kubernetes, which may hold some, show only their size.
 fn state(key: &[u8], value: &[u8], lease: i64) -> String {
-    let has = |word: &str| key.windows(word.len()).any(|part| part.eq_ignore_ascii_case(word.as_bytes()));
-    let is_secret = ["secret", "passw", "token", "credential"].into_iter().any(has);
     let text = match Object::read(value) {
         Some(object) => format!("({}, {} bytes)", shown(object.kind.as_bytes()), value.len()),
-        None if is_secret || objects::is_opaque(key, value) => format!("({} bytes)", value.len()),
+        None if objects::is_opaque(key, value) || is_secret(key, value) => format!("({} bytes)", value.len()),
         None if value.len() <= UNDO_SHOWN_BYTES_MAX => quote(value),
         None => format!("{}... ({} bytes)", quote(&value[..UNDO_SHOWN_BYTES_MAX]), value.len()),
     };

@@ -1,11 +1,13 @@
-// The views of members, space and clients; the address chooses one. `keys.js` has the browser of keys.
+// The views of members, space, clients, leases and quotas; the address chooses one. `keys.js` has that of keys.
 
+import { chart, forgetPointer } from "./chart.js";
 import { browse } from "./keys.js";
-import { ask, bytes, count, keyRoute, pause, route } from "./parts.js";
-import { bar, h, name, note, pill, place, show, table, title } from "./parts.js";
+import { ask, bytes, clock, count, keyRoute, pause, route } from "./parts.js";
+import { bar, h, name, note, pill, place, show, table, title, unknown } from "./parts.js";
 
 const POLL_MS = 2000;
 const SPACE_POLL_MS = 30000;
+const LEASE_POLL_MS = 5000;
 const CHART_MS = 300000;
 const QUOTA_ROWS = 10;
 
@@ -22,7 +24,9 @@ async function poll() {
   for (;;) {
     const [next, fresh] = [pause(POLL_MS), await ask("cluster", {})];
     cluster = fresh.refused ? { members: [], error: fresh.refused } : fresh;
-    const [at, last, { load, revision, members }] = [Date.now(), samples.at(-1), cluster];
+    const [at, last, { load, members }] = [Date.now(), samples.at(-1), cluster];
+    // Members without a leader do not know whether others go on.
+    const revision = hasLeader() && cluster.revision;
     const trips = members.flatMap((member) => member.round_trip_ms ?? []);
     samples = samples.filter((sample) => sample.at > at - CHART_MS);
     samples.push({
@@ -37,42 +41,26 @@ async function poll() {
     const showHealth = (...said) => document.getElementById("health").replaceChildren(pill(...said));
     showHealth(...health(fresh.refused));
     clearTimeout(outdated);
-    outdated = setTimeout(showHealth, OUTDATED_MS, "Waiting for the members: figures are old", "warn");
+    if (members.some(isUp)) {
+      outdated = setTimeout(showHealth, OUTDATED_MS, "Waiting for the members: figures are old", "warn");
+    }
     redraw();
     await next;
   }
 }
 
+const isUp = (member) => member.role !== "unreachable";
+const hasLeader = () => cluster.members.some((member) => isUp(member) && member.role !== "no leader");
+
 function health(refused) {
   const { members } = cluster;
-  const up = members.filter((member) => member.role !== "unreachable");
+  const up = members.filter(isUp);
   const alarm = members.flatMap((member) => member.alarms)[0];
-  if (refused) return [refused, "bad"];
-  if (!up.some((member) => member.role !== "no leader")) return [up.length ? "No leader" : "No member answers", "bad"];
   const counted = `${up.length} of ${members.length} members up`;
+  if (refused) return [refused, "bad"];
+  if (!hasLeader()) return [up.length ? `No quorum, ${counted}` : "No member answers", "bad"];
   if (alarm) return [`Alarm ${alarm}, ${counted}`, "bad"];
   return [counted, up.length < members.length ? "warn" : "good"];
-}
-
-function chart(id, text, fields, unit = "") {
-  const [end, tones] = [samples.at(-1)?.at, ["good", "warn"]];
-  const span = Math.max(30000, end - samples[0]?.at || 0);
-  const peak = Math.max(0, ...samples.flatMap((sample) => fields.map((field) => sample[field] ?? 0)));
-  const lines = fields.map((field, n) => {
-    const known = samples.filter((sample) => sample[field] != null);
-    const point = (sample) => [100 - (100 * (end - sample.at)) / span, 99 - (92 * sample[field]) / (peak || 1)];
-    const points = known.map(point);
-    const area = [[points[0]?.[0], 100], ...points, [points.at(-1)?.[0], 100]];
-    const shape = (tag, corners) => h(`${tag}.${tones[n]}`, { points: corners.join(" ") });
-    return points.length > 1 && [shape("polygon", area), shape("polyline", points)];
-  });
-  const now = fields.map((field, n) => {
-    const value = samples.at(-1)?.[field];
-    return h("span", value == null ? "–" : count(value) + unit, " ", fields[1] && h(`small.${tones[n]}`, field));
-  });
-  const drawing = h("svg", { viewBox: "0 0 100 100", preserveAspectRatio: "none", "aria-hidden": true }, lines);
-  const axis = h("div.axis", h("small", `last ${age(span / 1000)}`), h("small", `peak ${count(peak)}${unit}`));
-  show(id, title(text), h("div.now", now), drawing, axis);
 }
 
 function age(seconds) {
@@ -80,32 +68,52 @@ function age(seconds) {
   return `${Math.round(seconds / size)} ${unit}`;
 }
 
-function backup({ load }) {
-  if (!load) return pill("Age of the last backup unknown");
-  if (!load.has_backups) return pill("No continuous backups");
-  const isProven = load.backup_age_seconds !== null;
-  const texts = [isProven ? `Last proven backup ${age(load.backup_age_seconds)} old` : "No proven backup yet"];
-  if (load.backup_gap_revisions) texts.push(`revisions that no backup restores: ${count(load.backup_gap_revisions)}`);
-  if (load.backup_is_forked) texts.push("the backups have two histories");
-  return isProven && texts.length === 1 ? pill(texts[0]) : pill(texts.join("; "), "warn");
+/** Only a leader makes backups, so the others cannot say that there is none. */
+function backup({ load, members, last_known_backup_age_seconds: seconds }) {
+  const isCurrent = members.some((member) => member.role === "leader" && !member.error);
+  if (isCurrent && !load.has_backups) return pill("No continuous backups");
+  if (seconds == null && members.every((member) => !member.error) && isCurrent) {
+    return pill("No proven backup yet", "warn");
+  }
+  if (seconds == null) return pill("Age of the last backup unknown");
+  const texts = [`Last ${isCurrent ? "proven" : "known"} backup ${age(seconds)} old`];
+  if (load?.backup_gap_revisions) texts.push(`revisions that no backup restores: ${count(load.backup_gap_revisions)}`);
+  if (load?.backup_is_forked) texts.push("the backups have two histories");
+  return pill(texts.join("; "), isCurrent && texts.length === 1 ? "" : "warn");
 }
+
+const known = (field, text) => (member) => (member[field] == null ? unknown() : text(member[field], member));
+const memberName = (member) => h("strong", { title: member.id }, member.name || member.id);
+const share = (quota, member) => (quota > 0 ? `${count((100 * member.used_bytes) / quota)} %` : unknown());
 
 function showMembers() {
   const tones = { leader: "good", unreachable: "bad", "no leader": "bad" };
-  const known = (field, text) => (member) => (member[field] == null ? "–" : text(member[field], member));
-  const share = (quota, member) => (quota > 0 ? `${count((100 * member.used_bytes) / quota)} %` : "–");
-  const address = (member) => [name(member.urls.join(" ")), member.lag == null && h("div", h("small", member.error))];
+  const address = (member) => [name(member.urls.join(" ")), !isUp(member) && h("div", h("small", member.error))];
+  const alarms = (member) => {
+    if (member.alarms.length) return member.alarms.map((alarm) => pill(alarm, "bad"));
+    return isUp(member) ? h("span.dim", "none") : unknown();
+  };
   const columns = [
-    ["Name", "", (member) => h("strong", { title: member.id }, member.name || member.id)],
-    ["Role", "", (member) => pill(member.role, tones[member.role])],
-    ["Client URL", "", address],
-    ["Alarms", "", ({ alarms }) => (alarms.length ? alarms.map((alarm) => pill(alarm, "bad")) : h("span.dim", "none"))],
-    ["Lag in entries", "figure", known("lag", count)],
+    ["Name", "", memberName],
+    ["Role", "bare", (member) => pill(member.role, tones[member.role])],
+    ["Version", "", (member) => (member.version ? h("code", member.version) : unknown(member.version_error))],
+    ["Client URL", "bare", address],
+    ["Alarms", "", alarms],
+    ["Lag in entries", "figure", known("lag", (lag, { role }) => (role === "no leader" ? unknown() : count(lag)))],
     ["Used", "figure", known("used_bytes", bytes)],
     ["Of the quota", "figure", known("quota_bytes", share)],
   ];
   show("members", title("Members", backup(cluster)), table(cluster.members, columns, cluster.error));
 }
+
+/** Says so if the load is not that of all members. */
+function partOfLoad() {
+  const { load, members } = cluster;
+  const reporting = members.filter((member) => !member.error).length;
+  return load && reporting < members.length ? `only ${reporting} of ${members.length} members` : "";
+}
+
+const covered = (load) => load && h("small", `last ${load.window_seconds} s`, partOfLoad() && `, ${partOfLoad()}`);
 
 const MEASURES = {
   requests: ["Requests/s", "requests_per_second", count],
@@ -113,17 +121,21 @@ const MEASURES = {
   time: ["ms/s", "ms_per_second", count],
 };
 
+/** The field of the response about the cluster for each window. */
+const WINDOWS = { minute: "minute", "two seconds": "load" };
+
 /** A ranking of the load, with the first `width` measures. */
-function ranking(list, text, sort, length, width = 3) {
-  if (!cluster.load) return note(cluster.error);
+function ranking(load, list, text, sort, length, width = 3) {
+  if (!load) return note(cluster.error);
   const field = MEASURES[sort][1];
-  const rows = cluster.load[list].toSorted((one, other) => other[field] - one[field]).slice(0, length);
+  const rows = load[list].toSorted((one, other) => other[field] - one[field]).slice(0, length);
   const figures = Object.values(MEASURES).map(([text, field, format]) => [text, "figure", (row) => format(row[field])]);
   const linked = (row) => h("a.name", { href: route("keys", { prefix: row.hex }), "data-id": row.hex }, row.name);
-  const named = [[text, "", (row) => name(row.name)], ["Mostly", "", (row) => h("span.name.dim", row.prefix)]];
-  const share = ["Share", "share", (row) => bar(cluster.load.total[field], row[field])];
-  const columns = [...(list === "prefixes" ? [[text, "", linked]] : named), share, ...figures.slice(0, width)];
-  return table(rows, columns, "no requests in the last seconds");
+  const mostly = (row) => row.prefix && h("span.name.dim", row.prefix);
+  const named = [[text, "", (row) => name(row.name)], ["Mostly", "", mostly]];
+  const part = ["Share", "share", (row) => bar(load.total[field], row[field])];
+  const columns = [...(list === "prefixes" ? [[text, "", linked]] : named), part, ...figures.slice(0, width)];
+  return table(rows, columns, "no requests, other than those of this page");
 }
 
 const size = (row) => row.live_bytes + row.history_bytes;
@@ -142,76 +154,130 @@ function spaceTable(total, rows) {
     ["Live", "figure", (row) => bytes(row.live_bytes)],
     ["History", "figure", (row) => bytes(row.history_bytes)],
   ];
-  return note(total.refused) ?? table(rows, columns, "no keys here");
+  const partial = total.partial && note("only the keys that you may read are counted");
+  return [staleness(total), partial, total.children && table(rows, columns, "no keys here")];
 }
 
-function quotaTable(rules) {
-  const rows = rules.flatMap((rule) => rule.uses.map((use) => ({ rule, use })));
-  rows.sort((one, other) => other.use.used_ratio - one.use.used_ratio).splice(QUOTA_ROWS);
-  const of = (field, format) => (row) => (row.rule[field] ? `${format(row.use[field])} of ${format(row.rule[field])}` : "–");
+function quotaTable(rules, length, member) {
+  const rows = rules.flatMap((rule) => (rule.uses.length ? rule.uses : [null]).map((use) => ({ rule, use })));
+  rows.sort((one, other) => (other.use?.used_ratio ?? 0) - (one.use?.used_ratio ?? 0)).splice(length);
+  const of = (field, format) => (row) =>
+    row.rule[field] ? `${format(row.use?.[field] ?? 0)} of ${format(row.rule[field])}` : "no limit";
   const state = ({ rule, use }) => {
-    const tone = use.used_ratio >= 1 && !rule.only_reports ? "bad" : use.used_ratio >= 0.8 ? "warn" : "";
-    return pill(`${Math.floor(100 * use.used_ratio)} %${rule.only_reports ? ", only reports" : ""}`, tone);
+    const ratio = use?.used_ratio ?? 0;
+    const tone = ratio >= 1 && !rule.only_reports ? "bad" : ratio >= 0.8 ? "warn" : "";
+    return pill(`${Math.floor(100 * ratio)} %${rule.only_reports ? ", only reports" : ""}`, tone);
   };
-  const link = ({ use }) => h("a.name", { href: route("space", { prefix: use.hex }), "data-id": use.hex }, use.name);
+  const link = ({ rule, use }) => {
+    if (!use) return h("span.dim", "no folder");
+    return h("a.name", { href: route("space", { prefix: use.hex }), "data-id": `${rule.rule} ${use.hex}` }, use.name);
+  };
   const columns = [
     ["Prefix", "", link],
-    ["Rule", "", ({ rule }) => h("span.name.dim", rule.rule)],
+    ["Rule", "", ({ rule }) => [h("span.name.dim", rule.rule), rule.partial && note("not all folders are looked at")]],
     ["Used", "", state],
     ["Keys", "figure", of("keys", count)],
     ["Bytes", "figure", of("bytes", bytes)],
-    ["Write rate", "figure", ({ rule }) => (rule.write_rate ? `${bytes(rule.write_rate)}/s` : "–")],
+    ["Write rate", "figure", ({ rule }) => (rule.write_rate ? `${bytes(rule.write_rate)}/s` : "no limit")],
     ["Its burst", "figure", of("burst_bytes", bytes)],
+    ...(member ? [[`Rule's refusals on ${member}`, "figure", ({ rule }) => count(rule.refusals)]] : []),
   ];
-  return table(rows, columns, "no key is under a rule");
+  return table(rows, columns, "there is no rule for the keys that you may read");
 }
 
-/** Draws the space below a prefix again and again. A hidden tab causes no pass over all keys. */
-async function followSpace(prefix, signal, draw) {
-  for (;;) {
-    const total = await ask("space", { prefix }, signal);
-    draw(total);
-    do await pause(total.refused ? POLL_MS : SPACE_POLL_MS, signal);
-    while (document.hidden);
+/** Asks and draws again and again, unless the tab is hidden. A refusal keeps the last figures, with their time. */
+async function follow(path, query, ms, signal, draw) {
+  for (let last; ; ) {
+    const [fresh, hadLeader] = [await ask(path, query, signal), hasLeader()];
+    if (!fresh.refused) last = { ...fresh, at: Date.now() };
+    draw({ ...last, ...fresh });
+    const due = Date.now() + (fresh.refused ? POLL_MS : ms);
+    do await pause(POLL_MS / 2, signal);
+    while (document.hidden || (Date.now() < due && (hasLeader() || !hadLeader)));
   }
 }
 
+const staleness = ({ refused, at }) =>
+  refused && (at ? note(`as at ${clock(at)}. Now: ${refused}`, "warn") : note(refused));
+
 function overview(_, signal) {
   redraw = () => {
+    const [{ load, minute }, remark] = [cluster, partOfLoad()];
+    const draw = (id, text, fields, more) => chart(id, samples, { text, fields, redraw, ...more });
+    const missing = (sample) => (sample.requests == null ? "unknown" : "no requests");
     showMembers();
-    if (cluster.load) chart("requests", "Requests per second", ["requests"]);
-    else show("requests", title("Requests per second"), note(cluster.error));
-    chart("revisions", "Revisions per second", ["revisions"]);
-    if (cluster.load) chart("latency", "Latency", ["p50", "p99"], " ms");
-    else chart("latency", "Round trip to the slowest member", ["slowest"], " ms");
-    show("busiest", title("Busiest clients"), ranking("clients", "Client", "requests", 6, 1));
+    draw("requests", "Requests per second", ["requests"], { remark });
+    draw("revisions", "Revisions per second", ["revisions"]);
+    if (load || !hasLeader()) draw("latency", "Latency", ["p50", "p99"], { unit: " ms", remark, missing });
+    else draw("latency", "Round trip to the slowest member", ["slowest"], { unit: " ms" });
+    show("busiest", title("Busiest clients", covered(minute)), ranking(minute, "clients", "Client", "requests", 6, 1));
   };
-  return followSpace("", signal, (total) => {
+  return follow("space", { prefix: "" }, SPACE_POLL_MS, signal, (total) => {
     const hasFolders = (row) => row.children.some((child) => !child.is_key);
     const opened = (row) => hasFolders(row) && (!row.others || size(row.others) < size(row) / 2);
     const rows = (total.children ?? []).flatMap((row) => (opened(row) ? row.children : [row]));
     const largest = rows.sort((one, other) => size(other) - size(one)).slice(0, 6);
-    const partial = total.partial && note("only the keys that you may read are counted");
-    show("largest", title("Largest prefixes", legend()), partial, spaceTable(total, largest));
+    show("largest", title("Largest prefixes", legend()), spaceTable(total, largest));
   });
 }
 
-function space(query, signal) {
+function space({ prefix = "" }, signal) {
   const content = (row) => [...(row.children ?? []), ...(row.others ? [row.others] : [])];
-  return followSpace(query.prefix ?? "", signal, (total) => {
+  return follow("space", { prefix }, SPACE_POLL_MS, signal, (total) => {
     const rows = content(total).flatMap((row) => [row, ...content(row).map((child) => ({ ...child, isInner: true }))]);
-    const sum = total.refused ? "Space" : `${bytes(size(total))} in ${count(total.keys)} keys`;
-    const partial = total.partial && note("only the keys that you may read are counted");
+    const sum = total.children ? `${bytes(size(total))} in ${count(total.keys)} keys` : "Space";
     place("space", total.path);
-    show("sizes", title(sum, legend()), partial, spaceTable(total, rows));
-    show("quotas", total.quotas?.length > 0 && [title("Fullest quota rules"), quotaTable(total.quotas)]);
+    show("sizes", title(sum, legend()), spaceTable(total, rows));
+    show("rules", total.quotas?.length > 0 && [title("Fullest quota rules"), quotaTable(total.quotas, QUOTA_ROWS)]);
+  });
+}
+
+function quotas(_, signal) {
+  const columns = [
+    ["Member", "", memberName],
+    ["Share", "share", (member) => member.quota_bytes > 0 && bar(member.quota_bytes, member.used_bytes)],
+    ["Used", "figure", known("used_bytes", bytes)],
+    ["Quota", "figure", known("quota_bytes", (quota) => (quota > 0 ? bytes(quota) : unknown()))],
+    ["Of the quota", "figure", known("quota_bytes", share)],
+  ];
+  redraw = () => show("store", title("The whole store"), table(cluster.members, columns, cluster.error));
+  return follow("quotas", {}, SPACE_POLL_MS, signal, (list) => {
+    const rules = list.quotas && quotaTable(list.quotas, Infinity, list.member);
+    show("rules", title("Quota rules, with their fullest folders"), staleness(list), rules);
+  });
+}
+
+function leases({ from = "0" }, signal) {
+  const link = ({ hex, name }) => h("a.name", { href: keyRoute(hex), "data-id": hex }, name);
+  const keys = ({ keys, key_count: all }) => {
+    if (all == null) return h("span.dim", "unknown: you may not read them all");
+    return [keys.map(link), all > keys.length && h("small", `and ${count(all - keys.length)} more`)];
+  };
+  const columns = [
+    ["Lease", "", (lease) => h("code", lease.id)],
+    ["Its keys", "bare", keys],
+    ["Share left", "share", (lease) => bar(lease.seconds_granted, lease.seconds_left)],
+    ["Left", "figure", (lease) => age(lease.seconds_left)],
+    ["Granted", "figure", (lease) => age(lease.seconds_granted)],
+    ["Keys", "figure", known("key_count", count)],
+  ];
+  return follow("leases", { from }, LEASE_POLL_MS, signal, (list) => {
+    const page = (text, from) => h("a.good", { href: route("leases", { from }), "data-id": text }, text);
+    const pages = [from !== "0" && page("First page", "0"), list.next && page("Next page", list.next)];
+    const sum = list.leases ? `${count(list.count)} ${list.count === 1 ? "lease" : "leases"}` : "Leases";
+    const rows = list.leases && table(list.leases, columns, "no leases here");
+    show("granted", title(sum, ...pages), staleness(list), rows);
   });
 }
 
 function clients(query) {
   const sort = Object.hasOwn(MEASURES, query.sort) ? query.sort : "requests";
-  const onchange = ({ target }) => (location.hash = route("clients", { sort: target.value }));
-  const options = () => Object.keys(MEASURES).map((measure) => h("option", { selected: measure === sort }, measure));
+  const over = Object.hasOwn(WINDOWS, query.over) ? query.over : "minute";
+  const choice = (field, choices, chosen) => {
+    const onchange = ({ target }) => (location.hash = route("clients", { sort, over, [field]: target.value }));
+    const options = Object.keys(choices).map((text) => h("option", { selected: text === chosen }, text));
+    return h("select", { "data-id": field, onchange }, options);
+  };
   const written = [
     ["Key", "", (row) => h("a.name", { href: keyRoute(row.hex), "data-id": row.hex }, row.name)],
     ["Writes/s", "figure", (row) => count(row.requests_per_second)],
@@ -222,14 +288,14 @@ function clients(query) {
     ["Revisions behind", "figure", (row) => count(row.revisions)],
   ];
   redraw = () => {
-    const { load, members } = cluster;
-    const missing = members.filter((member) => load && member.error);
-    const select = h("select", { "data-id": "sort", onchange }, options());
-    show("sorting", h("label", "The last two seconds of all members, sorted by ", select));
+    const load = cluster[WINDOWS[over]];
+    const missing = cluster.members.filter((member) => load && member.error);
+    const sorted = h("label", "sorted by ", choice("sort", MEASURES, sort));
+    show("sorting", h("label", "The last ", choice("over", WINDOWS, over)), " of all members, ", sorted);
     const without = missing.map((member) => note(`without ${member.name}: ${member.error}`));
-    show("users", title("Clients"), without, ranking("clients", "User and host", sort, 12));
-    show("connections", load && [title("Connections"), ranking("connections", "User, host and port", sort, 8)]);
-    show("prefixes", load && [title("Prefixes"), ranking("prefixes", "Prefix", sort, 10)]);
+    show("users", title("Clients", covered(load)), without, ranking(load, "clients", "User and host", sort, 12));
+    show("connections", load && [title("Connections"), ranking(load, "connections", "User, host and port", sort, 8)]);
+    show("prefixes", load && [title("Prefixes"), ranking(load, "prefixes", "Prefix", sort, 10)]);
     show("written", load && [title("Most written keys"), table(load.keys.slice(0, 10), written, "no writes")]);
     show("watchers", load && [title("Watchers that lag"), table(load.watchers.slice(0, 10), lagging, "none lags")]);
   };
@@ -238,9 +304,11 @@ function clients(query) {
 /** Each view's function and sections. */
 const VIEWS = {
   overview: [overview, "members requests revisions latency largest busiest"],
-  space: [space, "place quotas sizes"],
+  space: [space, "place rules sizes"],
   clients: [clients, "sorting users connections prefixes written watchers"],
   keys: [browse, "place entries detail changes"],
+  leases: [leases, "granted"],
+  quotas: [quotas, "store rules"],
 };
 
 function open() {
@@ -248,6 +316,7 @@ function open() {
   const [view, main] = [Object.hasOwn(VIEWS, wanted) ? wanted : "overview", document.querySelector("main")];
   const [run, sections] = VIEWS[view];
   leaving.abort();
+  forgetPointer();
   [redraw, leaving] = [() => {}, new AbortController()];
   if (main.dataset.view !== view) main.replaceChildren(...sections.split(" ").map((id) => h("section", { id })));
   main.dataset.view = view;
@@ -265,9 +334,10 @@ addEventListener("keydown", (event) => {
   const at = rows.indexOf(document.activeElement);
   const step = { j: 1, k: -1, ...(at >= 0 && { ArrowDown: 1, ArrowUp: -1 }) }[event.key];
   if (step) rows[Math.max(0, at + step)]?.focus();
-  else if (/^[1-4]$/.test(event.key)) location.hash = Object.keys(VIEWS)[event.key - 1];
+  else if (/^[1-6]$/.test(event.key)) location.hash = Object.keys(VIEWS)[event.key - 1];
   else if (event.key === "u") document.querySelector("#place a:nth-last-child(2)")?.click();
   else if (event.key === "/") document.querySelector("#place input")?.focus();
+  else if (event.key === "f") document.getElementById("filter")?.focus();
   else return;
   event.preventDefault();
 });

@@ -1,58 +1,84 @@
-// The browser of keys: one level, the chosen key with its history, and the changes below the prefix as they happen.
+// The browser of keys: a level or the keys that match a filter, the chosen key with its history, and the changes below
+// the prefix as they happen.
 
-import { ask, bytes, h, keyRoute, name, note, pause, pill, place, route, show, title } from "./parts.js";
+import { difference } from "./difference.js";
+import { ask, bytes, h, hex, keyRoute, name, note, pause, pill, place, reopen, route, show, title } from "./parts.js";
 
 /** The shortest time between two updates. */
 const REFRESH_MS = 1000;
+/** The pause in typing after which a filter applies. */
+const TYPING_MS = 150;
 const CHANGES_MAX = 50;
-/** Pairs of lines that are compared; beyond, all lines between the first and the last difference count as changed. */
-const COMPARISONS_MAX = 4e6;
-/** Lines of a value that are shown. */
-const LINES_MAX = 20000;
 
 /** The live changes; they outlast the choice of another key in the same folder. */
 let feed = {};
-/** The key whose secret value the user has asked for. */
-let revealed;
+/** The key whose secret value the user has asked for, and the one whose lines are all shown. */
+let revealed, unfolded;
 
 export async function browse(query, signal) {
-  const { prefix = "", from = "", key } = query;
-  if (feed.prefix !== prefix) feed = { prefix, changes: [] };
+  const { prefix = "", from = "", filter = "", key } = query;
+  if (feed.prefix !== prefix || feed.filter !== filter) feed = { prefix, filter, changes: [] };
   if (revealed !== key) revealed = null;
   signal.onabort = () => location.hash.startsWith("#keys") || ([feed, revealed] = [{}, null]);
-  let hasFailed = false;
-  for (let isStale = true; ; ) {
-    if (isStale) {
-      const [level, isShown] = await Promise.all([ask("keys", { prefix, from }, signal), showKey(query, signal)]);
-      showLevel(query, level);
-      hasFailed = level.refused || !isShown;
-      feed.next ||= level.revision && level.revision + 1;
-    }
+  showFilter(query);
+  const words = filter.toLowerCase().split(/\s+/);
+  const matches = (change) => words.every((word) => change.name.toLowerCase().includes(word));
+  // A search passes over all keys, so only a new or deleted key repeats it.
+  const altersList = (change) => !filter || change.version <= 1;
+  for (let [isListStale, isKeyStale] = [true, true]; ; ) {
+    const [level, isShown] = await Promise.all([
+      isListStale && ask("keys", { prefix, from, filter: hex(filter) }, signal),
+      !isKeyStale || showKey(query, signal),
+    ]);
+    if (level) showLevel(query, level);
+    feed.next ||= level.revision ? level.revision + 1 : 0;
     showChanges();
     const soonest = pause(REFRESH_MS);
-    const found = await ask("changes", { prefix, revision: feed.next ?? 0 }, signal);
-    feed.changes = [...(found.changes ?? []), ...feed.changes].slice(0, CHANGES_MAX);
+    const found = await ask("changes", { prefix, revision: feed.next }, signal);
+    const changes = (found.changes ?? []).filter(matches);
+    feed.changes = [...changes, ...feed.changes].slice(0, CHANGES_MAX);
     [feed.next, feed.refused] = [found.next ?? feed.next, found.refused];
-    isStale = hasFailed || found.refused || found.changes.length || !found.next;
+    isListStale = level.refused || level.unconfirmed_by || !found.next || found.is_cut || changes.some(altersList);
+    isKeyStale = isListStale || !isShown || found.changes.length;
     showChanges();
     await soonest;
     if (found.refused) await pause(3 * REFRESH_MS, signal);
   }
 }
 
+/** The field stays while the list below it changes. The address has its text, but gets no new entry in the history. */
+function showFilter({ from, ...query }) {
+  const label = "Filter all keys below here";
+  if (!document.getElementById("filter")) {
+    const field = h("input", { id: "filter", type: "search", placeholder: label, "aria-label": label });
+    show("entries", title("Keys and folders"), field, h("div", { id: "found" }));
+  }
+  const field = document.getElementById("filter");
+  if (field !== document.activeElement) field.value = query.filter ?? "";
+  field.oninput = async () => {
+    const [filter, address] = [field.value, location.hash];
+    await pause(TYPING_MS);
+    if (field.value !== filter || location.hash !== address) return;
+    history.replaceState(null, "", route("keys", { ...query, filter: filter.trim() }));
+    reopen();
+  };
+  field.onkeydown = ({ key }) => key !== "Enter" || (document.querySelector("#found a")?.focus(), false);
+}
+
 const kind = ({ version }) => pill(...([["deleted", "bad"], ["created", "good"]][version] ?? ["updated"]));
 
-function showLevel({ prefix = "", from = "", key }, level) {
+function showLevel({ prefix = "", from = "", filter = "", key }, level) {
   const entry = ({ name: text, hex, is_key }) => {
-    const href = route("keys", is_key ? { prefix, from, key: hex } : { prefix: hex });
+    const href = route("keys", is_key ? { prefix, from, filter, key: hex } : { prefix: hex });
     const current = is_key && hex === key;
     return h("a", { href, "data-id": hex, "aria-current": current }, name(text), !is_key && h("small", "›"));
   };
   const rows = (level.entries ?? []).map(entry);
-  if (level.next) rows.push(h("a.good", { href: route("keys", { prefix, from: level.next }) }, "Next page"));
+  if (level.next) rows.push(h("a.good", { href: route("keys", { prefix, filter, from: level.next }) }, "Next page"));
   place("keys", level.path);
-  const remark = note(level.refused ?? level.note ?? (rows.length ? null : "no keys here"));
-  show("entries", title("Keys and folders"), remark, h("div.list", rows));
+  const remark = note(level.refused ?? level.note ?? (rows.length ? null : filter ? "no key matches" : "no keys here"));
+  const stale = level.unconfirmed_by && `no quorum: this is what ${level.unconfirmed_by} has, and it may be old`;
+  show("found", note(stale, "warn"), remark, h("div.list", rows));
 }
 
 function showChanges() {
@@ -70,7 +96,7 @@ async function showKey(query, signal) {
   const history = key ? await ask("history", { key }, signal) : {};
   if (!history.changes?.length) {
     const why = key ? "this key does not exist" : "choose a key to see its value, its authors and its differences";
-    show("detail", title(key ? name(history.name) : "Value"), note(history.refused ?? why));
+    show("detail", title(history.name ? name(history.name) : "Value"), note(history.refused ?? why));
     return !history.refused;
   }
   const { changes } = history;
@@ -94,51 +120,33 @@ async function showKey(query, signal) {
   const compare = h("label", "Compare with ", h("select", { "data-id": "base", onchange }, [0, ...others].map(option)));
   const onclick = () => {
     revealed = revealed ? null : key;
-    dispatchEvent(new Event("hashchange"));
+    reopen();
   };
+  const toggle = () => {
+    unfolded = unfolded === key ? null : key;
+    reopen();
+  };
+  const old = base && !before.refused && !now.refused ? before : now;
+  const { nodes, hasHiddenChange } = difference(old.text, now.text, unfolded !== key && toggle);
+  const refold = unfolded === key && h("button", { "data-id": "fold", onclick: toggle }, "Fold");
   const isSecret = now.is_secret || before.is_secret;
   const reveal = isSecret && h("button", { "data-id": "reveal", onclick }, revealed ? "Hide" : "Reveal");
-  const facts = [now.bytes == null ? null : bytes(now.bytes), now.lease && `lease ${now.lease}`].filter(Boolean);
+  const lease = now.lease && h("a.good", { href: route("leases", { from: now.lease }) }, `lease ${now.lease}`);
+  const isCompacted = changes.at(-1).version > 1 && "earlier versions are compacted, or too many to list";
   const box = { tabindex: 0, "data-id": "value", role: "region", "aria-label": "Value" };
-  const hidden = isSecret && !revealed && note("the value of a Secret is hidden");
+  const hidden = isSecret && !revealed && note("this value looks secret, and is hidden");
   const follow = query.revision && h("a.good", { href: keyRoute(key) }, h("small", "Follow the newest"));
   show(
     "detail",
-    title(name(history.name), h("small", facts.join(" · "))),
-    h("h3", h("span", `Revision ${revision}`), reveal, compare),
+    title(name(history.name), h("small", lease), h("small", now.bytes == null ? null : bytes(now.bytes))),
+    h("h3", h("span", `Revision ${revision}`), reveal, refold, compare),
     note(now.refused ?? before.refused),
-    hidden || h("pre", box, difference(before, now, base)),
+    !hidden && hasHiddenChange && note("only managedFields have changed"),
+    hidden || h("pre", box, ...nodes),
     h("h3", h("span", "History"), follow),
     note(history.note),
     h("div.list.short", changes.map(row)),
+    note(isCompacted),
   );
   return !now.refused;
-}
-
-/** The lines of a value, with those marked that were removed and added since `before`. */
-function difference(before, now, base) {
-  const lines = ({ text }) => text?.split("\n") ?? [];
-  const [old, fresh] = [lines(base && !before.refused && !now.refused ? before : now), lines(now)];
-  const shorter = Math.min(old.length, fresh.length);
-  let [head, tail] = [0, 0];
-  while (head < shorter && old[head] === fresh[head]) head++;
-  while (head + tail < shorter && old.at(-1 - tail) === fresh.at(-1 - tail)) tail++;
-  const [a, b] = [old, fresh].map((all) => all.slice(head, all.length - tail));
-  // The length of the longest common subsequence of a[i..] and b[j..].
-  const common = a.length * b.length <= COMPARISONS_MAX ? a.map(() => new Uint16Array(b.length)) : [];
-  const length = (i, j) => common[i]?.[j] ?? 0;
-  for (let i = common.length - 1; i >= 0; i--) {
-    for (let j = b.length - 1; j >= 0; j--) {
-      common[i][j] = a[i] === b[j] ? length(i + 1, j + 1) + 1 : Math.max(length(i + 1, j), length(i, j + 1));
-    }
-  }
-  const marked = fresh.slice(0, head).map((line) => ["span", line]);
-  for (let [i, j] = [0, 0]; i < a.length || j < b.length; ) {
-    if (a[i] === b[j]) marked.push(["span", a[i++], j++]);
-    else if (i < a.length && length(i + 1, j) >= length(i, j + 1)) marked.push(["del", a[i++]]);
-    else marked.push(["ins", b[j++]]);
-  }
-  const all = marked.concat(fresh.slice(fresh.length - tail).map((line) => ["span", line]));
-  const rest = all.length > LINES_MAX && h("span.dim", `${all.length - LINES_MAX} more lines`);
-  return [all.slice(0, LINES_MAX).map(([tag, line]) => h(tag, `${line}\n`)), rest];
 }

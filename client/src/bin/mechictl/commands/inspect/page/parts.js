@@ -19,9 +19,10 @@ export function h(tag, ...content) {
   return node;
 }
 
-/** Replaces a section's content if it differs, and keeps the focus and the scrolled positions. */
+/** Replaces an element's content if it differs, and keeps the focus and the scrolled positions. */
 export function show(id, ...content) {
-  const [section, fresh] = [document.getElementById(id), h("section", { id }, ...content)];
+  const section = document.getElementById(id);
+  const fresh = h(section?.localName ?? "section", { id }, ...content);
   const active = document.activeElement;
   const hadFocus = section?.contains(active);
   const isInUse = hadFocus && active.matches(":is(input:not(:placeholder-shown), select:open)");
@@ -53,7 +54,13 @@ export async function pause(ms, signal) {
 
 export const route = (view, query) => `#${view}?${new URLSearchParams(query)}`;
 export const title = (text, ...beside) => h("h2", h("span", text), beside);
-export const note = (text) => text && h("p.dim", text[0].toUpperCase() + text.slice(1).replace(/\.?$/, "."));
+export const reopen = () => dispatchEvent(new Event("hashchange"));
+export const note = (text, tone = "dim") =>
+  text && h(`p.${tone}`, text[0].toUpperCase() + text.slice(1).replace(/\.?$/, "."));
+export const unknown = (why) => h("span.dim", { title: why ?? false }, "unknown");
+export const clock = (ms) => new Date(ms).toLocaleTimeString("en-GB");
+export const hex = (text) =>
+  [...new TextEncoder().encode(text)].map((byte) => byte.toString(16).padStart(2, "0")).join("");
 export const pill = (text, tone = "") => h(`span.pill.${tone}`, text);
 export const name = (text) => h("span.name", text);
 export const count = (n) => n.toLocaleString("en", { maximumFractionDigits: n < 1 ? 2 : n < 100 ? 1 : 0 });
@@ -80,8 +87,8 @@ export function bar(whole, ...parts) {
 export function table(rows, columns, empty) {
   if (!rows.length) return note(empty);
   const head = h("tr", columns.map(([text, kind]) => h(`th.${kind}`, { scope: "col" }, text)));
-  const line = (row) => h("tr", columns.map(([, kind, cell]) => h(`td.${kind}`, cell(row))));
-  return h("table", h("thead", head), h("tbody", rows.map(line)));
+  const cells = (row) => columns.map(([text, kind, cell]) => h(`td.${kind}`, { "data-title": text }, cell(row)));
+  return h("table", h("thead", head), h("tbody", rows.map((row) => h("tr", cells(row)))));
 }
 
 /** Shows the folders that lead to the prefix, and a field for another one. */
@@ -89,8 +96,7 @@ export function place(view, path = []) {
   const link = ({ name, hex }) => h("a", { href: route(view, { prefix: hex }), "data-id": hex }, name);
   const onkeydown = ({ key, target }) => {
     if (key !== "Enter" && key !== "Escape") return;
-    const digits = [...new TextEncoder().encode(target.value)].map((byte) => byte.toString(16).padStart(2, "0"));
-    if (key === "Enter") location.hash = route(view, { prefix: digits.join("") });
+    if (key === "Enter") location.hash = route(view, { prefix: hex(target.value) });
     target.value = "";
     target.blur();
   };

@@ -2,11 +2,12 @@
 
 pub(crate) mod propose;
 
-use super::{hex, number, text, wants_json, why_not};
+use super::{hex, number, wants_json, why_not};
 use crate::call::Call;
 use crate::exit::{ERROR, Exit, bad_args};
 use crate::limits::{DU_ROWS_MAX, QUOTA_DEPTH_MAX, QUOTA_PREFIX_BYTES_MAX};
 use crate::output::{complain, say};
+use crate::quoting::shown;
 use crate::session::Session;
 use bytes::Bytes;
 use mechi_client::proto::mechi::v1::{QuotaRule, QuotaStatus, QuotaUse};
@@ -31,7 +32,7 @@ pub(crate) async fn set(call: &mut Call) -> Result<(), Exit> {
     let Some(status) = statuses.iter().find(|status| status.rule.as_ref() == Some(&rule)) else { return Ok(()) };
     match status.uses.first() {
         Some(fullest) if fullest.used_ratio >= 1.0 => {
-            complain(&format!("{} is at its limit already: see `mechictl quota list`", text(&fullest.prefix)));
+            complain(&format!("{} is at its limit already: see `mechictl quota list`", shown(&fullest.prefix)));
         }
         Some(fullest) if fullest.keys > 0 => {}
         _ => complain("no key is under this rule now: if there should be some, check its spelling"),
@@ -117,7 +118,7 @@ fn read_pattern(call: &Call) -> Result<(Bytes, u32), Exit> {
 
 /// A rule's name, such as `/registry/*/`.
 pub(crate) fn pattern(rule: &QuotaRule) -> String {
-    text(&[&rule.prefix[..], &b"*/".repeat(rule.depth as usize)].concat())
+    shown(&[&rule.prefix[..], &b"*/".repeat(rule.depth as usize)].concat())
 }
 
 /// The command that sets a rule, for a shell.
@@ -188,7 +189,7 @@ pub(super) fn print(statuses: &[QuotaStatus]) {
         let name = if notes.is_empty() { pattern(&rule) } else { format!("{}  ({notes})", pattern(&rule)) };
         row(status.uses.first().filter(|_| rule.depth == 0), &status.refusals.to_string(), &name);
         for folder in status.uses.iter().filter(|_| rule.depth > 0) {
-            row(Some(folder), "", &format!("  {}", text(&folder.prefix)));
+            row(Some(folder), "", &format!("  {}", shown(&folder.prefix)));
         }
     }
 }
@@ -197,7 +198,7 @@ pub(super) fn json(statuses: &[QuotaStatus]) -> Value {
     let of_use = |it: &QuotaUse| {
         let QuotaUse { prefix, keys, bytes, burst_bytes, used_ratio } = it;
         json!({
-            "name": text(prefix), "hex": hex(prefix), "keys": keys, "bytes": bytes, "burst_bytes": burst_bytes,
+            "name": shown(prefix), "hex": hex(prefix), "keys": keys, "bytes": bytes, "burst_bytes": burst_bytes,
             "used_ratio": used_ratio,
         })
     };

@@ -1,0 +1,108 @@
+//! `member versions`. A member's status names the etcd that it replaces, so its own version comes from its metrics.
+
+use super::cluster::clients_of;
+use super::wants_json;
+use crate::call::Call;
+use crate::exit::{ERROR, Exit, bad_args};
+use crate::limits::METRICS_BYTES_MAX;
+use crate::output::{complain, say};
+use crate::quoting::{one_line, shown};
+use crate::session::Session;
+use futures_util::future::join_all;
+use mechi_client::{Client, pb};
+use serde_json::{Value, json};
+
+/// What runs at an endpoint.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Running {
+    id: u64,
+    version: String,
+}
+
+pub(crate) async fn run(call: &mut Call) -> Result<(), Exit> {
+    if !call.args().is_empty() {
+        return Err(bad_args("member versions takes no arguments"));
+    }
+    let session = Session::open(call).await?;
+    let is_json = wants_json(call)?;
+    let mut members = session.done(session.client.member_list(false)).await?.members;
+    members.sort_by(|one, other| one.name.cmp(&other.name));
+    let clients = clients_of(&session.client, &members, &[]);
+    let found: Vec<_> = clients.iter().zip(join_all(clients.iter().map(read)).await).collect();
+    let rows: Vec<_> =
+        members.iter().map(|member| (member, of(member, found.iter().map(|(at, it)| (*at, it))))).collect();
+    if is_json {
+        let row = |(member, version): &(&pb::Member, Result<String, String>)| {
+            let (id, error) = (format!("{:x}", member.id), version.as_ref().err());
+            json!({ "id": id, "name": member.name, "version": version.as_ref().ok(), "error": error })
+        };
+        say!("{}", rows.iter().map(row).collect::<Value>());
+    } else {
+        for (member, version) in &rows {
+            let name = if member.name.is_empty() { format!("{:x}", member.id) } else { shown(member.name.as_bytes()) };
+            say!("{name}: {}", version.as_deref().unwrap_or("unknown"));
+            version.as_ref().err().inspect(|why| complain(&format!("{name}: {why}")));
+        }
+    }
+    if rows.iter().all(|(_, version)| version.is_ok()) {
+        Ok(())
+    } else {
+        Err(Exit::new(ERROR, "not all versions are known"))
+    }
+}
+
+/// Asks the client's one endpoint.
+pub(super) async fn read(client: &Client) -> Result<Running, String> {
+    let metrics = match client.config().request_timeout {
+        Some(limit) => tokio::time::timeout(limit, client.metrics(METRICS_BYTES_MAX)).await.map_err(|_| LATE)?,
+        None => client.metrics(METRICS_BYTES_MAX).await,
+    };
+    let metrics = metrics.map_err(|why| one_line(&format!("read /metrics: {why}")))?;
+    parse(&String::from_utf8_lossy(&metrics)).ok_or_else(|| "its /metrics name no version".to_owned())
+}
+
+pub(super) const LATE: &str = "read /metrics: no response in time";
+
+/// A member's version among the results of all endpoints. Only its id tells that an endpoint has led to it.
+pub(super) fn of<'a>(
+    member: &pb::Member,
+    found: impl Iterator<Item = (&'a Client, &'a Result<Running, String>)>,
+) -> Result<String, String> {
+    let mut why = super::cluster::NO_URL;
+    for (client, running) in found {
+        match running {
+            Ok(running) if running.id == member.id => return Ok(running.version.clone()),
+            Err(error) if super::cluster::is_of(client, member) => why = error,
+            _ => {}
+        }
+    }
+    Err(why.to_owned())
+}
+
+fn parse(metrics: &str) -> Option<Running> {
+    let label = |metric: &str, label: &str| {
+        let labels = |line| str::strip_prefix(line, metric)?.strip_prefix('{')?.strip_suffix("} 1");
+        let mut pairs = metrics.lines().find_map(labels)?.split(',');
+        pairs.find_map(|pair| pair.strip_prefix(label)?.strip_prefix("=\"")?.strip_suffix('"'))
+    };
+    let version = match (label("mechi_build_info", "version"), label("etcd_server_go_version", "server_go_version")?) {
+        (Some(version), _) => format!("{version}+{}", label("mechi_build_info", "commit")?),
+        // No other release lacks that metric.
+        (None, "none") => "0.1.0".to_owned(),
+        (None, _) => format!("etcd {}", label("etcd_server_version", "server_version")?),
+    };
+    let id = u64::from_str_radix(label("etcd_server_id", "server_id")?, 16).ok()?;
+    Some(Running { id, version: shown(version.as_bytes()) })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn mechi_without_build_info_is_the_first_release() {
+        let metrics = "etcd_server_go_version{server_go_version=\"none\"} 1\netcd_server_id{server_id=\"a1\"} 1\n";
+        assert_eq!(parse(metrics), Some(Running { id: 0xa1, version: "0.1.0".into() }));
+        assert_eq!(parse("404 page not found"), None);
+    }
+}

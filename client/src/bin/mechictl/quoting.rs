@@ -1,0 +1,54 @@
+//! Makes other people's text safe for a terminal and for the page.
+
+use mechi_text::quote::quote;
+
+/// A name as it is, or in quotes if it would not be read as it is.
+pub(crate) fn shown(name: &[u8]) -> String {
+    // Rows that sum up, such as `(others)`, are in parentheses.
+    let is_ambiguous = |text: &str| text.starts_with('"') || (text.starts_with('(') && text.ends_with(')'));
+    match str::from_utf8(name) {
+        Ok(text) if text.chars().all(is_printable) && text.trim() == text && !is_ambiguous(text) => text.to_owned(),
+        _ => quote(name),
+    }
+}
+
+/// Lines of text, with an escape for each character that cannot be printed.
+pub(crate) fn escaped(text: &str) -> String {
+    let mut safe = String::new();
+    for letter in text.chars() {
+        match letter {
+            _ if matches!(letter, '\n' | '\t') || is_printable(letter) => safe.push(letter),
+            _ => safe.push_str(quoted(letter).trim_matches('"')),
+        }
+    }
+    safe
+}
+
+/// As [`escaped`], in one line.
+pub(crate) fn one_line(text: &str) -> String {
+    escaped(&text.replace(['\n', '\t'], " "))
+}
+
+fn is_printable(letter: char) -> bool {
+    matches!(letter, ' '..='~') || !quoted(letter).contains('\\')
+}
+
+fn quoted(letter: char) -> String {
+    quote(letter.encode_utf8(&mut [0; 4]).as_bytes())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_is_quoted_only_if_it_would_be_misread() {
+        for plain in ["", "/a b/é世", r#"a\"b"#, "(a) b"] {
+            assert_eq!(shown(plain.as_bytes()), plain);
+        }
+        for odd in ["a\u{202e}b", "a\u{9b}", "a\tb", "a\n", "a ", "\"a\"", "(others)"] {
+            assert_eq!(shown(odd.as_bytes()), quote(odd.as_bytes()));
+        }
+        assert_eq!(escaped("a\\\"\n\t\u{202e}\x1bé"), "a\\\"\n\t\\u202e\\x1bé");
+    }
+}
