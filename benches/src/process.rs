@@ -26,6 +26,14 @@ fn cpu_of(stat: &str) -> Option<Duration> {
     Some(Duration::from_millis((user + system) * 1_000 / TICKS_PER_SECOND))
 }
 
+/// The bytes that a process has read from disks so far.
+pub fn disk_reads(pid: u32) -> Result<u64> {
+    let io = fs::read_to_string(format!("/proc/{pid}/io")).with_context(|| format!("process {pid}"))?;
+    io.lines()
+        .find_map(|line| line.strip_prefix("read_bytes: ")?.parse().ok())
+        .context("an unknown form of /proc/PID/io")
+}
+
 /// The resident memory of a process.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Memory {

@@ -106,6 +106,11 @@ impl Servers {
         self.pids().filter_map(|pid| process::cpu(pid).ok()).sum()
     }
 
+    /// The bytes that all members have read from disks so far.
+    pub fn disk_reads(&self) -> Result<u64> {
+        self.pids().map(process::disk_reads).sum()
+    }
+
     /// The context switches of all members so far.
     pub fn context_switches(&self) -> Result<u64> {
         self.pids().map(process::context_switches).sum()

@@ -240,7 +240,7 @@ async fn run_open<W: Work>(
 ) -> Result<Report> {
     let mut schedule = Schedule::new(Instant::now(), rate);
     let (measured_from, end) = (schedule.begin + warm, schedule.begin + warm + measure);
-    let mut due = ticker(rate, end + DRAIN_MAX);
+    let mut due = ticker(Schedule::new(schedule.begin, rate), end + DRAIN_MAX);
     let (mut begin, mut before) = (None, u64::MAX);
     // Without a response there is nothing to report, so measure on until the next one.
     while Instant::now() < end || shared.operations.get() <= before {
@@ -283,9 +283,13 @@ impl Schedule {
         Self { begin, rate, sent: 0 }
     }
 
+    fn next(&self) -> Instant {
+        self.begin + Duration::from_secs_f64(self.sent as f64 / self.rate)
+    }
+
     /// When the next operation was due; `None` if it is due after `now`.
     fn next_due(&mut self, now: Instant) -> Option<Instant> {
-        let at = self.begin + Duration::from_secs_f64(self.sent as f64 / self.rate);
+        let at = self.next();
         (at <= now).then(|| {
             self.sent += 1;
             at
@@ -293,15 +297,20 @@ impl Schedule {
     }
 }
 
-/// Ticks once for each operation, at most every 100 µs. A thread does it, since Tokio's timer has a resolution of a
+/// Ticks when an operation is due, at most every 100 µs. A thread does it, since Tokio's timer has a resolution of a
 /// millisecond, which is more than the measured latencies.
-fn ticker(rate: f64, end: Instant) -> tokio::sync::mpsc::UnboundedReceiver<()> {
+fn ticker(mut schedule: Schedule, end: Instant) -> tokio::sync::mpsc::UnboundedReceiver<()> {
     let (tx, rx) = tokio::sync::mpsc::unbounded_channel();
-    let pause = Duration::from_secs_f64(1.0 / rate).clamp(Duration::from_micros(100), Duration::from_millis(10));
     std::thread::spawn(move || {
         // Ends when the receiver is dropped, and at the latest at the end of the run.
-        while Instant::now() < end && tx.send(()).is_ok() {
-            std::thread::sleep(pause);
+        while Instant::now() < end {
+            let now = Instant::now();
+            while schedule.next_due(now).is_some() {}
+            if tx.send(()).is_err() {
+                return;
+            }
+            let pause = schedule.next().saturating_duration_since(Instant::now());
+            std::thread::sleep(pause.clamp(Duration::from_micros(100), Duration::from_millis(100)));
         }
     });
     rx

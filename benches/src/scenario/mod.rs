@@ -2,6 +2,7 @@
 
 mod lists;
 mod neighbour;
+mod quiet;
 mod throughput;
 mod single;
 mod storage;
@@ -167,13 +168,14 @@ pub const SCENARIOS: &[Scenario] = &[
     Scenario { name: "failover", run: failover },
     Scenario { name: "empty", run: storage::empty },
     Scenario { name: "gibibyte", run: storage::gibibyte },
+    Scenario { name: "quiet", run: quiet::quiet },
     Scenario { name: "steady", run: storage::steady },
     Scenario { name: "steady_5", run: storage::steady_5 },
     Scenario { name: "huge", run: storage::huge },
 ];
 
 /// The scenarios that take many minutes, and run only if they are named.
-pub const LONG: [&str; 3] = ["steady", "steady_5", "huge"];
+pub const LONG: [&str; 4] = ["quiet", "steady", "steady_5", "huge"];
 
 /// Measures the time from the death of a leader to the next acknowledged write, with three members.
 fn failover(setting: &Setting, kind: Kind) -> Result<Vec<Sample>> {
