@@ -10,9 +10,10 @@ import pytest
 
 from conftest import ORACLES, TOP, WAIT_SECONDS
 
-WITH_MICROMAMBA = ["container-runtime", "helm-4.2.0", "kube-apiserver-1.34.3", "kubelet-1.34.3"]
+WITH_MICROMAMBA = ["actionlint", "container-runtime", "helm-4.2.0", "kube-apiserver-1.34.3", "kubelet-1.34.3"]
 FETCHED = [
     *WITH_MICROMAMBA,
+    "cyclonedx-11.12.0",
     "etcd-3.4",
     "etcd-3.5.1",
     "etcd-3.7.4",
