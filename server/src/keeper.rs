@@ -18,7 +18,7 @@ use mechi_core::snapshot::manifest::Manifest;
 use parking_lot::{Condvar, Mutex, RwLock};
 use scrubbing::Scrubber;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed, Ordering::SeqCst};
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
@@ -69,6 +69,8 @@ struct Backpressure {
     changed: Condvar,
     /// Apply has woken the keeper for a flush that has not ended.
     is_woken: AtomicBool,
+    /// The keeper sleeps until apply wakes it.
+    is_resting: AtomicBool,
     /// Set by [`Keeper::want_snapshot`], whose request a full queue must not drop.
     peer_needs_snapshot: Mutex<bool>,
 }
@@ -119,7 +121,14 @@ impl Keeper {
         self.backpressure.snapshot_index.load(Relaxed)
     }
 
-    /// Wakes the keeper, as after a compaction.
+    /// Tells the keeper of applied entries. That wakes it only from its rest, or for a compaction.
+    pub fn applied(&self, has_compacted: bool) {
+        if self.backpressure.is_resting.swap(false, SeqCst) || has_compacted {
+            self.wake();
+        }
+    }
+
+    /// Wakes the keeper.
     pub fn wake(&self) {
         let _ = self.requests.try_send(Request::Wake);
     }

@@ -3,12 +3,14 @@
 //! Each module imports only those that are listed before it:
 pub mod limits;
 pub mod platform;
+pub mod allocator;
 pub mod failpoint;
 pub mod config;
 pub mod telemetry;
 pub mod fatal;
 pub mod eager;
 pub mod unfinished;
+pub mod unsent;
 pub mod tls;
 pub mod auth;
 pub mod fairness;

@@ -73,6 +73,9 @@ pub const READY_BYTES_MAX: u64 = 1 << 20;
 /// Bytes that a record takes in memory at the least while its value is in the database: index, log and a short key.
 pub const INDEX_RECORD_BYTES: u64 = 150;
 
+/// Pieces of a response of up to this many bytes are copied into a common buffer; longer ones travel as they are, uncopied.
+pub const COPY_BYTES_MAX: usize = 16 * 1024;
+
 /// Estimated bytes that one key costs while a sorted or filtered range is arranged.
 pub const ITEM_BYTES: u64 = 128;
 
@@ -82,8 +85,14 @@ pub const PAGES_MAX: usize = 4_096;
 /// Bytes that the scrubber reads in a second.
 pub const SCRUB_BYTES_PER_SECOND: u64 = 8 << 20;
 
+/// After its first pass, it reads this many times faster while the member is at rest.
+pub const SCRUB_REST_SPEEDUP: u32 = 8;
+
 /// A step of the scrubber counts as at least so many bytes, which bounds its reads of small files.
 pub const SCRUB_STEP_BYTES_MIN: u64 = 64 << 10;
+
+/// Bytes a second that the scrubber spends on a file that keeps growing; a larger one is read again less often.
+pub const SCRUB_GROWING_BYTES_PER_SECOND: u64 = 128 << 10;
 
 /// The pause before each pass of the scrubber.
 pub const SCRUB_PAUSE: Duration = Duration::from_secs(5);
@@ -96,6 +105,9 @@ pub const KEEPER_REQUESTS_MAX: usize = 64;
 
 /// Unreadable blocks in a row after which a salvage takes a generation to have ended.
 pub const SALVAGE_MISSES_MAX: u32 = 256;
+
+/// The pause in writes after which the next tick has the WAL record its commit index and how far it is durable.
+pub const WAL_MARK_DELAY: Duration = Duration::from_millis(50);
 
 /// The shortest time between two fsyncs of the WAL's file `vouched`, which follow writes.
 pub const VOUCHED_SYNC_INTERVAL: Duration = Duration::from_secs(1);
@@ -299,6 +311,9 @@ pub const STORE_CACHE_BYTES_MIN: u64 = 8 << 20;
 /// Above that, the fullest cache is emptied once in this time; that takes 9 ms.
 pub const STORE_CACHE_TRIM_INTERVAL: Duration = Duration::from_secs(1);
 
+/// After this time without a read or a write, the caches are emptied altogether.
+pub const STORE_CACHE_IDLE_TIME: Duration = Duration::from_secs(8);
+
 /// Above this many bytes it is emptied at once if that pays, as during a merge or a snapshot, which read one generation
 /// after the other.
 pub const STORE_CACHE_SCAN_BYTES_MAX: u64 = 12 << 20;
@@ -335,6 +350,39 @@ pub const IDLE_HUB_REVISIONS_MAX: i64 = 256;
 
 /// The memory limit at and above which freed pages are kept for a moment; below it the system gets them back at once.
 pub const KEEPS_PAGES_BYTES_MIN: u64 = 1 << 30;
+
+/// The share of one core from which on a member counts as busy, and may keep them.
+pub const KEEPS_PAGES_CPU_MIN: f64 = 0.75;
+
+/// Revisions a second from which on it counts as busy, too.
+pub const KEEPS_PAGES_WRITES_MIN: f64 = 2_000.0;
+
+/// A thread frees its empty pages after this time without work, and in this interval unless the member is busy.
+pub const TIDY_INTERVAL: Duration = Duration::from_secs(3);
+
+/// Responses that wait for their clients share this part (1/n) of `--memory-limit`.
+pub const UNSENT_MEMORY_SHARE: u64 = 4;
+
+/// The least bytes of that share.
+pub const UNSENT_BYTES_MIN: usize = 32 << 20;
+
+/// The most bytes of that share.
+pub const UNSENT_BYTES_MAX: usize = 256 << 20;
+
+/// A response of up to this many bytes is not counted: the state of its call takes as much.
+pub const UNSENT_FREE_BYTES: usize = 4 << 10;
+
+/// A response of up to this many bytes does not wait behind the larger ones of its connection.
+pub const UNSENT_SMALL_BYTES: usize = 64 << 10;
+
+/// Bytes of small responses, and of large ones, that any connection may hold until the budget is used up.
+pub const UNSENT_CONNECTION_BYTES_MIN: usize = 256 << 10;
+
+/// A connection shows progress by taking a piece of this many bytes.
+pub const UNSENT_PIECE_BYTES: usize = 128 << 10;
+
+/// Checks in a row, one a second while the budget is used up, after which a connection without progress may be closed.
+pub const UNSENT_STALLS_MAX: u32 = 3;
 
 /// Seats that one identity has for keep-alives, and as many for writes and for point reads; further requests wait.
 pub const IDENTITY_SEATS_MAX: u32 = 512;

@@ -1,6 +1,6 @@
 //! The `mechi` program.
 
-use mechi_server::member::allocator::Allocator;
+use mechi_server::allocator::Allocator;
 use std::process::ExitCode;
 
 #[global_allocator]

@@ -23,8 +23,8 @@ use crate::member::cluster::ClusterInfo;
 use crate::member::compactor::{self, Retention};
 use crate::member::divergence::Divergences;
 use crate::member::handle::MemberHandle;
+use crate::member::recover;
 use crate::member::{Loaded, Member, Reopen, Surroundings};
-use crate::member::{allocator, recover};
 use crate::peer::Removal;
 use crate::pipeline::pending::Pending;
 use crate::storage::recovery;
@@ -34,6 +34,7 @@ use crate::telemetry::logs;
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::traces::Traces;
 use crate::tls::{Sides, reload};
+use crate::{allocator, unsent};
 use anyhow::{Context, Result, bail};
 use gauges::Counting;
 use mechi_core::effect::RoleKind;
@@ -72,7 +73,8 @@ pub fn run(config: &Config) -> ExitCode {
 
 fn begin(config: &Config) -> Result<()> {
     let signals = Signals::hear()?;
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().context("start the runtime")?;
+    let mut builder = tokio::runtime::Builder::new_multi_thread();
+    let runtime = builder.enable_all().on_thread_park(allocator::tidy_if_asked).build().context("start the runtime")?;
     let ended = runtime.block_on(run_member(config, signals));
     // The member's own threads have ended. Blocked work must not keep the process.
     runtime.shutdown_background();
@@ -247,7 +249,7 @@ impl Run<'_> {
             tokio::spawn(handle.clone().gauge_quota_rules()).abort_handle(),
             tokio::spawn(handle.clone().vouch_for_unstarted()).abort_handle(),
             tokio::spawn(compactor::run(handle.clone(), retention(self.config))).abort_handle(),
-            tokio::spawn(watch_disk(handle.clone())).abort_handle(),
+            tokio::spawn(watch_stalls(handle.clone())).abort_handle(),
             tokio::spawn(look(member.space.clone(), handle.clone(), refresh)).abort_handle(),
         ];
         let server = self.server(&handle, true);
@@ -455,24 +457,28 @@ fn refresher(handle: MemberHandle, metrics: Arc<Metrics>, pending: Pending) -> A
     Arc::new(move || gauges::refresh(&metrics, &handle, &pending, &mut counting.lock()))
 }
 
-/// Reports a slow disk, until it is dropped. It does not touch the disk, which may hang.
-async fn watch_disk(handle: MemberHandle) {
-    let mut interval = tokio::time::interval(LOOK_INTERVAL);
+/// Reports a slow disk and sheds stalled clients, until it is dropped. It does not touch the disk, which may hang.
+async fn watch_stalls(handle: MemberHandle) {
     loop {
-        interval.tick().await;
         handle.disk_health().report();
+        unsent::BUDGET.shed();
+        // No interval, which would make up for a pause of the process: clients cannot read meanwhile.
+        tokio::time::sleep(LOOK_INTERVAL).await;
     }
 }
 
 /// Checks the disk and updates the gauges periodically, until it is dropped.
 async fn look(space: Arc<Space>, handle: MemberHandle, refresh: Arc<dyn Fn() + Send + Sync>) {
     let mut interval = tokio::time::interval(LOOK_INTERVAL);
+    let governor = Arc::<Mutex<allocator::Governor>>::default();
     loop {
         interval.tick().await;
+        let (governor, revision) = (governor.clone(), handle.reads().state.read().mvcc.revision());
         let (seen, live) = (space.clone(), handle.reads().state.read().mvcc.live_bytes());
         // It may read a whole snapshot before it removes an older one.
         let _ = tokio::task::spawn_blocking(move || {
-            allocator::release();
+            governor.lock().step(revision);
+            allocator::tidy_if_asked();
             seen.look(live)
         })
         .await;

@@ -130,6 +130,11 @@ struct Input {
 }
 
 impl Budget {
+    /// The bytes of all unfinished inputs.
+    pub fn used(&self) -> usize {
+        self.0.lock().bytes
+    }
+
     const fn new(bytes_max: usize) -> Self {
         Self(Mutex::new(Inputs { bytes_max, bytes: 0, begun: 0, waiting: BTreeMap::new() }))
     }

@@ -137,3 +137,16 @@ pub enum Input {
         chain: u64,
     },
 }
+
+impl Input {
+    /// Whether it tells of a change of members, their levels or their connections.
+    pub(crate) fn changes_cluster(&self) -> bool {
+        use Input::{Applied, Configure, Downgraded, FeatureLevel, Leaderless, Members, Reset, Supports, Transfer};
+        match self {
+            Applied { conf_changes, .. } => !conf_changes.is_empty(),
+            Configure { .. } | Members(_) | Reset(_) | Leaderless | Transfer(_) => true,
+            FeatureLevel(_) | Downgraded(_) | Supports { .. } => true,
+            _ => false,
+        }
+    }
+}

@@ -104,6 +104,9 @@ pub const READ_TIMEOUT_MS: u64 = 5_000;
 /// Bytes of applied entries kept in memory for followers that lag a little; beyond, the oldest leave.
 pub const LOG_MEMORY_BYTES_MAX: usize = 64 << 20;
 
+/// Entries that all members have stay only up to this part of that bound (1/n).
+pub const LOG_REPLICATED_FRACTION: usize = 64;
+
 /// The highest term, index, boot or batch number in a message of another member; messages above are dropped, and
 /// batches refused. No cluster reaches it.
 pub const RAFT_NUMBER_MAX: u64 = 1 << 62;
@@ -118,8 +121,14 @@ pub const DRIVER_EVENTS_MAX: usize = 65_536;
 /// Bytes of committed entries that wait to be applied; above, new proposals are refused with `too many requests`.
 pub const APPLY_BACKLOG_BYTES_MAX: usize = 64 << 20;
 
-/// Milliseconds between two ticks of the driver's own clock; raft's tick is the heartbeat interval.
+/// The fewest milliseconds between two ticks of a member; raft's tick is the heartbeat interval.
 pub const DRIVER_TICK_MS: u64 = 10;
+
+/// The most milliseconds between two ticks, however long the heartbeat interval is.
+pub const DRIVER_TICK_MS_MAX: u64 = 100;
+
+/// Milliseconds after a change of role, members or connections in which a member ticks as often as it may.
+pub const ALERT_MS: u64 = 1_000;
 
 /// Milliseconds between two attempts to write the log on a full disk.
 pub const DISK_FULL_RETRY_MS: u64 = 200;
@@ -205,7 +214,7 @@ pub const PREFETCH_KEYS_MAX: usize = 100_000;
 pub const FLUSH_SLICE_CHANGES: usize = 4_096;
 
 /// Owners of one record's bytes; beyond, the process panics, since an overflowing count would free the bytes too early.
-pub const RECORD_OWNERS_MAX: u32 = u32::MAX / 2;
+pub const RECORD_OWNERS_MAX: u32 = u32::MAX / 4;
 
 /// Bytes of the state beside keys and values; beyond it the member stops (some 40 million leases).
 pub const STATE_BYTES_MAX: usize = 1 << 30;
@@ -231,6 +240,16 @@ pub const SWEEP_LAG_MAX: u64 = 8_192;
 
 /// Slices of a lagging sweep in a row; then the keeper's other work gets a slice.
 pub const SWEEP_SLICES_MAX: usize = 500;
+
+/// Bytes of a record from which on its value leaves memory if no client reads it. A smaller one stays while the budget
+/// allows: its index entry would remain, and its next read would cost as much as that of a large one.
+pub const AGING_RECORD_BYTES_MIN: u32 = 1 << 10;
+
+/// The least time for which such a value stays after its write; it leaves within twice that time.
+pub const UNREAD_VALUE_AGE: Duration = Duration::from_secs(5);
+
+/// The same after a read.
+pub const READ_VALUE_AGE: Duration = Duration::from_secs(600);
 
 /// Bytes of changes at which a flush begins.
 pub const FLUSH_BYTES: u64 = 4 << 20;
@@ -345,8 +364,8 @@ pub const BUSY_ENTRY_COMMANDS: usize = 16;
 /// a delay may end up to 1 ms earlier.
 pub const LINGER_MS: u64 = 2;
 
-/// With fewer concurrent commands than this, a leader delays no entry.
-pub const LINGER_COMMANDS_MIN: usize = 4;
+/// With fewer concurrent commands than this, a leader delays an entry only until the last one is committed.
+pub const LINGER_COMMANDS_MIN: usize = 2;
 
 /// Trimmed segments that stay open for another thread to close. The log's thread frees any others itself.
 pub const WAL_TRIMMED_FILES_MAX: usize = 32;

@@ -4,7 +4,8 @@
 //! the messages again. So a leader lingers briefly for commands that it expects. Neither rule affects safety.
 
 use crate::limits::LINGER_COMMANDS_MIN;
-use crate::types::{Index, MonoMillis};
+use crate::types::{Index, MemberId, MonoMillis};
+use std::collections::{BTreeSet, VecDeque};
 
 /// A leader's view of its load.
 #[derive(Debug, Default)]
@@ -18,10 +19,12 @@ pub(crate) struct Pace {
     newest: usize,
     /// The most commands that were uncommitted or waiting at once since that entry was made.
     concurrency: usize,
+    /// An entry is not committed yet.
+    is_replicating: bool,
     /// The newest entry followed the last commit closely, so another one will probably follow it.
     is_streaming: bool,
-    /// The newest entry with commands that a follower has forwarded, until it is committed.
-    forwarded: Option<Index>,
+    /// The entries with commands that a follower has forwarded, until they are committed.
+    forwarded: VecDeque<(Index, MemberId)>,
     /// When the oldest commit happened that followers do not know.
     untold_since: Option<MonoMillis>,
 }
@@ -37,39 +40,38 @@ impl Pace {
 
     /// Notes the number of waiting commands.
     pub(crate) fn observe(&mut self, waiting: usize, has_uncommitted: bool) {
+        self.is_replicating = has_uncommitted;
         self.concurrency = self.concurrency.max(waiting + if has_uncommitted { self.newest } else { 0 });
     }
 
     /// Notes new entries, which also tell the commit index. They end at `last`.
-    pub(crate) fn appended(&mut self, commands: usize, has_forwarded: bool, last: Index) {
+    pub(crate) fn appended(&mut self, commands: usize, forwarders: impl Iterator<Item = MemberId>, last: Index) {
         self.is_streaming = self.committed_at.is_some_and(|at| self.now < self.end(at));
         (self.appended_at, self.newest, self.concurrency) = (self.now, commands, commands);
-        self.forwarded = has_forwarded.then_some(last).or(self.forwarded);
+        // Entries of an earlier term may have been replaced.
+        self.forwarded.retain(|(index, _)| *index < last);
+        self.forwarded.extend(forwarders.map(|member| (last, member)));
         self.untold_since = None;
     }
 
-    /// Notes a higher commit index.
-    pub(crate) fn committed(&mut self, index: Index, is_told: bool) {
+    /// Notes a higher commit index. Returns the followers whose clients wait for it.
+    pub(crate) fn committed(&mut self, index: Index, is_told: bool) -> BTreeSet<MemberId> {
         self.committed_at = Some(self.now);
-        self.forwarded = self.forwarded.filter(|forwarded| *forwarded > index);
         self.untold_since = if is_told { None } else { self.untold_since.or(Some(self.now)) };
+        let count = self.forwarded.partition_point(|(forwarded, _)| *forwarded <= index);
+        self.forwarded.drain(..count).map(|(_, member)| member).collect()
     }
 
-    /// Whether waiting commands wait for more. Clients that each wait for their response do not linger once most of
-    /// them are back, and a few clients never do.
+    /// Whether waiting commands wait for more. They wait for the commit of the last entry, whose notice they then carry.
+    /// After that, clients that each wait for their response linger until most of them are back; a single one never does.
     pub(crate) fn lingers(&self, waiting: usize) -> bool {
-        self.concurrency >= LINGER_COMMANDS_MIN
-            && (1..self.concurrency * 3 / 4).contains(&waiting)
-            && self.now < self.end(self.appended_at)
+        let expects_more = self.concurrency >= LINGER_COMMANDS_MIN && waiting < (self.concurrency * 3).div_ceil(4);
+        waiting > 0 && (self.is_replicating || expects_more) && self.now < self.end(self.appended_at)
     }
 
-    /// Whether a commit is left for the next entry to tell. A follower whose clients wait for it hears at once, unless
-    /// that entry is ready.
+    /// Whether a commit is left for the next entry to tell.
     pub(crate) fn carries_commit(&self, waiting: usize) -> bool {
-        match self.forwarded {
-            Some(_) => waiting > 0 && !self.lingers(waiting),
-            None => waiting > 0 || self.is_streaming,
-        }
+        waiting > 0 || self.is_streaming
     }
 
     /// Whether followers must now be told of a commit, since no entry has come.
@@ -92,28 +94,30 @@ impl Pace {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::iter::empty;
 
     /// A leader whose entry 9 with `commands` was made and committed at 100 ms, right after the commit of entry 8.
-    fn after_entry(commands: usize, has_forwarded: bool) -> Pace {
+    fn after_entry(commands: usize) -> Pace {
         let mut pace = Pace::new(2);
         pace.set_time(MonoMillis(100));
         pace.committed(8, true);
-        pace.appended(commands, has_forwarded, 9);
+        pace.appended(commands, empty(), 9);
         let is_told = !pace.carries_commit(0);
         pace.committed(9, is_told);
         pace
     }
 
     #[test]
-    fn commands_of_up_to_three_clients_never_linger() {
-        for clients in 1..LINGER_COMMANDS_MIN {
-            assert!((0..=clients).all(|waiting| !after_entry(clients, false).lingers(waiting)), "{clients}");
+    fn a_single_client_never_lingers_and_a_few_only_until_all_are_back() {
+        assert!(!after_entry(1).lingers(1));
+        for clients in [2, 3] {
+            assert_eq!([clients - 1, clients].map(|waiting| after_entry(clients).lingers(waiting)), [true, false]);
         }
     }
 
     #[test]
     fn commands_linger_until_most_clients_are_back_or_the_time_is_over() {
-        let mut pace = after_entry(16, false);
+        let mut pace = after_entry(16);
         assert_eq!([1, 11, 12].map(|waiting| pace.lingers(waiting)), [true, true, false]);
         assert_eq!(pace.deadline(1), Some(MonoMillis(102)));
         pace.set_time(MonoMillis(102));
@@ -121,27 +125,44 @@ mod tests {
     }
 
     #[test]
+    fn a_command_waits_briefly_for_the_commit_of_the_last_entry() {
+        let mut pace = after_entry(1);
+        pace.observe(1, true);
+        assert_eq!((pace.lingers(2), pace.deadline(2)), (true, Some(MonoMillis(102))));
+        pace.observe(2, false);
+        assert!(!pace.lingers(2));
+    }
+
+    #[test]
     fn a_client_that_is_left_alone_lingers_once() {
-        let mut pace = after_entry(16, false);
+        let mut pace = after_entry(16);
         pace.set_time(MonoMillis(102));
-        pace.appended(1, false, 10);
+        pace.appended(1, empty(), 10);
         assert!(!pace.lingers(1));
     }
 
     #[test]
     fn the_last_commit_of_a_stream_is_told_at_its_deadline_and_only_once() {
-        let mut pace = after_entry(1, false);
+        let mut pace = after_entry(1);
         assert_eq!((pace.take_due_notice(0), pace.deadline(0)), (false, Some(MonoMillis(102))));
         pace.set_time(MonoMillis(102));
         assert_eq!([pace.take_due_notice(0), pace.take_due_notice(0)], [true, false]);
     }
 
     #[test]
-    fn a_commit_is_told_at_once_after_a_pause_or_if_a_follower_waits_for_it() {
-        assert_eq!(after_entry(1, true).deadline(0), None);
-        let mut pace = after_entry(1, false);
+    fn a_commit_is_told_at_once_after_a_pause() {
+        let mut pace = after_entry(1);
         pace.set_time(MonoMillis(102));
-        pace.appended(1, false, 10);
+        pace.appended(1, empty(), 10);
         assert!(!pace.carries_commit(0));
+    }
+
+    #[test]
+    fn a_commit_names_only_the_followers_whose_batches_it_covers() {
+        let mut pace = after_entry(1);
+        pace.appended(2, [MemberId(2), MemberId(2)].into_iter(), 10);
+        pace.appended(1, [MemberId(3)].into_iter(), 11);
+        let told = [10, 11, 12].map(|index| Vec::from_iter(pace.committed(index, false)));
+        assert_eq!(told, [vec![MemberId(2)], vec![MemberId(3)], vec![]]);
     }
 }

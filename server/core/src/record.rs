@@ -78,6 +78,16 @@ impl Record {
         Bytes::from_owner(self.clone())
     }
 
+    /// Notes that a client has read the value, which keeps it in the cache.
+    pub fn touch(&self) {
+        self.0.mark();
+    }
+
+    /// Whether a client has read the value since the last call.
+    pub(crate) fn take_touched(&self) -> bool {
+        self.0.take_mark()
+    }
+
     /// The key, found without decoding the rest.
     #[inline]
     pub fn key(&self) -> &[u8] {

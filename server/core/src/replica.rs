@@ -48,6 +48,18 @@ impl Replica {
     /// Takes the time of the next call, which is finer than that of ticks.
     pub fn set_time(&mut self, now: MonoMillis) {
         self.pace.set_time(now);
+        self.node.set_time(now);
+        self.proposals.set_time(now);
+    }
+
+    /// When the next tick is needed; it may lie in the past.
+    pub fn next_tick(&self) -> MonoMillis {
+        if self.is_busy { MonoMillis::default() } else { self.node.next_tick() }
+    }
+
+    /// Bytes of the log's entries in memory.
+    pub fn log_bytes(&self) -> usize {
+        self.node.log_bytes()
     }
 
     /// Takes the wall clock for the next batches, which is finer than that of ticks.
@@ -173,7 +185,8 @@ impl Replica {
         self.proposals.is_unsettled(leader, self.holds_back()) || self.node.is_unsettled()
     }
 
-    /// Runs a step that may commit entries. If an entry follows soon, it carries the new commit index.
+    /// Runs a step that may commit entries. If an entry follows soon, it carries the new commit index, and only the
+    /// followers whose clients wait are told at once.
     fn may_commit(&mut self, step: impl FnOnce(&mut Node)) {
         let (waiting, (before, _)) = (self.proposals.waiting_commands(), self.node.indexes());
         self.pace.observe(waiting, self.node.has_uncommitted());
@@ -182,7 +195,13 @@ impl Replica {
         step(&mut self.node);
         let (committed, _) = self.node.indexes();
         if committed > before {
-            self.pace.committed(committed, !carries);
+            self.pace.observe(waiting, self.node.has_uncommitted());
+            let is_entry_ready = waiting > 0 && !self.pace.lingers(waiting);
+            for forwarder in self.pace.committed(committed, !carries) {
+                if carries && !is_entry_ready {
+                    self.node.tell_commit_to(forwarder);
+                }
+            }
         }
     }
 
@@ -264,7 +283,7 @@ impl Replica {
                     () if data.is_empty() => {}
                     () if self.node.propose(data) => {
                         self.proposals.appended(&taken, term);
-                        self.pace.appended(waiting, taken.has_forwarded(), self.node.indexes().1);
+                        self.pace.appended(waiting, taken.forwarders(), self.node.indexes().1);
                     }
                     () => self.proposals.refused(&taken, term),
                 }

@@ -15,9 +15,13 @@ use std::sync::atomic::{AtomicU32, Ordering, fence};
 /// The header before the bytes.
 #[repr(C)]
 struct Header {
+    /// [`OWNER`] for each owner, and the bit [`MARK`].
     owners: AtomicU32,
     len: u32,
 }
+
+const MARK: u32 = 1;
+const OWNER: u32 = 2;
 
 /// Bytes that an allocation has before those of the slice.
 pub(crate) const HEADER_BYTES: usize = size_of::<Header>();
@@ -25,7 +29,7 @@ pub(crate) const HEADER_BYTES: usize = size_of::<Header>();
 /// Shared bytes; cloning counts, and the last owner frees.
 ///
 /// - Invariant: the pointer is to a [`Header`] with `len` bytes behind it, in one allocation of [`layout`], alive as
-///   long as `owners` is above zero; those bytes are never written after [`Shared::new`].
+///   long as it has an owner; those bytes are never written after [`Shared::new`].
 pub(crate) struct Shared(NonNull<Header>);
 
 // SAFETY: the bytes are never written while shared, and the count of owners is atomic.
@@ -52,10 +56,23 @@ impl Shared {
         // SAFETY: the allocation is ours alone, aligned for the header, and has `len` bytes behind it; `bytes` lies in
         // another allocation.
         unsafe {
-            header.write(Header { owners: AtomicU32::new(1), len });
+            header.write(Header { owners: AtomicU32::new(OWNER), len });
             header.add(1).cast::<u8>().copy_from_nonoverlapping(NonNull::from(bytes).cast(), bytes.len());
         }
         Self(header)
+    }
+
+    /// Sets a mark that all owners see.
+    pub(crate) fn mark(&self) {
+        let owners = &self.header().owners;
+        if owners.load(Ordering::Relaxed) & MARK == 0 {
+            owners.fetch_or(MARK, Ordering::Relaxed);
+        }
+    }
+
+    /// Clears the mark; returns whether it was set.
+    pub(crate) fn take_mark(&self) -> bool {
+        self.header().owners.fetch_and(!MARK, Ordering::Relaxed) & MARK != 0
     }
 
     fn header(&self) -> &Header {
@@ -78,8 +95,8 @@ impl Deref for Shared {
 impl Clone for Shared {
     fn clone(&self) -> Self {
         // Relaxed, as in `Arc`: the caller has a reference already, which made the bytes visible.
-        if self.header().owners.fetch_add(1, Ordering::Relaxed) >= RECORD_OWNERS_MAX {
-            self.header().owners.fetch_sub(1, Ordering::Relaxed);
+        if self.header().owners.fetch_add(OWNER, Ordering::Relaxed) / OWNER >= RECORD_OWNERS_MAX {
+            self.header().owners.fetch_sub(OWNER, Ordering::Relaxed);
             panic!("a record has {RECORD_OWNERS_MAX} owners");
         }
         Self(self.0)
@@ -88,7 +105,7 @@ impl Clone for Shared {
 
 impl Drop for Shared {
     fn drop(&mut self) {
-        if self.header().owners.fetch_sub(1, Ordering::Release) != 1 {
+        if self.header().owners.fetch_sub(OWNER, Ordering::Release) / OWNER != 1 {
             return;
         }
         // All uses by former owners come before the free.
@@ -123,11 +140,13 @@ mod tests {
             let bytes: Vec<u8> = (0..len).map(|at| at as u8).collect();
             let first = Shared::new(&bytes);
             let owners: Vec<Shared> = (0..10).map(|_| first.clone()).collect();
-            assert_eq!(first.header().owners.load(Ordering::SeqCst), 11);
+            assert_eq!(first.header().owners.load(Ordering::SeqCst), 11 * OWNER);
+            first.mark();
             drop(first);
             assert!(owners.iter().all(|owner| owner[..] == bytes[..]));
             assert_eq!(owners[3], Shared::new(&bytes));
-            assert_eq!(owners[0].header().owners.load(Ordering::SeqCst), 10);
+            assert_eq!(owners[0].header().owners.load(Ordering::SeqCst), 10 * OWNER + MARK);
+            assert_eq!([owners[1].take_mark(), owners[2].take_mark()], [true, false]);
         }
         assert_ne!(Shared::new(b"a"), Shared::new(b"b"));
     }

@@ -14,7 +14,7 @@ pub mod prepare;
 pub mod recover;
 pub mod join;
 
-use crate::member::allocator;
+use crate::allocator;
 use crate::telemetry::logs;
 use std::process::ExitCode;
 

@@ -2,9 +2,9 @@
 
 use super::action::Action;
 use super::local;
+use crate::allocator;
 use crate::config::notice::Notice;
 use crate::config::{self, Config, Log};
-use crate::member::allocator;
 use crate::telemetry::logs;
 use crate::{fatal, run};
 use std::io::Write;

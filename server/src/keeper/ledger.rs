@@ -1,7 +1,9 @@
 //! Which files the scrubber has to read: those that are new or changed, and those whose last check is old.
 //!
 //! A write by any program changes a file's stamp, so only damage below the file system waits for the period.
+//! A file that the member appends to changes all the time, so it is read again at a bounded rate.
 
+use crate::limits::SCRUB_GROWING_BYTES_PER_SECOND;
 use std::collections::HashMap;
 use std::hash::BuildHasher as _;
 use std::os::unix::fs::MetadataExt as _;
@@ -11,13 +13,24 @@ use std::time::Duration;
 /// Inode, length and time of the last change, and the bytes that a check covers.
 type Stamp = (u64, u64, (i64, i64), u64);
 
+/// The last check of a file.
+#[derive(Clone, Copy)]
+struct Checked {
+    stamp: Stamp,
+    at: Duration,
+    /// When the next one is due if the file stays as it is.
+    expires: Duration,
+    /// The bytes that a check would have covered in the last pass.
+    seen_bytes: u64,
+}
+
 #[derive(Default)]
 pub(super) struct Ledger {
     period: Duration,
-    /// The files of this pass, each with its stamp at its last check and the time of its next one.
-    files: HashMap<PathBuf, (Stamp, Duration)>,
+    /// The files of this pass.
+    files: HashMap<PathBuf, Checked>,
     /// Those of the pass before, which this one has not asked for yet.
-    earlier: HashMap<PathBuf, (Stamp, Duration)>,
+    earlier: HashMap<PathBuf, Checked>,
 }
 
 impl Ledger {
@@ -35,10 +48,16 @@ impl Ledger {
         // The check finds out what is wrong.
         let Ok(file) = std::fs::metadata(&path) else { return true };
         let stamp = (file.ino(), file.len(), (file.ctime(), file.ctime_nsec()), bytes);
-        let valid = self.earlier.remove(&path).filter(|(known, due)| *known == stamp && now < *due);
+        let reread_after = Duration::from_secs(bytes / SCRUB_GROWING_BYTES_PER_SECOND);
+        let is_valid = |last: &Checked| {
+            now < last.expires && (last.stamp == stamp || bytes > last.seen_bytes && now < last.at + reread_after)
+        };
+        let valid = self.earlier.remove(&path).filter(is_valid);
         // Files of one age become due at different times. The last tenth of the period is left for reading them.
         let share = 0.5 + (self.files.hasher().hash_one(&path) % 400) as f64 / 1_000.0;
-        self.files.insert(path, valid.unwrap_or((stamp, now.saturating_add(self.period.mul_f64(share)))));
+        let new =
+            Checked { stamp, at: now, expires: now.saturating_add(self.period.mul_f64(share)), seen_bytes: bytes };
+        self.files.insert(path, Checked { seen_bytes: bytes, ..valid.unwrap_or(new) });
         valid.is_none()
     }
 
@@ -69,5 +88,16 @@ mod tests {
         assert!(is_due(&mut ledger, 2, 905) && !is_due(&mut ledger, 2, 906));
         std::fs::remove_file(&path).unwrap();
         assert!(is_due(&mut ledger, 2, 907) && is_due(&mut ledger, 2, 908));
+    }
+
+    #[test]
+    fn a_growing_file_is_read_again_at_a_bounded_rate_and_once_more_when_it_has_stopped() {
+        let (file, mut ledger) = (tempfile::NamedTempFile::new().unwrap(), Ledger::new(Duration::from_secs(86_400)));
+        let mut is_due = |second: u64, more: u64| {
+            ledger.begin_pass();
+            ledger.is_due(file.path().into(), 60 * SCRUB_GROWING_BYTES_PER_SECOND + more, Duration::from_secs(second))
+        };
+        let passes = [(0, 0), (5, 1), (55, 2), (60, 3), (65, 4), (70, 4), (75, 4)];
+        assert_eq!(passes.map(|(second, more)| is_due(second, more)), [true, false, false, true, false, true, false]);
     }
 }

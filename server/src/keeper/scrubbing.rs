@@ -6,7 +6,7 @@
 
 use super::ledger::Ledger;
 use super::work::{POLL_INTERVAL, Work};
-use crate::limits::{SCRUB_BYTES_PER_SECOND, SCRUB_PAUSE, SCRUB_STEP_BYTES_MIN};
+use crate::limits::{SCRUB_BYTES_PER_SECOND, SCRUB_PAUSE, SCRUB_REST_SPEEDUP, SCRUB_STEP_BYTES_MIN};
 use crate::pipeline::wal_thread::{Retired, Survey};
 use crate::storage::damage::is_evidence;
 use crate::storage::recovery::small::SmallFile;
@@ -44,6 +44,8 @@ pub(super) struct Scrubber {
     folder: Option<(u64, u64)>,
     /// The rest of this pass.
     steps: VecDeque<Step>,
+    /// Whether a pass has ended.
+    has_passed: bool,
     ledger: Ledger,
 }
 
@@ -89,9 +91,11 @@ impl Work {
             return Ok(());
         }
         let is_pressed = self.hooks.state.read().mvcc.resident_bytes() > self.keeper.budget().ceiling();
+        // The first pass reads all that the member has, and later ones mostly what it has just written.
+        let speedup = if self.scrubber.has_passed && self.is_resting() { SCRUB_REST_SPEEDUP } else { 1 };
         let time = |bytes: u64| {
             let time = Duration::from_secs_f64(bytes.max(SCRUB_STEP_BYTES_MIN) as f64 / SCRUB_BYTES_PER_SECOND as f64);
-            if is_pressed { time * PRESSED_SLOWDOWN } else { time }
+            if is_pressed { time * PRESSED_SLOWDOWN } else { time / speedup }
         };
         let pause = if !self.owns_folder() {
             POLL_INTERVAL
@@ -124,9 +128,9 @@ impl Work {
         }
         steps.extend([Step::AskForSegments, Step::Checkpoint]);
         let Database { catalog, store } = &*self.hooks.database;
-        let ids: Vec<u64> = catalog.read().generations().map(|generation| generation.id()).collect();
-        let due = ids.into_iter().filter(|id| ledger.is_due(store.file_of(*id), 0, now));
-        steps.extend(due.map(|id| Step::Generation(id, 0)));
+        let sizes: Vec<_> = catalog.read().generations().map(|it| (it.id(), it.stored_bytes())).collect();
+        let due = sizes.into_iter().filter(|(id, bytes)| ledger.is_due(store.file_of(*id), *bytes, now));
+        steps.extend(due.map(|(id, _)| Step::Generation(id, 0)));
         steps.push_back(Step::End);
     }
 
@@ -210,7 +214,10 @@ impl Work {
                 }
             }
             Step::Generation(id, frame) => return self.scrub_generation(id, frame),
-            Step::End => self.hooks.metrics.mechi.scrub_passes_total.inc(),
+            Step::End => {
+                self.scrubber.has_passed = true;
+                self.hooks.metrics.mechi.scrub_passes_total.inc();
+            }
         }
         Ok(0)
     }

@@ -4,15 +4,18 @@ use super::*;
 use crate::pipeline::driver;
 use crate::pipeline::pending::Pending;
 use crate::pipeline::wal_thread::{Request as WalRequest, WalQueue, wal_queue};
+use crate::read::view::{Kvs, Reads};
 use crate::storage::space::Space;
 use crate::storage::store::{Database, SledStore};
 use crate::telemetry::metrics::Metrics;
 use mechi_core::apply::{AnswerTo, Outcomes, apply};
+use mechi_core::auth::Caller;
 use mechi_core::command;
 use mechi_core::disk;
 use mechi_core::entry::{Entry, EntryKind};
 use mechi_core::keeper::MemoryBudget;
 use mechi_core::limits::SNAPSHOT_LOG_BYTES_MIN;
+use mechi_core::mvcc::Queue;
 use mechi_core::restore::{rebuild, restore};
 use mechi_core::snapshot;
 use mechi_core::store::Values;
@@ -121,6 +124,18 @@ impl Kept {
         Self::over(self.dir, state, catalog, policy(limit, NEVER))
     }
 
+    /// Lists all keys as a client does, with a cache of `cache_bytes`; returns their number.
+    fn list(&self, cache_bytes: u64) -> usize {
+        let reads = Reads::new(self.state.clone(), self.database.clone(), Arc::default(), 0, Arc::new(|_| ()));
+        let all = pb::RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
+        tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(async {
+            match reads.caching_up_to(cache_bytes).range(&Caller::Member, &all, None).await.unwrap().kvs {
+                Kvs::Ready(kvs) => kvs.len(),
+                Kvs::Lazy(mut reader) => reader.next(usize::MAX).await.unwrap().unwrap().kvs.len(),
+            }
+        })
+    }
+
     fn propose(&self, request: Request) {
         let mut state = self.state.write();
         let index = state.applied_index + 1;
@@ -172,7 +187,7 @@ fn value(key: u32, bytes: usize) -> Vec<u8> {
 }
 
 fn policy(limit: u64, flush_age: Duration) -> Policy {
-    Policy { budget: MemoryBudget { limit }, flush_age, ..Policy::default() }
+    Policy { budget: MemoryBudget { limit }, flush_age, value_ages: [NEVER; 2], ..Policy::default() }
 }
 
 fn open(dir: &Path) -> SledStore {
@@ -264,16 +279,30 @@ fn memory_stays_within_its_budget_and_every_value_can_be_read() {
 }
 
 #[test]
-fn after_a_start_the_newest_values_are_loaded_up_to_the_budget() {
+fn a_start_loads_no_value_and_a_list_caches_what_it_reads_up_to_the_budget() {
     let kept = Kept::new(1 << 30, NEVER);
     (0..400).for_each(|key| kept.put(key, 4_000));
     let (whole, limit) = (kept.shown(), 1 << 20);
     let kept = kept.restarted(limit, |_| {});
-    kept.until("warming", |kept| kept.resident() >= limit / 4 * 3);
-    let is_resident = |key: &[u8]| kept.state.read().mvcc.get(key, i64::MAX).unwrap().resident;
-    assert!(kept.resident() < limit && is_resident(b"key-0399") && !is_resident(b"key-0000"));
+    kept.keeper.sweep();
+    assert_eq!(kept.state.read().mvcc.cold_keys(), 400);
+    assert_eq!(kept.list(limit), 400);
+    assert!((limit / 4 * 3..=limit).contains(&kept.resident()), "{}", kept.resident());
     assert_eq!(kept.shown(), whole);
-    kept.restarted(1 << 30, |_| {}).until("warming", |kept| kept.state.read().mvcc.cold_keys() == 0);
+}
+
+#[test]
+fn large_values_leave_memory_unless_they_are_read() {
+    let policy = Policy { value_ages: [Duration::from_millis(1), NEVER], ..policy(1 << 30, AT_ONCE) };
+    let kept = Kept::over(tempfile::tempdir().unwrap(), State::empty(), Catalog::new(SIZES), policy);
+    let cold_keys = |kept: &Kept| kept.state.read().mvcc.cold_keys();
+    (0..50).for_each(|key| kept.put(key, 4_000));
+    kept.until("aging", |kept| cold_keys(kept) == 50);
+    assert_eq!(kept.list(1 << 30), 50);
+    // A neighbour that was loaded ahead may have left before the list reached it.
+    assert_eq!(kept.list(1 << 30), 50);
+    (50..60).for_each(|key| kept.put(key, 4_000));
+    kept.until("aging", |kept| kept.state.read().mvcc.queued(Queue::Read) == 50 && cold_keys(kept) == 10);
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use super::scrubbing::Scrubber;
 use super::{Backpressure, Hooks, Request};
-use crate::limits::{STORE_CACHE_BYTES_MAX, STORE_CACHE_FRACTION, VOUCHED_SYNC_INTERVAL};
+use crate::limits::{SCRUB_PAUSE, STORE_CACHE_BYTES_MAX, STORE_CACHE_FRACTION, VOUCHED_SYNC_INTERVAL};
 use crate::storage::disk::RealDisk;
 use crate::storage::recovery::WAL_DIR;
 use crate::storage::store::Database;
@@ -14,11 +14,11 @@ use mechi_core::store::generation::Generation;
 use mechi_core::types::Index;
 use mechi_core::wal::inspect::VOUCHED;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender};
 use std::time::Duration;
 
-/// How often the keeper checks for work when nothing wakes it.
+/// How often a keeper that is not at rest checks for work when nothing wakes it.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// What a caller waits for.
@@ -75,10 +75,23 @@ impl Work {
                 Err(RecvTimeoutError::Disconnected) => return Ok(()),
             }
             mechi_bulk::give_way();
+            crate::allocator::tidy_if_asked();
             let step = self.step()?;
             let pauses = [step.pause, self.scrubber.pause.left(self.hooks.now())].into_iter().flatten();
-            wait = if step.has_more { Duration::ZERO } else { pauses.fold(POLL_INTERVAL, Duration::min) };
+            let longest = if self.may_rest(&step) { SCRUB_PAUSE } else { POLL_INTERVAL };
+            wait = if step.has_more { Duration::ZERO } else { pauses.fold(longest, Duration::min) };
         }
+    }
+
+    /// Whether the last step has found the member at rest.
+    pub(super) fn is_resting(&self) -> bool {
+        self.backpressure.is_resting.load(Relaxed)
+    }
+
+    /// Whether the thread may sleep until apply wakes it. Apply sees the flag, or this sees apply's entry.
+    fn may_rest(&self, step: &Step) -> bool {
+        self.backpressure.is_resting.store(step.rests_at.is_some(), SeqCst);
+        step.rests_at.is_some_and(|index| index == self.hooks.state.read().applied_index)
     }
 
     fn take(&mut self, request: Request) {
@@ -142,6 +155,7 @@ impl Work {
         store.tend_caches((stored / STORE_CACHE_FRACTION).max(STORE_CACHE_BYTES_MAX).min(self.cache_bytes));
         gauges::database(metrics, &catalog.read(), store.take_reads());
         gauges::memory(metrics, &self.hooks.state.read().mvcc);
+        gauges::memory_part(metrics, "store_cache", store.cached_bytes());
         metrics.mechi.unrepaired_files.set(i64::try_from(self.keeper.unrepaired_files()).unwrap_or(i64::MAX));
         let shared = &self.backpressure;
         if !self.keeper.is_flushing() && !step.is_stuck {

@@ -18,6 +18,7 @@ use crate::telemetry::metrics::Metrics;
 use crate::telemetry::status::Status;
 use crate::tls::Tls;
 use crate::traffic::{Address, Traffic};
+use crate::unsent::Outbox;
 use crate::watch::Watches;
 pub use crate::watch::{WatchMessage, WatchStream};
 use mechi_core::apply::cold;
@@ -241,7 +242,7 @@ impl MemberHandle {
     pub async fn range(
         &self,
         caller: &Caller,
-        request: pb::RangeRequest,
+        request: &pb::RangeRequest,
         queues: Option<&Arc<Queues>>,
     ) -> Result<RangeReply, Error> {
         let (began, metrics) = (Instant::now(), &self.0.metrics);
@@ -250,7 +251,7 @@ impl MemberHandle {
                 self.linearize().await?;
             }
             metrics.mvcc.range_total.inc();
-            let reply = self.0.reads.range(caller, &request, queues).await?;
+            let reply = self.0.reads.range(caller, request, queues).await?;
             if !request.serializable && request.range_end.is_empty() {
                 self.0.watches.read(&request.key, reply.revision);
             }
@@ -296,7 +297,10 @@ impl MemberHandle {
             if let Err(refused) = state.permit(&caller, &request) {
                 return Ok(Err(refused));
             }
-            txn::read(&state, &request, &values)
+            let response = txn::read(&state, &request, &values);
+            drop(state);
+            reads.admit(values.into_records().inspect(|(_, record)| record.touch()).collect());
+            response
         };
         let response = self.blocking(read).await??;
         let mut counts = Counts::default();
@@ -439,7 +443,7 @@ impl MemberHandle {
         // etcd reads the empty key, which clients cannot do; any key serves as well.
         let key = bytes::Bytes::from_static(b"\0");
         let request = pb::RangeRequest { key, keys_only: true, limit: 1, serializable, ..Default::default() };
-        match tokio::time::timeout(HEALTH_READ_TIMEOUT, self.range(&Caller::Member, request, None)).await {
+        match tokio::time::timeout(HEALTH_READ_TIMEOUT, self.range(&Caller::Member, &request, None)).await {
             Ok(answer) => answer.map(drop),
             Err(_) => Err(Error::Timeout),
         }
@@ -597,8 +601,8 @@ impl MemberHandle {
     }
 
     /// Opens a watch stream.
-    pub fn watch(&self, address: Arc<Address>) -> WatchStream {
-        self.0.watches.open(address)
+    pub fn watch(&self, address: Arc<Address>, outbox: Arc<Outbox>) -> WatchStream {
+        self.0.watches.open(address, outbox)
     }
 
     /// Resolves once the member is stopping.

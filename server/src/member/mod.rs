@@ -25,7 +25,6 @@ mod users;
 mod revisions;
 pub mod compactor;
 pub mod divergence;
-pub mod allocator;
 
 pub use load::{Loaded, settings};
 pub use reopen::Reopen;

@@ -28,6 +28,7 @@ use crate::storage::pins::Pins;
 use crate::storage::recovery::{self, Opened, Settings};
 use crate::storage::space::{self, Space};
 use crate::storage::store::Database;
+use crate::unsent;
 use crate::watch::{self, Watches};
 use anyhow::{Context, Result};
 use mechi_core::apply::AnswerTo;
@@ -58,6 +59,9 @@ const READS_SHARE: u64 = 8;
 /// The largest share of sled's caches.
 const CACHE_SHARE: u64 = 8;
 
+/// The share of the budget of unsent responses beyond which watch streams get less.
+const WATCH_UNSENT_SHARE: usize = 4;
+
 const SPAWN: &str = "start a thread";
 
 /// What a thread calls when it cannot go on.
@@ -69,6 +73,7 @@ impl Member {
     /// - Errors: the disk cannot be queried, or a thread cannot be started.
     pub fn open(config: &Config, bootstrap: &Bootstrap, around: &Surroundings, loaded: Loaded) -> Result<Self> {
         let Loaded { settings, opened, position } = loaded;
+        unsent::configure(config.memory_limit);
         let Opened { disk, locks, boot, state, database, snapshots, wal: log, applied, tail, audit, .. } = opened;
         let snapshotted = snapshots.last().map_or(0, |manifest| manifest.tally.bytes);
         let (total, _) = space::disk_bytes(disk.root()).context("query the disk's size")?;
@@ -179,6 +184,7 @@ impl Parts<'_> {
         let config = watch::Config {
             fragment_bytes: self.config.max_request_bytes.saturating_add(GRPC_OVERHEAD_BYTES),
             progress_interval_ms: millis(self.config.watch_progress_interval),
+            total_bytes_max: unsent::BUDGET.bytes_max() / WATCH_UNSENT_SHARE,
             ..watch::Config::default()
         };
         let header = watch::Header { cluster_id: self.settings.identity.cluster_id, member_id: self.id(), raft_term };
@@ -279,7 +285,8 @@ impl Parts<'_> {
     ) -> MemberHandle {
         let Self { config, around, .. } = self;
         let (budget, on_error) = (config.memory_limit / READS_SHARE, unreadable(stopping.clone(), self.fatal.clone()));
-        let reads = Reads::new(self.state.clone(), self.database.clone(), self.views.clone(), budget, on_error);
+        let reads = Reads::new(self.state.clone(), self.database.clone(), self.views.clone(), budget, on_error)
+            .caching_up_to(self.settings.resident_bytes);
         let authenticator =
             Authenticator::new(&config.auth_token, around.jwt.clone(), config.auth_token_ttl, config.bcrypt_cost);
         MemberHandle::new(Inner {
@@ -330,7 +337,7 @@ impl Parts<'_> {
                 let _ = reopen.try_send(Reopen::Removed(Removal::Removed));
             }
         });
-        let (evicting, measuring, sweeping) = (keeper.clone(), keeper.clone(), keeper.clone());
+        let (evicting, measuring, told) = (keeper.clone(), keeper.clone(), keeper.clone());
         Applier {
             members_changed,
             applied: Box::new(move |entry, state| tap.iter().for_each(|tap| tap.add(entry, state))),
@@ -342,7 +349,7 @@ impl Parts<'_> {
             progress: self.progress.clone(),
             wait_for_memory: Box::new(move |timeout| evicting.wait_for_room(timeout)),
             has_memory: Box::new(move |state| measuring.has_room(state)),
-            compacted: Box::new(move || sweeping.wake()),
+            tell_keeper: Box::new(move |has_compacted| told.applied(has_compacted)),
             watches: handle.watches().clone(),
             authenticator: handle.0.authenticator.clone(),
             metrics: self.around.metrics.clone(),

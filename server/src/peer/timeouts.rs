@@ -43,7 +43,7 @@ impl Timeouts {
 
     /// How long a connection may be idle before it is pinged.
     pub fn ping_interval(election_timeout: Duration) -> Duration {
-        PEER_PING_MIN.max(election_timeout / 2)
+        PEER_PING_MIN.max(election_timeout * 2)
     }
 
     /// How long a member that was offered a snapshot may ask for no part of it.

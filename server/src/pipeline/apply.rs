@@ -114,8 +114,8 @@ pub struct Applier {
     pub wait_for_memory: Box<dyn Fn(Duration) + Send>,
     /// Whether memory is within that bound.
     pub has_memory: Box<dyn Fn(&State) -> bool + Send>,
-    /// Called after a compaction, whose revisions can then be removed.
-    pub compacted: Box<dyn Fn() + Send>,
+    /// Tells the keeper of applied entries, and whether one of them was a compaction.
+    pub tell_keeper: Box<dyn Fn(bool) + Send>,
     /// The watch hub.
     pub watches: Watches,
     /// Learns of granted and void tokens before their clients do.
@@ -211,9 +211,7 @@ impl Applier {
         if permissions_changed || out.compaction.is_some() {
             self.watches.wake();
         }
-        if out.compaction.is_some() {
-            (self.compacted)();
-        }
+        (self.tell_keeper)(out.compaction.is_some());
         gauges::outcomes(&self.metrics, &out, batch_began.elapsed().as_secs_f64());
         let Outcomes { lease_events, digests, conf_changes, members_changed, feature_level, answers, .. } = out;
         if let Some(level) = feature_level.filter(|_| out.is_downgrade) {

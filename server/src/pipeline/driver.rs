@@ -8,6 +8,7 @@ mod tests;
 pub(super) use handle::Event;
 pub use handle::{DriverHandle, DriverQueue, queue};
 
+use crate::eager;
 use crate::failpoint::failpoint;
 use crate::fatal::end_process;
 use crate::peer::Outgoing;
@@ -20,7 +21,7 @@ use handle::{COMMANDS, READS};
 use mechi_core::effect::{Effect, Role, RoleKind};
 use mechi_core::entry::Entry;
 use mechi_core::input::{Input, Token};
-use mechi_core::limits::{DRIVER_TICK_MS, LEASE_PAUSE_MS};
+use mechi_core::limits::LEASE_PAUSE_MS;
 use mechi_core::member::Member;
 use mechi_core::outcome::Fatal;
 use mechi_core::types::{Index, MemberId, MonoMillis};
@@ -90,6 +91,7 @@ struct Running {
     driver: Driver,
     effects: Vec<Effect>,
     started: Instant,
+    /// When the member needs its next tick.
     next_tick: Instant,
     /// The clients of open questions; the member answers every question once.
     waiting: HashMap<Token, AnswerSender>,
@@ -100,6 +102,7 @@ struct Running {
 
 impl Worker<Event> for Running {
     fn turn(&mut self, events: &mut Vec<Event>) -> Next {
+        let is_alarm = events.is_empty() && !fast::is_current() && Instant::now() >= self.next_tick;
         for event in events.drain(..) {
             match event {
                 Event::Input(input) => self.feed(input),
@@ -121,23 +124,33 @@ impl Worker<Event> for Running {
         self.driver.member.set_wall_clock(wall_ms);
         // The tick comes after the messages: after a pause, the leader's heartbeats must be handled before the election
         // timeout fires.
-        if Instant::now() >= self.next_tick {
+        let is_tick = self.driver.member.takes_tick(self.now());
+        if is_tick {
             if self.next_tick.elapsed() >= Duration::from_millis(LEASE_PAUSE_MS) {
                 self.feed(Input::Paused);
             }
             if self.driver.member.role().kind == RoleKind::Leader {
                 (self.driver.leader_ticked)(self.next_tick.elapsed());
             }
-            self.next_tick = Instant::now() + Duration::from_millis(DRIVER_TICK_MS);
-            self.postponed.tick(&self.driver.wal.requests);
             self.driver.queue.fast.keep_network_alive();
             self.feed(Input::Tick { wall_ms });
         }
         if self.deadline().is_some_and(|deadline| Instant::now() >= deadline) {
             self.feed(Input::Deadline);
         }
-        self.settle();
+        match is_alarm.then(|| self.driver.queue.fast.runtime()).flatten() {
+            // This thread writes the heartbeats to their sockets, which saves waking the runtime.
+            Some(runtime) => {
+                let _entered = runtime.enter();
+                eager::collect(|| self.settle()).run();
+            }
+            None => self.settle(),
+        }
+        if is_tick {
+            self.postponed.tick(&self.driver.wal.requests);
+        }
         let member = &self.driver.member;
+        self.next_tick = self.started + Duration::from_millis(member.next_tick().0);
         let until = self.deadline().map_or(self.next_tick, |deadline| deadline.min(self.next_tick));
         Next::Until(until, Kinds::NONE.with_if(member.gathers(), COMMANDS).with_if(member.reads_wait(), READS))
     }
@@ -153,10 +166,12 @@ impl Running {
         self.driver.member.deadline().map(|deadline| self.started + Duration::from_millis(deadline.0))
     }
 
+    fn now(&self) -> MonoMillis {
+        MonoMillis(u64::try_from(self.started.elapsed().as_millis()).expect("a process does not run for 500 M years"))
+    }
+
     fn feed(&mut self, input: Input) {
-        let now = u64::try_from(self.started.elapsed().as_millis());
-        let now = MonoMillis(now.expect("a process does not run for 500 M years"));
-        self.driver.member.feed(now, input);
+        self.driver.member.feed(self.now(), input);
     }
 
     fn settle(&mut self) {
@@ -169,7 +184,9 @@ impl Running {
             self.effects = effects;
             if !more {
                 self.driver.replies.send(std::mem::take(&mut self.answered));
-                self.driver.queue.leases_expired.store(self.driver.member.leases_expired(), Relaxed);
+                let Driver { queue, member, .. } = &self.driver;
+                queue.gauges.leases_expired.store(member.leases_expired(), Relaxed);
+                queue.gauges.log_bytes.store(member.log_bytes(), Relaxed);
                 return;
             }
         }

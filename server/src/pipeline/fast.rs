@@ -63,6 +63,11 @@ impl FastPath {
         }
     }
 
+    /// The runtime that the task runs on.
+    pub(super) fn runtime(&self) -> Option<Handle> {
+        self.runtime.get().cloned()
+    }
+
     /// Ends the task.
     pub(super) fn end(&self) {
         self.has_ended.store(true, SeqCst);

@@ -4,7 +4,8 @@
 //! The worker is stored in the queue and taken out together with the messages, so turns never overlap and keep the order of
 //! the messages, whichever thread runs them.
 
-use crate::fatal;
+use crate::limits::TIDY_INTERVAL;
+use crate::{allocator, fatal};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -179,11 +180,13 @@ impl<T: Send + 'static> Stage<T> {
 
     fn run(&self) {
         let mut state = self.0.state.lock();
+        let mut is_tidy = true;
         while state.next != Next::Never {
             if state.is_woken && state.worker.is_some() {
                 state.is_woken = false;
                 self.turn(&mut state);
                 state.is_woken |= state.has_work();
+                is_tidy = false;
             } else if let (Next::Until(deadline, _), false) = (state.next, state.is_woken) {
                 // A turn on another thread may move the deadline meanwhile.
                 state.is_woken = Instant::now() >= deadline;
@@ -193,7 +196,12 @@ impl<T: Send + 'static> Stage<T> {
                 }
             } else {
                 state.alarm = None;
-                self.0.wake.wait(&mut state);
+                if is_tidy {
+                    self.0.wake.wait(&mut state);
+                } else if self.0.wake.wait_for(&mut state, TIDY_INTERVAL).timed_out() {
+                    MutexGuard::unlocked(&mut state, allocator::tidy);
+                    is_tidy = true;
+                }
             }
         }
         // A message may hold the sender of its answer: dropped, it tells the waiting client that none will come.
@@ -206,7 +214,10 @@ impl<T: Send + 'static> Stage<T> {
         let mut worker = state.worker.take().expect("no other turn runs");
         let spare = std::mem::take(&mut state.spare);
         let mut messages = std::mem::replace(&mut state.messages, spare);
-        state.next = MutexGuard::unlocked(state, || fatal::essential(self.0.name, || worker.turn(&mut messages)));
+        state.next = MutexGuard::unlocked(state, || {
+            allocator::tidy_if_asked();
+            fatal::essential(self.0.name, || worker.turn(&mut messages))
+        });
         state.is_woken |= state.next == Next::Never;
         (state.worker, state.spare) = (Some(worker), messages);
     }

@@ -12,16 +12,16 @@ use bytes::Bytes;
 use mechi_core::apply::kv::{has_filters, key_record, passes_filters};
 use mechi_core::apply::state::State;
 use mechi_core::auth::Caller;
-use mechi_core::limits::SLICE_KEYS_MAX;
+use mechi_core::limits::{BLOCK_BYTES_MAX, SLICE_KEYS_MAX};
 use mechi_core::mvcc::{Item, Mvcc, Totals};
 use mechi_core::outcome::{Error, Fatal};
 use mechi_core::record::Record;
 use mechi_core::store::Values;
-use mechi_core::types::KeyRange;
+use mechi_core::types::{KeyRange, Revision};
 use mechi_proto::etcdserverpb::RangeRequest;
 use mechi_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use parking_lot::{Mutex, RwLock};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -107,6 +107,8 @@ pub struct Reads {
     budget_kib: u32,
     /// Bounds concurrent store reads: each one occupies a thread and memory in the store.
     store_reads: Arc<Semaphore>,
+    /// Loaded values are cached while fewer bytes are resident.
+    cache_bytes: u64,
     /// In the copy that serves a list: the queues of its client.
     queues: Option<Arc<Queues>>,
     /// Called when the working store fails under a read: the member must stop.
@@ -145,7 +147,25 @@ impl Reads {
         let budget_kib = u32::try_from(budget_bytes / 1024).unwrap_or(u32::MAX / 2).clamp(1024, u32::MAX / 2);
         let budget = Arc::new(Semaphore::new(budget_kib as usize));
         let store_reads = Arc::new(Semaphore::new(limits::STORE_READS_MAX));
-        Self { state, values, views, pages: Arc::default(), budget, budget_kib, store_reads, queues: None, fatal }
+        let (pages, cache_bytes, queues) = Default::default();
+        Self { state, values, views, pages, budget, budget_kib, store_reads, cache_bytes, queues, fatal }
+    }
+
+    /// Caches the values that reads load, while less than `bytes` are resident.
+    #[must_use]
+    pub fn caching_up_to(self, bytes: u64) -> Self {
+        Self { cache_bytes: bytes, ..self }
+    }
+
+    /// Caches records that a read has loaded. Call it where the thread may block.
+    pub fn admit(&self, records: Vec<(Revision, Record)>) {
+        for records in records.chunks(limits::STORE_LOAD_RECORDS).take_while(|_| self.has_cache_room()) {
+            self.state.write().mvcc.admit(records.iter().cloned(), self.cache_bytes);
+        }
+    }
+
+    fn has_cache_room(&self) -> bool {
+        self.state.read().mvcc.resident_bytes() + (BLOCK_BYTES_MAX as u64) < self.cache_bytes
     }
 
     /// Takes `bytes` of the budget, waiting for other reads to end; one read never waits for more than all of it.
@@ -180,6 +200,7 @@ impl Reads {
         state.permit(caller, request)?;
         let kvs = match state.mvcc.get(&request.key, state.mvcc.readable(request.revision)?) {
             Some(item) if item.resident && u64::from(item.wire_len) <= limits::READY_BYTES_MAX => {
+                item.head.touch();
                 vec![item.head.to_bytes()]
             }
             Some(_) => return Ok(None),
@@ -387,16 +408,32 @@ impl Reads {
     /// The whole records of `items`, in their order; a failing store stops the member.
     fn records(&self, items: &[Item]) -> Result<Vec<Record>, Error> {
         let evicted = items.iter().filter(|item| !item.resident).map(|item| item.mod_revision);
-        let loaded = self.values.load_all(&evicted.collect::<Vec<_>>()).map_err(|fatal| {
+        let loaded = self.load(evicted.collect()).map_err(|fatal| {
             self.fail(fatal);
             Error::Stopped
         })?;
-        let mut loaded = loaded.into_iter();
-        let mut record = |item: &Item| match item.resident {
-            true => item.head.clone(),
-            false => loaded.next().expect("one for each that was evicted"),
-        };
-        Ok(items.iter().map(&mut record).collect())
+        let record = |item: &Item| if item.resident { item.head.clone() } else { loaded[&item.mod_revision].clone() };
+        Ok(items.iter().map(record).inspect(Record::touch).collect())
+    }
+
+    /// Loads records, and caches them. A list also caches their neighbours for a few seconds: it goes by key and the
+    /// database by revision, so it would else read a frame again for each of its records.
+    fn load(&self, mut lacking: BTreeSet<Revision>) -> Result<BTreeMap<Revision, Record>, Fatal> {
+        let mut loaded = BTreeMap::new();
+        let is_list = lacking.len() > 1;
+        while let Some(&first) = lacking.first().filter(|_| is_list && self.has_cache_room()) {
+            let neighbours = self.values.neighbours(first)?;
+            loaded.extend(neighbours.iter().filter(|(revision, _)| lacking.remove(revision)).cloned());
+            self.admit(neighbours);
+            if lacking.contains(&first) {
+                break;
+            }
+        }
+        let lacking = Vec::from_iter(lacking);
+        let rest: Vec<_> = lacking.iter().copied().zip(self.values.load_all(&lacking)?).collect();
+        loaded.extend(rest.iter().cloned());
+        self.admit(rest);
+        Ok(loaded)
     }
 }
 
@@ -420,6 +457,15 @@ impl Reader {
     /// gives it; exact, so that the gRPC message's length can be sent first.
     pub fn framed_bytes(&self) -> u64 {
         self.framed_bytes
+    }
+
+    /// The mean bytes of those key-values.
+    pub fn mean_bytes(&self) -> usize {
+        let keys = match &self.source {
+            Source::Index { left, .. } => *left,
+            Source::Items { items, .. } => items.len() as u64,
+        };
+        (self.framed_bytes / keys.max(1)) as usize
     }
 
     /// The next key-values in wire form (each without tag and length); `None` at the end. A chunk holds at most
@@ -507,7 +553,7 @@ impl Reader {
             return Ok(items.iter().map(|item| key_record(item, 0).to_bytes()).collect());
         }
         if items.iter().all(|item| item.resident) {
-            return Ok(items.into_iter().map(|item| item.head.to_bytes()).collect());
+            return Ok(items.iter().inspect(|item| item.head.touch()).map(|item| item.head.to_bytes()).collect());
         }
         let reads = self.reads.clone();
         let turn = self.reads.store_reads.clone().acquire_owned().await.expect("it is never closed");

@@ -2,7 +2,9 @@
 
 use crate::member::handle::MemberHandle;
 use crate::pipeline::pending::Pending;
+use crate::telemetry::gauges;
 use crate::telemetry::metrics::Metrics;
+use crate::{unfinished, unsent};
 use mechi_core::types::MemberId;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -19,6 +21,11 @@ pub(super) fn refresh(metrics: &Metrics, handle: &MemberHandle, pending: &Pendin
     let gauge = |number: usize| i64::try_from(number).unwrap_or(i64::MAX);
     metrics.server.proposals_pending.set(gauge(pending.count()));
     metrics.mvcc.db_open_read_transactions.set(gauge(handle.reads().views.count()));
+    gauges::memory(metrics, &handle.reads().state.read().mvcc);
+    let requests = unfinished::CLIENTS.used() + unfinished::PEERS.used();
+    let parts =
+        [("raft_log", handle.driver().log_bytes()), ("requests", requests), ("responses", unsent::BUDGET.used())];
+    parts.into_iter().for_each(|(part, bytes)| gauges::memory_part(metrics, part, bytes as u64));
     let watches = handle.watches().metrics();
     metrics.mvcc.watch_stream_total.set(gauge(watches.streams.load(Relaxed)));
     metrics.mvcc.watcher_total.set(gauge(watches.watchers.load(Relaxed)));

@@ -72,6 +72,13 @@ pub fn memory(metrics: &Metrics, mvcc: &Mvcc) {
     metrics.mechi.store_unflushed_bytes.set(gauge(mvcc.unflushed_bytes()));
     metrics.mechi.resident_bytes.set(gauge(mvcc.resident_bytes()));
     metrics.mechi.cold_keys.set(gauge(mvcc.cold_keys()));
+    memory_part(metrics, "index", mvcc.index_bytes());
+    memory_part(metrics, "records", mvcc.resident_bytes() - mvcc.index_bytes());
+}
+
+/// Shows the bytes of one use of memory.
+pub fn memory_part(metrics: &Metrics, part: &str, bytes: u64) {
+    metrics.mechi.memory_bytes.with_label_values(&[part]).set(gauge(bytes));
 }
 
 fn gauge(number: u64) -> i64 {

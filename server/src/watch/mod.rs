@@ -4,10 +4,13 @@
 //! stream; the hub bounds its bytes, and sends more from history when the client has taken some.
 
 mod folders;
+#[cfg(test)]
+mod tests;
 
 use crate::failpoint::failpoint;
-use crate::limits::{HUB_READS_MAX, IDLE_HUB_REVISIONS_MAX, LOAD_NAME_BYTES_MAX, LOAD_ROWS_MAX};
+use crate::limits::{COPY_BYTES_MAX, HUB_READS_MAX, IDLE_HUB_REVISIONS_MAX, LOAD_NAME_BYTES_MAX, LOAD_ROWS_MAX};
 use crate::traffic::Address;
+use crate::unsent::{BUDGET, Charge, Outbox};
 use bytes::Bytes;
 use folders::Folders;
 use mechi_core::auth::Caller;
@@ -61,13 +64,13 @@ pub struct WatchMessage {
     /// The pieces, in order, to be concatenated; events are shared between watchers.
     pub pieces: Vec<Bytes>,
     /// Returns the cost of the message when it is dropped.
-    _taken: Option<Taken>,
+    pub taken: Option<Taken>,
 }
 
 impl From<Vec<Bytes>> for WatchMessage {
     /// Makes a message without cost.
     fn from(pieces: Vec<Bytes>) -> Self {
-        Self { pieces, _taken: None }
+        Self { pieces, taken: None }
     }
 }
 
@@ -147,6 +150,7 @@ impl Asked {
 struct Line {
     stream: StreamId,
     address: Arc<Address>,
+    outbox: Arc<Outbox>,
     /// Room for requests that the hub has not handled.
     room: Semaphore,
     /// Has no permits; closed when the stream ends.
@@ -228,12 +232,14 @@ impl Drop for Asker {
     }
 }
 
+/// The cost of a message, which its stream and its connection get back when this is dropped.
 #[derive(Debug)]
-struct Taken {
+pub struct Taken {
     line: Arc<Line>,
     shared: Arc<Shared>,
     cost: usize,
     events: usize,
+    _charge: Charge,
 }
 
 impl Drop for Taken {
@@ -284,11 +290,12 @@ impl Watches {
     }
 
     /// Opens a stream. After [`Watches::stop`] its responses end at once.
-    pub fn open(&self, address: Arc<Address>) -> WatchStream {
+    pub fn open(&self, address: Arc<Address>, outbox: Arc<Outbox>) -> WatchStream {
         let shared = &self.0;
         let line = Arc::new(Line {
             stream: StreamId(shared.streams_made.fetch_add(1, Relaxed)),
             address,
+            outbox,
             room: Semaphore::new(WATCH_STREAM_REQUESTS_MAX),
             gone: Semaphore::new(0),
             taken: AtomicUsize::new(0),
@@ -413,6 +420,7 @@ impl Worker {
             if let Some(loaded) = inbox.loaded.take() {
                 self.hub.feed(Input::Loaded(loaded?));
             }
+            self.hub.feed(Input::Room(BUDGET.room()));
             self.feed(inbox);
             failpoint!(if self.hub.counters().slow_watchers > 0, "watch_before_sync");
             failpoint!(if self.hub.next_due().is_some_and(|due| due <= now), "watch_before_progress");
@@ -535,13 +543,21 @@ impl Worker {
     fn send(&mut self, out: &mut Out) {
         failpoint!(if !out.is_empty(), "watch_before_send");
         let (mut touched, mut batch) = (Vec::new(), Vec::with_capacity(out.len()));
-        for (stream, message) in out.drain(..) {
+        let mut counted = BTreeMap::new();
+        for (stream, mut message) in out.drain(..) {
             let Some(peer) = self.peers.get(&stream) else { continue };
             let events = message.pieces.len() - 1;
             let (line, shared, cost) = (Arc::clone(&peer.line), Arc::clone(&self.shared), message.cost());
             self.shared.metrics.pending_events.fetch_add(events, Relaxed);
-            let _taken = Some(Taken { line, shared, cost, events });
-            let message = WatchMessage { pieces: message.pieces, _taken };
+            // Each stream copies the small events, and all share the large ones.
+            let mut shared_bytes = 0;
+            for piece in message.pieces.iter_mut().filter(|piece| piece.len() > COPY_BYTES_MAX) {
+                *piece = counted.entry(piece.as_ptr()).or_insert_with(|| BUDGET.share(piece.clone())).clone();
+                shared_bytes += piece.len();
+            }
+            let _charge = line.outbox.charge_events(cost, shared_bytes);
+            let taken = Some(Taken { line, shared, cost, events, _charge });
+            let message = WatchMessage { pieces: message.pieces, taken };
             // The hub bounds the channel, so it cannot be full. If it is, ending the stream is better than a gap.
             match peer.sender.clone().try_reserve_owned() {
                 Ok(place) => batch.push((place, message)),
@@ -595,93 +611,5 @@ impl Worker {
         opened.iter().for_each(|(line, _)| line.close());
         let streams: Vec<StreamId> = self.peers.keys().copied().collect();
         streams.into_iter().for_each(|stream| self.close(stream));
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use mechi_core::store::AllInMemory;
-    use parking_lot::RwLock;
-    use pb::watch_request::RequestUnion;
-    use prost::Message;
-
-    fn start(config: Config) -> (Arc<RwLock<Mvcc>>, Watches, JoinHandle<()>) {
-        let state = Arc::new(RwLock::new(Mvcc::new()));
-        let lent = Arc::clone(&state);
-        let source: Source = Box::new(move |look| look(&lent.read(), &Auth::default(), 1));
-        let fatal = Box::new(|fatal: Fatal| panic!("{fatal}"));
-        let (watches, thread) = Watches::spawn(
-            config,
-            Header::default(),
-            1,
-            source,
-            Arc::new(AllInMemory),
-            Box::new(deliver_inline),
-            fatal,
-        )
-        .unwrap();
-        (state, watches, thread)
-    }
-
-    fn write(state: &RwLock<Mvcc>, watches: &Watches, count: usize) {
-        for _ in 0..count {
-            let revision = {
-                let mut state = state.write();
-                state.write().put(b"k", &[b'x'; 100], 0);
-                state.revision()
-            };
-            watches.advance(revision);
-        }
-    }
-
-    async fn next(stream: &mut WatchStream) -> pb::WatchResponse {
-        let message = stream.responses.recv().await.expect("the stream goes on");
-        pb::WatchResponse::decode(&message.pieces.concat()[..]).unwrap()
-    }
-
-    fn create() -> pb::WatchRequest {
-        let create = pb::WatchCreateRequest { key: "k".into(), ..Default::default() };
-        pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }
-    }
-
-    #[tokio::test]
-    async fn a_client_that_pauses_gets_all_events_when_it_reads_again() {
-        let (state, watches, thread) = start(Config { stream_bytes_max: 2_000, ..Config::default() });
-        let mut stream = watches.open(Arc::default());
-        stream.requests.send(create()).await.unwrap();
-        assert!(next(&mut stream).await.created);
-        write(&state, &watches, 500);
-        let mut revision = 1;
-        while revision < 501 {
-            for event in next(&mut stream).await.events {
-                revision += 1;
-                assert_eq!(event.kv.unwrap().mod_revision, revision);
-            }
-        }
-        assert_eq!(watches.metrics().pending_events.load(Relaxed), 0);
-        watches.stop();
-        assert!(stream.responses.recv().await.is_none());
-        stream.requests.closed().await;
-        assert_eq!(stream.requests.send(create()).await, Err(Stopped));
-        thread.join().unwrap();
-    }
-
-    #[tokio::test]
-    async fn requests_beyond_the_bound_wait_and_are_all_answered() {
-        let (_, watches, thread) = start(Config { stream_bytes_max: 2_000, ..Config::default() });
-        let mut stream = watches.open(Arc::default());
-        let requests = stream.requests.clone();
-        let asking = tokio::spawn(async move {
-            for _ in 0..1_000 {
-                requests.send(create()).await.unwrap();
-            }
-        });
-        for watch_id in 0..1_000 {
-            assert_eq!(next(&mut stream).await.watch_id, watch_id);
-        }
-        asking.await.unwrap();
-        watches.stop();
-        thread.join().unwrap();
     }
 }

@@ -9,7 +9,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "ack_before_fsync",
         "a write is acknowledged before its fsync",
-        &[Simulator(25, "R8"), Images("acknowledged up to")],
+        &[Simulator(297, "R8"), Images("acknowledged up to")],
         &[instead("wal/writer.rs", "self.file.sync()", "Ok(())")],
     ),
     mutant(
@@ -21,7 +21,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "log_sums_skipped",
         "the log is read without checking its sums",
-        &[Simulator(27, "R2")],
+        &[Simulator(57, "R2")],
         &[instead("wal/segment.rs", "chain(header.previous, payload) == header.chain", "true")],
     ),
     mutant(
@@ -55,7 +55,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "midlog_damage_as_tail",
         "damage amid the newest segment is taken for a torn tail",
-        &[Simulator(9, "D2"), Damage("acknowledged up to")],
+        &[Simulator(3, "D2"), Damage("acknowledged up to")],
         &[instead("wal/recover.rs", "head && at >= self.log.vouched", "head")],
     ),
     mutant(
@@ -120,7 +120,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "sled_ahead_of_commit_at_open",
         "a store is used that is ahead of the log",
-        &[Simulator(6, "R6")],
+        &[Simulator(36, "R6")],
         &[instead("store/usable.rs", "applied > last", "false")],
     ),
     mutant(
@@ -143,7 +143,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "dedupe_forgotten_at_open",
         "a restored state forgets which batches it has taken",
-        &[Simulator(0, "H1")],
+        &[Simulator(2, "H1")],
         &[instead("apply/state.rs", "Windows::from_meta(meta.windows)", "Windows::from_meta(Vec::new())")],
     ),
     // The order of effects.
@@ -179,7 +179,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "two_changes_at_once",
         "a membership change is proposed while another one is open",
-        &[Simulator(40, "raft takes a change that was checked before")],
+        &[Simulator(57, "raft takes a change that was checked before")],
         &[instead("raft/members.rs", "raft.has_pending_conf()", "false")],
     ),
     mutant(
@@ -207,7 +207,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "repaired_votes_early",
         "a repaired member votes with a snapshot that lacks what it has acknowledged",
-        &[Simulator(35, "R7")],
+        &[Simulator(4, "R7")],
         &[instead("repair.rs", "newest.index() >= barrier", "newest.index() > 0")],
     ),
     // Forwarding and reading.
@@ -226,7 +226,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "read_context_shared",
         "two members ask read rounds under the same context",
-        &[Simulator(171, "V2")],
+        &[Simulator(2, "K3")],
         &[instead("raft/reads.rs", "[self.member.0, self.boot, self.attempts]", "[0, 0, self.attempts]")],
     ),
     mutant(
@@ -245,7 +245,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "lease_ended_by_wall_clock",
         "leases end by the wall clock",
-        &[Simulator(5, "L1")],
+        &[Simulator(8, "L1")],
         &[
             always("member/mod.rs", "    settled: Vec<Effect>,", "    settled: Vec<Effect>, wall_began: Option<u64>,"),
             always("member/mod.rs", "settled: Vec::new(),", "settled: Vec::new(), wall_began: None,"),
@@ -268,7 +268,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "lease_revoked_by_deposed_leader",
         "the lease end that an earlier leader proposed counts",
-        &[Simulator(21, "K1")],
+        &[Simulator(34, "K1")],
         &[
             instead("apply/lease.rs", "expiry.term == term", "true"),
             before("propose/mod.rs", "let refused = self.own.drain()", "return;"),
@@ -278,13 +278,13 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "lingers_without_end",
         "a leader waits for the commands that it expects, however long that takes",
-        &[Simulator(0, "L2")],
+        &[Simulator(0, "V2")],
         &[instead("pace.rs", "self.now < self.end(self.appended_at)", "true")],
     ),
     mutant(
         "keep_alive_without_round",
         "a keep-alive is answered by a member that only believes to lead",
-        &[Simulator(248, "L4")],
+        &[Simulator(80, "L4")],
         &[instead(
             "member/mod.rs",
             "self.read(Reader::KeepAlive { id, token })",
@@ -305,7 +305,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "merge_misses_a_sweep",
         "records that die during a merge stay alive in its copy",
-        &[Simulator(1, "the store holds Tally")],
+        &[Simulator(3, "the store holds Tally")],
         &[instead(
             "store/catalog.rs",
             "self.merge.as_mut().map(|merge| &mut merge.writer.generation)",
@@ -321,7 +321,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "progress_before_events",
         "a progress notification overtakes events",
-        &[Simulator(8, "W7")],
+        &[Simulator(4, "W7")],
         &[instead(
             "watch/progress.rs",
             "asked && state.has_room() && state.lagging.is_empty() && state.gates.is_empty()",
@@ -331,7 +331,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "prompt_before_events",
         "a progress notification that was not requested overtakes the events of a watcher that lags",
-        &[Simulator(107, "W7")],
+        &[Simulator(39, "W7")],
         &[instead("watch/prompt.rs", "watcher.takes_progress(cursor)", "watcher.progress_notify")],
     ),
     mutant(
@@ -343,7 +343,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "quota_counts_one_put_of_a_txn",
         "a txn exceeds a limit on keys",
-        &[Simulator(5, "K1")],
+        &[Simulator(22, "K1")],
         &[instead("quota/growth.rs", "used.keys + keys - freed.keys > rule.keys", "used.keys >= rule.keys")],
     ),
     mutant(
@@ -372,7 +372,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "writes_not_throttled",
         "writes go on at full speed however far the keeper lags",
-        &[Simulator(37, "D6")],
+        &[Simulator(40, "D6")],
         &[instead("raft/mod.rs", "!self.throttle.admits(self.now)", "false")],
     ),
     mutant(

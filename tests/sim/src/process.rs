@@ -29,6 +29,7 @@ use crate::tested_core::recovery::{Base, open_base, replay, tail};
 use crate::tested_core::restore;
 use crate::tested_core::snapshot::manifest::Manifest;
 use crate::tested_core::snapshot::{self};
+use crate::tested_core::store::Values;
 use crate::tested_core::store::catalog::{Catalog, Sizes, Stored};
 use crate::tested_core::store::checkpoint::Checkpoint;
 use crate::tested_core::store::mem::MemStore;
@@ -186,6 +187,11 @@ impl Process {
         self.core.feed(now, input);
     }
 
+    /// Whether the core has asked for a tick by `now`.
+    pub(super) fn needs_tick(&self, now: MonoMillis) -> bool {
+        self.core.next_tick() <= now
+    }
+
     /// Receives a message of another member.
     pub(super) fn receive(&mut self, now: MonoMillis, from: u64, wire: Wire, acts: &mut Vec<Act>) {
         match wire {
@@ -232,7 +238,12 @@ impl Process {
         Ok(())
     }
 
-    fn range(&self, range: &pb::RangeRequest) -> Result<Outcome, String> {
+    fn range(&mut self, range: &pb::RangeRequest) -> Result<Outcome, String> {
+        // As the server does, it caches a value that it has to load, with its neighbours.
+        if let Some(item) = self.state.mvcc.get(&range.key, i64::MAX).filter(|item| !item.resident) {
+            let loaded = self.values().neighbours(item.mod_revision).map_err(say("range"))?;
+            self.state.mvcc.admit(loaded, self.keeper.budget().limit);
+        }
         let revision = self.state.mvcc.revision();
         let result =
             kv::range(&self.state.mvcc, range, revision, &Stored(&self.catalog, &*self.store)).map_err(say("range"))?;

@@ -1,6 +1,6 @@
 //! `mechi` with failpoints, for tests. `mechi` itself lets nobody set one, whatever its build.
 
-use mechi_server::member::allocator::Allocator;
+use mechi_server::allocator::Allocator;
 use std::process::ExitCode;
 
 #[global_allocator]

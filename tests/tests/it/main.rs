@@ -62,5 +62,6 @@ mod floods;
 mod join;
 mod lock;
 mod scale;
+mod unread;
 mod fairness;
 mod networks;

@@ -20,9 +20,7 @@ struct Data {
 
 impl Data {
     fn memory(&self, limit: u64) -> u64 {
-        let newest = self.keys * (self.key_bytes + self.value_bytes);
-        let index = (self.keys + self.history) * (self.key_bytes + 200);
-        250 * MIB + index + newest.min(limit / 2) * 5 / 4
+        100 * MIB + (self.keys + self.history) * (self.key_bytes + 200) + limit
     }
 
     fn disk(&self) -> u64 {
@@ -55,7 +53,7 @@ mod long {
     async fn a_gibibyte_of_overwrites_with_compactions_stays_within_both_formulas() {
         const KEYS: u64 = 1_000;
         let data = Data { keys: KEYS, key_bytes: 10, value_bytes: 32 << 10, history: 2 * KEYS };
-        let server = Server::mechi(&["--memory-limit=8GiB"]).started();
+        let server = Server::mechi(&["--memory-limit=64MiB"]).started();
         let load = async {
             let mut client = server.client().await;
             for round in 0..16 {
@@ -64,7 +62,7 @@ mod long {
                 client.kv.compact(pb::CompactionRequest { revision, physical: true }).await.expect("compacts");
             }
         };
-        check(&server, &data, 8 << 30, load).await;
+        check(&server, &data, 64 * MIB, load).await;
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

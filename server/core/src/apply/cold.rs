@@ -9,6 +9,7 @@ use crate::mvcc::Mvcc;
 use crate::types::{KeyRange, Revision};
 use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mechipb::command::Request;
+use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::request_op::Request as Op;
 
 /// The cold values that applying `entries` may read, unless it reads at an old revision. `member` answers its clients.
@@ -63,10 +64,11 @@ impl<'a> Search<'a> {
     }
 
     fn txn(&mut self, txn: &pb::TxnRequest) {
-        for compare in txn.compare.iter().filter(|compare| compare.target() == pb::compare::CompareTarget::Value) {
+        for compare in txn.compare.iter().filter(|compare| compare.target() == CompareTarget::Value) {
             self.add(&compare.key, &compare.range_end, 0, 0);
         }
-        for op in txn.success.iter().chain(&txn.failure) {
+        let failure = if self.rereads_only_if_changed(txn) { &[][..] } else { &txn.failure };
+        for op in txn.success.iter().chain(failure) {
             match &op.request {
                 Some(Op::RequestPut(put)) => self.put(put),
                 Some(Op::RequestDeleteRange(delete)) => self.delete(delete),
@@ -77,6 +79,19 @@ impl<'a> Search<'a> {
                 Some(Op::RequestRange(_)) | None => {}
             }
         }
+    }
+
+    /// Whether this is Kubernetes' guarded write, and its guard holds now. Its failure branch then reads the key only
+    /// if an earlier command writes it, which leaves the value in memory.
+    fn rereads_only_if_changed(&self, txn: &pb::TxnRequest) -> bool {
+        let ([guard], [pb::RequestOp { request: Some(Op::RequestRange(get)) }]) = (&txn.compare[..], &txn.failure[..])
+        else {
+            return false;
+        };
+        let Some(TargetUnion::ModRevision(expected)) = guard.target_union else { return false };
+        (guard.target, guard.result) == (CompareTarget::Mod.into(), CompareResult::Equal.into())
+            && (guard.key == get.key && guard.range_end.is_empty() && get.range_end.is_empty() && get.revision == 0)
+            && self.mvcc.get(&get.key, i64::MAX).is_some_and(|item| item.mod_revision.main == expected)
     }
 
     /// Adds the first `limit` keys of a range at `revision`; 0 stands for all, and for now.

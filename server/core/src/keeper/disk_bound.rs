@@ -22,6 +22,9 @@ const STUCK_FRACTION: u64 = 8;
 /// The shortest time between two reports, unless the room has shrunk by a quarter.
 const REPORT_INTERVAL: Duration = Duration::from_millis(50);
 
+/// The same on an idle member while the room stays the same.
+const IDLE_REPORT_INTERVAL: Duration = Duration::from_secs(1);
+
 pub(super) struct DiskBound {
     /// The most live bytes so far.
     peak: u64,
@@ -75,10 +78,11 @@ impl<D: Disk> Keeper<D> {
     }
 
     /// Tells the member how much it may write. `is_reclaiming` says that work is under way which will free space.
-    pub(super) fn report_writable(&mut self, host: &impl Host, is_reclaiming: bool) {
+    pub(super) fn report_writable(&mut self, host: &impl Host, is_idle: bool, is_reclaiming: bool) {
         let least = if is_reclaiming { 0 } else { self.policy.segment_bytes / STUCK_FRACTION };
         let (writable, now) = (self.room(host, &self.sizes(host)).writable.max(least), host.now());
-        if self.bound.reported.is_none_or(|(last, at)| now >= at + REPORT_INTERVAL || writable < last - last / 4) {
+        let interval = |last| if is_idle && writable == last { IDLE_REPORT_INTERVAL } else { REPORT_INTERVAL };
+        if self.bound.reported.is_none_or(|(last, at)| now >= at + interval(last) || writable < last - last / 4) {
             self.bound.reported = Some((writable, now));
             host.report(Event::Writable(writable));
         }

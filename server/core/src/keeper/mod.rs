@@ -69,6 +69,8 @@ pub struct Step {
     pub is_repairing: bool,
     /// A flush or a snapshot is due, and has failed or lacks disk space.
     pub is_stuck: bool,
+    /// The applied index, if no work will be due for seconds unless a further entry is applied.
+    pub rests_at: Option<Index>,
 }
 
 /// The keeper's state between two steps.
@@ -99,8 +101,6 @@ struct Usage {
     /// Whether there is a revision to flush, and the bytes of all such.
     is_dirty: bool,
     unflushed: u64,
-    /// Keys whose newest value is not in memory.
-    cold_keys: u64,
     /// Bytes of WAL since the newest snapshot.
     log_since: u64,
     /// The entry that a snapshot must cover before a downgrade.
@@ -148,10 +148,16 @@ impl<D: Disk> Keeper<D> {
         has_more |= self.step_merge(host, &usage, swept.is_complete)?;
         let is_reclaiming = has_more || !swept.is_complete || self.snapshotting.is_building();
         has_more |= self.step_cache(host, &usage)?;
-        self.report_writable(host, is_reclaiming);
+        self.report_writable(host, usage.is_idle, is_reclaiming);
         let now = host.now();
         let pauses = [&self.snapshotting.pause, &self.sweeping.pause, &self.caching.pause, &self.merge_pause];
+        let is_done = usage.is_idle && !usage.is_dirty && !is_reclaiming && self.caching.is_at_rest(host);
+        let is_troubled = usage.is_urgent
+            || self.sweeping.is_held_back
+            || self.snapshotting.has_failed()
+            || self.unrepaired_files() > 0;
         Ok(Step {
+            rests_at: (is_done && !has_more && !is_troubled).then_some(usage.applied),
             has_more,
             pause: pauses.into_iter().filter_map(|pause| pause.left(now)).min(),
             yields: !usage.is_overdue,
@@ -212,7 +218,6 @@ impl<D: Disk> Keeper<D> {
             unreclaimed: mvcc.unreclaimed_bytes(),
             is_dirty: mvcc.revision() > mvcc.flushed(),
             unflushed: mvcc.unflushed_bytes(),
-            cold_keys: mvcc.cold_keys(),
             log_since,
             downgraded_at: state.downgraded_at,
             ..Usage::default()

@@ -12,6 +12,8 @@ pub struct Policy {
     pub flush_bytes: u64,
     /// The age of a change at which a flush begins.
     pub flush_age: Duration,
+    /// How long a value stays in each [queue](crate::mvcc::Queue) of the cache at least.
+    pub value_ages: [Duration; 2],
     /// The fewest and the most keys of a slice under the state's write lock.
     pub slice_keys: (usize, usize),
     /// Removals by which a sweep may lag behind the writes.
@@ -38,6 +40,7 @@ impl Default for Policy {
             budget: MemoryBudget { limit: u64::MAX },
             flush_bytes: limits::FLUSH_BYTES,
             flush_age: limits::FLUSH_AGE_MAX,
+            value_ages: [limits::UNREAD_VALUE_AGE, limits::READ_VALUE_AGE],
             slice_keys: (limits::KEEPER_SLICE_KEYS_MIN, limits::SLICE_KEYS_MAX),
             sweep_lag_max: limits::SWEEP_LAG_MAX,
             snapshot_log_bytes: limits::SNAPSHOT_LOG_BYTES_MIN,
@@ -76,11 +79,6 @@ pub struct MemoryBudget {
 }
 
 impl MemoryBudget {
-    /// Values are loaded into memory up to this many bytes: well below the limit, so that they are not evicted at once.
-    pub fn warm(&self) -> u64 {
-        self.limit / 4 * 3
-    }
-
     /// At this many bytes apply waits for the keeper: an eighth above the limit.
     pub fn ceiling(&self) -> u64 {
         self.limit.saturating_add(self.limit / 8)

@@ -213,6 +213,11 @@ impl Lessor {
         Some(self.own_command(Request::LeaseCheckpoint(LeaseCheckpointRequest { checkpoints })))
     }
 
+    /// When the next lease or checkpoint is due.
+    pub(crate) fn next_due(&self) -> Option<MonoMillis> {
+        self.deadlines.term().and(self.deadlines.next_due())
+    }
+
     /// Returns the term if a lease is overdue and the caller shall request a read point for [`Lessor::expire`]. One
     /// check runs at a time.
     pub(crate) fn wants_expiry_check(&mut self, now: MonoMillis) -> Option<Term> {

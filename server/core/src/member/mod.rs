@@ -16,7 +16,7 @@ use crate::effect::{Answer, Effect, Role, RoleKind};
 use crate::entry::LogTail;
 use crate::input::{Input, Token};
 use crate::lessor::Lessor;
-use crate::limits::LEASE_PAUSE_MS;
+use crate::limits::{ALERT_MS, DRIVER_TICK_MS, DRIVER_TICK_MS_MAX, LEASE_PAUSE_MS};
 use crate::outcome::{Error, Fatal};
 use crate::propose::OWN_COMMANDS;
 use crate::raft::ReplicaConfig;
@@ -74,6 +74,8 @@ pub struct Member {
     applied: Index,
     now: MonoMillis,
     ticked: Option<MonoMillis>,
+    /// Ticks follow each other closely until then, since they drive elections, changes of members and feature levels.
+    alert_until: MonoMillis,
     /// The replica has received something since it last settled.
     fed: bool,
     /// Effects since the last settle.
@@ -108,6 +110,7 @@ impl Member {
             applied,
             now: MonoMillis::default(),
             ticked: None,
+            alert_until: MonoMillis::default(),
             fed: false,
             out: Vec::new(),
             settled: Vec::new(),
@@ -123,6 +126,9 @@ impl Member {
         self.now = self.now.max(now);
         self.fed = true;
         self.replica.set_time(self.now);
+        if input.changes_cluster() {
+            self.alert();
+        }
         match input {
             Input::Deadline => {}
             Input::Tick { wall_ms } => self.tick(wall_ms),
@@ -219,6 +225,26 @@ impl Member {
         self.replica.gathers()
     }
 
+    /// Whether a tick should follow the inputs at `now`. That costs no wake-up, unlike one at [`Member::next_tick`].
+    pub fn takes_tick(&self, now: MonoMillis) -> bool {
+        self.ticked.is_none_or(|ticked| now.0 >= ticked.0 + DRIVER_TICK_MS)
+    }
+
+    /// When the member needs its next [`Input::Tick`]. Healthy reads and writes need none between raft's.
+    pub fn next_tick(&self) -> MonoMillis {
+        let Some(ticked) = self.ticked else { return self.now };
+        let (soonest, latest) = (MonoMillis(ticked.0 + DRIVER_TICK_MS), MonoMillis(ticked.0 + DRIVER_TICK_MS_MAX));
+        if ticked < self.alert_until {
+            return soonest;
+        }
+        self.replica.next_tick().min(self.lessor.next_due().unwrap_or(latest)).clamp(soonest, latest)
+    }
+
+    /// Bytes of the log's entries in memory.
+    pub fn log_bytes(&self) -> usize {
+        self.replica.log_bytes()
+    }
+
     /// When the member wants [`Input::Deadline`], to end a delay before the next tick.
     pub fn deadline(&self) -> Option<MonoMillis> {
         self.replica.deadline()
@@ -237,6 +263,10 @@ impl Member {
     /// Counts the leases that ended by this member's expiries, since its start.
     pub fn leases_expired(&self) -> u64 {
         self.lessor.expired()
+    }
+
+    fn alert(&mut self) {
+        self.alert_until = MonoMillis(self.now.0 + ALERT_MS);
     }
 
     fn tick(&mut self, wall_ms: i64) {
@@ -318,6 +348,7 @@ impl Member {
             Effect::Answered { token, answer: Err(why) } => return self.read_refused(token, why),
             Effect::Apply(ref entries) => self.backlog.add(entries),
             Effect::Role(role) => {
+                self.alert();
                 if self.lessor.role_changed(role) {
                     self.read(Reader::Promotion { term: role.term });
                 }

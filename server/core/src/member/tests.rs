@@ -295,3 +295,97 @@ fn a_membership_change_is_refused_with_a_reason_or_changes_the_compared_digests(
     one.feed(Input::Digest { from: MemberId(2), index: DIGEST_EVERY, chain: 8 });
     assert!(!one.seen.iter().any(|effect| matches!(effect, Effect::Diverged { .. })));
 }
+
+#[test]
+fn a_member_asks_for_ticks_only_for_raft_for_leases_and_after_a_change_of_role() {
+    let replica = ReplicaConfig::new(MemberId(1), Configuration::founding([MemberId(1)]), 1_000);
+    let member = Member::new(MemberConfig { leases: vec![lease(7, 1, 0)], ..MemberConfig::empty(replica) }).unwrap();
+    let mut one = One { member, now: 3, ..One::new(1, Vec::new()) };
+    let mut gaps = Vec::new();
+    while one.expiries() == 0 {
+        one.feed(Input::Tick { wall_ms: 0 });
+        let next = one.member.next_tick().0;
+        gaps.push(next - std::mem::replace(&mut one.now, next));
+    }
+    let (alert, later) = gaps.split_at((ALERT_MS / DRIVER_TICK_MS) as usize);
+    assert!(alert.iter().all(|gap| *gap == DRIVER_TICK_MS), "{alert:?}");
+    // The lease has its second and an election timeout, and ends a millisecond after them.
+    let (quiet, last) = later.split_at(100);
+    assert!(quiet.iter().all(|gap| *gap == DRIVER_TICK_MS_MAX), "{quiet:?}");
+    assert_eq!(last[0], DRIVER_TICK_MS);
+}
+
+/// Three members that exchange their messages at once.
+struct Three {
+    members: [One; 3],
+    /// The sender of each message that was delivered.
+    senders: Vec<u64>,
+    /// This member receives nothing.
+    deaf: u64,
+}
+
+impl Three {
+    /// Starts them with member 1 as the leader.
+    fn new() -> Self {
+        let start = |id| {
+            let mut config = config(3, Vec::new());
+            config.replica.member = MemberId(id);
+            One { member: Member::new(config).unwrap(), ..One::new(1, Vec::new()) }
+        };
+        let mut three = Self { members: [1, 2, 3].map(start), senders: Vec::new(), deaf: 0 };
+        three.members[0].pass(25 * TICK);
+        three.deliver();
+        assert!(three.members[0].member.role().settled);
+        three
+    }
+
+    fn deliver(&mut self) {
+        let is_message = |effect: &Effect| matches!(effect, Effect::Send { .. });
+        while let Some(from) = self.members.iter().position(|one| one.seen.iter().any(is_message)) {
+            for effect in std::mem::take(&mut self.members[from].seen) {
+                if let Effect::Send { to, message, .. } = effect
+                    && to.0 != self.deaf
+                {
+                    self.senders.push(from as u64 + 1);
+                    self.members[to.0 as usize - 1].feed(Input::Peer(message));
+                }
+            }
+        }
+    }
+
+    fn put(&mut self, bytes: usize) {
+        let put = pb::PutRequest { key: "k".into(), value: vec![0; bytes].into(), ..Default::default() };
+        self.members[0].feed(Input::Propose(Command { id: 1, request: Some(Request::Put(put)), ..Command::default() }));
+        self.deliver();
+    }
+
+    /// Lets a few heartbeats pass; returns the MiB of each member's log.
+    fn log_mib(&mut self) -> [usize; 3] {
+        for _ in 0..3 {
+            self.members.iter_mut().for_each(|one| one.pass(TICK));
+            self.deliver();
+        }
+        self.members.each_ref().map(|one| one.member.log_bytes() >> 20)
+    }
+}
+
+#[test]
+fn a_follower_acknowledges_an_entry_and_not_its_commit_notice() {
+    let mut three = Three::new();
+    three.senders.clear();
+    three.put(1);
+    three.senders.sort_unstable();
+    assert_eq!(three.senders, [1, 1, 1, 1, 2, 3]);
+    assert!(three.members.iter().all(|one| matches!(one.commands.last(), Some(Request::Put(_)))));
+}
+
+#[test]
+fn entries_stay_in_memory_only_while_a_member_lacks_them() {
+    let mut three = Three::new();
+    three.deaf = 3;
+    (0..8).for_each(|_| three.put(1 << 20));
+    assert_eq!(three.log_mib(), [8, 8, 0]);
+    three.deaf = 0;
+    assert_eq!(three.log_mib(), [0, 0, 0]);
+    assert_eq!(three.members[2].commands.iter().filter(|command| matches!(command, Request::Put(_))).count(), 8);
+}

@@ -26,6 +26,8 @@ pub(super) struct Version {
     pub(super) resident: bool,
     /// Ends its generation: the next put starts a new one.
     pub(super) tombstone: bool,
+    /// Of a key's newest version: the key is in a queue of the cache.
+    pub(super) is_queued: bool,
 }
 
 impl Version {
@@ -170,7 +172,8 @@ impl KeyEntry {
         self.newest(at).filter(|version| !version.tombstone)
     }
 
-    pub(super) fn push(&mut self, version: Version) {
+    pub(super) fn push(&mut self, mut version: Version) {
+        version.is_queued |= self.latest.is_queued;
         let older = std::mem::replace(&mut self.latest, version);
         self.older.get_or_insert_default().push_back(older);
     }

@@ -25,6 +25,7 @@ mod write;
 #[cfg(test)]
 mod tests;
 
+pub use cache::Queue;
 pub use compact::Sweep;
 pub use hash::{HashJob, HashKv};
 pub use restore::{Attachment, Restore, Restored};
@@ -73,6 +74,7 @@ impl Item {
 
     /// The whole record, from memory or else from `values`.
     pub fn record(&self, values: &dyn Values) -> Result<Record, Fatal> {
+        self.head.touch();
         if self.resident { Ok(self.head.clone()) } else { values.load(self.mod_revision) }
     }
 }

@@ -169,7 +169,7 @@ fn read_row(Head { summary, record: head, lease, stamp }: Head) -> Result<Row, F
         return Err(lost(format!("record {at} has the wrong revisions or version, tombstone: {tombstone}")));
     }
     let Revision { main, sub } = at;
-    Ok(Row { version: Version { head, main, sub, crc, wire_len, stamp, resident, tombstone }, lease })
+    Ok(Row { version: Version { head, main, sub, crc, wire_len, stamp, resident, tombstone, is_queued: false }, lease })
 }
 
 /// Checks that a put continues the generation before it or begins a new one. Only versions at or below the compact

@@ -1,7 +1,8 @@
 //! Writes: a transaction takes one revision, and numbers its changes.
 
-use super::Mvcc;
 use super::key_index::{KeyEntry, Version};
+use super::{Mvcc, Queue};
+use crate::limits::AGING_RECORD_BYTES_MIN;
 use crate::record::{Fields, Record};
 use crate::stamp::Stamp;
 
@@ -79,6 +80,7 @@ impl Write<'_> {
             stamp: self.mvcc.stamp,
             resident: true,
             tombstone,
+            is_queued: false,
             head,
         };
         self.mvcc.revision = new.main;
@@ -89,7 +91,7 @@ impl Write<'_> {
 
 impl Mvcc {
     /// Adds a version; `is_indexed` says whether the index has its key.
-    fn add(&mut self, new: Version, is_indexed: bool) {
+    fn add(&mut self, mut new: Version, is_indexed: bool) {
         self.live_bytes += new.size();
         self.record_bytes += new.record_bytes();
         self.tally.add(new.summary());
@@ -100,10 +102,13 @@ impl Mvcc {
             self.content_sum = self.content_sum.wrapping_add(new.content());
         }
         let change = new.change();
+        let mut joins_queue = new.wire_len >= AGING_RECORD_BYTES_MIN && !new.tombstone;
+        new.is_queued = joins_queue;
         if is_indexed {
             let replaced = self.keys.update(change.key(), |entry: &mut KeyEntry| {
                 let live = (!entry.latest.tombstone).then(|| (entry.latest.content(), entry.latest.size()));
                 self.cache.cold_keys -= u64::from(!entry.latest.resident);
+                joins_queue &= !entry.latest.is_queued;
                 entry.push(new);
                 live
             });
@@ -114,6 +119,9 @@ impl Mvcc {
             }
         } else {
             self.keys.insert(KeyEntry::new(new));
+        }
+        if joins_queue {
+            self.cache.enqueue(Queue::Unread, Record::key_only(change.key()));
         }
         self.log.push(change, garbage);
         self.trim(TRIM_PER_CHANGE);

@@ -69,9 +69,9 @@ pub(crate) struct ForLog {
 }
 
 impl ForLog {
-    /// Whether another member has forwarded one of the batches.
-    pub(crate) fn has_forwarded(&self) -> bool {
-        !self.others.is_empty()
+    /// The other members that have forwarded some of the batches.
+    pub(crate) fn forwarders(&self) -> impl Iterator<Item = MemberId> {
+        self.others.iter().map(|id| MemberId(id.member))
     }
 }
 
@@ -93,6 +93,11 @@ impl Proposals {
         }
     }
 
+    /// Takes the time from which the next commands count as waiting.
+    pub(crate) fn set_time(&mut self, now: MonoMillis) {
+        self.now = self.now.max(now);
+    }
+
     /// Takes the time for the next batches.
     pub(crate) fn set_wall_clock(&mut self, wall_ms: i64) {
         self.wall_ms = wall_ms;
@@ -100,7 +105,7 @@ impl Proposals {
 
     /// Takes the time, and gives up overdue commands.
     pub(crate) fn tick(&mut self, now: MonoMillis, wall_ms: i64, leader: Leader) {
-        self.now = self.now.max(now);
+        self.set_time(now);
         self.wall_ms = wall_ms;
         let why = if leader == Leader::None { Error::NoLeader } else { Error::Timeout };
         for id in self.clients.overdue(self.now, self.timeout_ms) {

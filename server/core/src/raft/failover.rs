@@ -64,6 +64,11 @@ impl Failover {
         false
     }
 
+    /// Whether this member waits for its turn.
+    pub(super) fn is_active(&self) -> bool {
+        self.turn.is_some()
+    }
+
     /// This member campaigns now.
     pub(super) fn took_turn(&mut self, now: MonoMillis) {
         self.turn = self.turn.take().and_then(|turn| {

@@ -50,6 +50,11 @@ impl Log {
         self.missed.take()
     }
 
+    /// Bytes of the entries.
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
     fn first(&self) -> Index {
         self.before.0 + 1
     }

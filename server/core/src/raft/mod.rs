@@ -21,8 +21,9 @@ use crate::entry::LogTail;
 use crate::entry::{Entry, HardState};
 use crate::input::{Ticket, Token};
 use crate::limits::{
-    COMMITTED_BYTES_PER_READY_MAX, LOG_MEMORY_BYTES_MAX, LOG_MEMORY_PINNED_BYTES_MAX, PEER_MESSAGE_BYTES_MAX,
-    RAFT_INFLIGHT_MAX, RAFT_MESSAGE_BYTES_MAX, RAFT_NUMBER_MAX, RAFT_UNCOMMITTED_BYTES_MAX, READ_TIMEOUT_MS,
+    COMMITTED_BYTES_PER_READY_MAX, LOG_MEMORY_BYTES_MAX, LOG_MEMORY_PINNED_BYTES_MAX, LOG_REPLICATED_FRACTION,
+    PEER_MESSAGE_BYTES_MAX, RAFT_INFLIGHT_MAX, RAFT_MESSAGE_BYTES_MAX, RAFT_NUMBER_MAX, RAFT_UNCOMMITTED_BYTES_MAX,
+    READ_TIMEOUT_MS,
 };
 use crate::outcome::{Error, Fatal};
 use crate::types::{Index, MemberId, MonoMillis, Term};
@@ -63,6 +64,8 @@ pub(crate) struct Node {
     throttle: Throttle,
     /// Ticks for which this leader has been throttled without a break.
     throttled_ticks: usize,
+    /// The last entry that all members have, by the leader's last heartbeat.
+    replicated: Index,
 }
 
 /// Whether the numbers of a message are plausible: raft uses them unchecked, in arithmetic and as log indexes.
@@ -124,6 +127,7 @@ impl Node {
             slow_disk: SlowDisk::default(),
             throttle: Throttle::default(),
             throttled_ticks: 0,
+            replicated: 0,
             config,
         };
         node.shrink(applied);
@@ -187,10 +191,33 @@ impl Node {
         }
     }
 
+    /// Tells one follower the commit index, if this member leads.
+    pub(crate) fn tell_commit_to(&mut self, member: MemberId) {
+        let raft = &mut self.raw.raft;
+        if raft.state == StateRole::Leader && raft.prs().get(member.0).is_some() {
+            raft.send_append(member.0);
+        }
+    }
+
+    /// Takes the time of the next call.
+    pub(crate) fn set_time(&mut self, now: MonoMillis) {
+        self.now = self.now.max(now);
+    }
+
+    /// When raft's next tick is due; now while a failover or the throttle waits for time to pass.
+    pub(crate) fn next_tick(&self) -> MonoMillis {
+        if self.failover.is_active() || self.is_throttled() { MonoMillis::default() } else { self.clock.next() }
+    }
+
+    /// Bytes of the entries in memory.
+    pub(crate) fn log_bytes(&self) -> usize {
+        self.raw.store().bytes()
+    }
+
     /// Takes the time, and lets the due raft ticks pass.
     pub(crate) fn tick(&mut self, now: MonoMillis) {
         let due = self.clock.due(now);
-        self.now = self.now.max(now);
+        self.set_time(now);
         if self.is_outdated {
             return;
         }
@@ -200,7 +227,9 @@ impl Node {
             self.redraw_timeout();
         }
         self.fail_over();
-        self.probe_disk();
+        if due > 0 {
+            self.shrink(self.raw.raft.raft_log.applied);
+        }
     }
 
     /// A connection from or to `member` broke. If `member` leads, its process has probably ended: this member forgets
@@ -317,8 +346,18 @@ impl Node {
             }
             self.throttle.spend(self.now, message.entries.iter().map(|entry| entry.data.len()).sum());
         }
+        if message.get_msg_type() == MessageType::MsgHeartbeat && message.term >= self.raw.raft.term {
+            self.replicated = message.index;
+        }
+        let is_notice = message.get_msg_type() == MessageType::MsgAppend && message.entries.is_empty();
+        let committed = self.raw.raft.raft_log.committed;
         // An error says that raft ignored the message: it has a local type, or answers an unknown member.
         let _ = self.raw.step(message);
+        // The response to a commit notice repeats the last acknowledgement. If that was lost, the leader asks again
+        // after its next heartbeat, with an append that commits nothing new.
+        if is_notice && self.raw.raft.raft_log.committed > committed {
+            self.raw.raft.msgs.pop_if(|last| last.get_msg_type() == MessageType::MsgAppendResponse && !last.reject);
+        }
         self.redraw_timeout();
     }
 
@@ -354,12 +393,15 @@ impl Node {
         let leads = raft.state == StateRole::Leader;
         self.pins.follow(applied, |to| raft.prs().get(to.0).filter(|_| leads).map(|progress| progress.matched));
         let pinned = self.pins.oldest(self.now).unwrap_or(applied).min(applied);
+        let replicated = if leads { ready::replicated(&self.raw) } else { self.replicated };
         let store = self.raw.mut_store();
         let conf = &self.members.conf;
         if conf.decides_alone(self.config.member) && conf.learners.is_empty() {
             return store.shrink(applied, 0);
         }
-        store.shrink(pinned, self.config.log_memory_bytes.min(LOG_MEMORY_BYTES_MAX));
+        let bytes_max = self.config.log_memory_bytes.min(LOG_MEMORY_BYTES_MAX);
+        store.shrink(pinned.min(replicated), bytes_max / LOG_REPLICATED_FRACTION);
+        store.shrink(pinned, bytes_max);
         store.shrink(applied, LOG_MEMORY_PINNED_BYTES_MAX);
     }
 
@@ -456,6 +498,7 @@ impl Node {
         self.writes.release(effects);
         if !self.raw.has_ready() {
             self.settle_changes(effects);
+            self.probe_disk();
             return Vec::new();
         }
         let first = effects.len();
@@ -470,6 +513,7 @@ impl Node {
         }
         self.changes_committed(&outcome.committed);
         self.settle_changes(effects);
+        self.probe_disk();
         for (context, at) in outcome.read_points {
             let confirmed = self.reads.answered(&context).into_iter();
             effects.extend(confirmed.map(|token| Effect::Answered { token, answer: Ok(Answer::ReadAt(at)) }));

@@ -118,6 +118,10 @@ impl Writes {
         let entries = ready.take_entries();
         let mut messages = ready.take_messages();
         messages.extend(ready.take_persisted_messages());
+        // raft does not use the index of a heartbeat, so older members ignore it.
+        for heartbeat in messages.iter_mut().filter(|message| message.get_msg_type() == MessageType::MsgHeartbeat) {
+            heartbeat.index = replicated(raw);
+        }
         let read_points = ready.take_read_states().into_iter().map(|state| (state.request_ctx, state.index)).collect();
 
         let votes_unsaved = votes || self.is_vote_open();
@@ -157,6 +161,11 @@ impl Writes {
         }
         Outcome { committed, read_points }
     }
+}
+
+/// The last entry that all members have, as far as this leader knows.
+pub(super) fn replicated(raw: &RawNode<Log>) -> Index {
+    raw.raft.prs().iter().map(|(_, progress)| progress.matched).min().unwrap_or(0)
 }
 
 /// Whether a follower's message promises nothing that is still being written.

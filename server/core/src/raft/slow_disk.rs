@@ -16,7 +16,7 @@ pub(super) struct SlowDisk {
     slow: (u32, u64),
 }
 
-/// An entry that was not durable here at a tick.
+/// An entry that is being written here.
 #[derive(Clone, Copy)]
 struct Probe {
     index: Index,
@@ -26,7 +26,7 @@ struct Probe {
 }
 
 impl Node {
-    /// Measures at each tick; hands over if a write hangs for an election timeout.
+    /// Measures after each settle; hands over if a write hangs for an election timeout.
     pub(super) fn probe_disk(&mut self) {
         if !self.takes_proposals() {
             self.slow_disk = SlowDisk::default();

@@ -16,6 +16,11 @@ impl Clock {
         Self { tick_ms, ticks_max, counted: None }
     }
 
+    /// When the next tick is due.
+    pub(super) fn next(&self) -> MonoMillis {
+        self.counted.map_or_else(MonoMillis::default, |counted| MonoMillis(counted.0 + self.tick_ms))
+    }
+
     /// Returns how many ticks are due at `now`.
     ///
     /// After a pause of the process excess ticks are dropped: the member could not hear its leader in that time, so the

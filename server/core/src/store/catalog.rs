@@ -2,7 +2,7 @@
 
 use super::checkpoint::Checkpoint;
 use super::entry::{Entry, Head, Summary};
-use super::generation::{Generation, frame_of};
+use super::generation::{Frame, Generation, frame_of};
 use super::merge::Merge;
 use super::tally::Tally;
 use super::writer::Writer;
@@ -152,15 +152,11 @@ impl Catalog {
         Ok(generation.read_values(store, frame, |number| number >= first)?.into_iter().map(Head::from).collect())
     }
 
-    /// Reads the last live records below `end`, ascending; none if there are none.
-    pub fn entries_below(&self, store: &impl Store, end: Revision) -> Result<Vec<Entry>, Fatal> {
-        for generation in self.generations().rev() {
-            let last = (0..generation.count_below(end)).rfind(|number| !generation.is_dead(*number));
-            if let Some((last, frame)) = last.and_then(|last| Some((last, frame_of(&generation.values, last)?))) {
-                return generation.read_values(store, frame, |number| number <= last);
-            }
-        }
-        Ok(Vec::new())
+    /// The generation, the value frame and the number of the record at `revision`.
+    fn locate(&self, revision: Revision) -> Option<(&Generation, &Frame, u32)> {
+        let generation = self.generations().nth(self.closed.partition_point(|closed| closed.last() < revision))?;
+        let number = generation.find(revision)?;
+        Some((generation, frame_of(&generation.values, number)?, number))
     }
 
     /// The bytes at which a generation is full. They grow with the database, so that it has few generations.
@@ -199,11 +195,9 @@ impl<S: Store> Values for Stored<'_, S> {
         let Self(catalog, store) = *self;
         let mut frames = BTreeMap::new();
         for revision in revisions {
-            let at = catalog.closed.partition_point(|generation| generation.last() < *revision);
-            let Some(generation) = catalog.generations().nth(at) else { continue };
-            let Some(number) = generation.find(*revision) else { continue };
-            let Some(frame) = frame_of(&generation.values, number) else { continue };
-            frames.entry((at, frame.blocks.start)).or_insert((generation, frame, BTreeSet::new())).2.insert(number);
+            let Some((generation, frame, number)) = catalog.locate(*revision) else { continue };
+            let place = (generation.id(), frame.blocks.start);
+            frames.entry(place).or_insert((generation, frame, BTreeSet::new())).2.insert(number);
         }
         let mut found = BTreeMap::new();
         for (generation, frame, numbers) in frames.into_values() {
@@ -211,5 +205,11 @@ impl<S: Store> Values for Stored<'_, S> {
             found.extend(entries.into_iter().map(|entry| (entry.revision, entry.record)));
         }
         Ok(revisions.iter().map(|revision| found.get(revision).cloned()).collect())
+    }
+
+    fn neighbours(&self, revision: Revision) -> Result<Vec<(Revision, Record)>, Fatal> {
+        let Some((generation, frame, _)) = self.0.locate(revision) else { return Ok(Vec::new()) };
+        let entries = generation.read_values(self.1, frame, |_| true)?;
+        Ok(entries.into_iter().map(|entry| (entry.revision, entry.record)).collect())
     }
 }

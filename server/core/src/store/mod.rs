@@ -60,6 +60,11 @@ pub trait Values {
     /// Returns the records written at `revisions`, in the same order; `None` for one that compaction has removed.
     fn find_all(&self, revisions: &[Revision]) -> Result<Vec<Option<Record>>, Fatal>;
 
+    /// Returns the records that one read yields together with that of `revision`, itself included. It may return none.
+    fn neighbours(&self, _revision: Revision) -> Result<Vec<(Revision, Record)>, Fatal> {
+        Ok(Vec::new())
+    }
+
     /// Like [`Values::find_all`], for retained records; a missing one is [`Fatal::EngineLost`].
     fn load_all(&self, revisions: &[Revision]) -> Result<Vec<Record>, Fatal> {
         let found = self.find_all(revisions)?.into_iter().zip(revisions);
@@ -100,6 +105,11 @@ impl<'a> Prefetched<'a> {
     pub fn new(source: &'a dyn Values, revisions: &[Revision]) -> Result<Self, Fatal> {
         let found = revisions.iter().zip(source.find_all(revisions)?);
         Ok(Self { records: found.filter_map(|(revision, record)| Some((*revision, record?))).collect(), source })
+    }
+
+    /// The records that were loaded.
+    pub fn into_records(self) -> impl Iterator<Item = (Revision, Record)> {
+        self.records.into_iter()
     }
 }
 

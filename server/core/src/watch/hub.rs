@@ -79,6 +79,8 @@ pub enum Input {
     Restored(i64),
     /// The client took messages of this cost ([`WatchMessage::cost`]).
     Credit(StreamId, usize),
+    /// So many bytes are left for all unsent responses. Beyond them, each stream gets one revision at a time.
+    Room(usize),
     /// A linearizable read of this one key has returned this revision.
     Read(Bytes, i64),
     /// The current time, for progress notifications.
@@ -254,6 +256,8 @@ pub struct WatchHub {
     outstanding: usize,
     /// The enforced auth revision ([`Auth::enforced`]) at which the watchers are permitted.
     permitted_at: u64,
+    /// What is left of the last [`Input::Room`].
+    room: usize,
     /// The first watcher that is not checked at `permitted_at` yet; `None` if all are.
     unchecked: Option<Slot>,
 }
@@ -287,6 +291,7 @@ impl WatchHub {
             loads: Loads::default(),
             events_sent: 0,
             outstanding: 0,
+            room: usize::MAX,
             permitted_at: 0,
             unchecked: None,
         }
@@ -304,6 +309,7 @@ impl WatchHub {
             Input::Refuse(stream, reason) => self.requests.push_back((stream, Asked::Refuse(reason))),
             Input::Advance(revision) | Input::Restored(revision) => self.advanced = self.advanced.max(revision),
             Input::Credit(stream, cost) => self.credit(stream, cost),
+            Input::Room(bytes) => self.room = bytes,
             Input::Read(key, revision) => self.prompts.read(&key, revision),
             Input::Tick(now) => self.dues.now = self.dues.now.max(now),
             Input::Header(header) => self.header = header,
@@ -357,7 +363,11 @@ impl WatchHub {
 
     /// The part of a configured bound that applies now.
     pub(super) fn allowed(&self, bytes: usize) -> usize {
-        if self.is_tight() { bytes / WATCH_TIGHT_SHARE } else { bytes }
+        match self.room {
+            0 => 1,
+            _ if self.is_tight() => bytes / WATCH_TIGHT_SHARE,
+            _ => bytes,
+        }
     }
 
     /// Returns the numbers for the metrics.
@@ -648,6 +658,7 @@ impl WatchHub {
         let cost = message.cost();
         state.outstanding += cost;
         self.outstanding += cost;
+        self.room = self.room.saturating_sub(cost);
         self.events_sent += events.len() as u64;
         if state.outstanding >= bytes_max {
             state.blocked = true;

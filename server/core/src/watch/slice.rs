@@ -47,6 +47,10 @@ impl Cold {
                 self.record(change.revision, bytes, loaded)?
             }
         };
+        if prev_kv {
+            // The key's next event will need it.
+            change.head.touch();
+        }
         let previous = match prev_kv.then(|| encode::previous(change, mvcc)).flatten() {
             Some(item) if !item.resident => self.record(item.mod_revision, item.wire_len, loaded)?,
             item => item.map(|item| item.head),

@@ -11,6 +11,8 @@ use mechi_core::flush::{Flush, evict_all};
 use mechi_core::outcome::Fatal;
 use mechi_core::restore::rebuild;
 use mechi_core::snapshot;
+use mechi_core::store::Values;
+use mechi_core::store::catalog::Stored;
 use mechi_core::store::checkpoint::Checkpoint;
 use mechi_core::store::generation::{Generation, visit_unsealed};
 use mechi_core::store::mem::MemStore;
@@ -38,7 +40,7 @@ enum Step {
     Sweep,
     Merge,
     Evict,
-    Warm,
+    Admit,
     Crash,
 }
 
@@ -54,7 +56,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         6 => Just(Step::Sweep),
         6 => Just(Step::Merge),
         2 => Just(Step::Evict),
-        2 => Just(Step::Warm),
+        2 => Just(Step::Admit),
         1 => Just(Step::Crash),
     ];
     prop::collection::vec(step, 1..120)
@@ -104,9 +106,10 @@ impl Run {
             }
             Step::Merge => member.merge(&BTreeSet::new()).map(drop),
             Step::Evict => evict_all(&mut member.state.mvcc, 0, &member.catalog, &member.store),
-            Step::Warm => {
-                let entries = member.catalog.entries_below(&member.store, member.state.mvcc.cached_from())?;
-                member.state.mvcc.warm(entries);
+            Step::Admit => {
+                let oldest = member.catalog.generations().next().map(Generation::first).unwrap_or_default();
+                let loaded = Stored(&member.catalog, &member.store).neighbours(oldest)?;
+                member.state.mvcc.admit(loaded, u64::MAX);
                 Ok(())
             }
             Step::Crash => {

@@ -2,6 +2,7 @@
 
 use crate::api::grpc::status::{self, Status};
 use crate::telemetry::metrics::grpc::{Counted, Frames, Method};
+use crate::unsent::Charge;
 use bytes::Bytes;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{Stream, StreamExt};
@@ -25,6 +26,11 @@ pub struct Answer {
 
 /// The answers of a stream in wire form, frames and parts of frames; an error ends the stream with its status.
 pub type Pieces = Pin<Box<dyn Stream<Item = Result<Bytes, End>> + Send>>;
+
+/// Keeps `charge` for as long as `pieces` are sent.
+pub fn charged(pieces: Pieces, charge: Charge) -> Pieces {
+    Box::pin(pieces.inspect(move |_| charge.note_progress()))
+}
 
 /// How a stream of pieces fails.
 #[derive(Debug)]
@@ -90,14 +96,15 @@ impl Answer {
 
     /// Sends one message, its prefix included, and the trailers of success.
     ///
-    /// The message is in memory anyway, so the library may hold it until the client's window takes it.
-    pub fn message(mut self, message: Bytes) {
+    /// The library holds the message, and with it the `charge`, until the client's window takes it.
+    pub fn message(mut self, message: Bytes, charge: Charge) {
         if let Some(counted) = &self.counted {
             counted.sent(message.len() - PREFIX_BYTES);
         }
         // An error says that the client has gone; so does the drop that follows.
         let Ok(mut stream) = self.head() else { return };
-        if stream.send_data(message, false).is_ok() && stream.send_trailers(status::ok_trailers()).is_ok() {
+        let is_queued = charge.attach(message).all(|piece| stream.send_data(piece, false).is_ok());
+        if is_queued && stream.send_trailers(status::ok_trailers()).is_ok() {
             self.end(None);
         }
     }

@@ -3,7 +3,7 @@
 //! Handlers are plain async functions from a request message to an answer message or a [`Status`]; they know neither
 //! HTTP nor this file, so that a hot method can be given another transport.
 
-use crate::api::grpc::answer::{Answer, Ended, Pieces};
+use crate::api::grpc::answer::{self, Answer, Ended, Pieces};
 use crate::api::grpc::frame::{self, Body, Messages};
 use crate::api::grpc::limits::SHARED_TASK_BYTES_MAX;
 use crate::api::grpc::metadata::{Kind, Metadata};
@@ -13,7 +13,8 @@ use crate::api::grpc::slow::{Answered, Watched};
 use crate::api::grpc::status::{Code, Status};
 use crate::api::grpc::{Server, Session};
 use crate::member::handle::RangeReply;
-use crate::traffic::{Address, Cost, Folders};
+use crate::traffic::{Cost, Folders};
+use crate::unsent::Charge;
 use futures_util::{FutureExt, TryFutureExt};
 use http::HeaderMap;
 use mechi_core::auth::Caller;
@@ -46,7 +47,7 @@ impl Call {
     }
 
     /// Runs a method with one message each way.
-    pub async fn unary<S, Q, A, H, F>(self, handler: H)
+    pub fn unary<S, Q, A, H, F>(self, handler: H) -> impl Future<Output = ()>
     where
         S: From<Session>,
         Q: Message + Default + Accesses,
@@ -54,16 +55,30 @@ impl Call {
         H: FnOnce(S, Q) -> F,
         F: Future<Output = Result<A, Status>>,
     {
+        self.charged(|session: S, request| handler(session, request).map_ok(|answer| (answer, None)))
+    }
+
+    /// Like [`Call::unary`], for a handler that may have charged its answer to the outbox already.
+    pub async fn charged<S, Q, A, H, F>(self, handler: H)
+    where
+        S: From<Session>,
+        Q: Message + Default + Accesses,
+        A: Message + 'static,
+        H: FnOnce(S, Q) -> F,
+        F: Future<Output = Result<(A, Option<Charge>), Status>>,
+    {
         let Some((session, request, mut asked)) = self.read().await else { return };
         let work = pin!(handler(session.into(), request));
         let done = asked.answer.unless_over(asked.deadline, work).await;
-        let bytes = asked.note(done.as_ref(), Answered::message);
+        let bytes = asked.note(done.as_ref(), |(answer, _)| Answered::message(answer)) as usize;
         match done {
             None => {}
             Some(Err(status)) => asked.answer.refuse(&status),
-            Some(Ok(answer)) if bytes <= SHARED_TASK_BYTES_MAX as u64 => asked.message(&answer),
-            // Encoding a long message is slow, so it gets its own task.
-            Some(Ok(answer)) => drop(tokio::spawn(async move { asked.message(&answer) })),
+            Some(Ok((answer, charge))) => match charge.or_else(|| asked.origin.outbox.try_charge(bytes)) {
+                Some(charge) if bytes <= SHARED_TASK_BYTES_MAX => asked.message(&answer, charge),
+                // Encoding a long message is slow, so it gets its own task.
+                charge => drop(tokio::spawn(asked.message_with_room(answer, bytes, charge))),
+            },
         }
     }
 
@@ -71,7 +86,7 @@ impl Call {
     pub async fn range<H, F>(self, handler: H)
     where
         H: FnOnce(Session, RangeRequest) -> F,
-        F: Future<Output = Result<RangeReply, Status>> + Send + 'static,
+        F: Future<Output = Result<(RangeReply, Charge), Status>> + Send + 'static,
     {
         let Some((session, request, asked)) = self.read::<RangeRequest>().await else { return };
         if request.range_end.is_empty() {
@@ -167,10 +182,11 @@ impl Call {
                 let request_bytes = message.len();
                 let watched = Watched::begin(self.answer.method(), message, self.origin.address);
                 let deadline = metadata.deadline;
-                let account = (self.origin.named.clone(), caller.clone(), Folders::of(&request));
+                let account = (caller.clone(), Folders::of(&request));
+                let (server, origin, answer) = (self.server, self.origin, self.answer);
                 let session =
-                    Session { server: self.server.clone(), caller, credentials, origin: self.origin, request_bytes };
-                Some((session, request, Asked { server: self.server, deadline, answer: self.answer, watched, account }))
+                    Session { server: server.clone(), caller, credentials, origin: origin.clone(), request_bytes };
+                Some((session, request, Asked { server, origin, deadline, answer, watched, account }))
             }
             Err(status) => {
                 self.answer.refuse(&status);
@@ -214,11 +230,12 @@ impl Call {
 /// A call whose one message was read and whose headers were checked.
 struct Asked {
     server: Arc<Server>,
+    origin: Arc<Origin>,
     deadline: Option<Instant>,
     answer: Answer,
     watched: Watched,
     /// Where its cost is accounted.
-    account: (Arc<Address>, Caller, Folders),
+    account: (Caller, Folders),
 }
 
 impl Asked {
@@ -239,29 +256,46 @@ impl Asked {
         }
         // Locks and elections wait for other clients, which is no load.
         let micros = if method.path().starts_with("/v3") { 0 } else { took.as_micros() as u64 };
-        let (address, caller, folders) = &self.account;
+        let (caller, folders) = &self.account;
         let cost = Cost { requests: 1, bytes: self.watched.bytes as u64 + answer.bytes, micros };
-        self.server.member.traffic().record(address, caller, folders, cost);
+        self.server.member.traffic().record(&self.origin.named, caller, folders, cost);
         answer.bytes
     }
 
     /// The answer may be too big to be built: it streams then under the client's flow control.
-    async fn range(mut self, work: impl Future<Output = Result<RangeReply, Status>>) {
+    async fn range(mut self, work: impl Future<Output = Result<(RangeReply, Charge), Status>>) {
         let done = self.answer.unless_over(self.deadline, pin!(work)).await;
-        self.note(done.as_ref(), Answered::range);
-        let Some(reply) = done else { return };
+        self.note(done.as_ref(), |(reply, _)| Answered::range(reply));
+        let Some(done) = done else { return };
         let member = &self.server.member;
-        match reply.and_then(|reply| range_body::message(member.header(reply.revision), reply)) {
-            Ok(Piece::Whole(message)) => self.answer.message(message),
-            Ok(Piece::Stream(pieces)) => drop(tokio::spawn(self.answer.stream(pieces, None))),
+        match done.and_then(|(reply, charge)| Ok((range_body::message(member.header(reply.revision), reply)?, charge)))
+        {
+            Ok((Piece::Whole(message), charge)) => self.answer.message(message, charge),
+            Ok((Piece::Stream(pieces), charge)) => {
+                tokio::spawn(self.answer.stream(answer::charged(pieces, charge), None));
+            }
             Err(status) => self.answer.refuse(&status),
         }
     }
 
-    fn message(self, message: &impl Message) {
+    fn message(self, message: &impl Message, charge: Charge) {
         match frame::encode(message) {
-            Ok(message) => self.answer.message(message),
+            Ok(message) => self.answer.message(message, charge),
             Err(status) => self.answer.refuse(&status),
+        }
+    }
+
+    /// Encodes a message of `bytes` once it has its charge. Until then it shares its values with the store.
+    async fn message_with_room(mut self, message: impl Message, bytes: usize, charge: Option<Charge>) {
+        let outbox = self.origin.outbox.clone();
+        let charged = match charge {
+            Some(charge) => Some(Ok(charge)),
+            None => self.answer.unless_over(self.deadline, pin!(outbox.charge(bytes).map(Ok))).await,
+        };
+        match charged {
+            None => {}
+            Some(Ok(charge)) => self.message(&message, charge),
+            Some(Err(status)) => self.answer.refuse(&status),
         }
     }
 }
@@ -297,7 +331,7 @@ mod tests {
     fn the_futures_of_frequent_calls_are_small() {
         let put = future_bytes(|call| call.unary(kv::put));
         let range = future_bytes(|call| call.range(kv::range));
-        let txn = future_bytes(|call| call.unary(kv::txn));
+        let txn = future_bytes(|call| call.charged(kv::charged_txn));
         println!("bytes of a call: put {put}, range {range}, txn {txn}");
         assert!(put.max(range).max(txn) <= 4 * 1024, "put {put}, range {range}, txn {txn}");
     }

@@ -141,7 +141,7 @@ pub(super) struct Changes(WatchStream);
 impl Changes {
     /// Watches ranges (key and end) after `revision`.
     pub(super) async fn after(session: &Session, revision: i64, ranges: &[(Bytes, Bytes)]) -> Result<Self, Error> {
-        let stream = session.server.member.watch(session.origin.named.clone());
+        let stream = session.server.member.watch(session.origin.named.clone(), session.origin.outbox.clone());
         stream.requests.identify(session.caller.clone()).await.map_err(|_| Error::Stopped)?;
         for (key, range_end) in ranges.iter().cloned() {
             let create = pb::WatchCreateRequest { key, range_end, start_revision: revision + 1, ..Default::default() };

@@ -1,13 +1,15 @@
 //! The KV service: checks a request, hands it to the member, completes the answer's header.
 
-use crate::api::grpc::answer::{End, Pieces};
-use crate::api::grpc::limits::STREAM_FIRST_CHUNK_KEYS;
+use crate::api::grpc::answer::{self, End, Pieces};
+use crate::api::grpc::limits::{CHUNK_BYTES, STREAM_FIRST_CHUNK_KEYS};
 use crate::api::grpc::range_body::{self, Chunks};
 use crate::api::grpc::status::Status;
 use crate::api::grpc::{Session, frame};
+use crate::config::limits::SEND_BUFFER_BYTES;
 use crate::fairness::{Class, Overload, Queues, Seats};
 use crate::member::handle::{Kvs, RangeReply};
 use crate::traffic::{Cost, Folders};
+use crate::unsent::Charge;
 use bytes::{Bytes, BytesMut};
 use futures_util::{TryStreamExt, stream};
 use mechi_core::command;
@@ -21,11 +23,26 @@ use std::collections::VecDeque;
 use std::time::Instant;
 
 /// `KV.Range`; the answer's bytes are `range_body`'s.
-pub async fn range(session: Session, request: pb::RangeRequest) -> Result<RangeReply, Status> {
-    command::check_range(&request)?;
-    let (queues, is_list) = (session.queues(), !request.range_end.is_empty());
-    let _seat = admit_read(&queues, is_list).await?;
-    Ok(session.server.member.range(&session.caller, request, is_list.then_some(&queues)).await?)
+pub async fn range(session: Session, request: pb::RangeRequest) -> Result<(RangeReply, Charge), Status> {
+    charged_range(&session, &request, CHUNK_BYTES + SEND_BUFFER_BYTES).await
+}
+
+/// Reads a range once the connection has room for it. A list that is read as it is sent holds `lazy_bytes`.
+fn charged_range(
+    session: &Session,
+    request: &pb::RangeRequest,
+    lazy_bytes: usize,
+) -> impl Future<Output = Result<(RangeReply, Charge), Status>> {
+    let read = move || async move {
+        command::check_range(request)?;
+        let (queues, is_list) = (session.queues(), !request.range_end.is_empty());
+        let _seat = admit_read(&queues, is_list).await?;
+        Ok(session.server.member.range(&session.caller, request, is_list.then_some(&queues)).await?)
+    };
+    session.origin.outbox.read(read, move |reply| match &reply.kvs {
+        Kvs::Ready(_) => range_body::kvs_bytes(reply) as usize,
+        Kvs::Lazy(reader) => lazy_bytes.max(reader.mean_bytes()).min(reader.framed_bytes() as usize),
+    })
 }
 
 /// Admits a read. A point read holds its seat until it is answered; a list takes seats later, slice by slice.
@@ -61,7 +78,19 @@ pub async fn delete_range(
     }
 }
 
-/// `KV.Txn`: one that only reads needs no log entry.
+/// `KV.Txn`. One that only reads waits until its connection has room for the response.
+pub async fn charged_txn(
+    session: Session,
+    request: pb::TxnRequest,
+) -> Result<(pb::TxnResponse, Option<Charge>), Status> {
+    if !command::is_read_only(&request) {
+        return Ok((txn(session, request).await?, None));
+    }
+    let read = session.origin.outbox.read(|| txn(session.clone(), request.clone()), Message::encoded_len);
+    Box::pin(read).await.map(|(response, charge)| (response, Some(charge)))
+}
+
+/// Runs a txn; one that only reads needs no log entry.
 pub async fn txn(session: Session, request: pb::TxnRequest) -> Result<pb::TxnResponse, Status> {
     let mut response = if command::is_read_only(&request) {
         command::check_txn(&request, session.server.options.max_txn_ops)?;
@@ -93,7 +122,9 @@ pub async fn range_stream(session: Session, request: pb::RangeRequest) -> Result
     command::check_range(&request)?;
     streamable(&request)?;
     let (server, folders, began) = (&session.server, Folders::of(&request), Instant::now());
-    let reply = range(session.clone(), request).await?;
+    // One message waits in the HTTP/2 library, and the next one behind it.
+    let lazy_bytes = server.options.message_bytes_max().saturating_mul(2);
+    let (reply, charge) = charged_range(&session, &request, lazy_bytes).await?;
     let cost = Cost { requests: 1, bytes: range_body::kvs_bytes(&reply), micros: began.elapsed().as_micros() as u64 };
     session.account(&session.caller, &folders, cost);
     let last = pb::RangeResponse {
@@ -109,7 +140,7 @@ pub async fn range_stream(session: Session, request: pb::RangeRequest) -> Result
         }
         Kvs::Lazy(reader) => (reader.framed_bytes(), range_body::chunks(reader)),
     };
-    Ok(chunked(chunks, left, &last, server.options.max_request_bytes))
+    Ok(answer::charged(chunked(chunks, left, &last, server.options.max_request_bytes), charge))
 }
 
 /// Refuses options that would need the whole result in memory, with etcd's order of checks and error texts.

@@ -10,9 +10,6 @@ pub const CHUNK_BYTES: usize = 256 * 1024;
 /// Bytes of an answer that the connection's own task encodes, between its other calls; a longer one gets a task.
 pub const SHARED_TASK_BYTES_MAX: usize = 64 * 1024;
 
-/// Pieces up to this many bytes are copied into a common buffer; longer ones travel as they are, uncopied.
-pub const COPY_BYTES_MAX: usize = 16 * 1024;
-
 /// Key-values of a RangeStream's first chunk (etcd's number); later ones double or halve towards `--max-request-bytes`.
 pub const STREAM_FIRST_CHUNK_KEYS: usize = 10;
 

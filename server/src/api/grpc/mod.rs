@@ -263,6 +263,7 @@ impl Http2 for Service {
             tokio::select! {
                 biased;
                 () = origin.too_many_abandoned() => Err("too many calls were left unfinished".into()),
+                () = origin.outbox.closed() => Err("the client does not read, and unsent responses have used up their memory".into()),
                 served = streams::serve(io, remote, open, limits, shutdown) => served,
             }
         }
@@ -312,7 +313,7 @@ impl Connection {
             "/etcdserverpb.KV/RangeStream" => return apart(call.server_stream(kv::range_stream)),
             "/etcdserverpb.KV/Put" => call.unary(kv::put).boxed(),
             "/etcdserverpb.KV/DeleteRange" => call.unary(kv::delete_range).boxed(),
-            "/etcdserverpb.KV/Txn" => call.unary(kv::txn).boxed(),
+            "/etcdserverpb.KV/Txn" => call.charged(kv::charged_txn).boxed(),
             "/etcdserverpb.KV/Compact" => return apart(call.unary(kv::compact)),
             "/etcdserverpb.Watch/Watch" => return apart(call.bidi_stream(watch::watch)),
             "/etcdserverpb.Lease/LeaseGrant" => call.unary(lease::grant).boxed(),

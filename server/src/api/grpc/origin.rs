@@ -7,6 +7,7 @@ use crate::auth::Credentials;
 use crate::auth::certified::CertifiedName;
 use crate::fairness::{Identity, Queues, Scheduler};
 use crate::traffic::Address;
+use crate::unsent::{self, Outbox};
 use futures_util::task::AtomicWaker;
 use http::HeaderMap;
 use mechi_core::auth::Caller;
@@ -23,6 +24,8 @@ pub struct Origin {
     pub address: Option<SocketAddr>,
     /// The connection in the accounts of the load.
     pub named: Arc<Address>,
+    /// Its responses that the socket has not taken.
+    pub outbox: Arc<Outbox>,
     remote: Remote,
     /// The credentials of the last call with a token, so that it is hashed only once.
     credentials: Mutex<Arc<Credentials>>,
@@ -50,6 +53,7 @@ impl Origin {
         Self {
             address,
             named: Arc::new(Address::new(address, certified.as_ref().map(|name| name.0.clone()))),
+            outbox: unsent::BUDGET.outbox(),
             remote,
             credentials: Mutex::default(),
             scheduler,

@@ -5,8 +5,9 @@
 
 use crate::api::grpc::answer::{End, Pieces};
 use crate::api::grpc::frame;
-use crate::api::grpc::limits::{CHUNK_BYTES, COPY_BYTES_MAX};
+use crate::api::grpc::limits::CHUNK_BYTES;
 use crate::api::grpc::status::Status;
+use crate::limits::COPY_BYTES_MAX;
 use crate::member::handle::{Kvs, RangeReply, Reader};
 use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::{Stream, StreamExt, TryStreamExt, stream};

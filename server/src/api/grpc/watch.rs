@@ -5,10 +5,12 @@
 use crate::api::grpc::Session;
 use crate::api::grpc::answer::{End, Pieces};
 use crate::api::grpc::frame::{self, Messages};
-use crate::api::grpc::limits::{CHUNK_BYTES, COPY_BYTES_MAX};
+use crate::api::grpc::limits::CHUNK_BYTES;
 use crate::api::grpc::status::Status;
+use crate::limits::COPY_BYTES_MAX;
 use crate::traffic::{Cost, Folders};
-use crate::watch::{Requests, WatchMessage};
+use crate::unsent;
+use crate::watch::{Requests, Taken, WatchMessage};
 use bytes::{Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, TryStreamExt, stream};
@@ -27,7 +29,7 @@ use tokio::task::JoinHandle;
 /// As with etcd, a client that has sent its last request keeps its watches: the stream ends when it is reset, when the
 /// deadline passes, or with the server. A stream that the client resets is read as [`Error::WatchCanceled`].
 pub async fn watch(session: Session, messages: Messages) -> Result<Pieces, Status> {
-    let stream = session.server.member.watch(session.origin.named.clone());
+    let stream = session.server.member.watch(session.origin.named.clone(), session.origin.outbox.clone());
     let (failed, failure) = oneshot::channel();
     let requests = stream.requests;
     // The stream's bytes count for the user of its last watch.
@@ -39,6 +41,7 @@ pub async fn watch(session: Session, messages: Messages) -> Result<Pieces, Statu
     };
     let account = move |piece: &Bytes| {
         let (session, caller) = &*shared;
+        session.origin.outbox.note_progress();
         session.account(&caller.lock(), &Folders::default(), Cost { bytes: piece.len() as u64, ..Cost::default() });
     };
     let reading = tokio::spawn(async move {
@@ -155,6 +158,8 @@ struct Framer {
     pieces: VecDeque<Bytes>,
     buffer: BytesMut,
     bytes: usize,
+    /// The messages count against their stream until the last piece is sent.
+    taken: Vec<Taken>,
 }
 
 impl Framer {
@@ -162,6 +167,7 @@ impl Framer {
         let bytes = message.pieces.iter().map(Bytes::len).sum::<usize>();
         frame::put_prefix(&mut self.buffer, bytes as u64)?;
         self.bytes += mechi_proto::PREFIX_BYTES + bytes;
+        self.taken.extend(message.taken);
         for piece in message.pieces {
             if piece.len() <= COPY_BYTES_MAX {
                 self.buffer.extend_from_slice(&piece);
@@ -181,6 +187,8 @@ impl Framer {
         if !self.buffer.is_empty() {
             self.pieces.push_back(self.buffer.freeze());
         }
+        let last = self.pieces.pop_back().map(|last| unsent::guarded(last, self.taken));
+        self.pieces.extend(last);
         self.pieces
     }
 }
@@ -279,7 +287,7 @@ mod tests {
             fatal,
         )
         .unwrap();
-        let mut stream = watches.open(Arc::default());
+        let mut stream = watches.open(Arc::default(), unsent::BUDGET.outbox());
         let create = WatchCreateRequest { key: "k".into(), ..Default::default() };
         let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
         let body = Body::Chunks([frame::encode(&request).unwrap()].into());

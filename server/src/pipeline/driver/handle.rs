@@ -15,7 +15,7 @@ use mechi_core::types::{Index, LeaseId, MemberId};
 use mechi_proto::mechipb::{Command, command::Request};
 use prost::Message;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 use tokio::sync::{oneshot, watch};
 
@@ -53,14 +53,21 @@ pub struct DriverHandle {
     leader_lost: watch::Receiver<Option<Instant>>,
     has_had_leader: Arc<AtomicBool>,
     request_timeout: Duration,
-    leases_expired: Arc<AtomicU64>,
+    gauges: Arc<Gauges>,
+}
+
+/// The member's numbers after its last settle.
+#[derive(Default)]
+pub(super) struct Gauges {
+    pub(super) leases_expired: AtomicU64,
+    pub(super) log_bytes: AtomicUsize,
 }
 
 /// The driver's end.
 pub struct DriverQueue {
     pub(super) events: Stage<Event>,
     pub(super) fast: Arc<FastPath>,
-    pub(super) leases_expired: Arc<AtomicU64>,
+    pub(super) gauges: Arc<Gauges>,
     role: watch::Sender<Role>,
     leader_lost: watch::Sender<Option<Instant>>,
     has_had_leader: Arc<AtomicBool>,
@@ -71,31 +78,18 @@ pub fn queue(pending: Pending, request_timeout: Duration) -> (DriverHandle, Driv
     let (events, fast) = (Stage::new("driver"), Arc::<FastPath>::default());
     let (role_sender, role) = watch::channel(Role::default());
     let (lost_sender, leader_lost) = watch::channel(Some(Instant::now()));
-    let leases_expired = Arc::<AtomicU64>::default();
+    let gauges = Arc::<Gauges>::default();
     let has_had_leader = Arc::<AtomicBool>::default();
     let queue = DriverQueue {
         events: events.clone(),
         fast: fast.clone(),
-        leases_expired: leases_expired.clone(),
+        gauges: gauges.clone(),
         role: role_sender,
         leader_lost: lost_sender,
         has_had_leader: has_had_leader.clone(),
     };
     let tokens = Arc::default();
-    (
-        DriverHandle {
-            events,
-            fast,
-            pending,
-            tokens,
-            role,
-            leader_lost,
-            has_had_leader,
-            request_timeout,
-            leases_expired,
-        },
-        queue,
-    )
+    (DriverHandle { events, fast, pending, tokens, role, leader_lost, has_had_leader, request_timeout, gauges }, queue)
 }
 
 impl DriverQueue {
@@ -208,7 +202,12 @@ impl DriverHandle {
 
     /// Leases that this member ended because they were not renewed, since the start.
     pub fn leases_expired(&self) -> u64 {
-        self.leases_expired.load(Relaxed)
+        self.gauges.leases_expired.load(Relaxed)
+    }
+
+    /// Bytes of the log's entries in memory.
+    pub fn log_bytes(&self) -> usize {
+        self.gauges.log_bytes.load(Relaxed)
     }
 
     /// Leadership as this member sees it.

@@ -8,8 +8,8 @@ use super::workers::Workers;
 use crate::failpoint::failpoint;
 use crate::fatal::guarded;
 use crate::limits::{
-    STORE_CACHE_BYTES_MIN, STORE_CACHE_SCAN_BYTES_MAX, STORE_CACHE_TRIM_BYTES_MIN, STORE_CACHE_TRIM_INTERVAL,
-    STORE_OPEN_TIMEOUT, STORE_TIMEOUT,
+    STORE_CACHE_BYTES_MIN, STORE_CACHE_IDLE_TIME, STORE_CACHE_SCAN_BYTES_MAX, STORE_CACHE_TRIM_BYTES_MIN,
+    STORE_CACHE_TRIM_INTERVAL, STORE_OPEN_TIMEOUT, STORE_TIMEOUT,
 };
 use crate::storage::disk::RealDisk;
 use mechi_core::disk::{self, Disk, join};
@@ -41,6 +41,8 @@ pub struct SledStore {
     /// The bound on the blocks in sled's caches.
     cache_bytes: AtomicU64,
     trimmed: Mutex<Instant>,
+    /// The time of the last read or write.
+    used: Mutex<Instant>,
     reads: AtomicU64,
     /// The generations in which a read has met damage since the last [`SledStore::take_damaged`].
     damaged: Mutex<BTreeSet<u64>>,
@@ -68,6 +70,7 @@ impl SledStore {
             workers: Workers::default(),
             cache_bytes: STORE_CACHE_BYTES_MIN.into(),
             trimmed: Mutex::new(Instant::now()),
+            used: Mutex::new(Instant::now()),
             reads: AtomicU64::new(0),
             damaged: Mutex::default(),
             checkpoint: Mutex::default(),
@@ -110,8 +113,14 @@ impl SledStore {
         let mut trimmed = self.trimmed.lock();
         if trimmed.elapsed() >= STORE_CACHE_TRIM_INTERVAL {
             *trimmed = Instant::now();
-            self.trim_caches(STORE_CACHE_BYTES_MIN);
+            let is_idle = self.used.lock().elapsed() >= STORE_CACHE_IDLE_TIME;
+            self.trim_caches(if is_idle { 0 } else { STORE_CACHE_BYTES_MIN });
         }
+    }
+
+    /// Bytes of the blocks in sled's caches.
+    pub fn cached_bytes(&self) -> u64 {
+        self.generations.lock().values().map(|generation| generation.cached.load(Relaxed)).sum()
     }
 
     /// Returns the number of reads since the last call.
@@ -216,6 +225,7 @@ impl SledStore {
 
     /// Counts `bytes` for a generation's cache.
     fn cached(&self, id: u64, bytes: usize) {
+        *self.used.lock() = Instant::now();
         self.generations.lock().get(&id).map(|generation| generation.cached.fetch_add(bytes as u64, Relaxed));
         self.trim_caches(self.cache_bytes.load(Relaxed));
     }

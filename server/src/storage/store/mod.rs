@@ -37,4 +37,8 @@ impl Values for Database {
         }
         Ok(records)
     }
+
+    fn neighbours(&self, revision: Revision) -> Result<Vec<(Revision, Record)>, Fatal> {
+        Stored(&self.catalog.read(), &self.store).neighbours(revision)
+    }
 }

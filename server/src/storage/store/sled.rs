@@ -26,6 +26,9 @@ const EMPTY_LEAVES: u32 = 264;
 /// Accesses to a shard after which sled evicts all its pages but the last one used.
 const SHARD_ACCESSES: usize = 65;
 
+/// Garbage is freed two epochs later, and each flush frees a part of it.
+const EPOCH_FLUSHES: usize = 8;
+
 /// The smallest cache that sled accepts.
 const CACHE_BYTES: u64 = 256;
 
@@ -112,8 +115,14 @@ impl Sled {
             (0..SHARD_ACCESSES).try_for_each(|_| self.0.contains_key(key(leaf)).map(drop))?;
             give_way();
         }
+        free_evicted();
         Ok(())
     }
+}
+
+/// Frees the pages that this thread has evicted or replaced. sled otherwise keeps them until its next calls.
+pub(super) fn free_evicted() {
+    (0..EPOCH_FLUSHES).for_each(|_| sled::pin().flush());
 }
 
 /// The key of a leaf's block.

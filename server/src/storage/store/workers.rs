@@ -3,7 +3,8 @@
 //! The thread that became idle last takes the next call. The allocator keeps freed memory for each thread, so a few busy
 //! threads need less than six that take turns.
 
-use crate::limits::{STORE_CALLS_WAITING_MAX, STORE_WORKERS};
+use crate::allocator;
+use crate::limits::{STORE_CALLS_WAITING_MAX, STORE_WORKERS, TIDY_INTERVAL};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use std::collections::VecDeque;
 use std::fmt;
@@ -99,19 +100,32 @@ impl Shared {
     }
 
     fn work(&self, number: usize) {
-        let mut queue = self.queue.lock();
+        let (mut queue, mut is_tidy) = (self.queue.lock(), true);
         loop {
             // The thread may have found a call without being woken.
             queue.idle.retain(|idle| *idle != number);
             if let Some(call) = queue.calls.pop_front() {
+                is_tidy = false;
                 let deliver = MutexGuard::unlocked(&mut queue, call);
                 queue.idle.push(number);
-                MutexGuard::unlocked(&mut queue, deliver);
+                MutexGuard::unlocked(&mut queue, || {
+                    deliver();
+                    allocator::tidy_if_asked();
+                });
             } else if queue.is_closed {
                 return;
-            } else {
+            } else if is_tidy {
                 queue.idle.push(number);
                 self.arrived[number].wait(&mut queue);
+            } else {
+                queue.idle.push(number);
+                if self.arrived[number].wait_for(&mut queue, TIDY_INTERVAL).timed_out() {
+                    MutexGuard::unlocked(&mut queue, || {
+                        super::sled::free_evicted();
+                        allocator::tidy();
+                    });
+                    is_tidy = true;
+                }
             }
         }
     }

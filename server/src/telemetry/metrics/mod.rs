@@ -99,7 +99,12 @@ impl Metrics {
     pub fn render(&self, status: &Status) -> Vec<u8> {
         self.scrapes.requests_in_flight.inc();
         self.refresh(status);
-        self.process.refresh();
+        if let Some((resident, files)) = self.process.refresh() {
+            let part = |name| self.mechi.memory_bytes.with_label_values(&[name]);
+            part("program").set(files as i64);
+            let known = ["program", "index", "records", "raft_log", "store_cache", "requests", "responses"];
+            part("other").set((resident as i64 - known.map(|name| part(name).get()).iter().sum::<i64>()).max(0));
+        }
         let mut text = Vec::with_capacity(64 << 10);
         TextEncoder::new()
             .encode(&self.registry.gather(), &mut text)

@@ -84,7 +84,8 @@ impl Process {
         }
     }
 
-    pub(super) fn refresh(&self) {
+    /// Updates the metrics. Returns the resident bytes, and those of them that are files, if the system tells them.
+    pub(super) fn refresh(&self) -> Option<(f64, f64)> {
         let read = |path| std::fs::read_to_string(path).unwrap_or_default();
         if let Some(times) = stat_times(&read("/proc/self/stat"), &read("/proc/stat")) {
             raise(&self.cpu_seconds, Some(times.cpu_seconds));
@@ -106,6 +107,7 @@ impl Process {
         raise(&self.network_received, ip_bytes(&network, "InOctets"));
         raise(&self.network_sent, ip_bytes(&network, "OutOctets"));
         raise(&self.log_lines_dropped, Some(crate::telemetry::logs::dropped_lines() as f64));
+        kilobytes(&status, "VmRSS:").zip(kilobytes(&status, "RssFile:"))
     }
 }
 

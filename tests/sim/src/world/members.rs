@@ -3,7 +3,7 @@
 use super::*;
 use crate::machine::StoreLoss;
 
-/// Ticks of the driver in one of raft's.
+/// How often in one of raft's ticks a member is asked whether it needs a tick.
 const TICKS_PER_RAFT_TICK: u64 = 2;
 
 impl World {
@@ -223,7 +223,9 @@ impl World {
         }
         let wall_ms = self.nodes[&member].clock.wall_ms(self.now);
         self.inside(member, life, |process, clock, _, _| {
-            process.feed(clock, Input::Tick { wall_ms });
+            if process.needs_tick(clock) {
+                process.feed(clock, Input::Tick { wall_ms });
+            }
             process.tell_hub(HubInput::Tick(clock));
             Ok(())
         })?;

@@ -263,7 +263,7 @@ fn a_version_leaves_memory_once_its_successor_is_flushed_and_dispatched() {
 }
 
 #[test]
-fn newest_values_leave_oldest_first_once_flushed_and_return_newest_first() {
+fn newest_values_leave_oldest_first_once_flushed_and_return_when_they_are_loaded() {
     let (model, mut mvcc) = overwritten(1);
     let full = mvcc.resident_bytes();
     mvcc.set_flushed(51);
@@ -272,10 +272,29 @@ fn newest_values_leave_oldest_first_once_flushed_and_return_newest_first() {
     assert!(mvcc.evict(&model.heads(&mvcc), 0) && !mvcc.evict(&model.heads(&mvcc), 0));
     assert_eq!((evicted(&mvcc), mvcc.cold_keys()), ((2..=51).collect(), 50));
     assert!(mvcc.resident_bytes() < full - 50 * 400);
-    mvcc.warm(model.entries().skip(10).take(40).collect());
-    assert_eq!(evicted(&mvcc), (2..=11).collect::<Vec<_>>());
-    mvcc.warm(model.entries().take(10).collect());
-    assert_eq!((mvcc.resident_bytes(), mvcc.cold_keys()), (full, 0));
+    let loaded = || model.entries().map(|entry| (entry.revision, entry.record));
+    mvcc.admit(loaded(), mvcc.resident_bytes());
+    assert_eq!(mvcc.cold_keys(), 50, "none is admitted above the limit");
+    mvcc.admit(loaded().skip(10), u64::MAX);
+    assert_eq!((evicted(&mvcc), mvcc.queued(Queue::Unread)), ((2..=11).collect(), 40));
+}
+
+#[test]
+fn a_large_value_ages_out_unless_it_is_read_or_written_again_and_a_small_one_stays() {
+    let (mut model, mut mvcc) = (Model::default(), Mvcc::new());
+    let mut put = |mvcc: &mut Mvcc, key: &str, bytes| model.txn(mvcc, &[(key.into(), Some(vec![b'x'; bytes]))]);
+    for (key, bytes) in [("read", 2_000), ("rewritten", 2_000), ("small", 500), ("unread", 2_000), ("rewritten", 2_000)]
+    {
+        put(&mut mvcc, key, bytes);
+    }
+    mvcc.set_flushed(mvcc.revision());
+    let item = |mvcc: &Mvcc, key: &str| mvcc.get(key.as_bytes(), i64::MAX).unwrap();
+    let resident = |mvcc: &Mvcc| ["read", "rewritten", "small", "unread"].map(|key| item(mvcc, key).resident);
+    item(&mvcc, "read").record(&crate::store::AllInMemory).unwrap();
+    mvcc.age(Queue::Unread, 3, 5, true);
+    assert_eq!((resident(&mvcc), Queue::ALL.map(|queue| mvcc.queued(queue))), ([true, true, true, false], [1, 1]));
+    Queue::ALL.into_iter().for_each(|queue| mvcc.age(queue, 1, 6, true));
+    assert_eq!((resident(&mvcc), Queue::ALL.map(|queue| mvcc.queued(queue))), ([false, false, true, false], [0, 0]));
 }
 
 #[test]

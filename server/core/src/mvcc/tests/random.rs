@@ -3,6 +3,7 @@
 use super::super::key_index::Version;
 use super::super::{HashJob, Mvcc};
 use super::model::Model;
+use crate::mvcc::Queue;
 use crate::store::entry::{Entry, Head};
 use crate::store::tally::Tally;
 use crate::types::{Bound, KeyRange, Revision};
@@ -23,7 +24,9 @@ enum Step {
     EvictHistory(usize),
     Evict,
     /// Loads so many records.
-    Warm(usize),
+    Admit(usize),
+    /// A queue, its keys to judge, and whether they were read.
+    Age(Queue, usize, bool),
     /// Rebuilds the state from the retained records, and those that were compacted from this share on.
     Restart(u8),
     Hash(u8),
@@ -55,7 +58,8 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         2 => any::<u8>().prop_map(Step::Flush),
         2 => (1usize..40).prop_map(Step::EvictHistory),
         1 => Just(Step::Evict),
-        2 => (1usize..40).prop_map(Step::Warm),
+        2 => (1usize..40).prop_map(Step::Admit),
+        2 => (prop::sample::select(&Queue::ALL[..]), 1usize..20, any::<bool>()).prop_map(|(queue, keys, is_read)| Step::Age(queue, keys, is_read)),
         1 => any::<u8>().prop_map(Step::Restart),
         2 => any::<u8>().prop_map(Step::Hash),
     ];
@@ -93,18 +97,32 @@ impl Run {
             Step::Close => self.view = None,
             Step::Flush(share) => self.mvcc.set_flushed(between(self.mvcc.flushed(), revision, share)),
             Step::EvictHistory(budget) => drop(self.mvcc.evict_history(i64::MAX, budget)),
-            Step::Warm(count) => {
-                let below = self.model.entries().rev().filter(|entry| entry.revision < self.mvcc.cached_from());
-                let mut entries: Vec<_> = below.take(count).collect();
-                entries.reverse();
-                self.mvcc.warm(entries);
+            Step::Admit(count) => {
+                let loaded = self.model.entries().rev().take(count).map(|entry| (entry.revision, entry.record));
+                self.mvcc.admit(loaded, u64::MAX);
+            }
+            Step::Age(queue, keys, is_read) => {
+                self.mvcc.keys.iter_from(&[]).filter(|_| is_read).for_each(|entry| entry.latest.head.touch());
+                self.mvcc.age(queue, keys, i64::MAX, true);
             }
             Step::Evict => {
+                let cursor = self.mvcc.cached_from();
                 self.mvcc.evict(&self.model.heads(&self.mvcc), 0);
+                Queue::ALL.into_iter().for_each(|queue| self.mvcc.age(queue, self.mvcc.queued(queue), i64::MAX, false));
+                while !self.mvcc.evict_history(i64::MAX, 100) {}
                 let flushed = self.mvcc.flushed();
                 let big = |version: &Version| version.resident && !version.tombstone && version.wire_len > 120;
                 let left = self.mvcc.keys.iter_from(&[]).flat_map(|entry| entry.versions());
-                assert_eq!(left.filter(|version| big(version) && version.main <= flushed).count(), 0);
+                // A value that was admitted again leaves as history, once its successor is flushed.
+                let is_due = |version: &Version| {
+                    version.main <= flushed
+                        && self
+                            .mvcc
+                            .keys
+                            .get(version.head.key())
+                            .is_some_and(|entry| version.revision() >= cursor || entry.latest.main <= flushed)
+                };
+                assert_eq!(left.filter(|version| big(version) && is_due(version)).count(), 0);
             }
             Step::Restart(share) => self.restart(share),
             Step::Hash(share) => self.hash(between(compact.max(1), revision, share)),

@@ -52,7 +52,7 @@ fn piece(count: i64) -> Result<Bytes, End> {
 async fn a_message_reaches_a_real_client() {
     let (mut client, _served) = serve(async |answer: Answer| {
         let header = Some(pb::ResponseHeader { revision: 7, ..Default::default() });
-        answer.message(frame::encode(&pb::PutResponse { header, prev_kv: None }).unwrap());
+        answer.message(frame::encode(&pb::PutResponse { header, prev_kv: None }).unwrap(), Charge::default());
     })
     .await;
     let response = client.put(pb::PutRequest::default()).await.unwrap().into_inner();
@@ -185,7 +185,10 @@ async fn messages_and_ends_are_counted() {
             let counted = calls.begin("/etcdserverpb.KV/RangeStream", &http::HeaderMap::new());
             let answer = Answer::new(respond, counted);
             match number {
-                1 => answer.message(frame::encode(&pb::RangeResponse { count: 1, ..Default::default() }).unwrap()),
+                1 => answer.message(
+                    frame::encode(&pb::RangeResponse { count: 1, ..Default::default() }).unwrap(),
+                    Charge::default(),
+                ),
                 2 => answer.refuse(&Error::Compacted.into()),
                 3 => {
                     let mut two = BytesMut::from(&piece(1).unwrap()[..]);

@@ -1,17 +1,29 @@
 //! The allocator, and when it gives freed pages back to the system.
 //!
-//! A page that was given back costs a fault when it is used again, which is most of the time of a start or a snapshot. But a
-//! hundred lists at full speed free more in a second than a small `--memory-limit` allows.
+//! A page that was given back costs a fault when it is used again, which is most of the time of a start or a snapshot. But
+//! kept pages can double a member's memory. So only a busy member with a large `--memory-limit` keeps them for a moment.
 
 #![allow(unsafe_code)]
 
-use crate::limits::KEEPS_PAGES_BYTES_MIN;
+use crate::limits::{KEEPS_PAGES_BYTES_MIN, KEEPS_PAGES_CPU_MIN, KEEPS_PAGES_WRITES_MIN, TIDY_INTERVAL};
 use mimalloc::MiMalloc;
+use rustix::time::{ClockId, clock_gettime};
 use std::alloc::{GlobalAlloc, Layout};
+use std::cell::Cell;
 use std::ffi::{c_int, c_long};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::time::{Duration, Instant};
 
 /// mimalloc's `mi_option_purge_delay`: milliseconds that freed pages are kept.
 const PURGE_DELAY: c_int = 15;
+
+/// Its `mi_option_page_full_retain`: the full pages of each size that a thread keeps for itself.
+const PAGE_FULL_RETAIN: c_int = 36;
+
+static MAY_KEEP_PAGES: AtomicBool = AtomicBool::new(false);
+
+/// The number of requests to all threads to free their empty pages.
+static TIDYINGS: AtomicU64 = AtomicU64::new(0);
 
 // SAFETY: all take only numbers, and mimalloc ignores an option that it does not know.
 unsafe extern "C" {
@@ -87,14 +99,65 @@ unsafe impl GlobalAlloc for Allocator {
     }
 }
 
-/// Keeps freed pages for a moment if `memory_limit` leaves room for them.
+/// Keeps freed pages during the start, if `memory_limit` leaves room for them.
 pub fn configure(memory_limit: u64) {
-    mi_option_set(PURGE_DELAY, if memory_limit < KEEPS_PAGES_BYTES_MIN { 0 } else { 250 });
+    MAY_KEEP_PAGES.store(memory_limit >= KEEPS_PAGES_BYTES_MIN, Relaxed);
+    mi_option_set(PAGE_FULL_RETAIN, 0);
+    keep_pages(true);
 }
 
-/// Gives the kept pages back; the allocator does that by itself only while it is busy.
-pub fn release() {
+fn keep_pages(is_busy: bool) {
+    mi_option_set(PURGE_DELAY, if is_busy && MAY_KEEP_PAGES.load(Relaxed) { 250 } else { 0 });
+}
+
+/// Frees the empty pages of this thread, and gives all kept pages back. No other thread can free those of this one.
+pub fn tidy() {
     mi_collect(true);
+}
+
+/// Calls [`tidy`] if the [`Governor`] has asked for that since this thread's last call. For threads that are about to wait.
+pub fn tidy_if_asked() {
+    thread_local!(static DONE: Cell<u64> = const { Cell::new(0) });
+    let asked = TIDYINGS.load(Relaxed);
+    if DONE.replace(asked) != asked {
+        tidy();
+    }
+}
+
+/// Decides by the member's load whether freed pages are kept.
+pub struct Governor {
+    /// The time of the last step, with the CPU time and the store's revision then.
+    stepped: (Instant, Duration, i64),
+    tidied: Instant,
+    was_busy: bool,
+}
+
+impl Default for Governor {
+    fn default() -> Self {
+        Self { stepped: (Instant::now(), cpu_time(), 0), tidied: Instant::now(), was_busy: true }
+    }
+}
+
+impl Governor {
+    /// Call it about once a second, where the thread may block.
+    pub fn step(&mut self, revision: i64) {
+        let (began, cpu, before) = std::mem::replace(&mut self.stepped, (Instant::now(), cpu_time(), revision));
+        let is_busy = self.stepped.1 - cpu >= began.elapsed().mul_f64(KEEPS_PAGES_CPU_MIN)
+            || (revision - before) as f64 >= began.elapsed().as_secs_f64() * KEEPS_PAGES_WRITES_MIN;
+        // With a delay of 0, the allocator no longer purges what it has kept.
+        if std::mem::replace(&mut self.was_busy, is_busy) {
+            tidy();
+        }
+        keep_pages(is_busy);
+        if !is_busy && self.tidied.elapsed() >= TIDY_INTERVAL {
+            self.tidied = Instant::now();
+            TIDYINGS.fetch_add(1, Relaxed);
+        }
+    }
+}
+
+fn cpu_time() -> Duration {
+    clock_gettime(ClockId::ProcessCPUTime).try_into().unwrap_or_default()
 }
 
 #[cfg(test)]
