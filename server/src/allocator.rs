@@ -1,7 +1,8 @@
 //! The allocator, and when it gives freed pages back to the system.
 //!
-//! A page that was given back costs a fault when it is used again, which is most of the time of a start or a snapshot. But
-//! kept pages can double a member's memory. So only a busy member with a large `--memory-limit` keeps them for a moment.
+//! A page that was given back costs a fault when it is used again, which is most of the time of a start or a snapshot.
+//! But kept pages can double a member's memory. So only a busy member with a large `--memory-limit` keeps them for a
+//! moment.
 
 #![allow(unsafe_code)]
 
@@ -115,7 +116,8 @@ pub fn tidy() {
     mi_collect(true);
 }
 
-/// Calls [`tidy`] if the [`Governor`] has asked for that since this thread's last call. For threads that are about to wait.
+/// Calls [`tidy`] if the [`Governor`] has asked for that since this thread's last call. For threads that are about to
+/// wait.
 pub fn tidy_if_asked() {
     thread_local!(static DONE: Cell<u64> = const { Cell::new(0) });
     let asked = TIDYINGS.load(Relaxed);

@@ -73,7 +73,8 @@ pub const READY_BYTES_MAX: u64 = 1 << 20;
 /// Bytes that a record takes in memory at the least while its value is in the database: index, log and a short key.
 pub const INDEX_RECORD_BYTES: u64 = 150;
 
-/// Pieces of a response of up to this many bytes are copied into a common buffer; longer ones travel as they are, uncopied.
+/// Pieces of a response of up to this many bytes are copied into a common buffer; longer ones travel as they are,
+/// uncopied.
 pub const COPY_BYTES_MAX: usize = 16 * 1024;
 
 /// Estimated bytes that one key costs while a sorted or filtered range is arranged.

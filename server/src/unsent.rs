@@ -1,8 +1,8 @@
 //! One bound of memory for all responses and watch events that wait for their clients.
 //!
-//! Each connection has an [`Outbox`], and a response counts there until the socket has taken it. A connection that holds
-//! its share waits before it makes the next response, so backpressure stalls only its own client. If many connections
-//! together use up the budget, [`Budget::shed`] closes those that have stopped reading.
+//! Each connection has an [`Outbox`], and a response counts there until the socket has taken it. A connection that
+//! holds its share waits before it makes the next response, so backpressure stalls only its own client. If many
+//! connections together use up the budget, [`Budget::shed`] closes those that have stopped reading.
 
 use crate::limits::{
     UNSENT_BYTES_MAX, UNSENT_BYTES_MIN, UNSENT_CONNECTION_BYTES_MIN, UNSENT_FREE_BYTES, UNSENT_MEMORY_SHARE,
@@ -78,8 +78,8 @@ impl Budget {
         Bytes::from_owner(Guarded(self.take(piece.len()), piece))
     }
 
-    /// While the budget is used up, closes the stalled connections that hold most, until a quarter would be free. Call it
-    /// once a second.
+    /// While the budget is used up, closes the stalled connections that hold most, until a quarter would be free. Call
+    /// it once a second.
     pub fn shed(&self) {
         if self.room() > 0 {
             return;
@@ -163,8 +163,8 @@ impl Outbox {
         }
     }
 
-    /// Runs a read, and counts the `bytes` of its result. Without room the result is dropped, so that it holds no memory,
-    /// and the read runs again once there is.
+    /// Runs a read, and counts the `bytes` of its result. Without room the result is dropped, so that it holds no
+    /// memory, and the read runs again once there is.
     pub async fn read<T, E, F: Future<Output = Result<T, E>>>(
         self: &Arc<Self>,
         read: impl Fn() -> F,
@@ -185,7 +185,8 @@ impl Outbox {
         }
     }
 
-    /// Counts a watch message of `bytes`, of which `shared` are counted by [`Budget::share`]. The hub has left room for it.
+    /// Counts a watch message of `bytes`, of which `shared` are counted by [`Budget::share`]. The hub has left room for
+    /// it.
     pub fn charge_events(self: &Arc<Self>, bytes: usize, shared: usize) -> Charge {
         self.hold(None, bytes, bytes - shared)
     }

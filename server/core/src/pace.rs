@@ -62,8 +62,9 @@ impl Pace {
         self.forwarded.drain(..count).map(|(_, member)| member).collect()
     }
 
-    /// Whether waiting commands wait for more. They wait for the commit of the last entry, whose notice they then carry.
-    /// After that, clients that each wait for their response linger until most of them are back; a single one never does.
+    /// Whether waiting commands wait for more. They wait for the commit of the last entry, whose notice they then
+    /// carry. After that, clients that each wait for their response linger until most of them are back; a single one
+    /// never does.
     pub(crate) fn lingers(&self, waiting: usize) -> bool {
         let expects_more = self.concurrency >= LINGER_COMMANDS_MIN && waiting < (self.concurrency * 3).div_ceil(4);
         waiting > 0 && (self.is_replicating || expects_more) && self.now < self.end(self.appended_at)

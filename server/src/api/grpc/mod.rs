@@ -65,6 +65,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use tokio::io::{AsyncRead, AsyncWrite};
 
+/// Why a connection ends that the budget of unsent responses sheds.
+const STALLED: &str = "the client does not read, and unsent responses have used up their memory";
+
 /// What the services are told by the flags.
 #[derive(Clone)]
 pub struct Options {
@@ -263,7 +266,7 @@ impl Http2 for Service {
             tokio::select! {
                 biased;
                 () = origin.too_many_abandoned() => Err("too many calls were left unfinished".into()),
-                () = origin.outbox.closed() => Err("the client does not read, and unsent responses have used up their memory".into()),
+                () = origin.outbox.closed() => Err(STALLED.into()),
                 served = streams::serve(io, remote, open, limits, shutdown) => served,
             }
         }

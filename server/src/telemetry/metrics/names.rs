@@ -186,7 +186,7 @@ metrics! {
         store_unflushed_bytes: IntGauge = gauge("mechi_store_unflushed_bytes", "Bytes of the revisions that wait for a flush to the database.");
         store_reads_total: IntCounter = counter("mechi_store_reads_total", "Frames that were read from the database, also for snapshots, merges and scrubbing.");
         resident_bytes: IntGauge = gauge("mechi_resident_bytes", "Bytes of the key index and of the values in memory.");
-        memory_bytes: IntGaugeVec = gauges("mechi_memory_bytes", "The resident memory of the process, by use.", &["part"]);
+        memory_bytes: IntGaugeVec = gauges("mechi_memory_bytes", "Resident memory by use.", &["part"]);
         cold_keys: IntGauge = gauge("mechi_cold_keys", "Keys whose newest value is only in the database.");
         prefix_quota_used_ratio: GaugeVec = GaugeVec::new(
             Opts::new("mechi_prefix_quota_used_ratio", "Use of a quota rule's fullest folder, as a part of its limit."),

@@ -59,7 +59,8 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         2 => (1usize..40).prop_map(Step::EvictHistory),
         1 => Just(Step::Evict),
         2 => (1usize..40).prop_map(Step::Admit),
-        2 => (prop::sample::select(&Queue::ALL[..]), 1usize..20, any::<bool>()).prop_map(|(queue, keys, is_read)| Step::Age(queue, keys, is_read)),
+        2 => (prop::sample::select(&Queue::ALL[..]), 1usize..20, any::<bool>())
+            .prop_map(|(queue, keys, is_read)| Step::Age(queue, keys, is_read)),
         1 => any::<u8>().prop_map(Step::Restart),
         2 => any::<u8>().prop_map(Step::Hash),
     ];
