@@ -130,6 +130,29 @@ fn openssl_accepts_each_certificate_for_its_role_only() {
     }
 }
 
+#[test]
+fn members_that_restart_after_each_step_of_a_rotation_accept_the_clients_of_the_step_before() {
+    for kind in [Kind::Etcd, Kind::Mechi] {
+        let cluster = Cluster::start(kind, 1, &[]);
+        let root = cluster.client("root");
+        let mut lagging = Vec::new();
+        for step in ["trust", "issue", "retire"] {
+            let copy = cluster.home.path().join(step);
+            command::output(Command::new("cp").arg("-r").arg(cluster.dir()).arg(&copy)).ok();
+            let moved = |flag: &String| flag.replace(cluster.dir().to_str().unwrap(), copy.to_str().unwrap());
+            lagging.push(root.iter().map(moved).collect::<Vec<_>>());
+            certs(&cluster.dir(), &format!("rotate {step}"));
+            cluster.members[0].stop().expect("stops");
+            start_all(&cluster.members).expect("serves");
+            for flags in [&root, lagging.last().unwrap()] {
+                call(&oracle::etcdctl_3_5(), flags, "put k v").ok();
+            }
+        }
+        let old_identity = [root[0].clone(), root[1].clone(), lagging[0][2].clone(), lagging[0][3].clone()];
+        assert!(!call(&oracle::mechictl(), &old_identity, "get k --command-timeout=2s").is_done);
+    }
+}
+
 fn tls(folder: &Path) -> Tls {
     let file = |name: &str| folder.join(name);
     Tls::default().ca_file(file("members-ca.crt")).identity_files(file("client.crt"), file("client.key"))

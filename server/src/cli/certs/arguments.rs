@@ -1,6 +1,8 @@
 //! The arguments of `mechi certs`.
 
-use crate::limits::{CERTIFICATE_DAYS_MAX, CERTIFICATE_NAME_CHARS_MAX};
+use super::days;
+use super::rotation::Step;
+use crate::limits::CERTIFICATE_NAME_CHARS_MAX;
 use crate::tls::issue::host::Host;
 use clap::{Parser, Subcommand, ValueEnum};
 use std::path::PathBuf;
@@ -14,10 +16,10 @@ Examples:
   mechi certs add-client root
   mechi certs renew";
 
-/// Make and renew the TLS certificates of members and clients
+/// Make, renew and rotate the TLS certificates of members and clients
 #[derive(Clone, Debug, PartialEq, Eq, Parser)]
 #[command(bin_name = "mechi certs", no_binary_name = true, after_help = EXAMPLES)]
-pub(super) struct Arguments {
+pub(in crate::cli) struct Arguments {
     /// What to do.
     #[command(subcommand)]
     pub(super) command: Command,
@@ -76,6 +78,9 @@ pub(super) enum Command {
         #[arg(long, value_name = "N", default_value_t = 30, value_parser = days(), conflicts_with = "all")]
         within: u32,
     },
+    /// Replace both CAs and all certificates in three steps; deploy the files to all machines after each
+    #[command(subcommand)]
+    Rotate(Step),
 }
 
 /// The form of the output.
@@ -85,10 +90,6 @@ pub(super) enum Form {
     Simple,
     /// One JSON object.
     Json,
-}
-
-fn days() -> clap::builder::RangedI64ValueParser<u32> {
-    clap::value_parser!(u32).range(1..=i64::from(CERTIFICATE_DAYS_MAX))
 }
 
 /// A name that is also the name of a folder, and a common name.

@@ -1,4 +1,4 @@
-//! The two CAs of a folder.
+//! The two CAs of a folder, and their successors during a rotation.
 
 use crate::tls::issue::certificate::{Certificate, Period, Role, ca_certificate};
 use crate::tls::issue::files;
@@ -9,6 +9,66 @@ use std::path::{Path, PathBuf};
 
 /// The folder of both CAs, within that of all certificates.
 pub(super) const FOLDER: &str = "ca";
+
+/// The folder of the new CAs, within that.
+const NEXT: &str = "ca/next";
+
+/// The file there that makes them sign.
+const SIGNS: &str = "ca/next/signs";
+
+/// How far a rotation of the CAs has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Phase {
+    /// There is none.
+    Settled,
+    /// Old and new CAs are trusted, and the old ones sign.
+    Trusting,
+    /// The new ones sign.
+    Issuing,
+}
+
+impl Phase {
+    pub(super) fn of(folder: &Path) -> Result<Self> {
+        let has = |name: &str| folder.join(name).try_exists().with_context(|| format!("read {}", folder.display()));
+        Ok(match (has(NEXT)?, has(SIGNS)?) {
+            (false, _) => Self::Settled,
+            (true, false) => Self::Trusting,
+            (true, true) => Self::Issuing,
+        })
+    }
+}
+
+/// Creates the folder `path` with two new CAs.
+pub(super) fn create_both(path: &Path, period: Period) -> Result<()> {
+    files::create_folder(path, &[Ca::Members.create(period)?, Ca::Clients.create(period)?].concat())
+}
+
+/// Enters [`Phase::Trusting`].
+pub(super) fn begin_rotation(folder: &Path, period: Period) -> Result<()> {
+    create_both(&folder.join(NEXT), period)
+}
+
+/// Enters [`Phase::Issuing`].
+pub(super) fn switch_signer(folder: &Path) -> Result<()> {
+    files::replace(&folder.join(SIGNS), "")
+}
+
+/// Overwrites the old CAs with the new ones.
+pub(super) fn replace_old(folder: &Path) -> Result<()> {
+    [Ca::Members, Ca::Clients]
+        .into_iter()
+        .flat_map(|ca| [ca.file(), ca.key_file()])
+        .try_for_each(|file| files::replace(&folder.join(FOLDER).join(file), &read(&folder.join(NEXT).join(file))?))
+}
+
+/// Enters [`Phase::Settled`], after [`replace_old`].
+pub(super) fn end_rotation(folder: &Path) -> Result<()> {
+    files::remove_folder(&folder.join(NEXT))
+}
+
+fn read(path: &Path) -> Result<String> {
+    std::fs::read_to_string(path).with_context(|| format!("read {}", path.display()))
+}
 
 /// Which CA. There are two, so that no client's certificate is accepted as a member's, nor the reverse.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,7 +109,7 @@ impl Ca {
     }
 
     /// Makes a new CA; returns its files with their contents.
-    pub(super) fn create(self, period: Period) -> Result<[(&'static str, String); 2]> {
+    fn create(self, period: Period) -> Result<[(&'static str, String); 2]> {
         let key = KeyPair::generate()?;
         let certificate = ca_certificate(self.name(), period)?.self_signed(&key)?;
         Ok([(self.file(), certificate.pem()), (self.key_file(), key.serialize_pem())])
@@ -60,15 +120,16 @@ impl Ca {
 pub(super) struct Authority {
     ca: Ca,
     pub(super) certificate: Certificate,
-    /// The same as PEM.
-    pub(super) pem: String,
     /// The file with it.
     pub(super) path: PathBuf,
+    /// The trusted CAs as PEM: this one, and during a rotation its predecessor or successor.
+    pub(super) bundle: String,
+    trusted: Vec<Certificate>,
     issuer: Issuer<'static, KeyPair>,
 }
 
 impl Authority {
-    /// Reads both CAs of a folder, in the order of [`Ca`].
+    /// Reads the two CAs of a folder that sign, in the order of [`Ca`].
     ///
     /// - Errors: the folder has none, or one is damaged, or other users can read its key.
     pub(super) fn both(folder: &Path) -> Result<[Self; 2]> {
@@ -80,16 +141,39 @@ impl Authority {
         if !folder.join(FOLDER).is_dir() {
             bail!("{shown} has no folder {FOLDER}/: `mechi certs init` makes it, and --dir names another place");
         }
-        let (path, key_path) = (folder.join(FOLDER).join(ca.file()), folder.join(FOLDER).join(ca.key_file()));
+        let (signing, all) = match Phase::of(folder)? {
+            Phase::Settled => (FOLDER, &[FOLDER][..]),
+            Phase::Trusting => (FOLDER, &[FOLDER, NEXT][..]),
+            Phase::Issuing => (NEXT, &[FOLDER, NEXT][..]),
+        };
+        let (path, key_path) = (folder.join(signing).join(ca.file()), folder.join(signing).join(ca.key_file()));
         let certificate = Certificate::read(&path)?;
         let key = files::read_key(&key_path)?;
         ensure!(certificate.is_ca, "{} is not the certificate of a CA", path.display());
         if certificate.public_key != key.subject_public_key_info() {
             bail!("{} is not the key of {}", key_path.display(), path.display());
         }
-        let pem = std::fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))?;
-        let issuer = Issuer::from_ca_cert_pem(&pem, key).with_context(|| format!("{} is damaged", path.display()))?;
-        Ok(Self { ca, certificate, pem, path, issuer })
+        let issuer = Issuer::from_ca_cert_pem(&read(&path)?, key);
+        let issuer = issuer.with_context(|| format!("{} is damaged", path.display()))?;
+        let all: Vec<PathBuf> = all.iter().map(|within| folder.join(within).join(ca.file())).collect();
+        let trusted = all.iter().map(|path| Certificate::read(path)).collect::<Result<_>>()?;
+        let mut pems = all.iter().map(|path| read(path)).collect::<Result<Vec<_>>>()?;
+        // The last step of a rotation makes them equal.
+        pems.dedup();
+        Ok(Self { ca, certificate, path, bundle: pems.concat(), trusted, issuer })
+    }
+
+    /// Whether one of the trusted CAs has signed `certificate`.
+    pub(super) fn trusts(&self, certificate: &Certificate) -> bool {
+        self.trusted.iter().any(|ca| certificate.is_signed_by(ca))
+    }
+
+    /// Fails if another program made the CA.
+    pub(super) fn check_origin(&self) -> Result<()> {
+        if self.certificate.common_name.as_deref() != Some(self.ca.name()) {
+            bail!("{} was not made by `mechi certs init`: renew it where it was made", self.path.display());
+        }
+        Ok(())
     }
 
     /// Signs the certificate of a public key; returns it as PEM. It may end after the CA, which can be renewed.
@@ -115,11 +199,9 @@ impl Authority {
     ///
     /// - Errors: another program made the CA.
     pub(super) fn renew(&self) -> Result<()> {
-        let name = self.ca.name();
-        if self.certificate.common_name.as_deref() != Some(name) {
-            bail!("{} was not made by `mechi certs init`: renew it where it was made", self.path.display());
-        }
-        let renewed = ca_certificate(name, self.certificate.period.again())?.self_signed(self.issuer.key())?;
+        self.check_origin()?;
+        let renewed =
+            ca_certificate(self.ca.name(), self.certificate.period.again())?.self_signed(self.issuer.key())?;
         files::replace(&self.path, &renewed.pem())
     }
 }

@@ -1,7 +1,8 @@
-//! `mechi certs`: makes and renews the TLS certificates of members and clients, with two CAs in a folder.
+//! `mechi certs`: makes, renews and rotates the TLS certificates of members and clients, with two CAs in a folder.
 //!
 //! ```text
 //! ca/             members-ca.crt, .key   clients-ca.crt, .key
+//! ca/next/        the same during a rotation, and from its second step on the empty file `signs`
 //! members/NAME/   server, peer, gateway: each .crt and .key; members-ca.crt, clients-ca.crt
 //! clients/NAME/   client: .crt and .key; members-ca.crt
 //! ```
@@ -9,14 +10,17 @@
 mod arguments;
 mod authority;
 mod renewal;
+mod rotation;
 mod show;
 #[cfg(test)]
 mod tests;
 
+use crate::limits::CERTIFICATE_DAYS_MAX;
 use crate::tls::issue::host::Host;
 use crate::tls::issue::{certificate, files};
 use anyhow::{Context, Result, bail};
-use arguments::{Arguments, Command, Form};
+pub(super) use arguments::Arguments;
+use arguments::{Command, Form};
 use authority::{Authority, Ca};
 use certificate::{Certificate, Period, Role};
 use rcgen::KeyPair;
@@ -38,6 +42,8 @@ enum Done {
     Client { folder: PathBuf, name: String, until: u64, members: Vec<Host> },
     /// Certificates were renewed.
     Renewed(renewal::Renewal),
+    /// A step of a rotation has run.
+    Rotated(rotation::Step, renewal::Renewal),
 }
 
 /// Runs a command; `args` are those after `certs`.
@@ -54,7 +60,7 @@ pub fn run(args: &[OsString]) -> ExitCode {
             // A reader that closed the pipe has seen enough.
             let _ = std::io::stdout().write_all(text.as_bytes());
             match done {
-                Done::Renewed(renewal) if !renewal.failed.is_empty() => ExitCode::FAILURE,
+                Done::Renewed(renewal) | Done::Rotated(_, renewal) if !renewal.failed.is_empty() => ExitCode::FAILURE,
                 _ => ExitCode::SUCCESS,
             }
         }
@@ -75,6 +81,7 @@ fn execute(arguments: &Arguments) -> Result<Done> {
         Command::Renew { all, within } => {
             renewal::renew(&folder, (!all).then_some(certificate::seconds(*within))).map(Done::Renewed)
         }
+        Command::Rotate(step) => rotation::rotate(&folder, *step).map(|done| Done::Rotated(*step, done)),
     }
 }
 
@@ -86,33 +93,24 @@ fn init(folder: PathBuf, period: Period) -> Result<Done> {
     if folder.exists() && std::fs::read_dir(&folder).with_context(|| format!("read {shown}"))?.next().is_some() {
         bail!("{shown} holds other files: name a new or empty folder with --dir");
     }
-    let files = [Ca::Members.create(period)?, Ca::Clients.create(period)?].concat();
-    files::create_folder(&folder.join(authority::FOLDER), &files)?;
+    authority::create_both(&folder.join(authority::FOLDER), period)?;
     Ok(Done::Made { folder, until: period.until })
 }
 
 fn add_member(folder: &Path, name: &str, hosts: &[Host], period: Period) -> Result<Done> {
     let all = Host::with_loopback(hosts);
-    let roles = [Role::Server, Role::Peer, Role::Gateway];
-    let (folder, until) = add(folder, MEMBERS, name, &all, period, &roles)?;
+    let (folder, until) = add(folder, MEMBERS, name, &all, period)?;
     Ok(Done::Member { folder, name: name.to_owned(), hosts: all, until })
 }
 
 fn add_client(folder: &Path, name: &str, period: Period) -> Result<Done> {
     let members = members(folder);
-    let (folder, until) = add(folder, CLIENTS, name, &[], period, &[Role::Client])?;
+    let (folder, until) = add(folder, CLIENTS, name, &[], period)?;
     Ok(Done::Client { folder, name: name.to_owned(), until, members })
 }
 
 /// Makes the folder of a member or client; returns it and the end of its certificates.
-fn add(
-    folder: &Path,
-    kind: &str,
-    name: &str,
-    hosts: &[Host],
-    period: Period,
-    roles: &[Role],
-) -> Result<(PathBuf, u64)> {
+fn add(folder: &Path, kind: &str, name: &str, hosts: &[Host], period: Period) -> Result<(PathBuf, u64)> {
     let own = folder.join(kind).join(name);
     if own.symlink_metadata().is_ok() {
         let shown = own.display();
@@ -121,7 +119,7 @@ fn add(
     let authorities = Authority::both(folder)?;
     let mut files = Vec::new();
     let mut until = period.until;
-    for role in roles {
+    for role in roles_of(kind) {
         let authority = &authorities[Ca::of(*role) as usize];
         let key = KeyPair::generate()?;
         files.push((format!("{}.crt", role.file()), authority.sign(*role, name, hosts, period, &key)?));
@@ -129,15 +127,25 @@ fn add(
         until = until.min(authority.certificate.period.until);
     }
     for ca in trusted_by(kind) {
-        files.push((ca.file().to_owned(), authorities[*ca as usize].pem.clone()));
+        files.push((ca.file().to_owned(), authorities[*ca as usize].bundle.clone()));
     }
     files::create_folder(&own, &files)?;
     Ok((own, until))
 }
 
+/// The certificates of a member or a client.
+fn roles_of(kind: &str) -> &'static [Role] {
+    if kind == MEMBERS { &[Role::Server, Role::Peer, Role::Gateway] } else { &[Role::Client] }
+}
+
 /// The CAs whose certificates members or clients need: members check both, clients the members.
 fn trusted_by(kind: &str) -> &'static [Ca] {
     if kind == MEMBERS { &[Ca::Members, Ca::Clients] } else { &[Ca::Members] }
+}
+
+/// The parser of a validity in days.
+fn days() -> clap::builder::RangedI64ValueParser<u32> {
+    clap::value_parser!(u32).range(1..=i64::from(CERTIFICATE_DAYS_MAX))
 }
 
 /// One host of each member, for the endpoints that a client gets.

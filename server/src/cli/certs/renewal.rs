@@ -2,7 +2,7 @@
 //! always finds a matching pair, and their private keys need not be on this machine.
 
 use super::authority::{Authority, Ca};
-use super::{CLIENTS, MEMBERS, files, trusted_by};
+use super::{CLIENTS, MEMBERS, files, roles_of, trusted_by};
 use crate::tls::issue::certificate::{Certificate, Role, seconds};
 use anyhow::{Context, Result, ensure};
 use rcgen::{PublicKeyData, SubjectPublicKeyInfo};
@@ -37,20 +37,11 @@ pub(super) fn renew(folder: &Path, within: Option<u64>) -> Result<Renewal> {
         renewal.note(authority.path, renewed.map(|()| is_due));
     }
     let authorities = Authority::both(folder)?;
-    for (kind, roles) in [(MEMBERS, &[Role::Server, Role::Peer, Role::Gateway][..]), (CLIENTS, &[Role::Client])] {
-        for own in names(&folder.join(kind))? {
-            for ca in trusted_by(kind) {
-                let (copy, current) = (own.join(ca.file()), &authorities[*ca as usize].pem);
-                if std::fs::read_to_string(&copy).ok().as_ref() != Some(current) {
-                    let replaced = files::replace(&copy, current);
-                    renewal.note(copy, replaced.map(|()| true));
-                }
-            }
-            for role in roles {
-                let path = own.join(format!("{}.crt", role.file()));
-                let renewed = renew_one(&authorities[Ca::of(*role) as usize], &path, *role, within);
-                renewal.note(path, renewed);
-            }
+    for holder in holders(folder)? {
+        renewal.update_copies(&holder, &authorities);
+        for (path, role) in holder.certificates() {
+            let renewed = renew_one(&authorities[Ca::of(role) as usize], &path, role, within);
+            renewal.note(path, renewed);
         }
     }
     Ok(renewal)
@@ -76,14 +67,51 @@ fn renew_one(authority: &Authority, path: &Path, role: Role, within: Option<u64>
 }
 
 impl Renewal {
+    /// Brings a holder's copies of the trusted CAs up to date.
+    pub(super) fn update_copies(&mut self, holder: &Holder, authorities: &[Authority; 2]) {
+        for (copy, bundle) in holder.stale_copies(authorities) {
+            let replaced = files::replace(&copy, bundle);
+            self.note(copy, replaced.map(|()| true));
+        }
+    }
+
     /// Notes whether the certificate was renewed, with its end.
-    fn note(&mut self, path: PathBuf, renewed: Result<bool>) {
+    pub(super) fn note(&mut self, path: PathBuf, renewed: Result<bool>) {
         match renewed.and_then(|is_renewed| Ok((is_renewed, Certificate::read(&path)?.period.until))) {
             Ok((true, until)) => self.renewed.push((path, until)),
             Ok((false, until)) => self.kept.push((path, until)),
             Err(why) => self.failed.push((path, format!("{why:#}"))),
         }
     }
+}
+
+/// The folder of a member or a client.
+pub(super) struct Holder {
+    kind: &'static str,
+    folder: PathBuf,
+}
+
+impl Holder {
+    /// Its own certificates.
+    pub(super) fn certificates(&self) -> impl Iterator<Item = (PathBuf, Role)> {
+        roles_of(self.kind).iter().map(|role| (self.folder.join(format!("{}.crt", role.file())), *role))
+    }
+
+    /// Its copies of the trusted CAs that are outdated, each with the right text.
+    pub(super) fn stale_copies<'a>(&self, authorities: &'a [Authority; 2]) -> Vec<(PathBuf, &'a str)> {
+        let copy = |ca: &Ca| (self.folder.join(ca.file()), authorities[*ca as usize].bundle.as_str());
+        let copies = trusted_by(self.kind).iter().map(copy);
+        copies.filter(|(copy, bundle)| std::fs::read_to_string(copy).ok().as_deref() != Some(bundle)).collect()
+    }
+}
+
+/// All members, and then all clients.
+pub(super) fn holders(folder: &Path) -> Result<Vec<Holder>> {
+    let mut holders = Vec::new();
+    for kind in [MEMBERS, CLIENTS] {
+        holders.extend(names(&folder.join(kind))?.into_iter().map(|folder| Holder { kind, folder }));
+    }
+    Ok(holders)
 }
 
 /// The folders of all members or clients, by name.

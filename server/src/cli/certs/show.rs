@@ -2,6 +2,7 @@
 
 use super::Done;
 use super::renewal::Renewal;
+use super::rotation::Step;
 use crate::tls::issue::host::Host;
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -51,23 +52,47 @@ pub(super) fn text(done: &Done) -> String {
                 ""
             },
         ),
-        Done::Renewed(renewal) => renewed(renewal),
+        Done::Renewed(renewal) if renewal.renewed.is_empty() => listed(renewal, "renewed"),
+        Done::Renewed(renewal) => {
+            listed(renewal, "renewed")
+                + "\nCopy renewed files to the machines that use them. Keys are unchanged, and members read the files \
+                   again without a restart.\n"
+        }
+        Done::Rotated(_, done) if !done.failed.is_empty() => {
+            listed(done, "changed") + "\nThe step is incomplete. Correct the failed files, and run it again.\n"
+        }
+        Done::Rotated(step, done) => format!(
+            "{}\nCopy each folder in members/ and clients/ to its machine. Members reload the files; restart the \
+             clients\nthat do not, such as kube-apiserver.\n{}\n",
+            listed(done, "changed"),
+            next(*step),
+        ),
     }
 }
 
-fn renewed(Renewal { renewed, kept, failed }: &Renewal) -> String {
+/// What follows a step of a rotation.
+fn next(step: Step) -> &'static str {
+    match step {
+        Step::Trust { .. } => "Only when ALL of them have the new files, run `mechi certs rotate issue`.",
+        Step::Issue => {
+            "A member with --ca-key-file also needs its new key from ca/next/.\n\
+             Only when ALL of them have the new files, run `mechi certs rotate retire`."
+        }
+        Step::Retire => {
+            "That ends the rotation. A running member accepts the old CAs for ten more minutes; a restart ends that."
+        }
+    }
+}
+
+fn listed(Renewal { renewed, kept, failed }: &Renewal, verb: &str) -> String {
     let mut text = String::new();
-    for (what, certificates) in [("renewed", renewed), ("kept", kept)] {
+    for (what, certificates) in [(verb, renewed), ("kept", kept)] {
         for (path, until) in certificates {
             text += &format!("{what:<9}{}  valid until {}\n", path.display(), date(*until));
         }
     }
     for (path, why) in failed {
         text += &format!("{:<9}{}  {why}\n", "FAILED", path.display());
-    }
-    if !renewed.is_empty() {
-        text += "\nCopy renewed files to the machines that use them. Keys are unchanged, and members read the files again \
-                 without a restart.\n";
     }
     text
 }
@@ -92,7 +117,7 @@ pub(super) fn json(done: &Done) -> String {
                 "kube-apiserver": apiserver_flags(folder, members),
             },
         }),
-        Done::Renewed(Renewal { renewed, kept, failed }) => {
+        Done::Renewed(Renewal { renewed, kept, failed }) | Done::Rotated(_, Renewal { renewed, kept, failed }) => {
             let valid = |certificates: &[(PathBuf, u64)]| -> Value {
                 let object =
                     |(path, until): &(PathBuf, u64)| json!({ "file": shown(path), "valid_until": time(*until) });

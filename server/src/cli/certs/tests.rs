@@ -1,4 +1,4 @@
-//! The folder of `mechi certs`: what it holds, its renewal, and damaged folders.
+//! The folder of `mechi certs`: what it holds, its renewal and rotation, and damaged folders.
 
 use super::*;
 use clap::Parser;
@@ -15,7 +15,7 @@ fn call(dir: &Path, line: &str) -> Result<Done> {
 
 fn renewal(dir: &Path, line: &str) -> renewal::Renewal {
     match call(dir, line).expect("renews") {
-        Done::Renewed(renewal) => renewal,
+        Done::Renewed(renewal) | Done::Rotated(_, renewal) => renewal,
         _ => panic!("no renewal"),
     }
 }
@@ -187,4 +187,93 @@ fn a_renewal_names_damaged_certificates_and_renews_the_others() {
         matches!(why[..], [damaged, foreign] if damaged.contains("is damaged") && foreign.contains("has not signed"))
     );
     assert_eq!(done.renewed.len(), 7);
+}
+
+const STEPS: [&str; 3] = ["rotate trust", "rotate issue", "rotate retire"];
+
+/// The client's certificate, and the CAs that the member trusts for clients.
+fn deployed(dir: &Path) -> (Certificate, Vec<Certificate>) {
+    let bundle = fs::read_to_string(dir.join("members/m1/clients-ca.crt")).expect("reads");
+    let cas = bundle.split_inclusive("-----END CERTIFICATE-----\n").map(|pem| {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        fs::write(&file, pem).expect("writes");
+        Certificate::read(file.path()).expect("reads")
+    });
+    (Certificate::read(&dir.join("clients/root/client.crt")).expect("reads"), cas.collect())
+}
+
+#[test]
+fn the_files_of_each_rotation_step_work_with_those_of_the_step_before() {
+    let dir = filled();
+    let before = files(dir.path());
+    let mut states = vec![deployed(dir.path())];
+    for step in STEPS {
+        assert_eq!(renewal(dir.path(), step).failed, [], "{step}");
+        states.push(deployed(dir.path()));
+    }
+    let accepts = |member: usize, client: usize| states[member].1.iter().any(|ca| states[client].0.is_signed_by(ca));
+    assert!((1..4).all(|step| accepts(step, step) && accepts(step, step - 1) && accepts(step - 1, step)));
+    assert!(!accepts(3, 0) && !accepts(0, 3));
+    let after = files(dir.path());
+    assert_eq!(after.len(), before.len());
+    for (old, new) in before.iter().zip(&after) {
+        assert!((&old.0, old.1) == (&new.0, new.1) && old.2 != new.2, "{}", old.0.display());
+    }
+    assert_eq!(renewal(dir.path(), "renew --all").failed, []);
+}
+
+#[test]
+fn a_rotation_step_out_of_turn_is_refused_and_a_repeated_one_changes_nothing() {
+    let dir = filled();
+    for (done, refused) in [(None, [1, 2].as_slice()), (Some(0), &[2]), (Some(1), &[0]), (Some(2), &[1, 2])] {
+        done.into_iter().for_each(|step| drop(renewal(dir.path(), STEPS[step])));
+        let before = files(dir.path());
+        for step in refused {
+            let why = call(dir.path(), STEPS[*step]).err().expect("is refused").to_string();
+            assert!(why.contains(STEPS[done.map_or(0, |done| (done + 1) % 3)]), "{why}");
+        }
+        done.into_iter().filter(|step| *step < 2).for_each(|step| drop(renewal(dir.path(), STEPS[step])));
+        assert_eq!(files(dir.path()), before, "after {done:?}");
+    }
+}
+
+#[test]
+fn an_interrupted_rotation_step_blocks_the_next_until_it_is_repeated() {
+    let dir = filled();
+    for (step, file) in ["members/m1/members-ca.crt", "members/m1/peer.crt"].into_iter().enumerate() {
+        let (path, old) = (dir.path().join(file), fs::read(dir.path().join(file)).expect("reads"));
+        renewal(dir.path(), STEPS[step]);
+        fs::write(&path, old).expect("writes");
+        let why = call(dir.path(), STEPS[step + 1]).err().expect("is refused").to_string();
+        assert!(why.contains(file) && why.contains(STEPS[step]), "{why}");
+        assert_eq!(renewal(dir.path(), STEPS[step]).renewed.len(), 1);
+    }
+    fs::copy(dir.path().join("ca/next/members-ca.crt"), dir.path().join("ca/members-ca.crt")).expect("copies");
+    assert_eq!(renewal(dir.path(), STEPS[2]).failed, []);
+    assert_eq!(renewal(dir.path(), "renew").failed, []);
+}
+
+#[test]
+fn a_rotation_keeps_a_key_that_is_elsewhere_and_includes_holders_that_were_added_meanwhile() {
+    let dir = filled();
+    fs::remove_file(dir.path().join("clients/root/client.key")).expect("is moved to its client");
+    let key = deployed(dir.path()).0.public_key;
+    for (number, step) in STEPS.into_iter().enumerate() {
+        renewal(dir.path(), step);
+        call(dir.path(), &format!("add-client c{number}")).expect("adds");
+        assert_eq!(renewal(dir.path(), "renew --all").failed, [], "{step}");
+    }
+    assert_eq!(deployed(dir.path()).0.public_key, key);
+    assert!(!dir.path().join("clients/root/client.key").exists());
+}
+
+#[test]
+fn a_rotation_does_not_sign_a_certificate_of_a_foreign_ca() {
+    let (dir, other) = (filled(), filled());
+    let file = "clients/root/client.crt";
+    fs::copy(other.path().join(file), dir.path().join(file)).expect("copies");
+    renewal(dir.path(), STEPS[0]);
+    let failed = renewal(dir.path(), STEPS[1]).failed;
+    assert_eq!(failed, [(dir.path().join(file), "neither the old nor the new CA has signed it".to_owned())]);
+    assert!(call(dir.path(), STEPS[2]).is_err());
 }

@@ -35,6 +35,17 @@ pub(crate) fn create_folder(path: &Path, files: &[(impl AsRef<str>, String)]) ->
     })
 }
 
+/// Removes a folder with its files. After a crash it is whole, or hidden.
+pub(crate) fn remove_folder(path: &Path) -> Result<()> {
+    let temporary = temporary(path);
+    let removed = || -> Result<()> {
+        fs::rename(path, &temporary)?;
+        sync(path.parent().context("the folder has no place")?)?;
+        Ok(fs::remove_dir_all(&temporary)?)
+    };
+    removed().with_context(|| format!("remove {}", path.display()))
+}
+
 /// Replaces a file: a program that reads it meanwhile gets the old or the new contents.
 pub(crate) fn replace(path: &Path, text: &str) -> Result<()> {
     let temporary = temporary(path);

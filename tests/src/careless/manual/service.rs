@@ -131,7 +131,7 @@ pub(super) fn renew(operator: &mut Operator) -> Result<()> {
     reload(operator, |operator| operator.run("certificates.md#renew", 0, &[("renew", "renew --all")]).map(drop))
 }
 
-/// Changes to CAs made with OpenSSL, and back to those of `mechi certs`.
+/// Changes to CAs made with OpenSSL and back, and then rotates those of `mechi certs`.
 pub(super) fn change_ca(operator: &mut Operator) -> Result<()> {
     for user in ["new root", "new app"] {
         operator.run("tls.md#use-your-own-ca", 0, &[("new root", user)])?;
@@ -164,5 +164,7 @@ pub(super) fn change_ca(operator: &mut Operator) -> Result<()> {
             })?;
         }
     }
-    Ok(())
+    (0..3).try_for_each(|step| {
+        reload(operator, |operator| operator.run_some("certificates.md#change-the-ca", step..=step, 0, &[]).map(drop))
+    })
 }
