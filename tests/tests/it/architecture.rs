@@ -93,7 +93,7 @@ fn types_of_other_crates_stay_in_their_modules() {
     );
     assert_eq!(strangers(&sources, "server/src/", &[], &raft), none, "the server knows the core's words alone");
     assert_eq!(
-        strangers(&sources, "server/", &["server/src/storage/store/sled.rs"], &["sled"]),
+        strangers(&sources, "server/", &["server/src/storage/store/sled/"], &["sled"]),
         none,
         "sled is used through the trait Store"
     );

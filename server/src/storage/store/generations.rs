@@ -41,7 +41,7 @@ pub struct SledStore {
     /// The bound on the blocks in sled's caches.
     cache_bytes: AtomicU64,
     trimmed: Mutex<Instant>,
-    /// The time of the last read or write.
+    /// The time at which a block last entered a cache.
     used: Mutex<Instant>,
     reads: AtomicU64,
     /// The generations in which a read has met damage since the last [`SledStore::take_damaged`].
@@ -281,9 +281,9 @@ impl Store for SledStore {
             failpoint!("engine_read");
             sled.read(blocks)
         };
-        let bytes = self.with(id, read)?.ok();
+        let (bytes, cached) = self.with(id, read)?.ok().unzip();
         self.reads.fetch_add(1, Relaxed);
-        self.cached(id, bytes.as_ref().map_or(0, Vec::len));
+        cached.into_iter().filter(|cached| *cached > 0).for_each(|cached| self.cached(id, cached));
         Ok(bytes)
     }
 

@@ -1,16 +1,21 @@
-//! One generation as a database of sled 0.34.7; no other file uses sled's types.
+//! One generation as a database of sled 0.34.7; no other module uses its types.
 //!
 //! Each block gets a leaf of its own, which is split off while it is still empty. So sled writes a block once, and reads
 //! no other block with it. Only speed and memory rest on the constants of the pinned version.
 
+mod extents;
+
+use extents::Extents;
 use mechi_bulk::give_way;
+use parking_lot::Mutex;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::{Errno, retry_on_intr};
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -42,21 +47,43 @@ const TAIL_BYTES: u64 = 1 << 20;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 const CLOSE_POLL: Duration = Duration::from_millis(1);
 
-/// An open database; clones share it. Every call may panic or hang.
+/// An open generation; clones share it. Every call may panic or hang.
 #[derive(Clone, Debug)]
-pub(super) struct Sled(sled::Db);
+pub(super) struct Sled(Arc<Shared>);
+
+#[derive(Debug)]
+struct Shared {
+    folder: PathBuf,
+    /// Of a sealed generation.
+    extents: Option<Extents>,
+    /// It takes megabytes, so that of a sealed generation is closed until a read by offset fails.
+    db: Mutex<Option<sled::Db>>,
+}
 
 impl Sled {
     /// Creates a database in a new folder.
     pub(super) fn create(folder: &Path) -> io::Result<Self> {
         fs::create_dir(folder)?;
-        let created = Self::start(folder)?;
-        created.add_leaves(0..EMPTY_LEAVES + LEAVES_AHEAD)?;
-        Ok(created)
+        let db = Self::start(folder)?;
+        add_leaves(&db, 0..EMPTY_LEAVES + LEAVES_AHEAD)?;
+        Ok(Self(Arc::new(Shared { folder: folder.into(), extents: None, db: Some(db).into() })))
     }
 
-    /// Opens an existing database.
+    /// Opens an existing database for reading.
     pub(super) fn open(folder: &Path) -> io::Result<Self> {
+        // sled checks its page table, and brings it up to date.
+        drop(Self::recover(folder)?);
+        wait_until_closed(folder)?;
+        let extents = Some(Extents::find(folder, File::open(folder.join(LOG))?, leaf_of));
+        Ok(Self(Arc::new(Shared { folder: folder.into(), extents, db: None.into() })))
+    }
+
+    fn db(&self) -> io::Result<sled::Db> {
+        let mut db = self.0.db.lock();
+        db.clone().map_or_else(|| Ok(db.insert(Self::recover(&self.0.folder)?).clone()), Ok)
+    }
+
+    fn recover(folder: &Path) -> io::Result<sled::Db> {
         for file in fs::read_dir(folder)? {
             // A kill during an open leaves this file, which sled would take for its damaged page table.
             let path = file?.path();
@@ -74,50 +101,61 @@ impl Sled {
         Self::start(folder).or_else(|error| log.write_all_at(&tail, at).and_then(|()| log.sync_data()).and(Err(error)))
     }
 
-    fn start(folder: &Path) -> io::Result<Self> {
+    fn start(folder: &Path) -> io::Result<sled::Db> {
         // sled's own flushing would take a thread for each database, and ignores I/O errors.
-        Ok(Self(sled::Config::default().path(folder).cache_capacity(CACHE_BYTES).flush_every_ms(None).open()?))
+        Ok(sled::Config::default().path(folder).cache_capacity(CACHE_BYTES).flush_every_ms(None).open()?)
     }
 
     /// Appends blocks from number `first` on.
     pub(super) fn append(&self, first: u32, blocks: Vec<Vec<u8>>) -> io::Result<()> {
+        let db = self.db()?;
         for (leaf, block) in (EMPTY_LEAVES + first..).zip(blocks) {
-            self.add_leaves(leaf + LEAVES_AHEAD..leaf + LEAVES_AHEAD + 1)?;
-            self.0.insert(key(leaf), block)?;
+            add_leaves(&db, leaf + LEAVES_AHEAD..leaf + LEAVES_AHEAD + 1)?;
+            db.insert(key(leaf), block)?;
             give_way();
         }
         Ok(())
     }
 
-    fn add_leaves(&self, leaves: Range<u32>) -> io::Result<()> {
-        let mut keys = leaves.start * LEAF_KEYS..leaves.end * LEAF_KEYS;
-        Ok(keys.try_for_each(|key| self.0.insert(key.to_be_bytes(), &[]).map(|_| give_way()))?)
-    }
-
-    /// Reads and concatenates blocks; fails if one is missing.
-    pub(super) fn read(&self, blocks: Range<u32>) -> io::Result<Vec<u8>> {
-        let mut bytes = Vec::new();
-        for block in blocks {
-            let found = self.0.get(key(EMPTY_LEAVES.saturating_add(block)))?.filter(|found| !found.is_empty());
-            bytes.extend_from_slice(&found.ok_or(ErrorKind::NotFound)?);
+    /// Reads and concatenates blocks; fails if one is missing. Also returns the bytes that sled has cached for that.
+    pub(super) fn read(&self, blocks: Range<u32>) -> io::Result<(Vec<u8>, usize)> {
+        let (mut bytes, mut cached) = (Vec::new(), 0);
+        for leaf in blocks.map(|block| EMPTY_LEAVES.saturating_add(block)) {
+            match self.0.extents.as_ref().and_then(|extents| extents.read(leaf)) {
+                Some(found) if bytes.is_empty() => bytes = found,
+                Some(found) => bytes.extend_from_slice(&found),
+                None => {
+                    let found = self.db()?.get(key(leaf))?;
+                    let found = found.filter(|found| !found.is_empty()).ok_or(ErrorKind::NotFound)?;
+                    cached += found.len();
+                    bytes.extend_from_slice(&found);
+                }
+            }
         }
-        Ok(bytes)
+        Ok((bytes, cached))
     }
 
     /// Writes sled's buffer to its log, without an fsync.
     pub(super) fn flush(&self) -> io::Result<()> {
-        Ok(self.0.flush().map(drop)?)
+        let Some(db) = self.0.db.lock().clone() else { return Ok(()) };
+        Ok(db.flush().map(drop)?)
     }
 
     /// Evicts every block from sled's cache, which otherwise keeps thousands of pages, whatever its capacity.
     pub(super) fn empty_cache(&self) -> io::Result<()> {
+        let Some(db) = self.0.db.lock().clone() else { return Ok(()) };
         for leaf in 0..EMPTY_LEAVES {
-            (0..SHARD_ACCESSES).try_for_each(|_| self.0.contains_key(key(leaf)).map(drop))?;
+            (0..SHARD_ACCESSES).try_for_each(|_| db.contains_key(key(leaf)).map(drop))?;
             give_way();
         }
         free_evicted();
         Ok(())
     }
+}
+
+fn add_leaves(db: &sled::Db, leaves: Range<u32>) -> io::Result<()> {
+    let mut keys = leaves.start * LEAF_KEYS..leaves.end * LEAF_KEYS;
+    Ok(keys.try_for_each(|key| db.insert(key.to_be_bytes(), &[]).map(|_| give_way()))?)
 }
 
 /// Frees the pages that this thread has evicted or replaced. sled otherwise keeps them until its next calls.
@@ -128,6 +166,14 @@ pub(super) fn free_evicted() {
 /// The key of a leaf's block.
 fn key(leaf: u32) -> [u8; 4] {
     leaf.saturating_mul(LEAF_KEYS).to_be_bytes()
+}
+
+/// The leaf with this lower bound. sled leaves out a key's trailing zeros there.
+fn leaf_of(bound: &[u8]) -> Option<u32> {
+    let mut key = [0; 4];
+    key.get_mut(..bound.len())?.copy_from_slice(bound);
+    let key = u32::from_be_bytes(key);
+    key.is_multiple_of(LEAF_KEYS).then_some(key / LEAF_KEYS)
 }
 
 /// Waits until no thread of sled has the database open; dropping the last handle does not wait for them.
@@ -181,9 +227,62 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let sled = filled(&dir.path().join("1"));
         let blocks = u64::from(BLOCKS) * BLOCK_BYTES_MAX as u64;
-        assert!(sled.0.size_on_disk().unwrap() < blocks + blocks / 6);
-        assert_eq!(sled.read(7..9).unwrap(), [vec![7; BLOCK_BYTES_MAX], vec![8; BLOCK_BYTES_MAX]].concat());
+        assert!(sled.db().unwrap().size_on_disk().unwrap() < blocks + blocks / 6);
+        assert_eq!(sled.read(7..9).unwrap().0, [vec![7; BLOCK_BYTES_MAX], vec![8; BLOCK_BYTES_MAX]].concat());
         assert!(sled.read(BLOCKS..BLOCKS + 1).is_err());
+    }
+
+    #[test]
+    fn a_sealed_generation_of_full_blocks_is_read_without_sled() {
+        let dir = tempfile::tempdir().unwrap();
+        let folder = dir.path().join("1");
+        drop(filled(&folder));
+        let sealed = Sled::open(&folder).unwrap();
+        for block in 0..BLOCKS {
+            assert!(sealed.read(block..block + 1).unwrap() == (vec![block as u8; BLOCK_BYTES_MAX], 0), "block {block}");
+        }
+        assert!(sealed.0.db.lock().is_none());
+        assert!(sealed.read(BLOCKS..BLOCKS + 1).is_err());
+    }
+
+    #[test]
+    fn blocks_of_any_size_are_read_by_offset_also_if_sled_has_moved_them() {
+        let dir = tempfile::tempdir().unwrap();
+        let folder = dir.path().join("1");
+        let content = |block: u32| vec![block as u8; [1, 17, 240, 2_300, 5, 31][block as usize % 6] + block as usize];
+        let sled = Sled::create(&folder).unwrap();
+        (0..3_000).for_each(|block| sled.append(block, vec![content(block)]).and_then(|()| sled.flush()).unwrap());
+        drop(sled);
+        let sealed = Sled::open(&folder).unwrap();
+        (0..3_000).for_each(|block| assert_eq!(sealed.read(block..block + 1).unwrap(), (content(block), 0)));
+    }
+
+    #[test]
+    fn a_block_whose_leaf_is_not_found_by_offset_is_read_through_sled() {
+        let dir = tempfile::tempdir().unwrap();
+        let folder = dir.path().join("1");
+        drop(filled(&folder));
+        let extents = Some(Extents::find(&folder, File::open(folder.join(LOG)).unwrap(), leaf_of));
+        let without_table = Sled(Arc::new(Shared { folder, extents, db: None.into() }));
+        assert!(without_table.read(7..8).unwrap() == (vec![7; BLOCK_BYTES_MAX], BLOCK_BYTES_MAX));
+    }
+
+    #[test]
+    fn a_flipped_bit_in_a_message_never_gives_a_wrong_block() {
+        let dir = tempfile::tempdir().unwrap();
+        let folder = dir.path().join("1");
+        drop(filled(&folder));
+        let sealed = Sled::open(&folder).unwrap();
+        let bytes = fs::read(folder.join(LOG)).unwrap();
+        let value_at = bytes.windows(999).position(|window| window == [70; 999]).unwrap();
+        let log = File::options().write(true).open(folder.join(LOG)).unwrap();
+        let extents = sealed.0.extents.as_ref().unwrap();
+        for (at, bit) in (value_at - 16..value_at + 2).flat_map(|at| (0..8).map(move |bit| (at, bit))) {
+            log.write_all_at(&[bytes[at] ^ 1 << bit], at as u64).unwrap();
+            assert!(extents.read(EMPTY_LEAVES + 70).is_none(), "byte {at}, bit {bit}");
+            log.write_all_at(&[bytes[at]], at as u64).unwrap();
+        }
+        assert!(extents.read(EMPTY_LEAVES + 70).is_some());
     }
 
     #[test]
@@ -203,7 +302,7 @@ mod tests {
         let folder = dir.path().join("1");
         drop(filled(&folder));
         fs::write(folder.join("snap.7FFFFFFFFFFFFFFF.generating"), "").unwrap();
-        assert_eq!(Sled::open(&folder).unwrap().read(0..1).unwrap().len(), BLOCK_BYTES_MAX);
+        assert_eq!(Sled::open(&folder).unwrap().read(0..1).unwrap().0.len(), BLOCK_BYTES_MAX);
         fs::remove_file(folder.join(LOG)).unwrap();
         assert!(Sled::open(&folder).is_err());
     }
