@@ -131,3 +131,16 @@ pub(super) fn role(state: StateRole) -> RoleKind {
         StateRole::Leader => RoleKind::Leader,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// RUSTSEC-2024-0437 reports an unbounded recursion in other versions of the parser.
+    #[test]
+    fn a_million_nested_groups_are_refused_without_a_stack_overflow() {
+        let groups = [0xa3, 0x01].repeat(1 << 20);
+        assert!(pb::Message::parse_from_bytes(&groups).is_err());
+        assert!(pb::ConfChangeV2::parse_from_bytes(&groups).is_err());
+    }
+}
