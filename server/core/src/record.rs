@@ -42,14 +42,14 @@ impl Fields<'_> {
 impl Record {
     /// Encodes `fields`; shape: the canonical `mvccpb.KeyValue`, equal to etcd's byte for byte.
     pub fn encode(fields: &Fields<'_>) -> Self {
-        let mut out = Vec::with_capacity(fields.key.len() + fields.value.len() + 48);
-        put_bytes(&mut out, 0x0a, fields.key);
-        put_int(&mut out, 0x10, fields.create_revision);
-        put_int(&mut out, 0x18, fields.mod_revision);
-        put_int(&mut out, 0x20, fields.version);
-        put_bytes(&mut out, 0x2a, fields.value);
-        put_int(&mut out, 0x30, fields.lease);
-        Self(Shared::new(&out))
+        let (mut before, mut between, mut after) = (Numbers::default(), Numbers::default(), Numbers::default());
+        before.put(0x0a, fields.key.len() as i64);
+        between.put(0x10, fields.create_revision);
+        between.put(0x18, fields.mod_revision);
+        between.put(0x20, fields.version);
+        between.put(0x2a, fields.value.len() as i64);
+        after.put(0x30, fields.lease);
+        Self(Shared::concat(&[before.bytes(), fields.key, between.bytes(), fields.value, after.bytes()]))
     }
 
     /// Encodes a record that holds the key alone, such as a tombstone.
@@ -154,18 +154,27 @@ pub(crate) fn put_varint(out: &mut Vec<u8>, mut number: u64) {
     out.push(number as u8);
 }
 
-fn put_int(out: &mut Vec<u8>, tag: u8, number: i64) {
-    if number != 0 {
-        out.push(tag);
-        put_varint(out, number as u64);
+/// Up to four tagged varints, on the stack.
+struct Numbers([u8; 44], usize);
+
+impl Default for Numbers {
+    fn default() -> Self {
+        Self([0; 44], 0)
     }
 }
 
-fn put_bytes(out: &mut Vec<u8>, tag: u8, bytes: &[u8]) {
-    if !bytes.is_empty() {
-        out.push(tag);
-        put_varint(out, bytes.len() as u64);
-        out.extend_from_slice(bytes);
+impl Numbers {
+    /// Appends a field, unless it is zero.
+    fn put(&mut self, tag: u8, number: i64) {
+        if number != 0 {
+            self.0[self.1] = tag;
+            prost::encoding::encode_varint(number as u64, &mut &mut self.0[self.1 + 1..]);
+            self.1 += 1 + prost::encoding::encoded_len_varint(number as u64);
+        }
+    }
+
+    fn bytes(&self) -> &[u8] {
+        &self.0[..self.1]
     }
 }
 

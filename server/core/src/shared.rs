@@ -29,7 +29,7 @@ pub(crate) const HEADER_BYTES: usize = size_of::<Header>();
 /// Shared bytes; cloning counts, and the last owner frees.
 ///
 /// - Invariant: the pointer is to a [`Header`] with `len` bytes behind it, in one allocation of [`layout`], alive as
-///   long as it has an owner; those bytes are never written after [`Shared::new`].
+///   long as it has an owner; those bytes are never written after [`Shared::concat`].
 pub(crate) struct Shared(NonNull<Header>);
 
 // SAFETY: the bytes are never written while shared, and the count of owners is atomic.
@@ -49,15 +49,26 @@ impl Shared {
     ///
     /// - Panics: for 4 GiB and more, which no request can hold.
     pub(crate) fn new(bytes: &[u8]) -> Self {
-        let len = u32::try_from(bytes.len()).expect("a record is far below 4 GiB");
-        let layout = layout(bytes.len());
+        Self::concat(&[bytes])
+    }
+
+    /// Like [`Shared::new`], for the concatenation of `parts`.
+    #[inline]
+    pub(crate) fn concat(parts: &[&[u8]]) -> Self {
+        let len = parts.iter().try_fold(0u32, |len, part| len.checked_add(u32::try_from(part.len()).ok()?));
+        let len = len.expect("a record is far below 4 GiB");
+        let layout = layout(len as usize);
         // SAFETY: the layout has the header's size at least, so it is not empty.
         let Some(header) = NonNull::new(unsafe { alloc(layout) }.cast::<Header>()) else { handle_alloc_error(layout) };
-        // SAFETY: the allocation is ours alone, aligned for the header, and has `len` bytes behind it; `bytes` lies in
-        // another allocation.
+        // SAFETY: the allocation is ours alone, aligned for the header, and has `len` bytes behind it, which are those
+        // of all parts; these lie in other allocations.
         unsafe {
             header.write(Header { owners: AtomicU32::new(OWNER), len });
-            header.add(1).cast::<u8>().copy_from_nonoverlapping(NonNull::from(bytes).cast(), bytes.len());
+            let mut end = header.add(1).cast::<u8>();
+            for part in parts {
+                end.copy_from_nonoverlapping(NonNull::from(*part).cast(), part.len());
+                end = end.add(part.len());
+            }
         }
         Self(header)
     }

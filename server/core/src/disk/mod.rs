@@ -111,19 +111,26 @@ pub fn read<D: Disk>(disk: &D, path: &str) -> io::Result<Vec<u8>> {
 
 /// Reads all bytes of an open file.
 pub fn read_open(file: &impl File) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    read_into(file, &mut bytes).map(|()| bytes)
+}
+
+/// Replaces `bytes` with those of an open file. A buffer that is used again costs no page faults.
+pub(crate) fn read_into(file: &impl File, bytes: &mut Vec<u8>) -> io::Result<()> {
     let length = usize::try_from(file.len()?).map_err(|_| ErrorKind::FileTooLarge)?;
-    let mut bytes = Vec::with_capacity(length);
+    bytes.reserve_exact(length.saturating_sub(bytes.len()));
+    let mut at = 0;
     // In pieces, since no other thread gets the core while megabytes are filled with zeros.
-    while bytes.len() < length {
-        let at = bytes.len();
-        bytes.resize(length.min(at + FILE_PIECE_BYTES), 0);
-        let read = file.read_at(&mut bytes[at..], at as u64)?;
-        bytes.truncate(at + read);
-        if read == 0 {
-            break;
+    while at < length {
+        let end = length.min(at + FILE_PIECE_BYTES);
+        bytes.resize(end.max(bytes.len()), 0);
+        match file.read_at(&mut bytes[at..end], at as u64)? {
+            0 => break,
+            read => at += read,
         }
     }
-    Ok(bytes)
+    bytes.truncate(at);
+    Ok(())
 }
 
 /// Writes a file atomically: temporary name, sync, rename, directory sync.

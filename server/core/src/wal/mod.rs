@@ -295,12 +295,11 @@ impl<D: Disk> Wal<D> {
         memory_bytes: u64,
     ) -> Result<(Vec<String>, Vec<Scanned>, Position), Fatal> {
         let names = disk.list(dir).map_err(disk::fatal("list WAL"))?;
-        let mut found = Vec::new();
+        let (mut found, mut bytes) = (Vec::new(), Vec::new());
         for id in names.iter().filter_map(|name| segment::parse_name(name)) {
             let path = disk::join(dir, &segment::name(id));
-            let bytes = disk::read(disk, &path).map_err(disk::fatal("read WAL"))?;
+            disk.open(&path).and_then(|file| disk::read_into(&file, &mut bytes)).map_err(disk::fatal("read WAL"))?;
             found.push(Scanned { id, length: bytes.len() as u64, batches: segment::scan(id, &bytes), kept: Kept::All });
-            drop(bytes);
             history::forget(&mut found, covered, memory_bytes.min(limits::LOG_MEMORY_BYTES_MAX as u64));
             unread::leave(&mut found, memory_bytes);
         }
