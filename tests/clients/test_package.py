@@ -84,9 +84,29 @@ def test_archive_and_package_serve_a_put(out: Path, tmp_path: Path) -> None:
     serves_a_put(out / "archive", tmp_path)
     serves_a_put(out / "deb/usr/bin", tmp_path)
     share = out / "deb/usr/share"
-    assert rb"\-\-data\-dir" in gzip.decompress((share / "man/man1/mechi.1.gz").read_bytes())
-    subprocess.run(["bash", share / "bash-completion/completions/mechictl"], check=True)
     assert (share / "doc/mechi/docs/../deploy/monitoring/alerts.yml").samefile(share / "mechi/monitoring/alerts.yml")
+
+
+@pytest.mark.parametrize(
+    ("program", "command", "flag"),
+    [
+        ("mechi", "", "--data-dir"),
+        ("mechi", "certs rotate trust", "--days"),
+        ("mechi", "backup restore", "--snapshot-file"),
+        ("mechi", "recover", "--new-cluster"),
+        ("mechictl", "member add", "--peer-urls"),
+        ("mechi-control", "kill-node", "--kubeconfig"),
+    ],
+)
+def test_man_page_and_completion_have_a_subcommands_flags(out: Path, program: str, command: str, flag: str) -> None:
+    page = gzip.decompress((out / f"deb/usr/share/man/man1/{program}.1.gz").read_bytes()).decode().replace("\\-", "-")
+    assert flag in page.split(f'.SS "{program} {command}"' if command else ".SH DESCRIPTION")[1].split(".SS")[0]
+    script = """source "$1"; COMP_LINE=$2 COMP_POINT=${#2}; read -ra COMP_WORDS <<<"$2"
+        COMP_CWORD=$((${#COMP_WORDS[@]} - 1)) function=$(complete -p "$0" | grep -oP -- '-F \\K\\S+')
+        $function "$0" "${COMP_WORDS[-1]}" "${COMP_WORDS[-2]}"; echo "${COMPREPLY[@]}" """
+    line = ["bash", "-c", script, program, out / f"deb/usr/share/bash-completion/completions/{program}"]
+    env = os.environ | {"PATH": f"{out}/deb/usr/bin:{os.environ['PATH']}"}
+    assert flag in subprocess.check_output([*line, f"{program} {command} {flag[:-2]}"], env=env, text=True).split()
 
 
 @pytest.mark.parametrize("place", ["archive", "deb/usr/share/doc/mechi"])

@@ -38,7 +38,7 @@ Examples:
 /// List, verify and restore the backups that members make with --backup-to
 #[derive(Debug, Parser)]
 #[command(bin_name = "mechi backup", no_binary_name = true)]
-enum Command {
+pub(super) enum Command {
     /// Test a target and its credentials: list, write, read and delete an object
     Check {
         /// The directory or s3://BUCKET/PREFIX for --backup-to; S3 is configured by the AWS_ variables
@@ -63,14 +63,14 @@ enum Command {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum Format {
+pub(super) enum Format {
     Simple,
     Table,
     Json,
 }
 
 #[derive(Debug, Args)]
-struct Source {
+pub(super) struct Source {
     /// The directory or s3://BUCKET/PREFIX that --backup-to names; S3 is configured by the AWS_ variables
     source: String,
     /// The file that --backup-key-file names
@@ -89,7 +89,7 @@ struct Source {
 
 #[derive(Debug, Args)]
 #[command(group = clap::ArgGroup::new("result").required(true).args(["snapshot_file", "data_dir"]))]
-struct Restore {
+pub(super) struct Restore {
     #[command(flatten)]
     source: Source,
     /// A revision, a time like 2026-03-01T14:05:00Z, or a duration ago like 10m [the newest state]

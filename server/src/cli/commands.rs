@@ -1,7 +1,9 @@
 //! The table of subcommands, and the usage that is made from it.
 
-use super::{backup, certs, config, dump, export, import, join, local, prepare, recover, start};
+use super::completion::{member_flags, member_flags_and};
+use super::{backup, certs, completion, config, dump, export, import, join, local, prepare, recover, start};
 use anyhow::Context;
+use clap::{ArgAction, CommandFactory};
 use std::ffi::OsString;
 use std::process::ExitCode;
 
@@ -10,73 +12,98 @@ pub(super) struct Command {
     pub(super) name: &'static str,
     arguments: &'static str,
     summary: &'static str,
+    /// Its flags and subcommands, for shell completion.
+    syntax: fn() -> clap::Command,
     /// Runs it with the arguments after its name.
     pub(super) run: fn(&[OsString]) -> ExitCode,
 }
 
 /// All subcommands, in the order of the usage.
-pub(super) const COMMANDS: [Command; 11] = [
+pub(super) const COMMANDS: [Command; 12] = [
     Command {
         name: "local",
         arguments: "[--members N] [--dir DIR]",
         summary: "Run a cluster on this machine.",
+        syntax: local::arguments::Arguments::command,
         run: local::run,
     },
     Command {
         name: "dump",
         arguments: "[--data-dir DIR]",
         summary: "Print the WAL, snapshots and database of a stopped member.",
+        syntax: dump::Arguments::command,
         run: dump::run,
     },
     Command {
         name: "export",
         arguments: "FILE [--data-dir DIR]",
         summary: "Write a snapshot from the data directory of a stopped member.",
+        syntax: export::Arguments::command,
         run: export::run,
     },
     Command {
         name: "import",
         arguments: "SOURCE [--data-dir DIR]",
         summary: "Create a data directory from a snapshot or from etcd's data directory.",
+        syntax: import::Arguments::command,
         run: import::run,
     },
     Command {
         name: "backup",
         arguments: "list|verify|restore SOURCE",
         summary: "List, verify and restore continuous backups.",
+        syntax: backup::Command::command,
         run: backup::run,
     },
     Command {
         name: "join",
         arguments: "URL --token TOKEN [flags]",
         summary: "Add this machine to a running cluster, and start its member.",
+        syntax: || member_flags_and("token", ArgAction::Set, "The token of `mechictl member token`"),
         run: |args| start::perform(join::run(&texts(args), &environment()).context("mechi join")),
     },
     Command {
         name: "recover",
         arguments: "[flags] [--new-cluster]",
         summary: "Recover from the loss of a majority with one member.",
+        syntax: || member_flags_and("new-cluster", ArgAction::SetTrue, "Start a new cluster with this member's data"),
         run: |args| recover::run(&texts(args), &environment()),
     },
     Command {
         name: "prepare",
         arguments: "SNAPSHOT [flags]",
         summary: "Rehearse the takeover of an etcd member, and convert its data ahead.",
+        syntax: member_flags,
         run: |args| prepare::run(&texts(args), &environment()),
     },
     Command {
         name: "certs",
         arguments: "COMMAND",
-        summary: "Create and renew the TLS certificates of members and clients.",
+        summary: "Create, renew and rotate the TLS certificates of members and clients.",
+        syntax: certs::Arguments::command,
         run: certs::run,
     },
     Command {
         name: "config",
         arguments: "[flags]",
         summary: "Print the effective configuration, or all of its errors.",
+        syntax: || member_flags_and("write-out", ArgAction::Set, "Output format: simple or json"),
         run: |args| config::run(&texts(args), &environment()),
     },
-    Command { name: "help", arguments: "[COMMAND]", summary: "Print the help of a command.", run: help },
+    Command {
+        name: "completion",
+        arguments: "SHELL",
+        summary: "Print the completion script of a shell.",
+        syntax: completion::Arguments::command,
+        run: |args| completion::run(args, syntax()),
+    },
+    Command {
+        name: "help",
+        arguments: "[COMMAND]",
+        summary: "Print the help of a command.",
+        syntax: clap::Command::default,
+        run: help,
+    },
 ];
 
 /// Runs the subcommand that `args` begin with, or else a member with these flags.
@@ -85,6 +112,17 @@ pub fn run(args: &[OsString]) -> ExitCode {
         Some(command) => (command.run)(&args[1..]),
         None => start::perform(join::member_action(&texts(args), &environment()).context("mechi")),
     }
+}
+
+/// The flags and subcommands of the whole program.
+fn syntax() -> clap::Command {
+    let commands = COMMANDS.iter().map(|it| {
+        // A generator derives the names of nested commands from their parents.
+        let own = (it.syntax)();
+        let named = clap::Command::new(it.name).about(it.summary);
+        named.args(own.get_arguments()).subcommands(own.get_subcommands().cloned())
+    });
+    member_flags().disable_help_subcommand(true).subcommands(commands)
 }
 
 fn find(name: &OsString) -> Option<&'static Command> {

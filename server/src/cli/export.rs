@@ -53,7 +53,7 @@ Examples:
 /// Write a snapshot, like that of `mechictl snapshot save`, from the data directory of a stopped member
 #[derive(Clone, Debug, PartialEq, Eq, Parser)]
 #[command(bin_name = "mechi export", no_binary_name = true, after_help = EXAMPLES)]
-struct Arguments {
+pub(super) struct Arguments {
     /// The snapshot file, which must not exist
     file: PathBuf,
     /// The member's data directory

@@ -25,7 +25,7 @@ Examples:
 /// Make a member's data directory from a snapshot, or from the data directory of an etcd 3.4 to 3.7 that is stopped
 #[derive(Clone, Debug, PartialEq, Eq, Parser)]
 #[command(bin_name = "mechi import", no_binary_name = true, after_help = EXAMPLES)]
-struct Arguments {
+pub(super) struct Arguments {
     /// The snapshot file, or etcd's data directory
     source: PathBuf,
     /// The new data directory, which must be empty or missing ['${name}.etcd' in the working directory]

@@ -3,6 +3,7 @@
 pub mod commands;
 pub mod action;
 mod start;
+mod completion;
 pub mod local;
 pub mod dump;
 pub mod export;

@@ -15,6 +15,7 @@ use mechi_plane::shape::NodeShape;
 use mechi_plane::store::Store;
 use mechi_plane::{address, audit, controllers, demo, http, identity_of_process, journal, log, migrate, nodes};
 use mechi_plane::{replica, scheduler, selection};
+use std::io::Write;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -111,6 +112,11 @@ enum Command {
     Demo(demo::Demo),
     /// Moves the objects of an older version to this version's keys; running pods are not touched
     Migrate(migrate::Migrate),
+    /// Prints the completion script of a shell
+    Completion {
+        /// The shell
+        shell: clap_complete::Shell,
+    },
 }
 
 impl Command {
@@ -344,6 +350,11 @@ async fn run(mut command: Command) -> Result<bool> {
         Command::Advance { remote, seconds } => remote.advance(seconds).await.map(|()| true),
         Command::KillNode { remote, name } => remote.kill_node(&name).await.map(|()| true),
         Command::Envtest { folder } => envtest::link(&folder).map(|()| true),
+        Command::Completion { shell } => {
+            let mut script = Vec::new();
+            clap_complete::generate(shell, &mut Arguments::command(), "mechi-control", &mut script);
+            Ok(std::io::stdout().write_all(&script).map(|()| true)?)
+        }
     }
 }
 

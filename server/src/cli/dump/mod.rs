@@ -14,7 +14,7 @@ mod store;
 use crate::storage::recovery::folder;
 use crate::storage::recovery::pair::{self, Tie};
 use anyhow::{Context, Result, bail};
-use arguments::Arguments;
+pub(super) use arguments::Arguments;
 use clap::Parser;
 pub(super) use disk::ReadOnly;
 use fact::Out;

@@ -1,0 +1,39 @@
+//! `mechi completion`: prints a shell's completion script.
+
+use crate::config::table::{Effect, FLAGS, Group};
+use crate::config::value::Kind;
+use clap::{Arg, ArgAction, Command, Parser};
+use clap_complete::Shell;
+use std::ffi::OsString;
+use std::io::Write;
+use std::process::ExitCode;
+
+/// Print the completion script of a shell
+#[derive(Debug, Parser)]
+#[command(bin_name = "mechi completion", no_binary_name = true)]
+#[command(after_help = "Example:\n  source <(mechi completion bash)")]
+pub(super) struct Arguments {
+    /// The shell
+    shell: Shell,
+}
+
+/// Prints the script for `program`; `args` are those after `completion`.
+pub(super) fn run(args: &[OsString], mut program: Command) -> ExitCode {
+    let mut script = Vec::new();
+    clap_complete::generate(Arguments::parse_from(args).shell, &mut program, "mechi", &mut script);
+    std::io::stdout().write_all(&script).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
+}
+
+/// A command with those flags of a member that take effect. clap never parses them: they follow Go's rules.
+pub(super) fn member_flags() -> Command {
+    let flags = FLAGS.iter().filter(|flag| flag.effect == Effect::Acts && flag.group != Group::Hidden);
+    Command::new("mechi").args(flags.map(|flag| {
+        let action = if matches!(flag.kind, Kind::Bool) { ArgAction::SetTrue } else { ArgAction::Set };
+        Arg::new(flag.name).long(flag.name).help(flag.help).action(action)
+    }))
+}
+
+/// The same with one more flag.
+pub(super) fn member_flags_and(name: &'static str, action: ArgAction, help: &'static str) -> Command {
+    member_flags().arg(Arg::new(name).long(name).action(action).help(help))
+}
