@@ -32,6 +32,8 @@ impl Operator {
         let is_etcd = plan.steps[0].0 == Procedure::Import;
         if is_etcd {
             self.install_etcd();
+        } else if plan.steps[0].0 == Procedure::Upgrade {
+            self.install_release()?;
         }
         self.set_up(plan)?;
         self.tidy()?;

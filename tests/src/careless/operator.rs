@@ -53,6 +53,7 @@ impl Operator {
                 Procedure::Force => self.force(slip),
                 Procedure::Restore => self.restore(slip),
                 Procedure::Import => self.import(slip),
+                Procedure::Upgrade => self.upgrade_release(),
                 Procedure::Manual(name) => self.follow_manual(name),
                 Procedure::TakeOver => unreachable!("it is a sequence of its own"),
             }?;

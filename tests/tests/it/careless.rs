@@ -2,7 +2,7 @@
 
 use mechi_harness::{oracle, size};
 use mechi_tests::careless::manual::SCRIPTS;
-use mechi_tests::careless::{Plan, run_all};
+use mechi_tests::careless::{Plan, Procedure, Slip, run_all};
 
 #[test]
 fn no_sequence_of_slips_splits_a_cluster_or_loses_a_write_or_the_quorum() {
@@ -42,6 +42,14 @@ mod every_procedure_of_the_manual_keeps_all_guarantees_on_a_cluster_that_was_liv
 #[test]
 fn a_takeover_with_kills_partitions_and_returns_to_etcd_is_linearizable() {
     have_no_violation(size::seeds(2, 100).map(Plan::draw_takeover).collect());
+}
+
+#[test]
+fn a_cluster_of_the_last_release_with_tls_users_and_backups_is_upgraded_and_downgraded_under_load() {
+    if oracle::released_mechi("f07bdbdd").is_some() {
+        let steps = vec![(Procedure::Upgrade, Slip::None)];
+        have_no_violation(vec![Plan { seed: 0, members: 3, is_grown: false, conditions: Default::default(), steps }]);
+    }
 }
 
 fn have_no_violation(plans: Vec<Plan>) {

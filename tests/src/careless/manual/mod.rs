@@ -5,6 +5,7 @@
 mod data;
 mod members;
 pub(super) mod page;
+mod release;
 mod service;
 mod shell;
 
@@ -95,7 +96,12 @@ pub static SCRIPTS: &[Script] = &[
         ..script(FULL_DISK, 3..=5, service::fill_disk, &["space.md#full-disk", "restart.md"])
     },
     script("renew", 1..=5, service::renew, &["certificates.md#renew"]),
-    script("change CA", 1..=5, service::change_ca, &["tls.md#use-your-own-ca", "certificates.md#change-the-ca"]),
+    script(
+        "change CA",
+        1..=5,
+        service::change_ca,
+        &["tls.md#use-your-own-ca", "certificates.md#with-your-own-ca", "certificates.md#change-the-ca"],
+    ),
 ];
 
 impl Operator {

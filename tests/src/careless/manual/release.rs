@@ -1,0 +1,65 @@
+//! Takes a cluster of the last release to this version, back, and forward again, with the commands of upgrade.md.
+
+use crate::careless::operator::Operator;
+use crate::careless::site::MUST_MAX;
+use anyhow::{Context, Result, ensure};
+use mechi_harness::{oracle, wait};
+use std::path::{Path, PathBuf};
+
+/// The commit of the last release, and its version.
+const RELEASE: (&str, &str) = ("f07bdbdd", "0.2.0");
+
+const DOWNGRADE: &str = "upgrade.md#downgrade";
+
+fn released() -> Result<PathBuf> {
+    oracle::released_mechi(RELEASE.0).context("no verdict: the last release is not built")
+}
+
+impl Operator {
+    /// Lets all units start the last release, with continuous backups.
+    pub(in crate::careless) fn install_release(&mut self) -> Result<()> {
+        let (program, target) = (released()?, self.site.path("backups"));
+        std::fs::create_dir(&target)?;
+        for machine in &mut self.site.machines {
+            machine.program.clone_from(&program);
+            machine.server.env.push(("ETCD_BACKUP_TO".into(), target.display().to_string()));
+        }
+        Ok(())
+    }
+
+    /// Upgrades, downgrades and upgrades again; the site is audited after each.
+    pub(in crate::careless) fn upgrade_release(&mut self) -> Result<()> {
+        let (new, via) = (self.site.program.clone(), self.any());
+        self.roll(&new, env!("CARGO_PKG_VERSION"))?;
+        // The feature level rises a moment after the last restart.
+        wait::blocking_within(MUST_MAX, || self.run_some(DOWNGRADE, ..1, via, &[])).context("O9: no new level")?;
+        self.run_some(DOWNGRADE, 1..2, via, &[])?;
+        wait::blocking_within(MUST_MAX, || self.run_some(DOWNGRADE, 2.., via, &[])).context("O9: no downgrade")?;
+        self.roll(&released()?, RELEASE.1)?;
+        self.roll(&new, env!("CARGO_PKG_VERSION"))?;
+        self.shell(via, "mechictl backup verify backups").map(drop)
+    }
+
+    /// Replaces the program on one member after the other, and waits for a backup that has all writes so far.
+    fn roll(&mut self, program: &Path, version: &str) -> Result<()> {
+        let before = self.before()?;
+        for n in self.shuffled(self.machines()) {
+            self.site.machines[n].program = program.to_owned();
+            self.run_some("upgrade.md", ..2, n, &[])?;
+            self.run("restart.md", n, &[("curl", "curl -sf")])?;
+            self.judge.check_quorum(&self.site)?;
+        }
+        let (via, revision) = (self.any(), self.put("/upgraded", version.as_bytes())?);
+        let versions = self.run_some("upgrade.md", 2.., via, &[])?;
+        ensure!(versions.matches(&format!(": {version}+")).count() == self.members.len(), "O12: {versions}");
+        self.check_rights(via)?;
+        let is_backed_up = || {
+            let listed = self.shell(via, "mechictl backup list backups")?;
+            let proven = listed.split("proven to revision ").filter_map(|rest| rest.lines().next()?.parse().ok()).max();
+            ensure!(proven >= Some(revision), "{listed}");
+            Ok(())
+        };
+        wait::blocking_within(MUST_MAX, is_backed_up).context("O9: the backup lags")?;
+        self.audit(&before, &[])
+    }
+}
