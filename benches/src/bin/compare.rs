@@ -28,7 +28,7 @@ struct Options {
     /// Rounds; each runs all scenarios once with each server, in about 12 minutes on two cores
     #[arg(long, value_name = "N", default_value = "5", value_parser = arguments::rounds())]
     rounds: usize,
-    /// Run only these scenarios, listed below [default: all but steady, steady_5 and huge]
+    /// Run only these scenarios, listed below [default: all but quiet, steady, steady_5 and huge]
     #[arg(
         long,
         value_name = "NAME,...",
