@@ -38,8 +38,8 @@ commands=$(sed -n 's/^\$ //p' <<<"$session" |
   sed '/&$/a until mechictl endpoint health >/dev/null 2>&1; do kill -0 $!; sleep 0.1; done')
 printed=$(run "$commands") || { cat "$home/mechi.log" >&2 && exit 1; }
 diff <(grep -v '^\$ ' <<<"$session") - <<<"$printed"
-printed=$(run "$(grep -v ' put ' <<<"$commands")")
-[ "$printed" = $'hello\nworld' ]
+printed=$(run "$(grep -Ev '^mechictl (put|del|undo|du) ' <<<"$commands")")
+[ "$printed" = $'/app/replicas\n5' ]
 [ -d "$home/default.etcd/member" ]
 
 printed=$(run "$(blocks sh)")
