@@ -143,8 +143,8 @@ impl Authority {
         }
         let (signing, all) = match Phase::of(folder)? {
             Phase::Settled => (FOLDER, &[FOLDER][..]),
-            Phase::Trusting => (FOLDER, &[FOLDER, NEXT][..]),
-            Phase::Issuing => (NEXT, &[FOLDER, NEXT][..]),
+            Phase::Trusting => (FOLDER, &[NEXT, FOLDER][..]),
+            Phase::Issuing => (NEXT, &[NEXT, FOLDER][..]),
         };
         let (path, key_path) = (folder.join(signing).join(ca.file()), folder.join(signing).join(ca.key_file()));
         let certificate = Certificate::read(&path)?;
@@ -156,16 +156,22 @@ impl Authority {
         let issuer = Issuer::from_ca_cert_pem(&read(&path)?, key);
         let issuer = issuer.with_context(|| format!("{} is damaged", path.display()))?;
         let all: Vec<PathBuf> = all.iter().map(|within| folder.join(within).join(ca.file())).collect();
-        let trusted = all.iter().map(|path| Certificate::read(path)).collect::<Result<_>>()?;
-        let mut pems = all.iter().map(|path| read(path)).collect::<Result<Vec<_>>>()?;
+        let trusted = all.iter().map(|path| Certificate::read_all(path)).collect::<Result<Vec<_>>>()?;
+        let whole_lines = |pem: String| if pem.ends_with('\n') { pem } else { pem + "\n" };
+        let mut pems = all.iter().map(|path| read(path).map(whole_lines)).collect::<Result<Vec<_>>>()?;
         // The last step of a rotation makes them equal.
         pems.dedup();
-        Ok(Self { ca, certificate, path, bundle: pems.concat(), trusted, issuer })
+        Ok(Self { ca, certificate, path, bundle: pems.concat(), trusted: trusted.concat(), issuer })
     }
 
     /// Whether one of the trusted CAs has signed `certificate`.
     pub(super) fn trusts(&self, certificate: &Certificate) -> bool {
         self.trusted.iter().any(|ca| certificate.is_signed_by(ca))
+    }
+
+    /// Whether `ca` is one of the trusted CAs, perhaps before a renewal.
+    pub(super) fn includes(&self, ca: &Certificate) -> bool {
+        self.trusted.iter().any(|trusted| trusted.public_key == ca.public_key)
     }
 
     /// Fails if another program made the CA.

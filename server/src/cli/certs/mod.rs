@@ -43,7 +43,7 @@ enum Done {
     /// Certificates were renewed.
     Renewed(renewal::Renewal),
     /// A step of a rotation has run.
-    Rotated(rotation::Step, renewal::Renewal),
+    Rotated { folder: PathBuf, step: rotation::Step, files: renewal::Renewal },
 }
 
 /// Runs a command; `args` are those after `certs`.
@@ -60,7 +60,7 @@ pub fn run(args: &[OsString]) -> ExitCode {
             // A reader that closed the pipe has seen enough.
             let _ = std::io::stdout().write_all(text.as_bytes());
             match done {
-                Done::Renewed(renewal) | Done::Rotated(_, renewal) if !renewal.failed.is_empty() => ExitCode::FAILURE,
+                Done::Renewed(files) | Done::Rotated { files, .. } if !files.failed.is_empty() => ExitCode::FAILURE,
                 _ => ExitCode::SUCCESS,
             }
         }
@@ -81,7 +81,9 @@ fn execute(arguments: &Arguments) -> Result<Done> {
         Command::Renew { all, within } => {
             renewal::renew(&folder, (!all).then_some(certificate::seconds(*within))).map(Done::Renewed)
         }
-        Command::Rotate(step) => rotation::rotate(&folder, *step).map(|done| Done::Rotated(*step, done)),
+        Command::Rotate(step) => {
+            rotation::rotate(&folder, *step).map(|files| Done::Rotated { folder, step: *step, files })
+        }
     }
 }
 

@@ -7,10 +7,13 @@ use super::authority::{self, Authority, Ca, Phase};
 use super::renewal::{Holder, Renewal, holders};
 use crate::tls::issue::certificate::{Certificate, Period, Role};
 use crate::tls::issue::files;
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use clap::Subcommand;
 use rcgen::{KeyPair, SubjectPublicKeyInfo};
 use std::path::Path;
+
+/// The remedy for a holder with an unusable certificate.
+pub(super) const RECREATE: &str = "remove the holder's folder, and create it again with `add-member` or `add-client`";
 
 /// The steps, in their order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Subcommand)]
@@ -27,6 +30,11 @@ pub(super) enum Step {
     Retire,
 }
 
+/// The command that runs the step of this `name` on `folder`.
+pub(super) fn command(folder: &Path, name: &str) -> String {
+    format!("`mechi certs --dir={} rotate {name}`", mechi_text::quote::shell_word(&folder.display().to_string()))
+}
+
 /// Runs a step.
 ///
 /// - Errors: it is not this step's turn, or the CAs are damaged or were made by another program.
@@ -36,12 +44,15 @@ pub(super) fn rotate(folder: &Path, step: Step) -> Result<Renewal> {
     match (step, phase) {
         (Step::Trust { days }, Phase::Settled) => {
             authorities.iter().try_for_each(Authority::check_origin)?;
+            holders.iter().try_for_each(|holder| check_holder(holder, &authorities))?;
             authority::begin_rotation(folder, Period::days(days))?;
         }
-        (Step::Trust { .. }, Phase::Trusting) => {}
+        (Step::Trust { .. }, Phase::Trusting) => {
+            holders.iter().try_for_each(|holder| check_holder(holder, &authorities))?;
+        }
         (Step::Issue, Phase::Trusting) => {
             if let Some((copy, _)) = holders.iter().flat_map(|holder| holder.stale_copies(&authorities)).next() {
-                bail!("{} lacks the new CA: run `mechi certs rotate trust` again", copy.display());
+                bail!("{} lacks the new CA: run {} again", copy.display(), command(folder, "trust"));
             }
             authority::switch_signer(folder)?;
         }
@@ -49,11 +60,11 @@ pub(super) fn rotate(folder: &Path, step: Step) -> Result<Renewal> {
         (Step::Retire, Phase::Issuing) => {
             for (path, role) in holders.iter().flat_map(Holder::certificates) {
                 let is_new = Certificate::read(&path)?.is_signed_by(&authorities[Ca::of(role) as usize].certificate);
-                ensure!(is_new, "{} is not from the new CA: run `mechi certs rotate issue` again", path.display());
+                ensure!(is_new, "{} is not from the new CA: run {} again", path.display(), command(folder, "issue"));
             }
             authority::replace_old(folder)?;
         }
-        _ => bail!("nothing was changed: {}", position(phase)),
+        _ => bail!("nothing was changed: {}", position(folder, phase)),
     }
 
     let (authorities, mut done) = (Authority::both(folder)?, Renewal::default());
@@ -70,12 +81,31 @@ pub(super) fn rotate(folder: &Path, step: Step) -> Result<Renewal> {
     Ok(done)
 }
 
-fn position(phase: Phase) -> &'static str {
-    match phase {
-        Phase::Settled => "no rotation is in progress; `mechi certs rotate trust` begins one",
-        Phase::Trusting => "once all machines have the files of `trust`, the next step is `mechi certs rotate issue`",
-        Phase::Issuing => "once all machines have the files of `issue`, the next step is `mechi certs rotate retire`",
+fn position(folder: &Path, phase: Phase) -> String {
+    let (last, next) = match phase {
+        Phase::Settled => return format!("no rotation is in progress; {} begins one", command(folder, "trust")),
+        Phase::Trusting => ("trust", "issue"),
+        Phase::Issuing => ("issue", "retire"),
+    };
+    format!("once all machines have the files of `{last}`, the next step is {}", command(folder, next))
+}
+
+/// Fails if a rotation would lock this holder out, or those whom it trusts.
+fn check_holder(holder: &Holder, authorities: &[Authority; 2]) -> Result<()> {
+    for (path, role) in holder.certificates() {
+        let is_trusted = authorities[Ca::of(role) as usize].trusts(&Certificate::read(&path).context(RECREATE)?);
+        let shown = path.display();
+        ensure!(is_trusted, "no CA in ca/ has signed {shown}: restore ca/ if it has lost files; if not, {RECREATE}");
     }
+    let is_own = |ca: &Certificate| authorities.iter().any(|authority| authority.includes(ca));
+    for (copy, _) in holder.stale_copies(authorities) {
+        ensure!(
+            !copy.try_exists()? || Certificate::read_all(&copy)?.iter().all(is_own),
+            "{} has a CA that is not in ca/, which a rotation would drop: keep it in the deployed copy instead",
+            copy.display()
+        );
+    }
+    Ok(())
 }
 
 /// Replaces a certificate by one of the new CA, unless it is one; returns whether it has.

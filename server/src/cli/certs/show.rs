@@ -2,7 +2,7 @@
 
 use super::Done;
 use super::renewal::Renewal;
-use super::rotation::Step;
+use super::rotation::{RECREATE, Step, command};
 use crate::tls::issue::host::Host;
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -58,29 +58,29 @@ pub(super) fn text(done: &Done) -> String {
                 + "\nCopy renewed files to the machines that use them. Keys are unchanged, and members read the files \
                    again without a restart.\n"
         }
-        Done::Rotated(_, done) if !done.failed.is_empty() => {
-            listed(done, "changed") + "\nThe step is incomplete. Correct the failed files, and run it again.\n"
-        }
-        Done::Rotated(step, done) => format!(
+        Done::Rotated { files, .. } if !files.failed.is_empty() => format!(
+            "{}\nThe step is incomplete: correct the failed files, and run it again. If a certificate is unusable,\n\
+             {RECREATE}.\n",
+            listed(files, "changed"),
+        ),
+        Done::Rotated { folder, step, files } => format!(
             "{}\nCopy each folder in members/ and clients/ to its machine. Members reload the files; restart the \
              clients\nthat do not, such as kube-apiserver.\n{}\n",
-            listed(done, "changed"),
-            next(*step),
+            listed(files, "changed"),
+            next(folder, *step),
         ),
     }
 }
 
 /// What follows a step of a rotation.
-fn next(step: Step) -> &'static str {
+fn next(folder: &Path, step: Step) -> String {
+    let run = |name| format!("Only when ALL of them have the new files, run {}.", command(folder, name));
     match step {
-        Step::Trust { .. } => "Only when ALL of them have the new files, run `mechi certs rotate issue`.",
-        Step::Issue => {
-            "A member with --ca-key-file also needs its new key from ca/next/.\n\
-             Only when ALL of them have the new files, run `mechi certs rotate retire`."
-        }
-        Step::Retire => {
-            "That ends the rotation. A running member accepts the old CAs for ten more minutes; a restart ends that."
-        }
+        Step::Trust { .. } => run("issue"),
+        Step::Issue => format!("A member with --ca-key-file also needs ca/next/members-ca.key.\n{}", run("retire")),
+        Step::Retire => "A member with --ca-key-file does not start without the new key, now ca/members-ca.key.\n\
+             That ends the rotation. A running member accepts the old CAs for ten more minutes; a restart ends that."
+            .to_owned(),
     }
 }
 
@@ -117,7 +117,8 @@ pub(super) fn json(done: &Done) -> String {
                 "kube-apiserver": apiserver_flags(folder, members),
             },
         }),
-        Done::Renewed(Renewal { renewed, kept, failed }) | Done::Rotated(_, Renewal { renewed, kept, failed }) => {
+        Done::Renewed(files) | Done::Rotated { files, .. } => {
+            let Renewal { renewed, kept, failed } = files;
             let valid = |certificates: &[(PathBuf, u64)]| -> Value {
                 let object =
                     |(path, until): &(PathBuf, u64)| json!({ "file": shown(path), "valid_until": time(*until) });

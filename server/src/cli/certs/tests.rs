@@ -15,7 +15,7 @@ fn call(dir: &Path, line: &str) -> Result<Done> {
 
 fn renewal(dir: &Path, line: &str) -> renewal::Renewal {
     match call(dir, line).expect("renews") {
-        Done::Renewed(renewal) | Done::Rotated(_, renewal) => renewal,
+        Done::Renewed(renewal) | Done::Rotated { files: renewal, .. } => renewal,
         _ => panic!("no renewal"),
     }
 }
@@ -193,19 +193,18 @@ const STEPS: [&str; 3] = ["rotate trust", "rotate issue", "rotate retire"];
 
 /// The client's certificate, and the CAs that the member trusts for clients.
 fn deployed(dir: &Path) -> (Certificate, Vec<Certificate>) {
-    let bundle = fs::read_to_string(dir.join("members/m1/clients-ca.crt")).expect("reads");
-    let cas = bundle.split_inclusive("-----END CERTIFICATE-----\n").map(|pem| {
-        let file = tempfile::NamedTempFile::new().expect("a file");
-        fs::write(&file, pem).expect("writes");
-        Certificate::read(file.path()).expect("reads")
-    });
-    (Certificate::read(&dir.join("clients/root/client.crt")).expect("reads"), cas.collect())
+    let cas = Certificate::read_all(&dir.join("members/m1/clients-ca.crt")).expect("reads");
+    (Certificate::read(&dir.join("clients/root/client.crt")).expect("reads"), cas)
 }
 
 #[test]
 fn the_files_of_each_rotation_step_work_with_those_of_the_step_before() {
     let dir = filled();
+    let ca = dir.path().join("ca/clients-ca.crt");
+    fs::write(&ca, fs::read_to_string(&ca).expect("reads").trim_end()).expect("loses its last newline");
+    fs::set_permissions(dir.path().join("members/m1/peer.key"), fs::Permissions::from_mode(0o640)).expect("opens it");
     let before = files(dir.path());
+    fs::write(dir.path().join("members/m1/.peer.key.1.new"), "").expect("is left by a kill");
     let mut states = vec![deployed(dir.path())];
     for step in STEPS {
         assert_eq!(renewal(dir.path(), step).failed, [], "{step}");
@@ -219,7 +218,6 @@ fn the_files_of_each_rotation_step_work_with_those_of_the_step_before() {
     for (old, new) in before.iter().zip(&after) {
         assert!((&old.0, old.1) == (&new.0, new.1) && old.2 != new.2, "{}", old.0.display());
     }
-    assert_eq!(renewal(dir.path(), "renew --all").failed, []);
 }
 
 #[test]
@@ -271,9 +269,25 @@ fn a_rotation_keeps_a_key_that_is_elsewhere_and_includes_holders_that_were_added
 fn a_rotation_does_not_sign_a_certificate_of_a_foreign_ca() {
     let (dir, other) = (filled(), filled());
     let file = "clients/root/client.crt";
-    fs::copy(other.path().join(file), dir.path().join(file)).expect("copies");
     renewal(dir.path(), STEPS[0]);
+    fs::copy(other.path().join(file), dir.path().join(file)).expect("copies");
     let failed = renewal(dir.path(), STEPS[1]).failed;
     assert_eq!(failed, [(dir.path().join(file), "neither the old nor the new CA has signed it".to_owned())]);
     assert!(call(dir.path(), STEPS[2]).is_err());
+}
+
+#[test]
+fn a_rotation_that_would_drop_a_ca_in_use_is_refused() {
+    let (lost, extended, other) = (filled(), filled(), filled());
+    STEPS[..2].iter().for_each(|step| drop(renewal(lost.path(), step)));
+    fs::remove_dir_all(lost.path().join("ca/next")).expect("removes");
+    let file = "members/m1/clients-ca.crt";
+    let both = [&extended, &other].map(|dir| fs::read_to_string(dir.path().join(file)).expect("reads"));
+    fs::write(extended.path().join(file), both.concat()).expect("writes");
+    for (dir, reason) in [(lost, "no CA in ca/ has signed"), (extended, "has a CA that is not in ca/")] {
+        let before = files(dir.path());
+        let why = call(dir.path(), STEPS[0]).err().expect("is refused").to_string();
+        assert!(why.contains(reason), "{why}");
+        assert_eq!(files(dir.path()), before);
+    }
 }

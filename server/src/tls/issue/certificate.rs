@@ -12,7 +12,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use x509_parser::extensions::GeneralName;
-use x509_parser::pem::parse_x509_pem;
+use x509_parser::pem::{Pem, parse_x509_pem};
 
 const DAY: u64 = 24 * 60 * 60;
 
@@ -58,6 +58,7 @@ fn now() -> u64 {
 }
 
 /// What this program needs to know of a certificate.
+#[derive(Clone)]
 pub(crate) struct Certificate {
     der: Vec<u8>,
     pub(crate) common_name: Option<String>,
@@ -75,8 +76,18 @@ impl Certificate {
         Self::parse(&pem).with_context(|| format!("{} is damaged", path.display()))
     }
 
+    /// Reads all certificates in a PEM file.
+    pub(crate) fn read_all(path: &Path) -> Result<Vec<Self>> {
+        let file = fs::read(path).with_context(|| format!("read {}", path.display()))?;
+        let all = Pem::iter_from_buffer(&file).map(|pem| Self::of(&pem?));
+        all.collect::<Result<_>>().with_context(|| format!("{} is damaged", path.display()))
+    }
+
     fn parse(pem: &[u8]) -> Result<Self> {
-        let (_, pem) = parse_x509_pem(pem).map_err(|_| anyhow!("it is not a PEM file"))?;
+        Self::of(&parse_x509_pem(pem).map_err(|_| anyhow!("it is not a PEM file"))?.1)
+    }
+
+    fn of(pem: &Pem) -> Result<Self> {
         ensure!(pem.label == "CERTIFICATE", "it holds no certificate but a {}", pem.label);
         let parsed = pem.parse_x509().map_err(|_| anyhow!("its certificate is malformed"))?;
         let common_name = parsed.subject().iter_common_name().next().and_then(|name| name.as_str().ok());

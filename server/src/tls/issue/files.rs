@@ -4,7 +4,7 @@ use anyhow::{Context, Result, bail};
 use rcgen::KeyPair;
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{ErrorKind, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 
 /// Creates a folder that only its owner can enter, unless it exists.
@@ -46,13 +46,24 @@ pub(crate) fn remove_folder(path: &Path) -> Result<()> {
     removed().with_context(|| format!("remove {}", path.display()))
 }
 
-/// Replaces a file: a program that reads it meanwhile gets the old or the new contents.
+/// Replaces a file, and keeps its owner and mode: a program that reads it meanwhile gets the old or the new contents.
 pub(crate) fn replace(path: &Path, text: &str) -> Result<()> {
     let temporary = temporary(path);
     let replaced = || -> Result<()> {
+        let folder = path.parent().context("the file has no folder")?;
+        remove_temporaries(folder, path)?;
         write_new(&temporary, text)?;
+        match fs::metadata(path) {
+            Ok(old) => {
+                // This fails unless the user is root or the owner.
+                let _ = chown(&temporary, Some(old.uid()), Some(old.gid()));
+                fs::set_permissions(&temporary, old.permissions())?;
+            }
+            Err(error) if error.kind() == ErrorKind::NotFound => {}
+            Err(error) => return Err(error.into()),
+        }
         fs::rename(&temporary, path)?;
-        sync(path.parent().context("the file has no folder")?)
+        sync(folder)
     };
     replaced().with_context(|| format!("replace {}", path.display())).inspect_err(|_| {
         let _ = fs::remove_file(&temporary);
@@ -81,6 +92,20 @@ pub(crate) fn read_key(path: &Path) -> Result<KeyPair> {
 fn temporary(path: &Path) -> PathBuf {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     path.with_file_name(format!(".{name}.{}.new", std::process::id()))
+}
+
+/// Removes what killed processes have left of `path` in its `folder`; it may be a key.
+fn remove_temporaries(folder: &Path, path: &Path) -> Result<()> {
+    let prefix = format!(".{}.", path.file_name().unwrap_or_default().to_string_lossy());
+    for entry in fs::read_dir(folder)? {
+        let entry = entry?;
+        let name = entry.file_name();
+        let process = name.to_str().and_then(|name| name.strip_prefix(&prefix)?.strip_suffix(".new"));
+        if process.is_some_and(|process| process.parse::<u32>().is_ok()) {
+            fs::remove_file(entry.path())?;
+        }
+    }
+    Ok(())
 }
 
 /// Writes a new file; only its owner can read a key.
