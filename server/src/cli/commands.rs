@@ -3,7 +3,7 @@
 use super::completion::{member_flags, member_flags_and};
 use super::{backup, certs, completion, config, dump, export, import, join, local, prepare, recover, start};
 use anyhow::Context;
-use clap::{ArgAction, CommandFactory};
+use clap::{Arg, ArgAction, CommandFactory};
 use std::ffi::OsString;
 use std::process::ExitCode;
 
@@ -59,7 +59,9 @@ pub(super) const COMMANDS: [Command; 12] = [
         name: "join",
         arguments: "URL --token TOKEN [flags]",
         summary: "Add this machine to a running cluster, and start its member.",
-        syntax: || member_flags_and("token", ArgAction::Set, "The token of `mechictl member token`"),
+        syntax: || {
+            member_flags_and("token", ArgAction::Set, "The token of `mechictl member token`").arg(Arg::new("URL"))
+        },
         run: |args| start::perform(join::run(&texts(args), &environment()).context("mechi join")),
     },
     Command {
@@ -73,7 +75,7 @@ pub(super) const COMMANDS: [Command; 12] = [
         name: "prepare",
         arguments: "SNAPSHOT [flags]",
         summary: "Rehearse the takeover of an etcd member, and convert its data ahead.",
-        syntax: member_flags,
+        syntax: || member_flags().arg(Arg::new("SNAPSHOT")),
         run: |args| prepare::run(&texts(args), &environment()),
     },
     Command {

@@ -28,8 +28,12 @@ pub(super) fn run(args: &[OsString], mut program: Command) -> ExitCode {
 pub(super) fn member_flags() -> Command {
     let flags = FLAGS.iter().filter(|flag| flag.effect == Effect::Acts && flag.group != Group::Hidden);
     Command::new("mechi").args(flags.map(|flag| {
-        let action = if matches!(flag.kind, Kind::Bool) { ArgAction::SetTrue } else { ArgAction::Set };
-        Arg::new(flag.name).long(flag.name).help(flag.help).action(action)
+        let arg = Arg::new(flag.name).long(flag.name).help(flag.help);
+        match flag.kind {
+            Kind::Bool => arg.action(ArgAction::SetTrue),
+            Kind::Choice(values) | Kind::QuotedChoice(values) => arg.value_parser(values.to_vec()),
+            _ => arg,
+        }
     }))
 }
 

@@ -353,7 +353,9 @@ async fn run(mut command: Command) -> Result<bool> {
         Command::Completion { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Arguments::command(), "mechi-control", &mut script);
-            Ok(std::io::stdout().write_all(&script).map(|()| true)?)
+            // The generator for bash takes the hyphen in this program's name for the start of a subcommand.
+            let script = String::from_utf8(script)?.replace("mechi__subcmd__control", "mechi__control");
+            Ok(std::io::stdout().write_all(script.as_bytes()).map(|()| true)?)
         }
     }
 }

@@ -72,9 +72,10 @@ _PROGRAM() {
     while IFS= read -r line; do
         [[ $line == :* ]] || candidates+=("${${line//:/\\:}/$'\t'/:}")
     done < <("${words[1]}" __complete "${(@)words[2,CURRENT]}" 2>/dev/null)
-    (( $#candidates )) && _describe -o 'PROGRAM' candidates || _files
+    (( $#candidates )) && _describe 'PROGRAM' candidates || _files
 }
-compdef _PROGRAM PROGRAM
+# As an autoloaded file, this script is the first call of the function.
+if [[ $funcstack[1] == _PROGRAM ]]; then _PROGRAM "$@"; else compdef _PROGRAM PROGRAM; fi
 "#;
 
 const FISH: &str = r#"# fish completion for PROGRAM: PROGRAM completion fish | source
