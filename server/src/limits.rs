@@ -123,6 +123,9 @@ pub const DISK_PART_BYTES_MIN: u64 = 1 << 20;
 /// times their bytes in the store's and the allocator's per-thread memory, and to be no faster.
 pub const STORE_READS_MAX: usize = 4;
 
+/// Bytes of a message in sled's log that is read by its offset: twice a block. For a longer one, sled is asked.
+pub const SLED_MESSAGE_BYTES_MAX: u64 = 2 * mechi_core::limits::BLOCK_BYTES_MAX as u64;
+
 /// Threads that call sled; more calls wait for their turn.
 pub const STORE_WORKERS: usize = 6;
 

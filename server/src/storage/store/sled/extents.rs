@@ -3,7 +3,7 @@
 //! Filling and emptying that cache costs more than the read. The offsets come from the page table that sled saves when
 //! it opens. Each read checks the CRC of sled's message, and the caller asks sled if that fails.
 
-use mechi_core::limits::BLOCK_BYTES_MAX;
+use crate::limits::SLED_MESSAGE_BYTES_MAX;
 use sled::{DiskPtr, IVec, Serialize};
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -11,9 +11,6 @@ use std::path::Path;
 
 /// Bytes of a page table's length and CRC, at the end of its file.
 const TRAILER_BYTES: usize = 12;
-
-/// No message with a block is longer.
-const MESSAGE_BYTES_MAX: u64 = 2 * BLOCK_BYTES_MAX as u64;
 
 /// The kinds of messages with a whole node, and with an update of one.
 const NODE: u8 = 8;
@@ -125,7 +122,9 @@ fn pages(folder: &Path) -> Option<Vec<Page>> {
         }
         for number in 0..messages {
             page.newest = match next::<(i64, DiskPtr, u64)>(rest)? {
-                (_, DiskPtr::Inline(offset), bytes @ ..=MESSAGE_BYTES_MAX) => Extent { offset, bytes: bytes as u32 },
+                (_, DiskPtr::Inline(offset), bytes @ ..=SLED_MESSAGE_BYTES_MAX) => {
+                    Extent { offset, bytes: bytes as u32 }
+                }
                 _ => Extent::default(),
             };
             page.node = if number == 0 { page.newest } else { page.node };

@@ -251,10 +251,10 @@ mod tests {
         let folder = dir.path().join("1");
         let content = |block: u32| vec![block as u8; [1, 17, 240, 2_300, 5, 31][block as usize % 6] + block as usize];
         let sled = Sled::create(&folder).unwrap();
-        (0..3_000).for_each(|block| sled.append(block, vec![content(block)]).and_then(|()| sled.flush()).unwrap());
+        sled.append(0, (0..1_500).map(content).collect()).and_then(|()| sled.flush()).unwrap();
         drop(sled);
         let sealed = Sled::open(&folder).unwrap();
-        (0..3_000).for_each(|block| assert_eq!(sealed.read(block..block + 1).unwrap(), (content(block), 0)));
+        (0..1_500).for_each(|block| assert_eq!(sealed.read(block..block + 1).unwrap(), (content(block), 0)));
     }
 
     #[test]
