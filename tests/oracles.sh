@@ -244,8 +244,10 @@ want cyclonedx-11.12.0 cyclonedx/__init__.py fetch_cyclonedx 11.12.0
 want etcd-3.7.4 'etcd etcdctl etcdutl' fetch_etcd_3_7
 if [ "${1:-}" = long ]; then want conformance-1.34.3 e2e.test fetch_conformance 34.3; fi
 # Without the history, the tests of an upgrade report that they lack these programs.
-for release in 891b699 22d1609 f07bdbdd; do
-  if git cat-file -e $release 2>/dev/null; then want mechi-$release '' fetch_release $release; fi
+releases=(891b699 22d1609)
+if [ "${1:-}" = long ]; then releases+=(f07bdbdd); fi
+for release in "${releases[@]}"; do
+  if git cat-file -e "$release" 2>/dev/null; then want "mechi-$release" '' fetch_release "$release"; fi
 done
 
 name=

@@ -2,7 +2,7 @@
 
 use mechi_harness::{oracle, size};
 use mechi_tests::careless::manual::SCRIPTS;
-use mechi_tests::careless::{Plan, Procedure, Slip, run_all};
+use mechi_tests::careless::{Plan, run_all};
 
 #[test]
 fn no_sequence_of_slips_splits_a_cluster_or_loses_a_write_or_the_quorum() {
@@ -44,14 +44,6 @@ fn a_takeover_with_kills_partitions_and_returns_to_etcd_is_linearizable() {
     have_no_violation(size::seeds(2, 100).map(Plan::draw_takeover).collect());
 }
 
-#[test]
-fn a_cluster_of_the_last_release_with_tls_users_and_backups_is_upgraded_and_downgraded_under_load() {
-    if oracle::released_mechi("f07bdbdd").is_some() {
-        let steps = vec![(Procedure::Upgrade, Slip::None)];
-        have_no_violation(vec![Plan { seed: 0, members: 3, is_grown: false, conditions: Default::default(), steps }]);
-    }
-}
-
 fn have_no_violation(plans: Vec<Plan>) {
     let (mut writes, mut violations, count) = (0, Vec::new(), plans.len() as u64);
     run_all(plans.into_iter(), &oracle::mechi(), size::fixed(2, 4) as usize, |plan, outcome| {
@@ -72,11 +64,18 @@ fn have_no_violation(plans: Vec<Plan>) {
 }
 
 mod long {
-    use mechi_tests::careless::{mutants, run_all};
+    use mechi_tests::careless::{Conditions, Plan, Procedure, Slip, mutants, run_all};
     use std::path::Path;
 
     /// Sequences within which each mutant must be found.
     const SEQUENCES_MAX: usize = 60;
+
+    #[test]
+    fn a_cluster_of_the_last_release_with_tls_users_and_backups_is_upgraded_and_downgraded_under_load() {
+        let conditions = Conditions { has_backups: true, ..Conditions::default() };
+        let steps = vec![(Procedure::Upgrade, Slip::None)];
+        super::have_no_violation(vec![Plan { seed: 0, members: 3, is_grown: false, conditions, steps }]);
+    }
 
     #[test]
     fn each_mutant_of_the_server_is_found_by_its_named_violation() {

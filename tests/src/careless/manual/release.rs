@@ -16,14 +16,10 @@ fn released() -> Result<PathBuf> {
 }
 
 impl Operator {
-    /// Lets all units start the last release, with continuous backups.
+    /// Lets all units start the last release.
     pub(in crate::careless) fn install_release(&mut self) -> Result<()> {
-        let (program, target) = (released()?, self.site.path("backups"));
-        std::fs::create_dir(&target)?;
-        for machine in &mut self.site.machines {
-            machine.program.clone_from(&program);
-            machine.server.env.push(("ETCD_BACKUP_TO".into(), target.display().to_string()));
-        }
+        let program = released()?;
+        self.site.machines.iter_mut().for_each(|machine| machine.program.clone_from(&program));
         Ok(())
     }
 
