@@ -12,6 +12,9 @@ const RELEASE: (&str, &str) = ("f07bdbdd", "0.2.0");
 /// The release has logged this on a busy machine. Its errors are not under test.
 const SLOW_STOP: &str = "the stop took longer than";
 
+/// upgrade.md names this alert for an upgrade after a downgrade.
+const GAP: &str = "MechiBackupGap";
+
 const DOWNGRADE: &str = "upgrade.md#downgrade";
 
 fn released() -> Result<PathBuf> {
@@ -29,18 +32,18 @@ impl Operator {
     /// Upgrades, downgrades and upgrades again; the site is audited after each.
     pub(in crate::careless) fn upgrade_release(&mut self) -> Result<()> {
         let (new, via) = (self.site.program.clone(), self.any());
-        self.roll(&new, env!("CARGO_PKG_VERSION"))?;
+        self.roll(&new, env!("CARGO_PKG_VERSION"), &[SLOW_STOP])?;
+        self.shell(via, "mechictl backup verify backups")?;
         // The feature level rises a moment after the last restart.
         wait::blocking_within(MUST_MAX, || self.run_some(DOWNGRADE, ..1, via, &[])).context("O9: no new level")?;
         self.run_some(DOWNGRADE, 1..2, via, &[])?;
         wait::blocking_within(MUST_MAX, || self.run_some(DOWNGRADE, 2.., via, &[])).context("O9: no downgrade")?;
-        self.roll(&released()?, RELEASE.1)?;
-        self.roll(&new, env!("CARGO_PKG_VERSION"))?;
-        self.shell(via, "mechictl backup verify backups").map(drop)
+        self.roll(&released()?, RELEASE.1, &[])?;
+        self.roll(&new, env!("CARGO_PKG_VERSION"), &[SLOW_STOP, GAP])
     }
 
     /// Replaces the program on one member after the other, and waits for a backup that has all writes so far.
-    fn roll(&mut self, program: &Path, version: &str) -> Result<()> {
+    fn roll(&mut self, program: &Path, version: &str, announced: &[&str]) -> Result<()> {
         let before = self.before()?;
         for n in self.shuffled(self.machines()) {
             self.site.machines[n].program = program.to_owned();
@@ -59,6 +62,6 @@ impl Operator {
             Ok(())
         };
         wait::blocking_within(MUST_MAX, is_backed_up).context("O9: the backup lags")?;
-        self.audit(&before, if version == RELEASE.1 { &[] } else { &[SLOW_STOP] })
+        self.audit(&before, announced)
     }
 }
