@@ -46,6 +46,8 @@ pub struct Scale {
     pub watchers: usize,
     pub idle_streams: usize,
     pub idle_watches: usize,
+    /// The writers of a noisy neighbour that uses its share of seats.
+    pub write_seats: usize,
     /// Leaders to kill for one figure.
     pub failovers: usize,
 }
@@ -67,6 +69,7 @@ impl Scale {
         watchers: 1_000,
         idle_streams: 10_000,
         idle_watches: 100_000,
+        write_seats: 512,
         failovers: 5,
     };
 
@@ -86,6 +89,7 @@ impl Scale {
         watchers: 20,
         idle_streams: 100,
         idle_watches: 100,
+        write_seats: 4,
         failovers: 1,
     };
 }

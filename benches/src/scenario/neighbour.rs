@@ -12,14 +12,14 @@ use bytes::Bytes;
 use mechi_harness::process::Kind;
 use mechi_proto::etcdserverpb as pb;
 
-/// The seats of one identity in Mechi, on two cores.
-const WRITE_SEATS: usize = 512;
+/// The seats for lists of one identity in Mechi, on two cores.
 const LIST_SEATS: usize = 1;
 
 pub(super) fn neighbour(setting: &Setting, kind: Kind) -> Result<Vec<Sample>> {
     let mut samples = Vec::new();
     for times in [1, 10] {
-        let beside_writes = p99_beside(setting, kind, WRITE_SEATS * times, Puts::new(Keys::One, VALUE_BYTES))?;
+        let writers = setting.scale.write_seats * times;
+        let beside_writes = p99_beside(setting, kind, writers, Puts::new(Keys::One, VALUE_BYTES))?;
         samples.push(Sample::new(&format!("beside_writes_{times}"), beside_writes));
         let beside_lists = p99_beside(setting, kind, LIST_SEATS * times, Lists)?;
         samples.push(Sample::new(&format!("beside_lists_{times}"), beside_lists));
