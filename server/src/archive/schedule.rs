@@ -90,6 +90,7 @@ impl Leadership<'_> {
     fn run(mut self) {
         let (interval, mut failures) = (self.shared.source.setup.config.interval, 0);
         while self.leads() {
+            let downgraded_at = self.downgraded_at();
             let pause = match guarded(|| self.round()) {
                 Ok(()) => {
                     failures = 0;
@@ -113,7 +114,7 @@ impl Leadership<'_> {
                 }
             };
             let began = Instant::now();
-            while began.elapsed() < pause && self.leads() && !self.has_gap() {
+            while began.elapsed() < pause && self.leads() && !self.has_gap() && self.downgraded_at() <= downgraded_at {
                 self.shared.sleep(LOOK.min(pause));
             }
         }
@@ -182,6 +183,11 @@ impl Leadership<'_> {
 
     fn leads(&self) -> bool {
         self.shared.term() == Some(self.term)
+    }
+
+    /// During a downgrade, the last entry that the older version cannot replay; else 0.
+    fn downgraded_at(&self) -> Index {
+        self.shared.source.state.upgrade().map_or(0, |state| state.read().downgraded_at)
     }
 
     fn has_gap(&self) -> bool {
@@ -362,8 +368,11 @@ impl Leadership<'_> {
         current.rounds += 1;
         self.note(&backup, point)?;
         self.maintain(current, &backup);
-        let age_ms = now_ms() - backup.start.unwrap_or_default().time_ms;
-        Ok(u128::from(age_ms.unsigned_abs()) >= source.setup.config.full_interval.as_millis()
+        let start = backup.start.unwrap_or_default();
+        source.tap.set_copied(start.index);
+        Ok(u128::from((now_ms() - start.time_ms).unsigned_abs()) >= source.setup.config.full_interval.as_millis()
+            // The older version would continue this backup, fail to prove it, and mark it as damaged.
+            || start.index < self.downgraded_at()
             || backup.changes.len() + backup.spare.len() >= CHANGES_OBJECTS_MAX
             || backup.changes_bytes > backup.full_bytes.max(CHANGES_TOTAL_BYTES_MIN))
     }

@@ -28,6 +28,8 @@ struct Ring {
     shipped: Option<Index>,
     /// The spool has those up to this one.
     spooled: Index,
+    /// The last entry in the full copy of the newest backup that this member has proven.
+    copied: Index,
     is_closed: bool,
 }
 
@@ -117,6 +119,15 @@ impl Tap {
     /// Says up to which entry the spool reaches.
     pub(super) fn set_spooled(&self, index: Index) {
         self.ring.lock().spooled = index;
+    }
+
+    pub(super) fn set_copied(&self, index: Index) {
+        self.ring.lock().copied = index;
+    }
+
+    /// Whether this member has proven a backup whose restore replays no entry up to `index`.
+    pub fn has_copied(&self, index: Index) -> bool {
+        self.ring.lock().copied >= index
     }
 
     /// Whether the entries after `index` fill an object, or have been dropped.

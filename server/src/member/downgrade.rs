@@ -2,6 +2,7 @@
 
 use super::handle::MemberHandle;
 use mechi_core::apply::level;
+use mechi_core::effect::RoleKind;
 use mechi_core::feature;
 use mechi_core::input::Input;
 use mechi_core::types::MemberId;
@@ -17,16 +18,19 @@ pub struct Level {
     pub number: u32,
     /// Whether a downgrade is enabled.
     pub is_lowered: bool,
-    /// Whether a downgrade is enabled, and the older version can open this member's data.
+    /// Whether a downgrade is enabled, and the older version can open this member's data and continue its backup.
     pub is_prepared: bool,
 }
 
 impl MemberHandle {
     /// The cluster's feature level, as of the applied entries.
     pub fn level(&self) -> Level {
+        let backups = self.0.tap.as_ref().filter(|_| self.driver().role().kind == RoleKind::Leader);
         let state = self.0.reads.state.read();
         let is_lowered = state.downgraded_at != 0;
-        let is_prepared = is_lowered && self.0.keeper.snapshot_index() >= state.downgraded_at;
+        let is_prepared = is_lowered
+            && self.0.keeper.snapshot_index() >= state.downgraded_at
+            && backups.is_none_or(|tap| tap.has_copied(state.downgraded_at));
         Level { number: state.feature_level, is_lowered, is_prepared }
     }
 

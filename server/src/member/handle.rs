@@ -1,5 +1,6 @@
 //! The handle of the running member, which all services use.
 
+use crate::archive::Tap;
 use crate::auth::Authenticator;
 use crate::backup::export::Export;
 use crate::backup::{Exports, Records};
@@ -79,6 +80,8 @@ pub struct Inner {
     pub quota: QuotaGuard,
     /// Sweeps, flushes and snapshots.
     pub keeper: Arc<Keeper>,
+    /// The entries for continuous backups, if this member makes them.
+    pub tap: Option<Arc<Tap>>,
     /// Snapshots for clients.
     pub exports: Exports,
     /// The database.

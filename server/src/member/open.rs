@@ -103,7 +103,7 @@ impl Member {
         let keeper = Arc::new(parts.start_keeper(snapshots, watches.clone()).context(SPAWN)?);
         keeper.scrub(audit);
         let peers = Arc::new(parts.start_peers(keeper.clone(), position));
-        let handle = parts.handle(&watches, &keeper, &peers, stopped);
+        let handle = parts.handle(&watches, &keeper, &peers, tap.clone(), stopped);
         // The core refuses proposals while too many committed bytes wait (`APPLY_BACKLOG_BYTES_MAX`).
         let stage = Stage::new("apply");
         let apply = stage.spawn(parts.applier(&handle, &keeper, &peers, tap.clone())).context(SPAWN)?;
@@ -281,6 +281,7 @@ impl Parts<'_> {
         watches: &Watches,
         keeper: &Arc<Keeper>,
         peers: &Arc<Peers>,
+        tap: Option<Arc<Tap>>,
         stopping: signals::Receiver<bool>,
     ) -> MemberHandle {
         let Self { config, around, .. } = self;
@@ -308,6 +309,7 @@ impl Parts<'_> {
             progress: self.progress.clone(),
             authenticator: Arc::new(authenticator),
             keeper: keeper.clone(),
+            tap,
             database: self.database.clone(),
             disk_health: self.health.clone(),
             metrics: around.metrics.clone(),

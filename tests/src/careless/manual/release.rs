@@ -12,9 +12,6 @@ const RELEASE: (&str, &str) = ("f07bdbdd", "0.2.0");
 /// The release has logged this on a busy machine. Its errors are not under test.
 const SLOW_STOP: &str = "the stop took longer than";
 
-/// upgrade.md names this alert for an upgrade after a downgrade.
-const GAP: &str = "MechiBackupGap";
-
 const DOWNGRADE: &str = "upgrade.md#downgrade";
 
 fn released() -> Result<PathBuf> {
@@ -39,7 +36,7 @@ impl Operator {
         self.run_some(DOWNGRADE, 1..2, via, &[])?;
         wait::blocking_within(MUST_MAX, || self.run_some(DOWNGRADE, 2.., via, &[])).context("O9: no downgrade")?;
         self.roll(&released()?, RELEASE.1, &[])?;
-        self.roll(&new, env!("CARGO_PKG_VERSION"), &[SLOW_STOP, GAP])
+        self.roll(&new, env!("CARGO_PKG_VERSION"), &[SLOW_STOP])
     }
 
     /// Replaces the program on one member after the other, and waits for a backup that has all writes so far.

@@ -30,6 +30,27 @@ async fn an_absent_directory_is_not_created_and_a_long_absence_leaves_a_gap() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_downgrade_is_ready_only_after_a_new_full_copy_and_leaves_no_gap() {
+    let source = Source::new();
+    let (server, mut client) = source.member(&[]).await;
+    server.log_with("all members support this feature level");
+    source.proven(1).await;
+    let first = source.proven(client.put("before", "1").await.expect("put")).await;
+    let downgrade = |line: &str| command::ctl(oracle::mechictl(), &server.endpoint(), &format!("downgrade {line}"));
+    fs::rename(&source.location, source.path("away")).expect("ours");
+    downgrade("enable 6").ok();
+    until("the data is rewritten", async || server.log().matches("saved snapshot").count() >= 2).await;
+    downgrade("status").fails_with("not all members are ready");
+
+    fs::rename(source.path("away"), &source.location).expect("ours");
+    wait::blocking("the member is ready", || downgrade("status").result());
+    assert_eq!(source.list().len(), 2);
+    assert_ne!(source.proven(client.put("after", "1").await.expect("put")).await, first);
+    assert_eq!((metric(&server, "gap_revisions"), metric(&server, "damaged_total")), (0.0, 0.0));
+    assert_eq!(source.restore(&["--at=1"]), Ok((1, Vec::new())));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_burst_beyond_memory_and_rate_leaves_no_gap() {
     let source = Source::new();
     let (server, mut client) =
