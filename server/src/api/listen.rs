@@ -289,9 +289,12 @@ async fn accept_loop<S: Http2>(
             },
         }
     }
+    let address = listener.address().to_owned();
     drop((listener, waiting));
     let drained = async { while connections.join_next().await.is_some() {} };
     if tokio::time::timeout(SHUTDOWN_GRACE, drained).await.is_err() {
+        let open = connections.len();
+        tracing::warn!(address, open, "connections did not end within {SHUTDOWN_GRACE:?}, and are closed");
         connections.shutdown().await;
     }
 }

@@ -111,3 +111,17 @@ async fn only_slow_requests_are_logged() {
     server.stop().expect("it stops");
     server.never_logged("request stats");
 }
+
+#[test]
+fn a_stop_logs_the_connections_that_it_closes_with_an_open_request() {
+    use std::io::{Read, Write};
+    let server = Server::mechi(&[]).started();
+    let mut socket = std::net::TcpStream::connect(server.endpoint()).expect("connects");
+    let head = "POST /v3/kv/put HTTP/1.1\r\nhost: localhost\r\ncontent-length: 10\r\nexpect: 100-continue\r\n\r\n";
+    socket.write_all(head.as_bytes()).expect("sends");
+    let mut status = [0; 12];
+    socket.read_exact(&mut status).expect("responds");
+    assert_eq!(&status, b"HTTP/1.1 100");
+    server.must_stop();
+    assert!(server.log().contains("connections did not end within 2s"), "{}", server.log());
+}
