@@ -27,8 +27,8 @@ use crate::member::recover;
 use crate::member::{Loaded, Member, Reopen, Surroundings};
 use crate::peer::Removal;
 use crate::pipeline::pending::Pending;
-use crate::storage::recovery;
 use crate::storage::space::Space;
+use crate::storage::{damage, recovery};
 use crate::takeover::{self, Takeover};
 use crate::telemetry::logs;
 use crate::telemetry::metrics::Metrics;
@@ -113,6 +113,7 @@ async fn run_member(config: &Config, mut signals: Signals) -> Result<()> {
     let listeners = Listeners::bind(config, &tls)?;
     let current = CurrentMember::default();
     let metrics = Arc::new(Metrics::new(config, bootstrap.identity.member_id));
+    damage::inherit(&metrics);
     let scraped = current.clone();
     let shared = http::Shared::new(current.for_http(), metrics.clone(), config)
         .refreshed_by(Arc::new(move || scraped.refresh()));
@@ -381,7 +382,7 @@ impl Run<'_> {
                 if self.has_rebuilt && self.began.elapsed() < STORE_LOST_SOON {
                     bail!("the sled database was lost right after it was rebuilt: check the disk");
                 }
-                Err(restart_program())
+                Err(restart_program(&self.around.metrics))
             }
             Reopen::Removed(_) => bail!("a removed member is not opened again"),
             Reopen::Outranked { .. } => bail!(
@@ -413,7 +414,7 @@ fn serve_clients(
 ///
 /// All stores of a process share one lock in sled, so a call that hangs would also hold up the next store. The threads that
 /// hang end with the old program.
-fn restart_program() -> anyhow::Error {
+fn restart_program(metrics: &Metrics) -> anyhow::Error {
     logs::flush();
     let mut arguments = std::env::args_os();
     // An upgrade may have removed the file that this process was started from.
@@ -422,7 +423,8 @@ fn restart_program() -> anyhow::Error {
     if let Some(name) = arguments.next() {
         program.arg0(name);
     }
-    anyhow::Error::from(program.args(arguments).exec()).context("start this program again")
+    anyhow::Error::from(program.args(arguments).envs([damage::bequeath(metrics)]).exec())
+        .context("start this program again")
 }
 
 /// Transfers leadership before a leader stops, so that no election timeout must pass; waits at most `max`.

@@ -7,6 +7,8 @@ use mechi_core::snapshot::Damage;
 use rustix::io::Errno;
 use std::io;
 
+const COUNTS: &str = "MECHI_INHERITED_DAMAGE";
+
 /// Logs and counts a failed check.
 pub fn report(metrics: &Metrics, damage: &Damage) {
     let path = damage.path.strip_suffix("/checkpoint").unwrap_or(&damage.path);
@@ -15,6 +17,22 @@ pub fn report(metrics: &Metrics, damage: &Damage) {
     let (kind, _) = FILE_KINDS.iter().find(is_kind).expect("the last kind matches every name");
     tracing::error!(file = damage.path, kind, error = %damage.error, "a file is damaged: check the disk");
     metrics.mechi.damaged_files_total.with_label_values(&[kind]).inc();
+}
+
+/// The variable that hands the counts to the next program of this process, which no scrape may have seen yet.
+pub fn bequeath(metrics: &Metrics) -> (&'static str, String) {
+    let count = |(kind, _): (&str, &str)| {
+        format!("{kind}={}", metrics.mechi.damaged_files_total.with_label_values(&[kind]).get())
+    };
+    (COUNTS, FILE_KINDS.map(count).join(","))
+}
+
+/// Continues the counts of this process's previous program, if there was one.
+pub fn inherit(metrics: &Metrics) {
+    let counts = std::env::var(COUNTS).unwrap_or_default();
+    for (kind, count) in counts.split(',').filter_map(|pair| pair.split_once('=')) {
+        metrics.mechi.damaged_files_total.with_label_values(&[kind]).inc_by(count.parse().unwrap_or(0));
+    }
 }
 
 /// Whether a failed check says something about the file. It does not if the process lacked a descriptor or memory, or if a newer

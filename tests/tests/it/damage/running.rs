@@ -75,6 +75,26 @@ fn a_deleted_generation_and_a_damaged_checkpoint_are_repaired_without_a_rebuild(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn damage_is_still_counted_after_the_restart_that_rebuilds_the_database() {
+    use std::os::unix::fs::FileExt;
+    let server = Server::mechi(&["--scrub-period=0s"]).started();
+    mechi_harness::fill::fill(&server.endpoint(), 1, 1_000, 8 << 10, |n| format!("key/{n}")).await;
+    let before = all(&server).await;
+    server.must_stop();
+    server.spawn().expect("starts again");
+    assert!(server.client().await.get("none").await.is_ok());
+    let file = named(&server.data_dir().join(STORE_DIR), "00000001")[0].join("db");
+    let file = fs::File::options().write(true).open(file).expect("opens");
+    file.write_all_at(&[0; 1 << 16], file.metadata().expect("exists").len() / 2).expect("writes");
+    server.log_with("the sled database is lost");
+    let serves_again = |(_, since): (&str, &str)| since.contains("ready to serve client requests");
+    until("it serves again", async || server.log().rsplit_once("the sled database is lost").is_some_and(serves_again))
+        .await;
+    assert!(metric(&server, r#"mechi_damaged_files_total{kind="store"}"#) >= 1);
+    assert!(all(&server).await == before, "the data differs");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn deleted_folders_of_log_and_snapshots_are_made_again() {
     let single = Single::filled().await;
     let before = all(&single.server).await;
