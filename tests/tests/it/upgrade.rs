@@ -93,6 +93,16 @@ async fn the_released_version_names_the_format_when_it_refuses_a_newer_snapshot(
     server.refuses("its format 4 is not known to this version");
 }
 
+#[test]
+fn downgrade_status_names_a_stopped_member_and_still_asks_the_others() {
+    let cluster = Cluster::direct(Kind::Mechi, None, 3, &[]).expect("it starts");
+    mechictl(&cluster, "downgrade enable 6");
+    cluster.members[0].must_stop();
+    let status = command::ctl(oracle::mechictl(), &cluster.members[1].endpoint(), "downgrade status");
+    status.fails_with("it cannot be asked");
+    assert_eq!(status.said.matches("for version 6").count(), 2, "{}", status.said);
+}
+
 /// Repeats a call of mechictl until it succeeds.
 fn mechictl(cluster: &Cluster, line: &str) {
     wait::blocking(line, || command::ctl(oracle::mechictl(), &cluster.endpoints(), line).result());

@@ -31,7 +31,7 @@ pub(super) async fn run(call: &mut Call, action: DowngradeAction) -> Result<(), 
 /// Asks every member, and fails if a downgrade is enabled and not all are ready.
 pub(super) async fn status(call: &mut Call) -> Result<(), Exit> {
     let session = Session::open(call).await?;
-    let (mut are_ready, mut is_enabled, mut is_known) = (true, false, false);
+    let (mut are_ready, mut is_enabled, mut is_known, mut are_all_asked) = (true, false, false, true);
     for member in session.done(session.client.member_list(true)).await?.members {
         let Some(url) = member.client_ur_ls.first() else {
             say!(
@@ -41,12 +41,18 @@ pub(super) async fn status(call: &mut Call) -> Result<(), Exit> {
             are_ready = false;
             continue;
         };
-        let at = session.at(url)?;
-        let status = at.done(at.client.status()).await?;
+        let (at, name) = (session.at(url)?, shown(member.name.as_bytes()));
+        let status = match at.ask(at.client.status()).await {
+            Ok(status) => status,
+            Err(why) => {
+                say!("{name}: it cannot be asked: {why}");
+                are_all_asked = false;
+                continue;
+            }
+        };
         let target = status.downgrade_info.filter(|info| info.enabled).map(|info| info.target_version);
         let is_ready = target.as_ref() == Some(&status.storage_version);
         (is_enabled, is_known) = (is_enabled || target.is_some(), true);
-        let name = shown(member.name.as_bytes());
         match target {
             Some(target) if is_ready => say!("{name}: ready for version {target}"),
             Some(target) => say!("{name}: writing its data for version {target}"),
@@ -54,5 +60,6 @@ pub(super) async fn status(call: &mut Call) -> Result<(), Exit> {
         }
         are_ready &= is_ready;
     }
-    if are_ready || (is_known && !is_enabled) { Ok(()) } else { Err(Exit::new(ERROR, "not all members are ready")) }
+    let is_done = are_all_asked && (are_ready || (is_known && !is_enabled));
+    if is_done { Ok(()) } else { Err(Exit::new(ERROR, "not all members are ready")) }
 }
