@@ -146,7 +146,7 @@ pub fn config(flags: &Flags, findings: &mut Findings, check_tls: tls::Check) -> 
         memory_limit: read.take(&["memory-limit"], memory_limit(flags)),
         store_flush_interval: read.duration("store-flush-interval"),
         snapshot_log_bytes: read.take(&["snapshot-log-bytes"], snapshot_log_bytes(flags)),
-        scrub_period: read.duration("scrub-period"),
+        scrub_period: read.take(&["scrub-period"], scrub_period(flags)),
         backups: read.take(&backup::FLAGS, backup::backups(flags)),
         unsafe_no_fsync: read.boolean("unsafe-no-fsync"),
         // etcd takes 0 for its default too.
@@ -512,6 +512,14 @@ fn snapshot_log_bytes(flags: &Flags) -> Result<u64, String> {
         ));
     }
     Ok(bytes)
+}
+
+/// In a file, a number without a unit means nanoseconds.
+fn scrub_period(flags: &Flags) -> Result<Duration, String> {
+    match value::duration("scrub-period", flags.get("scrub-period"))? {
+        period if period.is_zero() || period.as_secs() > 0 => Ok(period),
+        period => Err(format!("--scrub-period must be 0s, or at least 1s (set to {period:?})")),
+    }
 }
 
 fn items(text: &str) -> Vec<String> {

@@ -191,6 +191,7 @@ fn conflicting_or_unsafe_flags_fail_the_start_with_a_reason() {
         (&["--log-outputs="], "--log-outputs must not name an empty output"),
         (&["--memory-limit=1MiB"], "--memory-limit must be at least 64MiB (set to 1048576 bytes)"),
         (&["--snapshot-log-bytes=1"], "--snapshot-log-bytes must be at least 1MiB (set to 1 bytes)"),
+        (&["--scrub-period=10ns"], "--scrub-period must be 0s, or at least 1s (set to 10ns)"),
         (&["x"], "\"x\" is not a valid flag"),
         (
             &["gateway", "start"],
