@@ -5,7 +5,7 @@
 //! run after it, when all replies are ready, and each connection writes once.
 
 use crate::pipeline::fast;
-use crate::watch::WatchMessage;
+use crate::watch::Queued;
 use mechi_core::effect::Answer;
 use mechi_core::outcome::{Error, Response};
 use tokio::sync::{mpsc, oneshot};
@@ -23,7 +23,7 @@ pub enum Reply {
     /// The member's answer to a question.
     Question(AnswerSender, Result<Answer, Error>),
     /// A message of a watch stream, with its reserved place in the stream's channel.
-    Watch(mpsc::OwnedPermit<WatchMessage>, WatchMessage),
+    Watch(mpsc::OwnedPermit<Queued>, Queued),
 }
 
 impl Reply {

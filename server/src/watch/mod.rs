@@ -46,15 +46,18 @@ pub struct WatchStream {
     /// The client's requests; when the last clone is dropped the stream ends.
     pub requests: Requests,
     /// Whole `WatchResponse` messages in wire form; ends when the member stops.
-    pub responses: mpsc::Receiver<WatchMessage>,
+    pub responses: mpsc::Receiver<Queued>,
 }
 
+/// A response in its stream's channel. It is boxed because even an idle channel allocates 32 slots.
+pub type Queued = Box<WatchMessage>;
+
 /// Sends responses, each into its reserved slot of a stream's channel.
-pub type Deliver = Box<dyn Fn(Vec<(mpsc::OwnedPermit<WatchMessage>, WatchMessage)>) + Send>;
+pub type Deliver = Box<dyn Fn(Vec<(mpsc::OwnedPermit<Queued>, Queued)>) + Send>;
 
 /// A [`Deliver`] that sends on the caller's thread.
 #[cfg(test)]
-pub(crate) fn deliver_inline(batch: Vec<(mpsc::OwnedPermit<WatchMessage>, WatchMessage)>) {
+pub(crate) fn deliver_inline(batch: Vec<(mpsc::OwnedPermit<Queued>, Queued)>) {
     batch.into_iter().for_each(|(slot, message)| drop(slot.send(message)));
 }
 
@@ -108,7 +111,7 @@ struct Shared {
 
 #[derive(Debug, Default)]
 struct Inbox {
-    opened: Vec<(Arc<Line>, mpsc::Sender<WatchMessage>)>,
+    opened: Vec<(Arc<Line>, mpsc::Sender<Queued>)>,
     asked: Vec<(StreamId, Asked)>,
     credited: Vec<Arc<Line>>,
     /// Keys with the revision that a read of them has returned.
@@ -386,7 +389,7 @@ impl Watches {
 /// The thread's end of a stream.
 struct Peer {
     line: Arc<Line>,
-    sender: mpsc::Sender<WatchMessage>,
+    sender: mpsc::Sender<Queued>,
     /// Handled requests whose room becomes free when the client reads again.
     held: usize,
 }
@@ -557,7 +560,7 @@ impl Worker {
             }
             let _charge = line.outbox.charge_events(cost, shared_bytes);
             let taken = Some(Taken { line, shared, cost, events, _charge });
-            let message = WatchMessage { pieces: message.pieces, taken };
+            let message = Box::new(WatchMessage { pieces: message.pieces, taken });
             // The hub bounds the channel, so it cannot be full. If it is, ending the stream is better than a gap.
             match peer.sender.clone().try_reserve_owned() {
                 Ok(place) => batch.push((place, message)),

@@ -221,7 +221,8 @@ impl Call {
         };
         match answer.unless_over(None, pin!(started)).await {
             None => {}
-            Some(Ok((pieces, ended))) => answer.stream(pieces, Some(ended)).await,
+            // A new task frees the much larger future that has started the stream.
+            Some(Ok((pieces, ended))) => drop(tokio::spawn(answer.stream(pieces, Some(ended)))),
             Some(Err(status)) => answer.refuse(&status),
         }
     }

@@ -10,10 +10,10 @@ use crate::api::grpc::status::Status;
 use crate::limits::COPY_BYTES_MAX;
 use crate::traffic::{Cost, Folders};
 use crate::unsent;
-use crate::watch::{Requests, Taken, WatchMessage};
+use crate::watch::{Queued, Requests, Taken, WatchMessage};
 use bytes::{Bytes, BytesMut};
 use futures_util::future::BoxFuture;
-use futures_util::{FutureExt, TryStreamExt, stream};
+use futures_util::{FutureExt, TryFutureExt, TryStreamExt, stream};
 use mechi_core::auth::Caller;
 use mechi_core::outcome::Error;
 use mechi_core::watch::refusal;
@@ -44,17 +44,13 @@ pub async fn watch(session: Session, messages: Messages) -> Result<Pieces, Statu
         session.origin.outbox.note_progress();
         session.account(&caller.lock(), &Folders::default(), Cost { bytes: piece.len() as u64, ..Cost::default() });
     };
-    let reading = tokio::spawn(async move {
-        if let Err(status) = forward(identify, messages, requests).await {
-            // The stream may have ended for another reason meanwhile; then the status is not needed.
-            let _ = failed.send(status);
-        }
-    });
+    // The stream may have ended for another reason meanwhile; then the status is not needed.
+    let reading = forward(identify, messages, requests).unwrap_or_else(|status| drop(failed.send(status)));
     let outgoing = Outgoing {
         responses: stream.responses,
         failure: Some(failure),
         ready: VecDeque::new(),
-        _reading: AbortOnDrop(reading),
+        _reading: AbortOnDrop(tokio::spawn(reading)),
     };
     let pieces = stream::try_unfold(outgoing, async |mut outgoing| {
         Ok::<_, End>(outgoing.next().await?.map(|piece| (piece, outgoing)))
@@ -71,19 +67,21 @@ async fn forward(
 ) -> Result<(), Status> {
     let mut caller = Caller::Anonymous;
     while let Some(request) = messages.decode::<WatchRequest>().await.map_err(canceled)? {
-        let handed_on = match request.request_union {
-            Some(RequestUnion::CreateRequest(_)) => match identify().await {
-                Ok(now) if now == caller => requests.send(request).await,
-                Ok(now) => {
-                    caller = now;
-                    let identified = requests.identify(caller.clone()).await;
-                    identified.and(requests.send(request).await)
+        let hand_on = async {
+            if matches!(request.request_union, Some(RequestUnion::CreateRequest(_))) {
+                match identify().await {
+                    Ok(now) if now == caller => {}
+                    Ok(now) => {
+                        caller = now;
+                        requests.identify(caller.clone()).await?;
+                    }
+                    Err(refused) => return requests.refuse(refusal(&refused)).await,
                 }
-                Err(refused) => requests.refuse(refusal(&refused)).await,
-            },
-            _ => requests.send(request).await,
+            }
+            requests.send(request).await
         };
-        if handed_on.is_err() {
+        // On the heap, so that an idle stream has a small future.
+        if Box::pin(hand_on).await.is_err() {
             return Ok(());
         }
     }
@@ -108,7 +106,7 @@ impl Drop for AbortOnDrop {
 
 /// The response side of the stream.
 struct Outgoing {
-    responses: mpsc::Receiver<WatchMessage>,
+    responses: mpsc::Receiver<Queued>,
     /// Receives the error of the request reader; `None` once the reader has ended without one.
     failure: Option<oneshot::Receiver<Status>>,
     /// Framed and not yet taken by the connection: at most one buffer and one message's pieces.
@@ -141,11 +139,11 @@ impl Outgoing {
             };
             let Some(message) = message else { return Err(Error::Stopped.into()) };
             let mut framer = Framer::default();
-            framer.push(message)?;
+            framer.push(*message)?;
             while framer.bytes < CHUNK_BYTES
                 && let Ok(message) = self.responses.try_recv()
             {
-                framer.push(message)?;
+                framer.push(*message)?;
             }
             self.ready = framer.finish();
         }
@@ -206,17 +204,17 @@ mod tests {
     use mechi_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
     use prost::Message;
 
-    fn outgoing(capacity: usize) -> (mpsc::Sender<WatchMessage>, oneshot::Sender<Status>, Outgoing) {
+    fn outgoing(capacity: usize) -> (mpsc::Sender<Queued>, oneshot::Sender<Status>, Outgoing) {
         let (sender, responses) = mpsc::channel(capacity);
         let (failed, failure) = oneshot::channel();
         let reading = AbortOnDrop(tokio::spawn(std::future::pending()));
         (sender, failed, Outgoing { responses, failure: Some(failure), ready: VecDeque::new(), _reading: reading })
     }
 
-    fn message(response: &WatchResponse, cut: usize) -> WatchMessage {
+    fn message(response: &WatchResponse, cut: usize) -> Queued {
         let mut wire = Bytes::from(response.encode_to_vec());
         let first = wire.split_to(cut.min(wire.len()));
-        WatchMessage::from(vec![first, wire])
+        Box::new(WatchMessage::from(vec![first, wire]))
     }
 
     #[tokio::test]
@@ -242,7 +240,7 @@ mod tests {
         let (sender, _failed, mut outgoing) = outgoing(8);
         let big = Bytes::from(vec![1; COPY_BYTES_MAX + 1]);
         let pieces = vec![Bytes::from_static(b"head"), big.clone(), big.clone(), Bytes::from_static(b"tail")];
-        sender.try_send(WatchMessage::from(pieces)).unwrap();
+        sender.try_send(Box::new(WatchMessage::from(pieces))).unwrap();
         let head = outgoing.next().await.unwrap().unwrap();
         assert_eq!(u32::from_be_bytes(head[1..5].try_into().unwrap()) as usize, big.len() * 2 + 8);
         assert_eq!(&head[5..], b"head");
