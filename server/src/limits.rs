@@ -367,9 +367,6 @@ pub const TIDY_INTERVAL: Duration = Duration::from_secs(3);
 /// Responses that wait for their clients share this part (1/n) of `--memory-limit`.
 pub const UNSENT_MEMORY_SHARE: u64 = 4;
 
-/// The least bytes of that share.
-pub const UNSENT_BYTES_MIN: usize = 32 << 20;
-
 /// The most bytes of that share.
 pub const UNSENT_BYTES_MAX: usize = 256 << 20;
 
@@ -385,8 +382,11 @@ pub const UNSENT_CONNECTION_BYTES_MIN: usize = 256 << 10;
 /// A connection shows progress by taking a piece of this many bytes.
 pub const UNSENT_PIECE_BYTES: usize = 128 << 10;
 
-/// Checks in a row, one a second while the budget is used up, after which a connection without progress may be closed.
+/// Checks in a row, one a second, after which a connection without progress may be closed.
 pub const UNSENT_STALLS_MAX: u32 = 3;
+
+/// Above this percentage of its cgroup's or machine's memory, a member closes all such connections.
+pub const ANONYMOUS_PERCENT_MAX: u64 = 75;
 
 /// Seats that one identity has for keep-alives, and as many for writes and for point reads; further requests wait.
 pub const IDENTITY_SEATS_MAX: u32 = 512;

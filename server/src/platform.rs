@@ -40,8 +40,16 @@ mod system {
 
     /// The machine's RAM.
     pub fn memory_bytes() -> Option<u64> {
-        let meminfo = fs::read_to_string("/proc/meminfo").ok()?;
-        let line = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
+        kilobytes(&fs::read_to_string("/proc/meminfo").ok()?, "MemTotal:")
+    }
+
+    /// This process's resident memory that the kernel cannot reclaim.
+    pub fn anonymous_bytes() -> Option<u64> {
+        kilobytes(&fs::read_to_string("/proc/self/status").ok()?, "RssAnon:")
+    }
+
+    fn kilobytes(text: &str, name: &str) -> Option<u64> {
+        let line = text.lines().find_map(|line| line.strip_prefix(name))?;
         line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()?.checked_mul(1024)
     }
 
@@ -92,6 +100,10 @@ mod system {
 
     pub fn memory_bytes() -> Option<u64> {
         sysctl("hw.memsize")?.parse().ok()
+    }
+
+    pub fn anonymous_bytes() -> Option<u64> {
+        None
     }
 
     pub fn open_files_bound() -> Option<u64> {

@@ -13,9 +13,9 @@ use crate::api::join;
 use crate::api::listeners::Listeners;
 use crate::auth::jwt::Jwt;
 use crate::config::addresses::WITHOUT_CERTIFICATES;
-use crate::config::{AuthToken, AutoCompaction, Config};
+use crate::config::{AuthToken, AutoCompaction, Config, memory};
 use crate::failpoint::failpoint;
-use crate::limits::{HAND_OVER_MAX, STORE_LOST_SOON};
+use crate::limits::{ANONYMOUS_PERCENT_MAX, HAND_OVER_MAX, STORE_LOST_SOON};
 use crate::member::bootstrap::notes::Note;
 use crate::member::bootstrap::outdated::Position;
 use crate::member::bootstrap::{self, Bootstrap};
@@ -34,7 +34,7 @@ use crate::telemetry::logs;
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::traces::Traces;
 use crate::tls::{Sides, reload};
-use crate::{allocator, unsent};
+use crate::{allocator, platform, unsent};
 use anyhow::{Context, Result, bail};
 use gauges::Counting;
 use mechi_core::effect::RoleKind;
@@ -461,9 +461,10 @@ fn refresher(handle: MemberHandle, metrics: Arc<Metrics>, pending: Pending) -> A
 
 /// Reports a slow disk and sheds stalled clients, until it is dropped. It does not touch the disk, which may hang.
 async fn watch_stalls(handle: MemberHandle) {
+    let bytes_max = memory::total() / 100 * ANONYMOUS_PERCENT_MAX;
     loop {
         handle.disk_health().report();
-        unsent::BUDGET.shed();
+        unsent::BUDGET.shed(|| platform::anonymous_bytes().is_some_and(|bytes| bytes > bytes_max));
         // No interval, which would make up for a pause of the process: clients cannot read meanwhile.
         tokio::time::sleep(LOOK_INTERVAL).await;
     }

@@ -5,8 +5,8 @@
 //! connections together use up the budget, [`Budget::shed`] closes those that have stopped reading.
 
 use crate::limits::{
-    UNSENT_BYTES_MAX, UNSENT_BYTES_MIN, UNSENT_CONNECTION_BYTES_MIN, UNSENT_FREE_BYTES, UNSENT_MEMORY_SHARE,
-    UNSENT_PIECE_BYTES, UNSENT_SMALL_BYTES, UNSENT_STALLS_MAX,
+    UNSENT_BYTES_MAX, UNSENT_CONNECTION_BYTES_MIN, UNSENT_FREE_BYTES, UNSENT_MEMORY_SHARE, UNSENT_PIECE_BYTES,
+    UNSENT_SMALL_BYTES, UNSENT_STALLS_MAX,
 };
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -21,7 +21,7 @@ pub static BUDGET: Budget = Budget::new(UNSENT_BYTES_MAX);
 /// Sizes the budget of this process.
 pub fn configure(memory_limit: u64) {
     let share = usize::try_from(memory_limit / UNSENT_MEMORY_SHARE).unwrap_or(usize::MAX);
-    BUDGET.bytes_max.store(share.clamp(UNSENT_BYTES_MIN, UNSENT_BYTES_MAX), Relaxed);
+    BUDGET.bytes_max.store(share.min(UNSENT_BYTES_MAX), Relaxed);
 }
 
 /// The bytes that all connections hold.
@@ -78,16 +78,25 @@ impl Budget {
         Bytes::from_owner(Guarded(self.take(piece.len()), piece))
     }
 
-    /// While the budget is used up, closes the stalled connections that hold most, until a quarter would be free. Call
-    /// it once a second.
-    pub fn shed(&self) {
-        if self.room() > 0 {
+    /// Closes stalled connections; call it once a second.
+    ///
+    /// While the budget is used up, it closes those that hold most, until a quarter would be free. If the process is
+    /// short of memory it closes all, since their open calls take memory outside the budget.
+    pub fn shed(&self, is_memory_short: impl FnOnce() -> bool) {
+        if self.used() == 0 {
             return;
         }
         let mut outboxes: Vec<_> = self.outboxes.lock().iter().filter_map(Weak::upgrade).collect();
         outboxes.retain(|outbox| outbox.count_stall() >= UNSENT_STALLS_MAX);
         outboxes.sort_by_cached_key(|outbox| Reverse(outbox.held.load(Relaxed)));
-        let mut excess = self.used().saturating_sub(self.bytes_max() / 4 * 3);
+        let mut excess = if !outboxes.is_empty() && is_memory_short() {
+            tracing::warn!(connections = outboxes.len(), "memory runs short: closing connections that are not read");
+            usize::MAX
+        } else if self.room() == 0 {
+            self.used().saturating_sub(self.bytes_max() / 4 * 3)
+        } else {
+            0
+        };
         for outbox in outboxes {
             if excess == 0 {
                 break;
@@ -185,8 +194,8 @@ impl Outbox {
         }
     }
 
-    /// Counts a watch message of `bytes`, of which `shared` are counted by [`Budget::share`]. The hub has left room for
-    /// it.
+    /// Counts a message of `bytes`, of which `shared` are counted by [`Budget::share`]. Its producer, such as the watch
+    /// hub, has left room for it.
     pub fn charge_events(self: &Arc<Self>, bytes: usize, shared: usize) -> Charge {
         self.hold(None, bytes, bytes - shared)
     }
@@ -196,9 +205,16 @@ impl Outbox {
         self.has_progressed.store(true, Relaxed);
     }
 
-    /// Resolves when the connection must be closed.
-    pub async fn closed(&self) {
-        self.closed.notified().await;
+    /// Serves the connection until it must be closed.
+    pub async fn unless_shed<E: From<&'static str>>(
+        &self,
+        serve: impl Future<Output = Result<(), E>>,
+    ) -> Result<(), E> {
+        tokio::select! {
+            biased;
+            () = self.closed.notified() => Err("the client does not read, and its responses hold needed memory".into()),
+            served = serve => served,
+        }
     }
 
     /// A connection may hold a quarter of the budget while half of that is free, and then ever less.
@@ -364,13 +380,26 @@ mod tests {
         let outboxes: Vec<_> = (0..10).map(|_| budget.outbox()).collect();
         let held: Vec<_> = outboxes.iter().map(fill).collect();
         assert_eq!(held.iter().map(Vec::len).collect::<Vec<_>>(), [4, 4, 1, 1, 1, 1, 1, 1, 1, 1]);
-        let closed = || Vec::from_iter((0..10).filter(|at| outboxes[*at].closed().now_or_never().is_some()));
+        let closed = || Vec::from_iter((0..10).filter(|at| outboxes[*at].closed.notified().now_or_never().is_some()));
         for _ in 0..UNSENT_STALLS_MAX {
             assert_eq!(closed(), [0; 0]);
             outboxes[0].note_progress();
-            budget.shed();
+            budget.shed(|| false);
         }
         assert_eq!(closed(), [1]);
+    }
+
+    #[test]
+    fn a_shortage_of_memory_closes_all_stalled_connections_although_the_budget_has_room() {
+        let budget = budget();
+        let outboxes: Vec<_> = (0..4).map(|_| budget.outbox()).collect();
+        let _held: Vec<_> = outboxes[..3].iter().map(|outbox| outbox.try_charge(MIB).unwrap()).collect();
+        let closed = || Vec::from_iter((0..4).filter(|at| outboxes[*at].closed.notified().now_or_never().is_some()));
+        (0..UNSENT_STALLS_MAX).for_each(|_| budget.shed(|| false));
+        assert_eq!(closed(), [0; 0]);
+        outboxes[0].note_progress();
+        budget.shed(|| true);
+        assert_eq!(closed(), [1, 2]);
     }
 
     #[test]

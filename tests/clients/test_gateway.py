@@ -95,18 +95,38 @@ def test_a_certificate_without_a_common_name_is_no_user(tmp_path: Path) -> None:
         assert post(port, "kv/put", PUT, **tls).json()["message"] == "etcdserver: user name is empty"
 
 
-def test_clients_that_do_not_read_hold_no_more_than_the_gateways_share_of_memory(tmp_path: Path) -> None:
-    everything = '{"key":"AA==","range_end":"AA=="}'
-    # The share is 64 MiB, and an answer has 24 MB.
-    with running(tmp_path, "--memory-limit=512MiB") as port:
-        for n in range(32):
-            post(port, "kv/put", json.dumps({"key": f"{n:04}", "value": "A" * 1_000_000})).raise_for_status()
-        unread = [post(port, "kv/range", everything) for _ in range(4)]
-        assert [response.status_code for response in unread] == [200, 200, 429, 429]
-        assert "--memory-limit" in unread[-1].json()["message"]
+EVERYTHING = '{"key":"AA==","range_end":"AA==","prev_kv":true}'
+
+
+def fill(port: int, megabytes: int) -> None:
+    for n in range(megabytes):
+        post(port, "kv/put", json.dumps({"key": f"{n:04}", "value": "AAAA" * 333_333})).raise_for_status()
+
+
+def test_clients_that_do_not_read_count_against_the_budget_and_are_closed_once_it_is_used_up(tmp_path: Path) -> None:
+    def unsent_megabytes() -> float:
+        return float(post(port, "../metrics").text.split('{part="responses"}')[1].split()[0]) / 1e6
+
+    # The budget is 32 MiB.
+    with running(tmp_path, "--memory-limit=128MiB") as port:
+        fill(port, 15)
+        unread = [post(port, "kv/range", EVERYTHING)]
+        assert len(post(port, "kv/range", EVERYTHING).json()["kvs"]) == 15
+        eventually("one response waits", lambda: 15 <= unsent_megabytes() < 16)
+        unread += [post(port, "kv/range", EVERYTHING) for _ in range(2)]
+        assert [response.status_code for response in unread] == [200] * 3
         assert post(port, "kv/put", PUT).status_code == 200
-        unread[0].close()
-        eventually("a closed connection frees its part", lambda: post(port, "kv/range", everything).ok)
+        eventually("a connection is closed", lambda: unsent_megabytes() < 31)
+        assert len(post(port, "kv/range", EVERYTHING).json()["kvs"]) == 16
+
+
+def test_a_response_above_the_limit_says_whether_its_request_was_executed(tmp_path: Path) -> None:
+    with running(tmp_path, "--memory-limit=64MiB") as port:
+        fill(port, 9)
+        read, write = post(port, "kv/range", EVERYTHING), post(port, "kv/deleterange", EVERYTHING)
+        assert read.status_code == 429 and read.json()["message"].endswith("--memory-limit): read in pages")
+        assert write.status_code == 500 and "the request was executed" in write.json()["message"]
+        assert "kvs" not in post(port, "kv/range", EVERYTHING).json()
 
 
 def test_a_websocket_from_the_members_own_origin_is_served_with_a_certificate(secured: Secured) -> None:

@@ -182,13 +182,13 @@ pub const UNFINISHED_YOUNG: Duration = Duration::from_secs(1);
 pub const HTTP1_READ_BYTES: usize = 8 << 10;
 
 /// Bytes of an answer in protobuf that the JSON gateway translates; a larger one is refused, and must be read in pages.
-pub const GATEWAY_ANSWER_BYTES_MAX: usize = 128 << 20;
+pub const GATEWAY_ANSWER_BYTES_MAX: u64 = 128 << 20;
+
+/// It must not exceed this share (1/n) of `--memory-limit` either.
+pub const GATEWAY_MEMORY_SHARE: u64 = 8;
 
 /// Large messages that the JSON gateway translates at once; more wait.
 pub const GATEWAY_TRANSLATIONS_MAX: usize = 2;
-
-/// The share (1/n) of `--memory-limit` for unread answers of the JSON gateway; a further large one is refused.
-pub const GATEWAY_MEMORY_SHARE: u64 = 8;
 
 /// Bytes of a frame's payload, as the server's settings of HTTP/2 say; a larger frame ends the connection.
 pub const PAYLOAD_BYTES_MAX: usize = 16 << 10;

@@ -22,7 +22,7 @@ const CONNECTIONS: usize = 20;
 const STREAMS: usize = 100;
 
 /// The budget of unsent responses with the smallest `--memory-limit`.
-const BUDGET_MIB: u64 = 32;
+const BUDGET_MIB: u64 = 16;
 
 /// A connection whose responses nobody reads yet.
 struct Unread {

@@ -66,8 +66,6 @@ use std::sync::Arc;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 /// Why a connection ends that the budget of unsent responses sheds.
-const STALLED: &str = "the client does not read, and unsent responses have used up their memory";
-
 /// What the services are told by the flags.
 #[derive(Clone)]
 pub struct Options {
@@ -266,8 +264,7 @@ impl Http2 for Service {
             tokio::select! {
                 biased;
                 () = origin.too_many_abandoned() => Err("too many calls were left unfinished".into()),
-                () = origin.outbox.closed() => Err(STALLED.into()),
-                served = streams::serve(io, remote, open, limits, shutdown) => served,
+                served = origin.outbox.unless_shed(streams::serve(io, remote, open, limits, shutdown)) => served,
             }
         }
     }
@@ -285,7 +282,7 @@ impl Connection {
     /// Dispatches one request; without a server it is refused as one that comes too late.
     fn open(&mut self, request: Request<RecvStream>, respond: SendResponse<Bytes>) -> Option<BoxFuture<'static, ()>> {
         if let Some((router, remote)) = self.routes.as_ref().filter(|_| !routes::is_grpc(request.headers())) {
-            return apart(routes::answer(router.clone(), remote.clone(), request, respond));
+            return apart(routes::answer(router.clone(), remote.clone(), self.origin.outbox.clone(), request, respond));
         }
         let (Parts { method, uri, headers, .. }, body) = request.into_parts();
         if let Err(refusal) = accept::check(&method, &headers) {

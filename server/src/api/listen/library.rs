@@ -8,6 +8,7 @@ use crate::config::limits::{
     PENDING_RESETS_MAX, SEND_BUFFER_BYTES, STREAM_WINDOW_BYTES,
 };
 use crate::unfinished::{CLIENTS, PEERS};
+use crate::unsent::BUDGET;
 use axum::Router;
 use axum::body::Body;
 use futures_util::future::BoxFuture;
@@ -56,11 +57,13 @@ pub(super) async fn http1(
     mut shutdown: watch::Receiver<bool>,
 ) -> Result<(), Error> {
     let (upgrades, mut upgraded) = mpsc::channel(1);
-    let backlog = Backlog::default();
+    let (backlog, outbox) = (Backlog::default(), BUDGET.outbox());
+    let charged = outbox.clone();
     let io = Metered::new(io, backlog.clone(), &CLIENTS);
     let service = service_fn(move |mut request: Request<Incoming>| {
         backlog.clear();
         request.extensions_mut().insert(Upgrades(upgrades.clone(), backlog.clone()));
+        request.extensions_mut().insert(charged.clone());
         // The route that reads a body accounts for it from there on.
         let backlog = backlog.clone();
         let handed_over = move |frame| {
@@ -77,19 +80,22 @@ pub(super) async fn http1(
         .max_headers(HTTP1_HEADERS_MAX)
         .max_buf_size(FIELDS_BYTES_MAX);
     let mut connection = Box::pin(builder.serve_connection(TokioIo::new(io), service).with_upgrades());
-    tokio::select! {
-        result = connection.as_mut() => result?,
-        () = stopped(&mut shutdown) => {
-            connection.as_mut().graceful_shutdown();
-            return Ok(connection.await?);
+    let serve = async move {
+        tokio::select! {
+            result = connection.as_mut() => result?,
+            () = stopped(&mut shutdown) => {
+                connection.as_mut().graceful_shutdown();
+                return Ok(connection.await?);
+            }
         }
-    }
-    // This drops the last sender, unless a handler has upgraded the connection.
-    drop(connection);
-    if let Some(work) = upgraded.recv().await {
-        work.await;
-    }
-    Ok(())
+        // This drops the last sender, unless a handler has upgraded the connection.
+        drop(connection);
+        if let Some(work) = upgraded.recv().await {
+            work.await;
+        }
+        Ok(())
+    };
+    outbox.unless_shed(serve).await
 }
 
 impl Http2 for Router {

@@ -3,6 +3,7 @@
 //! ALPN chooses one protocol for the whole connection, and a proxy sends both kinds of request over it.
 
 use super::{Error, Limits, Remote, library, streams};
+use crate::unsent::{BUDGET, Outbox};
 use axum::Router;
 use axum::body::{Body, HttpBody};
 use bytes::Bytes;
@@ -11,6 +12,7 @@ use h2::server::SendResponse;
 use h2::{Reason, RecvStream, SendStream};
 use http::{HeaderMap, Request, Response, header};
 use std::future::poll_fn;
+use std::sync::Arc;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 
@@ -27,17 +29,25 @@ pub(super) async fn serve(
     limits: Limits,
     shutdown: watch::Receiver<bool>,
 ) -> Result<(), Error> {
-    let client = remote.clone();
+    let (client, outbox) = (remote.clone(), BUDGET.outbox());
+    let charged = outbox.clone();
     let open = move |request, respond| {
-        tokio::spawn(answer(router.clone(), remote.clone(), request, respond));
+        tokio::spawn(answer(router.clone(), remote.clone(), charged.clone(), request, respond));
         None
     };
-    streams::serve(io, client, open, limits, shutdown).await
+    outbox.unless_shed(streams::serve(io, client, open, limits, shutdown)).await
 }
 
 /// Answers one stream from `router`; ends early if the client resets it or leaves.
-pub async fn answer(router: Router, remote: Remote, request: Request<RecvStream>, mut respond: SendResponse<Bytes>) {
-    let request = request.map(body);
+pub async fn answer(
+    router: Router,
+    remote: Remote,
+    outbox: Arc<Outbox>,
+    request: Request<RecvStream>,
+    mut respond: SendResponse<Bytes>,
+) {
+    let mut request = request.map(body);
+    request.extensions_mut().insert(outbox);
     let Ok(response) = tokio::select! {
         response = library::answer(router, remote, request) => response,
         _ = poll_fn(|cx| respond.poll_reset(cx)) => return,

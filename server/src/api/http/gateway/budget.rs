@@ -1,58 +1,47 @@
-//! Bounds the memory of the gateway's answers. Unlike in gRPC, an answer is whole in memory until its client has read it.
+//! Bounds the memory of the gateway's responses. Unlike in gRPC, a list is whole in memory until it is sent.
 
-use crate::api::grpc::limits::SHARED_TASK_BYTES_MAX;
-use parking_lot::Mutex;
+use super::paths::Rpc;
+use crate::limits::UNSENT_SMALL_BYTES;
+use crate::unsent::{Charge, Outbox};
+use mechi_proto::PREFIX_BYTES;
 use std::sync::Arc;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::Status;
 
-/// The bytes of protobuf that all answers together may hold; cheap to clone.
-#[derive(Clone)]
-pub(super) struct Budget {
-    free: Arc<Semaphore>,
-    bytes: usize,
-}
+/// The methods that write, and whose response can be large.
+const WRITES: [&str; 3] = ["Put", "DeleteRange", "Txn"];
 
-/// The part of the budget that one answer holds, until this is dropped.
-#[derive(Default)]
-pub(super) struct Charge {
-    bytes: usize,
-    permits: Vec<OwnedSemaphorePermit>,
-}
-
-impl Budget {
-    pub(super) fn new(bytes: u64) -> Self {
-        let bytes = usize::try_from(bytes).unwrap_or(usize::MAX).min(Semaphore::MAX_PERMITS);
-        Self { free: Arc::new(Semaphore::new(bytes)), bytes }
+/// Judges the response of a unary call by its first frame. Returns the charge of a large list; the gRPC service has
+/// already waited for room for all other responses.
+///
+/// - Errors: the response exceeds `bytes_max`, or is a list without room. Only a read gets `ResourceExhausted`, which
+///   clients retry.
+pub(super) fn admit(rpc: &Rpc, frame: &[u8], bytes_max: usize, outbox: &Arc<Outbox>) -> Result<Option<Charge>, Status> {
+    let Some([_, length @ ..]) = frame.first_chunk::<PREFIX_BYTES>() else { return Ok(None) };
+    let bytes = u32::from_be_bytes(*length) as usize;
+    if bytes > bytes_max {
+        let limit =
+            format!("response of {bytes} bytes exceeds the gateway's limit of {bytes_max} (see --memory-limit)");
+        return Err(match WRITES.contains(&rpc.method.name()) {
+            true => Status::unknown(format!("the request was executed, but its {limit}")),
+            false => Status::resource_exhausted(format!("the {limit}: read in pages")),
+        });
     }
-
-    /// Adds received bytes to an answer's charge. Small answers are free, so that large ones never keep them out.
-    pub(super) fn charge(&self, charge: &Mutex<Charge>, bytes: usize) -> Result<(), Status> {
-        let mut charge = charge.lock();
-        charge.bytes += bytes;
-        if charge.bytes <= SHARED_TASK_BYTES_MAX {
-            return Ok(());
-        }
-        let Ok(permit) = self.free.clone().try_acquire_many_owned(u32::try_from(bytes).unwrap_or(u32::MAX)) else {
-            let limit = self.bytes;
-            return Err(Status::resource_exhausted(format!(
-                "the gateway's unread responses would exceed {limit} bytes (see --memory-limit): read in pages, or try again"
-            )));
-        };
-        charge.permits.push(permit);
-        Ok(())
+    if bytes <= UNSENT_SMALL_BYTES || rpc.method.name() != "Range" {
+        return Ok(None);
     }
+    let refusal = "unread responses have used up their memory (see --memory-limit): read in pages, or try again";
+    outbox.try_charge(bytes).map(Some).ok_or_else(|| Status::resource_exhausted(refusal))
 }
 
-/// An answer as JSON, with its part of the budget.
+/// A response as JSON, with its part of the budget.
 #[derive(Default)]
 pub(super) struct Charged {
     pub(super) text: String,
-    pub(super) _charge: Charge,
+    pub(super) charge: Charge,
 }
 
 impl Charged {
-    /// Formats an answer or an error, and keeps the charge.
+    /// Formats a response or an error, and keeps the charge.
     pub(super) fn format(answer: Result<Self, Status>, how: impl FnOnce(Result<String, Status>) -> String) -> Self {
         match answer {
             Ok(answer) => Self { text: how(Ok(answer.text)), ..answer },

@@ -3,14 +3,15 @@
 
 use super::Gateway;
 use super::RawCodec;
-use super::budget::{Charge, Charged};
+use super::budget::{self, Charged};
 use super::objects::abandoned;
 use super::paths::Rpc;
 use super::{json, request};
 use crate::api::grpc::limits::SHARED_TASK_BYTES_MAX;
 use crate::api::listen::{Http2, Remote};
-use crate::config::limits::{GATEWAY_ANSWER_BYTES_MAX, GATEWAY_TRANSLATIONS_MAX, SEND_BUFFER_BYTES};
+use crate::config::limits::{GATEWAY_TRANSLATIONS_MAX, SEND_BUFFER_BYTES};
 use crate::unfinished::{CLIENTS, Unfinished};
+use crate::unsent::{Charge, Outbox};
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream, StreamExt, TryStreamExt};
@@ -38,6 +39,8 @@ pub(super) struct Call {
     pub(super) rpc: Rpc,
     pub(super) remote: Remote,
     pub(super) metadata: HeaderMap,
+    /// Of the HTTP client's connection.
+    pub(super) outbox: Arc<Outbox>,
 }
 
 impl Call {
@@ -69,9 +72,9 @@ impl Call {
                 answer = answers.try_next() => answer,
             };
             // A malformed request ends the requests, and its error explains more than the server's answer to that.
-            let Some((message, _charge)) = failure.try_recv().map_or(answer, Err)? else { return Ok(None) };
+            let Some((message, charge)) = failure.try_recv().map_or(answer, Err)? else { return Ok(None) };
             let text = translate(json::from_protobuf, output.clone(), message).await?;
-            Ok(Some((Charged { text, _charge }, (answers, failure, output))))
+            Ok(Some((Charged { text, charge }, (answers, failure, output))))
         });
         answers.boxed()
     }
@@ -87,19 +90,26 @@ impl Call {
             let never = watch::Sender::new(false);
             self.gateway.grpc.serve(far, self.remote, self.gateway.limits, never.subscribe()).await
         });
-        let charge = Arc::<Mutex<Charge>>::default();
-        let (budget, charged) = (self.gateway.budget, charge.clone());
+        let (charge, bytes_max) = (Arc::<Mutex<Option<Charge>>>::default(), self.gateway.response_bytes_max);
+        let (outbox, charged) = (self.outbox.clone(), charge.clone());
+        let mut unary = Some(self.rpc.clone()).filter(|rpc| !rpc.method.is_server_streaming());
         let count = move |frame: Frame<Bytes>| {
-            ready(budget.charge(&charged, frame.data_ref().map_or(0, Bytes::len)).map(|()| frame))
+            outbox.note_progress();
+            let admitted =
+                frame.data_ref().and_then(|data| Some(budget::admit(&unary.take()?, data, bytes_max, &outbox)));
+            ready(admitted.map_or(Ok(()), |admitted| admitted.map(|charge| *charged.lock() = charge)).map(|()| frame))
         };
         let channel = channel(near)
             .await?
             .map_response(move |response| response.map(|body| StreamBody::new(BodyStream::new(body).and_then(count))));
-        let mut grpc = Grpc::new(channel).max_decoding_message_size(GATEWAY_ANSWER_BYTES_MAX);
+        let mut grpc = Grpc::new(channel).max_decoding_message_size(bytes_max);
         grpc.ready().await.map_err(broken)?;
         let request = Request::from_parts(MetadataMap::from_headers(self.metadata), Extensions::new(), requests);
         let answers = grpc.streaming(request, PathAndQuery::from_static(self.rpc.path), RawCodec).await?.into_inner();
-        let answers = answers.map_ok(move |message| (message, std::mem::take(&mut *charge.lock())));
+        let answers = answers.map_ok(move |message| {
+            let charge = charge.lock().take().unwrap_or_else(|| self.outbox.charge_events(message.len(), 0));
+            (message, charge)
+        });
         Ok(answers.scan(server, |_, answer| ready(Some(answer))).boxed())
     }
 }

@@ -20,15 +20,16 @@ pub use request::to_protobuf;
 
 use crate::api::grpc;
 use crate::api::listen::{Ended, Limits, Remote, Upgrades};
-use crate::config::limits::{GATEWAY_MEMORY_SHARE, HTTP1_READ_BYTES};
+use crate::config::limits::{GATEWAY_ANSWER_BYTES_MAX, GATEWAY_MEMORY_SHARE, HTTP1_READ_BYTES};
 use crate::config::{Allowed, Config};
+use crate::unsent::Outbox;
 use axum::body::Body;
 use axum::extract::ws::WebSocketUpgrade;
 use axum::extract::{FromRequestParts, Path, Request, State};
 use axum::response::{IntoResponse, Response};
 use axum::routing::any;
 use axum::{Extension, Router};
-use budget::{Budget, Charged};
+use budget::Charged;
 use bytes::Bytes;
 use call::Call;
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -59,7 +60,8 @@ struct Gateway {
     cors: Allowed,
     /// The names that the operator has given to the member.
     hosts: Arc<[String]>,
-    budget: Budget,
+    /// Bytes of one response as protobuf.
+    response_bytes_max: usize,
     /// Bytes of one request as JSON.
     request_bytes_max: usize,
 }
@@ -76,7 +78,7 @@ pub fn router(grpc: grpc::Service, config: &Config) -> Router {
         limits: Limits::new(config),
         cors: config.cors.clone(),
         hosts: origin::hosts(config).into(),
-        budget: Budget::new(config.memory_limit / GATEWAY_MEMORY_SHARE),
+        response_bytes_max: (config.memory_limit / GATEWAY_MEMORY_SHARE).min(GATEWAY_ANSWER_BYTES_MAX) as usize,
         request_bytes_max,
     };
     Router::new().route("/v3/{*path}", any(answer)).route("/v3beta/{*path}", any(answer)).with_state(gateway)
@@ -86,6 +88,7 @@ async fn answer(
     State(gateway): State<Gateway>,
     Path(path): Path<String>,
     Extension(mut remote): Extension<Remote>,
+    Extension(outbox): Extension<Arc<Outbox>>,
     request: Request,
 ) -> Result<Response, Refusal> {
     let (mut head, body) = request.into_parts();
@@ -96,7 +99,7 @@ async fn answer(
     let has_one_request = !rpc.method.is_client_streaming();
     // As in etcd, a certificate without a common name is no user here, while to gRPC it is one without permissions.
     remote.name.take_if(|name| name.0.is_empty());
-    let call = Call { gateway, rpc, remote, metadata };
+    let call = Call { gateway, rpc, remote, metadata, outbox };
     if let Some(upgrades) = head.extensions.remove::<Upgrades>()
         && let Ok(upgrade) = WebSocketUpgrade::from_request_parts(&mut head, &()).await
     {
@@ -113,7 +116,11 @@ async fn answer(
     let mut answers = call.run(objects::objects(pieces, bytes_max, has_one_request));
     let first = answers.next().await;
     if !is_stream {
-        return Ok(respond(StatusCode::OK, Bytes::from_owner(first.transpose()?.unwrap_or_default())));
+        let Charged { text, charge } = first.transpose()?.unwrap_or_default();
+        // In pieces, so that a client that reads slowly does not count as stalled.
+        let (length, pieces) = (text.len(), stream::iter(charge.attach(text.into()).map(Ok::<_, Infallible>)));
+        let response = respond(StatusCode::OK, Body::from_stream(pieces));
+        return Ok(([(header::CONTENT_LENGTH, length)], response).into_response());
     }
     let code = first
         .as_ref()

@@ -25,7 +25,7 @@ pub(super) async fn run(call: Call, socket: WebSocket, backlog: Backlog) {
     };
     let write = async {
         while let Some(answer) = answers.next().await {
-            let Charged { text, _charge } = Charged::format(answer, text);
+            let Charged { text, charge: _charge } = Charged::format(answer, text);
             if outgoing.send(Message::text(text)).await.is_err() {
                 break;
             }
