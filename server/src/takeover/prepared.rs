@@ -124,6 +124,7 @@ impl Prepared {
         let (compact, last) = (wanted.meta.compact_revision, self.last());
         let mut retained = wanted.retained.iter().take_while(|record| record.revision <= last).peekable();
         let (mut compacted_keys, mut kept_bytes, mut garbage_bytes) = (HashSet::new(), 0, 0);
+        let mut kept_keys = HashSet::new();
         for Head { summary, record, .. } in &self.heads {
             let (at, key) = (summary.revision, record.key());
             // Only a successor at or below the compaction makes a record garbage.
@@ -131,15 +132,20 @@ impl Prepared {
             ensure!(!has_garbage_before || at.main <= compact, "etcd lacks the version that revision {at} replaces");
             if retained.next_if_eq(&summary).is_some() {
                 kept_bytes += u64::from(summary.wire_len);
+                kept_keys.extend((at.main <= compact).then_some(key));
                 continue;
             }
-            ensure!(at.main <= compact, "its revision {at} is not etcd's");
+            // A compaction removes no version of a key while it keeps an earlier one.
+            ensure!(at.main <= compact && !kept_keys.contains(key), "its revision {at} is not etcd's");
             garbage_bytes += u64::from(summary.wire_len);
             compacted_keys.extend((!summary.tombstone).then_some(key));
         }
         ensure!(retained.peek().is_none(), "it lacks records that etcd has");
         ensure!(compacted_keys.is_empty() || last.main < compact, "it has keys that etcd lacks");
         ensure!(garbage_bytes <= GARBAGE_BYTES_MAX.max(3 * kept_bytes), "etcd has compacted most of it since");
+        // The tombstones extend the last revision.
+        let is_whole = wanted.retained.iter().all(|next| next.revision <= last || { next.revision.main } > last.main);
+        ensure!(compacted_keys.is_empty() || is_whole, "it has only a part of revision {last}");
         let tombstone = |(key, sub)| Entry::new(Revision::new(last.main, sub), true, Record::key_only(key));
         Ok(BTreeSet::from_iter(compacted_keys).into_iter().zip(last.sub + 1..).map(tombstone).collect())
     }
@@ -206,8 +212,6 @@ fn write(
 ) -> Result<Manifest> {
     let mut builder = Builder::new(disk.clone(), STATES, 0, wanted.meta.clone(), None);
     let mut missing = &wanted.retained[wanted.retained.partition_point(|record| record.revision <= last)..];
-    let end = tombstones.last().map_or(last, |tombstone| tombstone.revision);
-    ensure!(missing.first().is_none_or(|first| first.revision > end), "it has only a part of revision {last}");
     written(&tombstones)?;
     builder.add(tombstones)?;
     source(last, &mut |mut entries| {

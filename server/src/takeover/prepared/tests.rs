@@ -107,3 +107,13 @@ fn a_preparation_with_another_value_or_a_later_revision_is_refused() {
         assert!(!switches(&[Files::after(foreign)], &Files::after(&[(1, 2), (2, 2)])));
     }
 }
+
+#[test]
+fn a_preparation_whose_compacted_record_replaces_one_that_etcd_has_kept_is_refused() {
+    assert!(!switches(&[Files::after(&[(4, 2), (4, 4)])], &Files::after(&[(4, 2), (1, 2), (1, 4), (0, 0)])));
+}
+
+#[test]
+fn a_preparation_with_a_part_of_a_revision_and_no_room_for_its_tombstones_is_refused() {
+    assert!(!switches(&[Files::after(&[(5, 2)])], &Files::after(&[(4, 3), (4, 2), (0, 0)])));
+}
