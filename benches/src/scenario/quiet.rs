@@ -2,29 +2,28 @@
 
 use super::lists::MB;
 use super::{Sample, Setting};
-use crate::load::drive::open;
+use crate::load::drive::{Extent, Shape, closed, open};
 use crate::load::work::{Keys, Puts};
 use crate::servers::Servers;
 use anyhow::Result;
 use mechi_harness::process::Kind;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 const MEMBERS: usize = 3;
 const CONNECTIONS: usize = 16;
 const VALUE_BYTES: usize = 2 << 10;
 
-/// Puts per second that fill the store.
-const FILL_RATE: f64 = 3_000.0;
+/// The puts that fill the store, for each ten keys of the steady load.
+const FILL_PUTS: u64 = 13;
 
-/// Puts into 20,000 keys for 12 s, waits for 25 s, measures the rest for 30 s, and then each rate for 10 s.
+/// Puts 39,000 times into 20,000 keys, waits for 25 s, measures the rest for 30 s, and then each rate for 10 s.
 pub(super) fn quiet(setting: &Setting, kind: Kind) -> Result<Vec<Sample>> {
     let servers = Servers::start(&setting.programs, kind, MEMBERS, &[])?;
     let seconds = |count: u32| setting.scale.minute * count / 60;
-    let put = |rate: f64, time: (Duration, Duration)| {
-        let puts = Puts::new(Keys::Random(setting.scale.objects * 2 / 3), VALUE_BYTES);
-        open(&servers.endpoints(), CONNECTIONS, rate, time, puts, &|| servers.cpu())
-    };
-    put(FILL_RATE, (setting.scale.warm, seconds(12)))?;
+    let puts = || Puts::new(Keys::Random(setting.scale.objects * 2 / 3), VALUE_BYTES);
+    // In a closed loop: on a slow machine, a fixed rate would overload etcd.
+    let fill = Extent::Count(setting.scale.objects * FILL_PUTS / 10);
+    closed(&servers.endpoints(), Shape { connections: CONNECTIONS, streams: 4 }, fill, puts(), &|| servers.cpu())?;
     std::thread::sleep(seconds(25));
     let (began, cpu, reads) = (Instant::now(), servers.cpu(), servers.disk_reads()?);
     std::thread::sleep(seconds(30));
@@ -35,7 +34,8 @@ pub(super) fn quiet(setting: &Setting, kind: Kind) -> Result<Vec<Sample>> {
         Sample::new("rest_anonymous", servers.memory()?.anonymous as f64 / MB / MEMBERS as f64),
     ];
     for rate in [100, 1_000] {
-        let report = put(rate.into(), (setting.scale.warm, seconds(10)))?;
+        let time = (setting.scale.warm, seconds(10));
+        let report = open(&servers.endpoints(), CONNECTIONS, rate.into(), time, puts(), &|| servers.cpu())?;
         samples.push(Sample::new(&format!("rate_{rate}_cpu"), report.server_us()));
         samples.push(Sample::new(&format!("rate_{rate}_p50"), report.ms(0.5)));
     }
