@@ -19,10 +19,10 @@ jobs:
       matrix:
         runner: [ubuntu-24.04, ubuntu-24.04-arm, macos-15, macos-15-intel]
     runs-on: ${{ matrix.runner }}
-    timeout-minutes: 120
+    timeout-minutes: 180
     steps:
       - uses: actions/checkout@v4
-      - run: rustup toolchain install --no-self-update --profile minimal 1.95 && rustup override set 1.95
+      - run: rustup toolchain install --no-self-update --profile minimal -c llvm-tools 1.95 && rustup override set 1.95
       - name: Install a glibc whose source is still in the archive
         if: runner.os == 'Linux'
         run: sudo apt-get update && sudo apt-get install --yes libc6-dev
