@@ -113,7 +113,7 @@ async fn run_member(config: &Config, mut signals: Signals) -> Result<()> {
     let listeners = Listeners::bind(config, &tls)?;
     let current = CurrentMember::default();
     let metrics = Arc::new(Metrics::new(config, bootstrap.identity.member_id));
-    damage::inherit(&metrics);
+    damage::import_counts(&metrics);
     let scraped = current.clone();
     let shared = http::Shared::new(current.for_http(), metrics.clone(), config)
         .refreshed_by(Arc::new(move || scraped.refresh()));
@@ -423,7 +423,7 @@ fn restart_program(metrics: &Metrics) -> anyhow::Error {
     if let Some(name) = arguments.next() {
         program.arg0(name);
     }
-    anyhow::Error::from(program.args(arguments).envs([damage::bequeath(metrics)]).exec())
+    anyhow::Error::from(program.args(arguments).envs([damage::export_counts(metrics)]).exec())
         .context("start this program again")
 }
 

@@ -196,7 +196,7 @@ impl Outbox {
 
     /// Counts a message of `bytes`, of which `shared` are counted by [`Budget::share`]. Its producer, such as the watch
     /// hub, has left room for it.
-    pub fn charge_events(self: &Arc<Self>, bytes: usize, shared: usize) -> Charge {
+    pub fn charge_admitted(self: &Arc<Self>, bytes: usize, shared: usize) -> Charge {
         self.hold(None, bytes, bytes - shared)
     }
 

@@ -184,7 +184,7 @@ pub const HTTP1_READ_BYTES: usize = 8 << 10;
 /// Bytes of an answer in protobuf that the JSON gateway translates; a larger one is refused, and must be read in pages.
 pub const GATEWAY_ANSWER_BYTES_MAX: u64 = 128 << 20;
 
-/// It must not exceed this share (1/n) of `--memory-limit` either.
+/// The share (1/n) of `--memory-limit` that one response of the JSON gateway may take.
 pub const GATEWAY_MEMORY_SHARE: u64 = 8;
 
 /// Large messages that the JSON gateway translates at once; more wait.

@@ -7,6 +7,7 @@ use mechi_core::snapshot::Damage;
 use rustix::io::Errno;
 use std::io;
 
+/// The environment variable that carries the counts of damaged files over an `exec`.
 const COUNTS: &str = "MECHI_INHERITED_DAMAGE";
 
 /// Logs and counts a failed check.
@@ -19,16 +20,16 @@ pub fn report(metrics: &Metrics, damage: &Damage) {
     metrics.mechi.damaged_files_total.with_label_values(&[kind]).inc();
 }
 
-/// The variable that hands the counts to the next program of this process, which no scrape may have seen yet.
-pub fn bequeath(metrics: &Metrics) -> (&'static str, String) {
+/// Returns the variable of the counts, and its value. The last damage may precede the `exec` by less than a scrape interval.
+pub fn export_counts(metrics: &Metrics) -> (&'static str, String) {
     let count = |(kind, _): (&str, &str)| {
         format!("{kind}={}", metrics.mechi.damaged_files_total.with_label_values(&[kind]).get())
     };
     (COUNTS, FILE_KINDS.map(count).join(","))
 }
 
-/// Continues the counts of this process's previous program, if there was one.
-pub fn inherit(metrics: &Metrics) {
+/// Adds the counts from before an `exec`, if there was one.
+pub fn import_counts(metrics: &Metrics) {
     let counts = std::env::var(COUNTS).unwrap_or_default();
     for (kind, count) in counts.split(',').filter_map(|pair| pair.split_once('=')) {
         metrics.mechi.damaged_files_total.with_label_values(&[kind]).inc_by(count.parse().unwrap_or(0));

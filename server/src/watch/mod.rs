@@ -558,7 +558,7 @@ impl Worker {
                 *piece = counted.entry(piece.as_ptr()).or_insert_with(|| BUDGET.share(piece.clone())).clone();
                 shared_bytes += piece.len();
             }
-            let _charge = line.outbox.charge_events(cost, shared_bytes);
+            let _charge = line.outbox.charge_admitted(cost, shared_bytes);
             let taken = Some(Taken { line, shared, cost, events, _charge });
             let message = Box::new(WatchMessage { pieces: message.pieces, taken });
             // The hub bounds the channel, so it cannot be full. If it is, ending the stream is better than a gap.

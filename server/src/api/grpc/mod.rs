@@ -65,7 +65,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-/// Why a connection ends that the budget of unsent responses sheds.
 /// What the services are told by the flags.
 #[derive(Clone)]
 pub struct Options {

@@ -39,7 +39,7 @@ pub(super) struct Call {
     pub(super) rpc: Rpc,
     pub(super) remote: Remote,
     pub(super) metadata: HeaderMap,
-    /// Of the HTTP client's connection.
+    /// The outbox of the HTTP client's connection.
     pub(super) outbox: Arc<Outbox>,
 }
 
@@ -93,21 +93,25 @@ impl Call {
         let (charge, bytes_max) = (Arc::<Mutex<Option<Charge>>>::default(), self.gateway.response_bytes_max);
         let (outbox, charged) = (self.outbox.clone(), charge.clone());
         let mut unary = Some(self.rpc.clone()).filter(|rpc| !rpc.method.is_server_streaming());
-        let count = move |frame: Frame<Bytes>| {
+        let mut admit = move |frame: Frame<Bytes>| {
             outbox.note_progress();
-            let admitted =
-                frame.data_ref().and_then(|data| Some(budget::admit(&unary.take()?, data, bytes_max, &outbox)));
-            ready(admitted.map_or(Ok(()), |admitted| admitted.map(|charge| *charged.lock() = charge)).map(|()| frame))
+            if let Some(data) = frame.data_ref()
+                && let Some(rpc) = unary.take()
+            {
+                *charged.lock() = budget::admit(&rpc, data, bytes_max, &outbox)?;
+            }
+            Ok::<_, Status>(frame)
         };
+        let admit = move |frame| ready(admit(frame));
         let channel = channel(near)
             .await?
-            .map_response(move |response| response.map(|body| StreamBody::new(BodyStream::new(body).and_then(count))));
+            .map_response(move |response| response.map(|body| StreamBody::new(BodyStream::new(body).and_then(admit))));
         let mut grpc = Grpc::new(channel).max_decoding_message_size(bytes_max);
         grpc.ready().await.map_err(broken)?;
         let request = Request::from_parts(MetadataMap::from_headers(self.metadata), Extensions::new(), requests);
         let answers = grpc.streaming(request, PathAndQuery::from_static(self.rpc.path), RawCodec).await?.into_inner();
         let answers = answers.map_ok(move |message| {
-            let charge = charge.lock().take().unwrap_or_else(|| self.outbox.charge_events(message.len(), 0));
+            let charge = charge.lock().take().unwrap_or_else(|| self.outbox.charge_admitted(message.len(), 0));
             (message, charge)
         });
         Ok(answers.scan(server, |_, answer| ready(Some(answer))).boxed())
