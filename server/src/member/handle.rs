@@ -7,6 +7,7 @@ use crate::backup::{Exports, Records};
 use crate::config::limits::HEALTH_READ_TIMEOUT;
 use crate::fairness::Queues;
 use crate::keeper::Keeper;
+use crate::limits::READY_BYTES_MAX;
 use crate::member::quota::QuotaGuard;
 use crate::peer::Peers;
 use crate::pipeline::apply::Progress;
@@ -291,8 +292,11 @@ impl MemberHandle {
             ranges.map(|range| state.mvcc.totals(&KeyRange::new(&range.key, &range.range_end)).framed_bytes).sum()
         };
         let _held = self.0.reads.reserve(held).await;
+        // A larger one would hold its turn for long, and the budget admits only few of them.
+        let turn = if held <= READY_BYTES_MAX { Some(self.0.reads.store_turn().await) } else { None };
         let reads = self.0.reads.clone();
         let read = move || {
+            let _turn = turn;
             let cold = cold::of_txn(&reads.state.read().mvcc, &request);
             let values = Prefetched::new(&*reads.values, &cold)?;
             let state = reads.state.read();

@@ -174,6 +174,11 @@ impl Reads {
         self.budget.clone().acquire_many_owned(kib).await.expect("the budget is never closed")
     }
 
+    /// Waits for a turn to read the store on a blocking thread.
+    pub async fn store_turn(&self) -> OwnedSemaphorePermit {
+        self.store_reads.clone().acquire_owned().await.expect("it is never closed")
+    }
+
     /// Serves a checked range at the state as it stands; the read point has been waited for.
     ///
     /// - Errors: `Compacted`, `FutureRevision`; `Stopped` if the working store failed (the member then ends); those of
@@ -556,7 +561,7 @@ impl Reader {
             return Ok(items.iter().inspect(|item| item.head.touch()).map(|item| item.head.to_bytes()).collect());
         }
         let reads = self.reads.clone();
-        let turn = self.reads.store_reads.clone().acquire_owned().await.expect("it is never closed");
+        let turn = self.reads.store_turn().await;
         blocking(move || {
             let _turn = turn;
             Ok(reads.records(&items)?.iter().map(Record::to_bytes).collect())

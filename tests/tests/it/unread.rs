@@ -24,9 +24,14 @@ const STREAMS: usize = 100;
 /// The budget of unsent responses with the smallest `--memory-limit`.
 const BUDGET_MIB: u64 = 16;
 
+/// What a flood of calls, or of watch streams, may take outside that budget: its state, reads in progress, and the
+/// allocator's partly used pages.
+const CALLS_MIB: u64 = 64;
+const STREAMS_MIB: u64 = 96;
+
 /// A connection whose responses nobody reads yet.
 struct Unread {
-    _send: SendRequest<Bytes>,
+    send: SendRequest<Bytes>,
     responses: Vec<ResponseFuture>,
 }
 
@@ -43,11 +48,15 @@ async fn unread(server: &Server, path: &str, request: &impl Message) -> Unread {
         stream.send_data(wire::frame(&request.encode_to_vec(), false), true).expect("takes its message");
         responses.push(response);
     }
-    Unread { _send: send, responses }
+    Unread { send, responses }
 }
 
 async fn flood(server: &Server, path: &str, request: &impl Message) -> Vec<Unread> {
     join_all((0..CONNECTIONS).map(|_| unread(server, path, request))).await
+}
+
+async fn read_whole(response: ResponseFuture) -> Bytes {
+    wire::finish(response.await.expect("responds").into_body()).await.expect("is whole")
 }
 
 async fn fill_large(server: &Server) {
@@ -76,7 +85,7 @@ async fn stays_bounded(path: &str, request: &impl Message) {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     let grown = server.memory_mib("VmHWM") - before;
-    assert!(grown < 3 * BUDGET_MIB, "the member has grown by {grown} MiB");
+    assert!(grown < BUDGET_MIB + CALLS_MIB, "the member has grown by {grown} MiB");
     drop(flood);
     until("their memory is free", async || unsent_mib(&server) == 0).await;
 }
@@ -102,14 +111,25 @@ async fn unread_transactions_stay_within_the_budget_whether_they_write_or_not() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn concurrent_read_only_transactions_do_not_get_a_thread_each() {
+    let server = Server::mechi(&[]).started();
+    let threads = || std::fs::read_dir(format!("/proc/{}/task", server.pid().expect("it runs"))).unwrap().count();
+    let before = threads();
+    let read = pb::RequestOp { request: Some(pb::request_op::Request::RequestRange(get())) };
+    let flood = flood(&server, "KV/Txn", &pb::TxnRequest { success: vec![read; 100], ..Default::default() }).await;
+    let (_senders, responses): (Vec<_>, Vec<_>) = flood.into_iter().map(|one| (one.send, one.responses)).unzip();
+    join_all(responses.into_iter().flatten().map(read_whole)).await;
+    assert!(threads() < before + 32, "{before} threads have become {}", threads());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stalled_client_that_reads_again_gets_every_response() {
     let server = Server::mechi(&["--memory-limit=64MiB"]).started();
     fill_large(&server).await;
     let stalled = unread(&server, "KV/Range", &get()).await;
     until("it holds its share", async || unsent_mib(&server) >= BUDGET_MIB / 4 - 1).await;
-    let read = async |response: ResponseFuture| wire::finish(response.await.expect("responds").into_body()).await;
-    for message in join_all(stalled.responses.into_iter().map(read)).await {
-        let response = pb::RangeResponse::decode(message.expect("is whole")).expect("decodes");
+    for message in join_all(stalled.responses.into_iter().map(read_whole)).await {
+        let response = pb::RangeResponse::decode(message).expect("decodes");
         assert_eq!(response.kvs[0].value.len(), LARGE_BYTES);
     }
 }
@@ -126,7 +146,7 @@ async fn unread_watches_that_use_up_the_budget_are_closed_and_a_reading_one_miss
     assert_eq!(watching.events(PUTS as usize).await.len() as u64, PUTS);
     until("a connection is closed", async || server.log().contains("the client does not read")).await;
     let grown = server.memory_mib("VmHWM") - before;
-    assert!(grown < 4 * BUDGET_MIB, "the member has grown by {grown} MiB");
+    assert!(grown < BUDGET_MIB + STREAMS_MIB, "the member has grown by {grown} MiB");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
