@@ -292,7 +292,7 @@ impl MemberHandle {
             ranges.map(|range| state.mvcc.totals(&KeyRange::new(&range.key, &range.range_end)).framed_bytes).sum()
         };
         let _held = self.0.reads.reserve(held).await;
-        // A larger one would hold its turn for long, and the budget admits only few of them.
+        // A large txn takes no turn: it would stall other store reads, and the byte budget already limits its kind.
         let turn = if held <= READY_BYTES_MAX { Some(self.0.reads.store_turn().await) } else { None };
         let reads = self.0.reads.clone();
         let read = move || {

@@ -20,7 +20,7 @@ pub fn report(metrics: &Metrics, damage: &Damage) {
     metrics.mechi.damaged_files_total.with_label_values(&[kind]).inc();
 }
 
-/// Returns the variable of the counts, and its value. The last damage may precede the `exec` by less than a scrape interval.
+/// Returns the variable for the counts. Without it, an `exec` could reset the counts before any scrape has seen them.
 pub fn export_counts(metrics: &Metrics) -> (&'static str, String) {
     let count = |(kind, _): (&str, &str)| {
         format!("{kind}={}", metrics.mechi.damaged_files_total.with_label_values(&[kind]).get())

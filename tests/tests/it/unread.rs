@@ -8,7 +8,7 @@ use mechi_harness::fill::fill;
 use mechi_harness::memory_group::MemoryGroup;
 use mechi_harness::process::Server;
 use mechi_harness::rng::Rng;
-use mechi_harness::wait::until;
+use mechi_harness::wait::{SOON, until};
 use mechi_harness::wire::{self, Watching, metric, put_op};
 use mechi_harness::{oracle, size};
 use mechi_proto::etcdserverpb as pb;
@@ -56,7 +56,8 @@ async fn flood(server: &Server, path: &str, request: &impl Message) -> Vec<Unrea
 }
 
 async fn read_whole(response: ResponseFuture) -> Bytes {
-    wire::finish(response.await.expect("responds").into_body()).await.expect("is whole")
+    let read = async { wire::finish(response.await.expect("responds").into_body()).await };
+    tokio::time::timeout(SOON, read).await.expect("arrives in time").expect("is whole")
 }
 
 async fn fill_large(server: &Server) {
