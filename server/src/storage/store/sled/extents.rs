@@ -83,6 +83,12 @@ impl Extents {
         Some(message)
     }
 
+    /// Where the message with a leaf's block begins.
+    #[cfg(test)]
+    pub(super) fn offset(&self, leaf: u32) -> usize {
+        self.leaves[leaf as usize].offset as usize
+    }
+
     /// Reads a message and checks its CRC; returns it with its kind and the offset of its body.
     fn message(&self, extent: Extent) -> Option<(Vec<u8>, u8, usize)> {
         let mut message = vec![0; extent.bytes as usize];

@@ -274,10 +274,11 @@ mod tests {
         drop(filled(&folder));
         let sealed = Sled::open(&folder).unwrap();
         let bytes = fs::read(folder.join(LOG)).unwrap();
-        let value_at = bytes.windows(999).position(|window| window == [70; 999]).unwrap();
         let log = File::options().write(true).open(folder.join(LOG)).unwrap();
         let extents = sealed.0.extents.as_ref().unwrap();
-        for (at, bit) in (value_at - 16..value_at + 2).flat_map(|at| (0..8).map(move |bit| (at, bit))) {
+        // Not a search for the value: if sled has moved the leaf, the log also has an obsolete copy.
+        let message_at = extents.offset(EMPTY_LEAVES + 70);
+        for (at, bit) in (message_at..message_at + 64).flat_map(|at| (0..8).map(move |bit| (at, bit))) {
             log.write_all_at(&[bytes[at] ^ 1 << bit], at as u64).unwrap();
             assert!(extents.read(EMPTY_LEAVES + 70).is_none(), "byte {at}, bit {bit}");
             log.write_all_at(&[bytes[at]], at as u64).unwrap();
