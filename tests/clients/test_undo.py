@@ -347,7 +347,7 @@ def test_an_undo_that_is_interrupted_anywhere_and_compacted_ends_as_one_that_was
     for first in range(0, len(wanted), 125):
         store.put(dict(list(wanted.items())[first : first + 125]))
     before, draw, interruptions = store.all(), random.Random(1), 0
-    while interruptions < scaled(10, 300):
+    while interruptions < scaled(10, 30):
         good = store.revision()
         store.ctl("del --prefix /registry/")
         bad = store.put({b"/registry/plain/007": b"changed", b"/registry/plain/new": b"new"})

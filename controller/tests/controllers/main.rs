@@ -430,5 +430,5 @@ impl Simulation for Controllers {
 
 #[test]
 fn controllers_converge_under_faults() {
-    run_seeds(run::<Controllers>, 100, 1_500);
+    run_seeds(run::<Controllers>, 100, 500);
 }

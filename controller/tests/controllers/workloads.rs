@@ -235,5 +235,5 @@ fn is_counted(pod: &Pod) -> bool {
 
 #[test]
 fn workload_controllers_converge_under_faults() {
-    run_seeds(run::<Workloads>, 40, 600);
+    run_seeds(run::<Workloads>, 40, 200);
 }

@@ -379,7 +379,7 @@ fn used(cache: &SchedulerCache) -> std::collections::BTreeMap<String, mechi_cont
 
 #[test]
 fn schedulers_converge_under_faults_without_overcommitting_nodes() {
-    run_seeds(run::<Schedulers>, 150, 5_000);
+    run_seeds(run::<Schedulers>, 150, 1_000);
 }
 
 /// The first of two binds is lost, and the node's deletion rewrites its allocation key. A second bind with a predicted

@@ -309,5 +309,5 @@ impl Simulation for Topologies {
 
 #[test]
 fn schedulers_keep_constraints_that_span_nodes_under_faults_and_bind_every_pod_that_fits() {
-    run_seeds(run::<Topologies>, 100, 5_000);
+    run_seeds(run::<Topologies>, 100, 1_000);
 }

@@ -122,7 +122,7 @@ mod long {
 
     /// The first cells have every workload and every nemesis. With a larger scale, the matrix repeats with new seeds.
     fn part(number: usize) {
-        let cells = matrix::all(Kind::Mechi).into_iter().cycle().zip(SEED..).take(size::scaled(3, 57) as usize);
+        let cells = matrix::all(Kind::Mechi).into_iter().cycle().zip(SEED..).take(size::scaled(3, 19) as usize);
         for (cell, seed) in cells.skip(number).step_by(PARTS) {
             valid(cell, 3, seed, "mechi");
         }

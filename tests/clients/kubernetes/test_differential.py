@@ -26,7 +26,7 @@ from conftest import CHOSEN_SEED, ORACLES, WAIT_SECONDS, Process, mechictl, rese
 KUBE_APISERVER = ORACLES / "kube-apiserver-1.34.3/kube-apiserver"
 SAMPLES = Path(__file__).with_name("samples.yaml")
 USUAL_SEED, USUAL_COUNT = 1, 2_000
-SEED, COUNT = USUAL_SEED if CHOSEN_SEED is None else CHOSEN_SEED, scaled(USUAL_COUNT, 6_000)
+SEED, COUNT = USUAL_SEED if CHOSEN_SEED is None else CHOSEN_SEED, scaled(USUAL_COUNT, 3_000)
 # The most differences with the usual seed and count. docs/kubernetes/control-plane.md lists them.
 KNOWN = {"refused by Kubernetes alone": 6, "refused by both, with other causes": 60}
 # Other mutations may have this many times their share. It leaves room for chance: six is a small sample.

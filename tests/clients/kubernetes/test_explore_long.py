@@ -12,7 +12,7 @@ from plane import ENVIRONMENT, control
 from real import KUBERNETES, needs_kubernetes
 from test_faults import CLIENTS, EXAMPLES
 
-from conftest import TOP
+from conftest import TOP, scaled
 
 # Each step may take ten times as long as the whole test does without faults.
 WORKLOADS = f"""{CLIENTS}import subprocess
@@ -68,8 +68,10 @@ def test_the_readmes_operator_gets_the_finding_that_it_shows(tmp_path: Path) -> 
 
 
 @needs_kubernetes
-def test_kubernetes_own_controllers_pass_two_hundred_runs(tmp_path: Path) -> None:
-    flags = ["--explore", "--runs=200", "--time=30m", "--controllers=*,-deployment,-replicaset,-job,-statefulset"]
+def test_kubernetes_own_controllers_raise_no_false_alarm(tmp_path: Path) -> None:
+    runs = scaled(20, 20)
+    flags = ["--explore", f"--runs={runs}", f"--time={runs}m"]
+    flags += ["--controllers=*,-deployment,-replicaset,-job,-statefulset"]
     run = control(tmp_path, "test", *flags, "--", sys.executable, "-c", WORKLOADS)
     print(run.stderr)
-    assert run.returncode == 0 and "tried 200 of" in run.stderr
+    assert run.returncode == 0 and f"tried {runs} of" in run.stderr

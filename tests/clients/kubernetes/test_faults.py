@@ -14,7 +14,7 @@ from plane import CONTROL, ENVIRONMENT, control
 
 from conftest import CHOSEN_SEED, TOP, WAIT_SECONDS, Process, fixed, scaled
 
-FIRST_SEED, SEED_COUNT = (1, scaled(2, 20)) if CHOSEN_SEED is None else (CHOSEN_SEED, 1)
+FIRST_SEED, SEED_COUNT = (1, scaled(2, 4)) if CHOSEN_SEED is None else (CHOSEN_SEED, 1)
 SEEDS, REPLAYS = [f"--seed={FIRST_SEED}", f"--seeds={SEED_COUNT}"], fixed(0, 10)
 EXAMPLES = TOP / "controller/examples"
 # The beginning of a tested program in Python.

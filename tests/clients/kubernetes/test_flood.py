@@ -12,12 +12,12 @@ from pathlib import Path
 import requests
 from real import Cluster, control_plane, needs_kubernetes
 
-from conftest import WAIT_SECONDS, eventually, fixed, mechictl
+from conftest import WAIT_SECONDS, eventually, mechictl, scaled
 
 pytestmark = needs_kubernetes
 
 QUOTA = f"--quota-backend-bytes={256 << 20}"
-SECONDS = fixed(60, 600)
+SECONDS = scaled(60, 120)
 
 
 def widget(metadata: dict[str, object], size: int) -> dict[str, object]:

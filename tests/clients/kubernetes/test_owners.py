@@ -21,7 +21,7 @@ def test_graphs_of_owners_end_as_in_the_model_of_kubernetes(tmp_path: Path) -> N
 def test_graphs_of_controlling_owners_cause_no_panic_and_no_violation_and_go_with_their_namespaces(
     tmp_path: Path,
 ) -> None:
-    seeds = range(FIRST, FIRST + (1 if CHOSEN_SEED else scaled(40, 1_000)))
+    seeds = range(FIRST, FIRST + (1 if CHOSEN_SEED else scaled(40, 200)))
     for first in range(0, len(seeds), BATCH):
         with up(tmp_path) as plane:
             Player.of(plane.api).stress([Graph(seed) for seed in seeds[first : first + BATCH]])

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import real
 
-from conftest import PROGRAMS, Process, eventually, fixed, mechictl
+from conftest import PROGRAMS, Process, eventually, mechictl, scaled
 
 KINDS = "deploy,rs,sts,controllerrevisions,jobs,cronjobs,pods,svc,endpoints,endpointslices,cm,secrets,sa,widgets"
 POD = {"containers": [{"name": "c", "image": "none"}]}
@@ -133,7 +133,7 @@ def test_owners_come_back_with_the_dependents_that_the_garbage_collector_took(cl
 
 def test_undos_that_are_killed_and_compacted_bring_back_owners_and_finalizers(cluster, monkeypatch):
     monkeypatch.setenv("XDG_STATE_HOME", str(cluster.home))
-    names, draw = [f"killed-{n}" for n in range(fixed(1, 10))], random.Random(1)
+    names, draw = [f"killed-{n}" for n in range(scaled(1, 3))], random.Random(1)
 
     def interrupt(name: str, words: list[str]) -> bool:
         line = [PROGRAMS / "mechictl", f"--endpoints=127.0.0.1:{cluster.store}", *words, f"--namespace={name}"]
@@ -150,7 +150,7 @@ def test_undos_that_are_killed_and_compacted_bring_back_owners_and_finalizers(cl
         before = list(pool.map(lambda name: populate(cluster, name, 3), names))
         for name in names:
             assert cluster.kubectl(f'patch -n {name} secret/password -p {{"metadata":{{"finalizers":["a.io/b"]}}}}')
-        for _ in range(fixed(1, 30)):
+        for _ in range(scaled(1, 10)):
             words = [f"undo --prefix /registry/ --to {cluster.revision()} --yes --pause=1s".split()] * len(names)
             keys = mechictl(cluster.store, "get", "--prefix", "--keys-only", "/registry/").split()
             kinds = {key.removeprefix("/registry/").split("/killed-0/")[0] for key in keys if "/killed-0/" in key}

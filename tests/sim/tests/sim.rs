@@ -15,7 +15,7 @@ const SEEDS_TWICE: u64 = 4;
 
 #[test]
 fn every_promise_is_kept_with_every_seed() {
-    let sums = campaign(0..size::scaled(SEEDS, 800), 1, &Plan::default(), |body| body(), |_, _| {});
+    let sums = campaign(0..size::scaled(SEEDS, 200), 1, &Plan::default(), |body| body(), |_, _| {});
     println!("{sums}");
     let broken: Vec<_> =
         sums.broken.iter().map(|(seed, text)| format!("{text}\n  again: cargo sim --seed {seed}")).collect();

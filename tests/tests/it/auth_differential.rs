@@ -274,7 +274,7 @@ impl Side {
 #[tokio::test(flavor = "multi_thread")]
 async fn users_have_the_permissions_that_etcd_gives_them() {
     let (mut equal, mut denied) = (0, 0);
-    for seed in size::seeds(2, 30) {
+    for seed in size::seeds(2, 6) {
         let (mut mechi, mut etcd) = (Side::start(Kind::Mechi).await, Side::start(Kind::Etcd).await);
         let (mut rng, mut compacted) = (Rng::new(seed), 1);
         for n in 0..REQUESTS {

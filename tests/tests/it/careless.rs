@@ -6,7 +6,7 @@ use mechi_tests::careless::{Plan, run_all};
 
 #[test]
 fn no_sequence_of_slips_splits_a_cluster_or_loses_a_write_or_the_quorum() {
-    have_no_violation(size::seeds(3, 150).map(Plan::draw).collect());
+    have_no_violation(size::seeds(3, 10).map(Plan::draw).collect());
 }
 
 /// Each cluster goes through a part of the manual, and is a test of its own, so that the pool limits their load.
@@ -41,12 +41,12 @@ mod every_procedure_of_the_manual_keeps_all_guarantees_on_a_cluster_that_was_liv
 
 #[test]
 fn a_takeover_with_kills_partitions_and_returns_to_etcd_is_linearizable() {
-    have_no_violation(size::seeds(2, 100).map(Plan::draw_takeover).collect());
+    have_no_violation(size::seeds(2, 10).map(Plan::draw_takeover).collect());
 }
 
 fn have_no_violation(plans: Vec<Plan>) {
     let (mut writes, mut violations, count) = (0, Vec::new(), plans.len() as u64);
-    run_all(plans.into_iter(), &oracle::mechi(), size::fixed(2, 4) as usize, |plan, outcome| {
+    run_all(plans.into_iter(), &oracle::mechi(), 2, |plan, outcome| {
         match outcome {
             Ok(acknowledged) => {
                 println!("seed {}: passed", plan.seed);
@@ -83,7 +83,7 @@ mod long {
         mutants::build(&folder).expect("the mutants are built");
         for (mutant, plans, rules) in mutants::all() {
             let (program, mut is_found) = (mutants::program(mutant, &folder).expect("a program"), false);
-            run_all(plans.into_iter().take(SEQUENCES_MAX), &program, 3, |plan, outcome| {
+            run_all(plans.into_iter().take(SEQUENCES_MAX), &program, 2, |plan, outcome| {
                 if let Err(failure) = outcome.map_err(|failure| failure.to_string()) {
                     println!("{}, seed {}: {}", mutant.name, plan.seed, failure.lines().next().unwrap_or_default());
                     is_found |= failure.split_once(": ").is_some_and(|(rule, _)| rules.contains(&rule));

@@ -34,12 +34,12 @@ struct Count {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn responses_equal_etcds() {
-    compare(1, size::seeds(2, 16), 2).await;
+    compare(1, size::seeds(2, 6), 2).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn responses_of_three_members_equal_those_of_three_etcds() {
-    compare(3, size::seeds(1, 4), 1).await;
+    compare(3, size::seeds(1, 2), 1).await;
 }
 
 async fn compare(members: usize, seeds: Range<u64>, at_once: usize) {

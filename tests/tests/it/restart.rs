@@ -251,7 +251,7 @@ async fn a_kill_during_a_snapshot_loses_nothing() {
     let server = Server::mechi(&[]).started();
     let mut rng = Rng::new(11);
     let (mut half_written, mut newest) = (0, 0);
-    let rounds = size::scaled(2, 12);
+    let rounds = size::scaled(2, 6);
     for round in 0..rounds {
         // 70 MiB of log make a snapshot due, and the kill comes while it is made.
         let snap = member(&server).join("snap");

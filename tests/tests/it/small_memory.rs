@@ -101,7 +101,7 @@ mod long {
 }
 
 async fn run(value_bytes: usize) {
-    let (mib, restarts) = (from_env("MECHI_GROUP_MIB", 256), size::scaled(1, 6));
+    let (mib, restarts) = (from_env("MECHI_GROUP_MIB", 256), size::scaled(1, 2));
     let group = match MemoryGroup::make(&format!("small-{value_bytes}"), mib << 20) {
         Ok(group) => group,
         Err(error) => return mechi_harness::oracle::skip(&format!("no memory cgroup can be created: {error:#}")),

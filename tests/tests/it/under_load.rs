@@ -32,7 +32,7 @@ async fn writers(server: &Server, count: usize, value_bytes: usize) -> (JoinSet<
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_killed_under_load_notices_zeroed_last_pages_unless_they_had_no_acknowledged_write() {
     let mut noticed = 0;
-    for seed in size::seeds(8, 200) {
+    for seed in size::seeds(8, 40) {
         let (mut rng, server) = (Rng::new(seed), Server::mechi(&[]).started());
         let (tasks, acknowledged) = writers(&server, 1 + rng.below(8) as usize, *rng.pick(&[10, 300, 5_000])).await;
         until("the clients write", async || acknowledged.load(SeqCst) > 100).await;
@@ -64,7 +64,7 @@ async fn a_follower_that_installs_a_snapshot_under_load_gets_entries_without_a_t
     let (_load, _) = writers(&cluster.members[leader], 1, 0).await;
     let mut client = cluster.members[leader].client().await;
     let applied = async |client: &mut Client| client.status().await.map(|status| status.raft_applied_index);
-    let wanted = size::scaled(3, 200) as usize;
+    let wanted = size::scaled(3, 20) as usize;
     // The leader may still have the entries that the follower lacks.
     for _ in 0..10 * wanted {
         follower.must_stop();

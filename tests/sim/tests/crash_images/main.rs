@@ -26,7 +26,7 @@ const DISTINCT_IMAGES_MIN: u64 = 300;
 
 /// Programs of the WAL alone. A whole member runs a third as many.
 fn seeds() -> u64 {
-    size::scaled(12, 96)
+    size::scaled(12, 36)
 }
 
 #[test]

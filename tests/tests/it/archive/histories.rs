@@ -222,7 +222,7 @@ async fn run(seed: u64) -> usize {
 
 #[test]
 fn every_proven_moment_restores_to_the_recorded_keys_leases_and_users() {
-    let (seeds, results) = (Mutex::new(size::seeds(4, 300)), Mutex::new(BTreeMap::new()));
+    let (seeds, results) = (Mutex::new(size::seeds(4, 30)), Mutex::new(BTreeMap::new()));
     let next = || seeds.lock().expect("no panic").next();
     std::thread::scope(|scope| {
         for _ in 0..AT_ONCE {

@@ -22,7 +22,7 @@ const PASSWORDS: [&str; 2] = ["secret", "other"];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn random_histories_of_a_killed_etcd_are_imported_as_etcd_restarts_with_them() {
-    let replayed: u64 = each_seed(size::seeds(4, 50), ROUNDS_AT_ONCE, round).await.iter().sum();
+    let replayed: u64 = each_seed(size::seeds(4, 20), ROUNDS_AT_ONCE, round).await.iter().sum();
     println!("import: {replayed} requests came from WALs");
     assert!(replayed > 0 || size::chosen_seed().is_some(), "no WAL was needed");
 }

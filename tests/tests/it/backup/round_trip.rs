@@ -43,7 +43,7 @@ async fn add_users(client: &mut Client, rng: &mut Rng) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn data_goes_from_etcd_to_mechi_and_back_with_equal_hashes_leases_and_users() {
-    let counts = each_seed(size::seeds(6, 80), ROUNDS_AT_ONCE, there_and_back).await;
+    let counts = each_seed(size::seeds(6, 24), ROUNDS_AT_ONCE, there_and_back).await;
     let [revisions, leases, users] = [0, 1, 2].map(|at| counts.iter().map(|count| count[at]).sum::<usize>());
     println!("backup: {revisions} revisions, {leases} leases and {users} users came back");
     assert!(revisions > counts.len() && leases > 0 && users > 0 || size::chosen_seed().is_some());

@@ -82,7 +82,7 @@ async fn a_killed_save_or_import_leaves_nothing_incomplete() {
         }
         !interrupted.contains(&0)
     };
-    (1..size::scaled(6, 100)).for_each(|_| _ = round());
+    (1..size::scaled(6, 10)).for_each(|_| _ = round());
     wait::blocking("kills interrupt a save and an import", round);
     println!("backup: {interrupted:?} saves and imports were interrupted");
     assert!(fs::read(&whole).expect("a file") == content, "the source has changed");

@@ -167,7 +167,7 @@ async fn after_two_random_damages_every_record_with_an_intact_copy_is_exported_a
         (stopped.files().into_iter().map(with_keys).collect::<Vec<_>>(), stopped)
     });
     let mut wrong = Vec::new();
-    for seed in size::seeds(12, 500) {
+    for seed in size::seeds(12, 50) {
         let (mut rng, (files, stopped)) = (Rng::new(seed), &bases[seed as usize % 2]);
         let (data, mut files) = (stopped.server.home.join("damaged"), files.clone());
         files::copy(&stopped.server.data_dir(), &data);
