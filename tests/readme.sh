@@ -13,7 +13,7 @@ trap 'rm -rf "$home"' EXIT
 if [ "${1:?--build or a folder}" = --build ]; then
   # Within one build, Cargo may compile a crate for the target and for build scripts.
   grep '^cargo build' "$readme" | while read -r build; do
-    RUSTC_WRAPPER='' CARGO_TERM_COLOR=never $build 2>&1 | tee /dev/stderr | awk '$1 == "Compiling" && !seen[$2, $3]++'
+    RUSTC_WRAPPER='' CARGO_TERM_COLOR=never $build 2>&1 | tee >(cat >&2) | awk '$1 == "Compiling" && !seen[$2, $3]++'
   done >"$home/compiled"
   if sort "$home/compiled" | uniq -d | grep .; then echo "the README's builds compile these twice" >&2 && exit 1; fi
   if grep -qa FAILPOINTS target/release/mechi; then echo "the release build has failpoints" >&2 && exit 1; fi
