@@ -110,6 +110,8 @@ mod long {
     #[test]
     fn memory_and_disk_stay_bounded_under_steady_writes() {
         let compaction = ["mode=revision", "retention=20000", "revision-interval=10s"];
+        // The defaults, reduced like the keys. They set the sizes of the WAL and its reserve, which the bounds include.
+        let sizes = ["--memory-limit=80MiB", "--snapshot-log-bytes=20MiB"].map(String::from);
         let plan = Plan {
             kind: Kind::Mechi,
             members: 3,
@@ -118,7 +120,7 @@ mod long {
             time: Duration::from_secs(size::scaled(60, 240)),
             interval: Duration::from_secs(5),
             rate: Some(2_000.0),
-            flags: compaction.map(|flag| format!("--auto-compaction-{flag}")).into(),
+            flags: compaction.iter().map(|flag| format!("--auto-compaction-{flag}")).chain(sizes).collect(),
         };
         let verdict = soak::judge(&soak::run(&programs(), &plan, |_| Ok(())).expect("it begins"));
         assert!(verdict.wrong.is_empty(), "{verdict:#?}");
