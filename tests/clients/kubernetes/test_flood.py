@@ -16,7 +16,8 @@ from conftest import WAIT_SECONDS, eventually, mechictl, scaled
 
 pytestmark = needs_kubernetes
 
-QUOTA = f"--quota-backend-bytes={256 << 20}"
+QUOTA_BYTES, SMALL_BYTES = 256 << 20, 40_000
+QUOTA = f"--quota-backend-bytes={QUOTA_BYTES}"
 SECONDS = scaled(60, 120)
 
 
@@ -43,7 +44,7 @@ def flooding(cluster: Cluster) -> Iterator[Counter[str]]:
         client, url = session(cluster)
         for n in itertools.takewhile(lambda _: not is_over.wait(0.02), itertools.count()):
             if name == "create":
-                response = client.post(url, json=widget({"generateName": "w"}, 40_000), timeout=WAIT_SECONDS)
+                response = client.post(url, json=widget({"generateName": "w"}, SMALL_BYTES), timeout=WAIT_SECONDS)
             else:
                 patch, media = {"round": f"{n:09}"}, {"Content-Type": "application/merge-patch+json"}
                 response = client.patch(f"{url}/big", json=patch, headers=media, timeout=WAIT_SECONDS)
@@ -61,9 +62,13 @@ def flooding(cluster: Cluster) -> Iterator[Counter[str]]:
 
 
 def test_without_rules_the_flood_makes_the_whole_cluster_read_only(tmp_path: Path) -> None:
-    with control_plane(tmp_path, QUOTA) as cluster, flooding(cluster):
+    with control_plane(tmp_path, QUOTA) as cluster, flooding(cluster) as counts:
         began = time.monotonic()
-        eventually("the alarm", lambda: "NOSPACE" in mechictl(cluster.store, "alarm", "list") or time.sleep(1))
+        # A busy machine slows the flood down, so the limit is in bytes.
+        while "NOSPACE" not in mechictl(cluster.store, "alarm", "list"):
+            assert counts.total() * SMALL_BYTES < 2 * QUOTA_BYTES, f"no alarm after {counts}"
+            wanted = counts.total() + 50
+            eventually("the flood goes on", lambda wanted=wanted: counts.total() >= wanted)
         print(f"\nNOSPACE after {time.monotonic() - began:.0f} s")
         assert cluster.attempt("create configmap any").returncode != 0
 
@@ -88,7 +93,7 @@ def test_with_the_proposed_rules_the_cluster_works_on_and_the_namespace_can_be_d
                 time.sleep(10)
 
             def reason() -> str | None:
-                ran = cluster.attempt("create -f -", widget({"generateName": "w"}, 40_000), shows_errors=True)
+                ran = cluster.attempt("create -f -", widget({"generateName": "w"}, SMALL_BYTES), shows_errors=True)
                 return ran.stdout if ran.returncode else None
 
             said = eventually("kubectl is refused", reason)
