@@ -39,7 +39,9 @@ class Cluster(real.Cluster):
         mechictl(self.store, "txn", value=f"\n{deletes}{own}\n\n".encode())
 
     def undo(self, namespace: str, revision: int) -> None:
-        print(mechictl(self.store, *f"undo --prefix /registry/ --namespace {namespace} --to {revision} --yes".split()))
+        # Beside other tests, the controllers lag by more than the default pause.
+        line = f"undo --prefix /registry/ --namespace {namespace} --to {revision} --yes --pause=10s"
+        print(mechictl(self.store, *line.split()))
 
     def collect_garbage(self) -> None:
         """Returns once the garbage collector has deleted an object that came after all others."""
