@@ -86,9 +86,13 @@ class Cluster:
         self.start(name, MECHI)
         self.wait_for(name, "/livez")
 
-    def take_over(self, progress: Callable[[str], object]) -> None:
-        """Follows the steps of `migrate check`. `progress` waits for the clients wherever they must be served."""
+    def take_over(self, progress: Callable[[str], object]) -> Process:
+        """Follows the steps of `migrate check`, and returns the etcd that ran longest.
+
+        `progress` waits for the clients wherever they must be served.
+        """
         first, second, third = re.findall(r"with Mechi on (\w+)", " ".join(self.check()))
+        last_etcd = self.processes[third]
         progress("etcd")
         self.replace(first)
         self.processes[first].says("waits for 1 more")
@@ -100,6 +104,7 @@ class Cluster:
             self.wait_for(name, "/health")
         progress("the switch")
         assert "The cluster runs Mechi" in self.check()[0]
+        return last_etcd
 
 
 @contextmanager

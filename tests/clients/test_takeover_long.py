@@ -105,15 +105,20 @@ def test_kubernetes_keeps_its_objects_its_watch_and_its_leader(version: str, kub
             with suppress(Exception):
                 added.extend(map(json.loads, watch.iter_lines(None)))
 
-        threading.Thread(target=read_watch, daemon=True).start()
+        reader = threading.Thread(target=read_watch, daemon=True)
+        reader.start()
         with writing(f"kube-apiserver on etcd {version}", lambda n: create(MAPS, f"m{n}")) as (times, progress):
-            cluster.take_over(progress)
+            last_etcd = cluster.take_over(progress)
         deploy("second")
         names = [f"m{n}" for n in range(len(times))]
-        eventually("the watch has all events", lambda: len(added) >= len(names))
-        assert [(event["type"], event["object"]["metadata"]["name"]) for event in added[: len(names)]] == [
-            ("ADDED", name) for name in names
-        ]
+        eventually("the watch has all events", lambda: len(added) >= len(names) or not reader.is_alive())
+        seen = [(event["type"], event["object"]["metadata"]["name"]) for event in added[: len(names)]]
+        assert seen == [("ADDED", name) for name in names[: len(seen)]]
+        if len(seen) < len(names):
+            # The manual's exception: in a slow switch, the last etcd ends the watches that require a leader.
+            assert "etcdserver: no leader" in processes[0].logged()
+            assert any("raft.node" in line and "lost leader" in line for line in last_etcd.logged().splitlines())
+            assert {item["metadata"]["name"] for item in api(MAPS, timeout=60)["items"]} >= set(names)
         stored = cluster.mechictl("get --prefix --keys-only /registry/configmaps/default/").stdout.split()
         assert {key.rsplit("/")[-1] for key in stored} >= set(names)
         renewed = api(LEASE, timeout=60)["spec"]["renewTime"]
