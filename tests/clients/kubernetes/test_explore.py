@@ -81,6 +81,26 @@ def test_a_crash_shows_a_missing_object_without_an_assertion_and_the_fixed_opera
     assert fixed.returncode == 0 and "tried 2 of 2 faults" in fixed.stderr, fixed.stderr
 
 
+def test_an_object_that_slow_runs_without_faults_lack_is_still_missed_after_a_crash(tmp_path: Path) -> None:
+    # Only the first run is quick. After a crash, the operator takes its first write for the whole work.
+    operator = f"""{CLIENTS}next(api.events(MAPS))
+if not api("GET", SECRETS + "/first").ok:
+    api("POST", SECRETS, named("first"))
+    time.sleep(9 * Path("is-busy").exists())
+    api("POST", SECRETS, named("second"))
+    Path("is-busy").touch()
+time.sleep(600)
+"""
+    program = f"""{CLIENTS}test("POST", MAPS, named("order"))
+while not test("GET", SECRETS + "/first").ok: time.sleep(0.1)
+"""
+    flags = ["--explore", "--faults=crash-after", "--nodes=0", "--jobs=4", "--settle=5s", "--patience=1s", "--runs=1"]
+    flags += [f"--operator={shlex.join([sys.executable, '-c', operator])}"]
+    run = control(tmp_path, "test", *flags, "--", sys.executable, "-c", program)
+    for text in ["so runs now settle for", "finding 1: a bug", "missing: secrets/default/second"]:
+        assert run.returncode == 1 and text in run.stderr, run.stderr
+
+
 @pytest.mark.parametrize(("code", "text"), [(0, "recovers after a pause"), (1, "a test that gives up before the")])
 def test_an_operator_that_retries_after_a_pause_is_not_blamed(tmp_path: Path, code: int, text: str) -> None:
     operator = f"""{CLIENTS}next(api.events(MAPS))

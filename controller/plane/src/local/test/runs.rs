@@ -3,7 +3,9 @@
 use super::run::{Job, Mode, Run};
 use super::state::{Difference, Expected};
 use super::{Test, duration, say, tame, worker};
-use crate::limits::{CALIBRATION_RUNS, JOBS_MAX, PROGRESS_EVERY, RERUN_FACTOR_MAX, RERUN_MIN};
+use crate::limits::{
+    CALIBRATION_RUNS, CALIBRATION_SETTLE_FACTOR, JOBS_MAX, PROGRESS_EVERY, RERUN_FACTOR_MAX, RERUN_MIN,
+};
 use crate::log;
 use anyhow::Result;
 use futures_util::{StreamExt as _, stream};
@@ -168,10 +170,14 @@ impl<'a> Runs<'a> {
                 more.extend(alone);
             }
         }
+        runs.extend(more);
+        let states: Vec<_> = runs.iter().filter_map(|run| run.state.as_ref()).collect();
+        if states.windows(2).any(|pair| pair[0] != pair[1]) && !self.is_stopped() {
+            runs = self.repeat_patiently(runs).await?;
+        }
         if self.is_stopped() {
             return Ok(Err(1));
         }
-        runs.extend(more);
         runs.iter().for_each(|run| self.count_clean(run));
         for pattern in self.expected.unused_patterns() {
             say(&format!(
@@ -180,7 +186,30 @@ impl<'a> Runs<'a> {
             ));
         }
         runs.retain(|run| run.code == 0);
+        if runs.is_empty() {
+            self.flake.iter().for_each(show);
+            say("it fails without faults in all runs that wait longer for their final objects");
+            return Ok(Err(1));
+        }
         Ok(Ok(runs))
+    }
+
+    /// Replaces the passed runs by runs that settle for longer. On a busy machine, a run may end before the operator has
+    /// acted. Its missing objects would count as noise, and hide the bugs that lose them.
+    async fn repeat_patiently(&mut self, mut runs: Vec<Run>) -> Result<Vec<Run>> {
+        let (usual, passed) = (self.settle, runs.iter().filter(|run| run.code == 0).count());
+        self.settle = usual * CALIBRATION_SETTLE_FACTOR;
+        say(&format!("their final objects differ, so they are repeated and settle for {} s", self.settle.as_secs()));
+        let patient = self.batch(std::iter::repeat_n(Plan::Listed(Vec::new()), passed)).await?;
+        self.settle = usual;
+        if let Some(pause) = patient.iter().map(|run| run.pause).max().filter(|pause| *pause * 2 > usual) {
+            self.settle += pause;
+            let (pause, settle) = (pause.as_secs(), self.settle.as_secs());
+            say(&format!("the operator pauses for {pause} s without faults, so runs now settle for {settle} s"));
+        }
+        runs.retain(|run| run.code != 0);
+        runs.extend(patient);
+        Ok(runs)
     }
 }
 
