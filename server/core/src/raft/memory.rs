@@ -45,8 +45,12 @@ impl Node {
         }
         let entries = message.entries.iter().map(|entry| (entry.index, entry.term));
         let places = [(message.index, message.log_term)].into_iter().chain(entries);
-        let last = places.take_while(|(index, _)| *index <= log.committed).last();
-        last.is_some_and(|(_, term)| log.term(log.committed).is_ok_and(|newest| term > newest))
+        // Members that have lost their term may use it again, so the last committed entry alone may seem to match.
+        places.take_while(|(index, _)| *index <= log.committed).any(|(index, term)| match log.term(index) {
+            // Raft gives term 0 for an entry that has left memory.
+            Ok(own @ 1..) => term != own,
+            _ => log.term(log.committed).is_ok_and(|newest| term > newest),
+        })
     }
 
     /// Whether a follower rejects entries because its log lacks some that it has acknowledged to this leader.

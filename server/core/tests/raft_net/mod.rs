@@ -430,6 +430,7 @@ fn show(effect: &Effect) -> String {
         Effect::SlowDisk { to, own_ms, others_ms } => {
             format!("hand over to {to}: {own_ms} ms, the others {others_ms} ms")
         }
+        Effect::LeaderLacks { committed } => format!("stop: the leader lacks entries up to {committed}"),
         Effect::BuildSnapshot => "build a snapshot".to_owned(),
         Effect::SendSnapshot { to, index, term } => format!("offer {to} the snapshot {index}@{term}"),
         Effect::Answered { token, answer: Ok(Answer::ReadAt(at)) } => format!("serve read {} at {at}", token.0),

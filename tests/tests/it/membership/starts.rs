@@ -207,6 +207,12 @@ fn a_member_whose_committed_entries_the_others_have_lost_stops_and_says_so() {
     site.stop(0).expect("it stops");
     kill(&site, &[1]);
     site.copy(&copy(&site, 1), &site.data_dir(1)).expect("copies");
+    // Each start takes a new term. Within a term that member 0 has had, too, both logs can look alike.
+    for _ in 0..3 {
+        start(&mut site, &[1, 2]);
+        put(&site, 2, "c");
+        kill(&site, &[1, 2]);
+    }
     start(&mut site, &[1, 2]);
     (0..40).for_each(|_| assert_ne!(put(&site, 2, "c"), 0));
     is_refused(&mut site, 0, "the leader lacks entries that this member has committed");
