@@ -106,21 +106,19 @@ mod long {
     use super::*;
     use mechi_harness::size;
 
-    /// The published soak has a million keys, half of the highest rate, and a quiet machine.
+    /// The published soak is longer and faster. With fewer keys, the reserve of the WAL breaks the bounds on disk use.
     #[test]
     fn memory_and_disk_stay_bounded_under_steady_writes() {
         let compaction = ["mode=revision", "retention=20000", "revision-interval=10s"];
-        // The defaults, reduced like the keys. They set the sizes of the WAL and its reserve, which the bounds include.
-        let sizes = ["--memory-limit=80MiB", "--snapshot-log-bytes=20MiB"].map(String::from);
         let plan = Plan {
             kind: Kind::Mechi,
             members: 3,
-            keys: 300_000,
+            keys: 1_000_000,
             settling: Duration::from_secs(size::scaled(150, 240)),
             time: Duration::from_secs(size::scaled(60, 240)),
             interval: Duration::from_secs(5),
             rate: Some(2_000.0),
-            flags: compaction.iter().map(|flag| format!("--auto-compaction-{flag}")).chain(sizes).collect(),
+            flags: compaction.map(|flag| format!("--auto-compaction-{flag}")).into(),
         };
         let verdict = soak::judge(&soak::run(&programs(), &plan, |_| Ok(())).expect("it begins"));
         assert!(verdict.wrong.is_empty(), "{verdict:#?}");
