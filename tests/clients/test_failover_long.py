@@ -59,7 +59,7 @@ BUILDS = {
     ),
 }
 MARKS = {
-    "cpp": needs("c++", "grpc_cpp_plugin", packages="g++ libgrpc++-dev protobuf-compiler-grpc"),
+    "cpp": needs("c++", "grpc_cpp_plugin", packages="g++ libgrpc++-dev libprotobuf-dev protobuf-compiler-grpc"),
     "node": needs("node", "npm", packages="nodejs npm"),
     "jetcd": needs("javac", "mvn", packages="default-jdk-headless maven"),
 }
