@@ -125,7 +125,7 @@ pub(crate) const JOBS_MAX: i64 = 64;
 /// Runs without faults that follow the first one, side by side if that is allowed.
 pub(crate) const CALIBRATION_RUNS: usize = 3;
 
-/// If their final objects differ, they are repeated with this multiple of `--settle`.
+/// Runs without faults whose final objects differ are repeated with this multiple of `--settle`.
 pub(crate) const CALIBRATION_SETTLE_FACTOR: u32 = 4;
 
 /// The final states of so many runs without faults tell what is noise; later ones are only counted.

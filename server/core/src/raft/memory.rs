@@ -45,7 +45,7 @@ impl Node {
         }
         let entries = message.entries.iter().map(|entry| (entry.index, entry.term));
         let places = [(message.index, message.log_term)].into_iter().chain(entries);
-        // Members that have lost their term may use it again, so the last committed entry alone may seem to match.
+        // Members with old data may elect a leader for a used term again, so the last committed entry may match.
         places.take_while(|(index, _)| *index <= log.committed).any(|(index, term)| match log.term(index) {
             // Raft gives term 0 for an entry that has left memory.
             Ok(own @ 1..) => term != own,

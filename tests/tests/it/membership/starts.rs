@@ -207,7 +207,7 @@ fn a_member_whose_committed_entries_the_others_have_lost_stops_and_says_so() {
     site.stop(0).expect("it stops");
     kill(&site, &[1]);
     site.copy(&copy(&site, 1), &site.data_dir(1)).expect("copies");
-    // Each start takes a new term. Within a term that member 0 has had, too, both logs can look alike.
+    // Each start raises the term. If these two reused the terms of member 0, its log could seem to match theirs.
     for _ in 0..3 {
         start(&mut site, &[1, 2]);
         put(&site, 2, "c");

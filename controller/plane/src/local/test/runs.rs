@@ -194,12 +194,13 @@ impl<'a> Runs<'a> {
         Ok(Ok(runs))
     }
 
-    /// Replaces the passed runs by runs that settle for longer. On a busy machine, a run may end before the operator has
-    /// acted. Its missing objects would count as noise, and hide the bugs that lose them.
+    /// Replaces the passed runs by runs that settle for longer. On a busy machine, a run may end before the operator
+    /// has acted. Its missing objects would count as noise, and hide the bugs that lose them.
     async fn repeat_patiently(&mut self, mut runs: Vec<Run>) -> Result<Vec<Run>> {
         let (usual, passed) = (self.settle, runs.iter().filter(|run| run.code == 0).count());
         self.settle = usual * CALIBRATION_SETTLE_FACTOR;
-        say(&format!("their final objects differ, so they are repeated and settle for {} s", self.settle.as_secs()));
+        let seconds = self.settle.as_secs();
+        say(&format!("the runs without faults end with different objects; repeating them with --settle={seconds}s"));
         let patient = self.batch(std::iter::repeat_n(Plan::Listed(Vec::new()), passed)).await?;
         self.settle = usual;
         if let Some(pause) = patient.iter().map(|run| run.pause).max().filter(|pause| *pause * 2 > usual) {
