@@ -54,6 +54,8 @@ pub struct Keeper {
     disk: RealDisk,
     state: Arc<RwLock<State>>,
     backpressure: Arc<Backpressure>,
+    /// The revision at the start, and the bytes up to it that the replay has left unflushed.
+    replayed: (i64, u64),
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
@@ -83,13 +85,17 @@ impl Keeper {
         let KeeperConfig { snapshots: folder, member, cache_bytes, policy, scrub_period } = config;
         let (requests, queue) = sync_channel(KEEPER_REQUESTS_MAX);
         let (disk, state) = (hooks.disk.clone(), hooks.state.clone());
+        let replayed = {
+            let mvcc = &state.read().mvcc;
+            (mvcc.revision(), mvcc.unflushed_bytes())
+        };
         let files = Files { disk: disk.clone(), snapshots: folder, store: hooks.database.store.dir().into(), member };
         let keeper = mechi_core::keeper::Keeper::new(files, policy, snapshots);
         let (ceiling, snapshot_index) = (policy.budget.ceiling().into(), keeper.snapshot_index().into());
         let backpressure = Arc::new(Backpressure { ceiling, snapshot_index, ..Backpressure::default() });
         let work = Work::new(keeper, hooks, backpressure.clone(), cache_bytes, Scrubber::new(scrub_period));
         let thread = thread::Builder::new().name("keeper".into()).spawn(move || work.run(&queue))?;
-        Ok(Self { requests, disk, state, backpressure, thread: Mutex::new(Some(thread)) })
+        Ok(Self { requests, disk, state, backpressure, replayed, thread: Mutex::new(Some(thread)) })
     }
 
     /// Waits while memory is far above its budget or the flush lags, and the keeper can change that. Apply calls it before each
@@ -109,11 +115,12 @@ impl Keeper {
         }
     }
 
-    /// Whether apply need not wait for memory or for a flush.
+    /// Whether apply need not wait for memory or for a flush. New writes do not wait for the flush of replayed ones.
     pub fn has_room(&self, state: &State) -> bool {
-        let mvcc = &state.mvcc;
+        let (mvcc, (revision, bytes)) = (&state.mvcc, self.replayed);
+        let allowance = if mvcc.flushed() < revision { bytes } else { 0 };
         mvcc.resident_bytes() <= self.backpressure.ceiling.load(Relaxed)
-            && mvcc.unflushed_bytes() <= UNFLUSHED_BYTES_MAX
+            && mvcc.unflushed_bytes() <= UNFLUSHED_BYTES_MAX + allowance
     }
 
     /// The last entry of the newest snapshot.

@@ -254,6 +254,12 @@ pub const READ_VALUE_AGE: Duration = Duration::from_secs(600);
 /// Bytes of changes at which a flush begins.
 pub const FLUSH_BYTES: u64 = 4 << 20;
 
+/// Unflushed bytes above which a stop may do without its checkpoint. Usually only a replay leaves so many.
+pub const CLOSE_BACKLOG_BYTES: u64 = 8 * FLUSH_BYTES;
+
+/// How long a stop flushes such a backlog; then it leaves it to the next replay.
+pub const CLOSE_FLUSH_TIME_MAX: Duration = Duration::from_secs(2);
+
 /// The age of a change at which a flush begins, unless `--store-flush-interval` is shorter.
 pub const FLUSH_AGE_MAX: Duration = Duration::from_secs(5);
 

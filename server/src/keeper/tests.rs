@@ -220,6 +220,54 @@ fn young_changes_are_flushed_once_they_have_enough_bytes() {
     kept.until("a flush", |kept| kept.flushed() == 3);
 }
 
+/// A keeper that starts with the changes of `write` in memory only, as after a replay.
+fn after_replay(policy: Policy, write: impl FnOnce(&Kept)) -> Kept {
+    let killed = Kept::new(u64::MAX, NEVER);
+    killed.keeper.stop();
+    write(&killed);
+    let state = std::mem::replace(&mut *killed.state.write(), State::empty());
+    Kept::over(tempfile::tempdir().unwrap(), state, Catalog::new(SIZES), policy)
+}
+
+#[test]
+fn replayed_changes_do_not_count_for_backpressure_and_new_ones_do() {
+    let write = |kept: &Kept| (0..17).for_each(|key| kept.put(key, UNFLUSHED_BYTES_MAX as usize / 16));
+    let has_room = |kept: &Kept| kept.keeper.has_room(&kept.state.read());
+    let kept = after_replay(Policy { flush_bytes: u64::MAX, ..policy(u64::MAX, NEVER) }, write);
+    // A stopped keeper flushes nothing.
+    kept.ends.full.store(true, Ordering::SeqCst);
+    assert_eq!(kept.keeper.stop(), None);
+    assert!(has_room(&kept));
+    write(&kept);
+    assert!(!has_room(&kept));
+    kept.state.write().mvcc.set_flushed(18);
+    assert!(!has_room(&kept), "the allowance ends with the flush of the replayed changes");
+}
+
+#[test]
+fn replayed_revisions_that_are_compacted_are_never_flushed() {
+    let kept = after_replay(Policy { flush_bytes: 500, ..policy(u64::MAX, NEVER) }, |kept| {
+        (0..200).for_each(|_| kept.put(1, 1_000));
+        kept.compact();
+    });
+    kept.until("a flush", |kept| kept.flushed() == 201);
+    let written = Vec::from_iter(kept.database.catalog.read().generations().map(|it| (it.id(), it.records())));
+    assert_eq!(written, [(1, 1)]);
+}
+
+#[test]
+fn a_stop_leaves_a_backlog_to_the_wal_once_its_time_is_over() {
+    for (backlog_bytes, close_time, checkpoint) in
+        [(1_000, Duration::ZERO, None), (1_000, NEVER, Some(10)), (1 << 20, Duration::ZERO, Some(10))]
+    {
+        let policy = Policy { backlog_bytes, close_time, ..policy(u64::MAX, NEVER) };
+        let kept = after_replay(policy, |kept| (0..10).for_each(|key| kept.put(key, 1_000)));
+        assert_eq!(kept.keeper.stop(), checkpoint);
+        assert_eq!(Checkpoint::load(&kept.database.store).unwrap().map(|it| it.meta.applied_index), checkpoint);
+        kept.database.store.close().unwrap();
+    }
+}
+
 #[test]
 fn a_snapshot_for_a_peer_is_made_once_the_disk_has_room() {
     let kept = Kept::new(64 << 20, NEVER);

@@ -67,6 +67,7 @@ impl Work {
         loop {
             match queue.recv_timeout(wait) {
                 Ok(Request::Stop(done)) => {
+                    mechi_bulk::set_giving_way(false);
                     let _ = done.send(self.keeper.close(&self.hooks)?);
                     return Ok(());
                 }

@@ -170,6 +170,7 @@ impl Options {
             segment_bytes: self.segment_bytes,
             disk_fixed_bytes: spare + 6 * (self.segment_bytes + self.snapshot_log_bytes) + 2 * self.generation_bytes,
             disk_spare_bytes: spare,
+            ..Policy::default()
         }
     }
 

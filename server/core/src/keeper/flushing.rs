@@ -18,6 +18,8 @@ pub(super) struct Flushing {
     dirty_since: Option<Duration>,
     /// The last flush did not begin, since the disk had too little room.
     pub(super) lacks_room: bool,
+    /// Since the start, a flush has begun or a sweep has ended.
+    pub(super) is_under_way: bool,
 }
 
 impl<D: Disk> Keeper<D> {
@@ -26,10 +28,22 @@ impl<D: Disk> Keeper<D> {
         self.flushing.flush.is_some()
     }
 
+    /// Whether the first flush waits for the sweep. A replay does not sweep, so it may leave far more compacted
+    /// revisions than live ones. Flushed, they would fill the database and the next snapshot, and throttle writes.
+    pub(super) fn sweeps_first(&self, host: &impl Host, usage: &Usage) -> bool {
+        !self.flushing.is_under_way && usage.unflushed.min(usage.unreclaimed) >= self.policy.flush_bytes && {
+            let mvcc = &host.state().mvcc;
+            mvcc.compact_revision() > mvcc.flushed()
+        }
+    }
+
     /// Begins a flush if one is due, and writes one slice; returns whether it has.
     ///
     /// Snapshots and merges get a slice in each step, too. So they keep pace with writes, which wait for the flush.
     pub(super) fn step_flush(&mut self, host: &impl Host, usage: &Usage) -> Result<bool, Fatal> {
+        if usage.sweeps_first {
+            return Ok(false);
+        }
         if !self.is_flushing() {
             let with_checkpoint = self.snapshotting.wanted_at.is_some() || {
                 let catalog = host.catalog();
@@ -69,7 +83,7 @@ impl<D: Disk> Keeper<D> {
         host.report(Event::FlushBegins);
         let state = host.state();
         self.flushing.flush = Some(Flush::begin(&state.mvcc, with_checkpoint.then(|| state.to_meta())));
-        self.flushing.dirty_since = None;
+        (self.flushing.dirty_since, self.flushing.is_under_way) = (None, true);
         true
     }
 
@@ -98,17 +112,22 @@ impl<D: Disk> Keeper<D> {
         Ok(checkpoint)
     }
 
-    /// Makes a checkpoint of all applied changes, and returns its index; `None` if the disk has no room for it.
+    /// Makes a checkpoint of all applied changes, as [`Keeper::close`] describes.
     pub(super) fn last_checkpoint(&mut self, host: &impl Host) -> Result<Option<Index>, Fatal> {
+        let has_backlog = host.state().mvcc.unflushed_bytes() > self.policy.backlog_bytes;
+        let deadline = if has_backlog { host.now() + self.policy.close_time } else { Duration::MAX };
         // A flush in progress began with an older state.
-        self.finish_flush(host)?;
+        self.finish_flush(host, deadline)?;
+        if self.is_flushing() {
+            return Ok(None);
+        }
         self.begin_flush(host, true);
-        Ok(self.finish_flush(host)?.map(|checkpoint| checkpoint.meta.applied_index))
+        Ok(self.finish_flush(host, deadline)?.map(|checkpoint| checkpoint.meta.applied_index))
     }
 
-    fn finish_flush(&mut self, host: &impl Host) -> Result<Option<Checkpoint>, Fatal> {
+    fn finish_flush(&mut self, host: &impl Host, deadline: Duration) -> Result<Option<Checkpoint>, Fatal> {
         let mut checkpoint = None;
-        while self.is_flushing() {
+        while self.is_flushing() && host.now() < deadline {
             checkpoint = self.flush_slice(host)?;
         }
         Ok(checkpoint)

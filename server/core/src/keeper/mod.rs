@@ -109,7 +109,9 @@ struct Usage {
     is_idle: bool,
     /// The files are near their [bound](disk_bound).
     is_near_bound: bool,
-    /// A caller or a peer waits, or memory or disk space runs short: the keeper must not pause.
+    /// The first flush waits for the sweep.
+    sweeps_first: bool,
+    /// A caller, a peer or the flush waits, or memory or disk space runs short: the keeper must not pause.
     is_urgent: bool,
     /// The snapshot is late: it and the merges that it waits for neither pause nor yield the CPU.
     is_overdue: bool,
@@ -144,7 +146,8 @@ impl<D: Disk> Keeper<D> {
         self.free_older(host, &usage)?;
         has_more |= self.step_snapshot(host, &usage)?;
         let swept = self.step_sweep(host, &usage)?;
-        has_more |= !swept.is_finished;
+        self.flushing.is_under_way |= swept.is_complete;
+        has_more |= !swept.is_finished || usage.sweeps_first;
         has_more |= self.step_merge(host, &usage, swept.is_complete)?;
         let is_reclaiming = has_more || !swept.is_complete || self.snapshotting.is_building();
         has_more |= self.step_cache(host, &usage)?;
@@ -168,7 +171,7 @@ impl<D: Disk> Keeper<D> {
     }
 
     /// Ends all work with a checkpoint of the applied changes. Returns its index; `None` if the disk has no room for
-    /// it.
+    /// it, or if a backlog takes longer than [`Policy::close_time`]. The WAL has the changes in any case.
     pub fn close(&mut self, host: &impl Host) -> Result<Option<Index>, Fatal> {
         self.snapshotting.abandon();
         self.last_checkpoint(host)
@@ -198,7 +201,9 @@ impl<D: Disk> Keeper<D> {
         usage.is_idle = now >= self.applied.1 + self.policy.idle_after;
         usage.is_near_bound = self.room(host, &usage).is_near;
         usage.is_overdue = self.is_snapshot_overdue(&usage);
+        usage.sweeps_first = self.sweeps_first(host, &usage);
         usage.is_urgent = awaited.is_any
+            || usage.sweeps_first
             || self.is_peer_waiting()
             || usage.is_near_bound
             || host.is_disk_tight()

@@ -12,6 +12,10 @@ pub struct Policy {
     pub flush_bytes: u64,
     /// The age of a change at which a flush begins.
     pub flush_age: Duration,
+    /// Unflushed bytes above which [`Policy::close_time`] applies.
+    pub backlog_bytes: u64,
+    /// How long [`Keeper::close`](super::Keeper::close) flushes such a backlog.
+    pub close_time: Duration,
     /// How long a value stays in each [queue](crate::mvcc::Queue) of the cache at least.
     pub value_ages: [Duration; 2],
     /// The fewest and the most keys of a slice under the state's write lock.
@@ -40,6 +44,8 @@ impl Default for Policy {
             budget: MemoryBudget { limit: u64::MAX },
             flush_bytes: limits::FLUSH_BYTES,
             flush_age: limits::FLUSH_AGE_MAX,
+            backlog_bytes: limits::CLOSE_BACKLOG_BYTES,
+            close_time: limits::CLOSE_FLUSH_TIME_MAX,
             value_ages: [limits::UNREAD_VALUE_AGE, limits::READ_VALUE_AGE],
             slice_keys: (limits::KEEPER_SLICE_KEYS_MIN, limits::SLICE_KEYS_MAX),
             sweep_lag_max: limits::SWEEP_LAG_MAX,
