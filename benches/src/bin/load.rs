@@ -39,7 +39,7 @@ struct Options {
     /// Number of keys that random puts and gets choose from
     #[arg(long, value_name = "N", default_value = "100000", value_parser = keys())]
     keys: u64,
-    /// Bytes of each value
+    /// Bytes of each value, at most 16000
     #[arg(
         long,
         value_name = "BYTES",

@@ -33,8 +33,8 @@ pub const KEYS_MAX: u64 = 100_000_000;
 /// The smallest value in bytes. A shorter one could also occur elsewhere in the prepared request.
 pub const VALUE_BYTES_MIN: u64 = 8;
 
-/// The largest value in bytes. Its request is below etcd's default limit of 1.5 MiB.
-pub const VALUE_BYTES_MAX: u64 = 1 << 20;
+/// The largest value in bytes. Each request must fit into one HTTP/2 frame of 16 KiB.
+pub const VALUE_BYTES_MAX: u64 = 16_000;
 
 /// The lowest rate of an open loop, in operations per second.
 pub const RATE_MIN: f64 = 0.1;
