@@ -68,7 +68,12 @@ impl Work {
             match queue.recv_timeout(wait) {
                 Ok(Request::Stop(done)) => {
                     mechi_bulk::set_giving_way(false);
-                    let _ = done.send(self.keeper.close(&self.hooks)?);
+                    let checkpoint = self.keeper.close(&self.hooks)?;
+                    if checkpoint.is_none() {
+                        let unflushed_bytes = self.hooks.state.read().mvcc.unflushed_bytes();
+                        tracing::info!(unflushed_bytes, "no checkpoint at this stop: the next start replays the WAL");
+                    }
+                    let _ = done.send(checkpoint);
                     return Ok(());
                 }
                 Ok(request) => self.take(request),
