@@ -105,6 +105,20 @@ fn bench_a_soak_ends_without_an_error() {
 mod long {
     use super::*;
     use mechi_harness::size;
+    use std::process::Command;
+
+    #[test]
+    fn instructions_profiles_a_member_under_valgrind() {
+        if Command::new("valgrind").arg("--version").output().is_err() {
+            return oracle::skip("needs Debian's package valgrind");
+        }
+        let out = tempfile::tempdir().unwrap();
+        let mut command = Command::new(env!("CARGO_BIN_EXE_instructions"));
+        command.args(["--operations=300", "--mechi"]).arg(oracle::mechi()).arg("--out").arg(out.path());
+        let output = command.output().unwrap();
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        assert!(out.path().join("callgrind.put-by-a-user-over-TLS.256").exists());
+    }
 
     /// The published soak is longer and faster. With fewer keys, the reserve of the WAL breaks the bounds on disk use.
     #[test]
