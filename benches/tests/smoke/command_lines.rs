@@ -36,7 +36,7 @@ fn bench_load_helps_and_refuses() {
             ("--seconds -1", "invalid value '-1' for '--seconds <SECONDS>': it must be a number from 0.1 to 86400"),
             ("--rate 0", "invalid value '0' for '--rate <N>': it must be a number from 0.1 to 1000000"),
             ("--value-bytes 2", "invalid value '2' for '--value-bytes <BYTES>': 2 is not in 8..=16000"),
-            ("--value-bytes 32768", "32768 is not in 8..=16000"),
+            ("--value-bytes 32768", "invalid value '32768' for '--value-bytes <BYTES>': 32768 is not in 8..=16000"),
             ("--keys 0", "invalid value '0' for '--keys <N>': 0 is not in 1..=100000000"),
             ("--pids 1,x", "invalid value 'x' for '--pids <PID,...>'"),
         ],
