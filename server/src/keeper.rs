@@ -115,7 +115,7 @@ impl Keeper {
         }
     }
 
-    /// Whether apply need not wait for memory or for a flush. New writes do not wait for the flush of replayed ones.
+    /// Whether apply need not wait for memory or for a flush. Replayed bytes do not count as unflushed.
     pub fn has_room(&self, state: &State) -> bool {
         let (mvcc, (revision, bytes)) = (&state.mvcc, self.replayed);
         let allowance = if mvcc.flushed() < revision { bytes } else { 0 };

@@ -19,7 +19,7 @@ pub(super) struct Flushing {
     /// The last flush did not begin, since the disk had too little room.
     pub(super) lacks_room: bool,
     /// Since the start, a flush has begun or a sweep has ended.
-    pub(super) is_under_way: bool,
+    pub(super) has_flushed_or_swept: bool,
 }
 
 impl<D: Disk> Keeper<D> {
@@ -31,7 +31,7 @@ impl<D: Disk> Keeper<D> {
     /// Whether the first flush waits for the sweep. A replay does not sweep, so it may leave far more compacted
     /// revisions than live ones. Flushed, they would fill the database and the next snapshot, and throttle writes.
     pub(super) fn sweeps_first(&self, host: &impl Host, usage: &Usage) -> bool {
-        !self.flushing.is_under_way && usage.unflushed.min(usage.unreclaimed) >= self.policy.flush_bytes && {
+        !self.flushing.has_flushed_or_swept && usage.unflushed.min(usage.unreclaimed) >= self.policy.flush_bytes && {
             let mvcc = &host.state().mvcc;
             mvcc.compact_revision() > mvcc.flushed()
         }
@@ -83,7 +83,7 @@ impl<D: Disk> Keeper<D> {
         host.report(Event::FlushBegins);
         let state = host.state();
         self.flushing.flush = Some(Flush::begin(&state.mvcc, with_checkpoint.then(|| state.to_meta())));
-        (self.flushing.dirty_since, self.flushing.is_under_way) = (None, true);
+        (self.flushing.dirty_since, self.flushing.has_flushed_or_swept) = (None, true);
         true
     }
 

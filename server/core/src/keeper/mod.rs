@@ -109,7 +109,7 @@ struct Usage {
     is_idle: bool,
     /// The files are near their [bound](disk_bound).
     is_near_bound: bool,
-    /// The first flush waits for the sweep.
+    /// The first flush after the start waits for the sweep.
     sweeps_first: bool,
     /// A caller, a peer or the flush waits, or memory or disk space runs short: the keeper must not pause.
     is_urgent: bool,
@@ -146,7 +146,7 @@ impl<D: Disk> Keeper<D> {
         self.free_older(host, &usage)?;
         has_more |= self.step_snapshot(host, &usage)?;
         let swept = self.step_sweep(host, &usage)?;
-        self.flushing.is_under_way |= swept.is_complete;
+        self.flushing.has_flushed_or_swept |= swept.is_complete;
         has_more |= !swept.is_finished || usage.sweeps_first;
         has_more |= self.step_merge(host, &usage, swept.is_complete)?;
         let is_reclaiming = has_more || !swept.is_complete || self.snapshotting.is_building();
