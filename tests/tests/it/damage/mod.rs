@@ -103,6 +103,13 @@ async fn all(server: &Server) -> Vec<KeyValue> {
     server.client().await.all().await.expect("reads").kvs
 }
 
+/// The index of the newest snapshot in the member's log, or 0.
+fn snapshot_index(server: &Server) -> u64 {
+    let log = server.log();
+    let line = log.lines().rfind(|line| line.contains("saved snapshot")).unwrap_or("{}");
+    serde_json::from_str::<serde_json::Value>(line).expect("JSON")["index"].as_u64().unwrap_or(0)
+}
+
 /// Lengthens the WAL with deletes of nothing, until a snapshot has all earlier writes and no further one is due.
 async fn snapshot(server: &Server) {
     const FILLER_BYTES: usize = 512 << 10;
@@ -111,9 +118,7 @@ async fn snapshot(server: &Server) {
     let due = (first.db_size_in_use as usize / 2).max(1 << 20);
     let mut fillers = Vec::new();
     until("a snapshot", async || {
-        let log = server.log();
-        let line = log.lines().rfind(|line| line.contains("saved snapshot")).unwrap_or("{}");
-        let saved = serde_json::from_str::<serde_json::Value>(line).expect("JSON")["index"].as_u64().unwrap_or(0);
+        let saved = snapshot_index(server);
         let since = fillers.iter().filter(|index| **index > saved).count() * FILLER_BYTES;
         if saved >= first.raft_applied_index && since + FILLER_BYTES < due {
             return true;

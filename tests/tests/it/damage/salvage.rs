@@ -13,7 +13,7 @@ const VALUE_BYTES: usize = 4_000;
 /// The first byte of each value.
 const MARK: u8 = 0xa7;
 
-/// A stopped member with two snapshots, a trimmed WAL and a database.
+/// A stopped member with a database, two snapshots, and a trimmed WAL that has every key after the 300th.
 struct Stopped {
     server: Server,
     /// The values, which do not compress, and their keys, by their first eight bytes.
@@ -23,15 +23,18 @@ struct Stopped {
 impl Stopped {
     async fn new(is_killed: bool) -> Self {
         let (server, mut client) = Server::mechi(&[SMALL_LOG]).connected().await;
-        let mut values = HashMap::new();
+        let (mut values, mut older) = (HashMap::new(), 0);
         for n in 0..KEYS {
             let value = [vec![MARK], Rng::new(n).bytes(VALUE_BYTES)].concat();
             assert_eq!(client.put(format!("key/{n}"), value.clone()).await.expect("puts"), n as i64 + 2);
             values.insert(value[..8].to_vec(), (n, value));
-            if n == 300 || n == 600 {
+            if n == 300 {
                 snapshot(&server).await;
+                older = snapshot_index(&server);
             }
         }
+        // The later keys trigger the newer snapshot. Fillers could trigger two, and the WAL would then lack these keys.
+        until("the newer snapshot", async || snapshot_index(&server) > older).await;
         if is_killed {
             server.must_kill()
         } else {
@@ -136,13 +139,16 @@ async fn without_the_database_an_export_corrects_a_bit_of_a_chunk_and_takes_a_lo
     let stopped = Stopped::new(false).await;
     let data = stopped.server.data_dir();
     let chunks = stopped.files().into_iter().filter(|path| name(path).ends_with(".chunk")).map(|path| data.join(path));
+    let mut harmed = BTreeSet::new();
     for (keys, chunk) in chunks.map(|path| (stopped.find(&path), path)) {
-        match keys.iter().find(|(n, _)| [10, 590].contains(n)) {
-            Some((10, at)) => files::flip(&chunk, *at as u64),
-            Some(_) => fs::remove_file(chunk).expect("removes"),
-            None => {}
+        let Some((n, at)) = keys.into_iter().find(|(n, _)| [10, 450].contains(n)) else { continue };
+        match n {
+            10 => files::flip(&chunk, at as u64),
+            _ => fs::remove_file(chunk).expect("removes"),
         }
+        harmed.insert(n);
     }
+    assert_eq!(harmed, [10, 450].into());
     fs::remove_dir_all(data.join("member/store-v3")).expect("removes");
     let (ran, keys) = stopped.export(&data, "");
     assert_eq!(keys.len() as u64, KEYS, "{}", ran.said);
