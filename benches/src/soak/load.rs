@@ -306,14 +306,18 @@ impl Listener for KeepAliveListener<'_> {
 
 fn leases(endpoints: &[String], _keys: u64, background: &Background) -> Result<()> {
     on_this_thread(async {
-        let mut granter = Connection::open(&endpoints[0]).await?;
-        let calls = crate::load::calls::Calls::open(&endpoints[endpoints.len() - 1], Method::LeaseKeepAlive).await?;
-        let mut renewals = Vec::new();
-        for n in 0..LEASES {
+        // Concurrent grants: on a loaded cluster, sequential ones could outlast the first lease.
+        let mut grants = tokio::task::JoinSet::new();
+        for mut granter in std::iter::repeat_n(Connection::open(&endpoints[0]).await?, LEASES) {
             let grant = frame(&pb::LeaseGrantRequest { ttl: LEASE_TTL, id: 0 });
-            let id = granter.unary(Method::LeaseGrant, grant, |response| number(response, 2)).await?;
-            renewals.push(frame(&pb::LeaseKeepAliveRequest { id: id as i64 }));
-            calls.begin(n, renewals[n].clone(), Instant::now());
+            grants.spawn_local(async move { granter.unary(Method::LeaseGrant, grant, |it| number(it, 2)).await });
+        }
+        let renewal = |id: Result<u64>| Ok(frame(&pb::LeaseKeepAliveRequest { id: id? as i64 }));
+        let renewals = grants.join_all().await.into_iter().map(renewal).collect::<Result<Vec<_>>>()?;
+        // Connect after the grants, since a member closes a connection that stays silent.
+        let calls = crate::load::calls::Calls::open(&endpoints[endpoints.len() - 1], Method::LeaseKeepAlive).await?;
+        for (n, renewal) in renewals.iter().enumerate() {
+            calls.begin(n, renewal.clone(), Instant::now());
         }
         let (mut listener, mut sent) = (KeepAliveListener(background), 0);
         while background.is_running() {
