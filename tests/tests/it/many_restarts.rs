@@ -5,9 +5,10 @@
 
 use mechi_harness::arguments::from_env;
 use mechi_harness::fill::fill;
-use mechi_harness::process::Server;
+use mechi_harness::process::{Server, disk_bytes};
 use mechi_harness::size;
 use mechi_harness::wait::until;
+use mechi_server::storage::recovery::folder::STORE_DIR;
 use std::time::{Duration, Instant};
 
 const MIB: u64 = 1 << 20;
@@ -21,19 +22,30 @@ const EMPTY_MIB: u64 = 12;
 /// many starts the test waits for the merges, so that at most this many generations and the open one are left over.
 const UNMERGED_MAX: u64 = 4;
 
+/// The largest size of the [`copies`], in percent of the data. With these values, a fill leaves a database of 113 %.
+const COPIES_PERCENT_MAX: [u64; 2] = [114, 101];
+
 /// Disk use after a start, and how long the start took.
 struct Start {
     bytes: u64,
+    /// All but the [`copies`]: mainly the WAL and the ballast.
+    rest: u64,
     took: Duration,
 }
 
-/// The medians of some starts, of time and disk use separately.
+/// The disk use of the database, and that of the snapshots.
+fn copies(server: &Server) -> [u64; 2] {
+    [STORE_DIR, "member/snap"].map(|folder| disk_bytes(&server.data_dir().join(folder)))
+}
+
+/// The median of each field of some starts.
 fn median(starts: &[Start]) -> Start {
-    let mut took: Vec<_> = starts.iter().map(|start| start.took).collect();
-    let mut bytes: Vec<_> = starts.iter().map(|start| start.bytes).collect();
-    took.sort_unstable();
-    bytes.sort_unstable();
-    Start { bytes: bytes[starts.len() / 2], took: took[starts.len() / 2] }
+    fn of<T: Ord>(starts: &[Start], field: fn(&Start) -> T) -> T {
+        let mut all: Vec<T> = starts.iter().map(field).collect();
+        all.sort_unstable();
+        all.swap_remove(starts.len() / 2)
+    }
+    Start { bytes: of(starts, |it| it.bytes), rest: of(starts, |it| it.rest), took: of(starts, |it| it.took) }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -53,7 +65,8 @@ async fn disk_use_stays_flat_over_many_restarts() {
         let began = Instant::now();
         server.spawn().expect("mechi starts again");
         let took = began.elapsed();
-        starts.push(Start { bytes: server.disk_bytes(), took });
+        let (bytes, copies) = (server.disk_bytes(), copies(&server));
+        starts.push(Start { bytes, rest: bytes.saturating_sub(copies.iter().sum()), took });
         let mut client = server.client().await;
         assert_eq!(client.get("the only").await.expect("reads").kvs[0].value, n.to_string());
         if mib == 0 && n % UNMERGED_MAX == 0 {
@@ -75,7 +88,17 @@ async fn disk_use_stays_flat_over_many_restarts() {
     // With data, the bound is the formula of docs/operate/sizing.md.
     let peak_max = if mib == 0 { EMPTY_MIB * MIB + (UNMERGED_MAX + 1) * MIB / 2 } else { (500 + 7 * mib) * MIB };
     assert!(most <= peak_max, "{} KiB after a start", most >> 10);
-    let settled_max = if mib == 0 { (first.bytes + MIB).min(EMPTY_MIB * MIB) } else { first.bytes + MIB };
-    until("the member takes no more room than after its first starts", async || server.disk_bytes() <= settled_max)
-        .await;
+    if mib == 0 {
+        let settled_max = (first.bytes + MIB).min(EMPTY_MIB * MIB);
+        return until("disk use falls to that of the first starts", async || server.disk_bytes() <= settled_max).await;
+    }
+    // The restarts may keep the snapshot of the data from ending, so the first starts are no baseline for the copies.
+    let [database_max, snapshots_max] = COPIES_PERCENT_MAX.map(|percent| (mib * percent / 100 + EMPTY_MIB) * MIB);
+    until("each copy has the data once, and the rest has not grown", async || {
+        let (bytes, copies) = (server.disk_bytes(), copies(&server));
+        let rest = bytes.saturating_sub(copies.iter().sum());
+        let fits = rest <= first.rest + MIB && copies[0] <= database_max && copies[1] <= snapshots_max;
+        fits.then_some(()).ok_or((copies, rest, first.rest))
+    })
+    .await;
 }
