@@ -22,20 +22,38 @@ const EMPTY_MIB: u64 = 12;
 /// many starts the test waits for the merges, so that at most this many generations and the open one are left over.
 const UNMERGED_MAX: u64 = 4;
 
-/// The largest size of the [`copies`], in percent of the data. With these values, a fill leaves a database of 113 %.
-const COPIES_PERCENT_MAX: [u64; 2] = [114, 101];
+/// The largest size of the database, in percent of the data. Values of [`VALUE_BYTES`] take 113 %.
+const DATABASE_PERCENT_MAX: u64 = 114;
+
+/// The same for the snapshots, which share their chunks.
+const SNAPSHOTS_PERCENT_MAX: u64 = 101;
 
 /// Disk use after a start, and how long the start took.
 struct Start {
     bytes: u64,
-    /// All but the [`copies`]: mainly the WAL and the ballast.
+    /// [`DiskUse::rest`].
     rest: u64,
     took: Duration,
 }
 
-/// The disk use of the database, and that of the snapshots.
-fn copies(server: &Server) -> [u64; 2] {
-    [STORE_DIR, "member/snap"].map(|folder| disk_bytes(&server.data_dir().join(folder)))
+/// The bytes of a data directory.
+#[derive(Debug)]
+struct DiskUse {
+    total: u64,
+    database: u64,
+    snapshots: u64,
+}
+
+impl DiskUse {
+    fn of(server: &Server) -> Self {
+        let folder = |name| disk_bytes(&server.data_dir().join(name));
+        Self { total: server.disk_bytes(), database: folder(STORE_DIR), snapshots: folder("member/snap") }
+    }
+
+    /// Mainly the WAL and the ballast.
+    fn rest(&self) -> u64 {
+        self.total.saturating_sub(self.database + self.snapshots)
+    }
 }
 
 /// The median of each field of some starts.
@@ -65,8 +83,8 @@ async fn disk_use_stays_flat_over_many_restarts() {
         let began = Instant::now();
         server.spawn().expect("mechi starts again");
         let took = began.elapsed();
-        let (bytes, copies) = (server.disk_bytes(), copies(&server));
-        starts.push(Start { bytes, rest: bytes.saturating_sub(copies.iter().sum()), took });
+        let used = DiskUse::of(&server);
+        starts.push(Start { bytes: used.total, rest: used.rest(), took });
         let mut client = server.client().await;
         assert_eq!(client.get("the only").await.expect("reads").kvs[0].value, n.to_string());
         if mib == 0 && n % UNMERGED_MAX == 0 {
@@ -92,13 +110,14 @@ async fn disk_use_stays_flat_over_many_restarts() {
         let settled_max = (first.bytes + MIB).min(EMPTY_MIB * MIB);
         return until("disk use falls to that of the first starts", async || server.disk_bytes() <= settled_max).await;
     }
-    // The restarts may keep the snapshot of the data from ending, so the first starts are no baseline for the copies.
-    let [database_max, snapshots_max] = COPIES_PERCENT_MAX.map(|percent| (mib * percent / 100 + EMPTY_MIB) * MIB);
-    until("each copy has the data once, and the rest has not grown", async || {
-        let (bytes, copies) = (server.disk_bytes(), copies(&server));
-        let rest = bytes.saturating_sub(copies.iter().sum());
-        let fits = rest <= first.rest + MIB && copies[0] <= database_max && copies[1] <= snapshots_max;
-        fits.then_some(()).ok_or((copies, rest, first.rest))
+    // The restarts interrupt the snapshot of the data, so the first starts are a baseline only for the other files.
+    let bound = |percent: u64| (mib * percent / 100 + EMPTY_MIB) * MIB;
+    until("the database and the snapshots each hold the data once, and the other files have not grown", async || {
+        let used = DiskUse::of(&server);
+        let fits = used.database <= bound(DATABASE_PERCENT_MAX)
+            && used.snapshots <= bound(SNAPSHOTS_PERCENT_MAX)
+            && used.rest() <= first.rest + MIB;
+        fits.then_some(()).ok_or(used)
     })
     .await;
 }
