@@ -103,7 +103,7 @@ async fn all(server: &Server) -> Vec<KeyValue> {
     server.client().await.all().await.expect("reads").kvs
 }
 
-/// The index of the newest snapshot in the member's log, or 0.
+/// The index of the last snapshot that the member has logged as saved, or 0.
 fn snapshot_index(server: &Server) -> u64 {
     let log = server.log();
     let line = log.lines().rfind(|line| line.contains("saved snapshot")).unwrap_or("{}");

@@ -13,7 +13,7 @@ const VALUE_BYTES: usize = 4_000;
 /// The first byte of each value.
 const MARK: u8 = 0xa7;
 
-/// A stopped member with a database, two snapshots, and a trimmed WAL that has every key after the 300th.
+/// A stopped member with a database, two snapshots, and a trimmed WAL that has the keys from 301 on.
 struct Stopped {
     server: Server,
     /// The values, which do not compress, and their keys, by their first eight bytes.
@@ -33,7 +33,7 @@ impl Stopped {
                 older = snapshot_index(&server);
             }
         }
-        // The later keys trigger the newer snapshot. Fillers could trigger two, and the WAL would then lack these keys.
+        // The later keys trigger the newer snapshot. A second `snapshot()` could make two and trim their WAL.
         until("the newer snapshot", async || snapshot_index(&server) > older).await;
         if is_killed {
             server.must_kill()
