@@ -58,7 +58,7 @@ pub(crate) fn try_run(run: Run, setting: Setting) -> Result<(u64, u64), Violatio
     })
 }
 
-/// Runs so many seeds in `./test`, and `long` in the long tier. With `MECHI_TEST_SEED`, runs that one with a log.
+/// Runs so many seeds in `./test`, and `long` in the long tier. A single chosen seed runs with a log.
 ///
 /// - Panics: if a seed violates a rule, with the seed; if too little happened for a meaningful result.
 pub(crate) fn run_seeds(run: Run, short: u64, long: u64) {
@@ -74,5 +74,6 @@ pub(crate) fn run_seeds(run: Run, short: u64, long: u64) {
         }
     }
     assert!(failed.is_empty(), "{}", failed.join("\n"));
-    assert!(revisions > 50 * count, "only {revisions} revisions were audited");
+    let revisions_min = if size::has_usual_seeds() { 50 * count } else { count };
+    assert!(revisions > revisions_min, "only {revisions} revisions were audited");
 }

@@ -312,21 +312,22 @@ fn run_carelessly(seed: u64) -> usize {
 
 /// Runs a scenario with each seed; returns the number of seeds and the sum of the results.
 fn with_each_seed(scenario: fn(u64) -> usize) -> (u64, u64) {
-    let seeds = size::scaled(200, 1_000);
+    let seeds = size::seeds(200, 1_000);
     let checked = |seed| std::panic::catch_unwind(|| scenario(seed)).unwrap_or_else(|_| panic!("seed {seed}"));
-    (seeds, (0..seeds).map(checked).sum::<usize>() as u64)
+    (seeds.end - seeds.start, seeds.map(checked).sum::<usize>() as u64)
 }
 
 #[test]
 fn members_change_under_faults_without_a_lost_write_or_a_second_leader() {
     let (seeds, writes) = with_each_seed(run);
     println!("membership: {seeds} seeds, {writes} acknowledged writes");
-    assert!(writes > 20 * seeds);
+    assert!(writes > 0);
+    assert!(writes > 20 * seeds || !size::has_usual_seeds());
 }
 
 #[test]
 fn members_change_under_faults_and_careless_removals_without_losing_the_quorum() {
     let (seeds, removed) = with_each_seed(run_carelessly);
     println!("membership: {seeds} seeds, {removed} removed members");
-    assert!(removed > seeds / 2);
+    assert!(removed > seeds / 2 || !size::has_usual_seeds());
 }

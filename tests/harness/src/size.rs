@@ -1,14 +1,23 @@
-//! How much a randomised test does: a slice in `./test`, and a campaign in `./test --long`.
+//! How much a randomised test does, and with which seeds.
+//!
+//! A test runs its first few seeds in `./test` and `./test --full`, and more of them in `./test --long`.
+//! `MECHI_TEST_SEED` replaces them by one seed (`N`) or a range (`A..B`). The search sets that variable, and a person
+//! sets it to repeat a failure.
 
 use std::ops::Range;
 
-fn variable(name: &str) -> Option<u64> {
-    std::env::var(name).ok().map(|text| text.parse().unwrap_or_else(|_| panic!("{name}=N, not {text:?}")))
-}
+/// The variable that chooses the seeds.
+pub const SEED_VARIABLE: &str = "MECHI_TEST_SEED";
 
-/// 0 in `./test`, and the value of `--scale` in `./test --long`.
+/// A test prints this when it takes the chosen seeds. Without it, the search could count seeds that never ran.
+pub const SEEDS_TAKEN: &str = "the chosen seeds are";
+
+/// The value of `--scale` in `./test --long`, and 0 in the other tiers.
 fn scale() -> u64 {
-    variable("MECHI_TEST_SCALE").unwrap_or(0)
+    match std::env::var("MECHI_TEST_SCALE") {
+        Ok(text) => text.parse().unwrap_or_else(|_| panic!("MECHI_TEST_SCALE=N, not {text:?}")),
+        Err(_) => 0,
+    }
 }
 
 /// A number of rounds or seconds: `short`, or in the long tier `long` times its scale.
@@ -21,12 +30,42 @@ pub fn fixed(short: u64, long: u64) -> u64 {
     if scale() == 0 { short } else { long }
 }
 
-/// The seed in `MECHI_TEST_SEED`, which repeats one run of a test.
-pub fn chosen_seed() -> Option<u64> {
-    variable("MECHI_TEST_SEED")
+/// The chosen seeds, or else the first [`scaled`] ones.
+pub fn seeds(short: u64, long: u64) -> Range<u64> {
+    chosen_seeds().unwrap_or(0..scaled(short, long))
 }
 
-/// The first [`scaled`] seeds, or only the chosen one.
-pub fn seeds(short: u64, long: u64) -> Range<u64> {
-    chosen_seed().map_or(0..scaled(short, long), |seed| seed..seed + 1)
+/// Whether the test runs its usual seeds. Only those are known to reach every kind of fault between them.
+pub fn has_usual_seeds() -> bool {
+    std::env::var_os(SEED_VARIABLE).is_none()
+}
+
+/// The chosen seed, if exactly one is chosen.
+pub fn chosen_seed() -> Option<u64> {
+    let seeds = chosen_seeds()?;
+    (seeds.end - seeds.start == 1).then_some(seeds.start)
+}
+
+/// The seeds in [`SEED_VARIABLE`].
+///
+/// # Panics
+///
+/// If the variable names no seed.
+fn chosen_seeds() -> Option<Range<u64>> {
+    let text = std::env::var(SEED_VARIABLE).ok()?;
+    let Some(seeds) = parse_seeds(&text) else { panic!("{SEED_VARIABLE}=N or A..B with A below B, not {text:?}") };
+
+    println!("{SEEDS_TAKEN} {seeds:?}");
+    Some(seeds)
+}
+
+fn parse_seeds(text: &str) -> Option<Range<u64>> {
+    let seeds = match text.split_once("..") {
+        Some((first, end)) => first.parse().ok()?..end.parse().ok()?,
+        None => {
+            let seed: u64 = text.parse().ok()?;
+            seed..seed.checked_add(1)?
+        }
+    };
+    (!seeds.is_empty()).then_some(seeds)
 }

@@ -15,11 +15,15 @@ const SEEDS_TWICE: u64 = 4;
 
 #[test]
 fn every_promise_is_kept_with_every_seed() {
-    let sums = campaign(0..size::scaled(SEEDS, 200), 1, &Plan::default(), |body| body(), |_, _| {});
+    let sums = campaign(size::seeds(SEEDS, 200), 1, &Plan::default(), |body| body(), |_, _| {});
     println!("{sums}");
     let broken: Vec<_> =
         sums.broken.iter().map(|(seed, text)| format!("{text}\n  again: cargo sim --seed {seed}")).collect();
     assert!(broken.is_empty(), "{} seeds are broken:\n{}", broken.len(), broken.join("\n"));
+    if !size::has_usual_seeds() {
+        return;
+    }
+
     // A kind of fault without any effect was not tested.
     let quiet: Vec<_> = Plan::classes().into_iter().filter(|class| !sums.all.by_kind.contains_key(class)).collect();
     assert!(quiet.is_empty(), "no seed felt {quiet:?}");

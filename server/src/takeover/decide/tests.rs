@@ -3,6 +3,7 @@
 
 use super::*;
 use mechi_harness::rng::Rng;
+use mechi_harness::size;
 use std::collections::{BTreeMap, BTreeSet};
 
 const SEEDS: u64 = 1_000;
@@ -263,11 +264,13 @@ fn run(seed: u64, mutant: Option<Mutant>) -> Result<bool, &'static str> {
 
 #[test]
 fn every_history_decides_one_log_with_all_committed_entries() {
-    let seeds = mechi_harness::size::scaled(SEEDS, 10 * SEEDS);
-    let decided = (0..seeds).filter(|seed| run(*seed, None).unwrap_or_else(|why| panic!("seed {seed}: {why}"))).count();
+    let seeds = size::seeds(SEEDS, 10 * SEEDS);
+    let histories = seeds.clone().count();
+    let decided = seeds.filter(|seed| run(*seed, None).unwrap_or_else(|why| panic!("seed {seed}: {why}"))).count();
+
     // `run` has checked that in each of the others a change of members was under way or a member had diverged, so the
     // members refuse each other.
-    assert!(decided as u64 > seeds * 8 / 10, "only {decided} histories have come to an end");
+    assert!(decided > histories * 8 / 10 || !size::has_usual_seeds(), "only {decided} histories have come to an end");
 }
 
 #[test]

@@ -24,22 +24,34 @@ use member::Life;
 /// With fewer different images for each program, a run proves too little.
 const DISTINCT_IMAGES_MIN: u64 = 300;
 
-/// Programs of the WAL alone. A whole member runs a third as many.
-fn seeds() -> u64 {
-    size::scaled(12, 36)
-}
+/// The same for each life of a whole member.
+const DISTINCT_LIFE_IMAGES_MIN: u64 = 450;
 
 #[test]
 fn every_power_cut_keeps_what_was_acknowledged() {
+    let seeds = size::seeds(12, 36);
     let mut counts = Counts::default();
-    for seed in 0..seeds() {
+    for seed in seeds.clone() {
         if let Err(violation) = judge_program(&Program::random(seed), seed, &mut counts) {
             panic!("seed {seed}: {violation}");
         }
     }
+
     println!("{counts}");
-    assert!(counts.distinct() as u64 >= DISTINCT_IMAGES_MIN * seeds(), "only {} distinct images", counts.distinct());
-    for kind in ["first start", "append", "rotate", "recycle", "snapshot", "trim", "reopen", "during recovery"] {
+    let kinds = ["first start", "append", "rotate", "recycle", "snapshot", "trim", "reopen", "during recovery"];
+    assert_enough_images(&counts, DISTINCT_IMAGES_MIN * seeds.count() as u64, &kinds);
+}
+
+/// Asserts that the usual seeds gave so many distinct images, and some of each kind. A chosen seed may be a short
+/// program without a trim, so any image will do.
+fn assert_enough_images(counts: &Counts, distinct_min: u64, kinds: &[&str]) {
+    assert!(counts.distinct() > 0, "no image was judged");
+    if !size::has_usual_seeds() {
+        return;
+    }
+
+    assert!(counts.distinct() as u64 >= distinct_min, "only {} distinct images", counts.distinct());
+    for kind in kinds {
         assert!(counts.of(kind) > 0, "no image of {kind}");
     }
 }
@@ -51,23 +63,20 @@ fn a_power_cut_after_a_rotation_and_a_trim_keeps_term_and_vote() {
 
 #[test]
 fn every_power_cut_leaves_a_member_that_holds_what_was_acknowledged() {
+    let seeds = size::seeds(4, 12);
     let mut counts = Counts::default();
-    let lives = (0..seeds() / 3).map(Life::random).chain([Life::snapshots(1, 4)]);
-    for (number, life) in lives.enumerate() {
-        if let Err(violation) = judge_life(&life, &mut counts) {
-            panic!("life {number}: {violation}");
+    for seed in seeds.clone() {
+        if let Err(violation) = judge_life(&Life::random(seed), &mut counts) {
+            panic!("seed {seed}: {violation}");
         }
     }
-    println!("whole member, {counts}");
-    assert!(
-        counts.distinct() as u64 >= DISTINCT_IMAGES_MIN * seeds() / 2,
-        "only {} distinct images",
-        counts.distinct()
-    );
-    let kinds = ["first start", "append", "snapshot", "garbage", "trim", "close", "reopen", "during recovery"];
-    for kind in kinds {
-        assert!(counts.of(kind) > 0, "no image of {kind}");
+    if size::has_usual_seeds() {
+        assert_eq!(judge_life(&Life::snapshots(1, 4), &mut counts), Ok(()), "four snapshots in a row");
     }
+
+    println!("whole member, {counts}");
+    let kinds = ["first start", "append", "snapshot", "garbage", "trim", "close", "reopen", "during recovery"];
+    assert_enough_images(&counts, DISTINCT_LIFE_IMAGES_MIN * seeds.count() as u64, &kinds);
 }
 
 #[test]

@@ -78,7 +78,7 @@ fn a_call_with_odd_headers_and_frames_that_etcd_serves_is_served_alike() {
     }
     println!("etcd served {served} of {sent} calls");
     assert!(wrong.is_empty(), "{} calls:\n{}", wrong.len(), wrong.join("\n"));
-    assert!(served > sent / 3 || size::chosen_seed().is_some(), "no verdict: etcd served {served} of {sent} calls");
+    assert!(served > sent / 3 || !size::has_usual_seeds(), "no verdict: etcd served {served} of {sent} calls");
 }
 
 #[test]
