@@ -24,6 +24,7 @@ use mechi_controller::types::event::Event as EventObject;
 use mechi_controller::types::meta::ObjectMeta;
 use mechi_controller::types::node::{Namespace, Node};
 use mechi_controller::types::pod::Pod;
+use mechi_controller::types::resource::Stored;
 use mechi_controller::types::workload::{Deployment, ReplicaSet};
 use nodes::{LEAVE, Machines};
 use serde_json::json;
@@ -70,17 +71,14 @@ struct Controllers {
 impl Controllers {
     /// A random action of a user.
     fn user(&mut self) {
-        // A race that chance alone hardly ever causes: a pod disappears while a plan counts on it.
-        let plans = self.replicas.iter().flat_map(|replica| &replica.busy);
-        let txns = plans.filter(|(task, ..)| task.0.name() == "replicaset").flat_map(|(_, txns, _)| txns);
-        let kept = txns.flat_map(|txn| {
-            txn.guards().iter().filter(|guard| txn.writes().iter().all(|write| write.key() != guard.key()))
-        });
-        let mut kept = kept.filter_map(|guard| ObjectKey::parse(guard.key())).filter(|key| key.kind == Kind::Pod);
-        if let Some(pod) = kept.find_map(|key| self.fixture.stored::<Pod>(key.namespace(), key.name())) {
-            self.fixture.log(|| format!("a user deletes {} by force", pod.metadata.name));
-            return self.fixture.delete(&pod, &Deletion { grace: Some(0), ..Deletion::default() });
+        // A race that chance alone hardly ever causes: a pod goes while a plan counts on it. A pod that terminates
+        // still exists, so the two ways of deleting it test different guards.
+        if let Some(pod) = self.pod_that_a_plan_keeps() {
+            let grace = if self.fixture.rng.below(2) == 0 { Some(0) } else { None };
+            self.fixture.log(|| format!("a user deletes {}, with the grace period {grace:?}", pod.metadata.name));
+            return self.fixture.delete(&pod, &Deletion { grace, ..Deletion::default() });
         }
+
         match self.fixture.rng.below(16) {
             0..3 => {
                 let (name, replicas) = (["web", "db"][self.fixture.rng.below(2) as usize], self.fixture.rng.below(6));
@@ -182,6 +180,18 @@ impl Controllers {
                 }
             }
         }
+    }
+
+    /// A pod that a ReplicaSet's transaction in flight guards and does not write.
+    fn pod_that_a_plan_keeps(&self) -> Option<Stored<Pod>> {
+        let plans = self.replicas.iter().flat_map(|replica| &replica.busy);
+        let txns = plans.filter(|(task, ..)| task.0.name() == "replicaset").flat_map(|(_, txns, _)| txns);
+        let guards = txns.flat_map(|txn| {
+            txn.guards().iter().filter(|guard| txn.writes().iter().all(|write| write.key() != guard.key()))
+        });
+
+        let mut keys = guards.filter_map(|guard| ObjectKey::parse(guard.key())).filter(|key| key.kind == Kind::Pod);
+        keys.find_map(|key| self.fixture.stored::<Pod>(key.namespace(), key.name()))
     }
 
     /// A user takes a name that a controller is about to use, for an object that is terminating at once and kept by a
@@ -429,6 +439,6 @@ impl Simulation for Controllers {
 }
 
 #[test]
-fn controllers_converge_under_faults() {
+fn all_controllers_converge_under_faults() {
     run_seeds(run::<Controllers>, 100, 500);
 }

@@ -67,7 +67,20 @@ impl Program {
                 },
             });
         }
+
+        // Chance alone hardly ever gives a trim anything to remove while a new segment is not yet synced.
+        if numbers.below(2) == 0 {
+            let place = numbers.below(steps.len() as u64 + 1) as usize;
+            steps.splice(place..place, Self::snapshot_under_load(&mut numbers));
+        }
         Self(steps)
+    }
+
+    /// The keeper's steps, between which appends go on: it makes a snapshot of all entries, and trims the WAL.
+    fn snapshot_under_load(numbers: &mut Numbers) -> [Step; 4] {
+        let bytes = numbers.below(OPTIONS.segment_bytes) as usize;
+        let append = Step::Append { entries: 1, bytes, back: 0, vote: numbers.below(3) == 0 };
+        [Step::Sync, Step::Snapshot, append, Step::Trim]
     }
 
     /// A snapshot covers all entries; then an append begins a new segment, and a trim comes before its sync.
