@@ -73,8 +73,8 @@ fn page(record: &Record) -> String {
     row("Drift of a straight line through it", format!("{:+.1} % (at most 10 % either way)", verdict.drift * 100.0));
     row("Swing, most less least", format!("{:.1} %", verdict.swing * 100.0));
     row("Most disk, settling included", format!("{} times the live data", number(verdict.disk)));
-    row("Most for the database", format!("{} times (at most 4)", number(verdict.database)));
-    row("Most for snapshots and WAL", format!("{} times (at most 4)", number(verdict.base)));
+    row("Most for the database", format!("{} times (at most 4, from 250 MB on)", number(verdict.database)));
+    row("Most for snapshots and WAL", format!("{} times (at most 4, from 250 MB on)", number(verdict.base)));
     for (name, done) in &record.background {
         row(&format!("Beside them, {name}"), number(*done as f64));
     }

@@ -11,6 +11,12 @@ const DISK: f64 = 4.0;
 /// The same for all files together, which peak at different times: the formula of docs/operate/sizing.md.
 const DISK_IN_ALL: f64 = 7.0;
 
+/// The fixed part of that formula, which is mostly the WAL and its reserve.
+const DISK_FIXED_BYTES: f64 = (500 << 20) as f64;
+
+/// From so much live data on, the multiples hold without the fixed part. A million keys have more.
+const LARGE_LIVE_BYTES: u64 = 250_000_000;
+
 /// The verdict and its figures.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Verdict {
@@ -59,11 +65,14 @@ pub fn judge(record: &Record) -> Verdict {
         wrong.push("the run is incomplete".to_owned());
     }
     wrong.extend(record.background.iter().filter(|(_, done)| *done == 0).map(|(name, _)| format!("no {name}")));
-    let spaces =
-        [("the database", database, DISK), ("snapshots and WAL", base, DISK), ("all files", disk, DISK_IN_ALL)];
+    let spaces = if record.live_bytes >= LARGE_LIVE_BYTES {
+        vec![("the database", database, DISK), ("snapshots and WAL", base, DISK), ("all files", disk, DISK_IN_ALL)]
+    } else {
+        vec![("all files", disk, DISK_IN_ALL + DISK_FIXED_BYTES / record.live_bytes.max(1) as f64)]
+    };
     for (files, times, most) in spaces {
         if times > most {
-            wrong.push(format!("{files} reached {times:.2} times the live data, more than {most} times"));
+            wrong.push(format!("{files} reached {times:.2} times the live data, more than {most:.2} times"));
         }
     }
     wrong.extend(record.error.as_ref().map(|error| format!("an error: {error}")));
@@ -87,7 +96,10 @@ fn slope(points: &[(f64, f64)]) -> f64 {
 mod tests {
     use super::*;
 
-    /// A record of 1,000 seconds. The functions give memory and disk space by the elapsed fraction of that time.
+    const MB: u64 = 1_000_000;
+
+    /// A record of 1,000 seconds. The functions give memory in bytes and disk space in MB, by the elapsed fraction of
+    /// that time.
     fn record(memory: impl Fn(f64) -> f64, disk: impl Fn(f64) -> f64) -> Record {
         let sample = |n: i32| {
             let share = f64::from(n) / 100.0;
@@ -96,7 +108,7 @@ mod tests {
                 anonymous: memory(share) as u64,
                 file: 0,
                 members: Vec::new(),
-                disk: disk(share) as u64,
+                disk: disk(share) as u64 * MB,
                 disk_parts: Default::default(),
                 writes: 0.0,
                 p50: 0.0,
@@ -114,7 +126,7 @@ mod tests {
             members: 3,
             rate: 1.0,
             maximum: None,
-            live_bytes: 1_000,
+            live_bytes: 1_000 * MB,
             settling: 200.0,
             samples: (0..=100).map(sample).collect(),
             background: vec![("gets".into(), 1)],
@@ -140,9 +152,18 @@ mod tests {
     fn neither_the_database_nor_the_other_files_may_use_the_limit_of_the_other() {
         for (database, base, failures) in [(9_000, 12_000, 0), (12_000, 12_000, 1), (13_000, 1, 1), (1, 13_000, 1)] {
             let mut record = record(|_| 5e6, |_| 1.0);
-            record.samples[7].disk = database + base;
-            record.samples[7].disk_parts.insert("store".into(), database);
+            record.samples[7].disk = (database + base) * MB;
+            record.samples[7].disk_parts.insert("store".into(), database * MB);
             assert_eq!(judge(&record).wrong.len(), failures, "{database} and {base}");
+        }
+    }
+
+    #[test]
+    fn little_data_may_take_the_fixed_part_of_the_formula_and_no_more() {
+        // Three members may each take 524 MB and 7 times 100 MB.
+        for (disk_mb, failures) in [(3_670.0, 0), (3_680.0, 1)] {
+            let small = Record { live_bytes: 100 * MB, ..record(|_| 5e6, |_| disk_mb) };
+            assert_eq!(judge(&small).wrong.len(), failures, "{disk_mb} MB");
         }
     }
 

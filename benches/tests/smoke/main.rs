@@ -120,7 +120,7 @@ mod long {
         assert!(out.path().join("callgrind.put-by-a-user-over-TLS.256").exists());
     }
 
-    /// A short `soak` at a low rate. With fewer keys, the reserve of the WAL breaks the bounds on disk use.
+    /// A short `soak` at a low rate. With fewer keys, the judge applies only its wider bound on disk use.
     #[test]
     fn memory_and_disk_stay_bounded_under_steady_writes() {
         let compaction = ["mode=revision", "retention=20000", "revision-interval=10s"];
