@@ -7,6 +7,7 @@ use mechi_harness::certificates::Authority;
 use mechi_harness::cluster::{Cluster, NO_ELECTIONS};
 use mechi_harness::files;
 use mechi_harness::process::{Kind, Server, start_all};
+use mechi_harness::wait::until;
 use mechi_proto::authpb::Permission;
 use mechi_proto::authpb::permission::Type;
 use mechi_proto::etcdserverpb as pb;
@@ -114,7 +115,7 @@ async fn a_call_with_an_unknown_token_ends_at_its_deadline_without_a_quorum() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_token_ends_with_its_password_and_with_its_time() {
-    let server = Server::mechi(&["--auth-token-ttl=2"]).started();
+    let mut server = Server::mechi(&[]).started();
     let endpoint = server.endpoint();
     let root = set_up(std::slice::from_ref(&endpoint)).await;
     let first = token(&endpoint, "ann", ANN).await.expect("logs in");
@@ -128,7 +129,15 @@ async fn a_token_ends_with_its_password_and_with_its_time() {
     let refused = token(&endpoint, "ann", ANN).await.expect_err("the old password");
     let wrong = "etcdserver: authentication failed, invalid user ID or password";
     assert_eq!((refused.code(), refused.message()), (Code::InvalidArgument, wrong));
-    let second = token(&endpoint, "ann", "new").await.expect("logs in");
+
+    // The steps above could outlast a short TTL on a busy machine.
+    server.flags.push("--auth-token-ttl=2".into());
+    server.restart();
+    let second = until("a token that is used in time", async || {
+        let second = token(&endpoint, "ann", "new").await.expect("logs in");
+        put(&endpoint, "token", &second).await.map(|_| second)
+    })
+    .await;
     tokio::time::sleep(Duration::from_millis(2_500)).await;
     assert_eq!(put(&endpoint, "token", &second).await.expect_err("has expired").code(), Code::Unauthenticated);
     // A random part that was never granted, at an index that does not exist yet.

@@ -114,7 +114,9 @@ async fn disk_use_stays_flat_over_many_restarts() {
     let bound = |percent: u64| (mib * percent / 100 + EMPTY_MIB) * MIB;
     until("the database and the snapshots each hold the data once, and the other files have not grown", async || {
         let used = DiskUse::of(&server);
-        let fits = used.database <= bound(DATABASE_PERCENT_MAX)
+        // The data does not compress, so smaller snapshots are unfinished, and would meet any upper bound.
+        let fits = used.snapshots >= mib * MIB
+            && used.database <= bound(DATABASE_PERCENT_MAX)
             && used.snapshots <= bound(SNAPSHOTS_PERCENT_MAX)
             && used.rest() <= first.rest + MIB;
         fits.then_some(()).ok_or(used)

@@ -10,7 +10,7 @@ use mechi_proto::etcdserverpb as pb;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering::SeqCst};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::task::JoinSet;
 
 const PAGE: usize = 4096;
@@ -56,48 +56,48 @@ async fn a_member_killed_under_load_notices_zeroed_last_pages_unless_they_had_no
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_follower_that_installs_a_snapshot_under_load_gets_entries_without_a_time_out() {
-    /// Half of the time after which a leader gives up an offer whose response is lost.
-    const TIME_OUT: Duration = Duration::from_secs(15);
     let cluster = Cluster::direct(Kind::Mechi, None, 3, &["--snapshot-log-bytes=1MiB"]).expect("they start");
     let leader = cluster.leader().await.expect("a leader");
-    let (follower, mut stalls) = (&cluster.members[(leader + 1) % 3], Vec::new());
-    let (_load, _) = writers(&cluster.members[leader], 1, 0).await;
-    let mut client = cluster.members[leader].client().await;
-    let applied = async |client: &mut Client| client.status().await.map(|status| status.raft_applied_index);
-    let wanted = size::scaled(3, 20) as usize;
-    // The leader may still have the entries that the follower lacks.
+    let follower = &cluster.members[(leader + 1) % 3];
+    let leader = &cluster.members[leader];
+    let _load = writers(leader, 1, 0).await;
+    let mut client = leader.client().await;
+
+    // The leader may still have the entries that the follower lacks, so not every round installs a snapshot.
+    let wanted = size::scaled(3, 20);
+    let mut installs = 0;
     for _ in 0..10 * wanted {
         follower.must_stop();
-        // Without compaction, each snapshot would be larger than the last.
-        let revision = client.put("key", "").await.expect("puts");
-        client.kv.compact(pb::CompactionRequest { revision, physical: false }).await.expect("compacts");
-        // Deletes of nothing lengthen the WAL, and leave the data small.
-        let snapshots = || cluster.members[leader].log().matches("saved snapshot").count();
-        let before = snapshots();
-        while snapshots() < before + 2 {
-            let _ = client.delete(vec![b'x'; 512 << 10]).await;
+        make_two_snapshots(leader, &mut client).await;
+
+        follower.spawn().expect("starts");
+        // A linearizable read needs the entries up to now.
+        follower.call(async |mut client| client.get("key").await).await;
+
+        // A leader that waits for a lost response sends no entries until it gives the offer up, which it logs.
+        for member in &cluster.members {
+            member.never_logged("it has been silent");
         }
-        follower.spawn_only().expect("starts");
-        let (index, mut received) = (applied(&mut client).await.expect("responds"), None);
-        let has_caught_up = async || {
-            let has_received = follower.log().contains("received and saved database snapshot");
-            received = received.or(has_received.then(Instant::now));
-            let mut client = Client::connect(&follower.endpoint()).await.ok()?;
-            // A linearizable read needs the entries up to now.
-            let read = tokio::time::timeout(Duration::from_millis(200), client.get("key")).await.ok()?;
-            read.and(applied(&mut client).await).ok().filter(|applied| *applied >= index)
-        };
-        until("the follower catches up", has_caught_up).await;
-        stalls.extend(received.map(|received| received.elapsed()));
-        if stalls.len() == wanted {
-            break;
+
+        installs += u64::from(follower.log().contains("received and saved database snapshot"));
+        if installs == wanted {
+            return;
         }
     }
-    assert_eq!(stalls.len(), wanted, "no verdict: too few snapshots were installed");
-    stalls.sort();
-    let (median, longest) = (stalls[stalls.len() / 2], stalls[stalls.len() - 1]);
-    println!("from transfer to catch-up in {} installs: median {median:?}, longest {longest:?}", stalls.len());
-    assert!(longest < TIME_OUT, "{stalls:?}");
+    panic!("no verdict: only {installs} snapshots were installed");
+}
+
+async fn make_two_snapshots(server: &Server, client: &mut Client) {
+    // Without compaction, each snapshot would be larger than the last.
+    let revision = until("a put", async || client.put("key", "").await).await;
+    client.kv.compact(pb::CompactionRequest { revision, physical: false }).await.expect("compacts");
+
+    // Deletes of nothing lengthen the WAL, and leave the data small.
+    let snapshots = || server.log().matches("saved snapshot").count();
+    let before = snapshots();
+    while snapshots() < before + 2 {
+        let _ = client.delete(vec![b'x'; 512 << 10]).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
