@@ -244,7 +244,7 @@ want cyclonedx-11.12.0 cyclonedx/__init__.py fetch_cyclonedx 11.12.0
 want etcd-3.7.4 'etcd etcdctl etcdutl' fetch_etcd_3_7
 if [ "${1:-}" = long ]; then want conformance-1.34.3 e2e.test fetch_conformance 34.3; fi
 # Without the history, the tests of an upgrade report that they lack these programs.
-releases=(891b699 22d1609)
+releases=(891b699 22d1609 69c1b31d)
 if [ "${1:-}" = long ]; then releases+=(f07bdbdd); fi
 for release in "${releases[@]}"; do
   if git cat-file -e "$release" 2>/dev/null; then want "mechi-$release" '' fetch_release "$release"; fi

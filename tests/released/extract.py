@@ -62,6 +62,18 @@ def public_names(path: str, file: Path) -> Iterator[str]:
         yield from public_names(f"{path}::{name}", child)
 
 
+def reexported_modules(crate: Path) -> Iterator[tuple[str, Path]]:
+    """From 0.3.0 on, the controller's modules lie in crates below its folder. Yields the name and file of each."""
+    text = source(crate / "src/lib.rs")
+    for export in find(r"^pub use mechi_(\w+) as (\w+);", text):
+        if (crate / export[1]).is_dir():
+            yield export[2], crate / export[1] / "src/lib.rs"
+    for export in find(r"^pub use mechi_(\w+)::\{(.*?)\};", text):
+        if (crate / export[1]).is_dir():
+            files = dict(submodules(crate / export[1] / "src/lib.rs", "pub "))
+            yield from ((name, files[name]) for name in re.findall(r"\w+", export[2]))
+
+
 def snippets(crate: Path) -> Iterator[str]:
     for block in find(r"```rust\n(.*?)```", (crate / "README.md").read_text()):
         yield f"use mechi_{crate.name}::*;\n{block[1]}"
@@ -73,7 +85,10 @@ def snippets(crate: Path) -> Iterator[str]:
 def main(release: Path) -> None:
     crates = [release / "client", release / "controller"]
     for crate in crates:
-        for name in sorted(set(public_names(f"mechi_{crate.name}", crate / "src/lib.rs"))):
+        names = set(public_names(f"mechi_{crate.name}", crate / "src/lib.rs"))
+        for module, file in reexported_modules(crate):
+            names.update(public_names(f"mechi_{crate.name}::{module}", file))
+        for name in sorted(names):
             print(f"//! [`{name}`]")
     print(HARNESS)
     for number, code in enumerate(code for crate in crates for code in snippets(crate)):

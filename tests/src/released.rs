@@ -81,6 +81,28 @@ pub const TAKEN: Released = Released { archive: THIRD, name: "taken", revision: 
 /// A folder with the directories `n1` to `n3` of a cluster of 0.2.0. `n3` was killed, and lacks three revisions.
 pub const THREE: Released = Released { archive: THIRD, name: "three", revision: 42, hash: 2_101_341_214 };
 
+const FOURTH: &str = "released-69c1b31d.tar.xz";
+
+/// The samples of release 0.3.0. They have the users of 0.2.0's, and all but the prepared one have two quota rules.
+pub mod v0_3_0 {
+    use super::{FOURTH, Released};
+
+    /// A single member.
+    pub const ONE: Released = Released { archive: FOURTH, name: "one", revision: 70, hash: 2_801_146_170 };
+
+    /// A file that `snapshot save` wrote of that member.
+    pub const SAVED: Released = Released { archive: FOURTH, name: "one.db", revision: 27, hash: 1_712_602_834 };
+
+    /// A folder with the directories `n1` to `n3` of a cluster. `n3` was killed, and lacks three revisions.
+    pub const THREE: Released = Released { archive: FOURTH, name: "three", revision: 30, hash: 28_288_822 };
+
+    /// A directory of etcd 3.7.4, on which `mechi prepare` ran three revisions before its stop.
+    pub const PREPARED: Released = Released { archive: FOURTH, name: "prepared", revision: 28, hash: 2_521_887_887 };
+
+    /// The same after its takeover.
+    pub const TAKEN: Released = Released { archive: FOURTH, name: "taken", revision: 30, hash: 1_817_823_162 };
+}
+
 impl Released {
     /// Unpacks the directory to `to`, which must not exist.
     pub fn unpack(&self, to: &Path) -> Result<()> {

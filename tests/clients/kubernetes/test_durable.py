@@ -152,6 +152,26 @@ def test_the_data_dir_of_0_2_0_opens_with_its_hash_kubeconfig_and_uids(tmp_path)
         assert up.stop() == 0, up.logged()
 
 
+def test_the_data_dir_of_0_3_0_opens_with_its_kubeconfig_and_uids(tmp_path):
+    archive = TOP / "tests/data/released-69c1b31d.tar.xz"
+    subprocess.run(["tar", "-xf", archive, "plane", "plane.uids"], cwd=tmp_path, check=True)
+    data = tmp_path / "plane"
+    address = f"127.0.0.1:{reserve_port()}"
+    (tmp_path / "released").write_text((data / "kubeconfig").read_text().replace("127.0.0.1:25143", address))
+    kubectl = Kubectl(tmp_path, tmp_path / "released")
+
+    with start_up(tmp_path / "log", f"--data-dir={data}", f"--listen={address}", *QUICK) as up:
+        up.first_line()
+        # Once new pods run, the controllers and the nodes have also seen the old objects.
+        kubectl("create", "deployment", "new", "--image=new:1")
+        kubectl.settled_pods()
+
+        items = kubectl.get("--namespace=shop", "pods,replicasets")["items"]
+        assert sorted(item["metadata"]["uid"] for item in items) == (tmp_path / "plane.uids").read_text().split()
+        assert not [item for item in items if "deletionTimestamp" in item["metadata"]]
+        assert up.stop() == 0, up.logged()
+
+
 def test_members_with_ports_move_to_sockets_also_while_one_is_down_and_that_one_can_be_replaced(tmp_path: Path) -> None:
     data, ports = tmp_path / "data", [{"client": reserve_port(), "peer": reserve_port()} for _ in range(3)]
     (data / "store").mkdir(parents=True)

@@ -1,12 +1,12 @@
-//! The data directories, snapshot file and continuous backups that release 0.2.0 wrote have the same content in this
-//! version. For those of older versions see `start.rs`.
+//! The data directories, snapshot file and continuous backups that 0.2.0 and 0.3.0 wrote have the same content in
+//! this version. For those of older versions see `start.rs`.
 
 use mechi_client::{Client, Get, Kind as Why};
 use mechi_harness::command;
 use mechi_harness::fixtures::config;
 use mechi_harness::oracle;
 use mechi_harness::process::{Server, start_all};
-use mechi_tests::released::{ONE, TAKEN, THREE};
+use mechi_tests::released::{ONE, PEER_URL, Released, TAKEN, THREE, v0_3_0};
 
 /// The revision and hash of `one.db`.
 const SAVED: (i64, u32) = (38, 366_582_128);
@@ -41,34 +41,85 @@ async fn single_members_of_0_2_0_open_whole() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn single_members_of_0_3_0_open_whole_with_their_quota_rules() {
+    for sample in [v0_3_0::ONE, v0_3_0::TAKEN] {
+        let server = sample.member(&[]).started();
+        let root = check(&server, (sample.revision, sample.hash), sample.name).await;
+
+        let refusal = root.put("/jobs/one-too-many", "").await.expect_err("the prefix is at its limit");
+        assert!(refusal.to_string().contains("/jobs/"), "{}: {refusal}", sample.name);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_etcd_that_0_3_0_has_prepared_is_taken_over_whole() {
+    let sample = v0_3_0::PREPARED;
+    let mut server = sample.member(&[]);
+    "default".clone_into(&mut server.name);
+    server.advertised_peer_url = Some(PEER_URL.to_owned());
+
+    check(&server.started(), (sample.revision, sample.hash), sample.name).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn three_members_of_0_2_0_open_whole_at_new_addresses() {
+    check_three_members(THREE).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn three_members_of_0_3_0_open_whole_at_new_addresses() {
+    check_three_members(v0_3_0::THREE).await;
+}
+
+async fn check_three_members(sample: Released) {
     let mut members = Server::group(3, |_| Server::mechi(&[]));
     for member in &mut members {
         member.name = member.name.replace('m', "n");
         member.initial_cluster = member.initial_cluster.as_ref().map(|all| all.replace('m', "n"));
-        THREE.unpack_item(&format!("{}/{}", THREE.name, member.name), &member.data_dir()).expect("unpacks");
+        sample.unpack_item(&format!("{}/{}", sample.name, member.name), &member.data_dir()).expect("unpacks");
     }
+
     start_all(&members).expect("they serve");
     for member in &members {
-        check(member, (THREE.revision, THREE.hash), &member.name).await;
+        check(member, (sample.revision, sample.hash), &member.name).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_snapshot_and_the_backups_of_0_2_0_are_restored_whole() {
-    let folder = tempfile::tempdir().expect("a folder");
-    for item in ["one.db", "backup-plain", "backup-encrypted", "backup.key"] {
-        ONE.unpack_item(item, &folder.path().join(item)).expect("unpacks");
-    }
-    for (line, wanted) in [
+    let restores = [
         ("snapshot restore one.db", SAVED),
         ("backup restore backup-plain", (ONE.revision, ONE.hash)),
         ("backup restore backup-plain --backup 2 --at 38", SAVED),
         ("backup restore backup-encrypted --key-file backup.key", (THREE.revision, THREE.hash)),
-    ] {
-        let (server, mut restore) = (Server::mechi(&[]), std::process::Command::new(oracle::mechictl()));
+    ];
+    check_restores(ONE, &restores).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_snapshot_and_the_backups_of_0_3_0_are_restored_whole() {
+    let content = |sample: Released| (sample.revision, sample.hash);
+    let restores = [
+        ("snapshot restore one.db", content(v0_3_0::SAVED)),
+        ("backup restore backup-plain", content(v0_3_0::ONE)),
+        ("backup restore backup-encrypted --key-file backup.key", content(v0_3_0::THREE)),
+    ];
+    check_restores(v0_3_0::ONE, &restores).await;
+}
+
+/// Runs each command of mechictl on the files in this sample's archive, and checks the revision and hash that result.
+async fn check_restores(sample: Released, restores: &[(&str, (i64, u32))]) {
+    let folder = tempfile::tempdir().expect("a folder");
+    for item in ["one.db", "backup-plain", "backup-encrypted", "backup.key"] {
+        sample.unpack_item(item, &folder.path().join(item)).expect("unpacks");
+    }
+
+    for (line, wanted) in restores {
+        let server = Server::mechi(&[]);
+        let mut restore = std::process::Command::new(oracle::mechictl());
         restore.current_dir(&folder).args(line.split(' ')).arg("--bump-revision=0").args(server.identity_flags());
         command::output(&mut restore).ok();
-        check(&server.started(), wanted, line).await;
+
+        check(&server.started(), *wanted, line).await;
     }
 }

@@ -82,6 +82,34 @@ async fn a_cluster_of_22d1609_is_upgraded_and_goes_back_one_member_at_a_time() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_running_cluster_of_0_3_0_is_upgraded_and_goes_back_one_member_at_a_time() {
+    let Some(released) = oracle::released_mechi("69c1b31d") else { return };
+    let flags = [&NO_ELECTIONS[..], &["--snapshot-log-bytes=1MiB"]].concat();
+    let mut cluster = Cluster::direct(Kind::Mechi, Some(&released), 3, &flags).expect("the old version starts");
+    mechictl(&cluster, "quota set /jobs/ --keys=1");
+    mechictl(&cluster, "put /jobs/first 1");
+    let counter = Counter::start("upgrade", &cluster.members);
+
+    for (round, program) in [oracle::mechi(), released, oracle::mechi()].iter().enumerate() {
+        // One member changes its version after a kill, and then needs a snapshot from the other version.
+        cluster.members[2].must_kill();
+        churn(&cluster.members[0].endpoint(), 4, round as u64).await;
+        cluster.members[2].swap(program);
+        cluster.members[2].wait_ready().expect("the other version serves");
+
+        for member in 0..2 {
+            counter.goes_on(10).await;
+            replace(&mut cluster, member, program);
+        }
+        cluster.members[0].mechictl("put /jobs/second 2").fails_with("/jobs/");
+    }
+
+    counter.finish(&cluster.members).await;
+    cluster.wait_until_equal().await.expect("all members hold the same");
+    assert_eq!(churned(&cluster).await, 32);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_released_version_names_the_format_when_it_refuses_a_newer_snapshot() {
     let Some(released) = oracle::released_mechi("891b699") else { return };
     let mut server = Server::mechi(&["--snapshot-log-bytes=1MiB"]).started();
