@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Checks what `./test` cannot fetch, and names all that is missing. The argument is its tier: quick, default or long.
+# Checks what `./test` cannot fetch, and names all that is missing. The argument is its tier: quick, default, full
+# or long.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 missing=() packages=() afterwards=''
@@ -20,7 +21,8 @@ if ! printf '%s\n' "cargo $oldest" "$rust" | sort -CV; then
 fi
 echo '#include <stdio.h>' | cc -E - >/dev/null 2>&1 || lacks "a C compiler" gcc libc6-dev
 
-if [ "$1" != quick ]; then
+case $1 in full | long) needs_oracles=true ;; *) needs_oracles=false ;; esac
+if [ $needs_oracles = true ]; then
   if ! has python3; then
     lacks "Python 3.11 or newer" python3
   elif ! python3 -c 'import tomllib, venv' 2>/dev/null; then
@@ -43,5 +45,5 @@ if ((${#packages[@]} > 0)) && has apt-get; then
   afterwards="${sudo}apt-get update && ${sudo}apt-get install ${packages[*]}${afterwards:+ && $afterwards}"
 fi
 [ -z "$afterwards" ] || printf 'This command installs what can be installed:\n  %s\n' "$afterwards"
-[ "$1" = quick ] || echo './test --quick needs only Rust and a C compiler.'
+[ $needs_oracles = false ] || echo './test without a tier needs only Rust and a C compiler.'
 exit 1

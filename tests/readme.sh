@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Runs the README's commands as a newcomer does: in an empty environment, and on the default ports, in a network
-# namespace. The member must print what the README shows, keep its key over a restart, and stop cleanly.
+# namespace. The cluster must print what the README shows, and stop cleanly.
 #
 #   tests/readme.sh --build    first runs the README's builds, and checks that they compile nothing twice
 #   tests/readme.sh FOLDER     takes programs that are built already
@@ -10,16 +10,23 @@ source tests/env.sh
 readme=$PWD/README.md home=$(mktemp -d)
 trap 'rm -rf "$home"' EXIT
 
+start=$(grep -m 1 '^cargo run' "$readme")
 if [ "${1:?--build or a folder}" = --build ]; then
   # Within one build, Cargo may compile a crate for the target and for build scripts.
-  grep '^cargo build' "$readme" | while read -r build; do
+  { echo "$start -- --help" && grep '^cargo build' "$readme"; } | while read -r build; do
     RUSTC_WRAPPER='' CARGO_TERM_COLOR=never $build 2>&1 | tee >(cat >&2) | awk '$1 == "Compiling" && !seen[$2, $3]++'
   done >"$home/compiled"
   if sort "$home/compiled" | uniq -d | grep .; then echo "the README's builds compile these twice" >&2 && exit 1; fi
   if grep -qa FAILPOINTS target/release/mechi; then echo "the release build has failpoints" >&2 && exit 1; fi
   set -- target/release
 fi
-path=$(realpath "$1"):$MECHI_ORACLES/kubectl-1.37:$PATH
+path=$MECHI_ORACLES/kubectl-1.37:$PATH
+
+# The newcomer's clone: the program that `cargo run` starts, and the programs that its build has made.
+grep -qx "name = \"${start##* }\"" examples/quickstart/Cargo.toml
+mkdir -p "$home/target/debug"
+cp target/debug/quickstart "$home/target/debug"
+ln -s "$(realpath "$1")" "$home/target/release"
 
 blocks() { # blocks LANGUAGE: the README's blocks, without those that build or test
   awk -v first="\`\`\`$1" '/^```$/ { if (block !~ /^(cargo|\.\/test)/) printf "%s", block; within = 0; block = "" }
@@ -32,16 +39,22 @@ $1
 wait \$!")
 }
 
-session=$(blocks console)
-# A person takes a moment between two commands.
-commands=$(sed -n 's/^\$ //p' <<<"$session" |
-  sed '/&$/a until mechictl endpoint health >/dev/null 2>&1; do kill -0 $!; sleep 0.1; done')
-printed=$(run "$commands") || { cat "$home/mechi.log" >&2 && exit 1; }
-diff <(grep -v '^\$ ' <<<"$session") - <<<"$printed"
-printed=$(run "$(grep -Ev '^mechictl (put|del|undo|du) ' <<<"$commands")")
-[ "$printed" = $'/app/replicas\n5' ]
-[ -d "$home/default.etcd/member" ]
+# The commands run once the cluster serves, and Ctrl-C follows them.
+with_cluster() { # with_cluster COMMANDS
+  run "CARGO=true target/debug/quickstart >cluster.log 2>&1 &
+until grep -qs Ctrl-C cluster.log; do kill -0 \$!; sleep 0.1; done
+$1
+kill -INT \$!" || { cat "$home/cluster.log" >&2 && return 1; }
+}
 
+printed=$(with_cluster 'eval "$(grep -E "^(export|mechictl) " cluster.log)"')
+[ "$printed" = $'OK\ngreeting\nhello' ]
+
+session=$(blocks console)
+printed=$(with_cluster "$(sed -n 's/^\$ //p' <<<"$session")")
+diff <(grep -v '^\$ ' <<<"$session") - <<<"$printed"
+
+path=$home/target/release:$path
 printed=$(run "$(blocks sh)")
 grep 'successfully rolled out' <<<"$printed"
 echo "the README's commands work"

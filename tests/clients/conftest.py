@@ -21,7 +21,7 @@ PROGRAMS = Path(os.environ.get("MECHI_PROGRAMS", TOP / "target/debug"))
 MECHI = TOP / os.environ.get("MECHI_BIN", PROGRAMS / "mechi")
 ORACLES = Path(os.environ["MECHI_ORACLES"])
 WAIT_SECONDS = 120
-# 0 in `./test`, and the value of `--scale` in `./test --long`.
+# 0 in `./test --full`, and the value of `--scale` in `./test --long`.
 SCALE = int(os.environ.get("MECHI_TEST_SCALE", 0))
 # Repeats one run of a randomised test.
 CHOSEN_SEED = int(os.environ["MECHI_TEST_SEED"]) if "MECHI_TEST_SEED" in os.environ else None

@@ -20,6 +20,8 @@ FETCHED = [
     "etcd-client-0.21.1",
     "etcdctl-3.4",
     "kubectl-1.37",
+    "mechi-22d1609",
+    "mechi-69c1b31d",
     "mechi-891b699",
     "postgresql",
     "prometheus",
@@ -31,8 +33,11 @@ FETCHED = [
 ]
 CARGO = """case $1 in
     --version) echo cargo 9.0.0 ;;
-    test) echo "test result: ok. $PASSED passed"; seq -f 'test_%g: no cgroup' "$SKIPS" >>"${MECHI_SKIPS:?}" ;;
+    build) printf '{"manifest_path":"%s/Cargo.toml","profile":{"test":true},"features":[],"executable":"%s"}\\n' \\
+        "$PWD" "$PWD/bin/program-0" ;;
+    nextest) seq -f 'test_%g: no cgroup' "$SKIPS" >>"${MECHI_SKIPS:?}" ;;
 esac"""
+PROGRAM = 'echo "test result: ok. $PASSED passed; 0 failed; finished in 1s"; eval "${THEN:-}"'
 
 
 def run(folder: Path, line: list[str | Path], fakes: dict[str, str], **variables: str) -> tuple[int, str]:
@@ -74,23 +79,58 @@ def test_a_skip_of_pytest_is_recorded_or_fails(tmp_path: Path) -> None:
     assert (tmp_path / "skips").read_text() == "test_b.py: no module\ntest_a.py::test_one: no tool\n"
 
 
-def test_the_summary_counts_skips_and_a_run_fails_with_too_many_or_without_a_test(tmp_path: Path) -> None:
-    (tmp_path / "tests").mkdir()
-    for name in ["test", "Cargo.toml", "tests/prerequisites.sh"]:
-        shutil.copy(TOP / name, tmp_path / name)
-    line, fakes = [tmp_path / "test", "--quick"], {"cargo": CARGO}
-    code, output = run(tmp_path, line, fakes, PASSED="1", SKIPS="1")
-    assert code == 0 and "SKIPPED test_1: no cgroup\n  skipped: 1 " in output, output
+def run_with_fakes(folder: Path, words: str, **variables: str) -> tuple[int, str]:
+    """Runs a copy of ./test whose Cargo builds one test program, and which fetches nothing."""
+    (folder / "tests").mkdir(exist_ok=True)
+    for name in ["test", "tests/env.sh"]:
+        shutil.copy(TOP / name, folder / name)
+    for name in ["prerequisites.sh", "oracles.sh", "compatibility.py"]:
+        (folder / "tests" / name).write_text("#!/bin/sh\n")
+        (folder / "tests" / name).chmod(0o755)
+
+    fakes = {"cargo": CARGO, "program-0": PROGRAM}
+    return run(folder, [folder / "test", *words.split()], fakes, **variables)
+
+
+@pytest.mark.parametrize("tier", ["", "--quick"])
+def test_a_run_fails_without_a_test_with_a_crash_and_with_a_skip(tmp_path: Path, tier: str) -> None:
+    code, output = run_with_fakes(tmp_path, tier, PASSED="2")
+    assert code == 0 and "\n2 passed, 0 failed\n" in output, output
+
     for variables, text in [
-        ({"PASSED": "1", "SKIPS": "1", "MECHI_STRICT": "1", "MECHI_SKIPS": "/dev/null"}, "quick tests    FAILED"),
-        ({"PASSED": "0", "SKIPS": "0"}, "no test ran"),
-        ({"PASSED": "1", "SKIPS": "41"}, "skipped: 41 (more than 40 fail the run)"),
+        ({"PASSED": "0"}, "no test ran"),
+        ({"PASSED": "2", "THEN": "kill -9 $$"}, "program FAILED"),
+        ({"PASSED": "2", "THEN": 'echo skip >>"${MECHI_SKIPS:?}"', "MECHI_SKIPS": "/dev/null"}, "program FAILED"),
     ]:
-        code, output = run(tmp_path, line, fakes, **variables)
+        code, output = run_with_fakes(tmp_path, tier, **variables)
         assert code == 1 and text in output, output
 
 
-@pytest.mark.parametrize("words", ["--scale 2", "--long --scale 0", "--long --scale", "--quick --long", "--list"])
+def test_the_full_tier_counts_skips_and_fails_with_too_many(tmp_path: Path) -> None:
+    code, output = run_with_fakes(tmp_path, "--full", SKIPS="1")
+    assert code == 0 and "SKIPPED test_1: no cgroup\n  skipped: 1 " in output, output
+
+    for variables, text in [
+        ({"SKIPS": "1", "MECHI_STRICT": "1", "MECHI_SKIPS": "/dev/null"}, "tests          FAILED"),
+        ({"SKIPS": "41"}, "skipped: 41 (more than 40 fail the run)"),
+    ]:
+        code, output = run_with_fakes(tmp_path, "--full", **variables)
+        assert code == 1 and text in output, output
+
+
+WRONG_ARGUMENTS = [
+    *["--scale 2", "--long --scale 0", "--long --scale", "--quick --long", "--list", "--rest"],
+    *["--search", "--search 0", "--search 5m", "--quick --search 1", "--full --rest --search 1"],
+]
+
+
+@pytest.mark.parametrize("words", WRONG_ARGUMENTS)
 def test_wrong_arguments_are_refused(tmp_path: Path, words: str) -> None:
-    code, output = run(tmp_path, [TOP / "test", *words.split()], {})
+    code, output = run_with_fakes(tmp_path, words)
     assert code == 2 and "./test --quick" in output, output
+
+
+@pytest.mark.parametrize("seed", ["", "x", "-1", "5..5", "5..", "1" * 19])
+def test_a_wrong_seed_is_refused(tmp_path: Path, seed: str) -> None:
+    code, output = run_with_fakes(tmp_path, "", MECHI_TEST_SEED=seed)
+    assert code == 2 and output.startswith("MECHI_TEST_SEED "), output

@@ -86,6 +86,25 @@ impl Server {
         crate::wire::metric(&self.endpoint(), series).expect(series)
     }
 
+    /// The bytes that clients have sent and the process has not read, by the kernel's table of sockets.
+    pub fn unread_client_bytes(&self) -> u64 {
+        let endpoint = self.endpoint();
+        let port: u16 = endpoint.rsplit(':').next().and_then(|port| port.parse().ok()).expect("it has a port");
+        let local_port = format!(":{port:04X}");
+
+        let mut unread = 0;
+        for socket in std::fs::read_to_string("/proc/net/tcp").expect("Linux lists its sockets").lines() {
+            let fields: Vec<&str> = socket.split_whitespace().collect();
+            if let [_, local, _, _, queues, ..] = fields[..]
+                && local.ends_with(&local_port)
+            {
+                let (_, received) = queues.split_once(':').expect("a socket has two queues");
+                unread += u64::from_str_radix(received, 16).expect("a queue's length is hexadecimal");
+            }
+        }
+        unread
+    }
+
     /// kill -9 of a process that must be running, so that a crash does not pass for the kill.
     #[track_caller]
     pub fn must_kill(&self) {

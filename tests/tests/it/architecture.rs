@@ -32,7 +32,8 @@ fn sources() -> BTreeMap<String, String> {
     }
     let root = root();
     let mut found = BTreeMap::new();
-    let folders = ["benches", "client", "common", "controller", "jepsen", "proto", "server", "tests"];
+    let folders =
+        ["benches", "client", "common", "controller", "examples/quickstart", "jepsen", "proto", "server", "tests"];
     for folder in folders {
         walk(&root.join(folder), &root, &mut found);
     }
@@ -374,7 +375,12 @@ fn dependencies_have_the_same_features_in_every_build() {
     };
     let all = features("--workspace --all-features");
     assert!(all.len() > 100, "{all:?}");
-    for selection in ["--workspace --edges=no-dev", "-pmechi-core -pmechi-server -pmechi-sim -pmechi-features"] {
+    let selections = [
+        "--workspace --edges=no-dev",
+        "--workspace --exclude=mechi-tests --exclude=mechi-jepsen --exclude=mechi-benches",
+        "-pmechi-core -pmechi-server -pmechi-sim -pmechi-features",
+    ];
+    for selection in selections {
         let others: Vec<_> = features(selection).difference(&all).cloned().collect();
         assert!(others.is_empty(), "{selection} gives other features; add them to tests/features: {others:#?}");
     }

@@ -7,6 +7,7 @@ use mechi_harness::on_both;
 use mechi_harness::port::Port;
 use mechi_harness::process::Kind;
 use mechi_harness::wait::until;
+use std::cell::Cell;
 use std::time::Duration;
 
 on_both!(
@@ -26,18 +27,24 @@ async fn requests_continue_after_their_member_is_killed(kind: Kind) {
     let (cluster, client) = three(kind).await;
     client.put("k", "1").await.expect("writes");
     // A read is retried until it is answered.
-    let reader = tokio::spawn({
-        let client = client.clone();
-        async move {
-            for _ in 0..200 {
-                client.get_with(Get::key("k")).await.expect("is read elsewhere");
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
+    let reads = Cell::new(0);
+    let reader = async {
+        loop {
+            client.get_with(Get::key("k")).await.expect("is read elsewhere");
+            reads.set(reads.get() + 1);
         }
-    });
-    tokio::time::sleep(Duration::from_millis(200)).await;
-    cluster.members[0].must_kill();
-    reader.await.expect("no read failed");
+    };
+    let killer = async {
+        until("reads before the kill", async || reads.get() >= 40).await;
+        cluster.members[0].must_kill();
+        reads.set(0);
+        until("reads after the kill", async || reads.get() >= 160).await;
+    };
+    tokio::select! {
+        () = reader => {}
+        () = killer => {}
+    }
+
     // The connection is known to be broken and no write is pending, so the next write goes to another member at once.
     // It may time out there during the election, and is not repeated then.
     let mut tries = 0;
@@ -55,19 +62,26 @@ async fn requests_continue_after_their_member_is_killed(kind: Kind) {
 }
 
 async fn an_interrupted_write_is_unknown_and_not_repeated(kind: Kind) {
+    /// More than an HTTP/2 ping and a window update, and less than a request.
+    const CONTROL_FRAME_BYTES: u64 = 30;
+    const VALUE_BYTES: usize = 4_096;
+
     let (cluster, client) = three(kind).await;
     client.put("warm", "1").await.expect("writes");
     // The socket accepts the request, but the paused member does not read it; the kill closes the connection.
     cluster.freeze(0).expect("freezes");
-    let write = tokio::spawn({
-        let client = client.clone();
-        async move { client.put("k", "1").await }
-    });
     let lease = tokio::spawn({
         let client = client.clone();
         async move { client.lease_grant(600, 4711).await }
     });
-    tokio::time::sleep(Duration::from_millis(500)).await;
+    let unread_bytes = || cluster.members[0].unread_client_bytes();
+    until("the grant reaches the socket", async || unread_bytes() > CONTROL_FRAME_BYTES).await;
+
+    let write = tokio::spawn({
+        let client = client.clone();
+        async move { client.put("k", vec![b'v'; VALUE_BYTES]).await }
+    });
+    until("the put reaches the socket", async || unread_bytes() > VALUE_BYTES as u64).await;
     assert!(!write.is_finished(), "nobody can have answered");
     cluster.members[0].must_kill();
     let error = write.await.expect("no panic").expect_err("no answer can come");
