@@ -27,6 +27,10 @@ pub static CLIENTS: Budget = Budget::new(UNFINISHED_BYTES_MIN);
 /// The budget of other members, which clients must not be able to use up.
 pub static PEERS: Budget = Budget::new(UNFINISHED_BYTES_MIN / 2);
 
+/// The streams of raft messages have a deadline, but no budget: a committed entry must arrive, however little memory
+/// this member was given. Each member has one stream for each lane, and `PEER_MESSAGE_BYTES_MAX` bounds its message.
+static REPLICATION: Budget = Budget::new(usize::MAX);
+
 /// Sizes the budgets of this process.
 pub fn configure(config: &Config) {
     let share = usize::try_from(config.memory_limit / UNFINISHED_MEMORY_SHARE).unwrap_or(usize::MAX);

@@ -121,7 +121,7 @@ pub fn check(request: &Request, limits: &RequestLimits) -> Result<(), Error> {
         auth_request!() | cluster_request!() | Request::Compaction(_) | Request::Alarm(_) => {}
         Request::LeaseGrant(_) | Request::LeaseRevoke(_) | Request::LeaseExpire(_) | Request::LeaseCheckpoint(_) => {}
     }
-    if request.encoded_len() > limits.request_bytes_max {
+    if request.encoded_len() > limits.request_bytes_max.min(crate::limits::REPLICATED_REQUEST_BYTES_MAX) {
         return Err(Error::RequestTooLarge);
     }
     Ok(())

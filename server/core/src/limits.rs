@@ -114,6 +114,10 @@ pub const RAFT_NUMBER_MAX: u64 = 1 << 62;
 /// Bytes of one raft message from a peer; above, it is dropped before it is decoded.
 pub const PEER_MESSAGE_BYTES_MAX: usize = 512 << 20;
 
+/// Bytes of a request under any `--max-request-bytes`; a larger one is refused. Its entry must fit into one raft
+/// message, beside the entries that raft has gathered before it.
+pub const REPLICATED_REQUEST_BYTES_MAX: usize = PEER_MESSAGE_BYTES_MAX - 2 * ENTRY_BYTES_MAX;
+
 /// Events that wait for the driver; above, client requests get `too many requests`, and messages of other members are
 /// dropped. Events of the member's own threads always fit: they answer effects of the driver.
 pub const DRIVER_EVENTS_MAX: usize = 65_536;

@@ -266,7 +266,7 @@ impl Parts<'_> {
             repair: Arc::new(move |name| keeper.repair(name)),
             applied: Arc::new(move || progress.applied_index.load(Relaxed)),
             election_timeout: config.election_timeout,
-            message_bytes_max: peers::message_bytes_max(config.max_request_bytes),
+            message_bytes_max: peers::message_bytes_max(),
             snapshot_silence: Timeouts::snapshot_silence(config.election_timeout),
             reserve_bytes: space::part_bytes(space.total_bytes()),
             free_spare: Arc::new(move || space.free_spare()),

@@ -20,7 +20,7 @@ use axum::Router;
 use axum::middleware::map_request;
 use mechi_core::input::Input;
 use mechi_core::lease::Remaining;
-use mechi_core::limits::{ENTRY_BYTES_MAX, RAFT_MESSAGE_BYTES_MAX, READ_TIMEOUT_MS};
+use mechi_core::limits::{PEER_MESSAGE_BYTES_MAX, READ_TIMEOUT_MS};
 use mechi_core::outcome::Error;
 use mechi_core::types::{Index, LeaseId, MemberId};
 use mechi_proto::mechipeerpb::PeerProbe;
@@ -32,6 +32,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tonic::server::NamedService;
 use tonic::service::Routes;
 
 /// Settings of the connections between members.
@@ -75,11 +76,10 @@ pub struct PeersConfig {
     pub metrics: Network,
 }
 
-/// The maximum size of a message between members, under `--max-request-bytes`: raft gathers entries up to a bound, and
-/// the entry that crosses it is still part of the message.
-pub fn message_bytes_max(max_request_bytes: usize) -> usize {
-    let gathered = usize::try_from(RAFT_MESSAGE_BYTES_MAX).unwrap_or(usize::MAX);
-    ENTRY_BYTES_MAX.saturating_add(max_request_bytes).saturating_add(gathered).saturating_add(PEER_OVERHEAD_BYTES)
+/// The maximum size of a message between members. No flag changes it: an entry that one member has admitted, under
+/// whatever `--max-request-bytes` it had then, must reach all others.
+pub const fn message_bytes_max() -> usize {
+    PEER_MESSAGE_BYTES_MAX + PEER_OVERHEAD_BYTES
 }
 
 /// The connections to all other members.
@@ -133,9 +133,12 @@ impl Peers {
 
     /// The service for HTTP/2 on the peer URLs.
     pub fn service(&self) -> Router {
-        let server = PeerServer::new(Inbound(self.shared.clone()))
-            .max_decoding_message_size(self.shared.config.message_bytes_max);
-        Routes::new(server).into_axum_router().layer(map_request(bodies::bound))
+        let server = || PeerServer::new(Inbound(self.shared.clone()));
+        // Only a stream of messages carries entries, and only after its handshake. Other calls keep tonic's small
+        // bound.
+        let streams = server().max_decoding_message_size(self.shared.config.message_bytes_max);
+        let path = format!("/{}{}", <PeerServer<Inbound> as NamedService>::NAME, bodies::STREAM);
+        Routes::new(server()).into_axum_router().route_service(&path, streams).layer(map_request(bodies::bound))
     }
 
     /// Sends a message to another member, or drops it; never waits. A dropped raft message is reported as

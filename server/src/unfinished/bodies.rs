@@ -1,6 +1,6 @@
 //! Reports the unfinished bodies of the peer listener, which libraries collect, and fails them when they are given up.
 
-use super::{PEERS, Unfinished};
+use super::{PEERS, REPLICATION, Unfinished};
 use axum::body::Body;
 use axum::extract::Request;
 use bytes::Bytes;
@@ -10,12 +10,13 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 /// The method whose body is an endless stream of gRPC messages. Any other body is one input.
-const STREAM: &str = "/Messages";
+pub const STREAM: &str = "/Messages";
 
 /// Bounds the body of a request; for `axum::middleware::map_request`.
 pub async fn bound(request: Request) -> Request {
     let prefix = request.uri().path().ends_with(STREAM).then_some([0; PREFIX_BYTES]);
-    request.map(|body| Body::new(Bounded { body, prefix, bytes: 0, unfinished: Unfinished::within(&PEERS) }))
+    let unfinished = Unfinished::within(if prefix.is_some() { &REPLICATION } else { &PEERS });
+    request.map(|body| Body::new(Bounded { body, prefix, bytes: 0, unfinished }))
 }
 
 struct Bounded {

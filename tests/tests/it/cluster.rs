@@ -3,7 +3,7 @@
 use mechi_harness::client::Client;
 use mechi_harness::cluster::{Cluster, NO_ELECTIONS, Setup};
 use mechi_harness::fill::churn;
-use mechi_harness::process::{Kind, http_get};
+use mechi_harness::process::{Kind, Server, http_get};
 use mechi_harness::wait::{SOON, until};
 use mechi_harness::wire;
 use mechi_proto::etcdserverpb as pb;
@@ -249,4 +249,22 @@ async fn a_member_behind_the_log_installs_a_snapshot() {
     // The same process continues to serve, with all data.
     assert_eq!(cluster.members[lagging].metric("etcd_server_has_leader"), 1.0);
     no_panics(&cluster);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_committed_entry_reaches_a_member_whose_flags_would_not_admit_it() {
+    let mut cluster = Cluster::direct(Kind::Mechi, None, 3, &["--max-request-bytes=50000000"]).expect("they start");
+    cluster.members[2].must_stop();
+    cluster.wait_for_leader(&[0, 1]).await.expect("two are a quorum");
+    // It is larger than the budget for unfinished input, too.
+    let request = pb::DeleteRangeRequest { key: vec![b'x'; 36 << 20].into(), ..Default::default() };
+    cluster.members[0].client().await.kv.delete_range(request).await.expect("it is committed");
+
+    cluster.members[..2].iter().for_each(Server::must_stop);
+    for member in &mut cluster.members {
+        member.flags.retain(|flag| !flag.starts_with("--max-request-bytes"));
+    }
+    cluster.members[2].flags.push("--memory-limit=256MiB".into());
+    mechi_harness::process::start_all(&cluster.members).expect("all serve");
+    cluster.members[2].client().await.put("key", "value").await.expect("it has caught up");
 }

@@ -215,7 +215,7 @@ impl<F: Fn() -> Option<Expecting>> Repair<'_, F> {
     }
 
     fn peers_config(&self, disk: &RealDisk, donor: &Donor) -> Result<PeersConfig> {
-        let Config { election_timeout, max_request_bytes, .. } = *self.config;
+        let election_timeout = self.config.election_timeout;
         let (total, _) = space::disk_bytes(disk.root()).context("query the disk's size")?;
         // The damaged files themselves stay until the snapshot is complete.
         let own = disk.clone();
@@ -236,7 +236,7 @@ impl<F: Fn() -> Option<Expecting>> Repair<'_, F> {
             repair: Arc::new(|_| {}),
             applied: Arc::new(|| 0),
             election_timeout,
-            message_bytes_max: peers::message_bytes_max(max_request_bytes),
+            message_bytes_max: peers::message_bytes_max(),
             snapshot_silence: Timeouts::snapshot_silence(election_timeout),
             reserve_bytes: space::part_bytes(total),
             free_spare: Arc::new(free_spare),

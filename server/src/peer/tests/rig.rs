@@ -1,6 +1,5 @@
 //! Members for the tests of connections, and a link that can be cut.
 
-use super::super::peers::message_bytes_max;
 use super::super::{LocalMember, Outgoing, Peers, PeersConfig};
 use crate::api::listen::{Handlers, Limits, Listener, serve};
 use crate::config::urls::Url;
@@ -165,7 +164,8 @@ impl Place {
             applied: Arc::new(|| 0),
             // A busy machine may stand still for seconds.
             election_timeout: DEADLINE,
-            message_bytes_max: message_bytes_max(1 << 20),
+            // A test exceeds this bound without much memory.
+            message_bytes_max: 8 << 20,
             snapshot_silence: DEADLINE,
             reserve_bytes: 0,
             free_spare: Arc::new(|| false),
