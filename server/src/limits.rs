@@ -133,11 +133,21 @@ pub const STORE_WORKERS: usize = 6;
 /// process has fewer threads.
 pub const STORE_CALLS_WAITING_MAX: usize = 1_024;
 
-/// A read or write of sled that takes longer counts as a hang, and the database as lost.
+/// A read or write of sled that takes longer, while the disk responds, counts as a hang.
 pub const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The same for the open, the seal and the close of one generation.
 pub const STORE_OPEN_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// While a call of sled is late, the disk is probed at this interval. A probe that takes as long shows that the disk
+/// hangs.
+pub const STORE_PROBE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// If sled hangs within this time of a restart for a hang, the database is rebuilt: its content may be the cause.
+pub const STORE_HANGS_AGAIN_TIME: Duration = Duration::from_secs(600);
+
+/// Free bytes that a start leaves on the disk while it rehearses its replay; with fewer it gives the rehearsal up.
+pub const REHEARSAL_SPARE_BYTES: u64 = 16 << 20;
 
 /// Records that are loaded from the database under one lock of its catalog; the keeper waits for these at most.
 pub const STORE_LOAD_RECORDS: usize = 256;

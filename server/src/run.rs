@@ -15,7 +15,7 @@ use crate::auth::jwt::Jwt;
 use crate::config::addresses::WITHOUT_CERTIFICATES;
 use crate::config::{AuthToken, AutoCompaction, Config, memory};
 use crate::failpoint::failpoint;
-use crate::limits::{ANONYMOUS_PERCENT_MAX, HAND_OVER_MAX, STORE_LOST_SOON};
+use crate::limits::{ANONYMOUS_PERCENT_MAX, HAND_OVER_MAX, STORE_HANGS_AGAIN_TIME, STORE_LOST_SOON};
 use crate::member::bootstrap::notes::Note;
 use crate::member::bootstrap::outdated::Position;
 use crate::member::bootstrap::{self, Bootstrap};
@@ -56,6 +56,9 @@ const STOP_DRAIN_MAX: Duration = Duration::from_secs(3);
 
 /// The interval of checks of the disk and updates of the gauges.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The environment variable that tells the program that it was started again because sled hung.
+const HAS_HUNG: &str = "MECHI_INHERITED_HANG";
 
 /// Runs a member until a signal or its own failure; returns the process's exit code.
 pub fn run(config: &Config) -> ExitCode {
@@ -377,12 +380,18 @@ impl Run<'_> {
                 Ok(())
             }
             Reopen::Diverged { index } => self.divergences.set_aside(&self.config.data_dir, index),
-            Reopen::StoreLost => {
+            // The next start trusts only the checkpoint, as after a kill.
+            Reopen::StoreHangs
+                if std::env::var_os(HAS_HUNG).is_none() || self.began.elapsed() > STORE_HANGS_AGAIN_TIME =>
+            {
+                Err(restart_program(&self.around.metrics, true))
+            }
+            Reopen::StoreLost | Reopen::StoreHangs => {
                 recovery::set_stores_aside(&self.config.data_dir)?;
                 if self.has_rebuilt && self.began.elapsed() < STORE_LOST_SOON {
                     bail!("the sled database was lost right after it was rebuilt: check the disk");
                 }
-                Err(restart_program(&self.around.metrics))
+                Err(restart_program(&self.around.metrics, false))
             }
             Reopen::Removed(_) => bail!("a removed member is not opened again"),
             Reopen::Outranked { .. } => bail!(
@@ -414,7 +423,7 @@ fn serve_clients(
 ///
 /// All stores of a process share one lock in sled, so a call that hangs would also hold up the next store. The threads that
 /// hang end with the old program.
-fn restart_program(metrics: &Metrics) -> anyhow::Error {
+fn restart_program(metrics: &Metrics, has_hung: bool) -> anyhow::Error {
     logs::flush();
     let mut arguments = std::env::args_os();
     // An upgrade may have removed the file that this process was started from.
@@ -422,6 +431,11 @@ fn restart_program(metrics: &Metrics) -> anyhow::Error {
     let mut program = Command::new(file.unwrap_or_else(|| "/proc/self/exe".into()));
     if let Some(name) = arguments.next() {
         program.arg0(name);
+    }
+    if has_hung {
+        program.env(HAS_HUNG, "1");
+    } else {
+        program.env_remove(HAS_HUNG);
     }
     anyhow::Error::from(program.args(arguments).envs([damage::export_counts(metrics)]).exec())
         .context("start this program again")

@@ -2,6 +2,7 @@
 
 pub mod careless;
 pub mod fuzz;
+pub mod litter;
 pub mod raw;
 pub mod released;
 pub mod tamper;

@@ -35,6 +35,7 @@ pub mod raft;
 pub mod auth;
 pub mod apply;
 pub mod space;
+mod whole;
 pub mod restore;
 pub mod recovery;
 pub mod repair;

@@ -273,6 +273,13 @@ pub const CARVE_SEARCH_BLOCKS_MAX: usize = 16_384;
 /// It tries fewer for a large frame, so that it computes a CRC of at most this many bytes.
 pub const CARVE_SEARCH_BYTES_MAX: usize = 64 << 20;
 
+/// Unreadable sectors of one file that a reader skips; with more, the whole file counts as unreadable. A drive may take
+/// seconds for each.
+pub const UNREADABLE_SECTORS_MAX: usize = 4_096;
+
+/// Bytes of a generation's file that are in memory while a start looks for its newest record.
+pub const EVIDENCE_WINDOW_BYTES: usize = 1 << 20;
+
 /// The newest records of the database whose entries a salvage looks for, to know where the WAL takes over.
 pub const SALVAGE_ANCHORS_MAX: usize = 4_096;
 

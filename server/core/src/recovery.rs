@@ -15,7 +15,7 @@ use crate::snapshot::manifest::Manifest;
 use crate::store::Store;
 use crate::store::catalog::{Catalog, Stored};
 use crate::types::{Index, Term};
-use crate::wal::{Recovered, Wal, WalOptions};
+use crate::wal::{self, Recovered, Wal, WalOptions};
 
 /// The durable files: snapshots and WAL.
 pub struct Base<D: Disk> {
@@ -40,14 +40,46 @@ pub fn open_base<D: Disk>(
     options: WalOptions,
     checkpoint: Index,
 ) -> Result<Base<D>, Fatal> {
-    let (snapshot, damaged) = snapshot::newest_verified_above(disk, snapshots, checkpoint)?;
-    if let Some(manifest) = &snapshot {
-        // The WAL relies on the snapshot at once, and may be trimmed up to it.
-        snapshot::make_durable(disk, snapshots, manifest)?;
+    FoundBase::find(disk, wal, snapshots, options, checkpoint)?.open(disk, snapshots)
+}
+
+/// The durable files, read and checked. Nothing was written to them.
+pub struct FoundBase {
+    /// The newest snapshot without damage.
+    pub snapshot: Option<Manifest>,
+    /// The content of the WAL.
+    pub recovered: Recovered,
+    damaged: Vec<Fatal>,
+    wal: wal::Found,
+}
+
+impl FoundBase {
+    /// Does the first half of [`open_base`], which only reads.
+    pub fn find<D: Disk>(
+        disk: &D,
+        wal: &str,
+        snapshots: &str,
+        options: WalOptions,
+        checkpoint: Index,
+    ) -> Result<Self, Fatal> {
+        let (snapshot, damaged) = snapshot::newest_verified_above(disk, snapshots, checkpoint)?;
+        let stands_at = snapshot.as_ref().map(|manifest| (manifest.index(), manifest.term()));
+        let (wal, recovered) = Wal::find(disk, wal, options, stands_at)?;
+        Ok(Self { snapshot, recovered, damaged, wal })
     }
-    let stands_at = snapshot.as_ref().map(|manifest| (manifest.index(), manifest.term()));
-    let (wal, recovered) = Wal::open(disk.clone(), wal, options, stands_at)?;
-    Ok(Base { snapshot, damaged, wal, recovered })
+
+    /// Does the second half of [`open_base`].
+    pub fn open<D: Disk>(self, disk: &D, snapshots: &str) -> Result<Base<D>, Fatal> {
+        let Self { snapshot, recovered, damaged, wal } = self;
+        if let Some(manifest) = &snapshot {
+            // The WAL relies on the snapshot at once, and may be trimmed up to it.
+            snapshot::make_durable(disk, snapshots, manifest)?;
+        }
+
+        let wal = Wal::open_found(disk.clone(), wal)?;
+        let recovered = Recovered { boot: wal.boot(), ..recovered };
+        Ok(Base { snapshot, damaged, wal, recovered })
+    }
 }
 
 impl<D: Disk> Base<D> {
@@ -61,8 +93,7 @@ impl<D: Disk> Base<D> {
     /// - Errors: [`Fatal::Corrupt`] if one is.
     pub fn check_meets(&self) -> Result<(), Fatal> {
         let (at, first) = (self.snapshot_index(), self.recovered.first_index);
-        let is_empty = self.recovered.entries.is_empty() && self.recovered.unread.is_empty();
-        if is_empty || first <= at + 1 {
+        if first <= at + 1 {
             return Ok(());
         }
         let mut detail = format!("the newest whole snapshot ends at index {at}, the WAL begins at {first}");

@@ -10,16 +10,20 @@ use crate::store::Store;
 use crate::store::catalog::{Catalog, Sizes};
 use crate::store::checkpoint::Checkpoint;
 use crate::store::tally::Tally;
+use crate::whole;
 
 /// Restores the state of a loaded checkpoint from its key frames; no value is in memory afterwards. Removes all other
-/// generations from the store.
+/// generations from the store, once the state is known to be whole.
 ///
 /// - Errors: [`Fatal::EngineLost`] if a key frame is damaged, or the records do not have the checkpoint's sums.
 pub fn restore(store: &impl Store, mut checkpoint: Checkpoint, sizes: Sizes) -> Result<(State, Catalog), Fatal> {
-    checkpoint.remove_others(store)?;
     let mut restore = Restore::new(checkpoint.meta.revision, checkpoint.meta.compact_revision)?;
     checkpoint.read_keys(store, &mut |head| restore.push(head))?;
-    let Restored { mvcc, attachments, compacted } = restore.finish()?;
+    let restored = restore.finish()?;
+    whole::check(&checkpoint.meta, checkpoint.tally, &restored)?;
+    checkpoint.remove_others(store)?;
+
+    let Restored { mvcc, attachments, compacted } = restored;
     let mut catalog = Catalog::of(sizes, checkpoint.generations);
     catalog.remove(&compacted);
     let mut state = State::from_meta(checkpoint.meta, mvcc)?;
@@ -54,7 +58,7 @@ pub fn rebuild<D: Disk>(
     if tally != manifest.tally {
         return Err(corrupt(format!("{:?} wanted, {tally:?} found", manifest.tally)));
     }
-    catalog.checkpoint(store, manifest.meta.clone(), tally)?.commit(store)?;
+    catalog.checkpoint(store, manifest.meta.clone(), manifest.tally)?.commit(store)?;
     let checkpoint = Checkpoint::load(store)?.ok_or_else(|| Fatal::EngineLost("the checkpoint has vanished".into()))?;
     restore(store, checkpoint, sizes)
 }

@@ -1,20 +1,22 @@
 //! Makes a member's data directory with a first snapshot.
 //!
 //! Everything is written to a temporary folder and renamed at the end, so a data directory holds a complete member or
-//! none.
+//! none. The WAL of `--wal-dir` is written in place, so the next attempt removes what an interrupted one has left
+//! there.
 
 use super::content::Content;
 use crate::failpoint::failpoint;
 use crate::storage::disk::RealDisk;
 use crate::storage::recovery::identity::Identity;
-use crate::storage::recovery::{LOCK, SNAP_DIR, WAL_DIR, folder, founders, pair};
-use anyhow::{Context, Result, bail};
+use crate::storage::recovery::{LOCK, SNAP_DIR, WAL_DIR, folder, founders, pair, tag};
+use anyhow::{Context, Result, bail, ensure};
+use mechi_core::disk::own::{self, Folder};
 use mechi_core::disk::{self, Disk};
 use mechi_core::entry::HardState;
 use mechi_core::snapshot::build::Builder;
 use mechi_core::types::{Index, Term};
 use mechi_core::wal::record::Record;
-use mechi_core::wal::{Wal, WalOptions};
+use mechi_core::wal::{Wal, WalOptions, inspect};
 use mechi_proto::etcdserverpb::Member;
 use mechi_proto::mechipb::StateMeta;
 use std::fs;
@@ -38,6 +40,9 @@ impl Place {
     ///
     /// - Errors: a folder holds files; the sentence names it.
     pub fn check(&self) -> Result<()> {
+        let leftover_wal = self.leftover_wal()?.map(|wal| pair::place(wal.root()));
+        let is_leftover_wal = |path: &Path| leftover_wal.as_ref() == Some(&pair::place(path));
+
         for (folder, flag) in [(Some(&self.data_dir), "data-dir"), (self.wal_dir.as_ref(), "wal-dir")] {
             let Some(folder) = folder else { continue };
             let names = match fs::read_dir(folder) {
@@ -46,12 +51,57 @@ impl Place {
             };
             for name in names {
                 let name = name?.file_name();
-                // The last two are left by an import that was interrupted.
-                if name != LOST_AND_FOUND && name != LOCK && name != folder::UNFINISHED {
+                // All but the first are left by an import that was interrupted.
+                let is_expected = [LOST_AND_FOUND, LOCK, folder::UNFINISHED].iter().any(|known| name == *known)
+                    || is_leftover_wal(folder) && name.to_str().is_some_and(|name| Folder::Wal.owns(name))
+                    || is_leftover_wal(&folder.join(&name));
+                if !is_expected {
                     bail!("--{flag}={} is not empty: name a new folder", folder.display());
                 }
             }
         }
+        Ok(())
+    }
+
+    /// The folder of `--wal-dir`, if it has no WAL but that of an unfinished import into this data directory.
+    fn leftover_wal(&self) -> Result<Option<RealDisk>> {
+        let Some(wal) = self.wal_dir.as_ref().filter(|folder| folder.is_dir()).map(RealDisk::new) else {
+            return Ok(None);
+        };
+
+        // The first start of a finished member writes the path of the data directory itself into the file `pair`.
+        let unfinished = Path::new(&pair::place(&self.data_dir)).join(folder::UNFINISHED);
+        let is_of_unfinished = match pair::Tie::read(&wal, "") {
+            Ok(Some(tie)) => Path::new(&tie.other) == unfinished,
+            Ok(None) => folder::is_there(&unfinished)? && !tag::is_in(&wal, ""),
+            Err(_) => false,
+        };
+        if !is_of_unfinished {
+            return Ok(None);
+        }
+
+        for id in inspect::segments(&wal, "")? {
+            let segment = inspect::read(&wal, "", id)?;
+            let mut records = segment.batches.iter().flat_map(|batch| batch.records.iter().flatten());
+            if records.any(|record| matches!(record, Record::Entry(_))) {
+                return Ok(None);
+            }
+        }
+        Ok(Some(wal))
+    }
+
+    /// Removes what an unfinished import has written. The files that prove whose the WAL is go last.
+    fn remove_leftovers(&self) -> Result<()> {
+        if let Some(wal) = self.leftover_wal()? {
+            for is_proof in [false, true] {
+                let removal = own::remove_all(&wal, Folder::Wal, "", |name| (name == pair::FILE) == is_proof);
+                ensure!(!removal.has_failed, "files in {} cannot be removed", wal.root().display());
+                wal.sync_dir("")?;
+            }
+        }
+
+        let removal = own::remove(&RealDisk::new(&self.data_dir), Folder::Data, "", folder::UNFINISHED);
+        ensure!(!removal.has_failed, "{} cannot be removed", self.data_dir.join(folder::UNFINISHED).display());
         Ok(())
     }
 
@@ -68,15 +118,16 @@ impl Place {
         };
         self.check()?;
         let unfinished = self.data_dir.join(folder::UNFINISHED);
-        let filled = remove(&unfinished).and_then(|()| self.write(&unfinished, identity, content, state));
+        let filled = self.remove_leftovers().and_then(|()| self.write(&unfinished, identity, content, state));
         if filled.is_err() {
             // Report the original error, not that of the cleanup.
-            let _ = remove(&unfinished);
+            let _ = self.remove_leftovers();
         }
         filled.with_context(|| format!("fill data directory {shown}"))?;
         fs::rename(unfinished.join("member"), self.data_dir.join("member")).context("move the member to its place")?;
         whole.sync_dir("").context("sync the data directory")?;
-        remove(&unfinished)
+        own::remove(&whole, Folder::Data, "", folder::UNFINISHED);
+        Ok(())
     }
 
     fn write(&self, folder: &Path, identity: &Identity, content: &Content, state: &StateMeta) -> Result<()> {
@@ -118,13 +169,4 @@ pub fn begin(
     founders::store(disk, identity.cluster_id, members)?;
     failpoint!("takeover_mid_install");
     identity.store(disk)
-}
-
-fn remove(folder: &Path) -> Result<()> {
-    match fs::remove_dir_all(folder) {
-        Err(error) if error.kind() != ErrorKind::NotFound => {
-            Err(error).with_context(|| format!("remove {}", folder.display()))
-        }
-        _ => Ok(()),
-    }
 }

@@ -12,6 +12,7 @@ use crate::storage::disk::RealDisk;
 use crate::storage::recovery::folder;
 use anyhow::{Context, Result, anyhow, ensure};
 use clap::{Args, Parser, ValueEnum};
+use mechi_core::disk::own::{self, Folder};
 use mechi_text::moment::{self, Moment, time};
 use serde_json::json;
 use std::cell::Cell;
@@ -358,7 +359,8 @@ impl Restore {
         }
         folder::ensure(&RealDisk::new(&unfinished), &unfinished, "the folder")?;
         let imported = state.save(&file, &written).and_then(|()| import::with(&self.import_arguments(&file)));
-        let _ = fs::remove_dir_all(&unfinished);
+        let data_dir = RealDisk::new(self.data_dir.as_deref().unwrap_or_default());
+        own::remove(&data_dir, Folder::Data, "", folder::UNFINISHED);
         // The import's first line names the temporary file.
         say(format!("{text}\n{}", imported?.split_once('\n').map_or("", |(_, notes)| notes).trim_end()));
         Ok(())

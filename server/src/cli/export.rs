@@ -13,19 +13,18 @@ use crate::storage::disk::RealDisk;
 use crate::storage::recovery::identity::{self, Identity, UnknownFormat};
 use crate::storage::recovery::pair::{self, Tie};
 use crate::storage::recovery::salvage::DatabaseFiles;
-use crate::storage::recovery::{LOCK, folder};
+use crate::storage::recovery::{LOCK, folder, tag};
 use crate::storage::store::{Database, SledStore};
 use anyhow::{Context, Result, bail, ensure};
 use clap::Parser;
 use mechi_core::apply::state::State;
-use mechi_core::disk::Disk;
+use mechi_core::disk::{Disk, sectors};
 use mechi_core::outcome::Fatal;
-use mechi_core::recovery::catch_up;
-use mechi_core::salvage::{self, Damaged, Salvage};
+use mechi_core::salvage::{self, Damaged, Evidence, Reading, Remains, Salvage};
 use mechi_core::snapshot::manifest::Manifest;
 use mechi_core::store::catalog::{Catalog, Sizes};
 use mechi_core::types::MemberId;
-use mechi_core::wal::inspect;
+use mechi_core::wal::{Recovered, inspect};
 use mechi_core::{restore, snapshot};
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
@@ -41,6 +40,8 @@ use std::time::Instant;
 /// The folders below `member/`.
 const WAL: &str = "wal";
 const SNAP: &str = "snap";
+
+const UNREADABLE: &str = "check disk, mount and permissions";
 
 const EXAMPLES: &str = "\
 The data directory is only read, and may be on a full or read-only disk. The folder of FILE needs room for about twice
@@ -147,20 +148,25 @@ fn lock(data_dir: &Path) -> Result<Option<File>> {
 fn read(arguments: &Arguments, scratch: &Path, store: &SledStore, notes: &mut Vec<String>) -> Result<(State, Catalog)> {
     let disk = &ReadOnly::new(&arguments.data_dir.join("member"), arguments.wal_dir.as_deref());
     let identity = fs::read(arguments.data_dir.join(identity::PATH)).map_err(anyhow::Error::from);
-    let (cluster_id, voters) = match identity.and_then(|bytes| Identity::decode(&bytes)) {
-        Ok(identity) => (identity.cluster_id, identity.voters),
+    let (cluster_id, member_id, voters) = match identity.and_then(|bytes| Identity::decode(&bytes)) {
+        Ok(identity) => (identity.cluster_id, identity.member_id, identity.voters),
         Err(error) if error.is::<UnknownFormat>() => return Err(error.context(identity::PATH)),
         Err(error) => {
             notes.push(format!("{} was not used: {error:#}", identity::PATH));
-            (0, Vec::new())
+            (0, 0, Vec::new())
         }
     };
-    let (database, out) =
-        (&DatabaseFiles::find(&arguments.data_dir, scratch), &RealDisk::new(scratch).with_syncs(false));
+    let databases = DatabaseFiles::all(&arguments.data_dir, scratch);
+    let database = DatabaseFiles::fullest(&databases);
+    // The versions without this database had no file `vouched` either.
+    let has_had_vouched = tag::is_in(disk, "") || !database.generations().is_empty();
+    let member = Damaged { disk, wal: WAL, snapshots: SNAP, has_had_vouched, member_id, cluster_id, voters: &voters };
+    let evidence = Evidence::read(&member, &databases, Reading::Confirmed).context(UNREADABLE)?;
+
+    let out = &RealDisk::new(scratch).with_syncs(false);
     out.create_dir(SNAP)?;
-    let member = Damaged { disk, wal: WAL, snapshots: SNAP, database, cluster_id, voters: &voters };
     let scratch = salvage::Scratch { disk: out, dir: SNAP, store, resident_bytes: EXPORT_RESIDENT_BYTES_MAX };
-    let mut salvage = Salvage::new(member, scratch);
+    let mut salvage = Salvage::new(member, database, &evidence, scratch);
     if arguments.without_log {
         let newest = salvage.newest()?.context(
             "without its WAL the directory has no complete snapshot or checkpoint: --allow-loss saves what is left",
@@ -181,36 +187,49 @@ fn read(arguments: &Arguments, scratch: &Path, store: &SledStore, notes: &mut Ve
     notes.extend(damaged.iter().map(|error| format!("a snapshot was not used: {error}")));
     notes.dedup();
     let is_damage = |error: &Fatal| match error {
-        Fatal::Io { source, .. } => source.kind() == ErrorKind::NotFound,
+        Fatal::Io { source, .. } => source.kind() == ErrorKind::NotFound || sectors::is_unreadable(source),
         error => matches!(error, Fatal::Corrupt { .. }),
     };
-    let (salvaged, wal) = match open_wal(newest.as_ref()) {
-        Ok(wal) => (None, Some(wal)),
+
+    // Replays the WAL after a whole state. Also returns the number of entries that are not known to be committed.
+    let replay = |(mut state, mut catalog): (State, Catalog), mut wal: Recovered| {
+        state.found(voters.iter().copied().map(MemberId));
+        // The commit index is recorded late, so a kill leaves acknowledged writes above it.
+        let commit = wal.hard_state.commit.max(state.applied_index);
+        let last = wal.last_index;
+        if !arguments.only_committed {
+            wal.hard_state.commit = last;
+        }
+        evidence.replay((&mut state, &mut catalog), store, disk, wal, EXPORT_RESIDENT_BYTES_MAX)?;
+        let unknown = last.saturating_sub(if arguments.only_committed { state.applied_index } else { commit });
+        Ok::<_, Fatal>((state, catalog, unknown))
+    };
+
+    let wal = open_wal(newest.as_ref());
+    if let Ok(wal) = &wal {
+        evidence.check_origin(disk, wal).context("nothing was exported; --without-log ignores the WAL")?;
+    }
+    let replayed = wal.and_then(|wal| {
+        evidence.check_wal(disk, &wal)?;
+        let base = match &newest {
+            Some(manifest) => restore::rebuild(store, disk, SNAP, manifest, Sizes::default())?,
+            None => salvage.load(None)?,
+        };
+        replay(base, wal)
+    });
+    let (state, catalog, unknown) = match replayed {
+        Ok(replayed) => replayed,
         Err(error) if is_damage(&error) => {
             eprintln!("the intact snapshots and the WAL do not suffice ({error}): looking for intact copies");
-            let complete = salvage.complete()?;
-            let wal = complete.as_ref().map(|complete| open_wal(Some(complete))).transpose()?;
-            (complete, wal)
+            let Some(complete) = salvage.complete()? else {
+                return losses::accept(salvage.partial(!arguments.only_committed)?, arguments.allow_loss, notes);
+            };
+            notes.push("files are damaged, but all data had an intact copy: nothing is missing".into());
+            replay(salvage.load(Some(&complete))?, open_wal(Some(&complete))?)?
         }
-        Err(error) => return Err(error).context("check disk, mount and permissions"),
+        Err(error @ Fatal::Io { .. }) => return Err(error).context(UNREADABLE),
+        Err(error) => return Err(error.into()),
     };
-    let Some(mut wal) = wal.filter(|wal| !salvage.may_lack_end(wal)) else {
-        return losses::accept(salvage.partial(!arguments.only_committed)?, arguments.allow_loss, notes);
-    };
-    notes.extend(
-        salvaged.as_ref().map(|_| "files are damaged, but all data had an intact copy: nothing is missing".into()),
-    );
-    let (mut state, mut catalog) = match (&salvaged, &newest) {
-        (None, Some(manifest)) => restore::rebuild(store, disk, SNAP, manifest, Sizes::default())?,
-        _ => salvage.load(salvaged.as_ref())?,
-    };
-    state.found(voters.iter().copied().map(MemberId));
-    // The commit index is recorded late, so a kill leaves acknowledged writes above it.
-    let unknown = wal.last_index.saturating_sub(wal.hard_state.commit.max(state.applied_index));
-    if !arguments.only_committed {
-        wal.hard_state.commit = wal.last_index;
-    }
-    catch_up(&mut state, store, &mut catalog, disk, wal, EXPORT_RESIDENT_BYTES_MAX)?;
     ensure!(!state.members.is_empty(), "{} holds no cluster's data", arguments.data_dir.display());
     if unknown > 0 && (arguments.only_committed || state.members.len() > 1) {
         let fate = if arguments.only_committed { "left out" } else { "included" };
@@ -231,6 +250,11 @@ fn check_pair(disk: &ReadOnly, arguments: &Arguments) -> Result<()> {
         );
         return Ok(());
     }
+    ensure!(
+        !tag::differ(disk, "", WAL),
+        "the WAL in {} is not that of data directory {data}, but of another member or cluster",
+        log.display()
+    );
     if arguments.wal_dir.is_some() {
         let (own, its) = (Tie::read(disk, "")?, Tie::read(disk, WAL)?);
         let fits = Tie::fits(own.as_ref(), its.as_ref(), &pair::place(&arguments.data_dir));

@@ -16,6 +16,7 @@ use crate::storage::recovery::{self, folder::refuse_foreign};
 use crate::tls::issue::files;
 use crate::tls::{self, Sides};
 use anyhow::{Context, Result, bail, ensure};
+use mechi_core::disk::own::{self, Folder};
 use rcgen::{CertificateParams, KeyPair};
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
@@ -77,7 +78,8 @@ pub fn run(args: &[String], env: &[(String, String)]) -> Result<Action> {
     let used = std::fs::read_to_string(folder.join(TOKEN_FILE));
     if used.is_ok_and(|used| line.token.is_some() && used != line.token_hash()) && recovery::is_blank(&data_dir)? {
         // An earlier attempt never started, and the administrator has made a new token.
-        std::fs::remove_dir_all(&folder).with_context(|| format!("remove {}", folder.display()))?;
+        own::remove(&RealDisk::new(&data_dir), Folder::Data, "", FOLDER);
+        ensure!(!exists(&folder)?, "{} still has files: move them away, and join again", folder.display());
     }
     if !exists(&folder)? {
         let shown = data_dir.display();

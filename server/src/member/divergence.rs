@@ -52,19 +52,19 @@ mod tests {
     fn the_store_is_kept_once_and_the_second_divergence_ends_the_member() {
         let dir = tempfile::tempdir().unwrap();
         let member = dir.path().join("member");
-        fs::create_dir_all(member.join("store-b")).unwrap();
+        fs::create_dir_all(member.join("store-v3")).unwrap();
         fs::create_dir_all(member.join("evidence-7")).unwrap();
         let old = fs::File::open(member.join("evidence-7")).unwrap();
         old.set_modified(std::time::UNIX_EPOCH).unwrap();
         let mut divergences = Divergences::default();
         divergences.set_aside(dir.path(), 1024).unwrap();
-        assert!(!member.join("store-b").exists() && !member.join("evidence-7").exists());
+        assert!(!member.join("store-v3").exists() && !member.join("evidence-7").exists());
         assert!(member.join("evidence-1024").is_dir());
-        fs::create_dir_all(member.join("store-b")).unwrap();
+        fs::create_dir_all(member.join("store-v3")).unwrap();
         let again = divergences.set_aside(dir.path(), 2048).unwrap_err().to_string();
         assert!(again.contains("differs from the majority's again, at index 2048"), "{again}");
         let after_a_restart = Divergences::default().set_aside(dir.path(), 2048).unwrap_err().to_string();
         assert!(after_a_restart.contains("again"), "{after_a_restart}");
-        assert!(member.join("store-b").exists(), "a refused divergence changes nothing");
+        assert!(member.join("store-v3").exists(), "a refused divergence changes nothing");
     }
 }

@@ -47,7 +47,7 @@ impl Loaded {
             "opened the data directory"
         );
         bootstrap.check(config, &opened.state)?;
-        recovery::space::tidy(&settings.data_dir)?;
+        recovery::space::tidy(&settings.data_dir);
         if let Some(tls) = &around.tls {
             let others = reachable(&Addresses::new(config), bootstrap.peers(&opened.state));
             tls.set_members(others.iter().flat_map(|(_, urls)| urls));

@@ -410,15 +410,17 @@ fn replica_config(config: &Config, own: u64, boot: u64, state: &State) -> Replic
 }
 
 /// The function for an error that this member cannot go on from. If only the database is lost, the program starts
-/// again without it, else the process ends.
+/// again, else the process ends.
 fn on_fatal(database: Arc<Database>, pending: Pending, reopen: mpsc::Sender<Reopen>) -> OnFatal {
     Arc::new(move |error| match error {
         Fatal::EngineLost(why) => {
             // This comes first: from here on no reader and no snapshot uses a state that was changed in part.
             let _ = database.store.lose(why.clone());
             // A request to reopen that waits already serves this one too.
-            if reopen.try_send(Reopen::StoreLost).is_ok() {
-                tracing::error!(why, "the sled database is lost");
+            let request = if database.store.has_hung() { Reopen::StoreHangs } else { Reopen::StoreLost };
+            let message = request.to_string();
+            if reopen.try_send(request).is_ok() {
+                tracing::error!(why, "{message}");
             }
             // This comes last: a start whose proposal fails must find the request to reopen.
             pending.stop();

@@ -11,6 +11,7 @@ use crate::failpoint::failpoint;
 use crate::fatal::end_process;
 use crate::limits::PEER_MANIFEST_BYTES_MAX;
 use crate::storage::pins::PART;
+use mechi_core::disk::own::{self, Folder};
 use mechi_core::disk::{self, Disk, File, join};
 use mechi_core::outcome::Fatal;
 use mechi_core::snapshot;
@@ -231,10 +232,7 @@ impl Taking {
             let (disk, dir) = (&shared.config.disk, &shared.config.snapshots);
             let wanted: BTreeSet<String> =
                 manifest.chunks.iter().map(Chunk::name).chain([manifest.name()]).map(|name| part(&name)).collect();
-            let left = disk.list(dir)?.into_iter().filter(|name| name.ends_with(PART) && !wanted.contains(name));
-            for name in left {
-                disk.unlink(&join(dir, &name))?;
-            }
+            own::remove_all(disk, Folder::Snapshots, dir, |name| name.ends_with(PART) && !wanted.contains(name));
             let mut missing = Vec::new();
             let mut seen = BTreeSet::new();
             for chunk in &manifest.chunks {
@@ -328,7 +326,7 @@ impl Taking {
         let removed = self.on_disk(move |shared| {
             for name in names {
                 // Most were renamed, or never created.
-                let _ = shared.config.disk.unlink(&join(&shared.config.snapshots, &name));
+                own::remove(&shared.config.disk, Folder::Snapshots, &shared.config.snapshots, &name);
             }
             Ok(())
         });

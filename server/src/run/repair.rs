@@ -29,7 +29,7 @@ pub(super) async fn or_refuse(
     let repair = Repair { config, tls, metrics, caller: || current.caller() };
     tokio::select! {
         repaired = repair.run() => match repaired {
-            Ok(()) => Err(restart_program(metrics)),
+            Ok(()) => Err(restart_program(metrics, false)),
             Err(why) => bail!("no repair from other members, since {why:#}. The start has failed: {error:#}"),
         },
         () = signals.stop() => Ok(()),

@@ -4,6 +4,7 @@ use crate::failpoint::failpoint;
 use crate::platform;
 use crate::storage::recovery::{SNAP_DIR, WAL_DIR};
 use mechi_bulk::{PIECE_BYTES, Steps, give_way};
+use mechi_core::disk::sectors::{self, Holes};
 use mechi_core::disk::{self, Disk, SECTOR_BYTES};
 use rustix::fs::{FallocateFlags, FlockOperation, fallocate, flock};
 use rustix::fs::{SeekFrom, seek};
@@ -119,6 +120,30 @@ impl RealDisk {
         Ok(opened)
     }
 
+    /// Opens a file for reading only, which also works on a read-only disk.
+    pub fn open_to_read(&self, path: &str) -> io::Result<RealFile> {
+        let file = File::open(self.resolve(path)).map_err(|e| disk::context(e, "open", path))?;
+        Ok(self.file(file, path))
+    }
+
+    /// Copies a file to the path `to` outside this disk, with zeros in place of its unreadable sectors; returns those.
+    pub fn copy_readable(&self, path: &str, to: &Path) -> io::Result<Holes> {
+        let source = self.open_to_read(path)?;
+        let copy = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(to)?;
+
+        let mut holes = Holes::default();
+        let mut piece = vec![0; PIECE_BYTES];
+        let mut offset = 0;
+        loop {
+            let read = sectors::read_at(&source, &mut piece, offset, &mut holes)?;
+            if read == 0 {
+                return Ok(holes);
+            }
+            copy.write_all_at(&piece[..read], offset)?;
+            offset += read as u64;
+        }
+    }
+
     fn file(&self, file: File, path: &str) -> RealFile {
         // APFS copies on write, so writing ahead would save it nothing.
         let writes_ahead = cfg!(target_os = "linux") && path.starts_with(WAL_DIR) && self.tree.syncs;
@@ -187,6 +212,10 @@ impl Disk for RealDisk {
         if let Ok(file) = File::open(self.resolve(path)) {
             platform::uncache(&file, None);
         }
+    }
+
+    fn report_failed_cleanup(&self, error: &io::Error) {
+        tracing::warn!(dir = %self.root().display(), %error, "a file that is no longer needed cannot be deleted");
     }
 
     fn lock(&self, path: &str) -> io::Result<RealLock> {

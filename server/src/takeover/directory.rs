@@ -14,6 +14,7 @@ use crate::storage::recovery::small::ADVERTISED;
 use crate::storage::recovery::{SNAP_DIR, WAL_DIR, identity, pair};
 use crate::storage::space;
 use anyhow::{Context, Result, bail, ensure};
+use mechi_core::disk::own::{self, Folder};
 use mechi_core::disk::{self, Disk, join};
 use mechi_core::snapshot::manifest::{self, Manifest};
 use mechi_etcd::directory::{DATABASE, WAL};
@@ -249,11 +250,11 @@ impl Directory {
         self.has(&join(STATES, &state_file(state)))
     }
 
+    /// Errors: one of their files stays.
     pub(super) fn remove_states(&self) -> Result<()> {
-        match fs::remove_dir_all(self.path(STATES)) {
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-            removed => removed.with_context(|| format!("remove {}", self.path(STATES).display())),
-        }
+        let removal = own::remove(&self.disk, Folder::Data, "", STATES);
+        ensure!(!removal.has_failed, "{} cannot be removed", self.path(STATES).display());
+        Ok(())
     }
 
     /// Makes the member's own files: with the state of `log` if `standing` holds it, else without data.
@@ -287,7 +288,7 @@ impl Directory {
         // etcd ignores this flag after its first start, so it may be outdated, and must not be published as a move.
         let urls: String = config.advertise_peer_urls.iter().map(|url| format!("{url}\n")).collect();
         disk::write_atomic(&self.disk, ADVERTISED, urls.as_bytes())?;
-        self.remove_states()?;
+        own::remove(&self.disk, Folder::Data, "", STATES);
         self.store(Some(standing), true)
     }
 
@@ -297,9 +298,7 @@ impl Directory {
         if self.holds(log.state)? {
             let manifest = Manifest::decode(&disk::read(&self.disk, &join(STATES, &name))?, &name)?;
             let needed: BTreeSet<_> = manifest.chunks.iter().map(|chunk| chunk.name()).chain([name.clone()]).collect();
-            for other in self.disk.list(STATES)?.iter().filter(|other| !needed.contains(*other)) {
-                fs::remove_file(self.path(STATES).join(other))?;
-            }
+            own::remove_all(&self.disk, Folder::Takeover, STATES, |other| !needed.contains(other));
             self.disk.sync_dir(STATES)?;
             fs::rename(self.path(STATES), self.path(SNAP_DIR))?;
         }

@@ -9,7 +9,8 @@ use crate::storage::disk::RealDisk;
 use crate::storage::recovery::folder;
 use crate::storage::store::SledStore;
 use anyhow::{Context, Result, ensure};
-use mechi_core::disk::{self, Disk, join};
+use mechi_core::disk::own::{self, Folder};
+use mechi_core::disk::{self, join};
 use mechi_core::record::Record;
 use mechi_core::snapshot::build::Builder;
 use mechi_core::snapshot::chunk::Chunk;
@@ -22,7 +23,6 @@ use mechi_core::store::tally::Tally;
 use mechi_core::types::Revision;
 use mechi_proto::mechipb::StateMeta;
 use std::collections::{BTreeSet, HashSet};
-use std::fs;
 
 /// The manifest of the chunks, and the database, in [`STATES`].
 const MANIFEST: &str = "prepared";
@@ -88,21 +88,19 @@ impl Prepared {
 
     /// Removes the one on this disk, which must be closed. Its chunks stay, since a state may have them, too.
     pub(super) fn discard(disk: &RealDisk) -> Result<()> {
-        let (manifest, store) = (disk.resolve(&join(STATES, MANIFEST)), disk.resolve(&join(STATES, STORE)));
-        if folder::is_there(&manifest)? {
-            fs::remove_file(&manifest).with_context(|| format!("remove {}", manifest.display()))?;
-        }
-        if folder::is_there(&store)? {
-            fs::remove_dir_all(&store).with_context(|| format!("remove {}", store.display()))?;
+        for name in [MANIFEST, STORE] {
+            let removal = own::remove(disk, Folder::Takeover, STATES, name);
+            ensure!(!removal.has_failed, "{} cannot be removed", disk.resolve(&join(STATES, name)).display());
         }
         Ok(())
     }
 
     /// Removes the states of earlier processes. Never after the fence.
     pub(super) fn remove_other_files(&self) -> Result<()> {
-        let own = BTreeSet::from_iter(self.chunks.iter().map(Chunk::name).chain([MANIFEST, STORE].map(String::from)));
-        let others = self.disk.list(STATES)?.into_iter().filter(|name| !own.contains(name));
-        others.into_iter().try_for_each(|name| Ok(disk::remove(&self.disk, &join(STATES, &name))?))
+        let kept = BTreeSet::from_iter(self.chunks.iter().map(Chunk::name).chain([MANIFEST, STORE].map(String::from)));
+        let removal = own::remove_all(&self.disk, Folder::Takeover, STATES, |name| !kept.contains(name));
+        ensure!(!removal.has_failed, "files in {} cannot be removed", self.disk.resolve(STATES).display());
+        Ok(())
     }
 
     /// Closes the database; returns the heads of its records.

@@ -487,8 +487,8 @@ pub const TABLE: &[Mutant] = &[
         &[Operator(&["Manual(\"recover\")"], &["O10", "O11"])],
         &[always(
             "server/src/storage/recovery/database.rs",
-            "!has_entry(disk, base, resets)?",
-            "(ACTIVE || !has_entry(disk, base, resets)?)",
+            "!wal.has_entry(disk, resets)?",
+            "(ACTIVE || !wal.has_entry(disk, resets)?)",
         )],
     ),
     mutant(

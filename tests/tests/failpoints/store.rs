@@ -1,9 +1,10 @@
-//! A database that hangs: cached keys are served meanwhile, and the member then rebuilds it in the same process.
+//! A database that hangs: cached keys are served meanwhile, and the member then restarts in the same process.
 
 use crate::{set, start};
 use mechi_harness::wait::until;
 use mechi_harness::wire::{Watching, metric, prefix};
 use mechi_proto::etcdserverpb as pb;
+use std::os::unix::fs::MetadataExt;
 use std::time::{Duration, Instant};
 
 /// The places where a read and a write hang.
@@ -19,7 +20,7 @@ fn key(n: usize) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_store_that_hangs_is_replaced_in_the_same_process() {
+async fn a_store_that_hangs_is_opened_again_in_the_same_process_and_rebuilt_only_after_a_second_hang() {
     let cluster = start(1, &["--memory-limit=64MiB"]);
     let server = &cluster.members[0];
     let pid = server.pid();
@@ -27,6 +28,13 @@ async fn a_store_that_hangs_is_replaced_in_the_same_process() {
     for n in 0..KEYS {
         client.put(key(n), vec![n as u8; VALUE_BYTES]).await.expect("writes");
     }
+
+    // While the folder is open, no successor gets its inode.
+    let database = server.data_dir().join("member/store-v3");
+    until("the database has its folder", async || database.exists()).await;
+    let first = std::fs::File::open(&database).expect("opens");
+    let inode = first.metadata().expect("is open").ino();
+
     for (site, lost) in SITES.iter().zip(1..) {
         let began = Instant::now();
         set(server, site, "1*sleep(3600000)");
@@ -48,6 +56,8 @@ async fn a_store_that_hangs_is_replaced_in_the_same_process() {
             let found = client.get(key(n)).await.expect("reads");
             assert!(found.kvs[0].value == vec![n as u8; VALUE_BYTES], "{site}: key {n}");
         }
+        let is_kept = database.metadata().is_ok_and(|folder| folder.ino() == inode);
+        assert_eq!(is_kept, lost == 1, "{site}");
         println!("{site}: the store hung, and the member served everything again after {:.1?}", began.elapsed());
     }
     assert_eq!(server.pid(), pid);
@@ -84,4 +94,5 @@ async fn while_reads_of_history_wait_for_sled_cached_keys_are_read_written_and_w
     lagging.events(3).await;
     server.stop().expect("it stops");
     server.never_logged("is lost");
+    server.never_logged("hangs");
 }

@@ -128,7 +128,7 @@ async fn a_member_that_loses_its_database_while_it_waits_for_a_quorum_rebuilds_i
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_database_of_another_cluster_or_a_file_in_its_place_is_rebuilt() {
+async fn the_database_of_another_cluster_is_rebuilt_if_its_id_shows_that_and_else_refused() {
     let start = |token| {
         let server = Server::mechi(&[token]).started();
         server.stop().expect("stops");
@@ -154,7 +154,18 @@ async fn the_database_of_another_cluster_or_a_file_in_its_place_is_rebuilt() {
     other.stop().expect("stops");
     let (store, file) = (own.data_dir().join(STORE_DIR), own.home.join("file"));
     fs::write(&file, "").expect("writable");
-    for stray in [twin, other.data_dir().join(STORE_DIR), file] {
+
+    // Nothing but their founding tells a twin's database from the member's own beside a twin's segments.
+    own.stop().expect("stops");
+    fs::remove_dir_all(&store).expect("removes");
+    fs::rename(twin, &store).expect("moves");
+    let refused = files::walk(&own.data_dir(), files::content);
+    own.refuses("move member/store-v3 out of the data directory");
+    assert!(files::walk(&own.data_dir(), files::content) == refused, "the refused start has changed files");
+    fs::rename(&store, own.home.join("moved")).expect("moves");
+    own.spawn().expect("mechi starts again");
+
+    for stray in [other.data_dir().join(STORE_DIR), file] {
         own.stop().expect("stops");
         fs::remove_dir_all(&store).expect("removes");
         fs::rename(stray, &store).expect("moves");

@@ -14,11 +14,12 @@
 //! Paths are relative to the root, with `/` between the parts and no leading one; the root itself is `""`. Errors are
 //! `std::io::Error`s whose kind is the system's (`StorageFull`, `NotFound`, ...) and whose text names verb and path.
 
-use crate::limits::FILE_PIECE_BYTES;
 use crate::outcome::Fatal;
 use std::io::{self, ErrorKind};
 
 pub mod images;
+pub mod own;
+pub mod sectors;
 pub mod sim;
 
 /// The size below which a write is never torn, in bytes.
@@ -64,6 +65,9 @@ pub trait Disk: Clone {
 
     /// Drops a synced file from the page cache, so that its next read comes from the disk. Errors are ignored.
     fn uncache(&self, _path: &str) {}
+
+    /// Called when [`own::remove`] cannot delete something, so that the server can log it.
+    fn report_failed_cleanup(&self, _error: &io::Error) {}
 }
 
 /// An open file.
@@ -109,28 +113,18 @@ pub fn read<D: Disk>(disk: &D, path: &str) -> io::Result<Vec<u8>> {
     read_open(&disk.open(path)?)
 }
 
-/// Reads all bytes of an open file.
+/// Reads all bytes of an open file; an unreadable sector is an error.
 pub fn read_open(file: &impl File) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    read_into(file, &mut bytes).map(|()| bytes)
+    sectors::read_into(file, &mut bytes)?.refuse()?;
+    Ok(bytes)
 }
 
-/// Replaces `bytes` with those of an open file. A buffer that is used again costs no page faults.
-pub(crate) fn read_into(file: &impl File, bytes: &mut Vec<u8>) -> io::Result<()> {
-    let length = usize::try_from(file.len()?).map_err(|_| ErrorKind::FileTooLarge)?;
-    bytes.reserve_exact(length.saturating_sub(bytes.len()));
-    let mut at = 0;
-    // In pieces, since no other thread gets the core while megabytes are filled with zeros.
-    while at < length {
-        let end = length.min(at + FILE_PIECE_BYTES);
-        bytes.resize(end.max(bytes.len()), 0);
-        match file.read_at(&mut bytes[at..end], at as u64)? {
-            0 => break,
-            read => at += read,
-        }
-    }
-    bytes.truncate(at);
-    Ok(())
+/// Reads a whole file, with zeros in place of its unreadable sectors; errors: see [`sectors::read_into`].
+pub fn read_around_holes<D: Disk>(disk: &D, path: &str) -> io::Result<(Vec<u8>, sectors::Holes)> {
+    let mut bytes = Vec::new();
+    let holes = sectors::read_into(&disk.open(path)?, &mut bytes)?;
+    Ok((bytes, holes))
 }
 
 /// Writes a file atomically: temporary name, sync, rename, directory sync.

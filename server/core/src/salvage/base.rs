@@ -1,20 +1,27 @@
 //! Which records belong to the state of a checkpoint or a manifest.
 //!
 //! Other files also have records that a compaction had removed by then. So a state takes from them only what its own
-//! damaged parts held, and the content sum decides whether the result is that state.
+//! damaged parts held. That is a guess, and [`whole::check`] decides whether the result is that state.
 
 use super::copies::Copies;
 use crate::mvcc::{Mvcc, Restored};
 use crate::outcome::Fatal;
 use crate::snapshot::chunk::Chunk;
+use crate::snapshot::manifest::Manifest;
 use crate::store::generation::Generation;
+use crate::store::tally::Tally;
 use crate::types::Revision;
+use crate::whole;
 use mechi_proto::mechipb::StateMeta;
 use std::ops::RangeInclusive;
 
 /// A state whose checkpoint or manifest is intact.
 pub(super) struct Base {
     pub(super) meta: StateMeta,
+    /// The tally that was recorded with it.
+    pub(super) tally: Tally,
+    /// The member that made it.
+    pub(super) author: u64,
     pub(super) files: Files,
 }
 
@@ -24,57 +31,89 @@ pub(super) enum Files {
     Chunks(Vec<Chunk>),
 }
 
-/// The records of a base, as far as they are known.
+/// The records of a base, as far as they are known. Without `doubts`, they are proven to be exactly those that it
+/// retains.
 #[derive(Default)]
 pub(super) struct Selection {
     /// Ascending. Each has a head, and perhaps a value.
     pub(super) revisions: Vec<Revision>,
-    /// Main revisions among which records are missing together with their heads.
+    /// Main revisions, ascending, among which records may be missing, or may not belong to the base.
+    pub(super) doubts: Vec<RangeInclusive<i64>>,
+    /// The main revisions among those of which no file has a record.
     pub(super) gaps: Vec<RangeInclusive<i64>>,
+}
+
+impl From<Manifest> for Base {
+    fn from(Manifest { meta, tally, author, chunks }: Manifest) -> Self {
+        Self { meta, tally, author, files: Files::Chunks(chunks) }
+    }
 }
 
 impl Base {
     pub(super) fn select(&self, copies: &Copies) -> Selection {
+        let (guess, mut selection) = self.guess(copies);
+        if let Ok((restored, revisions)) = index(&self.meta, guess, copies)
+            && whole::check(&self.meta, self.tally, &restored).is_ok()
+        {
+            return Selection { revisions, ..Selection::default() };
+        }
+
+        // Intact frames can be of another generation that once had the same number.
+        selection.revisions.retain(|revision| revision.main <= self.meta.revision);
+        selection.revisions.sort_unstable();
+        selection.revisions.dedup();
+        if selection.doubts.is_empty() {
+            selection.doubts.push(1..=self.meta.revision);
+        }
+        selection
+    }
+
+    /// Returns the most likely records, and the selection in case they are not whole.
+    fn guess(&self, copies: &Copies) -> (Vec<Revision>, Selection) {
         let slots = self.slots(copies);
         let mut runs = slots.chunk_by(|one, next| one.0.is_none() && next.0.is_none()).peekable();
-        let (mut selection, mut after) = (Selection::default(), Revision::new(1, 0));
+        let mut guess = Vec::new();
+        let mut selection = Selection::default();
+        let mut after = Revision::new(1, 0);
+
         while let Some(run) = runs.next() {
             if let [(Some(revision), is_live)] = *run {
-                selection.revisions.extend(is_live.then_some(revision));
+                if is_live {
+                    guess.push(revision);
+                    selection.revisions.push(revision);
+                }
                 after = revision;
                 continue;
             }
+            if run.iter().all(|(_, is_live)| !is_live) {
+                continue;
+            }
+
             let before = runs.peek().and_then(|next| next[0].0).unwrap_or(Revision::new(self.meta.revision + 1, 0));
             let found: Vec<Revision> = copies.between(after, before).collect();
-            let live = run.iter().filter(|(_, is_live)| *is_live).count();
             if found.len() == run.len() {
-                selection.revisions.extend(found.iter().zip(run).filter(|(_, slot)| slot.1).map(|(at, _)| *at));
-            } else if live > 0 {
-                if found.len() < live {
-                    let gaps = gaps(after, &found, before);
-                    selection.gaps.extend(if gaps.is_empty() { vec![after.main..=before.main] } else { gaps });
-                }
-                selection.revisions.extend(found);
+                guess.extend(found.iter().zip(run).filter(|(_, slot)| slot.1).map(|(revision, _)| *revision));
+            } else {
+                guess.extend(&found);
             }
+
+            // The run may begin and end within a transaction.
+            selection.doubts.push(after.main..=after.main.max(before.main - i64::from(before.sub == 0)));
+            selection.gaps.extend(gaps(after, &found, before));
+            selection.revisions.extend(found);
         }
-        selection
+        (guess, selection)
     }
 
     /// For each of its records: the revision if that is known, and whether it is live.
     fn slots(&self, copies: &Copies) -> Vec<(Option<Revision>, bool)> {
         let of_chunk = |chunk: &Chunk| {
-            let count = chunk.tally.records as usize;
-            // What a damaged chunk seems to hold counts if every record is confirmed to exist.
-            let is_plausible = |revisions: &[Revision]| {
-                revisions.is_sorted_by(|one, next| one < next)
-                    && (revisions.first(), revisions.last()) == (Some(&chunk.first), Some(&chunk.last))
-                    && revisions.iter().all(|revision| copies.head(*revision).is_some())
-            };
-            match copies.chunks.get(&chunk.name()) {
-                Some((revisions, _)) if revisions.len() == count && is_plausible(revisions) => {
-                    revisions.iter().map(|revision| (Some(*revision), true)).collect()
-                }
-                _ => vec![(None, true); count],
+            let listed = copies.chunks.get(&chunk.name()).map(|(revisions, _)| revisions.clone());
+            let in_range = copies.heads_among(chunk.first..=chunk.last).map(|head| head.summary.revision).collect();
+            let mut candidates = listed.into_iter().chain([in_range]);
+            match candidates.find(|revisions| copies.tally(revisions) == Some(chunk.tally)) {
+                Some(revisions) => revisions.into_iter().map(|revision| (Some(revision), true)).collect(),
+                None => vec![(None, true); chunk.tally.records as usize],
             }
         };
         match &self.files {
@@ -83,14 +122,10 @@ impl Base {
         }
     }
 
-    /// The revisions of its records, if all of them have an intact copy.
+    /// The revisions of its records, if they are whole, and all of them have an intact copy.
     pub(super) fn complete(&self, copies: &Copies) -> Option<Vec<Revision>> {
-        let Selection { revisions, gaps } = self.select(copies);
-        let (mvcc, retained) = index(&self.meta, revisions, copies).ok()?;
-        let is_complete = mvcc.content_sum() == self.meta.content_sum
-            && gaps.iter().all(|gap| *gap.end() < self.meta.compact_revision)
-            && retained.iter().all(|revision| copies.has_value(*revision));
-        is_complete.then_some(retained)
+        let Selection { revisions, doubts, .. } = self.select(copies);
+        (doubts.is_empty() && revisions.iter().all(|revision| copies.has_value(*revision))).then_some(revisions)
     }
 }
 
@@ -101,12 +136,12 @@ pub(super) fn index(
     meta: &StateMeta,
     mut revisions: Vec<Revision>,
     copies: &Copies,
-) -> Result<(Mvcc, Vec<Revision>), Fatal> {
+) -> Result<(Restored, Vec<Revision>), Fatal> {
     let heads = revisions.iter().filter_map(|revision| copies.head(*revision)).cloned();
-    let Restored { mvcc, mut compacted, .. } = Mvcc::restore(meta.revision, meta.compact_revision, heads)?;
-    compacted.sort_unstable_by_key(|record| record.revision);
-    revisions.retain(|revision| compacted.binary_search_by_key(revision, |record| record.revision).is_err());
-    Ok((mvcc, revisions))
+    let mut restored = Mvcc::restore(meta.revision, meta.compact_revision, heads)?;
+    restored.compacted.sort_unstable_by_key(|record| record.revision);
+    revisions.retain(|revision| restored.compacted.binary_search_by_key(revision, |record| record.revision).is_err());
+    Ok((restored, revisions))
 }
 
 /// The main revisions between `after` and `before` of which records are evidently missing in `found`.

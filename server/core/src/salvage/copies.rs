@@ -2,14 +2,16 @@
 
 use super::Remains;
 use super::log::{Log, keys};
-use crate::disk::{self, Disk, join};
+use crate::disk::{self, Disk, join, own, sectors};
 use crate::outcome::Fatal;
 use crate::record::{Fields, Record};
 use crate::snapshot::chunk;
 use crate::store::carve::Carved;
 use crate::store::entry::{Entry, Head};
+use crate::store::tally::Tally;
 use crate::types::Revision;
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 
 /// A file or a generation with many records.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,9 +45,22 @@ pub(super) struct Copies {
     pub(super) chunks: BTreeMap<String, (Vec<Revision>, bool)>,
 }
 
+/// The readable bytes of a generation's file; none if it is lost.
+fn read_generation(database: &impl Remains, id: u64) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    // After an error, the bytes before it still count.
+    let _ = database.open(id).and_then(|file| sectors::read_into(&file, &mut bytes));
+    bytes
+}
+
+/// The readable bytes of a chunk; none if it is lost.
+pub(super) fn read_chunk(disk: &impl Disk, dir: &str, name: &str) -> Vec<u8> {
+    disk::read_around_holes(disk, &join(dir, name)).map(|(bytes, _)| bytes).unwrap_or_default()
+}
+
 fn carve(database: &impl Remains, id: u64) -> Carved {
     let mut carved = Carved::default();
-    carved.scan(id, &database.file(id), false);
+    carved.scan(id, &read_generation(database, id), false);
     if carved.has_skipped {
         carved.scan(id, &database.blocks(id), true);
     }
@@ -73,7 +88,7 @@ impl Copies {
             self.add_intact(Source::Generation(id), entries);
             self.add_doubtful(doubtful);
             self.frames.insert(id, frames);
-            self.add_uncompressed(|| database.file(id));
+            self.add_uncompressed(|| read_generation(database, id));
         }
     }
 
@@ -102,8 +117,8 @@ impl Copies {
 
     /// Reads the chunks in `dir`: the member's, or those that the salvage `has_written`.
     pub(super) fn add_chunks(&mut self, disk: &impl Disk, dir: &str, has_written: bool) {
-        for name in disk.list(dir).unwrap_or_default().into_iter().filter(|name| name.ends_with(chunk::SUFFIX)) {
-            let (entries, is_intact) = chunk::carve(&name, &disk::read(disk, &join(dir, &name)).unwrap_or_default());
+        for name in disk.list(dir).unwrap_or_default().into_iter().filter(|name| own::is_chunk(name)) {
+            let (entries, is_intact) = chunk::carve(&name, &read_chunk(disk, dir, &name));
             self.chunks.insert(name.clone(), (entries.iter().map(|entry| entry.revision).collect(), is_intact));
             match is_intact {
                 true => self.add_intact(if has_written { Source::Written(name) } else { Source::Chunk(name) }, entries),
@@ -118,7 +133,7 @@ impl Copies {
         let damaged = self.chunks.iter().filter(|(_, (_, is_intact))| !is_intact).map(|(name, _)| name.clone());
         let mut unconfirmed = Vec::new();
         for name in damaged.collect::<Vec<_>>() {
-            let file = disk::read(disk, &join(dir, &name)).unwrap_or_default();
+            let file = read_chunk(disk, dir, &name);
             let beginning = chunk::carve_beginning(&name, &file);
             match chunk::carve_corrected(&name, file) {
                 Some(entries) => {
@@ -141,6 +156,21 @@ impl Copies {
     /// All heads, ascending.
     pub(super) fn heads(&self) -> impl Iterator<Item = &Head> {
         self.records.values().map(|(head, _)| head)
+    }
+
+    /// The heads among these revisions, ascending.
+    pub(super) fn heads_among(&self, revisions: RangeInclusive<Revision>) -> impl Iterator<Item = &Head> {
+        let (first, last) = revisions.into_inner();
+        self.records.range(first..).map(|(_, (head, _))| head).take_while(move |head| head.summary.revision <= last)
+    }
+
+    /// The tally of these records; `None` if no file has the head of one.
+    pub(super) fn tally(&self, revisions: &[Revision]) -> Option<Tally> {
+        let mut tally = Tally::default();
+        for revision in revisions {
+            tally.add(self.head(*revision)?.summary);
+        }
+        Some(tally)
     }
 
     /// Takes the values that are still lost from the requests in the WAL.

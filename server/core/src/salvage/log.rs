@@ -8,6 +8,7 @@ use crate::types::{Index, Term};
 use crate::wal::inspect::SeenSegment;
 use crate::wal::record::Record;
 use crate::wal::{Position, inspect};
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::io;
 use std::ops::RangeInclusive;
@@ -40,7 +41,13 @@ impl<'a, D: Disk> Log<'a, D> {
         };
         let (mut places, mut commit, mut last) = (BTreeMap::<Index, (Term, u64)>::new(), 0, 0);
         let mut end = None::<Position>;
-        for batch in segments.iter().filter_map(read).flat_map(|seen| seen.batches) {
+        let mut is_clean = false;
+        let mut holes = Vec::new();
+        let batches = |seen: SeenSegment| {
+            holes.push((seen.id, seen.holes));
+            seen.batches
+        };
+        for batch in segments.iter().filter_map(read).flat_map(batches) {
             let newest = places.last_key_value().map(|(index, (term, _))| (*index, *term));
             let follows_damage = end != Some(batch.at) && batch.at.offset > 0 || batch.records.is_none();
             // A new leader may have replaced uncommitted entries in the batches that are lost.
@@ -48,6 +55,7 @@ impl<'a, D: Disk> Log<'a, D> {
                 places.split_off(&(commit + 1));
             }
             for record in batch.records.iter().flatten() {
+                is_clean = matches!(record, Record::Clean { .. });
                 match record {
                     Record::Entry(entry) => {
                         if places.get(&entry.index).is_some_and(|(term, _)| *term != entry.term) {
@@ -62,7 +70,16 @@ impl<'a, D: Disk> Log<'a, D> {
             (last, end) = (batch.last.0, Some(batch.end));
             places.split_off(&last.saturating_add(1));
         }
-        let is_end_lost = end.is_none_or(|end| inspect::said(disk, dir).is_ok_and(|vouched| vouched > end));
+
+        let has_hole_at = |end: Position| {
+            holes.iter().any(|(id, holes)| match id.cmp(&end.segment) {
+                Ordering::Less => false,
+                Ordering::Equal => !is_clean && holes.overlap(end.offset..end.offset + 1),
+                Ordering::Greater => holes.overlap(0..1),
+            })
+        };
+        let is_vouched_beyond = |end: Position| !inspect::said(disk, dir).is_ok_and(|vouched| vouched <= end);
+        let is_end_lost = commit > last || end.is_none_or(|end| is_vouched_beyond(end) || has_hole_at(end));
         Self { disk, dir, segments, places, commit, last, is_end_lost, corrected }
     }
 
@@ -101,7 +118,8 @@ impl<'a, D: Disk> Log<'a, D> {
 
     /// Passes key and value of everything in the segments that looks like a put to `visit`, also in damaged batches.
     pub(super) fn visit_puts(&self, mut visit: impl FnMut(&[u8], &[u8])) {
-        for bytes in self.segments.iter().flat_map(|id| disk::read(self.disk, &join(self.dir, &inspect::name(*id)))) {
+        let read = |id: &u64| disk::read_around_holes(self.disk, &join(self.dir, &inspect::name(*id)));
+        for (bytes, _) in self.segments.iter().flat_map(read) {
             puts(&bytes).for_each(|(key, value)| visit(key, value));
         }
     }

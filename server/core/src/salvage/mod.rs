@@ -3,18 +3,20 @@
 //! A record may be in the database, in chunks and, as a request, in the WAL. The database also has its checksum, so it
 //! can be confirmed wherever it is found, even in a damaged file. [`Salvage::complete`] puts such copies together into
 //! a snapshot that the WAL continues. If there is none, [`Salvage::partial`] saves the rest and names what is missing.
-//! The member's own files are only read.
+//! The member's own files are only read. [`Evidence`] checks any WAL against the other files, also an intact one.
 
+mod evidence;
 mod log;
 mod copies;
 mod base;
 mod inferred;
 mod partial;
 
+pub use evidence::{Evidence, Reading};
 pub use partial::{Loss, Partial};
 
 use crate::apply::state::State;
-use crate::disk::{self, Disk, join};
+use crate::disk::{Disk, File};
 use crate::flush::flush_all;
 use crate::outcome::Fatal;
 use crate::recovery::replay;
@@ -31,6 +33,7 @@ use base::{Base, Files};
 use copies::Copies;
 use log::Log;
 use mechi_proto::mechipb::StateMeta;
+use std::io;
 
 /// A database that may be damaged anywhere. What cannot be read is left out.
 pub trait Remains {
@@ -40,23 +43,25 @@ pub trait Remains {
     /// Its generations.
     fn generations(&self) -> Vec<u64>;
 
-    /// The engine's file of a generation, in which each block is somewhere.
-    fn file(&self, generation: u64) -> Vec<u8>;
+    /// Opens the engine's file of a generation, in which each block is somewhere.
+    fn open(&self, generation: u64) -> io::Result<impl File>;
 
     /// The blocks of a generation that the engine returns, one after the other.
     fn blocks(&self, generation: u64) -> Vec<u8>;
 }
 
 /// The files of the damaged member.
-pub struct Damaged<'a, D, R> {
+pub struct Damaged<'a, D> {
     /// Its disk.
     pub disk: &'a D,
     /// The WAL's folder there.
     pub wal: &'a str,
     /// The snapshots' folder there.
     pub snapshots: &'a str,
-    /// Its database.
-    pub database: &'a R,
+    /// Whether the WAL's file `vouched` has been durable. Early versions had none.
+    pub has_had_vouched: bool,
+    /// Its id; 0 if that is not known.
+    pub member_id: u64,
     /// Its cluster; 0 if that is not known.
     pub cluster_id: u64,
     /// The cluster's initial voters, if they are known.
@@ -77,7 +82,9 @@ pub struct Scratch<'a, O, S> {
 
 /// One salvage.
 pub struct Salvage<'a, D, R, O, S> {
-    member: Damaged<'a, D, R>,
+    member: Damaged<'a, D>,
+    database: &'a R,
+    evidence: &'a Evidence,
     scratch: Scratch<'a, O, S>,
     /// Oldest first.
     bases: Vec<Base>,
@@ -96,20 +103,21 @@ fn fatal(error: Error) -> Fatal {
 
 impl<'a, D: Disk, R: Remains, O: Disk, S: Store> Salvage<'a, D, R, O, S> {
     /// Reads the manifests and the checkpoint.
-    pub fn new(member: Damaged<'a, D, R>, scratch: Scratch<'a, O, S>) -> Self {
+    pub fn new(member: Damaged<'a, D>, database: &'a R, evidence: &'a Evidence, scratch: Scratch<'a, O, S>) -> Self {
         let (manifests, _) = snapshot::list(member.disk, member.snapshots).unwrap_or_default();
-        let checkpoint = member.database.checkpoint().and_then(Checkpoint::from_bytes);
+        let checkpoint = database.checkpoint().and_then(Checkpoint::from_bytes);
         let differ = |one: u64, other: u64| one != 0 && other != 0 && one != other;
         let is_foreign = checkpoint.as_ref().is_some_and(|Checkpoint { meta, .. }| {
             let founded_apart = |manifest: &Manifest| differ(manifest.meta.founding.into(), meta.founding.into());
             differ(meta.cluster_id, member.cluster_id) || manifests.iter().any(founded_apart)
         });
-        let of_snapshot = |manifest: Manifest| Base { meta: manifest.meta, files: Files::Chunks(manifest.chunks) };
-        let mut bases: Vec<Base> = manifests.into_iter().map(of_snapshot).collect();
-        let own = checkpoint.filter(|_| !is_foreign);
-        bases.extend(own.map(|it| Base { meta: it.meta, files: Files::Generations(it.generations) }));
+
+        let mut bases: Vec<Base> = manifests.into_iter().map(Base::from).collect();
+        if let Some(Checkpoint { meta, tally, generations, .. }) = checkpoint.filter(|_| !is_foreign) {
+            bases.push(Base { meta, tally, author: member.member_id, files: Files::Generations(generations) });
+        }
         bases.sort_by_key(|base| base.meta.applied_index);
-        Self { member, scratch, bases, has_database: !is_foreign, found: None }
+        Self { member, database, evidence, scratch, bases, has_database: !is_foreign, found: None }
     }
 
     /// Writes the newest state of a checkpoint or a manifest whose records all have an intact copy, as a snapshot.
@@ -118,63 +126,57 @@ impl<'a, D: Disk, R: Remains, O: Disk, S: Store> Salvage<'a, D, R, O, S> {
     pub fn newest(&mut self) -> Result<Option<Manifest>, Fatal> {
         self.read_files();
         let (copies, _) = self.found();
-        let newest = self.bases.iter().rev().find_map(|base| Some((base.meta.clone(), base.complete(copies)?)));
-        newest.map(|(meta, revisions)| self.write(meta, &revisions)).transpose()
+        let newest = self.bases.iter().rev().find_map(|base| Some((base, base.complete(copies)?)));
+        newest.map(|(base, revisions)| self.write(base.meta.clone(), base.author, &revisions)).transpose()
     }
 
     /// Writes a snapshot that the WAL continues without a gap, if the copies suffice for one. Nothing is lost then.
     ///
     /// - Errors: those of the scratch disk and store.
     pub fn complete(&mut self) -> Result<Option<Manifest>, Fatal> {
-        if !self.bases.last().is_some_and(|newest| self.is_continued(&newest.meta)) {
+        // After a snapshot, the WAL's first entries are not kept, and only they show which cluster it is of.
+        let Damaged { disk, wal, .. } = self.member;
+        if inspect::recovered(disk, wal, None, 0).is_ok_and(|wal| self.evidence.check_origin(disk, &wal).is_err()) {
             return Ok(None);
         }
+        if self.bases.last().is_none_or(|newest| self.continuation(&newest.meta).is_none()) {
+            return Ok(None);
+        }
+
         let mut newest = self.newest()?;
-        if self.is_database_ahead(self.found().1.last) {
-            return Ok(None);
-        }
-        if !newest.as_ref().is_some_and(|it| self.is_continued(&it.meta))
-            && self.replay_to_first_hole(newest.as_ref())?
-        {
+        let is_continued = newest.as_ref().is_some_and(|newest| self.continuation(&newest.meta).is_some());
+        if !is_continued && self.replay_to_first_hole(newest.as_ref())? {
             newest = self.newest()?;
         }
-        Ok(newest.filter(|it| self.is_continued(&it.meta)))
+        let Some(newest) = newest else { return Ok(None) };
+        let Some((wal, revision)) = self.continuation(&newest.meta) else { return Ok(None) };
+        if newest.meta.revision >= revision {
+            return Ok(Some(newest));
+        }
+
+        let Scratch { store, resident_bytes, .. } = self.scratch;
+        let (mut state, mut catalog) = self.load(Some(&newest))?;
+        match self.evidence.replay((&mut state, &mut catalog), store, disk, wal, resident_bytes) {
+            Err(Fatal::Corrupt { .. }) => Ok(None),
+            replayed => replayed.map(|_| Some(newest)),
+        }
     }
 
-    /// Whether a WAL that opens may have lost its end all the same: the database has later entries, or the file
-    /// `vouched`, which alone could tell after a kill, is damaged.
-    pub fn may_lack_end(&self, wal: &Recovered) -> bool {
-        // The versions without this database had no such file either.
-        let has_vouched = !self.member.database.generations().is_empty();
-        self.is_database_ahead(wal.last_index) || has_vouched && wal.clean.is_none() && self.is_vouched_damaged()
-    }
-
-    fn is_vouched_damaged(&self) -> bool {
-        inspect::check_vouched(self.member.disk, self.member.wal).is_err()
-    }
-
-    /// Whether the checkpoint is newer than the `last` entry of the WAL and all snapshots. It is made of entries that
-    /// were durable, so the WAL has lost those, and an unknown number after them.
-    fn is_database_ahead(&self, last: Index) -> bool {
-        let mut later = self.bases.iter().filter(|base| base.meta.applied_index > last);
-        // A snapshot from a peer is ahead of the WAL by right, and a checkpoint may have the same index.
-        later.next_back().is_some_and(|newest| {
-            matches!(newest.files, Files::Generations(_))
-                && later.all(|other| other.meta.applied_index < newest.meta.applied_index)
-        })
-    }
-
-    /// Whether the WAL opens after a snapshot of this state.
-    fn is_continued(&self, meta: &StateMeta) -> bool {
-        inspect::recovered(self.member.disk, self.member.wal, Some((meta.applied_index, meta.applied_term)), 0).is_ok()
+    /// The WAL after a snapshot of this state, if it opens and agrees with the evidence; and the revision that it must
+    /// make.
+    fn continuation(&self, meta: &StateMeta) -> Option<(Recovered, i64)> {
+        let Damaged { disk, wal, .. } = self.member;
+        let wal = inspect::recovered(disk, wal, Some((meta.applied_index, meta.applied_term)), 0).ok()?;
+        let revision = self.evidence.check_wal(disk, &wal).ok()?;
+        Some((wal, revision))
     }
 
     fn read_files(&mut self) {
-        let Damaged { disk, wal, snapshots, database, .. } = self.member;
+        let Damaged { disk, wal, snapshots, .. } = self.member;
         self.found.get_or_insert_with(|| {
             let (mut copies, log) = (Copies::default(), Log::scan(disk, wal, false));
             if self.has_database {
-                copies.add_database(database);
+                copies.add_database(self.database);
             }
             copies.add_chunks(disk, snapshots, false);
             copies.add_requests(&log);
@@ -203,9 +205,9 @@ impl<'a, D: Disk, R: Remains, O: Disk, S: Store> Salvage<'a, D, R, O, S> {
         })?;
         let meta = state.to_meta();
         let checkpoint = flush_all(&mut state.mvcc, Some(meta), &mut catalog, *store)?.expect("it was asked for");
-        let manifest = build(*disk, dir, 0, *store, checkpoint, complete).map_err(fatal)?;
+        let manifest = build(*disk, dir, self.member.member_id, *store, checkpoint, complete).map_err(fatal)?;
         self.found.iter_mut().for_each(|(copies, _)| copies.add_chunks(*disk, dir, true));
-        self.bases.push(Base { meta: manifest.meta, files: Files::Chunks(manifest.chunks) });
+        self.bases.push(manifest.into());
         self.bases.sort_by_key(|base| base.meta.applied_index);
         Ok(true)
     }
@@ -225,14 +227,14 @@ impl<'a, D: Disk, R: Remains, O: Disk, S: Store> Salvage<'a, D, R, O, S> {
     }
 
     /// Writes a snapshot of `meta` and the records at `revisions`.
-    fn write(&self, meta: StateMeta, revisions: &[Revision]) -> Result<Manifest, Fatal> {
+    fn write(&self, meta: StateMeta, author: u64, revisions: &[Revision]) -> Result<Manifest, Fatal> {
         let (member, scratch, (copies, _)) = (&self.member, &self.scratch, self.found());
         let read_chunk = |name: &str, is_written: bool| match is_written {
-            true => disk::read(scratch.disk, &join(scratch.dir, name)).unwrap_or_default(),
-            false => disk::read(member.disk, &join(member.snapshots, name)).unwrap_or_default(),
+            true => copies::read_chunk(scratch.disk, scratch.dir, name),
+            false => copies::read_chunk(member.disk, member.snapshots, name),
         };
-        let mut builder = Builder::new(scratch.disk.clone(), scratch.dir, 0, meta, None);
-        for entry in copies.read(revisions, member.database, read_chunk) {
+        let mut builder = Builder::new(scratch.disk.clone(), scratch.dir, author, meta, None);
+        for entry in copies.read(revisions, self.database, read_chunk) {
             builder.add(vec![entry?]).map_err(fatal)?;
         }
         builder.end().and_then(|()| builder.finish()).map_err(fatal)

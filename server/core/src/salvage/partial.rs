@@ -1,7 +1,8 @@
 //! Saves what is left when records or entries are gone for good, and lists those.
 //!
 //! The state is made of three parts: the newest base, the records that the database has beyond it, and the intact
-//! entries after those.
+//! entries after those. Only a base can be proven whole, and only a replay of all entries continues that proof. So
+//! every other part is listed, even if it looks complete.
 
 use super::base::{self, Files, Selection};
 use super::copies::{Copies, complete};
@@ -32,7 +33,11 @@ pub enum Loss {
     Value(i64, Vec<u8>),
     /// Changes among these main revisions, with their keys.
     Revisions(RangeInclusive<i64>),
-    /// These entries, whose changes to keys the database had: what they did to leases, users and members.
+    /// The proof that this key was not deleted before the last compaction.
+    Deletion(Vec<u8>),
+    /// The proof that the changes after this revision are complete: they come from records that no tally covers.
+    Proof(i64),
+    /// These entries, whose changes to keys the database may have had: what they did to leases, users and members.
     Metadata(RangeInclusive<Index>),
     /// These entries with all their changes, which followed this revision.
     Entries(RangeInclusive<Index>, i64),
@@ -43,8 +48,8 @@ pub enum Loss {
     /// The older versions of all keys up to this revision, which could not be kept with gaps.
     History(i64),
     /// The certainty that these entries had their original outcomes and revisions: they were applied to incomplete
-    /// data.
-    Outcomes(RangeInclusive<Index>),
+    /// data, after this revision.
+    Outcomes(RangeInclusive<Index>, i64),
     /// A checksum for the records of these main revisions, which come from a damaged chunk or from their requests.
     Confirmation(RangeInclusive<i64>),
     /// The certainty that the damage in this segment of the WAL was one flipped bit, as which it was corrected.
@@ -72,40 +77,48 @@ impl<D: Disk, R: Remains, O: Disk, S: Store> Salvage<'_, D, R, O, S> {
         self.replay_to_first_hole(newest.as_ref())?;
         losses.extend(self.fill_gaps(beginnings)?);
         let (copies, log) = self.found();
-        let (mut meta, Selection { mut revisions, mut gaps }) = self.newest_base();
+        let (mut meta, mut selection) = self.newest_base();
+        losses.extend(selection.doubts.iter().cloned().map(Loss::Revisions));
+        drop_garbage(&meta, &mut selection, copies, &mut losses);
 
         let after = Revision::new(meta.revision, u32::MAX);
         let later: Vec<Revision> = copies.between(after, Revision::new(i64::MAX, 0)).collect();
         if let Some(last) = later.last() {
+            losses.push(Loss::Proof(meta.revision));
             let anchor = last_entry_of(&later, copies, log, meta.applied_index)?;
             let holes = log.holes(meta.applied_index).into_iter();
             losses.extend(holes.filter(|hole| *hole.end() <= anchor).map(Loss::Metadata));
             meta = without_keys_up_to(meta, log, anchor)?;
             meta.revision = meta.revision.max(last.main);
-            gaps.extend(base::gaps(Revision::new(after.main, 0), &later, Revision::new(last.main + 1, 0)));
-            revisions.extend(later);
+
+            let gaps = base::gaps(Revision::new(after.main, 0), &later, Revision::new(last.main + 1, 0));
+            losses.extend(gaps.iter().cloned().map(Loss::Revisions));
+            selection.doubts.extend(gaps);
+            selection.revisions.extend(later);
         }
-        let retained = retain_intact(&mut meta, Selection { revisions, gaps }, copies, &mut losses)?;
-        let (mut state, mut catalog) = self.load(Some(&self.write(meta, &retained)?))?;
+        let retained = retain_intact(&mut meta, selection, copies, &mut losses)?;
+        let (mut state, mut catalog) = self.load(Some(&self.write(meta, self.member.member_id, &retained)?))?;
 
         let (from, last) = (state.applied_index, if takes_uncommitted { log.last } else { log.commit.min(log.last) });
-        let mut doubtful = None;
+        let mut doubtful: Option<(RangeInclusive<Index>, i64)> = None;
         log.visit(from, last, |entries| {
             let (first, end) = (entries[0].index, entries[entries.len() - 1].index);
             if first > state.applied_index + 1 {
                 losses.push(Loss::Entries(state.applied_index + 1..=first - 1, state.mvcc.revision()));
                 state.applied_index = first - 1;
             }
-            if losses.iter().any(|loss| !matches!(loss, Loss::Confirmation(_) | Loss::Correction(_))) {
-                doubtful = Some(doubtful.take().map_or(first, |known: RangeInclusive<Index>| *known.start())..=end);
+            if losses.iter().any(|loss| !matches!(loss, Loss::Correction(_))) {
+                let (known, revision) = doubtful.take().unwrap_or((first..=end, state.mvcc.revision()));
+                doubtful = Some((*known.start()..=end, revision));
             }
             replay(&mut state, self.scratch.store, &mut catalog, entries, last, self.scratch.resident_bytes).map(drop)
         })?;
         let rest = state.applied_index + 1..=last;
         losses.extend((!rest.is_empty()).then(|| Loss::Entries(rest, state.mvcc.revision())));
-        losses.extend(doubtful.map(Loss::Outcomes));
-        let is_end_lost = log.is_end_lost || self.is_vouched_damaged() || self.is_database_ahead(log.last);
-        losses.extend(is_end_lost.then(|| Loss::End(state.applied_index.max(log.last))));
+        losses.extend(doubtful.map(|(entries, revision)| Loss::Outcomes(entries, revision)));
+        if log.is_end_lost || self.evidence.may_lack_end(&state, log.last) {
+            losses.push(Loss::End(state.applied_index.max(log.last)));
+        }
         Ok(Partial { state, catalog, losses })
     }
 
@@ -209,22 +222,59 @@ fn without_keys_up_to(meta: StateMeta, log: &Log<'_, impl Disk>, last: Index) ->
     Ok(StateMeta { applied_index: last, ..state.to_meta() })
 }
 
-/// Returns the records that can be kept, makes `meta` fit them, and notes all others in `losses`.
+/// Drops the doubtful records that the compaction had made garbage, as far as a successor shows that. Without one, the
+/// compaction may have removed the key's deletion, so such a key is noted in `losses`.
+fn drop_garbage(meta: &StateMeta, selection: &mut Selection, copies: &Copies, losses: &mut Vec<Loss>) {
+    let Selection { revisions, doubts, .. } = selection;
+    if doubts.is_empty() {
+        return;
+    }
+
+    let mut newest_compacted = BTreeMap::new();
+    let mut written_later = BTreeSet::new();
+    for Head { summary, record, .. } in copies.heads() {
+        if summary.revision.main <= meta.compact_revision {
+            newest_compacted.insert(record.key(), summary.revision);
+        } else {
+            written_later.insert(record.key());
+        }
+    }
+
+    revisions.retain(|revision| {
+        let main = revision.main;
+        let doubt = doubts.get(doubts.partition_point(|doubt| *doubt.end() < main));
+        if main > meta.compact_revision || !doubt.is_some_and(|doubt| doubt.contains(&main)) {
+            return true;
+        }
+
+        let Head { summary, record, .. } = copies.head(*revision).expect("a selected record has a head");
+        let is_newest = newest_compacted.get(record.key()) == Some(revision);
+        if is_newest && !summary.tombstone && !written_later.contains(record.key()) {
+            losses.push(Loss::Deletion(record.key().to_vec()));
+        }
+        is_newest
+    });
+}
+
+/// Returns the records that can be kept, and notes all others in `losses`. After any loss, it makes `meta` fit them.
 fn retain_intact(
     meta: &mut StateMeta,
-    Selection { revisions, gaps }: Selection,
+    Selection { revisions, doubts, .. }: Selection,
     copies: &Copies,
     losses: &mut Vec<Loss>,
 ) -> Result<Vec<Revision>, Fatal> {
     let head = |revision: &Revision| copies.head(*revision).expect("a selected record has a head");
     let (intact, lost): (Vec<Revision>, Vec<Revision>) = revisions.into_iter().partition(|at| copies.has_value(*at));
-    let whole = base::index(meta, intact.clone(), copies).ok().filter(|_| gaps.is_empty() && lost.is_empty());
     losses.extend(lost.iter().map(|at| Loss::Value(at.main, head(at).record.key().to_vec())));
-    losses.extend(gaps.into_iter().map(Loss::Revisions));
+    if losses.is_empty() {
+        return Ok(intact);
+    }
+
     let newest: BTreeMap<&[u8], &Head> = intact.iter().map(head).map(|head| (head.record.key(), head)).collect();
     let live = || newest.values().filter(|head| !head.summary.tombstone);
-    let (mvcc, retained) = match whole {
-        Some(whole) => whole,
+    let with_history = base::index(meta, intact.clone(), copies).ok().filter(|_| doubts.is_empty() && lost.is_empty());
+    let (restored, retained) = match with_history {
+        Some(indexed) => indexed,
         None => {
             meta.compact_revision = meta.revision;
             losses.push(Loss::History(meta.revision));
@@ -232,7 +282,9 @@ fn retain_intact(
             base::index(meta, live.into_iter().collect(), copies)?
         }
     };
-    meta.content_sum = mvcc.content_sum();
+    // This is a new state, which only the list of losses relates to the recorded one.
+    meta.content_sum = restored.mvcc.content_sum();
+
     let granted: BTreeSet<i64> = meta.leases.iter().map(|lease| lease.id).chain([0]).collect();
     for id in &BTreeSet::from_iter(live().map(|head| head.lease)) - &granted {
         meta.leases.push(Lease { id, ttl: SALVAGED_LEASE_TTL, ..Lease::default() });

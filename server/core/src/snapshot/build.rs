@@ -4,6 +4,7 @@
 use super::chunk::{self, Chunk};
 use super::manifest::Manifest;
 use super::{Damage, Error, scrub_chunk, verify_lengths};
+use crate::disk::own::{self, Folder};
 use crate::disk::{self, Disk, File, join};
 use crate::feature;
 use crate::limits::SNAPSHOT_CHUNK_BYTES;
@@ -223,9 +224,7 @@ impl<D: Disk> Builder<D> {
     /// Gives the snapshot up and removes the chunks that it has created.
     pub fn abandon(self) {
         for chunk in &self.created {
-            let path = join(&self.dir, &chunk.name());
-            // After an error the file stays until the next collection of garbage.
-            let _ = self.disk.unlink(&path);
+            own::remove(&self.disk, Folder::Snapshots, &self.dir, &chunk.name());
         }
     }
 }

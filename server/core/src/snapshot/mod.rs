@@ -8,6 +8,7 @@ pub mod build;
 pub mod chunk;
 pub mod manifest;
 
+use crate::disk::own::{self, Folder};
 use crate::disk::{self, Disk, File, join};
 use crate::outcome::Fatal;
 use crate::store::entry::Entry;
@@ -53,7 +54,7 @@ pub struct Damage {
 pub fn list<D: Disk>(disk: &D, dir: &str) -> Result<(Vec<Manifest>, Vec<Fatal>), Fatal> {
     let (mut manifests, mut damaged) = (Vec::new(), Vec::new());
     let names = disk.list(dir).map_err(disk::fatal(format!("list {dir}")))?;
-    for name in names.iter().filter(|name| name.ends_with(manifest::SUFFIX)) {
+    for name in names.iter().filter(|name| own::is_manifest(name)) {
         let path = join(dir, name);
         match read_manifest(disk, &path) {
             Ok(manifest) => manifests.push(manifest),
@@ -78,7 +79,7 @@ pub fn all_damage<D: Disk>(disk: &D, dir: &str, recorded: Option<(Index, Term)>)
         Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
         listed => listed.map_err(disk::fatal(format!("list {dir}")))?,
     };
-    names.retain(|name| name.ends_with(manifest::SUFFIX));
+    names.retain(|name| own::is_manifest(name));
     names.extend(missing_manifest(&names, recorded));
     let (mut damaged, mut checked) = (Vec::new(), BTreeSet::new());
     for path in names.iter().map(|name| join(dir, name)) {
@@ -97,7 +98,7 @@ pub fn all_damage<D: Disk>(disk: &D, dir: &str, recorded: Option<(Index, Term)>)
 /// The name of the `recorded` snapshot's manifest, if neither it nor a newer one is among the file `names`.
 pub fn missing_manifest(names: &[String], recorded: Option<(Index, Term)>) -> Option<String> {
     let wanted = recorded.map(|(index, term)| manifest::name(index, term))?;
-    names.iter().all(|name| !name.ends_with(manifest::SUFFIX) || *name < wanted).then_some(wanted)
+    names.iter().all(|name| !own::is_manifest(name) || *name < wanted).then_some(wanted)
 }
 
 /// Checks a chunk's file as the disk has it, not as the page cache does; errors: see [`verify`].
@@ -203,9 +204,10 @@ pub fn salvage<D: Disk>(disk: &D, dir: &str, revisions: RangeInclusive<Revision>
     entries.filter(|entry| revisions.contains(&entry.revision)).collect()
 }
 
-/// Removes every file of `dir` that no manifest in `keep` needs, temporary ones included.
+/// Removes the files of snapshots in `dir` that no manifest in `keep` needs, temporary ones included.
 ///
 /// - Returns: the freed bytes. The removal is durable.
+/// - Errors: a failed sync. A file that cannot be removed stays.
 pub fn collect_garbage<D: Disk>(disk: &D, dir: &str, keep: &[&Manifest]) -> Result<u64, Fatal> {
     collect_garbage_but(disk, dir, keep, &|_| false)
 }
@@ -218,25 +220,31 @@ pub fn collect_garbage_but<D: Disk>(
     keep: &[&Manifest],
     pinned: &dyn Fn(&str) -> bool,
 ) -> Result<u64, Fatal> {
-    let io = |context: String| disk::fatal(context);
     let mut kept: BTreeSet<String> = keep.iter().map(|manifest| manifest.name()).collect();
     kept.extend(keep.iter().flat_map(|manifest| manifest.chunks.iter().map(chunk::Chunk::name)));
-    let mut freed = 0;
-    let names = disk.list(dir).map_err(io(format!("list {dir}")))?;
+
+    let mut names = disk.list(dir).inspect_err(|error| disk.report_failed_cleanup(error)).unwrap_or_default();
+    names.retain(|name| Folder::Snapshots.owns(name) && !kept.contains(name));
+    let (manifests, others): (Vec<_>, Vec<_>) = names.into_iter().partition(|name| own::is_manifest(name));
+
     // Manifests first, and durably: a manifest must not exist without its chunks.
-    let (manifests, others): (Vec<_>, Vec<_>) =
-        names.into_iter().filter(|name| !kept.contains(name)).partition(|name| name.ends_with(manifest::SUFFIX));
+    let mut freed = 0;
     for names in [manifests, others] {
-        for name in names.iter().filter(|name| !pinned(name)) {
-            let path = join(dir, name);
-            freed += disk.open(&path).and_then(|file| file.len()).unwrap_or(0);
-            match disk.unlink(&path) {
-                Err(error) if error.kind() != ErrorKind::NotFound => return Err(io(format!("remove {path}"))(error)),
-                _ => {}
+        for name in &names {
+            if kept.contains(name) || pinned(name) {
+                continue;
+            }
+            let removal = own::remove(disk, Folder::Snapshots, dir, name);
+            freed += removal.bytes;
+            if removal.has_failed
+                && own::is_manifest(name)
+                && let Ok(left) = read_manifest(disk, &join(dir, name))
+            {
+                kept.extend(left.chunks.iter().map(chunk::Chunk::name));
             }
         }
         if !names.is_empty() {
-            disk.sync_dir(dir).map_err(io(format!("sync {dir}")))?;
+            disk.sync_dir(dir).map_err(disk::fatal(format!("sync {dir}")))?;
         }
     }
     Ok(freed)

@@ -5,9 +5,12 @@
 use super::entry::{Entry, Head, decode_entries, decode_head};
 use super::frame::{self, HEADER_BYTES, Kind};
 use super::generation::Generation;
-use crate::limits::{BLOCK_BYTES_MAX, CARVE_SEARCH_BLOCKS_MAX, CARVE_SEARCH_BYTES_MAX};
+use crate::disk::File;
+use crate::disk::sectors::{self, Holes};
+use crate::limits::{BLOCK_BYTES_MAX, CARVE_SEARCH_BLOCKS_MAX, CARVE_SEARCH_BYTES_MAX, EVIDENCE_WINDOW_BYTES};
 use crate::types::Revision;
 use std::collections::BTreeMap;
+use std::io;
 
 /// What is left of a generation.
 #[derive(Default)]
@@ -40,9 +43,7 @@ impl Carved {
                 at += 1;
                 continue;
             };
-            let tries = (CARVE_SEARCH_BYTES_MAX / length).clamp(1, CARVE_SEARCH_BLOCKS_MAX);
-            let mut numbers = (next..u32::MAX).take(tries).chain((0..next).rev().take(tries));
-            let Some(block) = numbers.find(|block| frame::is_intact(kind, (id, *block), found)) else {
+            let Some(block) = find_block(kind, id, found, next) else {
                 if kind == Kind::Values {
                     self.doubtful.extend(decode_entries(Revision::default(), &frame::unpack_unchecked(found), true));
                 }
@@ -54,6 +55,11 @@ impl Carved {
             }
             (at, next) = (at + length, block.saturating_add(length.div_ceil(BLOCK_BYTES_MAX) as u32));
         }
+    }
+
+    /// The highest main revision in an intact frame; 0 without one.
+    pub(crate) fn newest_revision(&self) -> i64 {
+        self.frames.values().flatten().map(|revision| revision.main).max().unwrap_or(0)
     }
 
     fn add(&mut self, kind: Kind, block: u32, raw: &[u8]) {
@@ -69,6 +75,79 @@ impl Carved {
             self.heads.push(head);
             at = next;
         }
+    }
+}
+
+/// The block at which a frame of generation `id` is intact, if it is one near `next`.
+fn find_block(kind: Kind, id: u64, frame: &[u8], next: u32) -> Option<u32> {
+    let tries = (CARVE_SEARCH_BYTES_MAX / frame.len()).clamp(1, CARVE_SEARCH_BLOCKS_MAX);
+    let mut numbers = (next..u32::MAX).take(tries).chain((0..next).rev().take(tries));
+    numbers.find(|block| frame::is_intact(kind, (id, *block), frame))
+}
+
+/// The newest record in the file of a generation.
+#[derive(Default)]
+pub(crate) struct Newest {
+    /// Its main revision; 0 if the file has no intact frame.
+    pub(crate) revision: i64,
+    /// The bytes of its frame.
+    pub(crate) frame: Vec<u8>,
+    /// Whether the search has passed through a frame of several blocks. A client's value in it can look like a frame.
+    pub(crate) has_searched_values: bool,
+}
+
+impl Newest {
+    /// Searches the `file` of generation `id`, one window at a time. It decodes only the last frame of each kind.
+    pub(crate) fn find(id: u64, file: &impl File) -> io::Result<Self> {
+        let mut newest = Self::default();
+        let mut last_values: Option<(u32, Vec<u8>)> = None;
+        let mut last_keys = None;
+        let mut window = vec![0; EVIDENCE_WINDOW_BYTES + BLOCK_BYTES_MAX];
+        let mut holes = Holes::default();
+        let mut offset = 0;
+        let mut next = 0u32;
+
+        loop {
+            let read = sectors::read_at(file, &mut window, offset, &mut holes)?;
+            if read == 0 {
+                break;
+            }
+
+            let bytes = &window[..read];
+            let mut at = 0;
+            while at < read.min(EVIDENCE_WINDOW_BYTES) {
+                let Some((kind, length)) = frame::sniff(&bytes[at..]) else {
+                    at += 1;
+                    continue;
+                };
+                let found = bytes.get(at..at + length).filter(|_| length <= BLOCK_BYTES_MAX);
+                let Some((found, block)) = found.and_then(|found| Some((found, find_block(kind, id, found, next)?)))
+                else {
+                    newest.has_searched_values = true;
+                    at += 1;
+                    continue;
+                };
+
+                let last = if kind == Kind::Values { &mut last_values } else { &mut last_keys };
+                if last.as_ref().is_none_or(|(known, _)| *known < block) {
+                    *last = Some((block, found.to_vec()));
+                }
+                at += length;
+                next = block.saturating_add(1);
+            }
+            offset += at as u64;
+        }
+
+        for (kind, last) in [(Kind::Values, last_values), (Kind::Keys, last_keys)] {
+            let Some((block, bytes)) = last else { continue };
+            let mut carved = Carved::default();
+            carved.add(kind, block, &frame::unpack_unchecked(&bytes));
+            if carved.newest_revision() > newest.revision {
+                newest.revision = carved.newest_revision();
+                newest.frame = bytes;
+            }
+        }
+        Ok(newest)
     }
 }
 

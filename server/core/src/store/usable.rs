@@ -1,7 +1,6 @@
 //! Decides at open whether the database's checkpoint fits the WAL.
 
-use crate::outcome::Fatal;
-use crate::types::{Index, Term};
+use crate::types::Index;
 use crate::wal::Recovered;
 use mechi_proto::mechipb::StateMeta;
 use std::fmt;
@@ -70,35 +69,13 @@ pub fn check(meta: &StateMeta, wal: &Recovered, snapshot: Index) -> Result<(), U
     if applied > last {
         return Err(Unusable::Ahead { applied, last });
     }
-    match term_at(wal, applied).filter(|term| *term != meta.applied_term) {
+    match wal.term_at(applied).filter(|term| *term != meta.applied_term) {
         Some(term) => {
             let detail = format!("its entry {applied} has term {}, the WAL's has term {term}", meta.applied_term);
             Err(Unusable::Damaged(detail))
         }
         None => Ok(()),
     }
-}
-
-/// The term of the WAL's entry at `index`; `None` without such an entry.
-fn term_at(wal: &Recovered, index: Index) -> Option<Term> {
-    let in_memory = || {
-        let place = usize::try_from(index.checked_sub(wal.entries.first()?.index)?).ok()?;
-        wal.entries.get(place).map(|entry| entry.term)
-    };
-    wal.unread.term_at(index).or_else(in_memory)
-}
-
-/// Checks that the WAL or the `snapshot` reaches a checkpoint of this cluster. Otherwise the database is either another
-/// member's, or the only evidence that the WAL has lost acknowledged entries, and a rebuild would destroy that.
-///
-/// - Errors: [`Fatal::Corrupt`] if neither does.
-pub fn check_wal_reaches(meta: &StateMeta, wal: &Recovered, snapshot: Index) -> Result<(), Fatal> {
-    let (applied, last) = (meta.applied_index, wal.last_index.max(snapshot));
-    if applied <= last {
-        return Ok(());
-    }
-    let detail = format!("it ends at entry {last}, but the database has entry {applied}: is it an old copy?");
-    Err(Fatal::Corrupt { what: "WAL", file: "wal".into(), offset: 0, detail })
 }
 
 #[cfg(test)]

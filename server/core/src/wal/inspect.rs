@@ -3,7 +3,8 @@
 use super::record::{Logged, Record};
 use super::segment::{self, HEADER_BYTES, Header, Position};
 use super::{Cut, Recovered, Wal, recover, vouch};
-use crate::disk::{self, Disk, File};
+use crate::disk::sectors::{self, Holes};
+use crate::disk::{self, Disk};
 use crate::entry::HardState;
 use crate::outcome::Fatal;
 use crate::types::{Index, Term};
@@ -26,6 +27,8 @@ pub struct SeenSegment {
     pub made_bytes: u64,
     /// Every batch with an intact header, in order, also behind damage.
     pub batches: Vec<SeenBatch>,
+    /// The parts of the file that could not be read.
+    pub holes: Holes,
 }
 
 /// A batch whose header is intact.
@@ -74,17 +77,18 @@ pub fn segments<D: Disk>(disk: &D, dir: &str) -> io::Result<Vec<u64>> {
 
 /// Reads one segment.
 pub fn read<D: Disk>(disk: &D, dir: &str, id: u64) -> io::Result<SeenSegment> {
-    Ok(seen(id, &disk::read(disk, &disk::join(dir, &name(id)))?))
+    let (bytes, holes) = disk::read_around_holes(disk, &disk::join(dir, &name(id)))?;
+    Ok(seen(id, &bytes, holes))
 }
 
 /// Reads one segment, and corrects single flipped bits. Also returns whether there were any.
 pub(crate) fn read_corrected<D: Disk>(disk: &D, dir: &str, id: u64) -> io::Result<(SeenSegment, bool)> {
-    let mut bytes = disk::read(disk, &disk::join(dir, &name(id)))?;
+    let (mut bytes, holes) = disk::read_around_holes(disk, &disk::join(dir, &name(id)))?;
     let is_corrected = segment::correct(id, &mut bytes);
-    Ok((seen(id, &bytes), is_corrected))
+    Ok((seen(id, &bytes, holes), is_corrected))
 }
 
-fn seen(id: u64, bytes: &[u8]) -> SeenSegment {
+fn seen(id: u64, bytes: &[u8], holes: Holes) -> SeenSegment {
     let found = segment::scan(id, bytes);
     let first = found.first().filter(|first| first.header.at.offset == 0);
     let start = first.and_then(|first| match first.logged.as_ref()?.first() {
@@ -105,7 +109,7 @@ fn seen(id: u64, bytes: &[u8]) -> SeenSegment {
         records: batch.logged.map(records),
     });
     let (base, made_bytes) = (start.map(|start| start.base), start.map_or(0, |start| start.length));
-    SeenSegment { id, file: name(id), bytes: bytes.len() as u64, base, made_bytes, batches: batches.collect() }
+    SeenSegment { id, file: name(id), bytes: bytes.len() as u64, base, made_bytes, batches: batches.collect(), holes }
 }
 
 /// Reads how far the WAL in `dir` is durable, by the file beside its segments.
@@ -125,6 +129,11 @@ pub fn check_vouched<D: Disk>(disk: &D, dir: &str) -> Result<(), Fatal> {
     vouch::check(disk, dir, Position::default())
 }
 
+/// Whether the file `vouched`, which was synced once, may have lost its newest place.
+pub(crate) fn may_understate<D: Disk>(disk: &D, dir: &str) -> io::Result<bool> {
+    vouch::may_understate(disk, dir)
+}
+
 /// Checks that a WAL that was opened before shows any sign of that. One that was wiped, with its file `vouched`, would pass for
 /// a new one.
 ///
@@ -138,7 +147,8 @@ pub fn check_begun<D: Disk>(disk: &D, dir: &str) -> Result<(), Fatal> {
     for id in segments(disk, dir).map_err(unread())? {
         at.segment = id;
         let mut header = [0; HEADER_BYTES];
-        disk.open(&disk::join(dir, &name(id))).and_then(|file| file.read_at(&mut header, 0)).map_err(unread())?;
+        let file = disk.open(&disk::join(dir, &name(id))).map_err(unread())?;
+        sectors::read_at(&file, &mut header, 0, &mut Holes::default()).map_err(unread())?;
         if Header::decode(&header, at).is_some() {
             return Ok(());
         }
@@ -162,7 +172,7 @@ pub fn recovered<D: Disk>(
 ) -> Result<Recovered, Fatal> {
     check_begun(disk, dir)?;
     let (_, found, said) = Wal::read(disk, dir, snapshot.map_or(0, |(index, _)| index), memory_bytes)?;
-    Ok(Recovered::of(dir, &found, recover::recover(&found, said, snapshot)?))
+    Ok(Recovered::of(dir, &found, &mut recover::recover(&found, said, snapshot)?))
 }
 
 /// Computes the result of opening the WAL in `dir` with the given snapshot.

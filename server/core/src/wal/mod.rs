@@ -31,7 +31,8 @@ pub use scrub::SegmentCheck;
 pub use segment::Position;
 pub use unread::Unread;
 
-use crate::disk::{self, Disk, File as _};
+use crate::disk::own::{self, Folder};
+use crate::disk::{self, Disk, File as _, sectors};
 use crate::entry::{Entry, HardState};
 use crate::limits;
 use crate::outcome::Fatal;
@@ -41,7 +42,7 @@ use recover::{Kept, Scanned, Segment};
 use reserve::Reserve;
 use segment::Header;
 use std::collections::VecDeque;
-use std::io;
+use std::io::{self, ErrorKind};
 use takeover::{First, Takeover};
 use thiserror::Error as ThisError;
 use vouch::Vouch;
@@ -93,6 +94,8 @@ pub struct Recovered {
     pub last_index: Index,
     /// Term of that entry.
     pub last_term: Term,
+    /// Index and term of the last entry that the WAL itself has, or has recorded a snapshot for.
+    pub last_logged: (Index, Term),
     /// The newest HardState.
     pub hard_state: HardState,
     /// This start's counter, higher than any before; durable.
@@ -106,23 +109,69 @@ pub struct Recovered {
 }
 
 impl Recovered {
-    fn of(dir: &str, found: &[Scanned], log: recover::Log) -> Self {
+    /// Leaves those entries in `log` whose data is in memory.
+    fn of(dir: &str, found: &[Scanned], log: &mut recover::Log) -> Self {
         let (last_index, last_term) = log.last;
         let first_index = log.entries.first().map_or(last_index + 1, |(entry, _)| entry.index);
-        let (unread, entries) = Unread::split(dir, found, log.entries);
+        let unread = Unread::take(dir, found, &mut log.entries);
         Self {
             unread,
-            entries,
+            entries: log.entries.iter().map(|(entry, _)| entry.clone()).collect(),
             first_index,
             last_index,
             last_term,
+            last_logged: log.last_logged,
             hard_state: log.hard_state,
             boot: log.boot,
             clean: log.clean,
-            cut: log.cut,
+            cut: log.cut.clone(),
             recorded_snapshot: recover::recorded_snapshot(found),
         }
     }
+
+    /// Moves the entries into a copy, for a replay.
+    #[must_use]
+    pub fn take_entries(&mut self) -> Self {
+        let unread = std::mem::take(&mut self.unread);
+        let entries = std::mem::take(&mut self.entries);
+        Self { unread, entries, ..self.clone() }
+    }
+
+    /// The term of the entry at `index`; `None` without such an entry.
+    pub fn term_at(&self, index: Index) -> Option<Term> {
+        let in_memory = || {
+            let place = usize::try_from(index.checked_sub(self.entries.first()?.index)?).ok()?;
+            self.entries.get(place).map(|entry| entry.term)
+        };
+        self.unread.term_at(index).or_else(in_memory)
+    }
+
+    /// Whether there is an entry that `is_wanted`; errors: those of [`Unread::read_some`].
+    pub fn has_entry(&self, disk: &impl Disk, is_wanted: impl Fn(&Entry) -> bool) -> Result<bool, Fatal> {
+        let mut unread = self.unread.clone();
+        while !unread.is_empty() {
+            if unread.read_some(disk)?.iter().any(&is_wanted) {
+                return Ok(true);
+            }
+        }
+        Ok(self.entries.iter().any(is_wanted))
+    }
+}
+
+/// A WAL that was read and checked, and that nothing was written to; see [`Wal::find`].
+#[derive(Debug)]
+pub struct Found {
+    dir: String,
+    options: WalOptions,
+    snapshot: Option<(Index, Term)>,
+    /// The names of all files in the folder.
+    names: Vec<String>,
+    /// The segments, without their records.
+    segments: Vec<Scanned>,
+    /// The WAL, with those entries whose data is in memory.
+    log: recover::Log,
+    /// The first index of each term, ascending.
+    terms: Vec<(Index, Term)>,
 }
 
 /// An open WAL with one owner.
@@ -199,17 +248,51 @@ impl<D: Disk> Wal<D> {
         snapshot: Option<(Index, Term)>,
         boots: u64,
     ) -> Result<(Self, Recovered), Fatal> {
+        let (mut found, recovered) = Self::find(&disk, dir, options, snapshot)?;
+        found.log.boot = found.log.boot.max(boots);
+        let wal = Self::open_found(disk, found)?;
+        let boot = wal.boot;
+        Ok((wal, Recovered { boot, ..recovered }))
+    }
+
+    /// Does the first half of [`Wal::open`], which only reads. The content has the last boot counter, and not a new
+    /// one.
+    pub fn find(
+        disk: &D,
+        dir: &str,
+        options: WalOptions,
+        snapshot: Option<(Index, Term)>,
+    ) -> Result<(Found, Recovered), Fatal> {
         let whole = options.segment_bytes.is_multiple_of(disk::SECTOR_BYTES as u64) && options.segment_bytes >= 4096;
         if !whole {
             return Err(Fatal::Bug(format!("a WAL segment of {} bytes", options.segment_bytes)));
         }
-        disk::ensure_dir(&disk, dir).map_err(disk::fatal("create WAL"))?;
-        let covered = snapshot.map_or(0, |(index, _)| index);
-        let (names, found, said) = Self::read(&disk, dir, covered, options.memory_bytes)?;
-        let mut log = recover::recover(&found, said, snapshot)?;
-        log.boot = log.boot.max(boots);
 
-        let free = names.iter().filter(|name| name.ends_with(FREE_SUFFIX));
+        let covered = snapshot.map_or(0, |(index, _)| index);
+        let (names, mut segments, said) = match disk.list(dir) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Default::default(),
+            _ => Self::read(disk, dir, covered, options.memory_bytes)?,
+        };
+        let mut log = recover::recover(&segments, said, snapshot)?;
+
+        let mut terms = Vec::new();
+        for (entry, _) in &log.entries {
+            writer::note_term(&mut terms, entry.index, entry.term);
+        }
+        let recovered = Recovered::of(dir, &segments, &mut log);
+        for segment in &mut segments {
+            segment.drop_records();
+        }
+        Ok((Found { dir: dir.to_owned(), options, snapshot, names, segments, log, terms }, recovered))
+    }
+
+    /// Does the second half of [`Wal::open`]: begins the segment of this process.
+    pub fn open_found(disk: D, found: Found) -> Result<Self, Fatal> {
+        let Found { dir, options, snapshot, names, segments: found, log, terms } = found;
+        let dir = dir.as_str();
+        disk::ensure_dir(&disk, dir).map_err(disk::fatal("create WAL"))?;
+
+        let free = names.iter().filter(|name| own::is_spare(name));
         let mut free: Vec<_> = free.map(|name| disk::join(dir, name)).collect();
         let id = found.last().map_or(0, |last| last.id) + 1;
         let path = disk::join(dir, &segment::name(id));
@@ -218,7 +301,7 @@ impl<D: Disk> Wal<D> {
             // Frees the reserve. The segment gets a new file and not one of the reserve: bytes of an earlier, failed open with
             // the same boot counter must never be in it.
             Err(error) if disk::is_full(&error) => {
-                Reserve::give_up(&disk, &mut free)?;
+                Reserve::give_up(&disk, &mut free);
                 disk.sync_dir(dir).map_err(disk::fatal("sync WAL directory"))?;
                 first = First::new(Takeover::least(&log), options);
                 create(&disk, &path, first.length)
@@ -246,7 +329,7 @@ impl<D: Disk> Wal<D> {
             vouch,
             dirty: false,
             last: log.last,
-            terms: Vec::new(),
+            terms,
             hard_state: log.hard_state,
             snapshot,
             verified: snapshot.map_or(0, |(index, _)| index),
@@ -261,20 +344,23 @@ impl<D: Disk> Wal<D> {
             dir: dir.to_owned(),
             disk,
         };
-        log.entries.iter().for_each(|(entry, _)| writer::note_term(&mut wal.terms, entry.index, entry.term));
         wal.count_found(&found, &takeover.entries, header);
-        wal.reserve.adopt(&wal.disk, free)?;
+        wal.reserve.adopt(&wal.disk, free);
         if wal.vouch_for_head(takeover.replaced.is_some())? {
             let kept = |id: u64| wal.older.iter().any(|segment| segment.id == id);
             for id in found.iter().map(|scanned| scanned.id).filter(|id| !kept(*id)) {
                 // This open or an earlier one has copied it. If the removal is lost, the next open ignores the file again.
-                wal.unlink(&disk::join(dir, &segment::name(id)))?;
+                clean_up(&wal.disk, &disk::join(dir, &segment::name(id)));
             }
         }
         wal.fill_reserve()?;
-        let recovered = Recovered { boot: wal.boot, ..Recovered::of(dir, &found, log) };
-        wal.keep_uncommitted(recovered.entries.iter());
-        Ok((wal, recovered))
+        wal.keep_uncommitted(log.entries.iter().map(|(entry, _)| entry));
+        Ok(wal)
+    }
+
+    /// The counter of this start, higher than any before; durable.
+    pub fn boot(&self) -> u64 {
+        self.boot
     }
 
     /// Whether the WAL in `dir` has no entry, term or vote, as after an interrupted first start. Changes nothing on disk.
@@ -298,8 +384,10 @@ impl<D: Disk> Wal<D> {
         let (mut found, mut bytes) = (Vec::new(), Vec::new());
         for id in names.iter().filter_map(|name| segment::parse_name(name)) {
             let path = disk::join(dir, &segment::name(id));
-            disk.open(&path).and_then(|file| disk::read_into(&file, &mut bytes)).map_err(disk::fatal("read WAL"))?;
-            found.push(Scanned { id, length: bytes.len() as u64, batches: segment::scan(id, &bytes), kept: Kept::All });
+            let read = disk.open(&path).and_then(|file| sectors::read_into(&file, &mut bytes));
+            let holes = read.map_err(disk::fatal("read WAL"))?;
+            let batches = segment::scan(id, &bytes);
+            found.push(Scanned { id, length: bytes.len() as u64, batches, kept: Kept::All, holes });
             history::forget(&mut found, covered, memory_bytes.min(limits::LOG_MEMORY_BYTES_MAX as u64));
             unread::leave(&mut found, memory_bytes);
         }
@@ -364,6 +452,12 @@ impl<D: Disk> Wal<D> {
     }
 }
 
+/// Deletes a file that the WAL no longer needs. If that fails, recovery ignores the file, as after a power cut.
+fn clean_up<D: Disk>(disk: &D, path: &str) {
+    let (dir, name) = path.rsplit_once('/').unwrap_or(("", path));
+    own::remove(disk, Folder::Wal, dir, name);
+}
+
 /// Creates a file of `length` zeros, or none if that fails. The length is durable, though the name is not yet. So a segment
 /// that is shorter than its header says was truncated later, and not by a crash.
 fn create<D: Disk>(disk: &D, path: &str, length: u64) -> io::Result<D::File> {
@@ -382,8 +476,7 @@ fn make<D: Disk>(disk: &D, path: &str) -> io::Result<D::File> {
 fn lengthen<D: Disk>(disk: &D, path: &str, file: &D::File, length: u64) -> io::Result<()> {
     let made = file.allocate(length).and_then(|()| file.sync());
     if made.is_err() {
-        // Only the first error is reported.
-        let _ = disk.unlink(path);
+        clean_up(disk, path);
     }
     made
 }

@@ -6,11 +6,12 @@
 //! verified snapshot and a later, intact HardState cover everything that it may hide.
 //!
 //! A newest segment that is shorter than its header says is corruption, too: the lost part may have contained the record that
-//! it was durable.
+//! it was durable. So is an unreadable sector where the next batch would be: no crash leaves one.
 
 use super::record::{Logged, Record, Start};
 use super::segment::{self, Batch, Position};
 use crate::disk::SECTOR_BYTES;
+use crate::disk::sectors::Holes;
 use crate::entry::{Entry, HardState};
 use crate::limits::WAL_COUNTER_MAX;
 use crate::outcome::Fatal;
@@ -25,6 +26,29 @@ pub(super) struct Scanned {
     pub(super) batches: Vec<Batch>,
     /// Which of its entries are in memory.
     pub(super) kept: Kept,
+    /// The parts of its file that could not be read.
+    pub(super) holes: Holes,
+}
+
+impl Scanned {
+    /// Refuses a hole that may hide a batch at `offset`, where the WAL seems to end.
+    fn check_end(&self, offset: u64) -> Result<(), Fatal> {
+        let damaged = self.batches.iter().find(|batch| batch.header.at.offset == offset);
+        let end = damaged.map_or(offset + SECTOR_BYTES as u64, |batch| batch.header.end().offset);
+        if self.holes.overlap(offset..end) {
+            let detail = "wanted the end of the WAL, found a sector that cannot be read".into();
+            return Err(corrupt(Position { segment: self.id, offset }, detail));
+        }
+        Ok(())
+    }
+
+    /// Frees all records but the start.
+    pub(super) fn drop_records(&mut self) {
+        for logged in self.batches.iter_mut().filter_map(|batch| batch.logged.as_mut()) {
+            logged.retain(|logged| matches!(logged, Logged::Start(_)));
+            logged.shrink_to_fit();
+        }
+    }
 }
 
 /// Which of a segment's entries are in memory.
@@ -67,6 +91,8 @@ pub(super) struct Log {
     /// Each entry with the place of its batch.
     pub(super) entries: Vec<(Entry, Position)>,
     pub(super) last: (Index, Term),
+    /// The last entry by the segments alone, without the snapshot.
+    pub(super) last_logged: (Index, Term),
     pub(super) hard_state: HardState,
     /// The highest boot counter in any intact header.
     pub(super) boot: u64,
@@ -105,6 +131,10 @@ pub(super) fn recover(found: &[Scanned], said: Position, snapshot: Option<(Index
         return Err(missing(vouched));
     }
     let (chain, base_missing) = chain_of(found, vouched);
+    let head_id = chain.last().map_or(0, |(head, _)| head.id);
+    for ignored in found.iter().filter(|scanned| scanned.id > head_id) {
+        ignored.check_end(0)?;
+    }
     let Some(&(head, _)) = chain.last() else {
         if let Some((index, _)) = snapshot {
             let detail = format!("wanted a WAL that goes on from the snapshot at entry {index}, found none");
@@ -286,6 +316,10 @@ impl Replay {
         if expected < whole && !self.may_cut(expected, head) {
             self.damaged(expected, format!("wanted batches up to byte {}, found none", whole.offset));
         }
+        // A process writes nothing but marks after it has recorded its clean stop.
+        if head && self.log.clean.is_none() {
+            scanned.check_end(expected.offset)?;
+        }
         self.log.segments.push(Segment { id: scanned.id, length: scanned.length, last_index, end: limit });
         Ok(())
     }
@@ -362,6 +396,7 @@ impl Replay {
             let detail = format!("wanted entry {}, found the WAL to start at {starts}: {gap}", covered + 1);
             return Err(corrupt(oldest, detail));
         }
+        self.log.last_logged = self.log.last;
         if let Some((index, term)) = snapshot {
             // If the log lacks the snapshot's last entry, the snapshot came from a leader, and replaces the log.
             let continues = first == Some(index + 1) || term_at(&self.log.entries, index) == Some(term);

@@ -3,10 +3,9 @@
 //! The first segments are small, and each full one makes the next four times as large, up to a bound. So a member that writes
 //! little uses little disk, and one that writes much has few files.
 
-use super::{FREE_SUFFIX, WalOptions, lengthen, make, segment};
+use super::{FREE_SUFFIX, WalOptions, clean_up, lengthen, make, segment};
 use crate::disk::{self, Disk, File as _};
 use crate::limits;
-use crate::outcome::Fatal;
 use std::io::{self, ErrorKind};
 
 /// A file for a future segment.
@@ -62,30 +61,28 @@ impl Reserve {
     }
 
     /// Adopts the files of an earlier process that are still useful, and removes the others.
-    pub(super) fn adopt<D: Disk>(&mut self, disk: &D, paths: Vec<String>) -> Result<(), Fatal> {
+    pub(super) fn adopt<D: Disk>(&mut self, disk: &D, paths: Vec<String>) {
         for path in paths {
             let number = path.rsplit('/').next().and_then(|name| name.strip_suffix(FREE_SUFFIX));
             let number = number.and_then(|number| u64::from_str_radix(number, 16).ok()).unwrap_or_default();
             self.next_number = self.next_number.max(number.saturating_add(1));
-            let length = disk.open(&path).and_then(|file| file.len());
-            let length = length.map_err(disk::fatal("open the WAL's reserve"))?;
+            // A file that cannot be opened is of no use.
+            let length = disk.open(&path).and_then(|file| file.len()).unwrap_or(0);
             let is_wanted = (self.least_bytes()..=self.segment_bytes).contains(&length)
                 && length.is_multiple_of(disk::SECTOR_BYTES as u64);
             if is_wanted && self.spares.len() < self.spares_max() {
                 self.spares.push(Spare { path, length });
             } else {
-                disk.unlink(&path).map_err(disk::fatal("remove a segment"))?;
+                clean_up(disk, &path);
             }
         }
-        Ok(())
     }
 
     /// Removes the files of an earlier process, to free disk space.
-    pub(super) fn give_up<D: Disk>(disk: &D, paths: &mut Vec<String>) -> Result<(), Fatal> {
+    pub(super) fn give_up<D: Disk>(disk: &D, paths: &mut Vec<String>) {
         for path in paths.drain(..) {
-            disk.unlink(&path).map_err(disk::fatal("free the WAL's reserve"))?;
+            clean_up(disk, &path);
         }
-        Ok(())
     }
 
     /// Whether files are missing.
@@ -127,25 +124,25 @@ impl Reserve {
     }
 
     /// Keeps the file of a trimmed segment for a future one, or removes it if there are enough files of that size.
-    pub(super) fn recycle<D: Disk>(&mut self, disk: &D, dir: &str, id: u64, length: u64) -> Result<(), Fatal> {
+    pub(super) fn recycle<D: Disk>(&mut self, disk: &D, dir: &str, id: u64, length: u64) {
         let path = disk::join(dir, &segment::name(id));
-        let remove = |path: &str| disk::remove(disk, path).map_err(disk::fatal("remove a segment"));
         // A segment that is longer than usual because of one large batch would be reused for ever.
         if length > self.options.segment_bytes {
-            return remove(&path);
+            return clean_up(disk, &path);
         }
         if self.spares.len() >= self.spares_max() {
             let shortest = (0..self.spares.len()).min_by_key(|place| self.spares[*place].length);
             let Some(place) = shortest.filter(|place| self.spares[*place].length < length) else {
-                return remove(&path);
+                return clean_up(disk, &path);
             };
-            remove(&self.spares.remove(place).path)?;
+            clean_up(disk, &self.spares.remove(place).path);
         }
         let free = self.next_path(dir);
-        if rename(disk, &path, &free).map_err(disk::fatal("recycle a segment"))? {
-            self.spares.push(Spare { path: free, length });
+        match rename(disk, &path, &free) {
+            Ok(true) => self.spares.push(Spare { path: free, length }),
+            Ok(false) => {}
+            Err(error) => disk.report_failed_cleanup(&error),
         }
-        Ok(())
     }
 
     fn least_bytes(&self) -> u64 {

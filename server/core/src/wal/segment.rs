@@ -4,7 +4,7 @@
 //! offset. docs/reference/formats.md has the byte tables.
 
 use super::record::{self, Logged};
-use crate::disk::SECTOR_BYTES;
+use crate::disk::{SECTOR_BYTES, own};
 use crate::flipped;
 use crate::limits::SALVAGE_CORRECTED_BYTES_MAX;
 use crate::types::{Index, Term};
@@ -187,7 +187,7 @@ pub(super) fn name(segment: u64) -> String {
 
 /// The number of the segment with this file name.
 pub(super) fn parse_name(name: &str) -> Option<u64> {
-    let digits = name.strip_suffix(".wal").filter(|digits| digits.len() == 16)?;
+    let digits = name.strip_suffix(".wal").filter(|_| own::is_segment(name))?;
     u64::from_str_radix(digits, 16).ok()
 }
 

@@ -51,13 +51,14 @@ struct Place {
 }
 
 impl Unread {
-    /// Splits the WAL's entries into those whose data is on disk only, and all later ones.
-    pub(super) fn split(dir: &str, found: &[Scanned], mut entries: Vec<(Entry, Position)>) -> (Self, Vec<Entry>) {
+    /// Takes those of the WAL's `entries` whose data is on disk only.
+    pub(super) fn take(dir: &str, found: &[Scanned], entries: &mut Vec<(Entry, Position)>) -> Self {
         let left = found.iter().filter(|scanned| scanned.kept == Kept::Places).map(|scanned| scanned.id).max();
         // Entries are in the order in which they were written.
         let unread = entries.partition_point(|(_, at)| Some(at.segment) <= left);
         let places = entries.drain(..unread).map(|(Entry { index, term, .. }, at)| Place { index, term, at }).collect();
-        (Self { dir: dir.to_owned(), places }, entries.into_iter().map(|(entry, _)| entry).collect())
+        entries.shrink_to_fit();
+        Self { dir: dir.to_owned(), places }
     }
 
     /// Whether nothing is left.
@@ -84,7 +85,7 @@ impl Unread {
     pub fn read_some<D: Disk>(&mut self, disk: &D) -> Result<Vec<Entry>, Fatal> {
         let Some(first) = self.places.front().copied() else { return Ok(Vec::new()) };
         let path = disk::join(&self.dir, &segment::name(first.at.segment));
-        let bytes = disk::read(disk, &path).map_err(disk::fatal("read WAL"))?;
+        let (bytes, _) = disk::read_around_holes(disk, &path).map_err(disk::fatal("read WAL"))?;
         let mut entries = Vec::new();
         for batch in segment::scan(first.at.segment, &bytes) {
             for logged in batch.logged.into_iter().flatten() {

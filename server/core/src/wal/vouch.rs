@@ -115,6 +115,28 @@ pub(super) fn read<D: Disk>(disk: &D, dir: &str) -> io::Result<Position> {
     Ok(slots.max().unwrap_or_default())
 }
 
+/// Whether a place that the file once had may be lost: the file is gone or blank, or one of its slots is damaged.
+///
+/// A crash leaves each slot as it was or as it was written, so it never causes that once the file has been synced.
+pub(super) fn may_understate<D: Disk>(disk: &D, dir: &str) -> io::Result<bool> {
+    let file = match disk.open(&disk::join(dir, NAME)) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(true),
+        opened => opened?,
+    };
+
+    let mut has_place = false;
+    for slot in 0..SLOTS {
+        let mut bytes = [0; SAID_BYTES];
+        let is_read = file.read_at(&mut bytes, slot * SLOT_BYTES).is_ok_and(|read| read == SAID_BYTES);
+        let is_intact = decode(&bytes).is_some();
+        if !is_read || !is_intact && bytes != [0; SAID_BYTES] {
+            return Ok(true);
+        }
+        has_place |= is_intact;
+    }
+    Ok(!has_place)
+}
+
 fn read_slot(file: &impl File, slot: u64) -> io::Result<Option<Position>> {
     let mut bytes = [0; SAID_BYTES];
     let read = file.read_at(&mut bytes, slot * SLOT_BYTES)?;

@@ -3,7 +3,7 @@
 use super::record::{Record, Start};
 use super::recover::Segment;
 use super::segment::{self, Header, Position};
-use super::{Error, Wal, create};
+use super::{Error, Wal, clean_up, create};
 use crate::disk::{self, Disk, File as _};
 use crate::limits;
 use crate::outcome::Fatal;
@@ -96,8 +96,8 @@ impl<D: Disk> Wal<D> {
                 self.sync()?;
             }
             match oldest.id < self.retired_below {
-                true => self.unlink(&self.path(&segment::name(oldest.id)))?,
-                false => self.reserve.recycle(&self.disk, &self.dir, oldest.id, oldest.length)?,
+                true => clean_up(&self.disk, &self.path(&segment::name(oldest.id))),
+                false => self.reserve.recycle(&self.disk, &self.dir, oldest.id, oldest.length),
             }
             self.older.pop_front();
             trimmed = true;
@@ -236,7 +236,7 @@ impl<D: Disk> Wal<D> {
         if let Err(error) = file.write_at(&buffer, 0) {
             let error = self.full_or_poison("write a new segment", error);
             // Recovery ignores a segment without a first batch. The removal only frees the space.
-            let _ = self.disk.unlink(&path);
+            clean_up(&self.disk, &path);
             return Err(error);
         }
         self.older.push_back(Segment { end: base.offset, ..self.head });
@@ -282,10 +282,6 @@ impl<D: Disk> Wal<D> {
     /// Allocates files for future segments, as far as the disk has space.
     pub(super) fn fill_reserve(&mut self) -> Result<(), Fatal> {
         self.reserve.fill(&self.disk, &self.dir).map_err(|error| self.poison("allocate a segment", error))
-    }
-
-    pub(super) fn unlink(&self, path: &str) -> Result<(), Fatal> {
-        disk::remove(&self.disk, path).map_err(disk::fatal("remove a segment"))
     }
 
     fn path(&self, name: &str) -> String {

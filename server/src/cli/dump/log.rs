@@ -53,6 +53,10 @@ pub(super) fn dump(
         // One segment at a time: the WAL may be larger than memory.
         match inspect::read(disk, FOLDER, id) {
             Ok(segment) => {
+                for hole in segment.holes.ranges() {
+                    let what = format!("{} bytes cannot be read", hole.end - hole.start);
+                    walk.out.damage(&path(id), Some(hole.start), &what)?;
+                }
                 walk.ends(&segment, &segments)?;
                 walk.segment(&segment)?;
             }

@@ -7,7 +7,7 @@ use super::keys::Keys;
 use anyhow::Result;
 use mechi_core::disk::{self, join};
 use mechi_core::outcome::Fatal;
-use mechi_core::snapshot::manifest::{self, Manifest};
+use mechi_core::snapshot::manifest::Manifest;
 use mechi_core::snapshot::{self, Reader, chunk};
 use mechi_core::store::tally::Tally;
 use mechi_core::types::{Index, Term};
@@ -36,7 +36,7 @@ pub(super) fn dump(
         out.damage(&join(FOLDER, &name), None, "the file is missing, and the log has recorded this snapshot")?;
     }
     let mut named = BTreeSet::new();
-    let manifests: Vec<_> = names.iter().filter(|name| name.ends_with(manifest::SUFFIX)).collect();
+    let manifests: Vec<_> = names.iter().filter(|name| disk::own::is_manifest(name)).collect();
     if manifests.is_empty() {
         out.head("snapshot", &[("found", "none".into())])?;
     }
@@ -51,7 +51,7 @@ pub(super) fn dump(
         }
     }
     // Left over from a snapshot that was not finished or not yet removed, or of a damaged manifest.
-    for name in names.iter().filter(|name| name.ends_with(chunk::SUFFIX) && !named.contains(*name)) {
+    for name in names.iter().filter(|name| disk::own::is_chunk(name) && !named.contains(*name)) {
         let path = join(FOLDER, name);
         out.head("chunk", &[("file", path.clone().into()), ("note", "no manifest names it".into())])?;
         if let Err(error) = snapshot::check_file(disk, &path) {

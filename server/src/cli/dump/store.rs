@@ -10,6 +10,8 @@ use crate::storage::disk::RealDisk;
 use crate::storage::recovery::folder::{self, STORE_DIR};
 use crate::storage::store::SledStore;
 use anyhow::{Context, Result, bail};
+use mechi_core::disk::Disk;
+use mechi_core::disk::own::Folder;
 use mechi_core::store::checkpoint::{Checkpoint, Scan};
 use mechi_core::store::entry::Entry;
 use mechi_core::store::generation::visit_unsealed;
@@ -36,7 +38,8 @@ pub(super) fn dump(path: &Path, arguments: &Arguments, out: &mut Out) -> Result<
     if !path.is_dir() {
         return Ok(out.damage(&name, None, "it is not a directory")?);
     }
-    let copy = Copy::make(path).with_context(|| format!("copy {} to read it", path.display()))?;
+    let copy = Copy::make()?;
+    copy_own(path, &copy.0, Folder::Database, out).with_context(|| format!("copy {} to read it", path.display()))?;
     // The copy has no snapshots, so that damage shows.
     let store = SledStore::new(RealDisk::new(&copy.0), ".", "none");
     let read = contents(&store, arguments, out);
@@ -135,21 +138,17 @@ fn sealed(
     Ok(tally)
 }
 
-/// A copy of a folder in the temporary one; removed when dropped.
+/// A temporary folder for a copy; removed when dropped.
 struct Copy(PathBuf);
 
 impl Copy {
-    fn make(from: &Path) -> Result<Self> {
+    fn make() -> Result<Self> {
         let free = (0..).map(|n| std::env::temp_dir().join(format!("mechi-dump-{}-{n}", std::process::id())));
         for to in free.take(1000) {
             match DirBuilder::new().mode(0o700).create(&to) {
                 Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
                 Err(error) => return Err(error).with_context(|| format!("create {}", to.display())),
-                Ok(()) => {
-                    let made = Self(to);
-                    copy(from, &made.0)?;
-                    return Ok(made);
-                }
+                Ok(()) => return Ok(Self(to)),
             }
         }
         bail!("the temporary folder is full of dumps")
@@ -163,15 +162,23 @@ impl Drop for Copy {
     }
 }
 
-fn copy(from: &Path, to: &Path) -> Result<()> {
-    for entry in fs::read_dir(from)? {
-        let entry = entry?;
-        let to = to.join(entry.file_name());
-        if entry.file_type()?.is_dir() {
-            fs::create_dir(&to)?;
-            copy(&entry.path(), &to)?;
-        } else {
-            fs::copy(entry.path(), &to)?;
+/// Copies Mechi's own files of a `folder`, and reports the sectors that cannot be read.
+fn copy_own(from: &Path, to: &Path, folder: Folder, out: &mut Out) -> Result<()> {
+    let source = RealDisk::new(from);
+    for name in source.list("")?.iter().filter(|name| folder.owns(name)) {
+        let path = source.resolve(name);
+        if let Some(subfolder) = folder.subfolder(name).filter(|_| path.is_dir()) {
+            fs::create_dir(to.join(name))?;
+            copy_own(&path, &to.join(name), subfolder, out)?;
+            continue;
+        }
+
+        if !path.is_file() {
+            continue;
+        }
+        for hole in source.copy_readable(name, &to.join(name))?.ranges() {
+            let what = format!("{} bytes cannot be read", hole.end - hole.start);
+            out.damage(&path.display().to_string(), Some(hole.start), &what)?;
         }
     }
     Ok(())

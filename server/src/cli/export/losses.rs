@@ -15,7 +15,10 @@ use std::ops::RangeInclusive;
 pub(super) fn accept(partial: Partial, is_allowed: bool, notes: &mut Vec<String>) -> Result<(State, Catalog)> {
     let Partial { state, catalog, losses } = partial;
     let mut lines: Vec<String> = losses.iter().map(describe).collect();
-    if losses.iter().any(|loss| matches!(loss, Loss::Value(..) | Loss::Revisions(_) | Loss::Entries(..))) {
+    if losses
+        .iter()
+        .any(|loss| matches!(loss, Loss::Value(..) | Loss::Revisions(_) | Loss::Entries(..) | Loss::Proof(_)))
+    {
         lines.push(
             "note: a key whose newest change is missing has its older state, so a deleted key can reappear".into(),
         );
@@ -39,6 +42,8 @@ fn describe(loss: &Loss) -> String {
     match loss {
         Loss::Value(revision, key) => format!("missing: revision {revision}, the value of {}", quote(key)),
         Loss::Revisions(range) => format!("missing: {}, with unknown keys", span("revision", "revisions", range)),
+        Loss::Deletion(key) => format!("missing: the proof that {} was not deleted before the compaction", quote(key)),
+        Loss::Proof(after) => format!("missing: the proof that the database has all changes after revision {after}"),
         Loss::Metadata(range) => format!("missing: {} of the WAL, apart from changes to keys", entries(range)),
         Loss::Entries(range, after) => {
             format!("missing: {} of the WAL, written after revision {after}", entries(range))
@@ -53,9 +58,10 @@ fn describe(loss: &Loss) -> String {
             )
         }
         Loss::Correction(file) => format!("note: the damage in {file} was taken for one flipped bit, and corrected"),
-        Loss::Outcomes(range) => {
+        Loss::Outcomes(range, after) => {
             format!(
-                "note: {} met incomplete data, and may have other outcomes and revisions than before",
+                "note: {} met incomplete data, and may have other outcomes and revisions than before, after revision \
+                 {after}",
                 entries(range)
             )
         }

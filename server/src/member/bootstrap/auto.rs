@@ -18,9 +18,9 @@ use crate::tls::Tls;
 use anyhow::{Context, Result, bail, ensure};
 use mechi_core::auth::Caller;
 use mechi_core::disk::Disk;
+use mechi_core::disk::own::{self, Folder};
 use mechi_core::types::MemberId;
 use mechi_proto::mechipb::command::Request;
-use std::io::ErrorKind;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -75,7 +75,7 @@ impl<'a> Newcomer<'a> {
     pub async fn wait(&self, tls: Option<&Tls>) -> Result<Config> {
         let (config, mut complained) = (self.config, Instant::now());
         let transport = Transport::brief(config, tls);
-        self.delete_discarded()?;
+        self.delete_discarded();
         if self.planned.others().next().is_none() {
             return Ok(config.clone());
         }
@@ -151,15 +151,14 @@ impl<'a> Newcomer<'a> {
             .and_then(|()| disk.sync_dir(""))
             .with_context(|| format!("rename member/ in {}", folder.display()))?;
         tracing::warn!("this member was removed, and its cluster has added it again: its former data is deleted");
-        self.delete_discarded()
+        self.delete_discarded();
+        Ok(())
     }
 
-    fn delete_discarded(&self) -> Result<()> {
-        let folder = self.config.data_dir.join(DISCARDED);
-        match std::fs::remove_dir_all(&folder) {
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-            removed => removed.with_context(|| format!("delete {}", folder.display())),
-        }
+    fn delete_discarded(&self) {
+        let data_dir = &self.config.data_dir;
+        recovery::folder::return_foreign(Folder::Member, &data_dir.join(DISCARDED), &data_dir.join("member"));
+        own::remove(&RealDisk::new(data_dir), Folder::Data, "", DISCARDED);
     }
 }
 

@@ -141,7 +141,8 @@ fn files_of_a_killed_process_are_used_if_they_are_right_and_else_removed() {
     std::fs::write(file(b.dir.path(), &format!("{right}.part")), &bytes[..bytes.len() - 1000]).unwrap();
     std::fs::write(file(b.dir.path(), &format!("{wrong}.part")), vec![0; 500_000]).unwrap();
     std::fs::write(file(b.dir.path(), &format!("{long}.part")), vec![0; 5_000_000]).unwrap();
-    std::fs::write(file(b.dir.path(), "of-another.chunk.part"), "old").unwrap();
+    let of_another = "0000000000000009-00000000-0000000000000007-00000005.chunk.part";
+    std::fs::write(file(b.dir.path(), of_another), "old").unwrap();
     std::fs::write(file(b.dir.path(), &format!("{}.part", manifest.name())), "of another member").unwrap();
     offer(a, b, &manifest);
     assert_eq!(b.next(), Heard::Received(10, 2));
@@ -230,7 +231,8 @@ fn a_fetched_snapshot_is_kept_until_it_is_installed() {
     offer(a, b, &manifest);
     assert_eq!(b.next(), Heard::Received(10, 2));
     let disk = RealDisk::new(b.dir.path());
-    std::fs::write(b.dir.path().join("snap/x.chunk"), "garbage").unwrap();
+    let garbage = "snap/0000000000000009-00000000-0000000000000007-00000005.chunk";
+    std::fs::write(b.dir.path().join(garbage), "garbage").unwrap();
     let freed = snapshot::collect_garbage_but(&disk, "snap", &[], &|name| b.pins.is_pinned(name)).unwrap();
     assert_eq!(freed, 7);
     assert!(is_whole(b.dir.path(), &manifest));

@@ -11,15 +11,18 @@ use mechi_core::apply::state::State;
 use mechi_core::entry::Entry;
 use mechi_core::outcome::Fatal;
 use mechi_core::recovery::Base;
+use mechi_core::snapshot::manifest::Manifest;
 use mechi_core::store::Store;
 use mechi_core::store::catalog::{Catalog, Sizes};
 use mechi_core::store::checkpoint::Checkpoint;
+use mechi_core::store::generation::Generation;
 use mechi_core::store::usable::{self, Unusable};
+use mechi_core::wal::Recovered;
 use mechi_core::{command, restore, snapshot};
-use mechi_proto::mechipb::{Command, command::Request};
+use mechi_proto::mechipb::{Command, StateMeta, command::Request};
 use std::path::Path;
 
-/// The state as of the checkpoint.
+/// A state with its database.
 pub(super) struct Restored {
     pub(super) state: State,
     pub(super) store: SledStore,
@@ -28,24 +31,24 @@ pub(super) struct Restored {
     pub(super) rebuilt: Option<Unusable>,
 }
 
-/// Restores the state of the `checkpoint` that was loaded from `store`. If that cannot be used, the store is set aside
-/// and a new one is filled from the snapshot.
-pub(super) fn restore(
-    disk: &RealDisk,
-    store: SledStore,
-    checkpoint: Result<Option<Checkpoint>, Fatal>,
-    base: &mut Base<RealDisk>,
-    cluster_id: u64,
-) -> Result<Restored> {
+/// Takes the database of a rehearsal into use, and removes the generations after its checkpoint.
+pub(super) fn adopt(disk: &RealDisk, Restored { store, catalog, .. }: &Restored) -> Result<()> {
+    let sealed: Vec<u64> = catalog.generations().map(Generation::id).collect();
+    store.set_may_write(true);
+    store.retain(&sealed)?;
+    // A read of a damaged block opens sled, which writes.
+    if sealed.is_empty() { Ok(()) } else { make_room(disk, 0) }
+}
+
+/// Restores the state of the checkpoint. If that cannot be used, the store is set aside and a new one is filled from
+/// the snapshot.
+pub(super) fn restore(disk: &RealDisk, base: &mut Base<RealDisk>, cluster_id: u64) -> Result<Restored> {
+    let store = SledStore::new(disk.clone(), STORE_DIR, SNAP_DIR);
+    let checkpoint = Checkpoint::load(&store);
     let (own, mut others) = (disk.resolve(STORE_DIR), folder::stores(&disk.resolve("member"))?);
     others.retain(|path| *path != own);
     others.iter().try_for_each(|path| folder::set_aside(disk, path))?;
     let has_checkpoint = matches!(checkpoint, Ok(Some(_)));
-    if let Ok(Some(checkpoint)) = &checkpoint
-        && !is_foreign(disk, checkpoint, cluster_id, base)?
-    {
-        usable::check_wal_reaches(&checkpoint.meta, &base.recovered, base.snapshot_index())?;
-    }
     // Opening sled writes to its files. Without a checkpoint, a database that was set aside may still be needed.
     if has_checkpoint {
         make_room(disk, 0)?;
@@ -53,15 +56,14 @@ pub(super) fn restore(
     let damaged = |error: Fatal| Unusable::Damaged(error.to_string());
     let restored = checkpoint.map_err(damaged).and_then(|checkpoint| match checkpoint {
         Some(checkpoint) => {
-            if is_foreign(disk, &checkpoint, cluster_id, base).map_err(damaged)? {
+            if is_foreign(disk, &checkpoint.meta, cluster_id, &base.recovered).map_err(damaged)? {
                 return Err(Unusable::Damaged("it belongs to another cluster".into()));
             }
             usable::check(&checkpoint.meta, &base.recovered, base.snapshot_index())?;
             restore::restore(&store, checkpoint, Sizes::default()).map_err(damaged)
         }
         None if !others.is_empty() => Err(Unusable::OtherFormat),
-        // A young member has all its changes in the WAL.
-        None if base.snapshot.is_none() && base.recovered.clean.is_none() && base.check_meets().is_ok() => {
+        None if is_young(base.snapshot.as_ref(), &base.recovered) => {
             store.retain(&[]).map_err(damaged)?;
             Ok((State::empty(), Catalog::new(Sizes::default())))
         }
@@ -89,9 +91,13 @@ pub(super) fn restore(
     Ok(Restored { state, store, catalog, rebuilt: Some(why) })
 }
 
-/// Whether the checkpoint has another cluster id than the member, or another founding than its snapshot or WAL.
-fn is_foreign(disk: &RealDisk, checkpoint: &Checkpoint, cluster_id: u64, base: &Base<RealDisk>) -> Result<bool, Fatal> {
-    let (meta, differ) = (&checkpoint.meta, |one: u64, other: u64| one != 0 && other != 0 && one != other);
+/// Whether a member without a checkpoint never had one. All its changes are in the WAL then.
+pub(super) fn is_young(snapshot: Option<&Manifest>, wal: &Recovered) -> bool {
+    snapshot.is_none() && wal.clean.is_none() && wal.first_index <= 1
+}
+
+/// Whether the checkpoint with the state `meta` has another cluster id than the member.
+pub(super) fn is_foreign(disk: &RealDisk, meta: &StateMeta, cluster_id: u64, wal: &Recovered) -> Result<bool, Fatal> {
     // A recovery gives the member a new cluster id by an entry after the checkpoint.
     let is_reset =
         |command: &Command| matches!(&command.request, Some(Request::ClusterReset(to)) if to.cluster_id == cluster_id);
@@ -99,24 +105,8 @@ fn is_foreign(disk: &RealDisk, checkpoint: &Checkpoint, cluster_id: u64, base: &
         entry.index > meta.applied_index
             && command::decode(&entry.data).is_ok_and(|it| it.commands.iter().any(is_reset))
     };
-    // The founding is computed from one of a cluster's first entries.
-    let founds = |entry: &Entry| State::founding_of(entry) == meta.founding;
-    Ok(differ(meta.cluster_id, cluster_id) && !has_entry(disk, base, resets)?
-        || match &base.snapshot {
-            Some(manifest) => differ(meta.founding.into(), manifest.meta.founding.into()),
-            None => meta.founding != 0 && base.recovered.first_index <= 1 && !has_entry(disk, base, founds)?,
-        })
-}
-
-/// Whether the WAL has an entry that is `wanted`.
-fn has_entry(disk: &RealDisk, base: &Base<RealDisk>, wanted: impl Fn(&Entry) -> bool) -> Result<bool, Fatal> {
-    let mut unread = base.recovered.unread.clone();
-    while !unread.is_empty() {
-        if unread.read_some(disk)?.iter().any(&wanted) {
-            return Ok(true);
-        }
-    }
-    Ok(base.recovered.entries.iter().any(wanted))
+    let has_other_id = cluster_id != 0 && ![0, cluster_id].contains(&meta.cluster_id);
+    Ok(has_other_id && !wal.has_entry(disk, resets)?)
 }
 
 /// Deletes what was set aside, and then the ballast, while the disk may lack room for `bytes` of records.
@@ -126,7 +116,7 @@ fn make_room(disk: &RealDisk, bytes: u64) -> Result<()> {
         Ok(free < bytes.saturating_add(STORE_SPARE_BYTES).saturating_mul(2))
     };
     if is_short()? {
-        folder::remove_aside(&disk.resolve("member"))?;
+        folder::remove_aside(&disk.resolve("member"));
     }
     if is_short()? {
         space::free_evidence(disk)?;

@@ -5,6 +5,7 @@ use crate::failpoint::failpoint;
 use crate::storage::disk::RealDisk;
 use anyhow::{Context, Result, bail, ensure};
 use mechi_core::disk::Disk;
+use mechi_core::disk::own::{self, Folder};
 use mechi_etcd::{directory, wal};
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind};
@@ -12,9 +13,6 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Once;
 use std::time::{Duration, SystemTime};
-
-/// Prefix of a database's folder. Released versions remove such a folder unless they have made it.
-const STORE: &str = "store-";
 
 /// The folder of this version's database in the data directory.
 pub const STORE_DIR: &str = "member/store-v3";
@@ -108,7 +106,7 @@ pub fn is_own(disk: &RealDisk) -> Result<bool> {
 }
 
 /// Warns of etcd's files in a member's directory. Refuses them if clients may have written to that etcd, since the member
-/// lacks those writes and would delete the database with its old snapshots.
+/// lacks those writes.
 fn tolerate_leftovers(disk: &RealDisk, etcd_wal: Option<&Path>) -> Result<()> {
     static WARNED: Once = Once::new();
     let (data_dir, database) = (disk.root().display(), disk.resolve(directory::DATABASE));
@@ -195,19 +193,14 @@ pub fn unique_name() -> String {
     }
 }
 
-/// Lists the folders of databases, of any version.
+/// Lists the folders of databases, of any release.
 pub fn stores(member: &Path) -> Result<Vec<PathBuf>> {
-    let mut found = entries(member)?;
-    found.retain(|path| path.file_name().and_then(|name| name.to_str()).is_some_and(|name| name.starts_with(STORE)));
-    found.sort();
-    Ok(found)
+    entries(member, own::is_database)
 }
 
 /// Lists the folders that [`set_aside`] renamed.
 pub fn aside(member: &Path) -> Result<Vec<PathBuf>> {
-    let mut found = entries(member)?;
-    found.retain(|path| path.file_name().and_then(|name| name.to_str()).is_some_and(|name| name.starts_with(ASIDE)));
-    Ok(found)
+    entries(member, own::is_aside)
 }
 
 /// Renames a store's folder so that it is never opened again; durable when it returns.
@@ -219,24 +212,46 @@ pub fn set_aside(disk: &RealDisk, folder: &Path) -> Result<()> {
     failpoint!("rebuild_before_swap");
     fs::rename(folder, &to).with_context(|| format!("set {} aside", folder.display()))?;
     failpoint!("rebuild_after_swap");
-    disk.sync_dir("member").context("sync member")
+    disk.sync_dir("member").context("sync member")?;
+    return_foreign(Folder::Database, &to, folder);
+    Ok(())
 }
 
-/// Removes the folders that [`set_aside`] renamed; returns the bytes that were freed.
-pub fn remove_aside(member: &Path) -> Result<u64> {
-    // A file or a link may have had the database's name.
-    remove(aside(member)?, |path| if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) })
+/// Puts all that is not Mechi's back to its `former` place, after a `folder` was `renamed` to get rid of it at once.
+/// A failure is only logged: the files are then still in the renamed folder.
+pub fn return_foreign(folder: Folder, renamed: &Path, former: &Path) {
+    // A link or a file may have had the folder's name.
+    if !fs::symlink_metadata(renamed).is_ok_and(|found| found.is_dir()) {
+        return;
+    }
+
+    for entry in fs::read_dir(renamed).into_iter().flatten().flatten() {
+        let name = entry.file_name();
+        let text = name.to_string_lossy();
+        let to = former.join(&name);
+        if let Some(subfolder) = folder.subfolder(&text) {
+            return_foreign(subfolder, &entry.path(), &to);
+        } else if !folder.owns(&text) && fs::symlink_metadata(&to).is_err() {
+            let made = DirBuilder::new().mode(0o700).recursive(true).create(former);
+            if let Err(error) = made.and_then(|()| fs::rename(entry.path(), &to)) {
+                tracing::warn!(file = %entry.path().display(), %error, "a file of another program was moved here");
+            }
+        }
+    }
+}
+
+/// Removes the stores that [`set_aside`] renamed; returns the bytes that were freed.
+pub fn remove_aside(member: &Path) -> u64 {
+    own::remove_all(&RealDisk::new(member), Folder::Member, "", own::is_aside).bytes
 }
 
 /// Lists the stores that [`keep_diverged`] kept, with their age.
 pub fn diverged(member: &Path) -> Result<Vec<(PathBuf, Duration)>> {
     let mut found = Vec::new();
-    for path in entries(member)? {
-        if path.file_name().and_then(|name| name.to_str()).is_some_and(|name| name.starts_with(DIVERGED)) {
-            let changed = fs::metadata(&path).and_then(|found| found.modified());
-            let changed = changed.with_context(|| format!("stat {}", path.display()))?;
-            found.push((path, changed.elapsed().unwrap_or_default()));
-        }
+    for path in entries(member, own::is_diverged)? {
+        let changed = fs::metadata(&path).and_then(|found| found.modified());
+        let changed = changed.with_context(|| format!("stat {}", path.display()))?;
+        found.push((path, changed.elapsed().unwrap_or_default()));
     }
     Ok(found)
 }
@@ -244,10 +259,11 @@ pub fn diverged(member: &Path) -> Result<Vec<(PathBuf, Duration)>> {
 /// Keeps the store of a member that differed from the majority at `index`, for inspection, and removes an older one of
 /// these. Durable when it returns; `None` if there is no store.
 pub fn keep_diverged(member: &Path, index: u64) -> Result<Option<PathBuf>> {
-    remove_diverged(member)?;
+    remove_diverged(member);
     let Some(store) = stores(member)?.pop() else { return Ok(None) };
     let to = member.join(format!("{DIVERGED}{index}"));
     fs::rename(&store, &to).with_context(|| format!("set {} aside", store.display()))?;
+    return_foreign(Folder::Database, &to, &store);
     // A rename does not change the folder's time, from which its age is counted.
     File::open(&to)
         .and_then(|folder| folder.set_modified(SystemTime::now()))
@@ -257,29 +273,8 @@ pub fn keep_diverged(member: &Path, index: u64) -> Result<Option<PathBuf>> {
 }
 
 /// Removes the store that [`keep_diverged`] kept; returns the bytes that were freed.
-pub fn remove_diverged(member: &Path) -> Result<u64> {
-    remove(diverged(member)?.into_iter().map(|(path, _)| path).collect(), |path| fs::remove_dir_all(path))
-}
-
-/// Removes folders with `remove_all`; returns the bytes that were freed. On NFS a folder with open files stays, as of a store
-/// that hangs; a later start removes it.
-fn remove(folders: Vec<PathBuf>, remove_all: impl Fn(&Path) -> io::Result<()>) -> Result<u64> {
-    let mut freed = 0;
-    for path in folders {
-        let before = bytes(&path);
-        match remove_all(&path) {
-            Err(error) if !is_open_on_nfs(&error) => {
-                return Err(error).with_context(|| format!("remove {}", path.display()));
-            }
-            _ => freed += before.saturating_sub(bytes(&path)),
-        }
-    }
-    Ok(freed)
-}
-
-/// Whether removing failed because a file is still open on NFS, which only renames it then.
-fn is_open_on_nfs(error: &io::Error) -> bool {
-    matches!(error.kind(), ErrorKind::DirectoryNotEmpty | ErrorKind::ResourceBusy)
+pub fn remove_diverged(member: &Path) -> u64 {
+    own::remove_all(&RealDisk::new(member), Folder::Member, "", own::is_diverged).bytes
 }
 
 /// Bytes of all files below a folder; unreadable ones count 0.
@@ -298,9 +293,10 @@ fn sync_dir(dir: &Path) -> Result<()> {
     synced.with_context(|| format!("sync {}", dir.display()))
 }
 
-fn entries(dir: &Path) -> Result<Vec<PathBuf>> {
-    let list = || fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect::<std::io::Result<Vec<_>>>();
-    list().with_context(|| format!("list {}", dir.display()))
+/// The paths in `dir` whose name `is_chosen`, ascending.
+fn entries(dir: &Path, is_chosen: fn(&str) -> bool) -> Result<Vec<PathBuf>> {
+    let names = RealDisk::new(dir).list("").with_context(|| format!("list {}", dir.display()))?;
+    Ok(names.iter().filter(|name| is_chosen(name)).map(|name| dir.join(name)).collect())
 }
 
 #[cfg(test)]
@@ -308,23 +304,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn removal_skips_a_folder_with_an_open_nfs_file_and_reports_other_errors() {
+    fn a_store_that_is_set_aside_and_removed_leaves_the_files_of_others_in_their_places() {
         let dir = tempfile::tempdir().unwrap();
-        let lost = dir.path().join("aside-0");
-        fs::create_dir(&lost).unwrap();
-        fs::write(lost.join("db"), [0; 700]).unwrap();
-        fs::write(lost.join("conf"), [0; 50]).unwrap();
-        let as_nfs = |path: &Path| {
-            fs::remove_file(path.join("conf"))?;
-            fs::rename(path.join("db"), path.join(".nfs01"))?;
-            fs::remove_dir(path)
-        };
-        assert_eq!(remove(vec![lost.clone()], as_nfs).unwrap(), 50);
-        let busy = |_: &Path| Err(io::Error::from(ErrorKind::ResourceBusy));
-        assert_eq!(remove(vec![lost.clone()], busy).unwrap(), 0);
-        let denied = |_: &Path| Err(io::Error::from(ErrorKind::PermissionDenied));
-        assert!(remove(vec![lost.clone()], denied).is_err());
-        assert_eq!(remove_aside(dir.path()).unwrap(), 700);
-        assert!(!lost.exists());
+        let disk = RealDisk::new(dir.path());
+        let store = disk.resolve(STORE_DIR);
+        fs::create_dir_all(store.join("00000001")).unwrap();
+        for name in ["checkpoint", "00000001/db", "notes", "00000001/db.copy"] {
+            fs::write(store.join(name), [0; 50]).unwrap();
+        }
+
+        set_aside(&disk, &store).unwrap();
+        assert_eq!(remove_aside(&disk.resolve("member")), 100);
+        assert_eq!(disk.list("member").unwrap(), ["store-v3"]);
+        assert_eq!(disk.list(STORE_DIR).unwrap(), ["00000001", "notes"]);
+        assert_eq!(disk.list("member/store-v3/00000001").unwrap(), ["db.copy"]);
     }
 }

@@ -4,6 +4,7 @@
 //! its own instead. The state comes from the database's checkpoint and the WAL after it.
 
 mod database;
+mod examine;
 pub mod folder;
 pub mod founders;
 pub mod identity;
@@ -14,6 +15,7 @@ pub mod replace;
 pub mod salvage;
 pub mod small;
 pub mod space;
+pub mod tag;
 mod unsynced;
 
 pub use database::set_stores_aside;
@@ -24,17 +26,17 @@ use crate::failpoint::failpoint;
 use crate::limits::INDEX_RECORD_BYTES;
 use crate::storage::damage;
 use crate::storage::disk::RealDisk;
-use crate::storage::store::{Database, SledStore};
+use crate::storage::store::Database;
 use anyhow::{Context, Result, bail};
+use examine::{Examined, examine};
 use identity::Identity;
 use mechi_core::apply::state::State;
 use mechi_core::disk::{self, Disk};
 use mechi_core::entry::LogTail;
 use mechi_core::outcome::Fatal;
-use mechi_core::recovery::{Base, Tail, catch_up, open_base};
+use mechi_core::recovery::{Base, Tail, catch_up};
 use mechi_core::snapshot::manifest::Manifest;
 use mechi_core::snapshot::{self, Damage};
-use mechi_core::store::checkpoint::Checkpoint;
 use mechi_core::store::usable::Unusable;
 use mechi_core::types::{Index, MemberId, Term};
 use mechi_core::wal::{Wal, WalOptions, inspect};
@@ -124,8 +126,8 @@ pub type Locks = Vec<<RealDisk as Disk>::Lock>;
 
 /// Opens a data directory.
 ///
-/// - Errors: a sentence for the person who starts the member, with the directory and the cause. Nothing was changed then,
-///   except that an unusable database may have been set aside, or a salvaged snapshot added.
+/// - Errors: a sentence for the person who starts the member, with the directory and the cause. Damage is found
+///   before any file is changed.
 pub fn open(settings: &Settings) -> Result<Opened> {
     let dir = &settings.data_dir;
     let disk = RealDisk::new(dir).with_log_in(settings.wal_dir.clone()).with_syncs(settings.syncs);
@@ -144,7 +146,7 @@ pub fn open(settings: &Settings) -> Result<Opened> {
         folder::ensure(&disk, log, "the WAL's directory")?;
         locks.push(lock(&disk, LOG_LOCK, log, "the WAL's directory")?);
     }
-    salvage::remove_scratch(&disk)?;
+    salvage::remove_scratch(&disk);
     let opened = match (open_or_rebuild(settings, &disk), &known) {
         (Err(error), Some(identity)) if error.is::<Damaged>() => open_salvaged(settings, &disk, identity, error),
         (opened, _) => opened,
@@ -197,19 +199,22 @@ fn open_files(settings: &Settings, disk: RealDisk, known: Option<Identity>) -> R
     }
     folder::protect(&disk.resolve("member"));
     let unsynced = unsynced::look(&disk, &settings.machine_boot)?;
-    let refuse = |error: Fatal| match error {
-        Fatal::Corrupt { .. } if unsynced.is_doubtful => refusal::of_base(&disk, error, member).context(unsynced::LOST),
-        error => refusal::of_base(&disk, error, member),
+    let explain = |error: anyhow::Error| match unsynced.is_doubtful && error.is::<Damaged>() {
+        true => error.context(unsynced::LOST),
+        false => error,
     };
+    let refuse = |error: Fatal| explain(refusal::of_base(&disk, error, member));
     let mut repaired = Vec::new();
     if !is_first_start {
         inspect::check_begun(&disk, WAL_DIR).map_err(refuse)?;
         repaired.extend(vouched_damage(&disk));
     }
-    let store = SledStore::new(disk.clone(), folder::STORE_DIR, SNAP_DIR);
-    let checkpoint = Checkpoint::load(&store);
-    let index = checkpoint.iter().flatten().map(|checkpoint| checkpoint.meta.applied_index).next().unwrap_or(0);
-    let mut base = open_base(&disk, WAL_DIR, SNAP_DIR, settings.wal, index).map_err(refuse)?;
+    let identity = known.as_ref().unwrap_or(&settings.identity);
+    warn_of_memory(&disk, settings);
+    let Examined { base, replayed } = examine(&disk, settings, identity).map_err(explain)?;
+
+    // From here on, the start writes.
+    let mut base = base.open(&disk, SNAP_DIR).map_err(refuse)?;
     unsynced::note(&disk, unsynced, &settings.machine_boot)?;
     failpoint!(if base.snapshot.is_some() && base.recovered.first_index > base.recovered.last_index, "snap_after_apply");
     if let Some(cut) = &base.recovered.cut {
@@ -222,22 +227,25 @@ fn open_files(settings: &Settings, disk: RealDisk, known: Option<Identity>) -> R
     }
     if let Some(manifest) = &base.snapshot {
         identity::mark_level(&disk, manifest.meta.feature_level);
-        // The kernel may kill the process soon, so this is logged before the state is read.
-        lacks_memory(manifest.tally.records, settings.memory_bytes).inspect(|why| tracing::warn!("{why}"));
     }
     let advise = |error| refusal::advise(error, member);
-    let cluster_id = known.as_ref().unwrap_or(&settings.identity).cluster_id;
-    let restored = database::restore(&disk, store, checkpoint, &mut base, cluster_id).map_err(advise)?;
+    let (restored, tail) = match replayed {
+        Some((restored, tail)) => {
+            database::adopt(&disk, &restored)?;
+            (restored, tail)
+        }
+        None => replay(settings, &disk, &mut base, identity.cluster_id).map_err(advise)?,
+    };
     for error in &base.damaged {
         tracing::warn!(%error, "a snapshot cannot be used");
     }
     let snapshots = snapshot_damage(&disk, &base)?;
-    let mut opened = replay(settings, disk, base, restored, is_first_start).map_err(advise)?;
+    let mut opened = assemble(disk, base, restored, tail, is_first_start)?;
     if matches!(opened.rebuilt, Some(Unusable::Damaged(_))) {
         let path = folder::STORE_DIR.to_owned();
         repaired.push(Damage { path, error: Fatal::EngineLost("the database has failed its checks".into()) });
     }
-    let small_files = small::files(&opened.disk, settings, known.as_ref().unwrap_or(&settings.identity), &opened.state);
+    let small_files = small::files(&opened.disk, settings, identity, &opened.state);
     opened.audit = Audit { repaired, snapshots, small_files };
     Ok(opened)
 }
@@ -259,22 +267,34 @@ fn snapshot_damage(disk: &RealDisk, base: &Base<RealDisk>) -> Result<Vec<Damage>
     Ok(found)
 }
 
-/// Applies the committed entries that the restored state lacks. The caller adds the locks.
+/// Restores or rebuilds the database, and applies the committed entries that it lacks.
 fn replay(
     settings: &Settings,
+    disk: &RealDisk,
+    base: &mut Base<RealDisk>,
+    cluster_id: u64,
+) -> Result<(database::Restored, Tail)> {
+    let mut restored = database::restore(disk, base, cluster_id)?;
+    let database::Restored { state, store, catalog, .. } = &mut restored;
+    state.found(settings.identity.voters.iter().copied().map(MemberId));
+    let tail = catch_up(state, &*store, catalog, disk, base.recovered.take_entries(), settings.resident_bytes)?;
+    Ok((restored, tail))
+}
+
+/// Puts the parts of an open directory together. The caller adds the locks and the audit.
+fn assemble(
     disk: RealDisk,
     base: Base<RealDisk>,
     restored: database::Restored,
+    tail: Tail,
     is_first_start: bool,
 ) -> Result<Opened> {
-    let database::Restored { mut state, store, mut catalog, rebuilt } = restored;
-    state.found(settings.identity.voters.iter().copied().map(MemberId));
+    let database::Restored { state, store, catalog, rebuilt } = restored;
     let newest = base.snapshot_index();
     let (mut snapshots, _) = snapshot::list(&disk, SNAP_DIR)?;
     snapshots.retain(|manifest| manifest.index() <= newest);
     let boot = base.recovered.boot;
-    let Base { wal, recovered, .. } = base;
-    let tail = catch_up(&mut state, &store, &mut catalog, &disk, recovered, settings.resident_bytes)?;
+    let wal = base.wal;
     let Tail { before, entries, hard_state } = tail;
     assert!(state.applied_index <= hard_state.commit, "what is applied is committed");
     let applied = (state.applied_index, state.applied_term);
@@ -293,6 +313,14 @@ fn replay(
         tail: LogTail { before, entries, hard_state },
         audit: Audit::default(),
     })
+}
+
+/// Warns before the state is read, since the kernel may kill the process then.
+fn warn_of_memory(disk: &RealDisk, settings: &Settings) {
+    let (manifests, _) = snapshot::list(disk, SNAP_DIR).unwrap_or_default();
+    if let Some(why) = manifests.last().and_then(|newest| lacks_memory(newest.tally.records, settings.memory_bytes)) {
+        tracing::warn!("{why}");
+    }
 }
 
 /// Explains that `memory_bytes` are too few for the index of `records`, if so: the index always stays in memory.

@@ -6,9 +6,9 @@ use super::small::ADVERTISED;
 use super::{SNAP_DIR, WAL_DIR, refusal, replace};
 use crate::storage::disk::RealDisk;
 use anyhow::{Context, Result, bail};
-use mechi_core::disk::{self, Disk, join};
+use mechi_core::disk::{self, Disk, join, own};
 use mechi_core::outcome::Fatal;
-use mechi_core::snapshot::{self, chunk, manifest};
+use mechi_core::snapshot;
 use mechi_core::wal::Wal;
 use std::io::{self, ErrorKind};
 use std::path::Path;
@@ -64,10 +64,7 @@ fn missing(disk: &RealDisk) -> anyhow::Error {
 
 /// Whether there is a file that a member writes only after its identity. etcd's files do not count.
 fn holds_data(disk: &RealDisk) -> Result<bool> {
-    let is_own = |name: &String| {
-        name.ends_with(chunk::SUFFIX)
-            || name.ends_with(manifest::SUFFIX) && snapshot::read_manifest(disk, &join(SNAP_DIR, name)).is_ok()
-    };
+    let is_own = |name: &String| own::is_chunk(name) || snapshot::read_manifest(disk, &join(SNAP_DIR, name)).is_ok();
     let exists = |path: &str| disk.resolve(path).try_exists().with_context(|| format!("stat {path}"));
     if exists(ADVERTISED)?
         || exists(replace::UNDER_WAY)?
@@ -91,10 +88,12 @@ fn holds_log(disk: &RealDisk) -> Result<bool> {
     }
 }
 
-/// The file names in the snapshots' folder; none if it is missing.
+/// The names of manifests and chunks; none if their folder is missing.
 fn snapshot_files(disk: &RealDisk) -> Result<Vec<String>, Fatal> {
-    match disk.list(SNAP_DIR) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
-        listed => listed.map_err(disk::fatal(format!("list {SNAP_DIR}"))),
-    }
+    let mut names = match disk.list(SNAP_DIR) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+        listed => listed.map_err(disk::fatal(format!("list {SNAP_DIR}")))?,
+    };
+    names.retain(|name| own::is_manifest(name) || own::is_chunk(name));
+    Ok(names)
 }

@@ -2,9 +2,10 @@
 //! of another member.
 //!
 //! Both folders then hold a file `pair` with the same random name and with the path of the other folder at the last start. A
-//! WAL in the data directory needs no such file, since both are always moved together.
+//! WAL in the data directory needs no such file: it cannot be unmounted, and its [`tag`] tells it from another
+//! member's.
 
-use super::{WAL_DIR, folder, refusal};
+use super::{WAL_DIR, folder, refusal, tag};
 use crate::storage::disk::RealDisk;
 use anyhow::{Context, Result, bail};
 use mechi_core::disk::{self, Disk, join};
@@ -116,6 +117,13 @@ pub fn check(disk: &RealDisk, member: u64) -> Result<()> {
     }
     let its = read(WAL_DIR)?;
     if Tie::fits(own.as_ref(), its.as_ref(), &data) {
+        if tag::differ(disk, "member", WAL_DIR) {
+            let what = format!(
+                "the WAL in {log} is not that of data directory {data}, but of another member or cluster: put this \
+                 member's own WAL back and start again"
+            );
+            return Err(refusal::doubtful(what, Some(member)));
+        }
         return Ok(());
     }
     if Tie::may_be_damaged(own.as_ref(), its.as_ref(), &data, &log) {
@@ -134,8 +142,18 @@ pub fn check(disk: &RealDisk, member: u64) -> Result<()> {
     )
 }
 
-/// Writes both files: with a new random name at the first start, later with the same name and the present paths.
+/// Ties an open WAL to its data directory: by the files `pair` if they are needed, and by the tags.
 pub fn tie(disk: &RealDisk, is_first_start: bool) -> Result<()> {
+    write_pair(disk, is_first_start)?;
+    match tag::write(disk, is_first_start) {
+        // A member must start on a full disk. The next start tries again.
+        Err(error) if disk::is_full(&error) && !is_first_start => Ok(()),
+        written => written.context("tie the WAL to its data directory"),
+    }
+}
+
+/// Writes both files: with a new random name at the first start, later with the same name and the present paths.
+fn write_pair(disk: &RealDisk, is_first_start: bool) -> Result<()> {
     let own = Tie::read(disk, "member")?;
     if own.is_none() && !disk.has_log_elsewhere() {
         return Ok(());

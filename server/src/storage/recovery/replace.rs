@@ -8,6 +8,7 @@ use super::{LOCK, LOG_LOCK, Locks, SNAP_DIR, Settings, WAL_DIR, folder, founders
 use crate::storage::disk::RealDisk;
 use crate::storage::store::SledStore;
 use anyhow::{Context, Result};
+use mechi_core::disk::own::{self, Folder};
 use mechi_core::disk::{self, Disk, join};
 use mechi_core::snapshot::manifest::Manifest;
 use mechi_core::store::checkpoint::Checkpoint;
@@ -15,9 +16,7 @@ use mechi_core::{repair, snapshot};
 use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mechipb::StateMeta;
 use std::fs;
-use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
 
 /// The folder into which the snapshot is fetched.
 pub const FETCHED_DIR: &str = "member/fetched";
@@ -70,7 +69,8 @@ pub fn install(disk: &RealDisk, settings: &Settings, snapshot: &Manifest) -> Res
     let [wal_aside, snap_aside] = aside(disk);
     // After an interrupted repair, the folders have the files that were damaged at first.
     if !disk.resolve(UNDER_WAY).try_exists()? {
-        [DAMAGED_DIR, &wal_aside].into_iter().try_for_each(|older| remove(&disk.resolve(older)))?;
+        own::remove(disk, Folder::Member, "member", DAMAGED);
+        own::remove(disk, Folder::Wal, WAL_DIR, DAMAGED);
     }
     // A start after a crash finds the cluster through this file.
     founders::store(disk, settings.identity.cluster_id, &settings.founders)?;
@@ -80,15 +80,15 @@ pub fn install(disk: &RealDisk, settings: &Settings, snapshot: &Manifest) -> Res
     }
     move_files(disk, "member", DAMAGED_DIR, |name| [identity::PATH, "member/pair"].contains(&&*join("member", name)))?;
     set_stores_aside(disk.root())?;
-    move_files(disk, WAL_DIR, &wal_aside, |name| is_of_wal(name) || name == pair::FILE)?;
-    move_files(disk, SNAP_DIR, &snap_aside, |name| name.ends_with(".chunk") || name.ends_with(".snap"))?;
+    move_files(disk, WAL_DIR, &wal_aside, is_of_wal)?;
+    move_files(disk, SNAP_DIR, &snap_aside, |name| own::is_chunk(name) || own::is_manifest(name))?;
     let is_needed = |name: &str| name == snapshot.name() || snapshot.chunks.iter().any(|chunk| chunk.name() == name);
     move_files(disk, FETCHED_DIR, SNAP_DIR, is_needed)?;
     repair::begin_wal(disk, WAL_DIR, settings.wal, snapshot)?;
     pair::tie(disk, true)?;
     settings.identity.store(disk)?;
     disk::remove(disk, UNDER_WAY)?;
-    remove(&disk.resolve(FETCHED_DIR))?;
+    own::remove(disk, Folder::Member, "member", "fetched");
     Ok(disk.sync_dir("member")?)
 }
 
@@ -100,16 +100,14 @@ fn aside(disk: &RealDisk) -> [String; 2] {
 
 /// Deletes the WAL and the snapshots that a finished repair has replaced; returns their bytes. [`done_at`] stays.
 pub(super) fn remove_replaced(disk: &RealDisk) -> Result<u64> {
-    let mut freed = 0;
-    for dir in aside(disk) {
-        if folder::is_there(&disk.resolve(&dir))? && !folder::is_there(&disk.resolve(UNDER_WAY))? {
-            for path in disk.list(&dir)?.iter().map(|name| join(&dir, name)) {
-                freed += fs::metadata(disk.resolve(&path))?.len();
-                disk.unlink(&path)?;
-            }
-        }
+    if folder::is_there(&disk.resolve(UNDER_WAY))? {
+        return Ok(0);
     }
-    Ok(freed)
+
+    let [wal, snapshots] = aside(disk);
+    let of_wal = own::remove_all(disk, Folder::Wal, &wal, |_| true);
+    let of_snapshots = own::remove_all(disk, Folder::Snapshots, &snapshots, |_| true);
+    Ok(of_wal.bytes + of_snapshots.bytes)
 }
 
 /// The Unix time of the last repair, as long as its damaged files are kept; else 0.
@@ -119,21 +117,17 @@ pub fn done_at(disk: &RealDisk) -> i64 {
 
 /// Whether the WAL has made a file; its folder may hold others.
 fn is_of_wal(name: &str) -> bool {
-    name.ends_with(".wal") || name.ends_with(".free") || name == "vouched"
+    Folder::Wal.owns(name) && name != DAMAGED
 }
 
 /// Moves the `chosen` files between two folders, durably. If `to` has a file of the same name, that one stays.
 fn move_files(disk: &RealDisk, from: &str, to: &str, chosen: impl Fn(&str) -> bool) -> Result<()> {
     for name in disk.list(from)?.into_iter().filter(|name| chosen(name)) {
         let (source, target) = (disk.resolve(&join(from, &name)), disk.resolve(&join(to, &name)));
-        let is_useless = name.ends_with(".free") || target.try_exists()?;
+        let is_useless = own::is_spare(&name) || target.try_exists()?;
         let moved = if is_useless { fs::remove_file(&source) } else { fs::rename(&source, &target) };
         moved.with_context(|| format!("move {} to {}", source.display(), target.display()))?;
     }
     disk.sync_dir(to)?;
     Ok(disk.sync_dir(from)?)
-}
-
-fn remove(folder: &Path) -> io::Result<()> {
-    fs::remove_dir_all(folder).or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }

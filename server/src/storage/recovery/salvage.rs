@@ -3,22 +3,24 @@
 
 use super::folder::{self, STORE_DIR};
 use super::identity::Identity;
-use super::{SNAP_DIR, WAL_DIR};
+use super::{SNAP_DIR, WAL_DIR, tag};
 use crate::limits::SALVAGE_MISSES_MAX;
 use crate::storage::disk::RealDisk;
 use crate::storage::store::{LOG, SledStore};
-use anyhow::{Context, Result};
-use mechi_core::disk::{self, Disk, join};
-use mechi_core::salvage::{Damaged, Remains, Salvage, Scratch};
+use anyhow::Result;
+use mechi_core::disk::own::{self, Folder};
+use mechi_core::disk::{self, Disk, File, join};
+use mechi_core::salvage::{Damaged, Evidence, Reading, Remains, Salvage, Scratch};
 use mechi_core::snapshot::chunk::Chunk;
 use mechi_core::store::Store;
 use mechi_core::store::checkpoint::Checkpoint;
 use mechi_core::types::Index;
 use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 
-/// The folder in which a start salvages. Nothing in it is needed afterwards.
-const SCRATCH_DIR: &str = "member/salvage";
+/// The folder in which a start rehearses and salvages. Nothing in it is needed afterwards.
+pub(super) const SCRATCH_DIR: &str = "member/salvage";
 
 /// The files of a database, which are never opened for writing.
 pub struct DatabaseFiles {
@@ -28,24 +30,33 @@ pub struct DatabaseFiles {
 }
 
 impl DatabaseFiles {
-    /// Of the database of a data directory and those that failed starts have set aside, the one that has most.
-    pub fn find(data_dir: &Path, scratch: &Path) -> Self {
+    /// The database of a data directory, and those that were set aside.
+    pub fn all(data_dir: &Path, scratch: &Path) -> Vec<Self> {
         let folders = folder::aside(&data_dir.join("member")).unwrap_or_default().into_iter();
-        let files = |folder| Self { folder, scratch: scratch.to_owned() };
-        let rank = |files: &Self| {
-            let index = files.checkpoint().and_then(Checkpoint::from_bytes).map(|it| it.meta.applied_index);
-            (index, folder::bytes(&files.folder))
-        };
-        let all = folders.chain([data_dir.join(STORE_DIR)]).map(files);
-        all.max_by_key(rank).expect("there is at least one")
+        let folders = folders.chain([data_dir.join(STORE_DIR)]);
+        folders.map(|folder| Self { folder, scratch: scratch.to_owned() }).collect()
     }
 
-    fn read_blocks(&self, id: u64) -> std::io::Result<Vec<u8>> {
-        let (name, copy) = (format!("{id:08}"), self.scratch.join("copy"));
+    /// The one among [`DatabaseFiles::all`] that has most.
+    pub fn fullest(all: &[Self]) -> &Self {
+        let rank = |files: &&Self| {
+            let index = files.checkpoint().and_then(Checkpoint::from_bytes).map(|found| found.meta.applied_index);
+            (index, folder::bytes(&files.folder))
+        };
+        all.iter().max_by_key(rank).expect("there is at least one")
+    }
+
+    fn read_blocks(&self, id: u64) -> io::Result<Vec<u8>> {
+        let name = format!("{id:08}");
+        let copy = self.scratch.join("copy");
+        let source = RealDisk::new(self.folder.join(&name));
         fs::create_dir_all(copy.join(&name))?;
-        for file in fs::read_dir(self.folder.join(&name))?.flatten().filter(|file| file.path().is_file()) {
-            fs::copy(file.path(), copy.join(&name).join(file.file_name()))?;
+        for file in source.list("")? {
+            if Folder::Generation.owns(&file) && source.resolve(&file).is_file() {
+                source.copy_readable(&file, &copy.join(&name).join(&file))?;
+            }
         }
+
         let store = SledStore::new(RealDisk::new(&copy).with_syncs(false), ".", "none");
         let (mut bytes, mut misses) = (Vec::new(), 0);
         for block in 0..u32::MAX {
@@ -60,7 +71,7 @@ impl DatabaseFiles {
         }
         // The copy is removed anyway.
         let _ = store.close();
-        fs::remove_dir_all(copy).map(|()| bytes)
+        Ok(bytes)
     }
 }
 
@@ -70,42 +81,59 @@ impl Remains for DatabaseFiles {
     }
 
     fn generations(&self) -> Vec<u64> {
-        RealDisk::new(&self.folder).list("").unwrap_or_default().iter().flat_map(|name| name.parse()).collect()
+        RealDisk::new(&self.folder)
+            .list("")
+            .unwrap_or_default()
+            .iter()
+            .filter_map(|name| own::generation(name))
+            .collect()
     }
 
-    fn file(&self, id: u64) -> Vec<u8> {
-        let path = self.folder.join(format!("{id:08}")).join(LOG);
-        fs::read(&path)
-            .inspect_err(|error| tracing::warn!(file = %path.display(), %error, "not salvaged"))
-            .unwrap_or_default()
+    fn open(&self, id: u64) -> io::Result<impl File> {
+        RealDisk::new(&self.folder).open_to_read(&format!("{id:08}/{LOG}"))
     }
 
     fn blocks(&self, id: u64) -> Vec<u8> {
-        self.read_blocks(id)
-            .inspect_err(|error| tracing::warn!(generation = id, %error, "not salvaged"))
-            .unwrap_or_default()
+        let blocks = self.read_blocks(id);
+        own::remove(&RealDisk::new(&self.scratch), Folder::Scratch, "", "copy");
+        blocks.inspect_err(|error| tracing::warn!(generation = id, %error, "not salvaged")).unwrap_or_default()
+    }
+}
+
+/// The files of the member with this `identity`, as the core reads them.
+pub(super) fn member_files<'a>(disk: &'a RealDisk, identity: &'a Identity) -> Damaged<'a, RealDisk> {
+    Damaged {
+        disk,
+        wal: WAL_DIR,
+        snapshots: SNAP_DIR,
+        has_had_vouched: tag::is_in(disk, "member"),
+        member_id: identity.member_id,
+        cluster_id: identity.cluster_id,
+        voters: &identity.voters,
     }
 }
 
 /// Adds a snapshot to a locked data directory that its WAL continues, if the intact copies suffice for one. Returns its
 /// index. Otherwise nothing has changed.
 pub(super) fn add_snapshot(disk: &RealDisk, identity: &Identity, resident_bytes: u64) -> Result<Option<Index>> {
-    remove_scratch(disk)?;
+    remove_scratch(disk);
     let store = SledStore::new(disk.clone(), &join(SCRATCH_DIR, "store"), "none");
     let added = salvage(disk, identity, &store, resident_bytes);
     // Its files are removed anyway.
     let _ = store.close();
-    remove_scratch(disk)?;
+    remove_scratch(disk);
     added
 }
 
 fn salvage(disk: &RealDisk, identity: &Identity, store: &SledStore, resident_bytes: u64) -> Result<Option<Index>> {
     let dir = &join(SCRATCH_DIR, "snap");
     [SCRATCH_DIR, dir].into_iter().try_for_each(|dir| disk::ensure_dir(disk, dir))?;
-    let database = &DatabaseFiles::find(disk.root(), &disk.resolve(SCRATCH_DIR));
-    let Identity { cluster_id, voters, .. } = identity;
-    let member = Damaged { disk, wal: WAL_DIR, snapshots: SNAP_DIR, database, cluster_id: *cluster_id, voters };
-    let Some(manifest) = Salvage::new(member, Scratch { disk, dir, store, resident_bytes }).complete()? else {
+    let databases = DatabaseFiles::all(disk.root(), &disk.resolve(SCRATCH_DIR));
+    let member = member_files(disk, identity);
+    let evidence = Evidence::read(&member, &databases, Reading::Confirmed)?;
+    let scratch = Scratch { disk, dir, store, resident_bytes };
+    let Some(manifest) = Salvage::new(member, DatabaseFiles::fullest(&databases), &evidence, scratch).complete()?
+    else {
         return Ok(None);
     };
     // A manifest must not exist without its chunks.
@@ -119,10 +147,6 @@ fn salvage(disk: &RealDisk, identity: &Identity, store: &SledStore, resident_byt
 }
 
 /// Removes what a salvage has left, as after a crash.
-pub(super) fn remove_scratch(disk: &RealDisk) -> Result<()> {
-    let scratch = disk.resolve(SCRATCH_DIR);
-    if folder::is_there(&scratch)? {
-        fs::remove_dir_all(&scratch).with_context(|| format!("remove {}", scratch.display()))?;
-    }
-    Ok(())
+pub(super) fn remove_scratch(disk: &RealDisk) {
+    own::remove(disk, Folder::Member, "member", "salvage");
 }

@@ -1,7 +1,7 @@
 //! The small files beside log and snapshots. A running member remembers their bytes, so that it can check and rewrite them.
 
 use super::identity::{self, Identity};
-use super::{Settings, WAL_DIR, founders, pair};
+use super::{Settings, WAL_DIR, founders, pair, tag};
 use crate::storage::disk::RealDisk;
 use mechi_core::apply::state::State;
 use mechi_core::disk::{self, Disk, File, join};
@@ -58,7 +58,9 @@ impl SmallFile {
 /// The small files of a directory that was just opened, but [`ADVERTISED`], which the start writes later.
 pub(super) fn files(disk: &RealDisk, settings: &Settings, identity: &Identity, state: &State) -> Vec<SmallFile> {
     let mut files = vec![SmallFile { path: identity::PATH.to_owned(), contents: identity.encodings() }];
-    files.extend(["member", WAL_DIR].iter().filter_map(|dir| SmallFile::remember(disk, &join(dir, pair::FILE))));
+    for dir in ["member", WAL_DIR] {
+        files.extend([pair::FILE, tag::FILE].iter().filter_map(|name| SmallFile::remember(disk, &join(dir, name))));
+    }
     let stored = founders::load(disk, identity.cluster_id);
     if matches!(stored, Ok(Some(_))) {
         files.extend(SmallFile::remember(disk, founders::PATH));

@@ -3,6 +3,7 @@
 use super::{folder, replace};
 use crate::storage::disk::RealDisk;
 use anyhow::{Context, Result};
+use mechi_core::disk::own::{self, Folder};
 use mechi_core::disk::{self, Disk, File};
 use mechi_core::snapshot;
 use mechi_core::types::Index;
@@ -46,7 +47,7 @@ impl fmt::Display for Freed {
 /// Deletes the next thing on the list of [`Freed`]; call it again if that was not enough.
 ///
 /// - Shape: called by the WAL's owner when an append says that the disk is full. After [`Freed::Older`] it trims the WAL.
-/// - Errors: the operating system's, for removing files.
+/// - Errors: the operating system's, for reading and syncing. A file that cannot be removed is skipped.
 pub fn free_space(disk: &RealDisk, snapshots: &str) -> Result<Freed> {
     match free_spare(disk, snapshots)? {
         Freed::Nothing => free_ballast(disk),
@@ -56,7 +57,7 @@ pub fn free_space(disk: &RealDisk, snapshots: &str) -> Result<Freed> {
 
 /// Does the same, but never removes the ballast.
 pub fn free_spare(disk: &RealDisk, snapshots: &str) -> Result<Freed> {
-    let freed = folder::remove_aside(&disk.resolve("member"))?;
+    let freed = folder::remove_aside(&disk.resolve("member"));
     if freed > 0 {
         return Ok(Freed::Aside(freed));
     }
@@ -70,13 +71,15 @@ pub fn free_spare(disk: &RealDisk, snapshots: &str) -> Result<Freed> {
 /// Deletes what is kept for operators only: the store of a member that differed, and the files that a repair has
 /// replaced. Returns the freed bytes.
 pub fn free_evidence(disk: &RealDisk) -> Result<u64> {
-    Ok(folder::remove_diverged(&disk.resolve("member"))? + replace::remove_replaced(disk)?)
+    Ok(folder::remove_diverged(&disk.resolve("member")) + replace::remove_replaced(disk)?)
 }
 
 /// Removes the ballast.
 pub fn free_ballast(disk: &RealDisk) -> Result<Freed> {
     let Some(bytes) = held(disk)? else { return Ok(Freed::Nothing) };
-    disk.unlink(BALLAST).context("remove the ballast")?;
+    if own::remove(disk, Folder::Member, "member", "ballast").has_failed {
+        return Ok(Freed::Nothing);
+    }
     disk.sync_dir("member").context("sync member")?;
     Ok(Freed::Ballast(bytes))
 }
@@ -105,12 +108,13 @@ fn drop_older(disk: &RealDisk, dir: &str) -> Result<Option<Freed>> {
     let mut bytes = 0;
     for old in manifests.iter().filter(|manifest| manifest.index() < newest.index()) {
         // The manifest is removed first, and durably: it must never exist without its files.
-        disk.unlink(&disk::join(dir, &old.name())).context("remove an older snapshot")?;
+        if own::remove(disk, Folder::Snapshots, dir, &old.name()).has_failed {
+            continue;
+        }
         disk.sync_dir(dir).context("sync snapshots")?;
         for chunk in old.chunks.iter().filter(|chunk| !kept.contains(&chunk.name())) {
-            match disk.unlink(&disk::join(dir, &chunk.name())) {
-                Err(error) if error.kind() != ErrorKind::NotFound => return Err(error).context("remove a chunk"),
-                _ => bytes += u64::from(chunk.file_bytes),
+            if !own::remove(disk, Folder::Snapshots, dir, &chunk.name()).has_failed {
+                bytes += u64::from(chunk.file_bytes);
             }
         }
     }
@@ -143,15 +147,15 @@ fn allocate(disk: &RealDisk, bytes: u64) -> Result<bool> {
     };
     match file.and_then(|file| file.allocate(bytes)) {
         Ok(()) => Ok(true),
-        Err(error) if disk::is_full(&error) => match disk.unlink(BALLAST) {
-            Err(error) if error.kind() != ErrorKind::NotFound => Err(error).context("remove the ballast"),
-            _ => Ok(false),
-        },
+        Err(error) if disk::is_full(&error) => {
+            own::remove(disk, Folder::Member, "member", "ballast");
+            Ok(false)
+        }
         Err(error) => Err(error).context("allocate the ballast"),
     }
 }
 
 /// Removes the stores that were set aside, once the restored member runs.
-pub fn tidy(data_dir: &Path) -> Result<u64> {
-    folder::remove_aside(&data_dir.join("member"))
+pub fn tidy(data_dir: &Path) {
+    folder::remove_aside(&data_dir.join("member"));
 }

@@ -9,9 +9,13 @@ use mechi_proto::mechipb::{self, command::Request};
 
 use mechi_core::flush::{evict_all, flush_all};
 use mechi_core::snapshot::build;
+use mechi_core::store::checkpoint::Checkpoint;
 use mechi_core::wal::record::Record;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
+
+/// The name that 0.1.0 gave its database.
+const STORE_OF_A_BOOT: &str = "store-37209881-12a4-410a-9975-e2bfddb4789c";
 
 fn settings(dir: &Path, machine_boot: &str) -> Settings {
     Settings {
@@ -124,7 +128,7 @@ fn a_damaged_database_is_rebuilt() {
     type Damage = fn(&Path);
     let damages: [(&str, Damage); 7] = [
         ("deleted", |store| fs::remove_dir_all(store).unwrap()),
-        ("of another version", |store| fs::rename(store, store.with_file_name("store-a-boot")).unwrap()),
+        ("of another version", |store| fs::rename(store, store.with_file_name(STORE_OF_A_BOOT)).unwrap()),
         ("without its checkpoint", |store| fs::remove_file(store.join("checkpoint")).unwrap()),
         ("garbled checkpoint", |store| garble(&store.join("checkpoint"))),
         ("without a generation", |store| fs::remove_dir_all(store.join("00000002")).unwrap()),

@@ -1,8 +1,9 @@
 //! The database's folder: a folder for each generation, and the checkpoint.
 //!
 //! sled panics, and may hang, where other libraries return errors. So workers make all calls, and each caller waits for a
-//! limited time. After a hang or a failed write every call fails, and the next start rebuilds the database.
+//! limited time. After a hang or a failed write every call fails. Only a failure is evidence of damage.
 
+use super::patience;
 use super::sled::{LOG, Sled, wait_until_closed};
 use super::workers::Workers;
 use crate::failpoint::failpoint;
@@ -12,6 +13,7 @@ use crate::limits::{
     STORE_CACHE_TRIM_INTERVAL, STORE_OPEN_TIMEOUT, STORE_TIMEOUT,
 };
 use crate::storage::disk::RealDisk;
+use mechi_core::disk::own::{self, Folder};
 use mechi_core::disk::{self, Disk, join};
 use mechi_core::outcome::Fatal;
 use mechi_core::snapshot;
@@ -20,11 +22,11 @@ use mechi_core::store::entry::Entry;
 use mechi_core::types::Revision;
 use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 use std::io::{self, ErrorKind};
 use std::ops::{Range, RangeInclusive};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::mpsc::RecvTimeoutError;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -49,6 +51,10 @@ pub struct SledStore {
     /// The checkpoint that was last read or written.
     checkpoint: Mutex<Option<Vec<u8>>>,
     lost: OnceLock<String>,
+    /// Whether it was lost because a call did not return.
+    has_hung: AtomicBool,
+    /// Whether sled may be used, which writes even to read.
+    may_write: AtomicBool,
 }
 
 #[derive(Debug, Default)]
@@ -75,7 +81,19 @@ impl SledStore {
             damaged: Mutex::default(),
             checkpoint: Mutex::default(),
             lost: OnceLock::new(),
+            has_hung: AtomicBool::new(false),
+            may_write: AtomicBool::new(true),
         }
+    }
+
+    /// Sets whether reads may change the files. If not, they find only the intact blocks of sealed generations.
+    pub fn set_may_write(&self, may_write: bool) {
+        self.may_write.store(may_write, Relaxed);
+    }
+
+    /// Whether the store was lost because a call did not return, which says nothing about its files.
+    pub fn has_hung(&self) -> bool {
+        self.has_hung.load(Relaxed)
     }
 
     /// The store's folder, relative to the disk.
@@ -86,7 +104,7 @@ impl SledStore {
     /// The generations that have a folder.
     pub fn list(&self) -> Result<Vec<u64>, Fatal> {
         match self.disk.list(&self.dir) {
-            Ok(names) => Ok(names.iter().filter_map(|name| name.parse().ok()).collect()),
+            Ok(names) => Ok(names.iter().filter_map(|name| own::generation(name)).collect()),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
             Err(error) => Err(self.lose(error.to_string())),
         }
@@ -172,7 +190,17 @@ impl SledStore {
     ) -> Result<io::Result<T>, Fatal> {
         self.check()?;
         let call = || guarded(call).unwrap_or_else(|_| Err(io::Error::other("sled panicked")));
-        self.workers.run(timeout, call).ok_or_else(|| self.lose(format!("sled took over {} s", timeout.as_secs())))
+        let result = self.workers.start(call);
+        let poll = |time| match result.recv_timeout(time) {
+            Err(RecvTimeoutError::Timeout) => None,
+            received => Some(received.ok()),
+        };
+        let disk_responds = || patience::disk_responds(&self.disk.resolve(&self.dir));
+
+        patience::wait(timeout, poll, disk_responds).flatten().ok_or_else(|| {
+            self.has_hung.fetch_or(self.lost.get().is_none(), Relaxed);
+            self.lose(format!("sled took over {} s", timeout.as_secs()))
+        })
     }
 
     /// Runs `call` on a generation, which is opened first if need be.
@@ -186,7 +214,8 @@ impl SledStore {
             open if open.is_some() => open,
             closed => {
                 drop(closed);
-                self.open(id, generation.sled.write(), Sled::open)?
+                let open = if self.may_write.load(Relaxed) { Sled::open } else { Sled::open_by_offsets };
+                self.open(id, generation.sled.write(), open)?
             }
         };
         let sled = open.clone().expect("it was opened above");
@@ -277,9 +306,10 @@ impl Store for SledStore {
     }
 
     fn read(&self, id: u64, blocks: Range<u32>) -> Result<Option<Vec<u8>>, Fatal> {
-        let read = |sled: &Sled| {
+        let may_write = self.may_write.load(Relaxed);
+        let read = move |sled: &Sled| {
             failpoint!("engine_read");
-            sled.read(blocks)
+            if may_write { sled.read(blocks) } else { Ok((sled.read_by_offsets(blocks)?, 0)) }
         };
         let (bytes, cached) = self.with(id, read)?.ok().unzip();
         self.reads.fetch_add(1, Relaxed);
@@ -302,12 +332,13 @@ impl Store for SledStore {
             failpoint!("store_before_seal");
             let opened = Sled::open(&folder)?;
             failpoint!("ckpt_after_flush_before_fsync");
-            let files = fs::read_dir(&folder)?.map(|file| Ok(file?.path())).collect::<io::Result<Vec<_>>>()?;
-            files
-                .iter()
-                .map(PathBuf::as_path)
-                .chain(folder.ancestors().take(2))
-                .try_for_each(|path| disk.sync_path(path))?;
+            let names = RealDisk::new(&folder).list("")?;
+            for name in names.iter().filter(|name| Folder::Generation.owns(name)) {
+                disk.sync_path(&folder.join(name))?;
+            }
+            for path in folder.ancestors().take(2) {
+                disk.sync_path(path)?;
+            }
             Ok(opened)
         };
         *sled = Some(self.run(STORE_OPEN_TIMEOUT, reopen)?.map_err(|error| self.failed("seal", id, &error))?);
@@ -320,10 +351,7 @@ impl Store for SledStore {
         known.extend(self.generations.lock().keys());
         for id in known.into_iter().filter(|id| !kept.contains(id)) {
             self.close_generation(id)?;
-            match fs::remove_dir_all(self.folder(id)) {
-                Err(error) if error.kind() != ErrorKind::NotFound => return Err(self.failed("remove", id, &error)),
-                _ => {}
-            }
+            own::remove(&self.disk, Folder::Database, &self.dir, &format!("{id:08}"));
         }
         Ok(())
     }

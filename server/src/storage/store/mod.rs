@@ -1,6 +1,7 @@
 //! The database of a running member: the core's catalog over generations in sled.
 
 mod generations;
+mod patience;
 mod sled;
 mod workers;
 

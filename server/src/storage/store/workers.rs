@@ -8,10 +8,9 @@ use crate::limits::{STORE_CALLS_WAITING_MAX, STORE_WORKERS, TIDY_INTERVAL};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use std::collections::VecDeque;
 use std::fmt;
-use std::sync::mpsc::sync_channel;
+use std::sync::mpsc::{Receiver, sync_channel};
 use std::sync::{Arc, OnceLock};
 use std::thread;
-use std::time::Duration;
 
 /// A call returns the delivery of its result. Its thread is idle again before the caller can make the next call.
 type Call = Box<dyn FnOnce() -> Delivery + Send>;
@@ -37,18 +36,15 @@ struct Queue {
 }
 
 impl Workers {
-    /// Lets one of the threads run `call`, and waits for its result; `None` if there is none after `timeout`.
-    pub(super) fn run<T: Send + 'static>(
-        &self,
-        timeout: Duration,
-        call: impl FnOnce() -> T + Send + 'static,
-    ) -> Option<T> {
+    /// Lets one of the threads run `call`; returns the place of its result. That is closed at once if too many calls
+    /// wait.
+    pub(super) fn start<T: Send + 'static>(&self, call: impl FnOnce() -> T + Send + 'static) -> Receiver<T> {
         let (done, result) = sync_channel(1);
         self.push(Box::new(move || {
             let result = call();
             Box::new(move || drop(done.send(result)))
         }));
-        result.recv_timeout(timeout).ok()
+        result
     }
 
     /// Lets one of the threads run `call`, unless too many calls wait.
@@ -134,6 +130,13 @@ impl Shared {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::time::Duration;
+
+    impl Workers {
+        fn run<T: Send + 'static>(&self, timeout: Duration, call: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+            self.start(call).recv_timeout(timeout).ok()
+        }
+    }
 
     #[test]
     fn a_call_that_hangs_is_given_up_and_others_go_on() {

@@ -1,6 +1,7 @@
-/* Wraps some functions of the C library in a member's process: slow and failing fsyncs, and a wrong wall clock. The test
- * writes its orders into a file that is mapped here; shim.rs has the same layout. */
+/* Wraps some functions of the C library in a member's process: slow and failing fsyncs, a wrong wall clock, and
+ * unreadable pages. The test writes its orders into a file that is mapped here; shim.rs has the same layout. */
 #define _GNU_SOURCE
+#undef _FORTIFY_SOURCE /* It defines read as an inline function. */
 #include <dlfcn.h>
 #include <errno.h>
 #include <fcntl.h>
@@ -8,6 +9,7 @@
 #include <stdint.h>
 #include <stdlib.h>
 #include <sys/mman.h>
+#include <sys/stat.h>
 #include <sys/syscall.h>
 #include <sys/time.h>
 #include <time.h>
@@ -60,6 +62,39 @@ static int disturb(void) {
 int fsync(int file) { return disturb() ? -1 : (int)syscall(SYS_fsync, file); }
 
 int fdatasync(int file) { return disturb() ? -1 : (int)syscall(SYS_fdatasync, file); }
+
+#define PAGE_BYTES 4096
+
+/* How many of `count` bytes at `offset` a read gets, or -1. As under Linux, it stops short before a bad page, and fails
+ * with EIO within it. The variable has pairs of inode and offset; an offset of -1 stands for the file's position. */
+static ssize_t readable(int file, off_t offset, size_t count) {
+    char *rest = getenv("MECHI_TEST_BAD_PAGES");
+    struct stat about;
+    if (!rest || fstat(file, &about) != 0 || !S_ISREG(about.st_mode)) return (ssize_t)count;
+    if (offset < 0) offset = lseek(file, 0, SEEK_CUR);
+
+    while (*rest) {
+        uint64_t inode = strtoull(rest, &rest, 10);
+        off_t bad = (off_t)strtoull(rest, &rest, 10) / PAGE_BYTES * PAGE_BYTES;
+        if (inode != about.st_ino || offset >= about.st_size || offset >= bad + PAGE_BYTES) continue;
+        if (offset >= bad) {
+            errno = EIO;
+            return -1;
+        }
+        if (offset + (off_t)count > bad) count = (size_t)(bad - offset);
+    }
+    return (ssize_t)count;
+}
+
+ssize_t pread64(int file, void *to, size_t count, off64_t offset) {
+    ssize_t allowed = readable(file, offset, count);
+    return allowed < 0 ? -1 : syscall(SYS_pread64, file, to, allowed, offset);
+}
+
+ssize_t read(int file, void *to, size_t count) {
+    ssize_t allowed = readable(file, -1, count);
+    return allowed < 0 ? -1 : syscall(SYS_read, file, to, allowed);
+}
 
 /* Changes a time of the wall clock as ordered. */
 static void change(struct timespec *time) {

@@ -1,11 +1,11 @@
-//! A preloaded library between a member and its C library: slow fsyncs, fsyncs that fail, and a wrong wall clock.
+//! A preloaded library between a member and its C library: slow or failing fsyncs, a wrong wall clock, and bad sectors.
 //!
 //! It is one C file, compiled at the start of a run with the compiler that Rust links with. It reads its orders from a
 //! mapped file of numbers. It has no effect on programs that do not call the C library (etcd, like all Go programs).
 
 use anyhow::{Context, Result, ensure};
 use std::fs::File;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -33,6 +33,30 @@ pub fn build(folder: &Path) -> Result<PathBuf> {
         .context("faults of fsync and clock need a C compiler: run cc")?;
     ensure!(ran.status.success(), "cc: {}", String::from_utf8_lossy(&ran.stderr));
     Ok(library)
+}
+
+/// Pages of files that return EIO in the processes that get [`BadPages::env`].
+#[derive(Debug, Default)]
+pub struct BadPages {
+    /// Kept open, so that no new file gets the inode of one that was deleted.
+    files: Vec<File>,
+    /// Inode and offset of each page.
+    numbers: Vec<String>,
+}
+
+impl BadPages {
+    /// Adds the 4 KiB around `offset` of a file.
+    pub fn add(&mut self, path: &Path, offset: u64) -> Result<()> {
+        let file = File::open(path)?;
+        self.numbers.push(format!("{} {offset}", file.metadata()?.ino()));
+        self.files.push(file);
+        Ok(())
+    }
+
+    /// The environment that loads the `library` into a process and names the pages.
+    pub fn env(&self, library: &Path) -> [(String, String); 2] {
+        [("LD_PRELOAD".into(), library.display().to_string()), ("MECHI_TEST_BAD_PAGES".into(), self.numbers.join(" "))]
+    }
 }
 
 /// The file that controls the library in one process, and counts what it did.

@@ -44,8 +44,7 @@ async fn a_member_starts_after_etcd_served_on_its_directory_unless_that_took_wri
 
     let remove = || {
         fs::remove_dir_all(server.data_dir().join("member/wal")).expect("removed");
-        // The member may have deleted it with its old snapshots.
-        fs::remove_file(server.data_dir().join("member/snap/db")).ok();
+        fs::remove_file(server.data_dir().join("member/snap/db")).expect("the member has left it alone");
     };
     remove();
     etcd.spawn().expect("etcd starts");

@@ -1,5 +1,7 @@
 //! Damaged files: a running member reports and repairs them; a start and a dump name them.
 
+mod evidence;
+mod foreign;
 mod peers;
 mod running;
 mod salvage;
@@ -131,6 +133,25 @@ async fn snapshot(server: &Server) {
         false
     })
     .await;
+}
+
+/// Runs `mechi export` on a stopped server's directory, in its environment. Returns the path of the file, too.
+fn export(server: &Server, flags: &[&str]) -> (Ran, PathBuf) {
+    let file = server.home.join("export.db");
+    if file.exists() {
+        fs::remove_file(&file).expect("removes");
+    }
+
+    let mut program = std::process::Command::new(mechi_harness::oracle::mechi());
+    program.arg("export").arg(&file).arg("--data-dir").arg(server.data_dir()).args(flags).envs(server.env.clone());
+    (command::output(&mut program), file)
+}
+
+/// The content of each file below a folder, by its path from there.
+fn file_contents(folder: &Path) -> std::collections::BTreeMap<PathBuf, Vec<u8>> {
+    let mut all = files::walk(folder, files::content);
+    all.retain(|path, _| folder.join(path).is_file());
+    all
 }
 
 /// Saves a backup; `mechictl` checks the file.

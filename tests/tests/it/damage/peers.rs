@@ -132,7 +132,8 @@ async fn a_repair_deletes_the_files_that_an_earlier_one_has_replaced_if_the_snap
     repairs(&cluster, "first", || Harm::Flip.apply(&identity)).await;
     repairs(&cluster, "second", || {
         Harm::Flip.apply(&identity);
-        assert!(fs::write(disk.join("member/damaged/snap/rest"), vec![0; 400 << 20]).is_err(), "the disk is not full");
+        let chunk = disk.join("member/damaged/snap/0000000000000009-00000000-0000000000000007-00000005.chunk");
+        assert!(fs::write(chunk, vec![0; 400 << 20]).is_err(), "the disk is not full");
     })
     .await;
     cluster.wait_until_equal().await.expect("the hashes are equal");

@@ -4,6 +4,7 @@
 //! it opens. Each read checks the CRC of sled's message, and the caller asks sled if that fails.
 
 use crate::limits::SLED_MESSAGE_BYTES_MAX;
+use mechi_core::disk::own;
 use sled::{DiskPtr, IVec, Serialize};
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -113,11 +114,17 @@ fn lowest_key(rest: &mut &[u8]) -> Option<IVec> {
     (next::<u8>(rest)? == 0).then_some(lowest)
 }
 
-/// Reads the page table. sled has just checked its CRC, or written it.
+/// Reads the page table; `None` if it is missing or damaged.
 fn pages(folder: &Path) -> Option<Vec<Page>> {
     let names = fs::read_dir(folder).ok()?.filter_map(|file| file.ok()?.file_name().into_string().ok());
-    let table = fs::read(folder.join(names.filter(|name| name.starts_with("snap.")).max()?)).ok()?;
-    let rest = &mut table.get(..table.len().checked_sub(TRAILER_BYTES)?)?;
+    let is_finished = |name: &String| own::is_page_table(name) && !name.ends_with(".generating");
+    let table = fs::read(folder.join(names.filter(is_finished).max()?)).ok()?;
+    let (mut body, trailer) = table.split_last_chunk::<TRAILER_BYTES>()?;
+    if !trailer.ends_with(&crc32fast::hash(body).to_le_bytes()) {
+        return None;
+    }
+
+    let rest = &mut body;
     let _stable_and_active: (Option<i64>, Option<u64>) = next(rest)?;
     let mut pages = Vec::new();
     while !rest.is_empty() {

@@ -5,8 +5,10 @@
 
 mod extents;
 
+use super::patience;
 use extents::Extents;
 use mechi_bulk::give_way;
+use mechi_core::disk::own;
 use parking_lot::Mutex;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::{Errno, retry_on_intr};
@@ -61,9 +63,13 @@ struct Shared {
 }
 
 impl Sled {
-    /// Creates a database in a new folder.
+    /// Creates a database in a folder that has none.
     pub(super) fn create(folder: &Path) -> io::Result<Self> {
-        fs::create_dir(folder)?;
+        match fs::create_dir(folder) {
+            // The folder of an earlier generation with this number has stayed for an operator's files.
+            Err(error) if error.kind() == ErrorKind::AlreadyExists && !folder.join(LOG).try_exists()? => {}
+            created => created?,
+        }
         let db = Self::start(folder)?;
         add_leaves(&db, 0..EMPTY_LEAVES + LEAVES_AHEAD)?;
         Ok(Self(Arc::new(Shared { folder: folder.into(), extents: None, db: Some(db).into() })))
@@ -74,6 +80,11 @@ impl Sled {
         // sled checks its page table, and brings it up to date.
         drop(Self::recover(folder)?);
         wait_until_closed(folder)?;
+        Self::open_by_offsets(folder)
+    }
+
+    /// Opens a sealed generation without sled, and so without any write.
+    pub(super) fn open_by_offsets(folder: &Path) -> io::Result<Self> {
         let extents = Some(Extents::find(folder, File::open(folder.join(LOG))?, leaf_of));
         Ok(Self(Arc::new(Shared { folder: folder.into(), extents, db: None.into() })))
     }
@@ -87,7 +98,8 @@ impl Sled {
         for file in fs::read_dir(folder)? {
             // A kill during an open leaves this file, which sled would take for its damaged page table.
             let path = file?.path();
-            if path.extension().is_some_and(|suffix| suffix == "generating") {
+            let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+            if own::is_page_table(name) && name.ends_with(".generating") {
                 fs::remove_file(path)?;
             }
         }
@@ -135,6 +147,16 @@ impl Sled {
         Ok((bytes, cached))
     }
 
+    /// Like [`Sled::read`], but fails where that would ask sled.
+    pub(super) fn read_by_offsets(&self, blocks: Range<u32>) -> io::Result<Vec<u8>> {
+        let mut bytes = Vec::new();
+        for block in blocks {
+            let found = self.0.extents.as_ref().and_then(|extents| extents.read(EMPTY_LEAVES.saturating_add(block)));
+            bytes.extend(found.ok_or(ErrorKind::NotFound)?);
+        }
+        Ok(bytes)
+    }
+
     /// Writes sled's buffer to its log, without an fsync.
     pub(super) fn flush(&self) -> io::Result<()> {
         let Some(db) = self.0.db.lock().clone() else { return Ok(()) };
@@ -180,15 +202,20 @@ fn leaf_of(bound: &[u8]) -> Option<u32> {
 pub(super) fn wait_until_closed(folder: &Path) -> io::Result<()> {
     // On NFS only a writable file can be locked.
     let log = File::options().read(true).write(true).open(folder.join(LOG))?;
-    let deadline = Instant::now() + CLOSE_TIMEOUT;
-    loop {
-        match retry_on_intr(|| flock(&log, FlockOperation::NonBlockingLockExclusive)) {
-            // Explicitly, since a child process that is being started may share the descriptor.
-            Ok(()) => return Ok(flock(&log, FlockOperation::Unlock)?),
-            Err(Errno::WOULDBLOCK) if Instant::now() < deadline => thread::sleep(CLOSE_POLL),
-            Err(error) => return Err(error.into()),
+    let poll = |time: Duration| {
+        let deadline = Instant::now() + time;
+        loop {
+            match retry_on_intr(|| flock(&log, FlockOperation::NonBlockingLockExclusive)) {
+                // Explicitly, since a child process that is being started may share the descriptor.
+                Ok(()) => return Some(flock(&log, FlockOperation::Unlock)),
+                Err(Errno::WOULDBLOCK) if Instant::now() < deadline => thread::sleep(CLOSE_POLL),
+                Err(Errno::WOULDBLOCK) => return None,
+                Err(error) => return Some(Err(error)),
+            }
         }
-    }
+    };
+    let closed = patience::wait(CLOSE_TIMEOUT, poll, || patience::disk_responds(folder));
+    Ok(closed.unwrap_or(Err(Errno::WOULDBLOCK))?)
 }
 
 #[cfg(test)]
