@@ -1,10 +1,12 @@
 //! Damaged files: a running member reports and repairs them; a start and a dump name them.
 
+mod aged;
 mod evidence;
 mod foreign;
 mod peers;
 mod running;
 mod salvage;
+mod seeded;
 mod stopped;
 
 use mechi_harness::command::{self, Ran};
