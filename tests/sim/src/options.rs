@@ -89,6 +89,8 @@ pub struct Options {
     pub operator: u64,
     /// Whether clients set quota rules, and watchers ask for progress notifications, as under Kubernetes.
     pub has_kubernetes_features: bool,
+    /// Whether each start of a member draws its own limits, as in a rolling change of flags.
+    pub varies_flags: bool,
     /// The percentage of enabled classes of faults.
     pub density: u64,
     /// The weight of each kind of fault, in the order of `FaultKind::ALL`; 0 if its class is disabled.
@@ -112,6 +114,7 @@ impl Options {
             members,
             operator,
             has_kubernetes_features: seed % 17 == 5,
+            varies_flags: seed % 6 == 1 && seed > 1,
             density,
             weights,
             generation_bytes: *store.pick(&[512, 2 << 10, 16 << 10]),
@@ -144,6 +147,24 @@ impl Options {
             faults: 26,
             checkpoint_ms: *rng.pick(&[700, 2_000, 300_000]),
             ttl_max: *rng.pick(&[1, 2, 4]),
+        }
+    }
+
+    /// The options of the process that `member` starts at the time `now`.
+    pub(super) fn of_start(&self, member: u64, now: u64) -> Self {
+        if !self.varies_flags {
+            return self.clone();
+        }
+
+        let mut rng = Rng::new(self.seed ^ member.rotate_right(8) ^ now.rotate_left(16));
+        Self {
+            // The run's bound on disk space holds for segments up to its own size.
+            segment_bytes: self.segment_bytes.min(*rng.pick(&[4 << 10, 16 << 10, 64 << 10])),
+            log_memory_bytes: *rng.pick(&[512, 4 << 10, 64 << 10]),
+            flush_bytes: *rng.pick(&[512, 4 << 10, 16 << 10]),
+            resident_bytes: *rng.pick(&[2 << 10, 16 << 10, 1 << 20]),
+            checkpoint_ms: *rng.pick(&[700, 2_000, 300_000]),
+            ..self.clone()
         }
     }
 
@@ -270,6 +291,7 @@ impl fmt::Display for Options {
             self.clients, self.operations, self.keys, self.value_bytes, self.watchers
         )?;
         writeln!(f, "  leases      up to {} s; noted every {} ms", self.ttl_max, self.checkpoint_ms)?;
+        writeln!(f, "  flags       drawn again at each start: {}", self.varies_flags)?;
         writeln!(f, "  membership  is changed by {operator}")?;
         write!(f, "  faults      {} and more; {} of 100 classes on: {}", self.faults, self.density, classes.join(", "))
     }

@@ -11,6 +11,7 @@
 //! - O6: no member ends by itself in a takeover.
 //! - O7: a watcher gets every acknowledged write, once and in order.
 //! - O8: no user, permission or lease is lost.
+//! - O13: the files that the operator has left in the folders of a member are unchanged.
 //!
 //! And these after a procedure of the [`manual`]:
 //!
@@ -20,12 +21,13 @@
 //! - O12: every command of the page succeeds.
 //!
 //! In reading order: [`Plan`], [`site`] and `conditions`, `life` and `load` (the cluster's past and its clients),
-//! [`judge`] and `audit`, `operator` (common steps), [`manual`], `members` and `clusters` (procedures with slips),
-//! `takeover`, `past` and `history` (from a running etcd to Mechi), [`mutants`].
+//! [`judge`] and `audit`, `operator` and `habits` (common steps), [`manual`], `members` and `clusters` (procedures with
+//! slips), `takeover`, `past` and `history` (from a running etcd to Mechi), [`mutants`].
 
 mod audit;
 mod clusters;
 mod conditions;
+mod habits;
 mod history;
 pub mod judge;
 mod life;

@@ -3,6 +3,7 @@
 use super::judge::Judge;
 use super::site::{FORCE, MUST_MAX, Site};
 use super::{Plan, Procedure};
+use crate::litter::Litter;
 use anyhow::{Context, Result, ensure};
 use mechi_harness::rng::Rng;
 use mechi_harness::wait;
@@ -24,21 +25,33 @@ pub(super) struct Operator {
     pub(super) members: Vec<(usize, u64)>,
     /// The commands of the manual that the present procedure has run: their sections and positions.
     pub(super) typed: BTreeSet<(String, usize)>,
+    /// The files that the operator has left in the folders of members.
+    pub(super) litter: Vec<Litter>,
     /// Counts the names and tokens that were given out.
     named: usize,
 }
 
 impl Operator {
     pub(super) fn new(plan: &Plan, program: &Path) -> Result<Self> {
-        let site = Site::secured(MACHINES, plan.conditions, program)?;
-        let (judge, members, typed) = Default::default();
-        Ok(Self { site, judge, rng: Rng::new(!plan.seed), members, typed, named: MACHINES })
+        let mut site = Site::secured(MACHINES, plan.conditions, program)?;
+        // etcd and earlier releases replicate a request only within their own limit, and delete foreign files.
+        let is_this_build = !matches!(plan.steps[0].0, Procedure::Import | Procedure::Upgrade);
+        site.limits = is_this_build.then(|| Rng::new(plan.seed.rotate_left(32)));
+        let (judge, members, typed, litter) = Default::default();
+        Ok(Self { site, judge, rng: Rng::new(!plan.seed), members, typed, litter, named: MACHINES })
     }
 
     pub(super) fn follow(&mut self, plan: &Plan) -> Result<()> {
         self.move_in(plan)?;
-        for (procedure, slip) in plan.steps.iter().copied() {
+        for (step, (procedure, slip)) in plan.steps.iter().copied().enumerate() {
             self.tidy()?;
+            self.check_litter()?;
+            if self.site.limits.is_some() {
+                self.scatter_litter();
+                if step == 1 {
+                    self.send_large_request()?;
+                }
+            }
             if self.rng.chance(30) {
                 self.compact()?;
             }
@@ -58,7 +71,8 @@ impl Operator {
                 Procedure::TakeOver => unreachable!("it is a sequence of its own"),
             }?;
         }
-        self.tidy()
+        self.tidy()?;
+        self.check_litter()
     }
 
     /// Ends a procedure: starts the members that are down, and removes those that do not serve then.

@@ -10,6 +10,7 @@ use mechi_harness::command::{self, Ran};
 use mechi_harness::oracle;
 use mechi_harness::port::Port;
 use mechi_harness::process::{Kind, Server, http_get};
+use mechi_harness::rng::Rng;
 use mechi_harness::small_disk::SmallDisk;
 use mechi_harness::{files, wait};
 use mechi_proto::etcdserverpb as pb;
@@ -59,6 +60,8 @@ pub struct Site {
     pub program: PathBuf,
     /// The namespace with the machines' small disks.
     pub(super) disks: Option<SmallDisk>,
+    /// Draws the limits of each start; without it, they are the defaults.
+    pub(super) limits: Option<Rng>,
     /// Ports that machines have left; no other test may get them.
     left: Vec<Port>,
     pub(super) left_links: Vec<Proxy>,
@@ -89,8 +92,8 @@ impl Site {
         };
         let machines = (0..count).map(machine).collect::<Result<_>>()?;
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
-        let (disks, left, left_links, steps) = Default::default();
-        Ok(Self { machines, program: program.to_owned(), disks, left, left_links, steps, runtime, home })
+        let (disks, limits, left, left_links, steps) = Default::default();
+        Ok(Self { machines, program: program.to_owned(), disks, limits, left, left_links, steps, runtime, home })
     }
 
     /// Prepares `count` machines with TLS on all URLs. The operator makes their certificates.
@@ -202,6 +205,7 @@ impl Site {
     pub(super) fn start_with(&mut self, n: usize, flags: Vec<String>) -> Result<()> {
         let Machine { name, cluster, flags: more, .. } = &self.machines[n];
         self.note(format!("start machine {n} as {name} at {} with {cluster} {}", self.peer_url(n), more.join(" ")));
+        self.vary_limits(n);
         let machine = &mut self.machines[n];
         (machine.server.command_line, machine.server.program) = (Some(flags), Some(machine.program.clone()));
         machine.server.spawn_only().map(|()| self.follow_process(n))

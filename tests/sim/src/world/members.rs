@@ -282,7 +282,8 @@ impl World {
         if node.process.is_some() || node.life != life || node.repair.is_some() {
             return Ok(());
         }
-        let opened = Process::open(member, &mut node.machine, &self.options, &mut self.ledger, now, node.killed);
+        let options = self.options.of_start(member, now);
+        let opened = Process::open(member, &mut node.machine, &options, &mut self.ledger, now, node.killed);
         let opened = match opened {
             Ok(opened) => opened,
             Err(text) => return self.stays_down(member, &text),

@@ -69,6 +69,12 @@ pub(super) fn move_wal(operator: &mut Operator) -> Result<()> {
     let (n, name) = (operator.any(), operator.new_name());
     let (old, new) = (operator.site.wal_dir(n), operator.site.path(&name));
     operator.site.stop(n)?;
+
+    // The operator's own files move with the WAL, and are not looked for again.
+    operator.check_litter()?;
+    for litter in &mut operator.litter {
+        litter.forget_below(&operator.site.seen(&old));
+    }
     operator.shell(n, &format!("mkdir -m 700 {1}; mv {0}/* {1}", old.display(), new.display()))?;
     operator.site.machines[n].wal_dir = Some(new);
     operator.site.start(n)
