@@ -8,7 +8,7 @@ use super::tail::{self, Tail};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use mechi_core::types::Index;
 use mechi_etcd::{directory, wal};
-use mechi_proto::etcdserverpb::Member;
+use mechi_proto::etcdserverpb::{AlarmMember, AlarmType, Member};
 use mechi_proto::mechipb::{ConfState, StateMeta};
 use prost::Message;
 use ring::digest::{self, Digest, SHA256};
@@ -76,6 +76,7 @@ impl Import {
         };
         content.finish(wanted.bump)?;
         let fingerprint = fingerprint(&content).with_context(reading)?;
+        notes.extend(alarm_notes(&content.state.alarms.list(AlarmType::None)));
         let old = Some(content.members.flag()).filter(|old| !old.is_empty()).unwrap_or("the source names none".into());
         notes.push(format!("the members of the old cluster must stay stopped, or two clusters take writes: {old}"));
         notes.push(format!("fingerprint of the data: {:016x}", first_eight(fingerprint)));
@@ -99,6 +100,16 @@ impl Import {
             ..self.content.meta()
         }
     }
+}
+
+/// A line for each kind of alarm that a new cluster inherits, since it then refuses requests.
+pub fn alarm_notes(alarms: &[AlarmMember]) -> Vec<String> {
+    let remedies = [
+        (AlarmType::Nospace, "NOSPACE is raised, so puts are refused: free space or raise the quota"),
+        (AlarmType::Corrupt, "CORRUPT is raised, so requests are refused: make sure that this data is right"),
+    ];
+    let raised = remedies.into_iter().filter(|(kind, _)| alarms.iter().any(|alarm| alarm.alarm() == *kind));
+    raised.map(|(_, remedy)| format!("warning: the alarm {remedy}, and then run `mechictl alarm disarm`")).collect()
 }
 
 /// Checks a database that comes without its WAL; returns the notes.
