@@ -1,9 +1,9 @@
 //! One backup: what the names in its folder say, and its objects.
 
-use super::layout::{BAD, FORK, Object, Point, base_name};
+use super::layout::{BAD, FORK, Object, Point, base_name, is_own_name};
 use super::limits::LISTINGS_MAX;
 use super::target::Target;
-use super::{Damage, changes};
+use super::{Damage, SECOND_LOOK_PAUSE, changes};
 use anyhow::{Context, Result};
 use mechi_core::entry::Entry;
 use std::cmp::Reverse;
@@ -31,6 +31,8 @@ pub struct Backup {
     pub is_restorable: bool,
     /// Whether a member has marked it as damaged.
     pub(super) is_marked: bool,
+    /// The objects that are marked as damaged, or as written by another copy of the cluster.
+    pub(super) bad: BTreeSet<Object>,
     /// The names of the backups that its writer has found to be of another history; its own, if two have written here.
     pub forks: Vec<String>,
     /// Bytes of the full copy.
@@ -62,18 +64,46 @@ impl Backup {
 
     /// Lists a backup as if it also had the empty objects `marks`.
     pub(super) fn list_with(target: &Target, folder: &str, marks: &[String]) -> Result<Self> {
+        Self::list_amended(target, folder, |names| names.extend(marks.iter().map(|mark| (mark.clone(), 0))))
+    }
+
+    /// Lists a backup with the names as `amend` leaves them, and again while objects seem to be missing.
+    fn list_amended(target: &Target, folder: &str, amend: impl Fn(&mut Vec<(String, u64)>)) -> Result<Self> {
         let list = || -> Result<_> {
             let mut names = target.list(folder)?.objects;
-            names.extend(marks.iter().map(|mark| (mark.clone(), 0)));
+            amend(&mut names);
             Ok(Self::of(folder, &names))
         };
+
         let mut backup = list()?;
         for _ in 1..LISTINGS_MAX {
-            if backup.flaw.is_some() {
-                backup = list()?;
+            let is_flaw_known = backup.is_marked || backup.is_shared();
+            if backup.start.is_some() && (backup.flaw.is_none() || is_flaw_known) {
+                break;
             }
+            std::thread::sleep(SECOND_LOOK_PAUSE);
+            backup = list()?;
         }
         Ok(backup)
+    }
+
+    /// Reads the objects that are marked as damaged, and lists the backup without the marks of those that are intact.
+    ///
+    /// That proves nothing, since a mark may stem from a replay. So `is_marked` stays, and a restore prefers others.
+    pub fn reexamine(&self, target: &Target) -> Result<Self> {
+        if !self.has_damage_marks() {
+            return Ok(self.clone());
+        }
+
+        let mut void = BTreeSet::from([Object::Damaged.name()]);
+        for object in &self.bad {
+            if target.get(&object.path(&self.folder)).is_ok() {
+                void.insert(format!("{BAD}{}", object.name()));
+            }
+        }
+
+        let listed = Self::list_amended(target, &self.folder, |names| names.retain(|(name, _)| !void.contains(name)))?;
+        Ok(Self { is_marked: true, ..listed })
     }
 
     pub(super) fn of(folder: &str, names: &[(String, u64)]) -> Self {
@@ -105,7 +135,7 @@ impl Backup {
         }
         // Chunks beyond the manifest's count are foreign.
         backup.full.retain(|(object, _)| !matches!(object, Object::Chunk(position) if *position >= chunks));
-        let is_shared = backup.forks.iter().any(|name| name == backup.name());
+        let is_shared = backup.is_shared();
         if let Some(start) = backup.start {
             backup.link(start, changes.clone());
             // The two histories part no later than where their objects begin to overlap.
@@ -134,7 +164,7 @@ impl Backup {
         let unknown =
             (backup.is_marked && bad.is_empty() && in_changes.is_none()).then(|| "a member's proof has failed".into());
         backup.is_restorable = backup.start.is_some() && in_full.is_none() && unknown.is_none();
-        Self { flaw: in_full.or(in_changes).or(unknown), ..backup }
+        Self { flaw: in_full.or(in_changes).or(unknown), bad, ..backup }
     }
 
     /// Chooses among `changes` the fewest that lead as far as possible from `start`.
@@ -159,6 +189,16 @@ impl Backup {
     /// The last part of its folder.
     pub fn name(&self) -> &str {
         base_name(&self.folder)
+    }
+
+    /// Whether two copies of the cluster are known to have written to it.
+    pub(super) fn is_shared(&self) -> bool {
+        self.forks.iter().any(|name| name == self.name())
+    }
+
+    /// Whether it has marks of damage, which a good read would disprove. Those of a shared backup mean something else.
+    pub(super) fn has_damage_marks(&self) -> bool {
+        (self.is_marked || !self.bad.is_empty()) && !self.is_shared()
     }
 
     /// Whether its folder has nothing of Mechi's.
@@ -215,13 +255,8 @@ impl Backup {
     /// Removes a backup, and leaves foreign objects. An interruption leaves one that is whole or unfinished, not one
     /// that seems damaged.
     pub(super) fn remove(target: &Target, folder: &str) -> Result<()> {
-        // A write to a directory that was interrupted leaves NAME.TIME.part.
-        let is_object = |name: &str| {
-            name.strip_suffix(".part").map_or(Some(name), |it| it.split('.').next()).and_then(Object::parse).is_some()
-        };
         let names = target.list(folder)?.objects.into_iter().map(|(name, _)| name);
-        let mut names: Vec<_> =
-            names.filter(|it| it.starts_with(BAD) || it.starts_with(FORK) || is_object(it)).collect();
+        let mut names: Vec<_> = names.filter(|name| is_own_name(name)).collect();
         for kind in ["proven-", "full-", ""] {
             let paths = names.extract_if(.., |name| name.starts_with(kind)).map(|name| format!("{folder}/{name}"));
             target.remove(&paths.collect::<Vec<_>>())?;

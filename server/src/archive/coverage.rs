@@ -1,4 +1,4 @@
-//! What the backups of a cluster restore together. Commands, metrics and retention all judge by this.
+//! What the backups of a cluster restore together. Commands and metrics judge by this.
 
 use super::backup::Backup;
 use super::layout::{Cluster, Point, base_name};
@@ -27,7 +27,7 @@ pub fn list(target: &Target, cluster: &Cluster, wanted: impl Fn(&str) -> bool) -
 /// The backup with the most writes, among those that are or were complete.
 pub fn newest(backups: &[Backup]) -> Option<&Backup> {
     let complete = backups.iter().filter(|backup| backup.start.is_some() || backup.flaw.is_some());
-    complete.max_by_key(|backup| (backup.newest.index, backup.flaw.is_none()))
+    complete.max_by_key(|backup| (backup.newest.index, backup.flaw.is_none(), !backup.is_marked))
 }
 
 /// The gaps between the oldest and the newest state that the backups name.
@@ -55,24 +55,4 @@ pub fn gaps(backups: &[Backup]) -> Vec<Gap> {
 pub fn forked(backups: &[Backup]) -> BTreeSet<&str> {
     let marks = backups.iter().flat_map(|backup| backup.forks.iter().map(|other| [backup.name(), other]));
     marks.filter(|[_, other]| backups.iter().any(|backup| backup.name() == *other)).flatten().collect()
-}
-
-/// The backups that a restore to `oldest_ms` or later does not need. All from the newest whole and proven one on stay.
-///
-/// `proven` is the folder of a backup whose proof may lack its mark.
-pub(super) fn expired<'a>(backups: &'a [Backup], proven: Option<&str>, oldest_ms: i64) -> Vec<&'a Backup> {
-    let forked = forked(backups);
-    // A backup of one history does not replace those of another.
-    let is_whole = |it: &Backup| {
-        (it.proven.is_some() || Some(&*it.folder) == proven) && it.flaw.is_none() && !forked.contains(it.name())
-    };
-    let (mut is_covered, mut expired) = (false, Vec::new());
-    for backup in backups.iter().rev().skip_while(|backup| !is_whole(backup)) {
-        // An unfinished backup may have the only mark of a fork.
-        if is_covered || backup.start.is_none() && backup.proven.is_none() && !forked.contains(backup.name()) {
-            expired.push(backup);
-        }
-        is_covered |= is_whole(backup) && backup.start.is_some_and(|start| start.time_ms <= oldest_ms);
-    }
-    expired
 }

@@ -32,7 +32,7 @@ pub struct Cluster {
 impl Cluster {
     /// Lists the clusters on a target.
     pub fn all(target: &Target) -> Result<Vec<Self>> {
-        Ok(target.list("")?.folders.iter().filter_map(|name| Self::parse(name)).collect())
+        Ok(target.folders("")?.iter().filter_map(|name| Self::parse(name)).collect())
     }
 
     fn parse(name: &str) -> Option<Self> {
@@ -43,7 +43,7 @@ impl Cluster {
 
     /// The folders of its backups, oldest first.
     pub fn folders(&self, target: &Target) -> Result<Vec<String>> {
-        let mut names = target.list(&self.to_string())?.folders;
+        let mut names = Vec::from_iter(target.folders(&self.to_string())?);
         names.retain(|name| number(name).is_some());
         names.sort_by_key(|name| (number(name), name.clone()));
         Ok(names.iter().map(|name| format!("{self}/{name}")).collect())
@@ -74,6 +74,20 @@ fn number(name: &str) -> Option<u64> {
     let [number, time, member]: [&str; 3] = name.split('-').collect::<Vec<_>>().try_into().ok()?;
     let is_time = time.ends_with('Z') && time.bytes().all(|byte| byte.is_ascii_digit() || b"T.Z".contains(&byte));
     number.parse().ok().filter(|_| is_time && u64::from_str_radix(member, 16).is_ok())
+}
+
+/// Whether Mechi gives this name to an object of a backup, or to the file of a write that was interrupted.
+pub(super) fn is_own_name(name: &str) -> bool {
+    // A write to a directory goes to NAME.TIME.part first.
+    let name = match name.strip_suffix(".part").and_then(|rest| rest.rsplit_once('.')) {
+        Some((name, time)) if u128::from_str_radix(time, 16).is_ok() => name,
+        _ => name,
+    };
+
+    match name.strip_prefix(FORK) {
+        Some(backup) => number(backup).is_some(),
+        None => Object::parse(name.strip_prefix(BAD).unwrap_or(name)).is_some(),
+    }
 }
 
 /// The last part of a path.

@@ -49,7 +49,8 @@ pub(super) const CHANGES_OBJECTS_MAX: usize = 50_000;
 /// short.
 pub(super) const CHANGES_TOTAL_BYTES_MIN: u64 = 256 << 20;
 
-/// Listings of a backup that seems to lack objects: the leader may write or combine some meanwhile.
+/// Listings of a backup that seems to lack objects: the leader may write or combine some meanwhile, or a response may
+/// be wrong.
 pub(super) const LISTINGS_MAX: usize = 3;
 
 /// Bytes of a key file; a larger one is refused.
@@ -70,10 +71,19 @@ pub(super) const ERROR_CHARACTERS_MAX: usize = 600;
 /// Idle connections to S3; the oldest is closed.
 pub(super) const IDLE_CONNECTIONS_MAX: usize = READ_AHEAD_COMMAND_MAX.0;
 
-/// Repetitions of a request to S3; then it fails.
+/// Removals that are sent to S3 at once; further ones wait.
+pub(super) const REMOVALS_AT_ONCE_MAX: usize = 10;
+
+/// Repetitions of a request that S3 does not answer, or not validly; then it fails.
 pub(super) const RETRIES_MAX: usize = 4;
 
-/// How long S3 may be silent; then the request fails.
+/// How long a command repeats a request while S3 throttles, or has stopped answering; then it fails.
+pub(super) const COMMAND_WAIT_MAX: Duration = Duration::from_secs(120);
+
+/// The pause between two attempts of a request doubles up to this time.
+pub(super) const REQUEST_PAUSE_MAX: Duration = Duration::from_secs(4);
+
+/// How long S3 may be silent, or throttle a member; then the request fails.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(20);
 
 /// A request to S3 gets a further second for each so many bytes that it sends.
@@ -93,3 +103,21 @@ pub(super) const STOP_MAX: Duration = Duration::from_secs(2);
 
 /// Milliseconds by which the clocks of members may differ before a restore asks which backup is the newest.
 pub(super) const CLOCK_SKEW_MS_MAX: i64 = 60_000;
+
+/// Time between two proofs, and between two objects of an idle cluster, however long `--backup-interval` is.
+pub(super) const ROUND_MAX: Duration = Duration::from_secs(600);
+
+/// Kinds of damage that a leader has seen once; beyond that, it forgets one.
+pub(super) const SUSPECTS_MAX: usize = 64;
+
+/// Proofs of a marked backup in one term; then its marks stay until the next term.
+pub(super) const RETRIALS_MAX: u32 = 3;
+
+/// Jumps ahead between the times of backups that retention takes for wrong clocks; further ones count as downtime.
+pub(super) const CLOCK_JUMPS_MAX: usize = 3;
+
+/// Milliseconds by which a request may be dated before an earlier one; beyond that, their times contradict each other.
+pub(super) const REQUEST_DISORDER_MS_MAX: i64 = 1_000;
+
+/// The same if one of the two times is in the name of an object, which may lag behind its entries.
+pub(super) const POINT_DISORDER_MS_MAX: i64 = 120_000;

@@ -7,8 +7,10 @@
 //! In reading order:
 //! - the target: `key`, `envelope` (the bytes of an object), [`target`] with `directory` and `s3`, [`probe`];
 //! - what it holds: [`layout`] (names), [`backup`] (one folder), [`coverage`] (all of a cluster), `changes`;
-//! - reading: `scratch` and `replay` (a state outside a member), `proof`, [`restore`], [`undone`];
-//! - writing: `tap` and `spool` (the applied entries), `shipper`, `combine`, `recheck`, `survey`, `schedule`.
+//! - reading: `scratch` and `replay` (a state outside a member), `proof`, `timeline` (what a time means), [`restore`],
+//!   [`undone`], [`history`];
+//! - writing: `tap` and `spool` (the applied entries), `shipper`, `combine`, `recheck`, `survey`, `verdict` (when
+//!   damage counts), `retention`, `schedule`.
 
 pub mod backup;
 mod changes;
@@ -16,6 +18,7 @@ mod combine;
 pub mod coverage;
 mod directory;
 mod envelope;
+pub mod history;
 mod key;
 pub mod layout;
 mod limits;
@@ -24,6 +27,7 @@ mod proof;
 mod recheck;
 mod replay;
 pub mod restore;
+mod retention;
 mod s3;
 mod schedule;
 mod scratch;
@@ -34,7 +38,9 @@ mod tap;
 pub mod target;
 #[cfg(test)]
 mod tests;
+mod timeline;
 pub mod undone;
+mod verdict;
 
 use crate::config::Config;
 use crate::config::backup::Backups;
@@ -44,7 +50,7 @@ use crate::storage::disk::RealDisk;
 use crate::storage::pins::Pins;
 use crate::telemetry::metrics::Metrics;
 use anyhow::{Context, Result};
-use limits::{STOP_MAX, TAP_BYTES_MAX};
+use limits::{ROUND_MAX, STOP_MAX, TAP_BYTES_MAX};
 use mechi_core::apply::state::State;
 use mechi_core::effect::RoleKind;
 use mechi_core::entry::Entry;
@@ -55,7 +61,7 @@ use std::sync::{Arc, Weak};
 use std::thread;
 use std::time::Duration;
 pub use tap::Tap;
-use target::Target;
+use target::{Target, User};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
@@ -67,6 +73,12 @@ const PROOF_SHARE: u64 = 4;
 
 /// How often an idle thread looks whether its member leads.
 const LOOK: Duration = Duration::from_millis(100);
+
+/// New changes are proven after so many intervals, and an idle cluster writes an object after as many.
+const ROUND_INTERVALS: u32 = 12;
+
+/// The pause before a read or a listing is repeated that has shown damage.
+const SECOND_LOOK_PAUSE: Duration = Duration::from_millis(100);
 
 /// The file in the data directory that remembers on which mount a directory target was.
 const MOUNT_NOTE: &str = "member/backup-mount";
@@ -85,7 +97,8 @@ impl Setup {
     pub fn load(config: &Config) -> Result<Option<Arc<Self>>> {
         let Some(backups) = config.backups.clone() else { return Ok(None) };
         let note = config.data_dir.join(MOUNT_NOTE);
-        let target = Target::open(&backups.to, backups.key_file.as_deref(), Some(note)).context("--backup-to")?;
+        let key_file = backups.key_file.as_deref();
+        let target = Target::open(&backups.to, key_file, User::Member, Some(note)).context("--backup-to")?;
         Ok(Some(Arc::new(Self { config: backups, memory_limit: config.memory_limit, target })))
     }
 
@@ -179,6 +192,11 @@ impl Shared {
         !*is_stopping
     }
 
+    /// The time between two proofs.
+    fn round(&self) -> Duration {
+        (self.source.setup.config.interval * ROUND_INTERVALS).min(ROUND_MAX)
+    }
+
     /// The folder of scratch files.
     fn scratch_folder(&self) -> PathBuf {
         self.source.disk.root().join("member")
@@ -191,7 +209,7 @@ impl Shared {
     }
 }
 
-/// An object that is missing or is not what was written; a repetition does not help.
+/// An object that seems to be missing, or not to be what was written.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 struct Damage(String);

@@ -25,5 +25,24 @@ pub fn run(target: &Target, passed: impl Fn(&str)) -> Result<()> {
         Ok(())
     };
     let read = step("read", read());
-    read.and(step("delete", remove().with_context(|| format!("{path} stays on the target"))))
+    read.and(step("delete", remove().with_context(|| format!("{path} stays on the target"))))?;
+    check_paging(target, &folder).context("list failed")
+}
+
+/// Lists two objects in two pages. A target without paging would pass the other steps, and fail once a backup has more
+/// objects than a page.
+fn check_paging(target: &Target, folder: &str) -> Result<()> {
+    let paths = [format!("{folder}/probe-1"), format!("{folder}/probe-2")];
+    let list = || -> Result<()> {
+        for path in &paths {
+            target.put(path, &[])?;
+        }
+        let count = target.list_name_by_name(folder)?.objects.len();
+        ensure!(count == paths.len(), "a listing in pages has {count} of {} objects", paths.len());
+        Ok(())
+    };
+
+    let listed = list();
+    let removed = target.remove(&paths).with_context(|| format!("objects in {folder} stay on the target"));
+    listed.and(removed)
 }

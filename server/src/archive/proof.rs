@@ -3,14 +3,13 @@
 use super::Damage;
 use super::backup::{Backup, Listed};
 use super::layout::{Object, Point};
-use super::replay::{NoRoom, Replay, Room};
+use super::replay::{NoRoom, Replay, Room, Stop};
 use super::target::Target;
 use anyhow::{Context, Result, ensure};
 use mechi_core::entry::Entry;
 use mechi_core::snapshot::chunk;
 use mechi_core::snapshot::manifest::Manifest;
 use mechi_core::store::tally::Tally;
-use mechi_text::moment::Moment;
 use std::collections::BTreeSet;
 
 /// Is called for each object that was read; its error ends the work.
@@ -72,8 +71,8 @@ impl Proof {
         backup.full.iter().all(|listed| self.read.contains(listed))
     }
 
-    /// Reads the changes that are new in this listing of the backup, up to the end of `moment`; returns whether a later
-    /// change follows.
+    /// Reads the changes that are new in this listing of the backup, up to `stop`; returns whether it has
+    /// stopped there.
     ///
     /// - Errors: a [`Damage`], or the target's. After one that came before an object was applied, it can be called
     ///   again.
@@ -81,20 +80,23 @@ impl Proof {
         &mut self,
         target: &Target,
         backup: &Backup,
-        moment: Option<Moment>,
+        stop: Option<Stop>,
         step: Step<'_>,
     ) -> Result<bool> {
         let folder = &backup.folder;
         ensure!(backup.end.index >= self.point.index, Damage(format!("objects of backup {folder} were removed")));
         let (known, new): (Vec<Listed>, Vec<Listed>) = backup.changes.iter().partition(|it| self.read.contains(it));
         self.read = backup.full.iter().copied().chain(known).collect();
+        if stop == Some(Stop::After(self.point.index)) {
+            return Ok(true);
+        }
         let named = backup.spare.iter().filter_map(|(object, _)| object.point()).collect();
         for read in backup.entries(target, &new) {
             let (listed @ (object, _), entries) = read?;
             step()?;
             let end = object.point().unwrap_or_default();
             if let Ok(replay) = &mut self.replay {
-                match replay.advance(&entries, end, &named, moment) {
+                match replay.advance(&entries, end, &named, stop) {
                     Ok(None) => {}
                     Ok(Some(index)) => {
                         let last = (index - object.indexes().start) as usize;
@@ -109,6 +111,10 @@ impl Proof {
             }
             self.point = self.point.max(end);
             self.read.insert(listed);
+            // The next object is not needed, and may be damaged.
+            if stop == Some(Stop::After(end.index)) {
+                return check_spare(target, backup, &entries).map(|()| true);
+            }
         }
         Ok(false)
     }

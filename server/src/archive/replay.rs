@@ -2,6 +2,7 @@
 //! files.
 
 use super::Damage;
+use super::history::Recorder;
 use super::layout::Point;
 use super::limits::REPLAY_VALUES_BYTES_MAX;
 use super::scratch::Scratch;
@@ -22,7 +23,6 @@ use mechi_core::store::tally::Tally;
 use mechi_core::types::Index;
 use mechi_proto::mechipb::command::Request;
 use mechi_proto::mechipb::{Batch, Command, StateMeta};
-use mechi_text::moment::Moment;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
@@ -55,6 +55,15 @@ impl Room {
 #[error("{0}")]
 pub(super) struct NoRoom(String);
 
+/// Where a replay ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Stop {
+    /// At the last state that has this revision.
+    Revision(i64),
+    /// After this entry.
+    After(Index),
+}
+
 /// The state at some point of a backup. After an error it is of no use.
 pub(super) struct Replay {
     state: State,
@@ -67,6 +76,8 @@ pub(super) struct Replay {
     memory_bytes: u64,
     /// The resident bytes that could not leave memory at the last eviction.
     floor_bytes: u64,
+    /// Gets the changes of keys, while their values are in memory.
+    pub(super) recorder: Option<Recorder>,
 }
 
 impl Replay {
@@ -93,7 +104,8 @@ impl Replay {
         let checkpoint = checkpoint.map_err(judged)?.context("the checkpoint has vanished")?;
         let (state, catalog) = mechi_core::restore::restore(&scratch, checkpoint, sizes).map_err(judged)?;
         let floor_bytes = state.mvcc.resident_bytes();
-        Ok(Self { state, before: None, ended: None, catalog, scratch, memory_bytes: room.memory_bytes, floor_bytes })
+        let memory_bytes = room.memory_bytes;
+        Ok(Self { state, before: None, ended: None, catalog, scratch, memory_bytes, floor_bytes, recorder: None })
     }
 
     /// A replay without keys, for [`Replay::skim`].
@@ -126,22 +138,23 @@ impl Replay {
 
     /// Applies the entries that are new. The state must pass through each of `named`, which members had, and `end`.
     ///
-    /// Returns the index of the entry at which `moment` ends, if that is one of them; it stops there.
+    /// Returns the index of the first entry beyond `stop`, if that is one of them; it stops there.
     pub(super) fn advance(
         &mut self,
         entries: &[Entry],
         end: Point,
         named: &BTreeSet<Point>,
-        moment: Option<Moment>,
+        stop: Option<Stop>,
     ) -> Result<Option<Index>> {
         let (applied, mut has_digest) = (self.state.applied_index, true);
         for entry in entries.iter().filter(|entry| entry.index > applied) {
             give_way();
-            let (index, batch) = (entry.index, if moment.is_some() { batch(entry)? } else { None });
-            match (moment, batch) {
-                (Some(Moment::Time(time_ms)), Some(batch)) if batch.wall_ms > time_ms => return Ok(Some(index)),
+            let (index, batch) =
+                (entry.index, if matches!(stop, Some(Stop::Revision(_))) { batch(entry)? } else { None });
+            match (stop, batch) {
+                (Some(Stop::After(last)), _) if index > last => return Ok(Some(index)),
                 // Each command writes at most one revision.
-                (Some(Moment::Revision(revision)), Some(batch))
+                (Some(Stop::Revision(revision)), Some(batch))
                     if revision < end.revision
                         && self.state.mvcc.revision() + batch.commands.len() as i64 > revision =>
                 {
@@ -212,7 +225,11 @@ impl Replay {
         self.before = None;
         // No client waits for an answer, and no member has the id 0.
         let (nobody, mut out) = (AnswerTo { member: 0, boot: 0 }, Outcomes::default());
+        let revision = self.state.mvcc.revision();
         apply(&mut self.state, entry, nobody, &Stored(&self.catalog, &self.scratch), &mut out).map_err(judged)?;
+        if let Some(recorder) = &mut self.recorder {
+            recorder.record(&self.state, revision)?;
+        }
         let values_bytes = REPLAY_VALUES_BYTES_MAX.min(self.memory_bytes / 4);
         if out.compaction.is_some() || self.state.mvcc.resident_bytes() > self.floor_bytes + values_bytes {
             self.tidy().map_err(judged)?;
@@ -279,7 +296,7 @@ impl Records {
     }
 }
 
-fn batch(entry: &Entry) -> Result<Option<Batch>> {
+pub(super) fn batch(entry: &Entry) -> Result<Option<Batch>> {
     let is_batch = entry.kind == EntryKind::Normal && !entry.data.is_empty();
     is_batch.then(|| command::decode(&entry.data).map_err(judged)).transpose()
 }

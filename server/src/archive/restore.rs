@@ -4,9 +4,10 @@ use super::backup::{Backup, Damaged};
 use super::coverage;
 use super::layout::Cluster;
 use super::limits::{CLOCK_SKEW_MS_MAX, LISTINGS_MAX};
-use super::proof::Proof;
-use super::replay::{Replay, Room};
+use super::proof::{Proof, Step};
+use super::replay::{Replay, Room, Stop};
 use super::target::Target;
+use super::timeline::{self, Contradiction, Meaning, State};
 use crate::backup::export::Export;
 use anyhow::{Context, Result, bail, ensure};
 use mechi_proto::mechipb::StateMeta;
@@ -61,12 +62,7 @@ fn names(clusters: &[Cluster]) -> String {
 /// Chooses the backup that has a moment, or the newest state. It never takes an older state for a damaged one, and
 /// never chooses between two histories.
 pub fn choose(backups: &[Backup], moment: Option<Moment>) -> Result<&Backup> {
-    ensure!(
-        backups.len() == 1 || coverage::forked(backups).is_empty(),
-        "the cluster's history has forked, as when a copy of a member runs or old data directories are put back: \
-         choose a backup with --backup{}",
-        spans(backups)
-    );
+    check_one_history(backups)?;
     let covers = |backup: &&Backup| match (backup.start, moment) {
         (Some(start), Some(Moment::Revision(revision))) => (start.revision..=backup.end.revision).contains(&revision),
         (Some(start), Some(Moment::Time(time_ms))) => (start.time_ms..=backup.end.time_ms).contains(&time_ms),
@@ -74,7 +70,10 @@ pub fn choose(backups: &[Backup], moment: Option<Moment>) -> Result<&Backup> {
     };
     let chosen = match moment {
         // A revision ends with the next one, which a backup should have.
-        Some(_) => backups.iter().filter(covers).max_by_key(|it| (it.is_restorable, it.end.index)),
+        Some(_) => backups
+            .iter()
+            .filter(covers)
+            .max_by_key(|backup| (backup.is_restorable, backup.end.index, !backup.is_marked)),
         None => coverage::newest(backups),
     };
     let chosen = chosen.with_context(|| {
@@ -101,8 +100,28 @@ pub fn choose(backups: &[Backup], moment: Option<Moment>) -> Result<&Backup> {
     Ok(chosen)
 }
 
+/// Fails if the backups are of several histories.
+pub(super) fn check_one_history(backups: &[Backup]) -> Result<()> {
+    ensure!(
+        backups.len() == 1 || coverage::forked(backups).is_empty(),
+        "the cluster's history has forked, as when a copy of a member runs or old data directories are put back: \
+         choose a backup with --backup{}",
+        spans(backups)
+    );
+    Ok(())
+}
+
+/// A step for each object that is read, which tells `progress` how many of `all` are done.
+pub(super) fn counting(all: usize, progress: Progress<'_>) -> impl Fn() -> Result<()> {
+    let done = Cell::new(0);
+    move || {
+        progress(done.replace(done.get() + 1).min(all) as u64, all as u64);
+        Ok(())
+    }
+}
+
 /// A line for each backup, after a line break.
-fn spans(backups: &[Backup]) -> String {
+pub(super) fn spans(backups: &[Backup]) -> String {
     let line = |backup: &Backup| {
         let (name, start, end) = (backup.name(), backup.start?, backup.end);
         let (from, from_time, to, to_time) = (start.revision, time(start.time_ms), end.revision, time(end.time_ms));
@@ -139,24 +158,36 @@ pub struct Restored {
 
 impl Restored {
     /// Replays a backup up to `moment`, or to its end, with scratch files in `scratch`. A revision lasts until the next
-    /// one is written, and a time until the first request that was received after it.
+    /// one is written, and a time until the first request that was received after it. The times of all `backups` count.
     ///
-    /// - Errors: an object that it needs is missing or damaged, or a digest differs from the cluster's.
+    /// - Errors: an object that it needs is missing or damaged, a digest differs from the cluster's, or the clocks of
+    ///   the members contradict each other at that time.
     pub fn read(
         target: &Target,
+        backups: &[Backup],
         backup: &Backup,
         moment: Option<Moment>,
         scratch: &Path,
         progress: Progress<'_>,
     ) -> Result<Self> {
-        let (done, all) = (Cell::new(0), backup.needed().count() as u64);
-        let step = || {
-            progress(done.replace(done.get() + 1).min(all), all);
-            Ok(())
-        };
+        // The search for a time reads the changes once more.
+        let searched = if matches!(moment, Some(Moment::Time(_))) { backup.changes.len() } else { 0 };
+        let step = counting(backup.needed().count() + searched, progress);
+
         let mut proof = Proof::begin(target, backup, &Room::unbounded(scratch), &step)?;
+        let stop = match moment {
+            None => None,
+            Some(Moment::Revision(revision)) => Some(Stop::Revision(revision)),
+            Some(Moment::Time(time_ms)) => match timeline::find(target, backups, backup, time_ms, &step)? {
+                Meaning::After(index) => Some(Stop::After(index)),
+                Meaning::Unclear(contradiction) => {
+                    bail!("{} is unclear: {}", time(time_ms), explain(target, backup, proof, contradiction, &step)?)
+                }
+            },
+        };
+
         if proof.replay.is_ok() {
-            relisting(target, backup, |backup| proof.advance(target, backup, moment, &step))?;
+            relisting(target, backup, |backup| proof.advance(target, backup, stop, &step))?;
         }
         let replay = proof.replay?;
         let (meta, keys) = replay.outcome();
@@ -174,4 +205,26 @@ impl Restored {
         let summaries = records.iter().map(|record| Ok(record?.summary()));
         Export::new(meta, summaries, records.iter())?.save(path, progress)
     }
+}
+
+/// Describes a contradiction, with the revisions that the time could mean. `proof` is at the beginning of `backup`.
+fn explain(target: &Target, backup: &Backup, mut proof: Proof, found: Contradiction, step: Step<'_>) -> Result<String> {
+    let mut revision = |state: State| -> Result<i64> {
+        if let Some(revision) = state.revision {
+            return Ok(revision);
+        }
+        relisting(target, backup, |backup| proof.advance(target, backup, Some(Stop::After(state.index)), step))?;
+        let replay = proof.replay.as_ref().map_err(|why| anyhow::anyhow!("{why}"))?;
+        Ok(replay.outcome().0.revision)
+    };
+    let earliest = revision(found.earliest)?;
+    let latest = revision(found.latest)?;
+
+    let (first_ms, second_ms) = found.times_ms;
+    Ok(format!(
+        "the backups have {} before {}, as when a member's clock is wrong. It could mean any revision from {earliest} \
+         to {latest}: name a revision in place of the time. `mechictl history --from` lists them",
+        time(first_ms),
+        time(second_ms)
+    ))
 }

@@ -7,8 +7,10 @@ use super::limits::{CHANGES_OBJECTS_MAX, CHANGES_TOTAL_BYTES_MIN, DAMAGE_PAUSE_M
 use super::proof::Proof;
 use super::recheck::{Recheck, other_history};
 use super::replay::Room;
+use super::retention::{self, Retention};
 use super::survey::Survey;
 use super::target::Target;
+use super::verdict::{self, Retrials, Suspicions};
 use super::{Damage, LOOK, PROOF_SHARE, Shared, coverage, guarded, now_ms};
 use crate::storage::recovery::SNAP_DIR;
 use anyhow::{Context, Result, ensure};
@@ -17,14 +19,8 @@ use mechi_core::snapshot::{self, chunk};
 use mechi_core::types::Index;
 use std::time::{Duration, Instant};
 
-/// New changes are proven after so many intervals.
-const PROOF_INTERVALS: u32 = 12;
-
 /// Old backups are looked at after so many proofs.
 const RETENTION_PROOFS: u64 = 60;
-
-/// The same after the first failure in a row, and then after so many.
-const RETENTION_FAILURES: u32 = 10;
 
 /// The current backup is read again in so many proofs, and one older backup in three times as many.
 const RECHECK_PROOFS: u64 = 60;
@@ -39,9 +35,7 @@ pub(super) fn run(shared: &Shared) {
     }
     while shared.sleep(LOOK) {
         let Some((term, cluster)) = shared.term().and_then(|term| Some((term, cluster(shared)?))) else { continue };
-        let target = target.clone();
-        let (has_looked, current, proven, damages, survey, older) = Default::default();
-        Leadership { shared, target, term, cluster, has_looked, current, proven, damages, survey, older }.run();
+        Leadership::new(shared, target.clone(), term, cluster).run();
         // The next leader reports these.
         shared.source.metrics.mechi.backup_gap_revisions.set(0);
         shared.source.metrics.mechi.backup_forked.set(0);
@@ -72,6 +66,10 @@ struct Leadership<'a> {
     survey: Survey,
     /// The position in the backups before the current one.
     older: Recheck,
+    /// Damage that was seen once in the current backup, and in older ones.
+    suspicions: Suspicions,
+    older_suspicions: Suspicions,
+    retrials: Retrials,
 }
 
 /// The newest backup.
@@ -82,21 +80,52 @@ struct Current {
     rounds: u64,
     /// Whether old backups have been looked at.
     is_tidy: bool,
+    /// Whether the next backup is due. Until that has its full copy, this one is proven as before.
+    is_outgrown: bool,
     recheck: Recheck,
     combiner: Combiner,
 }
 
-impl Leadership<'_> {
+impl<'a> Leadership<'a> {
+    fn new(shared: &'a Shared, target: Target, term: u64, cluster: Cluster) -> Self {
+        Self {
+            shared,
+            target,
+            term,
+            cluster,
+            has_looked: false,
+            current: None,
+            proven: None,
+            damages: 0,
+            survey: Survey::default(),
+            older: Recheck::default(),
+            suspicions: Suspicions::default(),
+            older_suspicions: Suspicions::default(),
+            retrials: Retrials::default(),
+        }
+    }
+
     fn run(mut self) {
-        let (interval, mut failures) = (self.shared.source.setup.config.interval, 0);
+        let interval = self.shared.source.setup.config.interval;
+        let round = self.shared.round();
+        let mut failures = 0;
+
         while self.leads() {
             let downgraded_at = self.downgraded_at();
             let pause = match guarded(|| self.round()) {
                 Ok(()) => {
                     failures = 0;
-                    if self.current.is_some() { interval * PROOF_INTERVALS } else { Duration::ZERO }
+                    if self.needs_new_backup() { Duration::ZERO } else { round }
                 }
                 Err(_) if !self.leads() => return,
+                Err(error) if error.is::<Damage>() && !self.suspicions.confirms(&error, round) => {
+                    self.shared.report(&error, "the backup seems to be damaged, and will be read again");
+                    // A replay is of no use after an error, and a new proof reads everything.
+                    if let Some(current) = &mut self.current {
+                        current.proof = None;
+                    }
+                    round
+                }
                 Err(error) if error.is::<Damage>() && self.mark_damage(&error) => {
                     self.give_up();
                     self.shared.report(&error, "the backup is damaged, so a new one begins");
@@ -107,10 +136,9 @@ impl Leadership<'_> {
                     self.shared.report(&error, "a backup cannot be made or proven now");
                     failures += 1;
                     // A full target takes the next backup only after this.
-                    if failures % RETENTION_FAILURES == 1 {
-                        self.tidy_after_failure();
-                    }
-                    backoff(interval, failures).min(RETRY_PAUSE_MAX)
+                    self.tidy_after_failure();
+                    let pause = backoff(interval, failures).min(RETRY_PAUSE_MAX);
+                    if self.current.is_some() { pause.min(round) } else { pause }
                 }
             };
             let began = Instant::now();
@@ -200,18 +228,25 @@ impl Leadership<'_> {
         Ok(())
     }
 
+    fn needs_new_backup(&self) -> bool {
+        self.current.as_ref().is_none_or(|current| current.is_outgrown)
+    }
+
     fn round(&mut self) -> Result<()> {
-        if self.has_gap() {
+        let mut begun = Ok(());
+        if self.has_gap() || self.needs_new_backup() {
+            begun = self.resume_or_begin().map(|folder| self.current = Some(Current { folder, ..Current::default() }));
+        }
+        if begun.is_err() && self.has_gap() {
             self.current = None;
         }
-        let mut current = match self.current.take() {
-            Some(current) => current,
-            None => Current { folder: self.resume_or_begin()?, ..Current::default() },
-        };
+
+        // If the target has no room for the next full copy, the proofs of the current backup must go on.
+        let Some(mut current) = self.current.take() else { return begun };
         self.survey.written.insert(current.folder.clone());
-        let is_outgrown = self.prove(&mut current);
-        self.current = Some(current).filter(|_| !matches!(is_outgrown, Ok(true)));
-        is_outgrown.map(drop)
+        let proven = self.prove(&mut current).map(|is_outgrown| current.is_outgrown = is_outgrown);
+        self.current = Some(current);
+        proven.and(begun)
     }
 
     fn resume_or_begin(&mut self) -> Result<String> {
@@ -335,12 +370,7 @@ impl Leadership<'_> {
         }
         let backup = self.survey.get(folder).cloned().ok_or_else(|| Damage(format!("backup {folder} is gone")))?;
         backup.check()?;
-        let room = Room {
-            folder: self.shared.scratch_folder(),
-            // The member needs as much for its next snapshot.
-            spare_bytes: backup.full_bytes,
-            memory_bytes: source.setup.memory_limit / PROOF_SHARE,
-        };
+        let room = self.room(&backup);
         let step = || self.goes_on(folder);
         current.proof.take_if(|proof| !proof.has_full(&backup));
         let was_replayed = current.proof.as_ref().is_none_or(|proof| proof.replay.is_ok());
@@ -366,6 +396,7 @@ impl Leadership<'_> {
             self.damages = 0;
         }
         current.rounds += 1;
+        self.suspicions.clear();
         self.note(&backup, point)?;
         self.maintain(current, &backup);
         let start = backup.start.unwrap_or_default();
@@ -377,9 +408,20 @@ impl Leadership<'_> {
             || backup.changes_bytes > backup.full_bytes.max(CHANGES_TOTAL_BYTES_MIN))
     }
 
+    /// What the proof of a backup may use.
+    fn room(&self, backup: &Backup) -> Room {
+        Room {
+            folder: self.shared.scratch_folder(),
+            // The member needs as much for its next snapshot.
+            spare_bytes: backup.full_bytes,
+            memory_bytes: self.shared.source.setup.memory_limit / PROOF_SHARE,
+        }
+    }
+
     /// The work after a proof. Its failures leave the proof valid.
     fn maintain(&mut self, current: &mut Current, backup: &Backup) {
         let (shared, mut recheck) = (self.shared, std::mem::take(&mut self.older));
+        let reread = self.older_suspicions.reread(&self.target, &self.survey.backups);
         let (metrics, step) = (&shared.source.metrics.mechi, || self.goes_on(&backup.folder));
         let combined = current.combiner.run(&self.target, backup, &step);
         let older: Vec<_> =
@@ -396,20 +438,49 @@ impl Leadership<'_> {
         }
         match checked {
             Ok(has_marked) => current.is_tidy &= !has_marked,
-            Err(error) if error.is::<Damage>() => {
-                if self.mark_damage(&error) {
-                    metrics.backup_damaged_total.inc();
-                    self.report(&error, "an older backup is damaged");
-                }
-                current.is_tidy = false;
-            }
-            Err(error) => self.report(&error, "an older backup cannot be read now"),
+            Err(error) => self.judge_older(current, &error),
+        }
+        if let Err(error) = reread {
+            self.judge_older(current, &error);
+        }
+        if let Err(error) = self.retry_marked(current) {
+            self.report(&error, "a backup that is marked as damaged keeps its marks");
         }
         if !current.is_tidy || current.rounds.is_multiple_of(RETENTION_PROOFS) {
             let tidied = self.tidy();
             current.is_tidy = true;
             tidied.unwrap_or_else(|error| self.report(&error, "old backups cannot be removed or marked now"));
         }
+    }
+
+    /// Reports a failed read of an older backup, and marks damage that is confirmed.
+    fn judge_older(&mut self, current: &mut Current, error: &anyhow::Error) {
+        if !error.is::<Damage>() {
+            return self.report(error, "an older backup cannot be read now");
+        }
+        if !self.older_suspicions.confirms(error, self.shared.round()) {
+            return self.report(error, "an older backup seems to be damaged, and will be read again");
+        }
+
+        if self.mark_damage(error) {
+            self.shared.source.metrics.mechi.backup_damaged_total.inc();
+            self.report(error, "an older backup is damaged");
+        }
+        current.is_tidy = false;
+    }
+
+    /// Proves a marked backup whose objects seem to be intact after all, and removes its marks.
+    fn retry_marked(&mut self, current: &mut Current) -> Result<()> {
+        let Some((marked, unmarked)) = self.retrials.next(&self.target, &self.survey.backups)? else { return Ok(()) };
+
+        // The member has memory for one replay only.
+        current.proof = None;
+        verdict::acquit(&self.target, &marked, &unmarked, &self.room(&marked), &|| self.goes_on(&current.folder))?;
+
+        tracing::info!(backup = marked.folder, "a backup that was marked as damaged is proven, and loses its marks");
+        self.survey.unmark(&marked.folder);
+        current.is_tidy = false;
+        Ok(())
     }
 
     /// Marks an older backup whose objects contradict each other; returns whether it has.
@@ -457,19 +528,50 @@ impl Leadership<'_> {
 
     fn remove_expired(&mut self) -> Result<()> {
         self.refresh(None)?;
-        let oldest_ms = now_ms() - self.shared.source.setup.config.retention.as_millis() as i64;
-        let expired = coverage::expired(&self.survey.backups, self.proven.as_deref(), oldest_ms);
-        for Backup { folder, .. } in &expired {
+
+        let config = &self.shared.source.setup.config;
+        let retention = Retention {
+            period: config.retention,
+            full_interval: config.full_interval,
+            round: self.shared.round(),
+            now_ms: now_ms(),
+            known_for: &|backup| self.survey.known_for(backup),
+        };
+        let expired = retention.expired(&self.survey.backups, self.proven.as_deref());
+        self.remove(&expired)?;
+
+        if expired.is_empty() { Ok(()) } else { self.refresh(None) }
+    }
+
+    /// Removes the parts of full copies that were given up, even the newest: they may be all that fills the target.
+    fn remove_unfinished(&self) -> Result<()> {
+        let is_abandoned = |backup: &&Backup| !self.shared.shipper.is_open(&backup.folder);
+        let abandoned = Vec::from_iter(retention::unfinished(&self.survey.backups).filter(is_abandoned));
+        if abandoned.is_empty() {
+            return Ok(());
+        }
+
+        // A majority confirms that no successor had begun one of them when they were listed.
+        self.shared.catch_up()?;
+        self.remove(&abandoned)
+    }
+
+    fn remove(&self, backups: &[&Backup]) -> Result<()> {
+        for Backup { folder, .. } in backups {
             ensure!(self.leads(), "this member no longer leads");
             Backup::remove(&self.target, folder)?;
             tracing::info!(backup = folder, "an old backup is removed");
         }
-        if expired.is_empty() { Ok(()) } else { self.refresh(None) }
+        Ok(())
     }
 
     /// The failure has been reported, and most likely this one has the same cause.
     fn tidy_after_failure(&mut self) {
-        if let Err(error) = guarded(|| self.tidy()) {
+        let tidy = || {
+            let removed = self.remove_expired().and_then(|()| self.remove_unfinished());
+            removed.and(self.survey.write_marks(&self.target))
+        };
+        if let Err(error) = guarded(tidy) {
             tracing::debug!(error = format!("{error:#}"), "old backups cannot be removed or marked now");
         }
     }

@@ -14,9 +14,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
-/// An idle cluster writes an object without entries after so many intervals, so that its backup covers that time.
-const IDLE_INTERVALS: u32 = 12;
-
 /// The open backups, and the entries that they lack.
 pub(super) struct Shipper {
     backups: Mutex<BTreeMap<String, Open>>,
@@ -134,9 +131,14 @@ fn ship(shared: &Shared, target: &Target, folder: &str, open: &mut Open, is_last
     // Only a majority can confirm that no other leader has acknowledged more by now.
     let confirmed_ms = Some(now_ms()).filter(|_| !is_last && shared.catch_up().is_ok());
     let until = tap.newest().index;
-    let idle_ms = (shared.source.setup.config.interval * IDLE_INTERVALS).as_millis() as i64;
+    // An idle cluster writes an object without entries now and then, so that its backup covers that time.
+    let idle_ms = shared.round().as_millis() as i64;
     let mut is_due =
         end.index < until || confirmed_ms.is_some_and(|now| is_urged || (now - end.time_ms).abs() >= idle_ms);
+    if let Some(now_ms) = confirmed_ms.filter(|_| !is_due) {
+        // The backup has all changes up to now, although nothing is written.
+        metrics.backup_written_timestamp_seconds.set(now_ms / 1000);
+    }
     while is_due {
         let Some((raw, first, reached)) = next_object(shared, open.end, until)? else { return Ok(false) };
         is_due = reached.index < until;

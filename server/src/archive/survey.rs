@@ -2,11 +2,12 @@
 
 use super::backup::Backup;
 use super::coverage;
-use super::layout::{BAD, Cluster, FORK, base_name};
+use super::layout::{BAD, Cluster, FORK};
 use super::tap::Tap;
 use super::target::Target;
 use anyhow::Result;
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
 
 /// The last listing of each backup.
 #[derive(Default)]
@@ -21,6 +22,8 @@ pub(super) struct Survey {
     pub(super) written: BTreeSet<String>,
     /// For each folder, the marks that the target has not taken yet, as a full one.
     unwritten: BTreeMap<String, Vec<String>>,
+    /// For each folder, when a listing first had its complete full copy.
+    first_listed: BTreeMap<String, Instant>,
 }
 
 impl Survey {
@@ -32,7 +35,7 @@ impl Survey {
         let folders = cluster.folders(target)?;
         self.unwritten.retain(|folder, _| folders.contains(folder) || Some(&**folder) == current);
         let older = folders.iter().position(|folder| Some(&**folder) == current).unwrap_or(0);
-        let (mut backups, mut flawed) = (Vec::new(), Vec::new());
+        let (mut backups, mut flawed) = (Vec::<Backup>::new(), Vec::new());
         self.turn += 1;
         for (position, folder) in folders.iter().enumerate() {
             let known = self.get(folder).cloned();
@@ -48,12 +51,23 @@ impl Survey {
             }
             backups.extend((!backup.is_empty()).then_some(backup));
         }
+
+        self.first_listed.retain(|folder, _| folders.contains(folder));
+        for backup in backups.iter().filter(|backup| backup.start.is_some()) {
+            self.first_listed.entry(backup.folder.clone()).or_insert_with(Instant::now);
+        }
+
         self.backups = backups;
         Ok(flawed)
     }
 
     pub(super) fn get(&self, folder: &str) -> Option<&Backup> {
         self.backups.iter().find(|backup| backup.folder == folder)
+    }
+
+    /// For how long a backup has been complete at least, whatever the wall clocks say.
+    pub(super) fn known_for(&self, backup: &Backup) -> Duration {
+        self.first_listed.get(&backup.folder).map_or(Duration::ZERO, Instant::elapsed)
     }
 
     /// Marks in `own` the backups with a state that this member has not had, and returns their names. Those that are
@@ -86,7 +100,7 @@ impl Survey {
 
     /// Whether two copies of the cluster are known to have written to a backup.
     pub(super) fn is_shared(&self, folder: &str) -> bool {
-        self.get(folder).is_some_and(|backup| backup.forks.iter().any(|name| name == base_name(folder)))
+        self.get(folder).is_some_and(Backup::is_shared)
     }
 
     /// Adds an empty object to a backup. Listings have it at once, and the target after [`Survey::write_marks`].
@@ -94,6 +108,13 @@ impl Survey {
         let marks = self.unwritten.entry(folder.to_owned()).or_default();
         if !marks.contains(&name) {
             marks.push(name);
+        }
+    }
+
+    /// Drops the marks of damage that a backup's folder has not got yet.
+    pub(super) fn unmark(&mut self, folder: &str) {
+        if let Some(marks) = self.unwritten.get_mut(folder) {
+            marks.retain(|mark| mark.starts_with(FORK));
         }
     }
 

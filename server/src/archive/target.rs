@@ -4,11 +4,11 @@ use super::directory::Directory;
 use super::key::Key;
 use super::limits::{READ_AHEAD_COMMAND_MAX, READ_AHEAD_MEMBER_MAX};
 use super::s3::Bucket;
-use super::{Damage, envelope};
+use super::{Damage, SECOND_LOOK_PAUSE, envelope};
 use crate::config::backup::Location;
 use anyhow::{Context, Result, anyhow};
 use std::cell::Cell;
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread;
@@ -18,6 +18,15 @@ thread_local! {
     /// When this thread may move its next object. Each thread has the whole rate, so changes never wait for a full
     /// copy.
     static NEXT_TURN: Cell<Instant> = Cell::new(Instant::now());
+}
+
+/// The program that uses a target, which decides how long it waits for one that throttles.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum User {
+    /// A member that makes backups.
+    Member,
+    /// `mechi backup`.
+    Command,
 }
 
 /// The names in a folder.
@@ -36,6 +45,10 @@ pub(super) trait Objects: Send + Sync {
     fn get(&self, path: &str) -> Result<Option<Vec<u8>>>;
     /// Lists a folder; a missing one is empty.
     fn list(&self, folder: &str) -> Result<Listing>;
+    /// Lists a folder in the smallest pages that the store has.
+    fn list_name_by_name(&self, folder: &str) -> Result<Listing> {
+        self.list(folder)
+    }
     /// Removes objects, and folders that become empty; missing ones are no error.
     fn remove(&self, paths: &[String]) -> Result<()>;
 }
@@ -52,10 +65,10 @@ pub struct Target {
 
 impl Target {
     /// Reads the key and the credentials, and does not touch the target. For `mount_note`, see `directory`.
-    pub fn open(location: &Location, key_file: Option<&Path>, mount_note: Option<PathBuf>) -> Result<Self> {
+    pub fn open(location: &Location, key_file: Option<&Path>, user: User, mount_note: Option<PathBuf>) -> Result<Self> {
         let objects: Arc<dyn Objects> = match location {
             Location::Directory(root) => Arc::new(Directory::new(root.clone(), mount_note)),
-            Location::Bucket { bucket, prefix } => Arc::new(Bucket::from_environment(bucket, prefix)?),
+            Location::Bucket { bucket, prefix } => Arc::new(Bucket::from_environment(bucket, prefix, user)?),
         };
         let key = key_file.map(Key::read).transpose()?;
         Ok(Self { objects, key, bytes_per_second: u64::MAX, ahead: READ_AHEAD_COMMAND_MAX })
@@ -82,7 +95,7 @@ impl Target {
 
     /// Reads and opens an object; a [`Damage`] if it is missing or damaged.
     pub(super) fn get(&self, path: &str) -> Result<Vec<u8>> {
-        self.unseal(path, self.objects.get(path))
+        self.unseal_or_reread(path, self.objects.get(path))
     }
 
     /// Reads objects in order, each given with its listed bytes. Threads fetch the next ones meanwhile.
@@ -105,8 +118,19 @@ impl Target {
                 // The system has no thread to spare.
                 Err(_) => self.objects.get(&path),
             };
-            Some(self.unseal(&path, fetched))
+            Some(self.unseal_or_reread(&path, fetched))
         })
+    }
+
+    /// Reads an object again if it seems missing or damaged, so that one wrong response fails no restore and no proof.
+    fn unseal_or_reread(&self, path: &str, fetched: Result<Option<Vec<u8>>>) -> Result<Vec<u8>> {
+        match self.unseal(path, fetched) {
+            Err(error) if error.is::<Damage>() => {
+                thread::sleep(SECOND_LOOK_PAUSE);
+                self.unseal(path, self.objects.get(path))
+            }
+            unsealed => unsealed,
+        }
     }
 
     fn unseal(&self, path: &str, fetched: Result<Option<Vec<u8>>>) -> Result<Vec<u8>> {
@@ -120,6 +144,18 @@ impl Target {
 
     pub(super) fn list(&self, folder: &str) -> Result<Listing> {
         self.objects.list(folder).context("list the backups")
+    }
+
+    pub(super) fn list_name_by_name(&self, folder: &str) -> Result<Listing> {
+        self.objects.list_name_by_name(folder)
+    }
+
+    /// The folders that either of two listings has. If a wrong response hid one, a restore would take an older backup
+    /// for the newest, and a leader would number its next backup too low.
+    pub(super) fn folders(&self, parent: &str) -> Result<BTreeSet<String>> {
+        let mut folders = BTreeSet::from_iter(self.list(parent)?.folders);
+        folders.extend(self.list(parent)?.folders);
+        Ok(folders)
     }
 
     pub(super) fn remove(&self, paths: &[String]) -> Result<()> {

@@ -5,14 +5,17 @@ use super::coverage;
 use super::directory::Directory;
 use super::envelope::{open, seal};
 use super::key::Key;
-use super::layout::{Object, Point};
+use super::layout::{Object, Point, is_own_name};
 use super::restore::choose;
+use super::retention::Retention;
 use super::s3::Bucket;
-use super::target::Objects;
+use super::target::{Objects, User};
+use super::timeline::{Meaning, Timeline};
 use crate::config::backup::Location;
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use mechi_text::moment::Moment;
+use std::time::Duration;
 
 #[test]
 fn a_key_means_the_same_however_it_is_saved() {
@@ -108,9 +111,102 @@ fn the_gaps_are_the_revisions_that_no_undamaged_object_leads_to() {
 fn retention_counts_no_damaged_or_forked_backup_as_a_replacement() {
     let expired = |mark: &str| {
         let backups = [proven("a", 1, 4, &[]), proven("b", 4, 9, &[]), proven("c", 9, 12, &[mark.to_owned()])];
-        coverage::expired(&backups, None, i64::MAX).iter().map(|backup| backup.name()).collect::<String>()
+        weekly(0, &|_| Duration::MAX).expired(&backups, None).iter().map(|backup| backup.name()).collect::<String>()
     };
     assert_eq!(["other", "damaged", "fork-b", "fork-gone"].map(expired), ["ba", "a", "", "ba"]);
+}
+
+const HOUR_MS: i64 = 3_600_000;
+const DAY: Duration = Duration::from_secs(86_400);
+
+/// The default settings, on a leader whose wall clock shows this hour.
+fn weekly(now_hour: i64, known_for: &dyn Fn(&Backup) -> Duration) -> Retention<'_> {
+    let now_ms = (100_000 + now_hour) * HOUR_MS;
+    Retention { period: DAY * 7, full_interval: DAY, round: Duration::from_secs(60), now_ms, known_for }
+}
+
+/// How many of the backups that are dated with these hours expire, under a leader that has known them for `known`.
+fn expired_count(hours: &[i64], now_hour: i64, known: Duration) -> usize {
+    let dated = |(index, hour): (u64, &i64)| {
+        let point = Point { time_ms: (100_000 + hour) * HOUR_MS, ..at(index) };
+        backup(&format!("{index:06}"), &[Object::Full(point, 0), Object::Proven(point)])
+    };
+    let backups = Vec::from_iter((1..).zip(hours).map(dated));
+    weekly(now_hour, &|_| known).expired(&backups, None).len()
+}
+
+#[test]
+fn no_wrong_clock_expires_a_backup_of_the_last_week() {
+    let errors = [-24_000, -720, -200, -30, -5, 0, 5, 23, 29, 200, 720, 24_000];
+    for step in [24, 1] {
+        let week = Vec::from_iter((-168..=0).step_by(step));
+        for error in errors {
+            // One backup has the wrong date, or the leader has the wrong time and dates a further backup with it.
+            for position in 0..week.len() {
+                let mut hours = week.clone();
+                hours[position] += error;
+                assert_eq!(expired_count(&hours, 0, Duration::ZERO), 0, "{error} hours at {position}");
+            }
+            assert_eq!(expired_count(&week, error, Duration::ZERO), 0, "{error} hours now");
+            assert_eq!(expired_count(&[&week[..], &[error]].concat(), error, Duration::ZERO), 0, "{error} hours");
+        }
+        let thrice = [&week[..], &[720, 1440, 2160]].concat();
+        assert_eq!(expired_count(&thrice, 2160, Duration::ZERO), 0);
+    }
+}
+
+#[test]
+fn backups_expire_after_wrong_clocks_and_downtimes_too() {
+    let days = |range: std::ops::RangeInclusive<i64>| Vec::from_iter(range.map(|day| day * 24));
+    assert_eq!(expired_count(&days(-12..=0), 0, Duration::ZERO), 4, "a new leader keeps one more than it needs");
+    assert_eq!(expired_count(&days(-7..=0), 168, DAY * 7), 7, "a full target has taken no backup for a week");
+    for error in [-24_000, 24_000] {
+        assert_eq!(expired_count(&[&[-240, error], &days(-9..=0)[..]].concat(), 0, Duration::ZERO), 3, "{error}");
+    }
+    let weekly_runs = Vec::from_iter((-20..=0).map(|week| week * 168));
+    assert_eq!(expired_count(&weekly_runs, 0, Duration::ZERO), 10);
+}
+
+#[test]
+fn only_names_that_mechi_gives_are_its_own() {
+    let chunk = Object::Chunk(1).name();
+    let fork = "fork-000002-20261227T092436.763Z-51ce";
+    for own in [chunk.clone(), format!("bad-{chunk}"), format!("{chunk}.1a2b.part"), format!("{fork}.1a.part")] {
+        assert!(is_own_name(&own) && is_own_name(fork), "{own}");
+    }
+    for foreign in ["bad-notes.txt", "fork-lift", "damaged.txt.part", "damaged.part", "chunk-000001.copy"] {
+        assert!(!is_own_name(foreign), "{foreign}");
+    }
+}
+
+#[test]
+fn a_time_is_unclear_where_the_stamps_pass_it_twice_or_a_neighbour_is_out_of_order() {
+    // The requests are the entries 2, 3, ..., with times in tenths of a second.
+    let meaning = |times: &[i64], wanted: i64| {
+        let mut timeline = Timeline::new(&[], 1, wanted * 100);
+        for (index, time) in (2..).zip(times) {
+            timeline.add_request(index, time * 100);
+        }
+        match timeline.finish() {
+            Meaning::After(index) => Ok(index),
+            Meaning::Unclear(found) => Err((found.earliest.index, found.latest.index)),
+        }
+    };
+    assert_eq!(meaning(&[100, 200, 300], 250), Ok(3));
+    assert_eq!(meaning(&[100, 203, 199, 300], 200), Ok(2), "requests may overtake each other");
+    assert_eq!(meaning(&[100, 900, 110, 120, 300], 200), Err((2, 5)), "a clock is ahead");
+    assert_eq!(meaning(&[100, 900, 300], 200), Err((2, 3)), "it may have dated the last request before the time");
+    assert_eq!(meaning(&[100, 10, 300], 200), Err((2, 3)), "a clock is behind");
+    assert_eq!(meaning(&[100, 10, 150, 300], 200), Ok(4), "a later request is due too");
+    assert_eq!(meaning(&[100, 200, 900, 210], 150), Ok(2), "the wrong clock comes after the time");
+}
+
+#[test]
+fn a_time_is_unclear_if_a_later_backup_is_dated_before_it() {
+    let behind = Point { time_ms: at(1).time_ms, ..at(20) };
+    let backups = [proven("a", 5, 20, &[]), backup("b", &[Object::Full(behind, 0), Object::Changes(at(21), 21)])];
+    let Meaning::Unclear(found) = Timeline::new(&backups, 20, at(10).time_ms).finish() else { panic!("it is clear") };
+    assert_eq!((found.earliest.revision, found.latest.revision), (Some(11), Some(20)));
 }
 
 #[test]
@@ -162,7 +258,7 @@ fn a_directory_whose_mount_is_gone_is_not_written() {
 fn a_bucket_needs_named_credentials_and_a_safe_endpoint() {
     let refusal = |variables: &[(&str, &str)]| {
         let variables = variables.iter().map(|(name, value)| (name.to_string(), value.to_string()));
-        Bucket::new("b", "", variables).err().map(|why| format!("{why:#}")).unwrap_or_default()
+        Bucket::new("b", "", User::Command, variables).err().map(|why| format!("{why:#}")).unwrap_or_default()
     };
     let (id, secret) = (("AWS_ACCESS_KEY_ID", "id"), ("AWS_SECRET_ACCESS_KEY", "hunter2"));
     for (variables, words) in [
@@ -173,6 +269,7 @@ fn a_bucket_needs_named_credentials_and_a_safe_endpoint() {
         (&[id, secret, ("AWS_ENDPOINT_URL", "s3.invalid:9000")], "must be a URL"),
         (&[id, secret, ("AWS_ENDPOINT_URL", "https://a:hunter2@s3.invalid")], "must be a URL"),
         (&[id, secret, ("AWS_ENDPOINT_URL", "http://s3.invalid")], "has no TLS"),
+        (&[id, secret, ("AWS_ENDPOINT_URL", "http://[::1]:9000"), ("AWS_S3_EXPRESS", "true")], "AWS_S3_EXPRESS"),
         (&[id, secret, ("AWS_CA_BUNDLE", "/dev/null")], "AWS_CA_BUNDLE"),
     ] {
         let why = refusal(variables);

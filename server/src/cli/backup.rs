@@ -2,23 +2,28 @@
 
 use super::import;
 use crate::archive::backup::Backup;
+use crate::archive::history::{self, Recorder};
 use crate::archive::layout::{Cluster, Point};
 use crate::archive::restore::{self, Restored};
-use crate::archive::target::Target;
+use crate::archive::target::{Target, User};
 use crate::archive::{coverage, now_ms, probe, undone};
 use crate::backup::RESTORE_BUMP;
+use crate::backup::import::alarm_notes;
 use crate::config::backup::Location;
 use crate::storage::disk::RealDisk;
 use crate::storage::recovery::folder;
 use anyhow::{Context, Result, anyhow, ensure};
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
 use clap::{Args, Parser, ValueEnum};
 use mechi_core::disk::own::{self, Folder};
+use mechi_core::types::KeyRange;
 use mechi_text::moment::{self, Moment, time};
 use serde_json::json;
 use std::cell::Cell;
 use std::ffi::OsString;
 use std::fs;
-use std::io::Write;
+use std::io::{BufWriter, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -61,6 +66,27 @@ pub(super) enum Command {
     /// Make a data directory or an etcd snapshot file from a moment of the backups
     #[command(after_help = EXAMPLES)]
     Restore(Box<Restore>),
+    /// Print the changes of keys in one backup, for mechictl
+    #[command(hide = true)]
+    Changes(Changes),
+}
+
+#[derive(Debug, Args)]
+pub(super) struct Changes {
+    #[command(flatten)]
+    source: Source,
+    /// The first key, in base64
+    #[arg(long)]
+    key: String,
+    /// The end of the range as in a request, in base64
+    #[arg(long)]
+    range_end: String,
+    /// The last revision to print, which also selects the backup
+    #[arg(long, default_value_t = i64::MAX)]
+    until: i64,
+    /// Print the values
+    #[arg(long)]
+    values: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -131,6 +157,7 @@ pub fn run(args: &[OsString]) -> ExitCode {
         Command::List { source, write_out } => list(&source, write_out),
         Command::Verify(source) => verify(&source),
         Command::Restore(arguments) => arguments.run(),
+        Command::Changes(arguments) => arguments.run(),
     };
     done.inspect_err(|error| eprintln!("mechi backup: {error:#}")).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
 }
@@ -153,7 +180,7 @@ fn progress(line: impl Fn(u64, u64) -> String) -> impl Fn(u64, u64) {
 
 fn check(target: &str, key_file: Option<&Path>) -> Result<()> {
     let location: Location = target.parse().map_err(|why| anyhow!("the target {why}"))?;
-    let target = Target::open(&location, key_file, None)?;
+    let target = Target::open(&location, key_file, User::Command, None)?;
     probe::run(&target, |step| say(format!("{step}: ok")))?;
     let clusters = Cluster::all(&target)?;
     let has_key = |cluster: &Cluster| clusters.iter().any(|it| it.is_same(cluster) && it.key == target.key_id());
@@ -166,7 +193,7 @@ fn check(target: &str, key_file: Option<&Path>) -> Result<()> {
 impl Source {
     fn open(&self) -> Result<(Target, Vec<Cluster>)> {
         let location: Location = self.source.parse().map_err(|why| anyhow!("the source {why}"))?;
-        let target = Target::open(&location, self.key_file.as_deref(), None)?;
+        let target = Target::open(&location, self.key_file.as_deref(), User::Command, None)?;
         let clusters = restore::clusters(&target, self.cluster.as_deref()).with_context(|| location.to_string())?;
         Ok((target, clusters))
     }
@@ -180,10 +207,22 @@ impl Source {
         Ok(backups)
     }
 
-    /// Replays a backup, and shows the progress.
-    fn read(&self, target: &Target, backup: &Backup, moment: Option<Moment>, near: &Path) -> Result<Restored> {
+    /// The backups as a reader finds them: an object that is marked as damaged counts if it can be read.
+    fn reexamined_backups(&self, target: &Target, cluster: &Cluster) -> Result<Vec<Backup>> {
+        self.backups(target, cluster)?.iter().map(|backup| backup.reexamine(target)).collect()
+    }
+
+    /// Replays one of `backups`, and shows the progress.
+    fn read(
+        &self,
+        target: &Target,
+        backups: &[Backup],
+        backup: &Backup,
+        moment: Option<Moment>,
+        near: &Path,
+    ) -> Result<Restored> {
         let progress = progress(|done, all| format!("{}: read {done} of {all} objects", backup.name()));
-        Restored::read(target, backup, moment, self.scratch(near), &progress)
+        Restored::read(target, backups, backup, moment, self.scratch(near), &progress)
     }
 
     fn scratch<'a>(&'a self, near: &'a Path) -> &'a Path {
@@ -265,7 +304,7 @@ fn verify(source: &Source) -> Result<()> {
     for other in clusters.iter().filter(|other| **other != cluster) {
         eprintln!("the backups in {other} have another key, and are not verified");
     }
-    let backups = source.backups(&target, &cluster)?;
+    let backups = source.reexamined_backups(&target, &cluster)?;
     eprint!("{}", forks(&backups));
     for backup in &backups {
         let name = backup.name();
@@ -273,7 +312,7 @@ fn verify(source: &Source) -> Result<()> {
             say(format!("{name}: unfinished"));
             continue;
         }
-        match source.read(&target, backup, None, &std::env::temp_dir()) {
+        match source.read(&target, &backups, backup, None, &std::env::temp_dir()) {
             Ok(state) => {
                 whole += 1;
                 say(format!("{name}: verified, {} keys at revision {}", state.keys, state.meta.revision));
@@ -306,6 +345,29 @@ fn rekeyed(target: &Target, clusters: &[Cluster], chosen: &Cluster) -> Result<Ve
     Ok(found)
 }
 
+impl Changes {
+    fn run(&self) -> Result<()> {
+        let key = BASE64_STANDARD.decode(&self.key).context("--key")?;
+        let range_end = BASE64_STANDARD.decode(&self.range_end).context("--range-end")?;
+        let recorder = Recorder {
+            keys: KeyRange::new(&key.into(), &range_end.into()),
+            until: self.until,
+            has_values: self.values,
+            out: Box::new(BufWriter::new(std::io::stdout())),
+        };
+
+        let (target, clusters) = self.source.open()?;
+        let cluster = restore::only(&target, &clusters)?;
+        for (_, line) in rekeyed(&target, &clusters, &cluster)? {
+            eprintln!("these backups are not read:{line}");
+        }
+
+        let backups = self.source.reexamined_backups(&target, &cluster)?;
+        let progress = progress(|done, all| format!("read {done} of {all} objects"));
+        history::write(&target, &backups, recorder, self.source.scratch(&std::env::temp_dir()), &progress)
+    }
+}
+
 impl Restore {
     fn run(&self) -> Result<()> {
         let moment = self.at.as_ref().map(|at| moment::parse(at, now_ms()).map_err(|why| anyhow!("--at: {why}")));
@@ -322,7 +384,7 @@ impl Restore {
         }
         let (target, clusters) = self.source.open()?;
         let cluster = restore::only(&target, &clusters)?;
-        let backups = self.source.backups(&target, &cluster)?;
+        let backups = self.source.reexamined_backups(&target, &cluster)?;
         if let [_, _, ..] = backups.iter().filter(|it| it.start.is_some()).collect::<Vec<_>>()[..] {
             ensure!(self.source.backup.is_none(), "several backups have this number: give --backup a whole name");
         }
@@ -336,7 +398,7 @@ impl Restore {
             later.is_empty() || moment.is_some() || self.source.backup.is_some(),
             "newer backups have another key: give that --key-file, or --cluster={cluster} for the older state{later}"
         );
-        let state = self.source.read(&target, backup, moment, &file).context("nothing was restored")?;
+        let state = self.source.read(&target, &backups, backup, moment, &file).context("nothing was restored")?;
         let revision = state.meta.revision;
         let mut text = format!("restored {} keys at revision {revision} from {}", state.keys, self.source.source);
         text += &format!("\nbackup {}, which ends at {}", backup.folder, time(backup.end.time_ms));
@@ -353,6 +415,10 @@ impl Restore {
         }
         let written = progress(|done, all| format!("wrote {} of {} MiB", done >> 20, all >> 20));
         if self.data_dir.is_none() {
+            // For a data directory, the import says this.
+            for note in alarm_notes(&state.meta.alarms) {
+                text += &format!("\n{note}");
+            }
             state.save(&file, &written)?;
             say(text);
             return Ok(());
@@ -379,6 +445,7 @@ impl Restore {
             return Ok(String::new());
         }
         let all = coverage::list(target, cluster, |_| true)?;
+        let all = all.iter().map(|backup| backup.reexamine(target)).collect::<Result<Vec<_>>>()?;
         let last = all.iter().filter(|it| it.start.is_some()).max_by_key(|it| (it.end.index, it.is_restorable));
         // After a fork, the other backups may be of another history.
         let is_forked = !coverage::forked(&all).is_empty();

@@ -46,6 +46,7 @@ pytest! {
     python: "test_python.py",
     quota: "test_quota.py",
     setup: "test_setup.py",
+    signatures: "test_signatures.py",
     takeover: "test_takeover.py",
     traces: "test_traces.py",
     tutorial: "test_tutorial.py",

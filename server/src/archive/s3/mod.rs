@@ -1,23 +1,28 @@
 //! A bucket of S3 as a target, configured by the `AWS_` variables.
 
+mod retry;
 mod settings;
 mod transport;
 mod xml;
 
-use super::limits::NAMES_MAX;
-use super::target::{Listing, Objects};
+use super::limits::{NAMES_MAX, REMOVALS_AT_ONCE_MAX};
+use super::target::{Listing, Objects, User};
 use anyhow::{Context, Result, anyhow, ensure};
-use futures_util::{StreamExt, stream};
-use object_store::aws::AmazonS3;
+use futures_util::future::try_join_all;
 use object_store::list::{PaginatedListOptions, PaginatedListStore};
 use object_store::path::Path;
-use object_store::{Error, ObjectStore, ObjectStoreExt};
+use object_store::{Error, ObjectStoreExt, PutPayload};
+use parking_lot::Mutex;
+use retry::Retry;
+use settings::Client;
+use std::collections::BTreeSet;
 use std::sync::OnceLock;
 use tokio::runtime::Runtime;
 
 /// The objects below a prefix of a bucket.
 pub(super) struct Bucket {
-    store: AmazonS3,
+    client: Client,
+    retry: Retry,
     prefix: String,
     stored_prefix: OnceLock<Path>,
     /// Runs on the calling threads, so that hashes and TLS do not delay the member's runtime. `None` only in `drop`.
@@ -25,16 +30,27 @@ pub(super) struct Bucket {
 }
 
 impl Bucket {
-    pub(super) fn from_environment(bucket: &str, prefix: &str) -> Result<Self> {
+    pub(super) fn from_environment(bucket: &str, prefix: &str, user: User) -> Result<Self> {
         let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
-        Self::new(bucket, prefix, std::env::vars_os().map(|(name, value)| (text(name), text(value))))
+        Self::new(bucket, prefix, user, std::env::vars_os().map(|(name, value)| (text(name), text(value))))
     }
 
     /// Checks the variables, and sends nothing. No error shows a value.
-    pub(super) fn new(bucket: &str, prefix: &str, variables: impl Iterator<Item = (String, String)>) -> Result<Self> {
-        let store = settings::store(bucket, variables)?;
+    pub(super) fn new(
+        bucket: &str,
+        prefix: &str,
+        user: User,
+        variables: impl Iterator<Item = (String, String)>,
+    ) -> Result<Self> {
+        let client = settings::client(bucket, variables)?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("start a runtime")?;
-        Ok(Self { store, prefix: prefix.to_owned(), stored_prefix: OnceLock::new(), runtime: Some(runtime) })
+        Ok(Self {
+            client,
+            retry: Retry::new(user),
+            prefix: prefix.to_owned(),
+            stored_prefix: OnceLock::new(),
+            runtime: Some(runtime),
+        })
     }
 
     fn path(&self, path: &str) -> Result<Path> {
@@ -49,24 +65,32 @@ impl Bucket {
         let escaped = Path::from(self.prefix.as_str());
         let prefix = match Path::parse(&self.prefix).ok().filter(|given| *given != escaped) {
             None => escaped,
-            Some(given) => match self.list_below(&escaped) {
+            Some(given) => match self.list_below(&escaped, None) {
                 Ok(listing) if !listing.folders.is_empty() => escaped,
                 Ok(_) => given,
                 // A policy may allow only the given prefix; wrong credentials fail there, too.
-                Err(error) if error.to_string().contains("403 Forbidden") => self.list_below(&given).map(|_| given)?,
+                Err(error) if error.to_string().contains("403 Forbidden") => {
+                    self.list_below(&given, None).map(|_| given)?
+                }
                 Err(error) => return Err(error),
             },
         };
         Ok(self.stored_prefix.get_or_init(|| prefix))
     }
 
-    fn list_below(&self, folder: &Path) -> Result<Listing> {
+    /// Lists a folder in pages of `page_names`, or of the size that the server prefers.
+    fn list_below(&self, folder: &Path, page_names: Option<usize>) -> Result<Listing> {
         let prefix = (!folder.as_ref().is_empty()).then(|| format!("{folder}/"));
         let name = |path: &Path| path.filename().unwrap_or_default().to_owned();
-        let (mut listing, mut page_token, mut names) = (Listing::default(), None, 0);
+        let (mut listing, mut page_token, mut names) = (Listing::default(), None::<String>, 0);
         loop {
-            let options = PaginatedListOptions { delimiter: Some("/".into()), page_token, ..Default::default() };
-            let page = self.run(self.store.list_paginated(prefix.as_deref(), options)).map_err(plain)?;
+            let options = || PaginatedListOptions {
+                delimiter: Some("/".into()),
+                page_token: page_token.clone(),
+                max_keys: page_names,
+                ..Default::default()
+            };
+            let page = self.run(|| self.client.store.list_paginated(prefix.as_deref(), options())).map_err(plain)?;
             names += (page.result.common_prefixes.len() + page.result.objects.len()).max(1);
             ensure!(names <= NAMES_MAX, "{folder} has more than {NAMES_MAX} names");
             listing.folders.extend(page.result.common_prefixes.iter().map(name));
@@ -78,43 +102,65 @@ impl Bucket {
         }
     }
 
-    fn run<T>(&self, work: impl Future<Output = T>) -> T {
-        self.runtime.as_ref().expect("it is there until the drop").block_on(work)
+    /// Sends the request that `request` makes, and again after transient failures.
+    fn run<T, F: Future<Output = Result<T, Error>>>(&self, request: impl Fn() -> F) -> Result<T, Error> {
+        let runtime = self.runtime.as_ref().expect("it is there until the drop");
+        self.retry.run(|| runtime.block_on(request()))
+    }
+
+    async fn read(&self, path: &Path) -> Result<Option<Vec<u8>>, Error> {
+        match self.client.store.get(path).await {
+            Err(error) if is_missing(&error) => Ok(None),
+            object => Ok(Some(object?.bytes().await?.into())),
+        }
+    }
+
+    async fn delete(&self, path: &Path) -> Result<(), Error> {
+        match self.client.store.delete(path).await {
+            Err(error) if is_missing(&error) => Ok(()),
+            deleted => deleted,
+        }
     }
 }
 
 impl Objects for Bucket {
     fn put(&self, path: &str, bytes: Vec<u8>) -> Result<()> {
-        self.run(self.store.put(&self.path(path)?, bytes.into())).map(drop).map_err(plain)
+        let path = self.path(path)?;
+        let store = self.client.store_for_upload(&bytes)?;
+        let payload = PutPayload::from(bytes);
+        self.run(|| store.put(&path, payload.clone())).map(drop).map_err(plain)
     }
 
     fn get(&self, path: &str) -> Result<Option<Vec<u8>>> {
         let path = self.path(path)?;
-        self.run(async {
-            match self.store.get(&path).await {
-                Err(error) if is_missing(&error) => Ok(None),
-                object => Ok(Some(object.map_err(plain)?.bytes().await.map_err(plain)?.into())),
-            }
-        })
+        self.run(|| self.read(&path)).map_err(plain)
     }
 
     fn list(&self, folder: &str) -> Result<Listing> {
-        self.list_below(&self.path(folder)?)
+        self.list_below(&self.path(folder)?, None)
+    }
+
+    fn list_name_by_name(&self, folder: &str) -> Result<Listing> {
+        self.list_below(&self.path(folder)?, Some(1))
     }
 
     fn remove(&self, paths: &[String]) -> Result<()> {
-        let paths = paths.iter().map(|path| self.path(path).map(Ok)).collect::<Result<Vec<_>>>()?;
-        self.run(async {
-            let mut removals = self.store.delete_stream(stream::iter(paths).boxed());
-            while let Some(removed) = removals.next().await {
-                match removed {
-                    Ok(_) => {}
-                    Err(error) if is_missing(&error) => {}
-                    Err(error) => return Err(plain(error)),
-                }
-            }
-            Ok(())
-        })
+        let paths = paths.iter().map(|path| self.path(path)).collect::<Result<Vec<_>>>()?;
+        for batch in paths.chunks(REMOVALS_AT_ONCE_MAX) {
+            let left = Mutex::new(BTreeSet::from_iter(batch));
+            let delete = async |path| {
+                self.delete(path).await?;
+                left.lock().remove(path);
+                Ok::<_, Error>(())
+            };
+            // A repetition leaves out what is gone, or it would never get past a server that throttles.
+            let delete_left = || {
+                let paths = left.lock().clone();
+                try_join_all(paths.into_iter().map(&delete))
+            };
+            self.run(delete_left).map_err(plain)?;
+        }
+        Ok(())
     }
 }
 
@@ -127,8 +173,9 @@ impl Drop for Bucket {
     }
 }
 
+/// Only this code of S3 says that an object is absent; the status 404 has other causes too.
 fn is_missing(error: &Error) -> bool {
-    matches!(error, Error::NotFound { .. }) && !error.to_string().contains("NoSuchBucket")
+    matches!(error, Error::NotFound { .. }) && error.to_string().contains("404 Not Found: NoSuchKey")
 }
 
 /// The text of these errors has their causes already.

@@ -1,12 +1,14 @@
 //! The `AWS_` variables, read as AWS's SDKs read them.
 
 use super::transport::{Transport, is_local};
-use crate::archive::limits::{RETRIES_MAX, SILENCE_MAX};
 use anyhow::{Context, Result, anyhow, ensure};
-use http::Uri;
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use http::{HeaderMap, Uri};
 use hyper_util::client::proxy::matcher::Matcher;
-use object_store::RetryConfig;
+use md5::{Digest, Md5};
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey as Key};
+use object_store::{ClientOptions, RetryConfig};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
@@ -44,8 +46,35 @@ const PASSED: [&str; 15] = [
     "AWS_REQUEST_PAYER",
 ];
 
+/// A configured client of one bucket.
+pub(super) struct Client {
+    pub(super) store: AmazonS3,
+    /// Makes stores that share the credentials and connections of `store`; `None` if uploads carry no `Content-MD5`.
+    upload_builder: Option<AmazonS3Builder>,
+}
+
+impl Client {
+    /// A store that sends the `Content-MD5` of `bytes`. Object Lock demands a checksum, and this one is widely known.
+    ///
+    /// AWS refuses the header unless the signature covers it, and object_store signs further headers only if they are
+    /// the defaults of a store. Building a store sends nothing.
+    pub(super) fn store_for_upload(&self, bytes: &[u8]) -> Result<AmazonS3> {
+        let Some(builder) = self.upload_builder.clone() else { return Ok(self.store.clone()) };
+
+        let mut sum = Md5::new();
+        for piece in bytes.chunks(mechi_bulk::PIECE_BYTES) {
+            mechi_bulk::give_way();
+            sum.update(piece);
+        }
+
+        let mut headers = HeaderMap::new();
+        headers.insert("content-md5", BASE64_STANDARD.encode(sum.finalize()).parse()?);
+        builder.with_client_options(ClientOptions::new().with_default_headers(headers)).build().map_err(super::plain)
+    }
+}
+
 /// Checks the variables, and sends nothing. No error shows a value.
-pub(super) fn store(bucket: &str, variables: impl Iterator<Item = (String, String)>) -> Result<AmazonS3> {
+pub(super) fn client(bucket: &str, variables: impl Iterator<Item = (String, String)>) -> Result<Client> {
     // A value from a file often ends with a line break.
     let trimmed = variables.map(|(name, value)| (name, value.trim().to_owned()));
     let set: BTreeMap<_, _> = trimmed.filter(|(_, value)| !value.is_empty()).collect();
@@ -77,6 +106,11 @@ pub(super) fn store(bucket: &str, variables: impl Iterator<Item = (String, Strin
     for name in S3_ENDPOINTS.iter().chain(&STS_ENDPOINTS) {
         first(&[name]).map(|value| check_endpoint(name, value, is("AWS_ALLOW_HTTP", "true"))).transpose()?;
     }
+    let is_express = switch("AWS_S3_EXPRESS")?;
+    ensure!(
+        !is_express || first(&S3_ENDPOINTS).is_none(),
+        "AWS_S3_EXPRESS would send the credentials to AWS, whatever endpoint is set: unset one of the two"
+    );
     let mut is_virtual = switch("AWS_VIRTUAL_HOSTED_STYLE_REQUEST")?;
     if let Some(endpoint) = first(&S3_ENDPOINTS).map(|endpoint| endpoint.trim_end_matches('/')) {
         let with_bucket = with_bucket(endpoint, bucket).filter(|_| is_virtual);
@@ -89,11 +123,17 @@ pub(super) fn store(bucket: &str, variables: impl Iterator<Item = (String, Strin
     let proxy = |name: &str| first(&[name, &name.to_ascii_uppercase()]).unwrap_or_default();
     let proxies = Matcher::builder().https(proxy("https_proxy")).http(proxy("http_proxy")).no(proxy("no_proxy"));
     let transport = Transport::new(first(&["AWS_CA_BUNDLE"]), proxies.build()).context("AWS_CA_BUNDLE")?;
-    let retry = RetryConfig { max_retries: RETRIES_MAX, retry_timeout: SILENCE_MAX, ..RetryConfig::default() };
-    let builder = builder.with_virtual_hosted_style_request(is_virtual).with_s3_express(switch("AWS_S3_EXPRESS")?);
+    // The module `retry` repeats requests.
+    let retry = RetryConfig { max_retries: 0, ..RetryConfig::default() };
+    let builder = builder.with_virtual_hosted_style_request(is_virtual).with_s3_express(is_express);
     // Not all providers have DeleteObjects.
     let builder = builder.with_config(Key::DisableBulkDelete, "true");
-    builder.with_bucket_name(bucket).with_retry(retry).with_http_connector(transport).build().map_err(super::plain)
+    let builder = builder.with_bucket_name(bucket).with_retry(retry).with_http_connector(transport);
+
+    let store = builder.clone().build().map_err(super::plain)?;
+    // A directory bucket has no Object Lock, and each further store would open a session of its own.
+    let upload_builder = (!is_express).then(|| builder.with_credentials(store.credentials().clone()));
+    Ok(Client { store, upload_builder })
 }
 
 /// The address of a bucket in virtual-hosted style; `None` if the endpoint is an IP address, which has no subdomains.

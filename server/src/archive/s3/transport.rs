@@ -1,19 +1,17 @@
 //! The HTTP client of object_store: names and certificates follow the rules of all other connections.
 
+use super::retry::{Transient, is_busy};
 use super::xml;
 use crate::archive::limits::{
     ERROR_BYTES_MAX, IDLE_CONNECTIONS_MAX, IDLE_MAX, OBJECT_BYTES_MAX, SEND_BYTES_PER_SECOND_MIN, SILENCE_MAX,
 };
 use anyhow::{Context, Result, anyhow, ensure};
-use base64::Engine;
-use base64::prelude::BASE64_STANDARD;
 use http::header::{AUTHORIZATION, HOST, PROXY_AUTHORIZATION};
-use http::{Method, Request, Response, StatusCode, Uri};
+use http::{Request, Response, StatusCode, Uri};
 use http_body_util::BodyExt;
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::client::proxy::matcher::{Intercept, Matcher};
 use hyper_util::rt::TokioIo;
-use md5::{Digest, Md5};
 use mechi_net::Connector;
 use mechi_pki::{Certificate, Roots, Verifier};
 use object_store::ClientOptions;
@@ -33,6 +31,8 @@ use tokio_util::either::Either;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Sends requests over HTTP/1.1, and keeps its connections. It follows no redirect.
+///
+/// Requests arrive here signed, so it adds only the `Host` that was signed, and a proxy's credentials.
 #[derive(Clone, Debug)]
 pub(super) struct Transport {
     tls: Arc<ClientConfig>,
@@ -125,55 +125,67 @@ impl Transport {
         idle.push(Idle { origin, since: Instant::now(), sender });
     }
 
-    async fn exchange(&self, mut request: HttpRequest) -> Result<HttpResponse> {
-        let (uri, secrets) = (request.uri().clone(), secrets(&request));
+    async fn exchange(&self, mut request: HttpRequest) -> Result<Response<Vec<u8>>> {
+        let uri = request.uri().clone();
         let authority = uri.authority().context("the URL has no host")?.as_str();
         let (origin, proxy) = (format!("{}://{authority}", uri.scheme_str().unwrap_or_default()), self.proxy(&uri));
         let mut sender = match self.reuse(&origin).await {
             Some(sender) => sender,
             None => self.open(&uri, proxy.as_ref()).await?,
         };
-        // The signature covers the host without its default port.
+        // The signature covers the host in lower case, and without its default port.
         let is_plain = uri.scheme_str() == Some("http");
         let host = authority.strip_suffix(if is_plain { ":80" } else { ":443" }).unwrap_or(authority);
-        request.headers_mut().insert(HOST, host.parse()?);
+        request.headers_mut().insert(HOST, host.to_ascii_lowercase().parse()?);
         match proxy.filter(|_| is_plain) {
             Some(proxy) => request.headers_mut().extend(proxy.basic_auth().map(|it| (PROXY_AUTHORIZATION, it.clone()))),
             None => *request.uri_mut() = uri.path_and_query().map_or("/", |path| path.as_str()).parse()?,
         }
-        // Object Lock demands a checksum, and this is the one that all providers know.
-        if request.method() == Method::PUT && request.body().content_length() > 0 {
-            let (bytes, mut sum) = (request.body().clone().collect().await?.to_bytes(), Md5::new());
-            bytes.chunks(mechi_bulk::PIECE_BYTES).for_each(|piece| {
-                mechi_bulk::give_way();
-                sum.update(piece);
-            });
-            request.headers_mut().insert("content-md5", BASE64_STANDARD.encode(sum.finalize()).parse()?);
-        }
         let sending = Duration::from_secs((request.body().content_length() / SEND_BYTES_PER_SECOND_MIN) as u64);
         let response = timeout(SILENCE_MAX + sending, sender.send_request(request)).await.context("no response")??;
-        let ((mut head, mut parts), mut body) = (response.into_parts(), Vec::new());
+        let ((head, mut parts), mut body) = (response.into_parts(), Vec::new());
         let bytes_max = if head.status.is_success() { OBJECT_BYTES_MAX } else { ERROR_BYTES_MAX };
         while let Some(frame) = timeout(SILENCE_MAX, parts.frame()).await.context("the response stalls")? {
             body.extend_from_slice(&frame?.into_data().unwrap_or_default());
             ensure!(body.len() <= bytes_max, "a response with status {} has more than {bytes_max} bytes", head.status);
         }
         self.keep(origin, sender);
-        if !head.status.is_success() {
-            let mut text = xml::explanation(&String::from_utf8_lossy(&body), &secrets);
-            // object_store would drop the body of a redirect.
-            if head.status.is_redirection() {
-                text = format!("a redirect with status {}, which is not followed: {text}", head.status.as_u16());
-                head.status = StatusCode::BAD_REQUEST;
-            }
-            let region = head.headers.get("x-amz-bucket-region").filter(|_| head.status == StatusCode::BAD_REQUEST);
-            text.extend(region.map(|region| format!(" (the bucket's region, for AWS_REGION, is {region:?})")));
-            body = text.into();
-        } else if uri.query().is_some_and(|query| query.split('&').any(|pair| pair == "list-type=2")) {
-            body = xml::without_foreign_names(&String::from_utf8_lossy(&body)).into();
-        }
-        Ok(Response::from_parts(head, body.into()))
+        Ok(Response::from_parts(head, body))
     }
+}
+
+/// Turns a response into one that object_store cannot misread, or into a failure after which the request is repeated.
+fn interpret(response: Response<Vec<u8>>, is_listing: bool, secrets: &[String]) -> Result<HttpResponse, Transient> {
+    let (mut head, body) = response.into_parts();
+    let status = head.status;
+    if status.is_success() && !is_listing {
+        return Ok(Response::from_parts(head, body.into()));
+    }
+
+    let body = String::from_utf8_lossy(&body);
+    if status.is_success() {
+        xml::check_listing(&body).map_err(Transient::Invalid)?;
+        return Ok(Response::from_parts(head, xml::without_foreign_names(&body).into_bytes().into()));
+    }
+
+    let code = xml::element(&body, "Code");
+    let mut text = xml::explanation(&body, secrets);
+    if is_busy(status, code) {
+        return Err(Transient::Busy(format!("status {status}: {text}")));
+    }
+    if status == StatusCode::NOT_FOUND && code.is_none() {
+        return Err(Transient::Unanswered(format!("status {status} without a code of S3, as from a proxy")));
+    }
+
+    // object_store would drop the body of a redirect.
+    if status.is_redirection() {
+        text = format!("a redirect with status {}, which is not followed: {text}", status.as_u16());
+        head.status = StatusCode::BAD_REQUEST;
+    }
+    if let Some(region) = head.headers.get("x-amz-bucket-region").filter(|_| head.status == StatusCode::BAD_REQUEST) {
+        text += &format!(" (the bucket's region, for AWS_REGION, is {region:?})");
+    }
+    Ok(Response::from_parts(head, text.into_bytes().into()))
 }
 
 impl HttpConnector for Transport {
@@ -185,9 +197,12 @@ impl HttpConnector for Transport {
 #[async_trait::async_trait]
 impl HttpService for Transport {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        // object_store repeats a request after this kind of error, which is safe for all of ours.
-        let failed = |error| HttpError::new_boxed(HttpErrorKind::Request, format!("{error:#}").into());
-        self.exchange(request).await.map_err(failed)
+        let secrets = secrets(&request);
+        let is_listing = request.uri().query().is_some_and(|query| query.split('&').any(|pair| pair == "list-type=2"));
+
+        let response = self.exchange(request).await.map_err(|error| Transient::Unanswered(format!("{error:#}")));
+        let response = response.and_then(|response| interpret(response, is_listing, &secrets));
+        response.map_err(|cause| HttpError::new(HttpErrorKind::Request, cause))
     }
 }
 

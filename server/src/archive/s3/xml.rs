@@ -3,8 +3,23 @@
 use crate::archive::limits::ERROR_CHARACTERS_MAX;
 
 /// The text of the first element with this name.
-fn element<'a>(xml: &'a str, name: &str) -> Option<&'a str> {
+pub(super) fn element<'a>(xml: &'a str, name: &str) -> Option<&'a str> {
     Some(xml.split_once(&format!("<{name}>"))?.1.split_once(&format!("</{name}>"))?.0)
+}
+
+/// Fails unless a page is a listing, and either the last page or one that leads to the next. object_store would take
+/// any other document for an empty listing, and a page without a token for the last.
+pub(super) fn check_listing(page: &str) -> Result<(), &'static str> {
+    let is_truncated = element(page, "IsTruncated").map(|value| value.trim().eq_ignore_ascii_case("true"));
+    if is_truncated.is_none() && !page.contains("<ListBucketResult") {
+        return Err("the response to ListObjectsV2 is no listing");
+    }
+
+    let has_token = element(page, "NextContinuationToken").is_some_and(|token| !token.trim().is_empty());
+    if is_truncated == Some(true) && !has_token {
+        return Err("a listing is truncated and has no continuation token: the server must support ListObjectsV2");
+    }
+    Ok(())
 }
 
 /// A listing without the names that object_store fails on, such as `a//b`. Mechi gives no such name.
