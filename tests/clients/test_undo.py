@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -69,6 +70,12 @@ class Store:
 
     def line(self, words: str) -> list[Any]:
         return [PROGRAMS / "mechictl", f"--endpoints=127.0.0.1:{self.port}", "--command-timeout=60s", *words.split(" ")]
+
+    def history(self, words: str) -> tuple[list[Any], str]:
+        """The rows, and what is said about them."""
+        ran = subprocess.run(self.line(f"history -w json {words}"), capture_output=True, text=True)
+        assert ran.returncode == 0, ran.stderr
+        return json.loads(ran.stdout), ran.stderr
 
     def undo(self, words: str, code: int = 0) -> str:
         ran = subprocess.run(self.line(f"undo {words}"), stdin=subprocess.DEVNULL, timeout=WAIT_SECONDS, **PIPES)
@@ -273,7 +280,10 @@ def test_bad_requests_are_refused_and_change_nothing(store):
         ("--prefix  --to 4 --yes", 128, "the prefix is empty"),
         ("--prefix --to 4 --yes", 128, "the prefix is empty"),
         ("--to 4 --yes", 128, "needs --prefix"),
-        ("--prefix /a/ --yes", 128, "needs --to"),
+        ("--all --yes", 128, "needs --to"),
+        ("--prefix /registry/ --yes", 128, "needs --to"),
+        ("--prefix /a/ --yes", 1, "no deletion of these keys"),
+        ("--namespace shop --yes", 1, "no deletion of the namespace shop"),
         ("--prefix /a/ --to= --yes", 128, "--to is empty"),
         ("--prefix /a/ --to 4 --namespace= --yes", 128, "--namespace is empty"),
         ("--prefix /a/ --to 0 --yes", 128, "is no revision"),
@@ -333,8 +343,9 @@ def test_a_lost_response_is_survived_and_an_interrupted_undo_can_be_repeated(sto
     assert store.all() == before | {b"/a/0000002": (b"theirs", 0)}
 
 
-def kubernetes_object(kind: str, uid: str, owner: str = "", namespace: str = "shop") -> bytes:
-    metadata = {"namespace": namespace, "uid": uid} | ({"ownerReferences": [{"uid": owner}]} if owner else {})
+def kubernetes_object(kind: str, uid: str, owner: str = "", namespace: str = "shop", **more: str) -> bytes:
+    metadata = {"namespace": namespace, "uid": uid} | more
+    metadata |= {"ownerReferences": [{"uid": owner}]} if owner else {}
     return json.dumps({"kind": kind, "metadata": metadata}).encode()
 
 
@@ -466,6 +477,165 @@ def test_a_continuous_backup_gives_compacted_keys_back_at_a_revision_or_a_time(t
         assert "--other-cluster" in other.undo(f"{source} --to {first} --yes", 1)
         other.undo(f"{source} --to {first} --other-cluster --yes")
         assert other.all() == {b"/a/k": (b"1", 0)}
+
+
+NAMESPACE = b"/registry/namespaces/shop"
+MARK = {"deletionTimestamp": "2026-01-01T00:00:00Z"}
+SHOP = {
+    NAMESPACE: kubernetes_object("Namespace", "n", namespace=""),
+    b"/registry/configmaps/shop/c": kubernetes_object("ConfigMap", "c"),
+    b"/registry/deployments/shop/d": kubernetes_object("Deployment", "d"),
+    b"/registry/pods/shop/p": kubernetes_object("Pod", "p", "d"),
+    b"/registry/secrets/shop/held": kubernetes_object("Secret", "s"),
+}
+WHOLE_SHOP = {key: (value, 0) for key, value in SHOP.items()}
+QUICKLY = "--yes --pause=1ms"
+
+
+def has_time(row: Any) -> bool:
+    return row["time"] != "unknown"
+
+
+def deletion_steps(store: Store) -> Iterator[int]:
+    """Deletes the namespace as Kubernetes does, and yields the revision of each step."""
+    yield store.put({NAMESPACE: kubernetes_object("Namespace", "n", namespace="", **MARK)})
+    yield store.put({b"/registry/secrets/shop/held": kubernetes_object("Secret", "s", **MARK)})
+    for key in [*list(SHOP)[1:], NAMESPACE]:
+        yield int(store.call("kv/deleterange", key=coded(key))["header"]["revision"])
+
+
+def test_a_namespace_comes_back_as_before_its_deletion_began_however_far_that_has_got(any_store):
+    store = any_store
+    store.put(SHOP)
+    for count in [1, 3, 7]:
+        for words in ["--namespace shop", "--prefix /registry/ --namespace shop --to {}"]:
+            # This pod was on its way out anyway.
+            store.put({b"/registry/pods/shop/old": kubernetes_object("Pod", "o", **MARK)})
+            steps = list(islice(deletion_steps(store), count))
+            store.ctl("del /registry/pods/shop/old")
+            said = store.undo(f"{words.format(max(steps[0], steps[-1] - 1))} {QUICKLY}")
+            assert f"began with revision {steps[0]}" in said and f"Back to revision {steps[0] - 1}:" in said
+            assert store.all() == WHOLE_SHOP
+    assert "is back since its last deletion" in store.undo(f"--namespace shop {QUICKLY}", 1)
+
+
+def test_objects_that_a_running_deletion_takes_after_the_plan_come_back_too(store):
+    store.put(SHOP)
+    steps = deletion_steps(store)
+    next(steps)
+    store.asked("--namespace shop --pause=1ms", lambda: list(islice(steps, 4)), b"y\n", 0)
+    assert store.all() == WHOLE_SHOP
+
+
+def test_a_deletion_timestamp_is_written_only_on_request(store):
+    store.put(SHOP)
+    held = list(deletion_steps(store))[1]
+    assert "undo that with --namespace" in store.undo(f"--prefix /registry/ --to {held} {QUICKLY}", 1)
+    assert "held  it was already being deleted" in store.undo(f"--prefix /registry/secrets/ --to {held} {QUICKLY}", 6)
+    assert store.all() == {}
+
+    key = b"/registry/secrets/shop/held"
+    store.undo(f"{key.decode()} --to {held} --terminating {QUICKLY}")
+    assert b"deletionTimestamp" in store.all()[key][0]
+    for words in ["", f" --to {held}"]:
+        store.ctl(f"del {key.decode()}")
+        store.undo(f"{key.decode()}{words} {QUICKLY}")
+        assert store.all() == {key: (SHOP[key], 0)}
+
+    store.ctl(f"compaction {held}")
+    assert "began earlier than the history" in store.undo(f"--namespace shop {QUICKLY}", 1)
+
+
+def test_a_prefix_gets_back_what_its_last_deletion_took_and_keeps_later_writes(any_store):
+    store = any_store
+    store.put({b"/a/%d" % n: b"old" for n in range(5)})
+    store.ctl("del /a/0")
+    good = store.put({b"/a/1": b"newer"})
+    for n in [1, 2, 3]:
+        store.ctl(f"del /a/{n}")
+        store.put({b"/a/4": b"written on", b"/a/new": b"1"})
+    said = store.undo("--prefix /a/ --yes")
+    assert f"began with revision {good + 1}" in said and f"up to revision {good - 1} stay deleted" in said
+    wanted = {b"/a/1": b"newer", b"/a/2": b"old", b"/a/3": b"old", b"/a/4": b"written on", b"/a/new": b"1"}
+    assert store.all() == {key: (value, 0) for key, value in wanted.items()}
+    assert "Nothing to undo" in store.undo("--prefix /a/ --yes")
+
+    store.ctl("del /a/2")
+    store.put({b"/a/2": b"theirs"})
+    assert "it was created again" in store.undo("/a/2 --yes", 6)
+
+
+def test_history_and_undo_find_a_compacted_deletion_in_backups(tmp_path):
+    target, file = tmp_path / "backups", tmp_path / "backup.db"
+    target.mkdir()
+    with started(tmp_path, f"--backup-to={target}", "--backup-interval=20ms", "--backup-full-interval=20ms") as store:
+
+        def wait_for_next_backup():
+            line = [PROGRAMS / "mechictl", "backup", "list", target]
+            eventually("a full copy", lambda: f"  {store.revision()}-" in subprocess.run(line, **PIPES).stdout)
+
+        eventually("changes have times", lambda: store.put({b"k": b"0"}) and has_time(store.history("k")[0][-1]))
+        wait_for_next_backup()
+        store.put(SHOP | {b"/a/k": b"1"})
+        steps = deletion_steps(store)
+        began = next(steps)
+        # The deletion spans two backups.
+        wait_for_next_backup()
+        list(steps)
+        store.ctl("del --prefix /a/")
+        rows, said = store.history("--prefix /registry/")
+        assert len(rows) == 8 and said == ""
+
+        store.ctl(f"snapshot save {file}")
+        store.ctl(f"compaction {store.put({b'k': b'1'})}")
+        wait_for_next_backup()
+        for words in ["--prefix /registry/", "/a/k"]:
+            found, said = store.history(words)
+            assert found == [] and "are compacted" in said
+        assert store.history(f"--prefix /registry/ --from {target}")[0] == rows
+        assert store.history(f"--prefix /registry/ --from {target} --limit 2 --rev {began + 1}")[0] == rows[1:3]
+        assert store.history(f"--prefix /registry/ --from {file}")[0] == [row | {"time": "unknown"} for row in rows]
+
+        assert "--from searches a backup" in store.undo(f"--namespace shop {QUICKLY}", 1)
+        assert "no deletion of the namespace shoe" in store.undo(f"--namespace shoe --from {file} {QUICKLY}", 1)
+        assert f"began with revision {began}" in store.undo(f"--namespace shop --from {file} --dry-run")
+        assert "Nothing to undo" in store.undo(f"--prefix /a/ --from {file} --dry-run")
+        assert "1 keys to restore" in store.undo(f"--prefix /a/ --from {file} --to deletion --dry-run")
+        assert f"began with revision {began}" in store.undo(f"--namespace shop --from {target} {QUICKLY}")
+        store.undo(f"--prefix /a/ --from {target} --yes")
+        assert store.all() == WHOLE_SHOP | {b"/a/k": (b"1", 0), b"k": (b"1", 0)}
+
+
+def test_an_interrupted_undo_is_not_finished_with_another_file_of_the_same_name(store, tmp_path):
+    file = tmp_path / "backup.db"
+    store.fill(500)
+    store.ctl(f"snapshot save {file}")
+    store.put({b"/a/0000000": b"newer", b"/a/0000499": b"newer"})
+    store.ctl(f"snapshot save {tmp_path}/newer.db")
+    newer = store.all()
+    store.ctl("del --prefix /a/")
+
+    ended, words = threading.Event(), f"--prefix /a/ --from {file} --yes"
+    with proxied(store, ended.wait) as stalled:
+        with Process(stalled.line(f"undo {words}"), **PIPES) as undo:
+            eventually("it has begun to write", store.all)
+            assert undo.stop(signal.SIGINT) == 5
+        ended.set()
+    (tmp_path / "newer.db").rename(file)
+    said = store.undo(words)
+    assert store.all() == newer and "had another input" in said
+
+
+def test_a_plan_that_does_not_fit_into_the_quota_is_refused_before_its_first_write(tmp_path):
+    with started(tmp_path, "--quota-backend-bytes=3000000") as store:
+        for n in range(4):
+            good = store.put({b"/a/%d" % n: bytes(500_000)})
+        store.ctl("del --prefix /a/")
+        assert "the undo needs" in store.undo(f"--prefix /a/ --to {good} --yes", 1)
+        assert store.revision() == good + 1 and store.ctl("alarm list") == ""
+        store.undo(f"/a/0 --to {good} --yes")
+        store.call("maintenance/alarm", action="ACTIVATE", memberID=1, alarm="NOSPACE")
+        assert "the alarm NOSPACE is raised" in store.undo(f"/a/1 --to {good} --yes", 1)
 
 
 def test_many_keys_are_undone_in_bounded_memory(store, tmp_path):

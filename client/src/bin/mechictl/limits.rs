@@ -82,8 +82,20 @@ pub(crate) const UNDO_OWNERSHIPS_MAX: usize = 3_000_000;
 pub(crate) const UNDO_OWNER_DEPTH_MAX: u8 = 8;
 /// How long the same `--to` with an age, such as `10m`, repeats an unfinished undo; later it is refused.
 pub(crate) const UNDO_AGE_REPEAT_MAX: Duration = Duration::from_secs(3600);
-/// By how much a change may be dated before an earlier one; beyond that, a time does not name a revision.
-pub(crate) const HISTORY_DISORDER_MAX: Duration = Duration::from_secs(120);
+/// Keys and deletions that the search for a deletion keeps track of; with more, it asks for `--to`.
+pub(crate) const UNDO_SEARCHED_CHANGES_MAX: usize = 3_000_000;
+/// Time between two deletions of keys that still count as one.
+pub(crate) const UNDO_DELETION_GAP_MAX: Duration = Duration::from_secs(120);
+/// Steps back from a state in which a deletion had begun, one for each backup that it spans; then the undo fails.
+pub(crate) const UNDO_STEPS_BACK_MAX: usize = 32;
+/// Bytes of a snapshot file that are hashed at once.
+pub(crate) const HASH_PIECE_BYTES: usize = 1 << 20;
+/// By how much a change may be dated before an earlier one; beyond that, a time near them does not name a revision.
+pub(crate) const HISTORY_DISORDER_MAX: Duration = Duration::from_secs(1);
+/// By how much a change may be dated after the clock of mechictl; the same holds beyond that.
+pub(crate) const HISTORY_FUTURE_MAX: Duration = Duration::from_secs(120);
+/// Revisions of other keys with which the date of a change is compared, on each side.
+pub(crate) const HISTORY_NEIGHBOURS_MAX: i64 = 64;
 /// Searches for a time that a compaction may interrupt; then the search fails.
 pub(crate) const HISTORY_SEARCHES_MAX: usize = 3;
 /// Comparisons of the members' hashes in `migrate check`; the last one counts.

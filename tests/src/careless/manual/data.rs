@@ -92,13 +92,13 @@ fn undo_deletion(operator: &mut Operator, key: &str, section: &str, position: us
 }
 
 pub(super) fn undo(operator: &mut Operator) -> Result<()> {
-    let (via, object) = (operator.any(), "/registry/configmaps/shop/prices");
+    let (via, object) = (operator.any(), "/registry/namespaces/shop");
     operator.put("/config/limits", b"cpu=4")?;
-    let value = br#"{"apiVersion":"v1","kind":"ConfigMap","metadata":{"name":"prices","namespace":"shop","uid":"1"}}"#;
+    let value = br#"{"apiVersion":"v1","kind":"Namespace","metadata":{"name":"shop","uid":"1"}}"#;
     let revision = operator.put(object, value)?.to_string();
     operator.run_some("undo.md", ..1, via, &[])?;
     undo_deletion(operator, "/config/limits", "undo.md", 1, &[("4711", &revision)])?;
-    undo_deletion(operator, object, "undo.md#kubernetes", 0, &[("2m", &revision)])
+    undo_deletion(operator, object, "undo.md#kubernetes", 0, &[])
 }
 
 /// Turns backups on, with a new target and key, and changes the key. Undoes a deletion from the first backups, and

@@ -73,22 +73,35 @@ pub(super) static LS: Command =
 
 const PREFIX: Flag = Flag::new("prefix", Kind::Attached, "all keys with this prefix, which may also be the argument");
 
+const FROM: Flag =
+    bytes("from", "", "a snapshot file, or the folder or s3:// URL of a continuous backup; default: the history");
+const KEY_FILE: Flag = bytes("key-file", "", "the key of an encrypted continuous backup");
+const CLUSTER: Flag = bytes("cluster", "", "the id or folder of a cluster, if a continuous backup has several");
+const BACKUP: Flag = bytes("backup", "", "the name or number of one continuous backup, as after a fork");
+const SKIP_HASH_CHECK: Flag = switch("skip-hash-check", "accept a snapshot file without a checksum");
+
 pub(super) static HISTORY: Command =
     Command::new("history", "history [options] <key>", "Shows who changed a key or a prefix, and when", Action::History)
         .long(
             "
 Lists the changes of a key that no compaction has removed, with their authors and times. Changes from before the cluster kept
 these, and those of clients without a user, have none.
-With --prefix, it lists the newest revisions that changed such keys.
+With --prefix, it lists the newest revisions that changed such keys. With --from, it reads a backup and needs no server.
 
 $ mechictl history /registry/pods/default/web
 $ mechictl history --prefix /config/
+$ mechictl history --prefix /config/ --from /mnt/backups/mechi
 ",
         )
         .flags(&[
             PREFIX,
-            Flag::new("limit", Kind::Number(100), "with --prefix: the number of revisions"),
-            Flag::new("rev", Kind::Number(0), "with --prefix: the newest revision to list"),
+            Flag::new("limit", Kind::Number(100), "with --prefix or --from: the number of revisions"),
+            Flag::new("rev", Kind::Number(0), "with --prefix or --from: the newest revision to list"),
+            FROM,
+            KEY_FILE,
+            CLUSTER,
+            BACKUP,
+            SKIP_HASH_CHECK,
         ]);
 
 pub(super) static UNDO: Command =
@@ -97,36 +110,34 @@ pub(super) static UNDO: Command =
             "
 Restores keys that were deleted since, reverts those that were changed, and deletes those that were created. These are
 ordinary writes, which watchers see. It shows them and asks first, and leaves keys alone that change meanwhile.
+Without --to, it finds the last deletion of the key, the prefix or the namespace, and brings back what that has taken.
 
 Exit codes: 0 done, 1 nothing was changed, 5 unfinished (repeat it), 6 done, except for the keys listed as left.
 
-$ mechictl history --prefix /config/                       # revision 4712 deleted them
+$ mechictl undo --namespace shop
+$ mechictl undo --prefix /config/ --dry-run
 $ mechictl undo --prefix /config/ --to 4711
-$ mechictl undo --prefix /registry/ --namespace shop --to 10m --dry-run
 $ mechictl undo --prefix /config/ --from backup.db
 ",
         )
         .flags(&[
             PREFIX,
             switch("all", "all keys"),
-            text("to", "", "a revision, a time in RFC 3339, or a duration ago such as 10m"),
-            bytes(
-                "from",
-                "",
-                "a snapshot file, or the folder or s3:// URL of a continuous backup; default: the history",
-            ),
+            text("to", "", "a revision, a time in RFC 3339, a duration ago such as 10m, or the word deletion"),
+            FROM,
             text("namespace", "", "only this namespace of Kubernetes and its objects"),
             switch("only-deleted", "only restore keys that do not exist now"),
             switch("without-leases", "write keys whose lease is gone without one"),
             switch("live-leases", "also change keys that a live lease holds, such as locks"),
+            switch("terminating", "also write objects of Kubernetes whose deletion had begun"),
             switch("dry-run", "show all changes, and write nothing"),
             switch("yes", "do not ask").short('y'),
             Flag::new("pause", Kind::Duration(2_000_000_000), "time for Kubernetes' controllers between two steps"),
-            bytes("key-file", "", "the key of an encrypted continuous backup"),
+            KEY_FILE,
             switch("other-cluster", "accept a backup of another cluster"),
-            text("cluster", "", "the id or folder of a cluster, if a continuous backup has several"),
-            text("backup", "", "the name or number of one continuous backup, as after a fork"),
-            switch("skip-hash-check", "accept a snapshot file without a checksum"),
+            CLUSTER,
+            BACKUP,
+            SKIP_HASH_CHECK,
         ]);
 
 pub(super) static COMPLETION: Command = Command::new(

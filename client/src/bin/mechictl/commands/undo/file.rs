@@ -3,33 +3,25 @@
 use super::report::Progress;
 use crate::call::Call;
 use crate::commands::history::contains;
-use crate::commands::snapshot::server;
+use crate::commands::history::events::{CHANGES_PER_TURN, snapshot_revisions};
+use crate::commands::history::origin::Origin;
 use crate::limits::UNDO_SORT_BYTES_MAX;
-use crate::output::complain;
 use crate::session::Session;
 use bytes::Bytes;
 use mechi_client::pb::ResponseHeader;
 use mechi_client::proto::mvccpb::KeyValue;
 use mechi_client::{Get, Keys};
 use mechi_etcd::database::{Bucket, Database, Seen};
-use mechi_etcd::schema::{self, Revision, meta};
-use mechi_etcd::snapshot;
+use mechi_etcd::schema::{self, Revision};
 use mechi_text::moment::{self, Moment};
 use prost::Message;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::error::Error;
-use std::ffi::OsStr;
-use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
-use std::process::Stdio;
-use tokio::io::{AsyncBufReadExt, BufReader};
+use std::ffi::OsString;
 
 /// The memory of a key in [`Snapshot::sorted`], beside its bytes.
 const SORTED_KEY_BYTES: usize = 96;
-
-/// Changes between two looks for a signal.
-const CHANGES_PER_TURN: u64 = 4096;
 
 /// A range of a snapshot's keys at one revision. The file is in revision order, so each pass over it sorts as many of
 /// the next keys as memory may hold.
@@ -47,22 +39,18 @@ pub(super) struct Snapshot {
 pub(super) async fn open(
     call: &Call,
     session: &Session,
+    origin: &Origin,
     header: &ResponseHeader,
     keys: &Keys,
     to: Option<Moment>,
 ) -> Result<Snapshot, String> {
-    let from = Path::new(OsStr::from_bytes(call.flags.bytes("from")));
-    let shown = mechi_client::without_password(&from.to_string_lossy()).to_string();
-    let (opened, at) = match to {
-        _ if from.is_dir() || shown.contains("://") => (restore(call, header.cluster_id, from, to).await?, None),
+    let shown = &origin.shown;
+    let (database, at) = match to {
+        _ if origin.is_continuous => (restore(call, origin, header, to).await?, None),
         Some(Moment::Time(_)) => return Err(format!("{shown} has no times: give --to a revision, or leave it out")),
-        Some(Moment::Revision(revision)) => (snapshot::open(from), Some(revision)),
-        None => (snapshot::open(from), None),
+        Some(Moment::Revision(revision)) => (origin.open_snapshot(call)?, Some(revision)),
+        None => (origin.open_snapshot(call)?, None),
     };
-    let (database, has_sum) = opened.map_err(|why| format!("{shown}: {why}"))?;
-    if !has_sum && !call.flags.on("skip-hash-check") {
-        return Err(format!("{shown} has no checksum, so damage would be copied: --skip-hash-check accepts it"));
-    }
     let members = members(&database).map_err(|why| format!("{shown}: {why}"))?;
     let snapshot = Snapshot::new(database, keys, at).map_err(|why| format!("{shown}: {why}"))?;
     if call.flags.on("other-cluster") {
@@ -96,42 +84,30 @@ pub(super) async fn open(
     Ok(snapshot)
 }
 
-type Opened = Result<(Database, bool), mechi_etcd::Error>;
+/// The cluster whose continuous backups are read, unless the flags allow any.
+pub(super) fn cluster_id(call: &Call, header: &ResponseHeader) -> Option<u64> {
+    (!call.flags.on("other-cluster")).then_some(header.cluster_id)
+}
 
 /// Restores a continuous backup into a temporary file, which has no name once it is open.
-async fn restore(call: &Call, cluster_id: u64, from: &Path, to: Option<Moment>) -> Result<Opened, String> {
+async fn restore(
+    call: &Call,
+    origin: &Origin,
+    header: &ResponseHeader,
+    to: Option<Moment>,
+) -> Result<Database, String> {
     let folder = tempfile::tempdir().map_err(|why| format!("create a temporary folder (TMPDIR): {why}"))?;
-    let (path, flags) = (folder.path().join("backup.db"), &call.flags);
-    let mut command = tokio::process::Command::new(server());
-    command.args(["backup", "restore", "--snapshot-file"]).arg(&path);
-    command.args(to.map(|to| match to {
-        Moment::Revision(revision) => format!("--at={revision}"),
-        Moment::Time(ms) => format!("--at={}", moment::time(ms)),
-    }));
-    if flags.changed("key-file") {
-        command.arg("--key-file").arg(OsStr::from_bytes(flags.bytes("key-file")));
+    let path = folder.path().join("backup.db");
+
+    let mut words: Vec<OsString> = vec!["restore".into(), "--snapshot-file".into(), path.clone().into()];
+    match to {
+        Some(Moment::Revision(revision)) => words.push(format!("--at={revision}").into()),
+        Some(Moment::Time(ms)) => words.push(format!("--at={}", moment::time(ms)).into()),
+        None => {}
     }
-    if flags.changed("backup") {
-        command.arg(format!("--backup={}", flags.text("backup")));
-    }
-    if flags.changed("cluster") {
-        command.arg(format!("--cluster={}", flags.text("cluster")));
-    } else if !flags.on("other-cluster") {
-        command.arg(format!("--cluster={cluster_id:x}"));
-    }
-    command.arg("--").arg(from).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).kill_on_drop(true);
-    let failed = |why| format!("run {}: {why}", server().display());
-    let (mut child, mut is_foreign) = (command.spawn().map_err(failed)?, false);
-    let mut lines = BufReader::new(child.stderr.take().expect("it is piped")).lines();
-    while let Some(line) = lines.next_line().await.map_err(failed)? {
-        is_foreign |= line.contains("no backups of the cluster") && !flags.changed("cluster");
-        complain(&line);
-    }
-    if !child.wait().await.map_err(failed)?.success() {
-        let hint = if is_foreign { "; to take the keys of another cluster, add --other-cluster" } else { "" };
-        return Err(format!("the backup was not restored{hint}"));
-    }
-    Ok(snapshot::open(&path))
+
+    origin.run_backup_command(call, cluster_id(call, header), &words, &mut |_| Ok(())).await?;
+    origin.open_file(call, &path)
 }
 
 /// The members in a database, as JSON.
@@ -146,18 +122,20 @@ fn members(database: &Database) -> Result<Vec<Value>, Box<dyn Error>> {
 
 impl Snapshot {
     fn new(database: Database, keys: &Keys, at: Option<i64>) -> Result<Self, Box<dyn Error>> {
-        let bucket = |name| database.bucket(name)?.ok_or_else(|| Box::<dyn Error>::from("it is no snapshot of etcd"));
-        let (changes, facts) = (bucket(schema::KEY)?, bucket(schema::META)?);
-        let main =
-            |key: Option<Vec<u8>>| key.as_deref().and_then(Revision::decode).map_or(1, |found| found.main.max(1));
-        let oldest = main(database.get(&facts, meta::COMPACTION)?);
-        let newest = main(database.last_key(&changes)?).max(oldest);
+        let (oldest, newest) = snapshot_revisions(&database)?.into_inner();
+        let changes = database.bucket(schema::KEY)?.ok_or("it is no snapshot of etcd")?;
         let revision = at.unwrap_or(newest);
         if !(oldest..=newest).contains(&revision) {
             return Err(format!("it has the revisions {oldest} to {newest}, and not {revision}").into());
         }
         let (rest, sorted) = (Some(keys.clone()), BTreeMap::new());
         Ok(Self { revision, database, changes, rest, sorted, sorted_bytes_max: UNDO_SORT_BYTES_MAX })
+    }
+
+    /// Begins again, with another range of keys.
+    pub(super) fn select(&mut self, keys: &Keys) {
+        self.rest = Some(keys.clone());
+        self.sorted.clear();
     }
 
     pub(super) async fn next(&mut self) -> Result<Option<KeyValue>, String> {

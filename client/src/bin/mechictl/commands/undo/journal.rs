@@ -2,11 +2,13 @@
 //!
 //! The file has records: a [`Head`], the plan's changes, and a [`Settled`] for each transaction since.
 
-use super::Wanted;
 use super::plan::{Plan, read_record, write_record};
 use super::report::Report;
+use super::{To, Wanted};
 use crate::call::Call;
+use crate::commands::history::origin::Origin;
 use crate::limits::UNDO_AGE_REPEAT_MAX;
+use crate::output::complain;
 use bytes::Bytes;
 use mechi_client::pb::ResponseHeader;
 use mechi_text::moment::{self, Moment};
@@ -36,6 +38,9 @@ pub(super) struct Head {
     /// The number of keys that the plan has left.
     #[prost(uint64, tag = "6")]
     left: u64,
+    /// See [`input`].
+    #[prost(bytes = "vec", tag = "7")]
+    input: Vec<u8>,
 }
 
 /// The progress of the writes.
@@ -67,6 +72,15 @@ pub(super) fn name(call: &Call, wanted: &Wanted, header: &ResponseHeader) -> Str
     sum.as_ref()[..8].iter().fold(String::new(), |name, byte| format!("{name}{byte:02x}"))
 }
 
+/// Stands for what a plan is made from, beyond its [`name`]: the same path may lead to another backup later.
+pub(super) fn input(call: &Call, origin: Option<&Origin>) -> Result<Vec<u8>, String> {
+    let mut input = origin.map(|origin| origin.fingerprint(call)).transpose()?.unwrap_or_default();
+    if call.flags.on("terminating") {
+        input.extend(b"terminating");
+    }
+    Ok(input)
+}
+
 /// The folders of journals: the user's, and one for a user without a writable home.
 fn folders() -> impl Iterator<Item = PathBuf> {
     let variable = |name| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
@@ -94,13 +108,14 @@ impl Journal {
     pub(super) fn begin(
         call: &Call,
         name: &str,
+        input: Vec<u8>,
         revisions: (i64, i64),
         plan: &mut Plan,
         left: u64,
     ) -> Result<Self, String> {
         let ((revision, planned_at), began_ms) = (revisions, jiff::Timestamp::now().as_millisecond());
-        let head =
-            Head { to: call.flags.text("to").to_owned(), revision, planned_at, began_ms, changes: plan.changes, left };
+        let to = call.flags.text("to").to_owned();
+        let head = Head { to, revision, planned_at, began_ms, changes: plan.changes, left, input };
         let mut failures = Vec::new();
         for folder in folders() {
             let (path, part) = (folder.join(format!("{name}-{revision}.plan")), folder.join(format!("{name}.part")));
@@ -128,6 +143,7 @@ impl Journal {
     pub(super) fn find(
         call: &Call,
         name: &str,
+        input: &[u8],
         wanted: &Wanted,
         header: &ResponseHeader,
         report: &mut Report,
@@ -139,11 +155,15 @@ impl Journal {
                     continue;
                 }
                 let path = entry.path();
-                let found = Self::open(&path, call.flags.text("to"), wanted.to, header, report).map_err(|error| {
-                    let advice =
-                        if error.kind() == ErrorKind::WouldBlock { "" } else { "; to begin anew, delete that file" };
-                    format!("the unfinished undo in {}: {error}{advice}", path.display())
-                });
+                let found =
+                    Self::open(&path, call.flags.text("to"), input, wanted.to, header, report).map_err(|error| {
+                        let advice = if error.kind() == ErrorKind::WouldBlock {
+                            ""
+                        } else {
+                            "; to begin anew, delete that file"
+                        };
+                        format!("the unfinished undo in {}: {error}{advice}", path.display())
+                    });
                 if let Some(found) = found? {
                     return Ok(Some(found));
                 }
@@ -155,19 +175,24 @@ impl Journal {
     fn open(
         path: &Path,
         text: &str,
-        to: Option<Moment>,
+        input: &[u8],
+        to: To,
         header: &ResponseHeader,
         report: &mut Report,
     ) -> io::Result<Option<(Self, Plan)>> {
         let file = File::options().read(true).append(true).open(path)?;
         let mut reader = BufReader::new(file.try_clone()?);
         let head: Head = read_record(&mut reader)?;
-        let is_by_revision = to == Some(Moment::Revision(head.revision));
+        let is_by_revision = to == To::Moment(Moment::Revision(head.revision));
         // A cluster that was founded again has the same id.
         if !is_by_revision && head.to != text || head.planned_at > header.revision {
             return Ok(None);
         }
-        let is_absolute = is_by_revision || to.is_some() && moment::parse(text, 0).ok() == to;
+        if head.input != input {
+            complain(&format!("the unfinished undo in {} had another input, so all keys are compared", path.display()));
+            return Ok(None);
+        }
+        let is_absolute = is_by_revision || moment::parse(text, 0).is_ok_and(|moment| To::Moment(moment) == to);
         let age_ms = jiff::Timestamp::now().as_millisecond() - head.began_ms;
         if !is_absolute && age_ms > UNDO_AGE_REPEAT_MAX.as_millis() as i64 {
             let (began, revision) = (moment::time(head.began_ms), head.revision);

@@ -1,20 +1,24 @@
 //! `undo`: gives keys their state of an earlier revision, by ordinary writes.
 //!
-//! In reading order: `source` and `file` (the old and the present keys), `plan` (their difference), `quotas`, `report`
-//! (the output), `journal` (what a repetition needs), `write` (guarded transactions), `objects` and `order` (what
-//! Kubernetes needs).
+//! In reading order: `source` and `file` (the old and the present keys), `old` and `deletion` (which old state), `plan`
+//! (the difference), `quotas` and `room` (whether it fits), `report` (the output), `journal` (what a repetition needs),
+//! `write` (guarded transactions), `objects` and `order` (what Kubernetes needs).
 
+mod deletion;
 mod file;
 mod journal;
 mod objects;
+mod old;
 mod order;
 mod plan;
 mod quotas;
 mod report;
+mod room;
 mod source;
 mod write;
 
 use super::history;
+use super::history::origin::{self, Origin};
 use crate::call::Call;
 use crate::exit::{ERROR, Exit, INCOMPLETE, INTERRUPTED, bad_args};
 use crate::limits::{LINE_BYTES_MAX, UNDO_RESPONSE_BYTES_MAX};
@@ -25,17 +29,30 @@ use journal::Journal;
 use mechi_client::pb::RangeResponse;
 use mechi_client::{Client, Delete, Get, Keys, Kind, Txn};
 use mechi_text::moment::{self, Moment};
-use plan::{Plan, Scope};
+use old::Chooser;
+use plan::{Goal, KUBERNETES_PREFIX, Plan, Scope};
 use report::Report;
-use source::{Pages, Source};
 use std::io::{BufRead, IsTerminal, Read};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// What the command line asks for.
 struct Wanted {
     scope: Scope,
-    to: Option<Moment>,
+    to: To,
 }
+
+/// Which old state it asks for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum To {
+    Moment(Moment),
+    /// The newest one in the backup.
+    Newest,
+    /// The one before the last deletion began.
+    Deletion,
+}
+
+/// The value of `--to` for [`To::Deletion`].
+const TO_DELETION: &str = "deletion";
 
 pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {
     let wanted = wanted(call)?;
@@ -70,36 +87,32 @@ fn wanted(call: &Call) -> Result<Wanted, Exit> {
     let keys = match (flags.on("all"), history::keys(call)?) {
         (true, None) => Keys::all(),
         (true, Some(_)) => return Err(bad_args("--all excludes a key and --prefix")),
-        (false, None) => return Err(bad_args("undo needs --prefix PREFIX, a key, or --all")),
+        (false, None) if flags.changed("namespace") => Keys::prefix(KUBERNETES_PREFIX),
+        (false, None) => return Err(bad_args("undo needs --prefix PREFIX, a key, --namespace NAME, or --all")),
         // As a variable that is not set gives it.
         (false, Some(keys)) if keys == Keys::all() => {
             return Err(bad_args("the prefix is empty: to undo the changes of all keys, use --all"));
         }
         (false, Some(keys)) => keys,
     };
-    if let Some(name) =
-        ["to", "from", "namespace"].into_iter().find(|it| flags.changed(it) && flags.printed(it).is_empty())
+    if let Some(name) = ["to", "namespace"].into_iter().find(|name| flags.changed(name) && flags.text(name).is_empty())
     {
         return Err(bad_args(format!("--{name} is empty")));
     }
-    let backup_flags = ["key-file", "cluster", "backup", "other-cluster", "skip-hash-check"];
-    if let Some(name) = backup_flags.into_iter().find(|name| flags.changed(name) && !flags.changed("from")) {
-        return Err(bad_args(format!("--{name} needs --from")));
-    }
+    origin::check_flags(call, &["other-cluster"])?;
+
     let now_ms = jiff::Timestamp::now().as_millisecond();
-    let to = flags.changed("to").then(|| moment::parse(flags.text("to"), now_ms)).transpose();
-    let to = to.map_err(|why| bad_args(format!("--to: {why}")))?;
-    match to {
-        None if !flags.changed("from") => {
-            return Err(bad_args(
-                "undo needs --to REVISION|TIME, or --from BACKUP; `mechictl history` finds the moment",
-            ));
-        }
-        Some(Moment::Time(ms)) if ms > now_ms => {
-            return Err(bad_args(format!("--to: {} is in the future", moment::time(ms))));
-        }
-        _ => {}
+    let to = match flags.text("to") {
+        "" if flags.changed("from") => To::Newest,
+        "" | TO_DELETION => To::Deletion,
+        text => To::Moment(moment::parse(text, now_ms).map_err(|why| bad_args(format!("--to: {why}")))?),
+    };
+    if let To::Moment(Moment::Time(ms)) = to
+        && ms > now_ms
+    {
+        return Err(bad_args(format!("--to: {} is in the future", moment::time(ms))));
     }
+
     if !flags.on("yes") && !flags.on("dry-run") && !std::io::stdin().is_terminal() {
         return Err(bad_args("undo asks before it writes, and there is no terminal: add --dry-run, or --yes"));
     }
@@ -109,7 +122,16 @@ fn wanted(call: &Call) -> Result<Wanted, Exit> {
         only_deleted: flags.on("only-deleted"),
         without_leases: flags.on("without-leases"),
         live_leases: flags.on("live-leases"),
+        terminating: flags.on("terminating"),
     };
+
+    // Among so many keys, the last deletion is hardly the one that is meant.
+    let is_everything = scope.keys == Keys::all() || scope.keys == Keys::prefix(KUBERNETES_PREFIX);
+    if to == To::Deletion && is_everything && scope.namespace.is_none() {
+        return Err(bad_args(
+            "undo needs --to REVISION|TIME, or what was lost: a key, its --prefix or its --namespace",
+        ));
+    }
     Ok(Wanted { scope, to })
 }
 
@@ -125,7 +147,9 @@ async fn prepare(
     let first = first.map_err(|error| format!("read the keys: {}", session.words(&error)))?;
     let header = first.header.unwrap_or_default();
     let name = journal::name(call, wanted, &header);
-    let (journal, mut plan, revision) = match Journal::find(call, &name, wanted, &header, report)? {
+    let origin = Origin::of(call);
+    let input = journal::input(call, origin.as_ref())?;
+    let (journal, mut plan, revision) = match Journal::find(call, &name, &input, wanted, &header, report)? {
         Some((journal, plan)) => {
             let (began, revision, path) =
                 (moment::time(journal.head.began_ms), journal.head.revision, journal.path.display());
@@ -138,15 +162,16 @@ async fn prepare(
             (Some(journal), plan, revision)
         }
         None => {
-            let (plan, revision) = compare(call, session, wanted, &first, report).await?;
+            let (plan, revision) = compare(call, session, origin.as_ref(), wanted, &first, report).await?;
             (None, plan, revision)
         }
     };
     // Part of an unfinished plan is written already.
-    if journal.is_none() && plan.changes > 0 {
+    if journal.is_none() && report.changes() > 0 {
+        room::check(session, &mut plan).await?;
         quotas::check(session, &mut plan).await?;
     }
-    if plan.changes == 0 || call.flags.on("dry-run") {
+    if report.changes() == 0 || call.flags.on("dry-run") {
         return Ok(None);
     }
     // The permissions of both branches are checked. Without a compare, the second one never runs.
@@ -158,9 +183,9 @@ async fn prepare(
         _ => {}
     }
     if !call.flags.on("yes") {
-        confirm(plan.changes).await?;
+        confirm(report.changes()).await?;
     }
-    let begin = || Journal::begin(call, &name, (revision, header.revision), &mut plan, report.left);
+    let begin = || Journal::begin(call, &name, input, (revision, header.revision), &mut plan, report.left);
     Ok(Some((journal.map_or_else(begin, Ok)?, plan)))
 }
 
@@ -168,41 +193,42 @@ async fn prepare(
 async fn compare(
     call: &Call,
     session: &Session,
+    origin: Option<&Origin>,
     wanted: &Wanted,
     first: &RangeResponse,
     report: &mut Report,
 ) -> Result<(Plan, i64), String> {
     let (keys, header) = (&wanted.scope.keys, first.header.unwrap_or_default());
-    let (old, revision) = match wanted.to.filter(|_| !call.flags.changed("from")) {
-        None => {
-            let file = file::open(call, session, &header, keys, wanted.to).await?;
-            let revision = file.revision;
-            (Source::File(Box::new(file)), revision)
-        }
-        Some(to) => {
-            let revision = match to {
-                Moment::Revision(revision) => revision,
-                Moment::Time(ms) => history::revision_at(session, keys, ms).await?,
-            };
-            if revision > header.revision {
-                return Err(format!("revision {revision} is in the future: the cluster is at {}", header.revision));
-            }
-            (Source::Server(Pages::new(session, keys, revision)), revision)
-        }
-    };
-    let plan = Plan::make(session, old, &wanted.scope, report).await?;
+    if let (None, To::Moment(Moment::Revision(revision))) = (origin, wanted.to)
+        && revision > header.revision
+    {
+        return Err(format!("revision {revision} is in the future: the cluster is at {}", header.revision));
+    }
+
+    let (old, goal) =
+        Chooser { call, session, scope: &wanted.scope, origin, header: &header }.choose(wanted.to).await?;
+    let revision = old.revision();
+    let plan = Plan::make(session, old, &wanted.scope, goal, report).await?;
+    report.is_about_lost_keys = goal == Goal::LostKeys;
     report.plan(revision, header.revision);
-    if plan.changes == 0 && keys.end.is_empty() {
+
+    let is_empty = report.changes() == 0 && goal == Goal::State;
+    if is_empty && keys.end.is_empty() {
         complain("only this one key was compared: for all keys that begin with it, add --prefix");
-    } else if plan.changes == 0 && first.count == 0 && !report.has_left_keys() {
+    } else if is_empty && first.count == 0 && !report.has_left_keys() {
         complain("no key was found under this prefix or range: check its spelling");
-    } else if plan.changes == 0 && wanted.scope.namespace.is_some() && !plan.has_namespace {
+    } else if is_empty && wanted.scope.namespace.is_some() && !plan.has_namespace {
         complain("no key of this namespace was found: check its spelling");
+    } else if is_empty && wanted.to == To::Newest {
+        complain(&format!("--to={TO_DELETION} brings back the keys that were deleted last"));
+    }
+    if keys.end.is_empty() && objects::folder(&keys.key) == b"namespaces" && plan.has_objects {
+        complain("this key is only the namespace itself: --namespace brings it back with its objects");
     }
     if plan.opaque > 0 {
         complain(&format!(
             "{} values of Kubernetes cannot be read: their namespaces are taken from their keys, and \
-             their owners are unknown",
+             their owners and deletion timestamps are unknown",
             plan.opaque
         ));
     }

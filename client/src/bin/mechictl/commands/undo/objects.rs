@@ -14,6 +14,7 @@ const RAW: u32 = 2;
 const METADATA: u32 = 1;
 const NAMESPACE: u32 = 3;
 const UID: u32 = 5;
+const DELETION_TIMESTAMP: u32 = 9;
 const OWNERS: u32 = 13;
 const OWNER_UID: u32 = 4;
 
@@ -21,9 +22,11 @@ const OWNER_UID: u32 = 4;
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Object {
     pub(super) kind: String,
-    namespace: Vec<u8>,
+    pub(super) namespace: Vec<u8>,
     pub(super) uid: u64,
     pub(super) owners: Vec<u64>,
+    /// It has a `deletionTimestamp`: its deletion has begun, and controllers will finish it.
+    pub(super) is_terminating: bool,
 }
 
 impl Object {
@@ -38,12 +41,18 @@ impl Object {
             namespace: field(metadata, NAMESPACE).unwrap_or_default().to_vec(),
             uid: hash(field(metadata, UID).filter(|uid| !uid.is_empty())?),
             owners: owners.filter_map(|owner| field(owner.payload, OWNER_UID)).map(hash).collect(),
+            is_terminating: field(metadata, DELETION_TIMESTAMP).is_some_and(|time| !time.is_empty()),
         })
     }
 
-    /// Whether a key has this object, in whatever state.
+    /// Whether a key has this object, in whatever state, unless its deletion has begun since.
     pub(super) fn is(&self, now: Option<&KeyValue>) -> bool {
-        now.and_then(|now| Self::read(&now.value)).is_some_and(|now| now.uid == self.uid)
+        let now = now.and_then(|now| Self::read(&now.value));
+        now.is_some_and(|now| now.uid == self.uid && (self.is_terminating || !now.is_terminating))
+    }
+
+    pub(super) fn is_namespace(&self) -> bool {
+        self.kind == "Namespace"
     }
 
     fn from_json(value: &[u8]) -> Option<Self> {
@@ -54,6 +63,7 @@ impl Object {
             namespace: metadata["namespace"].as_str().unwrap_or_default().into(),
             uid: uid(metadata)?,
             owners: metadata["ownerReferences"].as_array().into_iter().flatten().filter_map(uid).collect(),
+            is_terminating: !metadata["deletionTimestamp"].is_null(),
         })
     }
 }
@@ -62,6 +72,21 @@ impl Object {
 /// encoding that is yet to come.
 pub(super) fn is_opaque(key: &[u8], value: &[u8]) -> bool {
     key.starts_with(b"/registry/") || stored::is_encoded(value)
+}
+
+/// Whether a value is an object whose deletion has begun.
+pub(super) fn is_terminating(value: &[u8]) -> bool {
+    Object::read(value).is_some_and(|object| object.is_terminating)
+}
+
+/// The last part of a key, which is the name of its object.
+pub(super) fn name(key: &[u8]) -> &[u8] {
+    key.rsplit(|byte| *byte == b'/').next().unwrap_or_default()
+}
+
+/// The part before that, which is the namespace of an object that has one.
+pub(super) fn folder(key: &[u8]) -> &[u8] {
+    key.rsplit(|byte| *byte == b'/').nth(1).unwrap_or_default()
 }
 
 /// Whether this is an event, whose lease only limits its age.
@@ -173,7 +198,9 @@ mod tests {
     #[test]
     fn owners_are_taken_away_and_given_back() {
         for value in [PROTOBUF, JSON] {
-            let pod = |owners| Some(Object { kind: "Pod".into(), namespace: "ns".into(), uid: hash(b"u"), owners });
+            let (kind, uid) = ("Pod", hash(b"u"));
+            let pod =
+                |owners| Some(Object { kind: kind.into(), namespace: "ns".into(), uid, owners, is_terminating: false });
             assert_eq!(Object::read(value), pod(vec![hash(b"o")]));
             let orphan = with_owners(value, None).unwrap();
             assert_eq!(Object::read(&orphan), pod(Vec::new()));

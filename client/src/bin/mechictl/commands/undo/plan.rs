@@ -6,7 +6,10 @@
 use super::objects::{self, Object};
 use super::report::{Left, Progress, Report};
 use super::source::{Pages, Source, retried};
+use crate::commands::history::contains;
 use crate::limits::{UNDO_LEASES_MAX, UNDO_OWNERSHIPS_MAX};
+use crate::output::complain;
+use crate::quoting::shown;
 use crate::session::Session;
 use bytes::Bytes;
 use mechi_client::Keys;
@@ -15,6 +18,9 @@ use prost::Message;
 use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Read, Seek, Write};
+
+/// Where kube-apiserver keeps its objects by default.
+pub(super) const KUBERNETES_PREFIX: &str = "/registry/";
 
 /// Which changes are undone.
 pub(super) struct Scope {
@@ -26,6 +32,19 @@ pub(super) struct Scope {
     pub(super) without_leases: bool,
     /// Whether the keys of live leases are changed.
     pub(super) live_leases: bool,
+    /// Whether objects are written whose deletion had begun.
+    pub(super) terminating: bool,
+}
+
+/// What is taken from the old state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Goal {
+    /// All keys, since the user has named that state.
+    State,
+    /// A namespace before its deletion. The objects that were already terminating then are no part of the loss.
+    Namespace,
+    /// Only the keys that are gone or terminating now, since the user has asked only for what was lost.
+    LostKeys,
 }
 
 /// One write.
@@ -44,6 +63,9 @@ pub(super) struct Change {
     /// The value is an object of Kubernetes whose uid the key did not have when it was compared.
     #[prost(bool, tag = "5")]
     pub(super) is_returning: bool,
+    /// The key had this value already, in a terminating namespace. It is written only if that deletion takes it.
+    #[prost(bool, tag = "6")]
+    pub(super) is_kept: bool,
 }
 
 /// All writes, in the order of their keys.
@@ -73,8 +95,10 @@ impl Plan {
     pub(super) fn load(from: &mut impl Read, changes: u64, report: &mut Report) -> io::Result<Self> {
         let (mut plan, mut out) = Self::new()?;
         for _ in 0..changes {
-            let change = read_record(from)?;
-            report.count(&change);
+            let change: Change = read_record(from)?;
+            if !change.is_kept {
+                report.count(&change);
+            }
             plan.note(&change).map_err(io::Error::other)?;
             write_record(&mut out, &change)?;
         }
@@ -91,9 +115,18 @@ impl Plan {
         session: &Session,
         mut old: Source,
         scope: &Scope,
+        goal: Goal,
         report: &mut Report,
     ) -> Result<Self, String> {
         let (mut plan, mut out) = Self::new().map_err(unusable)?;
+        let mut namespaces = Namespaces::default();
+        let is_being_emptied = match scope.namespace_key() {
+            Some(key) => is_terminating(Pages::new(session, &Keys::one(key), 0).next().await?.as_ref()),
+            None => false,
+        };
+        let old_revision = old.revision();
+        let mut skipped = 0_u64;
+
         let (mut present, mut leases) = (Pages::new(session, &scope.keys, 0), HashMap::new());
         let (mut next_old, mut next_present) = (old.next().await?, present.next().await?);
         let (mut compared, mut progress) = (0_u64, Progress::new());
@@ -113,10 +146,31 @@ impl Plan {
             plan.has_namespace = plan.has_namespace || scope.namespace.as_ref().is_some_and(is_namespace);
             let (value, lease) = (then.as_ref().map(|then| then.value.clone()), then.as_ref().map_or(0, |it| it.lease));
             let seen = now.as_ref().map_or(0, |now| now.mod_revision);
-            let mut change = Change { key, seen, value, lease, is_returning: false };
-            if change.is_done(now.as_ref()) || !scope.covers(&change, now.as_ref()) {
+            let mut change = Change { key, seen, value, lease, is_returning: false, is_kept: false };
+            namespaces.add(&change.key, then.as_ref(), now.as_ref());
+
+            let is_done = change.is_done(now.as_ref());
+            if is_done && !is_being_emptied || !scope.covers(&change, now.as_ref()) {
                 continue;
             }
+            if goal == Goal::LostKeys && !is_lost(&change, now.as_ref(), old_revision, report) {
+                continue;
+            }
+            if !scope.terminating && is_terminating(then.as_ref()) {
+                match goal {
+                    _ if is_done => {}
+                    Goal::Namespace => skipped += 1,
+                    Goal::State | Goal::LostKeys => report.left(&change.key, Left::Terminating),
+                }
+                continue;
+            }
+            if is_done {
+                let kept = Change { is_returning: change.object().is_some(), is_kept: true, ..change };
+                plan.note(&kept)?;
+                write_record(&mut out, &kept).map_err(unusable)?;
+                continue;
+            }
+
             let is_lease_gone = lease != 0 && !lease_exists(session, &mut leases, lease).await?;
             // A lock's key ends with its lease. Restored after its release, it would block all others.
             let is_released = lease != 0 && !is_lease_gone && change.key.ends_with(format!("/{lease:x}").as_bytes());
@@ -137,10 +191,18 @@ impl Plan {
             }
             report.change(&change, now.as_ref());
             change.is_returning = change.object().is_some_and(|object| !object.is(now.as_ref()));
+            namespaces.add_returning(&change);
             plan.note(&change)?;
             write_record(&mut out, &change).map_err(unusable)?;
         }
         out.flush().map_err(unusable)?;
+
+        if scope.namespace_key().is_none() && !scope.terminating {
+            namespaces.check()?;
+        }
+        if skipped > 0 {
+            complain(&format!("{skipped} objects were being deleted even before that, and are not brought back"));
+        }
         Ok(plan)
     }
 
@@ -186,11 +248,80 @@ impl Change {
 }
 
 impl Scope {
+    /// The key of the namespace itself, if that is among the keys.
+    pub(super) fn namespace_key(&self) -> Option<Bytes> {
+        let name = self.namespace.as_ref()?;
+        let is_default = self.keys == Keys::all() || self.keys.key.starts_with(KUBERNETES_PREFIX.as_bytes());
+        let is_above_default = KUBERNETES_PREFIX.as_bytes().starts_with(&self.keys.key);
+        // Any other prefix is taken for the --etcd-prefix of kube-apiserver.
+        let prefix = if is_default || is_above_default { KUBERNETES_PREFIX.as_bytes() } else { &self.keys.key };
+
+        let key = [prefix.strip_suffix(b"/").unwrap_or(prefix), b"/namespaces/", name.as_bytes()].concat();
+        contains(&self.keys, &key).then(|| key.into())
+    }
+
+    /// The key of the one thing that the user has named: a namespace, or a single key.
+    pub(super) fn subject(&self) -> Option<Bytes> {
+        self.namespace_key().or_else(|| self.keys.end.is_empty().then(|| self.keys.key.clone()))
+    }
+
     fn covers(&self, change: &Change, now: Option<&KeyValue>) -> bool {
         let value = change.value.as_ref().or(now.map(|now| &now.value)).map_or(&[][..], |value| &value[..]);
         !(self.only_deleted && now.is_some())
             && self.namespace.as_ref().is_none_or(|name| objects::is_in(name, &change.key, value))
     }
+}
+
+/// Finds a terminating namespace in an undo that does not name it. Only an undo with `--namespace` keeps track of all
+/// its objects; after any other, Kubernetes would go on deleting them.
+#[derive(Default)]
+struct Namespaces {
+    /// The names of those that were terminating in the old state, or are now.
+    terminating: Vec<Vec<u8>>,
+    /// The hashed names of those that come back, or that an object comes back to.
+    affected: HashSet<u64>,
+}
+
+impl Namespaces {
+    fn add(&mut self, key: &[u8], then: Option<&KeyValue>, now: Option<&KeyValue>) {
+        let is_namespace = objects::folder(key) == b"namespaces";
+        if is_namespace && (is_terminating(then) || is_terminating(now)) && self.terminating.len() < UNDO_OWNERSHIPS_MAX
+        {
+            self.terminating.push(objects::name(key).to_vec());
+        }
+    }
+
+    fn add_returning(&mut self, change: &Change) {
+        if let Some(object) = change.object().filter(|_| change.is_returning) {
+            let name = if object.is_namespace() { objects::name(&change.key) } else { &object.namespace };
+            self.affected.insert(objects::hash(name));
+        }
+    }
+
+    fn check(&self) -> Result<(), String> {
+        match self.terminating.iter().find(|name| self.affected.contains(&objects::hash(name))) {
+            Some(name) => Err(format!(
+                "the namespace {} was or is being deleted, so its objects would not stay: undo that with --namespace",
+                shown(name)
+            )),
+            None => Ok(()),
+        }
+    }
+}
+
+fn is_terminating(record: Option<&KeyValue>) -> bool {
+    record.is_some_and(|record| objects::is_terminating(&record.value))
+}
+
+/// Whether a key of the old state is gone or terminating `now`. Reports one that something else has replaced.
+fn is_lost(change: &Change, now: Option<&KeyValue>, old_revision: i64, report: &mut Report) -> bool {
+    let Some(present) = now.filter(|_| !is_terminating(now)) else { return change.value.is_some() };
+
+    let is_back = change.is_done(now) || change.object().is_some_and(|object| object.is(now));
+    if change.value.is_some() && present.create_revision > old_revision && !is_back {
+        report.left(&change.key, Left::CreatedAgain);
+    }
+    false
 }
 
 async fn lease_exists(session: &Session, known: &mut HashMap<i64, bool>, id: i64) -> Result<bool, String> {

@@ -48,7 +48,7 @@ pub(super) async fn check(session: &Session, plan: &mut Plan) -> Result<(), Stri
     // Keys ascend, so only the scopes of the last key are open.
     let mut open = BTreeMap::<Vec<u8>, (usize, Growth)>::new();
     for change in plan.read()? {
-        let Change { key, seen, value, .. } = change?;
+        let Change { key, seen, value, is_kept: false, .. } = change? else { continue };
         while let Some(last) = open.last_entry().filter(|last| !key.starts_with(last.key())) {
             judge(last.remove_entry())?;
         }

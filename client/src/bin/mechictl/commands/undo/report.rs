@@ -20,6 +20,10 @@ pub(super) enum Left {
     /// An object of Kubernetes that was written, and then deleted or replaced.
     DeletedAgain,
     LeaseLive,
+    /// An object of Kubernetes whose deletion had begun in the old state.
+    Terminating,
+    /// The undo brings back lost keys only, and this one has been replaced.
+    CreatedAgain,
 }
 
 impl Left {
@@ -29,6 +33,8 @@ impl Left {
             Self::Changed => ("changed", "it was changed meanwhile"),
             Self::LeaseGone => ("lease_gone", "its lease is gone"),
             Self::LeaseLive => ("lease_live", "a live lease holds it or has released it, as with a lock"),
+            Self::Terminating => ("terminating", "it was already being deleted"),
+            Self::CreatedAgain => ("created_again", "it was created again after its deletion"),
             Self::TooLarge => ("too_large", "it exceeds the server's --max-request-bytes"),
             Self::DeletedAgain => ("deleted_again", "it was deleted or replaced after the undo had written it"),
         }
@@ -48,6 +54,9 @@ pub(super) struct Report {
     pub(super) left: u64,
     has_lost_leases: bool,
     has_live_leases: bool,
+    has_terminating: bool,
+    /// Whether the plan has only the keys that are gone.
+    pub(super) is_about_lost_keys: bool,
     /// That of the last write.
     pub(super) revision: i64,
 }
@@ -65,6 +74,8 @@ impl Report {
             left: 0,
             has_lost_leases: false,
             has_live_leases: false,
+            has_terminating: false,
+            is_about_lost_keys: false,
             revision: 0,
         }
     }
@@ -115,6 +126,7 @@ impl Report {
         self.left += 1;
         self.has_lost_leases |= why == Left::LeaseGone;
         self.has_live_leases |= why == Left::LeaseLive;
+        self.has_terminating |= why == Left::Terminating;
         let (name, text) = why.words();
         if self.is_json {
             say!("{}", json::Object::new().text("action", "left").bytes("key", key).text("reason", name).end());
@@ -139,6 +151,12 @@ impl Report {
         }
         if self.has_live_leases {
             say!("--live-leases changes the keys of live leases, too; a lock may then have two holders");
+        }
+        if self.has_terminating {
+            say!("an earlier --to has the objects that were being deleted; --terminating writes them as they were");
+        }
+        if self.changes() + left == 0 && self.is_about_lost_keys {
+            return say!("Nothing to undo: no key of revision {to} is missing");
         }
         if self.changes() + left == 0 {
             return say!("Nothing to undo: the keys are as at revision {to}");

@@ -17,6 +17,22 @@ pub(super) enum Source {
 }
 
 impl Source {
+    /// The revision of the state.
+    pub(super) fn revision(&self) -> i64 {
+        match self {
+            Self::Server(pages) => pages.revision,
+            Self::File(snapshot) => snapshot.revision,
+        }
+    }
+
+    /// Begins again, with another range of keys.
+    pub(super) fn select(&mut self, keys: &Keys) {
+        match self {
+            Self::Server(pages) => *pages = Pages::new(&pages.session, keys, pages.revision),
+            Self::File(snapshot) => snapshot.select(keys),
+        }
+    }
+
     pub(super) async fn next(&mut self) -> Result<Option<KeyValue>, String> {
         match self {
             Self::Server(pages) => pages.next().await,
@@ -28,6 +44,7 @@ impl Source {
 /// A range of a server's keys. The size of a page follows that of the values.
 pub(super) struct Pages {
     session: Session,
+    revision: i64,
     /// That of the next page; `None` after the last.
     request: Option<RangeRequest>,
     page: VecDeque<KeyValue>,
@@ -38,7 +55,7 @@ impl Pages {
     pub(super) fn new(session: &Session, keys: &Keys, revision: i64) -> Self {
         let Keys { key, end: range_end } = keys.clone();
         let request = RangeRequest { key, range_end, revision, limit: 1, ..RangeRequest::default() };
-        Self { session: session.clone(), request: Some(request), page: VecDeque::new() }
+        Self { session: session.clone(), revision, request: Some(request), page: VecDeque::new() }
     }
 
     pub(super) async fn next(&mut self) -> Result<Option<KeyValue>, String> {

@@ -28,7 +28,7 @@ pub(super) struct Writer<'a> {
     positions: VecDeque<u64>,
     /// The objects that were left since the journal's last record.
     unnoted: Vec<Bytes>,
-    /// Whether the changes complete earlier ones: they are not counted, and the caller reads their keys again.
+    /// Whether the caller counts the changes, and reads their keys again: a guard that fails is then no verdict.
     pub(super) is_amending: bool,
     /// The hashed keys of the objects of Kubernetes that were not written.
     pub(super) left: HashSet<u64>,
@@ -116,6 +116,13 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
+    /// Reports a key as left that was counted as written.
+    pub(super) fn take_back(&mut self, change: &Change, why: Left) {
+        self.report.written = self.report.written.saturating_sub(u64::from(!change.is_kept));
+        self.report.left(&change.key, why);
+        self.left.insert(hash(&change.key));
+    }
+
     /// Returns false if the changes must be tried in parts.
     async fn write(&mut self, changes: &[Change]) -> Result<bool, Error> {
         let left = match (self.guarded(changes).await, changes) {
@@ -139,7 +146,8 @@ impl<'a> Writer<'a> {
             }
         };
         match left {
-            _ if self.is_amending => {}
+            None | Some(Left::Changed) if self.is_amending => {}
+            Some(why) if self.is_amending => self.take_back(&changes[0], why),
             None => self.report.written += changes.len() as u64,
             Some(why) => {
                 self.left.extend(changes[0].object().map(|_| hash(&changes[0].key)));
@@ -196,7 +204,7 @@ impl<'a> Writer<'a> {
             return Ok(None);
         }
         let (lease, value) = (before.as_ref().map_or(0, |before| before.lease), before.map(|before| before.value));
-        let back = Change { key: change.key.clone(), seen: written, value, lease, is_returning: false };
+        let back = Change { key: change.key.clone(), seen: written, value, lease, ..Change::default() };
         match self.guarded(std::slice::from_ref(&back)).await {
             Err(error) if is_too_large(&error) => drop(self.plain(&back).await?),
             ended => drop(ended?),

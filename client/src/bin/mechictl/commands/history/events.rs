@@ -1,0 +1,244 @@
+//! The changes of a range of keys in the order of their revisions: from a cluster, a snapshot or continuous backups.
+
+use super::contains;
+use super::origin::Origin;
+use crate::call::Call;
+use crate::limits::{HISTORY_ROWS_MAX, HISTORY_SILENCE_MAX};
+use crate::output::complain;
+use crate::session::Session;
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use bytes::Bytes;
+use mechi_client::proto::mvccpb::KeyValue;
+use mechi_client::proto::mvccpb::event::EventType;
+use mechi_client::{Error, Get, Keys, Kind, WatchOptions};
+use mechi_etcd::database::{Database, Seen};
+use mechi_etcd::schema::{self, Revision, meta};
+use prost::Message;
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::ops::RangeInclusive;
+
+/// Changes of a snapshot between two looks for a signal.
+pub(crate) const CHANGES_PER_TURN: u64 = 4096;
+
+/// One change of one key.
+pub(crate) struct Event {
+    pub(crate) revision: i64,
+    /// 0 if it is unknown.
+    pub(crate) wall_ms: i64,
+    /// Empty if it is unknown; only continuous backups give it.
+    pub(crate) author: String,
+    pub(crate) key: Bytes,
+    /// `None` for a deletion.
+    pub(crate) value: Option<Bytes>,
+}
+
+/// Takes each event; its error ends the reading.
+pub(crate) type Sink<'a> = &'a mut dyn FnMut(Event) -> Result<(), String>;
+
+/// Whether the reader needs the values of puts. If not, they may be empty.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Values {
+    Wanted,
+    Omitted,
+}
+
+/// The part of a history that was read at once.
+pub(crate) struct Span {
+    /// It has all changes after this revision.
+    pub(crate) after: i64,
+    /// Whether there is a span with changes up to that revision.
+    pub(crate) has_older: bool,
+}
+
+/// A place that has old revisions.
+pub(crate) enum Past<'a> {
+    Cluster(&'a Session),
+    /// `cluster_id` selects one of several clusters in continuous backups.
+    Backup {
+        call: &'a Call,
+        origin: &'a Origin,
+        cluster_id: Option<u64>,
+    },
+}
+
+impl Past<'_> {
+    /// Reads the newest span up to `until`. Each continuous backup is one; a cluster and a snapshot have no other.
+    pub(crate) async fn read(
+        &self,
+        keys: &Keys,
+        until: Option<i64>,
+        values: Values,
+        sink: Sink<'_>,
+    ) -> Result<Span, String> {
+        match *self {
+            Self::Cluster(session) => watch(session, keys, until, sink).await,
+            Self::Backup { call, origin, cluster_id } if origin.is_continuous => {
+                let mut span = None;
+                let mut take_line = |line: &str| take_backup_line(line, until, &mut span, sink);
+                origin.run_backup_command(call, cluster_id, &backup_words(keys, until, values), &mut take_line).await?;
+                span.ok_or_else(|| "mechi backup has printed nothing".to_owned())
+            }
+            Self::Backup { call, origin, .. } => {
+                let read = read_snapshot(&origin.open_snapshot(call)?, keys, until, sink).await;
+                read.map_err(|why| format!("{}: {why}", origin.shown))
+            }
+        }
+    }
+}
+
+/// Watches the history of a cluster. Only an event shows how far a watch has got, so it must know the last one.
+async fn watch(session: &Session, keys: &Keys, until: Option<i64>, sink: Sink<'_>) -> Result<Span, String> {
+    let client = &session.client;
+    let (watched, times, mut after, last) = match revision_times(session, keys, until).await {
+        Ok((times, compacted)) => {
+            let last = times.last_key_value().map_or(0, |(revision, _)| *revision);
+            (keys.clone(), times, compacted.max(1), last)
+        }
+        // etcd cannot tell the last change of some keys, but every revision has a change of some key.
+        Err(error) if error.kind() == Kind::Unimplemented => {
+            let get = Get::key(keys.key.clone()).count_only().revision(until.unwrap_or(0));
+            let newest = session.ask(client.get_with(get)).await?.header.unwrap_or_default().revision;
+            (Keys::all(), BTreeMap::new(), 1, until.unwrap_or(newest))
+        }
+        Err(error) => return Err(format!("read the history: {}", session.words(&error))),
+    };
+
+    let mut next = after + 1;
+    while next <= last {
+        let watch = client.watch(WatchOptions::keys(watched.clone()).from_revision(next)).await;
+        let what = if watched == *keys { "watch the keys" } else { "watch all keys, as this server needs" };
+        let mut watch = watch.map_err(|error| format!("{what}: {error}"))?;
+
+        while next <= last {
+            let batch = tokio::time::timeout(HISTORY_SILENCE_MAX, watch.next()).await.ok().flatten();
+            let batch = match batch.ok_or(format!("the server does not send revision {next}"))? {
+                Err(Error::WatchCompacted { compact_revision }) => {
+                    after = next.max(compact_revision);
+                    next = after + 1;
+                    break;
+                }
+                batch => batch.map_err(|error| session.words(&error))?,
+            };
+
+            for event in batch.events() {
+                let Some(KeyValue { key, value, mod_revision: revision, .. }) = event.kv.clone() else { continue };
+                next = revision + 1;
+                if revision <= last && contains(keys, &key) {
+                    let wall_ms = times.get(&revision).copied().unwrap_or(0);
+                    let value = (event.r#type() == EventType::Put).then_some(value);
+                    sink(Event { revision, wall_ms, author: String::new(), key, value })?;
+                }
+            }
+        }
+    }
+    Ok(Span { after, has_older: false })
+}
+
+/// The times of the newest revisions up to `until` that changed `keys`, and the revision of the last compaction.
+async fn revision_times(
+    session: &Session,
+    keys: &Keys,
+    until: Option<i64>,
+) -> Result<(BTreeMap<i64, i64>, i64), Error> {
+    let mut times = BTreeMap::new();
+    let mut next = until.unwrap_or(0);
+    loop {
+        let page = session.client.revisions(keys.clone(), next).await?;
+        times.extend(page.revisions.iter().map(|row| (row.revision, row.wall_ms)));
+
+        next = page.first_revision - 1;
+        if next < page.compact_revision.max(1) || times.len() >= HISTORY_ROWS_MAX {
+            return Ok((times, page.compact_revision));
+        }
+    }
+}
+
+/// The revisions whose states a snapshot has.
+pub(crate) fn snapshot_revisions(database: &Database) -> Result<RangeInclusive<i64>, Box<dyn std::error::Error>> {
+    let (Some(changes), Some(facts)) = (database.bucket(schema::KEY)?, database.bucket(schema::META)?) else {
+        return Err("it is no snapshot of etcd".into());
+    };
+
+    let main = |key: Option<Vec<u8>>| key.as_deref().and_then(Revision::decode).map_or(1, |found| found.main.max(1));
+    let oldest = main(database.get(&facts, meta::COMPACTION)?);
+    Ok(oldest..=main(database.last_key(&changes)?).max(oldest))
+}
+
+async fn read_snapshot(
+    database: &Database,
+    keys: &Keys,
+    until: Option<i64>,
+    sink: Sink<'_>,
+) -> Result<Span, Box<dyn std::error::Error>> {
+    let after = *snapshot_revisions(database)?.start();
+    let changes = database.bucket(schema::KEY)?.ok_or("it is no snapshot of etcd")?;
+    let mut entries = database.entries(&changes);
+    let mut seen = Seen::default();
+    let mut count = 0_u64;
+
+    while let Some(entry) = entries.next(&mut seen)? {
+        count += 1;
+        if count.is_multiple_of(CHANGES_PER_TURN) {
+            tokio::task::yield_now().await;
+        }
+
+        let Revision { main: revision, tombstone, .. } =
+            Revision::decode(entry.key).ok_or("a change has no revision")?;
+        if until.is_some_and(|until| revision > until) {
+            break;
+        }
+        let KeyValue { key, value, .. } = KeyValue::decode(entry.value)?;
+        if revision > after && contains(keys, &key) {
+            sink(Event { revision, wall_ms: 0, author: String::new(), key, value: (!tombstone).then_some(value) })?;
+        }
+    }
+    Ok(Span { after, has_older: false })
+}
+
+fn backup_words(keys: &Keys, until: Option<i64>, values: Values) -> Vec<OsString> {
+    let mut words = vec!["changes".to_owned()];
+    words.push(format!("--key={}", BASE64_STANDARD.encode(&keys.key)));
+    words.push(format!("--range-end={}", BASE64_STANDARD.encode(&keys.end)));
+    if let Some(until) = until {
+        words.push(format!("--until={until}"));
+    }
+    if values == Values::Wanted {
+        words.push("--values".to_owned());
+    }
+    words.into_iter().map(OsString::from).collect()
+}
+
+/// Takes a line of `mechi backup changes`: the first is the span, and each other an event.
+fn take_backup_line(line: &str, until: Option<i64>, span: &mut Option<Span>, sink: Sink<'_>) -> Result<(), String> {
+    let malformed = || "the output of mechi backup is malformed: mechi must have the version of mechictl".to_owned();
+    let line: Value = serde_json::from_str(line).map_err(|_| malformed())?;
+    let number = |name: &str| line[name].as_i64().ok_or_else(malformed);
+    let bytes = |text: &Value| {
+        let decoded = text.as_str().and_then(|text| BASE64_STANDARD.decode(text).ok());
+        decoded.map(Bytes::from).ok_or_else(malformed)
+    };
+
+    if span.is_some() {
+        return sink(Event {
+            revision: number("revision")?,
+            wall_ms: number("time_ms")?,
+            author: line["author"].as_str().unwrap_or_default().to_owned(),
+            key: bytes(&line["key"])?,
+            value: line.get("value").map(bytes).transpose()?,
+        });
+    }
+
+    let (after, last, newest) = (number("after")?, number("until")?, number("newest")?);
+    // The callers go back span by span, which must end.
+    if until.is_some_and(|until| after >= until) {
+        return Err(malformed());
+    }
+    if last < newest {
+        complain(&format!("no backup has the changes of the revisions {} to {newest}", last + 1));
+    }
+    *span = Some(Span { after, has_older: line["has_older"] == true });
+    Ok(())
+}

@@ -1,0 +1,159 @@
+//! The backup that `--from` names: a snapshot file, or continuous backups, which only `mechi backup` can read.
+
+use crate::call::Call;
+use crate::commands::snapshot::server;
+use crate::exit::{Exit, bad_args};
+use crate::limits::HASH_PIECE_BYTES;
+use crate::output::complain;
+use mechi_etcd::database::Database;
+use mechi_etcd::snapshot;
+use ring::digest::{Context, SHA256};
+use std::ffi::{OsStr, OsString};
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use tokio::io::{AsyncBufReadExt, BufReader};
+
+/// The flags that `mechi backup` gets as they are.
+const PASSED_FLAGS: [&str; 3] = ["key-file", "cluster", "backup"];
+
+/// The variables that decide which bucket a URL names.
+const ENDPOINT_VARIABLES: [&str; 3] = ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"];
+
+/// A snapshot file, or the directory or URL of continuous backups.
+pub(crate) struct Origin {
+    path: PathBuf,
+    /// The path without a password.
+    pub(crate) shown: String,
+    pub(crate) is_continuous: bool,
+}
+
+/// Refuses an empty `--from`, and flags about a backup without one; `own_flags` are those that only this command has.
+pub(crate) fn check_flags(call: &Call, own_flags: &[&str]) -> Result<(), Exit> {
+    let flags = &call.flags;
+    if flags.changed("from") {
+        return if flags.bytes("from").is_empty() { Err(bad_args("--from is empty")) } else { Ok(()) };
+    }
+
+    match PASSED_FLAGS.iter().chain(&["skip-hash-check"]).chain(own_flags).find(|name| flags.changed(name)) {
+        Some(name) => Err(bad_args(format!("--{name} needs --from"))),
+        None => Ok(()),
+    }
+}
+
+impl Origin {
+    /// `None` without `--from`.
+    pub(crate) fn of(call: &Call) -> Option<Self> {
+        if !call.flags.changed("from") {
+            return None;
+        }
+
+        let path = PathBuf::from(OsStr::from_bytes(call.flags.bytes("from")));
+        let shown = mechi_client::without_password(&path.to_string_lossy()).to_string();
+        Some(Self { is_continuous: path.is_dir() || shown.contains("://"), path, shown })
+    }
+
+    /// Opens the snapshot file, and checks it.
+    pub(crate) fn open_snapshot(&self, call: &Call) -> Result<Database, String> {
+        self.open_file(call, &self.path)
+    }
+
+    /// The same for a file that was restored from here.
+    pub(crate) fn open_file(&self, call: &Call, path: &Path) -> Result<Database, String> {
+        let shown = &self.shown;
+        let (database, has_sum) = snapshot::open(path).map_err(|why| format!("{shown}: {why}"))?;
+        if !has_sum && !call.flags.on("skip-hash-check") {
+            return Err(format!("{shown} has no checksum, so damage would be copied: --skip-hash-check accepts it"));
+        }
+        Ok(database)
+    }
+
+    /// A hash that tells this backup from another one of the same name. It covers the content of a file, and the place
+    /// of continuous backups, whose content grows.
+    pub(crate) fn fingerprint(&self, call: &Call) -> Result<Vec<u8>, String> {
+        let mut hash = Context::new(&SHA256);
+        let hashed = if self.is_continuous { self.hash_place(call, &mut hash) } else { self.hash_content(&mut hash) };
+        hashed.map_err(|why| format!("{}: {why}", self.shown))?;
+        Ok(hash.finish().as_ref().to_vec())
+    }
+
+    fn hash_place(&self, call: &Call, hash: &mut Context) -> io::Result<()> {
+        let given = self.path.as_os_str().as_bytes();
+        let directory = Path::new(OsStr::from_bytes(given.strip_prefix(b"file://").unwrap_or(given)));
+        let place = match directory.is_dir() {
+            true => format!("{:?}", (fs::canonicalize(directory)?, fs::metadata(directory)?.ino())),
+            false => format!("{:?}", ENDPOINT_VARIABLES.map(std::env::var_os)),
+        };
+
+        hash.update(place.as_bytes());
+        hash.update(format!("{:?}", PASSED_FLAGS.map(|name| call.flags.bytes(name))).as_bytes());
+        Ok(())
+    }
+
+    fn hash_content(&self, hash: &mut Context) -> io::Result<()> {
+        let file = File::open(&self.path)?;
+        let bytes = file.metadata()?.len();
+        let mut file = file.take(bytes);
+        let mut piece = vec![0; HASH_PIECE_BYTES];
+        loop {
+            match file.read(&mut piece)? {
+                0 => return Ok(()),
+                count => hash.update(&piece[..count]),
+            }
+        }
+    }
+
+    /// Runs `mechi backup` with `words` on these backups, and passes each line of its output to `take_line`.
+    ///
+    /// `cluster_id` selects the cluster, unless `--cluster` does.
+    pub(crate) async fn run_backup_command(
+        &self,
+        call: &Call,
+        cluster_id: Option<u64>,
+        words: &[OsString],
+        take_line: &mut dyn FnMut(&str) -> Result<(), String>,
+    ) -> Result<(), String> {
+        let mut command = tokio::process::Command::new(server());
+        command.arg("backup").args(words);
+        for name in PASSED_FLAGS.into_iter().filter(|name| call.flags.changed(name)) {
+            command.arg(OsStr::from_bytes(&[b"--", name.as_bytes(), b"=", call.flags.bytes(name)].concat()));
+        }
+        let cluster_id = cluster_id.filter(|_| !call.flags.changed("cluster"));
+        if let Some(id) = cluster_id {
+            command.arg(format!("--cluster={id:x}"));
+        }
+        command.arg("--").arg(&self.path);
+        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
+
+        let failed = |why: io::Error| format!("run {}: {why}", server().display());
+        let mut child = command.spawn().map_err(failed)?;
+        let mut output = BufReader::new(child.stdout.take().expect("it is piped")).lines();
+        let mut errors = BufReader::new(child.stderr.take().expect("it is piped")).lines();
+
+        let read_output = async {
+            while let Some(line) = output.next_line().await.map_err(failed)? {
+                take_line(&line)?;
+            }
+            Ok::<_, String>(())
+        };
+        let show_errors = async {
+            let mut lacks_cluster = false;
+            while let Some(line) = errors.next_line().await.map_err(failed)? {
+                lacks_cluster |= line.contains("no backups of the cluster");
+                complain(&line);
+            }
+            Ok(lacks_cluster)
+        };
+        let ((), lacks_cluster) = tokio::try_join!(read_output, show_errors)?;
+
+        if child.wait().await.map_err(failed)?.success() {
+            return Ok(());
+        }
+        let is_foreign = lacks_cluster && cluster_id.is_some();
+        let hint = if is_foreign { "; to take the keys of another cluster, add --other-cluster" } else { "" };
+        Err(format!("the backup was not restored{hint}"))
+    }
+}

@@ -1,0 +1,250 @@
+//! The revision that a time means in a cluster's history.
+//!
+//! A change is dated by the member that received it, whose clock may be wrong, and may be committed after later ones.
+//! So the search reads the whole history, and refuses a time that the dates contradict.
+
+use super::time;
+use crate::limits::{HISTORY_DISORDER_MAX, HISTORY_FUTURE_MAX, HISTORY_NEIGHBOURS_MAX, HISTORY_SEARCHES_MAX};
+use crate::output::complain;
+use crate::session::Session;
+use mechi_client::proto::mechi::v1::{RevisionSummary, RevisionsResponse};
+use mechi_client::{Keys, Kind};
+use std::ops::RangeInclusive;
+
+/// A revision at which `keys` were as at the time `wall_ms`: the last one before the first change that came later.
+pub(crate) async fn revision_at(session: &Session, keys: &Keys, wall_ms: i64) -> Result<i64, String> {
+    let (search, oldest_page) = search(session, keys, wall_ms).await?;
+    let newest = oldest_page.header.unwrap_or_default().revision;
+
+    let contradiction = match search.contradiction() {
+        Some(contradiction) => Some(contradiction),
+        None => contradiction_by_other_keys(session, &search, newest).await?,
+    };
+    if let Some(Contradiction { first, second, revisions }) = contradiction {
+        return Err(unclear(&disorder(first, second), revisions));
+    }
+    if let Some(later) = search.first_later {
+        let now_ms = jiff::Timestamp::now().as_millisecond();
+        if later.wall_ms - now_ms > HISTORY_FUTURE_MAX.as_millis() as i64 {
+            let why = format!("revision {} is dated {}, which is in the future", later.revision, time(later.wall_ms));
+            return Err(unclear(&why, later.revision - 1..=newest));
+        }
+        if let Some(overtaken) = search.earliest_after.filter(|stamp| stamp.wall_ms <= wall_ms) {
+            complain(&format!("{}, and is undone too", disorder(later, overtaken)));
+        }
+    }
+
+    let compacted = || format!("the history of {} is compacted: take it from a backup, with --from", time(wall_ms));
+    let oldest = oldest_page.compact_revision.max(1);
+    match search.before {
+        _ if oldest > 1 && oldest_page.compact_wall_ms > wall_ms => Err(compacted()),
+        Some(Stamp { revision, wall_ms: 1.. }) => Ok(revision),
+        Some(Stamp { revision, .. }) => Err(format!(
+            "the time of revision {revision} is unknown, and all later changes of these keys are after {}: give --to a \
+             revision",
+            time(wall_ms)
+        )),
+        None if oldest == 1 || oldest_page.compact_wall_ms > 0 => Ok(oldest),
+        None => Err(compacted()),
+    }
+}
+
+fn disorder(first: Stamp, second: Stamp) -> String {
+    let (first_time, second_time) = (time(first.wall_ms), time(second.wall_ms));
+    format!("revision {} is dated {second_time}, but follows {} of {first_time}", second.revision, first.revision)
+}
+
+fn unclear(why: &str, revisions: RangeInclusive<i64>) -> String {
+    let (earliest, latest) = revisions.into_inner();
+    format!(
+        "{why}, as when a member's clock is wrong. The time could mean any revision from {earliest} to {latest}: give \
+         --to a revision"
+    )
+}
+
+/// Reads all changes of `keys`. Also returns the oldest page, which describes the last compaction.
+async fn search(session: &Session, keys: &Keys, wall_ms: i64) -> Result<(Search, RevisionsResponse), String> {
+    let mut search = Search::new(wall_ms);
+    let mut next = 0;
+    let mut searches = 1;
+
+    loop {
+        let page = match session.client.revisions(keys.clone(), next).await {
+            Ok(page) => page,
+            Err(error) if error.kind() == Kind::Compacted && searches < HISTORY_SEARCHES_MAX => {
+                search = Search::new(wall_ms);
+                next = 0;
+                searches += 1;
+                continue;
+            }
+            Err(error) if error.kind() == Kind::Unimplemented => {
+                return Err("this server does not know the times of its revisions: give --to a revision".into());
+            }
+            Err(error) => return Err(session.words(&error)),
+        };
+
+        for row in page.revisions.iter().rev() {
+            search.add_older(Stamp::of(row));
+        }
+        next = page.first_revision - 1;
+        if next < page.compact_revision.max(1) {
+            return Ok((search, page));
+        }
+    }
+}
+
+/// Compares the two changes around the wanted time with the changes of other keys next to them. A range with few
+/// changes has no other dates that could expose a wrong one.
+async fn contradiction_by_other_keys(
+    session: &Session,
+    search: &Search,
+    newest: i64,
+) -> Result<Option<Contradiction>, String> {
+    let wanted_ms = search.wanted_ms;
+
+    if let Some(first) = search.first_later {
+        let following = stamps(session, first.revision..=newest.min(first.revision + HISTORY_NEIGHBOURS_MAX)).await?;
+        if let Some(second) = following.into_iter().find(|next| next.wall_ms <= wanted_ms && next.predates(first)) {
+            return Ok(Some(Contradiction { first, second, revisions: first.revision - 1..=second.revision }));
+        }
+    }
+
+    if let Some(second) = search.before {
+        let preceding = stamps(session, second.revision - HISTORY_NEIGHBOURS_MAX..=second.revision).await?;
+        if let Some(first) = preceding.into_iter().find(|other| other.wall_ms > wanted_ms && second.predates(*other)) {
+            return Ok(Some(Contradiction { first, second, revisions: first.revision - 1..=second.revision }));
+        }
+    }
+    Ok(None)
+}
+
+/// The stamps of some revisions; none for a user who may not read all keys.
+async fn stamps(session: &Session, revisions: RangeInclusive<i64>) -> Result<Vec<Stamp>, String> {
+    match session.client.revisions(Keys::all(), *revisions.end()).await {
+        Ok(page) => Ok(page.revisions.iter().filter(|row| revisions.contains(&row.revision)).map(Stamp::of).collect()),
+        Err(error) if error.kind() == Kind::PermissionDenied => Ok(Vec::new()),
+        Err(error) => Err(session.words(&error)),
+    }
+}
+
+/// A revision with its time, which is 0 if it is unknown.
+#[derive(Clone, Copy, Debug)]
+struct Stamp {
+    revision: i64,
+    wall_ms: i64,
+}
+
+impl Stamp {
+    fn of(row: &RevisionSummary) -> Self {
+        Self { revision: row.revision, wall_ms: row.wall_ms }
+    }
+
+    /// Whether it is dated before `other` by more than requests overtake each other.
+    fn predates(self, other: Self) -> bool {
+        self.wall_ms > 0 && other.wall_ms - self.wall_ms > HISTORY_DISORDER_MAX.as_millis() as i64
+    }
+}
+
+/// Two changes of which the second predates the first, and the revisions that the time may mean because of them.
+struct Contradiction {
+    first: Stamp,
+    second: Stamp,
+    revisions: RangeInclusive<i64>,
+}
+
+/// A search for a time, from the newest change back. A change is *due* unless it is dated after that time.
+#[derive(Debug, Default)]
+struct Search {
+    wanted_ms: i64,
+    /// The change with the earliest time so far.
+    earliest: Option<Stamp>,
+    /// The newest revision that is known to be due.
+    last_due: Option<i64>,
+    /// The oldest change that is not due, and the one with the earliest time after it.
+    first_later: Option<Stamp>,
+    earliest_after: Option<Stamp>,
+    /// A change that is not due, and a due one that follows and predates it.
+    crossing: Option<(Stamp, Stamp)>,
+    /// The change before `first_later`, or else the newest; and the one with the latest time up to there.
+    before: Option<Stamp>,
+    latest_before: Option<Stamp>,
+}
+
+impl Search {
+    fn new(wanted_ms: i64) -> Self {
+        Self { wanted_ms, ..Self::default() }
+    }
+
+    fn add_older(&mut self, stamp: Stamp) {
+        if stamp.wall_ms > self.wanted_ms {
+            self.first_later = Some(stamp);
+            self.earliest_after = self.earliest;
+            self.before = None;
+            self.latest_before = None;
+            if let Some(due) = self.earliest.filter(|next| next.wall_ms <= self.wanted_ms && next.predates(stamp)) {
+                self.crossing = Some((stamp, due));
+            }
+        } else {
+            self.before.get_or_insert(stamp);
+            if self.latest_before.is_none_or(|latest| stamp.wall_ms > latest.wall_ms) {
+                self.latest_before = Some(stamp);
+            }
+            if stamp.wall_ms > 0 {
+                self.last_due.get_or_insert(stamp.revision);
+            }
+        }
+
+        if stamp.wall_ms > 0 && self.earliest.is_none_or(|earliest| stamp.wall_ms < earliest.wall_ms) {
+            self.earliest = Some(stamp);
+        }
+    }
+
+    fn contradiction(&self) -> Option<Contradiction> {
+        // The dates pass the wanted time twice.
+        if let (Some((first, second)), Some(later), Some(last)) = (self.crossing, self.first_later, self.last_due) {
+            return Some(Contradiction { first, second, revisions: later.revision - 1..=last });
+        }
+        // A clock that is ahead may have dated a change that is due.
+        if let Some((first, second)) = self.first_later.zip(self.earliest_after)
+            && second.predates(first)
+        {
+            return Some(Contradiction { first, second, revisions: first.revision - 1..=second.revision - 1 });
+        }
+        // A clock that is behind may have dated a change that is not.
+        let (first, second) = self.latest_before.zip(self.before)?;
+        second.predates(first).then_some(Contradiction { first, second, revisions: first.revision..=second.revision })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// What the time 200 means among the revisions 1, 2, ..., with times in tenths of a second.
+    fn meaning(times: &[i64]) -> Result<Option<i64>, RangeInclusive<i64>> {
+        let mut search = Search::new(20_000);
+        for (position, time) in times.iter().enumerate().rev() {
+            search.add_older(Stamp { revision: position as i64 + 1, wall_ms: time * 100 });
+        }
+        match search.contradiction() {
+            Some(found) => Err(found.revisions),
+            None => Ok(search.before.map(|stamp| stamp.revision)),
+        }
+    }
+
+    #[test]
+    fn a_time_ends_before_the_first_later_change_although_requests_overtake_each_other() {
+        assert_eq!(meaning(&[100, 200]), Ok(Some(2)));
+        assert_eq!(meaning(&[100, 99, 210, 220]), Ok(Some(2)));
+        assert_eq!(meaning(&[100, 201, 199, 202, 195, 0]), Ok(Some(1)));
+        assert_eq!(meaning(&[201, 199]), Ok(None));
+        assert_eq!(meaning(&[100, 10, 150, 300, 900, 310]), Ok(Some(3)));
+    }
+
+    #[test]
+    fn a_time_that_a_wrong_clock_may_have_moved_names_a_range_of_revisions() {
+        assert_eq!(meaning(&[100, 900, 110, 120, 300]), Err(1..=4));
+        assert_eq!(meaning(&[100, 900, 300]), Err(1..=2));
+        assert_eq!(meaning(&[100, 10, 300]), Err(1..=2));
+    }
+}

@@ -1,0 +1,225 @@
+//! Chooses the old state: the one that `--to` names, or the last one before a deletion began.
+//!
+//! The *subject* of an undo is its namespace or its only key. A state in which the subject is terminating is never the
+//! one that the user wants, since Kubernetes would finish the deletion. So the undo goes further back, and says so.
+
+use super::deletion::{self, Deletion};
+use super::objects::{self, Object};
+use super::plan::{Goal, Scope};
+use super::source::{Pages, Source};
+use super::{To, file};
+use crate::call::Call;
+use crate::commands::history::events::Past;
+use crate::commands::history::origin::Origin;
+use crate::commands::history::times;
+use crate::limits::UNDO_STEPS_BACK_MAX;
+use crate::output::complain;
+use crate::quoting::shown;
+use crate::session::Session;
+use mechi_client::Keys;
+use mechi_client::pb::ResponseHeader;
+use mechi_client::proto::mvccpb::KeyValue;
+use mechi_text::moment::{self, Moment};
+
+/// What the choice depends on.
+pub(super) struct Chooser<'a> {
+    pub(super) call: &'a Call,
+    pub(super) session: &'a Session,
+    pub(super) scope: &'a Scope,
+    /// The backup to read; `None` for the cluster's history.
+    pub(super) origin: Option<&'a Origin>,
+    /// That of a recent response of the cluster.
+    pub(super) header: &'a ResponseHeader,
+}
+
+impl Chooser<'_> {
+    /// Opens the old state at the beginning of the scope's keys, and says what is to be taken from it.
+    pub(super) async fn choose(&self, to: To) -> Result<(Source, Goal), String> {
+        let (mut old, mut deletion) = match to {
+            To::Moment(moment) => (self.open(Some(moment)).await?, None),
+            To::Deletion => {
+                let deletion = self.find(None).await?.ok_or_else(|| self.none_found())?;
+                (self.open_before(&deletion).await?, Some(deletion))
+            }
+            To::Newest => self.newest_with_the_keys().await?,
+        };
+        let is_searched = deletion.is_some();
+
+        let mut steps_back = 0;
+        while !self.scope.terminating && self.subject_in(&mut old).await?.is_some_and(is_terminating) {
+            let revision = old.revision();
+            complain(&format!("at revision {revision}, {} was already being deleted", self.what()));
+            steps_back += 1;
+
+            let earlier = if steps_back <= UNDO_STEPS_BACK_MAX { self.find(Some(revision)).await? } else { None };
+            let earlier = earlier.ok_or_else(|| format!("its deletion began earlier than {}", self.reach()))?;
+            old = self.open_before(&earlier).await?;
+            deletion = Some(earlier);
+        }
+
+        if is_searched {
+            self.check_namespace(&mut old).await?;
+        }
+        if let Some(deletion) = &deletion {
+            self.show(deletion);
+        }
+
+        old.select(&self.scope.keys);
+        let goal = match deletion {
+            Some(_) if self.names_namespace() => Goal::Namespace,
+            Some(_) if is_searched => Goal::LostKeys,
+            _ => Goal::State,
+        };
+        Ok((old, goal))
+    }
+
+    /// The newest state of a backup, unless the loss has reached that too; then the state before the loss.
+    async fn newest_with_the_keys(&self) -> Result<(Source, Option<Deletion>), String> {
+        let mut newest = self.open(None).await?;
+
+        let is_lost = if self.names_namespace() {
+            self.subject_now().await?.is_none_or(is_terminating) && self.subject_in(&mut newest).await?.is_none()
+        } else {
+            // A snapshot stands for one state, but continuous backups follow the cluster.
+            self.origin.is_some_and(|origin| origin.is_continuous)
+                && !self.has_any_key(&mut newest).await?
+                && !self.has_any_key(&mut self.present()).await?
+        };
+        if !is_lost {
+            return Ok((newest, None));
+        }
+
+        let revision = newest.revision();
+        let what = self.what();
+        complain(&format!("Nothing to undo from revision {revision}: it lacks {what} too, so the search goes back"));
+        match self.find(Some(revision)).await? {
+            Some(deletion) => Ok((self.open_before(&deletion).await?, Some(deletion))),
+            // It may have objects of the namespace all the same.
+            None if self.has_any_key(&mut newest).await? => Ok((newest, None)),
+            None => Err(self.none_found()),
+        }
+    }
+
+    /// Refuses a namespace whose deletion the search cannot have judged, or that is not lost.
+    async fn check_namespace(&self, old: &mut Source) -> Result<(), String> {
+        if !self.names_namespace() {
+            return Ok(());
+        }
+
+        let what = self.what();
+        let revision = old.revision();
+        let Some(then) = self.subject_in(old).await?.and_then(|then| Object::read(&then.value)) else {
+            return Err(format!(
+                "{what} cannot be read, as when it is encrypted, so the beginning of its deletion is unknown: give \
+                 --to a revision before the put that marked it, which `mechictl history` lists"
+            ));
+        };
+        if then.is(self.subject_now().await?.as_ref()) {
+            return Err(format!(
+                "{what} is back since its last deletion. To return it to the state before that, give --to={revision}"
+            ));
+        }
+        Ok(())
+    }
+
+    fn show(&self, deletion: &Deletion) {
+        let Deletion { revision, wall_ms, earlier, unseen_until } = *deletion;
+        let time = if wall_ms > 0 { format!(", at {}", moment::time(wall_ms)) } else { String::new() };
+        complain(&format!("the deletion of {} began with revision {revision}{time}", self.what()));
+
+        if let Some(earlier) = earlier {
+            complain(&format!("keys that were deleted up to revision {earlier} stay deleted; --to goes further back"));
+        }
+        if let Some(unseen) = unseen_until {
+            complain(&format!(
+                "the search has seen no changes up to revision {unseen}; keys deleted by then stay deleted"
+            ));
+        }
+    }
+
+    fn none_found(&self) -> String {
+        let other_ways = match self.names_namespace() {
+            true => "For objects in a namespace that still exists, name their key or prefix, or give --to",
+            false => "To undo other changes, give --to",
+        };
+        format!("no deletion of {} is in {}. {other_ways}", self.what(), self.reach())
+    }
+
+    /// What was searched, with the way to older changes.
+    fn reach(&self) -> String {
+        match self.origin {
+            Some(origin) => format!("the history in {}", origin.shown),
+            None => "the history since the last compaction; --from searches a backup".to_owned(),
+        }
+    }
+
+    fn what(&self) -> String {
+        match &self.scope.namespace {
+            Some(name) if self.names_namespace() => format!("the namespace {}", shown(name.as_bytes())),
+            _ if self.scope.keys.end.is_empty() => shown(&self.scope.keys.key),
+            _ => "these keys".to_owned(),
+        }
+    }
+
+    fn names_namespace(&self) -> bool {
+        self.scope.namespace_key().is_some()
+    }
+
+    async fn subject_in(&self, state: &mut Source) -> Result<Option<KeyValue>, String> {
+        let Some(key) = self.scope.subject() else { return Ok(None) };
+        state.select(&Keys::one(key));
+        state.next().await
+    }
+
+    async fn subject_now(&self) -> Result<Option<KeyValue>, String> {
+        self.subject_in(&mut self.present()).await
+    }
+
+    async fn has_any_key(&self, state: &mut Source) -> Result<bool, String> {
+        state.select(&self.scope.keys);
+        while let Some(KeyValue { key, value, .. }) = state.next().await? {
+            if self.scope.namespace.as_ref().is_none_or(|name| objects::is_in(name, &key, &value)) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    fn present(&self) -> Source {
+        Source::Server(Pages::new(self.session, &self.scope.keys, 0))
+    }
+
+    async fn find(&self, until: Option<i64>) -> Result<Option<Deletion>, String> {
+        let past = match self.origin {
+            Some(origin) => {
+                Past::Backup { call: self.call, origin, cluster_id: file::cluster_id(self.call, self.header) }
+            }
+            None => Past::Cluster(self.session),
+        };
+        deletion::find(&past, self.scope, until).await
+    }
+
+    async fn open_before(&self, deletion: &Deletion) -> Result<Source, String> {
+        self.open(Some(Moment::Revision(deletion.revision - 1))).await
+    }
+
+    /// Opens the state at a moment, or else the newest.
+    async fn open(&self, moment: Option<Moment>) -> Result<Source, String> {
+        let Self { call, session, header, .. } = *self;
+        let keys = &self.scope.keys;
+        if let Some(origin) = self.origin {
+            return Ok(Source::File(Box::new(file::open(call, session, origin, header, keys, moment).await?)));
+        }
+
+        let revision = match moment {
+            Some(Moment::Revision(revision)) => revision,
+            Some(Moment::Time(ms)) => times::revision_at(session, keys, ms).await?,
+            None => header.revision,
+        };
+        Ok(Source::Server(Pages::new(session, keys, revision)))
+    }
+}
+
+fn is_terminating(record: KeyValue) -> bool {
+    objects::is_terminating(&record.value)
+}
