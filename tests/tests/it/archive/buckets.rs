@@ -1,7 +1,9 @@
 //! What providers of S3 demand, and what is in their buckets besides backups.
 
-use super::mock::{KEY_ID, Mock};
+use super::mock::{Mock, WRONG_READS};
+use super::rules::{KEY_ID, SECRET};
 use super::*;
+use mechi_harness::size;
 
 #[test]
 fn a_check_names_the_step_that_fails_with_the_explanation_and_without_the_key() {
@@ -16,6 +18,8 @@ fn a_check_names_the_step_that_fails_with_the_explanation_and_without_the_key() 
     source.set("AWS_SERVER_SIDE_ENCRYPTION", "AES256");
     mock.state().forbids_deletes = true;
     is_refused(source.run("check", &[]), "delete failed");
+    source.set("AWS_SECRET_ACCESS_KEY", "another");
+    is_refused(source.run("check", &[]), "SignatureDoesNotMatch");
     source.set("AWS_ACCESS_KEY_ID", "hunter2");
     let said = source.run("check", &[]).expect_err("the key is wrong");
     assert!(said.contains("list failed") && said.contains("No such key") && !said.contains("hunter2"), "{said}");
@@ -36,7 +40,7 @@ fn prefixes_virtual_hosts_proxies_and_sts_mean_what_they_mean_to_the_sdks_of_aws
     mock.state().objects.insert("b/prod%7Eeu/1-00000000-plain/x".into(), Vec::new());
     assert_eq!(written(&mut source, "s3://b/prod~eu"), "b/prod%7Eeu", "0.2.0 has written there");
 
-    source.env.retain(|(_, value)| value != KEY_ID && value != "only-for-tests");
+    source.env.retain(|(_, value)| value != KEY_ID && value != SECRET);
     fs::write(source.path("token"), "a token").expect("ours");
     source.set("AWS_WEB_IDENTITY_TOKEN_FILE", &source.path("token"));
     source.set("AWS_ROLE_ARN", "role");
@@ -112,4 +116,60 @@ async fn retention_makes_room_in_a_full_bucket_while_no_backup_can_be_written() 
     server.spawn().expect("it starts");
     source.proven(server.client().await.put("k", "2").await.expect("put")).await;
     server.log_with("The bucket is full");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn proofs_go_on_without_room_for_the_next_copy_and_retention_then_makes_some() {
+    let mut source = Source::new();
+    let mock = Mock::serve(&mut source);
+    let (mut server, mut client) = source.member(&["--backup-full-interval=20ms"]).await;
+    let large = client.put("k", Rng::new(1).bytes(200_000)).await.expect("put");
+    let has_copy = |backup: &Value, revision| backup["from"]["revision"] == revision && !backup["proven"].is_null();
+    until("three copies", async || source.list().iter().filter(|backup| has_copy(backup, large)).count() >= 3).await;
+
+    mock.fill();
+    *mock.state().capacity.as_mut().expect("it is full") += 100_000;
+    server.log_with("The bucket is full");
+    let revision = client.put("small", "1").await.expect("put");
+    source.proven(revision).await;
+    server.must_stop();
+
+    // A leader that was killed has left a part of its copy.
+    let cluster = source.list()[0]["folder"].as_str().and_then(|folder| folder.split('/').next()).map(str::to_owned);
+    let abandoned = format!("b/p/{}/009000-20260101T000000.000Z-1/", cluster.expect("a folder"));
+    for name in ["chunk-000000", "bad-notes.txt"] {
+        mock.state().objects.insert(format!("{abandoned}{name}"), vec![0; 1000]);
+    }
+    server.flags = source.flags(&[OFTEN, "--backup-full-interval=20ms", "--backup-retention=1s"]);
+    server.spawn().expect("it starts");
+    until("a new copy", async || source.list().iter().any(|backup| has_copy(backup, revision))).await;
+    assert_eq!(mock.keys(&abandoned), [format!("{abandoned}bad-notes.txt")]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_survives_each_wrong_response_and_waits_out_throttling_but_refuses_a_cut_listing() {
+    let mut source = Source::new();
+    let mock = Mock::serve(&mut source);
+    let (server, mut client) = source.member(&[]).await;
+    let revision = client.put("k", "1").await.expect("put");
+    let wanted = Ok((revision, client.all().await.expect("keys").kvs));
+    source.proven(revision).await;
+    server.must_stop();
+
+    for (request, wrong) in WRONG_READS {
+        mock.state().wrong.push((request.into(), wrong));
+        assert_eq!(source.restore(&[]), wanted, "{wrong:?} for {request}");
+        assert!(mock.state().wrong.is_empty());
+    }
+
+    // The pauses add up to about 5 s, and in the long tier to more than a minute.
+    mock.state().throttles = size::fixed(6, 28) as usize;
+    let said = source.run("restore", &["--snapshot-file", &source.path("throttled.db")]).expect("it waits");
+    assert!(said.contains("waiting for the bucket") && said.contains("SlowDown"), "{said}");
+
+    mock.state().cuts_listings = Some(2);
+    is_refused(source.run("list", &[]), "a listing is truncated");
+    mock.state().cuts_listings = Some(1000);
+    is_refused(source.run("check", &[]), "a listing is truncated");
+    assert!(mock.keys("/check-").is_empty());
 }

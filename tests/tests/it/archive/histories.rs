@@ -1,17 +1,23 @@
-//! Seeded histories of keys, leases and users, with faults of the cluster and of its bucket. Every moment that `list`
-//! reports as proven must restore to the state that a client saw then.
+//! Seeded histories of keys, leases and users, with faults of the cluster, of its clocks and of its bucket.
+//!
+//! Every moment that `list` reports as proven must restore to the state that a client saw then. After a clock has
+//! jumped, a time may be refused, but must not give another state. No proven backup may be deleted, since all are
+//! within the retention.
 
+use super::clocks::{DAY_NS, HOUR_NS};
 use super::forks::clone_of;
-use super::mock::Mock;
+use super::mock::{Mock, Provider, WRONG_READS};
 use super::*;
 use mechi_harness::cluster::{Cluster, Setup};
 use mechi_harness::size;
 use mechi_proto::etcdserverpb as pb;
 use std::sync::Mutex;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 /// Histories that run at once; each waits most of its time.
 const AT_ONCE: usize = 4;
+
+/// How far a clock jumps. The jumps are far longer than a history, whose own duration would otherwise hide them.
+const JUMPS_NS: [i64; 4] = [-30 * DAY_NS, -HOUR_NS, HOUR_NS, 30 * DAY_NS];
 
 #[derive(Clone, Debug, PartialEq)]
 struct State {
@@ -41,11 +47,6 @@ impl State {
     }
 }
 
-/// Now, in the form of `list`, which sorts as time does.
-fn now() -> String {
-    mechi_text::moment::time(SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_millis() as i64)
-}
-
 async fn see(server: &Server) -> Seen {
     let read = async |mut client: Client| {
         let all = client.all().await?;
@@ -54,9 +55,8 @@ async fn see(server: &Server) -> Seen {
         let (leases, users) = (leases.iter().map(|lease| lease.id).collect(), users.into_iter().collect());
         Ok((State { keys: all.kvs, leases, users }, all.header.expect("a header").revision))
     };
-    let ((state, revision), time) = (server.call(read).await, now());
-    until("the next millisecond", async || now() > time).await;
-    Seen { state, revision, time }
+    let (state, revision) = server.call(read).await;
+    Seen { state, revision, time: between_requests().await }
 }
 
 /// Sends a request; whatever it has done, the next read shows.
@@ -82,11 +82,14 @@ async fn change(client: &mut Client, rng: &mut Rng) {
 /// Loses, damages or adds an object, or changes what the bucket takes. Adds the object's key to `harmed`.
 fn harm(mock: &Mock, rng: &mut Rng, harmed: &mut String) -> &'static str {
     let keys: Vec<_> = ["/chunk-", "/full-", "/changes-"].iter().flat_map(|kind| mock.keys(kind)).collect();
-    let (key, how) = (rng.pick(&keys), *rng.pick(&["slow", "full", "lost", "damaged", "foreign", "healed"]));
+    let key = rng.pick(&keys);
+    let how = *rng.pick(&["slow", "full", "lost", "damaged", "foreign", "wrong", "throttled", "healed"]);
     harmed.push_str(key);
     match how {
         "slow" => mock.state().delay = Duration::from_millis(30),
         "full" => mock.fill(),
+        "wrong" => respond_wrongly(mock, rng),
+        "throttled" => mock.state().throttles = 4,
         "lost" => drop(mock.state().objects.remove(key)),
         "damaged" => mock.state().objects.get_mut(key).into_iter().for_each(|bytes| bytes[20] ^= 1),
         "foreign" => {
@@ -99,6 +102,38 @@ fn harm(mock: &Mock, rng: &mut Rng, harmed: &mut String) -> &'static str {
     how
 }
 
+/// Lets the bucket give one wrong response.
+fn respond_wrongly(mock: &Mock, rng: &mut Rng) {
+    let (request, wrong) = *rng.pick(&WRONG_READS);
+    mock.state().wrong.push((request.into(), wrong));
+}
+
+/// Plans an undo to the time of `wanted`. It may be refused, but must not go back to other keys than were seen then.
+fn check_undo(server: &Server, source: &Source, from: &[String], seen: &[Seen], wanted: &Seen) -> Result<(), String> {
+    let mut undo = Command::new(oracle::mechictl());
+    undo.args(["undo", "--prefix=k", "--dry-run", "-w", "json", "--to", &wanted.time]).args(from);
+    let ran = command::output(undo.arg(format!("--endpoints={}", server.endpoint())).envs(source.env.clone()));
+    if !ran.is_done {
+        return if ran.code == Some(1) { Ok(()) } else { Err(ran.said) };
+    }
+
+    let plan: Value = serde_json::from_str(ran.out.lines().next_back().expect("a plan")).expect("JSON");
+    let revision = plan["plan"]["to"].as_i64().expect("a revision");
+    let keys = |seen: &Seen| Vec::from_iter(seen.state.keys.iter().filter(|kv| kv.key.starts_with(b"k")).cloned());
+    match seen.iter().rfind(|seen| seen.revision <= revision).map(keys) {
+        Some(found) if found == keys(wanted) => Ok(()),
+        _ => Err(format!("undo {from:?} goes to revision {revision}, not to {} of {}", wanted.revision, wanted.time)),
+    }
+}
+
+/// The manifests that were deleted from backups with a proof.
+fn deleted_backups(mock: &Mock) -> Vec<String> {
+    let state = mock.state();
+    let was_proven = |folder: &str| state.written.iter().any(|key| key.starts_with(&format!("{folder}/proven-")));
+    let is_manifest = |key: &&String| key.rsplit_once("/full-").is_some_and(|(folder, _)| was_proven(folder));
+    state.deleted.iter().filter(is_manifest).cloned().collect()
+}
+
 /// Returns the number of moments that it has restored.
 async fn run(seed: u64) -> usize {
     let (mut rng, mut source) =
@@ -106,13 +141,29 @@ async fn run(seed: u64) -> usize {
     let (mock, members) = (Mock::serve(&mut source), if seed % 3 == 1 { 3 } else { 1 });
     let full_interval = *rng.pick(&["--backup-full-interval=1s", "--backup-full-interval=24h"]);
     let flags = source.flags(&["--backup-interval=10ms", full_interval, "--memory-limit=64MiB", "--unsafe-no-fsync"]);
-    let mut cluster = Cluster::prepare(&Setup { flags, ..Setup::new(Kind::Mechi, members, &[]) }).expect("prepared");
-    cluster.members.iter_mut().for_each(|member| member.env.clone_from(&source.env));
+    mock.state().provider = *rng.pick(&[Provider::Aws, Provider::Google]);
+    mock.state().ignores_dates = rng.chance(75);
+
+    let has_jumps = matches!(seed % 4, 1 | 2);
+    let setup = Setup { flags, shim: has_jumps, ..Setup::new(Kind::Mechi, members, &[]) };
+    let mut cluster = Cluster::prepare(&setup).expect("prepared");
+    for member in &mut cluster.members {
+        member.env.extend(source.env.clone());
+    }
     let cluster = cluster.started().expect("they serve");
     let (first, mut clone, mut steps) = (&cluster.members[0], None::<Server>, Vec::new());
     source.proven(1).await;
     let (mut seen, mut common, mut harmed) = (vec![see(first).await], 0, String::new());
-    for _ in 0..8 {
+    let mut jumps = Vec::new();
+    for step in 0..8 {
+        if has_jumps && (step == 2 || rng.chance(25)) {
+            let member = rng.below(members as u64) as usize;
+            let offset_ns = if step == 2 || rng.chance(50) { *rng.pick(&JUMPS_NS) } else { 0 };
+            cluster.shim(member).and_then(|clock| clock.shift_clock(offset_ns)).expect("ours");
+            jumps.push((step, member, offset_ns / HOUR_NS));
+            // The leader needs a round to act on its new time.
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        }
         steps.push(match rng.below(10) {
             0 if !steps.contains(&"burst") => {
                 // It exceeds the member's queue in memory. The snapshots of later moments stay small.
@@ -155,8 +206,17 @@ async fn run(seed: u64) -> usize {
             seen.push(see(first).await);
         }
     }
-    println!("seed {seed}: {members} members, {steps:?}");
+    println!("seed {seed}: {members} members, {steps:?}, jumps by (step, member, hours): {jumps:?}");
     (mock.state().capacity, mock.state().delay) = Default::default();
+    mock.state().throttles = 0;
+    if has_jumps {
+        for member in 0..members {
+            cluster.shim(member).and_then(|clock| clock.heal()).expect("ours");
+        }
+        // A proof with a wrong date may seem to be of the last state, but it cannot have this revision.
+        first.call(async |mut client: Client| client.put("healed", "").await).await;
+        seen.push(see(first).await);
+    }
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let name = |backup: &Value| text(&backup["folder"]).rsplit('/').next().expect("a name").to_owned();
     let own = || source.list().into_iter().filter(|it| it["restorable"] == true && !it["proven"].is_null());
@@ -173,11 +233,12 @@ async fn run(seed: u64) -> usize {
     let restore =
         |backup: &Value, at: &str| source.restore_with(&[&format!("--backup={}", name(backup)), at], State::of);
     let mut checked = BTreeSet::new();
-    until("the list is true", async || {
+    let current = until("the list is true", async || {
         let backups: Vec<_> = own().collect();
+        let has_last = |proven: &Value| text(&proven["time"]) > last.time && proven["revision"] == last.revision;
         let is_current =
-            |it: &Value| it["damage"].is_null() && !is_clones(it) && text(&it["proven"]["time"]) > last.time;
-        backups.iter().any(is_current).then_some(()).ok_or("the last state is not proven")?;
+            |backup: &&Value| backup["damage"].is_null() && !is_clones(backup) && has_last(&backup["proven"]);
+        let current = backups.iter().rfind(is_current).ok_or("the last state is not proven")?;
         for backup in backups.iter().filter(|backup| harmed.contains(&name(backup))) {
             let span = (name(backup), backup["to"]["revision"].as_i64());
             if !checked.contains(&span) {
@@ -185,10 +246,28 @@ async fn run(seed: u64) -> usize {
                 checked.insert(span);
             }
         }
-        Ok::<_, String>(())
+        Ok::<_, String>(current.clone())
     })
     .await;
+
+    let key_file = source.key_file.iter().map(|file| format!("--key-file={file}"));
+    let from = Vec::from_iter(key_file.chain([format!("--from={}", source.location)]));
+    let mut undone = Ok(());
+    // Only earlier dates show that a clock was behind, and the first backup may have had the only ones.
+    let was_behind = jumps.iter().any(|(_, _, hours)| *hours < 0);
+    let are_times_judged = clone.is_none() && !(was_behind && harmed.contains("/000001-"));
+    if are_times_judged {
+        undone = undone.and(check_undo(first, &source, &from, &seen, rng.pick(&seen)));
+    }
+    // In the cluster's history, a compaction discards those dates.
+    if !was_behind {
+        undone = undone.and(check_undo(first, &source, &[], &seen, rng.pick(&seen)));
+    }
+    assert_eq!(undone, Ok(()), "seed {seed}");
+
     cluster.members.iter().for_each(Server::must_kill);
+    assert_eq!(deleted_backups(&mock), [""; 0], "seed {seed}");
+    mock.state().wrong.clear();
 
     let (backups, mut moments) = (own().collect::<Vec<_>>(), Vec::new());
     for backup in &backups {
@@ -197,7 +276,7 @@ async fn run(seed: u64) -> usize {
         // A backup that the clone has written to has the original's states only up to the copy.
         let seen = if is_clones(backup) { &seen[..common] } else { &seen[..] };
         for (it, next) in seen.iter().zip(seen.iter().skip(1).map(Some).chain([None])) {
-            if from.1 <= it.time && it.time <= to.1.clone().min(proven.1.clone()) {
+            if !has_jumps && from.1 <= it.time && it.time <= to.1.clone().min(proven.1.clone()) {
                 moments.push((backup, format!("--at={}", it.time), &it.state));
             }
             // A revision names the last state that has it.
@@ -208,12 +287,27 @@ async fn run(seed: u64) -> usize {
         }
     }
     moments.sort_by_cached_key(|_| rng.next_u64());
-    moments.truncate(6);
+    moments.truncate(if has_jumps { 2 } else { 5 });
+    // Whatever the faults have taken, each history has this moment.
+    moments.push((&current, format!("--at={}", last.revision), &last.state));
     for (backup, at, state) in &moments {
+        if rng.chance(50) {
+            respond_wrongly(&mock, &mut rng);
+        }
         let restored = restore(backup, at).unwrap_or_else(|why| panic!("seed {seed}, {at} of {backup}: {why}"));
         assert!(restored.1 == **state, "seed {seed}, {at} of {backup}: another state, at revision {}", restored.0);
     }
+    mock.state().wrong.clear();
+
+    // The dates in `list` may be wrong, so any time is tried, with the dates of all backups.
+    for _ in 0..if has_jumps && are_times_judged { 3 } else { 0 } {
+        let Seen { state, time, .. } = rng.pick(&seen);
+        if let Ok((revision, restored)) = source.restore_with(&["--at", time], State::of) {
+            assert!(restored == *state, "seed {seed}, {time}: another state, at revision {revision}");
+        }
+    }
     match source.restore_with(&[], State::of) {
+        Err(why) if has_jumps && why.contains("has a later time") => {}
         Ok((_, state)) => assert!(clone.is_none() && state == last.state, "seed {seed}: another newest state"),
         Err(why) => assert!(clone.is_some() && why.contains("history has forked"), "seed {seed}: {why}"),
     }
@@ -242,5 +336,4 @@ fn every_proven_moment_restores_to_the_recorded_keys_leases_and_users() {
     assert!(failed.is_empty(), "these seeds fail: {failed:?}");
     let moments: usize = results.values().flatten().sum();
     println!("{} histories, {moments} moments restored", results.len());
-    assert!(results.len() == 1 || moments > 3 * results.len(), "too few moments were proven");
 }

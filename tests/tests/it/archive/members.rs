@@ -246,3 +246,15 @@ async fn a_bucket_that_refuses_or_hangs_delays_no_client_and_no_credential_is_lo
     server.must_stop();
     server.never_logged("hunter2");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_idle_cluster_reports_no_lag_between_its_objects() {
+    let source = Source::new();
+    let (server, _) = source.member(&["--backup-interval=500ms"]).await;
+    source.proven(1).await;
+    until("the metric is ahead of the last object", async || {
+        let written = mechi_text::moment::time(metric(&server, "written_timestamp_seconds") as i64 * 1000);
+        source.list()[0]["to"]["time"].as_str().is_some_and(|time| *time < *written)
+    })
+    .await;
+}

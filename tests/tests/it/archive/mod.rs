@@ -1,12 +1,15 @@
 //! Continuous backups: what members write is restored to the moment asked for, or refused before anything is changed.
 
 mod buckets;
+mod clocks;
+mod doubts;
 mod faults;
 mod forks;
 mod histories;
 mod members;
 mod mock;
 mod restore;
+mod rules;
 mod servers;
 
 use mechi_etcd::database::Seen;
@@ -24,7 +27,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use tempfile::TempDir;
 
 /// Changes are written each 20 ms, and proven each 240 ms.
@@ -137,6 +140,18 @@ fn keys_of(file: &Path) -> Vec<KeyValue> {
         };
     }
     keys.into_values().collect()
+}
+
+/// Now, in the form of `list`, which sorts as time does.
+fn now() -> String {
+    mechi_text::moment::time(SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_millis() as i64)
+}
+
+/// A time after all requests so far, and before all later ones.
+async fn between_requests() -> String {
+    let time = now();
+    until("the next millisecond", async || now() > time).await;
+    time
 }
 
 fn metric(server: &Server, name: &str) -> f64 {

@@ -182,3 +182,28 @@ fn the_backups_of_the_first_format_are_restored() {
         assert_eq!(keys, [(&b"changed"[..], &b"2"[..]), (b"copied", b"1")]);
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_names_the_alarm_that_it_brings_back() {
+    let source = Source::new();
+    let (server, mut client) = source.member(&[]).await;
+    source.proven(1).await;
+    let action = pb::alarm_request::AlarmAction::Activate.into();
+    let alarm = pb::AlarmRequest { action, member_id: 7, alarm: pb::AlarmType::Nospace.into() };
+    client.maintenance.alarm(alarm).await.expect("raised");
+    server.must_stop();
+
+    let restored = Server::mechi(&[]);
+    let identity = restored.identity_flags();
+    for flags in [&identity[..], &[format!("--snapshot-file={}", source.path("full.db"))]] {
+        let said = source.run("restore", &Vec::from_iter(flags.iter().map(String::as_str))).expect("whole");
+        assert_eq!(said.matches("the alarm NOSPACE is raised").count(), 1, "{said}");
+    }
+
+    // The advice works, although the alarm is of a member of the old cluster.
+    restored.spawn_only().expect("it starts");
+    restored.log_with("serving client traffic");
+    restored.mechictl("put k 1").fails_with("database space exceeded");
+    restored.mechictl("alarm disarm").ok();
+    restored.mechictl("put k 1").ok();
+}
