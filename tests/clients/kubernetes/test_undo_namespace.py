@@ -1,20 +1,25 @@
 """Undoes the loss of a namespace under a real kube-apiserver and kube-controller-manager, which keep running."""
 
+import itertools
 import json
 import random
 import subprocess
+import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from typing import Any
 
 import pytest
 import real
 
-from conftest import PROGRAMS, Process, eventually, mechictl, scaled
+from conftest import PROGRAMS, Process, eventually, fixed, mechictl, scaled
 
 KINDS = "deploy,rs,sts,controllerrevisions,jobs,cronjobs,pods,svc,endpoints,endpointslices,cm,secrets,sa,widgets"
+KINDS += ",pvc"
 POD = {"containers": [{"name": "c", "image": "none"}]}
+COMPACTING = threading.Lock()
 
 pytestmark = real.needs_kubernetes
 
@@ -39,8 +44,7 @@ class Cluster(real.Cluster):
         mechictl(self.store, "txn", value=f"\n{deletes}{own}\n\n".encode())
 
     def undo(self, namespace: str, revision: int) -> None:
-        # Beside other tests, the controllers lag by more than the default pause.
-        line = f"undo --prefix /registry/ --namespace {namespace} --to {revision} --yes --pause=10s"
+        line = f"undo --prefix /registry/ --namespace {namespace} --to {revision} --yes"
         print(mechictl(self.store, *line.split()))
 
     def collect_garbage(self) -> None:
@@ -52,7 +56,9 @@ class Cluster(real.Cluster):
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with real.control_plane(tmp_path_factory.mktemp("kubernetes"), "--unsafe-no-fsync") as plane:
+    home = tmp_path_factory.mktemp("kubernetes")
+    (home / "backups").mkdir()
+    with real.control_plane(home, f"--unsafe-no-fsync --backup-to={home}/backups --backup-interval=1s") as plane:
         yield Cluster(**vars(plane))
 
 
@@ -75,7 +81,9 @@ def populate(cluster: Cluster, namespace: str, pods: int) -> dict[str, tuple[str
     create("example.com/v1", "Widget", "part", widget)
     create("v1", "Secret", "password", widget, stringData={"password": "hunter2"})
     create("apps/v1", "Deployment", "web", widget, spec=workload("web", pods))
-    create("apps/v1", "StatefulSet", "db", spec=workload("db", 2) | {"podManagementPolicy": "Parallel"})
+    claim = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Mi"}}}
+    claims = {"volumeClaimTemplates": [{"metadata": {"name": "data"}, "spec": claim}]}
+    create("apps/v1", "StatefulSet", "db", spec=workload("db", 2) | {"podManagementPolicy": "Parallel"} | claims)
     create("batch/v1", "Job", "once", spec={"template": {"spec": POD | {"restartPolicy": "Never"}}})
     create("v1", "Service", "web", spec={"selector": {"app": "web"}, "ports": [{"port": 80}]})
 
@@ -115,12 +123,88 @@ def test_the_deleted_keys_of_a_namespace_come_back_with_their_uids(cluster):
     assert cluster.kubectl("get -n other cm/later")
 
 
-def test_a_namespace_that_kubectl_has_deleted_comes_back(cluster):
-    before, good = populate(cluster, "removed", 3), cluster.revision()
-    assert cluster.kubectl("delete ns removed")
-    deleted = cluster.revision()
-    cluster.undo("removed", good)
-    assert_back(cluster, "removed", before, deleted)
+@contextmanager
+def writers(cluster: Cluster, namespaces: list[str]) -> Iterator[None]:
+    """Changes an object in each namespace whenever that is possible, and creates and deletes others outside."""
+    done = threading.Event()
+
+    def write() -> None:
+        for namespace in itertools.cycle(namespaces):
+            cluster.attempt(f"annotate -n {namespace} --overwrite widget/top at={time.time()}", shows_errors=True)
+            cluster.kubectl(f"create -n default cm {namespace}")
+            cluster.kubectl(f"delete -n default cm {namespace} --wait=false")
+            if done.wait(0.5):
+                return
+
+    with ThreadPoolExecutor(1) as pool:
+        writing = pool.submit(write)
+        try:
+            yield
+        finally:
+            done.set()
+        writing.result()
+
+
+def set_finalizers(cluster: Cluster, namespace: str, finalizers: str) -> None:
+    assert cluster.kubectl(f'patch -n {namespace} secret/password -p {{"metadata":{{"finalizers":{finalizers}}}}}')
+
+
+def delete_namespace(cluster: Cluster, namespace: str, stage: str) -> None:
+    """Deletes a namespace that has a finalizer, and waits until that has got to a stage."""
+
+    def keys() -> list[str]:
+        listed = mechictl(cluster.store, "get", "--prefix", "--keys-only", "/registry/").split()
+        return [key for key in listed if namespace in key.split("/")[2:] and "/default/" not in key]
+
+    count = len(keys())
+    assert cluster.kubectl(f"delete ns {namespace} --wait=false")
+    if stage == "under way":
+        eventually("its controller is at work", lambda: len(keys()) < count)
+    if stage in {"held", "finished"}:
+        eventually("only the finalizer holds it", lambda: len(keys()) == 2)
+    if stage == "finished":
+        set_finalizers(cluster, namespace, "null")
+        eventually("it is gone", lambda: not keys())
+
+
+def compact_into_backup(cluster: Cluster) -> None:
+    with COMPACTING:
+        assert mechictl(cluster.store, "put", "compacted", "")
+        revision = cluster.revision()
+        assert mechictl(cluster.store, "compaction", str(revision))
+    line = ["backup", "list", f"{cluster.home}/backups", "-w", "json"]
+    eventually("it is backed up", lambda: json.loads(mechictl(0, *line))[-1]["to"]["revision"] >= revision)
+
+
+@pytest.mark.parametrize(("source", "first_stage"), [("history", 0), ("backup", 1)])
+def test_one_command_brings_back_a_namespace_that_kubectl_has_deleted(cluster, source, first_stage):
+    names = [f"{source}-{n}" for n in range(scaled(1, 10))]
+    stages = itertools.islice(itertools.cycle(["under way", "finished", "held", "marked"]), first_stage, None)
+
+    def lose_and_undo(namespace: str, stage: str) -> None:
+        delete_namespace(cluster, namespace, stage)
+        words = ["undo", "--namespace", namespace, "--yes"]
+        if source == "backup":
+            compact_into_backup(cluster)
+            words += ["--from", f"{cluster.home}/backups"]
+        print(stage, mechictl(cluster.store, *words))
+
+    with ThreadPoolExecutor(5) as pool:
+        before = list(pool.map(lambda name: populate(cluster, name, 3), names))
+        for name in names:
+            set_finalizers(cluster, name, '["a.io/b"]')
+        with writers(cluster, names):
+            list(pool.map(lose_and_undo, names, stages))
+            time.sleep(fixed(0, 60))
+            cluster.collect_garbage()
+
+    for name, objects in zip(names, before, strict=True):
+        assert cluster.objects(name) == objects
+        stored = cluster.kubectl(f"get -n {name} {KINDS} -o json")
+        assert "deletionTimestamp" not in stored and "a.io/b" in stored
+        assert cluster.kubectl(f"get ns {name} -o jsonpath={{.status.phase}}") == "Active"
+    assert cluster.kubectl(f"scale -n {names[0]} sts/db --replicas=3")
+    eventually("the StatefulSet grows", lambda: cluster.exists(f"-n {names[0]} pod/db-2"))
 
 
 def test_owners_come_back_with_the_dependents_that_the_garbage_collector_took(cluster):
@@ -141,8 +225,8 @@ def test_undos_that_are_killed_and_compacted_bring_back_owners_and_finalizers(cl
         line = [PROGRAMS / "mechictl", f"--endpoints=127.0.0.1:{cluster.store}", *words, f"--namespace={name}"]
         with Process(line, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True) as undo:
             assert any("step 1 of" in said for said in undo.stderr)
-            # Its pauses alone take 6 s.
-            time.sleep(draw.uniform(0, 6))
+            # Its pauses alone take 5 s.
+            time.sleep(draw.uniform(0, 5))
             return undo.poll() is None
 
     def finish(name: str, words: list[str]) -> Any:
@@ -151,7 +235,7 @@ def test_undos_that_are_killed_and_compacted_bring_back_owners_and_finalizers(cl
     with ThreadPoolExecutor(len(names)) as pool:
         before = list(pool.map(lambda name: populate(cluster, name, 3), names))
         for name in names:
-            assert cluster.kubectl(f'patch -n {name} secret/password -p {{"metadata":{{"finalizers":["a.io/b"]}}}}')
+            set_finalizers(cluster, name, '["a.io/b"]')
         for _ in range(scaled(1, 10)):
             words = [f"undo --prefix /registry/ --to {cluster.revision()} --yes --pause=1s".split()] * len(names)
             keys = mechictl(cluster.store, "get", "--prefix", "--keys-only", "/registry/").split()
