@@ -172,15 +172,17 @@ impl Backup {
         (self.end, self.changes, self.spare) = (start, Vec::new(), Vec::new());
         changes.sort_by_key(|(object, _)| object.indexes().start);
         let mut rest = &changes[..];
+        // Unlike `end`, it has its own object's time, so that idle objects still count after a clock was ahead.
+        let mut reached = start;
         loop {
-            let reached = self.end;
             let (fitting, later) =
                 rest.split_at(rest.partition_point(|(it, _)| it.indexes().start <= reached.index + 1));
             let best = fitting.iter().max_by_key(|(object, _)| (object.point(), Reverse(object.indexes().start)));
             let best = best.filter(|(object, _)| object.point() > Some(reached));
             self.spare.extend(fitting.iter().filter(|listed| Some(*listed) != best));
             let Some(&(object @ Object::Changes(point, _), bytes)) = best else { return };
-            self.end = Point { time_ms: point.time_ms.max(reached.time_ms), ..point };
+            self.end = Point { time_ms: point.time_ms.max(self.end.time_ms), ..point };
+            reached = point;
             self.changes.push((object, bytes));
             rest = later;
         }

@@ -64,7 +64,7 @@ struct Leadership<'a> {
     /// The number of backups in a row that were damaged.
     damages: u32,
     survey: Survey,
-    /// The position in the backups before the current one.
+    /// The position in the other backups, which are older unless a copy of the cluster has written them.
     older: Recheck,
     /// Damage that was seen once in the current backup, and in older ones.
     suspicions: Suspicions,
@@ -425,7 +425,7 @@ impl<'a> Leadership<'a> {
         let (metrics, step) = (&shared.source.metrics.mechi, || self.goes_on(&backup.folder));
         let combined = current.combiner.run(&self.target, backup, &step);
         let older: Vec<_> =
-            self.survey.backups.iter().filter(|it| it.is_restorable && it.folder < backup.folder).collect();
+            self.survey.backups.iter().filter(|it| it.is_restorable && it.folder != backup.folder).collect();
         let checked = recheck.run(&self.target, &older, 3 * RECHECK_PROOFS, &step);
         let begun = recheck.take_begun().and_then(|folder| self.survey.get(&folder).cloned());
         self.older = recheck;

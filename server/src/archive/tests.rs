@@ -85,6 +85,14 @@ fn the_overlapping_changes_of_a_deposed_leader_leave_no_gap() {
     assert_eq!((holed.end, holed.flaw.as_deref()), (at(14), Some("changes after revision 14 are missing")));
 }
 
+#[test]
+fn an_idle_object_extends_a_backup_after_a_clock_was_ahead() {
+    let ahead = Object::Changes(Point { time_ms: at(9000).time_ms, ..at(2) }, 2);
+    let idle = Object::Changes(Point { time_ms: at(4).time_ms, ..at(3) }, 4);
+    let whole = backup("b", &[Object::Full(at(1), 0), ahead, Object::Changes(at(3), 3), idle]);
+    assert_eq!(whole.changes.last(), Some(&(idle, 1)));
+}
+
 /// A backup of the entries after `first` up to `last`, one in each object, that is proven and has these marks.
 fn proven(name: &str, first: u64, last: u64, marks: &[String]) -> Backup {
     let changes = (first + 1..=last).map(|index| Object::Changes(at(index), index));

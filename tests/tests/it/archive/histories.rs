@@ -311,6 +311,7 @@ async fn run(seed: u64) -> usize {
         Ok((_, state)) => assert!(clone.is_none() && state == last.state, "seed {seed}: another newest state"),
         Err(why) => assert!(clone.is_some() && why.contains("history has forked"), "seed {seed}: {why}"),
     }
+    println!("seed {seed} has passed");
     moments.len() + 1
 }
 
