@@ -108,8 +108,8 @@ def assert_back(cluster: Cluster, namespace: str, before: Any, since: int) -> No
 
 
 def test_the_deleted_keys_of_a_namespace_come_back_with_their_uids(cluster):
-    # More pods than a transaction takes.
-    before, other = populate(cluster, "shop", 150), cluster.create("v1", "Namespace", {"name": "other"})
+    # More pods than a transaction takes, and than a controller can try to adopt during the pauses.
+    before, other = populate(cluster, "shop", 300), cluster.create("v1", "Namespace", {"name": "other"})
     good = cluster.revision()
     keys = mechictl(cluster.store, "get", "--prefix", "--keys-only", "/registry/").split()
     kinds = {key.removeprefix("/registry/").split("/shop/")[0] for key in keys if "/shop/" in key}
