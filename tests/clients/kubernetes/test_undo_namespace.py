@@ -116,6 +116,8 @@ def test_the_deleted_keys_of_a_namespace_come_back_with_their_uids(cluster):
     cluster.delete_keys("shop", [*kinds, "namespaces"])
     cluster.create("v1", "ConfigMap", {"name": "later", "namespace": other["metadata"]["name"]})
     cluster.collect_garbage()
+    # Controllers may have replaced some objects before admission knew that the namespace is gone.
+    cluster.delete_keys("shop", [*kinds])
     assert cluster.objects("shop") == {}
     deleted = cluster.revision()
     cluster.undo("shop", good)
