@@ -82,6 +82,7 @@ pub const TABLE: &[SeededTest] = &[
     row("takeovers",          "it",           "a_takeover_with_kills_partitions",              Processes,     1, 0),
     row("backup histories",   "it",           "every_proven_moment_restores",                  Processes,     1, 0),
     row("salvage",            "it",           "after_two_random_damages",                      Processes,     1, 0),
+    row("damaged stores",     "it",           "no_start_and_no_export_takes_a_damaged",        Processes,     0, 0),
     row("zeroed pages",       "it",           "a_member_killed_under_load_notices",            Processes,     0, 0),
     row("generations",        "failpoints",   "kills_and_power_cuts_under_readers",            Processes,     0, 0),
     row("etcd's responses",   "it",           "differential::responses_equal_etcds",           Processes,     1, 0),
