@@ -5,6 +5,7 @@ import os
 import pty
 import random
 import re
+import shutil
 import signal
 import socket
 import subprocess
@@ -282,6 +283,7 @@ def test_bad_requests_are_refused_and_change_nothing(store):
         ("--to 4 --yes", 128, "needs --prefix"),
         ("--all --yes", 128, "needs --to"),
         ("--prefix /registry/ --yes", 128, "needs --to"),
+        ("--prefix / --yes", 128, "needs --to"),
         ("--prefix /a/ --yes", 1, "no deletion of these keys"),
         ("--namespace shop --yes", 1, "no deletion of the namespace shop"),
         ("--prefix /a/ --to= --yes", 128, "--to is empty"),
@@ -555,7 +557,7 @@ def test_a_prefix_gets_back_what_its_last_deletion_took_and_keeps_later_writes(a
         store.ctl(f"del /a/{n}")
         store.put({b"/a/4": b"written on", b"/a/new": b"1"})
     said = store.undo("--prefix /a/ --yes")
-    assert f"began with revision {good + 1}" in said and f"up to revision {good - 1} stay deleted" in said
+    assert f"began with revision {good + 1}" in said and f"up to revision {good - 1} are not undone" in said
     wanted = {b"/a/1": b"newer", b"/a/2": b"old", b"/a/3": b"old", b"/a/4": b"written on", b"/a/new": b"1"}
     assert store.all() == {key: (value, 0) for key, value in wanted.items()}
     assert "Nothing to undo" in store.undo("--prefix /a/ --yes")
@@ -565,22 +567,26 @@ def test_a_prefix_gets_back_what_its_last_deletion_took_and_keeps_later_writes(a
     assert "it was created again" in store.undo("/a/2 --yes", 6)
 
 
+def wait_for_full_copy(store: Store, target: Path) -> None:
+    line = [PROGRAMS / "mechictl", "backup", "list", target]
+    eventually("a full copy", lambda: f"  {store.revision()}-" in subprocess.run(line, **PIPES).stdout)
+
+
+def backup_flags(target: Path) -> list[str]:
+    target.mkdir(exist_ok=True)
+    return [f"--backup-to={target}", "--backup-interval=20ms", "--backup-full-interval=20ms"]
+
+
 def test_history_and_undo_find_a_compacted_deletion_in_backups(tmp_path):
     target, file = tmp_path / "backups", tmp_path / "backup.db"
-    target.mkdir()
-    with started(tmp_path, f"--backup-to={target}", "--backup-interval=20ms", "--backup-full-interval=20ms") as store:
-
-        def wait_for_next_backup():
-            line = [PROGRAMS / "mechictl", "backup", "list", target]
-            eventually("a full copy", lambda: f"  {store.revision()}-" in subprocess.run(line, **PIPES).stdout)
-
+    with started(tmp_path, *backup_flags(target)) as store:
         eventually("changes have times", lambda: store.put({b"k": b"0"}) and has_time(store.history("k")[0][-1]))
-        wait_for_next_backup()
+        wait_for_full_copy(store, target)
         store.put(SHOP | {b"/a/k": b"1"})
         steps = deletion_steps(store)
         began = next(steps)
         # The deletion spans two backups.
-        wait_for_next_backup()
+        wait_for_full_copy(store, target)
         list(steps)
         store.ctl("del --prefix /a/")
         rows, said = store.history("--prefix /registry/")
@@ -588,7 +594,7 @@ def test_history_and_undo_find_a_compacted_deletion_in_backups(tmp_path):
 
         store.ctl(f"snapshot save {file}")
         store.ctl(f"compaction {store.put({b'k': b'1'})}")
-        wait_for_next_backup()
+        wait_for_full_copy(store, target)
         for words in ["--prefix /registry/", "/a/k"]:
             found, said = store.history(words)
             assert found == [] and "are compacted" in said
@@ -596,7 +602,7 @@ def test_history_and_undo_find_a_compacted_deletion_in_backups(tmp_path):
         assert store.history(f"--prefix /registry/ --from {target} --limit 2 --rev {began + 1}")[0] == rows[1:3]
         assert store.history(f"--prefix /registry/ --from {file}")[0] == [row | {"time": "unknown"} for row in rows]
 
-        assert "--from searches a backup" in store.undo(f"--namespace shop {QUICKLY}", 1)
+        assert "--from=BACKUP --to=deletion searches a backup" in store.undo(f"--namespace shop {QUICKLY}", 1)
         assert "no deletion of the namespace shoe" in store.undo(f"--namespace shoe --from {file} {QUICKLY}", 1)
         assert f"began with revision {began}" in store.undo(f"--namespace shop --from {file} --dry-run")
         assert "Nothing to undo" in store.undo(f"--prefix /a/ --from {file} --dry-run")
@@ -604,6 +610,82 @@ def test_history_and_undo_find_a_compacted_deletion_in_backups(tmp_path):
         assert f"began with revision {began}" in store.undo(f"--namespace shop --from {target} {QUICKLY}")
         store.undo(f"--prefix /a/ --from {target} --yes")
         assert store.all() == WHOLE_SHOP | {b"/a/k": (b"1", 0), b"k": (b"1", 0)}
+
+
+def test_a_deletion_that_spans_several_backups_is_undone_whole(tmp_path):
+    target = tmp_path / "backups"
+    with started(tmp_path, *backup_flags(target)) as store:
+        store.fill(3)
+        before = store.all()
+        for key in before:
+            wait_for_full_copy(store, target)
+            store.ctl(f"del {key.decode()}")
+        wait_for_full_copy(store, target)
+
+        store.undo(f"--prefix /a/ --from {target} --to deletion --yes")
+        assert store.all() == before
+
+
+def test_an_older_deletion_is_not_undone_in_place_of_one_that_the_backups_lack(tmp_path):
+    target = tmp_path / "backups"
+    data = f"--data-dir={tmp_path}/kept"
+    words = f"--prefix /a/ --from {target} --to deletion --yes"
+    with started(tmp_path, data, *backup_flags(target)) as store:
+        wait_for_full_copy(store, target)
+        store.put({b"/a/k": b"stale"})
+        store.ctl("del /a/k")
+        wait_for_full_copy(store, target)
+
+    with started(tmp_path, data) as store:
+        store.put({b"/a/k": b"wanted"})
+        store.ctl("del /a/k")
+        store.ctl(f"compaction {store.put({b'k': b'1'})}")
+        assert "may lack the last deletion" in store.undo(words, 1)
+
+
+def test_an_older_deletion_is_not_undone_in_place_of_one_in_a_gap(tmp_path):
+    target = tmp_path / "backups"
+    data = f"--data-dir={tmp_path}/kept"
+    with started(tmp_path, data, *backup_flags(target)) as store:
+        wait_for_full_copy(store, target)
+        for line in ["put /a/k stale", "del /a/k", "put /a/k wanted"]:
+            store.ctl(line)
+            wait_for_full_copy(store, target)
+
+        has_the_deletion = max(target.glob("*/*/"))
+        for line in ["del /a/k", "put k 1"]:
+            store.ctl(line)
+            wait_for_full_copy(store, target)
+
+    shutil.rmtree(has_the_deletion)
+    with started(tmp_path, data) as store:
+        said = store.undo(f"--prefix /a/ --from {target} --to deletion --yes", 1)
+        assert "among the revisions 5 to 5, which no backup has" in said
+
+
+def test_an_interrupted_undo_is_finished_only_while_its_deletion_is_the_last(store):
+    words = "--prefix /a/ --yes"
+
+    def interrupt_an_undo():
+        store.ctl("del --prefix /a/")
+        ended = threading.Event()
+        with proxied(store, ended.wait) as stalled:
+            with Process(stalled.line(f"undo {words}"), **PIPES) as undo:
+                eventually("it has begun to write", store.all)
+                assert undo.stop(signal.SIGINT) == 5
+            ended.set()
+
+    store.fill(500)
+    before = store.all()
+    interrupt_an_undo()
+    assert "this finishes the plan" in store.undo(words) and store.all() == before
+
+    good = store.revision()
+    interrupt_an_undo()
+    store.put({b"/a/later": b"1"})
+    store.ctl("del /a/later")
+    assert f"To finish it, give --to={good}" in store.undo(words, 1)
+    assert "this finishes the plan" in store.undo(f"{words} --to={good}") and store.all() == before
 
 
 def test_an_interrupted_undo_is_not_finished_with_another_file_of_the_same_name(store, tmp_path):

@@ -114,3 +114,9 @@ pub(crate) const DU_QUOTA_FOLDERS_MAX: u32 = 5;
 /// A member's bounds on the bytes of a quota rule's prefix, and on its levels of folders.
 pub(crate) const QUOTA_PREFIX_BYTES_MAX: usize = 256;
 pub(crate) const QUOTA_DEPTH_MAX: u32 = 4;
+
+/// The pause before `undo` searches continuous backups again that have not caught up: `--backup-interval` by default.
+pub(crate) const UNDO_BACKUP_LAG_PAUSE: Duration = Duration::from_secs(5);
+
+/// After so many such pauses, it refuses.
+pub(crate) const UNDO_BACKUP_LAG_PAUSES_MAX: u32 = 2;

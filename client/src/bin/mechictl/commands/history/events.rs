@@ -49,7 +49,9 @@ pub(crate) enum Values {
 pub(crate) struct Span {
     /// It has all changes after this revision.
     pub(crate) after: i64,
-    /// Whether there is a span with changes up to that revision.
+    /// It has none after this one.
+    pub(crate) until: i64,
+    /// Whether there is a span with changes up to `after`.
     pub(crate) has_older: bool,
 }
 
@@ -134,7 +136,7 @@ async fn watch(session: &Session, keys: &Keys, until: Option<i64>, sink: Sink<'_
             }
         }
     }
-    Ok(Span { after, has_older: false })
+    Ok(Span { after, until: until.unwrap_or(i64::MAX), has_older: false })
 }
 
 /// The times of the newest revisions up to `until` that changed `keys`, and the revision of the last compaction.
@@ -173,7 +175,7 @@ async fn read_snapshot(
     until: Option<i64>,
     sink: Sink<'_>,
 ) -> Result<Span, Box<dyn std::error::Error>> {
-    let after = *snapshot_revisions(database)?.start();
+    let (after, newest) = snapshot_revisions(database)?.into_inner();
     let changes = database.bucket(schema::KEY)?.ok_or("it is no snapshot of etcd")?;
     let mut entries = database.entries(&changes);
     let mut seen = Seen::default();
@@ -195,7 +197,7 @@ async fn read_snapshot(
             sink(Event { revision, wall_ms: 0, author: String::new(), key, value: (!tombstone).then_some(value) })?;
         }
     }
-    Ok(Span { after, has_older: false })
+    Ok(Span { after, until: newest.min(until.unwrap_or(newest)), has_older: false })
 }
 
 fn backup_words(keys: &Keys, until: Option<i64>, values: Values) -> Vec<OsString> {
@@ -239,6 +241,6 @@ fn take_backup_line(line: &str, until: Option<i64>, span: &mut Option<Span>, sin
     if last < newest {
         complain(&format!("no backup has the changes of the revisions {} to {newest}", last + 1));
     }
-    *span = Some(Span { after, has_older: line["has_older"] == true });
+    *span = Some(Span { after, until: last, has_older: line["has_older"] == true });
     Ok(())
 }

@@ -10,8 +10,9 @@
 
 use super::objects::{self, hash};
 use super::plan::Scope;
-use crate::commands::history::events::{Event, Past, Values};
+use crate::commands::history::events::{Event, Past, Span, Values};
 use crate::limits::{UNDO_DELETION_GAP_MAX, UNDO_SEARCHED_CHANGES_MAX};
+use crate::session::Session;
 use bytes::Bytes;
 use std::collections::HashMap;
 
@@ -25,20 +26,73 @@ pub(super) struct Deletion {
     pub(super) earlier: Option<i64>,
     /// For a prefix: the history has no changes up to this revision, and nothing rules out that it began there.
     pub(super) unseen_until: Option<i64>,
+    /// The search has seen every change from the deletion up to this revision.
+    pub(super) seen_until: i64,
+}
+
+/// What the cluster's history shows of the deletions after a revision.
+pub(super) enum Since {
+    NoDeletion,
+    /// The last one was at this revision.
+    Deletion(i64),
+    /// The changes up to this later revision are compacted.
+    Unknown(i64),
 }
 
 /// Finds the last deletion up to `until`: that of the scope's subject, or of any of its keys if it has none.
-pub(super) async fn find(past: &Past<'_>, scope: &Scope, mut until: Option<i64>) -> Result<Option<Deletion>, String> {
-    loop {
-        let mut search = Search::new(scope);
-        let span = past.read(&scope.keys, until, Values::Wanted, &mut |event| search.add(event)).await?;
+///
+/// # Errors
+///
+/// If the history cannot be read, or has a gap after the last deletion that it shows.
+pub(super) async fn find(past: &Past<'_>, scope: &Scope, until: Option<i64>) -> Result<Option<Deletion>, String> {
+    let (mut search, mut span) = Search::read(past, scope, until).await?;
+    let seen_until = span.until;
 
-        let deletion = search.finish(span.after);
-        if deletion.is_some() || !span.has_older {
-            return Ok(deletion);
+    // Go back to the newest span with a deletion.
+    while search.last_ending().is_none() {
+        if !span.has_older {
+            return Ok(None);
         }
-        until = Some(span.after);
+        let gap_end = span.after;
+        (search, span) = Search::read(past, scope, Some(gap_end)).await?;
+        if span.until < gap_end {
+            return Err(format!(
+                "the last deletion may be among the revisions {} to {gap_end}, which no backup has. The last state \
+                 before them is that of --to={}",
+                span.until + 1,
+                span.until
+            ));
+        }
     }
+
+    // The deletion may have begun in an older span.
+    let mut deletion = search.finish(span.after, seen_until);
+    while span.has_older && deletion.as_ref().is_some_and(|deletion| deletion.unseen_until.is_some()) {
+        let (older, older_span) = Search::read(past, scope, Some(span.after)).await?;
+        if older_span.until < span.after {
+            break;
+        }
+
+        let has_endings = !older.endings.is_empty();
+        search = older.followed_by(search)?;
+        span = older_span;
+        deletion = search.finish(span.after, seen_until);
+        if !has_endings {
+            break;
+        }
+    }
+    Ok(deletion)
+}
+
+/// Looks in the cluster's history for a deletion after `revision`.
+pub(super) async fn since(session: &Session, scope: &Scope, revision: i64) -> Result<Since, String> {
+    let (search, span) = Search::read(&Past::Cluster(session), scope, None).await?;
+
+    Ok(match search.last_ending().filter(|ending| ending.revision > revision) {
+        Some(ending) => Since::Deletion(ending.revision),
+        None if span.after > revision => Since::Unknown(span.after),
+        None => Since::NoDeletion,
+    })
 }
 
 /// What is known of a key.
@@ -48,6 +102,19 @@ enum Life {
     Written(i64),
     /// Its deletion has begun or is over.
     Ended,
+}
+
+/// The change that began to delete a key.
+#[derive(Clone, Copy)]
+struct Ending {
+    revision: i64,
+    wall_ms: i64,
+    key_hash: u64,
+    /// The last revision that had written the key; 0 if that is not in the history.
+    written: i64,
+    is_subject: bool,
+    /// Whether it set a `deletionTimestamp`; otherwise it removed the key.
+    is_mark: bool,
 }
 
 /// A revision that began to delete keys.
@@ -66,14 +133,19 @@ struct Search<'a> {
     subject: Option<Bytes>,
     /// By the hash of the key.
     lives: HashMap<u64, Life>,
-    steps: Vec<Step>,
-    /// The position of the step that last began to delete the subject, and whether it set a `deletionTimestamp`.
-    subject_step: Option<(usize, bool)>,
+    endings: Vec<Ending>,
 }
 
 impl<'a> Search<'a> {
     fn new(scope: &'a Scope) -> Self {
-        Self { scope, subject: scope.subject(), lives: HashMap::new(), steps: Vec::new(), subject_step: None }
+        Self { scope, subject: scope.subject(), lives: HashMap::new(), endings: Vec::new() }
+    }
+
+    /// Takes the newest span up to `until`.
+    async fn read(past: &Past<'_>, scope: &'a Scope, until: Option<i64>) -> Result<(Self, Span), String> {
+        let mut search = Self::new(scope);
+        let span = past.read(&scope.keys, until, Values::Wanted, &mut |event| search.add(event)).await?;
+        Ok((search, span))
     }
 
     fn add(&mut self, Event { revision, wall_ms, key, value, .. }: Event) -> Result<(), String> {
@@ -84,58 +156,84 @@ impl<'a> Search<'a> {
         if !is_relevant {
             return Ok(());
         }
-        if self.lives.len().max(self.steps.len()) >= UNDO_SEARCHED_CHANGES_MAX {
-            return Err(format!("more than {UNDO_SEARCHED_CHANGES_MAX} keys have changed: name fewer, or give --to"));
-        }
+        self.check_room()?;
 
+        let key_hash = hash(&key);
         if value.as_ref().is_some_and(|value| !objects::is_terminating(value)) {
-            self.lives.insert(hash(&key), Life::Written(revision));
-            return Ok(());
-        }
-        let written = match self.lives.insert(hash(&key), Life::Ended) {
-            Some(Life::Ended) => return Ok(()),
-            Some(Life::Written(written)) => written,
-            None => 0,
-        };
-
-        match self.steps.last_mut() {
-            Some(step) if step.revision == revision => {
-                step.keys += 1;
-                step.written = step.written.max(written);
-            }
-            _ => self.steps.push(Step { revision, wall_ms, keys: 1, written }),
-        }
-        if is_subject {
-            self.subject_step = Some((self.steps.len() - 1, value.is_some()));
+            self.lives.insert(key_hash, Life::Written(revision));
+        } else {
+            self.end(Ending { revision, wall_ms, key_hash, written: 0, is_subject, is_mark: value.is_some() });
         }
         Ok(())
     }
 
-    /// The last deletion in a span that has the changes `after` a revision.
-    fn finish(self, after: i64) -> Option<Deletion> {
-        let last = match (&self.subject, self.subject_step) {
-            (Some(_), Some((position, true))) => {
-                let Step { revision, wall_ms, .. } = self.steps[position];
-                return Some(Deletion { revision, wall_ms, earlier: None, unseen_until: None });
-            }
-            // The keys of a namespace may have been removed directly, and its own last.
-            (Some(_), Some((position, false))) => position,
-            (Some(_), None) => return None,
-            (None, _) => self.steps.len().checked_sub(1)?,
-        };
+    /// Records an ending with the last write of its key, unless the key's deletion has begun already.
+    fn end(&mut self, ending: Ending) {
+        match self.lives.insert(ending.key_hash, Life::Ended) {
+            Some(Life::Ended) => {}
+            Some(Life::Written(written)) => self.endings.push(Ending { written, ..ending }),
+            None => self.endings.push(ending),
+        }
+    }
 
-        let mut first = last;
-        let mut written = self.steps[last].written;
-        while first > 0 && self.steps[first - 1].leads_to(&self.steps[first], written) {
-            first -= 1;
-            written = written.max(self.steps[first].written);
+    /// Appends the endings of the span that follows this one without a gap.
+    fn followed_by(mut self, newer: Self) -> Result<Self, String> {
+        for ending in newer.endings {
+            self.check_room()?;
+            if ending.written > 0 {
+                self.lives.insert(ending.key_hash, Life::Written(ending.written));
+            }
+            self.end(ending);
+        }
+        Ok(self)
+    }
+
+    fn check_room(&self) -> Result<(), String> {
+        if self.lives.len().max(self.endings.len()) >= UNDO_SEARCHED_CHANGES_MAX {
+            return Err(format!("more than {UNDO_SEARCHED_CHANGES_MAX} keys have changed: name fewer, or give --to"));
+        }
+        Ok(())
+    }
+
+    /// The last ending of the subject, or of any key if there is no subject.
+    fn last_ending(&self) -> Option<&Ending> {
+        self.endings.iter().rfind(|ending| ending.is_subject || self.subject.is_none())
+    }
+
+    /// The last deletion in spans that have the changes `after` a revision, up to `seen_until`.
+    fn finish(&self, after: i64, seen_until: i64) -> Option<Deletion> {
+        let last = self.last_ending()?;
+        if last.is_subject && last.is_mark {
+            let Ending { revision, wall_ms, .. } = *last;
+            return Some(Deletion { revision, wall_ms, earlier: None, unseen_until: None, seen_until });
         }
 
-        let Step { revision, wall_ms, .. } = self.steps[first];
+        // The keys of a namespace may have been removed directly, and its own last.
+        let steps = self.steps(last.revision);
+        let mut first = steps.len() - 1;
+        let mut written = steps[first].written;
+        while first > 0 && steps[first - 1].leads_to(&steps[first], written) {
+            first -= 1;
+            written = written.max(steps[first].written);
+        }
+
+        let Step { revision, wall_ms, .. } = steps[first];
         let is_one_key = self.scope.keys.end.is_empty();
-        let earlier = first.checked_sub(1).filter(|_| !is_one_key).map(|position| self.steps[position].revision);
+        let earlier = first.checked_sub(1).filter(|_| !is_one_key).map(|position| steps[position].revision);
         let is_open_ended = !is_one_key && first == 0 && written == 0 && after > 1;
-        Some(Deletion { revision, wall_ms, earlier, unseen_until: is_open_ended.then_some(after) })
+        Some(Deletion { revision, wall_ms, earlier, unseen_until: is_open_ended.then_some(after), seen_until })
+    }
+
+    /// The endings up to a revision, grouped by their revisions.
+    fn steps(&self, until: i64) -> Vec<Step> {
+        let count = self.endings.partition_point(|ending| ending.revision <= until);
+        let step = |endings: &[Ending]| Step {
+            revision: endings[0].revision,
+            wall_ms: endings[0].wall_ms,
+            keys: endings.len() as u64,
+            written: endings.iter().map(|ending| ending.written).max().unwrap_or(0),
+        };
+        self.endings[..count].chunk_by(|a, b| a.revision == b.revision).map(step).collect()
     }
 }
 
@@ -183,7 +281,7 @@ mod tests {
                     .unwrap();
             }
         }
-        search.finish(1).map(|deletion| deletion.revision)
+        search.finish(1, i64::MAX).map(|deletion| deletion.revision)
     }
 
     #[test]

@@ -30,7 +30,7 @@ pub(super) struct Head {
     pub(super) revision: i64,
     /// The cluster's revision when the plan was made.
     #[prost(int64, tag = "3")]
-    planned_at: i64,
+    pub(super) planned_at: i64,
     #[prost(int64, tag = "4")]
     pub(super) began_ms: i64,
     #[prost(uint64, tag = "5")]
@@ -41,6 +41,9 @@ pub(super) struct Head {
     /// See [`input`].
     #[prost(bytes = "vec", tag = "7")]
     input: Vec<u8>,
+    /// Whether the old state is the one before a deletion that the command has found.
+    #[prost(bool, tag = "8")]
+    pub(super) is_searched: bool,
 }
 
 /// The progress of the writes.
@@ -115,7 +118,8 @@ impl Journal {
     ) -> Result<Self, String> {
         let ((revision, planned_at), began_ms) = (revisions, jiff::Timestamp::now().as_millisecond());
         let to = call.flags.text("to").to_owned();
-        let head = Head { to, revision, planned_at, began_ms, changes: plan.changes, left, input };
+        let Plan { changes, is_searched, .. } = *plan;
+        let head = Head { to, revision, planned_at, began_ms, changes, left, input, is_searched };
         let mut failures = Vec::new();
         for folder in folders() {
             let (path, part) = (folder.join(format!("{name}-{revision}.plan")), folder.join(format!("{name}.part")));

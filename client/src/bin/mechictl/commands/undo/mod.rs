@@ -25,6 +25,7 @@ use crate::limits::{LINE_BYTES_MAX, UNDO_RESPONSE_BYTES_MAX};
 use crate::output::complain;
 use crate::printers::Format;
 use crate::session::{Session, words};
+use deletion::Since;
 use journal::Journal;
 use mechi_client::pb::RangeResponse;
 use mechi_client::{Client, Delete, Get, Keys, Kind, Txn};
@@ -125,9 +126,7 @@ fn wanted(call: &Call) -> Result<Wanted, Exit> {
         terminating: flags.on("terminating"),
     };
 
-    // Among so many keys, the last deletion is hardly the one that is meant.
-    let is_everything = scope.keys == Keys::all() || scope.keys == Keys::prefix(KUBERNETES_PREFIX);
-    if to == To::Deletion && is_everything && scope.namespace.is_none() {
+    if to == To::Deletion && scope.is_everything() {
         return Err(bad_args(
             "undo needs --to REVISION|TIME, or what was lost: a key, its --prefix or its --namespace",
         ));
@@ -151,6 +150,7 @@ async fn prepare(
     let input = journal::input(call, origin.as_ref())?;
     let (journal, mut plan, revision) = match Journal::find(call, &name, &input, wanted, &header, report)? {
         Some((journal, plan)) => {
+            check_still_last(session, wanted, &journal).await?;
             let (began, revision, path) =
                 (moment::time(journal.head.began_ms), journal.head.revision, journal.path.display());
             let settled = journal.earlier.as_ref().map_or(0, |earlier| earlier.changes);
@@ -189,6 +189,25 @@ async fn prepare(
     Ok(Some((journal.map_or_else(begin, Ok)?, plan)))
 }
 
+/// Refuses to take an unfinished plan for the undo of the last deletion, if there may be a later one.
+async fn check_still_last(session: &Session, wanted: &Wanted, journal: &Journal) -> Result<(), String> {
+    if !journal.head.is_searched || matches!(wanted.to, To::Moment(_)) {
+        return Ok(());
+    }
+
+    let doubt = match deletion::since(session, &wanted.scope, journal.head.planned_at).await? {
+        Since::NoDeletion => return Ok(()),
+        Since::Deletion(later) => format!("revision {later} has deleted such keys since"),
+        Since::Unknown(_) => "a compaction hides whether keys were deleted since".to_owned(),
+    };
+    let revision = journal.head.revision;
+    Err(format!(
+        "an unfinished undo goes back to revision {revision}, and {doubt}. To finish it, give --to={revision}. To \
+         undo the last deletion, delete {} and give --to={TO_DELETION}",
+        journal.path.display()
+    ))
+}
+
 /// Makes the plan and shows it; `first` has counted the present keys. Also returns the revision of the old state.
 async fn compare(
     call: &Call,
@@ -213,14 +232,15 @@ async fn compare(
     report.plan(revision, header.revision);
 
     let is_empty = report.changes() == 0 && goal == Goal::State;
+    if is_empty && wanted.to == To::Newest && !wanted.scope.is_everything() {
+        complain(&format!("the backup's newest state has no more: --to={TO_DELETION} searches it for deleted keys"));
+    }
     if is_empty && keys.end.is_empty() {
         complain("only this one key was compared: for all keys that begin with it, add --prefix");
     } else if is_empty && first.count == 0 && !report.has_left_keys() {
         complain("no key was found under this prefix or range: check its spelling");
     } else if is_empty && wanted.scope.namespace.is_some() && !plan.has_namespace {
         complain("no key of this namespace was found: check its spelling");
-    } else if is_empty && wanted.to == To::Newest {
-        complain(&format!("--to={TO_DELETION} brings back the keys that were deleted last"));
     }
     if keys.end.is_empty() && objects::folder(&keys.key) == b"namespaces" && plan.has_objects {
         complain("this key is only the namespace itself: --namespace brings it back with its objects");

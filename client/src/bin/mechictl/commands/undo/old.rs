@@ -3,7 +3,7 @@
 //! The *subject* of an undo is its namespace or its only key. A state in which the subject is terminating is never the
 //! one that the user wants, since Kubernetes would finish the deletion. So the undo goes further back, and says so.
 
-use super::deletion::{self, Deletion};
+use super::deletion::{self, Deletion, Since};
 use super::objects::{self, Object};
 use super::plan::{Goal, Scope};
 use super::source::{Pages, Source};
@@ -12,7 +12,7 @@ use crate::call::Call;
 use crate::commands::history::events::Past;
 use crate::commands::history::origin::Origin;
 use crate::commands::history::times;
-use crate::limits::UNDO_STEPS_BACK_MAX;
+use crate::limits::{UNDO_BACKUP_LAG_PAUSE, UNDO_BACKUP_LAG_PAUSES_MAX, UNDO_STEPS_BACK_MAX};
 use crate::output::complain;
 use crate::quoting::shown;
 use crate::session::Session;
@@ -38,7 +38,7 @@ impl Chooser<'_> {
         let (mut old, mut deletion) = match to {
             To::Moment(moment) => (self.open(Some(moment)).await?, None),
             To::Deletion => {
-                let deletion = self.find(None).await?.ok_or_else(|| self.none_found())?;
+                let deletion = self.find_last().await?.ok_or_else(|| self.none_found())?;
                 (self.open_before(&deletion).await?, Some(deletion))
             }
             To::Newest => self.newest_with_the_keys().await?,
@@ -52,7 +52,12 @@ impl Chooser<'_> {
             steps_back += 1;
 
             let earlier = if steps_back <= UNDO_STEPS_BACK_MAX { self.find(Some(revision)).await? } else { None };
-            let earlier = earlier.ok_or_else(|| format!("its deletion began earlier than {}", self.reach()))?;
+            let Some(earlier) = earlier else {
+                if is_searched && self.subject_now().await?.is_some_and(|now| !is_terminating(now)) {
+                    return Err(format!("{} exists, and its last deletion began too long ago: give --to", self.what()));
+                }
+                return Err(format!("its deletion began earlier than {}", self.reach()));
+            };
             old = self.open_before(&earlier).await?;
             deletion = Some(earlier);
         }
@@ -92,7 +97,7 @@ impl Chooser<'_> {
         let revision = newest.revision();
         let what = self.what();
         complain(&format!("Nothing to undo from revision {revision}: it lacks {what} too, so the search goes back"));
-        match self.find(Some(revision)).await? {
+        match self.find_last().await? {
             Some(deletion) => Ok((self.open_before(&deletion).await?, Some(deletion))),
             // It may have objects of the namespace all the same.
             None if self.has_any_key(&mut newest).await? => Ok((newest, None)),
@@ -123,12 +128,12 @@ impl Chooser<'_> {
     }
 
     fn show(&self, deletion: &Deletion) {
-        let Deletion { revision, wall_ms, earlier, unseen_until } = *deletion;
+        let Deletion { revision, wall_ms, earlier, unseen_until, .. } = *deletion;
         let time = if wall_ms > 0 { format!(", at {}", moment::time(wall_ms)) } else { String::new() };
         complain(&format!("the deletion of {} began with revision {revision}{time}", self.what()));
 
         if let Some(earlier) = earlier {
-            complain(&format!("keys that were deleted up to revision {earlier} stay deleted; --to goes further back"));
+            complain(&format!("deletions up to revision {earlier} are not undone; --to goes further back"));
         }
         if let Some(unseen) = unseen_until {
             complain(&format!(
@@ -140,6 +145,7 @@ impl Chooser<'_> {
     fn none_found(&self) -> String {
         let other_ways = match self.names_namespace() {
             true => "For objects in a namespace that still exists, name their key or prefix, or give --to",
+            false if self.scope.keys.end.is_empty() => "For all keys that begin with it, add --prefix",
             false => "To undo other changes, give --to",
         };
         format!("no deletion of {} is in {}. {other_ways}", self.what(), self.reach())
@@ -149,7 +155,7 @@ impl Chooser<'_> {
     fn reach(&self) -> String {
         match self.origin {
             Some(origin) => format!("the history in {}", origin.shown),
-            None => "the history since the last compaction; --from searches a backup".to_owned(),
+            None => "the history since the last compaction; --from=BACKUP --to=deletion searches a backup".to_owned(),
         }
     }
 
@@ -187,6 +193,43 @@ impl Chooser<'_> {
 
     fn present(&self) -> Source {
         Source::Server(Pages::new(self.session, &self.scope.keys, 0))
+    }
+
+    /// Finds the last deletion. A backup ends before the present, so the cluster's history must show no later one.
+    async fn find_last(&self) -> Result<Option<Deletion>, String> {
+        // The revisions of another cluster say nothing about this one.
+        let Some(origin) = self.origin.filter(|_| !self.call.flags.on("other-cluster")) else {
+            return self.find(None).await;
+        };
+
+        let mut pauses = 0;
+        loop {
+            let Some(deletion) = self.find(None).await? else { return Ok(None) };
+            let end = deletion.seen_until;
+            let doubt = match deletion::since(self.session, self.scope, end).await? {
+                Since::NoDeletion => return Ok(Some(deletion)),
+                Since::Deletion(later) => format!("revision {later} has deleted such keys, too"),
+                Since::Unknown(compacted) => format!("the revisions up to {compacted} are compacted"),
+            };
+            let doubt = format!("{} ends at revision {end}, and {doubt}", origin.shown);
+
+            // With a snapshot, the user has chosen the moment. Continuous backups lag by a few seconds.
+            if !origin.is_continuous {
+                complain(&format!("{doubt}: this is the last deletion in the file"));
+                return Ok(Some(deletion));
+            }
+            if pauses == UNDO_BACKUP_LAG_PAUSES_MAX {
+                return Err(format!(
+                    "{doubt}, so it may lack the last deletion. The last one in it began with revision {}: to take \
+                     the keys that were there before, give --to={} --only-deleted",
+                    deletion.revision,
+                    deletion.revision - 1
+                ));
+            }
+            complain(&format!("{doubt}: waiting for the backup"));
+            tokio::time::sleep(UNDO_BACKUP_LAG_PAUSE).await;
+            pauses += 1;
+        }
     }
 
     async fn find(&self, until: Option<i64>) -> Result<Option<Deletion>, String> {

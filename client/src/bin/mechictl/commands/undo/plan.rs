@@ -72,6 +72,8 @@ pub(super) struct Change {
 pub(super) struct Plan {
     pub(super) changes: u64,
     file: File,
+    /// Whether it undoes a deletion that the command has found.
+    pub(super) is_searched: bool,
     /// Whether a value is an object of Kubernetes.
     pub(super) has_objects: bool,
     /// The number of values of Kubernetes that cannot be read.
@@ -86,9 +88,19 @@ pub(super) struct Plan {
 
 impl Plan {
     fn new() -> io::Result<(Self, BufWriter<File>)> {
-        let (file, returning, ownerships) = (tempfile::tempfile()?, HashSet::new(), Vec::new());
+        let file = tempfile::tempfile()?;
         let out = BufWriter::new(file.try_clone()?);
-        Ok((Self { changes: 0, file, has_objects: false, opaque: 0, has_namespace: false, returning, ownerships }, out))
+        let plan = Self {
+            changes: 0,
+            file,
+            is_searched: false,
+            has_objects: false,
+            opaque: 0,
+            has_namespace: false,
+            returning: HashSet::new(),
+            ownerships: Vec::new(),
+        };
+        Ok((plan, out))
     }
 
     /// Reads the `changes` that [`Plan::copy_to`] has written.
@@ -119,6 +131,7 @@ impl Plan {
         report: &mut Report,
     ) -> Result<Self, String> {
         let (mut plan, mut out) = Self::new().map_err(unusable)?;
+        plan.is_searched = goal != Goal::State;
         let mut namespaces = Namespaces::default();
         let is_being_emptied = match scope.namespace_key() {
             Some(key) => is_terminating(Pages::new(session, &Keys::one(key), 0).next().await?.as_ref()),
@@ -258,6 +271,12 @@ impl Scope {
 
         let key = [prefix.strip_suffix(b"/").unwrap_or(prefix), b"/namespaces/", name.as_bytes()].concat();
         contains(&self.keys, &key).then(|| key.into())
+    }
+
+    /// Whether it has all keys of Kubernetes. Among so many, the last deletion is hardly the one that is meant.
+    pub(super) fn is_everything(&self) -> bool {
+        let is_above_kubernetes = !self.keys.end.is_empty() && KUBERNETES_PREFIX.as_bytes().starts_with(&self.keys.key);
+        self.namespace.is_none() && (self.keys == Keys::all() || is_above_kubernetes)
     }
 
     /// The key of the one thing that the user has named: a namespace, or a single key.
