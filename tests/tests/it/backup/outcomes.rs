@@ -2,6 +2,7 @@
 
 use super::rig::*;
 use super::*;
+use mechi_server::storage::recovery::tag;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn guarded_transactions_in_the_wal_run_before_the_bump() {
@@ -92,5 +93,12 @@ async fn the_same_data_in_the_wal_or_in_the_database_gives_the_same_directory() 
     fs::write(etcd.data_dir().join("member/snap/db"), old).expect("written");
     let from_wal = Import::of(&etcd.data_dir(), &[]);
     assert_eq!(from_wal.assert_done("later requests").state(), from_database.state());
-    assert!(from_wal.files() == from_database.files(), "the files differ");
+
+    // Each directory has a random tag of its own.
+    let untagged = |import: &Import| {
+        let mut files = import.files();
+        files.retain(|path, _| !path.ends_with(tag::FILE));
+        files
+    };
+    assert!(untagged(&from_wal) == untagged(&from_database), "the files differ");
 }
