@@ -651,16 +651,23 @@ def test_an_older_deletion_is_not_undone_in_place_of_one_in_a_gap(tmp_path):
         for line in ["put /a/k stale", "del /a/k", "put /a/k wanted"]:
             store.ctl(line)
             wait_for_full_copy(store, target)
+    before_the_gap = shutil.copytree(target, tmp_path / "copy")
 
-        has_the_deletion = max(target.glob("*/*/"))
-        for line in ["del /a/k", "put k 1"]:
-            store.ctl(line)
-            wait_for_full_copy(store, target)
+    with started(tmp_path, data, *backup_flags(target)) as store:
+        store.ctl("del /a/k")
+        wait_for_full_copy(store, target)
+        may_have_the_deletion = set(target.glob("*/*/"))
+        store.ctl("put k 1")
+        wait_for_full_copy(store, target)
 
-    shutil.rmtree(has_the_deletion)
+    # Backups overlap, so the gap needs the older ones as they were before the deletion.
+    for backup in may_have_the_deletion & set(target.glob("*/*/")):
+        shutil.rmtree(backup)
+    shutil.copytree(before_the_gap, target, dirs_exist_ok=True)
+
     with started(tmp_path, data) as store:
         said = store.undo(f"--prefix /a/ --from {target} --to deletion --yes", 1)
-        assert "among the revisions 5 to 5, which no backup has" in said
+        assert "among the revisions 5 to " in said and "which no backup has" in said
 
 
 def test_an_interrupted_undo_is_finished_only_while_its_deletion_is_the_last(store):
