@@ -73,7 +73,7 @@ pub enum Procedure {
     Restart,
     /// Mechi replaces etcd on each machine; it is a whole sequence, with slips of its own.
     TakeOver,
-    /// A cluster of the last release is upgraded and downgraded; only at the beginning of a sequence with backups.
+    /// A cluster of 0.2.0 is upgraded and downgraded; only at the beginning of a sequence with backups.
     Upgrade,
     /// The script of this name in [`manual::SCRIPTS`]; it has no slip.
     Manual(&'static str),

@@ -1,4 +1,4 @@
-//! Takes a cluster of the last release to this version, back, and forward again, with the commands of upgrade.md.
+//! Takes a cluster of 0.2.0 to this version, back, and forward again, with the commands of upgrade.md.
 
 use crate::careless::operator::Operator;
 use crate::careless::site::MUST_MAX;
@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use mechi_harness::{oracle, wait};
 use std::path::{Path, PathBuf};
 
-/// The commit of the last release, and its version.
+/// The newest release with a lower feature level, which a downgrade needs: its commit and its version.
 const RELEASE: (&str, &str) = ("f07bdbdd", "0.2.0");
 
 /// The release has logged this on a busy machine. Its errors are not under test.
@@ -15,11 +15,11 @@ const SLOW_STOP: &str = "the stop took longer than";
 const DOWNGRADE: &str = "upgrade.md#downgrade";
 
 fn released() -> Result<PathBuf> {
-    oracle::released_mechi(RELEASE.0).context("no verdict: the last release is not built")
+    oracle::released_mechi(RELEASE.0).context("no verdict: 0.2.0 is not built")
 }
 
 impl Operator {
-    /// Lets all units start the last release.
+    /// Lets all units start 0.2.0.
     pub(in crate::careless) fn install_release(&mut self) -> Result<()> {
         let program = released()?;
         self.site.machines.iter_mut().for_each(|machine| machine.program.clone_from(&program));
