@@ -318,5 +318,5 @@ fn unless_lost<T>(read: io::Result<T>, file: &str) -> Result<Option<T>, Fatal> {
 }
 
 fn old_copy(detail: String) -> Fatal {
-    Fatal::Corrupt { what: "WAL", file: "wal".into(), offset: 0, detail: format!("{detail}: is it an old copy?") }
+    Fatal::Corrupt { what: "WAL", file: "wal".into(), offset: 0, detail: format!("{detail}, as in an old copy") }
 }
