@@ -18,7 +18,7 @@ pub struct SeededTest {
     pub kind: Kind,
     /// The bugs of the product that new seeds of this test have found.
     pub bugs: u32,
-    /// The minutes of one core for which it has searched.
+    /// The minutes of one core for which it is known to have searched.
     pub minutes: u32,
 }
 
@@ -66,26 +66,26 @@ const fn row(
 #[rustfmt::skip]
 pub const TABLE: &[SeededTest] = &[
     //  label                 target          name                                             kind        bugs minutes
-    row("simulator",          "sim",          "every_promise_is_kept",                         Deterministic, 1, 0),
-    row("WAL images",         "crash_images", "every_power_cut_keeps",                         Deterministic, 1, 0),
-    row("member images",      "crash_images", "every_power_cut_leaves",                        Deterministic, 0, 0),
-    row("controllers",        "controllers",  "all_controllers_converge",                      Deterministic, 1, 0),
-    row("workloads",          "controllers",  "workload_controllers_converge",                 Deterministic, 0, 0),
-    row("scheduler",          "scheduler",    "schedulers_converge",                           Deterministic, 0, 0),
-    row("topology",           "scheduler",    "schedulers_keep_constraints",                   Deterministic, 0, 0),
-    row("membership",         "membership",   "members_change_under_faults_without",           Deterministic, 0, 0),
-    row("removals",           "membership",   "members_change_under_faults_and_careless",      Deterministic, 0, 0),
-    row("takeover's model",   "mechi_server", "every_history_decides_one_log",                 Deterministic, 0, 0),
-    row("apply's model",      "model",        "applier_and_model_agree",                       Property,      0, 0),
-    row("watches",            "mechi_core",   "watches_keep_their_guarantees",                 Property,      0, 0),
-    row("careless operator",  "it",           "no_sequence_of_slips",                          Processes,     1, 0),
-    row("takeovers",          "it",           "a_takeover_with_kills_partitions",              Processes,     1, 0),
-    row("backup histories",   "it",           "every_proven_moment_restores",                  Processes,     1, 0),
-    row("salvage",            "it",           "after_two_random_damages",                      Processes,     1, 0),
-    row("damaged stores",     "it",           "no_start_and_no_export_takes_a_damaged",        Processes,     0, 0),
+    row("simulator",          "sim",          "every_promise_is_kept",                         Deterministic, 1, 93),
+    row("WAL images",         "crash_images", "every_power_cut_keeps",                         Deterministic, 1, 8),
+    row("member images",      "crash_images", "every_power_cut_leaves",                        Deterministic, 0, 2),
+    row("controllers",        "controllers",  "all_controllers_converge",                      Deterministic, 1, 88),
+    row("workloads",          "controllers",  "workload_controllers_converge",                 Deterministic, 0, 2),
+    row("scheduler",          "scheduler",    "schedulers_converge",                           Deterministic, 0, 2),
+    row("topology",           "scheduler",    "schedulers_keep_constraints",                   Deterministic, 0, 2),
+    row("membership",         "membership",   "members_change_under_faults_without",           Deterministic, 0, 1),
+    row("removals",           "membership",   "members_change_under_faults_and_careless",      Deterministic, 0, 1),
+    row("takeover's model",   "mechi_server", "every_history_decides_one_log",                 Deterministic, 0, 1),
+    row("apply's model",      "model",        "applier_and_model_agree",                       Property,      0, 1),
+    row("watches",            "mechi_core",   "watches_keep_their_guarantees",                 Property,      0, 1),
+    row("careless operator",  "it",           "no_sequence_of_slips",                          Processes,     1, 77),
+    row("takeovers",          "it",           "a_takeover_with_kills_partitions",              Processes,     1, 119),
+    row("backup histories",   "it",           "every_proven_moment_restores",                  Processes,     1, 24),
+    row("salvage",            "it",           "after_two_random_damages",                      Processes,     1, 66),
+    row("damaged stores",     "it",           "no_start_and_no_export_takes_a_damaged",        Processes,     0, 3),
     row("zeroed pages",       "it",           "a_member_killed_under_load_notices",            Processes,     0, 0),
     row("generations",        "failpoints",   "kills_and_power_cuts_under_readers",            Processes,     0, 0),
-    row("etcd's responses",   "it",           "differential::responses_equal_etcds",           Processes,     1, 0),
+    row("etcd's responses",   "it",           "differential::responses_equal_etcds",           Processes,     1, 1),
     row("etcd's permissions", "it",           "users_have_the_permissions_that_etcd",          Processes,     0, 0),
     row("etcd's TLS",         "it",           "certificates_of_many_kinds",                    Processes,     0, 0),
     row("imports",            "it",           "random_histories_of_a_killed_etcd",             Processes,     0, 0),
