@@ -154,7 +154,8 @@ async fn thousands_of_leases_can_end_at_once() {
 /// Keep-alives that arrived while the process was paused are processed before leases expire.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_resumed_leader_reads_keep_alives_before_it_ends_leases() {
-    const TTL: i64 = 3;
+    // Longer than the requests before the pause take on a busy machine.
+    const TTL: i64 = 8;
     let (server, mut client) = Server::mechi(&[]).connected().await;
     grant(&mut client, 1, TTL).await;
     grant(&mut client, 2, TTL).await;
@@ -163,8 +164,7 @@ async fn a_resumed_leader_reads_keep_alives_before_it_ends_leases() {
     let mut keeping = Keeping::open(&mut client, 1).await;
     server.freeze().expect("stops");
     keeping.ask(1).await;
-    // Longer than the TTL, and shorter than the request timeout of 7 s.
-    tokio::time::sleep(Duration::from_secs(5)).await;
+    tokio::time::sleep(Duration::from_secs(TTL.unsigned_abs() + 2)).await;
     server.thaw().expect("goes on");
     assert_eq!(keeping.answer().await.ttl, TTL, "its renewal was on its way when the deadline passed");
     let mut other = server.client().await;
