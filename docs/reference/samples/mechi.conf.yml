@@ -257,6 +257,9 @@ backup-rate: 32MiB
 # Without data, join the cluster of --initial-cluster, or found it once all its members are new; set it on all members.
 auto-join: false
 
+# Lead only while no other member can, as on a small or distant machine; this member still votes and serves.
+avoid-leadership: false
+
 # Key of the CA in --peer-trusted-ca-file: this member then signs the certificates of machines that join.
 ca-key-file: ''
 

@@ -421,6 +421,9 @@ pub const FAILOVER_RANK_MS: u64 = 50;
 /// Campaigns by rank after one lost leader; beyond, the election timeout decides.
 pub const FAILOVER_ROUNDS_MAX: u32 = 8;
 
+/// Election timeouts between two attempts of a leader that avoids leadership to hand over; the pause grows no further.
+pub const HANDOVER_PAUSE_ELECTIONS_MAX: u64 = 16;
+
 /// Milliseconds from which a leader's write to its WAL counts as slow.
 pub const SLOW_WRITE_MS: u64 = 100;
 

@@ -119,6 +119,8 @@ impl Runner for Script {
             "heal" => net.heal(),
             "keep" => net.keep(number()?.ok_or("keep MEMBER")?),
             "put-back" => net.put_back(number()?.ok_or("put-back MEMBER")?),
+            "avoid" => net.restart_avoiding(number()?.ok_or("avoid MEMBER")?, true),
+            "stop-avoiding" => net.restart_avoiding(number()?.ok_or("stop-avoiding MEMBER")?, false),
             "crash" => net.crash(number()?.ok_or("crash MEMBER")?),
             other => return Err(format!("unknown command {other}").into()),
         }

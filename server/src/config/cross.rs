@@ -103,6 +103,7 @@ pub fn config(flags: &Flags, findings: &mut Findings, check_tls: tls::Check) -> 
         wal_dir: Some(flags.get("wal-dir")).filter(|path| !path.is_empty()).map(Into::into),
         heartbeat_interval,
         election_timeout,
+        avoids_leadership: read.boolean("avoid-leadership"),
         listen_peer_urls,
         listen_client_urls,
         listen_client_http_urls,

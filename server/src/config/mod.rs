@@ -51,6 +51,8 @@ pub struct Config {
     pub heartbeat_interval: Duration,
     /// Time without a leader after which a member starts an election.
     pub election_timeout: Duration,
+    /// Whether the member leads only while no other can.
+    pub avoids_leadership: bool,
     /// The listen URLs for peers; addresses other than loopback use mutual TLS, unless `insecure_peers` is set.
     pub listen_peer_urls: Vec<Url>,
     /// The listen URLs for clients; never empty.

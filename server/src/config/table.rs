@@ -235,6 +235,7 @@ pub static FLAGS: &[Flag] = &[
     flag(Mechi, "backup-retention", Duration, "168h0m0s", Acts, "How far back a restore can reach; the last proven backup always stays."),
     flag(Mechi, "backup-rate", Bytes, "32MiB", Acts, "Bytes per second for changes, and as many for full copies and proofs."),
     flag(Mechi, "auto-join", Bool, "false", Acts, "Without data, join the cluster of --initial-cluster, or found it once all its members are new; set it on all members."),
+    flag(Mechi, "avoid-leadership", Bool, "false", Acts, "Lead only while no other member can, as on a small or distant machine; this member still votes and serves."),
     flag(Mechi, "ca-key-file", Text, "", Acts, "Key of the CA in --peer-trusted-ca-file: this member then signs the certificates of machines that join."),
     flag(Mechi, "insecure-listen", Bool, "false", Acts, "Allow client URLs on any address without client certificates: every machine that reaches them can read and change all data."),
     flag(Mechi, "insecure-peers", Bool, "false", Acts, "Allow peer URLs on any address without certificates, for private networks: every machine that reaches them can read and change all data."),

@@ -406,6 +406,7 @@ fn replica_config(config: &Config, own: u64, boot: u64, state: &State) -> Replic
         log_memory_bytes: usize::try_from(config.snapshot_log_bytes.min(config.memory_limit / LOG_SHARE))
             .unwrap_or(usize::MAX),
         linger_ms: mechi_core::limits::LINGER_MS,
+        avoids_leadership: config.avoids_leadership,
     }
 }
 

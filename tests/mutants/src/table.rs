@@ -368,6 +368,12 @@ pub const TABLE: &[Mutant] = &[
             "match start { 0 => current + 1, start => start.min(current + 1) }",
         )],
     ),
+    mutant(
+        "avoider_keeps_leading",
+        "a member that avoids leadership keeps the lead once it has won it",
+        &[Simulator(13, "V9")],
+        &[instead("raft/successor.rs", "self.transfer(ready[attempts as usize % ready.len()]);", "")],
+    ),
     // The keeper.
     mutant(
         "writes_not_throttled",

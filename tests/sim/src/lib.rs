@@ -8,6 +8,7 @@
 //! In reading order: `world`, `process` and `chaos`; then the checks in `ledger`, `shadow` and `judge`. `campaign`
 //! runs many seeds; `shrink` and `page` help with a failed one.
 
+mod avoidance;
 pub mod campaign;
 mod chaos;
 mod clock;

@@ -102,6 +102,11 @@ impl Network {
         self.cut.contains_key(&link)
     }
 
+    /// Whether no fault affects any link.
+    pub(super) fn is_unhindered(&self) -> bool {
+        self.cut.is_empty() && self.bad.is_empty()
+    }
+
     /// Cuts a link until the fault ends.
     pub(super) fn cut(&mut self, link: Link, fault: u64) {
         self.cut.entry(link).or_default().insert(fault);

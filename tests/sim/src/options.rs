@@ -91,6 +91,8 @@ pub struct Options {
     pub has_kubernetes_features: bool,
     /// Whether each start of a member draws its own limits, as in a rolling change of flags.
     pub varies_flags: bool,
+    /// The member that avoids leadership.
+    pub avoider: Option<u64>,
     /// The percentage of enabled classes of faults.
     pub density: u64,
     /// The weight of each kind of fault, in the order of `FaultKind::ALL`; 0 if its class is disabled.
@@ -109,12 +111,14 @@ impl Options {
         let operator = if members == 1 { 0 } else { *operator.pick(&[0, 0, 2, 4, 4, 8]) };
         let mut store = Rng::new(seed ^ 0x7374_6f72_655f_7573);
         let (density, weights) = swarm(&mut Rng::new(seed ^ 0x0000_7377_6172_6d73));
+        let varies_flags = seed % 6 == 1 && seed > 1;
         Self {
             seed,
             members,
             operator,
             has_kubernetes_features: seed % 17 == 5,
-            varies_flags: seed % 6 == 1 && seed > 1,
+            varies_flags,
+            avoider: varies_flags.then_some(1 + seed / 6 % members),
             density,
             weights,
             generation_bytes: *store.pick(&[512, 2 << 10, 16 << 10]),
@@ -292,6 +296,7 @@ impl fmt::Display for Options {
         )?;
         writeln!(f, "  leases      up to {} s; noted every {} ms", self.ttl_max, self.checkpoint_ms)?;
         writeln!(f, "  flags       drawn again at each start: {}", self.varies_flags)?;
+        writeln!(f, "  leadership  is avoided by {:?}", self.avoider)?;
         writeln!(f, "  membership  is changed by {operator}")?;
         write!(f, "  faults      {} and more; {} of 100 classes on: {}", self.faults, self.density, classes.join(", "))
     }

@@ -4,7 +4,7 @@ use super::chaos::EFFECTS_MIN;
 use super::process::Process;
 use super::work::{Ask, Outcome};
 use super::world::World;
-use super::{TOO_QUIET, judge, stats};
+use super::{TOO_QUIET, avoidance, judge, stats};
 use crate::tested_core::conf::Step;
 use crate::tested_core::effect::RoleKind;
 use crate::tested_core::outcome::Error;
@@ -39,14 +39,10 @@ pub(super) fn run(world: &mut World) -> Result<(), String> {
     world.busy = false;
     world.heal()?;
     let begun = world.now;
-    while let Err(why) = agree(world) {
-        if world.now > begun + HEAL_ELECTIONS * election {
-            return Err(format!("V1: not healed: {why}"));
-        }
-        bring_back(world);
-        world.run(world.now + election / 4)?;
-    }
+    converge(world)?;
     world.healed = world.now - begun;
+    avoidance::stage_worst_case(world)?;
+    converge(world)?;
     // Pending requests of clients end, too.
     world.run(world.now + election * 5)?;
     serve(world)?;
@@ -71,6 +67,21 @@ pub(super) fn run(world: &mut World) -> Result<(), String> {
         || stats.watched == 0
     {
         return Err(format!("{TOO_QUIET}: {stats}"));
+    }
+    Ok(())
+}
+
+/// V1: runs until all members agree.
+fn converge(world: &mut World) -> Result<(), String> {
+    let election = world.options.election_us();
+    let deadline = world.now + HEAL_ELECTIONS * election;
+
+    while let Err(why) = agree(world) {
+        if world.now > deadline {
+            return Err(format!("V1: not healed: {why}"));
+        }
+        bring_back(world);
+        world.run(world.now + election / 4)?;
     }
     Ok(())
 }

@@ -7,6 +7,7 @@ mod members;
 mod operator;
 mod repair;
 
+use super::avoidance;
 use super::chaos::Chaos;
 use super::clock::Clock;
 
@@ -174,6 +175,8 @@ pub(super) struct World {
     timeout: u64,
     /// When each settled leader was first seen, with its term.
     pub(super) led: Vec<(u64, u64, Term)>,
+    /// Watches the member that avoids leadership.
+    pub(super) avoidance: avoidance::Monitor,
     acts: Vec<Act>,
     /// Snapshots that were installed from another member.
     pub(super) installs: u64,
@@ -257,6 +260,7 @@ impl World {
             think: Span { min: think / 8, max: think },
             timeout: election * 4,
             led: Vec::new(),
+            avoidance: avoidance::Monitor::default(),
             acts: Vec::new(),
             installs: 0,
             rebuilds: 0,
@@ -310,6 +314,7 @@ impl World {
             self.now = at;
             if let Some(event) = self.events.remove(&number) {
                 self.happen(event)?;
+                avoidance::monitor(self)?;
             }
         }
         self.now = self.now.max(until);

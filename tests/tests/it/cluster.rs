@@ -103,6 +103,25 @@ async fn sigterm_hands_leadership_over() {
     no_panics(&cluster);
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_that_avoids_leadership_hands_back_what_it_is_given() {
+    let mut cluster = Cluster::prepare(&Setup::new(Kind::Mechi, 3, &NO_ELECTIONS)).expect("three members");
+    cluster.members[2].flags.push("--avoid-leadership".into());
+    let cluster = cluster.started().expect("they start");
+    let other_leads = async || cluster.leader_now().await.is_some_and(|leader| leader != 2);
+    until("another member leads", other_leads).await;
+
+    let term = cluster.status(0).await.expect("tells").raft_term;
+    cluster.move_leader(2).await.expect("the transfer succeeds");
+    until("it has led and handed over", async || {
+        cluster.status(2).await.expect("tells").raft_term >= term + 2 && other_leads().await
+    })
+    .await;
+
+    cluster.members[2].client().await.put("after", "the handover").await.expect("puts");
+    no_panics(&cluster);
+}
+
 /// Opens a watch that requires a leader; dropping the sender closes the stream.
 async fn watch_with_leader(
     client: &mut Client,

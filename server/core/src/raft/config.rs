@@ -26,6 +26,8 @@ pub struct ReplicaConfig {
     pub log_memory_bytes: usize,
     /// How long a leader may delay an entry or a commit notice; [`crate::limits::LINGER_MS`] in production.
     pub linger_ms: u64,
+    /// Whether this member campaigns last, and hands over when it has won.
+    pub avoids_leadership: bool,
 }
 
 impl ReplicaConfig {
@@ -42,6 +44,13 @@ impl ReplicaConfig {
             election_ticks: 10,
             log_memory_bytes,
             linger_ms: 0,
+            avoids_leadership: false,
         }
+    }
+
+    /// The ticks that this member adds to its election timeout. If it avoids leadership, its shortest timeout is
+    /// longer than the longest of the others.
+    pub(super) fn campaign_delay_ticks(&self) -> usize {
+        if self.avoids_leadership { self.election_ticks } else { 0 }
     }
 }

@@ -2,7 +2,8 @@
 //!
 //! If all voters campaigned at once, each would vote for itself and none would win. So a hash of term and member gives
 //! each remaining voter a rank, and it waits that many times [`FAILOVER_RANK_MS`]; if there is a leader by then, it
-//! stays a follower. A round without a winner is followed by another one with other ranks.
+//! stays a follower. A round without a winner is followed by another one with other ranks. A member that avoids
+//! leadership lets the others have two rounds before each of its turns.
 
 use crate::digest::mix;
 use crate::limits::{FAILOVER_RANK_MS, FAILOVER_ROUNDS_MAX};
@@ -11,11 +12,13 @@ use crate::types::{MemberId, MonoMillis, Term};
 /// The failover after a lost leader, until there is another one.
 #[derive(Default)]
 pub(super) struct Failover {
+    avoids_leadership: bool,
     turn: Option<Turn>,
 }
 
 struct Turn {
     member: MemberId,
+    avoids_leadership: bool,
     /// The voters but the lost leader.
     rivals: Vec<MemberId>,
     term: Term,
@@ -25,6 +28,10 @@ struct Turn {
 
 impl Turn {
     fn rank(&self) -> u64 {
+        if self.avoids_leadership {
+            return 2 * self.rivals.len() as u64;
+        }
+
         let key = |member: MemberId| (mix(mix(self.term ^ u64::from(self.round) << 48) ^ member.0), member);
         let own = key(self.member);
         self.rivals.iter().filter(|rival| key(**rival) < own).count() as u64
@@ -43,10 +50,15 @@ impl Turn {
 }
 
 impl Failover {
+    /// Starts without a failover under way.
+    pub(super) fn new(avoids_leadership: bool) -> Self {
+        Self { avoids_leadership, turn: None }
+    }
+
     /// The leader of `term` was lost just now.
     pub(super) fn begin(&mut self, member: MemberId, lost: MemberId, term: Term, voters: &[MemberId], now: MonoMillis) {
         let rivals = voters.iter().copied().filter(|voter| *voter != lost).collect();
-        let mut turn = Turn { member, rivals, term, round: 0, at: now };
+        let mut turn = Turn { member, avoids_leadership: self.avoids_leadership, rivals, term, round: 0, at: now };
         turn.at = MonoMillis(now.0 + turn.rank() * FAILOVER_RANK_MS);
         self.turn = Some(turn);
     }

@@ -9,6 +9,7 @@ mod ready;
 mod timeout;
 mod pins;
 mod failover;
+mod successor;
 mod slow_disk;
 mod throttle;
 
@@ -38,6 +39,7 @@ use raft::{Config, INVALID_ID, RawNode, SnapshotStatus, StateRole};
 use reads::Reads;
 use ready::Writes;
 use slow_disk::SlowDisk;
+use successor::Successors;
 use throttle::Throttle;
 use timeout::Clock;
 
@@ -60,6 +62,7 @@ pub(crate) struct Node {
     members: Members,
     pins: Pins,
     failover: Failover,
+    successors: Successors,
     slow_disk: SlowDisk,
     throttle: Throttle,
     /// Ticks for which this leader has been throttled without a break.
@@ -95,6 +98,8 @@ impl Node {
         let settings = Config {
             id: config.member.0,
             election_tick: config.election_ticks,
+            min_election_tick: config.election_ticks + config.campaign_delay_ticks(),
+            max_election_tick: 2 * config.election_ticks + config.campaign_delay_ticks(),
             heartbeat_tick: config.heartbeat_ticks,
             applied,
             max_size_per_msg: RAFT_MESSAGE_BYTES_MAX,
@@ -123,7 +128,8 @@ impl Node {
             is_outdated: false,
             members: Members::new(config.conf.clone()),
             pins: Pins::default(),
-            failover: Failover::default(),
+            failover: Failover::new(config.avoids_leadership),
+            successors: Successors::default(),
             slow_disk: SlowDisk::default(),
             throttle: Throttle::default(),
             throttled_ticks: 0,
@@ -278,6 +284,7 @@ impl Node {
 
     fn tick_once(&mut self) {
         self.tick_throttled();
+        self.tick_successors();
         let raft = &mut self.raw.raft;
         if raft.state == StateRole::Leader {
             self.raw.tick();
@@ -303,7 +310,7 @@ impl Node {
     fn redraw_timeout(&mut self) {
         let ReplicaConfig { seed, member, election_ticks, .. } = self.config;
         let ticks = timeout::election_timeout(seed, member, self.raw.raft.term, self.campaigns, election_ticks);
-        self.raw.raft.set_randomized_election_timeout(ticks);
+        self.raw.raft.set_randomized_election_timeout(ticks + self.config.campaign_delay_ticks());
     }
 
     /// Takes in a message from another member; drops it if it is malformed, misdirected, or of a type that no member
@@ -316,6 +323,7 @@ impl Node {
         if message.to != self.config.member.0 || message.from == self.config.member.0 || !is_sound(&message) {
             return;
         }
+        self.note_avoidance(&message);
         match message.get_msg_type() {
             // Members forward batches instead of proposals, operators ask the leader itself for a transfer, and
             // snapshots are installed by opening the member again.
@@ -417,26 +425,6 @@ impl Node {
         self.raw.report_snapshot(to.0, status);
     }
 
-    /// Transfers leadership to `to`, or, if that is 0, to the live voter with the longest log. Does nothing without
-    /// one.
-    pub(crate) fn transfer(&mut self, to: MemberId) {
-        let raft = &self.raw.raft;
-        if raft.state != StateRole::Leader || raft.lead_transferee.is_some() {
-            return;
-        }
-        let voters = raft.prs().conf().voters();
-        let chosen = if to.0 == INVALID_ID {
-            // Right after a check of the quorum, no member counts as active.
-            let others = raft.prs().iter().filter(|(id, _)| **id != raft.id && voters.contains(**id));
-            others.max_by_key(|(id, progress)| (progress.recent_active, progress.matched, **id)).map(|(id, _)| *id)
-        } else {
-            (to.0 != raft.id && voters.contains(to.0)).then_some(to.0)
-        };
-        if let Some(chosen) = chosen {
-            self.raw.transfer_leader(chosen);
-        }
-    }
-
     /// Appends entries, all in one message. Returns false, and appends none, if too many bytes are uncommitted.
     ///
     /// - Panics: unless [`Node::takes_proposals`].
@@ -501,6 +489,7 @@ impl Node {
             self.probe_disk();
             return Vec::new();
         }
+        self.mark_avoidance();
         let first = effects.len();
         let outcome = self.writes.handle(&mut self.raw, effects);
         for effect in &effects[first..] {

@@ -37,13 +37,14 @@ impl Node {
         if self.slow_disk.probe.is_none() && self.writes.is_open() && raft.raft_log.persisted < last {
             self.slow_disk.probe = Some(Probe { index: last, since: self.now, others: None });
         }
-        let Some(probe) = &mut self.slow_disk.probe else { return };
+        let Some(mut probe) = self.slow_disk.probe else { return };
         let (index, took) = (probe.index, self.now.0 - probe.since.0);
         let has = |member: MemberId| member != own && raft.prs().get(member.0).is_some_and(|it| it.matched >= index);
         if probe.others.is_none() && self.members.conf.has_quorum(has) {
-            probe.others = self.members.conf.voters.iter().find(|voter| has(**voter)).map(|voter| (took, *voter));
+            let faster = self.members.conf.voters.iter().copied().filter(|voter| has(*voter));
+            probe.others = faster.min_by_key(|voter| self.avoids_leadership(*voter)).map(|voter| (took, voter));
         }
-        let probe = *probe;
+        self.slow_disk.probe = Some(probe);
         if took > self.config.tick_ms * self.config.election_ticks as u64 && self.is_slow(probe) {
             self.hand_over(probe);
         }

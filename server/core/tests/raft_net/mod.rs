@@ -53,6 +53,8 @@ pub(crate) struct Net {
     /// Refusals of forwarded batches on their way back: (to, boot, number).
     refused: Vec<(u64, u64, u64)>,
     isolated: BTreeSet<u64>,
+    /// The members that avoid leadership from their next start on.
+    avoiders: BTreeSet<u64>,
     /// Saved copies of members' disks, each with the boot counter at that time.
     kept: BTreeMap<u64, (Vec<Record>, u64)>,
     /// The configuration at each index at which a member applied a change, as a snapshot would hold it.
@@ -80,6 +82,7 @@ impl Net {
             forwarded: VecDeque::new(),
             refused: Vec::new(),
             isolated: BTreeSet::new(),
+            avoiders: BTreeSet::new(),
             kept: BTreeMap::new(),
             confs: BTreeMap::from([(0, Configuration::founding((1..=count).map(MemberId)))]),
             commands: 0,
@@ -109,6 +112,7 @@ impl Net {
         let conf = self.confs.range(..=base.0).next_back().expect("the first stands at 0").1.clone();
         let (seed, linger_ms) = (self.seed, self.linger_ms);
         let config = ReplicaConfig { boot, seed, linger_ms, ..ReplicaConfig::new(MemberId(id), conf.clone(), TICK_MS) };
+        let config = ReplicaConfig { avoids_leadership: self.avoiders.contains(&id), ..config };
         tail.hard_state.commit = tail.hard_state.commit.max(base.0);
         let mut replica = Replica::new(config, tail, base.0).expect("a disk that was written in order");
         replica.tick(self.now, 0);
@@ -132,6 +136,16 @@ impl Net {
         self.forwarded.retain(|(from, to, _)| *from != id && *to != id);
         let member = self.start(id, old.disk, old.boot + 1, old.base);
         self.members.insert(id, member);
+    }
+
+    /// Restarts a member with or without `--avoid-leadership`.
+    pub(crate) fn restart_avoiding(&mut self, id: u64, avoids: bool) {
+        if avoids {
+            self.avoiders.insert(id);
+        } else {
+            self.avoiders.remove(&id);
+        }
+        self.crash(id);
     }
 
     /// Saves a copy of a member's disk.

@@ -100,6 +100,7 @@ impl Process {
                 log_memory_bytes: options.log_memory_bytes,
                 // Requests are rare here, so a leader must linger long to meet the next one.
                 linger_ms: options.tick_ms * (options.seed % 4) / 2,
+                avoids_leadership: options.avoider == Some(id),
             },
             tail: LogTail { before: tail.before, entries, hard_state },
             applied: state.applied_index,

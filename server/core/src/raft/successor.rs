@@ -1,0 +1,168 @@
+//! Chooses the voter that takes over from a leader, and keeps a member that avoids leadership from leading.
+//!
+//! A member on a small or distant machine is needed for its vote, but makes a slow leader. It cannot simply refuse to
+//! campaign: when the leader fails, it may hold the only other copy of a committed entry, and then no other member can
+//! win. So it campaigns last, and if it wins, it hands over as soon as another voter has caught up.
+//!
+//! Such a member marks its messages with a negative priority, so that a leader knows which voters to prefer. Its
+//! requests for votes stay unmarked. raft-rs refuses the vote to a candidate of lower priority unless that has more
+//! entries, so a candidate whose log is newer but not longer could never win, and neither could any other.
+//!
+//! Nothing here affects safety: raft's own rules decide every election and every transfer.
+
+use super::Node;
+use crate::limits::HANDOVER_PAUSE_ELECTIONS_MAX;
+use crate::types::{Index, MemberId};
+use raft::eraftpb::{Message, MessageType};
+use raft::{Progress, StateRole};
+use std::collections::BTreeSet;
+
+/// The priority in the messages of a member that avoids leadership. Members of older releases ignore it.
+const AVOIDING_PRIORITY: i64 = -1;
+
+/// What a member knows about the voters that could succeed it.
+#[derive(Default)]
+pub(super) struct Successors {
+    /// The other members whose last message said that they avoid leadership.
+    avoiding: BTreeSet<MemberId>,
+    /// The commit index at the last tick.
+    committed_at_tick: Index,
+    /// The commit index one tick before that. A voter that has this entry has caught up.
+    caught_up_index: Index,
+    /// The handovers that this member has begun since it was elected, because it avoids leadership.
+    attempts: u32,
+    /// The first tick at which it may begin another one.
+    next_attempt_tick: u64,
+}
+
+impl Node {
+    /// Transfers leadership to `to`, or, if that is 0, to the best successor. Does nothing without one.
+    pub(crate) fn transfer(&mut self, to: MemberId) {
+        let raft = &self.raw.raft;
+        if raft.state != StateRole::Leader || raft.lead_transferee.is_some() {
+            return;
+        }
+
+        let successor = match to.0 {
+            raft::INVALID_ID => self.best_successor(),
+            _ => self.other_voters().map(|(voter, _)| voter).find(|voter| *voter == to),
+        };
+        if let Some(successor) = successor {
+            self.raw.transfer_leader(successor.0);
+        }
+    }
+
+    /// The live voter with the longest log. One that avoids leadership is chosen only if no other has caught up.
+    fn best_successor(&self) -> Option<MemberId> {
+        // Right after a check of the quorum, no member counts as active, and the logs alone decide.
+        let merit = |(voter, progress): &(MemberId, &Progress)| {
+            (progress.recent_active, self.is_ready_to_lead(*voter, progress), progress.matched, *voter)
+        };
+        self.other_voters().max_by_key(merit).map(|(voter, _)| voter)
+    }
+
+    fn other_voters(&self) -> impl Iterator<Item = (MemberId, &Progress)> {
+        let raft = &self.raw.raft;
+        let is_other_voter = |id: u64| id != raft.id && raft.prs().conf().voters().contains(id);
+        raft.prs().iter().filter(move |(id, _)| is_other_voter(**id)).map(|(id, progress)| (MemberId(*id), progress))
+    }
+
+    fn is_ready_to_lead(&self, voter: MemberId, progress: &Progress) -> bool {
+        // A new leader counts 0 for each voter that has not answered it yet.
+        let has_caught_up = progress.matched >= self.successors.caught_up_index.max(1);
+        has_caught_up && !self.avoids_leadership(voter)
+    }
+
+    /// Whether another member has said that it avoids leadership.
+    pub(super) fn avoids_leadership(&self, member: MemberId) -> bool {
+        self.successors.avoiding.contains(&member)
+    }
+
+    /// Marks the messages that raft is about to send, if this member avoids leadership.
+    pub(super) fn mark_avoidance(&mut self) {
+        if !self.config.avoids_leadership {
+            return;
+        }
+
+        for message in &mut self.raw.raft.msgs {
+            if !is_vote_request(message) {
+                message.priority = AVOIDING_PRIORITY;
+            }
+        }
+    }
+
+    /// Learns from a message whether its sender avoids leadership. A restart with other flags changes that.
+    pub(super) fn note_avoidance(&mut self, message: &Message) {
+        if is_vote_request(message) {
+            return;
+        }
+
+        let sender = MemberId(message.from);
+        if message.priority == AVOIDING_PRIORITY && self.members.conf.is_voter(sender) {
+            self.successors.avoiding.insert(sender);
+        } else {
+            self.successors.avoiding.remove(&sender);
+        }
+    }
+
+    /// Follows the commit index, and lets a leader that avoids leadership hand over.
+    pub(super) fn tick_successors(&mut self) {
+        let successors = &mut self.successors;
+        successors.caught_up_index = successors.committed_at_tick;
+        successors.committed_at_tick = self.raw.raft.raft_log.committed;
+        successors.avoiding.retain(|member| self.members.conf.is_voter(*member));
+
+        if !self.config.avoids_leadership || self.raw.raft.state != StateRole::Leader {
+            successors.attempts = 0;
+            successors.next_attempt_tick = 0;
+            return;
+        }
+
+        match self.raw.raft.lead_transferee {
+            Some(successor) => self.repeat_handover(successor),
+            None => self.begin_handover(),
+        }
+    }
+
+    /// Transfers leadership to a voter that is ready, if there is one and the pause after a failed attempt is over.
+    fn begin_handover(&mut self) {
+        // A transfer would interrupt a membership change that is under way.
+        if self.ticks < self.successors.next_attempt_tick || !self.may_configure() {
+            return;
+        }
+
+        let mut ready = Vec::new();
+        for (voter, progress) in self.other_voters() {
+            if progress.recent_active && self.is_ready_to_lead(voter, progress) {
+                ready.push(voter);
+            }
+        }
+        if ready.is_empty() {
+            return;
+        }
+
+        // The attempts take the voters in turn, since one may answer its leader and still be unable to win.
+        ready.sort_unstable();
+        let attempts = self.successors.attempts;
+        self.transfer(ready[attempts as usize % ready.len()]);
+
+        // raft takes no proposals during an attempt, and gives it up after an election timeout. The pause doubles, so
+        // that attempts which keep failing leave most of the time to the clients.
+        let pause_elections = 2u64.saturating_pow(attempts).min(HANDOVER_PAUSE_ELECTIONS_MAX);
+        self.successors.next_attempt_tick = self.ticks + (1 + pause_elections) * self.config.election_ticks as u64;
+        self.successors.attempts = attempts.saturating_add(1);
+    }
+
+    /// Tells the successor again to campaign: the message may be lost, and a member that is writing ignores it.
+    fn repeat_handover(&mut self, successor: u64) {
+        let raft = &mut self.raw.raft;
+        let last = raft.raft_log.last_index();
+        if raft.prs().get(successor).is_some_and(|progress| progress.matched == last) {
+            raft.send_timeout_now(successor);
+        }
+    }
+}
+
+fn is_vote_request(message: &Message) -> bool {
+    matches!(message.get_msg_type(), MessageType::MsgRequestVote | MessageType::MsgRequestPreVote)
+}
