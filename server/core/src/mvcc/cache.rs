@@ -1,13 +1,25 @@
-//! Which values are in memory. A value leaves only after its flush, and its key always stays.
+//! Decides which values stay in memory.
 //!
-//! - History leaves at once, by a cursor in the revision log.
-//! - Large values, and those that a read has loaded, stay while clients read them. Their keys pass through two queues.
-//! - Above the budget, the others leave oldest first, by a cursor in the database's records.
+//! The data may be larger than memory. Eviction replaces a version's record by a stub, which keeps the key and the
+//! generation, and a later read loads the value from the database. Three rules evict:
 //!
-//! None of these walks the index, so the cost is constant for each record.
+//! - A version that has been replaced leaves at once ([`Mvcc::evict_history`]). A cursor in the revision log finds it.
+//! - A large value, or one that a read has loaded, stays only while clients read it ([`Mvcc::age`]). Its key passes
+//!   through two queues, as in the second-chance algorithm: a read only sets a bit in the record, and a key with that
+//!   bit gets another turn.
+//! - While memory is above the budget, all other values leave, oldest first ([`Mvcc::evict`]). A cursor in the
+//!   database's records finds them.
+//!
+//! No rule walks the index, so the cost for each record is constant.
+//!
+//! # Invariants
+//!
+//! - Only a flushed value is evicted. A tombstone has no value, and is always resident.
+//! - The index and the revision log hold the same record or stub for a version. Otherwise the value would stay
+//!   allocated.
 
 use super::Mvcc;
-use super::key_index::{KeyEntry, Version, allocated};
+use super::key_index::{KeyEntry, Version, allocated_bytes};
 use super::log::Row;
 use crate::record::Record;
 use crate::store::entry::Head;
@@ -15,34 +27,36 @@ use crate::types::Revision;
 use std::collections::VecDeque;
 use std::mem::size_of;
 
-/// Below this, eviction saves too little for the later read from the database.
+/// An eviction that saves fewer bytes is not worth the later read from the database.
 const SAVED_BYTES_MIN: u64 = 64;
 
-/// The queues of keys whose values stay only while they are read.
+/// The queues of keys whose values stay only while clients read them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Queue {
-    /// Values that were written or loaded a moment ago.
+    /// Values that no client has read since they were written or loaded.
     Unread,
-    /// Values that were read since.
+    /// Values that a client has read since then.
     Read,
 }
 
 impl Queue {
-    /// Both, in the order in which they give up their values.
+    /// Both queues, in the order in which they give up their values.
     pub const ALL: [Self; 2] = [Self::Unread, Self::Read];
 }
 
-/// The progress of eviction.
+/// The cursors and queues of eviction.
 #[derive(Default)]
 pub(super) struct Cache {
-    /// The versions that earlier changes have replaced are evicted.
+    /// The next change whose predecessor [`Mvcc::evict_history`] evicts.
     pub(super) history_from: Revision,
-    /// Earlier versions are evicted, even the newest of their keys, unless they are in a queue.
+    /// The next version that [`Mvcc::evict`] evicts. An earlier value is in memory only if its key is in a queue, or if
+    /// it is too small to evict.
     pub(super) cached_from: Revision,
-    /// Keys whose newest value is not in memory.
+    /// The number of keys whose newest value is not in memory.
     pub(super) cold_keys: u64,
-    /// By [`Queue`]: records without a value.
+    /// The keys of each [`Queue`], as records without a value.
     queues: [VecDeque<Record>; 2],
+    /// The memory that both queues take.
     queued_bytes: u64,
 }
 
@@ -58,22 +72,25 @@ impl Cache {
         if keys.len() < keys.capacity() / 4 {
             keys.shrink_to(keys.len() * 2);
         }
+
         self.queued_bytes -= queued_bytes(&key);
         Some(key)
     }
 }
 
+/// The memory that one key takes in a queue.
 fn queued_bytes(key: &Record) -> u64 {
-    allocated(key.wire().len()) + size_of::<Record>() as u64
+    allocated_bytes(key) + size_of::<Record>() as u64
 }
 
 impl Mvcc {
-    /// Bytes that records, stubs, index and log take in memory, as allocated; separators and spare room not counted.
+    /// The memory that records, stubs, the index and the log take. The tree's separators and spare capacity are not
+    /// counted.
     pub fn resident_bytes(&self) -> u64 {
         self.record_bytes + self.index_bytes()
     }
 
-    /// The part of that which is neither a key nor a value.
+    /// The part of [`Mvcc::resident_bytes`] that is neither a record nor a stub.
     pub fn index_bytes(&self) -> u64 {
         self.cache.queued_bytes
             + (self.keys.len() * size_of::<KeyEntry>()) as u64
@@ -86,36 +103,10 @@ impl Mvcc {
         self.cache.cold_keys
     }
 
-    /// The revision from which on the newest versions are in memory, unless they have aged out.
+    /// The revision at which [`Mvcc::evict`] continues. From there on, the newest version of a key is in memory unless
+    /// it has aged out.
     pub fn cached_from(&self) -> Revision {
         self.cache.cached_from
-    }
-
-    /// Evicts up to `budget` versions that flushed changes up to revision `through` have replaced; returns whether none
-    /// is left.
-    pub fn evict_history(&mut self, through: i64, budget: usize) -> bool {
-        let end = Revision::new(through.min(self.flushed) + 1, 0);
-        let (changes, next) = self.log.makers(self.cache.history_from, end, budget);
-        for (revision, head) in changes {
-            self.evict_version(head.key(), |entry| entry.before_mut(revision));
-        }
-        self.cache.history_from = next.unwrap_or(end).max(self.cache.history_from);
-        next.is_none()
-    }
-
-    /// Evicts the database's next records from [`Mvcc::cached_from`] on, until `target` bytes are resident. Returns
-    /// whether it has passed any.
-    pub fn evict(&mut self, heads: &[Head], target: u64) -> bool {
-        let before = self.cache.cached_from;
-        for Head { summary, record, .. } in heads {
-            let revision = summary.revision;
-            if revision.main > self.flushed || self.resident_bytes() <= target {
-                break;
-            }
-            self.evict_version(record.key(), |entry| entry.exact_mut(revision));
-            self.cache.cached_from = Revision::new(revision.main, revision.sub + 1);
-        }
-        self.cache.cached_from != before
     }
 
     /// The number of keys in a queue.
@@ -123,69 +114,120 @@ impl Mvcc {
         self.cache.queues[queue as usize].len()
     }
 
-    /// Takes `count` keys from a queue, and evicts their values if they are flushed and not above revision `through`.
-    /// With `spares_read`, a value that was read meanwhile goes to [`Queue::Read`] instead.
+    /// Evicts up to `budget` versions that flushed changes up to revision `through` have replaced. Returns whether no
+    /// such version is left.
+    pub fn evict_history(&mut self, through: i64, budget: usize) -> bool {
+        let end = Revision::new(through.min(self.flushed) + 1, 0);
+        let overwrites = self.log.overwrites(self.cache.history_from, end, budget);
+        for (revision, head) in overwrites.changes {
+            self.evict_version(head.key(), |entry| entry.before_mut(revision));
+        }
+
+        self.cache.history_from = overwrites.next.unwrap_or(end).max(self.cache.history_from);
+        overwrites.next.is_none()
+    }
+
+    /// Evicts the oldest values until at most `target` bytes are resident. `heads` are the database's records from
+    /// [`Mvcc::cached_from`] on. Returns whether that cursor has moved.
+    pub fn evict(&mut self, heads: &[Head], target: u64) -> bool {
+        let cursor_before = self.cache.cached_from;
+        for head in heads {
+            let revision = head.summary.revision;
+            if revision.main > self.flushed || self.resident_bytes() <= target {
+                break;
+            }
+            self.evict_version(head.record.key(), |entry| entry.exact_mut(revision));
+            self.cache.cached_from = Revision::new(revision.main, revision.sub + 1);
+        }
+        self.cache.cached_from != cursor_before
+    }
+
+    /// Takes `count` keys from a queue, and evicts their values.
+    ///
+    /// A value that is not flushed, or is above revision `through`, returns to [`Queue::Unread`] instead. With
+    /// `spares_read`, a value that a client has read since its last turn moves to [`Queue::Read`].
     pub fn age(&mut self, queue: Queue, count: usize, through: i64, spares_read: bool) {
         let through = through.min(self.flushed);
         for _ in 0..count {
             let Some(key) = self.cache.dequeue(queue) else { return };
-            let mut next = None;
-            self.evict_version(key.key(), |KeyEntry { latest, .. }| {
-                // The key may have been removed and written again, and then is in the queues twice.
-                if !std::mem::take(&mut latest.is_queued) || !latest.resident || latest.tombstone {
+
+            let mut next_queue = None;
+            self.evict_version(key.key(), |entry| {
+                let latest = &mut entry.latest;
+                // A key that was swept and written again is in the queues twice. Only its first turn counts.
+                let was_queued = std::mem::take(&mut latest.is_queued);
+                if !was_queued || !latest.has_resident_value() {
                     return None;
                 }
-                let is_read = latest.head.take_touched() && spares_read;
-                next = is_read.then_some(Queue::Read).or((latest.main > through).then_some(Queue::Unread));
-                latest.is_queued = next.is_some();
-                next.is_none().then_some(latest)
+
+                let was_read = latest.head.take_touched();
+                if was_read && spares_read {
+                    next_queue = Some(Queue::Read);
+                } else if latest.main > through {
+                    next_queue = Some(Queue::Unread);
+                } else {
+                    return Some(latest);
+                }
+                latest.is_queued = true;
+                None
             });
-            if let Some(next) = next {
-                self.cache.enqueue(next, key);
+
+            if let Some(next_queue) = next_queue {
+                self.cache.enqueue(next_queue, key);
             }
         }
     }
 
-    /// Caches those loaded records that are the newest of their keys, while less than `limit` bytes are resident.
+    /// Caches records that reads have loaded, as far as they fit below `limit` resident bytes. Only the newest version
+    /// of a key is cached.
     pub fn admit(&mut self, records: impl IntoIterator<Item = (Revision, Record)>, limit: u64) {
         for (revision, record) in records {
-            let bytes = allocated(record.wire().len());
-            if self.resident_bytes() + bytes + size_of::<Record>() as u64 > limit {
-                continue;
-            }
-            let replace = |KeyEntry { latest, .. }: &mut KeyEntry| {
-                let is_wanted = !latest.resident && latest.revision() == revision;
-                is_wanted
-                    .then(|| (latest.replace(record.clone(), true), std::mem::replace(&mut latest.is_queued, true)))
-            };
-            if let Some((stub, was_queued)) = self.keys.update(record.key(), replace).flatten() {
-                self.cache.cold_keys -= 1;
-                self.replaced(revision, &stub, &record, true);
-                if !was_queued {
-                    self.cache.enqueue(Queue::Unread, stub);
-                }
+            let added_bytes = allocated_bytes(&record) + size_of::<Record>() as u64;
+            if self.resident_bytes() + added_bytes <= limit {
+                self.admit_version(revision, &record);
             }
         }
     }
 
-    /// Replaces the record of the version that `pick` finds by its stub, if that saves enough.
-    fn evict_version(&mut self, key: &[u8], pick: impl FnOnce(&mut KeyEntry) -> Option<&mut Version>) {
-        let evicted = self.keys.update(key, |entry| {
-            let newest = entry.latest.revision();
-            let version = pick(entry).filter(|version| version.resident && !version.tombstone)?;
-            let stub = version.head.stub();
-            let is_worth_it = version.record_bytes() >= allocated(stub.wire().len()) + SAVED_BYTES_MIN;
-            is_worth_it.then(|| (version.revision(), newest, version.replace(stub.clone(), false), stub))
+    /// Replaces the stub of a key's newest version by `record`, if that version is still the one at `revision`.
+    fn admit_version(&mut self, revision: Revision, record: &Record) {
+        let mut was_queued = false;
+        let stub = self.keys.update(record.key(), |entry| {
+            let latest = &mut entry.latest;
+            if latest.resident || latest.revision() != revision {
+                return None;
+            }
+            was_queued = std::mem::replace(&mut latest.is_queued, true);
+            Some(latest.replace(record.clone(), true))
         });
-        if let Some((revision, newest, record, stub)) = evicted.flatten() {
-            self.cache.cold_keys += u64::from(revision == newest);
-            self.replaced(revision, &record, &stub, false);
+        let Some(stub) = stub.flatten() else { return };
+
+        self.cache.cold_keys -= 1;
+        self.record_bytes = self.record_bytes - allocated_bytes(&stub) + allocated_bytes(record);
+        self.log.replace(revision, record, true);
+        if !was_queued {
+            self.cache.enqueue(Queue::Unread, stub);
         }
     }
 
-    /// Follows the index, which has replaced the `old` record or stub of `revision`.
-    fn replaced(&mut self, revision: Revision, old: &Record, new: &Record, resident: bool) {
-        self.record_bytes = self.record_bytes - allocated(old.wire().len()) + allocated(new.wire().len());
-        self.log.replace(revision, new, resident);
+    /// Replaces the record of the version that `select` finds by its stub, if that saves enough memory.
+    fn evict_version(&mut self, key: &[u8], select: impl FnOnce(&mut KeyEntry) -> Option<&mut Version>) {
+        self.keys.update(key, |entry| {
+            let newest_revision = entry.latest.revision();
+            let Some(version) = select(entry).filter(|version| version.has_resident_value()) else { return };
+            debug_assert!(version.main <= self.flushed, "only a flushed value is evicted");
+
+            let stub = version.head.stub();
+            if version.record_bytes() < allocated_bytes(&stub) + SAVED_BYTES_MIN {
+                return;
+            }
+
+            self.record_bytes -= version.record_bytes() - allocated_bytes(&stub);
+            if version.revision() == newest_revision {
+                self.cache.cold_keys += 1;
+            }
+            self.log.replace(version.revision(), &stub, false);
+            version.replace(stub, false);
+        });
     }
 }

@@ -1,13 +1,18 @@
-//! etcd's `HashKV`: one CRC-32C over the retained revisions, equal to etcd's bit for bit.
+//! etcd's `HashKV`: one CRC-32C over the retained versions, equal to etcd's bit for bit.
 //!
-//! The hashed revisions depend only on the compact revision and the requested one, not on the progress of the sweep.
-//! The hash of a compaction also covers the revisions that it removes. It is kept for later requests, as in etcd, since
-//! members compare it. It is combined from the CRCs in the index, so it reads no value.
+//! etcd hashes the keys and values of its `key` bucket in revision order. Mechi may have evicted those values, but its
+//! index has the CRC and the length of every record. CRCs can be concatenated without their bytes, so a [`HashJob`]
+//! reads no value: it collects the CRCs from the index in slices, sorts them by revision, and combines them.
 //!
-//! - Source: etcd `server/storage/mvcc/hash.go`, `key_index.go` (`keep`).
+//! As in etcd, each compaction has a hash, too, which members compare with each other. That hash also covers the
+//! versions which the compaction removes. The sweep therefore waits until it is computed, and later requests get the
+//! stored result.
+//!
+//! The hashed versions depend only on the compact revision and the requested revision, never on the progress of the
+//! sweep. They are those of etcd's `server/storage/mvcc/hash.go`, and of `keep` in `key_index.go` beside it.
 
 use super::Mvcc;
-use super::key_index::Version;
+use super::key_index::{KeyEntry, Version};
 use super::tree::Entry;
 use crate::limits::{COMPACTION_HASH_BYTES_MAX, COMPACTION_HASHES_MAX, SLICE_KEYS_MAX};
 use crate::outcome::{Error, Fatal};
@@ -17,165 +22,273 @@ use bytes::Bytes;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Weak};
 
-/// The answer to `HashKV`.
+/// The response to `HashKV`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HashKv {
-    /// The sum.
+    /// The CRC.
     pub hash: u32,
-    /// The compact revision at its computation; -1 if there was none.
+    /// The compact revision from which the hash begins; -1 if there was none.
     pub compact_revision: i64,
-    /// The newest revision in it.
+    /// The newest revision that the hash covers.
     pub hash_revision: i64,
-    /// The sweep waits while this lives.
-    claim: Option<Arc<()>>,
+    /// Taken over from the job, so that the sweep still waits until [`Mvcc::remember_hash`] has this result.
+    sweep_guard: Option<Arc<()>>,
 }
 
-/// The hashes of past compactions, and those still to be computed.
-#[derive(Default)]
-pub(super) struct CompactionHashes {
-    stored: VecDeque<HashKv>,
-    wanted: VecDeque<Wanted>,
-}
-
-/// A compaction whose hash is not computed yet.
-struct Wanted {
-    /// The compact revision before it.
-    before: i64,
-    revision: i64,
-    /// The job that computes it; dead once that is dropped.
-    job: Option<Weak<()>>,
-}
-
-/// Gathers the hashed revisions slice by slice, so that each lock on the state is short.
+/// Computes one hash. It visits the index in slices, so that the caller holds the lock on the state only briefly.
 ///
-/// While it lives, [`Mvcc::sweep`] must be called with a floor of at most [`HashJob::floor`].
+/// While a job lives, [`Mvcc::sweep`] must be called with a floor of at most [`HashJob::floor`].
 pub struct HashJob {
     compact_revision: i64,
     revision: i64,
-    /// Tombstones at the compact revision count, as for the hash of a compaction.
-    keeps_tombstones: bool,
-    /// The first key of the next slice.
-    next: Option<Bytes>,
-    /// Revisions above the compact revision, and older ones that a reader at `revision` sees.
-    found: Vec<Summary>,
-    /// Other retained revisions; they count only if there are no other ones.
-    spare: Vec<Summary>,
-    any_kept: bool,
-    known: Option<HashKv>,
-    claim: Option<Arc<()>>,
+    /// The hash of a compaction also counts a tombstone at `revision` as visible.
+    is_for_compaction: bool,
+    /// The first key of the next slice; `None` after the last slice.
+    next_key: Option<Bytes>,
+    /// The versions above the compact revision, and the older ones that are still visible at `revision`.
+    hashed: Vec<Summary>,
+    /// The retained versions at or below the compact revision that are no longer visible at `revision`. etcd leaves
+    /// them out, unless no key at all is visible.
+    hidden: Vec<Summary>,
+    has_visible_key: bool,
+    /// The result, if it was stored already.
+    stored: Option<HashKv>,
+    /// The sweep waits for the hash of a compaction while this exists.
+    sweep_guard: Option<Arc<()>>,
 }
 
 impl HashJob {
-    /// Starts a hash over the revisions up to `revision` (0: now).
+    /// Starts a hash over the revisions up to `revision`; 0 means the newest revision.
     ///
-    /// - Errors: [`Error::FutureRevision`], [`Error::Compacted`].
+    /// # Errors
+    ///
+    /// [`Error::Compacted`] or [`Error::FutureRevision`] if `revision` is not retained.
     pub fn new(mvcc: &Mvcc, revision: i64) -> Result<Self, Error> {
         // A compaction to revision 0 has a hash too, but a request for 0 means the newest revision.
-        let is_it = |of: i64| of == revision && revision > 0;
-        if let Some(known) = mvcc.hashes.stored.iter().find(|hash| is_it(hash.hash_revision)) {
-            let job = Self::start(known.compact_revision, revision, true);
-            return Ok(Self { known: Some(known.clone()), next: None, ..job });
+        if revision > 0
+            && let Some(job) = mvcc.hashes.job_for_compaction(revision)
+        {
+            return Ok(job);
         }
-        if let Some(wanted) = mvcc.hashes.wanted.iter().find(|wanted| is_it(wanted.revision)) {
-            return Ok(Self::start(wanted.before, revision, true));
-        }
+
         match revision {
-            0 => Ok(Self::start(mvcc.compact_revision, mvcc.revision, false)),
+            0 => Ok(Self::between(mvcc.compact_revision, mvcc.revision)),
             1.. if revision < mvcc.compact_revision => Err(Error::Compacted),
             _ if revision > mvcc.revision => Err(Error::FutureRevision),
-            _ => Ok(Self::start(mvcc.compact_revision, revision, false)),
+            _ => Ok(Self::between(mvcc.compact_revision, revision)),
         }
     }
 
-    fn start(compact_revision: i64, revision: i64, keeps_tombstones: bool) -> Self {
+    fn between(compact_revision: i64, revision: i64) -> Self {
         Self {
             compact_revision,
             revision,
-            keeps_tombstones,
-            next: Some(Bytes::new()),
-            found: Vec::new(),
-            spare: Vec::new(),
-            any_kept: false,
-            known: None,
-            claim: None,
+            is_for_compaction: false,
+            next_key: Some(Bytes::new()),
+            hashed: Vec::new(),
+            hidden: Vec::new(),
+            has_visible_key: false,
+            stored: None,
+            sweep_guard: None,
         }
     }
 
-    /// The floor for [`Mvcc::sweep`] until the last step.
-    pub fn floor(&self) -> i64 {
-        if self.known.is_some() { i64::MAX } else { self.compact_revision }
+    fn for_compaction(previous_compact_revision: i64, revision: i64) -> Self {
+        Self { is_for_compaction: true, ..Self::between(previous_compact_revision, revision) }
     }
 
-    /// Visits up to [`SLICE_KEYS_MAX`] keys; returns whether there are more.
+    /// The highest floor that [`Mvcc::sweep`] may get until the last step.
+    pub fn floor(&self) -> i64 {
+        if self.stored.is_some() { i64::MAX } else { self.compact_revision }
+    }
+
+    /// Visits up to [`SLICE_KEYS_MAX`] keys, and returns whether there are more.
     ///
-    /// - Errors: [`Error::Compacted`] if the sweep has passed the floor; the job can then not continue.
+    /// # Errors
+    ///
+    /// [`Error::Compacted`] if the sweep has passed the floor. The job cannot continue then.
     pub fn step(&mut self, mvcc: &Mvcc) -> Result<bool, Error> {
-        let Some(from) = self.next.take() else { return Ok(false) };
-        if mvcc.sweep_target() > self.compact_revision {
+        let Some(first_key) = self.next_key.take() else { return Ok(false) };
+        if mvcc.history_from() > self.compact_revision {
             return Err(Error::Compacted);
         }
-        for (visited, entry) in mvcc.keys.iter_from(&from).enumerate() {
+
+        for (visited, entry) in mvcc.keys.iter_from(&first_key).enumerate() {
             if visited == SLICE_KEYS_MAX {
-                self.next = Some(Bytes::copy_from_slice(entry.key()));
+                self.next_key = Some(Bytes::copy_from_slice(entry.key()));
                 break;
             }
-            let newest = entry.newest(self.revision);
-            let kept = newest
-                .filter(|version| !version.tombstone || self.keeps_tombstones && version.main == self.revision)
-                .map(Version::revision);
-            self.any_kept |= kept.is_some();
-            // Of the compacted versions only the newest is retained, and tombstones among them do not count.
-            if let Some(version) = entry.at(self.compact_revision.min(self.revision)) {
-                if kept == Some(version.revision()) {
-                    self.found.push(version.summary());
-                } else if !self.any_kept {
-                    self.spare.push(version.summary());
-                }
-            }
-            let above = entry.versions().rev().skip_while(|version| version.main > self.revision);
-            let above = above.take_while(|version| version.main > self.compact_revision);
-            self.found.extend(above.map(Version::summary));
+            self.collect_versions(entry);
         }
-        if self.any_kept {
-            self.spare = Vec::new();
+
+        if self.has_visible_key {
+            self.hidden = Vec::new();
         }
-        Ok(self.next.is_some())
+        Ok(self.next_key.is_some())
     }
 
-    /// Computes the hash of the gathered revisions; needs no lock.
-    ///
-    /// - Errors: [`Fatal::Bug`] if steps are missing.
-    pub fn finish(mut self) -> Result<HashKv, Fatal> {
-        if let Some(known) = self.known {
-            return Ok(known);
+    /// Collects the versions of one key that belong to the hash.
+    fn collect_versions(&mut self, entry: &KeyEntry) {
+        let visible = entry.newest(self.revision).filter(|version| self.is_visible(version)).map(Version::revision);
+        self.has_visible_key |= visible.is_some();
+
+        // Of the versions up to the compact revision, only the newest is retained. It counts only if it is a put.
+        if let Some(oldest) = entry.at(self.compact_revision.min(self.revision)) {
+            if visible == Some(oldest.revision()) {
+                self.hashed.push(oldest.summary());
+            } else if !self.has_visible_key {
+                self.hidden.push(oldest.summary());
+            }
         }
-        if self.next.is_some() {
+
+        // All later versions count, up to the requested revision.
+        let newest_first = entry.versions().rev().skip_while(|version| version.main > self.revision);
+        let uncompacted = newest_first.take_while(|version| version.main > self.compact_revision);
+        self.hashed.extend(uncompacted.map(Version::summary));
+    }
+
+    /// Whether `newest`, a key's last version up to the requested revision, counts as visible there.
+    fn is_visible(&self, newest: &Version) -> bool {
+        !newest.tombstone || (self.is_for_compaction && newest.main == self.revision)
+    }
+
+    /// Combines the collected versions into the hash. This needs no lock on the state.
+    ///
+    /// # Errors
+    ///
+    /// [`Fatal::Bug`] if [`HashJob::step`] has not visited all keys.
+    pub fn finish(mut self) -> Result<HashKv, Fatal> {
+        if let Some(stored) = self.stored {
+            return Ok(stored);
+        }
+        if self.next_key.is_some() {
             return Err(Fatal::Bug("a hash was finished before its last step".into()));
         }
-        let mut pieces = self.found;
-        pieces.append(&mut self.spare);
-        pieces.sort_unstable_by_key(|piece| piece.revision);
-        let (mut hash, mut shifts) = (crc32c::crc32c(b"key"), BTreeMap::new());
-        for piece in pieces {
-            hash = crc32c::crc32c_append(hash, &revision_key(piece.revision));
-            if piece.tombstone {
-                hash = crc32c::crc32c_append(hash, b"t");
-            }
-            let shift = shifts.entry(piece.wire_len).or_insert_with(|| shift(piece.wire_len));
-            hash = multiply(hash, *shift) ^ piece.crc;
-        }
-        Ok(HashKv { hash, compact_revision: self.compact_revision, hash_revision: self.revision, claim: self.claim })
+
+        let mut versions = self.hashed;
+        versions.append(&mut self.hidden);
+        versions.sort_unstable_by_key(|version| version.revision);
+
+        Ok(HashKv {
+            hash: bucket_crc(&versions),
+            compact_revision: self.compact_revision,
+            hash_revision: self.revision,
+            sweep_guard: self.sweep_guard,
+        })
     }
 }
 
-/// The polynomial by which appending `len` bytes multiplies a CRC. The library computes it anew for each pair of CRCs,
-/// which takes longer than hashing the bytes.
-fn shift(len: u32) -> u32 {
+/// The hashes of past compactions, each list with the oldest first.
+#[derive(Default)]
+pub(super) struct CompactionHashes {
+    stored: VecDeque<HashKv>,
+    pending: VecDeque<PendingHash>,
+}
+
+/// A compaction whose hash is not computed yet.
+struct PendingHash {
+    previous_compact_revision: i64,
+    revision: i64,
+    /// The guard of the job that computes the hash; `None` until that job is started.
+    sweep_guard: Option<Weak<()>>,
+}
+
+impl PendingHash {
+    /// Whether its job was dropped without a result.
+    fn is_abandoned(&self) -> bool {
+        self.sweep_guard.as_ref().is_some_and(|guard| guard.strong_count() == 0)
+    }
+}
+
+impl CompactionHashes {
+    /// The revision that the sweep must not pass, because a pending hash needs the later versions.
+    pub(super) fn floor(&self) -> i64 {
+        self.pending.front().map_or(i64::MAX, |oldest| oldest.previous_compact_revision)
+    }
+
+    /// Returns a job for the hash of the compaction to `revision`, if that hash is stored or pending.
+    fn job_for_compaction(&self, revision: i64) -> Option<HashJob> {
+        if let Some(stored) = self.stored.iter().find(|stored| stored.hash_revision == revision) {
+            let job = HashJob::for_compaction(stored.compact_revision, revision);
+            return Some(HashJob { stored: Some(stored.clone()), next_key: None, ..job });
+        }
+
+        let pending = self.pending.iter().find(|pending| pending.revision == revision)?;
+        Some(HashJob::for_compaction(pending.previous_compact_revision, revision))
+    }
+}
+
+impl Mvcc {
+    /// Stores `hash` for later requests if it is the pending hash of a compaction, and ignores it otherwise. It may
+    /// come from the job of [`Mvcc::sweep`], or from a client's request for the same revision.
+    pub fn remember_hash(&mut self, hash: HashKv) {
+        let CompactionHashes { stored, pending } = &mut self.hashes;
+        let position = pending.iter().position(|pending| {
+            pending.revision == hash.hash_revision && pending.previous_compact_revision == hash.compact_revision
+        });
+        let Some(position) = position else { return };
+        pending.remove(position);
+
+        if stored.len() == COMPACTION_HASHES_MAX {
+            stored.pop_front();
+        }
+        stored.push_back(HashKv { sweep_guard: None, ..hash });
+    }
+
+    /// Requests the hash of the compaction to `revision`, before the compact revision moves there. A large store does
+    /// without, since the hash would delay its sweep for long.
+    pub(super) fn request_hash(&mut self, revision: i64) {
+        let pending = &mut self.hashes.pending;
+        if self.live_bytes <= COMPACTION_HASH_BYTES_MAX && pending.len() < COMPACTION_HASHES_MAX {
+            let previous_compact_revision = self.compact_revision;
+            pending.push_back(PendingHash { previous_compact_revision, revision, sweep_guard: None });
+        }
+    }
+
+    /// Starts the job for the oldest pending hash, unless that job is running already.
+    pub(super) fn start_compaction_hash(&mut self) -> Option<HashJob> {
+        let pending = &mut self.hashes.pending;
+        while pending.front().is_some_and(PendingHash::is_abandoned) {
+            pending.pop_front();
+        }
+
+        let oldest = pending.front_mut()?;
+        if oldest.sweep_guard.is_some() {
+            return None;
+        }
+
+        let guard = Arc::new(());
+        oldest.sweep_guard = Some(Arc::downgrade(&guard));
+        let job = HashJob::for_compaction(oldest.previous_compact_revision, oldest.revision);
+        Some(HashJob { sweep_guard: Some(guard), ..job })
+    }
+}
+
+/// Computes the CRC of etcd's `key` bucket with these versions: the bucket's name, then each revision key and record.
+fn bucket_crc(versions: &[Summary]) -> u32 {
+    let mut crc = crc32c::crc32c(b"key");
+    let mut shifts_by_len = BTreeMap::new();
+    for version in versions {
+        crc = crc32c::crc32c_append(crc, &revision_key(version.revision));
+        if version.tombstone {
+            crc = crc32c::crc32c_append(crc, b"t");
+        }
+
+        // Appends the record by its CRC: crc(a + b) = crc(a) * shift(len(b)) ^ crc(b).
+        let shift = shifts_by_len.entry(version.wire_len).or_insert_with(|| shift_polynomial(version.wire_len));
+        crc = multiply(crc, *shift) ^ version.crc;
+    }
+    crc
+}
+
+/// The polynomial by which appending `len` bytes multiplies a CRC. The caller caches it: the library would compute it
+/// anew for each pair of CRCs, which takes longer than hashing the bytes.
+fn shift_polynomial(len: u32) -> u32 {
     const ONE: u32 = 1 << 31;
     crc32c::crc32c_combine(ONE, 0, len as usize)
 }
 
-/// Multiplies two polynomials modulo that of CRC-32C; the highest bit is the coefficient of x^0.
+/// Multiplies two polynomials modulo that of CRC-32C. The highest bit is the coefficient of x^0.
 fn multiply(left: u32, mut right: u32) -> u32 {
     const POLYNOMIAL: u32 = 0x82f6_3b78;
     let mut product = 0;
@@ -186,52 +299,10 @@ fn multiply(left: u32, mut right: u32) -> u32 {
     product
 }
 
-/// etcd's key of a revision in its `key` bucket, without the mark of tombstones.
+/// etcd's key of a revision in its `key` bucket, without the `t` that marks a tombstone.
 fn revision_key(revision: Revision) -> [u8; 17] {
     let mut key = [b'_'; 17];
     key[..8].copy_from_slice(&revision.main.to_be_bytes());
     key[9..].copy_from_slice(&i64::from(revision.sub).to_be_bytes());
     key
-}
-
-impl Mvcc {
-    /// Keeps the hash of a compaction, from the job of a [`Mvcc::sweep`] or from one for the same revision: later jobs
-    /// return it. Other hashes are ignored.
-    pub fn remember_hash(&mut self, hash: HashKv) {
-        let is_it = |wanted: &Wanted| wanted.revision == hash.hash_revision && wanted.before == hash.compact_revision;
-        if let Some(at) = self.hashes.wanted.iter().position(is_it) {
-            self.hashes.wanted.remove(at);
-            if self.hashes.stored.len() == COMPACTION_HASHES_MAX {
-                self.hashes.stored.pop_front();
-            }
-            self.hashes.stored.push_back(HashKv { claim: None, ..hash });
-        }
-    }
-
-    /// Requests a hash for the compaction to `revision`, which follows.
-    pub(super) fn want_hash(&mut self, revision: i64) {
-        let hashes = &mut self.hashes;
-        if self.live_bytes <= COMPACTION_HASH_BYTES_MAX && hashes.wanted.len() < COMPACTION_HASHES_MAX {
-            hashes.wanted.push_back(Wanted { before: self.compact_revision, revision, job: None });
-        }
-    }
-
-    /// Returns the floor that the oldest missing hash needs, and, once, the job that computes it.
-    pub(super) fn hash_floor(&mut self, job: &mut Option<HashJob>) -> Option<i64> {
-        loop {
-            let wanted = self.hashes.wanted.front_mut()?;
-            match &wanted.job {
-                None => {
-                    let claim = Arc::new(());
-                    wanted.job = Some(Arc::downgrade(&claim));
-                    let start = HashJob::start(wanted.before, wanted.revision, true);
-                    *job = Some(HashJob { claim: Some(claim), ..start });
-                    return Some(wanted.before);
-                }
-                Some(claim) if claim.strong_count() > 0 => return Some(wanted.before),
-                // The job was dropped: this compaction has no hash.
-                Some(_) => drop(self.hashes.wanted.pop_front()),
-            }
-        }
-    }
 }

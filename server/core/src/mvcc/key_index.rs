@@ -1,4 +1,8 @@
-//! One key with all its retained versions: the newest inline, older ones in a list that most keys do not have.
+//! One key of the index, with all its versions.
+//!
+//! A key's versions form *generations*, as in etcd: a put of a missing key begins one, and a tombstone ends it. Most
+//! keys have a single version, and most reads want the newest. So a [`KeyEntry`] holds the newest version inline, and
+//! allocates a list only for older ones.
 
 use super::tree::Entry;
 use super::{Change, Item, Totals};
@@ -10,24 +14,48 @@ use crate::store::entry::Summary;
 use crate::types::Revision;
 use std::collections::VecDeque;
 
-/// etcd's revision key on disk (8-byte main, `_`, 8-byte sub); counted as part of a revision's size.
+/// The length of etcd's revision key on disk: an 8-byte main revision, `_`, and an 8-byte sub revision.
 const REVISION_KEY_BYTES: u64 = 17;
 
 /// One put or delete of a key.
 #[derive(Clone, Debug)]
 pub(super) struct Version {
-    /// The whole record, or its [stub](Record::stub); its key bytes are the index key.
+    /// The whole record, or its [stub](Record::stub). The index compares the key inside it, and has no copy of its own.
     pub(super) head: Record,
+    /// The two parts of its [`Revision`].
     pub(super) main: i64,
     pub(super) sub: u32,
+    /// The CRC-32C and the length of the whole record, which stay known after an eviction.
     pub(super) crc: u32,
     pub(super) wire_len: u32,
     pub(super) stamp: Stamp,
+    /// Whether `head` is the whole record.
     pub(super) resident: bool,
-    /// Ends its generation: the next put starts a new one.
+    /// Whether it deletes the key.
     pub(super) tombstone: bool,
-    /// Of a key's newest version: the key is in a queue of the cache.
+    /// Whether the key is in a queue of the cache. Only the flag of a key's newest version counts.
     pub(super) is_queued: bool,
+}
+
+/// The place of a put in its generation. Both fields are 0 for a tombstone.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Generation {
+    /// The revision of the generation's first put.
+    pub(super) create_revision: i64,
+    /// The number of puts in the generation, up to and including this one.
+    pub(super) version: i64,
+}
+
+impl Generation {
+    /// The place of a put that creates its key at `revision`.
+    pub(super) fn first(revision: i64) -> Self {
+        Self { create_revision: revision, version: 1 }
+    }
+
+    /// The place of the put that follows this one.
+    pub(super) fn next(self) -> Self {
+        Self { version: self.version + 1, ..self }
+    }
 }
 
 impl Version {
@@ -35,10 +63,17 @@ impl Version {
         Revision::new(self.main, self.sub)
     }
 
-    /// The revision of its generation's first put, and the number of puts since; both 0 for a tombstone. They are read from the
-    /// record, which saves 16 bytes for each version.
-    pub(super) fn generation(&self) -> (i64, i64) {
-        self.head.fields().map_or((0, 0), |fields| (fields.create_revision, fields.version))
+    /// Its place in its generation. Decoding that from the record saves 16 bytes for each version.
+    pub(super) fn generation(&self) -> Generation {
+        match self.head.fields() {
+            Some(fields) => Generation { create_revision: fields.create_revision, version: fields.version },
+            None => Generation::default(),
+        }
+    }
+
+    /// Whether it is a put whose value is in memory.
+    pub(super) fn has_resident_value(&self) -> bool {
+        self.resident && !self.tombstone
     }
 
     /// Its share of the live or unreclaimed bytes.
@@ -59,7 +94,7 @@ impl Version {
         Summary { revision: self.revision(), tombstone: self.tombstone, crc: self.crc, wire_len: self.wire_len }
     }
 
-    /// Replaces the record by its stub, or the reverse; returns what it had.
+    /// Replaces the record by its stub, or the stub by its record. Returns the previous head.
     pub(super) fn replace(&mut self, head: Record, resident: bool) -> Record {
         self.resident = resident;
         std::mem::replace(&mut self.head, head)
@@ -70,16 +105,19 @@ impl Version {
         digest::content(self.revision(), self.crc)
     }
 
+    /// Its share of a range's totals: one key, and its size in a `RangeResponse`. A tombstone has no share.
     pub(super) fn weight(&self) -> Totals {
         if self.tombstone {
             return Totals::default();
         }
-        let len_bytes = u64::from(self.wire_len.max(1).ilog2() / 7 + 1);
-        Totals { keys: 1, framed_bytes: 1 + len_bytes + u64::from(self.wire_len) }
+
+        // A record is framed by a tag of one byte, and by its length as a varint with seven bits in each byte.
+        let length_bytes = u64::from(self.wire_len.max(1).ilog2() / 7 + 1);
+        Totals { keys: 1, framed_bytes: 1 + length_bytes + u64::from(self.wire_len) }
     }
 
     pub(super) fn item(&self) -> Item {
-        let (create_revision, version) = self.generation();
+        let Generation { create_revision, version } = self.generation();
         Item {
             head: self.head.clone(),
             resident: self.resident,
@@ -91,32 +129,32 @@ impl Version {
         }
     }
 
-    /// Bytes of the allocation behind `head`.
+    /// The memory that `head` takes.
     pub(super) fn record_bytes(&self) -> u64 {
-        allocated(self.head.wire().len())
+        allocated_bytes(&self.head)
     }
 
-    /// Whether no reader at or above `compact` needs it; `next` is the key's next version.
+    /// Whether a compaction to revision `compact` makes it garbage. `next` is the key's next version.
     pub(super) fn is_garbage(&self, next: Option<&Version>, compact: i64) -> bool {
         if self.tombstone { self.main < compact } else { next.is_some_and(|next| next.main <= compact) }
     }
 }
 
-/// The size of a revision whose record has `wire_len` bytes.
+/// The size that etcd gives a version whose record has `wire_len` bytes. A tombstone's revision key has one more byte.
 pub(super) fn revision_bytes(wire_len: usize, tombstone: bool) -> u64 {
     wire_len as u64 + REVISION_KEY_BYTES + u64::from(tombstone)
 }
 
-/// The size of an allocation for `len` bytes of wire form, rounded as allocators do.
-pub(super) fn allocated(len: usize) -> u64 {
-    ((len + HEADER_BYTES) as u64).next_multiple_of(16)
+/// The memory that a record or stub takes, rounded up as allocators do.
+pub(super) fn allocated_bytes(record: &Record) -> u64 {
+    ((record.wire().len() + HEADER_BYTES) as u64).next_multiple_of(16)
 }
 
-/// A key; its generations are the stretches between tombstones.
+/// A key with all its versions that are not swept.
 pub(super) struct KeyEntry {
     pub(super) latest: Version,
-    /// Ascending, all below `latest`. Boxed twice, so that a key with one version takes 8 bytes instead of 32; a deque,
-    /// since the sweep removes versions from the front.
+    /// The versions before `latest`, ascending; `None` rather than empty. With the box, a key that has one version
+    /// spends 8 bytes here instead of 32. It is a deque because the sweep removes versions from the front.
     #[allow(clippy::box_collection)]
     older: Option<Box<VecDeque<Version>>>,
 }
@@ -140,7 +178,8 @@ impl KeyEntry {
     /// The version before the one at `revision`.
     pub(super) fn before_mut(&mut self, revision: Revision) -> Option<&mut Version> {
         let older = self.older.as_deref_mut()?;
-        older.get_mut(older.partition_point(|version| version.revision() < revision).checked_sub(1)?)
+        let count_before = older.partition_point(|version| version.revision() < revision);
+        older.get_mut(count_before.checked_sub(1)?)
     }
 
     /// Whether it has a version at exactly `revision`.
@@ -154,48 +193,62 @@ impl KeyEntry {
         if self.latest.revision() == revision {
             return Some(&mut self.latest);
         }
+
         let older = self.older.as_deref_mut()?;
-        older.get_mut(older.binary_search_by_key(&revision, Version::revision).ok()?)
+        let position = older.binary_search_by_key(&revision, Version::revision).ok()?;
+        older.get_mut(position)
     }
 
-    /// The newest version at or below `at`, tombstone or not.
-    pub(super) fn newest(&self, at: i64) -> Option<&Version> {
-        if self.latest.main <= at {
+    /// The newest version at or below `revision`, which may be a tombstone.
+    pub(super) fn newest(&self, revision: i64) -> Option<&Version> {
+        if self.latest.main <= revision {
             return Some(&self.latest);
         }
+
         let older = self.older.as_deref()?;
-        older.partition_point(|version| version.main <= at).checked_sub(1).map(|last| &older[last])
+        let count_up_to = older.partition_point(|version| version.main <= revision);
+        older.get(count_up_to.checked_sub(1)?)
     }
 
-    /// What a reader at `at` sees.
-    pub(super) fn at(&self, at: i64) -> Option<&Version> {
-        self.newest(at).filter(|version| !version.tombstone)
+    /// The version that a reader at `revision` sees; `None` if the key does not exist there.
+    pub(super) fn at(&self, revision: i64) -> Option<&Version> {
+        self.newest(revision).filter(|version| !version.tombstone)
     }
 
+    /// Adds a version, which becomes the newest.
     pub(super) fn push(&mut self, mut version: Version) {
+        debug_assert!(version.revision() > self.latest.revision(), "the versions of a key ascend");
         version.is_queued |= self.latest.is_queued;
-        let older = std::mem::replace(&mut self.latest, version);
-        self.older.get_or_insert_default().push_back(older);
+
+        let previous = std::mem::replace(&mut self.latest, version);
+        self.older.get_or_insert_default().push_back(previous);
     }
 
-    /// Takes out up to `max` garbage versions, never the newest one (see [`KeyEntry::is_dead`]).
-    pub(super) fn prune(&mut self, compact: i64, max: usize, removed: &mut Vec<Version>) {
+    /// Moves up to `versions_max` versions that are garbage at revision `compact` to `removed`. The newest version
+    /// always stays; see [`KeyEntry::is_dead`].
+    pub(super) fn prune(&mut self, compact: i64, versions_max: usize, removed: &mut Vec<Version>) {
         let Some(older) = &mut self.older else { return };
-        let is_garbage = |older: &VecDeque<Version>, at: usize| {
-            older[at].is_garbage(Some(older.get(at + 1).unwrap_or(&self.latest)), compact)
+        let is_garbage = |older: &VecDeque<Version>, position: usize| {
+            let next = older.get(position + 1).unwrap_or(&self.latest);
+            older[position].is_garbage(Some(next), compact)
         };
-        let garbage = (0..older.len().min(max)).take_while(|at| is_garbage(older, *at)).count();
-        removed.extend(older.drain(..garbage));
-        // Only a transaction that changes a key twice leaves garbage after a retained version.
-        let (mut at, mut left) = (0, max - garbage);
-        while left > 0 && at < older.len() && older[at].main <= compact {
-            if is_garbage(older, at) {
-                removed.extend(older.remove(at));
-                left -= 1;
+
+        // Usually all garbage is at the front.
+        let leading = (0..older.len().min(versions_max)).take_while(|&position| is_garbage(older, position)).count();
+        removed.extend(older.drain(..leading));
+
+        // Garbage follows a retained version only if one transaction has changed the key twice.
+        let mut budget = versions_max - leading;
+        let mut position = 0;
+        while budget > 0 && older.get(position).is_some_and(|version| version.main <= compact) {
+            if is_garbage(older, position) {
+                removed.push(older.remove(position).expect("the position is within the list"));
+                budget -= 1;
             } else {
-                at += 1;
+                position += 1;
             }
         }
+
         if older.is_empty() {
             self.older = None;
         } else if older.len() < older.capacity() / 4 {

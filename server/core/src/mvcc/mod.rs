@@ -1,14 +1,23 @@
-//! Multi-version keys: etcd's generations over an order-statistic index.
+//! The multi-version key space: every retained version of every key, with etcd's revisions.
 //!
-//! [`Mvcc`] keeps every retained version of every key in two orders: by key in a `tree` that also counts, and by
-//! revision in a `log` for watches, for the store and for sweeps. Both share one allocation per record.
+//! Clients read a key or a range at any revision that is not compacted, and watch the changes in the order in which
+//! they happened. [`Mvcc`] therefore keeps each version in two orders, which share one allocation per record:
 //!
-//! Only the compact revision decides which versions are retained, not the progress of the sweep. A put is garbage once
-//! a later version of its key is at or below the compact revision. A tombstone is garbage once it is below the compact
-//! revision; the one at it stays, so that a watch from there still sees the DELETE.
+//! - The *index* orders by key (`tree`, `key_index`). It serves reads, and counts any range in O(log n).
+//! - The *revision log* orders by revision (`log`). It serves watches, flushes and sweeps.
 //!
-//! In reading order: `tree`, `key_index`, `log`, `read`, `write`, `compact`, `hash`, `unflushed`, `cache`,
-//! `restore`, `retained`.
+//! A write (`write`) adds a version to both. The keeper later copies it to the database (`unflushed`), and may then
+//! replace the record in memory by a stub without the value (`cache`). A compaction (`compact`) only moves the compact
+//! revision; a sweep removes the garbage afterwards. After a restart, `restore` builds both orders from the records.
+//!
+//! # Invariants
+//!
+//! - The compact revision alone decides which versions are retained. The sweep runs at another pace on each member, so
+//!   no response may depend on its progress.
+//! - A put is garbage once a later version of its key is at or below the compact revision.
+//! - A tombstone is garbage once it is below the compact revision. One at the compact revision stays, so that a watch
+//!   from there still sees the deletion.
+//! - Every key is in memory. A value leaves memory only after it has been flushed.
 
 mod cache;
 mod compact;
@@ -47,7 +56,7 @@ use std::ops::{Add, Sub};
 use tree::Tree;
 use unflushed::Unflushed;
 
-/// One version of a key as a reader sees it.
+/// One version of a key, as a reader sees it.
 #[derive(Clone, Debug)]
 pub struct Item {
     /// The record, or its stub if the value is not in memory.
@@ -72,7 +81,11 @@ impl Item {
         self.head.key()
     }
 
-    /// The whole record, from memory or else from `values`.
+    /// Returns the whole record, from memory or else from `values`. The cache counts this as a read by a client.
+    ///
+    /// # Errors
+    ///
+    /// The database cannot be read, or lacks the record.
     pub fn record(&self, values: &dyn Values) -> Result<Record, Fatal> {
         self.head.touch();
         if self.resident { Ok(self.head.clone()) } else { values.load(self.mod_revision) }
@@ -99,10 +112,10 @@ impl Change {
     }
 }
 
-/// Keys and bytes of a range.
+/// The number and the size of the live keys in a range.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Totals {
-    /// Keys.
+    /// The number of keys.
     pub keys: u64,
     /// Bytes of their records, each with its `RangeResponse.kvs` tag and length.
     pub framed_bytes: u64,
@@ -126,30 +139,37 @@ impl Sub for Totals {
 
 /// The keys and all their retained versions.
 pub struct Mvcc {
+    /// The index: the versions by key.
     keys: Tree<KeyEntry>,
+    /// The versions by revision.
     log: Log,
     revision: i64,
     compact_revision: i64,
+    /// The stamp that new changes get.
+    stamp: Stamp,
+
     /// The database has all retained changes up to this revision. The log keeps later ones, even if they are swept.
     flushed: i64,
     unflushed: Unflushed,
-    /// Of all versions in the index.
-    tally: Tally,
-    /// Sum over the newest versions of the live keys, see [`crate::digest::content`].
-    content_sum: u64,
-    live_bytes: u64,
-    unreclaimed_bytes: u64,
-    /// The log's total garbage at the compact revision.
-    freed_bytes: u64,
-    /// Bytes of the records and stubs in the index, as allocated.
-    record_bytes: u64,
-    /// Versions in the index that are not their key's newest.
-    older_versions: u64,
     sweeper: Sweeper,
     hashes: CompactionHashes,
     cache: Cache,
-    /// The stamp of new changes.
-    stamp: Stamp,
+
+    // Running totals. Each write, compaction, sweep and eviction updates them, so that no query walks the index.
+    /// The tally of all versions in the index.
+    tally: Tally,
+    /// The sum of [`crate::digest::content`] over the newest versions of the live keys.
+    content_sum: u64,
+    /// The bytes of the versions that are not compacted.
+    live_bytes: u64,
+    /// The bytes of the versions that are compacted, but not yet swept.
+    unreclaimed_bytes: u64,
+    /// The log's running total of garbage at the compact revision. The next compaction frees the bytes beyond it.
+    compacted_garbage: u64,
+    /// The bytes that the records and stubs in the index take in memory.
+    record_bytes: u64,
+    /// The number of versions in the index that are not the newest of their key.
+    older_versions: u64,
 }
 
 impl Default for Mvcc {
@@ -166,19 +186,19 @@ impl Mvcc {
             log: Log::default(),
             revision: 1,
             compact_revision: -1,
+            stamp: Stamp::default(),
             flushed: 1,
             unflushed: Unflushed::default(),
+            sweeper: Sweeper::new(-1),
+            hashes: CompactionHashes::default(),
+            cache: Cache::default(),
             tally: Tally::default(),
             content_sum: 0,
             live_bytes: 0,
             unreclaimed_bytes: 0,
-            freed_bytes: 0,
+            compacted_garbage: 0,
             record_bytes: 0,
             older_versions: 0,
-            sweeper: Sweeper::new(-1),
-            hashes: CompactionHashes::default(),
-            cache: Cache::default(),
-            stamp: Stamp::default(),
         }
     }
 
@@ -198,18 +218,18 @@ impl Mvcc {
         self.compact_revision
     }
 
-    /// Keys that live at the newest revision.
+    /// The number of keys that exist at the newest revision.
     pub fn live_keys(&self) -> u64 {
         self.keys.total().keys
     }
 
-    /// Bytes of all revisions that are not compacted: each record's wire form and its key in etcd's revision order
-    /// (17 bytes, a tombstone's 18).
+    /// The bytes of all versions that are not compacted. As in etcd, a version counts with its record's wire form and
+    /// its revision key, which has 17 bytes, or 18 for a tombstone.
     pub fn live_bytes(&self) -> u64 {
         self.live_bytes
     }
 
-    /// Bytes, counted in the same way, of revisions that are compacted and not yet swept.
+    /// The bytes of the versions that are compacted and not yet swept, counted like [`Mvcc::live_bytes`].
     pub fn unreclaimed_bytes(&self) -> u64 {
         self.unreclaimed_bytes
     }
@@ -219,7 +239,7 @@ impl Mvcc {
         self.tally
     }
 
-    /// The sum over the newest version of every live key, in any order; compaction does not change it.
+    /// An order-independent checksum over the newest version of every live key. A compaction does not change it.
     pub fn content_sum(&self) -> u64 {
         self.content_sum
     }

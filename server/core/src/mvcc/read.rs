@@ -1,6 +1,9 @@
-//! Reads at a revision: one key, a range, its totals, and the changes since.
+//! Reads at a revision: one key, a range, the totals of a range, and the changes since.
+//!
+//! A parameter `at` is the revision to read at. The caller has checked it with [`Mvcc::readable`], or holds a view that
+//! keeps the sweep from passing it.
 
-use super::key_index::KeyEntry;
+use super::key_index::{KeyEntry, Version};
 use super::tree::Entry;
 use super::{Change, Item, Mvcc, Totals};
 use crate::limits::{COUNT_CORRECTION_MAX, SLICE_KEYS_MAX};
@@ -12,7 +15,11 @@ use std::cmp::Ordering;
 use std::collections::BTreeSet;
 
 impl Mvcc {
-    /// Checks that `at` (0 or less: now) can be read; returns the revision to read at.
+    /// Returns the revision at which a request for revision `at` reads; 0 or less means the newest.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::FutureRevision`] or [`Error::Compacted`] if that revision is not retained.
     pub fn readable(&self, at: i64) -> Result<i64, Error> {
         match at {
             ..=0 => Ok(self.revision),
@@ -22,7 +29,7 @@ impl Mvcc {
         }
     }
 
-    /// The version of `key` at revision `at` (which is readable).
+    /// The version of `key` at revision `at`; `None` if the key does not exist there.
     pub fn get(&self, key: &[u8], at: i64) -> Option<Item> {
         Some(self.keys.get(key)?.at(at)?.item())
     }
@@ -61,8 +68,10 @@ impl Mvcc {
         None
     }
 
-    /// Visits the keys of one slice with the bytes of their live version and of their history, as they were at
-    /// revision `at` with the compact revision `compact`. Returns the first key of the next slice.
+    /// Measures one slice of `range` as it was at revision `at`, with the compact revision `compact`.
+    ///
+    /// `visit` gets each key, the bytes of its live version, and the bytes of its other retained versions. Returns the
+    /// first key of the next slice.
     pub fn measure_slice(
         &self,
         range: &KeyRange,
@@ -70,28 +79,31 @@ impl Mvcc {
         compact: i64,
         mut visit: impl FnMut(&[u8], u64, u64),
     ) -> Option<Bytes> {
-        let mut visited = 0;
+        let mut versions_visited = 0;
         for entry in self.entries(range) {
-            if visited >= SLICE_KEYS_MAX {
+            if versions_visited >= SLICE_KEYS_MAX {
                 return Some(Bytes::copy_from_slice(entry.key()));
             }
-            let (mut retained, mut next) = (0, None);
+
+            let mut retained_bytes = 0;
+            let mut successor = None;
             for version in entry.versions().rev() {
-                if version.main <= at && !version.is_garbage(next, compact) {
-                    retained += version.size();
+                if version.main <= at && !version.is_garbage(successor, compact) {
+                    retained_bytes += version.size();
                 }
-                next = Some(version);
-                visited += 1;
+                successor = Some(version);
+                versions_visited += 1;
             }
-            if retained > 0 {
-                let live = entry.at(at).map_or(0, |version| version.size());
-                visit(entry.key(), live, retained - live);
+
+            if retained_bytes > 0 {
+                let live_bytes = entry.at(at).map_or(0, Version::size);
+                visit(entry.key(), live_bytes, retained_bytes - live_bytes);
             }
         }
         None
     }
 
-    /// Keys and bytes of `range` at the newest revision, in O(log n).
+    /// The totals of `range` at the newest revision, in O(log n).
     pub fn totals(&self, range: &KeyRange) -> Totals {
         match &range.to {
             _ if range.is_empty() => Totals::default(),
@@ -101,31 +113,36 @@ impl Mvcc {
         }
     }
 
-    /// The same at revision `at`, corrected by the changes since; `None` if there are too many of them.
+    /// The totals of `range` at revision `at`.
+    ///
+    /// The index has only the newest totals, so this corrects them for each key that has changed since. It returns
+    /// `None` if there are more than [`COUNT_CORRECTION_MAX`] changes since; the caller must then scan the range.
     pub fn totals_at(&self, range: &KeyRange, at: i64) -> Option<Totals> {
-        let mut changed = BTreeSet::new();
-        for (seen, key) in self.log.keys_from(Revision::new(at + 1, 0)).enumerate() {
-            if seen == COUNT_CORRECTION_MAX {
+        let mut changed_keys = BTreeSet::new();
+        for (changes_read, key) in self.log.keys_from(Revision::new(at + 1, 0)).enumerate() {
+            if changes_read == COUNT_CORRECTION_MAX {
                 return None;
             }
             if range.contains(key) {
-                changed.insert(key);
+                changed_keys.insert(key);
             }
         }
-        let (mut then, mut now) = (self.totals(range), Totals::default());
-        for entry in changed.into_iter().filter_map(|key| self.keys.get(key)) {
-            then = then + entry.at(at).map(|version| version.weight()).unwrap_or_default();
-            now = now + entry.weight();
+
+        let mut totals = self.totals(range);
+        for entry in changed_keys.into_iter().filter_map(|key| self.keys.get(key)) {
+            let weight_then = entry.at(at).map(Version::weight).unwrap_or_default();
+            totals = totals - entry.weight() + weight_then;
         }
-        Some(then - now)
+        Some(totals)
     }
 
-    /// The retained changes with revision main >= `from`, ascending. Complete for `from` >= compact revision.
+    /// The changes at or after revision `from`, ascending. None is missing if `from` is at least
+    /// [`Mvcc::history_from`].
     pub fn changes(&self, from: i64) -> impl Iterator<Item = Change> {
         self.changes_from(Revision::new(from, 0))
     }
 
-    /// Like [`Mvcc::changes`], from a change within a transaction on.
+    /// Like [`Mvcc::changes`], but can begin within a transaction.
     pub fn changes_from(&self, from: Revision) -> impl Iterator<Item = Change> {
         self.log.iter_from(from)
     }
@@ -147,7 +164,8 @@ impl Mvcc {
         versions.map(|version| (version.item(), version.stamp)).collect()
     }
 
-    pub(super) fn entries<'a>(&'a self, range: &'a KeyRange) -> impl Iterator<Item = &'a KeyEntry> {
+    /// The entries of all keys in `range`, including deleted keys that are not swept.
+    fn entries<'a>(&'a self, range: &'a KeyRange) -> impl Iterator<Item = &'a KeyEntry> {
         self.keys.iter_from(&range.from).take_while(|entry| range.cmp_end(entry.key()) == Ordering::Less)
     }
 }

@@ -1,10 +1,19 @@
-//! Builds the whole index from records in revision order: after a restart, or from a snapshot.
+//! Builds an [`Mvcc`] from stored records, after a restart or from a snapshot.
+//!
+//! The records arrive in revision order. Replaying them as writes would cost a search of the index for each one. A
+//! [`Restore`] instead collects them all, sorts their positions by key, and builds the index bottom-up. The records
+//! themselves stay in revision order, and become the revision log.
+//!
+//! The records come from a disk or a peer, so nothing about them is assumed. Their revisions must ascend, each must
+//! agree with its summary, and the versions of each key must form generations. They may still contain garbage of the
+//! last compaction, which is left out of the index.
 
 use super::Mvcc;
 use super::compact::Sweeper;
-use super::key_index::{KeyEntry, Version};
+use super::key_index::{Generation, KeyEntry, Version};
 use super::tree::Tree;
 use crate::outcome::Fatal;
+use crate::record::Fields;
 use crate::store::entry::{Head, Summary};
 use crate::types::{LeaseId, Revision};
 use bytes::Bytes;
@@ -12,17 +21,18 @@ use bytes::Bytes;
 /// A live key and its lease.
 pub type Attachment = (Bytes, LeaseId);
 
-/// One record. `lease` is kept until all records are read, since only the newest version of a key counts.
-struct Row {
-    version: Version,
-    lease: i64,
-}
-
-/// Gathers the records of a state in revision order.
+/// Collects the records of a state in revision order.
 pub struct Restore {
     revision: i64,
     compact_revision: i64,
     rows: Vec<Row>,
+}
+
+/// One collected record.
+struct Row {
+    version: Version,
+    /// Only the lease of a key's newest version counts, but that version is known only after the last record.
+    lease: i64,
 }
 
 /// The result of a [`Restore`].
@@ -31,48 +41,68 @@ pub struct Restored {
     pub mvcc: Mvcc,
     /// The live keys with a lease, ascending.
     pub attachments: Vec<Attachment>,
-    /// The records that the last compaction made garbage, which are not in the index.
+    /// The records that the last compaction made garbage. They are not in the index.
     pub compacted: Vec<Summary>,
 }
 
 impl Mvcc {
-    /// Restores a state from all its records; errors: see [`Restore::push`].
+    /// Restores a state from all its records at once.
+    ///
+    /// # Errors
+    ///
+    /// [`Fatal::EngineLost`] if no state can have had these revisions and records.
     pub fn restore(
         revision: i64,
         compact_revision: i64,
         records: impl IntoIterator<Item: Into<Head>>,
     ) -> Result<Restored, Fatal> {
         let mut restore = Restore::new(revision, compact_revision)?;
-        records.into_iter().try_for_each(|record| restore.push(record.into()))?;
+        for record in records {
+            restore.push(record.into())?;
+        }
         restore.finish()
     }
 }
 
 impl Restore {
-    /// Begins the state at `revision`; errors: see [`Restore::push`].
+    /// Begins to restore the state at `revision`.
+    ///
+    /// # Errors
+    ///
+    /// [`Fatal::EngineLost`] if no state can have these two revisions.
     pub fn new(revision: i64, compact_revision: i64) -> Result<Self, Fatal> {
         if !(1..i64::MAX).contains(&revision) || compact_revision > revision {
-            return Err(lost(format!("revision {revision} with compact revision {compact_revision}")));
+            return Err(invalid(format!("revision {revision} with compact revision {compact_revision}")));
         }
         Ok(Self { revision, compact_revision, rows: Vec::new() })
     }
 
     /// Takes the next record.
     ///
-    /// - Errors: [`Fatal::EngineLost`] if no state can have had these records.
+    /// # Errors
+    ///
+    /// [`Fatal::EngineLost`] if the record is out of order, or contradicts its summary.
     pub fn push(&mut self, head: Head) -> Result<(), Fatal> {
-        let (at, last) =
-            (head.summary.revision, self.rows.last().map(|row| row.version.revision()).unwrap_or_default());
-        if at <= last || at.main > self.revision {
-            return Err(lost(format!("revision {at} after {last}, the newest being {}", self.revision)));
+        let revision = head.summary.revision;
+        let previous = self.rows.last().map(|row| row.version.revision()).unwrap_or_default();
+        if revision <= previous || revision.main > self.revision {
+            return Err(invalid(format!("revision {revision} after {previous}, the newest being {}", self.revision)));
         }
-        self.rows.push(read_row(head)?);
+
+        self.rows.push(Row::parse(head)?);
         Ok(())
     }
 
-    /// Builds the index; errors: see [`Restore::push`].
+    /// Builds the index and the revision log.
+    ///
+    /// # Errors
+    ///
+    /// [`Fatal::EngineLost`] if the versions of a key do not follow each other.
     pub fn finish(self) -> Result<Restored, Fatal> {
         let Self { revision, compact_revision, rows } = self;
+
+        // The database has all records, and the garbage among them never enters the index. So nothing up to `revision`
+        // is left to flush, to sweep or to evict.
         let mut mvcc = Mvcc::new();
         mvcc.revision = revision;
         mvcc.compact_revision = compact_revision;
@@ -80,118 +110,179 @@ impl Restore {
         mvcc.flushed = mvcc.revision;
         mvcc.cache.history_from = Revision::new(revision + 1, 0);
         mvcc.cache.cached_from = mvcc.cache.history_from;
-        // Positions are sorted instead of rows, which are larger and stay in the order of the revision log.
-        let mut by_key: Vec<(&[u8], usize)> = rows.iter().map(|row| row.version.head.key()).zip(0..).collect();
-        by_key.sort();
-        let (mut garbage, mut attachments) = (vec![None; rows.len()], Vec::new());
-        let (mut compacted, mut failed) = (Vec::new(), None);
-        let entries = by_key.chunk_by(|a, b| a.0 == b.0).filter_map(|positions| {
-            let entry = mvcc.restore_key(&rows, positions, &mut garbage, &mut attachments, &mut compacted);
-            entry.unwrap_or_else(|error| {
-                failed.get_or_insert(error);
-                None
-            })
-        });
-        mvcc.keys = Tree::from_sorted(entries);
-        drop(by_key);
-        for (row, garbage) in rows.into_iter().zip(garbage) {
+
+        let mut builder = IndexBuilder {
+            rows: &rows,
+            log_garbage: vec![None; rows.len()],
+            restored: Restored { mvcc, attachments: Vec::new(), compacted: Vec::new() },
+        };
+        builder.build()?;
+        let IndexBuilder { log_garbage, mut restored, .. } = builder;
+
+        for (row, garbage) in rows.into_iter().zip(log_garbage) {
             if let Some(garbage) = garbage {
-                mvcc.log.push(row.version.change(), garbage.into());
+                restored.mvcc.log.push(row.version.change(), garbage.into());
             }
         }
-        failed.map_or(Ok(Restored { mvcc, attachments, compacted }), Err)
+        Ok(restored)
     }
 }
 
-impl Mvcc {
-    /// Makes the entry of the rows at `positions`, unless all are compacted. For each row that belongs into the revision log, sets
-    /// the `garbage` of a compaction to it.
-    fn restore_key(
-        &mut self,
-        rows: &[Row],
-        positions: &[(&[u8], usize)],
-        garbage: &mut [Option<u32>],
-        attachments: &mut Vec<Attachment>,
-        compacted: &mut Vec<Summary>,
-    ) -> Result<Option<KeyEntry>, Fatal> {
-        let compact = self.compact_revision;
-        let (mut entry, mut lease) = (None::<KeyEntry>, 0);
-        for (n, &(_, at)) in positions.iter().enumerate() {
-            let version = &rows[at].version;
-            if version.is_garbage(positions.get(n + 1).map(|&(_, next)| &rows[next].version), compact) {
-                compacted.push(version.summary());
+/// Builds the index key by key, and computes the running totals on the way.
+struct IndexBuilder<'a> {
+    rows: &'a [Row],
+    /// For each row, the garbage that it adds to the revision log; `None` if the row does not belong there.
+    log_garbage: Vec<Option<u32>>,
+    restored: Restored,
+}
+
+/// A row's key and its position among the rows. These are sorted by key in place of the rows, which are larger.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct KeyedRow<'a> {
+    key: &'a [u8],
+    position: usize,
+}
+
+impl IndexBuilder<'_> {
+    fn build(&mut self) -> Result<(), Fatal> {
+        let rows = self.rows.iter().enumerate();
+        let mut by_key: Vec<_> =
+            rows.map(|(position, row)| KeyedRow { key: row.version.head.key(), position }).collect();
+        by_key.sort();
+
+        // The tree takes the entries as they are made, so that they are never all in memory twice.
+        let mut first_error = None;
+        let entries = by_key.chunk_by(|a, b| a.key == b.key).filter_map(|key_rows| match self.build_entry(key_rows) {
+            Ok(entry) => entry,
+            Err(error) => {
+                first_error.get_or_insert(error);
+                None
+            }
+        });
+        self.restored.mvcc.keys = Tree::from_sorted(entries);
+
+        first_error.map_or(Ok(()), Err)
+    }
+
+    /// Makes the entry of one key from its rows, which ascend by revision. Returns `None` if all of them are garbage.
+    fn build_entry(&mut self, key_rows: &[KeyedRow<'_>]) -> Result<Option<KeyEntry>, Fatal> {
+        let rows = self.rows;
+        let compact_revision = self.restored.mvcc.compact_revision;
+
+        let mut entry: Option<KeyEntry> = None;
+        let mut lease = 0;
+        let mut positions = key_rows.iter().map(|row| row.position).peekable();
+        while let Some(position) = positions.next() {
+            let version = &rows[position].version;
+            let successor = positions.peek().map(|&next| &rows[next].version);
+            if version.is_garbage(successor, compact_revision) {
+                self.restored.compacted.push(version.summary());
                 continue;
             }
+
             let previous = entry.as_ref().map(|entry| &entry.latest);
-            check_generation(previous, version, compact)?;
-            self.live_bytes += version.size();
-            self.tally.add(version.summary());
-            self.record_bytes += version.record_bytes();
-            self.older_versions += u64::from(previous.is_some());
-            if version.main >= compact {
-                let superseded = previous.filter(|previous| !previous.tombstone).map_or(0, Version::size);
-                let own = if version.tombstone { version.size() } else { 0 };
-                garbage[at] = Some(u32::try_from(superseded + own).expect("a record is far below 2 GiB"));
-            }
-            lease = rows[at].lease;
+            check_generation(previous, version, compact_revision)?;
+            self.count_version(position, previous);
+
+            lease = rows[position].lease;
             match &mut entry {
                 Some(entry) => entry.push(version.clone()),
                 None => entry = Some(KeyEntry::new(version.clone())),
             }
         }
-        if let Some(latest) = entry.as_ref().map(|entry| &entry.latest).filter(|latest| !latest.tombstone) {
-            self.content_sum = self.content_sum.wrapping_add(latest.content());
-            self.cache.cold_keys += u64::from(!latest.resident);
-            if lease != 0 {
-                attachments.push((Bytes::copy_from_slice(latest.head.key()), LeaseId(lease)));
-            }
+
+        if let Some(entry) = &entry
+            && !entry.latest.tombstone
+        {
+            self.count_live_key(&entry.latest, lease);
         }
         Ok(entry)
     }
-}
 
-fn read_row(Head { summary, record: head, lease, stamp }: Head) -> Result<Row, Fatal> {
-    let Summary { revision: at, tombstone, crc, wire_len } = summary;
-    let fields = head.fields().ok_or_else(|| lost(format!("record {at} is not a KeyValue")))?;
-    // A stub is shorter than its record, since it lacks at least the revision.
-    let resident = head.wire().len() == wire_len as usize;
-    let fits = match tombstone {
-        true => resident && (fields.create_revision, fields.mod_revision, fields.version, lease) == (0, 0, 0, 0),
-        // An etcd restore with a raised revision leaves one put with an empty record.
-        false if wire_len == 0 => resident,
-        false => {
-            (!resident || fields.mod_revision == at.main)
-                && (1..=at.main).contains(&fields.create_revision)
-                && fields.version >= 1
+    /// Adds the retained row at `position` to the totals. `previous` is the retained version of its key before it.
+    fn count_version(&mut self, position: usize, previous: Option<&Version>) {
+        let version = &self.rows[position].version;
+        let mvcc = &mut self.restored.mvcc;
+        mvcc.live_bytes += version.size();
+        mvcc.tally.add(version.summary());
+        mvcc.record_bytes += version.record_bytes();
+        mvcc.older_versions += u64::from(previous.is_some());
+
+        if version.main >= mvcc.compact_revision {
+            let replaced_bytes = previous.filter(|previous| !previous.tombstone).map_or(0, Version::size);
+            let tombstone_bytes = if version.tombstone { version.size() } else { 0 };
+            let garbage = u32::try_from(replaced_bytes + tombstone_bytes).expect("a record is far below 2 GiB");
+            self.log_garbage[position] = Some(garbage);
         }
-    };
-    if !fits {
-        return Err(lost(format!("record {at} has the wrong revisions or version, tombstone: {tombstone}")));
     }
-    let Revision { main, sub } = at;
-    Ok(Row { version: Version { head, main, sub, crc, wire_len, stamp, resident, tombstone, is_queued: false }, lease })
+
+    /// Adds a key that exists at the newest revision to the totals, and attaches it to its lease.
+    fn count_live_key(&mut self, latest: &Version, lease: i64) {
+        let mvcc = &mut self.restored.mvcc;
+        mvcc.content_sum = mvcc.content_sum.wrapping_add(latest.content());
+        mvcc.cache.cold_keys += u64::from(!latest.resident);
+
+        if lease != 0 {
+            self.restored.attachments.push((Bytes::copy_from_slice(latest.head.key()), LeaseId(lease)));
+        }
+    }
 }
 
-/// Checks that a put continues the generation before it or begins a new one. Only versions at or below the compact
-/// revision may lack their predecessors.
-fn check_generation(previous: Option<&Version>, version: &Version, compact: i64) -> Result<(), Fatal> {
-    let (created, puts) = version.generation();
-    let first = (created, puts) == (version.main, 1);
-    let fits = match previous {
+impl Row {
+    /// Checks a record or stub against its summary.
+    fn parse(head: Head) -> Result<Self, Fatal> {
+        let Head { summary, record, lease, stamp } = head;
+        let Summary { revision, tombstone, crc, wire_len } = summary;
+        let Some(Fields { create_revision, mod_revision, version, .. }) = record.fields() else {
+            return Err(invalid(format!("record {revision} is not a KeyValue")));
+        };
+
+        // A stub is shorter than its record, since it lacks at least the mod revision.
+        let resident = record.wire().len() == wire_len as usize;
+        let is_consistent = if tombstone {
+            resident && [create_revision, mod_revision, version, lease] == [0; 4]
+        } else if wire_len == 0 {
+            // An etcd restore with a raised revision leaves one put with an empty record.
+            resident
+        } else {
+            let has_own_revision = !resident || mod_revision == revision.main;
+            has_own_revision && (1..=revision.main).contains(&create_revision) && version >= 1
+        };
+        if !is_consistent {
+            return Err(invalid(format!(
+                "record {revision} has the wrong revisions or version, tombstone: {tombstone}"
+            )));
+        }
+
+        let Revision { main, sub } = revision;
+        let version = Version { head: record, main, sub, crc, wire_len, stamp, resident, tombstone, is_queued: false };
+        Ok(Self { version, lease })
+    }
+}
+
+/// Checks that `version` can follow `previous`, the retained version of its key before it.
+fn check_generation(previous: Option<&Version>, version: &Version, compact_revision: i64) -> Result<(), Fatal> {
+    let generation = version.generation();
+    let creates_key = generation == Generation::first(version.main);
+
+    let can_follow = match previous {
+        // The empty record of an etcd restore has no generation.
         _ if version.wire_len == 0 => true,
         Some(previous) if version.tombstone => !previous.tombstone,
-        Some(previous) if !previous.tombstone => previous.generation() == (created, puts - 1),
-        Some(_) => first,
-        None if version.main > compact => first && !version.tombstone,
+        Some(previous) if previous.tombstone => creates_key,
+        Some(previous) => previous.generation() == Generation { version: generation.version - 1, ..generation },
+        None if version.main > compact_revision => creates_key && !version.tombstone,
+        // A compaction has removed the versions before this one.
         None => true,
     };
-    if fits {
-        return Ok(());
+    if !can_follow {
+        let previous = previous.map(Version::revision);
+        return Err(invalid(format!("record {} does not follow {previous:?}", version.revision())));
     }
-    let what = format!("record {} does not follow {:?}", version.revision(), previous.map(Version::revision));
-    Err(lost(what))
+    Ok(())
 }
 
-fn lost(detail: String) -> Fatal {
+/// The error for records that no state can have had.
+fn invalid(detail: String) -> Fatal {
     Fatal::EngineLost(format!("restore the keys: {detail}"))
 }

@@ -1,6 +1,11 @@
-//! Lists all versions that one state retains, slice by slice, while the state moves on.
+//! Lists all versions that the state retains at one revision.
+//!
+//! The list is as long as the history, and apply must not wait for it. So [`Retained`] visits the index in slices, and
+//! the state moves on between them. Later writes do not disturb the list, since it ignores versions above its revision.
+//! Later compactions do not either, as long as the caller holds the sweep back.
 
 use super::Mvcc;
+use super::key_index::KeyEntry;
 use super::tree::Entry as _;
 use crate::limits::SLICE_KEYS_MAX;
 use crate::outcome::Error;
@@ -10,61 +15,75 @@ use crate::types::Revision;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 
-/// The versions of the state at which it began. Until their values are read, [`Mvcc::sweep`] must be called with a
-/// floor of at most that state's compact revision.
+/// The versions that the state retained when the listing began.
+///
+/// Until their values are read, [`Mvcc::sweep`] must be called with a floor of at most that state's compact revision.
 pub struct Retained {
     revision: i64,
     compact_revision: i64,
-    /// The first key of the next slice.
-    next: Option<Bytes>,
+    /// The first key of the next slice; `None` after the last slice.
+    next_key: Option<Bytes>,
     versions: Vec<Summary>,
+    /// The records of those versions that were not flushed when they were listed.
     unflushed: BTreeMap<Revision, Record>,
 }
 
 impl Retained {
-    /// Begins at the present state.
+    /// Begins to list the present state.
     pub fn new(mvcc: &Mvcc) -> Self {
         Self {
             revision: mvcc.revision,
             compact_revision: mvcc.compact_revision,
-            next: Some(Bytes::new()),
+            next_key: Some(Bytes::new()),
             versions: Vec::with_capacity(usize::try_from(mvcc.tally.records).unwrap_or(0)),
             unflushed: BTreeMap::new(),
         }
     }
 
-    /// Visits up to [`SLICE_KEYS_MAX`] keys; returns whether there are more.
+    /// Visits up to [`SLICE_KEYS_MAX`] keys, and returns whether there are more.
     ///
-    /// - Errors: [`Error::Compacted`] if the sweep has passed the floor.
+    /// # Errors
+    ///
+    /// [`Error::Compacted`] if the sweep has passed the floor.
     pub fn step(&mut self, mvcc: &Mvcc) -> Result<bool, Error> {
-        let Some(from) = self.next.take() else { return Ok(false) };
-        if mvcc.sweep_target() > self.compact_revision {
+        let Some(first_key) = self.next_key.take() else { return Ok(false) };
+        if mvcc.history_from() > self.compact_revision {
             return Err(Error::Compacted);
         }
-        for (visited, entry) in mvcc.keys.iter_from(&from).enumerate() {
+
+        for (visited, entry) in mvcc.keys.iter_from(&first_key).enumerate() {
             if visited == SLICE_KEYS_MAX {
-                self.next = Some(Bytes::copy_from_slice(entry.key()));
+                self.next_key = Some(Bytes::copy_from_slice(entry.key()));
                 break;
             }
-            let mut versions = entry.versions().take_while(|version| version.main <= self.revision).peekable();
-            while let Some(version) = versions.next() {
-                if version.is_garbage(versions.peek().copied(), self.compact_revision) {
-                    continue;
-                }
-                self.versions.push(version.summary());
-                if version.main > mvcc.flushed {
-                    self.unflushed.insert(version.revision(), version.head.clone());
-                }
-            }
+            self.collect_versions(entry, mvcc.flushed);
         }
-        Ok(self.next.is_some())
+        Ok(self.next_key.is_some())
     }
 
-    /// Returns the versions in revision order, and the records among them that the database may lack; needs no lock.
+    fn collect_versions(&mut self, entry: &KeyEntry, flushed: i64) {
+        let mut versions = entry.versions().take_while(|version| version.main <= self.revision).peekable();
+        while let Some(version) = versions.next() {
+            let successor = versions.peek().copied();
+            if version.is_garbage(successor, self.compact_revision) {
+                continue;
+            }
+
+            self.versions.push(version.summary());
+            if version.main > flushed {
+                self.unflushed.insert(version.revision(), version.head.clone());
+            }
+        }
+    }
+
+    /// Returns the versions in revision order, and the records among them that the database may lack. This needs no
+    /// lock on the state.
     ///
-    /// - Panics: steps are missing.
+    /// # Panics
+    ///
+    /// If [`Retained::step`] has not visited all keys.
     pub fn finish(mut self) -> (Vec<Summary>, BTreeMap<Revision, Record>) {
-        assert!(self.next.is_none(), "the list ends after its last step");
+        assert!(self.next_key.is_none(), "the list ends after its last step");
         self.versions.sort_unstable_by_key(|version| version.revision);
         (self.versions, self.unflushed)
     }

@@ -1,38 +1,44 @@
-//! An ordered B+-tree with weights: it counts the keys and bytes of any range in O(log n).
+//! An in-memory B+-tree that counts the keys and bytes of any range in O(log n).
 //!
-//! Entries have their own key and weight. Inner nodes keep for each child a separator and the sum of the child's
-//! weights. The separator is a copied short prefix of a key, so that it does not keep a record alive.
+//! Every range response has the count of all keys in the range, even if the client asked only for a page of them. With
+//! a plain ordered map, each page would walk the whole range. Here every entry has a *weight* ([`Totals`]), and an
+//! inner node keeps the sum of the weights under each child. The weight of all entries below a key is then the sum of
+//! the siblings to the left of one path from the root, and the weight of a range is the difference of two such sums.
+//!
+//! Entries contain their own keys. The separators in inner nodes are short copied prefixes, so that they keep no record
+//! alive.
+//!
+//! # Invariants
+//!
+//! - Keys are unique, and ascend in byte order.
+//! - All leaves have the same depth, and no node has more than [`FANOUT`] entries or children.
+//! - Separators and weights are as [`Inner`] describes them.
 
 use super::Totals;
 
-/// Entries of a leaf and children of an inner node, at most.
+/// The most entries of a leaf, and the most children of an inner node.
 const FANOUT: usize = 64;
 
-/// A smaller node is joined with a neighbour.
-const SMALL: usize = FANOUT / 3;
+/// A node that shrinks below this length is merged with a neighbour.
+const MERGE_BELOW: usize = FANOUT / 3;
 
-/// Entries of the nodes that [`Tree::from_sorted`] makes: nearly full, with room for the next inserts.
-const FILL: usize = FANOUT - FANOUT / 8;
+/// The length of the nodes that [`Tree::from_sorted`] makes: nearly full, with room for the next inserts.
+const BULK_FILL: usize = FANOUT - FANOUT / 8;
 
-/// A leaf's allocation grows in steps of so many bytes, which are the size classes of allocators. Leaves take most of
-/// the tree's memory, and are often half empty.
+/// A leaf's allocation grows in steps of this size, which match the size classes of allocators. Doubling would waste
+/// much: leaves take most of the tree's memory, and are often half empty.
 const LEAF_STEP_BYTES: usize = 512;
-
-/// Entries that a leaf of `len` has room for.
-fn room<E>(len: usize) -> usize {
-    (len * size_of::<E>()).next_multiple_of(LEAF_STEP_BYTES) / size_of::<E>()
-}
 
 /// An entry of a tree.
 pub(super) trait Entry {
-    /// The key; it must not change while the entry is in a tree.
+    /// The key. It must not change while the entry is in a tree.
     fn key(&self) -> &[u8];
 
-    /// Its summands.
+    /// The entry's share of the totals of a range.
     fn weight(&self) -> Totals;
 }
 
-/// The tree; unique keys, ascending byte order.
+/// An ordered set of entries, with the sums of their weights.
 pub(super) struct Tree<E> {
     root: Node<E>,
     len: usize,
@@ -43,20 +49,44 @@ enum Node<E> {
     Inner(Box<Inner<E>>),
 }
 
-/// Invariants: the three vectors have one length, at least 1; `weights[i]` is the sum over `children[i]`; for i > 0
-/// all keys of `children[i - 1]` are below `least[i]`, and all keys of `children[i]` at or above it. `least[0]` is
-/// unused.
+/// An inner node. Its three vectors have the same length, which is at least 1.
 struct Inner<E> {
-    least: Vec<Box<[u8]>>,
+    /// All keys under `children[i - 1]` are below `separators[i]`, and all keys under `children[i]` are at or above it.
+    /// `separators[0]` is unused.
+    separators: Vec<Box<[u8]>>,
+    /// `weights[i]` is the weight of all entries under `children[i]`.
     weights: Vec<Totals>,
     children: Vec<Node<E>>,
 }
 
-/// The right half of a split node, with the separator between the halves.
-struct Right<E> {
-    least: Box<[u8]>,
+/// A node on its way into or out of a parent, with the separator and the weight that the parent keeps for it.
+struct Child<E> {
+    separator: Box<[u8]>,
     weight: Totals,
     node: Node<E>,
+}
+
+impl<E: Entry> Child<E> {
+    fn new(separator: Box<[u8]>, node: Node<E>) -> Self {
+        Self { separator, weight: node.weight(), node }
+    }
+}
+
+/// The result of [`Node::update`], from which each ancestor corrects its weight.
+struct Updated<R> {
+    result: R,
+    old_weight: Totals,
+    new_weight: Totals,
+}
+
+/// The result of [`Node::insert`].
+enum Inserted<E> {
+    /// The key is new, and the node had room.
+    Added,
+    /// The key is new, and the node has split. The parent must adopt this right part.
+    Split(Child<E>),
+    /// The key existed, with this entry.
+    Replaced(E),
 }
 
 impl<E: Entry> Tree<E> {
@@ -65,48 +95,63 @@ impl<E: Entry> Tree<E> {
         Self { root: Node::Leaf(Vec::new()), len: 0 }
     }
 
-    /// Builds a tree from entries with strictly ascending keys, in O(n).
+    /// Builds a tree bottom-up, in O(n).
     ///
-    /// - Panics: if the keys do not ascend, which is the caller's bug.
+    /// # Panics
+    ///
+    /// If the keys of `entries` do not strictly ascend.
     pub(super) fn from_sorted(entries: impl IntoIterator<Item = E>) -> Self {
-        let (mut level, mut len) = (Vec::<Right<E>>::new(), 0);
-        let mut entries = entries.into_iter().peekable();
-        let mut last: Option<Box<[u8]>> = None;
-        while entries.peek().is_some() {
-            let mut leaf = Vec::with_capacity(room::<E>(FILL));
-            leaf.extend(entries.by_ref().take(FILL));
-            len += leaf.len();
-            assert!(
-                last.as_deref().into_iter().chain(leaf.iter().map(E::key)).is_sorted_by(|a, b| a < b),
-                "keys must ascend"
-            );
-            let least = match &last {
-                Some(last) => separator(last, leaf[0].key()),
-                None => Box::default(),
-            };
-            last = leaf.last().map(|entry| entry.key().into());
-            let node = Node::Leaf(leaf);
-            level.push(Right { least, weight: node.weight(), node });
-        }
+        let mut level = Self::build_leaves(entries);
+        let len = level.iter().map(|leaf| leaf.node.len()).sum();
+
         while level.len() > 1 {
-            let mut above = Vec::with_capacity(level.len() / FILL + 1);
-            let mut nodes = level.into_iter().peekable();
-            while let Some(first) = nodes.peek_mut() {
-                let least = std::mem::take(&mut first.least);
-                let mut inner = Inner::with_capacity();
-                for right in nodes.by_ref().take(FILL) {
-                    inner.insert(inner.children.len(), right);
-                }
-                let node = Node::Inner(inner);
-                above.push(Right { least, weight: node.weight(), node });
-            }
-            level = above;
+            level = Self::build_parents(level);
         }
-        let root = level.pop().map_or_else(|| Node::Leaf(Vec::new()), |right| right.node);
-        Self { root, len }
+
+        match level.pop() {
+            Some(root) => Self { root: root.node, len },
+            None => Self::new(),
+        }
     }
 
-    /// Number of entries.
+    fn build_leaves(entries: impl IntoIterator<Item = E>) -> Vec<Child<E>> {
+        let mut leaves = Vec::new();
+        let mut previous_key: Option<Box<[u8]>> = None;
+        let mut entries = entries.into_iter().peekable();
+        while entries.peek().is_some() {
+            let mut leaf = Vec::with_capacity(leaf_capacity::<E>(BULK_FILL));
+            leaf.extend(entries.by_ref().take(BULK_FILL));
+
+            let keys = previous_key.as_deref().into_iter().chain(leaf.iter().map(E::key));
+            assert!(keys.is_sorted_by(|a, b| a < b), "keys must ascend");
+
+            let separator = match &previous_key {
+                Some(previous_key) => shortest_separator(previous_key, leaf[0].key()),
+                None => Box::default(),
+            };
+            previous_key = leaf.last().map(|entry| entry.key().into());
+            leaves.push(Child::new(separator, Node::Leaf(leaf)));
+        }
+        leaves
+    }
+
+    fn build_parents(children: Vec<Child<E>>) -> Vec<Child<E>> {
+        let mut parents = Vec::with_capacity(children.len() / BULK_FILL + 1);
+        let mut children = children.into_iter().peekable();
+        while let Some(first) = children.peek_mut() {
+            // The separator of a first child moves up to its parent.
+            let separator = std::mem::take(&mut first.separator);
+
+            let mut inner = Inner::empty();
+            for child in children.by_ref().take(BULK_FILL) {
+                inner.insert_child(inner.children.len(), child);
+            }
+            parents.push(Child::new(separator, Node::Inner(inner)));
+        }
+        parents
+    }
+
+    /// The number of entries.
     pub(super) fn len(&self) -> usize {
         self.len
     }
@@ -117,40 +162,48 @@ impl<E: Entry> Tree<E> {
         loop {
             match node {
                 Node::Inner(inner) => node = &inner.children[inner.route(key)],
-                Node::Leaf(entries) => return find(entries, key).ok().map(|at| &entries[at]),
+                Node::Leaf(entries) => return search(entries, key).ok().map(|position| &entries[position]),
             }
         }
     }
 
-    /// Changes the entry of `key` in place, and the sums with it; `None` if there is none.
+    /// Calls `change` on the entry of `key`, and corrects the weights above it. Returns `None` if there is no such
+    /// entry.
     pub(super) fn update<R>(&mut self, key: &[u8], change: impl FnOnce(&mut E) -> R) -> Option<R> {
-        self.root.update(key, change).map(|(result, _, _)| result)
+        self.root.update(key, change).map(|updated| updated.result)
     }
 
-    /// Inserts `entry`; returns the one it replaces.
+    /// Inserts `entry`, and returns the entry that had its key before.
     pub(super) fn insert(&mut self, entry: E) -> Option<E> {
-        let (replaced, right) = self.root.insert(entry);
-        if let Some(right) = right {
-            let left = std::mem::replace(&mut self.root, Node::Inner(Inner::with_capacity()));
-            let weight = left.weight();
-            if let Node::Inner(root) = &mut self.root {
-                root.insert(0, Right { least: Box::default(), weight, node: left });
-                root.insert(1, right);
-            }
+        match self.root.insert(entry) {
+            Inserted::Replaced(replaced) => return Some(replaced),
+            Inserted::Split(right) => self.grow(right),
+            Inserted::Added => {}
         }
-        self.len += usize::from(replaced.is_none());
-        replaced
+        self.len += 1;
+        None
+    }
+
+    /// Adds a level after the root has split. `right` is the part that was split off.
+    fn grow(&mut self, right: Child<E>) {
+        let left = std::mem::replace(&mut self.root, Node::Leaf(Vec::new()));
+
+        let mut root = Inner::empty();
+        root.insert_child(0, Child::new(Box::default(), left));
+        root.insert_child(1, right);
+        self.root = Node::Inner(root);
     }
 
     /// Removes and returns the entry of `key`.
     pub(super) fn remove(&mut self, key: &[u8]) -> Option<E> {
         let removed = self.root.remove(key)?;
         self.len -= 1;
-        while let Node::Inner(inner) = &mut self.root {
-            if inner.children.len() > 1 {
-                break;
-            }
-            self.root = inner.children.pop().expect("an inner node has a child");
+
+        // A root with a single child gives way to that child.
+        while let Node::Inner(root) = &mut self.root
+            && root.children.len() <= 1
+        {
+            self.root = root.children.pop().expect("an inner node has a child");
         }
         Some(removed)
     }
@@ -162,17 +215,18 @@ impl<E: Entry> Tree<E> {
 
     /// The weight of all entries with a key below `key`.
     pub(super) fn below(&self, key: &[u8]) -> Totals {
-        let (mut sum, mut node) = (Totals::default(), &self.root);
+        let mut weight = Totals::default();
+        let mut node = &self.root;
         loop {
             match node {
                 Node::Inner(inner) => {
-                    let at = inner.route(key);
-                    sum = inner.weights[..at].iter().fold(sum, |sum, weight| sum + *weight);
-                    node = &inner.children[at];
+                    let position = inner.route(key);
+                    weight = weight + sum(inner.weights[..position].iter().copied());
+                    node = &inner.children[position];
                 }
                 Node::Leaf(entries) => {
-                    let at = entries.partition_point(|entry| entry.key() < key);
-                    return entries[..at].iter().fold(sum, |sum, entry| sum + entry.weight());
+                    let position = entries.partition_point(|entry| entry.key() < key);
+                    return weight + sum(entries[..position].iter().map(E::weight));
                 }
             }
         }
@@ -180,17 +234,18 @@ impl<E: Entry> Tree<E> {
 
     /// Iterates over the entries with a key at or above `from`, ascending.
     pub(super) fn iter_from(&self, from: &[u8]) -> Iter<'_, E> {
-        let (mut stack, mut node) = (Vec::new(), &self.root);
+        let mut stack = Vec::new();
+        let mut node = &self.root;
         loop {
             match node {
                 Node::Inner(inner) => {
-                    let at = inner.route(from);
-                    stack.push(inner.children[at + 1..].iter());
-                    node = &inner.children[at];
+                    let position = inner.route(from);
+                    stack.push(inner.children[position + 1..].iter());
+                    node = &inner.children[position];
                 }
                 Node::Leaf(entries) => {
-                    let at = entries.partition_point(|entry| entry.key() < from);
-                    return Iter { stack, leaf: entries[at..].iter() };
+                    let position = entries.partition_point(|entry| entry.key() < from);
+                    return Iter { stack, leaf: entries[position..].iter() };
                 }
             }
         }
@@ -198,6 +253,7 @@ impl<E: Entry> Tree<E> {
 }
 
 impl<E: Entry> Node<E> {
+    /// The number of its own entries or children.
     fn len(&self) -> usize {
         match self {
             Self::Leaf(entries) => entries.len(),
@@ -207,118 +263,141 @@ impl<E: Entry> Node<E> {
 
     fn weight(&self) -> Totals {
         match self {
-            Self::Leaf(entries) => entries.iter().fold(Totals::default(), |sum, entry| sum + entry.weight()),
-            Self::Inner(inner) => inner.weights.iter().fold(Totals::default(), |sum, weight| sum + *weight),
+            Self::Leaf(entries) => sum(entries.iter().map(E::weight)),
+            Self::Inner(inner) => sum(inner.weights.iter().copied()),
         }
     }
 
-    fn update<R>(&mut self, key: &[u8], change: impl FnOnce(&mut E) -> R) -> Option<(R, Totals, Totals)> {
+    fn update<R>(&mut self, key: &[u8], change: impl FnOnce(&mut E) -> R) -> Option<Updated<R>> {
         match self {
             Self::Leaf(entries) => {
-                let at = find(entries, key).ok()?;
-                let entry = &mut entries[at];
-                let before = entry.weight();
+                let position = search(entries, key).ok()?;
+                let entry = &mut entries[position];
+
+                let old_weight = entry.weight();
                 let result = change(entry);
-                Some((result, before, entry.weight()))
+                Some(Updated { result, old_weight, new_weight: entry.weight() })
             }
             Self::Inner(inner) => {
-                let at = inner.route(key);
-                let (result, before, after) = inner.children[at].update(key, change)?;
-                inner.weights[at] = inner.weights[at] - before + after;
-                Some((result, before, after))
+                let position = inner.route(key);
+                let updated = inner.children[position].update(key, change)?;
+
+                inner.weights[position] = inner.weights[position] - updated.old_weight + updated.new_weight;
+                Some(updated)
             }
         }
     }
 
-    fn insert(&mut self, entry: E) -> (Option<E>, Option<Right<E>>) {
+    fn insert(&mut self, entry: E) -> Inserted<E> {
         match self {
             Self::Leaf(entries) => {
-                let at = match find(entries, entry.key()) {
-                    Ok(at) => return (Some(std::mem::replace(&mut entries[at], entry)), None),
-                    Err(at) => at,
+                let position = match search(entries, entry.key()) {
+                    Ok(position) => return Inserted::Replaced(std::mem::replace(&mut entries[position], entry)),
+                    Err(position) => position,
                 };
-                // Keys that arrive in ascending order fill their leaves completely instead of half.
-                let middle = if at == FANOUT { at } else { FANOUT / 2 };
+
                 if entries.len() == entries.capacity() {
-                    entries.reserve_exact(room::<E>(entries.len() + 1) - entries.len());
+                    entries.reserve_exact(leaf_capacity::<E>(entries.len() + 1) - entries.len());
                 }
-                entries.insert(at, entry);
-                (None, (entries.len() > FANOUT).then(|| self.split(middle)))
+                entries.insert(position, entry);
+                self.split_if_overfull(position)
             }
             Self::Inner(inner) => {
-                let at = inner.route(entry.key());
-                let added = entry.weight();
-                let (replaced, right) = inner.children[at].insert(entry);
-                let gone = replaced.as_ref().map(E::weight).unwrap_or_default();
-                inner.weights[at] = inner.weights[at] + added - gone;
-                let Some(right) = right else { return (replaced, None) };
-                inner.weights[at] = inner.weights[at] - right.weight;
-                inner.insert(at + 1, right);
-                let middle = if at + 1 == FANOUT { FANOUT } else { FANOUT / 2 };
-                (replaced, (inner.children.len() > FANOUT).then(|| self.split(middle)))
+                let position = inner.route(entry.key());
+                inner.weights[position] = inner.weights[position] + entry.weight();
+
+                match inner.children[position].insert(entry) {
+                    Inserted::Added => Inserted::Added,
+                    Inserted::Replaced(replaced) => {
+                        inner.weights[position] = inner.weights[position] - replaced.weight();
+                        Inserted::Replaced(replaced)
+                    }
+                    Inserted::Split(right) => {
+                        inner.adopt_split(position, right);
+                        self.split_if_overfull(position + 1)
+                    }
+                }
             }
         }
+    }
+
+    /// Splits the node if the entry or child that was just inserted at `position` has made it too long.
+    fn split_if_overfull(&mut self, position: usize) -> Inserted<E> {
+        if self.len() <= FANOUT {
+            return Inserted::Added;
+        }
+
+        // An append splits off only the new item, so that ascending keys leave full nodes behind, not half-full ones.
+        let is_append = position == FANOUT;
+        let left_len = if is_append { FANOUT } else { FANOUT / 2 };
+        Inserted::Split(self.split(left_len))
     }
 
     fn remove(&mut self, key: &[u8]) -> Option<E> {
         match self {
             Self::Leaf(entries) => {
-                let removed = entries.remove(find(entries, key).ok()?);
-                if entries.capacity() >= 2 * room::<E>(entries.len()) {
-                    entries.shrink_to(room::<E>(entries.len()));
+                let position = search(entries, key).ok()?;
+                let removed = entries.remove(position);
+
+                let needed_capacity = leaf_capacity::<E>(entries.len());
+                if entries.capacity() >= 2 * needed_capacity {
+                    entries.shrink_to(needed_capacity);
                 }
                 Some(removed)
             }
             Self::Inner(inner) => {
-                let at = inner.route(key);
-                let removed = inner.children[at].remove(key)?;
-                inner.weights[at] = inner.weights[at] - removed.weight();
-                if inner.children[at].len() < SMALL {
-                    inner.join(at);
+                let position = inner.route(key);
+                let removed = inner.children[position].remove(key)?;
+
+                inner.weights[position] = inner.weights[position] - removed.weight();
+                if inner.children[position].len() < MERGE_BELOW {
+                    inner.merge_with_neighbour(position);
                 }
                 Some(removed)
             }
         }
     }
 
-    /// Splits off the entries from `at` on (0 < `at` < length).
-    fn split(&mut self, at: usize) -> Right<E> {
+    /// Keeps the first `left_len` entries or children, and returns the others as a new node.
+    fn split(&mut self, left_len: usize) -> Child<E> {
+        debug_assert!(0 < left_len && left_len < self.len(), "a split leaves no node empty");
         match self {
             Self::Leaf(entries) => {
-                let least = separator(entries[at - 1].key(), entries[at].key());
-                let mut right = Vec::with_capacity(room::<E>(entries.len() - at));
-                right.extend(entries.drain(at..));
-                // A new allocation: allocators do not shrink one that stays half full.
-                let mut left = Vec::with_capacity(room::<E>(at));
+                let separator = shortest_separator(entries[left_len - 1].key(), entries[left_len].key());
+                let mut right = Vec::with_capacity(leaf_capacity::<E>(entries.len() - left_len));
+                right.extend(entries.drain(left_len..));
+
+                // The left part moves too, because allocators do not shrink an allocation that stays half full.
+                let mut left = Vec::with_capacity(leaf_capacity::<E>(left_len));
                 left.append(entries);
                 *entries = left;
-                let node = Self::Leaf(right);
-                Right { least, weight: node.weight(), node }
+
+                Child::new(separator, Self::Leaf(right))
             }
             Self::Inner(inner) => {
-                let mut right = Inner::with_capacity();
-                right.least.extend(inner.least.drain(at..));
-                right.weights.extend(inner.weights.drain(at..));
-                right.children.extend(inner.children.drain(at..));
-                let least = std::mem::take(&mut right.least[0]);
-                let node = Self::Inner(right);
-                Right { least, weight: node.weight(), node }
+                let mut right = Inner::empty();
+                right.separators.extend(inner.separators.drain(left_len..));
+                right.weights.extend(inner.weights.drain(left_len..));
+                right.children.extend(inner.children.drain(left_len..));
+
+                let separator = std::mem::take(&mut right.separators[0]);
+                Child::new(separator, Self::Inner(right))
             }
         }
     }
 
-    /// Appends the node to its right.
-    fn append(&mut self, right: Right<E>) {
-        match (self, right.node) {
-            (Self::Leaf(left), Self::Leaf(mut entries)) => {
-                left.reserve_exact(room::<E>(left.len() + entries.len()) - left.len());
-                left.append(&mut entries);
+    /// Takes over all entries or children of its right neighbour.
+    fn append(&mut self, neighbour: Child<E>) {
+        match (self, neighbour.node) {
+            (Self::Leaf(left), Self::Leaf(mut right)) => {
+                left.reserve_exact(leaf_capacity::<E>(left.len() + right.len()) - left.len());
+                left.append(&mut right);
             }
-            (Self::Inner(left), Self::Inner(mut inner)) => {
-                inner.least[0] = right.least;
-                left.least.append(&mut inner.least);
-                left.weights.append(&mut inner.weights);
-                left.children.append(&mut inner.children);
+            (Self::Inner(left), Self::Inner(mut right)) => {
+                right.separators[0] = neighbour.separator;
+                left.separators.append(&mut right.separators);
+                left.weights.append(&mut right.weights);
+                left.children.append(&mut right.children);
             }
             _ => unreachable!("all leaves have one depth"),
         }
@@ -326,51 +405,65 @@ impl<E: Entry> Node<E> {
 }
 
 impl<E: Entry> Inner<E> {
-    fn with_capacity() -> Box<Self> {
-        // One above the bound: a node is split after the insert.
+    /// Makes a node without children. It has room for one child too many, because a node splits after the insert.
+    fn empty() -> Box<Self> {
         Box::new(Self {
-            least: Vec::with_capacity(FANOUT + 1),
+            separators: Vec::with_capacity(FANOUT + 1),
             weights: Vec::with_capacity(FANOUT + 1),
             children: Vec::with_capacity(FANOUT + 1),
         })
     }
 
-    /// The child that `key` belongs to.
+    /// The position of the child that `key` belongs to.
     fn route(&self, key: &[u8]) -> usize {
-        self.least[1..].partition_point(|least| &least[..] <= key)
+        self.separators[1..].partition_point(|separator| &separator[..] <= key)
     }
 
-    fn insert(&mut self, at: usize, right: Right<E>) {
-        self.least.insert(at, right.least);
-        self.weights.insert(at, right.weight);
-        self.children.insert(at, right.node);
+    fn insert_child(&mut self, position: usize, child: Child<E>) {
+        self.separators.insert(position, child.separator);
+        self.weights.insert(position, child.weight);
+        self.children.insert(position, child.node);
     }
 
-    /// Joins the child at `at` with a neighbour, or balances the two if they do not fit into one.
-    fn join(&mut self, at: usize) {
+    fn remove_child(&mut self, position: usize) -> Child<E> {
+        Child {
+            separator: self.separators.remove(position),
+            weight: self.weights.remove(position),
+            node: self.children.remove(position),
+        }
+    }
+
+    /// Adopts `right`, which was split off the child at `position`.
+    fn adopt_split(&mut self, position: usize, right: Child<E>) {
+        self.weights[position] = self.weights[position] - right.weight;
+        self.insert_child(position + 1, right);
+    }
+
+    /// Merges the child at `position` with a neighbour. If the two do not fit into one node, they share evenly.
+    fn merge_with_neighbour(&mut self, position: usize) {
         if self.children.len() < 2 {
             return;
         }
-        let at = at.min(self.children.len() - 2);
-        let right = Right {
-            least: self.least.remove(at + 1),
-            weight: self.weights.remove(at + 1),
-            node: self.children.remove(at + 1),
-        };
-        self.weights[at] = self.weights[at] + right.weight;
-        self.children[at].append(right);
-        let len = self.children[at].len();
-        if len > FANOUT {
-            let right = self.children[at].split(len / 2);
-            self.weights[at] = self.weights[at] - right.weight;
-            self.insert(at + 1, right);
+
+        // The last child has no right neighbour, and merges with its left one.
+        let left = position.min(self.children.len() - 2);
+        let right = self.remove_child(left + 1);
+        self.weights[left] = self.weights[left] + right.weight;
+        self.children[left].append(right);
+
+        let merged_len = self.children[left].len();
+        if merged_len > FANOUT {
+            let right = self.children[left].split(merged_len / 2);
+            self.adopt_split(left, right);
         }
     }
 }
 
 /// The entries from a key on, ascending.
 pub(super) struct Iter<'a, E> {
+    /// For each level above the current leaf, the children that are still to be visited.
     stack: Vec<std::slice::Iter<'a, Node<E>>>,
+    /// The rest of the current leaf.
     leaf: std::slice::Iter<'a, E>,
 }
 
@@ -382,23 +475,36 @@ impl<'a, E> Iterator for Iter<'a, E> {
             if let Some(entry) = self.leaf.next() {
                 return Some(entry);
             }
+
             match self.stack.last_mut()?.next() {
-                None => drop(self.stack.pop()),
                 Some(Node::Leaf(entries)) => self.leaf = entries.iter(),
                 Some(Node::Inner(inner)) => self.stack.push(inner.children.iter()),
+                None => {
+                    self.stack.pop();
+                }
             }
         }
     }
 }
 
-fn find<E: Entry>(entries: &[E], key: &[u8]) -> Result<usize, usize> {
+/// Returns the position of `key` in a leaf, or as the error the position at which to insert it.
+fn search<E: Entry>(entries: &[E], key: &[u8]) -> Result<usize, usize> {
     entries.binary_search_by(|entry| entry.key().cmp(key))
 }
 
-/// The shortest key above `left` and not above `right`.
-fn separator(left: &[u8], right: &[u8]) -> Box<[u8]> {
-    let common = left.iter().zip(right).take_while(|(a, b)| a == b).count();
-    right[..(common + 1).min(right.len())].into()
+fn sum(weights: impl Iterator<Item = Totals>) -> Totals {
+    weights.fold(Totals::default(), |sum, weight| sum + weight)
+}
+
+/// The capacity of a leaf with `len` entries.
+fn leaf_capacity<E>(len: usize) -> usize {
+    (len * size_of::<E>()).next_multiple_of(LEAF_STEP_BYTES) / size_of::<E>()
+}
+
+/// The shortest prefix of `right` that is above `left`.
+fn shortest_separator(left: &[u8], right: &[u8]) -> Box<[u8]> {
+    let common_len = left.iter().zip(right).take_while(|(a, b)| a == b).count();
+    right[..(common_len + 1).min(right.len())].into()
 }
 
 #[cfg(test)]
@@ -433,8 +539,8 @@ mod tests {
                 let depths: Vec<_> = (0..inner.children.len())
                     .map(|i| {
                         assert_eq!(inner.weights[i], inner.children[i].weight());
-                        let least = if i == 0 { least } else { &inner.least[i] };
-                        check(&inner.children[i], least, inner.least.get(i + 1).map(|least| &**least).or(end))
+                        let least = if i == 0 { least } else { &inner.separators[i] };
+                        check(&inner.children[i], least, inner.separators.get(i + 1).map(|least| &**least).or(end))
                     })
                     .collect();
                 assert!(depths.iter().all(|depth| *depth == depths[0]));

@@ -1,4 +1,9 @@
-//! The changes that the database lacks.
+//! Tracks the changes that the database does not have yet.
+//!
+//! A flush reads these changes from the revision log. The log's rows have no room for a stamp, and looking it up in the
+//! index would cost a search for each change. So the stamp of each unflushed transaction is kept here, with its size.
+//!
+//! Invariant: every revision above the flushed one that has a change in the log has exactly one [`Transaction`].
 
 use super::Mvcc;
 use crate::limits::SLICE_KEYS_MAX;
@@ -7,39 +12,55 @@ use crate::store::entry::Entry;
 use crate::types::Revision;
 use std::collections::VecDeque;
 
-/// The main revisions above the flushed one. With their stamps here, a flush needs no lookup in the index.
+/// The transactions above the flushed revision.
 #[derive(Default)]
 pub(super) struct Unflushed {
-    revisions: VecDeque<Written>,
+    /// Ascending by revision.
+    transactions: VecDeque<Transaction>,
+    /// The sum of their bytes.
     bytes: u64,
 }
 
-struct Written {
-    main: i64,
+struct Transaction {
+    revision: i64,
     stamp: Stamp,
-    /// Bytes of its changes that are not swept.
+    /// The bytes of its changes that are not swept.
     bytes: u64,
 }
 
 impl Unflushed {
     /// Counts a change of the newest revision.
-    pub(super) fn add(&mut self, main: i64, stamp: Stamp, bytes: u64) {
-        match self.revisions.back_mut().filter(|last| last.main == main) {
-            Some(last) => last.bytes += bytes,
-            None => self.revisions.push_back(Written { main, stamp, bytes }),
+    pub(super) fn add(&mut self, revision: i64, stamp: Stamp, bytes: u64) {
+        match self.transactions.back_mut() {
+            Some(newest) if newest.revision == revision => newest.bytes += bytes,
+            _ => self.transactions.push_back(Transaction { revision, stamp, bytes }),
         }
         self.bytes += bytes;
     }
 
-    /// Stops counting a change that was swept.
-    pub(super) fn remove(&mut self, main: i64, bytes: u64) {
-        let at = self.position(main);
-        self.revisions[at].bytes -= bytes;
+    /// Stops counting a change that was swept before its flush.
+    pub(super) fn remove(&mut self, revision: i64, bytes: u64) {
+        let position = self.count_below(revision);
+        let transaction = &mut self.transactions[position];
+        debug_assert_eq!(transaction.revision, revision, "every unflushed change is counted");
+
+        transaction.bytes -= bytes;
         self.bytes -= bytes;
     }
 
-    fn position(&self, main: i64) -> usize {
-        self.revisions.partition_point(|written| written.main < main)
+    /// Forgets the transactions up to and including `revision`.
+    fn remove_through(&mut self, revision: i64) {
+        let count = self.count_below(revision.saturating_add(1));
+        for transaction in self.transactions.drain(..count) {
+            self.bytes -= transaction.bytes;
+        }
+
+        // The next flush will be of a similar size. A burst must not keep its memory for ever.
+        self.transactions.shrink_to(2 * count);
+    }
+
+    fn count_below(&self, revision: i64) -> usize {
+        self.transactions.partition_point(|transaction| transaction.revision < revision)
     }
 }
 
@@ -49,7 +70,7 @@ impl Mvcc {
         self.flushed
     }
 
-    /// Bytes of the retained changes above it.
+    /// The bytes of the retained changes above the flushed revision.
     pub fn unflushed_bytes(&self) -> u64 {
         self.unflushed.bytes
     }
@@ -57,20 +78,24 @@ impl Mvcc {
     /// Notes that the database has every retained change up to `revision`.
     pub fn set_flushed(&mut self, revision: i64) {
         self.flushed = self.flushed.max(revision);
-        let end = self.unflushed.position(revision.saturating_add(1));
-        let Unflushed { revisions, bytes } = &mut self.unflushed;
-        *bytes -= revisions.drain(..end).map(|written| written.bytes).sum::<u64>();
-        revisions.shrink_to(2 * end);
-        self.trim(SLICE_KEYS_MAX);
+        self.unflushed.remove_through(revision);
+        self.trim_log(SLICE_KEYS_MAX);
     }
 
-    /// The changes from `from` on, which is above the flushed revision. Those that are swept have no entry.
+    /// The changes at or after `from`, which is above the flushed revision. Each comes with its entry for the database,
+    /// or with `None` if it is swept already.
     pub(crate) fn unflushed(&self, from: Revision) -> impl Iterator<Item = (Revision, Option<Entry>)> {
-        let mut written = self.unflushed.revisions.range(self.unflushed.position(from.main)..).peekable();
+        let first = self.unflushed.count_below(from.main);
+        let mut transactions = self.unflushed.transactions.range(first..).peekable();
+
         self.log.iter_from(from).map(move |change| {
+            // Both lists ascend, so the change's transaction is the first one that is not older.
             let revision = change.revision;
-            while written.next_if(|written| written.main < revision.main).is_some() {}
-            let stamp = written.peek().expect("every unflushed change is counted").stamp;
+            while transactions.peek().is_some_and(|transaction| transaction.revision < revision.main) {
+                transactions.next();
+            }
+            let stamp = transactions.peek().expect("every unflushed change is counted").stamp;
+
             let entry = Entry { revision, tombstone: change.tombstone, record: change.head, stamp };
             (revision, change.resident.then_some(entry))
         })

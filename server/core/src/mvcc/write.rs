@@ -1,25 +1,29 @@
-//! Writes: a transaction takes one revision, and numbers its changes.
+//! Writes: puts and deletes, grouped into transactions.
+//!
+//! All changes of a transaction share one main revision, and get sub revisions from 0 on. A transaction without a
+//! change takes no revision. Each change goes straight into the index and the revision log, and there is no rollback:
+//! apply checks everything that can fail before it makes the first change.
 
-use super::key_index::{KeyEntry, Version};
+use super::key_index::{Generation, KeyEntry, Version};
 use super::{Mvcc, Queue};
 use crate::limits::AGING_RECORD_BYTES_MIN;
 use crate::record::{Fields, Record};
 use crate::stamp::Stamp;
 
-/// Changes that the log drops for each new one, so that it shrinks without a long pause.
+/// Each new change drops up to this many obsolete ones from the log, which thus shrinks without a long pause.
 const TRIM_PER_CHANGE: usize = 4;
 
-/// One transaction's writes; reads through [`Write::mvcc`] see them.
+/// One transaction's writes. Reads through [`Write::mvcc`] see them.
 pub struct Write<'a> {
     mvcc: &'a mut Mvcc,
     /// The revision before the transaction.
     base: i64,
-    /// Number of changes so far.
+    /// The number of changes so far.
     changes: u32,
 }
 
 impl Mvcc {
-    /// Stamps all changes from now on.
+    /// Sets the stamp of all later changes.
     pub fn set_stamp(&mut self, stamp: Stamp) {
         self.stamp = stamp;
     }
@@ -52,78 +56,98 @@ impl Write<'_> {
         self.changes
     }
 
-    /// Writes one version; the caller has checked the lease.
+    /// Writes a new version of `key`. The caller has checked that the lease exists.
     pub fn put(&mut self, key: &[u8], value: &[u8], lease: i64) {
-        let main = self.base + 1;
+        let mod_revision = self.base + 1;
         let latest = self.mvcc.keys.get(key).map(|entry| &entry.latest);
-        let (create_revision, puts) = latest.filter(|latest| !latest.tombstone).map_or((main, 0), Version::generation);
         let is_indexed = latest.is_some();
-        let fields = Fields { key, create_revision, mod_revision: main, version: puts + 1, value, lease };
-        self.add(Record::encode(&fields), false, is_indexed);
+        let Generation { create_revision, version } = match latest {
+            Some(latest) if !latest.tombstone => latest.generation().next(),
+            _ => Generation::first(mod_revision),
+        };
+
+        let record = Record::encode(&Fields { key, create_revision, mod_revision, version, value, lease });
+        let put = self.next_version(record);
+        self.mvcc.add_version(put, is_indexed);
     }
 
-    /// Deletes `key`; returns whether it existed.
+    /// Deletes `key`, and returns whether it existed.
     pub fn delete(&mut self, key: &[u8]) -> bool {
-        let lives = self.mvcc.keys.get(key).is_some_and(|entry| !entry.latest.tombstone);
-        if lives {
-            self.add(Record::key_only(key), true, true);
+        let exists = self.mvcc.keys.get(key).is_some_and(|entry| !entry.latest.tombstone);
+        if exists {
+            let tombstone = Version { tombstone: true, ..self.next_version(Record::key_only(key)) };
+            self.mvcc.add_version(tombstone, true);
         }
-        lives
+        exists
     }
 
-    fn add(&mut self, head: Record, tombstone: bool, is_indexed: bool) {
-        let new = Version {
+    /// Takes the transaction's next sub revision for a put of `record`.
+    fn next_version(&mut self, record: Record) -> Version {
+        let sub = self.changes;
+        self.changes += 1;
+
+        Version {
             main: self.base + 1,
-            sub: self.changes,
-            crc: crc32c::crc32c(head.wire()),
-            wire_len: u32::try_from(head.wire().len()).expect("a request is far below 4 GiB"),
+            sub,
+            crc: crc32c::crc32c(record.wire()),
+            wire_len: u32::try_from(record.wire().len()).expect("a request is far below 4 GiB"),
             stamp: self.mvcc.stamp,
             resident: true,
-            tombstone,
+            tombstone: false,
             is_queued: false,
-            head,
-        };
-        self.mvcc.revision = new.main;
-        self.changes += 1;
-        self.mvcc.add(new, is_indexed);
+            head: record,
+        }
     }
 }
 
 impl Mvcc {
-    /// Adds a version; `is_indexed` says whether the index has its key.
-    fn add(&mut self, mut new: Version, is_indexed: bool) {
-        self.live_bytes += new.size();
-        self.record_bytes += new.record_bytes();
-        self.tally.add(new.summary());
-        self.unflushed.add(new.main, new.stamp, new.size());
-        // The garbage of a compaction to this change (for a tombstone: beyond it).
-        let mut garbage = if new.tombstone { new.size() } else { 0 };
-        if !new.tombstone {
-            self.content_sum = self.content_sum.wrapping_add(new.content());
-        }
-        let change = new.change();
-        let mut joins_queue = new.wire_len >= AGING_RECORD_BYTES_MIN && !new.tombstone;
-        new.is_queued = joins_queue;
+    /// Adds a version to the index, the revision log and the totals. `is_indexed` says whether the index has its key.
+    /// The caller knows that already, which saves a search.
+    fn add_version(&mut self, mut version: Version, is_indexed: bool) {
+        debug_assert!(version.main > self.flushed, "a new change is not flushed");
+        self.revision = version.main;
+        self.count_version(&version);
+
+        // A large value stays in memory only while clients read it, so its key enters the cache's queue.
+        let mut joins_queue = version.wire_len >= AGING_RECORD_BYTES_MIN && !version.tombstone;
+        version.is_queued = joins_queue;
+
+        // A later compaction frees a tombstone itself, and the put that this version replaces.
+        let mut garbage = if version.tombstone { version.size() } else { 0 };
+        let change = version.change();
         if is_indexed {
-            let replaced = self.keys.update(change.key(), |entry: &mut KeyEntry| {
-                let live = (!entry.latest.tombstone).then(|| (entry.latest.content(), entry.latest.size()));
-                self.cache.cold_keys -= u64::from(!entry.latest.resident);
-                joins_queue &= !entry.latest.is_queued;
-                entry.push(new);
-                live
+            let updated = self.keys.update(change.key(), |entry| {
+                let replaced = &entry.latest;
+                if !replaced.tombstone {
+                    self.content_sum = self.content_sum.wrapping_sub(replaced.content());
+                    garbage += replaced.size();
+                }
+                self.cache.cold_keys -= u64::from(!replaced.resident);
+                joins_queue &= !replaced.is_queued;
+                entry.push(version);
             });
+            updated.expect("the index has the key");
             self.older_versions += 1;
-            if let Some((content, size)) = replaced.expect("the index has the key") {
-                self.content_sum = self.content_sum.wrapping_sub(content);
-                garbage += size;
-            }
         } else {
-            self.keys.insert(KeyEntry::new(new));
+            let replaced = self.keys.insert(KeyEntry::new(version));
+            debug_assert!(replaced.is_none(), "the key is new to the index");
         }
+
         if joins_queue {
             self.cache.enqueue(Queue::Unread, Record::key_only(change.key()));
         }
         self.log.push(change, garbage);
-        self.trim(TRIM_PER_CHANGE);
+        self.trim_log(TRIM_PER_CHANGE);
+    }
+
+    /// Adds a new version to the running totals.
+    fn count_version(&mut self, version: &Version) {
+        self.live_bytes += version.size();
+        self.record_bytes += version.record_bytes();
+        self.tally.add(version.summary());
+        self.unflushed.add(version.main, version.stamp, version.size());
+        if !version.tombstone {
+            self.content_sum = self.content_sum.wrapping_add(version.content());
+        }
     }
 }
