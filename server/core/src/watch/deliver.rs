@@ -1,35 +1,47 @@
-//! Sends slices of history to watchers: new changes to the synced ones, old changes to the lagging ones.
+//! Sends events: new changes to the synced watchers, and history to the lagging ones.
+//!
+//! Both paths read one [`Slice`], and hand each watcher its part of it. [`WatchHub::dispatch`] reads above the cursor,
+//! for the hub's index. [`WatchHub::catch_up`] reads up to the cursor, for a small group of lagging watchers. A watcher
+//! whose stream runs out of room lags from the first revision that it has missed.
 
 use super::hub::{Out, WatchHub};
-use super::interval::{Index, Slot};
+use super::interval::Index;
 use super::load::{HistoryLoad, Loaded};
-use super::slice::{Event, Slice};
+use super::slice::{Match, MissingValues, Slice, SliceQuery};
+use super::watcher::{Slot, Watcher};
 use crate::limits::{WATCH_GROUP_MAX, WATCH_GROUP_PER_STREAM_MAX};
 use crate::mvcc::Mvcc;
 use crate::outcome::Fatal;
 use bytes::Bytes;
 use mechi_proto::etcdserverpb as pb;
 
-/// Lagging watchers that catch up together, from one revision on.
+/// Lagging watchers that catch up with the same slice.
 #[derive(Debug, Default)]
 struct Group {
+    /// The revision at which the slice begins; `None` without watchers. No watcher's next revision is below it.
     from: Option<i64>,
     slots: Vec<Slot>,
-    /// Watchers whose next revision is compacted.
-    overtaken: Vec<Slot>,
+    /// The watchers that have come up for their turn, but whose next revision is compacted.
+    compacted: Vec<Slot>,
+}
+
+impl Group {
+    fn len(&self) -> usize {
+        self.slots.len() + self.compacted.len()
+    }
 }
 
 impl WatchHub {
-    /// Sends one slice of the changes above the cursor to the synced watchers, and moves the cursor.
+    /// Sends one slice of the changes between the cursor and `through` to the synced watchers, and moves the cursor.
     pub(super) fn dispatch(&mut self, through: i64, mvcc: &Mvcc, out: &mut Out) -> Result<(), Fatal> {
         let loaded = std::mem::take(&mut self.loads.for_dispatch);
         if self.cursor >= through || self.loads.is_dispatch_waiting {
             return Ok(());
         }
+
+        // The sweep waits for the cursor, so only an installed snapshot removes changes that were not sent. The
+        // watchers that miss them lag now, and `catch_up` cancels them.
         if self.cursor + 1 < mvcc.history_from() {
-            // Only an installed snapshot removes changes that were not sent. After a compaction the sweep waits for
-            // this hub, so that synced watchers still get the compacted events. etcd sends them before it answers the
-            // compaction.
             self.lag_all();
             self.cursor = through;
             return Ok(());
@@ -38,16 +50,25 @@ impl WatchHub {
             self.cursor = through;
             return Ok(());
         }
-        let range = (self.cursor + 1, through);
-        // Synced watchers also get events that were compacted since they were applied.
-        let mut slice = self.read(range, mvcc.history_from(), &self.index, mvcc, &loaded)?;
-        if let Some((revisions, _)) = slice.cold.take() {
-            self.loads.is_dispatch_waiting = true;
-            self.loads.ask(false, revisions);
+
+        // Synced watchers also get the events that were compacted since they were applied. etcd sends those before it
+        // responds to the compaction.
+        let query = SliceQuery {
+            from: self.cursor + 1,
+            through,
+            history_from: mvcc.history_from(),
+            watchers: &self.index,
+            loaded: &loaded,
+        };
+        let mut slice = self.read_slice(&query, mvcc)?;
+        if let Some(missing) = slice.missing.take() {
+            self.loads.request_for_dispatch(missing.revisions);
         }
+
+        assert!(slice.end >= self.cursor, "the cursor never goes back");
         self.cursor = slice.end;
-        for matches in slice.matches.chunk_by(|a, b| a.0 == b.0) {
-            let slot = matches[0].0;
+        for matches in slice.matches.chunk_by(|a, b| a.slot == b.slot) {
+            let slot = matches[0].slot;
             if let Some(missed) = self.deliver(slot, matches, &slice, None, out) {
                 self.lag(slot, missed);
             }
@@ -57,169 +78,235 @@ impl WatchHub {
 
     /// Lets one group of lagging watchers catch up by one slice.
     ///
-    /// Watchers whose values have arrived go first. Else the first watcher in line decides where the slice begins. All
-    /// take turns, so that each makes progress.
+    /// The watchers whose values have just been loaded go first, so that the hub can drop those values. Otherwise the
+    /// ring decides, so that each watcher makes progress.
     pub(super) fn catch_up(&mut self, mvcc: &Mvcc, out: &mut Out) -> Result<(), Fatal> {
-        if let Some(HistoryLoad { mut slots, through, records }) =
-            self.loads.history.take_if(|load| load.records.is_some())
-        {
-            slots.retain(|&slot| self.watchers.lags(slot) && self.watchers.get(slot).next >= mvcc.compact_revision());
-            let from = slots.iter().map(|&slot| self.watchers.get(slot).next).min();
-            let group = Group { from, slots, overtaken: Vec::new() };
-            let slice = self.read_history(&group, through, mvcc, &records.unwrap_or_default())?;
-            self.advance_group(&group, &slice, out);
-            return Ok(());
+        if let Some(load) = self.loads.take_completed_history() {
+            return self.catch_up_after_load(load, mvcc, out);
         }
+
         let group = self.next_group(mvcc.compact_revision());
         let mut slice = self.read_history(&group, self.cursor, mvcc, &Loaded::new())?;
-        for &slot in &group.overtaken {
-            let (stream, id) = (self.watchers.get(slot).stream, self.watchers.get(slot).id);
-            if self.has_room(stream) {
-                self.forget(slot);
-                self.tell_compacted(stream, id, mvcc, out);
-            }
-        }
+        self.cancel_compacted(&group.compacted, mvcc, out);
         self.advance_group(&group, &slice, out);
-        self.loads.is_history_stalled = group.slots.is_empty() && group.overtaken.is_empty();
-        if let Some((revisions, through)) = slice.cold.take() {
-            let mut slots = group.slots;
-            slots.retain(|&slot| {
-                self.watchers.lags(slot) && (slice.end + 1..=through).contains(&self.watchers.get(slot).next)
-            });
-            slots.iter().for_each(|&slot| self.watchers.get_mut(slot).awaits = Some(self.loads.round));
-            if self.loads.history.is_none() {
-                self.loads.history = Some(HistoryLoad { slots, through, records: None });
-                self.loads.ask(true, revisions);
-            }
+        self.loads.is_history_stalled = group.len() == 0;
+
+        if let Some(missing) = slice.missing.take() {
+            self.await_values(group.slots, slice.end, missing);
         }
         Ok(())
     }
 
-    fn read_history(&self, group: &Group, through: i64, mvcc: &Mvcc, loaded: &Loaded) -> Result<Slice, Fatal> {
-        // A watcher that starts right above the cursor has nothing to read.
-        let Some(from) = group.from.filter(|from| *from <= through) else {
-            return Ok(Slice { end: through, ..Slice::default() });
-        };
-        let mut index = Index::default();
-        group.slots.iter().for_each(|&slot| index.insert(&self.watchers.get(slot).filter, slot));
-        // Clients must not notice the progress of the sweep, so history ends at the compact revision.
-        self.read((from, through), mvcc.compact_revision(), &index, mvcc, loaded)
+    fn catch_up_after_load(&mut self, load: HistoryLoad, mvcc: &Mvcc, out: &mut Out) -> Result<(), Fatal> {
+        let HistoryLoad { mut slots, through, records } = load;
+
+        // During the load, a watcher may have been removed, or a compaction may have passed it.
+        slots.retain(|&slot| {
+            self.watchers.get_lagging(slot).is_some_and(|watcher| watcher.next_revision >= mvcc.compact_revision())
+        });
+        let from = slots.iter().map(|&slot| self.watchers.get(slot).next_revision).min();
+        let group = Group { from, slots, compacted: Vec::new() };
+
+        let slice = self.read_history(&group, through, mvcc, &records.unwrap_or_default())?;
+        self.advance_group(&group, &slice, out);
+        Ok(())
     }
 
-    /// Sends the slice to the watchers that it reaches, which then go to the end of the line. The others keep their places.
-    fn advance_group(&mut self, group: &Group, slice: &Slice, out: &mut Out) {
-        let mut streams = Vec::new();
-        for &slot in &group.slots {
-            let (stream, before) = (self.watchers.get(slot).stream, self.watchers.get(slot).next);
-            if before > slice.end + 1 && before <= self.cursor {
-                continue;
-            }
-            let begin = slice.matches.partition_point(|(other, _)| *other < slot);
-            let len = slice.matches[begin..].partition_point(|(other, _)| *other == slot);
-            // As in etcd, a response from history has the store's revision, even if more events follow.
-            let missed = self.deliver(slot, &slice.matches[begin..begin + len], slice, Some(self.cursor), out);
-            let next = missed.unwrap_or(slice.end + 1).max(before);
-            if next > self.cursor {
-                self.unlag(slot);
-                let watcher = self.watchers.get_mut(slot);
-                watcher.next = next;
-                self.index.insert(&watcher.filter, slot);
-            } else {
-                self.lag(slot, next);
-            }
-            streams.push(stream);
-        }
-        streams.dedup();
-        streams.into_iter().for_each(|stream| self.rotate(stream));
-    }
-
+    /// Chooses the next group from the front of the ring.
+    ///
+    /// The first watcher decides where the slice begins. A watcher that is further behind cannot use that slice. It
+    /// keeps its place, and so comes to the front itself.
     fn next_group(&self, compact_revision: i64) -> Group {
-        let (mut group, mut streams) = (Group::default(), 0);
-        let is_ready = |slot: &&Slot| self.watchers.get(**slot).awaits != Some(self.loads.round);
-        for stream in self.ring.values() {
-            let mut ready = self.streams[stream].lagging.values().filter(is_ready).peekable();
-            streams += usize::from(ready.peek().is_some());
-            for &slot in ready.take(WATCH_GROUP_PER_STREAM_MAX) {
-                let next = self.watchers.get(slot).next;
-                if next < compact_revision {
-                    group.overtaken.push(slot);
-                } else if next >= *group.from.get_or_insert(next) {
+        let is_ready = |&slot: &Slot| self.watchers.get(slot).awaited_round != Some(self.loads.round);
+
+        let mut group = Group::default();
+        let mut streams_visited = 0;
+        for stream_id in self.ring.values() {
+            let mut ready = self.streams[stream_id].lagging.values().copied().filter(is_ready).peekable();
+            if ready.peek().is_some() {
+                streams_visited += 1;
+            }
+
+            for slot in ready.take(WATCH_GROUP_PER_STREAM_MAX) {
+                let next_revision = self.watchers.get(slot).next_revision;
+                if next_revision < compact_revision {
+                    group.compacted.push(slot);
+                    continue;
+                }
+
+                let from = *group.from.get_or_insert(next_revision);
+                if next_revision >= from {
                     group.slots.push(slot);
                 }
             }
-            if streams.max(group.slots.len() + group.overtaken.len()) >= WATCH_GROUP_MAX {
+
+            if streams_visited >= WATCH_GROUP_MAX || group.len() >= WATCH_GROUP_MAX {
                 break;
             }
         }
         group
     }
 
-    /// Sends a watcher its events of `slice`; returns the first revision that its stream had no room for.
+    /// Reads one slice for a group, at most up to revision `through`.
+    fn read_history(&self, group: &Group, through: i64, mvcc: &Mvcc, loaded: &Loaded) -> Result<Slice, Fatal> {
+        let from = match group.from {
+            Some(from) if from <= through => from,
+            // The group is empty, or has nothing to read.
+            _ => return Ok(Slice { end: through, ..Slice::default() }),
+        };
+
+        let mut watchers = Index::default();
+        for &slot in &group.slots {
+            watchers.insert(&self.watchers.get(slot).filter, slot);
+        }
+
+        // Clients must not notice how far the sweep is, so their history begins at the compact revision.
+        let query = SliceQuery { from, through, history_from: mvcc.compact_revision(), watchers: &watchers, loaded };
+        self.read_slice(&query, mvcc)
+    }
+
+    /// Cancels watchers whose next revision is compacted. One whose stream has no room waits for a later turn.
+    fn cancel_compacted(&mut self, slots: &[Slot], mvcc: &Mvcc, out: &mut Out) {
+        for &slot in slots {
+            if self.has_room(self.watchers.get(slot).stream_id) {
+                let Watcher { stream_id, watch_id, .. } = self.remove_watcher(slot);
+                self.respond_compacted(stream_id, watch_id, mvcc, out);
+            }
+        }
+    }
+
+    /// Sends the slice to the watchers of a group, and ends their turns.
+    fn advance_group(&mut self, group: &Group, slice: &Slice, out: &mut Out) {
+        let mut served_streams = Vec::new();
+        for &slot in &group.slots {
+            let &Watcher { stream_id, next_revision, .. } = self.watchers.get(slot);
+
+            // A watcher that the slice has not reached keeps its place.
+            let is_beyond_slice = next_revision > slice.end + 1;
+            if is_beyond_slice && next_revision <= self.cursor {
+                continue;
+            }
+
+            // As in etcd, a response from history has the store's revision, even if more events follow.
+            let missed = self.deliver(slot, slice.matches_of(slot), slice, Some(self.cursor), out);
+            let next_revision = missed.unwrap_or(slice.end + 1).max(next_revision);
+            if next_revision > self.cursor {
+                self.sync(slot, next_revision);
+            } else {
+                self.lag(slot, next_revision);
+            }
+            served_streams.push(stream_id);
+        }
+
+        served_streams.dedup();
+        for stream_id in served_streams {
+            self.end_turn(stream_id);
+        }
+    }
+
+    /// Lets those watchers of `slots` wait that need the values which were missing behind `slice_end`.
     ///
-    /// The responses have the revision `header`, or, if it is `None`, that of their last event. The header of a
-    /// response with events promises nothing: a client resumes after the last event that it received. Only a progress
+    /// Only one load for history runs at a time. If another one is running, these watchers wait for its end, and ask
+    /// again in their next turn.
+    fn await_values(&mut self, mut slots: Vec<Slot>, slice_end: i64, missing: MissingValues) {
+        let blocked_revisions = slice_end + 1..=missing.through;
+        slots.retain(|&slot| {
+            self.watchers.get_lagging(slot).is_some_and(|watcher| blocked_revisions.contains(&watcher.next_revision))
+        });
+
+        for &slot in &slots {
+            self.watchers.get_mut(slot).awaited_round = Some(self.loads.round);
+        }
+        self.loads.request_for_history(slots, missing.through, missing.revisions);
+    }
+
+    /// Sends a watcher its `matches` of `slice`. Returns the first revision that its stream had no room for.
+    ///
+    /// Each response has `header_revision`, or without one the revision of its last event. The header of a response
+    /// with events promises nothing: a client resumes after the last event that it received. Only a progress
     /// notification says that all events up to its revision were sent.
     fn deliver(
         &mut self,
         slot: Slot,
-        matches: &[(Slot, u32)],
+        matches: &[Match],
         slice: &Slice,
-        header: Option<i64>,
+        header_revision: Option<i64>,
         out: &mut Out,
     ) -> Option<i64> {
-        let prev_kv = self.watchers.get(slot).filter.prev_kv;
-        let event = |at: &(Slot, u32)| -> &Event { &slice.events[at.1 as usize] };
-        let (mut pieces, mut bytes, mut complete) = (Vec::<Bytes>::new(), 0, 0);
-        for revision in matches.chunk_by(|a, b| event(a).revision == event(b).revision) {
-            let main = event(&revision[0]).revision;
-            let forms = || revision.iter().filter_map(|at| event(at).form(prev_kv));
-            let size: usize = forms().map(Bytes::len).sum();
-            if !pieces.is_empty() && bytes + size > self.allowed(self.config.response_bytes_target) {
-                self.send_events(slot, header.unwrap_or(complete), &pieces, out);
-                pieces.clear();
-                bytes = 0;
+        let watcher = self.watchers.get(slot);
+        let stream_id = watcher.stream_id;
+        let prev_kv = watcher.filter.prev_kv;
+        let event = |matched: &Match| slice.event(matched);
+
+        // The events of the next response. It grows by whole revisions.
+        let mut batch: Vec<Bytes> = Vec::new();
+        let mut batch_bytes = 0;
+        let mut batch_revision = 0;
+
+        let mut missed = None;
+        for transaction in matches.chunk_by(|a, b| event(a).revision == event(b).revision) {
+            let revision = event(&transaction[0]).revision;
+            let encoded = transaction.iter().filter_map(|matched| event(matched).encoded(prev_kv));
+            let bytes: usize = encoded.clone().map(Bytes::len).sum();
+
+            if !batch.is_empty() && batch_bytes + bytes > self.effective_bound(self.config.response_bytes_target) {
+                self.send_events(slot, header_revision.unwrap_or(batch_revision), &batch, out);
+                batch.clear();
+                batch_bytes = 0;
             }
-            // If the stream had no room when the slice was read, the event was not encoded.
-            if !self.has_room(self.watchers.get(slot).stream) || forms().count() < revision.len() {
-                if !pieces.is_empty() {
-                    self.send_events(slot, header.unwrap_or(complete), &pieces, out);
-                }
-                return Some(main);
+
+            // An event is not encoded if the stream had no room when the slice was read.
+            if !self.has_room(stream_id) || encoded.clone().count() < transaction.len() {
+                missed = Some(revision);
+                break;
             }
-            pieces.extend(forms().cloned());
-            bytes += size;
-            complete = main;
+
+            batch.extend(encoded.cloned());
+            batch_bytes += bytes;
+            batch_revision = revision;
         }
-        if !pieces.is_empty() {
-            self.send_events(slot, header.unwrap_or(complete), &pieces, out);
+
+        if !batch.is_empty() {
+            self.send_events(slot, header_revision.unwrap_or(batch_revision), &batch, out);
         }
-        None
+        missed
     }
 
     /// Sends events as one response, or as fragments if the response is too large and the watcher accepts fragments.
     fn send_events(&mut self, slot: Slot, revision: i64, events: &[Bytes], out: &mut Out) {
-        let limit = self.config.fragment_bytes;
         let watcher = self.watchers.get_mut(slot);
-        // `created` had the store's revision, which the hub may not have reached yet. Later headers must not have a
-        // lower one.
-        let revision = revision.max(watcher.gate);
-        watcher.quiet = false;
-        let (stream, watch_id, fragment) = (watcher.stream, watcher.id, watcher.fragment);
+        watcher.is_quiet = false;
+        let Watcher { stream_id, watch_id, fragment: accepts_fragments, gate, .. } = *watcher;
+
+        // `created` had the store's revision, which the hub may not have reached yet. No later header may be lower.
+        let revision = revision.max(gate);
+
         let mut rest = events;
-        while fragment && rest.len() > 1 {
-            let response = pb::WatchResponse { watch_id, fragment: true, ..Default::default() };
-            let mut size = self.prefix_len(revision, &response);
-            let fitting = rest.iter().take_while(|event| {
-                size += event.len();
-                size < limit
-            });
-            let count = fitting.count().max(1);
+        while accepts_fragments && rest.len() > 1 {
+            let fragment = pb::WatchResponse { watch_id, fragment: true, ..Default::default() };
+            let prefix_bytes = self.header.prefix_len(revision, &fragment);
+            let count = fragment_len(rest, prefix_bytes, self.config.fragment_bytes);
             if count == rest.len() {
                 break;
             }
-            self.send(stream, revision, response, &rest[..count], out);
+
+            self.send(stream_id, revision, fragment, &rest[..count], out);
             rest = &rest[count..];
         }
-        self.send(stream, revision, pb::WatchResponse { watch_id, ..Default::default() }, rest, out);
+
+        // The last piece is not marked as a fragment, which tells the client that the response is complete.
+        self.send(stream_id, revision, pb::WatchResponse { watch_id, ..Default::default() }, rest, out);
     }
+}
+
+/// The number of `events` in the next fragment: as many as keep it below `bytes_max`, but at least one.
+fn fragment_len(events: &[Bytes], prefix_bytes: usize, bytes_max: usize) -> usize {
+    let mut bytes = prefix_bytes;
+    for (count, event) in events.iter().enumerate() {
+        bytes += event.len();
+        if bytes >= bytes_max {
+            return count.max(1);
+        }
+    }
+    events.len()
 }

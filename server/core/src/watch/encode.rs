@@ -1,4 +1,9 @@
-//! The wire form of watch responses: a small prefix and shared events, each encoded once.
+//! The wire form of watch responses.
+//!
+//! Thousands of watchers may get the same event, so encoding a whole `WatchResponse` for each would be wasteful. In
+//! protobuf, the concatenation of encoded fields is a valid message. A response is therefore a small *prefix* with the
+//! header and the watch id, followed by events that are encoded once and shared. An event contains its records as they
+//! are stored, which is their wire form already.
 
 use crate::limits::WATCH_MESSAGE_OVERHEAD_BYTES;
 use crate::mvcc::{Change, Item, Mvcc};
@@ -26,9 +31,8 @@ impl WatchMessage {
         self.len() == 0
     }
 
-    /// Returns the cost of the message until its client takes it: its bytes and a fixed overhead.
-    ///
-    /// - Units: bytes; [`super::Input::Credit`] returns the same number.
+    /// Returns the bytes that the message counts for until its client takes it: its length and a fixed overhead.
+    /// [`super::Input::Credit`] returns the same number.
     pub fn cost(&self) -> usize {
         self.len() + WATCH_MESSAGE_OVERHEAD_BYTES
     }
@@ -39,7 +43,7 @@ impl WatchMessage {
 pub struct Header {
     /// The cluster's id.
     pub cluster_id: u64,
-    /// The answering member's id.
+    /// This member's id.
     pub member_id: u64,
     /// The newest term that this member has seen.
     pub raft_term: u64,
@@ -55,9 +59,14 @@ impl Header {
             raft_term: self.raft_term,
         }
     }
+
+    /// The length of the prefix that `response` has with this header at `revision`.
+    pub(super) fn prefix_len(&self, revision: i64, response: &pb::WatchResponse) -> usize {
+        field_len(self.at(revision).encoded_len()) + response.encoded_len()
+    }
 }
 
-/// Encodes prefixes into one growing buffer, so that many responses need few allocations.
+/// Encodes prefixes into a shared buffer, so that many responses need only one allocation.
 #[derive(Debug, Default)]
 pub(super) struct Prefixes {
     buffer: BytesMut,
@@ -73,50 +82,66 @@ impl Prefixes {
         if self.buffer.capacity() < len {
             self.buffer = BytesMut::with_capacity(len.max(Self::CHUNK_BYTES));
         }
+
         response.encode(&mut self.buffer).expect("the buffer grows as needed");
         self.buffer.split().freeze()
     }
 }
 
-/// Tag of `WatchResponse.events`, length-delimited.
+/// The tag of `WatchResponse.events`, a length-delimited field.
 const EVENTS: u8 = 11 << 3 | 2;
-/// Tag of `Event.type`, a varint.
-const EVENT_TYPE: u8 = 1 << 3;
-/// Tag of `Event.kv`, length-delimited.
+/// The whole field `Event.type` with the value `DELETE`. A put has the default value, and so no such field.
+const EVENT_TYPE_DELETE: &[u8] = &[1 << 3, 1];
+/// The tag of `Event.kv`, a length-delimited field.
 const EVENT_KV: u8 = 2 << 3 | 2;
-/// Tag of `Event.prev_kv`, length-delimited.
+/// The tag of `Event.prev_kv`, a length-delimited field.
 const EVENT_PREV_KV: u8 = 3 << 3 | 2;
 
-/// The version before `change`, unless the change created the key; that version must be retained.
+/// The version of the key before `change`; `None` if the change has created the key. The revision before `change` must
+/// not be swept.
 pub(super) fn previous(change: &Change, mvcc: &Mvcc) -> Option<Item> {
     let main = change.revision.main;
     let is_creation = !change.tombstone && change.head.fields().is_some_and(|fields| fields.create_revision == main);
     if is_creation { None } else { mvcc.get(change.head.key(), main - 1) }
 }
 
-/// Encodes `change`, whose whole record is `record`, as one element of `WatchResponse.events`, tag and length included.
+/// Encodes `change` as one element of `WatchResponse.events`, with its tag and length. `record` is its whole record.
 ///
-/// - Source: etcd `server/etcdserver/api/v3rpc/watch.go`, `sendLoop`.
+/// The result equals that of `sendLoop` in etcd's `server/etcdserver/api/v3rpc/watch.go`.
 pub(super) fn event(change: &Change, record: &Record, previous: Option<&Record>) -> Bytes {
-    let main = change.revision.main;
-    let tombstone = change
-        .tombstone
-        .then(|| Record::encode(&Fields { key: change.head.key(), mod_revision: main, ..Default::default() }));
-    let (kv, previous) = (tombstone.as_ref().unwrap_or(record).wire(), previous.map(Record::wire));
-
-    let framed = |bytes: &[u8]| 1 + prost::length_delimiter_len(bytes.len()) + bytes.len();
-    let body = if change.tombstone { 2 } else { 0 } + framed(kv) + previous.map_or(0, framed);
-    let mut out = BytesMut::with_capacity(1 + prost::length_delimiter_len(body) + body);
-    out.put_u8(EVENTS);
-    encode_varint(body as u64, &mut out);
     if change.tombstone {
-        out.put_slice(&[EVENT_TYPE, 1]);
+        // A stored tombstone has only the key, but its event also has the revision.
+        let fields = Fields { key: change.key(), mod_revision: change.revision.main, ..Default::default() };
+        encode_event(EVENT_TYPE_DELETE, &Record::encode(&fields), previous)
+    } else {
+        encode_event(&[], record, previous)
     }
-    for (tag, bytes) in [(EVENT_KV, Some(kv)), (EVENT_PREV_KV, previous)] {
-        let Some(bytes) = bytes else { continue };
-        out.put_u8(tag);
-        encode_varint(bytes.len() as u64, &mut out);
-        out.put_slice(bytes);
+}
+
+fn encode_event(type_field: &[u8], record: &Record, previous: Option<&Record>) -> Bytes {
+    let previous_len = previous.map_or(0, |previous| field_len(previous.wire().len()));
+    let event_len = type_field.len() + field_len(record.wire().len()) + previous_len;
+
+    let mut out = BytesMut::with_capacity(field_len(event_len));
+    out.put_u8(EVENTS);
+    encode_varint(event_len as u64, &mut out);
+    if !type_field.is_empty() {
+        out.put_slice(type_field);
+    }
+    put_field(&mut out, EVENT_KV, record.wire());
+    if let Some(previous) = previous {
+        put_field(&mut out, EVENT_PREV_KV, previous.wire());
     }
     out.freeze()
+}
+
+/// The length of a length-delimited field with a tag of one byte.
+fn field_len(content_len: usize) -> usize {
+    1 + prost::length_delimiter_len(content_len) + content_len
+}
+
+fn put_field(out: &mut BytesMut, tag: u8, content: &[u8]) {
+    out.put_u8(tag);
+    encode_varint(content.len() as u64, out);
+    out.put_slice(content);
 }

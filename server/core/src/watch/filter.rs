@@ -1,4 +1,4 @@
-//! A watcher's filter: its keys and the kinds of events.
+//! A watcher's filter, which selects its events, and the reasons for which a watch is refused.
 
 use crate::mvcc::Change;
 use crate::outcome::Error;
@@ -7,14 +7,11 @@ use bytes::Bytes;
 use mechi_proto::etcdserverpb as pb;
 use pb::watch_create_request::FilterType;
 
-/// A reason why a watch was not created, in etcd's words.
-///
-/// - Source: etcd `server/storage/mvcc/watcher.go` and `server/etcdserver/api/v3rpc/watch.go`.
+// Clients compare these reasons, so they are the texts of etcd's `server/storage/mvcc/watcher.go` and
+// `server/etcdserver/api/v3rpc/watch.go`.
 pub(super) const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
-/// See [`DUPLICATE_ID`].
 pub(super) const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
-/// See [`DUPLICATE_ID`].
-pub(super) const NEGATIVE_START: &str = "etcdserver: mvcc: required revision has been compacted";
+const NEGATIVE_START: &str = "etcdserver: mvcc: required revision has been compacted";
 
 /// The cancel reason of a watch that is not permitted: the text of etcd's whole gRPC error.
 pub fn refusal(error: &Error) -> String {
@@ -40,23 +37,22 @@ pub(super) struct Filter {
 }
 
 impl Filter {
-    /// Reads a create request's keys and filters; the range may be empty. Errors: etcd's cancel reason.
-    ///
-    /// Copies the keys, so that a watcher does not keep the buffer of its request alive.
+    /// Reads the keys and options of a create request, or returns the reason for refusing it. The range may be empty.
     pub(super) fn new(request: &pb::WatchCreateRequest) -> Result<Self, String> {
         if request.start_revision < 0 {
             return Err(NEGATIVE_START.to_owned());
         }
-        let key = match request.key.is_empty() {
-            true => Bytes::from_static(b"\0"),
-            false => Bytes::copy_from_slice(&request.key),
-        };
-        let range = KeyRange::new(&key, &Bytes::copy_from_slice(&request.range_end));
-        let has = |kind: FilterType| request.filters.contains(&(kind as i32));
+
+        // The keys are copied, so that a watcher does not keep the buffer of its request alive. As in etcd, an empty
+        // key stands for the smallest one.
+        let key = if request.key.is_empty() { Bytes::from_static(b"\0") } else { Bytes::copy_from_slice(&request.key) };
+        let range_end = Bytes::copy_from_slice(&request.range_end);
+
+        let has_filter = |kind: FilterType| request.filters.contains(&(kind as i32));
         Ok(Self {
-            range,
-            no_put: has(FilterType::Noput),
-            no_delete: has(FilterType::Nodelete),
+            range: KeyRange::new(&key, &range_end),
+            no_put: has_filter(FilterType::Noput),
+            no_delete: has_filter(FilterType::Nodelete),
             prev_kv: request.prev_kv,
         })
     }
@@ -66,7 +62,7 @@ impl Filter {
         if change.tombstone { !self.no_delete } else { !self.no_put }
     }
 
-    /// The key, if the range is a single one.
+    /// The key, if the range consists of a single key.
     pub(super) fn single(&self) -> Option<&Bytes> {
         (self.range.to == Bound::Single).then_some(&self.range.from)
     }

@@ -1,18 +1,22 @@
-//! The hub: streams and their watchers, their requests, and the order of the responses.
+//! The hub: it takes the inputs, creates and cancels watchers, and does its work in a fixed order.
+//!
+//! [`WatchHub::feed`] only records an input, and needs no access to the state. [`WatchHub::settle`] reads the state,
+//! and so runs under a lock that apply also needs. Each call therefore does only a bounded piece of each kind of work.
 
 use super::encode::{Header, Prefixes, WatchMessage};
 use super::filter::{DUPLICATE_ID, EMPTY_RANGE, Filter, refusal};
-use super::interval::{Index, Slot};
+use super::interval::Index;
 use super::load::{Load, Loads};
-use super::progress::{Dues, Wanted};
+use super::progress::ProgressTimers;
 use super::prompt::Prompts;
+use super::stream::{Stream, StreamId};
+use super::watcher::{NO_WATCH_ID, Slot, Watcher, Watchers};
 use crate::auth::users::Auth;
 use crate::auth::{Caller, permit};
 use crate::lease::Leases;
 use crate::limits::{
     GRPC_OVERHEAD_BYTES, REQUEST_BYTES_MAX, WATCH_CHECKS_PER_SLICE_MAX, WATCH_REQUESTS_PER_SLICE_MAX,
-    WATCH_RESPONSE_BYTES_TARGET, WATCH_SLICE_CHANGES_MAX, WATCH_STREAM_BYTES_MAX, WATCH_TIGHT_SHARE,
-    WATCH_TOTAL_BYTES_MAX,
+    WATCH_RESPONSE_BYTES_TARGET, WATCH_SLICE_CHANGES_MAX, WATCH_STREAM_BYTES_MAX, WATCH_TOTAL_BYTES_MAX,
 };
 use crate::mvcc::Mvcc;
 use crate::outcome::Fatal;
@@ -20,12 +24,7 @@ use crate::types::MonoMillis;
 use bytes::Bytes;
 use mechi_proto::etcdserverpb as pb;
 use pb::watch_request::RequestUnion;
-use prost::Message;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-
-/// Identifies one client's stream; the server never reuses a number.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct StreamId(pub u64);
 
 /// Settings from the server's flags, and bounds that tests make small.
 #[derive(Clone, Copy, Debug)]
@@ -34,18 +33,18 @@ pub struct Config {
     pub fragment_bytes: usize,
     /// Milliseconds between progress notifications to a watcher that asked for them and got no events.
     pub progress_interval_ms: u64,
-    /// Bytes sent to one stream that its client has not taken; beyond, its watchers catch up from history.
+    /// Bytes sent to one stream that its client has not taken. Beyond them, its watchers lag.
     pub stream_bytes_max: usize,
-    /// The same for all streams together; beyond, streams and responses get a small share of their bounds.
+    /// Such bytes of all streams together. Beyond them, streams and responses get only a small share of their bounds.
     pub total_bytes_max: usize,
     /// Bytes of events that one response gathers from several revisions.
     pub response_bytes_target: usize,
-    /// Changes that one slice reads.
+    /// The number of changes that one slice reads.
     pub slice_changes_max: usize,
 }
 
 impl Default for Config {
-    /// etcd's defaults (the largest request and gRPC's share, ten minutes) and the bounds of `limits`.
+    /// Takes etcd's defaults for fragments and progress notifications, and the other bounds from [`crate::limits`].
     fn default() -> Self {
         Self {
             fragment_bytes: REQUEST_BYTES_MAX + GRPC_OVERHEAD_BYTES,
@@ -69,7 +68,7 @@ pub enum Input {
     Request(StreamId, pb::WatchRequest),
     /// Sets the user for a stream's later watches; until then the caller is anonymous.
     Caller(StreamId, Caller),
-    /// A create request that the server refused. The answer with the reason keeps its place among the others.
+    /// The server has refused a create request for this reason. The response keeps its place among the stream's others.
     Refuse(StreamId, String),
     /// All changes up to this revision are applied and visible to the next `settle`. A lower revision than the hub's is
     /// ignored.
@@ -79,13 +78,13 @@ pub enum Input {
     Restored(i64),
     /// The client took messages of this cost ([`WatchMessage::cost`]).
     Credit(StreamId, usize),
-    /// So many bytes are left for all unsent responses. Beyond them, each stream gets one revision at a time.
+    /// This many bytes are left for all unsent responses. Once they are used, each stream gets one revision at a time.
     Room(usize),
     /// A linearizable read of this one key has returned this revision.
     Read(Bytes, i64),
     /// The current time, for progress notifications.
     Tick(MonoMillis),
-    /// The headers of later responses.
+    /// The header of all later responses.
     Header(Header),
     /// The result of a load from [`WatchHub::take_loads`].
     Loaded(Load),
@@ -104,125 +103,6 @@ pub struct Counters {
     pub events_sent: u64,
 }
 
-/// One watch.
-///
-/// Invariants: it has been sent every matching event below `next`. Either it is in the hub's index and has been sent
-/// every matching event up to the hub's cursor, or it is among its stream's `lagging`.
-#[derive(Debug)]
-pub(super) struct Watcher {
-    pub(super) stream: StreamId,
-    /// The user whose permissions it needs.
-    caller: Caller,
-    pub(super) id: i64,
-    pub(super) filter: Filter,
-    /// The next revision whose events it may get.
-    pub(super) next: i64,
-    /// No progress notification below this revision: that of `created`, or the start if it lies in the future.
-    pub(super) gate: i64,
-    pub(super) progress_notify: bool,
-    pub(super) fragment: bool,
-    /// No event was sent since the last progress interval.
-    pub(super) quiet: bool,
-    /// The revision of the last notification that it got early.
-    pub(super) prompted: i64,
-    /// Its turn among its stream's lagging watchers, if it lags.
-    pub(super) lag: Option<u64>,
-    /// The round of loads whose end it waits for, since its next event needs a value that is not in memory.
-    pub(super) awaits: Option<u64>,
-}
-
-impl Watcher {
-    /// Whether it has asked for progress notifications, and one at the hub's `cursor` would overtake nothing.
-    pub(super) fn takes_progress(&self, cursor: i64) -> bool {
-        self.progress_notify && self.lag.is_none() && self.gate <= cursor
-    }
-}
-
-/// One client.
-#[derive(Debug, Default)]
-pub(super) struct Stream {
-    /// The user that asks for new watches.
-    caller: Caller,
-    pub(super) watchers: BTreeMap<i64, Slot>,
-    next_id: i64,
-    /// Cost of the messages that were sent and not taken.
-    outstanding: usize,
-    /// `outstanding` reached its bound and has not yet fallen to half of it.
-    blocked: bool,
-    /// The lagging watchers, in order of their turns.
-    pub(super) lagging: BTreeMap<u64, Slot>,
-    /// The stream's turn in the hub's ring, if it has room and lagging watchers.
-    pub(super) turn: Option<u64>,
-    /// The gates of its watchers that were above the hub's cursor when they were set.
-    pub(super) gates: BTreeSet<(i64, Slot)>,
-    /// The open progress requests.
-    pub(super) wanted: Option<Wanted>,
-    /// When the next progress notifications are due; `None` if no watcher asked for them.
-    pub(super) due: Option<MonoMillis>,
-}
-
-impl Stream {
-    /// Whether messages may be sent now.
-    pub(super) fn has_room(&self) -> bool {
-        !self.blocked
-    }
-}
-
-/// The open streams.
-pub(super) type Streams = BTreeMap<StreamId, Stream>;
-
-/// All watchers; the slot of a removed one is reused.
-#[derive(Debug, Default)]
-pub(super) struct Watchers {
-    table: Vec<Option<Watcher>>,
-    free: Vec<Slot>,
-}
-
-impl Watchers {
-    pub(super) fn get(&self, slot: Slot) -> &Watcher {
-        self.table[slot as usize].as_ref().expect("slots in use are those of living watchers")
-    }
-
-    pub(super) fn get_mut(&mut self, slot: Slot) -> &mut Watcher {
-        self.table[slot as usize].as_mut().expect("slots in use are those of living watchers")
-    }
-
-    /// Whether a lagging watcher has this slot.
-    pub(super) fn lags(&self, slot: Slot) -> bool {
-        self.table[slot as usize].as_ref().is_some_and(|watcher| watcher.lag.is_some())
-    }
-
-    fn insert(&mut self, watcher: Watcher) -> Slot {
-        if let Some(slot) = self.free.pop() {
-            self.table[slot as usize] = Some(watcher);
-            return slot;
-        }
-        self.table.push(Some(watcher));
-        Slot::try_from(self.table.len() - 1).expect("four billion watchers do not fit in memory")
-    }
-
-    fn remove(&mut self, slot: Slot) -> Watcher {
-        self.free.push(slot);
-        self.table[slot as usize].take().expect("slots in use are those of living watchers")
-    }
-
-    /// The slots in use among the next `count` from `first` on, and the slot behind them unless it is beyond the last.
-    fn slots_from(&self, first: Slot, count: usize) -> (Vec<Slot>, Option<Slot>) {
-        let begin = (first as usize).min(self.table.len());
-        let end = begin.saturating_add(count).min(self.table.len());
-        let used = (first..).zip(&self.table[begin..end]).filter(|(_, watcher)| watcher.is_some());
-        (used.map(|(slot, _)| slot).collect(), (end < self.table.len()).then_some(end as Slot))
-    }
-
-    fn slots(&self) -> impl Iterator<Item = Slot> + '_ {
-        (0..).zip(&self.table).filter(|(_, watcher)| watcher.is_some()).map(|(slot, _)| slot)
-    }
-
-    fn len(&self) -> usize {
-        self.table.len() - self.free.len()
-    }
-}
-
 /// Messages in order, each for one stream.
 pub type Out = Vec<(StreamId, WatchMessage)>;
 
@@ -230,144 +110,153 @@ pub type Out = Vec<(StreamId, WatchMessage)>;
 #[derive(Debug)]
 pub struct WatchHub {
     pub(super) config: Config,
-    header: Header,
-    prefixes: Prefixes,
-    /// Unanswered requests. The server bounds them: it takes the next requests of a stream once earlier ones are
-    /// handled.
-    requests: VecDeque<(StreamId, Asked)>,
-    /// Changes up to this revision may be sent.
-    advanced: i64,
-    /// Synced watchers have been sent all changes up to this revision.
-    pub(super) cursor: i64,
-    pub(super) streams: Streams,
+    pub(super) header: Header,
+    pub(super) prefixes: Prefixes,
+    pub(super) streams: BTreeMap<StreamId, Stream>,
     pub(super) watchers: Watchers,
-    /// The synced watchers.
+    /// The requests that are not handled yet. The server bounds them: it takes more requests from a stream only when
+    /// its earlier ones are handled.
+    requests: VecDeque<(StreamId, Request)>,
+
+    // New changes, for the synced watchers.
+    /// The changes up to this revision are applied, and may be sent.
+    applied: i64,
+    /// The synced watchers have been sent all changes up to this revision. It is never above `applied`.
+    pub(super) cursor: i64,
+    /// The synced watchers, by their keys.
     pub(super) index: Index,
-    /// Streams with room and lagging watchers, in order of turns.
+
+    // History, for the lagging watchers.
+    /// The streams that have room and lagging watchers, by their turns.
     pub(super) ring: BTreeMap<u64, StreamId>,
-    turns: u64,
-    lagging: usize,
-    pub(super) wanting: BTreeSet<StreamId>,
-    pub(super) dues: Dues,
-    pub(super) prompts: Prompts,
+    /// The last turn that a stream or a watcher was given.
+    pub(super) last_turn: u64,
+    /// The number of lagging watchers.
+    pub(super) lagging_count: usize,
     pub(super) loads: Loads,
-    events_sent: u64,
-    /// The sum of all streams' `outstanding`.
-    outstanding: usize,
-    /// The enforced auth revision ([`Auth::enforced`]) at which the watchers are permitted.
-    permitted_at: u64,
+
+    // Progress notifications.
+    /// The streams with an unanswered progress request.
+    pub(super) awaiting_progress: BTreeSet<StreamId>,
+    pub(super) timers: ProgressTimers,
+    pub(super) prompts: Prompts,
+
+    // Flow control.
+    /// The sum of all streams' outstanding bytes.
+    pub(super) outstanding_bytes: usize,
     /// What is left of the last [`Input::Room`].
-    room: usize,
-    /// The first watcher that is not checked at `permitted_at` yet; `None` if all are.
-    unchecked: Option<Slot>,
+    pub(super) room_bytes: usize,
+    pub(super) events_sent: u64,
+
+    // Permissions.
+    /// The auth revision ([`Auth::enforced`]) against which the watchers were checked, or are being checked.
+    auth_revision: u64,
+    /// The first watcher that is not checked against it yet; `None` if all are.
+    first_unchecked: Option<Slot>,
 }
 
+/// An input that must keep its place among the requests of its stream.
 #[derive(Debug)]
-enum Asked {
-    Request(pb::WatchRequest),
-    Caller(Caller),
+enum Request {
+    Client(pb::WatchRequest),
+    SetCaller(Caller),
     Refuse(String),
 }
 
 impl WatchHub {
-    /// Makes a hub without streams; `revision` is that of the state.
+    /// Makes a hub without streams, for a state at `revision`.
     pub fn new(config: Config, header: Header, revision: i64) -> Self {
         Self {
             config,
             header,
             prefixes: Prefixes::default(),
-            requests: VecDeque::new(),
-            advanced: revision,
-            cursor: revision,
-            streams: Streams::new(),
+            streams: BTreeMap::new(),
             watchers: Watchers::default(),
+            requests: VecDeque::new(),
+            applied: revision,
+            cursor: revision,
             index: Index::default(),
             ring: BTreeMap::new(),
-            turns: 0,
-            lagging: 0,
-            wanting: BTreeSet::new(),
-            dues: Dues::default(),
-            prompts: Prompts::default(),
+            last_turn: 0,
+            lagging_count: 0,
             loads: Loads::default(),
+            awaiting_progress: BTreeSet::new(),
+            timers: ProgressTimers::default(),
+            prompts: Prompts::default(),
+            outstanding_bytes: 0,
+            room_bytes: usize::MAX,
             events_sent: 0,
-            outstanding: 0,
-            room: usize::MAX,
-            permitted_at: 0,
-            unchecked: None,
+            auth_revision: 0,
+            first_unchecked: None,
         }
     }
 
-    /// Takes one input; its responses come from the next calls of [`WatchHub::settle`].
+    /// Takes one input. Its responses come from the next calls of [`WatchHub::settle`].
     pub fn feed(&mut self, input: Input) {
         match input {
-            Input::Open(stream) => {
-                self.streams.insert(stream, Stream::default());
+            Input::Open(stream_id) => {
+                self.streams.insert(stream_id, Stream::default());
             }
-            Input::Close(stream) => self.close(stream),
-            Input::Request(stream, request) => self.requests.push_back((stream, Asked::Request(request))),
-            Input::Caller(stream, caller) => self.requests.push_back((stream, Asked::Caller(caller))),
-            Input::Refuse(stream, reason) => self.requests.push_back((stream, Asked::Refuse(reason))),
-            Input::Advance(revision) | Input::Restored(revision) => self.advanced = self.advanced.max(revision),
-            Input::Credit(stream, cost) => self.credit(stream, cost),
-            Input::Room(bytes) => self.room = bytes,
-            Input::Read(key, revision) => self.prompts.read(&key, revision),
-            Input::Tick(now) => self.dues.now = self.dues.now.max(now),
+            Input::Close(stream_id) => self.close(stream_id),
+            Input::Request(stream_id, request) => self.requests.push_back((stream_id, Request::Client(request))),
+            Input::Caller(stream_id, caller) => self.requests.push_back((stream_id, Request::SetCaller(caller))),
+            Input::Refuse(stream_id, reason) => self.requests.push_back((stream_id, Request::Refuse(reason))),
+            Input::Advance(revision) | Input::Restored(revision) => self.applied = self.applied.max(revision),
+            Input::Credit(stream_id, cost) => self.credit(stream_id, cost),
+            Input::Room(bytes) => self.room_bytes = bytes,
+            Input::Read(key, revision) => self.prompts.note_read(&key, revision),
+            Input::Tick(now) => self.timers.now = self.timers.now.max(now),
             Input::Header(header) => self.header = header,
-            Input::Loaded(load) => self.loads.arrived(load),
+            Input::Loaded(load) => self.loads.complete(load),
         }
     }
 
-    /// Does one bounded piece of work: some requests, one slice of new changes, one slice of history, and progress.
+    /// Does one bounded piece of work: some requests, a slice of new changes, a slice of history, and the progress
+    /// notifications. `mvcc` and `auth` must belong to the same state.
     ///
-    /// Returns whether there is more work; then call it again, and release the lock on `mvcc` and `auth`, which belong to
-    /// one state, in between.
-    /// - Errors: [`Fatal`] if the database lacks a retained value, or `mvcc` lacks an announced revision.
+    /// Returns whether there is more work. The caller then releases its lock on the state, and calls again.
+    ///
+    /// # Errors
+    ///
+    /// [`Fatal`] if the database lacks a retained value, or `mvcc` lacks a revision that [`Input::Advance`] announced.
     pub fn settle(&mut self, mvcc: &Mvcc, auth: &Auth, out: &mut Out) -> Result<bool, Fatal> {
-        if mvcc.revision() < self.advanced {
-            let (have, announced) = (mvcc.revision(), self.advanced);
-            return Err(Fatal::Bug(format!("the watch hub was told of revision {announced} but sees {have}")));
+        if mvcc.revision() < self.applied {
+            let message = format!("the watch hub was told of revision {} but sees {}", self.applied, mvcc.revision());
+            return Err(Fatal::Bug(message));
         }
-        // No event is sent to a watcher whose user has lost the permission.
-        if !self.check_permissions(auth, mvcc, out) {
+
+        // A user who has lost a permission must get no further event, so nothing is sent until all are checked.
+        let all_are_checked = self.check_permissions(auth, mvcc, out);
+        if !all_are_checked {
             return Ok(true);
         }
+
         for _ in 0..WATCH_REQUESTS_PER_SLICE_MAX {
-            let Some((stream, asked)) = self.requests.pop_front() else { break };
-            self.answer(stream, asked, mvcc, auth, out);
+            let Some((stream_id, request)) = self.requests.pop_front() else { break };
+            self.handle_request(stream_id, request, mvcc, auth, out);
         }
-        self.dispatch(self.advanced, mvcc, out)?;
+
+        self.dispatch(self.applied, mvcc, out)?;
         self.catch_up(mvcc, out)?;
-        self.notify_progress(out);
-        self.answer_progress(out);
-        self.prompt_progress(out);
+        assert!(self.cursor <= self.applied, "only applied changes are sent");
+
+        // Notifications come last, since they report the cursor that the events above have reached.
+        self.send_periodic_progress(out);
+        self.send_requested_progress(out);
+        self.send_prompted_progress(out);
         Ok(self.has_work())
     }
 
-    /// Whether [`WatchHub::settle`] has work; a tick alone does not count.
+    /// Whether [`WatchHub::settle`] has work. A notification that a tick has made due does not count.
     pub fn has_work(&self) -> bool {
-        !self.requests.is_empty()
-            || self.cursor < self.advanced && !self.loads.is_dispatch_waiting
-            || !self.ring.is_empty() && !self.loads.is_history_stalled
-            || self.unchecked.is_some()
+        let can_dispatch = self.cursor < self.applied && !self.loads.is_dispatch_waiting;
+        let can_catch_up = !self.ring.is_empty() && !self.loads.is_history_stalled;
+        can_dispatch || can_catch_up || !self.requests.is_empty() || self.first_unchecked.is_some()
     }
 
-    /// Whether `stream` has room; while it has none, the server takes no requests from it.
-    pub fn has_room(&self, stream: StreamId) -> bool {
-        self.streams.get(&stream).is_some_and(Stream::has_room)
-    }
-
-    /// Whether the messages that clients have not taken exceed [`Config::total_bytes_max`].
-    pub fn is_tight(&self) -> bool {
-        self.outstanding > self.config.total_bytes_max
-    }
-
-    /// The part of a configured bound that applies now.
-    pub(super) fn allowed(&self, bytes: usize) -> usize {
-        match self.room {
-            0 => 1,
-            _ if self.is_tight() => bytes / WATCH_TIGHT_SHARE,
-            _ => bytes,
-        }
+    /// Returns the revision up to which the synced watchers have been sent all changes.
+    pub fn cursor(&self) -> i64 {
+        self.cursor
     }
 
     /// Returns the numbers for the metrics.
@@ -375,295 +264,208 @@ impl WatchHub {
         Counters {
             streams: self.streams.len(),
             watchers: self.watchers.len(),
-            slow_watchers: self.lagging,
+            slow_watchers: self.lagging_count,
             events_sent: self.events_sent,
         }
     }
 
-    /// Returns the `count` lagging watchers that are furthest behind: stream, user, first key, and revisions behind.
+    /// Returns the `count` lagging watchers that are furthest behind. Each comes with its stream, its user, its first
+    /// key, and the number of revisions by which it is behind.
     pub fn furthest_behind(&self, count: usize) -> Vec<(StreamId, &Caller, &Bytes, i64)> {
         let mut oldest = BTreeSet::new();
-        for slot in self.streams.values().flat_map(|stream| stream.lagging.values()) {
-            oldest.insert((self.watchers.get(*slot).next, *slot));
+        for &slot in self.streams.values().flat_map(|stream| stream.lagging.values()) {
+            oldest.insert((self.watchers.get(slot).next_revision, slot));
             if oldest.len() > count {
                 oldest.pop_last();
             }
         }
-        let behind = oldest.into_iter().filter(|(next, _)| *next <= self.advanced).map(|(next, slot)| {
-            let watcher = self.watchers.get(slot);
-            (watcher.stream, &watcher.caller, &watcher.filter.range.from, self.advanced + 1 - next)
-        });
-        behind.collect()
-    }
 
-    /// Returns the revision up to which synced watchers have been sent all changes.
-    pub fn cursor(&self) -> i64 {
-        self.cursor
-    }
-
-    /// After a change of permissions, cancels the watches of users that may no longer read the keys; a slice at a time.
-    /// Returns whether all watchers are checked.
-    fn check_permissions(&mut self, auth: &Auth, mvcc: &Mvcc, out: &mut Out) -> bool {
-        if self.permitted_at != auth.enforced() {
-            (self.permitted_at, self.unchecked) = (auth.enforced(), Some(0));
-        }
-        let Some(first) = self.unchecked else { return true };
-        let (slots, next) = self.watchers.slots_from(first, WATCH_CHECKS_PER_SLICE_MAX);
-        for slot in slots {
-            let watcher = self.watchers.get(slot);
-            if let Err(error) = auth.check_watch(watcher.caller.as_ref(), &watcher.filter.range) {
-                let (stream, watch_id, cancel_reason) = (watcher.stream, watcher.id, refusal(&error));
-                self.forget(slot);
-                let response = pb::WatchResponse { watch_id, canceled: true, cancel_reason, ..Default::default() };
-                self.respond(stream, mvcc.revision(), response, out);
+        let mut rows = Vec::new();
+        for (next_revision, slot) in oldest {
+            if next_revision <= self.applied {
+                let watcher = self.watchers.get(slot);
+                let revisions_behind = self.applied + 1 - next_revision;
+                rows.push((watcher.stream_id, &watcher.caller, &watcher.filter.range.from, revisions_behind));
             }
         }
-        self.unchecked = next;
-        next.is_none()
+        rows
     }
 
-    fn answer(&mut self, stream: StreamId, asked: Asked, mvcc: &Mvcc, auth: &Auth, out: &mut Out) {
-        let Some(state) = self.streams.get_mut(&stream) else { return };
-        match asked {
-            Asked::Caller(caller) => state.caller = caller,
-            Asked::Refuse(reason) => self.refuse(stream, &reason, mvcc, out),
-            Asked::Request(request) => match request.request_union {
-                Some(RequestUnion::CreateRequest(request)) => self.create(stream, &request, mvcc, auth, out),
-                Some(RequestUnion::CancelRequest(request)) => self.cancel(stream, request.watch_id, mvcc, out),
-                Some(RequestUnion::ProgressRequest(_)) => self.want_progress(stream, mvcc.revision()),
+    /// After a change of permissions, checks the next slice of watchers, and cancels those whose user may no longer
+    /// read their keys. Returns whether all watchers are checked.
+    fn check_permissions(&mut self, auth: &Auth, mvcc: &Mvcc, out: &mut Out) -> bool {
+        if self.auth_revision != auth.enforced() {
+            self.auth_revision = auth.enforced();
+            self.first_unchecked = Some(0);
+        }
+        let Some(first) = self.first_unchecked else { return true };
+
+        let page = self.watchers.page(first, WATCH_CHECKS_PER_SLICE_MAX);
+        for slot in page.slots {
+            let watcher = self.watchers.get(slot);
+            if let Err(error) = auth.check_watch(watcher.caller.as_ref(), &watcher.filter.range) {
+                self.cancel(slot, refusal(&error), mvcc, out);
+            }
+        }
+
+        self.first_unchecked = page.next;
+        self.first_unchecked.is_none()
+    }
+
+    fn handle_request(&mut self, stream_id: StreamId, request: Request, mvcc: &Mvcc, auth: &Auth, out: &mut Out) {
+        // The stream may have closed while its request was queued.
+        let Some(stream) = self.streams.get_mut(&stream_id) else { return };
+
+        match request {
+            Request::SetCaller(caller) => stream.caller = caller,
+            Request::Refuse(reason) => self.refuse(stream_id, reason, mvcc, out),
+            Request::Client(request) => match request.request_union {
+                Some(RequestUnion::CreateRequest(create)) => {
+                    if let Err(reason) = self.create(stream_id, &create, mvcc, auth, out) {
+                        self.refuse(stream_id, reason, mvcc, out);
+                    }
+                }
+                Some(RequestUnion::CancelRequest(cancel)) => {
+                    if let Some(&slot) = stream.watchers.get(&cancel.watch_id) {
+                        self.cancel(slot, String::new(), mvcc, out);
+                    }
+                }
+                Some(RequestUnion::ProgressRequest(_)) => self.request_progress(stream_id, mvcc.revision()),
                 // etcd also ignores an empty request.
                 None => {}
             },
         }
     }
 
-    fn create(&mut self, stream: StreamId, request: &pb::WatchCreateRequest, mvcc: &Mvcc, auth: &Auth, out: &mut Out) {
-        let Some(state) = self.streams.get(&stream) else { return };
-        let caller = state.caller.clone();
-        // CVE-2026-73499: check permissions on the final range of the watch; it must not change afterwards.
-        let filter = Filter::new(request).and_then(|filter| {
-            permit(auth, &Leases::default(), caller.as_ref(), &filter.range).map_err(|error| refusal(&error))?;
-            if filter.range.is_empty() { Err(EMPTY_RANGE.to_owned()) } else { Ok(filter) }
-        });
-        let filter = match filter {
-            Ok(filter) => filter,
-            Err(reason) => return self.refuse(stream, &reason, mvcc, out),
-        };
-        let Some(state) = self.streams.get_mut(&stream) else { return };
-        let id = match request.watch_id {
-            0 => {
-                while state.watchers.contains_key(&state.next_id) {
-                    state.next_id += 1;
-                }
-                state.next_id += 1;
-                state.next_id - 1
-            }
-            id if state.watchers.contains_key(&id) => return self.refuse(stream, DUPLICATE_ID, mvcc, out),
-            id => id,
-        };
-        let (current, start) = (mvcc.revision(), request.start_revision);
-        self.respond(stream, current, pb::WatchResponse { watch_id: id, created: true, ..Default::default() }, out);
-        if start > 0 && start < mvcc.compact_revision() {
-            return self.tell_compacted(stream, id, mvcc, out);
+    /// Creates a watch and responds, or returns the reason for refusing it.
+    fn create(
+        &mut self,
+        stream_id: StreamId,
+        request: &pb::WatchCreateRequest,
+        mvcc: &Mvcc,
+        auth: &Auth,
+        out: &mut Out,
+    ) -> Result<(), String> {
+        let stream = self.streams.get_mut(&stream_id).expect("only requests of open streams are handled");
+        let caller = stream.caller.clone();
+
+        // The permission is checked on the final range, which must not change afterwards (etcd's CVE-2026-73499).
+        let filter = Filter::new(request)?;
+        permit(auth, &Leases::default(), caller.as_ref(), &filter.range).map_err(|error| refusal(&error))?;
+        if filter.range.is_empty() {
+            return Err(EMPTY_RANGE.to_owned());
         }
-        let next = if start == 0 { current + 1 } else { start };
-        let watcher = Watcher {
-            stream,
+
+        let watch_id = match request.watch_id {
+            0 => stream.take_unused_watch_id(),
+            chosen if stream.watchers.contains_key(&chosen) => return Err(DUPLICATE_ID.to_owned()),
+            chosen => chosen,
+        };
+
+        // As in etcd, a watch from a compacted revision is first created, and then canceled.
+        let current = mvcc.revision();
+        let start = request.start_revision;
+        self.respond(stream_id, current, pb::WatchResponse { watch_id, created: true, ..Default::default() }, out);
+        if start > 0 && start < mvcc.compact_revision() {
+            self.respond_compacted(stream_id, watch_id, mvcc, out);
+            return Ok(());
+        }
+
+        let next_revision = if start == 0 { current + 1 } else { start };
+        self.add_watcher(Watcher {
+            stream_id,
+            watch_id,
             caller,
-            id,
             filter,
-            next,
-            gate: start.max(current),
             progress_notify: request.progress_notify,
             fragment: request.fragment,
-            quiet: true,
-            prompted: 0,
-            lag: None,
-            awaits: None,
-        };
-        self.insert(watcher);
+            next_revision,
+            gate: start.max(current),
+            turn: None,
+            awaited_round: None,
+            is_quiet: true,
+            prompted_revision: 0,
+        });
+        Ok(())
     }
 
-    fn insert(&mut self, watcher: Watcher) {
-        let (stream, id, next, gate, notify) =
-            (watcher.stream, watcher.id, watcher.next, watcher.gate, watcher.progress_notify);
-        let slot = self.watchers.insert(watcher);
-        self.prompts.insert(self.watchers.get(slot), slot);
-        let state = self.streams.get_mut(&stream).expect("a watcher is made on an open stream");
-        state.watchers.insert(id, slot);
-        if gate > self.cursor {
-            state.gates.insert((gate, slot));
-        }
-        if notify && state.due.is_none() {
-            state.due = Some(self.dues.schedule(stream, self.config.progress_interval_ms));
-        }
-        // Changes above the cursor come with the next dispatch; older ones must be read from history.
-        if next > self.cursor {
-            self.index.insert(&self.watchers.get(slot).filter, slot);
-        } else {
-            self.lag(slot, next);
-        }
+    /// Removes a watcher, and tells its client so. The reason is empty if the client has asked for it.
+    fn cancel(&mut self, slot: Slot, cancel_reason: String, mvcc: &Mvcc, out: &mut Out) {
+        let Watcher { stream_id, watch_id, .. } = self.remove_watcher(slot);
+        let response = pb::WatchResponse { watch_id, canceled: true, cancel_reason, ..Default::default() };
+        self.respond(stream_id, mvcc.revision(), response, out);
     }
 
-    fn cancel(&mut self, stream: StreamId, id: i64, mvcc: &Mvcc, out: &mut Out) {
-        let Some(&slot) = self.streams.get(&stream).and_then(|state| state.watchers.get(&id)) else { return };
-        self.forget(slot);
-        let response = pb::WatchResponse { watch_id: id, canceled: true, ..Default::default() };
-        self.respond(stream, mvcc.revision(), response, out);
-    }
-
-    fn refuse(&mut self, stream: StreamId, reason: &str, mvcc: &Mvcc, out: &mut Out) {
+    /// Responds to a create request that has made no watcher.
+    fn refuse(&mut self, stream_id: StreamId, cancel_reason: String, mvcc: &Mvcc, out: &mut Out) {
         let response = pb::WatchResponse {
-            watch_id: -1,
+            watch_id: NO_WATCH_ID,
             created: true,
             canceled: true,
-            cancel_reason: reason.to_owned(),
+            cancel_reason,
             ..Default::default()
         };
-        self.respond(stream, mvcc.revision(), response, out);
+        self.respond(stream_id, mvcc.revision(), response, out);
     }
 
-    /// Cancels a watch whose next revision is compacted. The header has revision 0, as in etcd.
-    pub(super) fn tell_compacted(&mut self, stream: StreamId, id: i64, mvcc: &Mvcc, out: &mut Out) {
+    /// Tells a client that its watch is canceled because its next revision is compacted. The header has revision 0, as
+    /// in etcd.
+    pub(super) fn respond_compacted(&mut self, stream_id: StreamId, watch_id: i64, mvcc: &Mvcc, out: &mut Out) {
         let compact_revision = mvcc.compact_revision();
-        let response = pb::WatchResponse { watch_id: id, canceled: true, compact_revision, ..Default::default() };
-        self.respond(stream, 0, response, out);
+        let response = pb::WatchResponse { watch_id, canceled: true, compact_revision, ..Default::default() };
+        self.respond(stream_id, 0, response, out);
     }
 
-    fn close(&mut self, stream: StreamId) {
-        let Some(state) = self.streams.get(&stream) else { return };
-        let slots: Vec<Slot> = state.watchers.values().copied().collect();
-        slots.into_iter().for_each(|slot| self.forget(slot));
-        if let Some(state) = self.streams.remove(&stream) {
-            assert!(state.turn.is_none() && state.lagging.is_empty(), "a stream without watchers does not catch up");
-            self.dues.drop(stream, state.due);
-            self.outstanding -= state.outstanding;
+    /// Removes a stream with all its watchers.
+    fn close(&mut self, stream_id: StreamId) {
+        let Some(stream) = self.streams.get(&stream_id) else { return };
+        for slot in stream.slots() {
+            self.remove_watcher(slot);
         }
-        self.wanting.remove(&stream);
-        self.prompts.close(stream);
+
+        let stream = self.streams.remove(&stream_id).expect("the stream is open");
+        assert!(stream.turn.is_none() && stream.lagging.is_empty(), "a stream without watchers does not catch up");
+        self.outstanding_bytes -= stream.outstanding_bytes;
+
+        if let Some(due) = stream.progress_due {
+            self.timers.cancel(stream_id, due);
+        }
+        self.awaiting_progress.remove(&stream_id);
+        self.prompts.remove_stream(stream_id);
     }
 
-    fn credit(&mut self, stream: StreamId, cost: usize) {
-        let bytes_max = self.allowed(self.config.stream_bytes_max);
-        let Some(state) = self.streams.get_mut(&stream) else { return };
-        assert!(cost <= state.outstanding, "a client cannot take more than it was sent");
-        state.outstanding -= cost;
-        self.outstanding -= cost;
-        if state.outstanding <= bytes_max / 2 {
-            state.blocked = false;
-            self.place_in_ring(stream);
+    fn add_watcher(&mut self, watcher: Watcher) {
+        let slot = self.watchers.insert(watcher);
+        let watcher = self.watchers.get(slot);
+        let stream = self.streams.get_mut(&watcher.stream_id).expect("a watcher is made on an open stream");
+        stream.watchers.insert(watcher.watch_id, slot);
+
+        if watcher.gate > self.cursor {
+            stream.gates.insert((watcher.gate, slot));
+        }
+        if watcher.progress_notify && stream.progress_due.is_none() {
+            stream.progress_due = Some(self.timers.schedule(watcher.stream_id, self.config.progress_interval_ms));
+        }
+        self.prompts.add_watcher(watcher, slot);
+
+        // Changes above the cursor come with the next dispatch. Older ones must be read from the history.
+        if watcher.next_revision > self.cursor {
+            self.index.insert(&watcher.filter, slot);
+        } else {
+            self.lag(slot, watcher.next_revision);
         }
     }
 
-    /// Removes a watcher.
-    pub(super) fn forget(&mut self, slot: Slot) {
-        self.unlag(slot);
+    pub(super) fn remove_watcher(&mut self, slot: Slot) -> Watcher {
+        self.stop_lagging(slot);
         let watcher = self.watchers.remove(slot);
-        self.prompts.remove(&watcher, slot);
+        self.prompts.remove_watcher(&watcher, slot);
         self.index.remove(&watcher.filter, slot);
-        if let Some(state) = self.streams.get_mut(&watcher.stream) {
-            state.watchers.remove(&watcher.id);
-            state.gates.remove(&(watcher.gate, slot));
-        }
-        self.place_in_ring(watcher.stream);
-    }
 
-    /// Makes a watcher catch up from `next` on, at the end of the line.
-    pub(super) fn lag(&mut self, slot: Slot, next: i64) {
-        self.unlag(slot);
-        self.turns += 1;
-        let watcher = self.watchers.get_mut(slot);
-        assert!(next >= watcher.next, "a watcher's cursor never goes back");
-        watcher.next = next;
-        watcher.lag = Some(self.turns);
-        self.index.remove(&watcher.filter, slot);
-        let stream = watcher.stream;
-        let state = self.streams.get_mut(&stream).expect("a watcher's stream is open");
-        state.lagging.insert(self.turns, slot);
-        self.lagging += 1;
-        self.place_in_ring(stream);
-    }
-
-    /// Takes a watcher out of its stream's lagging ones.
-    pub(super) fn unlag(&mut self, slot: Slot) {
-        let watcher = self.watchers.get_mut(slot);
-        let Some(turn) = watcher.lag.take() else { return };
-        let state = self.streams.get_mut(&watcher.stream).expect("a watcher's stream is open");
-        state.lagging.remove(&turn);
-        self.lagging -= 1;
-    }
-
-    /// Puts a stream into the ring if it has room and lagging watchers, at the end of the line; else takes it out.
-    pub(super) fn place_in_ring(&mut self, stream: StreamId) {
-        let Some(state) = self.streams.get_mut(&stream) else { return };
-        self.loads.is_history_stalled = false;
-        match (state.has_room() && !state.lagging.is_empty(), state.turn) {
-            (true, None) => {
-                self.turns += 1;
-                state.turn = Some(self.turns);
-                self.ring.insert(self.turns, stream);
-            }
-            (false, Some(turn)) => {
-                state.turn = None;
-                self.ring.remove(&turn);
-            }
-            _ => {}
-        }
-    }
-
-    /// Sends a stream to the end of the ring.
-    pub(super) fn rotate(&mut self, stream: StreamId) {
-        if let Some(turn) = self.streams.get_mut(&stream).and_then(|state| state.turn.take()) {
-            self.ring.remove(&turn);
-        }
-        self.place_in_ring(stream);
-    }
-
-    /// Makes every synced watcher lag: changes above the cursor are missing, so each watcher must be canceled.
-    pub(super) fn lag_all(&mut self) {
-        let synced: Vec<Slot> = self.watchers.slots().filter(|&slot| self.watchers.get(slot).lag.is_none()).collect();
-        for slot in synced {
-            let next = self.watchers.get(slot).next.max(self.cursor + 1);
-            self.lag(slot, next);
-        }
-    }
-
-    /// Returns the bytes of a response before its events.
-    pub(super) fn prefix_len(&self, revision: i64, response: &pb::WatchResponse) -> usize {
-        let header = self.header.at(revision).encoded_len();
-        1 + prost::length_delimiter_len(header) + header + response.encoded_len()
-    }
-
-    /// Sends a response without events.
-    pub(super) fn respond(&mut self, stream: StreamId, revision: i64, response: pb::WatchResponse, out: &mut Out) {
-        self.send(stream, revision, response, &[], out);
-    }
-
-    /// Sends a response, whose cost counts until the client takes it.
-    pub(super) fn send(
-        &mut self,
-        stream: StreamId,
-        revision: i64,
-        mut response: pb::WatchResponse,
-        events: &[Bytes],
-        out: &mut Out,
-    ) {
-        let bytes_max = self.allowed(self.config.stream_bytes_max);
-        let Some(state) = self.streams.get_mut(&stream) else { return };
-        response.header = Some(self.header.at(revision));
-        let mut pieces = Vec::with_capacity(1 + events.len());
-        pieces.push(self.prefixes.encode(&response));
-        pieces.extend_from_slice(events);
-        let message = WatchMessage { pieces };
-        let cost = message.cost();
-        state.outstanding += cost;
-        self.outstanding += cost;
-        self.room = self.room.saturating_sub(cost);
-        self.events_sent += events.len() as u64;
-        if state.outstanding >= bytes_max {
-            state.blocked = true;
-            self.place_in_ring(stream);
-        }
-        out.push((stream, message));
+        let stream = self.streams.get_mut(&watcher.stream_id).expect("a watcher's stream is open");
+        stream.watchers.remove(&watcher.watch_id);
+        stream.gates.remove(&(watcher.gate, slot));
+        self.update_ring(watcher.stream_id);
+        watcher
     }
 }

@@ -1,24 +1,26 @@
-//! Finds the watchers of a key; the cost does not depend on the watchers of other keys.
+//! Finds the watchers of a key, at a cost that does not depend on the watchers of other keys.
 //!
-//! Single keys are in a map. Ranges are in a treap ordered by their start, and each node has the largest end of its
-//! subtree; watchers of the same range share a node. Priorities are a hash of a counter, so the shape is the same in
-//! every run.
+//! The watchers of single keys are in a map. The watchers of ranges are in an *interval tree*: a search tree ordered by
+//! the ranges' starts, in which each node also has the largest end in its subtree. A search skips every subtree whose
+//! ranges all end at or before the key. Watchers of the same range share a node.
+//!
+//! The tree is balanced as a *treap*: each node has a pseudo-random priority, and no child has a higher one than its
+//! parent. The priorities are hashes of a counter, so the tree has the same shape in every run.
 
 use super::filter::Filter;
+use super::watcher::Slot;
 use crate::types::{Bound, KeyRange};
 use bytes::Bytes;
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
-
-/// A watcher's place in the hub's table.
-pub(super) type Slot = u32;
 
 /// The watchers of single keys and of ranges.
 #[derive(Debug, Default)]
 pub(super) struct Index {
     singles: BTreeMap<Bytes, BTreeSet<Slot>>,
     ranges: Tree,
-    nodes_made: u64,
+    /// The counter from which priorities are made.
+    range_inserts: u64,
 }
 
 impl Index {
@@ -29,8 +31,8 @@ impl Index {
                 self.singles.entry(key.clone()).or_default().insert(slot);
             }
             None => {
-                self.nodes_made += 1;
-                insert(&mut self.ranges, &filter.range, slot, mix(self.nodes_made));
+                self.range_inserts += 1;
+                insert(&mut self.ranges, &filter.range, slot, mix(self.range_inserts));
             }
         }
     }
@@ -58,22 +60,26 @@ impl Index {
     /// Calls `visit` with each watcher whose keys contain `key`.
     pub(super) fn matching(&self, key: &[u8], visit: &mut dyn FnMut(Slot)) {
         if let Some(slots) = self.singles.get(key) {
-            slots.iter().copied().for_each(&mut *visit);
+            for &slot in slots {
+                visit(slot);
+            }
         }
-        stab(&self.ranges, key, visit);
+        visit_containing(&self.ranges, key, visit);
     }
 }
 
 type Tree = Option<Box<Node>>;
 
-/// Invariants: nodes are ordered by (from, end); a node's priority is at least its children's; `last` is the largest
-/// end in the subtree.
+/// One range with its watchers. Nodes are ordered by `from`, and then by `end`.
 #[derive(Debug)]
 struct Node {
     from: Bytes,
     end: End,
-    last: End,
+    /// The largest end in this node's subtree, including its own.
+    end_max: End,
+    /// Never empty.
     slots: BTreeSet<Slot>,
+    /// At least the priority of each child.
     priority: u64,
     left: Tree,
     right: Tree,
@@ -104,32 +110,40 @@ impl End {
 }
 
 impl Node {
-    fn refresh(&mut self) {
-        let children = [&self.left, &self.right];
-        let below = children.into_iter().flatten().map(|child| &child.last).max();
-        self.last = below.map_or(&self.end, |last| last.max(&self.end)).clone();
+    /// Recomputes `end_max` after a child has changed.
+    fn update_end_max(&mut self) {
+        let mut end_max = &self.end;
+        for child in [&self.left, &self.right].into_iter().flatten() {
+            end_max = end_max.max(&child.end_max);
+        }
+        self.end_max = end_max.clone();
     }
 
-    fn cmp(&self, from: &Bytes, end: &End) -> Ordering {
+    /// On which side of this node the range `from..end` belongs: `Less` is the left.
+    fn side_of(&self, from: &Bytes, end: &End) -> Ordering {
         from.cmp(&self.from).then_with(|| end.cmp(&self.end))
     }
 }
 
+/// Adds a watcher to the node of `range`. If that node is new, it gets `priority`.
 fn insert(tree: &mut Tree, range: &KeyRange, slot: Slot, priority: u64) {
     let end = End::of(range);
     if let Some(node) = find(tree, &range.from, &end) {
         node.slots.insert(slot);
         return;
     }
-    let (left, right) = split(tree.take(), &range.from, &end);
+
+    let (below, above) = split(tree.take(), &range.from, &end);
     let slots = BTreeSet::from([slot]);
-    let node = Node { from: range.from.clone(), last: end.clone(), end, slots, priority, left: None, right: None };
-    *tree = merge(merge(left, Some(Box::new(node))), right);
+    let node = Node { from: range.from.clone(), end_max: end.clone(), end, slots, priority, left: None, right: None };
+    *tree = merge(merge(below, Some(Box::new(node))), above);
 }
 
+/// Removes a watcher from the node of `range`, and that node with its last watcher.
 fn remove(tree: &mut Tree, range: &KeyRange, slot: Slot) {
     let end = End::of(range);
     let Some(node) = find(tree, &range.from, &end) else { return };
+
     node.slots.remove(&slot);
     if node.slots.is_empty() {
         *tree = without(tree.take(), &range.from, &end);
@@ -137,84 +151,91 @@ fn remove(tree: &mut Tree, range: &KeyRange, slot: Slot) {
 }
 
 fn find<'a>(tree: &'a mut Tree, from: &Bytes, end: &End) -> Option<&'a mut Node> {
-    let mut at = tree.as_deref_mut();
-    while let Some(node) = at {
-        match node.cmp(from, end) {
+    let mut next = tree.as_deref_mut();
+    while let Some(node) = next {
+        match node.side_of(from, end) {
             Ordering::Equal => return Some(node),
-            Ordering::Less => at = node.left.as_deref_mut(),
-            Ordering::Greater => at = node.right.as_deref_mut(),
+            Ordering::Less => next = node.left.as_deref_mut(),
+            Ordering::Greater => next = node.right.as_deref_mut(),
         }
     }
     None
 }
 
-/// Takes the node (from, end) out.
+/// Returns the tree without the node of `from..end`.
 fn without(tree: Tree, from: &Bytes, end: &End) -> Tree {
     let mut node = tree?;
-    match node.cmp(from, end) {
+    match node.side_of(from, end) {
         Ordering::Equal => return merge(node.left.take(), node.right.take()),
         Ordering::Less => node.left = without(node.left.take(), from, end),
         Ordering::Greater => node.right = without(node.right.take(), from, end),
     }
-    node.refresh();
+    node.update_end_max();
     Some(node)
 }
 
-/// Splits into the nodes below (from, end), which is not in the tree, and those above it.
+/// Splits a tree into the nodes below the range `from..end`, and those above it. The tree has no node of that range.
 fn split(tree: Tree, from: &Bytes, end: &End) -> (Tree, Tree) {
     let Some(mut node) = tree else { return (None, None) };
-    if node.cmp(from, end) == Ordering::Greater {
-        let (low, high) = split(node.right.take(), from, end);
-        node.right = low;
-        node.refresh();
-        (Some(node), high)
+    if node.side_of(from, end) == Ordering::Greater {
+        let (below, above) = split(node.right.take(), from, end);
+        node.right = below;
+        node.update_end_max();
+        (Some(node), above)
     } else {
-        let (low, high) = split(node.left.take(), from, end);
-        node.left = high;
-        node.refresh();
-        (low, Some(node))
+        let (below, above) = split(node.left.take(), from, end);
+        node.left = above;
+        node.update_end_max();
+        (below, Some(node))
     }
 }
 
-/// Joins two trees, all of `left` being below all of `right`.
+/// Joins two trees. All nodes of `left` are below all nodes of `right`. The root with the higher priority stays on top.
 fn merge(left: Tree, right: Tree) -> Tree {
     match (left, right) {
         (None, tree) | (tree, None) => tree,
         (Some(mut left), Some(mut right)) => {
             if left.priority >= right.priority {
                 left.right = merge(left.right.take(), Some(right));
-                left.refresh();
+                left.update_end_max();
                 Some(left)
             } else {
                 right.left = merge(Some(left), right.left.take());
-                right.refresh();
+                right.update_end_max();
                 Some(right)
             }
         }
     }
 }
 
-fn stab(tree: &Tree, key: &[u8], visit: &mut dyn FnMut(Slot)) {
+/// Calls `visit` with the watchers of every range that contains `key`.
+fn visit_containing(tree: &Tree, key: &[u8], visit: &mut dyn FnMut(Slot)) {
     let Some(node) = tree else { return };
+
     // No range of this subtree reaches the key.
-    if !node.last.is_above(key) {
+    if !node.end_max.is_above(key) {
         return;
     }
-    stab(&node.left, key, visit);
-    if node.from <= key {
-        if node.end.is_above(key) {
-            node.slots.iter().copied().for_each(&mut *visit);
-        }
-        stab(&node.right, key, visit);
+    visit_containing(&node.left, key, visit);
+
+    // This range begins behind the key, and so do all ranges to its right.
+    if node.from > key {
+        return;
     }
+    if node.end.is_above(key) {
+        for &slot in &node.slots {
+            visit(slot);
+        }
+    }
+    visit_containing(&node.right, key, visit);
 }
 
-/// The finalizer of splitmix64.
-fn mix(number: u64) -> u64 {
-    let mut z = number.wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    z ^ (z >> 31)
+/// Scrambles a counter into a priority, as SplitMix64 does.
+fn mix(counter: u64) -> u64 {
+    let mut bits = counter.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    bits = (bits ^ (bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    bits ^ (bits >> 31)
 }
 
 #[cfg(test)]
@@ -263,7 +284,7 @@ mod tests {
         }
         fn touched(tree: &Tree, key: &[u8]) -> usize {
             match tree {
-                Some(node) if node.last.is_above(key) => {
+                Some(node) if node.end_max.is_above(key) => {
                     let right = if node.from <= key { touched(&node.right, key) } else { 0 };
                     1 + touched(&node.left, key) + right
                 }

@@ -1,117 +1,162 @@
-//! Progress notifications: by interval for one watcher, and on request for a whole stream. None overtakes an event.
+//! Progress notifications: responses without events, which promise that all events up to their revision were sent.
+//!
+//! A client resumes after the revision of a notification. If one overtook an event, that client would lose the event.
+//! So a notification always carries the hub's cursor, and goes only to synced watchers. There are three kinds:
+//!
+//! - *Periodic*: to each watcher with `progress_notify` that has got no event for a whole interval.
+//! - *Requested*: one for a whole stream, as soon as all its watchers are synced.
+//! - *Prompted*: see `prompt`.
 
-use super::hub::{Out, StreamId, WatchHub};
-use super::interval::Slot;
+use super::hub::{Out, WatchHub};
+use super::stream::{Stream, StreamId};
+use super::watcher::NO_WATCH_ID;
 use crate::types::MonoMillis;
 use mechi_proto::etcdserverpb as pb;
 use std::collections::BTreeSet;
 
-/// The open progress requests of one stream; one notification answers all.
+/// The revisions that some requests wait for. Only the lowest and the highest are kept: the first notification is sent
+/// when the cursor reaches the lowest, and one more at the highest serves all requests that are left.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Wanted {
-    /// The store's revision at the first request. The answer must not be below it: the client may have read at that
-    /// revision.
-    first: i64,
-    /// The store's revision at the last request.
-    last: i64,
+pub(super) struct ProgressRequests {
+    lowest: i64,
+    highest: i64,
 }
 
-/// The times of the next notifications, by stream.
+impl ProgressRequests {
+    pub(super) fn new(revision: i64) -> Self {
+        Self { lowest: revision, highest: revision }
+    }
+
+    pub(super) fn add(&mut self, revision: i64) {
+        self.lowest = self.lowest.min(revision);
+        self.highest = self.highest.max(revision);
+    }
+
+    /// Whether a notification at `cursor` would serve any of the requests.
+    pub(super) fn is_due(&self, cursor: i64) -> bool {
+        self.lowest <= cursor
+    }
+
+    /// The requests that are left after a notification at `cursor`.
+    pub(super) fn left_after(&self, cursor: i64) -> Option<Self> {
+        if self.highest > cursor { Some(Self::new(self.highest)) } else { None }
+    }
+}
+
+/// The times of the streams' next periodic notifications.
 #[derive(Debug, Default)]
-pub(super) struct Dues {
+pub(super) struct ProgressTimers {
+    /// The time of the last tick.
     pub(super) now: MonoMillis,
     queue: BTreeSet<(MonoMillis, StreamId)>,
 }
 
-impl Dues {
-    /// Sets the time of a stream's next notifications. It varies by up to a tenth of the interval, so that streams do
-    /// not all get theirs at once.
-    pub(super) fn schedule(&mut self, stream: StreamId, interval_ms: u64) -> MonoMillis {
-        let due = MonoMillis(self.now.0 + interval_ms + interval_ms / 160 * (stream.0 % 16));
-        self.queue.insert((due, stream));
+impl ProgressTimers {
+    /// Starts a stream's timer, and returns when it is due.
+    pub(super) fn schedule(&mut self, stream_id: StreamId, interval_ms: u64) -> MonoMillis {
+        // Streams are spread over a tenth of the interval, in 16 steps, so that they are not all notified at once.
+        let jitter_ms = interval_ms / 160 * (stream_id.0 % 16);
+
+        let due = MonoMillis(self.now.0 + interval_ms + jitter_ms);
+        self.queue.insert((due, stream_id));
         due
     }
 
-    /// Removes a stream's next time.
-    pub(super) fn drop(&mut self, stream: StreamId, due: Option<MonoMillis>) {
-        if let Some(due) = due {
-            self.queue.remove(&(due, stream));
-        }
+    pub(super) fn cancel(&mut self, stream_id: StreamId, due: MonoMillis) {
+        self.queue.remove(&(due, stream_id));
     }
 
-    fn pop(&mut self) -> Option<StreamId> {
-        let &(due, stream) = self.queue.first().filter(|(due, _)| *due <= self.now)?;
-        self.queue.remove(&(due, stream));
-        Some(stream)
+    fn next_due(&self) -> Option<MonoMillis> {
+        self.queue.first().map(|&(due, _)| due)
+    }
+
+    /// Removes one timer that is due, and returns its stream.
+    fn pop_due(&mut self) -> Option<StreamId> {
+        if self.next_due()? > self.now {
+            return None;
+        }
+        self.queue.pop_first().map(|(_, stream_id)| stream_id)
     }
 }
 
 impl WatchHub {
     /// Returns the time at which the next notification is due.
     pub fn next_due(&self) -> Option<MonoMillis> {
-        self.dues.queue.first().map(|(due, _)| *due).into_iter().chain(self.prompts.next_due(self.cursor)).min()
+        [self.timers.next_due(), self.prompts.next_due(self.cursor)].into_iter().flatten().min()
     }
 
-    /// Adds a progress request; `revision` is the store's.
-    pub(super) fn want_progress(&mut self, stream: StreamId, revision: i64) {
-        let Some(state) = self.streams.get_mut(&stream) else { return };
-        let first = state.wanted.map_or(revision, |wanted| wanted.first);
-        state.wanted = Some(Wanted { first, last: revision });
-        self.wanting.insert(stream);
-        if state.due.is_some() {
-            self.prompts.requested(stream, self.dues.now);
+    /// Takes a stream's progress request. `revision` is the store's: the client may have read at that revision, so the
+    /// response must not be below it.
+    pub(super) fn request_progress(&mut self, stream_id: StreamId, revision: i64) {
+        let Some(stream) = self.streams.get_mut(&stream_id) else { return };
+        let lowest = stream.progress_requests.map_or(revision, |earlier| earlier.lowest);
+        stream.progress_requests = Some(ProgressRequests { lowest, highest: revision });
+        self.awaiting_progress.insert(stream_id);
+
+        let wants_notifications = stream.progress_due.is_some();
+        if wants_notifications {
+            self.prompts.make_eager(stream_id, self.timers.now);
         }
     }
 
-    /// Answers the progress requests of streams whose watchers are all synced.
+    /// Answers the progress requests of the streams whose watchers are all synced.
     ///
-    /// etcd drops a request that it cannot answer at once. Here the answer follows as soon as all events up to its
+    /// etcd drops a request that it cannot answer at once. Here the response follows as soon as all events up to its
     /// revision are sent.
-    pub(super) fn answer_progress(&mut self, out: &mut Out) {
-        let mut ready: Vec<StreamId> = self.wanting.iter().copied().collect();
-        ready.retain(|&stream| self.all_synced(stream));
+    pub(super) fn send_requested_progress(&mut self, out: &mut Out) {
         let cursor = self.cursor;
-        for stream in ready {
-            self.respond(stream, cursor, pb::WatchResponse { watch_id: -1, ..Default::default() }, out);
-            let Some(state) = self.streams.get_mut(&stream) else { continue };
-            state.wanted = state
-                .wanted
-                .filter(|wanted| wanted.last > cursor)
-                .map(|Wanted { last, .. }| Wanted { first: last, last });
-            if state.wanted.is_none() {
-                self.wanting.remove(&stream);
+        let awaiting: Vec<StreamId> = self.awaiting_progress.iter().copied().collect();
+
+        for stream_id in awaiting {
+            let Some(stream) = self.streams.get_mut(&stream_id) else { continue };
+            stream.drop_passed_gates(cursor);
+            if !can_answer_request(stream, cursor) {
+                continue;
             }
+
+            stream.progress_requests = stream.progress_requests.and_then(|requests| requests.left_after(cursor));
+            if stream.progress_requests.is_none() {
+                self.awaiting_progress.remove(&stream_id);
+            }
+            self.send_progress(stream_id, NO_WATCH_ID, out);
         }
     }
 
-    fn all_synced(&mut self, stream: StreamId) -> bool {
-        let cursor = self.cursor;
-        let Some(state) = self.streams.get_mut(&stream) else { return false };
-        // A gate that the cursor has passed stays passed.
-        while state.gates.first().is_some_and(|(gate, _)| *gate <= cursor) {
-            state.gates.pop_first();
-        }
-        let asked = state.wanted.is_some_and(|wanted| wanted.first <= cursor);
-        asked && state.has_room() && state.lagging.is_empty() && state.gates.is_empty()
-    }
+    /// For each stream whose timer is due, notifies the synced watchers that have got no event since the last time.
+    pub(super) fn send_periodic_progress(&mut self, out: &mut Out) {
+        while let Some(stream_id) = self.timers.pop_due() {
+            let due = self.timers.schedule(stream_id, self.config.progress_interval_ms);
+            let Some(stream) = self.streams.get_mut(&stream_id) else { continue };
+            stream.progress_due = Some(due);
 
-    /// Sends the due notifications, to synced watchers that got no event since the last time.
-    pub(super) fn notify_progress(&mut self, out: &mut Out) {
-        let cursor = self.cursor;
-        while let Some(stream) = self.dues.pop() {
-            let due = self.dues.schedule(stream, self.config.progress_interval_ms);
-            let Some(state) = self.streams.get_mut(&stream) else { continue };
-            state.due = Some(due);
-            let slots: Vec<Slot> = state.watchers.values().copied().collect();
-            for slot in slots {
-                let room = self.has_room(stream);
+            for slot in stream.slots() {
                 let watcher = self.watchers.get_mut(slot);
-                let quiet = std::mem::replace(&mut watcher.quiet, true);
-                if quiet && room && watcher.takes_progress(cursor) {
-                    let watch_id = watcher.id;
-                    self.respond(stream, cursor, pb::WatchResponse { watch_id, ..Default::default() }, out);
+                let was_quiet = std::mem::replace(&mut watcher.is_quiet, true);
+                let watch_id = watcher.watch_id;
+                if was_quiet && watcher.takes_progress(self.cursor) && self.has_room(stream_id) {
+                    self.send_progress(stream_id, watch_id, out);
                 }
             }
         }
     }
+
+    /// Sends one notification at the cursor.
+    pub(super) fn send_progress(&mut self, stream_id: StreamId, watch_id: i64, out: &mut Out) {
+        self.respond(stream_id, self.cursor, pb::WatchResponse { watch_id, ..Default::default() }, out);
+    }
+}
+
+impl Stream {
+    /// Forgets the gates that the cursor has reached. It never goes back, so they can hold nothing up again.
+    fn drop_passed_gates(&mut self, cursor: i64) {
+        while self.gates.first().is_some_and(|&(gate, _)| gate <= cursor) {
+            self.gates.pop_first();
+        }
+    }
+}
+
+/// Whether a notification at `cursor` would serve a request of this stream, and would be true of all its watchers.
+fn can_answer_request(state: &Stream, cursor: i64) -> bool {
+    let asked = state.progress_requests.is_some_and(|requests| requests.is_due(cursor));
+    asked && state.has_room() && state.lagging.is_empty() && state.gates.is_empty()
 }

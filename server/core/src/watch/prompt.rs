@@ -1,103 +1,142 @@
-//! Progress notifications before they are asked for, to watchers with `progress_notify`.
+//! Sends progress notifications before their client asks, to speed up Kubernetes' consistent reads.
 //!
-//! For a consistent read, kube-apiserver reads the key `/registry/pods`, and waits until its watch of `/registry/pods/`
-//! has reached the revision of that response. It requests a notification only every 100 ms. So such a read prompts one
-//! at once. With several endpoints, the read may go to another member; so a stream that has requested a notification
-//! also gets one whenever the cursor moves, for a while.
+//! For a consistent read, kube-apiserver reads the key `/registry/pods`. It then waits until its watch of
+//! `/registry/pods/` has reached the revision of that response. It requests a progress notification only every 100 ms,
+//! and the read may wait that long. Two rules shorten the wait:
+//!
+//! - A linearizable read of a key *prompts* a notification to the watchers of the folder with that name.
+//! - With several endpoints, the read may go to another member than the watch. So a stream that has requested a
+//!   notification is *eager* for a while: its watchers are notified whenever the cursor moves.
+//!
+//! Both rules apply only to watchers with `progress_notify`, whose clients expect notifications at any time. Both are
+//! best effort: a client whose watcher is left out still requests a notification itself.
 
-use super::hub::{Out, StreamId, WatchHub, Watcher};
-use super::interval::Slot;
+use super::hub::{Out, WatchHub};
+use super::progress::ProgressRequests;
+use super::stream::StreamId;
+use super::watcher::{Slot, Watcher};
 use crate::limits::{WATCH_EAGER_GAP_MS_MIN, WATCH_EAGER_MS, WATCH_PROMPTED_WATCHERS_MAX};
 use crate::types::MonoMillis;
 use bytes::Bytes;
-use mechi_proto::etcdserverpb as pb;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The watchers and streams that may get a notification early.
 #[derive(Debug, Default)]
 pub(super) struct Prompts {
-    /// The watchers that a read prompts, with the key of that read.
+    /// The watchers of folders, each under the key whose read prompts it.
     folders: BTreeSet<(Bytes, Slot)>,
-    /// The watchers that were prompted, with the lowest revision that a reader waits for, and the highest.
-    awaited: BTreeMap<Slot, (i64, i64)>,
-    /// The streams that have requested a notification, with the time at which that is forgotten.
-    eager: BTreeMap<StreamId, MonoMillis>,
-    /// The cursor when they were last notified, and the earliest next time.
-    round: (i64, MonoMillis),
+    /// The watchers that reads have prompted, with the revisions that those reads returned.
+    prompted: BTreeMap<Slot, ProgressRequests>,
+
+    /// The eager streams, each with the time at which it stops being eager.
+    eager_until: BTreeMap<StreamId, MonoMillis>,
+    /// The cursor at which the eager streams were last notified.
+    eager_cursor: i64,
+    /// The earliest time of their next notifications.
+    eager_due: MonoMillis,
 }
 
-/// The key whose read prompts a watcher that begins at `key`; `None` unless that is a folder.
+/// The key whose read prompts a watcher that begins at `key`; `None` unless `key` is a folder.
 pub fn prompting_key(key: &[u8]) -> Option<&[u8]> {
     key.strip_suffix(b"/")
 }
 
+/// The key whose read prompts `watcher`, if any does.
+fn prompting_key_of(watcher: &Watcher) -> Option<Bytes> {
+    if !watcher.progress_notify {
+        return None;
+    }
+
+    let folder = &watcher.filter.range.from;
+    prompting_key(folder).map(|key| folder.slice(..key.len()))
+}
+
 impl Prompts {
-    fn entry(watcher: &Watcher, slot: Slot) -> Option<(Bytes, Slot)> {
-        let from = &watcher.filter.range.from;
-        prompting_key(from).filter(|_| watcher.progress_notify).map(|key| (from.slice(..key.len()), slot))
-    }
-
-    pub(super) fn insert(&mut self, watcher: &Watcher, slot: Slot) {
-        self.folders.extend(Self::entry(watcher, slot));
-    }
-
-    pub(super) fn remove(&mut self, watcher: &Watcher, slot: Slot) {
-        Self::entry(watcher, slot).map(|entry| self.folders.remove(&entry));
-        self.awaited.remove(&slot);
-    }
-
-    /// Takes a linearizable read of `key` that has returned `revision`.
-    pub(super) fn read(&mut self, key: &Bytes, revision: i64) {
-        let watchers = self.folders.range((key.clone(), Slot::MIN)..=(key.clone(), Slot::MAX));
-        for (_, slot) in watchers.take(WATCH_PROMPTED_WATCHERS_MAX) {
-            let (first, last) = self.awaited.entry(*slot).or_insert((revision, revision));
-            (*first, *last) = (revision.min(*first), revision.max(*last));
+    pub(super) fn add_watcher(&mut self, watcher: &Watcher, slot: Slot) {
+        if let Some(key) = prompting_key_of(watcher) {
+            self.folders.insert((key, slot));
         }
     }
 
-    /// Takes a progress request.
-    pub(super) fn requested(&mut self, stream: StreamId, now: MonoMillis) {
-        self.eager.insert(stream, MonoMillis(now.0 + WATCH_EAGER_MS));
+    pub(super) fn remove_watcher(&mut self, watcher: &Watcher, slot: Slot) {
+        if let Some(key) = prompting_key_of(watcher) {
+            self.folders.remove(&(key, slot));
+        }
+        self.prompted.remove(&slot);
     }
 
-    pub(super) fn close(&mut self, stream: StreamId) {
-        self.eager.remove(&stream);
+    /// Notes that a linearizable read of `key` has returned `revision`.
+    pub(super) fn note_read(&mut self, key: &Bytes, revision: i64) {
+        let watchers = self.folders.range((key.clone(), Slot::MIN)..=(key.clone(), Slot::MAX));
+        for &(_, slot) in watchers.take(WATCH_PROMPTED_WATCHERS_MAX) {
+            self.prompted.entry(slot).or_insert(ProgressRequests::new(revision)).add(revision);
+        }
     }
 
-    /// When the eager streams are to hear of `cursor`, if they have not.
+    /// Makes a stream eager that has just requested a notification.
+    pub(super) fn make_eager(&mut self, stream_id: StreamId, now: MonoMillis) {
+        self.eager_until.insert(stream_id, MonoMillis(now.0 + WATCH_EAGER_MS));
+    }
+
+    pub(super) fn remove_stream(&mut self, stream_id: StreamId) {
+        self.eager_until.remove(&stream_id);
+    }
+
+    /// When the eager streams are to be notified of `cursor`; `None` if there are none, or if they know it already.
     pub(super) fn next_due(&self, cursor: i64) -> Option<MonoMillis> {
-        (!self.eager.is_empty() && self.round.0 < cursor).then_some(self.round.1)
+        let has_news = !self.eager_until.is_empty() && self.eager_cursor < cursor;
+        has_news.then_some(self.eager_due)
+    }
+
+    /// Takes the watchers for which a notification at `cursor` would serve a read.
+    fn take_due(&mut self, cursor: i64) -> Vec<Slot> {
+        let mut due = Vec::new();
+        self.prompted.retain(|&slot, reads| {
+            if !reads.is_due(cursor) {
+                return true;
+            }
+
+            due.push(slot);
+            let Some(later_reads) = reads.left_after(cursor) else { return false };
+            *reads = later_reads;
+            true
+        });
+        due
     }
 }
 
 impl WatchHub {
-    /// Sends the notifications that reads have prompted, and those of eager streams.
-    pub(super) fn prompt_progress(&mut self, out: &mut Out) {
-        let (cursor, now, mut slots) = (self.cursor, self.dues.now, Vec::new());
-        self.prompts.awaited.retain(|slot, (first, last)| {
-            if *first <= cursor {
-                slots.push(*slot);
-                *first = *last;
-            }
-            *last > cursor
-        });
-        if self.prompts.next_due(cursor).is_some_and(|due| due <= now) {
-            self.prompts.eager.retain(|_, until| *until > now);
-            let (streams, before) =
-                (self.prompts.eager.keys().filter_map(|stream| self.streams.get(stream)), slots.len());
-            slots.extend(streams.flat_map(|stream| stream.watchers.values().take(WATCH_PROMPTED_WATCHERS_MAX)));
-            // A millisecond for each watcher bounds the rate of all together.
-            let gap_ms = ((slots.len() - before) as u64).max(WATCH_EAGER_GAP_MS_MIN);
-            self.prompts.round = (cursor, MonoMillis(now.0 + gap_ms));
+    /// Sends the notifications that reads have prompted, and those of the eager streams.
+    pub(super) fn send_prompted_progress(&mut self, out: &mut Out) {
+        let cursor = self.cursor;
+        let mut slots = self.prompts.take_due(cursor);
+        if self.prompts.next_due(cursor).is_some_and(|due| due <= self.timers.now) {
+            self.add_eager_watchers(&mut slots);
         }
+
         for slot in slots {
             let watcher = self.watchers.get(slot);
-            let (stream, watch_id) = (watcher.stream, watcher.id);
-            // A watcher that is left out asks by itself.
-            if watcher.takes_progress(cursor) && watcher.prompted < cursor && self.has_room(stream) {
-                self.watchers.get_mut(slot).prompted = cursor;
-                self.respond(stream, cursor, pb::WatchResponse { watch_id, ..Default::default() }, out);
+            let &Watcher { stream_id, watch_id, prompted_revision, .. } = watcher;
+            if watcher.takes_progress(cursor) && prompted_revision < cursor && self.has_room(stream_id) {
+                self.watchers.get_mut(slot).prompted_revision = cursor;
+                self.send_progress(stream_id, watch_id, out);
             }
         }
+    }
+
+    /// Adds the watchers of the eager streams to `slots`, and sets the time of their next notifications.
+    fn add_eager_watchers(&mut self, slots: &mut Vec<Slot>) {
+        let now = self.timers.now;
+        self.prompts.eager_until.retain(|_, until| *until > now);
+
+        let count_before = slots.len();
+        for stream in self.prompts.eager_until.keys().filter_map(|stream_id| self.streams.get(stream_id)) {
+            slots.extend(stream.watchers.values().take(WATCH_PROMPTED_WATCHERS_MAX));
+        }
+
+        // A pause of one millisecond for each watcher bounds the rate of all these notifications together.
+        let pause_ms = ((slots.len() - count_before) as u64).max(WATCH_EAGER_GAP_MS_MIN);
+        self.prompts.eager_cursor = self.cursor;
+        self.prompts.eager_due = MonoMillis(now.0 + pause_ms);
     }
 }
