@@ -1,4 +1,7 @@
-//! The replicated leases, with their attached keys. Their deadlines are in [`crate::lessor`].
+//! The replicated part of leases: which leases exist, and which keys are attached to them.
+//!
+//! Clocks differ between members, so no deadline is replicated. Only the leader times the leases, in [`crate::lessor`].
+//! Apply keeps it up to date with [`LeaseEvent`]s.
 
 use crate::outcome::Fatal;
 use crate::types::{Index, LeaseId};
@@ -10,11 +13,12 @@ use std::ops::Bound::{Included, Unbounded};
 /// One lease.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Lease {
-    /// Seconds, as granted.
+    /// The granted time to live, in seconds.
     pub ttl: i64,
-    /// Seconds left at the last checkpoint; 0 without one since the last renewal.
+    /// The seconds that were left at its last checkpoint; 0 if it has had none since its last renewal.
     pub remaining_ttl: i64,
-    /// The entry that granted it. It distinguishes grants of the same id.
+    /// The index of the entry that granted it. An id can be granted again after its lease has ended, and this tells the
+    /// two leases apart.
     pub grant_index: Index,
     keys: BTreeSet<Bytes>,
 }
@@ -37,6 +41,7 @@ impl Lease {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Leases {
     leases: BTreeMap<LeaseId, Lease>,
+    /// The lease of each attached key.
     attached: BTreeMap<Bytes, LeaseId>,
 }
 
@@ -51,7 +56,7 @@ impl Leases {
         self.leases.iter().map(|(&id, lease)| (id, lease))
     }
 
-    /// All leases, in the order in which they were granted; those of one entry by id.
+    /// All leases, in the order in which they were granted. Those that one entry has granted are ordered by id.
     pub fn by_grant(&self) -> Vec<(LeaseId, &Lease)> {
         let mut leases: Vec<_> = self.iter().collect();
         leases.sort_unstable_by_key(|(id, lease)| (lease.grant_index, *id));
@@ -82,62 +87,68 @@ impl Leases {
         Some(lease)
     }
 
-    /// Stores the seconds that a lease has left.
+    /// Stores the seconds that a lease has left, limited to its TTL. Returns `None` if there is no such lease.
     pub(crate) fn checkpoint(&mut self, id: LeaseId, remaining_ttl: i64) -> Option<&Lease> {
         let lease = self.leases.get_mut(&id)?;
         lease.remaining_ttl = remaining_ttl.min(lease.ttl).max(0);
         Some(lease)
     }
 
-    /// Attaches `key` to `lease` instead of its former one; to none if `lease` is 0 or unknown.
-    pub fn attach(&mut self, key: &[u8], lease: LeaseId) {
-        if self.of_key(key) == Some(lease) {
+    /// Moves `key` from its former lease to the lease `id`. If that is 0 or unknown, the key has no lease afterwards.
+    pub fn attach(&mut self, key: &[u8], id: LeaseId) {
+        if self.of_key(key) == Some(id) {
             return;
         }
+
         self.detach(key);
-        if let Some(found) = self.leases.get_mut(&lease) {
+        if let Some(lease) = self.leases.get_mut(&id) {
             let key = Bytes::copy_from_slice(key);
-            found.keys.insert(key.clone());
-            self.attached.insert(key, lease);
+            lease.keys.insert(key.clone());
+            self.attached.insert(key, id);
         }
     }
 
     /// Detaches `key`, which was deleted or put without a lease.
     pub fn detach(&mut self, key: &[u8]) {
-        if let Some(lease) = self.attached.remove(key)
-            && let Some(lease) = self.leases.get_mut(&lease)
+        if let Some(id) = self.attached.remove(key)
+            && let Some(lease) = self.leases.get_mut(&id)
         {
-            lease.keys.remove(key);
+            let was_listed = lease.keys.remove(key);
+            debug_assert!(was_listed, "a lease lists every key that is attached to it");
         }
     }
 
-    /// The stored form, without the attached keys, which the records contain.
+    /// Returns the stored form. It leaves out the attached keys, since each key's record names its lease.
     pub fn to_meta(&self) -> Vec<mechipb::Lease> {
-        let lease = |(id, lease): (LeaseId, &Lease)| mechipb::Lease {
-            id: id.0,
-            ttl: lease.ttl,
-            remaining_ttl: lease.remaining_ttl,
-            grant_index: lease.grant_index,
-        };
-        self.iter().map(lease).collect()
+        self.iter()
+            .map(|(id, lease)| mechipb::Lease {
+                id: id.0,
+                ttl: lease.ttl,
+                remaining_ttl: lease.remaining_ttl,
+                grant_index: lease.grant_index,
+            })
+            .collect()
     }
 
-    /// Decodes the stored form; no key is attached yet.
+    /// Decodes the stored form. No key is attached yet.
     ///
-    /// - Errors: [`Fatal::Bug`] on a lease 0, or a repeated one.
+    /// # Errors
+    ///
+    /// [`Fatal::Bug`] if an id is 0, or occurs twice.
     pub fn from_meta(meta: Vec<mechipb::Lease>) -> Result<Self, Fatal> {
-        let mut leases = Self::default();
+        let mut leases = BTreeMap::new();
         for mechipb::Lease { id, ttl, remaining_ttl, grant_index } in meta {
             let lease = Lease { ttl, remaining_ttl, grant_index, keys: BTreeSet::new() };
-            if id == 0 || leases.leases.insert(LeaseId(id), lease).is_some() {
+            let is_duplicate = leases.insert(LeaseId(id), lease).is_some();
+            if id == 0 || is_duplicate {
                 return Err(Fatal::Bug(format!("lease {id} is malformed or there twice")));
             }
         }
-        Ok(leases)
+        Ok(Self { leases, attached: BTreeMap::new() })
     }
 }
 
-/// A change of leases.
+/// What an applied entry has done to a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaseEvent {
     /// The lease was granted.
@@ -172,6 +183,6 @@ pub enum LeaseEvent {
 pub struct Remaining {
     /// Whole seconds left, rounded down; 0 if it is overdue.
     pub ttl: i64,
-    /// Seconds, as granted.
+    /// The granted time to live, in seconds.
     pub granted_ttl: i64,
 }

@@ -1,32 +1,36 @@
-//! The deadlines of leases on the leader, on this boot's monotonic clock.
+//! The countdowns of leases on the leader, on this boot's monotonic clock.
+//!
+//! The replicated state decides which leases exist. [`Deadlines::promote`] takes them over, and the events of applied
+//! entries keep them up to date. This module ends no lease itself: it only returns the expiries and checkpoints to
+//! propose. Two queues order the leases by the time of their expiry and of their next checkpoint, so that the work for
+//! one lease is O(log n).
+//!
+//! # Invariants
+//!
+//! - A lease is in the queue of expiries, unless its expiry is proposed and has no outcome yet.
+//! - A lease is in the queue of checkpoints exactly if it has a `next_checkpoint`.
+//! - A lease whose expiry was proposed is never renewed or checkpointed again.
 
-use crate::lease::LeaseEvent;
-use crate::lease::Leases;
-use crate::lease::Remaining;
+use crate::lease::{LeaseEvent, Leases, Remaining};
 use crate::types::{Index, LeaseId, MonoMillis, Term};
 use mechi_proto::etcdserverpb::LeaseCheckpoint;
 use mechi_proto::mechipb::LeaseExpire;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Milliseconds between two checkpoints of a lease's remaining time (etcd: 5 minutes).
+/// Milliseconds between two checkpoints of a lease's remaining time: five minutes, as in etcd.
 pub const CHECKPOINT_INTERVAL_MS: u64 = 5 * 60 * 1_000;
 
 /// Times the leases of the replicated state while this member leads.
-///
-/// The replicated state decides which leases exist: [`Deadlines::promote`] takes them over, and the events of applied
-/// entries keep them up to date. Expiries and checkpoints are only proposed. Every operation is O(log n) per lease.
-///
-/// Invariant: a lease is in `deadlines` unless its expiry was proposed and not yet answered; in `checkpoints` only
-/// while it is in `deadlines`.
 #[derive(Debug)]
 pub struct Deadlines {
-    checkpoint_interval_ms: u64,
+    /// The term in which this member leads; `None` if it does not.
     term: Option<Term>,
-    leases: BTreeMap<LeaseId, Timed>,
-    deadlines: BTreeSet<(MonoMillis, LeaseId)>,
-    checkpoints: BTreeSet<(MonoMillis, LeaseId)>,
-    /// Countdowns begun since the promotion.
-    begun: u64,
+    countdowns: BTreeMap<LeaseId, Countdown>,
+    /// The leases by deadline.
+    expiry_queue: BTreeSet<(MonoMillis, LeaseId)>,
+    checkpoint_queue: CheckpointQueue,
+    /// The number of countdowns that were started since the promotion.
+    started_count: u64,
 }
 
 impl Default for Deadlines {
@@ -36,20 +40,57 @@ impl Default for Deadlines {
     }
 }
 
-/// One lease.
-#[derive(Debug)]
-struct Timed {
+/// The timing of one lease.
+#[derive(Debug, Default)]
+struct Countdown {
+    /// The granted time to live, in seconds.
     ttl: i64,
     grant_index: Index,
     deadline: MonoMillis,
-    /// Orders leases with the same deadline: the one that was granted or renewed later ends later.
-    turn: u64,
-    /// The time of the next checkpoint; `None` if too little time is left for one.
+    /// Orders the leases with the same deadline in a listing: the one that was granted or renewed later comes later.
+    sequence: u64,
+    /// The time of its next checkpoint; `None` if none is planned.
     next_checkpoint: Option<MonoMillis>,
-    /// The log has a checkpoint of its remaining time, or soon will.
+    /// Whether the log has a checkpoint of its remaining time, or soon may have.
     has_checkpoint: bool,
-    /// Its expiry was proposed: it may end at any moment and must not be renewed.
+    /// Whether its expiry was proposed. It may then end at any moment, and must not be renewed.
     is_ending: bool,
+}
+
+impl Countdown {
+    /// A countdown that gives a lease its whole TTL from `now` on.
+    fn full(ttl: i64, grant_index: Index, now: MonoMillis) -> Self {
+        Self { ttl, grant_index, deadline: after_seconds(now, ttl), ..Self::default() }
+    }
+
+    fn remaining_ms(&self, now: MonoMillis) -> u64 {
+        self.deadline.0.saturating_sub(now.0)
+    }
+}
+
+/// The leases by the time of their next checkpoint.
+#[derive(Debug)]
+struct CheckpointQueue {
+    interval_ms: u64,
+    due: BTreeSet<(MonoMillis, LeaseId)>,
+}
+
+impl CheckpointQueue {
+    /// Plans a lease's next checkpoint, unless the lease ends before that.
+    fn schedule(&mut self, id: LeaseId, countdown: &mut Countdown, now: MonoMillis) {
+        assert!(countdown.next_checkpoint.is_none(), "a lease has one planned checkpoint at most");
+        if countdown.remaining_ms(now) > self.interval_ms {
+            let due = after(now, self.interval_ms);
+            countdown.next_checkpoint = Some(due);
+            self.due.insert((due, id));
+        }
+    }
+
+    fn cancel(&mut self, id: LeaseId, countdown: &mut Countdown) {
+        if let Some(due) = countdown.next_checkpoint.take() {
+            self.due.remove(&(due, id));
+        }
+    }
 }
 
 /// The result of a keep-alive.
@@ -57,50 +98,47 @@ struct Timed {
 pub enum Renewal {
     /// The lease lives this many seconds more.
     Ok(i64),
-    /// The log has a checkpoint of the remaining time, with which the next leader would end the renewed lease too
-    /// early. Propose this checkpoint, which clears the other one, and renew again once it is applied.
+    /// The log has a checkpoint of the remaining time, from which the next leader would end the renewed lease too
+    /// early. The caller must propose this checkpoint, which clears the other one, and renew again once it is applied.
     NeedsClear(LeaseCheckpoint),
-    /// There is no such lease, or its expiry was proposed. The client's answer has a TTL of 0.
+    /// There is no such lease, or its expiry was proposed. The response to the client has a TTL of 0.
     Gone,
 }
 
 impl Deadlines {
-    /// Starts without leases. Leases that live longer than the interval get checkpoints.
+    /// Starts without leases. Leases that live longer than the interval will get checkpoints.
     pub fn new(checkpoint_interval_ms: u64) -> Self {
         Self {
-            checkpoint_interval_ms,
             term: None,
-            leases: BTreeMap::new(),
-            deadlines: BTreeSet::new(),
-            checkpoints: BTreeSet::new(),
-            begun: 0,
+            countdowns: BTreeMap::new(),
+            expiry_queue: BTreeSet::new(),
+            checkpoint_queue: CheckpointQueue { interval_ms: checkpoint_interval_ms, due: BTreeSet::new() },
+            started_count: 0,
         }
     }
 
-    /// Begins to time the leases of the state. This member leads and has applied an entry of its own term.
+    /// Begins to time the leases of the state. This member leads, and has applied an entry of its own term.
     ///
-    /// A lease starts with the time of its last checkpoint, or with its whole TTL without one, plus `extend_ms` (an
-    /// election timeout): the old leader may have renewed it until the last moment.
+    /// A lease starts with the time of its last checkpoint, or with its whole TTL if it has none. It gets `extend_ms`,
+    /// an election timeout, on top: the old leader may have renewed it until the last moment.
     pub fn promote(&mut self, term: Term, now: MonoMillis, leases: &Leases, extend_ms: u64) {
         self.demote();
         self.term = Some(term);
+
         for (id, lease) in leases.by_grant() {
             let has_checkpoint = lease.remaining_ttl > 0;
             let seconds = if has_checkpoint { lease.remaining_ttl } else { lease.ttl };
-            self.hold(
-                id,
-                lease.ttl,
-                lease.grant_index,
-                after(after_seconds(now, seconds), extend_ms),
-                has_checkpoint,
-                now,
-            );
+            let deadline = after(after_seconds(now, seconds), extend_ms);
+
+            let countdown =
+                Countdown { deadline, has_checkpoint, ..Countdown::full(lease.ttl, lease.grant_index, now) };
+            self.start(id, countdown, now);
         }
     }
 
-    /// Forgets all leases: this member no longer leads.
+    /// Forgets all leases, since this member no longer leads.
     pub fn demote(&mut self) {
-        *self = Self::new(self.checkpoint_interval_ms);
+        *self = Self::new(self.checkpoint_queue.interval_ms);
     }
 
     /// The term in which this member times the leases; `None` if it does not.
@@ -108,28 +146,29 @@ impl Deadlines {
         self.term
     }
 
-    /// Takes an event of an applied entry. An event that the state already contained at the promotion changes nothing.
+    /// Follows an event of an applied entry. An event that the state already contained at the promotion changes
+    /// nothing.
     pub fn applied(&mut self, event: &LeaseEvent, now: MonoMillis) {
         if self.term.is_none() {
             return;
         }
+
         match *event {
             LeaseEvent::Granted { id, ttl, grant_index } => {
-                if self.leases.get(&id).is_none_or(|held| held.grant_index < grant_index) {
-                    self.drop_lease(id);
-                    self.hold(id, ttl, grant_index, after_seconds(now, ttl), false, now);
+                let is_new = self.countdowns.get(&id).is_none_or(|known| known.grant_index < grant_index);
+                if is_new {
+                    self.stop(id);
+                    self.start(id, Countdown::full(ttl, grant_index, now), now);
                 }
             }
             LeaseEvent::Revoked { id, grant_index } => {
-                if self.held(id, grant_index) {
-                    self.drop_lease(id);
+                if self.countdown_of_grant(id, grant_index).is_some() {
+                    self.stop(id);
                 }
             }
             LeaseEvent::Checkpointed { id, grant_index, remaining_ttl } => {
-                if self.held(id, grant_index)
-                    && let Some(held) = self.leases.get_mut(&id)
-                {
-                    held.has_checkpoint = remaining_ttl > 0;
+                if let Some(countdown) = self.countdown_of_grant(id, grant_index) {
+                    countdown.has_checkpoint = remaining_ttl > 0;
                 }
             }
         }
@@ -138,142 +177,130 @@ impl Deadlines {
     /// Renews a lease. The caller must hold a read point that was requested after the keep-alive arrived: only that
     /// shows that this member still leads.
     pub fn renew(&mut self, id: LeaseId, now: MonoMillis) -> Renewal {
-        let Some(held) = self.leases.get_mut(&id).filter(|held| !held.is_ending) else { return Renewal::Gone };
-        if held.has_checkpoint {
-            // No new checkpoint before the clearing one is applied: nothing must be left to clear then.
-            if let Some(due) = held.next_checkpoint.take() {
-                self.checkpoints.remove(&(due, id));
-            }
+        let Some(countdown) = self.countdowns.get_mut(&id) else { return Renewal::Gone };
+        if countdown.is_ending {
+            return Renewal::Gone;
+        }
+
+        if countdown.has_checkpoint {
+            // A further checkpoint would follow the clearing one in the log, and would cut the renewed lease short.
+            self.checkpoint_queue.cancel(id, countdown);
             return Renewal::NeedsClear(LeaseCheckpoint { id: id.0, remaining_ttl: 0 });
         }
-        let (ttl, grant_index) = (held.ttl, held.grant_index);
-        self.drop_lease(id);
-        self.hold(id, ttl, grant_index, after_seconds(now, ttl), false, now);
+
+        let ttl = countdown.ttl;
+        let renewed = Countdown::full(ttl, countdown.grant_index, now);
+        self.stop(id);
+        self.start(id, renewed, now);
         Renewal::Ok(ttl)
     }
 
     /// How long a lease has left.
     pub fn remaining(&self, id: LeaseId, now: MonoMillis) -> Option<Remaining> {
-        let held = self.leases.get(&id)?;
-        Some(Remaining { ttl: (left_ms(held, now) / 1_000) as i64, granted_ttl: held.ttl })
+        let countdown = self.countdowns.get(&id)?;
+        Some(Remaining { ttl: (countdown.remaining_ms(now) / 1_000) as i64, granted_ttl: countdown.ttl })
     }
 
-    /// Returns the expiries to propose for overdue leases, longest overdue first, at most `max`. Each is returned once,
-    /// and answered by [`LeaseEvent::Revoked`] or by [`Deadlines::expire_failed`].
+    /// Returns the expiries to propose for up to `max` overdue leases, the longest overdue first. Each is returned
+    /// once. Its outcome is a [`LeaseEvent::Revoked`], or a call of [`Deadlines::expire_failed`].
     ///
-    /// The clock has whole milliseconds and may have started almost one too early, so a lease is overdue one
-    /// millisecond after its deadline.
+    /// The clock counts whole milliseconds, so a countdown may have started almost one too early. A lease is therefore
+    /// overdue only one millisecond after its deadline.
     pub fn expired(&mut self, now: MonoMillis, max: usize) -> Vec<LeaseExpire> {
         let Some(term) = self.term else { return Vec::new() };
+
         let mut expiries = Vec::new();
         while expiries.len() < max
-            && let Some(&(deadline, id)) = self.deadlines.first()
+            && let Some(&(deadline, id)) = self.expiry_queue.first()
             && deadline < now
         {
-            self.deadlines.pop_first();
-            let held = self.leases.get_mut(&id).expect("a deadline belongs to a lease");
-            held.is_ending = true;
-            if let Some(due) = held.next_checkpoint.take() {
-                self.checkpoints.remove(&(due, id));
-            }
-            expiries.push(LeaseExpire { id: id.0, grant_index: held.grant_index, term });
+            self.expiry_queue.pop_first();
+            let countdown = self.countdowns.get_mut(&id).expect("a deadline belongs to a lease");
+            countdown.is_ending = true;
+            self.checkpoint_queue.cancel(id, countdown);
+
+            expiries.push(LeaseExpire { id: id.0, grant_index: countdown.grant_index, term });
         }
         expiries
     }
 
-    /// Returns the expiry again from `retry_at` on: it was refused, or its outcome is unknown.
+    /// Notes that an expiry was refused, or that its outcome is unknown. [`Deadlines::expired`] returns it again after
+    /// `retry_at`.
     ///
-    /// The lease cannot be renewed meanwhile: an expiry of unknown outcome may still end it.
+    /// The lease cannot be renewed meanwhile, since an expiry of unknown outcome may still end it.
     pub fn expire_failed(&mut self, expiry: &LeaseExpire, retry_at: MonoMillis) {
+        if self.term != Some(expiry.term) {
+            return;
+        }
         let id = LeaseId(expiry.id);
-        if self.term == Some(expiry.term)
-            && self.held(id, expiry.grant_index)
-            && let Some(held) = self.leases.get_mut(&id)
-            && held.is_ending
-        {
-            self.deadlines.remove(&(held.deadline, id));
-            held.deadline = retry_at;
-            self.deadlines.insert((retry_at, id));
+        let Some(countdown) = self.countdown_of_grant(id, expiry.grant_index) else { return };
+
+        if countdown.is_ending {
+            let old_deadline = std::mem::replace(&mut countdown.deadline, retry_at);
+            self.expiry_queue.remove(&(old_deadline, id));
+            self.expiry_queue.insert((retry_at, id));
         }
     }
 
-    /// Returns the checkpoints that are due, at most `max`, in seconds rounded up. A lost checkpoint is made again
+    /// Returns up to `max` checkpoints that are due. A checkpoint that gets lost is not repeated; the next one follows
     /// after the interval.
     pub fn checkpoints(&mut self, now: MonoMillis, max: usize) -> Vec<LeaseCheckpoint> {
         let mut checkpoints = Vec::new();
         while checkpoints.len() < max
-            && let Some(&(due, id)) = self.checkpoints.first()
+            && let Some(&(due, id)) = self.checkpoint_queue.due.first()
             && due <= now
         {
-            self.checkpoints.pop_first();
-            let held = self.leases.get_mut(&id).expect("a checkpoint belongs to a lease");
-            held.next_checkpoint = None;
-            let left = left_ms(held, now).div_ceil(1_000);
-            if left > 0 {
-                // It may be applied from now on, so a renewal must clear it in any case.
-                held.has_checkpoint = true;
-                checkpoints.push(LeaseCheckpoint { id: id.0, remaining_ttl: left as i64 });
+            self.checkpoint_queue.due.pop_first();
+            let countdown = self.countdowns.get_mut(&id).expect("a checkpoint belongs to a lease");
+            countdown.next_checkpoint = None;
+
+            // Rounding up keeps the next leader from ending the lease early.
+            let remaining_seconds = countdown.remaining_ms(now).div_ceil(1_000);
+            if remaining_seconds > 0 {
+                // The checkpoint may be applied at any time from now on, so a renewal must already clear it.
+                countdown.has_checkpoint = true;
+                checkpoints.push(LeaseCheckpoint { id: id.0, remaining_ttl: remaining_seconds as i64 });
             }
-            if left_ms(held, now) > self.checkpoint_interval_ms {
-                let next = after(now, self.checkpoint_interval_ms);
-                held.next_checkpoint = Some(next);
-                self.checkpoints.insert((next, id));
-            }
+
+            self.checkpoint_queue.schedule(id, countdown, now);
         }
         checkpoints
     }
 
     /// Returns all leases: first those whose expiry was proposed, then the soonest to expire.
     pub fn list(&self) -> Vec<LeaseId> {
-        let mut leases: Vec<_> = self.leases.iter().collect();
-        leases.sort_unstable_by_key(|(_, held)| (!held.is_ending, held.deadline, held.turn));
+        let mut leases: Vec<_> = self.countdowns.iter().collect();
+        leases.sort_unstable_by_key(|(_, countdown)| (!countdown.is_ending, countdown.deadline, countdown.sequence));
         leases.into_iter().map(|(&id, _)| id).collect()
     }
 
     /// The time at which [`Deadlines::expired`] or [`Deadlines::checkpoints`] next returns something.
     pub fn next_due(&self) -> Option<MonoMillis> {
-        let deadline = self.deadlines.first().map(|&(deadline, _)| after(deadline, 1));
-        deadline.into_iter().chain(self.checkpoints.first().map(|&(due, _)| due)).min()
+        let next_expiry = self.expiry_queue.first().map(|&(deadline, _)| after(deadline, 1));
+        let next_checkpoint = self.checkpoint_queue.due.first().map(|&(due, _)| due);
+        [next_expiry, next_checkpoint].into_iter().flatten().min()
     }
 
-    fn held(&self, id: LeaseId, grant_index: Index) -> bool {
-        self.leases.get(&id).is_some_and(|held| held.grant_index == grant_index)
+    /// The countdown of a lease, unless it belongs to another grant of the same id.
+    fn countdown_of_grant(&mut self, id: LeaseId, grant_index: Index) -> Option<&mut Countdown> {
+        self.countdowns.get_mut(&id).filter(|countdown| countdown.grant_index == grant_index)
     }
 
-    fn hold(
-        &mut self,
-        id: LeaseId,
-        ttl: i64,
-        grant_index: Index,
-        deadline: MonoMillis,
-        has_checkpoint: bool,
-        now: MonoMillis,
-    ) {
-        self.begun += 1;
-        let mut held = Timed {
-            ttl,
-            grant_index,
-            deadline,
-            turn: self.begun,
-            next_checkpoint: None,
-            has_checkpoint,
-            is_ending: false,
-        };
-        self.deadlines.insert((deadline, id));
-        if left_ms(&held, now) > self.checkpoint_interval_ms {
-            let due = after(now, self.checkpoint_interval_ms);
-            held.next_checkpoint = Some(due);
-            self.checkpoints.insert((due, id));
-        }
-        self.leases.insert(id, held);
+    fn start(&mut self, id: LeaseId, mut countdown: Countdown, now: MonoMillis) {
+        self.started_count += 1;
+        countdown.sequence = self.started_count;
+
+        self.expiry_queue.insert((countdown.deadline, id));
+        self.checkpoint_queue.schedule(id, &mut countdown, now);
+
+        let previous = self.countdowns.insert(id, countdown);
+        assert!(previous.is_none(), "a lease's old countdown is stopped before a new one starts");
     }
 
-    fn drop_lease(&mut self, id: LeaseId) {
-        if let Some(held) = self.leases.remove(&id) {
-            self.deadlines.remove(&(held.deadline, id));
-            if let Some(due) = held.next_checkpoint {
-                self.checkpoints.remove(&(due, id));
-            }
+    fn stop(&mut self, id: LeaseId) {
+        if let Some(mut countdown) = self.countdowns.remove(&id) {
+            self.expiry_queue.remove(&(countdown.deadline, id));
+            self.checkpoint_queue.cancel(id, &mut countdown);
         }
     }
 }
@@ -282,12 +309,9 @@ fn after(start: MonoMillis, ms: u64) -> MonoMillis {
     MonoMillis(start.0.saturating_add(ms))
 }
 
+/// Adds seconds to a time. A negative number counts as 0.
 fn after_seconds(start: MonoMillis, seconds: i64) -> MonoMillis {
     after(start, u64::try_from(seconds).unwrap_or(0).saturating_mul(1_000))
-}
-
-fn left_ms(held: &Timed, now: MonoMillis) -> u64 {
-    held.deadline.0.saturating_sub(now.0)
 }
 
 #[cfg(test)]

@@ -1,72 +1,276 @@
-//! The lessor: it is active on the leader, and decides there when leases end.
+//! The lessor: on the leader, it renews leases and decides when they end.
 //!
-//! It becomes active when a read point that was requested in the leader's term is applied: then it knows every grant
-//! and checkpoint of earlier terms. An expiry is proposed only after a read point that was requested after the
-//! deadline: no other leader can have renewed the lease meanwhile, and earlier keep-alives are served first.
+//! A lease must not end before its TTL has passed since its last acknowledged renewal. Renewals are too frequent for
+//! the log, so only the leader knows of them, and times the leases on its own clock ([`deadlines`]). But a member may
+//! believe that it leads when it no longer does, and a new leader knows none of the earlier renewals. Four rules deal
+//! with that. Three rest on a *read point*: a read index that a quorum has confirmed, and that this member has applied.
+//!
+//! - **Promotion.** A new leader becomes active only at a read point of its own term. It then knows every grant and
+//!   checkpoint of earlier terms, and starts each lease's countdown anew.
+//! - **Renewal.** A keep-alive is acknowledged only at a read point that was requested after it arrived.
+//! - **Expiry.** An expiry is proposed only at a read point that was requested after the deadline. No other leader can
+//!   have renewed the lease before that, and the keep-alives that arrived earlier are served first.
+//! - **Checkpoints.** With frequent elections, a long lease would start anew for ever. So the leader logs its remaining
+//!   time now and then, and the next leader continues from there. A renewal must clear that checkpoint through the log
+//!   before it is acknowledged.
+//!
+//! The lessor itself only returns commands, each with an id. The member requests the read points, and proposes the
+//! commands.
 
 pub mod deadlines;
 
 use crate::effect::{Role, RoleKind};
 use crate::input::Token;
-use crate::lease::{LeaseEvent, Leases as Table, Remaining};
+use crate::lease::{LeaseEvent, Leases, Remaining};
 use crate::limits::{LEASE_EXPIRE_BATCH_MAX, LEASE_EXPIRE_RETRY_MS, LEASE_PAUSE_GRACE_MS, PENDING_REQUESTS_MAX};
 use crate::outcome::{Error, Fatal};
 use crate::propose::OWN_COMMANDS;
-use crate::types::{LeaseId, MonoMillis, Term};
+use crate::types::{Index, LeaseId, MonoMillis, Term};
 use deadlines::{Deadlines, Renewal};
 use mechi_proto::etcdserverpb::{LeaseCheckpoint, LeaseCheckpointRequest};
 use mechi_proto::mechipb::{self, LeaseExpire, command::Request};
 use std::collections::BTreeMap;
 
 /// The leases of one member, and their deadlines while it leads.
+///
+/// Invariant: it is either idle, or promoting, or active. Only an active lessor has deadlines, proposed expiries, or
+/// keep-alives that wait.
 pub(crate) struct Lessor {
-    /// Every lease of the applied state, also on a follower: it may lead next.
-    table: BTreeMap<LeaseId, mechipb::Lease>,
+    /// Every lease of the applied state. A follower keeps them too, since it may lead next.
+    leases: BTreeMap<LeaseId, mechipb::Lease>,
+    /// The countdowns. The lessor is active exactly while these have a term.
     deadlines: Deadlines,
-    /// Milliseconds (an election timeout) that a new leader adds to every lease.
-    extend_ms: u64,
+    /// The term in which this member leads, while it waits for the read point that makes it active.
     promoting: Option<Term>,
-    checking: bool,
+    /// The milliseconds that a new leader adds to every lease: one election timeout.
+    extend_ms: u64,
+
+    /// Whether a read point for [`Lessor::expire`] is under way.
+    is_checking_expiry: bool,
     /// No lease expires before this time, because the process was paused.
     paused_until: MonoMillis,
-    /// Leases that ended by this member's expiries.
-    expired: u64,
-    commands: u64,
-    /// Proposed expiries that may still be refused, by command id.
-    expiries: BTreeMap<u64, LeaseExpire>,
-    /// Keep-alives that wait until a checkpoint is cleared, and the command that clears it.
-    clearing: BTreeMap<LeaseId, (u64, Vec<Token>)>,
-    /// Outcomes of keep-alives since the last [`Lessor::take_renewed`].
+    /// The proposed expiries that are neither applied nor refused yet, by command id.
+    proposed_expiries: BTreeMap<u64, LeaseExpire>,
+    /// The number of leases that this member's expiries have ended.
+    expired_count: u64,
+
+    /// The leases whose checkpoint is being cleared.
+    clearing: BTreeMap<LeaseId, Clearing>,
+    /// The outcomes of keep-alives since the last [`Lessor::take_renewed`].
     renewed: Vec<Renewed>,
+
+    /// The number of command ids that were given out.
+    command_count: u64,
 }
 
-/// The outcome of a keep-alive: the lease's new time to live in seconds, 0 if there is no such lease.
+/// Keep-alives that wait until their lease's checkpoint is cleared.
+struct Clearing {
+    /// The id of the command that clears it.
+    command_id: u64,
+    keep_alives: Vec<Token>,
+}
+
+/// A keep-alive and its outcome: the lease's new time to live in seconds, or 0 if there is no such lease.
 pub(crate) type Renewed = (Token, Result<i64, Error>);
 
+/// A command that the member itself proposes, and its id.
+pub(crate) type OwnCommand = (u64, Request);
+
 impl Lessor {
-    /// Starts with the leases of the applied state.
+    /// Makes an idle lessor with the leases of the applied state.
     ///
-    /// - Errors: [`Fatal`] if they are malformed.
+    /// # Errors
+    ///
+    /// [`Fatal`] if the leases are malformed.
     pub(crate) fn new(leases: Vec<mechipb::Lease>, extend_ms: u64, checkpoint_interval_ms: u64) -> Result<Self, Fatal> {
-        Table::from_meta(leases.clone())?;
+        // A promotion decodes the leases in the same way, and must not fail then.
+        Leases::from_meta(leases.clone())?;
+
         Ok(Self {
-            table: leases.into_iter().map(|lease| (LeaseId(lease.id), lease)).collect(),
+            leases: leases.into_iter().map(|lease| (LeaseId(lease.id), lease)).collect(),
             deadlines: Deadlines::new(checkpoint_interval_ms),
-            extend_ms,
             promoting: None,
-            checking: false,
+            extend_ms,
+            is_checking_expiry: false,
             paused_until: MonoMillis::default(),
-            expired: 0,
-            commands: 0,
-            expiries: BTreeMap::new(),
+            proposed_expiries: BTreeMap::new(),
+            expired_count: 0,
             clearing: BTreeMap::new(),
             renewed: Vec::new(),
+            command_count: 0,
         })
     }
 
-    /// Counts the leases that ended by this member's expiries.
-    pub(crate) fn expired(&self) -> u64 {
-        self.expired
+    /// Follows the lease events of applied entries.
+    pub(crate) fn applied(&mut self, events: &[LeaseEvent], now: MonoMillis) {
+        for event in events {
+            self.deadlines.applied(event, now);
+
+            match *event {
+                LeaseEvent::Granted { id, ttl, grant_index } => {
+                    self.leases.insert(id, mechipb::Lease { id: id.0, ttl, remaining_ttl: 0, grant_index });
+                }
+                LeaseEvent::Revoked { id, grant_index } => {
+                    self.remove_lease(id, grant_index);
+                    self.finish_clearing(id, now);
+                }
+                LeaseEvent::Checkpointed { id, grant_index, remaining_ttl } => {
+                    if let Some(lease) = self.leases.get_mut(&id)
+                        && lease.grant_index == grant_index
+                    {
+                        lease.remaining_ttl = remaining_ttl;
+                    }
+                    if remaining_ttl == 0 {
+                        self.finish_clearing(id, now);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Forgets a lease that has ended, and counts it as expired if this member had proposed that.
+    fn remove_lease(&mut self, id: LeaseId, grant_index: Index) {
+        if self.leases.get(&id).is_some_and(|lease| lease.grant_index == grant_index) {
+            self.leases.remove(&id);
+        }
+
+        let count_before = self.proposed_expiries.len();
+        self.proposed_expiries.retain(|_, expiry| expiry.id != id.0 || expiry.grant_index != grant_index);
+        self.expired_count += (count_before - self.proposed_expiries.len()) as u64;
+    }
+
+    /// Returns how long a lease has left; `None` if there is no such lease.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::NotLeader`] if the lessor is not active.
+    pub(crate) fn remaining(&self, id: LeaseId, now: MonoMillis) -> Result<Option<Remaining>, Error> {
+        if !self.is_active() {
+            return Err(Error::NotLeader);
+        }
+        Ok(self.deadlines.remaining(id, now))
+    }
+
+    /// Returns all leases, the soonest to expire first.
+    ///
+    /// A lessor that is not active knows of no renewals. It orders the leases by their grants, and then by id.
+    pub(crate) fn list(&self) -> Vec<LeaseId> {
+        if self.is_active() {
+            return self.deadlines.list();
+        }
+
+        let mut leases: Vec<_> = self.leases.iter().map(|(&id, lease)| (lease.grant_index, id)).collect();
+        leases.sort_unstable();
+        leases.into_iter().map(|(_, id)| id).collect()
+    }
+
+    /// When the next expiry or checkpoint is due.
+    pub(crate) fn next_due(&self) -> Option<MonoMillis> {
+        if self.is_active() { self.deadlines.next_due() } else { None }
+    }
+
+    /// Gives an id to a command that this member proposes itself.
+    pub(crate) fn own_command(&mut self, request: Request) -> OwnCommand {
+        self.command_count += 1;
+        (OWN_COMMANDS + self.command_count, request)
+    }
+
+    /// Notes that one of the member's own commands was refused or lost.
+    pub(crate) fn undone(&mut self, command_id: u64, now: MonoMillis) {
+        if let Some(expiry) = self.proposed_expiries.remove(&command_id) {
+            self.deadlines.expire_failed(&expiry, MonoMillis(now.0 + LEASE_EXPIRE_RETRY_MS));
+        }
+
+        let failed_clearing = self.clearing.iter().find(|(_, clearing)| clearing.command_id == command_id);
+        if let Some((&id, _)) = failed_clearing
+            && let Some(clearing) = self.clearing.remove(&id)
+        {
+            self.answer_waiting(clearing, &Err(Error::TooManyRequests));
+        }
+    }
+}
+
+/// Promotion.
+impl Lessor {
+    /// Follows a change of this member's role. Returns whether the caller must request a read point for
+    /// [`Lessor::promote`].
+    pub(crate) fn role_changed(&mut self, role: Role) -> bool {
+        let leads = role.kind == RoleKind::Leader && role.settled;
+        if !leads {
+            self.demote();
+            return false;
+        }
+
+        let is_known_term = self.is_promoting(role.term) || self.deadlines.term() == Some(role.term);
+        if is_known_term {
+            return false;
+        }
+
+        self.demote();
+        self.promoting = Some(role.term);
+        true
+    }
+
+    /// Makes the lessor active at a read point of `term`. Returns false if it no longer waits for that term.
+    pub(crate) fn promote(&mut self, term: Term, now: MonoMillis) -> bool {
+        if !self.is_promoting(term) {
+            return false;
+        }
+        assert!(!self.is_active(), "a lessor is demoted before it is promoted again");
+        self.promoting = None;
+
+        let leases = Leases::from_meta(self.leases.values().cloned().collect());
+        let leases = leases.expect("leases that were granted by applied entries are leases");
+        self.deadlines.promote(term, now, &leases, self.extend_ms);
+        true
+    }
+
+    fn demote(&mut self) {
+        self.deadlines.demote();
+        self.promoting = None;
+        self.is_checking_expiry = false;
+        self.proposed_expiries.clear();
+
+        for clearing in std::mem::take(&mut self.clearing).into_values() {
+            self.answer_waiting(clearing, &Err(Error::NotLeader));
+        }
+    }
+
+    /// Whether the lessor times the leases.
+    pub(crate) fn is_active(&self) -> bool {
+        self.deadlines.term().is_some()
+    }
+
+    /// Whether the lessor waits for a read point to become active in `term`.
+    pub(crate) fn is_promoting(&self, term: Term) -> bool {
+        self.promoting == Some(term)
+    }
+
+    /// Whether the lessor is active, or waits for the read point that makes it active.
+    pub(crate) fn is_promoted(&self) -> bool {
+        self.promoting.is_some() || self.is_active()
+    }
+}
+
+/// Renewals and checkpoints.
+impl Lessor {
+    /// Renews a lease at a read point that was requested after the keep-alive arrived. The outcome appears in
+    /// [`Lessor::take_renewed`].
+    ///
+    /// If the lease has a checkpoint, this returns the command that clears it, and the outcome waits for that command.
+    pub(crate) fn keep_alive(&mut self, id: LeaseId, now: MonoMillis, token: Token) -> Option<OwnCommand> {
+        if !self.is_active() {
+            self.renewed.push((token, Err(Error::NotLeader)));
+            return None;
+        }
+
+        let ttl = match self.deadlines.renew(id, now) {
+            Renewal::Ok(ttl) => ttl,
+            Renewal::Gone => 0,
+            Renewal::NeedsClear(checkpoint) => return self.wait_for_clearing(id, checkpoint, token),
+        };
+        self.renewed.push((token, Ok(ttl)));
+        None
     }
 
     /// Takes the outcomes of keep-alives.
@@ -74,207 +278,106 @@ impl Lessor {
         std::mem::take(&mut self.renewed)
     }
 
-    /// The process stood still until `now`, as after SIGSTOP or a suspended machine.
-    pub(crate) fn paused(&mut self, now: MonoMillis) {
-        self.paused_until = MonoMillis(now.0 + LEASE_PAUSE_GRACE_MS);
-    }
-
-    /// Leadership changed. Returns whether the caller shall request a read point for [`Lessor::promote`].
-    pub(crate) fn role_changed(&mut self, role: Role) -> bool {
-        let term = (role.kind == RoleKind::Leader && role.settled).then_some(role.term);
-        if term.is_some() && (term == self.promoting || term == self.deadlines.term()) {
-            return false;
-        }
-        self.demote();
-        self.promoting = term;
-        term.is_some()
-    }
-
-    fn demote(&mut self) {
-        self.deadlines.demote();
-        self.promoting = None;
-        self.checking = false;
-        self.expiries.clear();
-        for (_, tokens) in std::mem::take(&mut self.clearing).into_values() {
-            self.renewed.extend(tokens.into_iter().map(|token| (token, Err(Error::NotLeader))));
-        }
-    }
-
-    /// Whether the lessor is active, or waits for the read point that makes it active.
-    pub(crate) fn is_promoted(&self) -> bool {
-        self.promoting.is_some() || self.deadlines.term().is_some()
-    }
-
-    /// Whether the lessor is active.
-    pub(crate) fn is_active(&self) -> bool {
-        self.deadlines.term().is_some()
-    }
-
-    /// Makes the lessor active if `term` is still the one that it waits for; returns whether it does.
-    pub(crate) fn promote(&mut self, term: Term, now: MonoMillis) -> bool {
-        if self.promoting != Some(term) {
-            return false;
-        }
-        self.promoting = None;
-        let table = Table::from_meta(self.table.values().cloned().collect());
-        let table = table.expect("leases that were granted by applied entries are leases");
-        self.deadlines.promote(term, now, &table, self.extend_ms);
-        true
-    }
-
-    /// Takes the events of applied entries.
-    pub(crate) fn applied(&mut self, events: &[LeaseEvent], now: MonoMillis) {
-        for event in events {
-            self.deadlines.applied(event, now);
-            match *event {
-                LeaseEvent::Granted { id, ttl, grant_index } => {
-                    self.table.insert(id, mechipb::Lease { id: id.0, ttl, remaining_ttl: 0, grant_index });
-                }
-                LeaseEvent::Revoked { id, grant_index } => {
-                    if self.table.get(&id).is_some_and(|lease| lease.grant_index == grant_index) {
-                        self.table.remove(&id);
-                    }
-                    let expiries = self.expiries.len();
-                    self.expiries.retain(|_, expiry| (expiry.id, expiry.grant_index) != (id.0, grant_index));
-                    self.expired += (expiries - self.expiries.len()) as u64;
-                    self.cleared(id, now);
-                }
-                LeaseEvent::Checkpointed { id, grant_index, remaining_ttl } => {
-                    if let Some(lease) = self.table.get_mut(&id).filter(|lease| lease.grant_index == grant_index) {
-                        lease.remaining_ttl = remaining_ttl;
-                    }
-                    if remaining_ttl == 0 {
-                        self.cleared(id, now);
-                    }
-                }
-            }
-        }
-    }
-
-    /// A checkpoint is cleared: answers the keep-alives that waited for that.
-    fn cleared(&mut self, id: LeaseId, now: MonoMillis) {
-        let Some((_, tokens)) = self.clearing.remove(&id) else { return };
-        let outcome = match self.deadlines.renew(id, now) {
-            Renewal::Ok(ttl) => Ok(ttl),
-            Renewal::Gone => Ok(0),
-            // No checkpoint is made while one is cleared. The client would ask again.
-            Renewal::NeedsClear(_) => Err(Error::Timeout),
-        };
-        self.renewed.extend(tokens.into_iter().map(|token| (token, outcome.clone())));
-    }
-
-    /// Renews a lease for a client whose read point is applied. Returns the command that must be applied first, if any.
-    pub(crate) fn keep_alive(&mut self, id: LeaseId, now: MonoMillis, token: Token) -> Option<(u64, Request)> {
-        let outcome = match self.deadlines.term().map(|_| self.deadlines.renew(id, now)) {
-            None => Err(Error::NotLeader),
-            Some(Renewal::Ok(ttl)) => Ok(ttl),
-            Some(Renewal::Gone) => Ok(0),
-            Some(Renewal::NeedsClear(checkpoint)) => match self.clearing.get_mut(&id) {
-                Some((_, tokens)) if tokens.len() < PENDING_REQUESTS_MAX => {
-                    tokens.push(token);
-                    return None;
-                }
-                Some(_) => Err(Error::TooManyRequests),
-                None => {
-                    let command = self.own_command(clearing(checkpoint));
-                    self.clearing.insert(id, (command.0, vec![token]));
-                    return Some(command);
-                }
-            },
-        };
-        self.renewed.push((token, outcome));
-        None
-    }
-
-    /// Returns how long a lease has left.
-    ///
-    /// - Errors: `NotLeader` if the lessor is not active.
-    pub(crate) fn remaining(&self, id: LeaseId, now: MonoMillis) -> Result<Option<Remaining>, Error> {
-        self.deadlines.term().map(|_| self.deadlines.remaining(id, now)).ok_or(Error::NotLeader)
-    }
-
-    /// Returns all leases, soonest to expire first if the lessor is active. If not, it knows of no renewals, and
-    /// returns them in the order of their grants, those of one entry by id.
-    pub(crate) fn list(&self) -> Vec<LeaseId> {
-        if self.deadlines.term().is_some() {
-            return self.deadlines.list();
-        }
-        let mut leases: Vec<_> = self.table.iter().map(|(id, lease)| (lease.grant_index, *id)).collect();
-        leases.sort_unstable();
-        leases.into_iter().map(|(_, id)| id).collect()
-    }
-
-    /// Returns the command for the checkpoints that are due, with its id.
-    pub(crate) fn checkpoints(&mut self, now: MonoMillis) -> Option<(u64, Request)> {
+    /// Returns the command that logs the checkpoints which are due, if any are.
+    pub(crate) fn checkpoints(&mut self, now: MonoMillis) -> Option<OwnCommand> {
         let checkpoints = self.deadlines.checkpoints(now, LEASE_EXPIRE_BATCH_MAX);
         if checkpoints.is_empty() {
             return None;
         }
-        Some(self.own_command(Request::LeaseCheckpoint(LeaseCheckpointRequest { checkpoints })))
+        Some(self.checkpoint_command(checkpoints))
     }
 
-    /// When the next lease or checkpoint is due.
-    pub(crate) fn next_due(&self) -> Option<MonoMillis> {
-        self.deadlines.term().and(self.deadlines.next_due())
+    fn checkpoint_command(&mut self, checkpoints: Vec<LeaseCheckpoint>) -> OwnCommand {
+        self.own_command(Request::LeaseCheckpoint(LeaseCheckpointRequest { checkpoints }))
     }
 
-    /// Returns the term if a lease is overdue and the caller shall request a read point for [`Lessor::expire`]. One
-    /// check runs at a time.
-    pub(crate) fn wants_expiry_check(&mut self, now: MonoMillis) -> Option<Term> {
-        let term = self.deadlines.term()?;
-        if self.checking || now < self.paused_until || self.deadlines.next_due().is_none_or(|due| due > now) {
+    /// Lets a keep-alive wait until its lease's checkpoint is cleared. For the first one that waits, this returns the
+    /// command with `clear`.
+    fn wait_for_clearing(&mut self, id: LeaseId, clear: LeaseCheckpoint, token: Token) -> Option<OwnCommand> {
+        if let Some(clearing) = self.clearing.get_mut(&id) {
+            if clearing.keep_alives.len() < PENDING_REQUESTS_MAX {
+                clearing.keep_alives.push(token);
+            } else {
+                self.renewed.push((token, Err(Error::TooManyRequests)));
+            }
             return None;
         }
-        self.checking = true;
+
+        let (command_id, request) = self.checkpoint_command(vec![clear]);
+        self.clearing.insert(id, Clearing { command_id, keep_alives: vec![token] });
+        Some((command_id, request))
+    }
+
+    /// Answers the keep-alives that wait for a lease, once its checkpoint is cleared or the lease has ended.
+    fn finish_clearing(&mut self, id: LeaseId, now: MonoMillis) {
+        let Some(clearing) = self.clearing.remove(&id) else { return };
+
+        let outcome = match self.deadlines.renew(id, now) {
+            Renewal::Ok(ttl) => Ok(ttl),
+            Renewal::Gone => Ok(0),
+            // No checkpoint is made while one is cleared, so this is not expected. After a timeout, the client retries.
+            Renewal::NeedsClear(_) => Err(Error::Timeout),
+        };
+        self.answer_waiting(clearing, &outcome);
+    }
+
+    fn answer_waiting(&mut self, clearing: Clearing, outcome: &Result<i64, Error>) {
+        for token in clearing.keep_alives {
+            self.renewed.push((token, outcome.clone()));
+        }
+    }
+}
+
+/// Expiry.
+impl Lessor {
+    /// Begins a check for expired leases if one is due. Returns the term for which the caller must then request a read
+    /// point for [`Lessor::expire`]. Only one check runs at a time.
+    pub(crate) fn wants_expiry_check(&mut self, now: MonoMillis) -> Option<Term> {
+        let term = self.deadlines.term()?;
+        if self.is_checking_expiry || now < self.paused_until {
+            return None;
+        }
+        if self.deadlines.next_due()? > now {
+            return None;
+        }
+
+        self.is_checking_expiry = true;
         Some(term)
     }
 
-    /// Returns the commands, with their ids, that end the leases overdue at `asked`, when the read point was requested.
-    pub(crate) fn expire(&mut self, asked: MonoMillis, term: Term) -> Vec<(u64, Request)> {
+    /// Ends a check at its read point, which was requested at the time `asked`. Returns the commands that end the
+    /// leases which were overdue by then.
+    pub(crate) fn expire(&mut self, asked: MonoMillis, term: Term) -> Vec<OwnCommand> {
         if self.deadlines.term() != Some(term) {
             return Vec::new();
         }
-        self.checking = false;
+        self.is_checking_expiry = false;
+
         let expiries = self.deadlines.expired(asked, LEASE_EXPIRE_BATCH_MAX);
         let mut commands = Vec::with_capacity(expiries.len());
         for expiry in expiries {
-            let command = self.own_command(Request::LeaseExpire(expiry));
-            self.expiries.insert(command.0, expiry);
-            commands.push(command);
+            let (command_id, request) = self.own_command(Request::LeaseExpire(expiry));
+            self.proposed_expiries.insert(command_id, expiry);
+            commands.push((command_id, request));
         }
         commands
     }
 
-    /// The read point for a check of deadlines was refused; the next tick requests another one.
+    /// Ends a check whose read point was refused. The next tick begins another one.
     pub(crate) fn check_refused(&mut self) {
-        self.checking = false;
+        self.is_checking_expiry = false;
     }
 
-    /// Whether the lessor still waits for a read point to become active in `term`.
-    pub(crate) fn is_promoting(&self, term: Term) -> bool {
-        self.promoting == Some(term)
+    /// Notes that the process has stood still until `now`, as after SIGSTOP or a suspend. Keep-alives have piled up in
+    /// the connections meanwhile, so expiry pauses until they can have been read.
+    pub(crate) fn paused(&mut self, now: MonoMillis) {
+        self.paused_until = MonoMillis(now.0 + LEASE_PAUSE_GRACE_MS);
     }
 
-    /// One of the lessor's own commands was refused or lost.
-    pub(crate) fn undone(&mut self, command: u64, now: MonoMillis) {
-        if let Some(expiry) = self.expiries.remove(&command) {
-            self.deadlines.expire_failed(&expiry, MonoMillis(now.0 + LEASE_EXPIRE_RETRY_MS));
-        }
-        let unclear = self.clearing.iter().find(|(_, (clears, _))| *clears == command).map(|(id, _)| *id);
-        if let Some((_, tokens)) = unclear.and_then(|id| self.clearing.remove(&id)) {
-            self.renewed.extend(tokens.into_iter().map(|token| (token, Err(Error::TooManyRequests))));
-        }
+    /// The number of leases that this member's expiries have ended.
+    pub(crate) fn expired(&self) -> u64 {
+        self.expired_count
     }
-
-    /// Makes an own command: gives the request an id.
-    pub(crate) fn own_command(&mut self, request: Request) -> (u64, Request) {
-        self.commands += 1;
-        (OWN_COMMANDS + self.commands, request)
-    }
-}
-
-fn clearing(checkpoint: LeaseCheckpoint) -> Request {
-    Request::LeaseCheckpoint(LeaseCheckpointRequest { checkpoints: vec![checkpoint] })
 }
 
 #[cfg(test)]
