@@ -1,4 +1,7 @@
-//! The accesses of every request: authorization checks nothing else.
+//! Declares what each request accesses. Authorization checks these accesses, and nothing else.
+//!
+//! The server reads only messages that implement [`Accesses`]. A new RPC therefore does not compile until it has a
+//! declaration here. Most requests always need the same, and stand in one table. The others name their keys or leases.
 
 use crate::outcome::Error;
 use crate::types::{KeyRange, LeaseId};
@@ -45,17 +48,16 @@ pub enum Checked {
     WithData,
 }
 
-/// A request that declares its accesses. The server reads no message without such a declaration, so an RPC that lacks one
-/// does not compile.
+/// A request that declares its accesses.
 pub trait Accesses {
     /// When the request is checked.
     const CHECKED: Checked;
 
-    /// Passes each access to `check`, and ends with its first error.
+    /// Passes each access to `check`, and stops at the first error.
     fn accesses<'a>(&'a self, check: &mut impl FnMut(Access<'a>) -> Result<(), Error>) -> Result<(), Error>;
 }
 
-/// Declares requests with at most one access, which does not depend on their content.
+/// Declares requests that have at most one access, whatever their content. A row reads: when, access => requests.
 macro_rules! declare {
     ($($when:ident, $access:expr => $($request:ty),+;)+) => {
         $($(impl Accesses for $request {
@@ -71,9 +73,9 @@ macro_rules! declare {
 
 declare! {
     Never, None => HealthCheckRequest, pb::AuthStatusRequest, pb::AuthenticateRequest;
-    // A watch stream: the hub checks each of its watches.
+    // The hub checks each watch of the stream.
     WithData, None => pb::WatchRequest;
-    // Their reads and writes are requests of their own, by the same caller.
+    // The server turns these into reads and writes by the same caller, and those are checked.
     WithData, None => lock::LockRequest, lock::UnlockRequest, election::CampaignRequest, election::ProclaimRequest,
         election::LeaderRequest, election::ResignRequest;
     // Only members propose these.
@@ -81,7 +83,7 @@ declare! {
         mechipb::FeatureLevel, mechipb::ClusterReset, mechipb::Join, mechipb::JoinExpire, pb::LeaseCheckpointRequest;
     OnArrival, Some(Access::User) => pb::StatusRequest, pb::MemberListRequest;
     WithData, Some(Access::User) => pb::LeaseGrantRequest;
-    // Each of its slices is a read of its own.
+    // Each slice of their work is also checked, as a read of its keys.
     WithData, Some(Access::User) => SpaceRequest, QuotaListRequest;
     OnArrival, Some(Access::Admin) => pb::HashRequest, pb::HashKvRequest, pb::SnapshotRequest, pb::DefragmentRequest,
         pb::MoveLeaderRequest, pb::DowngradeRequest, pb::MemberAddRequest, pb::MemberRemoveRequest,
@@ -94,14 +96,16 @@ declare! {
         QuotaSetRequest, QuotaDeleteRequest;
 }
 
-/// Declares requests whose accesses depend on their content; all are checked with their data.
+/// Declares requests whose accesses depend on their content. All are checked with their data.
+///
+/// A row looks like a closure. Its parameters name the request, and the `check` of [`Accesses::accesses`].
 macro_rules! declare_by_content {
-    ($($request:ty: |$it:ident, $check:ident| $body:block)+) => {
+    ($($request:ty: |$message:ident, $check:ident| $body:block)+) => {
         $(impl Accesses for $request {
             const CHECKED: Checked = Checked::WithData;
 
             fn accesses<'a>(&'a self, $check: &mut impl FnMut(Access<'a>) -> Result<(), Error>) -> Result<(), Error> {
-                let $it = self;
+                let $message = self;
                 $body
             }
         })+
@@ -122,17 +126,21 @@ declare_by_content! {
         }
     }
 
-    // A new watch on these keys, or a slice of them whose space is measured.
+    // A bare range stands for a new watch on these keys, or for a slice of keys whose space is measured.
     KeyRange: |keys, check| { check(Access::Read(keys.clone())) }
 
-    // CVE-2026-44283: also within a txn, a put may return the previous value, and attaches its key to a lease.
+    // A put may return the previous value, and may attach its key to a lease. Both count within a txn, too (etcd's
+    // CVE-2026-44283).
     pb::PutRequest: |put, check| {
         let key = KeyRange::single(&put.key);
         if put.prev_kv {
             check(Access::Read(key.clone()))?;
         }
         check(Access::Write(key))?;
-        if put.lease != 0 { check(Access::WriteLease(LeaseId(put.lease))) } else { Ok(()) }
+        if put.lease != 0 {
+            check(Access::WriteLease(LeaseId(put.lease)))?;
+        }
+        Ok(())
     }
 
     pb::DeleteRangeRequest: |delete, check| {
@@ -143,13 +151,16 @@ declare_by_content! {
         check(Access::Write(keys))
     }
 
-    // The accesses of the compares and of both branches, since the answer shows which one ran. CVE-2026-33343: and those
-    // of nested txns.
+    // The response shows which branch has run, so a compare is a read. Both branches count, whichever one runs, and so
+    // do nested txns (etcd's CVE-2026-33343).
     pb::TxnRequest: |txn, check| {
         for compare in &txn.compare {
             check(Access::Read(KeyRange::new(&compare.key, &compare.range_end)))?;
         }
-        txn.success.iter().chain(&txn.failure).try_for_each(|op| op.accesses(check))
+        for op in txn.success.iter().chain(&txn.failure) {
+            op.accesses(check)?;
+        }
+        Ok(())
     }
 
     pb::RequestOp: |op, check| {
@@ -172,10 +183,13 @@ declare_by_content! {
         check(Access::WriteLease(LeaseId(renewal.id)))
     }
 
-    // CVE-2023-32082: the answer may hold the names of keys.
+    // The response may list the attached keys (etcd's CVE-2023-32082).
     pb::LeaseTimeToLiveRequest: |lease, check| {
         check(Access::User)?;
-        if lease.keys { check(Access::ReadLease(LeaseId(lease.id))) } else { Ok(()) }
+        if lease.keys {
+            check(Access::ReadLease(LeaseId(lease.id)))?;
+        }
+        Ok(())
     }
 
     pb::LeaseLeasesRequest: |_leases, check| {

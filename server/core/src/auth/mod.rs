@@ -1,6 +1,13 @@
-//! Authentication's replicated part: users, roles, and the authorization of requests.
+//! The replicated part of authentication: users, roles, and the authorization of requests.
 //!
-//! In reading order: [`access`] (what each request accesses), `rights` (what a user may access), [`users`] (the state).
+//! If each handler checked permissions itself, one that forgot a check would be a hole. So no handler does. Every
+//! request message declares its accesses ([`access`]), and one function, [`permit`], compares them with what the user's
+//! roles allow (`rights`). The users and roles are part of the replicated state ([`users`]).
+//!
+//! Passwords, tokens and certificates are the server's job. It hands the result to the core as a [`Caller`].
+//!
+//! Invariant: a request for keys is checked on the same state that it reads or writes. A revoked permission therefore
+//! stops every write that follows it in the log, on all members alike.
 
 pub mod access;
 mod rights;
@@ -17,10 +24,10 @@ use users::Auth;
 /// The name of the user and of the role that may do everything.
 pub const ROOT: &str = "root";
 
-/// The author of a request. `N` is its name: owned where it is kept, borrowed where it is checked.
+/// The author of a request. `N` is the type of its name: owned where a caller is stored, borrowed where it is checked.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Caller<N = Arc<str>> {
-    /// A client without a proof of its identity; every client while authentication is disabled.
+    /// A client that has not proved its identity. While authentication is disabled, that is every client.
     #[default]
     Anonymous,
     /// A client that has proved to be this user.
@@ -30,8 +37,9 @@ pub enum Caller<N = Arc<str>> {
         /// The auth revision of the proof.
         revision: u64,
     },
-    /// A user on another machine, at a member that only passwords protect. It has no permission while authentication is
-    /// disabled. The log knows it as a [`Caller::User`].
+    /// A user who connects from another machine to a member that only passwords protect. Disabling authentication
+    /// must not open that member to the network, so this caller then has no permission at all. In the log, it is a
+    /// [`Caller::User`].
     Remote {
         /// The user's name.
         name: N,
@@ -53,12 +61,13 @@ impl Caller {
         }
     }
 
-    /// Names the caller in a command for the log.
+    /// Records the caller in a command for the log. [`Caller::of`] reads it back.
     pub fn sign(&self, command: &mut Command) {
         match self {
             Self::Anonymous => {}
             Self::User { name, revision } | Self::Remote { name, revision } => {
-                (command.user, command.auth_revision) = (name.as_ref().to_owned(), *revision);
+                command.user = name.as_ref().to_owned();
+                command.auth_revision = *revision;
             }
             Self::Member => command.internal = true,
         }
@@ -78,20 +87,27 @@ impl<'a> Caller<&'a str> {
 
 /// Permits or refuses a request, on the state that `auth` and `leases` belong to. No other code decides this.
 ///
-/// - Errors, in etcd's order: [`Error::UserEmpty`], [`Error::AuthOldRevision`], [`Error::PermissionDenied`]. While
-///   authentication is disabled, only [`Error::LocalClientsOnly`].
+/// # Errors
+///
+/// In etcd's order: [`Error::UserEmpty`], [`Error::AuthOldRevision`], [`Error::PermissionDenied`]. While authentication
+/// is disabled, the only error is [`Error::LocalClientsOnly`].
 #[inline]
 pub fn permit(auth: &Auth, leases: &Leases, caller: Caller<&str>, request: &impl Accesses) -> Result<(), Error> {
-    match caller {
-        _ if !auth.is_enabled() => permit_while_disabled(caller),
-        Caller::Member => Ok(()),
-        _ => request.accesses(&mut |access| auth.check(caller, access, leases)),
+    if !auth.is_enabled() {
+        return permit_while_disabled(caller);
     }
+    if matches!(caller, Caller::Member) {
+        return Ok(());
+    }
+    request.accesses(&mut |access| auth.check(caller, access, leases))
 }
 
 #[inline]
 fn permit_while_disabled(caller: Caller<&str>) -> Result<(), Error> {
-    if matches!(caller, Caller::Remote { .. }) { Err(Error::LocalClientsOnly) } else { Ok(()) }
+    match caller {
+        Caller::Remote { .. } => Err(Error::LocalClientsOnly),
+        Caller::Anonymous | Caller::User { .. } | Caller::Member => Ok(()),
+    }
 }
 
 /// A change of the simple tokens, which every member keeps outside of the replicated state.

@@ -1,4 +1,11 @@
-//! What a user may access, precomputed from its roles.
+//! What a user may access, and the check of one access against that.
+//!
+//! Every request is checked, so a check must not go through the user's roles and their permissions. They are merged
+//! into two sets of keys whenever a role changes, and a check is one search in a set.
+//!
+//! A caller has proved its identity at some *auth revision*, and every change of users or roles raises that revision.
+//! As in etcd, a request for keys needs a proof at the current revision; after [`Error::AuthOldRevision`], clients log
+//! in again. For any other request, the proof must only be as new as the user's password.
 
 use super::access::Access;
 use super::users::{Auth, Role, User};
@@ -6,7 +13,7 @@ use super::{Caller, ROOT};
 use crate::key_set::KeySet;
 use crate::lease::Leases;
 use crate::outcome::Error;
-use crate::types::{Bound, KeyRange};
+use crate::types::{Bound, KeyRange, LeaseId};
 use bytes::Bytes;
 use mechi_proto::authpb::permission::Type;
 use std::collections::BTreeMap;
@@ -14,141 +21,185 @@ use std::collections::BTreeMap;
 /// The keys that a user may read and write: those of all its roles together.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Rights {
-    /// The user has the role root.
+    /// Whether the user has the role root, which permits everything.
     is_root: bool,
     read: KeySet,
     write: KeySet,
 }
 
+/// Which of a user's two sets of keys an access needs.
+#[derive(Clone, Copy)]
+enum Mode {
+    Read,
+    Write,
+}
+
+/// A client's proof that it is the user `name`, made at an auth revision.
+#[derive(Clone, Copy)]
+struct Proof<'a> {
+    name: &'a str,
+    revision: u64,
+}
+
 impl Rights {
-    /// Merges the permissions of these roles; roles that do not exist give none.
+    /// Merges the permissions of the `granted` roles. A role that does not exist gives none.
     pub(super) fn new(granted: &[String], roles: &BTreeMap<String, Role>) -> Self {
-        let mut rights = Self { is_root: granted.iter().any(|role| role == ROOT), ..Self::default() };
-        for permission in granted.iter().filter_map(|role| roles.get(role)).flat_map(|role| &role.key_permission) {
-            let keys = KeyRange::new(&permission.key, &permission.range_end);
-            // A type that etcd does not know permits nothing.
-            let kind = Type::try_from(permission.perm_type);
-            if matches!(kind, Ok(Type::Read | Type::Readwrite)) {
-                rights.read.add(&keys);
-            }
-            if matches!(kind, Ok(Type::Write | Type::Readwrite)) {
-                rights.write.add(&keys);
+        let is_root = granted.iter().any(|name| name == ROOT);
+        let mut rights = Self { is_root, ..Self::default() };
+
+        for role in granted.iter().filter_map(|name| roles.get(name)) {
+            for permission in &role.key_permission {
+                let keys = KeyRange::new(&permission.key, &permission.range_end);
+                match Type::try_from(permission.perm_type) {
+                    Ok(Type::Read) => rights.read.add(&keys),
+                    Ok(Type::Write) => rights.write.add(&keys),
+                    Ok(Type::Readwrite) => {
+                        rights.read.add(&keys);
+                        rights.write.add(&keys);
+                    }
+                    // A type that etcd does not know permits nothing.
+                    Err(_) => {}
+                }
             }
         }
         rights
     }
+
+    fn keys(&self, mode: Mode) -> &KeySet {
+        match mode {
+            Mode::Read => &self.read,
+            Mode::Write => &self.write,
+        }
+    }
+
+    fn cover(&self, mode: Mode, keys: &KeyRange) -> bool {
+        self.is_root || self.keys(mode).covers(keys)
+    }
 }
 
 impl Auth {
-    /// Checks one access of a client.
+    /// Checks one access of a caller while authentication is enabled.
     ///
-    /// - Source: etcd `auth/store.go`, `isOpPermitted` and `IsAdminPermitted`; `v3_server.go`, `requireAuthInfo`.
+    /// The results and errors are those of `isOpPermitted` and `IsAdminPermitted` in etcd's `auth/store.go`, and of
+    /// `requireAuthInfo` in its `v3_server.go`.
     pub(super) fn check<'a>(
         &'a self,
         caller: Caller<&str>,
         access: Access<'_>,
         leases: &'a Leases,
     ) -> Result<(), Error> {
-        let (name, revision) = match caller {
+        let proof = match caller {
             Caller::Member => return Ok(()),
             Caller::Anonymous => return Err(Error::UserEmpty),
-            Caller::User { name, revision } | Caller::Remote { name, revision } => (name, revision),
+            Caller::User { name, revision } | Caller::Remote { name, revision } => Proof { name, revision },
         };
-        let may = match access {
-            Access::Read(keys) => self.rights(name, revision, |rights| rights.read.covers(&keys))?,
-            Access::Write(keys) => self.rights(name, revision, |rights| rights.write.covers(&keys))?,
-            Access::ReadLease(id) => {
-                self.attached(name, revision, |from| leases.get(id)?.key_from(from), |rights| &rights.read)?
-            }
-            Access::WriteLease(id) => {
-                self.attached(name, revision, |from| leases.get(id)?.key_from(from), |rights| &rights.write)?
-            }
-            Access::ReadLeases => self.attached(name, revision, |from| leases.key_from(from), |rights| &rights.read)?,
-            Access::User => self.proven(name, revision).map(|_| true)?,
-            Access::BeUser(user) => match self.proven(name, revision) {
-                // As in etcd, a name without a user may learn that it has none.
-                Err(Error::PermissionDenied) => user == name,
-                proven => proven?.rights.is_root || user == name,
+
+        match access {
+            Access::Read(keys) => require(self.current_rights(proof)?.cover(Mode::Read, &keys)),
+            Access::Write(keys) => require(self.current_rights(proof)?.cover(Mode::Write, &keys)),
+            Access::ReadLease(id) => self.check_lease(proof, Mode::Read, leases, id),
+            Access::WriteLease(id) => self.check_lease(proof, Mode::Write, leases, id),
+            Access::ReadLeases => self.check_attached_keys(proof, Mode::Read, |from| leases.key_from(from)),
+            Access::User => self.proven_user(proof).map(|_| ()),
+            Access::BeUser(name) => match self.proven_user(proof) {
+                Ok(user) => require(user.rights.is_root || name == proof.name),
+                // As in etcd, a caller whose user does not exist may ask for it, and so learn that.
+                Err(Error::PermissionDenied) => require(name == proof.name),
+                Err(error) => Err(error),
             },
             Access::HaveRole(role) => {
-                let user = self.proven(name, revision)?;
-                user.rights.is_root || user.record.roles.iter().any(|granted| granted == role)
+                let user = self.proven_user(proof)?;
+                require(user.rights.is_root || user.record.roles.iter().any(|granted| granted == role))
             }
-            Access::Admin => match self.proven(name, revision) {
-                Err(Error::PermissionDenied) => return Err(Error::UserNotFound),
-                user => user?.rights.is_root,
+            Access::Admin => match self.proven_user(proof) {
+                Ok(user) => require(user.rights.is_root),
+                // Only here does etcd say that the caller's user does not exist.
+                Err(Error::PermissionDenied) => Err(Error::UserNotFound),
+                Err(error) => Err(error),
             },
-        };
-        if may { Ok(()) } else { Err(Error::PermissionDenied) }
+        }
     }
 
     /// Checks whether a watch that was permitted may go on after a change of users or roles.
     ///
-    /// Unlike a new request it needs no newer proof of identity, unless the user's password was changed.
+    /// Unlike a new request, it needs no newer proof of identity, unless the user's password has changed.
     pub(crate) fn check_watch(&self, caller: Caller<&str>, keys: &KeyRange) -> Result<(), Error> {
+        if !self.is_enabled() {
+            return super::permit_while_disabled(caller);
+        }
+
         match caller {
-            _ if !self.is_enabled() => super::permit_while_disabled(caller),
             Caller::Member => Ok(()),
             Caller::Anonymous => Err(Error::UserEmpty),
             Caller::User { name, revision } | Caller::Remote { name, revision } => {
-                let rights = &self.proven(name, revision)?.rights;
-                if rights.is_root || rights.read.covers(keys) { Ok(()) } else { Err(Error::PermissionDenied) }
+                let user = self.proven_user(Proof { name, revision })?;
+                require(user.rights.cover(Mode::Read, keys))
             }
         }
     }
 
-    /// The first range at or above `from` that the caller may be able to read. It grants nothing: `permit` decides.
+    /// The first range at or above `from` that the caller might be permitted to read. A scan uses it to skip keys. It
+    /// grants nothing: `permit` still decides.
     pub(crate) fn readable_from(&self, caller: Caller<&str>, from: &Bytes) -> Option<KeyRange> {
-        let user = match caller {
-            Caller::User { name, .. } | Caller::Remote { name, .. } if self.is_enabled() => self.users().get(name),
-            _ => None,
-        };
-        match user {
-            Some(user) if !user.rights.is_root => user.rights.read.first_from(from),
-            _ => Some(KeyRange { from: from.clone(), to: Bound::Open }),
+        if self.is_enabled()
+            && let Caller::User { name, .. } | Caller::Remote { name, .. } = caller
+            && let Some(user) = self.users().get(name)
+            && !user.rights.is_root
+        {
+            return user.rights.read.first_from(from);
         }
+        Some(KeyRange { from: from.clone(), to: Bound::Open })
     }
 
-    /// Whether a user may access keys: always with the role root, else if `covers` says so.
+    /// Checks an access to the keys of one lease. A lease that does not exist has none.
+    fn check_lease(&self, proof: Proof<'_>, mode: Mode, leases: &Leases, id: LeaseId) -> Result<(), Error> {
+        self.check_attached_keys(proof, mode, |from| leases.get(id)?.key_from(from))
+    }
+
+    /// Checks an access to keys that are attached to leases. `key_from` returns the first of them at or above its
+    /// argument.
+    fn check_attached_keys<'a>(
+        &'a self,
+        proof: Proof<'_>,
+        mode: Mode,
+        key_from: impl Fn(&'a [u8]) -> Option<&'a Bytes>,
+    ) -> Result<(), Error> {
+        // In these two cases, a proof of an older auth revision is enough.
+        let has_no_keys = key_from(b"").is_none();
+        if has_no_keys || self.proven_user(proof).is_ok_and(|user| user.rights.is_root) {
+            return Ok(());
+        }
+
+        require(self.current_rights(proof)?.keys(mode).covers_all(key_from))
+    }
+
+    /// The user's rights, for a request that accesses keys.
     ///
-    /// - Errors: [`Error::AuthOldRevision`] if any user or role was changed since the proof of the identity.
-    fn rights<'a>(&'a self, name: &str, revision: u64, covers: impl FnOnce(&'a Rights) -> bool) -> Result<bool, Error> {
-        if revision < self.revision() {
+    /// # Errors
+    ///
+    /// [`Error::AuthOldRevision`] if any user or role has changed since the proof, and those of [`Auth::proven_user`].
+    fn current_rights(&self, proof: Proof<'_>) -> Result<&Rights, Error> {
+        if proof.revision < self.revision() {
             return Err(Error::AuthOldRevision);
         }
-        let rights = &self.proven(name, revision)?.rights;
-        Ok(rights.is_root || covers(rights))
+        Ok(&self.proven_user(proof)?.rights)
     }
 
-    /// Whether a user may access all keys that are attached to some leases; `next` returns the first such key at or
-    /// above its argument. With the role root, or without attached keys, credentials of an older auth revision are
-    /// enough.
-    fn attached<'a>(
-        &'a self,
-        name: &str,
-        revision: u64,
-        next: impl Fn(&'a [u8]) -> Option<&'a Bytes>,
-        allowed: fn(&Rights) -> &KeySet,
-    ) -> Result<bool, Error> {
-        if next(b"").is_none() || self.is_admin(name, revision) {
-            return Ok(true);
-        }
-        self.rights(name, revision, |rights| allowed(rights).covers_all(next))
-    }
-
-    fn is_admin(&self, name: &str, revision: u64) -> bool {
-        self.proven(name, revision).is_ok_and(|user| user.rights.is_root)
-    }
-
-    /// The user, if its credentials are still valid.
+    /// The user, if the proof is still valid for it. etcd skips this check for requests that access no key.
     ///
-    /// - Errors: [`Error::PermissionDenied`] if it was deleted, [`Error::AuthOldRevision`] if it was made again or got a
-    ///   new password since. etcd checks neither for requests that access no key.
-    fn proven(&self, name: &str, revision: u64) -> Result<&User, Error> {
-        match self.users().get(name) {
+    /// # Errors
+    ///
+    /// - [`Error::PermissionDenied`] if there is no such user.
+    /// - [`Error::AuthOldRevision`] if the user was created again, or got a new password, after the proof.
+    fn proven_user(&self, proof: Proof<'_>) -> Result<&User, Error> {
+        match self.users().get(proof.name) {
             None => Err(Error::PermissionDenied),
-            Some(user) if revision < user.since => Err(Error::AuthOldRevision),
+            Some(user) if proof.revision < user.since => Err(Error::AuthOldRevision),
             Some(user) => Ok(user),
         }
     }
+}
+
+fn require(is_permitted: bool) -> Result<(), Error> {
+    if is_permitted { Ok(()) } else { Err(Error::PermissionDenied) }
 }
