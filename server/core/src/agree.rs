@@ -1,7 +1,11 @@
 //! Compares the members' chain digests, to find a member whose state differs.
 //!
-//! Each member sends its digest at every 1,024th index to all others. The chain covers all earlier entries, so a digest
-//! that differs once differs from then on, and it is enough to compare the newest ones.
+//! Raft makes the logs equal, but a bug or a bad memory cell can still make the states differ. So at every 1,024th
+//! index, each member sends its chain digest to all others. The chain covers all earlier entries. A digest that differs
+//! once thus differs from then on, and it is enough to keep and compare the newest ones.
+//!
+//! Each member judges only itself, and takes the digest on which a quorum of voters agrees for the right one. Without
+//! such a quorum, it can only report that the members differ.
 
 use crate::conf::Configuration;
 use crate::limits::{DIGEST_EVERY, DIGESTS_KEPT_MAX};
@@ -17,7 +21,7 @@ pub(crate) enum Verdict {
         /// The index of the compared digests.
         index: Index,
     },
-    /// The voters' digests differ, and no majority can agree: it is unknown which member is wrong.
+    /// The voters' digests differ, and no majority agrees in time. It is unknown which member is wrong.
     Split {
         /// The index of the compared digests.
         index: Index,
@@ -26,89 +30,109 @@ pub(crate) enum Verdict {
 
 /// The newest digests of all members.
 pub(crate) struct Agreement {
+    /// This member.
     member: MemberId,
     conf: Configuration,
-    /// By member, then by index; at most `DIGESTS_KEPT_MAX` of each.
+    /// The digests by member, and then by index. Each member has at most [`DIGESTS_KEPT_MAX`].
     digests: BTreeMap<MemberId, BTreeMap<Index, u64>>,
-    /// The newest index with a verdict. Older ones are not compared any more, so each verdict comes once.
-    judged: Index,
-    /// The first index at which voters differed, if no majority has agreed since.
-    suspect: Option<Index>,
+    /// The newest index with a verdict. Only later ones are compared, so that each verdict comes once.
+    last_verdict: Index,
+    /// The first index at which voters have differed, if no majority has agreed since.
+    differing_since: Option<Index>,
 }
 
 impl Agreement {
     /// Starts without digests.
     pub(crate) fn new(member: MemberId, conf: Configuration) -> Self {
-        Self { member, conf, digests: BTreeMap::new(), judged: 0, suspect: None }
+        Self { member, conf, digests: BTreeMap::new(), last_verdict: 0, differing_since: None }
     }
 
-    /// The configuration changed.
+    /// Takes a new configuration, and drops the digests of the members that have left.
     pub(crate) fn configure(&mut self, conf: Configuration) {
         self.conf = conf;
-        let (member, members) = (self.member, self.conf.members().collect::<BTreeSet<_>>());
-        self.digests.retain(|known, _| *known == member || members.contains(known));
+        self.digests.retain(|&member, _| member == self.member || self.conf.contains(member));
     }
 
     /// The members that receive this member's digests.
     pub(crate) fn others(&self) -> impl Iterator<Item = MemberId> {
-        self.conf.members().filter(|other| *other != self.member)
+        self.conf.members().filter(|&other| other != self.member)
     }
 
-    /// Takes this member's own digest.
-    pub(crate) fn applied(&mut self, index: Index, chain: u64) -> Option<Verdict> {
-        self.keep(self.member, index, chain)
+    /// Takes this member's own digest at `index`.
+    pub(crate) fn applied(&mut self, index: Index, digest: u64) -> Option<Verdict> {
+        self.store(self.member, index, digest);
+        self.judge(index)
     }
 
-    /// Takes another member's digest; ignores that of an unknown member.
-    pub(crate) fn told(&mut self, from: MemberId, index: Index, chain: u64) -> Option<Verdict> {
-        let known = self.others().any(|other| other == from);
-        if known { self.keep(from, index, chain) } else { None }
-    }
-
-    fn keep(&mut self, member: MemberId, index: Index, chain: u64) -> Option<Verdict> {
-        let kept = self.digests.entry(member).or_default();
-        kept.insert(index, chain);
-        if kept.len() > DIGESTS_KEPT_MAX {
-            kept.pop_first();
+    /// Takes another member's digest at `index`. That of an unknown member is ignored.
+    pub(crate) fn told(&mut self, from: MemberId, index: Index, digest: u64) -> Option<Verdict> {
+        if from == self.member || !self.conf.contains(from) {
+            return None;
         }
-        self.compare(index)
+
+        self.store(from, index, digest);
+        self.judge(index)
+    }
+
+    fn store(&mut self, member: MemberId, index: Index, digest: u64) {
+        let by_index = self.digests.entry(member).or_default();
+        by_index.insert(index, digest);
+        if by_index.len() > DIGESTS_KEPT_MAX {
+            by_index.pop_first();
+        }
     }
 
     fn digest(&self, member: MemberId, index: Index) -> Option<u64> {
         self.digests.get(&member)?.get(&index).copied()
     }
 
-    fn compare(&mut self, index: Index) -> Option<Verdict> {
+    /// Compares the digests at `index`. Returns `None` if this member is right, or if that is still open.
+    fn judge(&mut self, index: Index) -> Option<Verdict> {
         let own = self.digest(self.member, index)?;
-        if index <= self.judged {
+        if index <= self.last_verdict {
             return None;
         }
-        let told: BTreeSet<u64> = self.conf.all_voters().filter_map(|voter| self.digest(voter, index)).collect();
-        let agreed = |chain: &u64| self.conf.has_quorum(|voter| self.digest(voter, index) == Some(*chain));
-        let possible =
-            |chain: &u64| self.conf.has_quorum(|voter| self.digest(voter, index).is_none_or(|d| d == *chain));
-        let verdict = if let Some(chain) = told.iter().find(|chain| agreed(chain)) {
-            self.suspect = None;
-            if *chain == own {
+
+        let candidates: BTreeSet<u64> = self.conf.all_voters().filter_map(|voter| self.digest(voter, index)).collect();
+        if let Some(&agreed) = candidates.iter().find(|&&digest| self.has_quorum(index, digest)) {
+            self.differing_since = None;
+            if agreed == own {
                 return None;
             }
-            Verdict::Diverged { index }
-        } else if told.len() < 2 {
+            self.last_verdict = index;
+            return Some(Verdict::Diverged { index });
+        }
+
+        let voters_differ = candidates.len() >= 2;
+        if !voters_differ {
             return None;
-        } else if !told.iter().any(possible) || self.waited_long(index) {
-            Verdict::Split { index }
-        } else {
+        }
+
+        // The voters whose digests are missing may still decide.
+        let is_open = candidates.iter().any(|&digest| self.may_get_quorum(index, digest));
+        if is_open && self.keep_waiting(index) {
             return None;
-        };
-        self.judged = index;
-        Some(verdict)
+        }
+        self.last_verdict = index;
+        Some(Verdict::Split { index })
     }
 
-    /// Whether voters have differed for so long that the verdict must not wait for an unreachable voter: it may be down
-    /// for days, and one of the others has a wrong state.
-    fn waited_long(&mut self, index: Index) -> bool {
-        let since = *self.suspect.get_or_insert(index);
-        index >= since + DIGESTS_KEPT_MAX as u64 * DIGEST_EVERY
+    /// Whether a quorum has reported `digest` at `index`.
+    fn has_quorum(&self, index: Index, digest: u64) -> bool {
+        self.conf.has_quorum(|voter| self.digest(voter, index) == Some(digest))
+    }
+
+    /// Whether `digest` would have a quorum if all voters that are silent at `index` reported it.
+    fn may_get_quorum(&self, index: Index, digest: u64) -> bool {
+        self.conf.has_quorum(|voter| self.digest(voter, index).is_none_or(|reported| reported == digest))
+    }
+
+    /// Notes that voters differ at `index`, and returns whether the verdict should still wait for the silent ones.
+    ///
+    /// The wait is bounded. A silent voter may be down for days, and all that time another one has a wrong state.
+    fn keep_waiting(&mut self, index: Index) -> bool {
+        let since = *self.differing_since.get_or_insert(index);
+        index < since + DIGESTS_KEPT_MAX as u64 * DIGEST_EVERY
     }
 }
 

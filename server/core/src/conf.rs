@@ -1,9 +1,11 @@
-//! The cluster's configuration: voters, learners, and changes of them.
+//! The cluster's configuration: its voters and learners, and changes of them.
 //!
-//! It is replicated state: a change is an entry of the log, and valid once it is applied. A single step is taken at
-//! once, since each majority before it shares a member with each one after it. Several steps go through a *joint*
-//! configuration, in which every decision needs a majority of the old voters and one of the new ones; the leader ends
-//! it by itself.
+//! The configuration is replicated state. A change is an entry of the log, and takes effect when it is applied. Members
+//! apply it at different times, so the old and the new voters must never be able to decide independently:
+//!
+//! - A change of one step is taken at once. Each majority before it shares a member with each majority after it.
+//! - A change of several steps goes through a *joint* configuration, in which every decision needs a majority of the
+//!   old voters and one of the new voters. The leader then ends the joint configuration with a change without steps.
 
 use crate::outcome::{Error, Fatal};
 use crate::types::{Index, MemberId};
@@ -12,12 +14,15 @@ use std::collections::BTreeSet;
 
 /// The voters and learners of the cluster.
 ///
-/// No member is both voter and learner. `learners_next` is a subset of `outgoing`; both are empty unless it is joint.
+/// # Invariants
+///
+/// - No member is both a voter and a learner.
+/// - Each member of `learners_next` is an old voter, and no new one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Configuration {
-    /// The voters; in a joint configuration the new ones.
+    /// The voters; in a joint configuration, the new ones.
     pub voters: BTreeSet<MemberId>,
-    /// The old voters of a joint configuration.
+    /// The old voters of a joint configuration; empty otherwise.
     pub outgoing: BTreeSet<MemberId>,
     /// The learners: they receive all entries and have no vote.
     pub learners: BTreeSet<MemberId>,
@@ -45,14 +50,14 @@ pub struct Roster {
     pub learners: BTreeSet<MemberId>,
 }
 
-/// The request behind a configuration change, which its outcome is sent to.
+/// The request that has caused a configuration change, and that gets its outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Author {
     /// The leader that proposed it.
     pub member: u64,
     /// The boot counter of that leader.
     pub boot: u64,
-    /// The server's id, of the same kind as a command's.
+    /// The id by which the server knows the request, like that of a command.
     pub id: u64,
 }
 
@@ -116,69 +121,118 @@ impl Configuration {
         self.voters.union(&self.outgoing).copied()
     }
 
-    /// All voters and learners.
+    /// All voters and learners, ascending.
     pub fn members(&self) -> impl Iterator<Item = MemberId> {
         let all: BTreeSet<MemberId> = self.all_voters().chain(self.learners.iter().copied()).collect();
         all.into_iter()
     }
 
-    /// Whether the members for which `agrees` holds are a quorum: a majority of the voters, of the old and of the new
-    /// ones in a joint configuration.
-    pub fn has_quorum(&self, agrees: impl Fn(MemberId) -> bool) -> bool {
-        let majority = |set: &BTreeSet<MemberId>| 2 * set.iter().filter(|member| agrees(**member)).count() > set.len();
-        majority(&self.voters) && (!self.is_joint() || majority(&self.outgoing))
+    /// Whether `member` is a voter or a learner.
+    pub(crate) fn contains(&self, member: MemberId) -> bool {
+        self.is_voter(member) || self.learners.contains(&member)
     }
 
-    /// Returns the configuration after a change; a change without steps ends a joint one.
+    /// Whether the members for which `agrees` holds are a quorum. That is a majority of the voters, and in a joint
+    /// configuration also a majority of the old voters.
+    pub fn has_quorum(&self, agrees: impl Fn(MemberId) -> bool) -> bool {
+        let has_majority = |voters: &BTreeSet<MemberId>| {
+            let agreeing = voters.iter().filter(|&&voter| agrees(voter)).count();
+            2 * agreeing > voters.len()
+        };
+        has_majority(&self.voters) && (!self.is_joint() || has_majority(&self.outgoing))
+    }
+
+    /// Returns the configuration after a change. A change without steps ends a joint configuration.
     ///
-    /// - Errors: in etcd's words, equal on every member. `UnhealthyCluster`: steps while the configuration is joint, or
-    ///   none while it is not. `MemberNotFound`: an unknown member is promoted or removed, one is named twice, or is a
-    ///   learner already. `MemberNotLearner`: the promotion of a voter. `NotEnoughStartedMembers`: no voter would be left.
+    /// # Errors
+    ///
+    /// The errors are etcd's, and equal on every member:
+    ///
+    /// - [`Error::UnhealthyCluster`] for steps in a joint configuration, or for no steps in any other.
+    /// - [`Error::MemberNotFound`] if an unknown member is promoted or removed, a learner is made a learner, or a
+    ///   member is named twice.
+    /// - [`Error::MemberNotLearner`] if a voter is promoted.
+    /// - [`Error::NotEnoughStartedMembers`] if no voter would be left.
     pub fn after(&self, steps: &[Step]) -> Result<Self, Error> {
+        let after = match steps {
+            [] if self.is_joint() => self.after_joint(),
+            [_, ..] if !self.is_joint() => self.after_steps(steps)?,
+            _ => return Err(Error::UnhealthyCluster),
+        };
+
+        debug_assert!(after.is_well_formed(), "a change keeps the invariants of {after:?}");
+        Ok(after)
+    }
+
+    /// Ends a joint configuration.
+    fn after_joint(&self) -> Self {
         let mut after = self.clone();
-        if self.is_joint() != steps.is_empty() {
-            return Err(Error::UnhealthyCluster);
-        }
-        if steps.is_empty() {
-            after.outgoing.clear();
-            after.learners.append(&mut after.learners_next);
-            return Ok(after);
-        }
-        let mut named = BTreeSet::new();
-        for step in steps {
-            let member = step.member();
-            let (votes, learns) = (self.voters.contains(&member), self.learners.contains(&member));
-            if !named.insert(member) {
-                return Err(Error::MemberNotFound);
-            }
+        after.outgoing.clear();
+        after.learners.append(&mut after.learners_next);
+        after
+    }
+
+    /// Takes one step at once, or enters a joint configuration for several.
+    fn after_steps(&self, steps: &[Step]) -> Result<Self, Error> {
+        self.check_steps(steps)?;
+        let becomes_joint = steps.len() > 1;
+
+        let mut after = self.clone();
+        for &step in steps {
             match step {
-                Step::Promote(_) if votes => return Err(Error::MemberNotLearner),
-                Step::Promote(_) | Step::Remove(_) if !votes && !learns => return Err(Error::MemberNotFound),
-                Step::Learn(_) if learns => return Err(Error::MemberNotFound),
-                Step::Promote(_) => {
+                Step::Promote(member) => {
                     after.learners.remove(&member);
                     after.voters.insert(member);
                 }
-                Step::Learn(_) => {
-                    after.voters.remove(&member);
-                    // A demoted voter stays in `outgoing` until the joint configuration ends.
-                    let waits = votes && steps.len() > 1;
-                    let learners = if waits { &mut after.learners_next } else { &mut after.learners };
-                    learners.insert(member);
+                Step::Learn(member) => {
+                    // A demoted voter still votes among the old voters until the joint configuration ends.
+                    let was_voter = after.voters.remove(&member);
+                    if was_voter && becomes_joint {
+                        after.learners_next.insert(member);
+                    } else {
+                        after.learners.insert(member);
+                    }
                 }
-                Step::Remove(_) => {
+                Step::Remove(member) => {
                     after.voters.remove(&member);
                     after.learners.remove(&member);
                 }
             }
         }
+
         if after.voters.is_empty() {
             return Err(Error::NotEnoughStartedMembers);
         }
-        if steps.len() > 1 {
+        if becomes_joint {
             after.outgoing.clone_from(&self.voters);
         }
         Ok(after)
+    }
+
+    /// Checks that each step names another member, and fits the part which that member has now.
+    fn check_steps(&self, steps: &[Step]) -> Result<(), Error> {
+        let mut named = BTreeSet::new();
+        for step in steps {
+            let member = step.member();
+            if !named.insert(member) {
+                return Err(Error::MemberNotFound);
+            }
+
+            match step {
+                Step::Promote(_) if self.is_voter(member) => return Err(Error::MemberNotLearner),
+                Step::Promote(_) | Step::Remove(_) if !self.contains(member) => return Err(Error::MemberNotFound),
+                Step::Learn(_) if self.learners.contains(&member) => return Err(Error::MemberNotFound),
+                Step::Promote(_) | Step::Remove(_) | Step::Learn(_) => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether the invariants hold.
+    fn is_well_formed(&self) -> bool {
+        self.learners.iter().all(|&learner| !self.is_voter(learner))
+            && self.learners_next.is_subset(&self.outgoing)
+            && self.learners_next.is_disjoint(&self.voters)
     }
 
     /// The stored form, equal for equal configurations.
@@ -195,7 +249,9 @@ impl Configuration {
 
     /// Decodes the stored form.
     ///
-    /// - Errors: [`Fatal::Bug`] if it is malformed, since the checksum rules out corruption.
+    /// # Errors
+    ///
+    /// [`Fatal::Bug`] if it is malformed, since the checksum rules out corruption.
     pub fn from_meta(meta: &mechipb::ConfState) -> Result<Self, Fatal> {
         let set = |ids: &[u64]| ids.iter().copied().map(MemberId).collect();
         let conf = Self {
@@ -204,12 +260,11 @@ impl Configuration {
             learners: set(&meta.learners),
             learners_next: set(&meta.learners_next),
         };
-        let learns_only = conf.learners.iter().all(|learner| !conf.is_voter(*learner));
-        let leaves = conf.learners_next.is_subset(&conf.outgoing) && conf.learners_next.is_disjoint(&conf.voters);
-        if learns_only && leaves && meta.auto_leave == conf.is_joint() {
-            return Ok(conf);
+
+        if !conf.is_well_formed() || meta.auto_leave != conf.is_joint() {
+            return Err(Fatal::Bug(format!("{meta:?} is no configuration")));
         }
-        Err(Fatal::Bug(format!("{meta:?} is no configuration")))
+        Ok(conf)
     }
 }
 
