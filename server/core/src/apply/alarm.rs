@@ -1,4 +1,6 @@
 //! The replicated alarms: NOSPACE and CORRUPT.
+//!
+//! An alarm names the member that has the problem, but it restricts the whole cluster until it is lowered.
 
 use crate::outcome::{Error, Fatal, Response};
 use mechi_proto::etcdserverpb as pb;
@@ -6,65 +8,83 @@ use pb::AlarmType;
 use pb::alarm_request::AlarmAction;
 use std::collections::BTreeSet;
 
-/// The raised alarms, by kind and then by member.
+/// The raised alarms.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Alarms(BTreeSet<(AlarmType, u64)>);
+pub struct Alarms {
+    /// The kind and the member id of each alarm. The kind is never `AlarmType::None`.
+    raised: BTreeSet<(AlarmType, u64)>,
+}
 
 impl Alarms {
-    /// Whether any member raised `kind`.
+    /// Whether any member has raised `kind`.
     pub fn raised(&self, kind: AlarmType) -> bool {
-        self.0.range((kind, 0)..=(kind, u64::MAX)).next().is_some()
+        self.raised.range((kind, 0)..=(kind, u64::MAX)).next().is_some()
     }
 
-    /// Lists the alarms of one kind, or with `None` (the enum's value) all of them.
+    /// Lists the alarms of one kind, or all alarms for [`AlarmType::None`].
     pub fn list(&self, kind: AlarmType) -> Vec<pb::AlarmMember> {
-        let wanted = |(found, _): &&(AlarmType, u64)| kind == AlarmType::None || kind == *found;
-        self.0.iter().filter(wanted).map(|&(kind, member)| alarm_member(kind, member)).collect()
+        let mut alarms = Vec::new();
+        for &(raised_kind, member_id) in &self.raised {
+            if kind == AlarmType::None || kind == raised_kind {
+                alarms.push(alarm_member(raised_kind, member_id));
+            }
+        }
+        alarms
     }
 
-    /// Lowers the alarms of a removed member: it cannot do that itself. Returns whether there were any.
-    pub(super) fn forget(&mut self, member: u64) -> bool {
-        let before = self.0.len();
-        self.0.retain(|(_, raised_by)| *raised_by != member);
-        self.0.len() < before
+    /// Lowers the alarms of a removed member, which can no longer do that itself. Returns whether it had any.
+    pub(super) fn remove_member(&mut self, member_id: u64) -> bool {
+        let count_before = self.raised.len();
+        self.raised.retain(|&(_, raised_by)| raised_by != member_id);
+        self.raised.len() < count_before
     }
 
     /// Decodes the stored form.
     ///
-    /// - Errors: [`Fatal::Bug`] on an unknown kind, since the checksum rules out corruption.
+    /// # Errors
+    ///
+    /// [`Fatal::Bug`] for an unknown kind, since the checksum rules out corruption.
     pub fn from_meta(meta: Vec<pb::AlarmMember>) -> Result<Self, Fatal> {
-        let alarm = |alarm: pb::AlarmMember| match AlarmType::try_from(alarm.alarm) {
-            Ok(kind) if kind != AlarmType::None => Ok((kind, alarm.member_id)),
-            _ => Err(Fatal::Bug(format!("alarm kind {} is unknown", alarm.alarm))),
-        };
-        meta.into_iter().map(alarm).collect::<Result<_, _>>().map(Self)
+        let mut raised = BTreeSet::new();
+        for alarm in meta {
+            let kind = AlarmType::try_from(alarm.alarm).unwrap_or(AlarmType::None);
+            if kind == AlarmType::None {
+                return Err(Fatal::Bug(format!("alarm kind {} is unknown", alarm.alarm)));
+            }
+            raised.insert((kind, alarm.member_id));
+        }
+        Ok(Self { raised })
     }
 
-    /// Raises, lowers or lists alarms. Returns the answer, with the alarms concerned, and whether an alarm changed.
+    /// Raises, lowers or lists alarms. Returns the response, and whether an alarm has changed.
     ///
-    /// The answer to raising a raised alarm contains it again. The answer is empty for lowering an alarm that is not
-    /// raised, or the kind `NONE`, and for an action or kind that etcd does not know.
-    ///
-    /// - Source: etcd `apply/backend.go` `Alarm`, `api/v3alarm/alarms.go`.
+    /// The response lists the alarms concerned, as `Alarm` in etcd's `apply/backend.go` and `api/v3alarm/alarms.go` do.
+    /// Raising an alarm lists it even if it was raised already. Lowering one lists it only if it was raised.
     pub(super) fn apply(&mut self, request: &pb::AlarmRequest) -> (Result<Response, Error>, bool) {
-        let (mut alarms, mut changed) = (Vec::new(), false);
-        if let (Ok(action), Ok(kind)) = (AlarmAction::try_from(request.action), AlarmType::try_from(request.alarm)) {
-            match action {
-                AlarmAction::Get => alarms = self.list(kind),
-                _ if kind == AlarmType::None => {}
-                AlarmAction::Activate => {
-                    changed = self.0.insert((kind, request.member_id));
-                    alarms.push(alarm_member(kind, request.member_id));
-                }
-                AlarmAction::Deactivate => {
-                    changed = self.0.remove(&(kind, request.member_id));
-                    if changed {
-                        alarms.push(alarm_member(kind, request.member_id));
-                    }
+        let member_id = request.member_id;
+        let action = AlarmAction::try_from(request.action);
+        let kind = AlarmType::try_from(request.alarm);
+
+        let mut alarms = Vec::new();
+        let mut has_changed = false;
+        match (action, kind) {
+            (Ok(AlarmAction::Get), Ok(kind)) => alarms = self.list(kind),
+            // An unknown action or kind does nothing, and `NONE` can be neither raised nor lowered.
+            (Err(_), _) | (_, Err(_) | Ok(AlarmType::None)) => {}
+            (Ok(AlarmAction::Activate), Ok(kind)) => {
+                has_changed = self.raised.insert((kind, member_id));
+                alarms.push(alarm_member(kind, member_id));
+            }
+            (Ok(AlarmAction::Deactivate), Ok(kind)) => {
+                has_changed = self.raised.remove(&(kind, member_id));
+                if has_changed {
+                    alarms.push(alarm_member(kind, member_id));
                 }
             }
         }
-        (Ok(Response::Alarm(pb::AlarmResponse { header: Some(pb::ResponseHeader::default()), alarms })), changed)
+
+        let response = pb::AlarmResponse { header: Some(pb::ResponseHeader::default()), alarms };
+        (Ok(Response::Alarm(response)), has_changed)
     }
 }
 

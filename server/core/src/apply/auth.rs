@@ -1,4 +1,7 @@
-//! Changes of users and roles, and grants of tokens.
+//! Applies changes of users and roles, and grants of tokens.
+//!
+//! [`Auth`] makes the changes themselves. This module adds the responses, and the events by which each member keeps its
+//! simple tokens, which are not part of the replicated state.
 
 use super::state::State;
 use super::{Outcomes, header};
@@ -8,36 +11,37 @@ use crate::outcome::{Error, Response};
 use crate::types::Index;
 use mechi_proto::mechipb;
 
-/// Changes users or roles.
+/// Applies a `change` of users or roles that leaves all tokens valid.
 pub(super) fn changed(
     state: &mut State,
     change: impl FnOnce(&mut Auth) -> Result<(), Error>,
 ) -> Result<Response, Error> {
     change(&mut state.auth)?;
-    Ok(Response::Auth(header(state.mvcc.revision())))
+    Ok(response(state))
 }
 
-/// Deletes a user or changes its password, which voids its tokens.
+/// Applies a `change` that deletes the user `name` or replaces its password, and voids that user's tokens.
 pub(super) fn changed_user(
     state: &mut State,
     name: &str,
     out: &mut Outcomes,
     change: impl FnOnce(&mut Auth) -> Result<(), Error>,
 ) -> Result<Response, Error> {
-    let response = changed(state, change)?;
+    change(&mut state.auth)?;
     out.token_events.push(TokenEvent::Voided { user: name.to_owned() });
-    Ok(response)
+    Ok(response(state))
 }
 
 /// Disables authentication, which voids all tokens.
 pub(super) fn disable(state: &mut State, out: &mut Outcomes) -> Result<Response, Error> {
-    if state.auth.disable() {
+    let was_enabled = state.auth.disable();
+    if was_enabled {
         out.token_events.push(TokenEvent::AllVoided);
     }
-    changed(state, |_| Ok(()))
+    Ok(response(state))
 }
 
-/// Gives a user a token, unless its password was changed since it was checked.
+/// Gives a user a token, unless its password has changed since the server checked it.
 pub(super) fn grant_token(
     state: &State,
     grant: &mechipb::TokenGrant,
@@ -46,6 +50,11 @@ pub(super) fn grant_token(
 ) -> Result<Response, Error> {
     let mechipb::TokenGrant { user, hash, auth_revision } = grant;
     state.auth.check_login(user, *auth_revision)?;
+
     out.token_events.push(TokenEvent::Granted { hash: hash.clone(), user: user.clone() });
     Ok(Response::TokenGranted(index))
+}
+
+fn response(state: &State) -> Response {
+    Response::Auth(header(state.mvcc.revision()))
 }

@@ -1,4 +1,7 @@
-//! Checks of a txn or a put against the state before it: compares, leases, keys and revisions.
+//! Evaluates a put or a txn against the state before it: its compares, and whether its steps can run.
+//!
+//! Nothing here writes. The rules, including their treatment of odd requests and the order of their errors, are those
+//! of etcd's `txn/txn.go`.
 
 use super::kv::{fields, read_revision};
 use super::txn::{Plan, Step};
@@ -12,7 +15,7 @@ use mechi_proto::etcdserverpb as pb;
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use std::cmp::Ordering;
 
-/// The state before the request.
+/// The state before a request.
 #[derive(Clone, Copy)]
 pub(super) struct Before<'a> {
     pub(super) mvcc: &'a Mvcc,
@@ -20,123 +23,139 @@ pub(super) struct Before<'a> {
     pub(super) values: &'a dyn Values,
 }
 
+/// A write by an earlier step of the same txn.
+enum EarlierWrite<'a> {
+    Put(&'a Bytes),
+    Delete(KeyRange),
+}
+
 impl Before<'_> {
-    /// Whether every compare holds.
-    pub(super) fn holds(&self, compares: &[pb::Compare]) -> Result<bool, Fatal> {
-        for compare in compares {
-            if !self.compare(compare)? {
-                return Ok(false);
-            }
-        }
-        Ok(true)
-    }
-
-    /// Whether every key of the compare's range satisfies it. An empty range counts as one missing key.
-    fn compare(&self, compare: &pb::Compare) -> Result<bool, Fatal> {
-        if compare.range_end.is_empty() {
-            let item = self.mvcc.get(&compare.key, self.mvcc.revision());
-            return item.map_or_else(|| Ok(compare_missing(compare)), |item| self.compare_item(compare, &item));
-        }
-        let keys = KeyRange::new(&compare.key, &compare.range_end);
-        let (mut found, mut holds) = (false, Ok(true));
-        self.mvcc.scan(&keys, self.mvcc.revision(), &mut |item| {
-            found = true;
-            holds = self.compare_item(compare, &item);
-            matches!(holds, Ok(true))
-        });
-        if found { holds } else { Ok(compare_missing(compare)) }
-    }
-
-    fn compare_item(&self, compare: &pb::Compare, item: &Item) -> Result<bool, Fatal> {
-        let number = wanted_number(compare);
-        let order = match CompareTarget::try_from(compare.target) {
-            Ok(CompareTarget::Version) => item.version.cmp(&number),
-            Ok(CompareTarget::Create) => item.create_revision.cmp(&number),
-            Ok(CompareTarget::Mod) => { item.mod_revision.main }.cmp(&number),
-            // The lease table gives the key's current lease without loading the record.
-            Ok(CompareTarget::Lease) => self.leases.of_key(item.key()).unwrap_or_default().0.cmp(&number),
-            Ok(CompareTarget::Value) => {
-                let record = item.record(self.values)?;
-                fields(&record)?.value.cmp(wanted_value(compare))
-            }
-            Err(_) => Ordering::Equal,
-        };
-        Ok(satisfies(compare, order))
-    }
-
-    /// Checks that the lease of a put exists, and the key if the put keeps its value or lease.
+    /// Checks that a put can run.
     ///
-    /// - Errors, in etcd's order: [`Error::LeaseNotFound`], [`Error::KeyNotFound`].
+    /// # Errors
+    ///
+    /// - [`Error::LeaseNotFound`] if its lease does not exist.
+    /// - Otherwise [`Error::KeyNotFound`] if it keeps the value or the lease of a key that does not exist.
     pub(super) fn put(&self, request: &pb::PutRequest) -> Result<(), Error> {
         if request.lease != 0 && self.leases.get(LeaseId(request.lease)).is_none() {
             return Err(Error::LeaseNotFound);
         }
-        if keeps(request) && self.mvcc.get(&request.key, self.mvcc.revision()).is_none() {
+        if needs_existing_key(request) && self.mvcc.get(&request.key, self.mvcc.revision()).is_none() {
             return Err(Error::KeyNotFound);
         }
         Ok(())
     }
 
-    /// Checks the chosen steps in order. The first that cannot run fails the txn before anything is written.
+    /// Checks that all steps of a plan can run, in their order.
     ///
-    /// - Errors: those of [`Before::put`], and for a range's revision [`Error::FutureRevision`] and
-    ///   [`Error::Compacted`]; a negative revision is compacted once anything is.
-    /// - Source: etcd `txn/txn.go`, `checkTxn`.
+    /// # Errors
+    ///
+    /// The first error of a step: those of [`Before::put`], or [`Error::FutureRevision`] and [`Error::Compacted`] for a
+    /// range.
     pub(super) fn plan(&self, plan: &Plan<'_>) -> Result<(), Error> {
-        self.steps(plan, &mut Vec::new())
+        self.check_steps(plan, &mut Vec::new())
     }
 
-    fn steps<'a>(&self, plan: &Plan<'a>, writes: &mut Vec<Touched<'a>>) -> Result<(), Error> {
+    fn check_steps<'a>(&self, plan: &Plan<'a>, earlier: &mut Vec<EarlierWrite<'a>>) -> Result<(), Error> {
         for step in &plan.steps {
             match step {
-                Step::Range(range) => self.range(range)?,
+                Step::Range(range) => self.check_range(range)?,
                 Step::Put(put) => {
                     self.put(put)?;
+
                     // etcd checks only the state before the txn. If the txn itself deletes the key first, all etcd
-                    // members stop; here the txn fails as if the key had not existed.
-                    if keeps(put) && gone(writes, &put.key) {
+                    // members stop. Here the txn fails as if the key had not existed.
+                    if needs_existing_key(put) && is_deleted(&put.key, earlier) {
                         return Err(Error::KeyNotFound);
                     }
-                    writes.push(Touched::Put(&put.key));
+                    earlier.push(EarlierWrite::Put(&put.key));
                 }
                 Step::Delete(delete) => {
-                    writes.push(Touched::Deleted(KeyRange::new(&delete.key, &delete.range_end)));
+                    earlier.push(EarlierWrite::Delete(KeyRange::new(&delete.key, &delete.range_end)));
                 }
-                Step::Txn(nested) => self.steps(nested, writes)?,
+                Step::Txn(nested) => self.check_steps(nested, earlier)?,
                 Step::Nothing => {}
             }
         }
         Ok(())
     }
 
-    fn range(&self, request: &pb::RangeRequest) -> Result<(), Error> {
+    fn check_range(&self, request: &pb::RangeRequest) -> Result<(), Error> {
+        // A single range reads a negative revision as the newest. In a txn, etcd compares it with the compact revision.
         if request.revision < 0 && request.revision < self.mvcc.compact_revision() {
             return Err(Error::Compacted);
         }
-        read_revision(self.mvcc, request.revision, self.mvcc.revision()).map(|_| ())
+
+        read_revision(self.mvcc, request.revision, self.mvcc.revision())?;
+        Ok(())
+    }
+
+    /// Whether every compare holds.
+    pub(super) fn holds(&self, compares: &[pb::Compare]) -> Result<bool, Fatal> {
+        for compare in compares {
+            if !self.compare_keys(compare)? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Whether every key of the compare's range satisfies it. A range without keys counts as one missing key.
+    fn compare_keys(&self, compare: &pb::Compare) -> Result<bool, Fatal> {
+        let revision = self.mvcc.revision();
+        if compare.range_end.is_empty() {
+            return match self.mvcc.get(&compare.key, revision) {
+                Some(item) => self.compare_item(compare, &item),
+                None => Ok(compare_missing(compare)),
+            };
+        }
+
+        // The scan stops at the first key that fails, so the last result is that of the whole range.
+        let mut last_result = None;
+        self.mvcc.scan(&KeyRange::new(&compare.key, &compare.range_end), revision, &mut |item| {
+            last_result = Some(self.compare_item(compare, &item));
+            matches!(last_result, Some(Ok(true)))
+        });
+        last_result.unwrap_or_else(|| Ok(compare_missing(compare)))
+    }
+
+    fn compare_item(&self, compare: &pb::Compare, item: &Item) -> Result<bool, Fatal> {
+        let actual = match CompareTarget::try_from(compare.target) {
+            Ok(CompareTarget::Version) => item.version,
+            Ok(CompareTarget::Create) => item.create_revision,
+            Ok(CompareTarget::Mod) => item.mod_revision.main,
+            // The lease table knows the key's lease, so its record need not be loaded.
+            Ok(CompareTarget::Lease) => self.leases.of_key(item.key()).unwrap_or_default().0,
+            Ok(CompareTarget::Value) => {
+                let record = item.record(self.values)?;
+                let order = fields(&record)?.value.cmp(wanted_value(compare));
+                return Ok(satisfies(compare, order));
+            }
+            // An unknown target compares as equal.
+            Err(_) => return Ok(satisfies(compare, Ordering::Equal)),
+        };
+        Ok(satisfies(compare, actual.cmp(&wanted_number(compare))))
     }
 }
 
-/// The writes of an earlier step of the txn.
-enum Touched<'a> {
-    Put(&'a Bytes),
-    Deleted(KeyRange),
-}
-
-/// Whether the last earlier step that writes `key` deletes it.
-fn gone(writes: &[Touched<'_>], key: &Bytes) -> bool {
-    let last = writes.iter().rev().find_map(|touched| match touched {
-        Touched::Put(put) => (*put == key).then_some(false),
-        Touched::Deleted(range) => range.contains(key).then_some(true),
-    });
-    last.unwrap_or(false)
-}
-
-fn keeps(put: &pb::PutRequest) -> bool {
+/// Whether a put keeps the key's value or lease.
+fn needs_existing_key(put: &pb::PutRequest) -> bool {
     put.ignore_value || put.ignore_lease
 }
 
-/// Compares a missing key: every compare of its value fails, and its numbers are 0.
+/// Whether the last of the `earlier` writes of `key` has deleted it.
+fn is_deleted(key: &Bytes, earlier: &[EarlierWrite<'_>]) -> bool {
+    for write in earlier.iter().rev() {
+        match write {
+            EarlierWrite::Put(put_key) if *put_key == key => return false,
+            EarlierWrite::Delete(range) if range.contains(key) => return true,
+            EarlierWrite::Put(_) | EarlierWrite::Delete(_) => {}
+        }
+    }
+    false
+}
+
+/// Compares a key that does not exist. Every compare of its value fails, and all its numbers are 0.
 fn compare_missing(compare: &pb::Compare) -> bool {
     match CompareTarget::try_from(compare.target) {
         Ok(CompareTarget::Value) => false,
@@ -145,7 +164,7 @@ fn compare_missing(compare: &pb::Compare) -> bool {
     }
 }
 
-/// The number to compare with; 0 if the request has none, or one of another target.
+/// The number to compare with; 0 if the request has none, or has one for another target.
 fn wanted_number(compare: &pb::Compare) -> i64 {
     match (CompareTarget::try_from(compare.target), &compare.target_union) {
         (Ok(CompareTarget::Version), Some(TargetUnion::Version(number)))
@@ -156,6 +175,7 @@ fn wanted_number(compare: &pb::Compare) -> i64 {
     }
 }
 
+/// The value to compare with; empty if the request has none.
 fn wanted_value(compare: &pb::Compare) -> &[u8] {
     match &compare.target_union {
         Some(TargetUnion::Value(value)) => value,
@@ -163,7 +183,8 @@ fn wanted_value(compare: &pb::Compare) -> &[u8] {
     }
 }
 
-/// Whether `order` satisfies the compare; an unknown result is always satisfied, as in etcd.
+/// Whether the compare holds if the actual operand has this `order` to the wanted one. An unknown operator always
+/// holds.
 fn satisfies(compare: &pb::Compare, order: Ordering) -> bool {
     match CompareResult::try_from(compare.result) {
         Ok(CompareResult::Equal) => order.is_eq(),

@@ -1,14 +1,15 @@
-//! Compaction: new reads see it at once; old versions are removed later, in slices.
+//! Applies a compaction. New reads see it at once, and the sweep removes the old versions later.
 
 use super::Outcomes;
 use super::state::State;
 use crate::outcome::{Error, Response};
 use mechi_proto::etcdserverpb as pb;
 
-/// Compacts. The header of the answer has the store's current revision.
+/// Compacts the key space. The header of the response has the store's current revision.
 ///
-/// - Errors: [`Error::Compacted`] at or below the last compaction, [`Error::FutureRevision`] above the store's
-///   revision; compacting at the revision itself is allowed.
+/// # Errors
+///
+/// [`Error::Compacted`] at or below the compact revision, and [`Error::FutureRevision`] above the store's revision.
 pub(super) fn compact(
     state: &mut State,
     request: &pb::CompactionRequest,

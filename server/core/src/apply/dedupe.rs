@@ -1,4 +1,12 @@
-//! Applies a repeated batch once: a window of applied numbers for each member.
+//! Makes sure that a batch is applied only once.
+//!
+//! A member sends its batch to the leader again and again until it sees it committed. So the log may have a batch
+//! twice, and may have a member's batches out of order. Each batch is therefore identified by its member, that member's
+//! boot, and a number. The replicated state remembers the applied numbers of each member's newest boot.
+//!
+//! Numbers count up, so a *window* stores them in little space: one number up to which all are applied, and the set of
+//! applied numbers above it. A batch that is lost for good leaves a gap, behind which the set would grow for ever. So
+//! at a bound, the oldest gap is closed, and the batches in it can no longer be applied.
 
 use crate::limits::DEDUPE_WINDOW_MAX;
 use crate::outcome::Fatal;
@@ -7,25 +15,29 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The applied batches of each member.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Windows(BTreeMap<u64, Window>);
+pub struct Windows {
+    by_member: BTreeMap<u64, Window>,
+}
 
-/// The applied batches of one member's newest boot: all numbers up to `low`, and those in `above`.
+/// The applied batches of one member's newest boot.
 ///
 /// Invariant: every number in `above` is greater than `low + 1`, and there are at most `DEDUPE_WINDOW_MAX` of them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Window {
     boot: u64,
+    /// Every number up to this one is applied, or can no longer be applied.
     low: u64,
+    /// The applied numbers behind the first gap.
     above: BTreeSet<u64>,
 }
 
 impl Windows {
-    /// Adds a batch; returns whether it is new and shall be applied.
-    ///
-    /// - Shape: boots and numbers count up from 1. A higher boot starts a new window. A lower one is never applied: its
-    ///   process has ended, and its window is gone.
+    /// Records a batch, and returns whether it is new and must be applied. Boots and numbers count up from 1.
     pub fn admit(&mut self, member: u64, boot: u64, number: u64) -> bool {
-        let window = self.0.entry(member).or_default();
+        let window = self.by_member.entry(member).or_default();
+
+        // The window of an earlier boot is gone, so its batch may be a repetition. Its process has ended, and no client
+        // waits for it.
         if boot < window.boot {
             return false;
         }
@@ -35,59 +47,73 @@ impl Windows {
         window.admit(number)
     }
 
-    /// The newest known boot of a member; 0 if it never proposed anything.
+    /// The newest known boot of a member; 0 if it has never proposed anything.
     pub fn boot(&self, member: u64) -> u64 {
-        self.0.get(&member).map_or(0, |window| window.boot)
+        self.by_member.get(&member).map_or(0, |window| window.boot)
     }
 
     /// The windows in their stored form, by member.
     pub fn to_meta(&self) -> Vec<mechipb::Window> {
-        let window = |(&member, window): (&u64, &Window)| mechipb::Window {
-            member,
-            boot: window.boot,
-            low: window.low,
-            above: window.above.iter().copied().collect(),
-        };
-        self.0.iter().map(window).collect()
+        self.by_member
+            .iter()
+            .map(|(&member, window)| mechipb::Window {
+                member,
+                boot: window.boot,
+                low: window.low,
+                above: window.above.iter().copied().collect(),
+            })
+            .collect()
     }
 
     /// Decodes the stored form.
     ///
-    /// - Errors: [`Fatal::Bug`] if it breaks the invariant, since the checksum rules out corruption.
+    /// # Errors
+    ///
+    /// [`Fatal::Bug`] if a window is malformed or a member has two, since the checksum rules out corruption.
     pub fn from_meta(meta: Vec<mechipb::Window>) -> Result<Self, Fatal> {
-        let mut windows = BTreeMap::new();
+        let mut by_member = BTreeMap::new();
         for mechipb::Window { member, boot, low, above } in meta {
-            let above: BTreeSet<u64> = above.into_iter().collect();
-            if above.len() > DEDUPE_WINDOW_MAX || above.first().is_some_and(|&first| first <= low.saturating_add(1)) {
+            let window = Window { boot, low, above: above.into_iter().collect() };
+            if !window.is_well_formed() {
                 return Err(Fatal::Bug(format!("window of member {member:x} is malformed")));
             }
-            if windows.insert(member, Window { boot, low, above }).is_some() {
+            if by_member.insert(member, window).is_some() {
                 return Err(Fatal::Bug(format!("member {member:x} has two windows")));
             }
         }
-        Ok(Self(windows))
+        Ok(Self { by_member })
     }
 }
 
 impl Window {
     fn admit(&mut self, number: u64) -> bool {
-        if number <= self.low || !self.above.insert(number) {
+        if number <= self.low {
             return false;
         }
-        self.close_gap();
+        let is_new = self.above.insert(number);
+        self.raise_low();
+
+        // At the bound, the batches of the oldest gap are given up.
         if self.above.len() > DEDUPE_WINDOW_MAX {
-            // The oldest gap closes: the missing batches can no longer be applied.
-            self.low = self.above.first().expect("more than the bound is not none") - 1;
-            self.close_gap();
+            self.low = self.above.first().expect("a set above its bound is not empty") - 1;
+            self.raise_low();
         }
-        true
+
+        debug_assert!(self.is_well_formed(), "a window keeps its invariant");
+        is_new
     }
 
-    fn close_gap(&mut self) {
+    /// Moves the numbers that follow `low` without a gap out of `above`.
+    fn raise_low(&mut self) {
         while self.above.first() == Some(&(self.low + 1)) {
             self.above.pop_first();
             self.low += 1;
         }
+    }
+
+    fn is_well_formed(&self) -> bool {
+        let begins_behind_gap = self.above.first().is_none_or(|&first| first > self.low.saturating_add(1));
+        begins_behind_gap && self.above.len() <= DEDUPE_WINDOW_MAX
     }
 }
 

@@ -1,4 +1,10 @@
-//! Join tokens: each adds one member, and removes it again if it does not start in time.
+//! Join tokens, with which a new member adds itself to the cluster.
+//!
+//! A token adds one member. If that member then does not start in time, the token's expiry removes it again, so that a
+//! failed join leaves nothing behind. A token is thus first unused, and then used, with the id of its member. Each of
+//! the two phases has its own deadline.
+//!
+//! Apply has no clock. The time of a join comes with its command, and an expiry is a command of its own.
 
 use super::state::State;
 use super::{Outcomes, member};
@@ -8,15 +14,19 @@ use crate::types::MemberId;
 use mechi_proto::mechipb::{Join, JoinExpire, JoinToken};
 
 impl State {
-    /// The position of the token with this hash.
+    /// The position in [`State::join_tokens`] of the token with this hash.
     ///
-    /// - Errors: `InvalidJoinToken` if it is unknown, used or expired.
+    /// # Errors
+    ///
+    /// [`Error::InvalidJoinToken`] if the token is unknown, used or expired.
     pub fn usable_join_token(&self, hash: &[u8], now_ms: i64) -> Result<usize, Error> {
-        let is_usable = |token: &JoinToken| token.hash == hash && token.member_id == 0 && now_ms < token.expires_ms;
-        self.join_tokens.iter().position(is_usable).ok_or(Error::InvalidJoinToken)
+        let is_usable = |token: &JoinToken| token.member_id == 0 && now_ms < token.expires_ms;
+        let position = self.join_tokens.iter().position(|token| token.hash == hash && is_usable(token));
+        position.ok_or(Error::InvalidJoinToken)
     }
 }
 
+/// Stores a new token.
 pub(super) fn create(state: &mut State, token: &JoinToken) -> Result<Response, Error> {
     if state.join_tokens.len() >= JOIN_TOKENS_MAX {
         return Err(Error::TooManyJoinTokens);
@@ -25,20 +35,27 @@ pub(super) fn create(state: &mut State, token: &JoinToken) -> Result<Response, E
     Ok(Response::Internal)
 }
 
-/// Adds the member. If that is refused, the token stays unused.
+/// Uses a token to add a member. If the addition is refused, the token stays unused.
 pub(super) fn join(state: &mut State, join: &Join, out: &mut Outcomes) -> Result<Response, Error> {
     let position = state.usable_join_token(&join.token_hash, join.now_ms)?;
     let add = join.add.clone().unwrap_or_default();
     member::add(state, &add, out)?;
+
+    // The new member has the token's whole TTL to start.
     let token = &mut state.join_tokens[position];
     token.member_id = add.member.unwrap_or_default().id;
     token.expires_ms = join.now_ms.saturating_add(token.ttl_ms);
     Ok(Response::Internal)
 }
 
+/// Drops an expired token, and removes its member if that has not started.
 pub(super) fn expire(state: &mut State, expire: &JoinExpire, out: &mut Outcomes) -> Result<Response, Error> {
+    // The whole token must match. If it was used after the expiry had been proposed, it has a new deadline and stays.
     let position = state.join_tokens.iter().position(|token| Some(token) == expire.token.as_ref());
-    let id = state.join_tokens.remove(position.ok_or(Error::InvalidJoinToken)?).member_id;
+    let position = position.ok_or(Error::InvalidJoinToken)?;
+    let id = state.join_tokens.remove(position).member_id;
+
+    // A member publishes its client URLs when it starts.
     let is_unstarted = state.listed().any(|member| member.id == id && member.client_ur_ls.is_empty());
     if is_unstarted && !state.conf.is_voter(MemberId(id)) {
         return member::remove(state, id, out);

@@ -8,9 +8,11 @@ use crate::outcome::{Error, Response};
 use crate::types::{Index, LeaseId, Term};
 use mechi_proto::{etcdserverpb as pb, mechipb};
 
-/// Grants the lease with the id and the TTL that the server chose.
+/// Grants a lease, with the id and the TTL that the server has chosen. `index` is that of the entry.
 ///
-/// - Errors, in etcd's order: [`Error::LeaseNotFound`] for id 0, [`Error::LeaseTtlTooLarge`], [`Error::LeaseExists`].
+/// # Errors
+///
+/// In etcd's order: [`Error::LeaseNotFound`] for the id 0, [`Error::LeaseTtlTooLarge`], [`Error::LeaseExists`].
 pub(super) fn grant(
     state: &mut State,
     request: &pb::LeaseGrantRequest,
@@ -27,27 +29,36 @@ pub(super) fn grant(
     if state.leases.get(LeaseId(id)).is_some() {
         return Err(Error::LeaseExists);
     }
+
     state.leases.grant(LeaseId(id), ttl, index);
     out.lease_events.push(LeaseEvent::Granted { id: LeaseId(id), ttl, grant_index: index });
+
     let header = super::header(state.mvcc.revision());
     Ok(Response::LeaseGrant(pb::LeaseGrantResponse { header, id, ttl, error: String::new() }))
 }
 
-/// Revokes the lease: its keys are deleted, ascending, in one revision.
+/// Revokes a lease, and deletes its keys in one revision, ascending.
 pub(super) fn revoke(state: &mut State, id: LeaseId, out: &mut Outcomes) -> Result<Response, Error> {
     let lease = state.leases.revoke(id).ok_or(Error::LeaseNotFound)?;
-    out.counts.deletes += lease.keys().len() as u64;
-    out.counts.txns += u64::from(lease.keys().len() > 1);
+    out.lease_events.push(LeaseEvent::Revoked { id, grant_index: lease.grant_index });
+
     let mut write = state.mvcc.write();
     for key in lease.keys() {
-        write.delete(key);
+        let existed = write.delete(key);
+        debug_assert!(existed, "only live keys are attached to a lease");
     }
-    out.lease_events.push(LeaseEvent::Revoked { id, grant_index: lease.grant_index });
+
+    // etcd's metrics count each key as a delete, and several keys also as a txn.
+    let key_count = lease.keys().len() as u64;
+    out.counts.deletes += key_count;
+    if key_count > 1 {
+        out.counts.txns += 1;
+    }
+
     Ok(Response::LeaseRevoke(pb::LeaseRevokeResponse { header: super::header(state.mvcc.revision()) }))
 }
 
-/// Ends a lease that the leader found overdue, unless its id was granted again since, or the expiry is of another term:
-/// a former leader does not know of later renewals.
+/// Ends a lease that the leader has found overdue. `term` is that of the entry. An outdated expiry does nothing.
 pub(super) fn expire(
     state: &mut State,
     expiry: &mechipb::LeaseExpire,
@@ -55,14 +66,20 @@ pub(super) fn expire(
     out: &mut Outcomes,
 ) -> Result<Response, Error> {
     let id = LeaseId(expiry.id);
-    let current = state.leases.get(id).is_some_and(|lease| lease.grant_index == expiry.grant_index);
-    if current && expiry.term == term {
+
+    // The lease may have ended since, and its id may have been granted again.
+    let is_same_grant = state.leases.get(id).is_some_and(|lease| lease.grant_index == expiry.grant_index);
+    // A former leader's expiry may reach the log in a later term, but that leader did not know of later renewals.
+    let is_same_term = expiry.term == term;
+
+    if is_same_grant && is_same_term {
         revoke(state, id, out)?;
     }
     Ok(Response::Internal)
 }
 
-/// Stores how long leases have left, so that the next leader does not give them their whole time again; 0 clears it.
+/// Stores how long leases have left, so that the next leader does not give them their whole TTL again. A remaining time
+/// of 0 clears a lease's checkpoint.
 pub(super) fn checkpoint(
     state: &mut State,
     request: &pb::LeaseCheckpointRequest,

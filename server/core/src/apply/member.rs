@@ -1,11 +1,18 @@
-//! The cluster's identity and members; the replicated state is their only source.
+//! Applies changes of the cluster's identity and of its members. The replicated state is their only source.
 //!
-//! Clients change the list of members. The configuration follows it: the leader proposes each step, see
-//! [`crate::member`].
+//! The state describes the members twice. The *list* has their names and URLs, and is what clients see and change. The
+//! *configuration* has the voters and learners that raft counts. It follows the list: the leader proposes one safe step
+//! after the other (see [`crate::member`]), and `configure` applies each.
+//!
+//! # Invariants
+//!
+//! - A removed member leaves the list at once. Its record stays until it has also left the configuration, because its
+//!   vote may be needed until then, and so its URLs are.
+//! - The id of a removed member is never added again.
 
 use super::state::State;
 use super::{AnswerTo, Outcomes, link, status_code};
-use crate::conf::{AppliedChange, Author, ConfChange, Configuration};
+use crate::conf::{AppliedChange, ConfChange, Configuration, Step};
 use crate::digest::Link;
 use crate::entry::Entry;
 use crate::limits::{MEMBERS_MAX, PREDECESSORS_MAX};
@@ -21,72 +28,125 @@ impl State {
         self.conf.all_voters().any(|voter| self.members_removed.contains(&voter.0))
     }
 
-    /// Checks that the `running` members are a quorum without member `id`.
+    /// Checks that the `running` members are still a quorum without the member `id`.
     ///
-    /// Voters are removed one at a time. The leader takes them in any order, and with two under way the configuration in
-    /// between might have no quorum.
+    /// An unknown member and the last voter pass this check, since the removal itself has better errors for them.
     ///
-    /// - Errors: `UnhealthyCluster`. An unknown member and the last voter pass: the removal has better errors for them.
+    /// # Errors
+    ///
+    /// [`Error::UnhealthyCluster`] if they are not, or if another voter is being removed.
     pub fn check_removal(&self, id: u64, running: &[u64]) -> Result<(), Error> {
-        if !self.conf.is_voter(MemberId(id)) || self.members_removed.contains(&id) {
+        let is_listed_voter = self.conf.is_voter(MemberId(id)) && !self.members_removed.contains(&id);
+        if !is_listed_voter {
             return Ok(());
         }
+
+        // The leader takes removals in any order. With two under way, the configuration between them might have no
+        // quorum.
+        if self.has_removal_under_way() {
+            return Err(Error::UnhealthyCluster);
+        }
+
         let mut after = self.conf.clone();
         after.voters.remove(&MemberId(id));
-        let keeps_quorum = after.is_empty() || after.has_quorum(|voter| running.contains(&voter.0));
-        if keeps_quorum && !self.has_removal_under_way() { Ok(()) } else { Err(Error::UnhealthyCluster) }
+        let is_last_voter = after.is_empty();
+        if !is_last_voter && !after.has_quorum(|voter| running.contains(&voter.0)) {
+            return Err(Error::UnhealthyCluster);
+        }
+        Ok(())
     }
 
-    /// The [`State::founding`] of a cluster in which `entry` publishes the first member.
+    /// The [`State::founding`] of a cluster in which `entry` publishes the first member. It is never 0, which stands
+    /// for an unknown founding.
     pub fn founding_of(entry: &Entry) -> u32 {
         crc32c::crc32c(&entry.data).max(1)
     }
 
-    /// Whether a member with this cluster's id and that `founding` is of another cluster.
+    /// Whether a member with this cluster's id, and with that `founding`, is known to belong to another cluster.
     pub fn was_founded_apart(&self, founding: u32) -> bool {
-        founding != 0 && self.founding != 0 && founding != self.founding
+        let both_are_known = founding != 0 && self.founding != 0;
+        both_are_known && founding != self.founding
     }
 
-    /// Whether this cluster goes on with the data of another one, and has not had a quorum yet.
+    /// Whether this cluster continues the data of another one, and has not had a quorum yet.
     pub fn is_unproven(&self) -> bool {
         self.begins_at != 0 && self.applied_index == self.begins_at
     }
 
     /// The ids of the clusters whose members must stop, since this one has taken their place.
     ///
-    /// There are none before its first quorum: a backup that is restored on one member by mistake must not stop the others.
+    /// There are none before its first quorum. A backup that is restored on one member by mistake must not stop the
+    /// other members.
     pub fn fenced_clusters(&self) -> Vec<u64> {
+        let is_other_cluster = |id: u64| id != 0 && id != self.cluster_id;
         let ids = self.predecessors.iter().map(|predecessor| predecessor.cluster_id);
-        ids.filter(|id| !self.is_unproven() && ![0, self.cluster_id].contains(id)).collect()
+        ids.filter(|id| !self.is_unproven() && is_other_cluster(*id)).collect()
+    }
+
+    /// The record of a listed member.
+    fn listed_member_mut(&mut self, id: u64) -> Result<&mut pb::Member, Error> {
+        if self.members_removed.contains(&id) {
+            return Err(Error::MemberNotFound);
+        }
+        self.members.get_mut(&id).ok_or(Error::MemberNotFound)
+    }
+
+    /// Checks that the member `id` is listed.
+    fn check_listed(&self, id: u64) -> Result<(), Error> {
+        if self.listed().any(|member| member.id == id) { Ok(()) } else { Err(Error::MemberNotFound) }
+    }
+
+    /// Checks that no listed member other than `id` has one of these peer URLs.
+    fn check_peer_urls(&self, id: u64, urls: &[String]) -> Result<(), Error> {
+        for other in self.listed().filter(|member| member.id != id) {
+            if other.peer_ur_ls.iter().any(|url| urls.contains(url)) {
+                return Err(Error::PeerUrlsExist);
+            }
+        }
+        Ok(())
+    }
+
+    /// Drops the records of the removed members that have left the configuration.
+    fn drop_departed_members(&mut self) {
+        self.members.retain(|&id, _| !self.members_removed.contains(&id) || self.conf.contains(MemberId(id)));
     }
 }
 
-/// Sets the cluster's identity and first members. Only the first such entry has an effect.
+/// Sets the cluster's id and its first members. Only the first such entry has an effect.
 pub(super) fn init(state: &mut State, init: &mechipb::ClusterInit, out: &mut Outcomes) -> Result<Response, Error> {
-    if state.cluster_id == 0 && state.members.is_empty() {
-        state.cluster_id = init.cluster_id;
-        state.members = init.members.iter().map(|member| (member.id, member.clone())).collect();
-        // The state of a running member has its first voters already.
-        state.found(init.members.iter().filter(|member| !member.is_learner).map(|member| MemberId(member.id)));
-        out.members_changed = true;
+    let is_initialized = state.cluster_id != 0 || !state.members.is_empty();
+    if is_initialized {
+        return Ok(Response::Internal);
     }
+
+    state.cluster_id = init.cluster_id;
+    state.members = init.members.iter().map(|member| (member.id, member.clone())).collect();
+
+    // On a running member this changes nothing, since raft needed the first voters to commit this entry.
+    let voters = init.members.iter().filter(|member| !member.is_learner);
+    state.found(voters.map(|member| MemberId(member.id)));
+
+    out.members_changed = true;
     Ok(Response::Internal)
 }
 
-/// Sets a member's name and client URLs, unless the member was removed meanwhile.
+/// Sets the name and the client URLs that a member has published at its start.
 pub(super) fn publish(
     state: &mut State,
-    told: &mechipb::MemberPublish,
+    published: &mechipb::MemberPublish,
     entry: &Entry,
     out: &mut Outcomes,
 ) -> Result<Response, Error> {
-    if state.founding == 0 && state.members.values().all(|member| member.client_ur_ls.is_empty()) {
+    let is_first_of_cluster = state.members.values().all(|member| member.client_ur_ls.is_empty());
+    if state.founding == 0 && is_first_of_cluster {
         state.founding = State::founding_of(entry);
     }
-    let member = state.members.get_mut(&told.member_id).ok_or(Error::MemberNotFound)?;
-    if member.name != told.name || member.client_ur_ls != told.client_urls {
-        member.name.clone_from(&told.name);
-        member.client_ur_ls.clone_from(&told.client_urls);
+
+    // The member may have left the cluster since it proposed this.
+    let member = state.members.get_mut(&published.member_id).ok_or(Error::MemberNotFound)?;
+    if member.name != published.name || member.client_ur_ls != published.client_urls {
+        member.name.clone_from(&published.name);
+        member.client_ur_ls.clone_from(&published.client_urls);
         out.members_changed = true;
     }
     Ok(Response::Internal)
@@ -95,35 +155,37 @@ pub(super) fn publish(
 /// Adds a member to the list.
 pub(super) fn add(state: &mut State, request: &mechipb::MemberAdd, out: &mut Outcomes) -> Result<Response, Error> {
     let new = request.member.clone().unwrap_or_default();
-    let learners = state.listed().filter(|member| member.is_learner).count();
     if state.members.contains_key(&new.id) || state.members_removed.contains(&new.id) {
         return Err(Error::MemberExists);
     }
-    check_urls(state, new.id, &new.peer_ur_ls)?;
-    if new.is_learner && request.learners_max > 0 && learners >= request.learners_max as usize {
+    state.check_peer_urls(new.id, &new.peer_ur_ls)?;
+
+    // The bound on learners comes with the request, since the members' flags may differ. 0 means no bound.
+    let learner_count = state.listed().filter(|member| member.is_learner).count();
+    let has_most_learners = request.learners_max > 0 && learner_count >= request.learners_max as usize;
+    if new.is_learner && has_most_learners {
         return Err(Error::TooManyLearners);
     }
     if state.listed().count() >= MEMBERS_MAX {
         return Err(Error::TooManyMembers);
     }
+
     state.members.insert(new.id, new);
     out.members_changed = true;
     Ok(Response::Internal)
 }
 
-/// Removes a member from the list. Its record stays until it has left the configuration too: until then its vote may be
-/// needed, so it must be reached.
+/// Removes a member from the list, unless no listed voter would be left.
 pub(super) fn remove(state: &mut State, id: u64, out: &mut Outcomes) -> Result<Response, Error> {
-    if state.listed().all(|member| member.id != id) {
-        return Err(Error::MemberNotFound);
-    }
-    let votes = |member: &pb::Member| member.id != id && state.conf.is_voter(MemberId(member.id));
-    if !state.listed().any(votes) {
+    state.check_listed(id)?;
+    let has_other_voter = state.listed().any(|member| member.id != id && state.conf.is_voter(MemberId(member.id)));
+    if !has_other_voter {
         return Err(Error::NotEnoughStartedMembers);
     }
+
     state.members_removed.insert(id);
-    out.alarms_changed |= state.alarms.forget(id);
-    forget_removed(state);
+    state.drop_departed_members();
+    out.alarms_changed |= state.alarms.remove_member(id);
     out.members_changed = true;
     Ok(Response::Internal)
 }
@@ -144,81 +206,82 @@ pub(super) fn update(
     request: &pb::MemberUpdateRequest,
     out: &mut Outcomes,
 ) -> Result<Response, Error> {
-    if state.listed().all(|member| member.id != request.id) {
-        return Err(Error::MemberNotFound);
-    }
-    check_urls(state, request.id, &request.peer_ur_ls)?;
-    let member = state.members.get_mut(&request.id).ok_or(Error::MemberNotFound)?;
-    member.peer_ur_ls.clone_from(&request.peer_ur_ls);
+    state.check_listed(request.id)?;
+    state.check_peer_urls(request.id, &request.peer_ur_ls)?;
+
+    state.listed_member_mut(request.id)?.peer_ur_ls.clone_from(&request.peer_ur_ls);
     out.members_changed = true;
     Ok(Response::Internal)
 }
 
-/// Lets a learner vote as soon as it keeps up.
+/// Lists a learner as a voter. The leader promotes it in the configuration as soon as it keeps up.
 pub(super) fn promote(state: &mut State, id: u64, out: &mut Outcomes) -> Result<Response, Error> {
-    let is_listed = state.listed().any(|member| member.id == id);
-    let member = state.members.get_mut(&id).filter(|_| is_listed).ok_or(Error::MemberNotFound)?;
+    let member = state.listed_member_mut(id)?;
     if !member.is_learner {
         return Err(Error::MemberNotLearner);
     }
+
     member.is_learner = false;
     out.members_changed = true;
     Ok(Response::Internal)
 }
 
-/// Begins a new cluster of one member that goes on with this state. Only the start of that member applies it, before raft
-/// begins: all later members get a snapshot.
+/// Begins a new cluster of one member, which continues with this state. `index` is that of the entry.
+///
+/// Only that member applies this command, at its start and before raft runs. All later members get a snapshot.
 pub(super) fn reset(
     state: &mut State,
     reset: &mechipb::ClusterReset,
     index: Index,
     out: &mut Outcomes,
 ) -> Result<Response, Error> {
-    if state.predecessors.len() >= PREDECESSORS_MAX {
-        state.predecessors.remove(0);
-    }
-    state.predecessors.push(mechipb::Predecessor {
-        cluster_id: state.cluster_id,
-        members: state.members.values().cloned().collect(),
-        is_imported: false,
-        recovered_ms: reset.wall_ms,
-        revision: state.mvcc.revision(),
-    });
-    let own = state.members.remove(&reset.member_id).unwrap_or_default();
-    state.members_removed.extend(state.members.keys());
-    state.members = [(reset.member_id, pb::Member { id: reset.member_id, is_learner: false, ..own })].into();
-    state.members_removed.remove(&reset.member_id);
-    state.join_tokens.clear();
-    state.conf = Configuration::founding([MemberId(reset.member_id)]);
-    (state.cluster_id, state.begins_at) = (reset.cluster_id, index);
+    record_predecessor(state, reset.wall_ms);
+    keep_only_member(state, reset.member_id);
+    state.cluster_id = reset.cluster_id;
+    state.begins_at = index;
+
+    // Clients may have seen revisions that this state lacks. A jump and a compaction make them read everything again.
     if reset.bump_revision > 0 {
         state.mvcc.bump_revision(reset.bump_revision);
         let revision = state.mvcc.revision();
         state.mvcc.compact(revision)?;
         out.compaction = Some(revision);
     }
+
     out.members_changed = true;
     Ok(Response::Internal)
 }
 
-/// Refuses peer URLs of another member.
-fn check_urls(state: &State, own: u64, urls: &[String]) -> Result<(), Error> {
-    let mut others = state.listed().filter(|member| member.id != own);
-    match others.any(|other| other.peer_ur_ls.iter().any(|url| urls.contains(url))) {
-        true => Err(Error::PeerUrlsExist),
-        false => Ok(()),
+/// Notes the present cluster as the newest predecessor, so that its members can be fenced.
+fn record_predecessor(state: &mut State, recovered_ms: i64) {
+    if state.predecessors.len() >= PREDECESSORS_MAX {
+        state.predecessors.remove(0);
     }
+
+    state.predecessors.push(mechipb::Predecessor {
+        cluster_id: state.cluster_id,
+        members: state.members.values().cloned().collect(),
+        is_imported: false,
+        recovered_ms,
+        revision: state.mvcc.revision(),
+    });
 }
 
-/// Drops the records of removed members that have left the configuration.
-fn forget_removed(state: &mut State) {
-    let State { conf, members, members_removed, .. } = state;
-    members.retain(|id, _| !members_removed.contains(id) || conf.members().any(|member| member.0 == *id));
+/// Makes `id` the only member and the only voter. All other members count as removed.
+fn keep_only_member(state: &mut State, id: u64) {
+    let survivor = state.members.remove(&id).unwrap_or_default();
+    state.members_removed.extend(state.members.keys());
+    state.members_removed.remove(&id);
+
+    state.members.clear();
+    state.members.insert(id, pb::Member { id, is_learner: false, ..survivor });
+    state.conf = Configuration::founding([MemberId(id)]);
+    state.join_tokens.clear();
 }
 
-/// Applies a configuration change, or refuses it, equally on every member: the configuration is part of the state.
+/// Applies a configuration change, or refuses it. The configuration is part of the state, so all members decide alike.
 ///
-/// Returns the link of the chain digest, with the outcome and the configuration that every member must have now.
+/// Returns the link of the chain digest. It covers the outcome, and the configuration that every member must now have.
 pub(super) fn configure(
     state: &mut State,
     entry: &Entry,
@@ -226,20 +289,31 @@ pub(super) fn configure(
     answer: AnswerTo,
     out: &mut Outcomes,
 ) -> Link {
-    let ConfChange { author: Author { member, boot, id }, steps } = change;
-    let outcome = state.conf.after(&steps).map(|now| {
-        state.conf = now.clone();
-        forget_removed(state);
-        out.members_changed = true;
-        out.conf_changes.push(AppliedChange { index: entry.index, steps, now });
-        Response::Internal
-    });
+    let ConfChange { author, steps } = change;
+    let outcome = change_configuration(state, entry.index, steps, out);
+
     let conf_crc = crc32c::crc32c(&state.conf.to_meta().encode_to_vec());
     let link = link(state, conf_crc, status_code(&outcome));
-    if (AnswerTo { member, boot }) == answer {
-        out.answers.push((id, outcome));
+
+    let is_own_proposal = answer == AnswerTo { member: author.member, boot: author.boot };
+    if is_own_proposal {
+        out.answers.push((author.id, outcome));
     }
     link
+}
+
+fn change_configuration(
+    state: &mut State,
+    index: Index,
+    steps: Vec<Step>,
+    out: &mut Outcomes,
+) -> Result<Response, Error> {
+    state.conf = state.conf.after(&steps)?;
+    state.drop_departed_members();
+
+    out.members_changed = true;
+    out.conf_changes.push(AppliedChange { index, steps, now: state.conf.clone() });
+    Ok(Response::Internal)
 }
 
 #[cfg(test)]

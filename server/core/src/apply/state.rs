@@ -1,4 +1,8 @@
 //! The replicated state: keys with their history, leases, alarms, users, members, and the applied index.
+//!
+//! It is stored in two parts. The keys are records in the database or in a snapshot's chunks. Everything else is small,
+//! and is written whole, as the *meta* of each checkpoint and snapshot. A new field must therefore also appear in
+//! [`State::to_meta`] and [`State::from_meta`], or a member would lose it at a restart.
 
 use super::alarm::Alarms;
 use super::dedupe::Windows;
@@ -16,48 +20,51 @@ use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mechipb;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The replicated state; equal on every member that applied the same entries.
+/// The replicated state. It is equal on all members that have applied the same entries.
 pub struct State {
-    /// Keys and their retained versions.
+    /// The keys and their retained versions.
     pub mvcc: Mvcc,
-    /// Leases and the keys attached to them.
+    /// The leases and the keys attached to them.
     pub leases: Leases,
-    /// Raised alarms.
+    /// The raised alarms.
     pub alarms: Alarms,
-    /// Members by id. It still has removed ones that have not left the configuration: see [`State::listed`].
+    /// The members by id. A removed member stays here until it has left the configuration; see [`State::listed`].
     pub members: BTreeMap<u64, pb::Member>,
-    /// Ids of removed members, which are never used again.
+    /// The ids of removed members, which are never used again.
     pub members_removed: BTreeSet<u64>,
     /// The join tokens, in the order of their creation.
     pub join_tokens: Vec<mechipb::JoinToken>,
     /// The voters and learners, as of `applied_index`.
     pub conf: Configuration,
-    /// The applied batches.
+    /// The numbers of the batches that were applied, so that none is applied twice.
     pub windows: Windows,
-    /// Users and roles.
+    /// The users and roles.
     pub auth: Auth,
     /// The quota rules.
     pub quotas: Rules,
-    /// The names in the stamps of changes.
+    /// The names of the authors in the stamps of changes.
     pub authors: Authors,
+
     /// The cluster's id; 0 before its first entry.
     pub cluster_id: u64,
-    /// The entry that began the cluster, if it goes on with the data of another one; 0 if not.
+    /// If the cluster continues the data of another one, the index of the entry that began it; otherwise 0.
     pub begins_at: Index,
     /// The clusters whose data this one continues, oldest first.
     pub predecessors: Vec<mechipb::Predecessor>,
-    /// The CRC of the entry in which the first member published its URLs, which has that member's clock. The same flags
-    /// give a cluster the same id each time that it is founded; this differs. 0 before, or if an older version dropped it.
+    /// Tells apart clusters that were founded with the same flags, and so have the same id. It is the CRC of the entry
+    /// in which the first member published its URLs; that entry contains the member's clock. It is 0 before that entry,
+    /// and if an older version has dropped it.
     pub founding: u32,
-    /// The last applied entry.
+
+    /// The index of the last applied entry.
     pub applied_index: Index,
-    /// Its term.
+    /// The term of the last applied entry.
     pub applied_term: Term,
     /// The chain digest over all applied entries and their outcomes.
     pub chain_digest: u64,
-    /// The format features that every voter supports; it changes only through the log.
+    /// The feature level that every voter supports. It changes only through the log.
     pub feature_level: u32,
-    /// During a downgrade, the last entry that the older version cannot read; else 0. A snapshot must cover it.
+    /// During a downgrade, the last entry that the older version cannot read; otherwise 0. A snapshot must cover it.
     pub downgraded_at: Index,
 }
 
@@ -94,7 +101,11 @@ impl State {
         }
     }
 
-    /// Permits or refuses a request that reads this state, as [`auth::permit`] does.
+    /// Permits or refuses a request that reads this state.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`auth::permit`].
     pub fn permit(&self, caller: &Caller, request: &impl Accesses) -> Result<(), Error> {
         auth::permit(&self.auth, &self.leases, caller.as_ref(), request)
     }
@@ -111,21 +122,22 @@ impl State {
         self.members.values().filter(|member| !self.members_removed.contains(&member.id))
     }
 
-    /// Whether `member` was removed, and has left the configuration: the cluster no longer needs it.
+    /// Whether `member` was removed and has also left the configuration, so that the cluster no longer needs it.
     pub fn left(&self, member: MemberId) -> bool {
-        self.members_removed.contains(&member.0) && self.conf.members().all(|other| other != member)
+        self.members_removed.contains(&member.0) && !self.conf.contains(member)
     }
 
-    /// The desired voters and learners.
+    /// The voters and learners that the list of members asks for.
     pub fn roster(&self) -> Roster {
-        let ids = |learns| {
-            let members = self.listed().filter(move |member| member.is_learner == learns);
-            members.map(|member| MemberId(member.id)).collect()
-        };
-        Roster { voters: ids(false), learners: ids(true) }
+        let mut roster = Roster::default();
+        for member in self.listed() {
+            let ids = if member.is_learner { &mut roster.learners } else { &mut roster.voters };
+            ids.insert(MemberId(member.id));
+        }
+        roster
     }
 
-    /// The stored form of everything beside keys and values.
+    /// The stored form of everything but the keys and values.
     pub fn to_meta(&self) -> mechipb::StateMeta {
         mechipb::StateMeta {
             applied_index: self.applied_index,
@@ -153,20 +165,16 @@ impl State {
         }
     }
 
-    /// Restores a state from its stored form and the restored keys. No key is attached to its lease yet: call
-    /// [`State::attach`] with all live records.
+    /// Restores a state from its meta and its restored keys. No key is attached to its lease yet: the caller must call
+    /// [`State::attach`] for each live key.
     ///
-    /// - Errors: [`Fatal::EngineLost`] if the keys are not those that `meta` was stored with;
-    ///   [`Fatal::Bug`] if a list in `meta` is malformed.
+    /// # Errors
+    ///
+    /// - [`Fatal::EngineLost`] if the keys are not those that `meta` was stored with.
+    /// - [`Fatal::Bug`] if a list in `meta` is malformed.
     pub fn from_meta(meta: mechipb::StateMeta, mvcc: Mvcc) -> Result<Self, Fatal> {
-        let found = (mvcc.revision(), mvcc.compact_revision(), mvcc.content_sum());
-        let wanted = (meta.revision, meta.compact_revision, meta.content_sum);
-        if found != wanted {
-            return Err(Fatal::EngineLost(format!(
-                "applied record {} wants revision {}, compact revision {} and content sum {:016x}, found {}, {} and {:016x}",
-                meta.applied_index, wanted.0, wanted.1, wanted.2, found.0, found.1, found.2
-            )));
-        }
+        check_keys_match(&meta, &mvcc)?;
+
         Ok(Self {
             mvcc,
             leases: Leases::from_meta(meta.leases)?,
@@ -191,8 +199,24 @@ impl State {
         })
     }
 
-    /// Attaches a live key to the lease in its newest record (0: none), during a restore.
+    /// During a restore, attaches a live key to the lease that its newest record names; 0 means none.
     pub fn attach(&mut self, key: &[u8], lease: i64) {
         self.leases.attach(key, LeaseId(lease));
     }
+}
+
+/// Checks that the keys in `mvcc` are those that `meta` was stored with.
+fn check_keys_match(meta: &mechipb::StateMeta, mvcc: &Mvcc) -> Result<(), Fatal> {
+    let revision = mvcc.revision();
+    let compact_revision = mvcc.compact_revision();
+    let content_sum = mvcc.content_sum();
+    if revision == meta.revision && compact_revision == meta.compact_revision && content_sum == meta.content_sum {
+        return Ok(());
+    }
+
+    Err(Fatal::EngineLost(format!(
+        "applied record {} wants revision {}, compact revision {} and content sum {:016x}, found {revision}, \
+         {compact_revision} and {content_sum:016x}",
+        meta.applied_index, meta.revision, meta.compact_revision, meta.content_sum
+    )))
 }

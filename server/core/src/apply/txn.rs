@@ -1,4 +1,11 @@
-//! Transactions: the compares choose all branches, then the chosen steps are checked, then they run.
+//! Transactions.
+//!
+//! A txn takes effect wholly or not at all, but the key space has no rollback. So a txn runs in three phases, and only
+//! the last one writes:
+//!
+//! 1. The compares choose the branches, including those of nested txns. The result is a `Plan`.
+//! 2. The steps of the plan are checked: their leases, keys and revisions, and then the quota rules.
+//! 3. The steps run. None of them can be refused any more.
 
 use super::check::Before;
 use super::state::State;
@@ -10,10 +17,11 @@ use crate::quota::growth::Event;
 use crate::store::Values;
 use mechi_proto::etcdserverpb as pb;
 use pb::request_op::Request as Op;
-use pb::response_op::Response as Done;
+use pb::response_op::Response as OpResponse;
 
 /// A txn whose branches are chosen.
 pub(super) struct Plan<'a> {
+    /// Whether all compares hold.
     succeeded: bool,
     pub(super) steps: Vec<Step<'a>>,
 }
@@ -24,37 +32,39 @@ pub(super) enum Step<'a> {
     Put(&'a pb::PutRequest),
     Delete(&'a pb::DeleteRangeRequest),
     Txn(Plan<'a>),
-    /// An operation without a request; its answer is empty. `command::check_txn` refuses it.
+    /// An operation without a request. `command::check_txn` refuses it; if it is applied anyway, its response is empty.
     Nothing,
 }
 
 impl<'a> Plan<'a> {
-    /// Chooses the branches. Every compare, also of nested txns, sees the state before the whole txn.
-    ///
-    /// - Source: etcd `txn/txn.go`, `compareToPath`.
+    /// Chooses the branches. Every compare, also one of a nested txn, sees the state before the whole txn, as in
+    /// `compareToPath` of etcd's `txn/txn.go`.
     pub(super) fn new(txn: &'a pb::TxnRequest, before: Before<'_>) -> Result<Self, Fatal> {
         let succeeded = before.holds(&txn.compare)?;
         let branch = if succeeded { &txn.success } else { &txn.failure };
-        let step = |op: &'a pb::RequestOp| {
-            Ok(match &op.request {
+
+        let mut steps = Vec::with_capacity(branch.len());
+        for op in branch {
+            steps.push(match &op.request {
                 Some(Op::RequestRange(range)) => Step::Range(range),
                 Some(Op::RequestPut(put)) => Step::Put(put),
                 Some(Op::RequestDeleteRange(delete)) => Step::Delete(delete),
                 Some(Op::RequestTxn(nested)) => Step::Txn(Plan::new(nested, before)?),
                 None => Step::Nothing,
-            })
-        };
-        Ok(Self { succeeded, steps: branch.iter().map(step).collect::<Result<_, Fatal>>()? })
+            });
+        }
+        Ok(Self { succeeded, steps })
     }
 }
 
-/// Runs a txn. All its changes share one revision.
+/// Applies a txn. All its changes share one revision. Its ranges are read only if this member responds to the client.
 ///
-/// The outer header has the revision after the txn. Those of ranges, puts and deletes have the revision that they saw
-/// or made, and those of nested txns have none, as in etcd. Ranges and `prev_kv`s are read only if this member answers
-/// the client.
+/// The headers are etcd's. The outer one has the revision after the txn. That of a range, put or delete has the
+/// revision which it saw or made, and that of a nested txn has 0.
 ///
-/// - Errors: those of `Before::plan` and of the quota rules, before anything is written.
+/// # Errors
+///
+/// Those of `Before::plan` and of the quota rules. Nothing is written then.
 pub(super) fn txn(
     state: &mut State,
     request: &pb::TxnRequest,
@@ -64,76 +74,94 @@ pub(super) fn txn(
 ) -> Answered<pb::TxnResponse> {
     let before = Before { mvcc: &state.mvcc, leases: &state.leases, values };
     let plan = Plan::new(request, before)?;
+
     if let Err(error) = before.plan(&plan).and_then(|()| quota::check_plan(state, &plan, events)) {
         return Ok(Err(error));
     }
-    let mut run = Run { write: state.mvcc.write(), leases: &mut state.leases, awaited, values };
-    let mut response = run.plan(&plan)?;
-    response.header = header(run.write.revision());
+
+    let mut executor = Executor { write: state.mvcc.write(), leases: &mut state.leases, awaited, values };
+    let mut response = executor.run_plan(&plan)?;
+    response.header = header(executor.write.revision());
     Ok(Ok(response))
 }
 
-/// Serves a txn for which `command::is_read_only` holds. The caller has waited for the read point.
+/// Serves a txn for which `command::is_read_only` holds, without the log. The caller has waited for the read point.
 ///
-/// - Errors: as `txn`, and [`Fatal::Bug`] if the txn writes.
+/// # Errors
+///
+/// For the client, [`Compacted`] or [`FutureRevision`] if a range cannot be read. [`Fatal::Bug`] if the txn writes.
+///
+/// [`Compacted`]: crate::outcome::Error::Compacted
+/// [`FutureRevision`]: crate::outcome::Error::FutureRevision
 pub fn read(state: &State, request: &pb::TxnRequest, values: &dyn Values) -> Answered<pb::TxnResponse> {
     let before = Before { mvcc: &state.mvcc, leases: &state.leases, values };
     let plan = Plan::new(request, before)?;
+
     if let Err(error) = before.plan(&plan) {
         return Ok(Err(error));
     }
+
     let revision = state.mvcc.revision();
     let mut responses = Vec::with_capacity(plan.steps.len());
     for step in &plan.steps {
         let Step::Range(range) = step else { return Err(Fatal::Bug("a read-only txn writes".into())) };
-        responses.push(done(Done::ResponseRange(read_range(&state.mvcc, range, revision, values)?)));
+        let response = read_checked_range(&state.mvcc, range, revision, values)?;
+        responses.push(pb::ResponseOp { response: Some(OpResponse::ResponseRange(response)) });
     }
     Ok(Ok(pb::TxnResponse { header: header(revision), succeeded: plan.succeeded, responses }))
 }
 
-fn done(response: Done) -> pb::ResponseOp {
-    pb::ResponseOp { response: Some(response) }
+/// Runs the steps of a plan that has passed its checks.
+struct Executor<'a> {
+    write: Write<'a>,
+    leases: &'a mut Leases,
+    /// Whether this member responds to the client.
+    awaited: bool,
+    values: &'a dyn Values,
 }
 
-fn read_range(
+impl Executor<'_> {
+    fn run_plan(&mut self, plan: &Plan<'_>) -> Result<pb::TxnResponse, Fatal> {
+        let mut responses = Vec::with_capacity(plan.steps.len());
+        for step in &plan.steps {
+            responses.push(pb::ResponseOp { response: self.run_step(step)? });
+        }
+        Ok(pb::TxnResponse { header: header(0), succeeded: plan.succeeded, responses })
+    }
+
+    fn run_step(&mut self, step: &Step<'_>) -> Result<Option<OpResponse>, Fatal> {
+        let response = match step {
+            Step::Range(range) => OpResponse::ResponseRange(self.run_range(range)?),
+            Step::Put(put) => {
+                OpResponse::ResponsePut(kv::put(&mut self.write, self.leases, put, self.awaited, self.values)?)
+            }
+            Step::Delete(delete) => {
+                let deleted = kv::delete_range(&mut self.write, self.leases, delete, self.awaited, self.values)?;
+                OpResponse::ResponseDeleteRange(deleted)
+            }
+            Step::Txn(nested) => OpResponse::ResponseTxn(self.run_plan(nested)?),
+            Step::Nothing => return Ok(None),
+        };
+        Ok(Some(response))
+    }
+
+    /// Reads a range, with the txn's earlier writes. A member that does not respond to the client reads nothing.
+    fn run_range(&self, range: &pb::RangeRequest) -> Result<pb::RangeResponse, Fatal> {
+        let revision = self.write.revision();
+        if !self.awaited {
+            return Ok(pb::RangeResponse { header: header(revision), ..Default::default() });
+        }
+        read_checked_range(self.write.mvcc(), range, revision, self.values)
+    }
+}
+
+/// Reads a range whose revision `Before::plan` has checked, so that a refusal is a bug.
+fn read_checked_range(
     mvcc: &Mvcc,
     range: &pb::RangeRequest,
     now: i64,
     values: &dyn Values,
 ) -> Result<pb::RangeResponse, Fatal> {
-    kv::range(mvcc, range, now, values)?
-        .map_err(|error| Fatal::Bug(format!("a range of a checked txn cannot be read: {error}")))
-}
-
-/// A txn while it runs.
-struct Run<'a> {
-    write: Write<'a>,
-    leases: &'a mut Leases,
-    awaited: bool,
-    values: &'a dyn Values,
-}
-
-impl Run<'_> {
-    fn plan(&mut self, plan: &Plan<'_>) -> Result<pb::TxnResponse, Fatal> {
-        let responses = plan.steps.iter().map(|step| self.step(step)).collect::<Result<_, _>>()?;
-        Ok(pb::TxnResponse { header: header(0), succeeded: plan.succeeded, responses })
-    }
-
-    fn step(&mut self, step: &Step<'_>) -> Result<pb::ResponseOp, Fatal> {
-        let Self { write, leases, awaited, values } = self;
-        Ok(done(match step {
-            Step::Range(range) if *awaited => {
-                Done::ResponseRange(read_range(write.mvcc(), range, write.revision(), *values)?)
-            }
-            Step::Range(_) => {
-                Done::ResponseRange(pb::RangeResponse { header: header(write.revision()), ..Default::default() })
-            }
-            Step::Put(put) => Done::ResponsePut(kv::put(write, leases, put, *awaited, *values)?),
-            Step::Delete(delete) => {
-                Done::ResponseDeleteRange(kv::delete_range(write, leases, delete, *awaited, *values)?)
-            }
-            Step::Txn(nested) => Done::ResponseTxn(self.plan(nested)?),
-            Step::Nothing => return Ok(pb::ResponseOp { response: None }),
-        }))
-    }
+    let outcome = kv::range(mvcc, range, now, values)?;
+    outcome.map_err(|error| Fatal::Bug(format!("a range of a checked txn cannot be read: {error}")))
 }
