@@ -1,4 +1,7 @@
-//! Finds a single flipped bit by the CRC-32 that it has changed.
+//! Corrects a single flipped bit, by the change that it has made to a CRC-32.
+//!
+//! A CRC is linear. Flipping one bit changes it by a value that depends only on the bit's distance from the end, and
+//! not on the data. So the XOR of the computed CRC and the stored one tells which bit has flipped.
 
 /// The reflected polynomial of CRC-32.
 pub(crate) const IEEE: u32 = 0xedb8_8320;
@@ -6,14 +9,21 @@ pub(crate) const IEEE: u32 = 0xedb8_8320;
 /// The reflected polynomial of CRC-32C.
 pub(crate) const CASTAGNOLI: u32 = 0x82f6_3b78;
 
-/// Flips the bit of `bytes` that explains `difference`, the XOR of their CRC and the wanted one; returns whether there
-/// is one. Other damage looks like such a bit with a probability of the number of bits in 2^32.
+/// Flips the bit of `bytes` that explains `difference`, the XOR of their CRC and the wanted one. Returns whether there
+/// is such a bit.
+///
+/// Other damage is mistaken for a flipped bit with a probability of `8 * bytes.len()` in 2^32.
 pub(crate) fn correct(bytes: &mut [u8], polynomial: u32, difference: u32) -> bool {
-    // The last bit changes the CRC by the polynomial, and each earlier one passes one more step of the register.
-    let mut changes =
-        std::iter::successors(Some(polynomial), |change| Some((change >> 1) ^ ((change & 1) * polynomial)));
-    let bit = (0..8 * bytes.len()).rev().find(|_| changes.next() == Some(difference));
-    bit.map(|bit| bytes[bit / 8] ^= 1 << (bit % 8)).is_some()
+    // The last bit changes the CRC by the polynomial. Each earlier bit passes through one more step of the register.
+    let mut change = polynomial;
+    for bit in (0..8 * bytes.len()).rev() {
+        if change == difference {
+            bytes[bit / 8] ^= 1 << (bit % 8);
+            return true;
+        }
+        change = (change >> 1) ^ ((change & 1) * polynomial);
+    }
+    false
 }
 
 #[cfg(test)]

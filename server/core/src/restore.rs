@@ -1,4 +1,8 @@
-//! Restores the state from a checkpoint, and rebuilds the database from a snapshot.
+//! Restores the state from the database's checkpoint, and rebuilds the database from a snapshot.
+//!
+//! [`restore`] is the usual way, and reads only the keys. [`rebuild`] is for a database that is lost, or older than a
+//! snapshot from the leader. It copies the snapshot into a new database, and then takes the usual way. So every state
+//! passes the same checks.
 
 use crate::apply::state::State;
 use crate::disk::Disk;
@@ -12,28 +16,39 @@ use crate::store::checkpoint::Checkpoint;
 use crate::store::tally::Tally;
 use crate::whole;
 
-/// Restores the state of a loaded checkpoint from its key frames; no value is in memory afterwards. Removes all other
-/// generations from the store, once the state is known to be whole.
+/// Restores the state of a loaded checkpoint from its key frames. No value is in memory afterwards.
 ///
-/// - Errors: [`Fatal::EngineLost`] if a key frame is damaged, or the records do not have the checkpoint's sums.
+/// The generations that the checkpoint does not list are removed from the store, but only once the state is known to be
+/// whole.
+///
+/// # Errors
+///
+/// [`Fatal::EngineLost`] if a key frame is damaged, or the records do not have the checkpoint's sums.
 pub fn restore(store: &impl Store, mut checkpoint: Checkpoint, sizes: Sizes) -> Result<(State, Catalog), Fatal> {
     let mut restore = Restore::new(checkpoint.meta.revision, checkpoint.meta.compact_revision)?;
     checkpoint.read_keys(store, &mut |head| restore.push(head))?;
     let restored = restore.finish()?;
+
     whole::check(&checkpoint.meta, checkpoint.tally, &restored)?;
     checkpoint.remove_others(store)?;
 
+    // The database still has the records that no sweep had removed. They are not in the index, so no sweep ever would.
     let Restored { mvcc, attachments, compacted } = restored;
     let mut catalog = Catalog::of(sizes, checkpoint.generations);
     catalog.remove(&compacted);
+
     let mut state = State::from_meta(checkpoint.meta, mvcc)?;
-    attachments.into_iter().for_each(|(key, lease)| state.attach(&key, lease.0));
+    for (key, lease) in attachments {
+        state.attach(&key, lease.0);
+    }
     Ok((state, catalog))
 }
 
-/// Copies a snapshot into an empty store, and restores the state from there.
+/// Copies the snapshot in the folder `dir` into an empty store, and restores the state from there.
 ///
-/// - Errors: [`Fatal::Corrupt`] if a chunk is damaged, and those of [`restore`].
+/// # Errors
+///
+/// [`Fatal::Corrupt`] if a chunk is damaged, and those of [`restore`].
 pub fn rebuild<D: Disk>(
     store: &impl Store,
     disk: &D,
@@ -41,24 +56,41 @@ pub fn rebuild<D: Disk>(
     manifest: &Manifest,
     sizes: Sizes,
 ) -> Result<(State, Catalog), Fatal> {
-    let (mut reader, mut catalog, mut tally) =
-        (Reader::new(disk, dir, manifest), Catalog::new(sizes), Tally::default());
+    let mut catalog = Catalog::new(sizes);
+    copy_records(Reader::new(disk, dir, manifest), manifest, &mut catalog, store)?;
+    catalog.checkpoint(store, manifest.meta.clone(), manifest.tally)?.commit(store)?;
+
+    let checkpoint = Checkpoint::load(store)?.ok_or_else(|| Fatal::EngineLost("the checkpoint has vanished".into()))?;
+    restore(store, checkpoint, sizes)
+}
+
+/// Appends all records of a snapshot to the store, and checks their order and their tally.
+fn copy_records<D: Disk>(
+    mut reader: Reader<'_, D>,
+    manifest: &Manifest,
+    catalog: &mut Catalog,
+    store: &impl Store,
+) -> Result<(), Fatal> {
     let corrupt = |detail: String| Fatal::Corrupt { what: "snapshot", file: manifest.name(), offset: 0, detail };
-    let mut last = None;
+
+    let mut tally = Tally::default();
+    let mut previous = None;
     while let Some(entries) = reader.next_chunk()? {
         for entry in &entries {
-            if last.replace(entry.revision) >= Some(entry.revision) || entry.revision.main > manifest.meta.revision {
+            let ascends = previous.is_none_or(|previous| previous < entry.revision);
+            if !ascends || entry.revision.main > manifest.meta.revision {
                 return Err(corrupt(format!("revision {} is out of order", entry.revision)));
             }
+            previous = Some(entry.revision);
             tally.add(entry.summary());
         }
+
         catalog.append(store, &entries)?;
         catalog.seal_closed(store)?;
     }
+
     if tally != manifest.tally {
         return Err(corrupt(format!("{:?} wanted, {tally:?} found", manifest.tally)));
     }
-    catalog.checkpoint(store, manifest.meta.clone(), manifest.tally)?.commit(store)?;
-    let checkpoint = Checkpoint::load(store)?.ok_or_else(|| Fatal::EngineLost("the checkpoint has vanished".into()))?;
-    restore(store, checkpoint, sizes)
+    Ok(())
 }

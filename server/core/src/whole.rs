@@ -12,7 +12,9 @@ use mechi_proto::mechipb::StateMeta;
 
 /// Compares the `restored` records with the `meta` and the `tally` that were recorded with the state.
 ///
-/// - Errors: [`Fatal::EngineLost`] if a record is missing, has changed, or does not belong to the state.
+/// # Errors
+///
+/// [`Fatal::EngineLost`] if a record is missing, has changed, or does not belong to the state.
 pub(crate) fn check(meta: &StateMeta, tally: Tally, restored: &Restored) -> Result<(), Fatal> {
     // The recorded tally includes the compacted records that no sweep had removed yet.
     let retained = restored.mvcc.tally();
