@@ -1,10 +1,16 @@
-//! Two sums by which members compare their states: one over the content, one over the history.
+//! Two checksums by which members compare their states.
+//!
+//! - The *content sum* covers the newest version of every live key. It is a wrapping sum, so a write updates it in
+//!   constant time, and a restore can recompute it from the records in any order.
+//! - The *chain digest* covers all applied entries and their outcomes, in order. Two members whose digests have once
+//!   differed go on differing, even if a later write makes their content equal again.
+//!
+//! Both are stored, and compared between versions of Mechi, so their formulas must not change.
 
 use crate::types::Revision;
 
-/// The summand of one live version in the content sum, which uses wrapping arithmetic.
-///
-/// - Shape: `crc` is the CRC-32C of the record's wire form, which holds key, value and all other fields.
+/// The summand of one live version in the content sum. `crc` is the CRC-32C of the record's wire form, and so covers
+/// the key, the value and all other fields.
 pub fn content(revision: Revision, crc: u32) -> u64 {
     let place = mix(revision.main as u64 ^ 0x6d65_6368_6900_0001);
     mix(place ^ (u64::from(revision.sub) << 32 | u64::from(crc)))
@@ -19,7 +25,7 @@ pub struct Link {
     pub status: u32,
     /// The store's revision after it.
     pub revision: i64,
-    /// The content sum after it, which covers all its writes; combined with the sum of users and roles, once there are any.
+    /// The content sum after it, which covers all its writes. Once there are users or roles, their sum is mixed in.
     pub writes: u64,
 }
 
@@ -30,9 +36,9 @@ pub fn chain(previous: u64, link: &Link) -> u64 {
     parts.into_iter().fold(previous, |digest, part| mix(digest ^ mix(part)).rotate_left(23))
 }
 
-/// A bijection of 64 bits in which every input bit moves about half of the output's.
+/// A bijection of 64 bits in which every input bit flips about half of the output's bits.
 ///
-/// - Source: the finalizer of SplitMix64 (Steele et al., OOPSLA 2014), with its increment.
+/// It is the finalizer of SplitMix64 (Steele et al., OOPSLA 2014), with that generator's increment.
 pub(crate) fn mix(number: u64) -> u64 {
     let number = number.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let number = (number ^ number >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);

@@ -1,9 +1,10 @@
 //! The feature level: the set of commands and formats that every member of the cluster understands, as a number.
 //!
-//! Each member tells the others the level that it supports; a member that sends none supports level 0. Once all support
-//! more, the leader raises the level through the log. Until then new commands are refused, and the members can still be
-//! downgraded. From then on, entries and snapshots have formats that older versions refuse, until an operator lowers the
-//! level again.
+//! Each member tells the others which level it supports; a member that tells none supports level 0. Once all support a
+//! higher level, the leader raises the cluster's level through the log.
+//!
+//! Until then, the new commands are refused, and each member can still go back to the older version. From then on,
+//! entries and snapshots have formats that the older version refuses, until an operator lowers the level again.
 
 use mechi_proto::mechipb::command::Request;
 

@@ -1,15 +1,22 @@
-//! Sets of keys as merged intervals.
+//! Sets of keys, stored as merged intervals.
+//!
+//! A user's permissions may be many adjacent or overlapping ranges, and a request may span several of them. The set
+//! merges them as they are added. A range is then in the set exactly if it lies within one interval, which a single
+//! search finds.
 
 use crate::types::{Bound, KeyRange};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::ops::Bound::{Included, Unbounded};
 
-/// A set of keys: first key to end.
+/// A set of keys.
 ///
-/// Invariant: the intervals are not empty and do not touch, so that a range in the set lies in one of them.
+/// Invariant: no interval is empty, and no two intervals overlap or touch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct KeySet(BTreeMap<Bytes, End>);
+pub struct KeySet {
+    /// The end of each interval, by its first key.
+    intervals: BTreeMap<Bytes, End>,
+}
 
 /// The exclusive end of an interval.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,6 +28,7 @@ pub enum End {
 }
 
 impl End {
+    /// Whether `key` comes before this end.
     fn is_above(&self, key: &[u8]) -> bool {
         match self {
             Self::Before(end) => key < &end[..],
@@ -28,6 +36,7 @@ impl End {
         }
     }
 
+    /// Whether `key` comes before this end, or is this end.
     fn reaches(&self, key: &[u8]) -> bool {
         match self {
             Self::Before(end) => key <= &end[..],
@@ -40,6 +49,7 @@ impl KeySet {
     /// Adds the keys of a range.
     pub fn add(&mut self, range: &KeyRange) {
         let end = match &range.to {
+            // The next possible key is this one with a zero byte appended.
             Bound::Single => End::Before([&range.from[..], b"\0"].concat().into()),
             Bound::Before(end) => End::Before(end.clone()),
             Bound::Open => End::Open,
@@ -47,56 +57,69 @@ impl KeySet {
         self.insert(range.from.clone(), end);
     }
 
-    /// Adds the interval that begins with `from`; one that ends at or below it is empty.
+    /// Adds the keys from `from` up to `to`. An interval that ends at or below its first key is empty.
     pub fn insert(&mut self, mut from: Bytes, mut to: End) {
         if !to.is_above(&from) {
             return;
         }
-        // The new interval absorbs all that overlap or touch it. Since those in the set are disjoint, they are the last
-        // ones that begin at or below `to`.
-        loop {
-            let last = match &to {
-                End::Before(to) => self.0.range::<Bytes, _>(..=to).next_back(),
-                End::Open => self.0.iter().next_back(),
-            };
-            let Some((begin, end)) = last.filter(|(_, end)| end.reaches(&from)) else { break };
-            let (begin, end) = (begin.clone(), end.clone());
-            self.0.remove(&begin);
-            from = from.min(begin);
-            if let End::Before(old) = &to
-                && end.is_above(old)
+
+        // The new interval absorbs all that overlap or touch it.
+        while let Some((other_from, other_to)) = self.remove_last_touching(&from, &to) {
+            from = from.min(other_from);
+            if let End::Before(end) = &to
+                && other_to.is_above(end)
             {
-                to = end;
+                to = other_to;
             }
         }
-        self.0.insert(from, to);
+        self.intervals.insert(from, to);
+    }
+
+    /// Removes and returns the last interval that overlaps or touches `from..to`.
+    fn remove_last_touching(&mut self, from: &Bytes, to: &End) -> Option<(Bytes, End)> {
+        // The intervals are disjoint. If the last one that begins at or below `to` does not reach `from`, none does.
+        let (first_key, end) = match to {
+            End::Before(to) => self.intervals.range::<Bytes, _>(..=to).next_back()?,
+            End::Open => self.intervals.last_key_value()?,
+        };
+        if !end.reaches(from) {
+            return None;
+        }
+
+        let first_key = first_key.clone();
+        self.intervals.remove_entry(&first_key)
     }
 
     /// Adds all keys of another set.
     pub fn union(&mut self, other: Self) {
-        other.0.into_iter().for_each(|(from, to)| self.insert(from, to));
+        for (from, to) in other.intervals {
+            self.insert(from, to);
+        }
     }
 
     /// Whether the set has this key.
     pub fn contains(&self, key: &[u8]) -> bool {
-        self.interval(key).is_some()
+        self.interval_of(key).is_some()
     }
 
-    /// Whether the set has every key of a range. For a range that ends below its begin, the interval must span both.
+    /// Whether the set has every key of a range. If the range ends below its first key, one interval must span both.
     pub fn covers(&self, range: &KeyRange) -> bool {
-        self.interval(&range.from).is_some_and(|(begin, end)| match &range.to {
+        let Some((first_key, end)) = self.interval_of(&range.from) else { return false };
+        match &range.to {
             Bound::Single => true,
-            Bound::Before(to) => begin < to && end.reaches(to),
+            Bound::Before(to) => first_key < to && end.reaches(to),
             Bound::Open => *end == End::Open,
-        })
+        }
     }
 
-    /// Whether the set has every key of a sorted collection; `next` returns its first key at or above the argument. The
-    /// cost depends on the number of intervals, not on that of keys.
-    pub fn covers_all<'a>(&'a self, next: impl Fn(&'a [u8]) -> Option<&'a Bytes>) -> bool {
+    /// Whether the set has every key of a sorted collection. `key_from` returns the collection's first key at or above
+    /// its argument.
+    ///
+    /// Each step skips to the end of an interval, so the cost depends on the number of intervals, not on that of keys.
+    pub fn covers_all<'a>(&'a self, key_from: impl Fn(&'a [u8]) -> Option<&'a Bytes>) -> bool {
         let mut from: &[u8] = b"";
-        while let Some(key) = next(from) {
-            match self.interval(key) {
+        while let Some(key) = key_from(from) {
+            match self.interval_of(key) {
                 None => return false,
                 Some((_, End::Open)) => return true,
                 Some((_, End::Before(end))) => from = end,
@@ -107,17 +130,22 @@ impl KeySet {
 
     /// The first range of the set's keys at or above `from`.
     pub fn first_from(&self, from: &Bytes) -> Option<KeyRange> {
-        let (begin, end) = self.interval(from).or_else(|| self.0.range::<Bytes, _>(from..).next())?;
+        let (first_key, end) = match self.interval_of(from) {
+            Some((_, end)) => (from, end),
+            None => self.intervals.range::<Bytes, _>(from..).next()?,
+        };
+
         let to = match end {
             End::Before(end) => Bound::Before(end.clone()),
             End::Open => Bound::Open,
         };
-        Some(KeyRange { from: begin.max(from).clone(), to })
+        Some(KeyRange { from: first_key.clone(), to })
     }
 
-    /// The interval that has this key.
-    fn interval(&self, key: &[u8]) -> Option<(&Bytes, &End)> {
-        self.0.range::<[u8], _>((Unbounded, Included(key))).next_back().filter(|(_, end)| end.is_above(key))
+    /// The first key and the end of the interval that contains `key`.
+    fn interval_of(&self, key: &[u8]) -> Option<(&Bytes, &End)> {
+        let last_begun = self.intervals.range::<[u8], _>((Unbounded, Included(key))).next_back();
+        last_begun.filter(|(_, end)| end.is_above(key))
     }
 }
 

@@ -1,7 +1,12 @@
-//! When a leader makes its next entry, and when it tells followers of a commit.
+//! Decides when a leader makes its next entry, and when it tells its followers of a commit.
 //!
-//! An entry costs every member an fsync and messages, as much CPU time as dozens of commands, and a commit notice costs
-//! the messages again. So a leader lingers briefly for commands that it expects. Neither rule affects safety.
+//! An entry costs every member an fsync and messages, which take as much CPU time as dozens of commands. A notice of
+//! its commit costs the messages again. Two short delays save much of that:
+//!
+//! - Waiting commands *linger* for others that the leader expects, so that one entry takes them all.
+//! - If another entry will probably follow, the leader sends no commit notice. That entry carries the commit index.
+//!
+//! Each delay ends after `linger_ms` at the latest. Neither affects safety.
 
 use crate::limits::LINGER_COMMANDS_MIN;
 use crate::types::{Index, MemberId, MonoMillis};
@@ -10,23 +15,28 @@ use std::collections::{BTreeSet, VecDeque};
 /// A leader's view of its load.
 #[derive(Debug, Default)]
 pub(crate) struct Pace {
-    /// The longest delay of an entry or a commit notice; 0 delays neither.
+    /// The longest delay of an entry or of a commit notice. With 0, neither is delayed.
     linger_ms: u64,
     now: MonoMillis,
+
+    /// When the newest entry was made.
     appended_at: MonoMillis,
-    committed_at: Option<MonoMillis>,
-    /// The commands in the newest entry.
-    newest: usize,
-    /// The most commands that were uncommitted or waiting at once since that entry was made.
+    /// The number of commands in the newest entry.
+    newest_commands: usize,
+    /// The most commands that were uncommitted or waiting at once since the newest entry was made. It estimates the
+    /// number of active clients.
     concurrency: usize,
-    /// An entry is not committed yet.
+    /// Whether an entry is not committed yet.
     is_replicating: bool,
-    /// The newest entry followed the last commit closely, so another one will probably follow it.
+
+    /// When the commit index last rose.
+    committed_at: Option<MonoMillis>,
+    /// Whether the newest entry closely followed a commit, so that another entry will probably follow its own commit.
     is_streaming: bool,
-    /// The entries with commands that a follower has forwarded, until they are committed.
-    forwarded: VecDeque<(Index, MemberId)>,
-    /// When the oldest commit happened that followers do not know.
+    /// When the oldest commit happened that the followers have not been told of.
     untold_since: Option<MonoMillis>,
+    /// The uncommitted entries with commands from a follower, each with that follower, ascending.
+    forwarded: VecDeque<(Index, MemberId)>,
 }
 
 impl Pace {
@@ -38,55 +48,91 @@ impl Pace {
         self.now = self.now.max(now);
     }
 
-    /// Notes the number of waiting commands.
+    /// Notes the number of waiting commands, and whether an entry is uncommitted.
     pub(crate) fn observe(&mut self, waiting: usize, has_uncommitted: bool) {
+        let uncommitted = if has_uncommitted { self.newest_commands } else { 0 };
+        self.concurrency = self.concurrency.max(waiting + uncommitted);
         self.is_replicating = has_uncommitted;
-        self.concurrency = self.concurrency.max(waiting + if has_uncommitted { self.newest } else { 0 });
     }
 
-    /// Notes new entries, which also tell the commit index. They end at `last`.
+    /// Notes new entries that end at index `last`. `forwarders` are the followers whose commands they contain.
     pub(crate) fn appended(&mut self, commands: usize, forwarders: impl Iterator<Item = MemberId>, last: Index) {
-        self.is_streaming = self.committed_at.is_some_and(|at| self.now < self.end(at));
-        (self.appended_at, self.newest, self.concurrency) = (self.now, commands, commands);
+        self.is_streaming = self.committed_at.is_some_and(|committed_at| self.now < self.end(committed_at));
+        self.appended_at = self.now;
+        self.newest_commands = commands;
+        self.concurrency = commands;
+
         // Entries of an earlier term may have been replaced.
-        self.forwarded.retain(|(index, _)| *index < last);
-        self.forwarded.extend(forwarders.map(|member| (last, member)));
+        self.forwarded.retain(|&(index, _)| index < last);
+        for member in forwarders {
+            self.forwarded.push_back((last, member));
+        }
+
+        // The new entries carry the commit index to the followers.
         self.untold_since = None;
     }
 
-    /// Notes a higher commit index. Returns the followers whose clients wait for it.
+    /// Notes a higher commit index, and whether the followers were told of it. Returns the followers whose clients wait
+    /// for this commit.
     pub(crate) fn committed(&mut self, index: Index, is_told: bool) -> BTreeSet<MemberId> {
         self.committed_at = Some(self.now);
-        self.untold_since = if is_told { None } else { self.untold_since.or(Some(self.now)) };
-        let count = self.forwarded.partition_point(|(forwarded, _)| *forwarded <= index);
-        self.forwarded.drain(..count).map(|(_, member)| member).collect()
+        if is_told {
+            self.untold_since = None;
+        } else if self.untold_since.is_none() {
+            self.untold_since = Some(self.now);
+        }
+
+        let committed_count = self.forwarded.partition_point(|&(forwarded, _)| forwarded <= index);
+        self.forwarded.drain(..committed_count).map(|(_, member)| member).collect()
     }
 
-    /// Whether waiting commands wait for more. They wait for the commit of the last entry, whose notice they then
-    /// carry. After that, clients that each wait for their response linger until most of them are back; a single one
-    /// never does.
+    /// Whether the `waiting` commands should wait for more.
+    ///
+    /// They first wait for the commit of the last entry, whose notice they can then carry. After that commit, its
+    /// clients send their next commands, and the leader waits until three quarters of them are back. A single client
+    /// therefore never lingers.
     pub(crate) fn lingers(&self, waiting: usize) -> bool {
-        let expects_more = self.concurrency >= LINGER_COMMANDS_MIN && waiting < (self.concurrency * 3).div_ceil(4);
-        waiting > 0 && (self.is_replicating || expects_more) && self.now < self.end(self.appended_at)
+        if waiting == 0 {
+            return false;
+        }
+
+        let expected = (self.concurrency * 3).div_ceil(4);
+        let expects_more = self.concurrency >= LINGER_COMMANDS_MIN && waiting < expected;
+        let has_time = self.now < self.end(self.appended_at);
+        has_time && (self.is_replicating || expects_more)
     }
 
-    /// Whether a commit is left for the next entry to tell.
+    /// Whether the notice of a commit should be left to the next entry.
     pub(crate) fn carries_commit(&self, waiting: usize) -> bool {
         waiting > 0 || self.is_streaming
     }
 
-    /// Whether followers must now be told of a commit, since no entry has come.
+    /// Whether the followers must now be told of a commit, because no entry has come to carry it. Returns true once for
+    /// each such notice.
     pub(crate) fn take_due_notice(&mut self, waiting: usize) -> bool {
-        let is_due = waiting == 0 && self.deadline(0).is_some_and(|deadline| self.now >= deadline);
-        self.untold_since.take_if(|_| is_due).is_some()
+        let is_due = waiting == 0 && self.notice_deadline().is_some_and(|deadline| self.now >= deadline);
+        if is_due {
+            self.untold_since = None;
+        }
+        is_due
     }
 
-    /// When a delay ends, if there is one.
+    /// When the present delay ends; `None` if nothing is delayed.
     pub(crate) fn deadline(&self, waiting: usize) -> Option<MonoMillis> {
-        let since = if waiting == 0 { self.untold_since } else { self.lingers(waiting).then_some(self.appended_at) };
-        since.map(|since| self.end(since))
+        if waiting == 0 {
+            self.notice_deadline()
+        } else if self.lingers(waiting) {
+            Some(self.end(self.appended_at))
+        } else {
+            None
+        }
     }
 
+    fn notice_deadline(&self) -> Option<MonoMillis> {
+        self.untold_since.map(|since| self.end(since))
+    }
+
+    /// The end of a delay that began at `since`.
     fn end(&self, since: MonoMillis) -> MonoMillis {
         MonoMillis(since.0 + self.linger_ms)
     }

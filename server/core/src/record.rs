@@ -1,14 +1,24 @@
-//! One change in `mvccpb.KeyValue` wire form, with shared ownership.
+//! One version of a key, in the wire form of `mvccpb.KeyValue`.
+//!
+//! Memory, the database, snapshots and responses all hold a version in this one form. It is encoded once, when it is
+//! written. A range or a watch event then copies the bytes, and etcd's hashes are computed over them.
 
 use crate::shared::Shared;
 use bytes::Bytes;
 use std::fmt;
 
-/// The bytes of one `mvccpb.KeyValue`, canonically encoded: fields ascending, zeros left out.
+// The protobuf tags of `mvccpb.KeyValue`: the field's number, then 0 for a varint or 2 for bytes with a length.
+const KEY: u8 = 1 << 3 | 2;
+const CREATE_REVISION: u8 = 2 << 3;
+const MOD_REVISION: u8 = 3 << 3;
+const VERSION: u8 = 4 << 3;
+const VALUE: u8 = 5 << 3 | 2;
+const LEASE: u8 = 6 << 3;
+
+/// The bytes of one `mvccpb.KeyValue`, canonically encoded: the fields ascend, and those that are zero are left out.
 ///
-/// It has its own allocation, never a slice of a request or an entry, so that it keeps no other memory alive. A
-/// tombstone contains only the key. The key comes first in the encoding, so the key
-/// index uses the same allocation.
+/// A record has its own allocation, and is never a slice of a request or an entry, so it keeps no other memory alive.
+/// The key comes first in the encoding, and the index compares it in place. A tombstone contains only the key.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Record(Shared);
 
@@ -32,24 +42,39 @@ pub struct Fields<'a> {
 impl Fields<'_> {
     /// The length of their encoding.
     pub fn wire_len(&self) -> usize {
-        let tagged = |number: u64| if number == 0 { 0 } else { 1 + prost::encoding::encoded_len_varint(number) };
-        let numbers = [self.create_revision, self.mod_revision, self.version, self.lease].map(|it| tagged(it as u64));
-        let texts = [self.key, self.value].map(|it| tagged(it.len() as u64) + it.len());
-        numbers.into_iter().chain(texts).sum()
+        let number_len = |number: i64| match number {
+            0 => 0,
+            _ => 1 + prost::encoding::encoded_len_varint(number as u64),
+        };
+        let bytes_len = |bytes: &[u8]| number_len(bytes.len() as i64) + bytes.len();
+
+        bytes_len(self.key)
+            + number_len(self.create_revision)
+            + number_len(self.mod_revision)
+            + number_len(self.version)
+            + bytes_len(self.value)
+            + number_len(self.lease)
     }
 }
 
 impl Record {
-    /// Encodes `fields`; shape: the canonical `mvccpb.KeyValue`, equal to etcd's byte for byte.
+    /// Encodes `fields`. The result equals etcd's encoding byte for byte.
     pub fn encode(fields: &Fields<'_>) -> Self {
-        let (mut before, mut between, mut after) = (Numbers::default(), Numbers::default(), Numbers::default());
-        before.put(0x0a, fields.key.len() as i64);
-        between.put(0x10, fields.create_revision);
-        between.put(0x18, fields.mod_revision);
-        between.put(0x20, fields.version);
-        between.put(0x2a, fields.value.len() as i64);
-        after.put(0x30, fields.lease);
-        Self(Shared::concat(&[before.bytes(), fields.key, between.bytes(), fields.value, after.bytes()]))
+        // The numbers around the key and the value are encoded on the stack, so that the record is allocated and copied
+        // only once.
+        let mut before_key = Varints::default();
+        before_key.push(KEY, fields.key.len() as i64);
+
+        let mut before_value = Varints::default();
+        before_value.push(CREATE_REVISION, fields.create_revision);
+        before_value.push(MOD_REVISION, fields.mod_revision);
+        before_value.push(VERSION, fields.version);
+        before_value.push(VALUE, fields.value.len() as i64);
+
+        let mut after_value = Varints::default();
+        after_value.push(LEASE, fields.lease);
+
+        Self(Shared::concat(&[before_key.bytes(), fields.key, before_value.bytes(), fields.value, after_value.bytes()]))
     }
 
     /// Encodes a record that holds the key alone, such as a tombstone.
@@ -57,13 +82,13 @@ impl Record {
         Self::encode(&Fields { key, ..Fields::default() })
     }
 
-    /// What stays in memory when the value is evicted: key, create revision and version.
+    /// What stays in memory when the value is evicted: the key, the create revision and the version.
     pub fn stub(&self) -> Self {
         let Fields { key, create_revision, version, .. } = self.fields().unwrap_or_default();
         Self::encode(&Fields { key, create_revision, version, ..Fields::default() })
     }
 
-    /// Takes bytes whose CRC was right; [`Record::fields`] finds malformed ones.
+    /// Copies bytes that have passed a CRC check. They are not parsed here; [`Record::fields`] finds malformed ones.
     pub fn from_wire(wire: &[u8]) -> Self {
         Self(Shared::new(wire))
     }
@@ -73,7 +98,7 @@ impl Record {
         &self.0
     }
 
-    /// The wire form as shared bytes, for an answer; needs one small allocation and no copy.
+    /// The wire form as shared bytes, for a response. This needs one small allocation, and no copy.
     pub fn to_bytes(&self) -> Bytes {
         Bytes::from_owner(self.clone())
     }
@@ -88,45 +113,43 @@ impl Record {
         self.0.take_mark()
     }
 
-    /// The key, found without decoding the rest.
+    /// The key, found without decoding the rest; empty if the record has none, or is malformed.
     #[inline]
     pub fn key(&self) -> &[u8] {
-        // Searches call this for each comparison, and most keys have a one-byte length prefix.
-        if let [0x0a, len @ 0..0x80, rest @ ..] = &self.0[..] {
+        // Searches call this for each comparison, and the length of most keys takes one byte.
+        if let [KEY, len @ 0..0x80, rest @ ..] = &self.0[..] {
             return rest.get(..usize::from(*len)).unwrap_or_default();
         }
-        match self.0.first() {
-            Some(0x0a) => {
-                let (len, at) = read_varint(&self.0, 1).unwrap_or((0, 1));
-                let rest = self.0.get(at..).unwrap_or_default();
-                usize::try_from(len).ok().and_then(|len| rest.get(..len)).unwrap_or_default()
-            }
-            _ => &[],
+        self.long_key().unwrap_or_default()
+    }
+
+    fn long_key(&self) -> Option<&[u8]> {
+        let wire = self.wire();
+        if wire.first() != Some(&KEY) {
+            return None;
         }
+
+        let (len, key_offset) = read_varint(wire, 1)?;
+        take_bytes(&mut &wire[key_offset..], len)
     }
 
     /// Decodes all fields; `None` if the bytes are not a `mvccpb.KeyValue`.
     pub fn fields(&self) -> Option<Fields<'_>> {
-        let (wire, mut at, mut fields) = (&self.0[..], 0, Fields::default());
-        while at < wire.len() {
-            let (tag, next) = read_varint(wire, at)?;
-            let (number, next) = read_varint(wire, next)?;
-            at = next;
-            match tag {
-                0x10 => fields.create_revision = number as i64,
-                0x18 => fields.mod_revision = number as i64,
-                0x20 => fields.version = number as i64,
-                0x30 => fields.lease = number as i64,
-                0x0a | 0x2a => {
-                    let end = at.checked_add(usize::try_from(number).ok()?)?;
-                    let bytes = wire.get(at..end)?;
-                    if tag == 0x0a {
-                        fields.key = bytes
-                    } else {
-                        fields.value = bytes
-                    }
-                    at = end;
-                }
+        let mut fields = Fields::default();
+        let mut rest = self.wire();
+        while !rest.is_empty() {
+            // Every field begins with two varints: its tag, and its number or its length.
+            let (tag, number_offset) = read_varint(rest, 0)?;
+            let (number, end) = read_varint(rest, number_offset)?;
+            rest = &rest[end..];
+
+            match u8::try_from(tag).ok()? {
+                KEY => fields.key = take_bytes(&mut rest, number)?,
+                CREATE_REVISION => fields.create_revision = number as i64,
+                MOD_REVISION => fields.mod_revision = number as i64,
+                VERSION => fields.version = number as i64,
+                VALUE => fields.value = take_bytes(&mut rest, number)?,
+                LEASE => fields.lease = number as i64,
                 _ => return None,
             }
         }
@@ -146,6 +169,35 @@ impl fmt::Debug for Record {
     }
 }
 
+/// Up to four tagged varints, on the stack.
+struct Varints {
+    /// Each takes one byte for its tag, and up to ten for its number.
+    buffer: [u8; 44],
+    len: usize,
+}
+
+impl Default for Varints {
+    fn default() -> Self {
+        Self { buffer: [0; 44], len: 0 }
+    }
+}
+
+impl Varints {
+    /// Appends a field, unless its number is zero.
+    fn push(&mut self, tag: u8, number: i64) {
+        if number != 0 {
+            self.buffer[self.len] = tag;
+            prost::encoding::encode_varint(number as u64, &mut &mut self.buffer[self.len + 1..]);
+            self.len += 1 + prost::encoding::encoded_len_varint(number as u64);
+        }
+    }
+
+    fn bytes(&self) -> &[u8] {
+        &self.buffer[..self.len]
+    }
+}
+
+/// Appends a protobuf varint: seven bits in each byte, the lowest first. The high bit says that another byte follows.
 pub(crate) fn put_varint(out: &mut Vec<u8>, mut number: u64) {
     while number >= 0x80 {
         out.push(number as u8 | 0x80);
@@ -154,41 +206,26 @@ pub(crate) fn put_varint(out: &mut Vec<u8>, mut number: u64) {
     out.push(number as u8);
 }
 
-/// Up to four tagged varints, on the stack.
-struct Numbers([u8; 44], usize);
-
-impl Default for Numbers {
-    fn default() -> Self {
-        Self([0; 44], 0)
-    }
-}
-
-impl Numbers {
-    /// Appends a field, unless it is zero.
-    fn put(&mut self, tag: u8, number: i64) {
-        if number != 0 {
-            self.0[self.1] = tag;
-            prost::encoding::encode_varint(number as u64, &mut &mut self.0[self.1 + 1..]);
-            self.1 += 1 + prost::encoding::encoded_len_varint(number as u64);
-        }
-    }
-
-    fn bytes(&self) -> &[u8] {
-        &self.0[..self.1]
-    }
-}
-
-pub(crate) fn read_varint(wire: &[u8], mut at: usize) -> Option<(u64, usize)> {
+/// Reads the varint at `offset`. Returns its number and the offset behind it, or `None` if it does not end.
+pub(crate) fn read_varint(wire: &[u8], mut offset: usize) -> Option<(u64, usize)> {
     let mut number = 0u64;
     for shift in (0..64).step_by(7) {
-        let byte = *wire.get(at)?;
-        at += 1;
+        let byte = *wire.get(offset)?;
+        offset += 1;
         number |= u64::from(byte & 0x7f) << shift;
         if byte < 0x80 {
-            return Some((number, at));
+            return Some((number, offset));
         }
     }
     None
+}
+
+/// Splits `len` bytes off the front of `rest`; `None` if it has fewer.
+#[inline]
+fn take_bytes<'a>(rest: &mut &'a [u8], len: u64) -> Option<&'a [u8]> {
+    let (taken, left) = rest.split_at_checked(usize::try_from(len).ok()?)?;
+    *rest = left;
+    Some(taken)
 }
 
 #[cfg(test)]

@@ -1,7 +1,8 @@
-//! Immutable shared bytes, with a pointer of eight bytes and a header of eight.
+//! Immutable, reference-counted bytes with less overhead than `Arc<[u8]>`.
 //!
-//! `Arc<[u8]>` takes sixteen and sixteen. The index and the revision log share each record, so this saves 24 bytes for
-//! each version in memory, and at common sizes a whole size class of the allocator.
+//! An `Arc<[u8]>` has a pointer of sixteen bytes and a header of sixteen. [`Shared`] has eight and eight. Both the
+//! index and the revision log point to each record, so this saves 24 bytes for each version in memory. At common sizes,
+//! that is a whole size class of the allocator.
 
 #![allow(unsafe_code)]
 
@@ -15,21 +16,25 @@ use std::sync::atomic::{AtomicU32, Ordering, fence};
 /// The header before the bytes.
 #[repr(C)]
 struct Header {
-    /// [`OWNER`] for each owner, and the bit [`MARK`].
+    /// The number of owners times [`OWNER`], plus the bit [`MARK`].
     owners: AtomicU32,
     len: u32,
 }
 
+/// The lowest bit of [`Header::owners`] is a flag, so each owner counts for two.
 const MARK: u32 = 1;
 const OWNER: u32 = 2;
 
 /// Bytes that an allocation has before those of the slice.
 pub(crate) const HEADER_BYTES: usize = size_of::<Header>();
 
-/// Shared bytes; cloning counts, and the last owner frees.
+/// Shared bytes. Each clone is an owner, and the last owner frees them.
 ///
-/// - Invariant: the pointer is to a [`Header`] with `len` bytes behind it, in one allocation of [`layout`], alive as
-///   long as it has an owner; those bytes are never written after [`Shared::concat`].
+/// # Invariants
+///
+/// - The pointer points to a [`Header`] that is followed by `len` bytes, in one allocation with their [`layout`].
+/// - That allocation lives as long as it has an owner.
+/// - The bytes are never written after [`Shared::concat`].
 pub(crate) struct Shared(NonNull<Header>);
 
 // SAFETY: the bytes are never written while shared, and the count of owners is atomic.
@@ -39,15 +44,17 @@ unsafe impl Sync for Shared {}
 
 fn layout(len: usize) -> Layout {
     let bytes = Layout::array::<u8>(len).expect("a slice in memory has a layout");
-    let (layout, at) = Layout::new::<Header>().extend(bytes).expect("a header fits before it");
-    debug_assert_eq!(at, HEADER_BYTES);
+    let (layout, bytes_offset) = Layout::new::<Header>().extend(bytes).expect("a header fits before it");
+    debug_assert_eq!(bytes_offset, HEADER_BYTES);
     layout
 }
 
 impl Shared {
     /// Copies `bytes` into an allocation of their own.
     ///
-    /// - Panics: for 4 GiB and more, which no request can hold.
+    /// # Panics
+    ///
+    /// For 4 GiB or more, which no request can hold.
     pub(crate) fn new(bytes: &[u8]) -> Self {
         Self::concat(&[bytes])
     }
@@ -58,8 +65,10 @@ impl Shared {
         let len = parts.iter().try_fold(0u32, |len, part| len.checked_add(u32::try_from(part.len()).ok()?));
         let len = len.expect("a record is far below 4 GiB");
         let layout = layout(len as usize);
+
         // SAFETY: the layout has the header's size at least, so it is not empty.
         let Some(header) = NonNull::new(unsafe { alloc(layout) }.cast::<Header>()) else { handle_alloc_error(layout) };
+
         // SAFETY: the allocation is ours alone, aligned for the header, and has `len` bytes behind it, which are those
         // of all parts; these lie in other allocations.
         unsafe {
@@ -75,6 +84,7 @@ impl Shared {
 
     /// Sets a mark that all owners see.
     pub(crate) fn mark(&self) {
+        // Many readers may mark the same record. Checking first spares them the write to a shared cache line.
         let owners = &self.header().owners;
         if owners.load(Ordering::Relaxed) & MARK == 0 {
             owners.fetch_or(MARK, Ordering::Relaxed);
@@ -106,7 +116,8 @@ impl Deref for Shared {
 impl Clone for Shared {
     fn clone(&self) -> Self {
         // Relaxed, as in `Arc`: the caller has a reference already, which made the bytes visible.
-        if self.header().owners.fetch_add(OWNER, Ordering::Relaxed) / OWNER >= RECORD_OWNERS_MAX {
+        let owners_before = self.header().owners.fetch_add(OWNER, Ordering::Relaxed) / OWNER;
+        if owners_before >= RECORD_OWNERS_MAX {
             self.header().owners.fetch_sub(OWNER, Ordering::Relaxed);
             panic!("a record has {RECORD_OWNERS_MAX} owners");
         }
@@ -116,10 +127,12 @@ impl Clone for Shared {
 
 impl Drop for Shared {
     fn drop(&mut self) {
-        if self.header().owners.fetch_sub(OWNER, Ordering::Release) / OWNER != 1 {
+        let owners_before = self.header().owners.fetch_sub(OWNER, Ordering::Release) / OWNER;
+        if owners_before != 1 {
             return;
         }
-        // All uses by former owners come before the free.
+
+        // The fence orders all uses by former owners before the free.
         fence(Ordering::Acquire);
         let layout = layout(self.header().len as usize);
         // SAFETY: this was the last owner, and the layout is the one of the allocation.

@@ -1,4 +1,11 @@
 //! Adds up the space of keys by folder, in one pass over the index and without reading a value.
+//!
+//! There may be millions of folders, so the job cannot keep a sum for each. It need not: keys ascend, and the keys of a
+//! folder are adjacent. Only the folders around the current key are open. A folder is complete at the first key outside
+//! it, and then competes for a place among the largest rows.
+//!
+//! A folder is at least as large as anything in it, and ranks before its content. So the result has all folders above
+//! each of its rows.
 
 use crate::apply::state::State;
 use crate::auth::Caller;
@@ -12,37 +19,59 @@ use std::collections::BTreeMap;
 
 /// Measures the keys that a caller may read, as they were when the job began.
 ///
-/// It keeps only the largest rows of all levels. A folder ranks before its content, so a row's folders are kept, too.
+/// It works in slices, so that the caller holds the lock on the state only briefly.
 pub struct SpaceJob {
     caller: Caller,
-    /// The keys that are left; `None` at the end.
+    /// The keys that are left to measure; `None` at the end.
     rest: Option<KeyRange>,
     revision: i64,
     compact_revision: i64,
+    /// Whether the caller may read only a part of the requested keys.
     is_partial: bool,
+    /// The most levels below the prefix that get rows.
     depth: usize,
+    /// The most rows of the result.
     limit: usize,
-    /// The prefix, then the folders of the last key.
+    /// The row of the whole prefix, and then those of the folders around the last key, from the outside in.
     open: Vec<Space>,
-    largest: BTreeMap<(Reverse<u64>, Bytes, bool), Space>,
+    largest: BTreeMap<Rank<Bytes>, Space>,
+}
+
+/// The order of the rows: the largest first, then by name, and a folder before a key of the same name.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Rank<Name> {
+    bytes: Reverse<u64>,
+    name: Name,
+    is_key: bool,
+}
+
+impl Rank<Bytes> {
+    fn as_ref(&self) -> Rank<&[u8]> {
+        Rank { bytes: self.bytes, name: &self.name[..], is_key: self.is_key }
+    }
 }
 
 impl SpaceJob {
-    /// Begins the job. The caller must keep sweeps below [`SpaceJob::floor`] until it ends.
+    /// Begins the job. Until it ends, the caller must keep the sweep from passing [`SpaceJob::floor`].
     ///
-    /// - Errors: those of [`State::permit`].
+    /// # Errors
+    ///
+    /// Those of [`State::permit`].
     pub fn new(state: &State, caller: &Caller, request: &SpaceRequest) -> Result<Self, Error> {
         state.permit(caller, request)?;
         let prefix = &request.prefix;
-        let to = KeyRange::prefix(prefix.clone()).to;
-        // No permission begins before the first possible key.
-        let first = prefix.clone().max(Bytes::from_static(b"\0"));
+        let keys = KeyRange::prefix(prefix.clone());
+
+        // No permission includes the empty key, which cannot exist. So the check begins at the first possible key.
+        let first_key = prefix.clone().max(Bytes::from_static(b"\0"));
+        let is_partial = state.permit(caller, &KeyRange { from: first_key, to: keys.to.clone() }).is_err();
+
         Ok(Self {
             caller: caller.clone(),
-            is_partial: state.permit(caller, &KeyRange { from: first, to: to.clone() }).is_err(),
-            rest: Some(KeyRange { from: prefix.clone(), to }),
+            rest: Some(keys),
             revision: state.mvcc.revision(),
             compact_revision: state.mvcc.compact_revision(),
+            is_partial,
             depth: (request.depth as usize).min(SPACE_DEPTH_MAX),
             limit: (request.limit as usize).min(SPACE_ROWS_MAX),
             open: vec![Space { name: prefix.clone(), ..Space::default() }],
@@ -55,47 +84,56 @@ impl SpaceJob {
         self.compact_revision
     }
 
-    /// Measures one slice; returns whether there are more. Keys that the caller may not read are not even visited.
+    /// Measures one slice, and returns whether there are more. Keys that the caller may not read are not even visited.
     ///
-    /// - Errors: those of [`State::permit`].
+    /// # Errors
+    ///
+    /// Those of [`State::permit`], since permissions can change between two slices.
     pub fn step(&mut self, state: &State) -> Result<bool, Error> {
         let Some(rest) = self.rest.take() else { return Ok(false) };
-        let readable = state.auth.readable_from(self.caller.as_ref(), &rest.from);
-        let Some(mut slice) = readable.filter(|readable| rest.contains(&readable.from)) else { return Ok(false) };
-        let after = match slice.to {
-            Bound::Before(end) if rest.contains(&end) => Some(end),
-            _ => None,
-        };
-        slice.to = after.clone().map_or_else(|| rest.to.clone(), Bound::Before);
+        let Some(readable) = state.auth.readable_from(self.caller.as_ref(), &rest.from) else { return Ok(false) };
+        if !rest.contains(&readable.from) {
+            return Ok(false);
+        }
+
+        // The slice ends with the readable range or with the rest, whichever ends first.
+        let mut slice = KeyRange { from: readable.from, to: rest.to.clone() };
+        let mut behind_slice = None;
+        if let Bound::Before(end) = readable.to
+            && rest.contains(&end)
+        {
+            slice.to = Bound::Before(end.clone());
+            behind_slice = Some(end);
+        }
         state.permit(&self.caller, &slice)?;
-        let (at, compact) = (self.revision, self.compact_revision);
-        let next = state.mvcc.measure_slice(&slice, at, compact, |key, live, history| self.add(key, live, history));
-        self.rest = next.or(after).map(|from| KeyRange { from, to: rest.to });
+
+        let stopped_at =
+            state.mvcc.measure_slice(&slice, self.revision, self.compact_revision, |key, live, history| {
+                self.add_key(key, live, history);
+            });
+        self.rest = stopped_at.or(behind_slice).map(|from| KeyRange { from, to: rest.to });
         Ok(self.rest.is_some())
     }
 
     /// Returns the revision that was measured, and the result.
     pub fn finish(mut self) -> (i64, SpaceResponse) {
-        self.close_folders(b"");
+        // No folder contains the empty key, so this closes all of them.
+        self.close_folders_without(b"");
+
         let rows = self.largest.into_values().collect();
         (self.revision, SpaceResponse { total: self.open.pop(), rows, is_partial: self.is_partial })
     }
 
-    fn add(&mut self, key: &[u8], live_bytes: u64, history_bytes: u64) {
-        self.close_folders(key);
+    /// Counts one key. A deleted key has no live bytes, but may have history.
+    fn add_key(&mut self, key: &[u8], live_bytes: u64, history_bytes: u64) {
         let keys = u64::from(live_bytes > 0);
-        while self.open.len() <= self.depth {
-            let from = self.open[self.open.len() - 1].name.len();
-            let cut = (key.len() > SPACE_NAME_BYTES_MAX).then_some(SPACE_NAME_BYTES_MAX);
-            match folder_end(key, from).filter(|end| *end <= SPACE_NAME_BYTES_MAX).or(cut) {
-                Some(end) if end <= from => break,
-                Some(end) => self.open.push(Space { name: Bytes::copy_from_slice(&key[..end]), ..Space::default() }),
-                None => {
-                    self.offer(key, Space { name: Bytes::new(), is_key: true, keys, live_bytes, history_bytes });
-                    break;
-                }
-            }
+        self.close_folders_without(key);
+
+        let has_own_row = self.open_folders_of(key);
+        if has_own_row {
+            self.offer_row(key, Space { name: Bytes::new(), is_key: true, keys, live_bytes, history_bytes });
         }
+
         for folder in &mut self.open {
             folder.keys += keys;
             folder.live_bytes += live_bytes;
@@ -103,26 +141,52 @@ impl SpaceJob {
         }
     }
 
-    /// Ranks the open folders that do not hold `key`: keys ascend, so these are complete.
-    fn close_folders(&mut self, key: &[u8]) {
+    /// Opens the folders of `key` that are not open yet, down to the requested depth. Returns whether the key itself
+    /// lies within that depth, and so gets a row of its own.
+    fn open_folders_of(&mut self, key: &[u8]) -> bool {
+        while self.open.len() <= self.depth {
+            let parent_len = self.open.last().expect("the prefix stays open").name.len();
+            let name_len = match folder_end(key, parent_len) {
+                Some(name_len) if name_len <= SPACE_NAME_BYTES_MAX => name_len,
+                // A name that is too long is cut, and counts as a folder of all keys that begin with it.
+                _ if key.len() > SPACE_NAME_BYTES_MAX => SPACE_NAME_BYTES_MAX,
+                _ => return true,
+            };
+
+            // The parent's name is as long as a name can be.
+            if name_len <= parent_len {
+                return false;
+            }
+            self.open.push(Space { name: Bytes::copy_from_slice(&key[..name_len]), ..Space::default() });
+        }
+        false
+    }
+
+    /// Closes the open folders that do not contain `key`. Keys ascend, so their sums are complete.
+    fn close_folders_without(&mut self, key: &[u8]) {
         while self.open.len() > 1
             && let Some(folder) = self.open.pop_if(|folder| !key.starts_with(&folder.name))
         {
-            self.offer(&folder.name.clone(), folder);
+            self.offer_row(&folder.name.clone(), folder);
         }
     }
 
-    /// Keeps a row if it is among the largest; only then is its name copied.
-    fn offer(&mut self, name: &[u8], row: Space) {
+    /// Keeps a row if it is among the largest. Most rows are not, so `name` is copied into the row only then.
+    fn offer_row(&mut self, name: &[u8], row: Space) {
         let bytes = Reverse(row.live_bytes + row.history_bytes);
+        let is_key = row.is_key;
+
         if self.largest.len() == self.limit {
-            match self.largest.last_key_value() {
-                Some((last, _)) if (bytes, name, row.is_key) < (last.0, &last.1[..], last.2) => self.largest.pop_last(),
-                _ => return,
-            };
+            let rank = Rank { bytes, name, is_key };
+            let beats_last = self.largest.last_key_value().is_some_and(|(last, _)| rank < last.as_ref());
+            if !beats_last {
+                return;
+            }
+            self.largest.pop_last();
         }
+
         let name = Bytes::copy_from_slice(name);
-        self.largest.insert((bytes, name.clone(), row.is_key), Space { name, ..row });
+        self.largest.insert(Rank { bytes, name: name.clone(), is_key }, Space { name, ..row });
     }
 }
 

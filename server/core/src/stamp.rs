@@ -1,9 +1,12 @@
-//! The author and time of a change: kept with each retained version, for audits. No result depends on it.
+//! The author and the time of a change, which each retained version keeps for audits. No outcome depends on them.
+//!
+//! A stamp is in memory for every version, so it takes only eight bytes. It holds the author as a number, and the
+//! replicated state has one table of the names.
 
 use crate::limits::AUTHOR_BYTES_MAX;
 use std::collections::BTreeMap;
 
-/// Bits of a stamp for the author's number; the others are for the time.
+/// The low bits of a stamp, which hold the author's number. The high bits hold the time.
 const AUTHOR_BITS: u32 = 20;
 
 /// The author's number and the time of one change; 0 if both are unknown.
@@ -11,14 +14,17 @@ const AUTHOR_BITS: u32 = 20;
 pub struct Stamp(u64);
 
 impl Stamp {
-    /// Makes a stamp; `wall_ms` is in milliseconds since 1970.
+    /// Makes a stamp. `wall_ms` is in milliseconds since 1970; an earlier time counts as unknown.
     pub fn new(wall_ms: i64, author: u32) -> Self {
-        Self(u64::try_from(wall_ms).unwrap_or(0) << AUTHOR_BITS | u64::from(author))
+        debug_assert!(author < 1 << AUTHOR_BITS, "`Authors` gives out only numbers that fit");
+        let wall_ms = u64::try_from(wall_ms).unwrap_or(0);
+        Self((wall_ms << AUTHOR_BITS) | u64::from(author))
     }
 
     /// Milliseconds since 1970; `None` if the time is unknown.
     pub fn wall_ms(self) -> Option<i64> {
-        Some((self.0 >> AUTHOR_BITS) as i64).filter(|wall_ms| *wall_ms > 0)
+        let wall_ms = (self.0 >> AUTHOR_BITS) as i64;
+        (wall_ms > 0).then_some(wall_ms)
     }
 
     /// The author's number in [`Authors`]; 0 if it is unknown.
@@ -26,7 +32,7 @@ impl Stamp {
         (self.0 & ((1 << AUTHOR_BITS) - 1)) as u32
     }
 
-    /// Whether anything is known.
+    /// Whether the author or the time is known.
     pub fn is_known(self) -> bool {
         self.0 > 0
     }
@@ -40,36 +46,44 @@ impl Stamp {
     }
 }
 
-/// The names of all users that ever wrote, numbered from 1: stamps keep them after a user is deleted.
+/// The names of all users that have ever written, numbered from 1. A name stays after its user is deleted, since stamps
+/// still refer to it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Authors {
+    /// The name with the number `n` is at position `n - 1`.
     names: Vec<String>,
     numbers: BTreeMap<String, u32>,
+    /// The length of all names together.
     bytes: usize,
 }
 
 impl Authors {
-    /// Returns a name's number, and assigns one if needed; 0 for no name, and for new ones beyond the bound.
+    /// Returns a name's number, and assigns one if the name is new. Returns 0 for the empty name, and for a new name if
+    /// the table is full.
     pub fn number(&mut self, name: &str) -> u32 {
         if name.is_empty() {
             return 0;
         }
-        if let Some(number) = self.numbers.get(name) {
-            return *number;
+        if let Some(&number) = self.numbers.get(name) {
+            return number;
         }
+
         let number = self.names.len() + 1;
-        if self.bytes + name.len() > AUTHOR_BYTES_MAX || number >= 1 << AUTHOR_BITS {
+        let is_full = self.bytes + name.len() > AUTHOR_BYTES_MAX || number >= 1 << AUTHOR_BITS;
+        if is_full {
             return 0;
         }
+
         self.bytes += name.len();
         self.names.push(name.to_owned());
         self.numbers.insert(name.to_owned(), number as u32);
         number as u32
     }
 
-    /// The name of a change's author.
+    /// The name of a change's author; `None` if it is unknown.
     pub fn name(&self, stamp: Stamp) -> Option<&str> {
-        self.names.get((stamp.author() as usize).checked_sub(1)?).map(String::as_str)
+        let position = (stamp.author() as usize).checked_sub(1)?;
+        self.names.get(position).map(String::as_str)
     }
 
     /// The stored form.

@@ -94,11 +94,14 @@ impl KeyRange {
         Self { from: key.clone(), to: Bound::Single }
     }
 
-    /// The keys that begin with `from`.
-    pub fn prefix(from: Bytes) -> Self {
-        let last = from.iter().rposition(|byte| *byte < 0xff);
-        let to = last.map_or(Bound::Open, |at| Bound::Before([&from[..at], &[from[at] + 1]].concat().into()));
-        Self { from, to }
+    /// Makes the range of all keys that begin with `prefix`.
+    pub fn prefix(prefix: Bytes) -> Self {
+        // The range ends at the prefix with its last byte incremented. Trailing bytes of 0xff cannot be, and are cut.
+        let to = match prefix.iter().rposition(|&byte| byte < 0xff) {
+            Some(last) => Bound::Before([&prefix[..last], &[prefix[last] + 1]].concat().into()),
+            None => Bound::Open,
+        };
+        Self { from: prefix, to }
     }
 
     /// Makes the range of every key.
@@ -136,9 +139,12 @@ impl KeyRange {
     }
 }
 
-/// The length of the folder of `key` that follows its first `from` bytes. A folder's own name is never empty, so a
-/// leading slash is no level.
+/// The length of `key` up to and including the slash that ends the next folder, after its first `from` bytes.
+///
+/// A folder's own name is never empty, so a slash right at `from` ends no folder. In `/a/b`, the first folder is `/a/`.
 #[inline]
 pub fn folder_end(key: &[u8], from: usize) -> Option<usize> {
-    key.get(from + 1..)?.iter().position(|byte| *byte == b'/').map(|at| from + at + 2)
+    let search_from = from + 1;
+    let slash = search_from + key.get(search_from..)?.iter().position(|&byte| byte == b'/')?;
+    Some(slash + 1)
 }
