@@ -79,39 +79,39 @@ pub fn judge(dir: &Path) -> Result<Results> {
     let evidence = run.evidence(requests);
     let of_requests = judge_history(&evidence)?;
     let of_operations = match &run.requests {
-        Some(_) => judge_history(&Evidence::of(&history))?,
+        Some(_) => judge_history(&Evidence::new(&history))?,
         None => Results::default(),
     };
     // On an overloaded machine, late events are no findings.
     let starved = run.starved();
     let timed =
         |finding: &Finding| starved && (["L2", "W13"].contains(&&finding.rule[..]) || finding.text.contains(LATE));
-    for (name, verdict) in of_requests.each().chain(of_operations.each()) {
+    for (name, verdict) in of_requests.iter().chain(of_operations.iter()) {
         // Without a fence, the lock's set may lose elements: they are counted.
         if run.workload == Workload::Lock && name == "set" {
             let is_lost = |finding: &Finding| ["lost", "stale"].contains(&&finding.rule[..]);
             let (lost, others): (Vec<_>, Vec<_>) = verdict.findings().iter().cloned().partition(is_lost);
             notes.push(("lost-without-a-fence", Edn::from(lost.len() as u64)));
-            results.note("lock", Verdict::of(others));
+            results.add("lock", Verdict::of(others));
             continue;
         }
-        results.note(name, excused(verdict.clone(), timed));
+        results.add(name, excused(verdict.clone(), timed));
     }
     if matches!(run.workload, Workload::Lock | Workload::LockFenced | Workload::Election) {
         notes.push(("held-by-two-at-once", lock::overlaps(&history)?.into()));
     }
     let differ = run.differ.iter().map(|text| Finding::new("R4", text.clone(), []));
-    results.note("log", Verdict::of(differ.collect()));
+    results.add("log", Verdict::of(differ.collect()));
     for verdict in run.logs(dir)? {
-        results.note("logs", excused(verdict, timed));
+        results.add("logs", excused(verdict, timed));
     }
     for gap in run.gaps(&results) {
-        results.note("stats", Verdict::Unknown(vec![gap]));
+        results.add("stats", Verdict::Unknown(vec![gap]));
     }
-    let judged = results.each().count() as u64;
-    let unknown = results.each().filter(|(_, verdict)| matches!(verdict, Verdict::Unknown(_))).count() as u64;
+    let judged = results.iter().count() as u64;
+    let unknown = results.iter().filter(|(_, verdict)| matches!(verdict, Verdict::Unknown(_))).count() as u64;
     // A run in which too little happened has no verdict.
-    results.note("stats", excused(run.stats(requests, judged, unknown)?, |_| true));
+    results.add("stats", excused(run.stats(requests, judged, unknown)?, |_| true));
     if let Some(why) = &run.why {
         notes.push(("no-merged-log", Edn::text(why)));
     }
@@ -171,10 +171,11 @@ impl Run {
         Evidence {
             log: self.log.as_deref(),
             streams: &self.streams,
-            hashes: self.hashes.as_deref().map(|answers| (answers, &self.members[..])),
+            hashes: self.hashes.as_deref(),
+            members: &self.members,
             leases: Bounds { late_ns: ns(LEASE_LATE + 2 * election), leaderless_ns: leaderless(requests) },
             ending: Ending { healed_ns: self.facts.get("quiet").unsigned(), catch_up_ns: ns(CATCH_UP) },
-            ..Evidence::of(requests)
+            ..Evidence::new(requests)
         }
     }
 
@@ -182,7 +183,7 @@ impl Run {
     fn gaps(&self, results: &Results) -> Vec<String> {
         let checker = self.workload.checker();
         let missing = [checker, "revision", "hash", "logs"].into_iter();
-        let missing = missing.filter(|wanted| results.each().all(|(name, _)| name != *wanted));
+        let missing = missing.filter(|wanted| results.iter().all(|(name, _)| name != *wanted));
         let mut gaps: Vec<_> = missing.map(|name| format!("the run recorded nothing for the checker {name}")).collect();
         let healed = self.facts.get("healed").unsigned().unwrap_or(0);
         if checker == "watch" && !self.streams.iter().flat_map(Stream::events).any(|(at, _)| at >= healed) {
@@ -246,16 +247,15 @@ fn excused(verdict: Verdict, does_not_count: impl Fn(&Finding) -> bool) -> Verdi
 }
 
 /// Times at which there may have been no leader or a new one: around each fault, and wherever the term rises.
-fn leaderless(requests: &History) -> Vec<(u64, u64)> {
-    let mut spans: Vec<(u64, u64)> =
-        timeline::bands(requests).into_iter().map(|(from, till, _)| (from, till)).collect();
+fn leaderless(requests: &History) -> Vec<std::ops::Range<u64>> {
+    let mut spans: Vec<_> = timeline::bands(requests).into_iter().map(|band| band.start_ns..band.end_ns).collect();
     let mut last: Option<(u64, u64)> = None;
     for op in requests.ops().iter().filter(|op| op.kind == Kind::Ok) {
         // A response that a member gives alone may have an older term.
         let Some(term) = op.raft_term.filter(|_| !matches!(&op.value, Value::Other { .. })) else { continue };
         match last {
             Some((at, before)) if term > before => {
-                spans.push((at, op.time_ns));
+                spans.push(at..op.time_ns);
                 last = Some((op.time_ns, term));
             }
             Some((at, before)) if term == before => last = Some((at.max(op.time_ns), term)),
@@ -362,7 +362,7 @@ mod tests {
     #[test]
     fn a_run_is_judged_by_its_files_and_findings_are_drawn() {
         let rules = |results: &Results, name: &str| {
-            let found = results.each().find(|(checker, _)| *checker == name);
+            let found = results.iter().find(|(checker, _)| *checker == name);
             found.map(|(_, verdict)| verdict.findings().iter().map(|it| it.rule.clone()).collect::<Vec<_>>())
         };
         let (_home, results) = run(false, "set");
@@ -379,7 +379,7 @@ mod tests {
     #[test]
     fn elements_lost_without_a_fence_are_counted() {
         let (home, results) = run(true, "lock");
-        assert!(results.each().all(|(name, _)| name != "set"), "{}", results.to_edn());
+        assert!(results.iter().all(|(name, _)| name != "set"), "{}", results.to_edn());
         let written = map_of(&home.path().join(RESULTS)).expect("is a map");
         assert_eq!(written.get("lost-without-a-fence").int(), Some(1), "{written}");
     }

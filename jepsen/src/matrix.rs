@@ -159,7 +159,7 @@ pub fn word(results: &Results) -> &'static str {
 
 /// Prints findings, and reasons for unknown verdicts.
 pub fn print_findings(results: &Results) {
-    for (checker, verdict) in results.each() {
+    for (checker, verdict) in results.iter() {
         match verdict {
             Verdict::Valid => {}
             Verdict::Unknown(why) => why.iter().for_each(|why| println!("    {checker}: unknown: {why}")),

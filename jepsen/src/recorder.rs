@@ -144,7 +144,7 @@ impl Recorder {
     pub fn nemesis(&self, f: &str, value: Edn) {
         for level in [Level::Operation, Level::Request] {
             let mut log = self.log(level);
-            let value = Value::Other { f: f.to_owned(), value: value.clone() };
+            let value = Value::Other { function: f.to_owned(), value: value.clone() };
             let op = Op::new(self.now_ns(), Kind::Info, Process::Nemesis, value);
             log.write(op);
         }

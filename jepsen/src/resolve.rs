@@ -238,7 +238,7 @@ impl Written {
         let register = |prefix: &str, key: i64, value: i64| self.registers.contains(&(format!("{prefix}{key}"), value));
         match asked {
             Value::Register(it) => match it.call {
-                RegisterCall::Write(value) | RegisterCall::Cas(_, value) => {
+                RegisterCall::Write(value) | RegisterCall::Cas { from: _, to: value } => {
                     !register(workload::REGISTERS, it.key, value)
                 }
                 RegisterCall::Read => false,

@@ -1,10 +1,12 @@
-//! H1: members with the same revisions have the same hash, and every member must answer.
+//! Decides whether all members ended with the same data (H1).
 //!
-//! - Source: etcd's post-mortem of its 3.5 data inconsistency: its check had skipped members without an answer.
+//! After the last write, the runner asks each member for the hash of its keys. Hashes of the same revision and the same
+//! compact revision must be equal, and every member must answer. The post-mortem of etcd's data inconsistency in 3.5
+//! gives the reason for the second part: etcd's own check had skipped the members that did not answer.
 
 use crate::edn::Edn;
 use crate::verdict::{Finding, Verdict};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A member's answer to a hash request.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -20,7 +22,7 @@ pub struct Answer {
 }
 
 impl Answer {
-    /// From a line `{:node "n1", :revision 7, :compact-revision 2, :hash 99}`, or one with an `:error`.
+    /// Reads a line `{:node "n1", :revision 7, :compact-revision 2, :hash 99}`, or one with an `:error`.
     pub fn from_edn(edn: &Edn) -> Result<Self, String> {
         let hash = match edn.get("hash").unsigned() {
             Some(hash) => Ok(u32::try_from(hash).map_err(|_| format!("{hash} is not a hash"))?),
@@ -35,37 +37,63 @@ impl Answer {
     }
 }
 
+/// The part of the history that a hash covers. Only hashes of the same span are comparable.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Span {
+    revision: i64,
+    compact_revision: i64,
+}
+
+struct MemberHash<'a> {
+    node: &'a str,
+    hash: u32,
+}
+
 /// Compares the answers of all `members` after the last write.
 pub fn check(answers: &[Answer], members: &[String]) -> Verdict {
-    let mut findings = Vec::new();
-    for member in members {
-        match answers.iter().rfind(|answer| answer.node == *member) {
-            Some(Answer { hash: Ok(_), .. }) => {}
-            Some(Answer { hash: Err(why), .. }) => {
-                findings.push(Finding::new("H1", format!("{member} did not return its hash: {why}"), []));
-            }
-            None => findings.push(Finding::new("H1", format!("{member} was not asked"), [])),
-        }
-    }
-    let mut groups: BTreeMap<(i64, i64), Vec<(&str, u32)>> = BTreeMap::new();
-    for answer in answers {
-        if let Ok(hash) = answer.hash {
-            groups.entry((answer.revision, answer.compact_revision)).or_default().push((&answer.node, hash));
-        }
-    }
-    for ((revision, compacted), hashes) in &groups {
-        if hashes.iter().any(|(_, hash)| *hash != hashes[0].1) {
-            let all: Vec<_> = hashes.iter().map(|(node, hash)| format!("{node} has {hash:08x}")).collect();
-            let text = format!("at revision {revision}, compacted at {compacted}: {}", all.join(", "));
-            findings.push(Finding::new("H1", text, []));
-        }
-    }
-    let compared = groups.values().any(|hashes| {
-        let nodes: std::collections::BTreeSet<_> = hashes.iter().map(|(node, _)| node).collect();
-        nodes.len() == members.len()
-    });
-    if findings.is_empty() && !compared {
+    let hashes_by_span = group_by_span(answers);
+
+    let mut findings: Vec<Finding> = members.iter().filter_map(|member| check_answered(member, answers)).collect();
+    findings.extend(hashes_by_span.iter().filter_map(|(span, hashes)| check_equal(span, hashes)));
+
+    let all_were_compared = hashes_by_span.values().any(|hashes| count_members(hashes) == members.len());
+    if findings.is_empty() && !all_were_compared {
         return Verdict::Unknown(vec!["there is no revision with the hashes of all members".into()]);
     }
     Verdict::of(findings)
+}
+
+fn group_by_span(answers: &[Answer]) -> BTreeMap<Span, Vec<MemberHash<'_>>> {
+    let mut groups: BTreeMap<Span, Vec<MemberHash<'_>>> = BTreeMap::new();
+    for answer in answers {
+        if let Ok(hash) = answer.hash {
+            let span = Span { revision: answer.revision, compact_revision: answer.compact_revision };
+            groups.entry(span).or_default().push(MemberHash { node: &answer.node, hash });
+        }
+    }
+    groups
+}
+
+/// The member's last answer must have a hash.
+fn check_answered(member: &str, answers: &[Answer]) -> Option<Finding> {
+    let text = match answers.iter().rfind(|answer| answer.node == member) {
+        Some(Answer { hash: Ok(_), .. }) => return None,
+        Some(Answer { hash: Err(error), .. }) => format!("{member} did not return its hash: {error}"),
+        None => format!("{member} was not asked"),
+    };
+    Some(Finding::new("H1", text, []))
+}
+
+fn check_equal(span: &Span, hashes: &[MemberHash<'_>]) -> Option<Finding> {
+    if hashes.iter().all(|member| member.hash == hashes[0].hash) {
+        return None;
+    }
+
+    let listed: Vec<String> = hashes.iter().map(|member| format!("{} has {:08x}", member.node, member.hash)).collect();
+    let text = format!("at revision {}, compacted at {}: {}", span.revision, span.compact_revision, listed.join(", "));
+    Some(Finding::new("H1", text, []))
+}
+
+fn count_members(hashes: &[MemberHash<'_>]) -> usize {
+    hashes.iter().map(|member| member.node).collect::<BTreeSet<_>>().len()
 }

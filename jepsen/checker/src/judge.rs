@@ -1,14 +1,18 @@
 //! Runs all checkers that apply to a run.
+//!
+//! The kinds of operations in the history decide which checkers apply. The revision oracle runs before the checkers of
+//! serializable reads, leases and watches, because they compare their evidence with its replay.
 
 use crate::history::store::Request;
 use crate::history::value::Value;
 use crate::history::{History, Kind, Malformed};
 use crate::lease::Bounds;
+use crate::model::FIRST_WRITE_REVISION;
 use crate::revision::{Logged, Replay};
+use crate::sightings::Sightings;
 use crate::verdict::{Results, Verdict};
 use crate::watch::{Ending, Stream, Truth};
 use crate::{hash, lease, lock, revision, serializable, set, watch};
-use std::collections::BTreeMap;
 
 /// The evidence of a run.
 #[derive(Clone, Debug)]
@@ -19,8 +23,10 @@ pub struct Evidence<'a> {
     pub log: Option<&'a [Logged]>,
     /// The watchers' streams.
     pub streams: &'a [Stream],
-    /// The members' hashes at the end, with the names of all members; `None` if they were not requested.
-    pub hashes: Option<(&'a [hash::Answer], &'a [String])>,
+    /// The members' hashes at the end, if they were requested.
+    pub hashes: Option<&'a [hash::Answer]>,
+    /// The names of all members. Each of them must have returned a hash.
+    pub members: &'a [String],
     /// How late a lease may end.
     pub leases: Bounds,
     /// When watchers must have caught up.
@@ -28,76 +34,89 @@ pub struct Evidence<'a> {
 }
 
 impl<'a> Evidence<'a> {
-    /// A history alone, without time limits for watchers and leases.
-    pub fn of(history: &'a History) -> Self {
-        let leases = Bounds { late_ns: u64::MAX, leaderless_ns: vec![] };
-        let ending = Ending { healed_ns: None, catch_up_ns: 0 };
-        Self { history, log: None, streams: &[], hashes: None, leases, ending }
+    /// Creates evidence of only a history, without time limits for watchers and leases.
+    pub fn new(history: &'a History) -> Self {
+        Self {
+            history,
+            log: None,
+            streams: &[],
+            hashes: None,
+            members: &[],
+            leases: Bounds { late_ns: u64::MAX, leaderless_ns: vec![] },
+            ending: Ending { healed_ns: None, catch_up_ns: 0 },
+        }
+    }
+
+    fn has_value(&self, is_wanted: impl Fn(&Value) -> bool) -> bool {
+        self.history.ops().iter().any(|op| is_wanted(&op.value))
     }
 }
 
 /// Runs every checker that knows the history's operations.
-///
-/// - Errors: a malformed history.
 pub fn judge(evidence: &Evidence<'_>) -> Result<Results, Malformed> {
     let history = evidence.history;
     history.check()?;
+
     let mut results = Results::default();
-    let has = |what: &dyn Fn(&Value) -> bool| history.ops().iter().any(|op| what(&op.value));
-    if has(&|value| matches!(value, Value::Set(_))) {
-        results.note("set", set::check(history)?);
+    if evidence.has_value(|value| matches!(value, Value::Set(_))) {
+        results.add("set", set::check(history)?);
     }
-    if has(&|value| matches!(value, Value::Lock(_) | Value::Election(_))) {
-        results.note("lock", lock::check(history)?);
+    if evidence.has_value(|value| matches!(value, Value::Lock(_) | Value::Election(_))) {
+        results.add("lock", lock::check(history)?);
     }
-    let store = has(&|value| matches!(value, Value::Ask(_)));
-    if store || !evidence.streams.is_empty() {
-        let replay = revision::check_watched(history, evidence.log, evidence.streams)?;
-        results.note("revision", replay.verdict.clone());
-        if has(&|value| matches!(value, Value::Ask(request) if request.is_serializable())) {
-            results.note("serializable", serializable::check(history, &replay)?);
-        }
-        if has(&|value| matches!(value, Value::Ask(Request::LeaseGrant(_)))) {
-            // After an incomplete replay, the writer of a revision may be unknown.
-            let sound = replay.verdict.is_valid().then_some(&replay);
-            results.note("lease", lease::check(history, sound, &evidence.leases)?);
-        }
-        if !evidence.streams.is_empty() {
-            results.note("watch", watchers(evidence, &replay)?);
-        }
+    if evidence.has_value(|value| matches!(value, Value::Ask(_))) || !evidence.streams.is_empty() {
+        judge_store(evidence, &mut results)?;
     }
-    if let Some((answers, members)) = evidence.hashes {
-        results.note("hash", hash::check(answers, members));
+    if let Some(hashes) = evidence.hashes {
+        results.add("hash", hash::check(hashes, evidence.members));
     }
     Ok(results)
 }
 
-fn watchers(evidence: &Evidence<'_>, replay: &Replay) -> Result<Verdict, Malformed> {
+/// Runs the revision oracle, and the checkers that need its replay.
+fn judge_store(evidence: &Evidence<'_>, results: &mut Results) -> Result<(), Malformed> {
+    let history = evidence.history;
+    let replay = revision::check_watched(history, evidence.log, evidence.streams)?;
+    results.add("revision", replay.verdict.clone());
+
+    if evidence.has_value(|value| matches!(value, Value::Ask(request) if request.is_serializable())) {
+        results.add("serializable", serializable::check(history, &replay)?);
+    }
+
+    if evidence.has_value(|value| matches!(value, Value::Ask(Request::LeaseGrant(_)))) {
+        // A replay that is not valid may lack the writer of a revision, which would look like the end of a lease.
+        let valid_replay = if replay.verdict.is_valid() { Some(&replay) } else { None };
+        results.add("lease", lease::check(history, valid_replay, &evidence.leases)?);
+    }
+
+    if !evidence.streams.is_empty() {
+        results.add("watch", judge_watches(evidence, &replay)?);
+    }
+    Ok(())
+}
+
+/// Compares the watchers' streams with the changes of the replay.
+fn judge_watches(evidence: &Evidence<'_>, replay: &Replay) -> Result<Verdict, Malformed> {
     let pairs = evidence.history.pairs()?;
-    let mut heard: BTreeMap<i64, u64> = BTreeMap::new();
+    let sightings = Sightings::from_pairs(&pairs);
+    if sightings.newest_revision().is_some_and(|newest| replay.through < newest) {
+        let reason =
+            format!("the events after revision {} are unknown, so that watchers cannot be checked", replay.through);
+        return Ok(Verdict::Unknown(vec![reason]));
+    }
+
+    let revisions = FIRST_WRITE_REVISION..=replay.through;
+    let known_ns = revisions.map(|revision| (revision, sightings.first_ns(revision))).collect();
+
     let mut compactions = Vec::new();
     for pair in &pairs {
-        if let (Value::Answer(answer), Kind::Ok) = (&pair.done.value, pair.done.kind) {
-            let at = heard.entry(answer.revision()).or_insert(u64::MAX);
-            *at = (*at).min(pair.done.time_ns);
-        }
-        if let (Value::Ask(Request::Compaction(it)), Kind::Ok | Kind::Info) = (&pair.invoke.value, pair.done.kind) {
-            compactions.push((it.revision, pair.invoke.time_ns));
+        if let Some(Request::Compaction(compaction)) = pair.request()
+            && pair.done.kind != Kind::Fail
+        {
+            compactions.push((compaction.revision, pair.invoked_ns()));
         }
     }
-    let last = heard.keys().next_back().copied().unwrap_or(1);
-    if replay.through < last {
-        let why =
-            format!("the events after revision {} are unknown, so that watchers cannot be checked", replay.through);
-        return Ok(Verdict::Unknown(vec![why]));
-    }
-    // A revision exists once a response names it or a later one.
-    let mut known = BTreeMap::new();
-    let mut first = u64::MAX;
-    for revision in (2..=replay.through).rev() {
-        first = first.min(heard.get(&revision).copied().unwrap_or(u64::MAX));
-        known.insert(revision, first);
-    }
-    let truth = Truth::new(replay.changes(), known, compactions);
+
+    let truth = Truth::new(replay.changes(), known_ns, compactions);
     Ok(watch::check(evidence.streams, &truth, &evidence.ending))
 }

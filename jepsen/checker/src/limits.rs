@@ -1,12 +1,13 @@
-//! The bounds of the checkers; beyond one of them, the verdict is `unknown` with the reason.
+//! The bounds of the checkers.
 
-/// Nesting depth of an EDN form, which bounds the reader's recursion.
+/// Nesting depth of an EDN form, which bounds the parser's recursion. A deeper form is an error.
 pub const EDN_DEPTH_MAX: usize = 64;
 
-/// Bytes in one EDN form.
+/// Bytes in one EDN form. A longer form is an error.
 pub const EDN_FORM_BYTES_MAX: usize = 64 << 20;
 
-/// Guesses at writers of revisions that the revision oracle may try; up to some minutes with large values.
+/// Guesses that the revision oracle makes at the writers of revisions before its verdict is `unknown`. With large
+/// values, that many take some minutes.
 pub const ORACLE_CHOICES_MAX: usize = 30_000;
 
 /// Findings that one checker lists.

@@ -1,9 +1,14 @@
-//! K3: an order of operations agrees with real time. An operation that started after another one had ended does not
-//! precede it, and follows it if it wrote.
+//! Decides whether an order of operations agrees with real time (K3).
+//!
+//! Each operation has a position in the order, such as its revision. If an operation starts after another one has
+//! ended, its position must not be lower than the other's. If it writes, its position must be higher.
+//!
+//! It is enough to compare each operation with the highest position that had been returned when it started, so the
+//! check takes O(n log n).
 
 use crate::verdict::Finding;
 
-/// An operation at its place in the order.
+/// An operation at its position in the order.
 #[derive(Clone, Copy, Debug)]
 pub struct Placed {
     /// Its number in findings.
@@ -18,32 +23,69 @@ pub struct Placed {
     pub returned: u64,
 }
 
-/// Compares the order with real time, in O(n log n). `unit` names a position in findings.
+/// Compares the order with real time. `unit` is the word for a position in findings.
 pub fn check(unit: &str, mut operations: Vec<Placed>) -> Vec<Finding> {
-    let mut returned = operations.clone();
-    returned.sort_by_key(|it| it.returned);
-    let mut returned = returned.into_iter().peekable();
-    operations.sort_by_key(|it| it.invoked);
-    let mut newest: Option<Placed> = None;
+    let high_water = HighWater::new(operations.iter().map(|op| Returned {
+        id: op.id,
+        position: op.position,
+        returned_ns: op.returned,
+    }));
+    operations.sort_by_key(|op| op.invoked);
+
     let mut findings = Vec::new();
     for Placed { id, position, writes, invoked, .. } in operations {
-        while let Some(before) = returned.next_if(|before| before.returned < invoked) {
-            if newest.is_none_or(|newest| before.position > newest.position) {
-                newest = Some(before);
-            }
-        }
-        let Some(before) = newest else { continue };
-        let text = if position < before.position {
-            format!(
+        let Some(earlier) = high_water.before(invoked) else { continue };
+
+        if position < earlier.position {
+            let text = format!(
                 "operation {id} has {unit} {position}, although operation {} had ended with {} before it started",
-                before.id, before.position
-            )
-        } else if writes && position == before.position {
-            format!("operation {id} wrote {unit} {position}, although operation {} had ended with it before", before.id)
-        } else {
-            continue;
-        };
-        findings.push(Finding::new("K3", text, [before.id, id]));
+                earlier.id, earlier.position
+            );
+            findings.push(Finding::new("K3", text, [earlier.id, id]));
+        } else if writes && position == earlier.position {
+            let text = format!(
+                "operation {id} wrote {unit} {position}, although operation {} had ended with it before",
+                earlier.id
+            );
+            findings.push(Finding::new("K3", text, [earlier.id, id]));
+        }
     }
     findings
+}
+
+/// An operation that returned a position: a revision, an index or a fencing token.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Returned {
+    pub(crate) id: u64,
+    pub(crate) position: i64,
+    pub(crate) returned_ns: u64,
+}
+
+/// The highest position that any operation had returned, at each time.
+///
+/// Every rule of the form "this never goes back" compares an operation with the high-water mark at its start.
+pub(crate) struct HighWater {
+    /// The operations that raised the mark. They are sorted both by time and by position.
+    rises: Vec<Returned>,
+}
+
+impl HighWater {
+    pub(crate) fn new(operations: impl IntoIterator<Item = Returned>) -> Self {
+        let mut operations: Vec<Returned> = operations.into_iter().collect();
+        operations.sort_by_key(|op| op.returned_ns);
+
+        let mut rises: Vec<Returned> = Vec::new();
+        for op in operations {
+            if rises.last().is_none_or(|highest| op.position > highest.position) {
+                rises.push(op);
+            }
+        }
+        Self { rises }
+    }
+
+    /// Of the operations that returned before `time_ns`, the first one with the highest position.
+    pub(crate) fn before(&self, time_ns: u64) -> Option<Returned> {
+        let count = self.rises.partition_point(|op| op.returned_ns < time_ns);
+        self.rises[..count].last().copied()
+    }
 }

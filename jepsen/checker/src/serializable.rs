@@ -1,104 +1,123 @@
-//! K7: a serializable read returns the exact state at the revision in its header, and the revisions of a member never decrease.
+//! Decides whether each serializable read shows a state that the store once had (K7).
+//!
+//! A member answers a serializable read from its own state, which may be old. The response must still equal the state
+//! at the revision in its header, which the revision oracle's replay supplies. And the revisions in the responses of
+//! one member must never decrease.
+//!
+//! The verdict is unknown if the replay did not reach a read's revision, or if it guessed a writer up to there and the
+//! read contradicts the result.
 
-use crate::history::store::{Request, Response};
-use crate::history::value::Value;
-use crate::history::{History, Kind, Malformed, Pair};
+use crate::history::store::{Request, Response, branch};
+use crate::history::{History, Malformed, Pair};
+use crate::model::Model;
+use crate::realtime::{HighWater, Returned};
 use crate::revision::{Replay, difference};
 use crate::verdict::{Finding, Verdict};
 use mechi_proto::etcdserverpb as pb;
-use pb::request_op::Request as AskOp;
-use pb::response_op::Response as AnswerOp;
+use pb::request_op::Request as TxnOp;
+use pb::response_op::Response as TxnOpResponse;
 use std::collections::BTreeMap;
 
 /// Compares the serializable reads of a history with the revision oracle's replay.
-/// - Errors: a malformed history.
 pub fn check(history: &History, replay: &Replay) -> Result<Verdict, Malformed> {
     let pairs = history.pairs()?;
+
     let mut findings = Vec::new();
-    let (mut open, mut guessed) = (0, 0);
+    let mut beyond_replay = 0;
+    let mut against_guess = 0;
     for pair in &pairs {
-        let (Value::Ask(ask), Value::Answer(answer)) = (&pair.invoke.value, &pair.done.value) else { continue };
-        if pair.done.kind != Kind::Ok || !ask.is_serializable() {
+        let (Some(request), Some(response)) = (pair.request(), pair.response()) else { continue };
+        if !request.is_serializable() {
             continue;
         }
-        if answer.revision() > replay.through {
-            open += 1;
-            continue;
+
+        if response.revision() > replay.through {
+            beyond_replay += 1;
+        } else if let Some(finding) = check_content(pair.id(), request, response, replay) {
+            if response.revision() <= replay.certain {
+                findings.push(finding);
+            } else {
+                against_guess += 1;
+            }
         }
-        match content(pair.id(), ask, answer, replay) {
-            // The replay may have guessed a wrong writer.
-            Some(_) if answer.revision() > replay.certain => guessed += 1,
-            found => findings.extend(found),
-        }
     }
-    findings.extend(backwards(&pairs));
-    let mut why = Vec::new();
-    if open > 0 {
-        let through = replay.through;
-        why.push(format!("{open} serializable reads of revisions past {through}, which the replay did not reach"));
+    findings.extend(check_members_never_go_back(&pairs));
+
+    let Replay { through, certain, .. } = replay;
+    let mut doubts = Vec::new();
+    if beyond_replay > 0 {
+        doubts.push(format!(
+            "{beyond_replay} serializable reads of revisions past {through}, which the replay did not reach"
+        ));
     }
-    if guessed > 0 {
-        let certain = replay.certain;
-        why.push(format!("{guessed} serializable reads contradict a guess at who wrote a revision past {certain}"));
+    if against_guess > 0 {
+        doubts.push(format!(
+            "{against_guess} serializable reads contradict a guess at who wrote a revision past {certain}"
+        ));
     }
-    Ok(match Verdict::of(findings) {
-        Verdict::Valid if !why.is_empty() => Verdict::Unknown(why),
-        verdict => verdict,
-    })
+
+    if findings.is_empty() && !doubts.is_empty() {
+        return Ok(Verdict::Unknown(doubts));
+    }
+    Ok(Verdict::of(findings))
 }
 
-fn content(id: u64, ask: &Request, answer: &Response, replay: &Replay) -> Option<Finding> {
-    let at = answer.revision();
-    let wanted = match ask {
-        Request::Range(range) => Response::Range(replay.model.range_as_of(range, at)),
-        Request::Txn(txn) => {
-            // The response says which branch was taken.
-            let Response::Txn(heard) = answer else { return None };
-            let branch = if heard.succeeded { &txn.success } else { &txn.failure };
-            let read = |op: &pb::RequestOp| match &op.request {
-                Some(AskOp::RequestRange(range)) => {
-                    let response = Some(AnswerOp::ResponseRange(replay.model.range_as_of(range, at)));
-                    Some(pb::ResponseOp { response })
-                }
-                _ => None,
-            };
-            let responses = branch.iter().filter_map(read).collect();
-            Response::Txn(pb::TxnResponse { header: heard.header, succeeded: heard.succeeded, responses })
-        }
+/// The response must equal the state at the revision in its header.
+fn check_content(id: u64, request: &Request, response: &Response, replay: &Replay) -> Option<Finding> {
+    let revision = response.revision();
+    let expected = match (request, response) {
+        (Request::Range(range), _) => Response::Range(replay.model.range_as_of(range, revision)),
+        (Request::Txn(txn), Response::Txn(actual)) => Response::Txn(read_txn(txn, actual, &replay.model, revision)),
         _ => return None,
     };
-    let (text, revisions) = difference(answer, &wanted)?;
-    let writers = revisions.iter().filter_map(|revision| replay.writers.get(revision).copied());
-    let text = format!("serializable read {id} is not the state at its revision {at}: {text}");
-    Some(Finding::new("K7", text, std::iter::once(id).chain(writers)))
+    let difference = difference(response, &expected)?;
+
+    let mut ops = vec![id];
+    ops.extend(difference.revisions.iter().filter_map(|revision| replay.writers.get(revision)));
+    let text = format!("serializable read {id} is not the state at its revision {revision}: {}", difference.text);
+    Some(Finding::new("K7", text, ops))
 }
 
-/// Finds members whose revisions decrease.
-fn backwards(pairs: &[Pair<'_>]) -> Vec<Finding> {
-    let mut members: BTreeMap<&str, Vec<(&Pair<'_>, i64)>> = BTreeMap::new();
-    for pair in pairs {
-        if let (Some(node), Value::Answer(answer), Kind::Ok) = (&pair.done.node, &pair.done.value, pair.done.kind) {
-            members.entry(node).or_default().push((pair, answer.revision()));
+/// Reads the ranges of a transaction at `revision`. It takes the branch that the `actual` response took, and does not
+/// evaluate the comparisons.
+fn read_txn(txn: &pb::TxnRequest, actual: &pb::TxnResponse, model: &Model, revision: i64) -> pb::TxnResponse {
+    let mut responses = Vec::new();
+    for op in branch(txn, actual.succeeded) {
+        if let Some(TxnOp::RequestRange(range)) = &op.request {
+            let response = TxnOpResponse::ResponseRange(model.range_as_of(range, revision));
+            responses.push(pb::ResponseOp { response: Some(response) });
         }
     }
+    pb::TxnResponse { header: actual.header, succeeded: actual.succeeded, responses }
+}
+
+/// A member must not respond with a lower revision than it had responded with when the request started.
+fn check_members_never_go_back(pairs: &[Pair<'_>]) -> Vec<Finding> {
+    struct Served {
+        invoked_ns: u64,
+        response: Returned,
+    }
+
+    let mut by_member: BTreeMap<&str, Vec<Served>> = BTreeMap::new();
+    for pair in pairs {
+        if let (Some(member), Some(response)) = (&pair.done.node, pair.response()) {
+            let response = Returned { id: pair.id(), position: response.revision(), returned_ns: pair.returned_ns() };
+            by_member.entry(member).or_default().push(Served { invoked_ns: pair.invoked_ns(), response });
+        }
+    }
+
     let mut findings = Vec::new();
-    for (node, answers) in members {
-        let mut returned = answers.clone();
-        returned.sort_by_key(|(pair, _)| pair.returned_ns());
-        let mut returned = returned.into_iter().peekable();
-        let mut newest: Option<(u64, i64)> = None;
-        for (pair, revision) in answers {
-            while let Some((before, at)) = returned.next_if(|(before, _)| before.returned_ns() < pair.invoke.time_ns) {
-                if newest.is_none_or(|(_, newest)| at > newest) {
-                    newest = Some((before.id(), at));
-                }
-            }
-            if let Some((before, at)) = newest.filter(|(_, at)| *at > revision) {
+    for (member, all_served) in by_member {
+        let revisions = HighWater::new(all_served.iter().map(|served| served.response));
+        for Served { invoked_ns, response } in all_served {
+            if let Some(earlier) = revisions.before(invoked_ns)
+                && response.position < earlier.position
+            {
                 let text = format!(
-                    "{node} answered operation {} at revision {revision}, after it had answered {before} at {at}",
-                    pair.id()
+                    "{member} answered operation {} at revision {}, after it had answered {} at {}",
+                    response.id, response.position, earlier.id, earlier.position
                 );
-                findings.push(Finding::new("K7", text, [before, pair.id()]));
+                findings.push(Finding::new("K7", text, [earlier.id, response.id]));
             }
         }
     }
@@ -108,8 +127,8 @@ fn backwards(pairs: &[Pair<'_>]) -> Vec<Finding> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::history::{Op, Process};
-    use crate::model::Model;
+    use crate::history::value::Value;
+    use crate::history::{Kind, Op, Process};
     use crate::revision;
     use crate::testing::{get, key, put};
 
@@ -122,7 +141,7 @@ mod tests {
         };
         let answered = |model: &mut Model, ask: Request, line: &mut dyn FnMut(Kind, u64, Value)| {
             line(Kind::Invoke, 0, Value::Ask(ask.clone()));
-            let answer = model.ask(&ask).expect("is known").expect("is right");
+            let answer = model.respond(&ask).expect("is known").expect("is right");
             line(Kind::Ok, 0, Value::Answer(answer));
         };
         answered(&mut model, put(key(0), "first"), &mut line);
@@ -130,7 +149,7 @@ mod tests {
             line(Kind::Invoke, client, Value::Ask(ask.clone()));
             line(Kind::Info, client, Value::Ask(ask.clone()));
         }
-        let _ = model.ask(&unknown[happened]);
+        let _ = model.respond(&unknown[happened]);
         answered(&mut model, put(key(0), "last"), &mut line);
         let Request::Range(read) = get(key(happened as u64 + 1)) else { panic!("a get is a range") };
         answered(
@@ -162,20 +181,20 @@ mod tests {
             line(Kind::Invoke, client, Value::Ask(ask.clone()));
             line(Kind::Info, client, Value::Ask(ask.clone()));
         }
-        let _ = model.ask(&unknown[first]);
+        let _ = model.respond(&unknown[first]);
         let Request::Range(read) = get(key(first as u64 + 1)) else { panic!("a get is a range") };
         let read = Request::Range(pb::RangeRequest { serializable: true, count_only: true, ..read });
-        let answer = model.ask(&read).expect("is known").expect("is right");
+        let answer = model.respond(&read).expect("is known").expect("is right");
         line(Kind::Invoke, 0, Value::Ask(read));
         line(Kind::Ok, 0, Value::Answer(answer));
         for ask in unknown.iter().enumerate().filter(|(place, _)| *place != first).map(|(_, ask)| ask) {
-            let _ = model.ask(ask);
+            let _ = model.respond(ask);
         }
         let last = put(key(0), "last");
         line(Kind::Invoke, 0, Value::Ask(last.clone()));
-        line(Kind::Ok, 0, Value::Answer(model.ask(&last).expect("is known").expect("is right")));
+        line(Kind::Ok, 0, Value::Answer(model.respond(&last).expect("is known").expect("is right")));
         let read = get(key(0));
-        let mut wrong = model.ask(&read).expect("is known").expect("is right");
+        let mut wrong = model.respond(&read).expect("is known").expect("is right");
         let Response::Range(range) = &mut wrong else { panic!("a get is a range") };
         range.kvs[0].value = "another".into();
         line(Kind::Invoke, 0, Value::Ask(read));

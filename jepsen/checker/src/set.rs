@@ -1,67 +1,113 @@
-//! A set that only grows: later reads contain every added element, and no other.
+//! Decides whether a set that only grows keeps every added element, and gains no other.
 //!
-//! - Source: Jepsen's `set-full`: an element is lost if a read that started after its add does not contain it.
+//! The method is that of Jepsen's `set-full`. An element is certainly in the set once its add has succeeded, or once a
+//! read has returned it. Every read that starts after that must contain it.
+//!
+//! | rule | a read |
+//! | --- | --- |
+//! | `lost` | misses such an element, and so do all later reads |
+//! | `stale` | misses such an element, but a later read has it |
+//! | `phantom` | has an element whose add had not started |
+//! | `G1a` | has an element whose add was refused |
 
 use crate::history::value::{Set, Value};
 use crate::history::{History, Kind, Malformed, Pair};
 use crate::verdict::{Finding, Verdict};
 use std::collections::{BTreeMap, BTreeSet};
 
+/// A successful read of the set.
+struct Read<'a> {
+    pair: Pair<'a>,
+    elements: &'a BTreeSet<i64>,
+}
+
+/// An operation which proves that an element is in the set. Proofs are ordered by time.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Proof {
+    since_ns: u64,
+    op: u64,
+}
+
+impl Proof {
+    fn by(pair: &Pair<'_>) -> Self {
+        Self { since_ns: pair.returned_ns(), op: pair.id() }
+    }
+}
+
 /// Checks the operations on the set.
-///
-/// - Errors: a malformed history.
 pub fn check(history: &History) -> Result<Verdict, Malformed> {
-    let pairs = history.pairs()?;
     let mut adds: BTreeMap<i64, Pair<'_>> = BTreeMap::new();
-    let mut reads: Vec<(Pair<'_>, &BTreeSet<i64>)> = Vec::new();
-    for pair in &pairs {
-        match (&pair.invoke.value, &pair.done.value) {
-            (Value::Set(Set::Add(element)), _) => drop(adds.insert(*element, *pair)),
-            (_, Value::Set(Set::Read(Some(seen)))) if pair.done.kind == Kind::Ok => reads.push((*pair, seen)),
-            _ => {}
+    let mut reads: Vec<Read<'_>> = Vec::new();
+    for pair in history.pairs()? {
+        if let Value::Set(Set::Add(element)) = &pair.invoke.value {
+            adds.insert(*element, pair);
+        } else if let Value::Set(Set::Read(Some(elements))) = &pair.done.value
+            && pair.is_ok()
+        {
+            reads.push(Read { pair, elements });
         }
     }
-    // In the order of their ends.
-    reads.sort_by_key(|(pair, _)| pair.returned_ns());
+    reads.sort_by_key(|read| read.pair.returned_ns());
+
     let mut findings = Vec::new();
-    // For each element, when it was first certainly in the set, and the operation that shows that.
-    let mut certain: BTreeMap<i64, (u64, u64)> = BTreeMap::new();
-    for (element, add) in adds.iter().filter(|(_, add)| add.done.kind == Kind::Ok) {
-        certain.insert(*element, (add.returned_ns(), add.id()));
+    for read in &reads {
+        findings.extend(read.elements.iter().filter_map(|element| check_was_added(read, *element, adds.get(element))));
     }
-    for (read, seen) in &reads {
-        for element in *seen {
-            let wrong = match adds.get(element) {
-                None => {
-                    Some(("phantom", format!("read {} contains {element}, which was never added", read.id()), None))
-                }
-                Some(add) if add.done.kind == Kind::Fail => {
-                    let text = format!("read {} contains {element}, whose add {} was refused", read.id(), add.id());
-                    Some(("G1a", text, Some(add.id())))
-                }
-                Some(add) if add.invoke.time_ns > read.returned_ns() => {
-                    let text = format!("read {} contains {element}, which {} added later", read.id(), add.id());
-                    Some(("phantom", text, Some(add.id())))
-                }
-                Some(_) => None,
-            };
-            if let Some((rule, text, add)) = wrong {
-                findings.push(Finding::new(rule, text, add.into_iter().chain([read.id()])));
-            }
-            let since = certain.entry(*element).or_insert((read.returned_ns(), read.id()));
-            *since = (*since).min((read.returned_ns(), read.id()));
-        }
-    }
-    for (read, seen) in &reads {
-        let due = certain.iter().filter(|(element, (at, _))| *at < read.invoke.time_ns && !seen.contains(element));
-        for (element, (_, by)) in due.take(1) {
-            // If a later read contains it, this read was stale.
-            let again =
-                reads.iter().any(|(later, seen)| later.invoke.time_ns > read.returned_ns() && seen.contains(element));
-            let (rule, what) = if again { ("stale", "misses") } else { ("lost", "has lost") };
-            let text = format!("read {} {what} {element}, which operation {by} had added or read before", read.id());
-            findings.push(Finding::new(rule, text, [*by, read.id()]));
-        }
-    }
+
+    let proofs = first_proofs(&adds, &reads);
+    findings.extend(reads.iter().filter_map(|read| check_is_complete(read, &proofs, &reads)));
+
     Ok(Verdict::of(findings))
+}
+
+/// An element of a read must have an `add` that can have taken effect before the read ended.
+fn check_was_added(read: &Read<'_>, element: i64, add: Option<&Pair<'_>>) -> Option<Finding> {
+    let id = read.pair.id();
+    let Some(add) = add else {
+        return Some(Finding::new("phantom", format!("read {id} contains {element}, which was never added"), [id]));
+    };
+
+    if add.done.kind == Kind::Fail {
+        let text = format!("read {id} contains {element}, whose add {} was refused", add.id());
+        return Some(Finding::new("G1a", text, [add.id(), id]));
+    }
+    if add.invoked_ns() > read.pair.returned_ns() {
+        let text = format!("read {id} contains {element}, which {} added later", add.id());
+        return Some(Finding::new("phantom", text, [add.id(), id]));
+    }
+    None
+}
+
+/// For each element, the first operation which proves that it is in the set.
+fn first_proofs(adds: &BTreeMap<i64, Pair<'_>>, reads: &[Read<'_>]) -> BTreeMap<i64, Proof> {
+    let mut proofs = BTreeMap::new();
+    for (element, add) in adds {
+        if add.is_ok() {
+            proofs.insert(*element, Proof::by(add));
+        }
+    }
+
+    for read in reads {
+        let proof = Proof::by(&read.pair);
+        for element in read.elements {
+            let first = proofs.entry(*element).or_insert(proof);
+            *first = proof.min(*first);
+        }
+    }
+    proofs
+}
+
+/// A read must contain all elements that were proven before it started. The finding names the lowest missing one.
+fn check_is_complete(read: &Read<'_>, proofs: &BTreeMap<i64, Proof>, all_reads: &[Read<'_>]) -> Option<Finding> {
+    let (element, proof) = proofs
+        .iter()
+        .find(|(element, proof)| proof.since_ns < read.pair.invoked_ns() && !read.elements.contains(element))?;
+
+    let mut later_reads = all_reads.iter().filter(|later| later.pair.invoked_ns() > read.pair.returned_ns());
+    let reappears = later_reads.any(|later| later.elements.contains(element));
+    let (rule, verb) = if reappears { ("stale", "misses") } else { ("lost", "has lost") };
+
+    let id = read.pair.id();
+    let text = format!("read {id} {verb} {element}, which operation {} had added or read before", proof.op);
+    Some(Finding::new(rule, text, [proof.op, id]))
 }

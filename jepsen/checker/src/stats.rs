@@ -1,8 +1,10 @@
-//! Checks whether enough happened in a run: traffic, faults with an effect, recovery.
+//! Decides whether enough happened in a run for the other verdicts to mean something.
 //!
-//! - Source: etcd's robustness tests also need a minimum of requests and a successful last one.
+//! An idle cluster breaks no rule, and neither does a dead one. So a run needs traffic before its first fault, faults
+//! with an effect, service after healing, and a last operation that succeeds. etcd's robustness tests likewise demand
+//! a minimum of requests and a successful last one.
 
-use crate::history::{History, Kind, Malformed};
+use crate::history::{History, Kind, Malformed, Pair, SECOND_NS};
 use crate::verdict::{Finding, Verdict};
 
 /// What a run needs.
@@ -42,9 +44,7 @@ pub struct Run {
 /// Seconds of load before the first fault; less in a short run.
 pub const WARM_UP_SECONDS: u64 = 5;
 
-const SECOND_NS: u64 = 1_000_000_000;
-
-/// Counts of a history.
+/// The number of operations with each outcome, and of the nemesis' lines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[allow(missing_docs)]
 pub struct Counts {
@@ -54,10 +54,10 @@ pub struct Counts {
     pub nemesis: u64,
 }
 
-/// Counts outcomes.
+/// Counts the outcomes of a history.
 pub fn counts(history: &History) -> Counts {
-    let mut counts = Counts { nemesis: history.nemesis().count() as u64, ..Counts::default() };
-    for op in history.ops().iter().filter(|op| op.process != crate::history::Process::Nemesis) {
+    let mut counts = Counts { nemesis: history.faults().count() as u64, ..Counts::default() };
+    for op in history.client_ops() {
         match op.kind {
             Kind::Invoke => {}
             Kind::Ok => counts.ok += 1,
@@ -69,45 +69,59 @@ pub fn counts(history: &History) -> Counts {
 }
 
 /// Checks whether enough happened.
-///
-/// - Errors: a malformed history.
 pub fn check(history: &History, run: &Run, wanted: &Wanted) -> Result<Verdict, Malformed> {
     let pairs = history.pairs()?;
+    let mut successes_ns: Vec<u64> = pairs.iter().filter(|pair| pair.is_ok()).map(Pair::returned_ns).collect();
+    successes_ns.sort_unstable();
+    let first_fault_ns = history.faults().next().map_or(run.ended_ns, |fault| fault.time_ns);
+
     let mut findings = Vec::new();
-    let mut bad = |text: String| findings.push(Finding::new("validity", text, []));
-    let mut ok: Vec<u64> =
-        pairs.iter().filter(|pair| pair.done.kind == Kind::Ok).map(|pair| pair.done.time_ns).collect();
-    ok.sort_unstable();
-    let first = history.nemesis().next().map_or(run.ended_ns, |op| op.time_ns);
-    let before = ok.partition_point(|at| *at < first) as u64;
-    // On a busy machine, the runner prolongs the warm-up until it has these successes.
-    if before * SECOND_NS < wanted.ok_per_second * first.min(WARM_UP_SECONDS * SECOND_NS) || before == 0 {
-        bad(format!(
-            "{before} successes in the {} ms before the first fault, of at least {} per second",
-            first / 1_000_000,
-            wanted.ok_per_second
-        ));
-    }
+    check_warm_up(&successes_ns, first_fault_ns, wanted, &mut findings);
     if run.effects < wanted.effects {
-        bad(format!("{} faults had an effect, of at least {}", run.effects, wanted.effects));
+        findings.push(shortfall(format!("{} faults had an effect, of at least {}", run.effects, wanted.effects)));
     }
-    let after = ok.iter().copied().filter(|at| (run.healed_ns..=run.ended_ns).contains(at)).chain([run.ended_ns]);
-    let mut last = run.healed_ns;
-    for at in after {
-        if at.saturating_sub(last) > wanted.silence_ns {
-            bad(format!("no success between {last} and {at}, after healing"));
-        }
-        last = last.max(at);
-    }
-    match pairs.iter().max_by_key(|pair| pair.id()) {
-        Some(pair) if pair.done.kind != Kind::Ok => {
-            bad(format!("the last operation, {}, did not succeed", pair.id()));
-        }
-        Some(_) => {}
-        None => bad("there is no operation".into()),
+    check_service_after_healing(&successes_ns, run, wanted, &mut findings);
+
+    match pairs.last() {
+        Some(last) if last.is_ok() => {}
+        Some(last) => findings.push(shortfall(format!("the last operation, {}, did not succeed", last.id()))),
+        None => findings.push(shortfall("there is no operation".into())),
     }
     if run.unknown * 1_000 > run.judged * wanted.unknown_per_mille {
-        bad(format!("{} of {} verdicts are unknown", run.unknown, run.judged));
+        findings.push(shortfall(format!("{} of {} verdicts are unknown", run.unknown, run.judged)));
     }
+
     Ok(Verdict::of(findings))
+}
+
+/// Enough operations must succeed before the first fault.
+fn check_warm_up(successes_ns: &[u64], first_fault_ns: u64, wanted: &Wanted, findings: &mut Vec<Finding>) {
+    let successes = successes_ns.partition_point(|time_ns| *time_ns < first_fault_ns) as u64;
+
+    // On a busy machine, the runner prolongs the warm-up until it has these successes. The extra time demands no more.
+    let counted_ns = first_fault_ns.min(WARM_UP_SECONDS * SECOND_NS);
+    if successes == 0 || successes * SECOND_NS < wanted.ok_per_second * counted_ns {
+        findings.push(shortfall(format!(
+            "{successes} successes in the {} ms before the first fault, of at least {} per second",
+            first_fault_ns / 1_000_000,
+            wanted.ok_per_second
+        )));
+    }
+}
+
+/// From healing to the end of the run, no gap between two successes may be too long.
+fn check_service_after_healing(successes_ns: &[u64], run: &Run, wanted: &Wanted, findings: &mut Vec<Finding>) {
+    let after_healing = successes_ns.iter().copied().filter(|time_ns| (run.healed_ns..=run.ended_ns).contains(time_ns));
+
+    let mut previous_ns = run.healed_ns;
+    for time_ns in after_healing.chain([run.ended_ns]) {
+        if time_ns.saturating_sub(previous_ns) > wanted.silence_ns {
+            findings.push(shortfall(format!("no success between {previous_ns} and {time_ns}, after healing")));
+        }
+        previous_ns = time_ns;
+    }
+}
+
+fn shortfall(text: String) -> Finding {
+    Finding::new("validity", text, [])
 }

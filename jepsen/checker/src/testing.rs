@@ -1,14 +1,21 @@
-//! Random valid histories for this crate's tests, with concurrent operations, refusals and unknown outcomes.
+//! Generates valid histories for this crate's tests, with concurrent operations, refusals and unknown outcomes.
+//!
+//! The generator runs random requests in the model, one every [`STEP_NS`]. It then stretches each operation around the
+//! moment of its effect, so that operations overlap and the history is still linearizable.
 
-use crate::history::store::Request;
+use crate::history::store::{Request, Response};
 use crate::history::value::Value;
 use crate::history::{History, Kind, Op, Process};
-use crate::model::Model;
+use crate::model::{Error, FIRST_WRITE_REVISION, Model};
 use crate::revision::Logged;
 use bytes::Bytes;
 use mechi_harness::rng::Rng;
 use mechi_proto::etcdserverpb as pb;
-use pb::request_op::Request as AskOp;
+use pb::compare::{CompareResult, CompareTarget, TargetUnion};
+use pb::request_op::Request as TxnOp;
+
+/// The time between the effects of two operations.
+const STEP_NS: u64 = 10;
 
 /// The parameters of a history.
 pub(crate) struct Shape {
@@ -16,60 +23,74 @@ pub(crate) struct Shape {
     pub(crate) clients: u64,
     pub(crate) keys: u64,
     pub(crate) unknown_percent: u64,
-    /// Whether to use leases, transactions and compactions, too.
-    pub(crate) everything: bool,
+}
+
+/// One thread of a client.
+struct Thread {
+    process: u64,
+    /// When its last operation has returned.
+    free_ns: u64,
 }
 
 /// A valid history, and the members' merged log.
 pub(crate) fn store(seed: u64, shape: &Shape) -> (History, Vec<Logged>) {
     let mut rng = Rng::new(seed);
     let mut model = Model::default();
-    let mut lines: Vec<(u64, Op)> = Vec::new();
-    let (mut free, mut process): (Vec<u64>, Vec<u64>) = (vec![0; shape.clients as usize], (0..shape.clients).collect());
+    let mut threads: Vec<Thread> = (0..shape.clients).map(|process| Thread { process, free_ns: 0 }).collect();
     let mut next_process = shape.clients;
+
+    let mut ops = Vec::new();
     for number in 1..=shape.operations {
-        // Operations take effect every 10 ns; their starts and ends are around that.
-        let effect = number * 10;
-        let thread = (0..free.len()).min_by_key(|&at| free[at]).expect("there are clients");
-        let invoked = free[thread].max(effect.saturating_sub(1 + rng.below(10 * shape.clients)));
-        let returned = effect + 1 + rng.below(10 * shape.clients);
-        if invoked >= effect {
+        let (position, thread) =
+            threads.iter_mut().enumerate().min_by_key(|(_, thread)| thread.free_ns).expect("there are clients");
+        let effect_ns = number * STEP_NS;
+        let invoked_ns = thread.free_ns.max(effect_ns.saturating_sub(1 + rng.below(STEP_NS * shape.clients)));
+        let returned_ns = effect_ns + 1 + rng.below(STEP_NS * shape.clients);
+        if invoked_ns >= effect_ns {
             continue;
         }
-        let ask = ask(&mut rng, &model, number, shape);
-        let client = Process::Client(process[thread]);
-        lines.push((invoked, Op::new(invoked, Kind::Invoke, client, Value::Ask(ask.clone()))));
-        let unknown = rng.chance(shape.unknown_percent);
-        let happens = !unknown || rng.chance(50);
-        let result = happens.then(|| model.ask(&ask)).flatten();
-        let mut done = match result {
-            Some(Ok(response)) if !unknown => Op {
-                revision: Some(response.revision()),
-                ..Op::new(returned, Kind::Ok, client, Value::Answer(response))
-            },
-            Some(Err(error)) if !unknown => {
-                Op { error: Some(error.to_string()), ..Op::new(returned, Kind::Fail, client, Value::Ask(ask)) }
+
+        let request = random_request(&mut rng, &model, number, shape.keys);
+        let invoke = Op::new(invoked_ns, Kind::Invoke, Process::Client(thread.process), Value::Ask(request.clone()));
+
+        let mut done = Op { time_ns: returned_ns, node: Some(format!("n{}", 1 + position % 3)), ..invoke.clone() };
+        if rng.chance(shape.unknown_percent) {
+            if rng.chance(50) {
+                model.respond(&request);
             }
-            _ => Op::new(returned, Kind::Info, client, Value::Ask(ask)),
-        };
-        if unknown {
-            process[thread] = next_process;
+            done.kind = Kind::Info;
+            thread.process = next_process;
             next_process += 1;
+        } else {
+            complete(&mut done, model.respond(&request).expect("no request depends on a clock"));
         }
-        done.node = Some(format!("n{}", 1 + thread % 3));
-        lines.push((returned, done));
-        free[thread] = returned + 1;
+
+        thread.free_ns = returned_ns + 1;
+        ops.extend([invoke, done]);
     }
-    lines.sort_by_key(|(at, _)| *at);
+
+    ops.sort_by_key(|op| op.time_ns);
     let mut history = History::default();
-    for (_, op) in lines {
+    for op in ops {
         history.push(op);
     }
-    let logged = (2..=model.revision()).map(|revision| Logged {
-        revision,
-        changes: model.changes(revision).map(|change| (change.key, change.now)).collect(),
-    });
-    (history, logged.collect())
+
+    let log = (FIRST_WRITE_REVISION..=model.revision()).map(|revision| Logged::from_model(&model, revision));
+    (history, log.collect())
+}
+
+fn complete(done: &mut Op, result: Result<Response, Error>) {
+    match result {
+        Ok(response) => {
+            done.kind = Kind::Ok;
+            done.revision = Some(response.revision());
+            done.value = Value::Answer(response);
+        }
+        Err(error) => {
+            done.kind = Kind::Fail;
+            done.error = Some(error.to_string());
+        }
+    }
 }
 
 pub(crate) fn key(number: u64) -> Bytes {
@@ -84,48 +105,49 @@ pub(crate) fn get(key: Bytes) -> Request {
     Request::Range(pb::RangeRequest { key, ..Default::default() })
 }
 
-fn ask(rng: &mut Rng, model: &Model, number: u64, shape: &Shape) -> Request {
-    let one = key(rng.below(shape.keys));
-    let value = Bytes::from(format!("v{number}"));
-    let revision = if rng.chance(30) { 1 + rng.below(model.revision() as u64 + 2) as i64 } else { 0 };
+/// The request of operation `number`, on one of so many `keys`. Each put has a value of its own.
+fn random_request(rng: &mut Rng, model: &Model, number: u64, keys: u64) -> Request {
+    let key = key(rng.below(keys));
     let range = pb::RangeRequest {
-        key: one.clone(),
-        range_end: if shape.everything && rng.chance(30) { Bytes::from_static(b"k0003") } else { Bytes::new() },
-        revision: if shape.everything { revision } else { 0 },
-        limit: if shape.everything { rng.below(4) as i64 } else { 0 },
+        key: key.clone(),
+        revision: if rng.chance(30) { 1 + rng.below(model.revision() as u64 + 2) as i64 } else { 0 },
+        range_end: if rng.chance(30) { Bytes::from_static(b"k0003") } else { Bytes::new() },
+        limit: rng.below(4) as i64,
         ..Default::default()
     };
-    let put = pb::PutRequest { key: one.clone(), value, prev_kv: rng.chance(30), ..Default::default() };
-    match rng.below(if shape.everything { 20 } else { 10 }) {
+    let value = Bytes::from(format!("v{number}"));
+    let put = pb::PutRequest { key: key.clone(), value, prev_kv: rng.chance(30), ..Default::default() };
+    let oldest_lease = model.leases().keys().next().copied();
+
+    match rng.below(20) {
         0..=4 => Request::Put(put),
         5..=8 => Request::Range(range),
-        9 => Request::DeleteRange(pb::DeleteRangeRequest { key: one, range_end: Bytes::new(), prev_kv: true }),
+        9 => Request::DeleteRange(pb::DeleteRangeRequest { key, range_end: Bytes::new(), prev_kv: true }),
         10..=14 => {
-            let now = model.get(&one).map_or(0, |kv| kv.mod_revision);
-            let compare = pb::Compare {
-                result: 0,
-                target: 2,
-                key: one,
-                range_end: Bytes::new(),
-                target_union: Some(pb::compare::TargetUnion::ModRevision(now - i64::from(rng.chance(30)))),
-            };
-            let op = |request| pb::RequestOp { request: Some(request) };
-            let read = pb::RangeRequest { revision: 0, ..range };
-            Request::Txn(pb::TxnRequest {
-                compare: vec![compare],
-                success: vec![op(AskOp::RequestPut(put)), op(AskOp::RequestRange(read.clone()))],
-                failure: vec![op(AskOp::RequestRange(read))],
-            })
+            let current = model.get(&key).map_or(0, |kv| kv.mod_revision);
+            let expected = if rng.chance(30) { current - 1 } else { current };
+            guarded_put(put, expected, pb::RangeRequest { revision: 0, ..range })
         }
-        15 | 16 => {
-            let lease = model.leases().keys().next().copied().unwrap_or(0);
-            Request::Put(pb::PutRequest { lease, ..put })
-        }
+        15 | 16 => Request::Put(pb::PutRequest { lease: oldest_lease.unwrap_or(0), ..put }),
         17 => Request::LeaseGrant(pb::LeaseGrantRequest { id: number as i64, ttl: 10 }),
-        18 => Request::LeaseRevoke(pb::LeaseRevokeRequest { id: model.leases().keys().next().copied().unwrap_or(99) }),
-        _ => Request::Compaction(pb::CompactionRequest {
-            revision: (model.revision() - rng.below(5) as i64).max(1),
-            physical: false,
-        }),
+        18 => Request::LeaseRevoke(pb::LeaseRevokeRequest { id: oldest_lease.unwrap_or(99) }),
+        _ => {
+            let revision = (model.revision() - rng.below(5) as i64).max(1);
+            Request::Compaction(pb::CompactionRequest { revision, physical: false })
+        }
     }
+}
+
+/// A transaction that puts its key if that was last written at `mod_revision`, and then reads a range in any case.
+fn guarded_put(put: pb::PutRequest, mod_revision: i64, read: pb::RangeRequest) -> Request {
+    let compare = pb::Compare {
+        result: CompareResult::Equal.into(),
+        target: CompareTarget::Mod.into(),
+        key: put.key.clone(),
+        range_end: Bytes::new(),
+        target_union: Some(TargetUnion::ModRevision(mod_revision)),
+    };
+    let put = pb::RequestOp { request: Some(TxnOp::RequestPut(put)) };
+    let read = pb::RequestOp { request: Some(TxnOp::RequestRange(read)) };
+    Request::Txn(pb::TxnRequest { compare: vec![compare], success: vec![put, read.clone()], failure: vec![read] })
 }

@@ -1,184 +1,257 @@
-//! Draws the operations in findings as an SVG file: time to the right, one row per client, bands for faults, details as tooltips.
+//! Draws the operations in findings as an SVG file.
+//!
+//! Time runs to the right. Each client has a row with a bar for each operation, and each fault is a band across all
+//! rows. Tooltips have the details, and the findings are listed below the chart.
 
+use crate::edn::Edn;
+use crate::history::file::{Form, value_to_edn};
 use crate::history::{History, Kind, Op, Pair, Process};
 use crate::limits::PICTURE_OPS_MAX;
 use crate::verdict::Results;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write;
 
+// The layout, in pixels.
 const WIDTH: u64 = 1_200;
-const LEFT: u64 = 110;
-const ROW: u64 = 34;
-const TOP: u64 = 40;
-const LINE: u64 = 18;
+const LEFT_MARGIN: u64 = 110;
+const RIGHT_MARGIN: u64 = 6;
+const TOP_MARGIN: u64 = 40;
+const ROW_HEIGHT: u64 = 34;
+const LINE_HEIGHT: u64 = 18;
+const LETTER_WIDTH: u64 = 7;
 
-/// Draws the operations in findings; without any, the first operations.
+/// The letters of a finding that fit into one line.
+const FINDING_LETTERS: usize = 190;
+
+/// Draws the operations in findings. Without any, it draws the first operations.
 pub fn svg(history: &History, results: &Results) -> String {
-    let involved = results.involved();
-    let pairs = history.pairs().unwrap_or_default();
-    let mut shown: Vec<&Pair<'_>> = pairs.iter().filter(|pair| involved.contains(&pair.id())).collect();
-    if shown.is_empty() {
-        shown = pairs.iter().collect();
+    let shown = select_operations(history, results);
+    let chart = Chart::new(&shown);
+
+    let mut findings = Vec::new();
+    for (checker, verdict) in results.iter() {
+        findings.extend(verdict.findings().iter().map(|finding| format!("{checker} {finding}")));
     }
-    shown.truncate(PICTURE_OPS_MAX);
-    let from = shown.iter().map(|pair| pair.invoke.time_ns).min().unwrap_or(0);
-    let till = shown.iter().map(|pair| pair.done.time_ns).max().unwrap_or(1).max(from + 1);
-    let margin = (till - from) / 20 + 1;
-    let scale = Scale { from: from.saturating_sub(margin), till: till.saturating_add(margin) };
-    let processes: BTreeSet<Process> = shown.iter().map(|pair| pair.invoke.process).collect();
-    let rows: BTreeMap<Process, u64> = processes.into_iter().zip(0..).collect();
-    let chart = TOP + rows.len() as u64 * ROW;
-    let texts: Vec<String> = results
-        .each()
-        .flat_map(|(name, verdict)| verdict.findings().iter().map(move |finding| format!("{name} {finding}")))
-        .collect();
-    let height = chart + 40 + texts.len() as u64 * LINE;
-    let mut out = format!(
+
+    let height = chart.bottom + 40 + findings.len() as u64 * LINE_HEIGHT;
+    let mut svg = format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" width=\"{WIDTH}\" height=\"{height}\" \
          viewBox=\"0 0 {WIDTH} {height}\" font-family=\"sans-serif\" font-size=\"12\">\n\
          <rect width=\"{WIDTH}\" height=\"{height}\" fill=\"#ffffff\"/>\n"
     );
-    for (band_from, band_till, name) in bands(history) {
-        if band_till < scale.from || band_from > scale.till {
-            continue;
-        }
-        let (x, end) = (scale.x(band_from), scale.x(band_till));
-        let width = end.saturating_sub(x).max(2);
-        let name = escape(&name);
-        let _ = writeln!(
-            out,
-            "<g><title>{name}: {band_from} to {band_till} ns</title><rect x=\"{x}\" y=\"{TOP}\" width=\"{width}\" \
-             height=\"{}\" fill=\"#f6d5d5\"/><text x=\"{}\" y=\"{}\" fill=\"#a03030\">{name}</text></g>",
-            chart - TOP,
-            x + 3,
-            TOP - 6
-        );
+
+    for band in bands(history).iter().filter(|band| chart.shows(band)) {
+        svg += &chart.band(band);
     }
-    for (process, row) in &rows {
-        let y = TOP + row * ROW;
-        let _ = writeln!(
-            out,
-            "<line x1=\"{LEFT}\" y1=\"{y}\" x2=\"{WIDTH}\" y2=\"{y}\" stroke=\"#dddddd\"/>\
-             <text x=\"6\" y=\"{}\">{process}</text>",
-            y + 21
-        );
+    for (process, top) in &chart.row_tops {
+        svg += &row(*process, *top);
     }
     for pair in &shown {
-        out.push_str(&bar(pair, &scale, TOP + rows[&pair.invoke.process] * ROW));
+        svg += &chart.bar(pair);
     }
-    let _ = writeln!(
-        out,
-        "<text x=\"{LEFT}\" y=\"{}\" fill=\"#666666\">{} ms</text>\
-         <text x=\"{}\" y=\"{}\" fill=\"#666666\" text-anchor=\"end\">{} ms</text>",
-        chart + 16,
-        milliseconds(scale.from),
-        WIDTH - 6,
-        chart + 16,
-        milliseconds(scale.till)
-    );
-    for (text, line) in texts.iter().zip(1..) {
-        let _ = writeln!(out, "<text x=\"6\" y=\"{}\">{}</text>", chart + 20 + line * LINE, escape(&cut(text, 190)));
+    svg += &chart.time_axis();
+    for (finding, line_number) in findings.iter().zip(1..) {
+        let y = chart.bottom + 20 + line_number * LINE_HEIGHT;
+        svg += &format!("<text x=\"6\" y=\"{y}\">{}</text>\n", escape(&shorten(finding, FINDING_LETTERS)));
     }
-    out.push_str("</svg>\n");
-    out
+
+    svg + "</svg>\n"
 }
 
-struct Scale {
-    from: u64,
-    till: u64,
+fn select_operations<'a>(history: &'a History, results: &Results) -> Vec<Pair<'a>> {
+    let involved = results.involved_ops();
+    let mut pairs = history.pairs().unwrap_or_default();
+
+    if pairs.iter().any(|pair| involved.contains(&pair.id())) {
+        pairs.retain(|pair| involved.contains(&pair.id()));
+    }
+    pairs.truncate(PICTURE_OPS_MAX);
+    pairs
 }
 
-impl Scale {
-    fn x(&self, at_ns: u64) -> u64 {
-        let at = at_ns.clamp(self.from, self.till) - self.from;
-        let all = u128::from(self.till - self.from).max(1);
-        LEFT + u64::try_from(u128::from(at) * u128::from(WIDTH - LEFT - 6) / all).unwrap_or(0)
+/// Where times and clients lie in the picture.
+struct Chart {
+    start_ns: u64,
+    end_ns: u64,
+    row_tops: BTreeMap<Process, u64>,
+    bottom: u64,
+}
+
+impl Chart {
+    /// Makes room for these operations.
+    fn new(pairs: &[Pair<'_>]) -> Self {
+        let first_ns = pairs.iter().map(Pair::invoked_ns).min().unwrap_or(0);
+        let last_ns = pairs.iter().map(|pair| pair.done.time_ns).max().unwrap_or(0).max(first_ns + 1);
+        let margin_ns = (last_ns - first_ns) / 20 + 1;
+
+        let processes: BTreeSet<Process> = pairs.iter().map(|pair| pair.invoke.process).collect();
+        let mut row_tops = BTreeMap::new();
+        let mut bottom = TOP_MARGIN;
+        for process in processes {
+            row_tops.insert(process, bottom);
+            bottom += ROW_HEIGHT;
+        }
+
+        Self {
+            start_ns: first_ns.saturating_sub(margin_ns),
+            end_ns: last_ns.saturating_add(margin_ns),
+            row_tops,
+            bottom,
+        }
+    }
+
+    /// The horizontal position of a time. A time outside the chart lies on its edge.
+    fn x(&self, time_ns: u64) -> u64 {
+        let offset_ns = u128::from(time_ns.clamp(self.start_ns, self.end_ns) - self.start_ns);
+        let span_ns = u128::from(self.end_ns - self.start_ns);
+        let width = u128::from(WIDTH - LEFT_MARGIN - RIGHT_MARGIN);
+        LEFT_MARGIN + (offset_ns * width / span_ns) as u64
+    }
+
+    fn shows(&self, band: &Band) -> bool {
+        band.end_ns >= self.start_ns && band.start_ns <= self.end_ns
+    }
+
+    fn band(&self, band: &Band) -> String {
+        let Band { start_ns, end_ns, .. } = *band;
+        let name = escape(&band.name);
+        let x = self.x(start_ns);
+        let width = self.x(end_ns).saturating_sub(x).max(2);
+
+        format!(
+            "<g><title>{name}: {start_ns} to {end_ns} ns</title>\
+             <rect x=\"{x}\" y=\"{TOP_MARGIN}\" width=\"{width}\" height=\"{height}\" fill=\"#f6d5d5\"/>\
+             <text x=\"{text_x}\" y=\"{text_y}\" fill=\"#a03030\">{name}</text></g>\n",
+            height = self.bottom - TOP_MARGIN,
+            text_x = x + 3,
+            text_y = TOP_MARGIN - 6,
+        )
+    }
+
+    /// The bar of an operation. One of unknown outcome reaches the right edge, since it may take effect at any time.
+    fn bar(&self, pair: &Pair<'_>) -> String {
+        let fill = match pair.done.kind {
+            Kind::Ok | Kind::Invoke => "#bfe3bf",
+            Kind::Fail => "#d9d9d9",
+            Kind::Info => "#f7e0a3",
+        };
+        let x = self.x(pair.invoked_ns());
+        let width = self.x(pair.returned_ns()).saturating_sub(x).max(3);
+        let top = self.row_tops[&pair.invoke.process];
+
+        let description = describe(pair);
+        let letters = (width / LETTER_WIDTH) as usize;
+        let label = if letters < 3 { pair.id().to_string() } else { shorten(&description, letters) };
+
+        let mut tooltip = description;
+        if let Some(node) = &pair.done.node {
+            tooltip += &format!(" on {node}");
+        }
+        if let Some(error) = &pair.done.error {
+            tooltip += &format!(" ({error})");
+        }
+
+        format!(
+            "<g><title>{tooltip}</title>\
+             <rect x=\"{x}\" y=\"{y}\" width=\"{width}\" height=\"{height}\" rx=\"3\" fill=\"{fill}\" \
+             stroke=\"#888888\"/>\
+             <text x=\"{text_x}\" y=\"{text_y}\">{label}</text></g>\n",
+            tooltip = escape(&tooltip),
+            y = top + 5,
+            height = ROW_HEIGHT - 10,
+            text_x = x + 4,
+            text_y = top + 21,
+            label = escape(&label),
+        )
+    }
+
+    fn time_axis(&self) -> String {
+        format!(
+            "<text x=\"{LEFT_MARGIN}\" y=\"{y}\" fill=\"#666666\">{start} ms</text>\
+             <text x=\"{right}\" y=\"{y}\" fill=\"#666666\" text-anchor=\"end\">{end} ms</text>\n",
+            y = self.bottom + 16,
+            right = WIDTH - RIGHT_MARGIN,
+            start = milliseconds(self.start_ns),
+            end = milliseconds(self.end_ns),
+        )
     }
 }
 
-fn bar(pair: &Pair<'_>, scale: &Scale, y: u64) -> String {
-    let (fill, end) = match pair.done.kind {
-        Kind::Ok | Kind::Invoke => ("#bfe3bf", pair.done.time_ns),
-        Kind::Fail => ("#d9d9d9", pair.done.time_ns),
-        // It may take effect at any later time.
-        Kind::Info => ("#f7e0a3", u64::MAX),
-    };
-    let (x, end) = (scale.x(pair.invoke.time_ns), scale.x(end));
-    let width = end.saturating_sub(x).max(3);
-    let text = format!("{} {}", pair.id(), describe(pair));
-    // About seven pixels per letter; the tooltip has the whole text.
-    let room = usize::try_from(width / 7).unwrap_or(0);
-    let label = if room < 3 { pair.id().to_string() } else { cut(&text, room) };
-    let error = pair.done.error.as_ref().map_or(String::new(), |error| format!(" ({error})"));
-    let node = pair.done.node.as_ref().map_or(String::new(), |node| format!(" on {node}"));
+/// The line above a client's row, and its name.
+fn row(process: Process, top: u64) -> String {
     format!(
-        "<g><title>{}</title><rect x=\"{x}\" y=\"{}\" width=\"{width}\" height=\"{}\" rx=\"3\" fill=\"{fill}\" \
-         stroke=\"#888888\"/><text x=\"{}\" y=\"{}\">{}</text></g>\n",
-        escape(&format!("{text}{node}{error}")),
-        y + 5,
-        ROW - 10,
-        x + 4,
-        y + 21,
-        escape(&label)
+        "<line x1=\"{LEFT_MARGIN}\" y1=\"{top}\" x2=\"{WIDTH}\" y2=\"{top}\" stroke=\"#dddddd\"/>\
+         <text x=\"6\" y=\"{text_y}\">{process}</text>\n",
+        text_y = top + 21,
     )
 }
 
-/// An operation's request and response.
+/// An operation in one line, such as `4 read -> 5` or `7 add 1 unknown`.
 fn describe(pair: &Pair<'_>) -> String {
-    let line = |op: &Op| {
-        let mut text = Vec::new();
-        let mut one = History::default();
-        one.push(op.clone());
-        crate::history::file::write(&one, crate::history::file::Form::Plain, &mut text)
-            .expect("memory takes every byte");
-        let text = String::from_utf8(text).unwrap_or_default();
-        let value = crate::edn::parse(&text).map(|line| line.get("value").clone()).unwrap_or(crate::edn::Edn::Nil);
-        (value, op.value.f().to_owned())
-    };
-    let (asked, f) = line(pair.invoke);
-    let (heard, _) = line(pair.done);
-    let answer = if asked == heard { String::new() } else { format!(" -> {heard}") };
-    let asked = if asked == crate::edn::Edn::Nil { String::new() } else { format!(" {asked}") };
-    let kind = match pair.done.kind {
-        Kind::Fail => " refused",
-        Kind::Info => " unknown",
-        _ => "",
-    };
-    format!("{f}{asked}{answer}{kind}")
+    let argument = value_to_edn(&pair.invoke.value, Form::Plain);
+    let result = value_to_edn(&pair.done.value, Form::Plain);
+
+    let mut text = format!("{} {}", pair.id(), pair.invoke.value.function());
+    if argument != Edn::Nil {
+        text += &format!(" {argument}");
+    }
+    if result != argument {
+        text += &format!(" -> {result}");
+    }
+    match pair.done.kind {
+        Kind::Fail => text + " refused",
+        Kind::Info => text + " unknown",
+        Kind::Ok | Kind::Invoke => text,
+    }
 }
 
-/// Start, end and name of each fault. A fault `x` ends with `heal`, `stop-x` or `heal-x`, otherwise with the next line of the
-/// same name.
-pub fn bands(history: &History) -> Vec<(u64, u64, String)> {
-    let lines: Vec<&Op> = history.nemesis().collect();
+/// The time during which one fault lasted.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Band {
+    /// When it was injected.
+    pub start_ns: u64,
+    /// When it was healed.
+    pub end_ns: u64,
+    /// Its function in the history.
+    pub name: String,
+}
+
+/// The faults of a history.
+///
+/// A fault `x` lasts until the next `heal`, `heal-x` or `stop-x`. Jepsen records a fault in two lines in a row, before
+/// and after it injects it. If nothing heals a fault, it ends with its last line.
+pub fn bands(history: &History) -> Vec<Band> {
+    let mut lines = history.faults().peekable();
+
     let mut bands = Vec::new();
-    let mut own: BTreeSet<u64> = BTreeSet::new();
-    for (place, op) in lines.iter().enumerate() {
-        let f = op.value.f();
-        let ends = f == "heal" || f.starts_with("heal-") || f.starts_with("stop-");
-        if ends || own.contains(&op.index) {
+    while let Some(first_line) = lines.next() {
+        let name = first_line.value.function();
+        if name == "heal" || healed_fault(name).is_some() {
             continue;
         }
-        let rest = &lines[place + 1..];
-        let completion = rest.first().filter(|next| next.value.f() == f);
-        if let Some(completion) = completion {
-            own.insert(completion.index);
-        }
-        let end = rest.iter().find(|next| {
-            let next = next.value.f();
-            next == "heal" || next.strip_prefix("heal-").or(next.strip_prefix("stop-")) == Some(f)
-        });
-        let end = end.or(completion).map_or(op.time_ns, |end| end.time_ns);
-        bands.push((op.time_ns, end, f.to_owned()));
+
+        let last_line = lines.next_if(|next| next.value.function() == name).unwrap_or(first_line);
+        let end = lines.clone().find(|later| heals(later, name)).unwrap_or(last_line);
+        bands.push(Band { start_ns: first_line.time_ns, end_ns: end.time_ns, name: name.to_owned() });
     }
     bands
+}
+
+fn heals(line: &Op, fault: &str) -> bool {
+    let function = line.value.function();
+    function == "heal" || healed_fault(function) == Some(fault)
+}
+
+/// The `x` of `heal-x` or `stop-x`.
+fn healed_fault(function: &str) -> Option<&str> {
+    function.strip_prefix("heal-").or(function.strip_prefix("stop-"))
 }
 
 fn milliseconds(ns: u64) -> String {
     format!("{}.{:03}", ns / 1_000_000, ns / 1_000 % 1_000)
 }
 
-fn cut(text: &str, letters: usize) -> String {
+/// Cuts a text to so many letters, of which the last is an ellipsis.
+fn shorten(text: &str, letters: usize) -> String {
     if text.chars().count() <= letters {
         return text.to_owned();
     }
@@ -187,32 +260,32 @@ fn cut(text: &str, letters: usize) -> String {
 
 /// Escapes a text for XML. Control characters except line ends become spaces.
 pub fn escape(text: &str) -> String {
-    let mut out = String::with_capacity(text.len());
+    let mut escaped = String::with_capacity(text.len());
     for letter in text.chars() {
         match letter {
-            '&' => out.push_str("&amp;"),
-            '<' => out.push_str("&lt;"),
-            '>' => out.push_str("&gt;"),
-            '"' => out.push_str("&quot;"),
-            letter if letter.is_control() && letter != '\n' => out.push(' '),
-            letter => out.push(letter),
+            '&' => escaped.push_str("&amp;"),
+            '<' => escaped.push_str("&lt;"),
+            '>' => escaped.push_str("&gt;"),
+            '"' => escaped.push_str("&quot;"),
+            letter if letter.is_control() && letter != '\n' => escaped.push(' '),
+            letter => escaped.push(letter),
         }
     }
-    out
+    escaped
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::edn::Edn;
     use crate::history::value::{Set, Value};
     use crate::verdict::{Finding, Verdict};
 
     #[test]
     fn the_picture_shows_operations_in_findings_and_faults() {
         let mut history = History::default();
-        let fault =
-            |at, f: &str| Op::new(at, Kind::Info, Process::Nemesis, Value::Other { f: f.into(), value: Edn::Nil });
+        let fault = |at, f: &str| {
+            Op::new(at, Kind::Info, Process::Nemesis, Value::Other { function: f.into(), value: Edn::Nil })
+        };
         let add = |element| Value::Set(Set::Add(element));
         history.push(Op::new(1_000_000, Kind::Invoke, Process::Client(0), add(1)));
         history.push(fault(2_000_000, "partition"));
@@ -221,9 +294,9 @@ mod tests {
         history.push(Op::new(4_000_000, Kind::Invoke, Process::Client(1), add(2)));
         history.push(Op::new(5_000_000, Kind::Ok, Process::Client(1), add(2)));
         history.push(fault(6_000_000, "heal"));
-        assert_eq!(bands(&history), [(2_000_000, 6_000_000, "partition".to_owned())]);
+        assert_eq!(bands(&history), [Band { start_ns: 2_000_000, end_ns: 6_000_000, name: "partition".into() }]);
         let mut results = Results::default();
-        results.note("set", Verdict::of(vec![Finding::new("lost", "1 < 2 & gone", [0])]));
+        results.add("set", Verdict::of(vec![Finding::new("lost", "1 < 2 & gone", [0])]));
         let picture = svg(&history, &results);
         for wanted in ["0 add 1 unknown", "client 0", ">partition<", "set lost: 1 &lt; 2 &amp; gone", "</svg>"] {
             assert!(picture.contains(wanted), "{wanted} is missing:\n{picture}");

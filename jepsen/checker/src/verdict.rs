@@ -21,6 +21,14 @@ impl Finding {
     pub fn new(rule: &str, text: impl Into<String>, ops: impl IntoIterator<Item = u64>) -> Self {
         Self { rule: rule.to_owned(), text: text.into(), ops: ops.into_iter().collect() }
     }
+
+    fn to_edn(&self) -> Edn {
+        Edn::map([
+            ("rule", Edn::text(&self.rule)),
+            ("text", Edn::text(&self.text)),
+            ("ops", Edn::Vector(self.ops.iter().copied().map(Edn::from).collect())),
+        ])
+    }
 }
 
 impl fmt::Display for Finding {
@@ -42,23 +50,9 @@ pub enum Verdict {
 }
 
 impl Verdict {
-    /// `Valid` without findings, otherwise `Invalid` with at most [`FINDINGS_MAX`] of them, the first ones of each rule.
+    /// Returns `Valid` if there are no findings, and otherwise `Invalid` with at most [`FINDINGS_MAX`] of them.
     pub fn of(findings: Vec<Finding>) -> Self {
-        if findings.is_empty() {
-            return Self::Valid;
-        }
-        // Many findings of one rule must not hide another rule.
-        let mut seen: BTreeMap<String, usize> = BTreeMap::new();
-        let mut ranked: Vec<(usize, usize, Finding)> = Vec::new();
-        for (place, finding) in findings.into_iter().enumerate() {
-            let nth = seen.entry(finding.rule.clone()).or_insert(0);
-            *nth += 1;
-            ranked.push((*nth, place, finding));
-        }
-        ranked.sort_by_key(|(nth, place, _)| (*nth, *place));
-        ranked.truncate(FINDINGS_MAX);
-        ranked.sort_by_key(|(_, place, _)| *place);
-        Self::Invalid(ranked.into_iter().map(|(_, _, finding)| finding).collect())
+        if findings.is_empty() { Self::Valid } else { Self::Invalid(select_findings(findings)) }
     }
 
     /// The worse of two verdicts, with the findings or reasons of both.
@@ -98,18 +92,38 @@ impl Verdict {
                 ("valid?", Edn::keyword("unknown")),
                 ("why", Edn::Vector(why.iter().map(Edn::text).collect())),
             ]),
-            Self::Invalid(findings) => {
-                let findings = findings.iter().map(|finding| {
-                    Edn::map([
-                        ("rule", Edn::text(&finding.rule)),
-                        ("text", Edn::text(&finding.text)),
-                        ("ops", Edn::Vector(finding.ops.iter().map(|&op| op.into()).collect())),
-                    ])
-                });
-                Edn::map([("valid?", Edn::Bool(false)), ("findings", Edn::Vector(findings.collect()))])
-            }
+            Self::Invalid(findings) => Edn::map([
+                ("valid?", Edn::Bool(false)),
+                ("findings", Edn::Vector(findings.iter().map(Finding::to_edn).collect())),
+            ]),
         }
     }
+}
+
+/// Keeps at most [`FINDINGS_MAX`] findings, in their order.
+///
+/// Many findings of one rule must not hide another rule. So it takes the first finding of every rule, then the second
+/// of every rule, and so on.
+fn select_findings(findings: Vec<Finding>) -> Vec<Finding> {
+    struct Ranked {
+        rank_in_rule: usize,
+        position: usize,
+        finding: Finding,
+    }
+
+    let mut counts_by_rule: BTreeMap<String, usize> = BTreeMap::new();
+    let mut all = Vec::new();
+    for (position, finding) in findings.into_iter().enumerate() {
+        let count = counts_by_rule.entry(finding.rule.clone()).or_default();
+        *count += 1;
+        all.push(Ranked { rank_in_rule: *count, position, finding });
+    }
+
+    all.sort_by_key(|ranked| (ranked.rank_in_rule, ranked.position));
+    all.truncate(FINDINGS_MAX);
+
+    all.sort_by_key(|ranked| ranked.position);
+    all.into_iter().map(|ranked| ranked.finding).collect()
 }
 
 impl FromIterator<Verdict> for Verdict {
@@ -123,8 +137,8 @@ impl FromIterator<Verdict> for Verdict {
 pub struct Results(BTreeMap<String, Verdict>);
 
 impl Results {
-    /// Adds a verdict of the checker `name`.
-    pub fn note(&mut self, name: &str, verdict: Verdict) {
+    /// Adds a verdict of the checker `name`, and combines it with that checker's earlier ones.
+    pub fn add(&mut self, name: &str, verdict: Verdict) {
         let before = self.0.remove(name).unwrap_or_default();
         self.0.insert(name.to_owned(), before.and(verdict));
     }
@@ -135,22 +149,20 @@ impl Results {
     }
 
     /// Each checker's verdict, by its name.
-    pub fn each(&self) -> impl Iterator<Item = (&str, &Verdict)> {
+    pub fn iter(&self) -> impl Iterator<Item = (&str, &Verdict)> {
         self.0.iter().map(|(name, verdict)| (name.as_str(), verdict))
     }
 
-    /// The operations in findings.
-    pub fn involved(&self) -> BTreeSet<u64> {
+    /// The indexes of all operations that a finding names.
+    pub fn involved_ops(&self) -> BTreeSet<u64> {
         self.0.values().flat_map(Verdict::findings).flat_map(|finding| finding.ops.iter().copied()).collect()
     }
 
-    /// The content of `results.edn`: `{:valid? true|false|:unknown, :checkers {...}}`.
-    ///
-    /// - Source: Jepsen's file of the same name.
+    /// The content of `results.edn`, after Jepsen's file of that name: `{:valid? true|false|:unknown, :checkers {...}}`.
     pub fn to_edn(&self) -> Edn {
-        let checkers = self.0.iter().map(|(name, verdict)| (Edn::keyword(name), verdict.to_edn()));
-        let all = self.verdict().to_edn();
-        Edn::map([("valid?", all.get("valid?").clone()), ("checkers", Edn::Map(checkers.collect()))])
+        let validity = self.verdict().to_edn().get("valid?").clone();
+        let checkers = Edn::map(self.iter().map(|(name, verdict)| (name, verdict.to_edn())));
+        Edn::map([("valid?", validity), ("checkers", checkers)])
     }
 }
 
@@ -164,13 +176,13 @@ mod tests {
         let open = || Verdict::Unknown(vec!["too many states".into()]);
         let mut results = Results::default();
         assert_eq!(results.to_edn().to_string(), "{:checkers {}, :valid? true}");
-        results.note("revision", Verdict::Valid);
-        results.note("serializable", open());
+        results.add("revision", Verdict::Valid);
+        results.add("serializable", open());
         assert_eq!(results.verdict(), open());
         assert_eq!(*results.to_edn().get("valid?"), Edn::keyword("unknown"));
-        results.note("revision", bad());
+        results.add("revision", bad());
         assert_eq!(results.verdict(), bad());
-        assert_eq!(results.involved(), BTreeSet::from([4, 7]));
+        assert_eq!(results.involved_ops(), BTreeSet::from([4, 7]));
         let text = results.to_edn().to_string();
         assert!(text.contains(":revision {:findings [{:ops [4 7], :rule \"K3\", :text \"went back\"}]"), "{text}");
         assert_eq!([open(), bad(), Verdict::Valid].into_iter().collect::<Verdict>(), bad());

@@ -50,13 +50,14 @@ fn verdicts(path: &Path, text: &str) -> (History, Results) {
     let int = |name: &str| run.get(name).unsigned();
     let evidence = Evidence {
         streams: &streams,
-        hashes: (!hashes.is_empty()).then_some((&hashes, &members)),
+        hashes: (!hashes.is_empty()).then_some(&hashes),
+        members: &members,
         leases: Bounds { late_ns: 3_000_000_000, leaderless_ns: vec![] },
         ending: Ending { healed_ns: int("watch-healed"), catch_up_ns: 100 },
-        ..Evidence::of(&history)
+        ..Evidence::new(&history)
     };
     let mut results = judge(&evidence).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
-    results.note("logs", logs::check("n1", log.as_bytes(), &["asked for"]).expect("memory is readable"));
+    results.add("logs", logs::check("n1", log.as_bytes(), &["asked for"]).expect("memory is readable"));
     if let Some(ended_ns) = int("ended") {
         let facts = stats::Run {
             effects: int("effects").unwrap_or(5),
@@ -65,7 +66,7 @@ fn verdicts(path: &Path, text: &str) -> (History, Results) {
             judged: int("judged").unwrap_or(100),
             unknown: int("unknown").unwrap_or(0),
         };
-        results.note("stats", stats::check(&history, &facts, &stats::Wanted::default()).expect("a history"));
+        results.add("stats", stats::check(&history, &facts, &stats::Wanted::default()).expect("a history"));
     }
     (history, results)
 }
@@ -84,13 +85,13 @@ fn good_histories_pass_and_bad_ones_break_the_expected_rule() {
         let rule = rule.trim_end_matches(':');
         let (history, results) = verdicts(&path, &text);
         let found = results
-            .each()
+            .iter()
             .any(|(name, verdict)| name == checker && verdict.findings().iter().any(|finding| finding.rule == rule));
         if !found {
             wrong.push(format!("{}: wanted {checker} {rule}, found {}", path.display(), results.to_edn()));
         }
         // No other checker may refuse it, except those after a plus in the first line.
-        for (name, verdict) in results.each().filter(|(name, verdict)| *name != checker && !verdict.is_valid()) {
+        for (name, verdict) in results.iter().filter(|(name, verdict)| *name != checker && !verdict.is_valid()) {
             if !first.contains(&format!("+{name}")) {
                 wrong.push(format!("{}: {name} objects too: {verdict:?}", path.display()));
             }

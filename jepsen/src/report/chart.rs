@@ -1,7 +1,7 @@
 //! One run as a picture: successful requests per second, their latency, and bands for the faults.
 
 use super::run::{Load, SECOND_NS};
-use mechi_checker::timeline::escape;
+use mechi_checker::timeline::{Band, escape};
 use std::fmt::Write;
 
 const WIDTH: u64 = 900;
@@ -29,7 +29,7 @@ pub(super) fn svg(load: &Load) -> String {
         h = TOP + HEIGHT + BOTTOM
     );
     let mut row = 0;
-    for (from, till, name) in &load.bands {
+    for Band { start_ns: from, end_ns: till, name } in &load.bands {
         let (left, right) = (x(*from), x(*till));
         let width = right.saturating_sub(left).max(2);
         let name = escape(name);

@@ -121,7 +121,7 @@ fn service(runs: &[Run], out: &mut String) {
     );
     for run in runs.iter().filter(|run| !run.load.requests.is_empty()) {
         let load = &run.load;
-        let first = load.bands.first().map_or_else(|| load.end_ns(), |(from, ..)| *from);
+        let first = load.bands.first().map_or_else(|| load.end_ns(), |band| band.start_ns);
         let healed = run.facts.get("healed").unsigned().unwrap_or_else(|| load.end_ns()).max(first);
         let ms = |ns: u64| format!("{}.{} ms", ns / 1_000_000, ns / 100_000 % 10);
         let row = |from: u64, till: u64| {

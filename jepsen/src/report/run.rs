@@ -44,7 +44,7 @@ pub(super) struct Load {
     /// Start, duration and success of each request.
     pub(super) requests: Vec<(u64, u64, bool)>,
     /// Start, end and name of each fault.
-    pub(super) bands: Vec<(u64, u64, String)>,
+    pub(super) bands: Vec<timeline::Band>,
 }
 
 impl Run {

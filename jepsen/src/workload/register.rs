@@ -6,7 +6,7 @@ use crate::client::{Client, Outcome};
 use crate::recorder::Done;
 use mechi_checker::history::Kind;
 use mechi_checker::history::store::{Request, Response};
-use mechi_checker::history::value::{Register, RegisterCall, Seen, Value};
+use mechi_checker::history::value::{Register, RegisterCall, RegisterState, Value};
 use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mvccpb::KeyValue;
 use pb::response_op::Response as AnswerOp;
@@ -61,7 +61,7 @@ impl Work for Registers {
             let call = match (what, state.known.get(&key)) {
                 (0..4, _) => RegisterCall::Read,
                 (4..7, _) | (_, None) => RegisterCall::Write(value),
-                (_, Some(old)) => RegisterCall::Cas(*old, value),
+                (_, Some(old)) => RegisterCall::Cas { from: *old, to: value },
             };
             (key, call)
         };
@@ -74,7 +74,7 @@ impl Work for Registers {
 }
 
 /// Runs and records one operation on a register; `None` if it failed.
-pub(super) async fn call_one(client: &mut Client, key: i64, call: RegisterCall) -> Option<Seen> {
+pub(super) async fn call_one(client: &mut Client, key: i64, call: RegisterCall) -> Option<RegisterState> {
     let name = format!("{PREFIX}{key}");
     let value = |seen| Value::Register(Register { key, call, seen });
     client.begin(value(None));
@@ -87,7 +87,7 @@ pub(super) async fn call_one(client: &mut Client, key: i64, call: RegisterCall) 
                 _ => None,
             })
         }
-        RegisterCall::Cas(from, to) => {
+        RegisterCall::Cas { from, to } => {
             let ask = pb::PutRequest { prev_kv: true, ..put(name.clone(), to.to_string()) };
             let done = txn(client, vec![has_value(name, from.to_string())], vec![op_put(ask)], vec![]).await;
             match done {
@@ -109,24 +109,24 @@ pub(super) async fn call_one(client: &mut Client, key: i64, call: RegisterCall) 
         Err(why) => {
             client.end(Done::because(kind, value(None), why));
             // A failed comparison is an answer, too.
-            (refused && kind == Kind::Fail).then_some(Seen { value: None, version: None, mod_revision: None })
+            (refused && kind == Kind::Fail).then_some(RegisterState { value: None, version: None, mod_revision: None })
         }
     }
 }
 
-fn seen_by_read(answer: &pb::RangeResponse) -> Option<Seen> {
+fn seen_by_read(answer: &pb::RangeResponse) -> Option<RegisterState> {
     match answer.kvs.first() {
-        Some(kv) => Some(Seen {
+        Some(kv) => Some(RegisterState {
             value: Some(number(&kv.value)?),
             version: Some(kv.version),
             mod_revision: Some(kv.mod_revision),
         }),
-        None => Some(Seen { value: None, version: None, mod_revision: None }),
+        None => Some(RegisterState { value: None, version: None, mod_revision: None }),
     }
 }
 
 /// A register's state after a write, from the response.
-fn written(value: i64, before: Option<&KeyValue>, revision: i64) -> Seen {
+fn written(value: i64, before: Option<&KeyValue>, revision: i64) -> RegisterState {
     let version = before.map_or(0, |before| before.version) + 1;
-    Seen { value: Some(value), version: Some(version), mod_revision: Some(revision) }
+    RegisterState { value: Some(value), version: Some(version), mod_revision: Some(revision) }
 }

@@ -1,4 +1,6 @@
-//! etcd's messages as EDN maps. Fields with their default value are omitted; of a header, only the revision is kept.
+//! Converts etcd's messages to EDN maps, and back.
+//!
+//! A map omits the fields that have their default value, and keeps only the revision of a header.
 
 use crate::edn::Edn;
 use bytes::Bytes;
@@ -8,57 +10,97 @@ use pb::compare::TargetUnion;
 
 /// A value that can be written to a history and read back.
 pub trait Codec: Sized {
-    /// Writes it.
+    /// Converts the value to EDN.
     fn write(&self) -> Edn;
 
-    /// Reads it.
+    /// Converts EDN to a value, or says what is wrong with it.
     fn read(edn: &Edn) -> Result<Self, String>;
 }
 
-macro_rules! scalars {
-    ($($type:ty, $wanted:literal, $write:expr, $read:expr;)*) => {$(
-        impl Codec for $type {
-            fn write(&self) -> Edn {
-                $write(self.clone())
-            }
+fn mismatch(edn: &Edn, wanted: &str) -> String {
+    format!("is {edn}, wanted {wanted}")
+}
 
-            fn read(edn: &Edn) -> Result<Self, String> {
-                $read(edn).ok_or_else(|| format!("is {edn}, wanted {}", $wanted))
-            }
+impl Codec for i64 {
+    fn write(&self) -> Edn {
+        Edn::from(*self)
+    }
+
+    fn read(edn: &Edn) -> Result<Self, String> {
+        edn.int().ok_or_else(|| mismatch(edn, "an integer"))
+    }
+}
+
+impl Codec for i32 {
+    fn write(&self) -> Edn {
+        Edn::from(i64::from(*self))
+    }
+
+    fn read(edn: &Edn) -> Result<Self, String> {
+        edn.int().and_then(|int| int.try_into().ok()).ok_or_else(|| mismatch(edn, "an integer of 32 bits"))
+    }
+}
+
+impl Codec for bool {
+    fn write(&self) -> Edn {
+        Edn::Bool(*self)
+    }
+
+    fn read(edn: &Edn) -> Result<Self, String> {
+        match edn {
+            Edn::Bool(flag) => Ok(*flag),
+            _ => Err(mismatch(edn, "true or false")),
         }
-    )*};
+    }
 }
 
-scalars! {
-    i64, "an integer", Edn::from, Edn::int;
-    i32, "an integer of 32 bits", |int| i64::from(int).write(), |edn: &Edn| edn.int()?.try_into().ok();
-    bool, "true or false", Edn::Bool, |edn| [false, true].into_iter().find(|flag| &flag.write() == edn);
-    String, "a text", Edn::Str, |edn: &Edn| edn.name().map(str::to_owned);
-    pb::ResponseHeader, "an integer", |it: Self| it.revision.write(), |edn: &Edn| super::store::header(edn.int()?);
+impl Codec for String {
+    fn write(&self) -> Edn {
+        Edn::text(self)
+    }
+
+    fn read(edn: &Edn) -> Result<Self, String> {
+        edn.name().map(str::to_owned).ok_or_else(|| mismatch(edn, "a text"))
+    }
 }
 
-/// Text if it is UTF-8, otherwise `{:hex "..."}`.
+impl Codec for pb::ResponseHeader {
+    fn write(&self) -> Edn {
+        self.revision.write()
+    }
+
+    fn read(edn: &Edn) -> Result<Self, String> {
+        Ok(Self { revision: i64::read(edn)?, ..Self::default() })
+    }
+}
+
+/// Bytes are a text if they are UTF-8, and `{:hex "..."}` otherwise.
 impl Codec for Bytes {
     fn write(&self) -> Edn {
-        match std::str::from_utf8(self) {
-            Ok(text) => Edn::text(text),
-            Err(_) => Edn::map([("hex", Edn::Str(self.iter().map(|byte| format!("{byte:02x}")).collect()))]),
+        if let Ok(text) = std::str::from_utf8(self) {
+            return Edn::text(text);
         }
+        let hex: String = self.iter().map(|byte| format!("{byte:02x}")).collect();
+        Edn::map([("hex", Edn::Str(hex))])
     }
 
     fn read(edn: &Edn) -> Result<Self, String> {
         if let Edn::Str(text) = edn {
             return Ok(Bytes::copy_from_slice(text.as_bytes()));
         }
-        let hex = edn.get("hex").name().filter(|hex| hex.is_ascii() && hex.len() % 2 == 0);
-        let bytes = hex.and_then(|hex| {
-            (0..hex.len())
-                .step_by(2)
-                .map(|at| u8::from_str_radix(&hex[at..at + 2], 16).ok())
-                .collect::<Option<Vec<u8>>>()
-        });
-        bytes.map(Bytes::from).ok_or_else(|| format!("{edn} is neither a text nor {{:hex \"...\"}}"))
+        let bytes = edn.get("hex").name().and_then(decode_hex);
+        bytes.ok_or_else(|| format!("{edn} is neither a text nor {{:hex \"...\"}}"))
     }
+}
+
+/// Decodes pairs of hexadecimal digits.
+pub fn decode_hex(hex: &str) -> Option<Bytes> {
+    let mut bytes = Vec::with_capacity(hex.len() / 2);
+    for offset in (0..hex.len()).step_by(2) {
+        let digits = hex.get(offset..offset + 2)?;
+        bytes.push(u8::from_str_radix(digits, 16).ok()?);
+    }
+    Some(bytes.into())
 }
 
 impl<T: Codec> Codec for Option<T> {
@@ -67,7 +109,10 @@ impl<T: Codec> Codec for Option<T> {
     }
 
     fn read(edn: &Edn) -> Result<Self, String> {
-        (*edn != Edn::Nil).then(|| T::read(edn)).transpose()
+        match edn {
+            Edn::Nil => Ok(None),
+            _ => T::read(edn).map(Some),
+        }
     }
 }
 
@@ -77,7 +122,8 @@ impl<T: Codec> Codec for Vec<T> {
     }
 
     fn read(edn: &Edn) -> Result<Self, String> {
-        edn.items().ok_or_else(|| format!("is {edn}, wanted a vector"))?.iter().map(T::read).collect()
+        let items = edn.items().ok_or_else(|| mismatch(edn, "a vector"))?;
+        items.iter().map(T::read).collect()
     }
 }
 
@@ -85,11 +131,13 @@ fn is_default(edn: &Edn) -> bool {
     [Edn::Nil, Edn::from(0_i64), Edn::Bool(false), Edn::text(""), Edn::Vector(Vec::new())].contains(edn)
 }
 
-fn field<T: Codec + Default>(map: &Edn, name: &str) -> Result<T, String> {
-    Ok(Option::read(map.get(name)).map_err(|why| format!(":{name} {why}"))?.unwrap_or_default())
+/// Reads one field of a message. A missing key means the default value.
+fn read_field<T: Codec + Default>(map: &Edn, key: &str) -> Result<T, String> {
+    let value = Option::<T>::read(map.get(key)).map_err(|error| format!(":{key} {error}"))?;
+    Ok(value.unwrap_or_default())
 }
 
-/// Maps the fields of each message to keys.
+/// Implements [`Codec`] for messages, given the map's key for each field.
 macro_rules! messages {
     ($($type:ty { $($field:ident: $key:literal),* })*) => {$(
         impl Codec for $type {
@@ -99,14 +147,16 @@ macro_rules! messages {
             }
 
             fn read(edn: &Edn) -> Result<Self, String> {
-                Ok(Self { $($field: field(edn, $key)?),* })
+                Ok(Self { $($field: read_field(edn, $key)?),* })
             }
         }
     )*};
 }
 
 messages! {
-    KeyValue { key: "key", value: "value", create_revision: "create", mod_revision: "mod", version: "version", lease: "lease" }
+    KeyValue {
+        key: "key", value: "value", create_revision: "create", mod_revision: "mod", version: "version", lease: "lease"
+    }
     pb::RangeRequest {
         key: "key", range_end: "end", limit: "limit", revision: "revision", sort_order: "sort-order",
         sort_target: "sort-target", serializable: "serializable", keys_only: "keys-only", count_only: "count-only",
@@ -136,7 +186,7 @@ messages! {
     pb::LeaseTimeToLiveResponse { header: "revision", id: "id", ttl: "ttl", granted_ttl: "granted", keys: "keys" }
 }
 
-/// An operation of a transaction is `[:put {...}]`, or nil.
+/// Implements [`Codec`] for an operation of a transaction. It is written like `[:put {...}]`, or as nil if it is empty.
 macro_rules! operations {
     ($type:ty, $field:ident, $oneof:ty { $($variant:ident: $name:literal),* }) => {
         impl Codec for $type {
@@ -144,14 +194,16 @@ macro_rules! operations {
                 type Oneof = $oneof;
                 match &self.$field {
                     None => Edn::Nil,
-                    $(Some(Oneof::$variant(it)) => Edn::Vector(vec![Edn::keyword($name), it.write()]),)*
+                    $(Some(Oneof::$variant(message)) => Edn::Vector(vec![Edn::keyword($name), message.write()]),)*
                 }
             }
 
             fn read(edn: &Edn) -> Result<Self, String> {
                 let $field = match edn.items() {
                     None if *edn == Edn::Nil => None,
-                    $(Some([f, it]) if f.name() == Some($name) => Some(<$oneof>::$variant(Codec::read(it)?)),)*
+                    $(Some([name, message]) if name.name() == Some($name) => {
+                        Some(<$oneof>::$variant(Codec::read(message)?))
+                    })*
                     _ => return Err(format!("{edn} is no operation of a transaction")),
                 };
                 Ok(Self { $field })
@@ -181,26 +233,31 @@ operations!(
     }
 );
 
+/// The operand of a comparison is a map with one entry, like `{:version 3}`.
 impl Codec for TargetUnion {
     fn write(&self) -> Edn {
-        Edn::map([match self {
-            Self::Version(it) => ("version", it.write()),
-            Self::CreateRevision(it) => ("create", it.write()),
-            Self::ModRevision(it) => ("mod", it.write()),
-            Self::Lease(it) => ("lease", it.write()),
-            Self::Value(it) => ("value", it.write()),
-        }])
+        let entry = match self {
+            Self::Version(version) => ("version", version.write()),
+            Self::CreateRevision(revision) => ("create", revision.write()),
+            Self::ModRevision(revision) => ("mod", revision.write()),
+            Self::Lease(lease) => ("lease", lease.write()),
+            Self::Value(value) => ("value", value.write()),
+        };
+        Edn::map([entry])
     }
 
     fn read(edn: &Edn) -> Result<Self, String> {
-        let first = if let Edn::Map(map) = edn { map.iter().next() } else { None };
-        match first.map(|(name, value)| (name.name(), value)) {
-            Some((Some("version"), it)) => Codec::read(it).map(Self::Version),
-            Some((Some("create"), it)) => Codec::read(it).map(Self::CreateRevision),
-            Some((Some("mod"), it)) => Codec::read(it).map(Self::ModRevision),
-            Some((Some("lease"), it)) => Codec::read(it).map(Self::Lease),
-            Some((Some("value"), it)) => Codec::read(it).map(Self::Value),
-            _ => Err(format!("{edn} cannot be compared")),
+        let invalid = || format!("{edn} cannot be compared");
+        let Edn::Map(map) = edn else { return Err(invalid()) };
+        let (target, operand) = map.first_key_value().ok_or_else(invalid)?;
+
+        match target.name() {
+            Some("version") => Codec::read(operand).map(Self::Version),
+            Some("create") => Codec::read(operand).map(Self::CreateRevision),
+            Some("mod") => Codec::read(operand).map(Self::ModRevision),
+            Some("lease") => Codec::read(operand).map(Self::Lease),
+            Some("value") => Codec::read(operand).map(Self::Value),
+            _ => Err(invalid()),
         }
     }
 }

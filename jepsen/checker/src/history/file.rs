@@ -1,9 +1,16 @@
 //! Reads and writes histories: one map per line, with the keys in Jepsen's usual order.
+//!
+//! ```text
+//! {:index 0, :time 0, :type :invoke, :process 0, :f :read, :value nil, :key 9}
+//! {:index 1, :time 5, :type :ok, :process 0, :f :read, :value 5, :key 9, :node "n2", :revision 881}
+//! {:index 2, :time 13, :type :info, :process :nemesis, :f :kill, :value {"n1" :killed}}
+//! ```
 
 use super::store::{Request, Response};
-use super::value::{Election, Lock, Register, RegisterCall, Seen, Set, Value};
+use super::value::{Election, Lock, Register, RegisterCall, RegisterState, Set, Value};
 use super::{History, Kind, Op, Process};
 use crate::edn::{Edn, read_lines};
+use std::collections::BTreeSet;
 use std::io::{self, BufRead, Write};
 
 /// How operations on registers are written.
@@ -19,10 +26,13 @@ pub enum Form {
 
 /// Writes a history.
 pub fn write(history: &History, form: Form, out: &mut impl Write) -> io::Result<()> {
-    history.ops().iter().try_for_each(|op| writeln!(out, "{}", line(op, form)))
+    for op in history.ops() {
+        writeln!(out, "{}", line(op, form))?;
+    }
+    Ok(())
 }
 
-/// One operation as a line without a line break.
+/// Formats one line, without its line break.
 pub fn line(op: &Op, form: Form) -> String {
     let kind = match op.kind {
         Kind::Invoke => "invoke",
@@ -34,101 +44,133 @@ pub fn line(op: &Op, form: Form) -> String {
         Process::Client(number) => Edn::from(number),
         Process::Nemesis => Edn::keyword("nemesis"),
     };
-    let value = value_to_edn(&op.value, form);
-    let f = if form == Form::Transactions && matches!(op.value, Value::Register(_)) { "txn" } else { op.value.f() };
-    let mut line = format!(
-        "{{:index {}, :time {}, :type :{kind}, :process {process}, :f :{f}, :value {value}",
-        op.index, op.time_ns
-    );
-    let mut more = |name: &str, value: Edn| {
-        if value != Edn::Nil {
-            line.push_str(&format!(", :{name} {value}"));
-        }
+    let function = match (&op.value, form) {
+        (Value::Register(_), Form::Transactions) => "txn",
+        (value, _) => value.function(),
     };
-    if let Value::Register(register) = &op.value {
-        if form == Form::Plain {
-            more("key", register.key.into());
-        }
-        if let Some(seen) = &register.seen {
-            more("version", seen.version.into());
-            more("mod-revision", seen.mod_revision.into());
+    let value = value_to_edn(&op.value, form);
+
+    // `Edn::Map` would sort the keys, so the line is formatted by hand.
+    let Op { index, time_ns, .. } = op;
+    let mut line =
+        format!("{{:index {index}, :time {time_ns}, :type :{kind}, :process {process}, :f :{function}, :value {value}");
+    for (key, value) in optional_fields(op, form) {
+        if value != Edn::Nil {
+            line.push_str(&format!(", :{key} {value}"));
         }
     }
-    more("node", op.node.as_ref().map_or(Edn::Nil, Edn::text));
-    more("revision", op.revision.into());
-    more("raft-term", op.raft_term.map_or(Edn::Nil, Edn::from));
-    more("error", op.error.as_ref().map_or(Edn::Nil, Edn::text));
     line.push('}');
     line
 }
 
-fn value_to_edn(value: &Value, form: Form) -> Edn {
-    match value {
-        Value::Register(register) => {
-            let plain = match register.call {
-                RegisterCall::Read => register.seen.map_or(Edn::Nil, |seen| seen.value.into()),
-                RegisterCall::Write(value) => value.into(),
-                RegisterCall::Cas(from, to) => Edn::Vector(vec![from.into(), to.into()]),
-            };
-            match form {
-                Form::Plain => plain,
-                Form::Tuples => Edn::Vector(vec![register.key.into(), plain]),
-                Form::Transactions => transaction(register),
-            }
+/// The fields that follow `:value`, in their order. A line omits those that are nil.
+fn optional_fields(op: &Op, form: Form) -> Vec<(&'static str, Edn)> {
+    let mut fields = Vec::new();
+    if let Value::Register(register) = &op.value {
+        if form == Form::Plain {
+            fields.push(("key", register.key.into()));
         }
-        Value::Set(Set::Add(item)) => (*item).into(),
-        Value::Set(Set::Read(items)) => match items {
-            Some(items) => Edn::Set(items.iter().map(|&item| item.into()).collect()),
-            None => Edn::Nil,
+        if let Some(seen) = &register.seen {
+            fields.push(("version", seen.version.into()));
+            fields.push(("mod-revision", seen.mod_revision.into()));
+        }
+    }
+
+    fields.push(("node", op.node.as_ref().map_or(Edn::Nil, Edn::text)));
+    fields.push(("revision", op.revision.into()));
+    fields.push(("raft-term", op.raft_term.map_or(Edn::Nil, Edn::from)));
+    fields.push(("error", op.error.as_ref().map_or(Edn::Nil, Edn::text)));
+    fields
+}
+
+/// Converts a value to the `:value` of its line.
+pub(crate) fn value_to_edn(value: &Value, form: Form) -> Edn {
+    match value {
+        Value::Register(register) => match form {
+            Form::Plain => register_value(register),
+            Form::Tuples => Edn::Vector(vec![register.key.into(), register_value(register)]),
+            Form::Transactions => register_transaction(register),
         },
+        Value::Set(Set::Add(element)) => Edn::from(*element),
+        Value::Set(Set::Read(None)) => Edn::Nil,
+        Value::Set(Set::Read(Some(elements))) => Edn::Set(elements.iter().copied().map(Edn::from).collect()),
         Value::Ask(request) => request.to_edn(),
         Value::Answer(response) => response.to_edn(),
-        Value::Lock(Lock::Acquire { name, fence, until_ns }) => {
-            let fence = fence.map(|fence| ("fence", Edn::from(fence)));
-            let until = until_ns.map(|until| ("until", Edn::from(until)));
-            Edn::map([("name", Edn::text(name))].into_iter().chain(fence).chain(until))
-        }
-        Value::Lock(Lock::Release { name }) => Edn::map([("name", Edn::text(name))]),
-        Value::Election(election) => election.to_edn(),
+        Value::Lock(Lock::Acquire { name, fence, until_ns }) => ownership_map(name, *fence, *until_ns, None),
+        Value::Lock(Lock::Release { name }) => ownership_map(name, None, None, None),
+        Value::Election(election) => match election {
+            Election::Campaign { name, fence, until_ns } => ownership_map(name, *fence, *until_ns, None),
+            Election::Proclaim { name, fence, value } => ownership_map(name, Some(*fence), None, Some(value)),
+            Election::Observe { name, fence, value } => ownership_map(name, *fence, None, value.as_deref()),
+            Election::Resign { name, fence } => ownership_map(name, Some(*fence), None, None),
+        },
         Value::Other { value, .. } => value.clone(),
     }
 }
 
-/// An operation on a register as the steps of one transaction: a compare-and-set reads, then writes. Only an answer shows
-/// what was read.
-fn transaction(register: &Register) -> Edn {
-    let step = |f: &str, value: Edn| Edn::Vector(vec![Edn::keyword(f), register.key.into(), value]);
-    let read = |value: Option<i64>| step("r", register.seen.and(value).into());
-    Edn::Vector(match register.call {
-        RegisterCall::Read => vec![read(register.seen.and_then(|seen| seen.value))],
-        RegisterCall::Write(value) => vec![step("w", value.into())],
-        RegisterCall::Cas(from, to) => vec![read(Some(from)), step("w", to.into())],
-    })
+fn register_value(register: &Register) -> Edn {
+    match register.call {
+        RegisterCall::Read => register.seen.and_then(|seen| seen.value).into(),
+        RegisterCall::Write(value) => value.into(),
+        RegisterCall::Cas { from, to } => Edn::Vector(vec![from.into(), to.into()]),
+    }
 }
 
-/// Reads a history.
+/// Converts an operation on a register to the steps of one transaction. A compare-and-set reads, and then writes.
+fn register_transaction(register: &Register) -> Edn {
+    let step = |function: &str, value: Edn| Edn::Vector(vec![Edn::keyword(function), register.key.into(), value]);
+    let steps = match register.call {
+        RegisterCall::Read => vec![step("r", register_value(register))],
+        RegisterCall::Write(value) => vec![step("w", value.into())],
+        RegisterCall::Cas { from, to } => {
+            // Only a response shows that the register had the expected value.
+            let read = if register.seen.is_some() { from.into() } else { Edn::Nil };
+            vec![step("r", read), step("w", to.into())]
+        }
+    };
+    Edn::Vector(steps)
+}
+
+/// The value of an operation on a lock or an election: a map of the fields that it has.
+fn ownership_map(name: &str, fence: Option<i64>, until_ns: Option<u64>, value: Option<&str>) -> Edn {
+    let fields = [
+        ("name", Edn::text(name)),
+        ("fence", fence.into()),
+        ("until", until_ns.map_or(Edn::Nil, Edn::from)),
+        ("value", value.map_or(Edn::Nil, Edn::text)),
+    ];
+    Edn::map(fields.into_iter().filter(|(_, value)| *value != Edn::Nil))
+}
+
+/// Reads a file that [`write()`] wrote in the plain form, or one of Jepsen's.
 ///
-/// - Shape: a plain file of [`write()`], or one of Jepsen's. Lines without `:index` are numbered. A `read` without `:key` reads the
-///   set if the history has an `add`, otherwise register 0.
-/// - Errors: those of the file; [`io::ErrorKind::InvalidData`] for an invalid history.
+/// A line without `:index` or `:time` gets its position for them. A `read` without `:key` reads the set if the history
+/// has an `add`, and register 0 otherwise.
+///
+/// # Errors
+///
+/// Fails if the file cannot be read, and with [`io::ErrorKind::InvalidData`] if the history is malformed.
 pub fn read(input: impl BufRead) -> io::Result<History> {
     let mut lines = Vec::new();
-    read_lines(input, |form| {
-        lines.push(form);
+    read_lines(input, |line| {
+        lines.push(line);
         Ok(())
     })?;
-    let set = lines.iter().any(|line| line.get("f").name() == Some("add"));
+    let has_set = lines.iter().any(|line| line.get("f").name() == Some("add"));
+
     let mut ops = Vec::with_capacity(lines.len());
-    for (line, place) in lines.iter().zip(0..) {
-        let bad = |what: String| io::Error::new(io::ErrorKind::InvalidData, format!("operation {place}: {what}"));
-        ops.push(op_of(line, place, set).map_err(bad)?);
+    for (line, position) in lines.iter().zip(0..) {
+        let op = read_op(line, position, has_set)
+            .map_err(|what| io::Error::new(io::ErrorKind::InvalidData, format!("operation {position}: {what}")))?;
+        ops.push(op);
     }
+
     let history = History::from_ops(ops);
     history.check().map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
     Ok(history)
 }
 
-fn op_of(line: &Edn, place: u64, set: bool) -> Result<Op, String> {
+fn read_op(line: &Edn, position: u64, has_set: bool) -> Result<Op, String> {
     let kind = match line.get("type").name() {
         Some("invoke") => Kind::Invoke,
         Some("ok") => Kind::Ok,
@@ -137,82 +179,130 @@ fn op_of(line: &Edn, place: u64, set: bool) -> Result<Op, String> {
         _ => return Err(format!(":type is {}", line.get("type"))),
     };
     let process = match line.get("process") {
-        Edn::Int(_) => Process::Client(line.get("process").unsigned().ok_or(":process is not a number")?),
+        number @ Edn::Int(_) => Process::Client(number.unsigned().ok_or(":process is not a number")?),
         Edn::Keyword(name) if name == "nemesis" => Process::Nemesis,
         other => return Err(format!(":process is {other}")),
     };
     let index = match line.get("index") {
-        Edn::Nil => place,
+        Edn::Nil => position,
         index => index.unsigned().ok_or(":index is not a number")?,
     };
     let time_ns = match line.get("time") {
-        Edn::Nil => place,
+        Edn::Nil => position,
         time => time.unsigned().ok_or(":time is not a number")?,
     };
-    let f = line.get("f").name().ok_or(":f is missing")?;
+
+    let function = line.get("f").name().ok_or(":f is missing")?;
+    let known_value = match process {
+        Process::Client(_) => read_client_value(function, line, kind, has_set)?,
+        Process::Nemesis => None,
+    };
+    let value =
+        known_value.unwrap_or_else(|| Value::Other { function: function.to_owned(), value: line.get("value").clone() });
+
+    // Jepsen's errors can be any form.
+    let error = match line.get("error") {
+        Edn::Nil => None,
+        error => Some(error.name().map_or_else(|| error.to_string(), str::to_owned)),
+    };
+
     Ok(Op {
         index,
         time_ns,
         kind,
         process,
-        value: value_of(f, line, kind, process, set)?,
+        value,
         node: line.get("node").name().map(str::to_owned),
         revision: line.get("revision").int(),
         raft_term: line.get("raft-term").unsigned(),
-        error: match line.get("error") {
-            Edn::Nil => None,
-            error => Some(error.name().map_or_else(|| error.to_string(), str::to_owned)),
-        },
+        error,
     })
 }
 
-fn value_of(f: &str, line: &Edn, kind: Kind, process: Process, set: bool) -> Result<Value, String> {
+/// Reads the value of a client's line. Returns `None` if no checker knows the operation.
+fn read_client_value(function: &str, line: &Edn, kind: Kind, has_set: bool) -> Result<Option<Value>, String> {
     let value = line.get("value");
-    let other = || Ok(Value::Other { f: f.to_owned(), value: value.clone() });
-    let wrong = || format!("{value} is not a value of {f}");
-    if process == Process::Nemesis {
-        return other();
-    }
-    match f {
-        "read" if set && line.get("key") == &Edn::Nil => Ok(Value::Set(Set::Read(match value {
-            Edn::Nil => None,
-            Edn::Set(items) => Some(items.iter().map(Edn::int).collect::<Option<_>>().ok_or_else(wrong)?),
-            items => {
-                let items = items.items().ok_or_else(wrong)?;
-                Some(items.iter().map(Edn::int).collect::<Option<_>>().ok_or_else(wrong)?)
-            }
-        }))),
-        "add" => Ok(Value::Set(Set::Add(value.int().ok_or_else(wrong)?))),
-        "read" | "write" | "cas" => register_of(f, line, kind).ok_or_else(wrong).map(Value::Register),
-        "acquire" | "release" => {
-            let name = value.get("name").name().ok_or_else(wrong)?.to_owned();
-            let (fence, until_ns) = (value.get("fence").int(), value.get("until").unsigned());
-            let acquire = f == "acquire";
-            Ok(Value::Lock(if acquire { Lock::Acquire { name, fence, until_ns } } else { Lock::Release { name } }))
-        }
-        "campaign" | "proclaim" | "observe" | "resign" => {
-            Election::from_edn(f, value).ok_or_else(wrong).map(Value::Election)
-        }
-        _ if kind != Kind::Invoke && *value == Edn::Nil => other(),
-        _ if kind == Kind::Ok => Response::from_edn(f, value).map_or_else(other, |it| it.map(Value::Answer)),
-        _ => Request::from_edn(f, value).map_or_else(other, |it| it.map(Value::Ask)),
+    let parsed = match function {
+        "read" if has_set && *line.get("key") == Edn::Nil => read_set(value).map(Value::Set),
+        "add" => value.int().map(Set::Add).map(Value::Set),
+        "read" | "write" | "cas" => read_register(function, line, kind).map(Value::Register),
+        "acquire" | "release" => read_lock(function, value).map(Value::Lock),
+        "campaign" | "proclaim" | "observe" | "resign" => read_election(function, value).map(Value::Election),
+        _ => return read_store_value(function, value, kind),
+    };
+
+    match parsed {
+        Some(parsed) => Ok(Some(parsed)),
+        None => Err(format!("{value} is not a value of {function}")),
     }
 }
 
-fn register_of(f: &str, line: &Edn, kind: Kind) -> Option<Register> {
+/// Reads a request to the whole store, or its response. A completion without a response repeats the request, or is nil.
+fn read_store_value(function: &str, value: &Edn, kind: Kind) -> Result<Option<Value>, String> {
+    if kind != Kind::Invoke && *value == Edn::Nil {
+        return Ok(None);
+    }
+
+    if kind == Kind::Ok {
+        Ok(Response::from_edn(function, value)?.map(Value::Answer))
+    } else {
+        Ok(Request::from_edn(function, value)?.map(Value::Ask))
+    }
+}
+
+fn read_set(value: &Edn) -> Option<Set> {
+    let elements: Option<BTreeSet<i64>> = match value {
+        Edn::Nil => return Some(Set::Read(None)),
+        Edn::Set(elements) => elements.iter().map(Edn::int).collect(),
+        list => list.items()?.iter().map(Edn::int).collect(),
+    };
+    Some(Set::Read(Some(elements?)))
+}
+
+fn read_register(function: &str, line: &Edn, kind: Kind) -> Option<Register> {
     let value = line.get("value");
-    let (call, now) = match f {
-        "read" => match value {
-            Edn::Nil => (RegisterCall::Read, None),
-            value => (RegisterCall::Read, Some(value.int()?)),
-        },
-        "write" => (RegisterCall::Write(value.int()?), Some(value.int()?)),
+    let call = match function {
+        "read" => RegisterCall::Read,
+        "write" => RegisterCall::Write(value.int()?),
         _ => {
             let [from, to] = value.items()? else { return None };
-            (RegisterCall::Cas(from.int()?, to.int()?), Some(to.int()?))
+            RegisterCall::Cas { from: from.int()?, to: to.int()? }
         }
     };
-    let seen = Seen { value: now, version: line.get("version").int(), mod_revision: line.get("mod-revision").int() };
+
+    let value_after = match call {
+        RegisterCall::Read if *value == Edn::Nil => None,
+        RegisterCall::Read => Some(value.int()?),
+        RegisterCall::Write(written) | RegisterCall::Cas { to: written, .. } => Some(written),
+    };
+    let state = RegisterState {
+        value: value_after,
+        version: line.get("version").int(),
+        mod_revision: line.get("mod-revision").int(),
+    };
+
     let key = line.get("key").int().unwrap_or(0);
-    Some(Register { key, call, seen: (kind == Kind::Ok).then_some(seen) })
+    let seen = if kind == Kind::Ok { Some(state) } else { None };
+    Some(Register { key, call, seen })
+}
+
+fn read_lock(function: &str, map: &Edn) -> Option<Lock> {
+    let name = map.get("name").name()?.to_owned();
+    Some(match function {
+        "acquire" => Lock::Acquire { name, fence: map.get("fence").int(), until_ns: map.get("until").unsigned() },
+        _ => Lock::Release { name },
+    })
+}
+
+fn read_election(function: &str, map: &Edn) -> Option<Election> {
+    let name = map.get("name").name()?.to_owned();
+    let fence = map.get("fence").int();
+    let value = map.get("value").name().map(str::to_owned);
+
+    Some(match function {
+        "campaign" => Election::Campaign { name, fence, until_ns: map.get("until").unsigned() },
+        "proclaim" => Election::Proclaim { name, fence: fence?, value: value? },
+        "observe" => Election::Observe { name, fence, value },
+        _ => Election::Resign { name, fence: fence? },
+    })
 }

@@ -1,15 +1,30 @@
 //! A history: the operations of clients and the faults, in the order of time.
 //!
-//! - Source: Jepsen's histories (`jepsen.history`), which the checkers Elle and Knossos read.
+//! The form is that of Jepsen's histories (`jepsen.history`), which the checkers Elle and Knossos read. An operation of
+//! a client takes two lines, its invocation and its completion. A fault takes one.
+//!
+//! # Invariants
+//!
+//! Every checker relies on these, and [`History::check`] verifies them:
+//!
+//! - Lines are numbered 0, 1, 2 and so on, and their times never decrease.
+//! - A process has at most one open operation. Every invocation has one completion, of the same function.
+//! - A process does nothing after an unknown outcome, since that operation stays open forever. Its thread continues
+//!   under a new number.
+//! - Every line of the nemesis is `:info`.
 
-pub mod value;
-pub mod store;
 pub mod codec;
+pub mod store;
+pub mod value;
 pub mod file;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use store::{Request, Response};
 use value::Value;
+
+/// One second on a history's clock.
+pub const SECOND_NS: u64 = 1_000_000_000;
 
 /// The start or the outcome of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -72,30 +87,58 @@ impl Op {
     }
 }
 
-/// An operation's start and outcome.
+/// The two lines of one operation.
 #[derive(Clone, Copy, Debug)]
 pub struct Pair<'a> {
-    /// Its start.
+    /// Its invocation.
     pub invoke: &'a Op,
-    /// Its outcome.
+    /// Its completion.
     pub done: &'a Op,
 }
 
-impl Pair<'_> {
-    /// The operation's id: the index of its start.
+impl<'a> Pair<'a> {
+    /// The operation's id: the index of its invocation.
     pub fn id(&self) -> u64 {
         self.invoke.index
     }
 
-    /// The time of its outcome; never, if that is unknown.
+    /// When the operation started.
+    pub fn invoked_ns(&self) -> u64 {
+        self.invoke.time_ns
+    }
+
+    /// When the operation ended. One of unknown outcome never ends, so its time is `u64::MAX`.
     pub fn returned_ns(&self) -> u64 {
         if self.done.kind == Kind::Info { u64::MAX } else { self.done.time_ns }
+    }
+
+    /// Whether the operation is known to have taken effect.
+    pub fn is_ok(&self) -> bool {
+        self.done.kind == Kind::Ok
+    }
+
+    /// The request, if this is an operation on the whole store.
+    pub fn request(&self) -> Option<&'a Request> {
+        match &self.invoke.value {
+            Value::Ask(request) => Some(request),
+            _ => None,
+        }
+    }
+
+    /// The response, if this is a successful operation on the whole store.
+    pub fn response(&self) -> Option<&'a Response> {
+        match &self.done.value {
+            Value::Answer(response) if self.is_ok() => Some(response),
+            _ => None,
+        }
     }
 }
 
 /// All lines, in the order of their indexes.
 #[derive(Clone, Debug, PartialEq, Default)]
-pub struct History(Vec<Op>);
+pub struct History {
+    ops: Vec<Op>,
+}
 
 /// An invalid history, with the wrong line.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -108,82 +151,57 @@ pub struct Malformed {
 }
 
 impl History {
-    /// Appends a line; returns its index.
-    pub fn push(&mut self, mut op: Op) -> u64 {
-        op.index = self.0.len() as u64;
-        self.0.push(op);
-        self.0.len() as u64 - 1
-    }
-
-    /// Creates a history from numbered lines; [`History::check`] validates it.
+    /// Creates a history from numbered lines. [`History::check`] validates it.
     pub fn from_ops(ops: Vec<Op>) -> Self {
-        Self(ops)
+        Self { ops }
     }
 
-    /// The lines.
+    /// Appends a line, and returns its index.
+    pub fn push(&mut self, op: Op) -> u64 {
+        let index = self.ops.len() as u64;
+        self.ops.push(Op { index, ..op });
+        index
+    }
+
+    /// All lines.
     pub fn ops(&self) -> &[Op] {
-        &self.0
+        &self.ops
     }
 
-    /// Completes open operations as unknown at `time_ns`.
+    /// The lines of clients.
+    pub fn client_ops(&self) -> impl Iterator<Item = &Op> {
+        self.ops.iter().filter(|op| op.process != Process::Nemesis)
+    }
+
+    /// The lines of the nemesis.
+    pub fn faults(&self) -> impl Iterator<Item = &Op> + Clone {
+        self.ops.iter().filter(|op| op.process == Process::Nemesis)
+    }
+
+    /// Completes all open operations as unknown, at `time_ns`.
     pub fn close(&mut self, time_ns: u64) {
         let mut open = BTreeMap::new();
-        for op in self.0.iter().filter(|op| op.process != Process::Nemesis) {
-            match op.kind {
-                Kind::Invoke => drop(open.insert(op.process, op.clone())),
-                _ => drop(open.remove(&op.process)),
+        for op in self.client_ops() {
+            if op.kind == Kind::Invoke {
+                open.insert(op.process, op.clone());
+            } else {
+                open.remove(&op.process);
             }
         }
-        for op in open.into_values() {
-            let error = Some("the run ended".to_owned());
-            self.push(Op { time_ns, kind: Kind::Info, error, ..op });
+
+        for invoke in open.into_values() {
+            self.push(Op { time_ns, kind: Kind::Info, error: Some("the run ended".to_owned()), ..invoke });
         }
     }
 
-    /// Checks the rules that every checker relies on.
-    ///
-    /// - Errors: indexes are not 0, 1, 2 and so on; times decrease; a completion has no start, or one of another function; a
-    ///   process has two open operations; an operation has no completion; a process continues after an unknown outcome (its
-    ///   thread must get a new number); a fault is not `:info`.
+    /// Checks the [invariants](self#invariants) of a history.
     pub fn check(&self) -> Result<(), Malformed> {
-        let mut open: BTreeMap<Process, &Op> = BTreeMap::new();
-        let mut retired = BTreeSet::new();
-        let mut last_ns = 0;
-        for (op, place) in self.0.iter().zip(0..) {
-            let bad = |what: String| Err(Malformed { index: op.index, what });
-            if op.index != place {
-                return bad(format!("stands at {place}"));
-            }
-            if op.time_ns < last_ns {
-                return bad(format!("happens at {}, the one before it at {last_ns}", op.time_ns));
-            }
-            last_ns = op.time_ns;
-            if op.process == Process::Nemesis {
-                if op.kind != Kind::Info {
-                    return bad(format!("the nemesis says {:?}, wanted :info", op.kind));
-                }
-                continue;
-            }
-            if retired.contains(&op.process) {
-                return bad(format!("{} acts after an unknown outcome", op.process));
-            }
-            if op.kind == Kind::Invoke {
-                if let Some(other) = open.insert(op.process, op) {
-                    return bad(format!("{} has operation {} open", op.process, other.index));
-                }
-                continue;
-            }
-            let Some(invoke) = open.remove(&op.process) else {
-                return bad(format!("completes nothing: {} has no operation open", op.process));
-            };
-            if invoke.value.f() != op.value.f() {
-                return bad(format!("{} completes operation {}, a {}", op.value.f(), invoke.index, invoke.value.f()));
-            }
-            if op.kind == Kind::Info {
-                retired.insert(op.process);
-            }
+        let mut validator = Validator::default();
+        for op in &self.ops {
+            validator.accept(op).map_err(|what| Malformed { index: op.index, what })?;
         }
-        match open.into_values().min_by_key(|op| op.index) {
+
+        match validator.open.into_values().min_by_key(|op| op.index) {
             Some(op) => Err(Malformed { index: op.index, what: "has no completion".into() }),
             None => Ok(()),
         }
@@ -191,25 +209,84 @@ impl History {
 
     /// The clients' operations, in the order of their starts.
     ///
-    /// - Errors: those of [`History::check`].
+    /// # Errors
+    ///
+    /// Fails if [`History::check`] does.
     pub fn pairs(&self) -> Result<Vec<Pair<'_>>, Malformed> {
         self.check()?;
-        let mut open: BTreeMap<Process, usize> = BTreeMap::new();
+
         let mut pairs: Vec<Pair<'_>> = Vec::new();
-        for op in self.0.iter().filter(|op| op.process != Process::Nemesis) {
+        let mut open_positions: BTreeMap<Process, usize> = BTreeMap::new();
+        for op in self.client_ops() {
             if op.kind == Kind::Invoke {
-                open.insert(op.process, pairs.len());
+                open_positions.insert(op.process, pairs.len());
+                // The completion replaces `done` when the loop reaches it.
                 pairs.push(Pair { invoke: op, done: op });
-            } else if let Some(place) = open.remove(&op.process) {
-                pairs[place].done = op;
+            } else {
+                let position = open_positions.remove(&op.process).expect("a checked completion has an invocation");
+                pairs[position].done = op;
             }
         }
+
+        assert!(open_positions.is_empty(), "a checked invocation has a completion");
         Ok(pairs)
     }
+}
 
-    /// The faults.
-    pub fn nemesis(&self) -> impl Iterator<Item = &Op> {
-        self.0.iter().filter(|op| op.process == Process::Nemesis)
+/// The state of [`History::check`] between two lines.
+#[derive(Default)]
+struct Validator<'a> {
+    next_index: u64,
+    last_time_ns: u64,
+    /// The invocation of each process that has an open operation.
+    open: BTreeMap<Process, &'a Op>,
+    /// The processes that have had an unknown outcome.
+    retired: BTreeSet<Process>,
+}
+
+impl<'a> Validator<'a> {
+    /// Takes the next line, or says what is wrong with it.
+    fn accept(&mut self, op: &'a Op) -> Result<(), String> {
+        if op.index != self.next_index {
+            return Err(format!("stands at {}", self.next_index));
+        }
+        if op.time_ns < self.last_time_ns {
+            return Err(format!("happens at {}, the one before it at {}", op.time_ns, self.last_time_ns));
+        }
+        self.next_index += 1;
+        self.last_time_ns = op.time_ns;
+
+        match (op.process, op.kind) {
+            (Process::Nemesis, Kind::Info) => Ok(()),
+            (Process::Nemesis, kind) => Err(format!("the nemesis says {kind:?}, wanted :info")),
+            (client, _) if self.retired.contains(&client) => Err(format!("{client} acts after an unknown outcome")),
+            (_, Kind::Invoke) => self.accept_invocation(op),
+            (_, Kind::Ok | Kind::Fail | Kind::Info) => self.accept_completion(op),
+        }
+    }
+
+    fn accept_invocation(&mut self, op: &'a Op) -> Result<(), String> {
+        match self.open.insert(op.process, op) {
+            Some(other) => Err(format!("{} has operation {} open", op.process, other.index)),
+            None => Ok(()),
+        }
+    }
+
+    fn accept_completion(&mut self, op: &Op) -> Result<(), String> {
+        let Some(invoke) = self.open.remove(&op.process) else {
+            return Err(format!("completes nothing: {} has no operation open", op.process));
+        };
+
+        let invoked = invoke.value.function();
+        let completed = op.value.function();
+        if invoked != completed {
+            return Err(format!("{completed} completes operation {}, a {invoked}", invoke.index));
+        }
+
+        if op.kind == Kind::Info {
+            self.retired.insert(op.process);
+        }
+        Ok(())
     }
 }
 

@@ -3,7 +3,7 @@
 use super::codec::Codec;
 use crate::edn::Edn;
 use mechi_proto::etcdserverpb as pb;
-use pb::request_op::Request as AskOp;
+use pb::request_op::Request as TxnOp;
 
 /// A request to the whole store.
 #[derive(Clone, Debug, PartialEq)]
@@ -35,79 +35,95 @@ pub enum Response {
     LeaseTimeToLive(pb::LeaseTimeToLiveResponse),
 }
 
-/// Gives each variant the name of its function in a history, which no other workload uses.
-macro_rules! functions {
-    ($($type:ty),*) => {$(
-        functions!(@ $type: Range "range", Put "put", DeleteRange "delete", Txn "kv-txn", Compaction "compact",
+/// Implements the conversions between `Request` or `Response` and a line of a history.
+///
+/// Each variant gets the name of its function. No other workload may use these names, since a reader tells the
+/// workloads apart by them.
+macro_rules! impl_history_line {
+    ($type:ty) => {
+        impl_history_line!($type, Range "range", Put "put", DeleteRange "delete", Txn "kv-txn", Compaction "compact",
             LeaseGrant "grant", LeaseRevoke "revoke", LeaseKeepAlive "keep-alive", LeaseTimeToLive "ttl");
-    )*};
-    (@ $type:ty: $($variant:ident $f:literal),*) => {
+    };
+    ($type:ty, $($variant:ident $function:literal),*) => {
         impl $type {
             /// The function's name in a history.
-            pub fn f(&self) -> &'static str {
-                match self { $(Self::$variant(_) => $f,)* }
+            pub fn function(&self) -> &'static str {
+                match self { $(Self::$variant(_) => $function,)* }
             }
 
-            /// Converts it to a line's value.
+            /// Converts the message to a line's value.
             pub fn to_edn(&self) -> Edn {
-                match self { $(Self::$variant(it) => it.write(),)* }
+                match self { $(Self::$variant(message) => message.write(),)* }
             }
 
-            /// Reads it from a line's function and value; `None` for a function of another workload.
-            pub fn from_edn(f: &str, edn: &Edn) -> Option<Result<Self, String>> {
-                match f {
-                    $($f => Some(Codec::read(edn).map(Self::$variant)),)*
-                    _ => None,
+            /// Reads a message from a line's function and value. Returns `None` for a function of another workload.
+            pub fn from_edn(function: &str, value: &Edn) -> Result<Option<Self>, String> {
+                match function {
+                    $($function => Ok(Some(Self::$variant(Codec::read(value)?))),)*
+                    _ => Ok(None),
                 }
             }
         }
     };
 }
 
-functions!(Request, Response);
+impl_history_line!(Request);
+impl_history_line!(Response);
 
 impl Request {
-    /// Whether all its reads are serializable.
+    /// Whether the request consists only of serializable reads, which a member answers without asking the leader.
     pub fn is_serializable(&self) -> bool {
-        let serializable =
-            |op: &pb::RequestOp| matches!(&op.request, Some(AskOp::RequestRange(range)) if range.serializable);
         match self {
             Self::Range(range) => range.serializable,
-            Self::Txn(txn) => txn.success.iter().chain(&txn.failure).all(serializable),
+            Self::Txn(txn) => both_branches(txn)
+                .all(|op| matches!(&op.request, Some(TxnOp::RequestRange(range)) if range.serializable)),
             _ => false,
         }
     }
 
-    /// Whether it cannot change the store.
+    /// Whether the request cannot change the store.
     pub fn is_read(&self) -> bool {
-        let reads = |op: &pb::RequestOp| matches!(&op.request, Some(AskOp::RequestRange(_)));
         match self {
             Self::Range(_) | Self::LeaseKeepAlive(_) | Self::LeaseTimeToLive(_) => true,
-            Self::Txn(txn) => txn.success.iter().chain(&txn.failure).all(reads),
+            Self::Txn(txn) => both_branches(txn).all(|op| matches!(&op.request, Some(TxnOp::RequestRange(_)))),
             _ => false,
         }
     }
 }
 
 impl Response {
-    /// The header's revision; 0 if there is none.
+    /// The header.
+    pub fn header(&self) -> Option<&pb::ResponseHeader> {
+        match self {
+            Self::Range(response) => response.header.as_ref(),
+            Self::Put(response) => response.header.as_ref(),
+            Self::DeleteRange(response) => response.header.as_ref(),
+            Self::Txn(response) => response.header.as_ref(),
+            Self::Compaction(response) => response.header.as_ref(),
+            Self::LeaseGrant(response) => response.header.as_ref(),
+            Self::LeaseRevoke(response) => response.header.as_ref(),
+            Self::LeaseKeepAlive(response) => response.header.as_ref(),
+            Self::LeaseTimeToLive(response) => response.header.as_ref(),
+        }
+    }
+
+    /// The header's revision, or 0 without a header.
     pub fn revision(&self) -> i64 {
-        let header = match self {
-            Self::Range(it) => &it.header,
-            Self::Put(it) => &it.header,
-            Self::DeleteRange(it) => &it.header,
-            Self::Txn(it) => &it.header,
-            Self::Compaction(it) => &it.header,
-            Self::LeaseGrant(it) => &it.header,
-            Self::LeaseRevoke(it) => &it.header,
-            Self::LeaseKeepAlive(it) => &it.header,
-            Self::LeaseTimeToLive(it) => &it.header,
-        };
-        revision(header)
+        self.header().map_or(0, |header| header.revision)
     }
 }
 
-/// A header's revision; 0 without a header.
+/// The operations of a transaction's `success` branch, and then those of its `failure` branch.
+pub(crate) fn both_branches(txn: &pb::TxnRequest) -> impl Iterator<Item = &pb::RequestOp> {
+    txn.success.iter().chain(&txn.failure)
+}
+
+/// The operations that a transaction runs if its comparisons have `succeeded`, or if they have not.
+pub(crate) fn branch(txn: &pb::TxnRequest, succeeded: bool) -> &[pb::RequestOp] {
+    if succeeded { &txn.success } else { &txn.failure }
+}
+
+/// A header's revision, or 0 without a header.
 pub fn revision(header: &Option<pb::ResponseHeader>) -> i64 {
     header.as_ref().map_or(0, |header| header.revision)
 }

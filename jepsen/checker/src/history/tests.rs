@@ -2,7 +2,7 @@
 
 use super::file::{Form, read, write};
 use super::store::{Request, Response, header};
-use super::value::{Lock, Register, RegisterCall, Seen, Set, Value};
+use super::value::{Lock, Register, RegisterCall, RegisterState, Set, Value};
 use super::{History, Kind, Op, Process};
 use crate::edn::{Edn, parse_all};
 use bytes::Bytes;
@@ -30,18 +30,19 @@ fn history(pairs: impl IntoIterator<Item = (Value, Kind, Value)>) -> History {
     history
 }
 
-fn register(call: RegisterCall, seen: Option<Seen>) -> Value {
+fn register(call: RegisterCall, seen: Option<RegisterState>) -> Value {
     Value::Register(Register { key: 9, call, seen })
 }
 
-fn seen(value: i64) -> Option<Seen> {
-    Some(Seen { value: Some(value), version: Some(3), mod_revision: Some(881) })
+fn seen(value: i64) -> Option<RegisterState> {
+    Some(RegisterState { value: Some(value), version: Some(3), mod_revision: Some(881) })
 }
 
 #[test]
 fn lines_are_those_of_the_documented_format() {
     let mut history = history([(register(RegisterCall::Read, None), Kind::Ok, register(RegisterCall::Read, seen(5)))]);
-    let kill = Value::Other { f: "kill".into(), value: Edn::Map([(Edn::text("n1"), Edn::keyword("killed"))].into()) };
+    let kill =
+        Value::Other { function: "kill".into(), value: Edn::Map([(Edn::text("n1"), Edn::keyword("killed"))].into()) };
     history.push(Op::new(13, Kind::Info, Process::Nemesis, kill));
     assert_eq!(
         text(&history, Form::Plain),
@@ -56,7 +57,11 @@ fn lines_are_those_of_the_documented_format() {
 fn registers_are_written_for_this_crate_for_knossos_and_for_elle() {
     let history = history([
         (register(RegisterCall::Read, None), Kind::Ok, register(RegisterCall::Read, seen(5))),
-        (register(RegisterCall::Cas(5, 6), None), Kind::Ok, register(RegisterCall::Cas(5, 6), seen(6))),
+        (
+            register(RegisterCall::Cas { from: 5, to: 6 }, None),
+            Kind::Ok,
+            register(RegisterCall::Cas { from: 5, to: 6 }, seen(6)),
+        ),
     ]);
     let values = |form| {
         let forms = parse_all(&text(&history, form)).unwrap();
@@ -139,11 +144,15 @@ fn each_kind_of_operation_is_read_back() {
     let compact = Request::Compaction(pb::CompactionRequest { revision: 8, physical: true });
     let stores = history([
         (register(RegisterCall::Write(5), None), Kind::Ok, register(RegisterCall::Write(5), seen(5))),
-        (register(RegisterCall::Cas(1, 2), None), Kind::Fail, register(RegisterCall::Cas(1, 2), None)),
+        (
+            register(RegisterCall::Cas { from: 1, to: 2 }, None),
+            Kind::Fail,
+            register(RegisterCall::Cas { from: 1, to: 2 }, None),
+        ),
         (Value::Ask(ask), Kind::Ok, Value::Answer(answer)),
         (Value::Ask(Request::LeaseTimeToLive(ttl)), Kind::Ok, Value::Answer(Response::LeaseTimeToLive(lives))),
         (Value::Ask(grant.clone()), Kind::Fail, Value::Ask(grant)),
-        (Value::Ask(compact), Kind::Info, Value::Other { f: "compact".into(), value: Edn::Nil }),
+        (Value::Ask(compact), Kind::Info, Value::Other { function: "compact".into(), value: Edn::Nil }),
         (lock(None), Kind::Ok, lock(Some(6))),
     ]);
     let set = history([

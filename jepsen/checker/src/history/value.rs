@@ -13,7 +13,7 @@ pub enum Value {
     Set(Set),
     /// A request to the whole store.
     Ask(Request),
-    /// The store's answer.
+    /// The store's response.
     Answer(Response),
     /// An operation on a lock.
     Lock(Lock),
@@ -22,29 +22,29 @@ pub enum Value {
     /// A fault, or an operation that no checker knows.
     Other {
         /// The function.
-        f: String,
-        /// Anything.
+        function: String,
+        /// Its argument or result, as the file has it.
         value: Edn,
     },
 }
 
 impl Value {
     /// The function: Jepsen's `:f`.
-    pub fn f(&self) -> &str {
+    pub fn function(&self) -> &str {
         match self {
             Self::Register(register) => match register.call {
                 RegisterCall::Read => "read",
                 RegisterCall::Write(_) => "write",
-                RegisterCall::Cas(..) => "cas",
+                RegisterCall::Cas { .. } => "cas",
             },
             Self::Set(Set::Add(_)) => "add",
             Self::Set(Set::Read(_)) => "read",
-            Self::Ask(request) => request.f(),
-            Self::Answer(response) => response.f(),
+            Self::Ask(request) => request.function(),
+            Self::Answer(response) => response.function(),
             Self::Lock(Lock::Acquire { .. }) => "acquire",
             Self::Lock(Lock::Release { .. }) => "release",
-            Self::Election(election) => election.f(),
-            Self::Other { f, .. } => f,
+            Self::Election(election) => election.function(),
+            Self::Other { function, .. } => function,
         }
     }
 }
@@ -56,8 +56,8 @@ pub struct Register {
     pub key: i64,
     /// The call.
     pub call: RegisterCall,
-    /// The state after it; only in a response.
-    pub seen: Option<Seen>,
+    /// The register's state after the call. Only a response has it.
+    pub seen: Option<RegisterState>,
 }
 
 /// A call on a register.
@@ -66,13 +66,12 @@ pub struct Register {
 pub enum RegisterCall {
     Read,
     Write(i64),
-    /// From the first to the second.
-    Cas(i64, i64),
+    Cas { from: i64, to: i64 },
 }
 
 /// A register's state in a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Seen {
+pub struct RegisterState {
     /// Its value; `None` if it was never written.
     pub value: Option<i64>,
     /// How often it was written, if known.
@@ -94,15 +93,11 @@ pub enum Set {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs)]
 pub enum Lock {
-    /// `fence` is the create revision of the holder's key, `until_ns` the earliest end of its lease; only in a response.
-    Acquire {
-        name: String,
-        fence: Option<i64>,
-        until_ns: Option<u64>,
-    },
-    Release {
-        name: String,
-    },
+    /// Takes the lock. The response has `fence`, the create revision of the holder's key, and `until_ns`, the earliest
+    /// end of its lease.
+    Acquire { name: String, fence: Option<i64>, until_ns: Option<u64> },
+    /// Gives the lock up.
+    Release { name: String },
 }
 
 /// A call in an election. `fence` is the create revision of the leader's key.
@@ -121,37 +116,12 @@ pub enum Election {
 
 impl Election {
     /// The function's name in a history.
-    pub fn f(&self) -> &'static str {
+    pub fn function(&self) -> &'static str {
         match self {
             Self::Campaign { .. } => "campaign",
             Self::Proclaim { .. } => "proclaim",
             Self::Observe { .. } => "observe",
             Self::Resign { .. } => "resign",
         }
-    }
-
-    pub(super) fn to_edn(&self) -> Edn {
-        let (name, fence, until_ns, value) = match self {
-            Self::Campaign { name, fence, until_ns } => (name, *fence, *until_ns, None),
-            Self::Proclaim { name, fence, value } => (name, Some(*fence), None, Some(value)),
-            Self::Observe { name, fence, value } => (name, *fence, None, value.as_ref()),
-            Self::Resign { name, fence } => (name, Some(*fence), None, None),
-        };
-        let fence = fence.map(|fence| ("fence", Edn::from(fence)));
-        let until = until_ns.map(|until| ("until", Edn::from(until)));
-        let value = value.map(|value| ("value", Edn::text(value)));
-        Edn::map([("name", Edn::text(name))].into_iter().chain(fence).chain(until).chain(value))
-    }
-
-    pub(super) fn from_edn(f: &str, edn: &Edn) -> Option<Self> {
-        let name = edn.get("name").name()?.to_owned();
-        let (fence, until_ns) = (edn.get("fence").int(), edn.get("until").unsigned());
-        let value = edn.get("value").name().map(str::to_owned);
-        Some(match f {
-            "campaign" => Self::Campaign { name, fence, until_ns },
-            "proclaim" => Self::Proclaim { name, fence: fence?, value: value? },
-            "observe" => Self::Observe { name, fence, value },
-            _ => Self::Resign { name, fence: fence? },
-        })
     }
 }

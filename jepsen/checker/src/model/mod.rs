@@ -1,21 +1,44 @@
-//! A simple model of etcd's KV, Txn, Lease and Compact, with every version of every key.
+//! A model of etcd's KV, Txn, Lease and Compact: the specification that responses are compared with.
 //!
-//! It shares only the messages with the server, so that the two do not share bugs. Callers pass the lease ids and TTLs that the
-//! server has chosen, and only requests that are valid before they reach the log.
+//! The model is sequential, and simple at the cost of memory. It keeps every version of every key, even after a
+//! compaction, so that checkers can read any revision and undo a wrong guess. It shares only the messages with the
+//! server, so that the two do not share bugs.
+//!
+//! It has no clock and makes no choices. Callers pass the lease ids and TTLs that the server has chosen, and only
+//! requests that pass the server's checks before the log.
+//!
+//! # Invariants
+//!
+//! - A command that changes keys creates exactly one revision. Any other command creates none.
+//! - A refused command changes nothing.
 
 mod keys;
+mod range;
+mod write;
+mod txn;
 mod quotas;
+
+pub use keys::Change;
+pub(crate) use keys::range_contains;
 
 use crate::history::store::{Request, Response, header};
 use bytes::Bytes;
-pub use keys::Change;
 use keys::Keys;
 use mechi_proto::etcdserverpb as pb;
-use mechi_proto::mechipb::command;
+use mechi_proto::mechipb::command::Request as Command;
 use mechi_proto::mvccpb::KeyValue;
-use pb::request_op::Request as Op;
-use pb::response_op::Response as Done;
+use pb::alarm_request::AlarmAction;
 use std::collections::{BTreeMap, BTreeSet};
+use write::Write;
+
+/// The revision of an empty store.
+pub const EMPTY_REVISION: i64 = 1;
+
+/// The revision that the first write creates.
+pub const FIRST_WRITE_REVISION: i64 = EMPTY_REVISION + 1;
+
+/// The longest TTL that etcd grants.
+const LONGEST_TTL_SECONDS: i64 = 9_000_000_000;
 
 /// An error with etcd's text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -57,35 +80,43 @@ pub enum Outcome {
 pub struct Model {
     keys: Keys,
     revision: i64,
-    compacted: i64,
+    compact_revision: i64,
+    /// The TTL of each lease, by its id.
     leases: BTreeMap<i64, i64>,
-    alarms: BTreeSet<(i32, u64)>,
+    alarms: BTreeSet<Alarm>,
     quotas: quotas::Rules,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Alarm {
+    /// The number of a [`pb::AlarmType`].
+    kind: i32,
+    member_id: u64,
 }
 
 impl Default for Model {
     fn default() -> Self {
-        let (keys, leases, alarms, quotas) = Default::default();
-        Self { keys, revision: 1, compacted: -1, leases, alarms, quotas }
+        Self {
+            keys: Keys::default(),
+            revision: EMPTY_REVISION,
+            compact_revision: -1,
+            leases: BTreeMap::new(),
+            alarms: BTreeSet::new(),
+            quotas: quotas::Rules::default(),
+        }
     }
 }
 
-/// A checked transaction while it runs; it cannot fail any more.
-struct Work<'a> {
-    keys: &'a mut Keys,
-    base: i64,
-    changed: bool,
-}
-
+/// Reads.
 impl Model {
     /// The newest revision.
     pub fn revision(&self) -> i64 {
         self.revision
     }
 
-    /// The last compaction; -1 before the first.
+    /// The revision of the last compaction, or -1 before the first.
     pub fn compact_revision(&self) -> i64 {
-        self.compacted
+        self.compact_revision
     }
 
     /// The granted leases and their TTLs.
@@ -108,7 +139,27 @@ impl Model {
         self.keys.get(key, self.revision)
     }
 
-    /// Creates the next revision from its changes instead of a request.
+    /// Reads a range as `KV.Range` does.
+    pub fn range(&self, request: &pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
+        let revision = range::read_revision(request, self.revision);
+        if revision > self.revision {
+            return Err(Error::FutureRevision);
+        }
+        if revision < self.compact_revision {
+            return Err(Error::Compacted);
+        }
+        Ok(self.range_as_of(request, self.revision))
+    }
+
+    /// Reads a range as the store did when `newest_revision` was its newest one, and ignores compactions.
+    pub fn range_as_of(&self, request: &pb::RangeRequest, newest_revision: i64) -> pb::RangeResponse {
+        range::read(&self.keys, request, newest_revision)
+    }
+}
+
+/// Changes that bypass the requests, for checkers that know a write only by its effect, or that guess.
+impl Model {
+    /// Creates the next revision from its changes: each key with its new version, or `None` to delete it.
     pub fn change(&mut self, changes: impl IntoIterator<Item = (Bytes, Option<KeyValue>)>) {
         self.revision += 1;
         for (key, kv) in changes {
@@ -116,401 +167,196 @@ impl Model {
         }
     }
 
-    /// Assumes that a lease exists.
+    /// Creates a lease, unless it exists.
     pub fn assume_lease(&mut self, id: i64) {
         self.leases.entry(id).or_insert(0);
     }
 
-    /// Undoes the changes of keys after `revision`, but not those of leases, alarms and compactions.
+    /// Undoes the changes of keys after `revision`. Leases, alarms and the compact revision stay as they are.
     pub fn rollback(&mut self, revision: i64) {
         self.keys.rollback(revision);
         self.revision = self.revision.min(revision);
     }
+}
 
-    /// Responds to a client's request; `None` if the response depends on a clock.
-    pub fn ask(&mut self, request: &Request) -> Option<Result<Response, Error>> {
-        use command::Request as Logged;
-        let logged = match request {
+/// Requests and commands.
+impl Model {
+    /// Responds to a client's request. Returns `None` if the response depends on a clock.
+    pub fn respond(&mut self, request: &Request) -> Option<Result<Response, Error>> {
+        let command = match request {
             Request::Range(range) => return Some(self.range(range).map(Response::Range)),
             Request::LeaseKeepAlive(_) | Request::LeaseTimeToLive(_) => return None,
-            Request::Put(it) => Logged::Put(it.clone()),
-            Request::DeleteRange(it) => Logged::DeleteRange(it.clone()),
-            Request::Txn(it) => Logged::Txn(it.clone()),
-            Request::Compaction(it) => Logged::Compaction(*it),
-            Request::LeaseGrant(it) => Logged::LeaseGrant(*it),
-            Request::LeaseRevoke(it) => Logged::LeaseRevoke(*it),
+            Request::Put(put) => Command::Put(put.clone()),
+            Request::DeleteRange(delete) => Command::DeleteRange(delete.clone()),
+            Request::Txn(txn) => Command::Txn(txn.clone()),
+            Request::Compaction(compaction) => Command::Compaction(*compaction),
+            Request::LeaseGrant(grant) => Command::LeaseGrant(*grant),
+            Request::LeaseRevoke(revoke) => Command::LeaseRevoke(*revoke),
         };
-        match self.apply(&logged) {
-            Ok(Outcome::Store(response)) => Some(Ok(response)),
-            Ok(_) => None,
-            Err(error) => Some(Err(error)),
-        }
+
+        Some(self.apply(&command).map(|outcome| match outcome {
+            Outcome::Store(response) => response,
+            other => unreachable!("a request to the store has the outcome {other:?}"),
+        }))
     }
 
-    /// Applies a command; headers contain only the revision.
-    pub fn apply(&mut self, request: &command::Request) -> Result<Outcome, Error> {
+    /// Applies a command of the log. The headers of its response contain only the revision.
+    pub fn apply(&mut self, command: &Command) -> Result<Outcome, Error> {
         if self.quotas.is_empty() {
-            return self.apply_without_quotas(request);
+            return self.apply_without_quotas(command);
         }
-        let live = |it: &Self| it.keys.range(b"", b"\0", it.revision).map(|kv| (kv.key.clone(), kv.clone())).collect();
-        let (revision, before) = (self.revision, live(self));
-        let outcome = self.apply_without_quotas(request)?;
-        if quotas::refuse(&self.quotas, &before, &live(self)) {
-            self.rollback(revision);
+
+        let revision_before = self.revision;
+        let keys_before = self.live_keys();
+        let outcome = self.apply_without_quotas(command)?;
+
+        if self.quotas.refuse(&keys_before, &self.live_keys()) {
+            self.rollback(revision_before);
             return Err(Error::QuotaExceeded);
         }
         Ok(outcome)
     }
 
-    fn apply_without_quotas(&mut self, request: &command::Request) -> Result<Outcome, Error> {
-        use command::Request;
-        let data = matches!(
-            request,
-            Request::Put(_)
-                | Request::DeleteRange(_)
-                | Request::Txn(_)
-                | Request::Compaction(_)
-                | Request::LeaseGrant(_)
-                | Request::LeaseRevoke(_)
-                | Request::LeaseExpire(_)
-        );
-        if data && self.alarms.iter().any(|alarm| alarm.0 == pb::AlarmType::Corrupt as i32) {
+    fn live_keys(&self) -> quotas::LiveKeys {
+        self.keys.range(b"", b"\0", self.revision).map(|kv| (kv.key.clone(), kv.clone())).collect()
+    }
+
+    fn apply_without_quotas(&mut self, command: &Command) -> Result<Outcome, Error> {
+        if self.is_corrupt() && touches_data(command) {
             return Err(Error::Corrupt);
         }
-        match request {
-            Request::Put(put) => {
-                self.check_put(put)?;
-                Ok(Outcome::Store(Response::Put(self.write(|work| work.put(put)))))
+
+        Ok(match command {
+            Command::Put(put) => Outcome::Store(Response::Put(self.put(put)?)),
+            Command::DeleteRange(delete) => Outcome::Store(Response::DeleteRange(self.write().delete(delete))),
+            Command::Txn(txn) => Outcome::Store(Response::Txn(txn::apply(self, txn)?)),
+            Command::Compaction(compaction) => Outcome::Store(Response::Compaction(self.compact(compaction.revision)?)),
+            Command::LeaseGrant(grant) => Outcome::Store(Response::LeaseGrant(self.grant(grant)?)),
+            Command::LeaseRevoke(revoke) => Outcome::Store(Response::LeaseRevoke(self.revoke(revoke.id)?)),
+            Command::Alarm(alarm) => Outcome::Alarm(self.alarm(alarm)),
+            Command::LeaseExpire(expire) => {
+                // A client may have revoked the lease since the leader proposed its expiry.
+                let _ = self.revoke(expire.id);
+                Outcome::Internal
             }
-            Request::DeleteRange(delete) => {
-                Ok(Outcome::Store(Response::DeleteRange(self.write(|work| work.delete(delete)))))
-            }
-            Request::Txn(txn) => self.txn(txn).map(Response::Txn).map(Outcome::Store),
-            Request::Compaction(compaction) => {
-                if compaction.revision <= self.compacted {
-                    return Err(Error::Compacted);
+            Command::QuotaSet(set) => {
+                if let Some(rule) = &set.rule {
+                    self.quotas.set(rule.clone());
                 }
-                if compaction.revision > self.revision() {
-                    return Err(Error::FutureRevision);
-                }
-                self.compacted = compaction.revision;
-                Ok(Outcome::Store(Response::Compaction(pb::CompactionResponse { header: header(self.revision()) })))
+                Outcome::Internal
             }
-            Request::LeaseGrant(grant) => {
-                if grant.id == 0 {
-                    return Err(Error::LeaseNotFound);
-                }
-                if grant.ttl > 9_000_000_000 {
-                    return Err(Error::LeaseTtlTooLarge);
-                }
-                if self.leases.contains_key(&grant.id) {
-                    return Err(Error::LeaseExists);
-                }
-                self.leases.insert(grant.id, grant.ttl);
-                let header = header(self.revision());
-                let (id, ttl) = (grant.id, grant.ttl);
-                let response = pb::LeaseGrantResponse { header, id, ttl, error: String::new() };
-                Ok(Outcome::Store(Response::LeaseGrant(response)))
-            }
-            Request::LeaseRevoke(revoke) => {
-                self.revoke(revoke.id)?;
-                Ok(Outcome::Store(Response::LeaseRevoke(pb::LeaseRevokeResponse { header: header(self.revision()) })))
-            }
-            Request::LeaseExpire(wish) => {
-                let _ = self.revoke(wish.id);
-                Ok(Outcome::Internal)
-            }
-            Request::Alarm(alarm) => Ok(Outcome::Alarm(self.alarm(alarm))),
-            Request::QuotaSet(set) => {
-                self.quotas.extend(set.rule.clone().map(|rule| ((rule.prefix.clone(), rule.depth), rule)));
-                Ok(Outcome::Internal)
-            }
-            Request::QuotaDelete(rule) => {
-                let deleted = self.quotas.remove(&(rule.prefix.clone(), rule.depth));
-                deleted.map(|_| Outcome::Internal).ok_or(Error::QuotaRuleNotFound)
+            Command::QuotaDelete(delete) => {
+                self.quotas.remove(&delete.prefix, delete.depth).ok_or(Error::QuotaRuleNotFound)?;
+                Outcome::Internal
             }
             // The model has no members, users or clock.
-            _ => Ok(Outcome::Internal),
-        }
+            _ => Outcome::Internal,
+        })
     }
 
-    /// Reads a range as `KV.Range` does.
-    pub fn range(&self, request: &pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
-        let now = self.revision();
-        let at = if request.revision <= 0 { now } else { request.revision };
-        if at > now {
-            return Err(Error::FutureRevision);
-        }
-        if at < self.compacted {
-            return Err(Error::Compacted);
-        }
-        Ok(self.range_as_of(request, now))
+    fn is_corrupt(&self) -> bool {
+        self.alarms.iter().any(|alarm| alarm.kind == pb::AlarmType::Corrupt as i32)
     }
 
-    /// Reads a range as when `now` was the newest revision, even if that is compacted.
-    pub fn range_as_of(&self, request: &pb::RangeRequest, now: i64) -> pb::RangeResponse {
-        let at = if request.revision <= 0 { now } else { request.revision };
-        answer(&self.keys, request, at, now)
+    /// Begins the changes of one command.
+    fn write(&mut self) -> Write<'_> {
+        Write::new(&mut self.keys, &mut self.revision)
     }
 
-    fn check_put(&self, put: &pb::PutRequest) -> Result<(), Error> {
+    fn put(&mut self, put: &pb::PutRequest) -> Result<pb::PutResponse, Error> {
+        self.validate_put(put)?;
+        Ok(self.write().put(put))
+    }
+
+    fn validate_put(&self, put: &pb::PutRequest) -> Result<(), Error> {
         if put.lease != 0 && !self.leases.contains_key(&put.lease) {
             return Err(Error::LeaseNotFound);
         }
-        if (put.ignore_value || put.ignore_lease) && self.get(&put.key).is_none() {
+        if needs_existing_key(put) && self.get(&put.key).is_none() {
             return Err(Error::KeyNotFound);
         }
         Ok(())
     }
 
-    /// Runs `change`, and creates the next revision if that changes anything.
-    fn write<T>(&mut self, change: impl FnOnce(&mut Work<'_>) -> T) -> T {
-        let mut work = Work { keys: &mut self.keys, base: self.revision, changed: false };
-        let done = change(&mut work);
-        self.revision = work.revision();
-        done
+    fn compact(&mut self, revision: i64) -> Result<pb::CompactionResponse, Error> {
+        if revision <= self.compact_revision {
+            return Err(Error::Compacted);
+        }
+        if revision > self.revision {
+            return Err(Error::FutureRevision);
+        }
+
+        self.compact_revision = revision;
+        Ok(pb::CompactionResponse { header: header(self.revision) })
     }
 
-    fn revoke(&mut self, id: i64) -> Result<(), Error> {
+    fn grant(&mut self, grant: &pb::LeaseGrantRequest) -> Result<pb::LeaseGrantResponse, Error> {
+        if grant.id == 0 {
+            return Err(Error::LeaseNotFound);
+        }
+        if grant.ttl > LONGEST_TTL_SECONDS {
+            return Err(Error::LeaseTtlTooLarge);
+        }
+        if self.leases.contains_key(&grant.id) {
+            return Err(Error::LeaseExists);
+        }
+
+        self.leases.insert(grant.id, grant.ttl);
+        Ok(pb::LeaseGrantResponse { header: header(self.revision), id: grant.id, ttl: grant.ttl, error: String::new() })
+    }
+
+    fn revoke(&mut self, id: i64) -> Result<pb::LeaseRevokeResponse, Error> {
         self.leases.remove(&id).ok_or(Error::LeaseNotFound)?;
-        let keys = self.keys.attached(id);
-        self.write(|work| {
-            work.changed = !keys.is_empty();
-            for key in keys {
-                work.keys.set(work.revision(), key, None);
-            }
-        });
-        Ok(())
+        self.delete_attached(id);
+        Ok(pb::LeaseRevokeResponse { header: header(self.revision) })
+    }
+
+    /// Deletes the keys of a lease, as its end does. If it has none, there is no new revision.
+    pub(crate) fn delete_attached(&mut self, lease: i64) {
+        let keys = self.attached(lease);
+        let mut write = self.write();
+        for key in keys {
+            write.set(key, None);
+        }
     }
 
     fn alarm(&mut self, request: &pb::AlarmRequest) -> pb::AlarmResponse {
-        let asked = (request.alarm, request.member_id);
-        let touched: Vec<_> = match (request.action, request.alarm) {
-            (0, kind) => self.alarms.iter().copied().filter(|alarm| kind == 0 || alarm.0 == kind).collect(),
-            (1, 1..=2) => {
-                self.alarms.insert(asked);
-                vec![asked]
+        use pb::AlarmType::{Corrupt, Nospace};
+
+        let requested = Alarm { kind: request.alarm, member_id: request.member_id };
+        let affected = match (AlarmAction::try_from(request.action), pb::AlarmType::try_from(request.alarm)) {
+            (Ok(AlarmAction::Get), Ok(pb::AlarmType::None)) => self.alarms.iter().copied().collect(),
+            (Ok(AlarmAction::Get), _) => {
+                self.alarms.iter().copied().filter(|alarm| alarm.kind == requested.kind).collect()
             }
-            (2, _) if self.alarms.remove(&asked) => vec![asked],
+            (Ok(AlarmAction::Activate), Ok(Nospace | Corrupt)) => {
+                self.alarms.insert(requested);
+                vec![requested]
+            }
+            (Ok(AlarmAction::Deactivate), _) => self.alarms.take(&requested).into_iter().collect(),
             _ => vec![],
         };
-        let alarms = touched.into_iter().map(|(alarm, member_id)| pb::AlarmMember { member_id, alarm }).collect();
-        pb::AlarmResponse { header: header(0), alarms }
-    }
 
-    /// Evaluates all comparisons on the state before, then checks all operations, then runs them.
-    fn txn(&mut self, txn: &pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
-        let mut path = Vec::new();
-        self.decide(txn, &mut path);
-        self.check_txn(txn, &mut path.iter(), &mut Living { model: self, changed: BTreeMap::new() })?;
-        Ok(self.write(|work| {
-            let mut response = work.txn(txn, &mut path.iter());
-            response.header = header(work.revision());
-            response
-        }))
-    }
-
-    fn decide(&self, txn: &pb::TxnRequest, path: &mut Vec<bool>) {
-        let holds = txn.compare.iter().all(|compare| self.compare(compare));
-        path.push(holds);
-        for op in if holds { &txn.success } else { &txn.failure } {
-            if let Some(Op::RequestTxn(nested)) = &op.request {
-                self.decide(nested, path);
-            }
-        }
-    }
-
-    fn compare(&self, compare: &pb::Compare) -> bool {
-        use pb::compare::{CompareTarget as Target, TargetUnion as Union};
-        let mut found: Vec<_> = self.keys.range(&compare.key, &compare.range_end, self.revision).cloned().collect();
-        if found.is_empty() {
-            if compare.target == Target::Value as i32 {
-                return false;
-            }
-            found.push(KeyValue::default());
-        }
-        found.iter().all(|kv| {
-            let order = match (compare.target, &compare.target_union) {
-                (0, Some(Union::Version(wanted))) => kv.version.cmp(wanted),
-                (1, Some(Union::CreateRevision(wanted))) => kv.create_revision.cmp(wanted),
-                (2, Some(Union::ModRevision(wanted))) => kv.mod_revision.cmp(wanted),
-                (3, Some(Union::Value(wanted))) => kv.value.cmp(wanted),
-                (4, Some(Union::Lease(wanted))) => kv.lease.cmp(wanted),
-                (0, _) => kv.version.cmp(&0),
-                (1, _) => kv.create_revision.cmp(&0),
-                (2, _) => kv.mod_revision.cmp(&0),
-                (3, _) => kv.value.cmp(&Bytes::new()),
-                (4, _) => kv.lease.cmp(&0),
-                _ => 0.cmp(&0),
-            };
-            match compare.result {
-                0 => order.is_eq(),
-                1 => order.is_gt(),
-                2 => order.is_lt(),
-                3 => order.is_ne(),
-                _ => true,
-            }
-        })
-    }
-
-    /// `living` tracks the transaction's own puts and deletes, for puts that keep the old value or lease.
-    fn check_txn<'p>(
-        &self,
-        txn: &pb::TxnRequest,
-        path: &mut impl Iterator<Item = &'p bool>,
-        living: &mut Living<'_>,
-    ) -> Result<(), Error> {
-        for op in branch(txn, path.next()) {
-            match &op.request {
-                Some(Op::RequestRange(range)) if range.revision > self.revision() => return Err(Error::FutureRevision),
-                Some(Op::RequestRange(range)) if range.revision != 0 && range.revision < self.compacted => {
-                    return Err(Error::Compacted);
-                }
-                Some(Op::RequestPut(put)) => {
-                    self.check_put(put)?;
-                    if (put.ignore_value || put.ignore_lease) && !living.has(&put.key) {
-                        return Err(Error::KeyNotFound);
-                    }
-                    living.changed.insert(put.key.clone(), true);
-                }
-                Some(Op::RequestDeleteRange(delete)) => {
-                    living.delete(delete);
-                }
-                Some(Op::RequestTxn(nested)) => self.check_txn(nested, path, living)?,
-                Some(Op::RequestRange(_)) | None => {}
-            }
-        }
-        Ok(())
+        let alarms = affected.iter().map(|alarm| pb::AlarmMember { member_id: alarm.member_id, alarm: alarm.kind });
+        pb::AlarmResponse { header: header(0), alarms: alarms.collect() }
     }
 }
 
-/// The keys that exist in the middle of a transaction.
-struct Living<'a> {
-    model: &'a Model,
-    changed: BTreeMap<Bytes, bool>,
+/// Whether a corruption alarm blocks the command.
+fn touches_data(command: &Command) -> bool {
+    matches!(
+        command,
+        Command::Put(_)
+            | Command::DeleteRange(_)
+            | Command::Txn(_)
+            | Command::Compaction(_)
+            | Command::LeaseGrant(_)
+            | Command::LeaseRevoke(_)
+            | Command::LeaseExpire(_)
+    )
 }
 
-impl Living<'_> {
-    fn has(&self, key: &Bytes) -> bool {
-        self.changed.get(key).copied().unwrap_or_else(|| self.model.get(key).is_some())
-    }
-
-    fn delete(&mut self, delete: &pb::DeleteRangeRequest) {
-        let inside = within(&delete.key, &delete.range_end);
-        self.changed.iter_mut().filter(|(key, _)| inside(key)).for_each(|(_, lives)| *lives = false);
-        let found = self.model.keys.range(&delete.key, &delete.range_end, self.model.revision);
-        self.changed.extend(found.map(|kv| (kv.key.clone(), false)));
-    }
-}
-
-impl Work<'_> {
-    fn revision(&self) -> i64 {
-        self.base + i64::from(self.changed)
-    }
-
-    fn put(&mut self, put: &pb::PutRequest) -> pb::PutResponse {
-        let previous = self.keys.get(&put.key, self.revision()).cloned();
-        self.changed = true;
-        let mut kv = previous.clone().unwrap_or(KeyValue {
-            key: put.key.clone(),
-            create_revision: self.revision(),
-            ..KeyValue::default()
-        });
-        kv.mod_revision = self.revision();
-        kv.version += 1;
-        if !put.ignore_value {
-            kv.value = put.value.clone();
-        }
-        if !put.ignore_lease {
-            kv.lease = put.lease;
-        }
-        self.keys.set(self.revision(), put.key.clone(), Some(kv));
-        pb::PutResponse { header: header(self.revision()), prev_kv: previous.filter(|_| put.prev_kv) }
-    }
-
-    fn delete(&mut self, delete: &pb::DeleteRangeRequest) -> pb::DeleteRangeResponse {
-        let gone: Vec<_> = self.keys.range(&delete.key, &delete.range_end, self.revision()).cloned().collect();
-        self.changed |= !gone.is_empty();
-        for kv in &gone {
-            self.keys.set(self.revision(), kv.key.clone(), None);
-        }
-        let deleted = gone.len() as i64;
-        let prev_kvs = if delete.prev_kv { gone } else { vec![] };
-        pb::DeleteRangeResponse { header: header(self.revision()), deleted, prev_kvs }
-    }
-
-    fn txn<'p>(&mut self, txn: &pb::TxnRequest, path: &mut impl Iterator<Item = &'p bool>) -> pb::TxnResponse {
-        let chosen = path.next();
-        let mut responses = Vec::new();
-        for op in branch(txn, chosen) {
-            let response = match &op.request {
-                Some(Op::RequestRange(range)) => {
-                    let at = if range.revision <= 0 { self.revision() } else { range.revision };
-                    Some(Done::ResponseRange(answer(self.keys, range, at, self.revision())))
-                }
-                Some(Op::RequestPut(put)) => Some(Done::ResponsePut(self.put(put))),
-                Some(Op::RequestDeleteRange(delete)) => Some(Done::ResponseDeleteRange(self.delete(delete))),
-                Some(Op::RequestTxn(nested)) => Some(Done::ResponseTxn(self.txn(nested, path))),
-                None => None,
-            };
-            responses.push(pb::ResponseOp { response });
-        }
-        pb::TxnResponse { header: header(0), succeeded: chosen == Some(&true), responses }
-    }
-}
-
-fn branch<'a>(txn: &'a pb::TxnRequest, chosen: Option<&bool>) -> &'a [pb::RequestOp] {
-    if chosen == Some(&true) { &txn.success } else { &txn.failure }
-}
-
-fn within<'a>(key: &'a Bytes, end: &'a Bytes) -> impl Fn(&Bytes) -> bool + 'a {
-    move |candidate| match &end[..] {
-        [] => candidate == key,
-        [0] => candidate >= key,
-        _ => candidate >= key && candidate < end,
-    }
-}
-
-/// Like etcd: fetch (with the limit only in the default order), filter, sort, truncate.
-fn answer(keys: &Keys, request: &pb::RangeRequest, at: i64, now: i64) -> pb::RangeResponse {
-    let mut kvs: Vec<_> = keys.range(&request.key, &request.range_end, at).cloned().collect();
-    let count = kvs.len() as i64;
-    if request.count_only {
-        return pb::RangeResponse { header: header(now), kvs: vec![], more: false, count };
-    }
-    let (order, target) = (request.sort_order, request.sort_target);
-    let filters =
-        [request.min_mod_revision, request.max_mod_revision, request.min_create_revision, request.max_create_revision];
-    let limit = usize::try_from(request.limit).unwrap_or(0);
-    if limit > 0 && filters == [0; 4] && (order == 0 || (order == 1 && target == 0)) {
-        kvs.truncate(limit.saturating_add(1));
-    }
-    let [min_mod, max_mod, min_create, max_create] = filters;
-    kvs.retain(|kv| max_mod == 0 || kv.mod_revision <= max_mod);
-    kvs.retain(|kv| min_mod == 0 || kv.mod_revision >= min_mod);
-    kvs.retain(|kv| max_create == 0 || kv.create_revision <= max_create);
-    kvs.retain(|kv| min_create == 0 || kv.create_revision >= min_create);
-    kvs.sort_by(|a, b| {
-        let ascending = match target {
-            1 => a.version.cmp(&b.version),
-            2 => a.create_revision.cmp(&b.create_revision),
-            3 => a.mod_revision.cmp(&b.mod_revision),
-            4 => a.value.cmp(&b.value),
-            _ => a.key.cmp(&b.key),
-        };
-        if order == 2 { ascending.reverse() } else { ascending }
-    });
-    let more = limit > 0 && kvs.len() > limit;
-    if more {
-        kvs.truncate(limit);
-    }
-    if request.keys_only {
-        for kv in &mut kvs {
-            kv.value = Bytes::new();
-            if target != 4 {
-                kv.lease = 0;
-            }
-        }
-    }
-    pb::RangeResponse { header: header(now), kvs, more, count }
+/// Whether a put keeps the key's value or lease.
+fn needs_existing_key(put: &pb::PutRequest) -> bool {
+    put.ignore_value || put.ignore_lease
 }

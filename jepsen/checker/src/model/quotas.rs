@@ -1,4 +1,9 @@
 //! Quota rules on keys and bytes, judged by comparing all keys before and after a write.
+//!
+//! A rule limits *scopes*: its prefix, or each folder that lies `depth` levels below the prefix. A write is refused if
+//! it leaves a scope above a limit, and larger than it was.
+//!
+//! The model knows nothing of the server's exceptions for Kubernetes' objects, so tests must not store any.
 
 use bytes::Bytes;
 use mechi_proto::mechi::v1::QuotaRule;
@@ -6,55 +11,113 @@ use mechi_proto::mvccpb::KeyValue;
 use prost::Message;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What a rewrite may add above a limit, and what a scope may have above it for each key.
-const ALLOWANCE: i64 = 1_024;
+/// Small updates still work in a full scope. Each may add so many bytes to its key, until the scope exceeds its limit
+/// by so many bytes for each key.
+const ALLOWANCE_BYTES: i64 = 1_024;
 
-/// The rules by prefix and depth.
-pub(super) type Rules = BTreeMap<(Bytes, u32), QuotaRule>;
+/// The newest version of each key that exists.
+pub(super) type LiveKeys = BTreeMap<Bytes, KeyValue>;
 
-/// The live keys.
-pub(super) type Live = BTreeMap<Bytes, KeyValue>;
-
-/// Whether an enforced rule refuses the write that leads from `before` to `after`. No value may be of Kubernetes.
-pub(super) fn refuse(rules: &Rules, before: &Live, after: &Live) -> bool {
-    let enforced = || rules.values().filter(|rule| !rule.only_reports);
-    enforced().any(|rule| {
-        let scopes: BTreeSet<&[u8]> = after.keys().filter_map(|key| scope(rule, key)).collect();
-        scopes.into_iter().any(|it| {
-            let is_replaced =
-                enforced().any(|other| other.prefix.len() > rule.prefix.len() && scope(other, it) == Some(it));
-            !is_replaced && exceeds(rule, &within(before, it), &within(after, it))
-        })
-    })
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) struct Rules {
+    by_prefix_and_depth: BTreeMap<(Bytes, u32), QuotaRule>,
 }
 
-fn scope<'a>(rule: &QuotaRule, key: &'a [u8]) -> Option<&'a [u8]> {
-    let mut end = key.starts_with(&rule.prefix).then_some(rule.prefix.len())?;
-    for _ in 0..rule.depth {
-        end = (end + 1..key.len()).find(|at| key[*at] == b'/')? + 1;
+impl Rules {
+    pub(super) fn is_empty(&self) -> bool {
+        self.by_prefix_and_depth.is_empty()
     }
-    Some(&key[..end])
+
+    /// Adds a rule, or replaces the one with the same prefix and depth.
+    pub(super) fn set(&mut self, rule: QuotaRule) {
+        self.by_prefix_and_depth.insert((rule.prefix.clone(), rule.depth), rule);
+    }
+
+    pub(super) fn remove(&mut self, prefix: &Bytes, depth: u32) -> Option<QuotaRule> {
+        self.by_prefix_and_depth.remove(&(prefix.clone(), depth))
+    }
+
+    /// Whether a rule refuses the write that leads from `before` to `after`.
+    pub(super) fn refuse(&self, before: &LiveKeys, after: &LiveKeys) -> bool {
+        for rule in self.enforced() {
+            let scopes: BTreeSet<&[u8]> = after.keys().filter_map(|key| scope_of(key, rule)).collect();
+            for scope in scopes {
+                if self.is_overridden(rule, scope) {
+                    continue;
+                }
+
+                let before = keys_within(before, scope);
+                let after = keys_within(after, scope);
+                if exceeds_keys(rule, &before, &after) || exceeds_bytes(rule, &before, &after) {
+                    return true;
+                }
+            }
+        }
+        false
+    }
+
+    fn enforced(&self) -> impl Iterator<Item = &QuotaRule> {
+        self.by_prefix_and_depth.values().filter(|rule| !rule.only_reports)
+    }
+
+    /// Whether a rule with a longer prefix has exactly this scope, too. That rule then applies instead.
+    fn is_overridden(&self, rule: &QuotaRule, scope: &[u8]) -> bool {
+        self.enforced().any(|other| other.prefix.len() > rule.prefix.len() && scope_of(scope, other) == Some(scope))
+    }
 }
 
-fn within(live: &Live, scope: &[u8]) -> Live {
-    live.iter().filter(|(key, _)| key.starts_with(scope)).map(|(key, kv)| (key.clone(), kv.clone())).collect()
+/// The rule's scope that contains `key`, if there is one.
+fn scope_of<'a>(key: &'a [u8], rule: &QuotaRule) -> Option<&'a [u8]> {
+    if !key.starts_with(&rule.prefix) {
+        return None;
+    }
+
+    let mut length = rule.prefix.len();
+    for _ in 0..rule.depth {
+        // The name of a folder has at least one byte.
+        let slash = (length + 1..key.len()).find(|offset| key[*offset] == b'/')?;
+        length = slash + 1;
+    }
+    Some(&key[..length])
 }
 
-fn exceeds(rule: &QuotaRule, before: &Live, after: &Live) -> bool {
-    let size = |kv: &KeyValue| 1 + kv.encode_length_delimited_to_vec().len() as i64;
-    let (mut total, mut has_only_small_rewrites) = (0, true);
+fn keys_within(keys: &LiveKeys, scope: &[u8]) -> LiveKeys {
+    keys.iter().filter(|(key, _)| key.starts_with(scope)).map(|(key, kv)| (key.clone(), kv.clone())).collect()
+}
+
+fn exceeds_keys(rule: &QuotaRule, before: &LiveKeys, after: &LiveKeys) -> bool {
+    let has_limit = rule.keys > 0;
+    has_limit && after.len() > before.len() && after.len() > rule.keys as usize
+}
+
+fn exceeds_bytes(rule: &QuotaRule, before: &LiveKeys, after: &LiveKeys) -> bool {
+    if rule.bytes == 0 {
+        return false;
+    }
+    let bytes_before: i64 = before.values().map(encoded_bytes).sum();
+
+    let mut bytes_after = 0;
+    let mut has_only_small_updates = true;
     for kv in after.values() {
-        match before.get(&kv.key).filter(|old| old.create_revision == kv.create_revision) {
-            None => (total, has_only_small_rewrites) = (total + size(kv), false),
-            // Only the value counts in a rewrite.
-            Some(old) => {
-                let new = size(&KeyValue { value: kv.value.clone(), ..old.clone() });
-                total += new;
-                has_only_small_rewrites &= new - size(old) <= ALLOWANCE;
+        match before.get(&kv.key) {
+            Some(old) if old.create_revision == kv.create_revision => {
+                // Only the value counts in an update, not the growth of its revision and version.
+                let bytes = encoded_bytes(&KeyValue { value: kv.value.clone(), ..old.clone() });
+                bytes_after += bytes;
+                has_only_small_updates &= bytes - encoded_bytes(old) <= ALLOWANCE_BYTES;
+            }
+            _ => {
+                bytes_after += encoded_bytes(kv);
+                has_only_small_updates = false;
             }
         }
     }
-    let allowance = if has_only_small_rewrites { ALLOWANCE * before.len() as i64 } else { 0 };
-    let bytes_max = before.values().map(size).sum::<i64>().max(rule.bytes as i64 + allowance);
-    rule.keys > 0 && after.len() > before.len().max(rule.keys as usize) || rule.bytes > 0 && total > bytes_max
+
+    let allowance = if has_only_small_updates { ALLOWANCE_BYTES * before.len() as i64 } else { 0 };
+    bytes_after > bytes_before && bytes_after > rule.bytes as i64 + allowance
+}
+
+/// The size of a key in the response to a range: the field's tag, its length, and the message.
+fn encoded_bytes(kv: &KeyValue) -> i64 {
+    1 + kv.encode_length_delimited_to_vec().len() as i64
 }

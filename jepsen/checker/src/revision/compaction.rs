@@ -1,88 +1,156 @@
-//! K6: exactly compacted revisions are refused as compacted, and exactly later ones as future.
+//! Decides whether exactly the compacted revisions are refused as compacted, and exactly the later ones as future (K6).
+//!
+//! A compaction creates no revision, so the replay cannot tell where it belongs among the reads. This check uses real
+//! time instead: a compaction that had returned must count, and one that had started may count.
 
-use super::items::Item;
+use super::operation::Operation;
 use crate::history::Kind;
 use crate::history::store::Request;
 use crate::verdict::Finding;
 
-/// Compares every read of a given revision with earlier and concurrent compactions.
-pub(super) fn check(items: &[Item<'_>]) -> Vec<Finding> {
-    let mut compactions: Vec<(i64, &Item<'_>)> = Vec::new();
-    for item in items.iter().filter(|item| item.kind != Kind::Fail) {
-        if let Request::Compaction(compaction) = item.ask {
-            compactions.push((compaction.revision, item));
+/// A range or a compaction: a request that names a revision.
+#[derive(Clone, Copy)]
+struct Access<'a> {
+    op: &'a Operation<'a>,
+    /// The revision in the request.
+    revision: i64,
+    is_compaction: bool,
+}
+
+impl<'a> Access<'a> {
+    fn from_operation(op: &'a Operation<'a>) -> Option<Self> {
+        match op.request {
+            Request::Range(range) => Some(Self { op, revision: range.revision, is_compaction: false }),
+            Request::Compaction(compaction) => Some(Self { op, revision: compaction.revision, is_compaction: true }),
+            _ => None,
         }
     }
+
+    /// Whether the store refuses this access once `compaction` has taken effect.
+    fn is_blocked_by(&self, compaction: &Access<'_>) -> bool {
+        if compaction.op.id == self.op.id {
+            return false;
+        }
+        // The compact revision itself can be read, but it cannot be compacted again.
+        if self.is_compaction { self.revision <= compaction.revision } else { self.revision < compaction.revision }
+    }
+}
+
+/// Compares every range and compaction with the compactions before and beside it.
+pub(super) fn check(operations: &[Operation<'_>]) -> Vec<Finding> {
+    let accesses: Vec<Access<'_>> = operations.iter().filter_map(Access::from_operation).collect();
+    let compactions: Vec<Access<'_>> =
+        accesses.iter().copied().filter(|access| access.is_compaction && access.op.kind != Kind::Fail).collect();
+    let newest = NewestResponses::new(operations);
+
     let mut findings = Vec::new();
-    let mut seen: Vec<(u64, i64, u64)> = items
-        .iter()
-        .filter(|item| item.kind == Kind::Ok && !item.serializable)
-        .map(|item| (item.returned_ns, item.revision, item.id))
-        .collect();
-    seen.sort_unstable();
-    // The newest revision in any response so far, at each time.
-    let mut newest = (0, 0);
-    for (_, revision, id) in &mut seen {
-        newest = newest.max((*revision, *id));
-        (*revision, *id) = newest;
-    }
-    for item in items {
-        let (asked, serializable) = match item.ask {
-            Request::Range(range) => (range.revision, range.serializable),
-            Request::Compaction(compaction) => (compaction.revision, false),
-            _ => continue,
+    for access in &accesses {
+        let broken = match access.op.kind {
+            Kind::Ok => [check_served_no_future(access), check_served_no_compacted(access, &compactions)],
+            Kind::Fail => [check_refused_as_compacted(access, &compactions), check_refused_as_future(access, &newest)],
+            Kind::Invoke | Kind::Info => continue,
         };
-        let compacts = matches!(item.ask, Request::Compaction(_));
-        if item.kind == Kind::Ok && asked > item.revision {
-            let text = format!(
-                "operation {} asked for revision {asked} and was answered at {}, which is older",
-                item.id, item.revision
-            );
-            findings.push(Finding::new("K6", text, [item.id]));
-        }
-        if item.kind == Kind::Ok && asked > 0 && !serializable {
-            // A compaction at the compacted revision itself is refused, too.
-            let before = |(at, other): &&(i64, &Item<'_>)| {
-                (*at > asked || compacts && *at == asked)
-                    && other.id != item.id
-                    && other.kind == Kind::Ok
-                    && other.returned_ns < item.invoked_ns
-            };
-            if let Some((at, other)) = compactions.iter().find(before) {
-                let text = format!(
-                    "operation {} was answered for revision {asked}, although operation {} had compacted at {at} before",
-                    item.id, other.id
-                );
-                findings.push(Finding::new("K6", text, [other.id, item.id]));
-            }
-        }
-        if item.kind != Kind::Fail {
-            continue;
-        }
-        if item.error.contains("has been compacted") {
-            let beside = |(at, other): &(i64, &Item<'_>)| {
-                (*at > asked || compacts && *at == asked) && other.id != item.id && other.invoked_ns < item.returned_ns
-            };
-            // The compact revision starts at -1, as in etcd, so that a compaction at -1 or below is always refused.
-            let is_from_the_start = compacts && asked < 0;
-            if asked <= 0 && !compacts || !is_from_the_start && !compactions.iter().any(beside) {
-                let text = format!(
-                    "operation {} was refused revision {asked} as compacted, without such a compaction",
-                    item.id
-                );
-                findings.push(Finding::new("K6", text, [item.id]));
-            }
-        }
-        if item.error.contains("future revision") && !serializable {
-            let place = seen.partition_point(|(returned, _, _)| *returned < item.invoked_ns);
-            if let Some((_, revision, other)) = seen[..place].last().filter(|(_, revision, _)| *revision >= asked) {
-                let text = format!(
-                    "operation {} was refused revision {asked} as future, although operation {other} had ended with {revision}",
-                    item.id
-                );
-                findings.push(Finding::new("K6", text, [*other, item.id]));
-            }
-        }
+        findings.extend(broken.into_iter().flatten());
     }
     findings
+}
+
+/// A served revision is not newer than the revision of the response.
+fn check_served_no_future(access: &Access<'_>) -> Option<Finding> {
+    let Access { op, revision, .. } = *access;
+    if revision <= op.revision {
+        return None;
+    }
+
+    let text = format!(
+        "operation {} asked for revision {revision} and was answered at {}, which is older",
+        op.id, op.revision
+    );
+    Some(Finding::new("K6", text, [op.id]))
+}
+
+/// A served revision had not been compacted when the request started.
+fn check_served_no_compacted(access: &Access<'_>, compactions: &[Access<'_>]) -> Option<Finding> {
+    let Access { op, revision, .. } = *access;
+    // The member that serves a serializable read may not have applied the compaction yet.
+    if revision <= 0 || op.request.is_serializable() {
+        return None;
+    }
+
+    let compaction = compactions.iter().find(|compaction| {
+        let had_returned = compaction.op.kind == Kind::Ok && compaction.op.returned_ns < op.invoked_ns;
+        had_returned && access.is_blocked_by(compaction)
+    })?;
+
+    let text = format!(
+        "operation {} was answered for revision {revision}, although operation {} had compacted at {} before",
+        op.id, compaction.op.id, compaction.revision
+    );
+    Some(Finding::new("K6", text, [compaction.op.id, op.id]))
+}
+
+/// A refusal as compacted needs a compaction that had started before the refusal arrived.
+fn check_refused_as_compacted(access: &Access<'_>, compactions: &[Access<'_>]) -> Option<Finding> {
+    let Access { op, revision, is_compaction } = *access;
+    if !op.error.contains("has been compacted") {
+        return None;
+    }
+
+    let is_justified = if is_compaction && revision < 0 {
+        // The compact revision starts at -1, as in etcd.
+        true
+    } else if !is_compaction && revision <= 0 {
+        // This range reads the newest revision, which no compaction removes.
+        false
+    } else {
+        let mut started = compactions.iter().filter(|compaction| compaction.op.invoked_ns < op.returned_ns);
+        started.any(|compaction| access.is_blocked_by(compaction))
+    };
+    if is_justified {
+        return None;
+    }
+
+    let text = format!("operation {} was refused revision {revision} as compacted, without such a compaction", op.id);
+    Some(Finding::new("K6", text, [op.id]))
+}
+
+/// A refusal as future is wrong if a response had named that revision before the request started.
+fn check_refused_as_future(access: &Access<'_>, newest: &NewestResponses<'_>) -> Option<Finding> {
+    let Access { op, revision, .. } = *access;
+    if !op.error.contains("future revision") || op.request.is_serializable() {
+        return None;
+    }
+
+    let earlier = newest.before(op.invoked_ns).filter(|earlier| earlier.revision >= revision)?;
+    let text = format!(
+        "operation {} was refused revision {revision} as future, although operation {} had ended with {}",
+        op.id, earlier.id, earlier.revision
+    );
+    Some(Finding::new("K6", text, [earlier.id, op.id]))
+}
+
+/// The response with the newest revision, at each time. Among those of one revision, the one that started last counts.
+struct NewestResponses<'a> {
+    /// Each response that was the newest when it arrived, in the order of time.
+    records: Vec<&'a Operation<'a>>,
+}
+
+impl<'a> NewestResponses<'a> {
+    fn new(operations: &'a [Operation<'a>]) -> Self {
+        let mut responses: Vec<&Operation<'_>> = operations.iter().filter(|op| op.has_current_revision()).collect();
+        responses.sort_by_key(|op| op.returned_ns);
+
+        let mut records: Vec<&Operation<'_>> = Vec::new();
+        for op in responses {
+            if records.last().is_none_or(|newest| (op.revision, op.id) > (newest.revision, newest.id)) {
+                records.push(op);
+            }
+        }
+        Self { records }
+    }
+
+    fn before(&self, time_ns: u64) -> Option<&'a Operation<'a>> {
+        let count = self.records.partition_point(|op| op.returned_ns < time_ns);
+        self.records[..count].last().copied()
+    }
 }

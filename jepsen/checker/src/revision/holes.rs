@@ -1,263 +1,288 @@
-//! Revisions that no response names: their possible writers, and the evidence of their changes.
+//! The revisions that no response claims: which operations can have written them, and what clients saw of them.
+//!
+//! A later read or a watch event often shows a version that a hole wrote. Most puts of a workload have a value of their
+//! own, so that version usually identifies the writer. This keeps the search small.
+//!
+//! Operations are named by their position in the oracle's list.
 
-use super::items::Item;
+use super::Logged;
+use super::operation::{Mutation, Operation};
 use crate::history::Kind;
 use crate::history::store::{Request, Response};
 use crate::model::Model;
-use crate::watch::{Event, Received, Stream};
+use crate::sightings::{Sighting, Sightings};
+use crate::watch::Stream;
 use bytes::Bytes;
-use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mvccpb::KeyValue;
-use pb::request_op::Request as AskOp;
-use pb::response_op::Response as AnswerOp;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The writer of a revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Writer {
-    /// An operation, by its position.
-    Item(usize),
-    /// The end of a lease.
-    Lease(i64),
+    Operation { position: usize },
+    Expiry { lease: i64 },
 }
 
-/// Evidence about all revisions without a known writer.
-pub(super) struct Hole<'a> {
-    items: &'a [Item<'a>],
-    /// Operations of unknown outcome, in the order of their starts.
-    unknown: Vec<usize>,
-    /// The same by the key and value of a put.
-    putting: BTreeMap<(&'a [u8], &'a [u8]), Vec<usize>>,
-    /// Those with a delete, or with a put that keeps the old value.
-    others: Vec<usize>,
-    /// Revokes by the revision of their response.
+/// The candidates and the evidence for all holes of a history.
+pub(super) struct Holes<'a> {
+    operations: &'a [Operation<'a>],
+    unknown: UnknownWrites<'a>,
+    /// The successful revokes, by the revision of their response. A revoke may have written that revision.
     revokes: BTreeMap<i64, Vec<usize>>,
+    /// The ids of all leases that a client asked for.
     leases: BTreeSet<i64>,
-    /// The latest time at which a revision's writer can have started: a response named that or a later revision then.
-    deadline_ns: BTreeMap<i64, u64>,
-    /// When the known writer of a revision started.
-    written_ns: BTreeMap<i64, u64>,
-    /// Versions of keys in responses and events, by revision, with the operation that read them.
-    evidence: BTreeMap<i64, Vec<(&'a KeyValue, Option<u64>)>>,
-    /// Deleted keys in events, by revision.
-    deleted: BTreeMap<i64, Vec<&'a Bytes>>,
-    /// Operations that are the only possible writer of a value in the evidence.
+
+    /// What clients saw of each hole.
+    evidence: Evidence<'a>,
+    /// The unknown writes that are the only source of a value in the evidence. Each belongs to the hole of that value.
     pinned: BTreeSet<usize>,
+
+    /// A hole's writer started before the first sighting of its revision.
+    sightings: Sightings,
+    /// For each revision that is no hole, when its writer started.
+    known_starts_ns: BTreeMap<i64, u64>,
 }
 
-impl<'a> Hole<'a> {
-    pub(super) fn new(items: &'a [Item<'a>], streams: &'a [Stream], last: i64) -> Self {
-        let mut hole = Self {
-            items,
-            unknown: vec![],
-            putting: BTreeMap::new(),
-            others: vec![],
-            revokes: BTreeMap::new(),
-            leases: BTreeSet::new(),
-            deadline_ns: BTreeMap::new(),
-            written_ns: BTreeMap::new(),
-            evidence: BTreeMap::new(),
-            deleted: BTreeMap::new(),
-            pinned: BTreeSet::new(),
-        };
-        let known: BTreeSet<i64> = items.iter().filter(|item| item.writes).map(|item| item.revision).collect();
-        let mut heard: BTreeMap<i64, u64> = BTreeMap::new();
-        for (place, item) in items.iter().enumerate() {
-            if let Request::LeaseGrant(_) = item.ask {
-                let answered = match item.answer {
-                    Some(Response::LeaseGrant(grant)) => Some(grant.id),
-                    _ => None,
-                };
-                let Request::LeaseGrant(grant) = item.ask else { continue };
-                hole.leases.insert(answered.unwrap_or(grant.id));
-            }
-            match item.kind {
-                Kind::Ok => {
-                    let at = heard.entry(item.revision).or_insert(u64::MAX);
-                    *at = (*at).min(item.returned_ns);
-                    if item.writes {
-                        hole.written_ns.insert(item.revision, item.invoked_ns);
-                    }
-                    if let Request::LeaseRevoke(_) = item.ask {
-                        hole.revokes.entry(item.revision).or_default().push(place);
-                    }
-                    each_kv(item.answer, &mut |kv| {
-                        if !known.contains(&kv.mod_revision) {
-                            hole.evidence.entry(kv.mod_revision).or_default().push((kv, Some(item.id)));
-                        }
-                    });
+impl<'a> Holes<'a> {
+    /// Indexes a history whose replay ends at `last_revision`.
+    pub(super) fn new(operations: &'a [Operation<'a>], streams: &'a [Stream], last_revision: i64) -> Self {
+        let mut revokes: BTreeMap<i64, Vec<usize>> = BTreeMap::new();
+        let mut leases = BTreeSet::new();
+        let mut known_starts_ns = BTreeMap::new();
+        for (position, op) in operations.iter().enumerate() {
+            match (op.request, op.response) {
+                (Request::LeaseGrant(_), Some(Response::LeaseGrant(granted))) => {
+                    leases.insert(granted.id);
                 }
-                Kind::Info
-                    if !item.ask.is_read() && !matches!(item.ask, Request::Compaction(_) | Request::LeaseGrant(_)) =>
-                {
-                    hole.unknown.push(place);
-                    let mut plain = true;
-                    each_put(item.ask, &mut |put| match put {
-                        Some(put) if !put.ignore_value => {
-                            hole.putting.entry((&put.key, &put.value)).or_default().push(place);
-                        }
-                        _ => plain = false,
-                    });
-                    if !plain {
-                        hole.others.push(place);
-                    }
+                (Request::LeaseGrant(requested), _) => {
+                    leases.insert(requested.id);
                 }
+                (Request::LeaseRevoke(_), Some(_)) => revokes.entry(op.revision).or_default().push(position),
                 _ => {}
             }
-        }
-        for event in events(streams).filter(|event| !known.contains(&event.kv.mod_revision)) {
-            match event.delete {
-                true => hole.deleted.entry(event.kv.mod_revision).or_default().push(&event.kv.key),
-                false => hole.evidence.entry(event.kv.mod_revision).or_default().push((&event.kv, None)),
+            if op.wrote_revision {
+                known_starts_ns.insert(op.revision, op.invoked_ns);
             }
         }
-        for (kv, _) in hole.evidence.values().flatten().filter(|(kv, _)| !kv.value.is_empty()) {
-            if let Some([one]) = hole.putting.get(&(&kv.key[..], &kv.value[..])).map(Vec::as_slice) {
-                hole.pinned.insert(*one);
+
+        let unknown = UnknownWrites::new(operations);
+        let evidence = Evidence::new(operations, streams, |revision| !known_starts_ns.contains_key(&revision));
+
+        let mut pinned = BTreeSet::new();
+        for seen in evidence.versions.values().flatten().filter(|seen| !seen.kv.value.is_empty()) {
+            if let [only_source] = unknown.that_put(&seen.kv.key, &seen.kv.value) {
+                pinned.insert(*only_source);
             }
         }
-        let mut deadline = u64::MAX;
-        for revision in (2..=last).rev() {
-            deadline = deadline.min(heard.get(&revision).copied().unwrap_or(u64::MAX));
-            if !known.contains(&revision) {
-                hole.deadline_ns.insert(revision, deadline);
-            }
-        }
-        hole
+
+        let responses = operations.iter().filter(|op| op.kind == Kind::Ok && op.revision <= last_revision);
+        let sightings =
+            Sightings::new(responses.map(|op| (op.revision, Sighting { at_ns: op.returned_ns, op: op.id })));
+
+        Self { operations, unknown, revokes, leases, evidence, pinned, sightings, known_starts_ns }
     }
 
-    /// The possible writers of `revision`, the likeliest first.
+    /// The possible writers of the hole at `revision`, the likeliest first.
+    ///
+    /// `model` has the state before that revision, and the operations in `used` have written other holes.
     pub(super) fn candidates(&self, revision: i64, model: &Model, used: &BTreeSet<usize>) -> Vec<Writer> {
-        let deadline = self.deadline_ns.get(&revision).copied().unwrap_or(u64::MAX);
-        let mut found: Vec<usize> = match self.evidence.get(&revision).and_then(|seen| seen.first()) {
-            Some((kv, _)) => {
-                let puts = self.putting.get(&(&kv.key[..], &kv.value[..])).into_iter().flatten();
-                // An empty value may come from a read of keys only.
-                let all = if kv.value.is_empty() { &self.unknown } else { &self.others };
-                let mut found: Vec<usize> = puts.chain(all).copied().collect();
-                found.sort_unstable();
-                found.dedup();
-                found
-            }
-            None if self.deleted.contains_key(&revision) => self.others.clone(),
-            // The writer of another revision did not write this one.
-            None => self.unknown.iter().copied().filter(|place| !self.pinned.contains(place)).collect(),
-        };
-        found.retain(|place| !used.contains(place) && self.items[*place].invoked_ns < deadline);
-        // Most operations take effect soon after their start.
-        let near = self.written_ns.range(..revision).next_back().map_or(0, |(_, at)| *at);
-        found.sort_by_key(|place| self.items[*place].invoked_ns.abs_diff(near));
-        let revokes = self.revokes.get(&revision).into_iter().flatten().filter(|place| !used.contains(place));
-        let revoked: Vec<Bytes> = revokes.clone().flat_map(|&place| self.revoked_keys(place, model)).collect();
-        let lease_ends = if revoked.is_empty() {
-            self.lease_ends(model)
-        } else {
-            // A revoke's response says that these keys have left their lease, so the writer changed them.
-            found.retain(|&place| may_change(self.items[place].ask, &revoked));
-            // That lease's end has the same result as its revoke; trying both would double the search at each revoke.
-            vec![]
-        };
-        revokes.chain(&found).map(|&place| Writer::Item(place)).chain(lease_ends).collect()
-    }
+        let deadline_ns = self.sightings.first_ns(revision);
+        let mut writes = self.writes_that_fit_evidence(revision);
+        writes.retain(|position| !used.contains(position) && self.operations[*position].invoked_ns < deadline_ns);
 
-    fn revoked_keys(&self, place: usize, model: &Model) -> Vec<Bytes> {
-        match self.items[place].ask {
-            Request::LeaseRevoke(revoke) => model.attached(revoke.id),
-            _ => vec![],
+        // Most operations take effect soon after their start, so about when the writer of the revision before did.
+        let around_ns = self.known_starts_ns.range(..revision).next_back().map_or(0, |(_, start_ns)| *start_ns);
+        writes.sort_by_key(|position| self.operations[*position].invoked_ns.abs_diff(around_ns));
+
+        let revokes: Vec<usize> = self.revokes_at(revision).filter(|position| !used.contains(position)).collect();
+        let revoked_keys: Vec<Bytes> =
+            revokes.iter().flat_map(|position| self.revoked_keys(*position, model)).collect();
+        if revoked_keys.is_empty() {
+            return as_writers(revokes.into_iter().chain(writes)).chain(self.expiries(model)).collect();
         }
+
+        // A revoke's response says that these keys have left their lease by this revision, so its writer changed them.
+        // An expiry of that lease has the same result as the revoke. Trying both would double the search at each one.
+        writes.retain(|position| may_change(&self.operations[*position], &revoked_keys));
+        as_writers(revokes.into_iter().chain(writes)).collect()
     }
 
-    /// The possible writers of exactly these changes.
-    pub(super) fn candidates_for(&self, changes: &[(Bytes, Option<KeyValue>)], model: &Model) -> Vec<Writer> {
-        let put = changes.iter().find_map(|(key, kv)| kv.as_ref().map(|kv| (&key[..], &kv.value[..])));
-        let puts = put.and_then(|put| self.putting.get(&put)).into_iter().flatten();
-        let revokes = self.revokes.get(&(model.revision() + 1)).into_iter().flatten();
-        revokes.chain(puts).chain(&self.others).map(|&place| Writer::Item(place)).collect()
+    /// The possible writers of a hole whose changes the log shows. `model` has the state before it.
+    pub(super) fn candidates_for(&self, logged: &Logged, model: &Model) -> Vec<Writer> {
+        let mut positions: Vec<usize> = self.revokes_at(logged.revision).collect();
+        if let Some((key, Some(kv))) = logged.changes.iter().find(|(_, kv)| kv.is_some()) {
+            positions.extend(self.unknown.that_put(key, &kv.value));
+        }
+        positions.extend(&self.unknown.without_own_value);
+
+        as_writers(positions).chain(self.expiries(model)).collect()
     }
 
-    /// Leases whose end would delete keys.
-    pub(super) fn lease_ends(&self, model: &Model) -> Vec<Writer> {
-        self.leases.iter().filter(|id| !model.attached(**id).is_empty()).map(|&id| Writer::Lease(id)).collect()
+    /// Whether `model`, whose newest revision is `revision`, agrees with all that clients saw of that hole.
+    pub(super) fn agrees_with_evidence(&self, revision: i64, model: &Model) -> bool {
+        let has_version = |seen: &SeenVersion<'_>| model.get(&seen.kv.key).is_some_and(|kv| seen.matches(kv));
+        let has_deleted = |key: &Bytes| model.changes(revision).any(|change| change.key == key && change.now.is_none());
+
+        self.evidence.versions_at(revision).iter().all(has_version)
+            && self.evidence.deletions_at(revision).iter().copied().all(has_deleted)
     }
 
-    /// Whether the model's newest revision agrees with all evidence.
-    pub(super) fn agrees(&self, revision: i64, model: &Model) -> bool {
-        let gone = |key: &Bytes| model.changes(revision).any(|change| change.key == *key && change.now.is_none());
-        let left = self.evidence.get(&revision).into_iter().flatten().all(|(seen, _)| {
-            model.get(&seen.key).is_some_and(|kv| {
-                let places = |kv: &KeyValue| (kv.mod_revision, kv.create_revision, kv.version);
-                places(kv) == places(seen) && (seen.value.is_empty() || kv.value == seen.value)
-            })
-        });
-        left && self.deleted.get(&revision).into_iter().flatten().all(|key| gone(key))
+    /// Whether a client saw a version that the hole at `revision` wrote.
+    pub(super) fn has_seen_version(&self, revision: i64) -> bool {
+        !self.evidence.versions_at(revision).is_empty()
     }
 
-    pub(super) fn has_evidence(&self, revision: i64) -> bool {
-        self.evidence.contains_key(&revision)
+    /// The id of the first operation that read a version of the hole at `revision`.
+    pub(super) fn first_reader(&self, revision: i64) -> Option<u64> {
+        self.evidence.versions_at(revision).iter().find_map(|seen| seen.reader)
     }
 
-    /// An operation that read a revision's changes.
-    pub(super) fn witnesses(&self, revision: i64) -> impl Iterator<Item = u64> {
-        self.evidence.get(&revision).into_iter().flatten().filter_map(|(_, id)| *id).take(1)
+    /// The unknown writes that can have made the changes that clients saw of a hole, in the order of their starts.
+    fn writes_that_fit_evidence(&self, revision: i64) -> Vec<usize> {
+        let unknown = &self.unknown;
+
+        if let Some(SeenVersion { kv, .. }) = self.evidence.versions_at(revision).first() {
+            // An empty value may come from a read of keys only, and then rules out no write.
+            let others = if kv.value.is_empty() { &unknown.all } else { &unknown.without_own_value };
+            let mut writes = [unknown.that_put(&kv.key, &kv.value), others].concat();
+            writes.sort_unstable();
+            writes.dedup();
+            return writes;
+        }
+        if !self.evidence.deletions_at(revision).is_empty() {
+            return unknown.without_own_value.clone();
+        }
+        unknown.all.iter().copied().filter(|position| !self.pinned.contains(position)).collect()
+    }
+
+    fn revokes_at(&self, revision: i64) -> impl Iterator<Item = usize> {
+        self.revokes.get(&revision).into_iter().flatten().copied()
+    }
+
+    fn revoked_keys(&self, position: usize, model: &Model) -> Vec<Bytes> {
+        let Request::LeaseRevoke(revoke) = self.operations[position].request else {
+            unreachable!("the operation at {position} is listed as a revoke");
+        };
+        model.attached(revoke.id)
+    }
+
+    /// The expiries that would create a revision: those of leases with keys.
+    fn expiries(&self, model: &Model) -> impl Iterator<Item = Writer> {
+        let with_keys = self.leases.iter().filter(move |lease| !model.attached(**lease).is_empty());
+        with_keys.map(|&lease| Writer::Expiry { lease })
     }
 }
 
-/// All events of all watchers.
-fn events(streams: &[Stream]) -> impl Iterator<Item = &Event> {
-    let received = streams.iter().flat_map(|stream| &stream.received);
-    received.flat_map(|(_, received)| match received {
-        Received::Events { events, .. } => &events[..],
-        _ => &[],
+fn as_writers(positions: impl IntoIterator<Item = usize>) -> impl Iterator<Item = Writer> {
+    positions.into_iter().map(|position| Writer::Operation { position })
+}
+
+/// Whether an operation can change one of `keys`. Any delete is assumed to.
+fn may_change(op: &Operation<'_>, keys: &[Bytes]) -> bool {
+    op.mutations().iter().any(|mutation| match mutation {
+        Mutation::Put(put) => keys.contains(&put.key),
+        Mutation::Delete => true,
     })
 }
 
-/// Whether a request can change one of `keys`.
-fn may_change(ask: &Request, keys: &[Bytes]) -> bool {
-    let mut may = false;
-    each_put(ask, &mut |put| may |= put.is_none_or(|put| keys.contains(&put.key)));
-    may
+/// The operations of unknown outcome that can have written a revision. Each list is in the order of their starts.
+#[derive(Default)]
+struct UnknownWrites<'a> {
+    all: Vec<usize>,
+    /// Those that put a value, by the key and then the value.
+    by_put: BTreeMap<&'a [u8], BTreeMap<&'a [u8], Vec<usize>>>,
+    /// Those with a change that no value identifies: a delete, a revoke, or a put that keeps the old value.
+    without_own_value: Vec<usize>,
 }
 
-/// Passes every put of a request, and `None` for other changes.
-fn each_put<'a>(ask: &'a Request, each: &mut impl FnMut(Option<&'a pb::PutRequest>)) {
-    match ask {
-        Request::Put(put) => each(Some(put)),
-        Request::DeleteRange(_) | Request::LeaseRevoke(_) => each(None),
-        Request::Txn(txn) => each_put_of(txn, each),
-        _ => {}
+impl<'a> UnknownWrites<'a> {
+    fn new(operations: &[Operation<'a>]) -> Self {
+        let mut writes = Self::default();
+        for (position, op) in operations.iter().enumerate() {
+            if op.kind == Kind::Info && op.can_write() {
+                writes.add(position, op);
+            }
+        }
+        writes
     }
-}
 
-fn each_put_of<'a>(txn: &'a pb::TxnRequest, each: &mut impl FnMut(Option<&'a pb::PutRequest>)) {
-    for op in txn.success.iter().chain(&txn.failure) {
-        match &op.request {
-            Some(AskOp::RequestPut(put)) => each(Some(put)),
-            Some(AskOp::RequestDeleteRange(_)) => each(None),
-            Some(AskOp::RequestTxn(nested)) => each_put_of(nested, each),
-            Some(AskOp::RequestRange(_)) | None => {}
+    fn add(&mut self, position: usize, op: &Operation<'a>) {
+        self.all.push(position);
+
+        let mut has_change_without_value = false;
+        for mutation in op.mutations() {
+            match mutation {
+                Mutation::Put(put) if !put.ignore_value => {
+                    self.by_put.entry(&put.key).or_default().entry(&put.value).or_default().push(position);
+                }
+                Mutation::Put(_) | Mutation::Delete => has_change_without_value = true,
+            }
+        }
+        if has_change_without_value {
+            self.without_own_value.push(position);
         }
     }
-}
 
-/// Passes every version of a key in a response.
-fn each_kv<'a>(answer: Option<&'a Response>, each: &mut impl FnMut(&'a KeyValue)) {
-    match answer {
-        Some(Response::Range(it)) => it.kvs.iter().for_each(each),
-        Some(Response::Put(it)) => it.prev_kv.iter().for_each(each),
-        Some(Response::DeleteRange(it)) => it.prev_kvs.iter().for_each(each),
-        Some(Response::Txn(it)) => each_kv_of(it, each),
-        _ => {}
+    fn that_put(&self, key: &[u8], value: &[u8]) -> &[usize] {
+        self.by_put.get(key).and_then(|by_value| by_value.get(value)).map_or(&[], Vec::as_slice)
     }
 }
 
-fn each_kv_of<'a>(txn: &'a pb::TxnResponse, each: &mut impl FnMut(&'a KeyValue)) {
-    for op in &txn.responses {
-        match &op.response {
-            Some(AnswerOp::ResponseRange(it)) => it.kvs.iter().for_each(&mut *each),
-            Some(AnswerOp::ResponsePut(it)) => it.prev_kv.iter().for_each(&mut *each),
-            Some(AnswerOp::ResponseDeleteRange(it)) => it.prev_kvs.iter().for_each(&mut *each),
-            Some(AnswerOp::ResponseTxn(it)) => each_kv_of(it, each),
-            None => {}
+/// What responses and watch events show of each hole, by its revision.
+#[derive(Default)]
+struct Evidence<'a> {
+    versions: BTreeMap<i64, Vec<SeenVersion<'a>>>,
+    /// The deleted keys. Only watch events show them.
+    deletions: BTreeMap<i64, Vec<&'a Bytes>>,
+}
+
+/// A version of a key that a client saw.
+struct SeenVersion<'a> {
+    kv: &'a KeyValue,
+    /// The id of the operation that read it, or `None` for a watch event.
+    reader: Option<u64>,
+}
+
+impl<'a> Evidence<'a> {
+    fn new(operations: &[Operation<'a>], streams: &'a [Stream], is_hole: impl Fn(i64) -> bool) -> Self {
+        let mut evidence = Self::default();
+        for op in operations {
+            for kv in op.versions_seen() {
+                if is_hole(kv.mod_revision) {
+                    evidence.versions.entry(kv.mod_revision).or_default().push(SeenVersion { kv, reader: Some(op.id) });
+                }
+            }
         }
+
+        for (_, event) in streams.iter().flat_map(Stream::events) {
+            let kv = &event.kv;
+            if !is_hole(kv.mod_revision) {
+                continue;
+            }
+            if event.delete {
+                evidence.deletions.entry(kv.mod_revision).or_default().push(&kv.key);
+            } else {
+                evidence.versions.entry(kv.mod_revision).or_default().push(SeenVersion { kv, reader: None });
+            }
+        }
+        evidence
+    }
+
+    fn versions_at(&self, revision: i64) -> &[SeenVersion<'a>] {
+        self.versions.get(&revision).map_or(&[], Vec::as_slice)
+    }
+
+    fn deletions_at(&self, revision: i64) -> &[&'a Bytes] {
+        self.deletions.get(&revision).map_or(&[], Vec::as_slice)
+    }
+}
+
+impl SeenVersion<'_> {
+    /// Whether this can be the model's version `kv`. A read of keys only shows neither the value nor the lease.
+    fn matches(&self, kv: &KeyValue) -> bool {
+        self.kv.mod_revision == kv.mod_revision
+            && self.kv.create_revision == kv.create_revision
+            && self.kv.version == kv.version
+            && (self.kv.value.is_empty() || self.kv.value == kv.value)
     }
 }

@@ -12,7 +12,7 @@ use mechi_harness::rng::Rng;
 use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mvccpb::KeyValue;
 
-const SMALL: Shape = Shape { operations: 120, clients: 5, keys: 5, unknown_percent: 10, everything: true };
+const SMALL: Shape = Shape { operations: 120, clients: 5, keys: 5, unknown_percent: 10 };
 
 #[test]
 fn valid_histories_are_valid_with_and_without_logs() {
@@ -133,7 +133,7 @@ fn script(requests: &[(Request, Option<Kind>)]) -> History {
     for ((ask, kind), number) in requests.iter().zip(0..) {
         let process = Process::Client(number);
         history.push(Op::new(number * 10, Kind::Invoke, process, Value::Ask(ask.clone())));
-        let answer = model.ask(ask);
+        let answer = model.respond(ask);
         let op = match (kind, answer) {
             (None, Some(Ok(answer))) => Op::new(number * 10 + 5, Kind::Ok, process, Value::Answer(answer)),
             (kind, _) => Op::new(number * 10 + 5, kind.expect("an answer"), process, Value::Ask(ask.clone())),

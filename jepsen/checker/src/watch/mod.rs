@@ -1,54 +1,89 @@
-//! Watch streams: every event of the range once, in order, with complete revisions, and none from before the start.
+//! Decides whether each watch delivered exactly the changes in its range: each one once, in order, and in time.
 //!
-//! Each stream is compared with the events of the revision oracle's replay, by the rules W1 to W13. Source: etcd's page "KV API
-//! guarantees" (ordered, unique, reliable, atomic, resumable, bookmarkable).
+//! The checker walks through the responses of each stream, and compares them with the [`Truth`]: the changes that
+//! really happened, usually from the revision oracle's replay. The rules spell out etcd's page "KV API guarantees",
+//! which calls a watch ordered, unique, reliable, atomic, resumable and bookmarkable.
+//!
+//! | rule | what must hold |
+//! | --- | --- |
+//! | W1 | An event shows a change that happened, and that the watch asked for. |
+//! | W2 | Events arrive in the order of their changes. |
+//! | W3 | No event arrives twice. |
+//! | W4 | All events of a revision arrive in one response, or in fragments if the watch allows them. |
+//! | W5 | No change is skipped. |
+//! | W7 | A progress notification follows all events up to its revision, and precedes all later ones. |
+//! | W8 | An event has the right previous version, create revision and version. |
+//! | W9 | A watch is cancelled for a compaction only if that removed a revision which the watch still needed. |
+//! | W10 | A watch delivers nothing from before its start. |
+//! | W11 | A watch is created once, before its events, and is silent after it is cancelled. |
+//! | W12 | The revisions in the headers never decrease, and cover the events. |
+//! | W13 | After healing, a watch catches up in time. |
 
 mod record;
+mod file;
 mod stream;
 
-pub use record::{Event, Received, Request, Stream, closed_line, read, received_line, request_line, write};
+pub use file::{closed_line, read, received_line, request_line, write};
+pub use record::{Event, Received, Request, Stream};
 
-use crate::model::Change;
+use crate::model::{Change, EMPTY_REVISION};
 use crate::verdict::{Finding, Verdict};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// All changes of keys, by revision.
+/// What really happened in the store.
 #[derive(Clone, Debug, Default)]
 pub struct Truth {
+    /// All changes, in the order of their revisions.
     changes: Vec<Change>,
-    /// When a response first named each revision or a later one.
+    /// For each revision, when a response first named it or a later one.
     known_ns: BTreeMap<i64, u64>,
-    /// Each compaction that may have taken effect: its revision and start.
-    compactions: Vec<(i64, u64)>,
+    /// The compactions that may have taken effect.
+    compactions: Vec<Compaction>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Compaction {
+    revision: i64,
+    invoked_ns: u64,
 }
 
 impl Truth {
-    /// From the ordered changes, the first times of revisions, and the compactions.
+    /// Creates the truth from:
+    ///
+    /// - `changes`: all changes, in the order of their revisions.
+    /// - `known_ns`: for each revision, when a response first named it or a later one. It may be empty.
+    /// - `compactions`: the revision and the start of each compaction that may have taken effect.
     pub fn new(
         changes: impl IntoIterator<Item = Change>,
         known_ns: BTreeMap<i64, u64>,
         compactions: impl IntoIterator<Item = (i64, u64)>,
     ) -> Self {
-        Self { changes: changes.into_iter().collect(), known_ns, compactions: compactions.into_iter().collect() }
+        let changes: Vec<Change> = changes.into_iter().collect();
+        assert!(changes.is_sorted_by_key(|change| change.revision), "the changes are in order");
+
+        let compactions = compactions.into_iter().map(|(revision, invoked_ns)| Compaction { revision, invoked_ns });
+        Self { changes, known_ns, compactions: compactions.collect() }
     }
 
-    /// The newest revision.
-    pub fn last(&self) -> i64 {
-        self.changes.last().map_or(1, |change| change.revision)
+    fn newest_revision(&self) -> i64 {
+        self.changes.last().map_or(EMPTY_REVISION, |change| change.revision)
     }
 
-    fn after(&self, revision: i64) -> &[Change] {
-        &self.changes[self.changes.partition_point(|change| change.revision <= revision)..]
+    fn changes_after(&self, revision: i64) -> &[Change] {
+        let start = self.changes.partition_point(|change| change.revision <= revision);
+        &self.changes[start..]
     }
 
-    fn at(&self, revision: i64) -> &[Change] {
-        let rest = self.after(revision - 1);
-        &rest[..rest.partition_point(|change| change.revision <= revision)]
+    fn changes_at(&self, revision: i64) -> &[Change] {
+        let from_revision = self.changes_after(revision - 1);
+        let count = from_revision.partition_point(|change| change.revision == revision);
+        &from_revision[..count]
     }
 
-    /// Whether a compaction that started by `now_ns` includes `revision`.
-    fn compacted(&self, revision: i64, now_ns: u64) -> bool {
-        self.compactions.iter().any(|(at, asked)| *at >= revision && *asked <= now_ns)
+    /// The revisions of the compactions that had started by `time_ns`.
+    fn compactions_started_by(&self, time_ns: u64) -> impl Iterator<Item = i64> {
+        let started = self.compactions.iter().filter(move |compaction| compaction.invoked_ns <= time_ns);
+        started.map(|compaction| compaction.revision)
     }
 }
 
@@ -64,6 +99,7 @@ pub struct Ending {
 /// Checks all streams. Findings name streams by their ids.
 pub fn check(streams: &[Stream], truth: &Truth, ending: &Ending) -> Verdict {
     let mut findings: Vec<Finding> = streams.iter().flat_map(|stream| stream::check(stream, truth, ending)).collect();
+
     let mut ids = BTreeSet::new();
     for stream in streams {
         if !ids.insert(stream.id) {

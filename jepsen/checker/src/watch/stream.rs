@@ -1,336 +1,433 @@
-//! Checks one watch stream against the real changes.
+//! Checks one watch stream against the real changes, response by response.
+//!
+//! The checker tracks the stream's *position*: the revision up to which the watcher believes that it has all events.
+//! Events and progress notifications advance the position. No advance may skip a change that the watch selects.
 
-use super::record::{Event, Received, Stream};
+use super::record::{Event, Received, Request, Stream};
 use super::{Ending, Truth};
 use crate::model::Change;
 use crate::verdict::Finding;
+use bytes::Bytes;
 use std::collections::BTreeMap;
 
-/// The state of the check.
-struct Walk<'a> {
+/// Returns all findings about a stream.
+pub(super) fn check(stream: &Stream, truth: &Truth, ending: &Ending) -> Vec<Finding> {
+    let mut checker = StreamChecker::new(stream, truth);
+    for (at_ns, received) in &stream.received {
+        checker.check_response(*at_ns, received);
+    }
+    checker.check_end(ending);
+    checker.findings
+}
+
+struct StreamChecker<'a> {
     stream: &'a Stream,
+    request: &'a Request,
     truth: &'a Truth,
     findings: Vec<Finding>,
-    /// Every revision up to this one was received, or has no events for this watch.
-    through: Option<i64>,
-    /// The largest revision of any event.
-    newest: i64,
-    /// The largest revision of any header.
-    header: i64,
-    /// The revision of the last progress notification: no event up to it may follow.
-    promised: i64,
-    /// A revision whose events arrive in several responses, and the events so far.
-    partial: Option<(i64, Vec<Event>)>,
-    /// The number of events of each revision and key.
-    seen: BTreeMap<(i64, bytes::Bytes), usize>,
-    created: u32,
-    cancelled: u32,
+
+    is_created: bool,
+    is_cancelled: bool,
+    /// The stream's position. That of a watch "from now" is unknown until it is created.
+    position: Option<i64>,
+    newest_event_revision: i64,
+    newest_header_revision: i64,
+    /// No event up to this revision may follow.
+    newest_progress_revision: i64,
+    /// The revision whose last fragment has not arrived yet.
+    partial: Option<PartialRevision>,
+    /// How many events have arrived for each revision and key.
+    event_counts: BTreeMap<(i64, Bytes), usize>,
 }
 
-/// All findings about a stream.
-pub(super) fn check(stream: &Stream, truth: &Truth, ending: &Ending) -> Vec<Finding> {
-    let start = stream.request.start_revision;
-    let mut walk = Walk {
-        stream,
-        truth,
-        findings: vec![],
-        through: (start > 0).then(|| start - 1),
-        newest: 0,
-        header: 0,
-        promised: 0,
-        partial: None,
-        seen: BTreeMap::new(),
-        created: 0,
-        cancelled: 0,
-    };
-    for (at, received) in &stream.received {
-        walk.receive(*at, received);
-    }
-    walk.end(ending);
-    walk.findings
+struct PartialRevision {
+    revision: i64,
+    events: Vec<Event>,
 }
 
-impl Walk<'_> {
-    fn bad(&mut self, rule: &str, text: String) {
-        let id = self.stream.id;
-        self.findings.push(Finding::new(rule, format!("stream {id} of {}: {text}", self.stream.node), [id]));
+/// An event, and the change that it should show.
+struct Matched<'e, 'a> {
+    event: &'e Event,
+    /// `None` if the watch selects no such change.
+    change: Option<&'a Change>,
+}
+
+impl<'a> StreamChecker<'a> {
+    fn new(stream: &'a Stream, truth: &'a Truth) -> Self {
+        let request = &stream.request;
+        Self {
+            stream,
+            request,
+            truth,
+            findings: Vec::new(),
+            is_created: false,
+            is_cancelled: false,
+            position: if request.start_revision > 0 { Some(request.start_revision - 1) } else { None },
+            newest_event_revision: 0,
+            newest_header_revision: 0,
+            newest_progress_revision: 0,
+            partial: None,
+            event_counts: BTreeMap::new(),
+        }
     }
 
-    fn receive(&mut self, at: u64, received: &Received) {
-        if self.cancelled > 0 {
-            self.bad("W11", format!("{received:?} came after it was cancelled"));
+    fn report(&mut self, rule: &str, text: String) {
+        let Stream { id, node, .. } = self.stream;
+        self.findings.push(Finding::new(rule, format!("stream {id} of {node}: {text}"), [*id]));
+    }
+
+    fn check_response(&mut self, at_ns: u64, received: &Received) {
+        if self.is_cancelled {
+            self.report("W11", format!("{received:?} came after it was cancelled"));
         }
-        let revision = received.revision();
-        // Headers have the store's revision, except for a watch that ends because of a compaction.
-        let tells = revision > 0 || !matches!(received, Received::Cancelled { .. });
-        if revision < self.header && tells {
-            self.bad("W12", format!("a header says revision {revision} after one said {}", self.header));
+        self.check_header(received);
+
+        // The server refuses a watch by cancelling it without creating it.
+        let may_come_first = matches!(received, Received::Created { .. } | Received::Cancelled { .. });
+        if !self.is_created && !may_come_first {
+            self.report("W11", format!("{received:?} came before it was created"));
         }
-        self.header = self.header.max(revision);
-        if self.created == 0 && !matches!(received, Received::Created { .. } | Received::Cancelled { .. }) {
-            self.bad("W11", format!("{received:?} came before it was created"));
-        }
-        if let (Some((revision, _)), Received::Progress { .. }) = (&self.partial, received) {
-            let text = format!("a progress notification came between the parts of revision {revision}");
-            self.bad("W4", text);
-        }
+
         match received {
-            Received::Created { revision } => {
-                self.created += 1;
-                if self.created > 1 {
-                    self.bad("W11", "it was created twice".into());
-                }
-                // A watch "from now" begins after the revision of its first header.
-                if self.through.is_none() {
-                    self.through = Some(*revision);
-                }
-            }
-            Received::Events { revision, fragment, events } => self.events(at, *revision, *fragment, events),
-            Received::Progress { revision } => self.progress(*revision),
-            Received::Cancelled { compact_revision, .. } => self.cancel(at, *compact_revision),
+            Received::Created { revision } => self.check_created(*revision),
+            Received::Events { revision, fragment, events } => self.check_events(at_ns, *revision, *fragment, events),
+            Received::Progress { revision } => self.check_progress(*revision),
+            Received::Cancelled { compact_revision, .. } => self.check_cancelled(at_ns, *compact_revision),
         }
     }
 
-    fn events(&mut self, at: u64, header: i64, fragment: bool, events: &[Event]) {
-        let Some(last) = events.last().map(|event| event.kv.mod_revision) else {
-            self.bad("W4", "a response with neither events nor anything else to say".into());
+    /// W12: the revisions in the headers never decrease.
+    fn check_header(&mut self, received: &Received) {
+        let revision = received.revision();
+        let newest = self.newest_header_revision;
+
+        // A cancellation because of a compaction has no revision in its header.
+        let has_no_revision = revision <= 0 && matches!(received, Received::Cancelled { .. });
+        if revision < newest && !has_no_revision {
+            self.report("W12", format!("a header says revision {revision} after one said {newest}"));
+        }
+        self.newest_header_revision = newest.max(revision);
+    }
+
+    fn check_created(&mut self, header_revision: i64) {
+        if self.is_created {
+            self.report("W11", "it was created twice".into());
+        }
+        self.is_created = true;
+
+        // A watch "from now" begins after the revision of its first header.
+        self.position.get_or_insert(header_revision);
+    }
+
+    /// Joins the fragments of a revision, and checks each revision that is complete.
+    fn check_events(&mut self, at_ns: u64, header_revision: i64, is_fragment: bool, events: &[Event]) {
+        let (Some(first), Some(last)) = (events.first(), events.last()) else {
+            self.report("W4", "a response with neither events nor anything else to say".into());
             return;
         };
-        if last > header {
-            self.bad("W12", format!("an event of revision {last} came under a header that says {header}"));
+        let first_revision = first.kv.mod_revision;
+        let last_revision = last.kv.mod_revision;
+        if last_revision > header_revision {
+            let text = format!("an event of revision {last_revision} came under a header that says {header_revision}");
+            self.report("W12", text);
         }
-        // A response may end within a revision; the next one begins with the rest.
-        let mut all = match self.partial.take() {
-            Some((revision, mut before)) => {
-                if events[0].kv.mod_revision < revision {
-                    self.bad("W2", format!("revision {} came within revision {revision}", events[0].kv.mod_revision));
-                }
-                before.extend_from_slice(events);
-                before
+
+        // The previous response may have ended within a revision, which this one continues.
+        let mut joined = Vec::new();
+        if let Some(partial) = self.partial.take() {
+            if first_revision < partial.revision {
+                self.report("W2", format!("revision {first_revision} came within revision {}", partial.revision));
             }
-            None => events.to_vec(),
-        };
-        if fragment {
-            if !self.stream.request.fragment {
-                self.bad("W4", format!("revision {last} came in parts, which was not asked for"));
-            }
-            let cut = all.iter().position(|event| event.kv.mod_revision == last).unwrap_or(0);
-            let open = all.split_off(cut);
-            self.partial = Some((last, open));
+            joined = partial.events;
         }
-        for group in all.chunk_by(|a, b| a.kv.mod_revision == b.kv.mod_revision) {
-            self.revision(at, group);
+        joined.extend_from_slice(events);
+
+        // If this response ends within a revision, that revision waits for the next one.
+        if is_fragment {
+            if !self.request.fragment {
+                self.report("W4", format!("revision {last_revision} came in parts, which was not asked for"));
+            }
+            let complete_count = joined.iter().take_while(|event| event.kv.mod_revision != last_revision).count();
+            self.partial = Some(PartialRevision { revision: last_revision, events: joined.split_off(complete_count) });
+        }
+
+        for of_one_revision in joined.chunk_by(|left, right| left.kv.mod_revision == right.kv.mod_revision) {
+            self.check_revision(at_ns, of_one_revision);
         }
     }
 
     /// Checks all events of one revision.
-    fn revision(&mut self, at: u64, events: &[Event]) {
+    fn check_revision(&mut self, at_ns: u64, events: &[Event]) {
         let revision = events[0].kv.mod_revision;
-        let truth = self.truth;
-        let wanted: Vec<&Change> = truth.at(revision).iter().filter(|change| self.wants(change)).collect();
-        let mut fresh = true;
-        // The change that each event should show. One revision can change a key twice.
-        let mut changes = Vec::new();
-        for event in events {
-            let seen = self.seen.entry((revision, event.kv.key.clone())).or_default();
-            let change = wanted.iter().filter(|change| change.key == event.kv.key).nth(*seen);
-            changes.push(change);
-            *seen += 1;
-            if *seen > 1 && change.is_none() {
-                let text = format!("key {:?} at revision {revision} came twice", event.kv.key);
-                self.bad("W3", text);
-                fresh = false;
-            }
-        }
-        if !fresh {
+        let expected: Vec<&Change> =
+            self.truth.changes_at(revision).iter().filter(|change| self.request.selects(change)).collect();
+
+        // A revision that is repeated or out of order gets no further checks, and leaves the position as it is.
+        let Some(matched) = self.match_events(events, &expected) else { return };
+        if !self.check_order(revision) {
             return;
         }
-        let start = self.stream.request.start_revision;
-        if revision < start {
-            self.bad("W10", format!("revision {revision} came, and was asked for from {start} on"));
-            return;
-        }
-        if revision == self.newest {
-            self.bad("W4", format!("revision {revision} came in two responses"));
-            return;
-        }
-        if revision < self.newest {
-            self.bad("W2", format!("revision {revision} came after revision {}", self.newest));
-            return;
-        }
-        if revision <= self.promised {
-            self.bad("W7", format!("revision {revision} came after it was told that all up to {} had", self.promised));
-        } else if let Some(through) = self.through.filter(|through| revision <= *through) {
-            self.bad("W10", format!("revision {revision} came to a watch from after {through}"));
-        }
-        if let Some(through) = self.through {
-            self.gap(through, revision - 1);
-        }
-        for (event, change) in events.iter().zip(&changes) {
+
+        self.check_step_to(revision);
+        for Matched { event, change } in &matched {
             if let Some(change) = change {
-                self.event(at, event, change);
-                continue;
+                self.check_new_version(event, change);
+                self.check_previous_version(at_ns, event, change);
+            } else {
+                self.report_unexpected(event);
             }
-            let happened = truth.at(revision).iter().any(|change| change.key == event.kv.key);
-            let why = if happened { "was not asked for" } else { "never happened" };
-            self.bad("W1", format!("{} of {:?} at revision {revision} {why}", kind(event), event.kv.key));
         }
-        let came = changes.iter().flatten().count();
-        if came < wanted.len() {
-            let text = format!("of revision {revision} came {came} of {} events", wanted.len());
-            self.bad("W4", text);
+        self.check_completeness(revision, &matched, &expected);
+
+        self.newest_event_revision = revision;
+        self.advance_to(revision);
+    }
+
+    /// Pairs the events of one revision with their changes. Returns `None` if an event has arrived before (W3).
+    fn match_events<'e>(&mut self, events: &'e [Event], expected: &[&'a Change]) -> Option<Vec<Matched<'e, 'a>>> {
+        let mut matched = Vec::new();
+        let mut has_duplicate = false;
+        for event in events {
+            let key = &event.kv.key;
+            let revision = event.kv.mod_revision;
+            let count = self.event_counts.entry((revision, key.clone())).or_default();
+            let earlier_count = *count;
+            *count += 1;
+
+            // One revision can change a key twice, so the key's second event belongs to its second change.
+            let change = expected.iter().copied().filter(|change| change.key == key).nth(earlier_count);
+            if change.is_none() && earlier_count > 0 {
+                self.report("W3", format!("key {key:?} at revision {revision} came twice"));
+                has_duplicate = true;
+            }
+            matched.push(Matched { event, change });
+        }
+
+        if has_duplicate { None } else { Some(matched) }
+    }
+
+    /// Checks that a revision follows the watch's start and all earlier events, and returns whether it does.
+    fn check_order(&mut self, revision: i64) -> bool {
+        let start = self.request.start_revision;
+        let newest = self.newest_event_revision;
+
+        if revision < start {
+            self.report("W10", format!("revision {revision} came, and was asked for from {start} on"));
+        } else if revision == newest {
+            self.report("W4", format!("revision {revision} came in two responses"));
+        } else if revision < newest {
+            self.report("W2", format!("revision {revision} came after revision {newest}"));
         } else {
-            let order = events.iter().map(|event| &event.kv.key).eq(wanted.iter().map(|change| &change.key));
-            if !order && events.len() == wanted.len() {
-                self.bad(
-                    "W2",
-                    format!("the events of revision {revision} came in another order than they happened in"),
-                );
-            }
+            return true;
         }
-        self.newest = revision;
-        self.through = Some(self.through.unwrap_or(0).max(revision));
+        false
     }
 
-    fn wants(&self, change: &Change) -> bool {
-        let request = &self.stream.request;
-        let inside = match &request.range_end[..] {
-            [] => change.key == request.key,
-            [0] => change.key >= request.key,
-            _ => change.key >= request.key && change.key < request.range_end,
-        };
-        inside && !(request.no_put && change.now.is_some()) && !(request.no_delete && change.now.is_none())
-    }
-
-    /// Compares an event with the real change.
-    fn event(&mut self, at: u64, event: &Event, change: &Change) {
-        let place = format!("{} of {:?} at revision {}", kind(event), event.kv.key, change.revision);
-        match (&change.now, event.delete) {
-            (Some(now), false) if *now == event.kv => {}
-            (Some(now), false) => {
-                let (create, wanted) = (event.kv.create_revision, now.create_revision);
-                // Clients compute `IsCreate` from these two.
-                let rule = if create == wanted && event.kv.version == now.version { "W1" } else { "W8" };
-                self.bad(rule, format!("{place} shows {:?}, wanted {now:?}", event.kv));
-            }
-            (None, true) => {
-                if !event.kv.value.is_empty() || event.kv.create_revision != 0 || event.kv.version != 0 {
-                    self.bad("W1", format!("{place} shows {:?}, wanted the key and the revision", event.kv));
-                }
-            }
-            _ => self.bad("W1", format!("{place} was the other kind of change")),
-        }
-        match (&event.prev_kv, self.stream.request.prev_kv) {
-            (Some(_), false) => self.bad("W8", format!("{place} shows the version before, which was not asked for")),
-            (None, false) => {}
-            (prev, true) if *prev == change.before => {}
-            (None, true) if self.truth.compacted(change.revision, at) => {}
-            (prev, true) => {
-                self.bad("W8", format!("{place} shows {prev:?} as the version before, wanted {:?}", change.before));
-            }
-        }
-    }
-
-    /// There may be no event for this watch between two revisions.
-    fn gap(&mut self, after: i64, until: i64) {
-        let truth = self.truth;
-        let between = truth.after(after).iter().take_while(|change| change.revision <= until);
-        if let Some(lost) = between.into_iter().find(|change| self.wants(change)) {
-            let text = format!("the change of {:?} at revision {} never came", lost.key, lost.revision);
-            self.bad("W5", text);
-        }
-    }
-
-    fn progress(&mut self, revision: i64) {
-        if revision < self.newest {
-            self.bad("W7", format!("progress says {revision} after an event of revision {}", self.newest));
-        }
-        if revision > self.truth.last() {
-            self.bad("W7", format!("progress says {revision}, and {} is the newest there ever was", self.truth.last()));
-        }
-        if revision + 1 < self.stream.request.start_revision {
-            let start = self.stream.request.start_revision;
-            self.bad("W10", format!("progress says {revision} to a watch from {start} on"));
-        }
-        if let Some(through) = self.through
-            && revision > through
+    /// Checks that `revision` is the next one after the position with events for this watch.
+    fn check_step_to(&mut self, revision: i64) {
+        let promised = self.newest_progress_revision;
+        if revision <= promised {
+            self.report("W7", format!("revision {revision} came after it was told that all up to {promised} had"));
+        } else if let Some(position) = self.position
+            && revision <= position
         {
-            let before = self.findings.len();
-            self.gap(through, revision);
-            // An event that comes after its progress notification breaks another rule than a missing one.
-            for finding in &mut self.findings[before..] {
-                finding.rule = "W7".into();
-                finding.text.push_str(&format!(" before progress said {revision}"));
-            }
+            self.report("W10", format!("revision {revision} came to a watch from after {position}"));
         }
-        self.promised = self.promised.max(revision);
-        self.through = Some(self.through.unwrap_or(0).max(revision));
+
+        if let Some(skipped) = self.first_skipped_change(revision - 1) {
+            self.report("W5", never_came(skipped));
+        }
     }
 
-    fn cancel(&mut self, at: u64, compact_revision: i64) {
-        self.cancelled += 1;
-        if self.cancelled > 1 {
-            self.bad("W11", "it was cancelled twice".into());
+    /// The first change that the watcher would miss if its position moved to `revision`.
+    fn first_skipped_change(&self, revision: i64) -> Option<&'a Change> {
+        let ahead = self.truth.changes_after(self.position?);
+        ahead.iter().take_while(|change| change.revision <= revision).find(|change| self.request.selects(change))
+    }
+
+    fn advance_to(&mut self, revision: i64) {
+        self.position = Some(self.position.unwrap_or(0).max(revision));
+    }
+
+    /// W1: an event shows the version that its change wrote, or only the key and the revision of a delete.
+    fn check_new_version(&mut self, event: &Event, change: &Change) {
+        let kv = &event.kv;
+        if event.delete != change.now.is_none() {
+            self.report("W1", format!("{} was the other kind of change", describe(event)));
+            return;
         }
+
+        let Some(expected) = &change.now else {
+            let has_content = !kv.value.is_empty() || kv.create_revision != 0 || kv.version != 0;
+            if has_content {
+                self.report("W1", format!("{} shows {kv:?}, wanted the key and the revision", describe(event)));
+            }
+            return;
+        };
+
+        if kv != expected {
+            // Clients tell a creation from an update by these two fields.
+            let has_right_lineage = kv.create_revision == expected.create_revision && kv.version == expected.version;
+            let rule = if has_right_lineage { "W1" } else { "W8" };
+            self.report(rule, format!("{} shows {kv:?}, wanted {expected:?}", describe(event)));
+        }
+    }
+
+    /// W8: an event has the previous version exactly if the watch asked for it.
+    fn check_previous_version(&mut self, at_ns: u64, event: &Event, change: &Change) {
+        let actual = &event.prev_kv;
+        if !self.request.prev_kv {
+            if actual.is_some() {
+                self.report("W8", format!("{} shows the version before, which was not asked for", describe(event)));
+            }
+            return;
+        }
+
+        let expected = &change.before;
+        if actual == expected {
+            return;
+        }
+
+        // A compaction at the event's revision or later removes the previous version.
+        let may_be_compacted = self.truth.compactions_started_by(at_ns).any(|revision| revision >= change.revision);
+        if actual.is_some() || !may_be_compacted {
+            let text = format!("{} shows {actual:?} as the version before, wanted {expected:?}", describe(event));
+            self.report("W8", text);
+        }
+    }
+
+    /// W1: reports an event for which the watch selects no change.
+    fn report_unexpected(&mut self, event: &Event) {
+        let has_happened = self.truth.changes_at(event.kv.mod_revision).iter().any(|change| change.key == event.kv.key);
+        let reason = if has_happened { "was not asked for" } else { "never happened" };
+        self.report("W1", format!("{} {reason}", describe(event)));
+    }
+
+    /// Checks that all events of a revision have arrived (W4), in the order of their changes (W2).
+    fn check_completeness(&mut self, revision: i64, matched: &[Matched<'_, '_>], expected: &[&Change]) {
+        let arrived = matched.iter().filter(|pair| pair.change.is_some()).count();
+        if arrived < expected.len() {
+            self.report("W4", format!("of revision {revision} came {arrived} of {} events", expected.len()));
+            return;
+        }
+
+        let has_unexpected = matched.len() > arrived;
+        let is_in_order = matched.iter().zip(expected).all(|(pair, change)| pair.event.kv.key == change.key);
+        if !has_unexpected && !is_in_order {
+            self.report("W2", format!("the events of revision {revision} came in another order than they happened in"));
+        }
+    }
+
+    /// W7: a progress notification promises that all events up to its revision have arrived.
+    fn check_progress(&mut self, revision: i64) {
+        if let Some(partial) = &self.partial {
+            let text = format!("a progress notification came between the parts of revision {}", partial.revision);
+            self.report("W4", text);
+        }
+
+        let newest_event = self.newest_event_revision;
+        if revision < newest_event {
+            self.report("W7", format!("progress says {revision} after an event of revision {newest_event}"));
+        }
+
+        let newest_ever = self.truth.newest_revision();
+        if revision > newest_ever {
+            self.report("W7", format!("progress says {revision}, and {newest_ever} is the newest there ever was"));
+        }
+
+        let start = self.request.start_revision;
+        if revision + 1 < start {
+            self.report("W10", format!("progress says {revision} to a watch from {start} on"));
+        }
+
+        // The event may still come, so this is a broken promise (W7), and not yet a skipped change (W5).
+        if let Some(skipped) = self.first_skipped_change(revision) {
+            self.report("W7", format!("{} before progress said {revision}", never_came(skipped)));
+        }
+
+        self.newest_progress_revision = self.newest_progress_revision.max(revision);
+        self.advance_to(revision);
+    }
+
+    /// W9: a cancellation for a compaction needs that compaction, and a watch that is behind it.
+    fn check_cancelled(&mut self, at_ns: u64, compact_revision: i64) {
+        if self.is_cancelled {
+            self.report("W11", "it was cancelled twice".into());
+        }
+        self.is_cancelled = true;
+
         if compact_revision == 0 {
             return;
         }
-        if !self.truth.compactions.iter().any(|(revision, asked)| *revision == compact_revision && *asked <= at) {
-            self.bad(
-                "W9",
-                format!("it was cancelled for a compaction at {compact_revision} that nobody had asked for"),
-            );
+        let cancelled = format!("it was cancelled for a compaction at {compact_revision}");
+
+        let was_requested = self.truth.compactions_started_by(at_ns).any(|revision| revision == compact_revision);
+        if !was_requested {
+            self.report("W9", format!("{cancelled} that nobody had asked for"));
         }
-        let next = self.through.map_or(0, |through| through + 1);
-        if next >= compact_revision {
-            self.bad(
-                "W9",
-                format!("it was cancelled for a compaction at {compact_revision}, and stood at {next} already"),
-            );
+
+        let next_revision = self.position.map_or(0, |position| position + 1);
+        if next_revision >= compact_revision {
+            self.report("W9", format!("{cancelled}, and stood at {next_revision} already"));
         }
     }
 
-    fn end(&mut self, ending: &Ending) {
-        if let Some((revision, _)) = &self.partial
-            && self.stream.closed_ns.is_none()
-            && self.cancelled == 0
-        {
-            let text = format!("the rest of revision {revision} never came");
-            self.bad("W4", text);
-        }
-        let Some(healed) = ending.healed_ns else { return };
-        let open = self.cancelled == 0 && self.stream.closed_ns.is_none();
-        let due = healed.max(self.stream.request.asked_ns).saturating_add(ending.catch_up_ns);
-        if !open {
+    /// Checks what a stream that is still open at the end of the run must have delivered.
+    fn check_end(&mut self, ending: &Ending) {
+        if self.is_cancelled || self.stream.closed_ns.is_some() {
             return;
         }
-        if self.created == 0 {
-            self.bad("W13", "it was neither created nor cancelled by the end".into());
+
+        if let Some(partial) = &self.partial {
+            let text = format!("the rest of revision {} never came", partial.revision);
+            self.report("W4", text);
+        }
+
+        let Some(healed_ns) = ending.healed_ns else { return };
+        if !self.is_created {
+            self.report("W13", "it was neither created nor cancelled by the end".into());
             return;
         }
+
+        let due_ns = healed_ns.max(self.request.asked_ns).saturating_add(ending.catch_up_ns);
+        self.check_caught_up(healed_ns, due_ns);
+        self.check_was_not_late(healed_ns, due_ns);
+    }
+
+    /// W13: every change from before `healed_ns` has arrived. A change without a known time counts as one of those.
+    fn check_caught_up(&mut self, healed_ns: u64, due_ns: u64) {
         let truth = self.truth;
-        let through = self.through.unwrap_or(0);
-        let due_by_then = |change: &&Change| truth.known_ns.get(&change.revision).is_none_or(|known| *known <= healed);
-        let lost = truth.after(through).iter().filter(due_by_then).find(|change| self.wants(change));
-        if let Some(lost) = lost {
+        let position = self.position.unwrap_or(0);
+        let is_due = |change: &Change| truth.known_ns.get(&change.revision).is_none_or(|known| *known <= healed_ns);
+
+        let missing =
+            truth.changes_after(position).iter().find(|change| is_due(change) && self.request.selects(change));
+        if let Some(Change { key, revision, .. }) = missing {
             let text = format!(
-                "the change of {:?} at revision {} had not come at {due}, when it was due: the stream is at {through}",
-                lost.key, lost.revision
+                "the change of {key:?} at revision {revision} had not come at {due_ns}, when it was due: the stream is \
+                 at {position}"
             );
-            self.bad("W13", text);
+            self.report("W13", text);
         }
-        let late = self.stream.received.iter().find_map(|(at, received)| match received {
-            Received::Events { events, .. } if *at > due => events.first().map(|event| (*at, event.kv.mod_revision)),
-            _ => None,
-        });
-        if let Some((at, revision)) =
-            late.filter(|(_, revision)| truth.known_ns.get(revision).is_some_and(|known| *known <= healed))
-        {
-            self.bad("W13", format!("revision {revision} came at {at} only, and was due at {due}"));
+    }
+
+    /// W13: no change from before `healed_ns` arrived after `due_ns`. Events are in order, so the first late one tells.
+    fn check_was_not_late(&mut self, healed_ns: u64, due_ns: u64) {
+        let stream = self.stream;
+        let Some((at_ns, event)) = stream.events().find(|(at_ns, _)| *at_ns > due_ns) else { return };
+
+        let revision = event.kv.mod_revision;
+        if self.truth.known_ns.get(&revision).is_some_and(|known_ns| *known_ns <= healed_ns) {
+            self.report("W13", format!("revision {revision} came at {at_ns} only, and was due at {due_ns}"));
         }
     }
 }
 
-fn kind(event: &Event) -> &'static str {
-    if event.delete { "the delete" } else { "the put" }
+fn describe(event: &Event) -> String {
+    let kind = if event.delete { "delete" } else { "put" };
+    format!("the {kind} of {:?} at revision {}", event.kv.key, event.kv.mod_revision)
+}
+
+fn never_came(change: &Change) -> String {
+    format!("the change of {:?} at revision {} never came", change.key, change.revision)
 }
