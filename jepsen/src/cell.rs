@@ -1,13 +1,17 @@
-//! One run, a cell of the matrix: a workload under one kind of fault, then healing, last reads and the verdict.
+//! One run: a workload under one nemesis, which is one cell of the [matrix](crate::matrix).
+//!
+//! The clients work through three phases: a warm-up, the faults, and the recovery after healing. Each phase lasts for
+//! its planned time, and then until it has the evidence that a verdict needs, so a slow machine makes a run longer and
+//! not wrong. The runner then reads the final state, stops the members, merges their WALs, and judges the files.
 
-use crate::cluster::{Needs, Program, start};
-use crate::judge;
+use crate::cluster::{self, Needs, Program};
 use crate::limits::CONVERGE_MAX;
+use crate::merged_log::{self, StoppedMember};
 use crate::nemesis::{self, Nemesis, Schedule};
 use crate::recorder::Recorder;
-use crate::resolve;
-use crate::watcher;
+use crate::run_files::{LOGS, OPTIONS};
 use crate::workload::{self, PAUSE_MS, Workload, WorkloadOptions};
+use crate::{judge, watcher};
 use anyhow::{Context, Result, bail};
 use mechi_checker::edn::Edn;
 use mechi_checker::stats::WARM_UP_SECONDS;
@@ -16,13 +20,12 @@ use mechi_harness::cluster::{Cluster, member_name};
 use mechi_harness::process::Kind;
 use std::path::PathBuf;
 use std::process::Command;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tokio::task::JoinHandle;
 
-/// One run in so many is first judged without the members' logs, since their reader may have bugs.
-const WITHOUT_LOGS: u64 = 10;
-
-/// The default election timeout of both servers.
-const ELECTION_MS: u64 = 1_000;
+/// One seed in so many is first judged without the members' WALs, since their reader may have bugs.
+const SEEDS_PER_RUN_WITHOUT_WALS: u64 = 10;
 
 /// What to run.
 #[derive(Clone, Debug)]
@@ -31,18 +34,26 @@ pub struct CellOptions {
     pub workload: Workload,
     /// The faults.
     pub nemesis: Nemesis,
-    /// Seconds of load, including faults and healing. Each phase goes on until it has enough evidence for a verdict.
+    /// The planned length of all three phases together.
     pub seconds: u64,
     /// The server, as it was named.
     pub server: String,
     /// Number of members.
     pub members: usize,
-    /// Seed of all random choices; the order of events still differs between runs.
+    /// Seed of all random choices. The order of events still differs between runs.
     pub seed: u64,
-    /// Milliseconds between two operations of a client; [`PAUSE_MS`] suits a machine with two cores.
+    /// Milliseconds between two operations of a client. [`PAUSE_MS`] suits a machine with two cores.
     pub pause_ms: u64,
     /// A new folder for the run's files.
     pub dir: PathBuf,
+}
+
+/// The planned seconds of each phase.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Phases {
+    warm_up: u64,
+    faults: u64,
+    recovery: u64,
 }
 
 impl CellOptions {
@@ -51,24 +62,29 @@ impl CellOptions {
         let Self { workload, nemesis, seconds, server, members, seed, pause_ms, .. } = self;
         let pause = if *pause_ms == PAUSE_MS { String::new() } else { format!(" --pause-ms {pause_ms}") };
         format!(
-            "jepsen run --workload {workload} --nemesis {nemesis} --seconds {seconds} --server {server} --members {members} \
-             --seed {seed}{pause}"
+            "jepsen run --workload {workload} --nemesis {nemesis} --seconds {seconds} --server {server} \
+             --members {members} --seed {seed}{pause}"
         )
     }
 
-    /// Seconds before the faults, with faults, and after healing.
-    fn parts(&self) -> (u64, u64, u64) {
-        let warm_up = WARM_UP_SECONDS.min(self.seconds / 3).max(1);
-        let after = (self.seconds / 4).clamp(1, 8);
-        (warm_up, self.seconds.saturating_sub(warm_up + after).max(1), after)
+    fn phases(&self) -> Phases {
+        let warm_up = (self.seconds / 3).clamp(1, WARM_UP_SECONDS);
+        let recovery = (self.seconds / 4).clamp(1, 8);
+        let faults = self.seconds.saturating_sub(warm_up + recovery).max(1);
+        Phases { warm_up, faults, recovery }
     }
 
+    fn effects_wanted(&self) -> u64 {
+        self.nemesis.effects_wanted(self.phases().faults)
+    }
+
+    /// The content of [`OPTIONS`]: what the judge needs, and a description of the machine.
     fn to_edn(&self, kind: Kind) -> Edn {
-        let (_, faults, _) = self.parts();
-        let members = (0..self.members).map(|n| Edn::text(member_name(n)));
-        let logs = self.nemesis.expected_logs().iter().map(|text| Edn::text(*text));
-        let load = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
+        let members = (0..self.members).map(member_name).map(Edn::text);
+        let expected_logs = self.nemesis.expected_logs().iter().copied().map(Edn::text);
+        let load_averages = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
         let cores = std::thread::available_parallelism().map_or(0, |cores| cores.get() as u64);
+
         Edn::map([
             ("workload", Edn::text(self.workload.name())),
             ("nemesis", Edn::text(self.nemesis.name())),
@@ -79,129 +95,170 @@ impl CellOptions {
             ("commit", Edn::text(commit())),
             ("members", Edn::Vector(members.collect())),
             ("command", Edn::text(self.command())),
-            ("election-ms", ELECTION_MS.into()),
-            ("expected-logs", Edn::Vector(logs.collect())),
-            ("effects-wanted", self.nemesis.effects_wanted(faults).into()),
+            ("election-ms", cluster::ELECTION_MS.into()),
+            ("expected-logs", Edn::Vector(expected_logs.collect())),
+            ("effects-wanted", self.effects_wanted().into()),
             ("nproc", cores.into()),
-            ("load", Edn::text(load.split(' ').next().unwrap_or_default())),
+            ("load", Edn::text(load_averages.split(' ').next().unwrap_or_default())),
         ])
     }
 }
 
 /// The checked-out commit, or `unknown`.
 pub fn commit() -> String {
-    let asked = Command::new("git").args(["rev-parse", "HEAD"]).output().ok().filter(|ran| ran.status.success());
-    asked.map_or_else(|| "unknown".to_owned(), |ran| String::from_utf8_lossy(&ran.stdout).trim().to_owned())
+    match Command::new("git").args(["rev-parse", "HEAD"]).output() {
+        Ok(output) if output.status.success() => String::from_utf8_lossy(&output.stdout).trim().to_owned(),
+        _ => "unknown".to_owned(),
+    }
 }
 
 /// Runs a cell and judges it. When this returns or is dropped, the processes and their data are gone.
 ///
-/// - Errors: the run itself failed: a program does not start, the disk is full.
+/// # Errors
+///
+/// Fails if the run itself does, for example because a program does not start. Findings are no errors.
 pub async fn run(options: &CellOptions) -> Result<Results> {
     let program = Program::find(&options.server)?;
-    if let Some(why) = options.nemesis.impossible(program.kind) {
-        bail!("{} is impossible with {}: {why}", options.nemesis, options.server);
+    if let Some(reason) = options.nemesis.why_impossible(program.kind) {
+        bail!("{} is impossible with {}: {reason}", options.nemesis, options.server);
     }
+
     let dir = &options.dir;
     std::fs::create_dir_all(dir).with_context(|| format!("create {}", dir.display()))?;
-    std::fs::write(dir.join("options.edn"), format!("{}\n", options.to_edn(program.kind)))?;
+    std::fs::write(dir.join(OPTIONS), format!("{}\n", options.to_edn(program.kind)))?;
+
     let needs = options.nemesis.needs(program.kind);
-    let cluster = start(&program, options.members, needs, options.seed).await.context("start the members")?;
+    let cluster = cluster::start(&program, options.members, needs, options.seed).await.context("start the members")?;
     if options.nemesis == Nemesis::Failpoint && !nemesis::has_failpoints(&cluster, 0) {
         bail!("{} was built without its failpoints", options.server);
     }
-    let ran = run_load(options, &cluster, needs).await;
-    // Also after a failure, for the logs.
+
+    // The members' logs are most useful after a failure, so they are saved before that is returned.
+    let load_result = run_load(options, &cluster, needs).await;
     tokio::task::block_in_place(|| cluster.stop_all())?;
-    cluster.write_logs(&dir.join("logs"))?;
-    ran?;
+    cluster.write_logs(&dir.join(LOGS))?;
+    load_result?;
+
     tokio::task::block_in_place(|| conclude(options, &program, &cluster))
 }
 
-/// Runs the workload and the faults, heals, and reads the final state.
+/// Runs the three phases, and reads the final state.
 async fn run_load(options: &CellOptions, cluster: &Cluster, needs: Needs) -> Result<()> {
     let recorder = Recorder::create(&options.dir)?;
+    let phases = options.phases();
     let workload_options = WorkloadOptions::new(options.seed, options.seconds, options.pause_ms);
-    let (warm_up, faults, after) = options.parts();
-    let load = {
-        let (members, recorder, workload) = (cluster.addresses(), recorder.clone(), options.workload);
-        let options = workload_options.clone();
-        tokio::spawn(async move { workload::run(workload, &members, &options, &recorder).await })
-    };
-    let load = Abort(load);
-    if needs.snapshots && cluster.members[0].kind == Kind::Mechi {
-        watcher::witnesses(&recorder, &cluster.addresses());
-    }
-    // etcd takes a snapshot every hundred entries, whatever their size.
-    let ballast = (needs.ballast && cluster.members[0].kind == Kind::Mechi).then(|| {
-        let (members, recorder, seed) = (cluster.addresses(), recorder.clone(), options.seed);
-        Abort(tokio::spawn(async move { nemesis::ballast::write(&members, &recorder, seed).await }))
-    });
-    let rate = options.workload.ok_per_second();
-    load_for(warm_up, || recorder.successes() >= rate * WARM_UP_SECONDS).await;
-    let (end, effects) = (Instant::now() + Duration::from_secs(faults), options.nemesis.effects_wanted(faults));
-    let schedule = Schedule { end, effects };
+
+    let clients =
+        Task::spawn(workload::run(options.workload, cluster.addresses(), workload_options.clone(), recorder.clone()));
+    let ballast = start_helpers(cluster, needs, &recorder, options.seed);
+
+    let successes_wanted = options.workload.ok_per_second() * WARM_UP_SECONDS;
+    wait_for_evidence(phases.warm_up, || recorder.successes() >= successes_wanted).await;
+
+    let end = Instant::now() + Duration::from_secs(phases.faults);
+    let schedule = Schedule { end, effects: options.effects_wanted() };
     nemesis::run(options.nemesis, cluster, &recorder, options.seed, schedule).await.context("inject faults")?;
+
     if let Err(error) = nemesis::heal(cluster, &recorder).await {
-        // Each such member has a violation in its log.
+        // The run continues, since each member that does not serve has a violation in its log.
         eprintln!("after healing: {error:#}");
     }
     recorder.healed();
     drop(ballast);
-    let (successes, deliveries) = (recorder.successes(), recorder.watchers.deliveries());
-    let has_events = || options.workload.checker() != "watch" || recorder.watchers.deliveries() > deliveries;
-    load_for(after, || recorder.successes() >= successes + rate && has_events()).await;
+
+    wait_for_recovery(options.workload, phases.recovery, &recorder).await;
     recorder.end_load();
-    load.join().await.context("the workload")?;
-    if let Err(error) = workload::last_reads(options.workload, &cluster.addresses(), &workload_options, &recorder).await
-    {
+    clients.join().await.context("the workload")?;
+
+    let members = cluster.addresses();
+    if let Err(error) = workload::read_final_state(options.workload, &members, &workload_options, &recorder).await {
         cluster.violation(0, &format!("failed the last reads, perhaps with others: {error:#}"));
     }
-    for n in 0..cluster.len() {
-        cluster.ended(n);
+    for member in 0..cluster.len() {
+        // This records a violation if the member has ended by itself.
+        cluster.ended(member);
     }
     recorder.finish()
 }
 
-/// Lets the clients work for so many seconds, and then until there is evidence. The judge reports a lack of it.
-async fn load_for(seconds: u64, has_evidence: impl Fn() -> bool) {
+/// Starts the witnesses and the writer of ballast, if the faults need them. Returns the writer.
+fn start_helpers(cluster: &Cluster, needs: Needs, recorder: &Arc<Recorder>, seed: u64) -> Option<Task> {
+    // etcd needs neither: its WALs are not read, and it takes a snapshot every hundred entries, whatever their size.
+    if cluster.members[0].kind != Kind::Mechi {
+        return None;
+    }
+
+    if needs.snapshots {
+        watcher::start_witnesses(recorder, &cluster.addresses());
+    }
+    if !needs.ballast {
+        return None;
+    }
+    Some(Task::spawn(nemesis::ballast::write_steadily(cluster.addresses(), recorder.clone(), seed)))
+}
+
+/// Waits until requests succeed again after healing, and until watchers get events if the workload is about them.
+async fn wait_for_recovery(workload: Workload, seconds: u64, recorder: &Recorder) {
+    let successes_wanted = recorder.successes() + workload.ok_per_second();
+    let deliveries_before = recorder.watchers.deliveries();
+    let needs_events = workload.checker() == "watch";
+
+    let has_recovered = || {
+        let has_events = recorder.watchers.deliveries() > deliveries_before;
+        recorder.successes() >= successes_wanted && (has_events || !needs_events)
+    };
+    wait_for_evidence(seconds, has_recovered).await;
+}
+
+/// Lets the clients work for so many seconds, and then until there is evidence. If none comes, the judge reports that.
+async fn wait_for_evidence(seconds: u64, has_evidence: impl Fn() -> bool) {
     tokio::time::sleep(Duration::from_secs(seconds)).await;
+
     let deadline = Instant::now() + CONVERGE_MAX;
     while !has_evidence() && Instant::now() < deadline {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 
-/// Merges the stopped members' logs and judges the run.
+/// Merges the WALs of the stopped members, and judges the run.
 fn conclude(options: &CellOptions, program: &Program, cluster: &Cluster) -> Result<Results> {
     let dir = &options.dir;
-    if program.kind == Kind::Mechi {
-        if options.seed.is_multiple_of(WITHOUT_LOGS) {
-            let results = judge::judge(dir).context("judge the run without the members' logs")?;
-            // Otherwise the logs are checked, too.
-            if matches!(results.verdict(), Verdict::Invalid(_)) {
-                return Ok(results);
-            }
-        }
-        let members: Vec<(String, PathBuf)> =
-            (0..cluster.len()).map(|n| (cluster.name(n).to_owned(), cluster.data_dir(n))).collect();
-        resolve::merge(&program.path, &members, dir).context("merge the members' logs")?;
+    if program.kind != Kind::Mechi {
+        return judge::judge(dir).context("judge the run");
     }
+
+    if options.seed.is_multiple_of(SEEDS_PER_RUN_WITHOUT_WALS) {
+        let results = judge::judge(dir).context("judge the run without the members' logs")?;
+        if matches!(results.verdict(), Verdict::Invalid(_)) {
+            return Ok(results);
+        }
+    }
+
+    let members: Vec<StoppedMember<'_>> = (0..cluster.len())
+        .map(|member| StoppedMember { name: cluster.name(member), data_dir: cluster.data_dir(member) })
+        .collect();
+    merged_log::merge(&program.path, &members, dir).context("merge the members' logs")?;
     judge::judge(dir).context("judge the run")
 }
 
 /// A task that is aborted when this is dropped.
-struct Abort<T>(tokio::task::JoinHandle<T>);
+struct Task {
+    handle: JoinHandle<Result<()>>,
+}
 
-impl<T> Abort<Result<T>> {
-    async fn join(mut self) -> Result<T> {
-        (&mut self.0).await?
+impl Task {
+    fn spawn(future: impl Future<Output = Result<()>> + Send + 'static) -> Self {
+        Self { handle: tokio::spawn(future) }
+    }
+
+    async fn join(mut self) -> Result<()> {
+        (&mut self.handle).await?
     }
 }
 
-impl<T> Drop for Abort<T> {
+impl Drop for Task {
     fn drop(&mut self) {
-        self.0.abort();
+        self.handle.abort();
     }
 }
 
@@ -211,11 +268,21 @@ mod tests {
 
     #[test]
     fn a_run_has_a_warm_up_then_faults_then_time_to_recover() {
-        let parts = |seconds| {
-            let (workload, nemesis) = (Workload::Register, Nemesis::Kill);
-            let (server, dir) = ("mechi".to_owned(), PathBuf::new());
-            CellOptions { workload, nemesis, seconds, server, members: 3, seed: 7, pause_ms: PAUSE_MS, dir }.parts()
+        let phases = |seconds| {
+            let options = CellOptions {
+                workload: Workload::Register,
+                nemesis: Nemesis::Kill,
+                seconds,
+                server: "mechi".to_owned(),
+                members: 3,
+                seed: 7,
+                pause_ms: PAUSE_MS,
+                dir: PathBuf::new(),
+            };
+            options.phases()
         };
-        assert_eq!((parts(30), parts(15), parts(1)), ((5, 18, 7), (5, 7, 3), (1, 1, 1)));
+        assert_eq!(phases(30), Phases { warm_up: 5, faults: 18, recovery: 7 });
+        assert_eq!(phases(15), Phases { warm_up: 5, faults: 7, recovery: 3 });
+        assert_eq!(phases(1), Phases { warm_up: 1, faults: 1, recovery: 1 });
     }
 }

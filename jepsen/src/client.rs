@@ -1,8 +1,9 @@
-//! A client that sends each request once, with a short timeout, and calls the outcome unknown unless it is certain.
+//! A client that sends each request once, with a short timeout, and records it.
 //!
-//! - Source: Jepsen's analysis of jetcd: a client that retries writes by itself causes lost updates and dirty reads.
+//! It never retries. Jepsen's analysis of jetcd shows why: a client that repeats writes by itself causes lost updates
+//! and dirty reads. It calls an outcome unknown unless it is certain that the request had no effect.
 
-use crate::recorder::{Done, Level, Recorder};
+use crate::recorder::{Completion, Level, Recorder};
 use anyhow::{Context, Result};
 use mechi_checker::history::Kind;
 use mechi_checker::history::store::{Request, Response};
@@ -15,111 +16,140 @@ use pb::lease_client::LeaseClient;
 use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
-/// How long a request may take; the same as in etcd's robustness tests.
+/// How long a request may take. etcd's robustness tests use the same time.
 pub const TIMEOUT: Duration = Duration::from_millis(200);
 
-/// Requests in a row without an answer after which the client connects again: over a cut link, a connection may never end.
-const SILENT_MAX: u32 = 5;
+/// After so many timeouts in a row, the client connects again. Over a cut link, a connection may never end by itself.
+const TIMEOUTS_BEFORE_RECONNECT: u32 = 5;
 
-/// The outcome of a request.
+/// The numbers of the clients in a history. Two clients that run at the same time need different ones.
+pub(crate) mod threads {
+    use std::ops::Range;
+
+    /// The workload's clients that use one member each.
+    pub(crate) const PINNED: Range<u64> = 0..6;
+    /// The workload's clients that use all members.
+    pub(crate) const UNPINNED: Range<u64> = 6..8;
+    pub(crate) const COMPACTOR: u64 = 8;
+    /// The clients of the final reads, one for each member.
+    pub(crate) const FIRST_FINAL_READER: u64 = 9;
+    /// The informers of the workload `kube`, one for each member.
+    pub(crate) const FIRST_INFORMER: u64 = 18;
+    pub(crate) const BALLAST_BURST: u64 = 28;
+    pub(crate) const BALLAST_STEADY: u64 = 29;
+    pub(crate) const ADMIN: u64 = 30;
+}
+
+/// The result of a request or an operation.
+pub type Outcome<T> = Result<T, Failure>;
+
+/// Why a request or an operation did not succeed. The terms are Jepsen's.
 #[derive(Clone, Debug)]
-pub enum Outcome<T> {
-    /// An answer.
-    Ok(T),
-    /// The request had no effect and never will.
-    Fail(String),
-    /// Unknown: it may take effect at any time, or never.
-    Info(String),
+pub enum Failure {
+    /// It had no effect, and never will.
+    Definite(String),
+    /// It may take effect at any time, or never.
+    Indefinite(String),
 }
 
-impl<T> Outcome<T> {
-    /// The kind of completion, with the answer or the reason.
-    pub fn split(self) -> (Kind, Result<T, String>) {
+impl Failure {
+    /// The failure for a response that the client cannot interpret.
+    pub(crate) fn unexpected_response() -> Self {
+        Self::Indefinite("an answer of another kind".into())
+    }
+
+    /// The text of the error.
+    pub fn reason(&self) -> &str {
         match self {
-            Self::Ok(it) => (Kind::Ok, Ok(it)),
-            Self::Fail(why) => (Kind::Fail, Err(why)),
-            Self::Info(why) => (Kind::Info, Err(why)),
+            Self::Definite(reason) | Self::Indefinite(reason) => reason,
         }
     }
 
-    /// Converts the answer; one of the wrong kind makes the outcome unknown.
-    pub fn and_then<U>(self, change: impl FnOnce(T) -> Option<U>) -> Outcome<U> {
+    /// Whether this is a definite failure whose text contains `text`.
+    pub(crate) fn is_refusal_with(&self, text: &str) -> bool {
+        matches!(self, Self::Definite(reason) if reason.contains(text))
+    }
+
+    /// The kind of its completion in a history.
+    pub fn kind(&self) -> Kind {
         match self {
-            Self::Ok(it) => change(it).map_or_else(|| Outcome::Info("an answer of another kind".into()), Outcome::Ok),
-            Self::Fail(why) => Outcome::Fail(why),
-            Self::Info(why) => Outcome::Info(why),
+            Self::Definite(_) => Kind::Fail,
+            Self::Indefinite(_) => Kind::Info,
         }
     }
 
-    /// The answer.
-    pub fn ok(self) -> Option<T> {
-        match self {
-            Self::Ok(it) => Some(it),
-            _ => None,
-        }
+    /// The same failure, for a request whose effect does not matter.
+    pub(crate) fn into_definite(self) -> Self {
+        let (Self::Definite(reason) | Self::Indefinite(reason)) = self;
+        Self::Definite(reason)
     }
 
-    /// For a read, which has no effect whatever its outcome.
-    pub fn of_read(self) -> Self {
-        match self {
-            Self::Info(why) => Self::Fail(why),
-            other => other,
-        }
+    fn from_status(status: &Status) -> Self {
+        let reason = format!("{:?}: {}", status.code(), status.message());
+        let is_refused = matches!(
+            status.code(),
+            Code::InvalidArgument
+                | Code::FailedPrecondition
+                | Code::OutOfRange
+                | Code::NotFound
+                | Code::PermissionDenied
+                | Code::Unauthenticated
+                | Code::Unimplemented
+                | Code::ResourceExhausted
+        );
+        if is_refused || was_not_sent(status) { Self::Definite(reason) } else { Self::Indefinite(reason) }
     }
 }
 
-/// The client of one thread, connected to one member or to all.
+/// Whether there was no connection, so that the request cannot have been sent.
+fn was_not_sent(status: &Status) -> bool {
+    let mut causes = std::iter::successors(status.source(), |&cause| cause.source());
+    status.message().starts_with("Service was not ready") || causes.any(|cause| cause.is::<tonic::ConnectError>())
+}
+
+/// The client of one thread.
 pub struct Client {
     thread: u64,
     recorder: Arc<Recorder>,
-    links: Vec<Link>,
-    pinned: Option<usize>,
-    timeout: Duration,
     rng: Rng,
+    timeout: Duration,
+    /// One connection for each member.
+    connections: Vec<Connection>,
+    /// The member that gets all requests. Without one, each request goes to a random member.
+    pinned_member: Option<usize>,
     /// The member that got the last request.
-    at: usize,
-}
-
-struct Link {
-    name: String,
-    endpoint: Endpoint,
-    channel: Channel,
-    silent: u32,
-}
-
-impl Link {
-    fn new(member: &Address, timeout: Duration) -> Result<Self> {
-        let endpoint = Endpoint::from_shared(format!("http://{}", member.endpoint))
-            .with_context(|| format!("{} is not an address", member.endpoint))?
-            .connect_timeout(timeout);
-        let channel = endpoint.connect_lazy();
-        Ok(Self { name: member.name.clone(), endpoint, channel, silent: 0 })
-    }
+    last_member: usize,
 }
 
 impl Client {
-    /// A client of the member `pinned`, or of all members; it connects with the first request.
+    /// Creates a client of one member or of all. It connects with its first request.
     ///
-    /// - Shape: `thread` is its number in the histories; each client has its own.
+    /// `thread` is its number in the histories, which no other client may have.
     pub fn new(
         thread: u64,
         members: &[Address],
-        pinned: Option<usize>,
+        pinned_member: Option<usize>,
         recorder: &Arc<Recorder>,
         seed: u64,
     ) -> Result<Self> {
-        let links = members.iter().map(|member| Link::new(member, TIMEOUT)).collect::<Result<_>>()?;
-        let (recorder, at) = (recorder.clone(), pinned.unwrap_or(0));
-        Ok(Self { thread, recorder, links, pinned, timeout: TIMEOUT, rng: Rng::new(seed), at })
+        Ok(Self {
+            thread,
+            recorder: recorder.clone(),
+            rng: Rng::new(seed),
+            timeout: TIMEOUT,
+            connections: members.iter().map(Connection::new).collect::<Result<_>>()?,
+            pinned_member,
+            last_member: pinned_member.unwrap_or(0),
+        })
     }
 
-    /// Sets another timeout.
-    pub fn with_timeout(mut self, timeout: Duration) -> Self {
-        self.timeout = timeout;
-        self
+    /// Sets another timeout for requests.
+    pub fn with_timeout(self, timeout: Duration) -> Self {
+        Self { timeout, ..self }
     }
 
     /// Its random numbers.
@@ -132,149 +162,192 @@ impl Client {
         &self.recorder
     }
 
-    /// Its thread.
+    /// Its number in the histories.
     pub fn thread(&self) -> u64 {
         self.thread
     }
 
-    /// The member that got the last request.
-    pub fn node(&self) -> &str {
-        &self.links[self.at].name
+    /// Records the start of an operation, which may take several requests.
+    pub fn begin(&self, value: Value) {
+        self.recorder.invoke(Level::Operation, self.thread, value, None);
     }
 
-    /// Records the start of an operation of several requests; returns its time.
-    pub fn begin(&self, value: Value) -> u64 {
-        self.recorder.invoke(Level::Operation, self.thread, value, None)
+    /// Records that the operation has succeeded.
+    pub fn succeed(&self, value: Value, revision: Option<i64>) {
+        self.complete(Completion { revision, ..Completion::new(Kind::Ok, value) });
     }
 
-    /// Records the end of the operation.
-    pub fn end(&self, done: Done) {
-        let node = Some(self.node().to_owned());
-        self.recorder.complete(Level::Operation, self.thread, Done { node: done.node.or(node), ..done });
+    /// Records that the operation has not succeeded.
+    pub fn fail(&self, value: Value, failure: &Failure) {
+        self.complete(Completion::with_error(failure.kind(), value, failure.reason()));
     }
 
-    /// Sends one request, once, and records its outcome.
-    pub async fn ask(&mut self, mut request: Request) -> Outcome<Response> {
+    fn complete(&self, completion: Completion) {
+        let node = Some(self.connections[self.last_member].member_name.clone());
+        self.recorder.complete(Level::Operation, self.thread, Completion { node, ..completion });
+    }
+
+    /// Sends one request, once, and records it with its outcome.
+    pub async fn send(&mut self, mut request: Request) -> Outcome<Response> {
         if let Request::Compaction(compaction) = &mut request {
-            compaction.revision = self.recorder.watchers.compactable(compaction.revision);
+            compaction.revision = self.recorder.watchers.limit_compaction(compaction.revision);
         }
-        self.at = match self.pinned {
+
+        self.last_member = match self.pinned_member {
             Some(member) => member,
-            None => self.rng.below(self.links.len() as u64) as usize,
+            None => self.rng.below(self.connections.len() as u64) as usize,
         };
-        self.recorder.invoke(Level::Request, self.thread, Value::Ask(request.clone()), Some(&self.links[self.at].name));
-        let reads = request.is_read();
-        let outcome = self.send(request.clone()).await;
-        let outcome = if reads { outcome.of_read() } else { outcome };
-        let done = match &outcome {
-            Outcome::Ok(response) => {
-                let header = header(response);
-                self.recorder.watchers.heard(header.map_or(0, |header| header.revision));
-                Done {
-                    revision: header.map(|header| header.revision),
-                    raft_term: header.map(|header| header.raft_term),
-                    ..Done::new(Kind::Ok, Value::Answer(response.clone()))
-                }
-            }
-            Outcome::Fail(why) => Done::because(Kind::Fail, Value::Ask(request), why),
-            Outcome::Info(why) => Done::because(Kind::Info, Value::Ask(request), why),
-        };
-        self.recorder.complete(Level::Request, self.thread, done);
+        let connection = &mut self.connections[self.last_member];
+
+        self.recorder.invoke(Level::Request, self.thread, Value::Ask(request.clone()), Some(&connection.member_name));
+        let mut outcome = connection.send(request.clone(), self.timeout).await;
+        if request.is_read() {
+            outcome = outcome.map_err(Failure::into_definite);
+        }
+
+        self.record_outcome(request, &outcome);
         outcome
     }
 
-    async fn send(&mut self, request: Request) -> Outcome<Response> {
-        let link = &mut self.links[self.at];
-        let answer = tokio::time::timeout(self.timeout, call(link.channel.clone(), request)).await;
-        let is_silent = match &answer {
-            Err(_) => true,
-            Ok(Err(status)) => matches!(status.code(), Code::DeadlineExceeded | Code::Cancelled),
-            Ok(Ok(_)) => false,
+    fn record_outcome(&self, request: Request, outcome: &Outcome<Response>) {
+        let completion = match outcome {
+            Ok(response) => {
+                self.recorder.watchers.observe_revision(response.revision());
+                Completion {
+                    revision: response.header().map(|header| header.revision),
+                    raft_term: response.header().map(|header| header.raft_term),
+                    ..Completion::new(Kind::Ok, Value::Answer(response.clone()))
+                }
+            }
+            Err(failure) => Completion::with_error(failure.kind(), Value::Ask(request), failure.reason()),
         };
-        link.silent = if is_silent { link.silent + 1 } else { 0 };
-        if link.silent >= SILENT_MAX {
-            (link.channel, link.silent) = (link.endpoint.connect_lazy(), 0);
+        self.recorder.complete(Level::Request, self.thread, completion);
+    }
+
+    /// Sends a range request.
+    pub async fn range(&mut self, request: pb::RangeRequest) -> Outcome<pb::RangeResponse> {
+        match self.send(Request::Range(request)).await? {
+            Response::Range(response) => Ok(response),
+            _ => Err(Failure::unexpected_response()),
         }
-        match answer {
-            Ok(Ok(response)) => Outcome::Ok(response),
-            Ok(Err(status)) => failed(&status),
-            Err(_) => Outcome::Info(format!("no answer in {} ms", self.timeout.as_millis())),
+    }
+
+    /// Sends a put.
+    pub async fn put(&mut self, request: pb::PutRequest) -> Outcome<pb::PutResponse> {
+        match self.send(Request::Put(request)).await? {
+            Response::Put(response) => Ok(response),
+            _ => Err(Failure::unexpected_response()),
+        }
+    }
+
+    /// Sends a transaction.
+    pub async fn txn(
+        &mut self,
+        compare: Vec<pb::Compare>,
+        success: Vec<pb::RequestOp>,
+        failure: Vec<pb::RequestOp>,
+    ) -> Outcome<pb::TxnResponse> {
+        match self.send(Request::Txn(pb::TxnRequest { compare, success, failure })).await? {
+            Response::Txn(response) => Ok(response),
+            _ => Err(Failure::unexpected_response()),
+        }
+    }
+
+    /// Compacts the history.
+    pub async fn compact(&mut self, revision: i64, physical: bool) -> Outcome<()> {
+        self.send(Request::Compaction(pb::CompactionRequest { revision, physical })).await?;
+        Ok(())
+    }
+
+    /// Grants a lease. With the id 0, the server chooses one.
+    pub async fn grant(&mut self, id: i64, ttl: i64) -> Outcome<pb::LeaseGrantResponse> {
+        match self.send(Request::LeaseGrant(pb::LeaseGrantRequest { id, ttl })).await? {
+            Response::LeaseGrant(response) => Ok(response),
+            _ => Err(Failure::unexpected_response()),
+        }
+    }
+
+    /// Revokes a lease.
+    pub async fn revoke(&mut self, id: i64) -> Outcome<()> {
+        self.send(Request::LeaseRevoke(pb::LeaseRevokeRequest { id })).await?;
+        Ok(())
+    }
+}
+
+/// A client's connection to one member.
+struct Connection {
+    member_name: String,
+    endpoint: Endpoint,
+    channel: Channel,
+    timeouts_in_a_row: u32,
+}
+
+impl Connection {
+    fn new(member: &Address) -> Result<Self> {
+        let endpoint = Endpoint::from_shared(format!("http://{}", member.endpoint))
+            .with_context(|| format!("{} is not an address", member.endpoint))?
+            .connect_timeout(TIMEOUT);
+        let channel = endpoint.connect_lazy();
+        Ok(Self { member_name: member.name.clone(), endpoint, channel, timeouts_in_a_row: 0 })
+    }
+
+    async fn send(&mut self, request: Request, timeout: Duration) -> Outcome<Response> {
+        let Ok(result) = tokio::time::timeout(timeout, call(self.channel.clone(), request)).await else {
+            self.count_timeout();
+            return Err(Failure::Indefinite(format!("no answer in {} ms", timeout.as_millis())));
+        };
+
+        match &result {
+            Err(status) if matches!(status.code(), Code::DeadlineExceeded | Code::Cancelled) => self.count_timeout(),
+            _ => self.timeouts_in_a_row = 0,
+        }
+        result.map_err(|status| Failure::from_status(&status))
+    }
+
+    fn count_timeout(&mut self) {
+        self.timeouts_in_a_row += 1;
+        if self.timeouts_in_a_row >= TIMEOUTS_BEFORE_RECONNECT {
+            self.channel = self.endpoint.connect_lazy();
+            self.timeouts_in_a_row = 0;
         }
     }
 }
 
-/// Sends a request over a connection.
+/// Makes the gRPC call for a request.
 async fn call(channel: Channel, request: Request) -> Result<Response, Status> {
-    let max = usize::MAX;
-    let kv = || KvClient::new(channel.clone()).max_decoding_message_size(max).max_encoding_message_size(max);
-    let lease = || LeaseClient::new(channel.clone()).max_decoding_message_size(max);
+    let mut kv =
+        KvClient::new(channel.clone()).max_decoding_message_size(usize::MAX).max_encoding_message_size(usize::MAX);
+    let mut leases = LeaseClient::new(channel).max_decoding_message_size(usize::MAX);
+
     Ok(match request {
-        Request::Range(it) => Response::Range(kv().range(it).await?.into_inner()),
-        Request::Put(it) => Response::Put(kv().put(it).await?.into_inner()),
-        Request::DeleteRange(it) => Response::DeleteRange(kv().delete_range(it).await?.into_inner()),
-        Request::Txn(it) => Response::Txn(kv().txn(it).await?.into_inner()),
-        Request::Compaction(it) => Response::Compaction(kv().compact(it).await?.into_inner()),
-        Request::LeaseGrant(it) => Response::LeaseGrant(lease().lease_grant(it).await?.into_inner()),
-        Request::LeaseRevoke(it) => Response::LeaseRevoke(lease().lease_revoke(it).await?.into_inner()),
-        Request::LeaseTimeToLive(it) => Response::LeaseTimeToLive(lease().lease_time_to_live(it).await?.into_inner()),
-        Request::LeaseKeepAlive(it) => {
-            // The stream stays open until the answer is there: closing it would cancel the request.
-            let (tx, rx) = tokio::sync::mpsc::channel(1);
-            tx.try_send(it).map_err(|_| Status::internal("an empty channel is full"))?;
-            let asks = tokio_stream::wrappers::ReceiverStream::new(rx);
-            let mut answers = lease().lease_keep_alive(asks).await?.into_inner();
-            let answer = answers.message().await?;
-            drop(tx);
-            Response::LeaseKeepAlive(answer.ok_or_else(|| Status::unavailable("the stream ended"))?)
+        Request::Range(range) => Response::Range(kv.range(range).await?.into_inner()),
+        Request::Put(put) => Response::Put(kv.put(put).await?.into_inner()),
+        Request::DeleteRange(delete) => Response::DeleteRange(kv.delete_range(delete).await?.into_inner()),
+        Request::Txn(txn) => Response::Txn(kv.txn(txn).await?.into_inner()),
+        Request::Compaction(compaction) => Response::Compaction(kv.compact(compaction).await?.into_inner()),
+        Request::LeaseGrant(grant) => Response::LeaseGrant(leases.lease_grant(grant).await?.into_inner()),
+        Request::LeaseRevoke(revoke) => Response::LeaseRevoke(leases.lease_revoke(revoke).await?.into_inner()),
+        Request::LeaseTimeToLive(query) => {
+            Response::LeaseTimeToLive(leases.lease_time_to_live(query).await?.into_inner())
         }
+        Request::LeaseKeepAlive(renewal) => Response::LeaseKeepAlive(keep_alive(leases, renewal).await?),
     })
 }
 
-/// The outcome of a write that failed.
-pub fn failed(status: &Status) -> Outcome<Response> {
-    let text = format!("{:?}: {}", status.code(), status.message());
-    let is_refused = matches!(
-        status.code(),
-        Code::InvalidArgument
-            | Code::FailedPrecondition
-            | Code::OutOfRange
-            | Code::NotFound
-            | Code::PermissionDenied
-            | Code::Unauthenticated
-            | Code::Unimplemented
-            | Code::ResourceExhausted
-    );
-    if is_refused || was_not_sent(status) { Outcome::Fail(text) } else { Outcome::Info(text) }
-}
+/// Renews a lease once, on a stream of its own.
+async fn keep_alive(
+    mut leases: LeaseClient<Channel>,
+    request: pb::LeaseKeepAliveRequest,
+) -> Result<pb::LeaseKeepAliveResponse, Status> {
+    let (tx, rx) = tokio::sync::mpsc::channel(1);
+    tx.try_send(request).expect("a new channel has room");
 
-/// Whether there was no connection, so that the request cannot have been sent.
-fn was_not_sent(status: &Status) -> bool {
-    if status.message().starts_with("Service was not ready") {
-        return true;
-    }
-    let mut cause = status.source();
-    while let Some(error) = cause {
-        if error.is::<tonic::ConnectError>() {
-            return true;
-        }
-        cause = error.source();
-    }
-    false
-}
+    let mut responses = leases.lease_keep_alive(ReceiverStream::new(rx)).await?.into_inner();
+    let response = responses.message().await?;
+    // Closing the stream before the response would cancel the request.
+    drop(tx);
 
-/// The header of an answer.
-pub fn header(response: &Response) -> Option<&pb::ResponseHeader> {
-    match response {
-        Response::Range(it) => it.header.as_ref(),
-        Response::Put(it) => it.header.as_ref(),
-        Response::DeleteRange(it) => it.header.as_ref(),
-        Response::Txn(it) => it.header.as_ref(),
-        Response::Compaction(it) => it.header.as_ref(),
-        Response::LeaseGrant(it) => it.header.as_ref(),
-        Response::LeaseRevoke(it) => it.header.as_ref(),
-        Response::LeaseKeepAlive(it) => it.header.as_ref(),
-        Response::LeaseTimeToLive(it) => it.header.as_ref(),
-    }
+    response.ok_or_else(|| Status::unavailable("the stream ended"))
 }
 
 #[cfg(test)]
@@ -283,7 +356,7 @@ mod tests {
 
     #[test]
     fn only_certain_refusals_are_failures() {
-        let kind = |code, text: &str| failed(&Status::new(code, text)).split().0;
+        let kind = |code, text: &str| Failure::from_status(&Status::new(code, text)).kind();
         for code in [Code::InvalidArgument, Code::FailedPrecondition, Code::OutOfRange, Code::NotFound] {
             assert_eq!(kind(code, "etcdserver: no"), Kind::Fail);
         }
@@ -301,7 +374,7 @@ mod tests {
         let members = [Address { name: "m1".into(), endpoint: format!("127.0.0.1:{port}") }];
         let mut client = Client::new(0, &members, Some(0), &recorder, 1).expect("an address");
         let put = pb::PutRequest { key: "k".into(), ..Default::default() };
-        let outcome = client.ask(Request::Put(put)).await;
-        assert!(matches!(outcome, Outcome::Fail(_)), "{outcome:?}");
+        let outcome = client.put(put).await;
+        assert!(matches!(outcome, Err(Failure::Definite(_))), "{outcome:?}");
     }
 }

@@ -7,6 +7,9 @@ use mechi_harness::process::Kind;
 use std::path::PathBuf;
 use std::process::Command;
 
+/// The default election timeout of both servers.
+pub const ELECTION_MS: u64 = 1_000;
+
 /// The server under test.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Program {
@@ -19,19 +22,24 @@ pub struct Program {
 impl Program {
     /// Finds a server: `mechi` of this build, `etcd` 3.5.1, or any build of either by its path.
     ///
-    /// - Errors: there is no such program, or `--version` does not print an etcd version.
+    /// # Errors
+    ///
+    /// Fails if there is no such program, or if its `--version` does not print a version of etcd.
     pub fn find(name: &str) -> Result<Self> {
         match name {
             "mechi" => Ok(Self { kind: Kind::Mechi, path: oracle::mechi() }),
             "etcd" => Ok(Self { kind: Kind::Etcd, path: oracle::etcd() }),
-            path => {
-                let ran = Command::new(path).arg("--version").output().with_context(|| format!("run {path}"))?;
-                let version = String::from_utf8_lossy(&ran.stdout).into_owned();
-                ensure!(version.contains("etcd Version"), "{path} --version prints {version:?}, which is no etcd's");
-                let kind = if version.contains("mechi") { Kind::Mechi } else { Kind::Etcd };
-                Ok(Self { kind, path: std::fs::canonicalize(path)? })
-            }
+            path => Self::identify(path),
         }
+    }
+
+    fn identify(path: &str) -> Result<Self> {
+        let output = Command::new(path).arg("--version").output().with_context(|| format!("run {path}"))?;
+        let version = String::from_utf8_lossy(&output.stdout);
+        ensure!(version.contains("etcd Version"), "{path} --version prints {version:?}, which is no etcd's");
+
+        let kind = if version.contains("mechi") { Kind::Mechi } else { Kind::Etcd };
+        Ok(Self { kind, path: std::fs::canonicalize(path)? })
     }
 }
 
@@ -43,56 +51,69 @@ pub struct Needs {
     /// A small disk for each member.
     pub small_disks: bool,
     /// Frequent flushes to the database.
-    pub store: bool,
+    pub frequent_flushes: bool,
     /// A short log, so that there are snapshots.
     pub snapshots: bool,
     /// Large values beside the workload's, so that the WAL grows quickly.
     pub ballast: bool,
     /// The default flags, without those that make rare events frequent.
-    pub plain: bool,
+    pub default_flags: bool,
 }
 
 impl Needs {
-    /// What both need.
-    pub fn and(self, other: Self) -> Self {
+    /// Everything that either of the two needs.
+    pub fn union(self, other: Self) -> Self {
         Self {
             shim: self.shim || other.shim,
             small_disks: self.small_disks || other.small_disks,
-            store: self.store || other.store,
+            frequent_flushes: self.frequent_flushes || other.frequent_flushes,
             snapshots: self.snapshots || other.snapshots,
             ballast: self.ballast || other.ballast,
-            plain: self.plain || other.plain,
+            default_flags: self.default_flags || other.default_flags,
         }
     }
 
     fn flags(self, kind: Kind) -> Vec<&'static str> {
-        if self.plain {
+        if self.default_flags {
             return vec![];
         }
         if kind == Kind::Etcd {
-            // As in etcd's own robustness tests: rare events happen within one run.
+            // etcd's own robustness tests use these flags to make rare events happen within one run.
             return vec![
                 "--experimental-watch-progress-notify-interval=200ms",
                 "--experimental-compaction-batch-limit=10",
                 "--snapshot-count=100",
             ];
         }
-        let flags = [
-            (true, "--watch-progress-notify-interval=200ms"),
-            (self.store, "--store-flush-interval=200ms"),
-            (self.snapshots, "--snapshot-log-bytes=1MiB"),
-            (self.small_disks, "--quota-backend-bytes=-1"),
-        ];
-        flags.into_iter().filter(|(wanted, _)| *wanted).map(|(_, flag)| flag).collect()
+
+        let mut flags = vec!["--watch-progress-notify-interval=200ms"];
+        if self.frequent_flushes {
+            flags.push("--store-flush-interval=200ms");
+        }
+        if self.snapshots {
+            flags.push("--snapshot-log-bytes=1MiB");
+        }
+        if self.small_disks {
+            flags.push("--quota-backend-bytes=-1");
+        }
+        flags
     }
 }
 
-/// Starts the members with empty data directories and waits until all serve.
+/// Starts the members with empty data directories, and waits until all serve.
 pub async fn start(program: &Program, members: usize, needs: Needs, seed: u64) -> Result<Cluster> {
-    let Needs { shim, small_disks, .. } = needs;
-    let setup = Setup::new(program.kind, members, &needs.flags(program.kind));
-    let cluster = Cluster::prepare(&Setup { program: Some(program.path.clone()), shim, small_disks, seed, ..setup })?;
-    (0..members).try_for_each(|n| cluster.spawn_only(n))?;
+    let setup = Setup {
+        program: Some(program.path.clone()),
+        shim: needs.shim,
+        small_disks: needs.small_disks,
+        seed,
+        ..Setup::new(program.kind, members, &needs.flags(program.kind))
+    };
+    let cluster = Cluster::prepare(&setup)?;
+
+    for member in 0..members {
+        cluster.spawn_only(member)?;
+    }
     cluster.wait_until_all_serve().await?;
     Ok(cluster)
 }

@@ -1,20 +1,29 @@
-//! Real processes under faults: starts a cluster, runs clients, injects faults, heals them, and judges the histories.
+//! Tests real processes under faults: starts a cluster, runs clients, injects faults, heals them, and judges the run.
 //!
-//! In reading order: the servers ([`cluster`]), the clients ([`workload`] over [`client`] and [`watcher`], recorded by
-//! [`recorder`]), the faults ([`nemesis`]), one run ([`cell`]), the verdict ([`resolve`], [`judge`]), many runs ([`matrix`]),
-//! and their report ([`report`]). [`control`] does the same with the control plane.
+//! One run is a [`cell`]. Read that module first, and then its parts:
+//!
+//! | part | modules |
+//! | --- | --- |
+//! | the servers | [`cluster`] |
+//! | the clients | [`workload`] drives [`client`] and [`watcher`], and [`recorder`] writes down what they see |
+//! | the faults | [`nemesis`] |
+//! | the verdict | [`judge`] reads the [`run_files`], among them the [`merged_log`], and runs the checkers |
+//!
+//! [`matrix`] runs many cells, and [`report`] shows them on one page. [`control`] tests the control plane in the same
+//! way.
 
 pub mod limits;
+pub mod run_files;
 pub mod cluster;
-mod pulse;
+mod starvation;
 pub mod recorder;
 pub mod client;
 pub mod watcher;
 pub mod workload;
 pub mod nemesis;
-pub mod resolve;
+pub mod merged_log;
 pub mod judge;
 pub mod cell;
-pub mod matrix;
 pub mod report;
+pub mod matrix;
 pub mod control;

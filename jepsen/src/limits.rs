@@ -32,8 +32,8 @@ pub const CONTROL_NODES_MIN: u64 = 20;
 /// Users of such a run.
 pub const CONTROL_USERS_MAX: u64 = 8;
 
-/// How long the control plane may take to reach the desired state after healing: pods are evicted from silent nodes, one node
-/// every six seconds, and some pods fail after twenty.
+/// How long the control plane may take to reach the desired state after healing. It evicts the pods of only one silent
+/// node every six seconds, and some pods fail twenty seconds after their start.
 pub const SETTLE_MAX: Duration = Duration::from_secs(300);
 
 /// How long the store must be without a write before the state counts as final.

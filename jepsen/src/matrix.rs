@@ -1,12 +1,10 @@
 //! Many cells, one after the other: a campaign that can be resumed, and the few cells of one commit.
 
 use crate::cell::{self, CellOptions};
-use crate::cluster::Program;
-use crate::judge::RESULTS;
 use crate::limits::ROTATING_CELLS;
 use crate::nemesis::Nemesis;
 use crate::report;
-use crate::resolve::map_of;
+use crate::run_files::{RESULTS, read_map};
 use crate::workload::Workload;
 use anyhow::{Context, Result};
 use mechi_checker::edn::Edn;
@@ -14,10 +12,34 @@ use mechi_checker::verdict::{Results, Verdict};
 use mechi_harness::process::Kind;
 use mechi_harness::rng::Rng;
 use std::path::{Path, PathBuf};
+use std::str::FromStr;
 use std::time::Instant;
 
-/// A workload and a nemesis.
-pub type Cell = (Workload, Nemesis);
+/// One workload under one nemesis.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Cell {
+    /// What clients do.
+    pub workload: Workload,
+    /// The faults.
+    pub nemesis: Nemesis,
+}
+
+impl Cell {
+    /// Its name in the output, which is also the name of its folder.
+    fn name(self) -> String {
+        format!("{}-{}", self.workload, self.nemesis)
+    }
+}
+
+impl FromStr for Cell {
+    type Err = String;
+
+    /// Reads `workload/nemesis`.
+    fn from_str(text: &str) -> Result<Self, String> {
+        let (workload, nemesis) = text.split_once('/').ok_or("it must be WORKLOAD/NEMESIS")?;
+        Ok(Self { workload: workload.parse()?, nemesis: nemesis.parse()? })
+    }
+}
 
 /// The options of a campaign.
 #[derive(Clone, Debug)]
@@ -60,87 +82,106 @@ impl Summary {
     }
 }
 
-/// All cells that are possible with a server of this kind, ordered so that the first ones cover every workload and every
-/// nemesis. Those with failpoints are left out, since they need another program.
+/// All cells that are possible with a server of this kind, except those with failpoints, which need another program.
+///
+/// They come diagonal by diagonal, so the first ones already cover every workload and every nemesis.
 pub fn all(kind: Kind) -> Vec<Cell> {
-    let (workloads, nemeses) = (Workload::ALL, Nemesis::ALL);
-    let possible = |(_, nemesis): &Cell| nemesis.impossible(kind).is_none() && *nemesis != Nemesis::Failpoint;
-    let diagonal =
-        |shift: usize| (0..nemeses.len()).map(move |n| (workloads[(n + shift) % workloads.len()], nemeses[n]));
-    (0..workloads.len()).flat_map(diagonal).filter(possible).collect()
-}
-
-/// The cells of one commit, chosen by its hash: no workload and no nemesis twice.
-pub fn of_commit(commit: &str, kind: Kind) -> Vec<Cell> {
-    let mut left = all(kind);
-    let seed = commit
-        .bytes()
-        .fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3));
-    let mut rng = Rng::new(seed);
     let mut cells = Vec::new();
-    while cells.len() < ROTATING_CELLS && !left.is_empty() {
-        let (workload, nemesis) = *rng.pick(&left);
-        left.retain(|(one, other)| *one != workload && *other != nemesis);
-        cells.push((workload, nemesis));
+    for diagonal in 0..Workload::ALL.len() {
+        for (column, nemesis) in Nemesis::ALL.into_iter().enumerate() {
+            let workload = Workload::ALL[(column + diagonal) % Workload::ALL.len()];
+            if nemesis != Nemesis::Failpoint && nemesis.why_impossible(kind).is_none() {
+                cells.push(Cell { workload, nemesis });
+            }
+        }
     }
     cells
 }
 
-/// Reads `workload/nemesis`.
-pub fn parse_cell(text: &str) -> Result<Cell, String> {
-    let (workload, nemesis) = text.split_once('/').ok_or("it must be WORKLOAD/NEMESIS")?;
-    Ok((workload.parse()?, nemesis.parse()?))
+/// The cells that a commit's hash chooses. No two have the same workload or the same nemesis.
+pub fn of_commit(commit: &str, kind: Kind) -> Vec<Cell> {
+    let mut rng = Rng::new(fnv1a(commit));
+    let mut candidates = all(kind);
+
+    let mut cells = Vec::new();
+    while cells.len() < ROTATING_CELLS && !candidates.is_empty() {
+        let chosen = *rng.pick(&candidates);
+        candidates.retain(|cell| cell.workload != chosen.workload && cell.nemesis != chosen.nemesis);
+        cells.push(chosen);
+    }
+    cells
+}
+
+/// The FNV-1a hash, which is the same on every machine and with every compiler.
+fn fnv1a(text: &str) -> u64 {
+    text.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3))
 }
 
 /// Runs the cells, and then writes the report of all runs in the folder.
 ///
-/// - Errors: the folder or the report cannot be written. A cell that fails is counted, and the next one runs.
+/// # Errors
+///
+/// Fails if the folder or the report cannot be written. A cell whose run fails is counted, and the next one runs.
 pub async fn run(options: &MatrixOptions) -> Result<Summary> {
     std::fs::create_dir_all(&options.out).with_context(|| format!("create {}", options.out.display()))?;
+
     let mut summary = Summary::default();
-    for (number, (workload, nemesis)) in options.cells.iter().enumerate() {
-        let name = format!("{workload}-{nemesis}");
-        let dir = options.out.join(&name);
-        if options.resume && dir.join(RESULTS).exists() {
+    for (position, cell) in options.cells.iter().enumerate() {
+        let results_path = options.out.join(cell.name()).join(RESULTS);
+        if options.resume && results_path.exists() {
             summary.resumed += 1;
-            if *map_of(&dir.join(RESULTS))?.get("valid?") != Edn::Bool(true) {
-                summary.wrong.push(name);
+            if *read_map(&results_path)?.get("valid?") != Edn::Bool(true) {
+                summary.wrong.push(cell.name());
             }
-            continue;
-        }
-        if dir.exists() {
-            std::fs::remove_dir_all(&dir).with_context(|| format!("remove {}", dir.display()))?;
-        }
-        let began = Instant::now();
-        let cell = CellOptions {
-            workload: *workload,
-            nemesis: *nemesis,
-            seconds: options.seconds,
-            server: options.server.clone(),
-            members: options.members,
-            seed: options.seed + number as u64,
-            pause_ms: options.pause_ms,
-            dir,
-        };
-        let place = format!("{:3}/{}", number + 1, options.cells.len());
-        match cell::run(&cell).await {
-            Ok(results) => {
-                println!("{place} {name:32} {:7} {:4.0?}", word(&results), began.elapsed());
-                print_findings(&results);
-                match results.verdict() {
-                    Verdict::Valid => summary.valid += 1,
-                    _ => summary.wrong.push(name),
-                }
-            }
-            Err(error) => {
-                println!("{place} {name:32} failed: {error:#}");
-                summary.failed.push(name);
-            }
+        } else {
+            run_cell(options, position, &mut summary).await?;
         }
     }
-    // Not after each cell: it reads the history of every run.
+
+    // The report reads the history of every run, so it is written only once.
     report::write(&options.out, &report_path(&options.out)).context("write the report")?;
     Ok(summary)
+}
+
+/// Runs one cell in an empty folder, prints its verdict, and counts it.
+async fn run_cell(options: &MatrixOptions, position: usize, summary: &mut Summary) -> Result<()> {
+    let cell = options.cells[position];
+    let name = cell.name();
+    let dir = options.out.join(&name);
+    if dir.exists() {
+        std::fs::remove_dir_all(&dir).with_context(|| format!("remove {}", dir.display()))?;
+    }
+
+    let cell_options = CellOptions {
+        workload: cell.workload,
+        nemesis: cell.nemesis,
+        seconds: options.seconds,
+        server: options.server.clone(),
+        members: options.members,
+        seed: options.seed + position as u64,
+        pause_ms: options.pause_ms,
+        dir,
+    };
+    let start = Instant::now();
+    let outcome = cell::run(&cell_options).await;
+
+    let progress = format!("{:3}/{}", position + 1, options.cells.len());
+    match outcome {
+        Ok(results) => {
+            println!("{progress} {name:32} {:7} {:4.0?}", verdict_word(&results), start.elapsed());
+            print_findings(&results);
+            if results.verdict().is_valid() {
+                summary.valid += 1;
+            } else {
+                summary.wrong.push(name);
+            }
+        }
+        Err(error) => {
+            println!("{progress} {name:32} failed: {error:#}");
+            summary.failed.push(name);
+        }
+    }
+    Ok(())
 }
 
 /// The path of a campaign's report.
@@ -149,7 +190,7 @@ pub fn report_path(root: &Path) -> PathBuf {
 }
 
 /// A verdict in one word.
-pub fn word(results: &Results) -> &'static str {
+pub fn verdict_word(results: &Results) -> &'static str {
     match results.verdict() {
         Verdict::Valid => "valid",
         Verdict::Unknown(_) => "unknown",
@@ -162,15 +203,18 @@ pub fn print_findings(results: &Results) {
     for (checker, verdict) in results.iter() {
         match verdict {
             Verdict::Valid => {}
-            Verdict::Unknown(why) => why.iter().for_each(|why| println!("    {checker}: unknown: {why}")),
-            Verdict::Invalid(findings) => findings.iter().for_each(|finding| println!("    {checker}: {finding}")),
+            Verdict::Unknown(reasons) => {
+                for reason in reasons {
+                    println!("    {checker}: unknown: {reason}");
+                }
+            }
+            Verdict::Invalid(findings) => {
+                for finding in findings {
+                    println!("    {checker}: {finding}");
+                }
+            }
         }
     }
-}
-
-/// The kind of the named server.
-pub fn kind_of(server: &str) -> Result<Kind> {
-    Ok(Program::find(server)?.kind)
 }
 
 #[cfg(test)]
@@ -181,7 +225,7 @@ mod tests {
     #[tokio::test]
     async fn a_resumed_campaign_fails_if_a_skipped_cell_was_not_valid() {
         let (out, cell) = (tempfile::tempdir().unwrap(), all(Kind::Mechi)[0]);
-        let dir = out.path().join(format!("{}-{}", cell.0, cell.1));
+        let dir = out.path().join(cell.name());
         std::fs::create_dir(&dir).unwrap();
         let (cells, server, out) = (vec![cell], String::new(), out.path().to_owned());
         let options = MatrixOptions { cells, resume: true, seconds: 1, server, members: 3, seed: 0, pause_ms: 0, out };
@@ -196,15 +240,15 @@ mod tests {
         let cells = all(Kind::Mechi);
         let nemeses = Nemesis::ALL.len() - 1;
         assert_eq!(cells.len(), Workload::ALL.len() * nemeses);
-        let different: BTreeSet<String> = cells.iter().map(|(one, other)| format!("{one}/{other}")).collect();
-        assert_eq!(different.len(), cells.len());
+        assert_eq!(cells.iter().collect::<BTreeSet<_>>().len(), cells.len());
+
         let first = &cells[..nemeses];
-        assert_eq!(first.iter().map(|(_, nemesis)| *nemesis).collect::<BTreeSet<_>>().len(), nemeses);
-        let names: BTreeSet<String> = first.iter().map(|(workload, _)| workload.to_string()).collect();
-        assert_eq!(names.len(), Workload::ALL.len());
+        assert_eq!(first.iter().map(|cell| cell.nemesis).collect::<BTreeSet<_>>().len(), nemeses);
+        assert_eq!(first.iter().map(|cell| cell.workload).collect::<BTreeSet<_>>().len(), Workload::ALL.len());
+
         assert!(all(Kind::Etcd).len() < cells.len());
-        assert_eq!(parse_cell("register/kill"), Ok((Workload::Register, Nemesis::Kill)));
-        assert!(parse_cell("register").is_err() && parse_cell("register/kil").is_err());
+        assert_eq!("register/kill".parse(), Ok(Cell { workload: Workload::Register, nemesis: Nemesis::Kill }));
+        assert!("register".parse::<Cell>().is_err() && "register/kil".parse::<Cell>().is_err());
     }
 
     #[test]
@@ -213,8 +257,7 @@ mod tests {
         assert_eq!(cells.len(), ROTATING_CELLS);
         assert_eq!(cells, of_commit("9f8de40", Kind::Mechi));
         assert_ne!(cells, of_commit("9f8de41", Kind::Mechi));
-        let touched = (0..300).flat_map(|n| of_commit(&format!("{n:x}"), Kind::Mechi));
-        let touched: BTreeSet<String> = touched.map(|(one, other)| format!("{one}/{other}")).collect();
+        let touched: BTreeSet<Cell> = (0..300).flat_map(|n| of_commit(&format!("{n:x}"), Kind::Mechi)).collect();
         assert!(touched.len() > 150, "{}", touched.len());
     }
 }

@@ -1,106 +1,44 @@
-//! A watcher: one watch stream over one connection, with every response recorded.
+//! Runs one watch over a connection of its own, and records every response.
+//!
+//! A watch ends when its [`Plan`] says so, when the server cancels it, or when its connection fails. Once the run
+//! drains its watchers, the plan no longer ends it. It then asks for progress until the run is over, so that the
+//! checker can demand every event from it.
 
 use crate::limits::SECONDS_MAX;
 use crate::recorder::Recorder;
-use bytes::Bytes;
+use mechi_checker::model::EMPTY_REVISION;
 use mechi_checker::watch::{Received, Request, Stream};
 use mechi_harness::cluster::Address;
 use mechi_proto::etcdserverpb as pb;
 use pb::watch_client::WatchClient;
 use pb::watch_request::RequestUnion;
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::ops::ControlFlow;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
-use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::transport::Endpoint;
+use tonic::Streaming;
+use tonic::transport::{Channel, Endpoint};
 
-/// How long a connection may take.
-const CONNECT_MAX: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Between two progress requests once clients have stopped writing.
-const FINAL_PROGRESS: Duration = Duration::from_millis(300);
+/// The pause before a watcher tries again after a failure.
+pub(crate) const RECONNECT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Between two watches of a witness.
-const RECONNECT: Duration = Duration::from_millis(100);
+/// While the run drains its watchers, those that had no interval for progress requests use this one.
+const DRAINING_PROGRESS_INTERVAL: Duration = Duration::from_millis(300);
 
-/// The watchers of a run.
-#[derive(Default)]
-pub struct Watchers {
-    tasks: Mutex<Vec<JoinHandle<()>>>,
-    stopped: AtomicBool,
-    next: AtomicU64,
-    /// The newest revision in any response to a client or a watcher.
-    newest: AtomicI64,
-    /// Responses with events.
-    deliveries: AtomicU64,
-    /// The newest revision that a witness has seen; 0 without witnesses.
-    witnessed: AtomicI64,
-    /// The open streams with the revision that each has reached.
-    open: Mutex<Vec<(u64, Arc<AtomicI64>)>>,
-}
+/// How long a watcher waits for the response to its cancel request.
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(2);
 
-impl Watchers {
-    /// Keeps a watcher running until [`Watchers::stop`].
-    pub(crate) fn keep(&self, task: JoinHandle<()>) {
-        self.tasks.lock().expect("no panic while locked").push(task);
-    }
-
-    /// Whether no new watches are wanted; open ones continue.
-    pub(crate) fn is_stopped(&self) -> bool {
-        self.stopped.load(Ordering::Relaxed)
-    }
-
-    /// Starts no new watches from now on.
-    pub(crate) fn settle(&self) {
-        self.stopped.store(true, Ordering::Relaxed);
-    }
-
-    /// Ends all watchers.
-    pub(crate) fn stop(&self) {
-        self.settle();
-        self.tasks.lock().expect("no panic while locked").drain(..).for_each(|task| task.abort());
-    }
-
-    /// Whether every open stream has reached `revision`.
-    pub(crate) fn are_through(&self, revision: i64) -> bool {
-        let open = self.open.lock().expect("no panic while locked");
-        open.iter().all(|(_, through)| through.load(Ordering::Relaxed) >= revision)
-    }
-
-    /// The number of responses with events so far.
-    pub(crate) fn deliveries(&self) -> u64 {
-        self.deliveries.load(Ordering::Relaxed)
-    }
-
-    /// Lowers the revision of a compaction, so that it removes nothing that every witness still lacks.
-    pub(crate) fn compactable(&self, revision: i64) -> i64 {
-        match self.witnessed.load(Ordering::Relaxed) {
-            0 => revision,
-            witnessed => revision.min(witnessed),
-        }
-    }
-
-    /// Notes the revision of a response.
-    pub(crate) fn heard(&self, revision: i64) {
-        self.newest.fetch_max(revision, Ordering::Relaxed);
-    }
-
-    /// The newest revision in any response so far.
-    pub(crate) fn newest(&self) -> i64 {
-        self.newest.load(Ordering::Relaxed)
-    }
-}
-
-/// When and how a watcher ends its watch.
+/// What a watcher does with its watch.
 #[derive(Clone, Copy, Debug)]
 pub struct Plan {
-    /// The end; a run's last watches continue instead.
+    /// When it ends the watch.
     pub until: Instant,
-    /// Between two progress requests.
-    pub progress_every: Option<Duration>,
+    /// The time between two progress requests, if it sends any.
+    pub progress_interval: Option<Duration>,
     /// Whether it cancels the watch before it closes the stream.
     pub cancels: bool,
 }
@@ -108,170 +46,208 @@ pub struct Plan {
 /// How a watch ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ended {
-    /// The last revision that it has reached.
-    pub through: i64,
-    /// The compact revision, if the server ended it because of a compaction.
-    pub compacted: Option<i64>,
+    /// The watcher has all events up to this revision.
+    pub position: i64,
+    /// The compact revision, if the server ended the watch because of a compaction.
+    pub compact_revision: Option<i64>,
     /// Whether the connection failed.
-    pub broken: bool,
+    pub is_disconnected: bool,
 }
 
-/// Watches until the plan or the server ends it, and records all responses. After `Watchers::settle`, it continues until it
-/// is aborted.
-pub async fn watch(recorder: &Arc<Recorder>, member: &Address, request: Request, plan: Plan) -> Ended {
-    let watchers = &recorder.watchers;
-    let id = watchers.next.fetch_add(1, Ordering::Relaxed);
-    let mut ended = Ended { through: (request.start_revision - 1).max(0), compacted: None, broken: false };
+/// Watches until the plan or the server ends the watch, and records all responses.
+pub async fn watch(recorder: &Recorder, member: &Address, request: Request, plan: Plan) -> Ended {
+    let id = recorder.watchers.next_stream_id();
+    let position = (request.start_revision - 1).max(0);
     let Some(client) = connect(member).await else {
-        return Ended { broken: true, ..ended };
+        return Ended { position, compact_revision: None, is_disconnected: true };
     };
+
     let request = Request { asked_ns: recorder.now_ns(), ..request };
     let stream = Stream { id, node: member.name.clone(), request, received: vec![], closed_ns: None };
-    recorder.stream(&stream);
-    let through = Arc::new(AtomicI64::new(0));
-    watchers.open.lock().expect("no panic while locked").push((id, through.clone()));
-    let mut open = Open { recorder, id, request: &stream.request, plan, through, watch_id: 0 };
-    open.run(client, &mut ended).await;
-    watchers.open.lock().expect("no panic while locked").retain(|(other, _)| *other != id);
+    recorder.watch_requested(&stream);
+    // Until its first response, the stream must not count as caught up.
+    recorder.watchers.set_position(id, 0);
+
+    let (requests, rx) = mpsc::channel(16);
+    let mut watch = Watch { recorder, stream, plan, requests, watch_id: 0, position, has_sent_cancel: false };
+    let stop = match watch.open(client, rx).await {
+        Some(responses) => watch.run(responses).await,
+        None => Stop::Disconnected,
+    };
+
+    let mut ended =
+        Ended { position: watch.position, compact_revision: None, is_disconnected: stop == Stop::Disconnected };
+    match stop {
+        Stop::Compacted { compact_revision } => ended.compact_revision = Some(compact_revision),
+        Stop::Cancelled => {}
+        Stop::Closed | Stop::Disconnected => recorder.watch_closed(id),
+    }
+    recorder.watchers.remove_stream(id);
     ended
 }
 
-/// The request for all changes from `start_revision` on, each revision in one response.
-pub(crate) fn everything(start_revision: i64) -> Request {
-    Request { key: "\0".into(), range_end: "\0".into(), start_revision, ..Request::default() }
-}
-
-/// Whether [`everything`] has made this request.
-pub(crate) fn is_of_everything(request: &Request) -> bool {
-    *request == Request { asked_ns: request.asked_ns, ..everything(request.start_revision) }
-}
-
-/// Starts a witness of each member: it watches all keys for the whole run, and resumes after each failure.
-pub fn witnesses(recorder: &Arc<Recorder>, members: &[Address]) {
-    recorder.watchers.witnessed.fetch_max(1, Ordering::Relaxed);
-    for member in members {
-        let (own, member) = (recorder.clone(), member.clone());
-        recorder.watchers.keep(tokio::spawn(async move {
-            let until = Instant::now() + Duration::from_secs(SECONDS_MAX);
-            let mut next = 1;
-            while !own.watchers.is_stopped() {
-                let plan = Plan { until, progress_every: None, cancels: false };
-                let ended = watch(&own, &member, everything(next), plan).await;
-                next = ended.compacted.unwrap_or(ended.through + 1).max(next);
-                tokio::time::sleep(RECONNECT).await;
-            }
-        }));
-    }
-}
-
-async fn connect(member: &Address) -> Option<WatchClient<tonic::transport::Channel>> {
-    let endpoint = Endpoint::from_shared(format!("http://{}", member.endpoint)).ok()?.connect_timeout(CONNECT_MAX);
-    let channel = tokio::time::timeout(CONNECT_MAX, endpoint.connect()).await.ok()?.ok()?;
+async fn connect(member: &Address) -> Option<WatchClient<Channel>> {
+    let endpoint = Endpoint::from_shared(format!("http://{}", member.endpoint)).ok()?.connect_timeout(CONNECT_TIMEOUT);
+    let channel = tokio::time::timeout(CONNECT_TIMEOUT, endpoint.connect()).await.ok()?.ok()?;
     Some(WatchClient::new(channel).max_decoding_message_size(usize::MAX))
 }
 
-/// An open watch.
-struct Open<'a> {
-    recorder: &'a Arc<Recorder>,
-    id: u64,
-    request: &'a Request,
-    plan: Plan,
-    through: Arc<AtomicI64>,
-    /// Its id from the server, for a cancel request.
-    watch_id: i64,
+/// Why a watch is over.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stop {
+    /// The server cancelled it because of a compaction.
+    Compacted {
+        compact_revision: i64,
+    },
+    /// The server cancelled it for another reason, or confirmed the watcher's cancel request.
+    Cancelled,
+    /// The watcher closed the stream.
+    Closed,
+    Disconnected,
 }
 
-impl Open<'_> {
-    async fn run(&mut self, mut client: WatchClient<tonic::transport::Channel>, ended: &mut Ended) {
-        let (tx, rx) = mpsc::channel(16);
-        let ask = |request| tx.try_send(pb::WatchRequest { request_union: Some(request) });
-        if ask(RequestUnion::CreateRequest(pb::WatchCreateRequest {
-            progress_notify: true,
-            ..self.request.to_message()
-        }))
-        .is_err()
-        {
-            return;
-        }
-        // The response's headers may come only with the first message, so that this needs a limit, too.
-        let opened = tokio::time::timeout_at(self.plan.until, client.watch(ReceiverStream::new(rx))).await;
-        let Ok(Ok(answers)) = opened else {
-            ended.broken = true;
-            return self.recorder.closed(self.id);
-        };
-        let mut answers = answers.into_inner();
-        let every = self.plan.progress_every.unwrap_or(FINAL_PROGRESS);
-        let mut tick = tokio::time::interval_at(Instant::now() + every, every);
-        let mut is_cancelled = false;
+/// One watch while it runs.
+struct Watch<'a> {
+    recorder: &'a Recorder,
+    stream: Stream,
+    plan: Plan,
+    requests: mpsc::Sender<pb::WatchRequest>,
+    /// The id that the server has given the watch.
+    watch_id: i64,
+    position: i64,
+    has_sent_cancel: bool,
+}
+
+impl Watch<'_> {
+    /// Opens the gRPC stream with the request that creates the watch.
+    async fn open(
+        &self,
+        mut client: WatchClient<Channel>,
+        requests: mpsc::Receiver<pb::WatchRequest>,
+    ) -> Option<Streaming<pb::WatchResponse>> {
+        let create = pb::WatchCreateRequest { progress_notify: true, ..self.stream.request.to_message() };
+        self.send(RequestUnion::CreateRequest(create));
+
+        // The response's headers may come only with its first message, so this needs a deadline, too.
+        let call = client.watch(ReceiverStream::new(requests));
+        let response = tokio::time::timeout_at(self.plan.until, call).await.ok()?.ok()?;
+        Some(response.into_inner())
+    }
+
+    async fn run(&mut self, mut responses: Streaming<pb::WatchResponse>) -> Stop {
+        let interval = self.plan.progress_interval.unwrap_or(DRAINING_PROGRESS_INTERVAL);
+        let mut progress_timer = tokio::time::interval_at(Instant::now() + interval, interval);
+
         loop {
-            tokio::select! {
+            let flow = tokio::select! {
                 biased;
-                message = answers.message() => match message {
-                    Ok(Some(response)) => {
-                        if self.receive(&response, ended) {
-                            return;
-                        }
-                    }
-                    Ok(None) | Err(_) => {
-                        ended.broken = true;
-                        return self.recorder.closed(self.id);
-                    }
+                message = responses.message() => match message {
+                    Ok(Some(response)) => self.on_response(&response),
+                    Ok(None) | Err(_) => ControlFlow::Break(Stop::Disconnected),
                 },
-                _ = tick.tick() => {
-                    // At the end of a run, all watchers ask for progress.
-                    if self.plan.progress_every.is_some() || self.recorder.watchers.is_stopped() {
-                        let _ = ask(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
-                    }
-                }
-                () = tokio::time::sleep_until(self.plan.until) => {
-                    if is_cancelled || (!self.plan.cancels && !self.recorder.watchers.is_stopped()) {
-                        return self.recorder.closed(self.id);
-                    }
-                    self.plan.until += Duration::from_secs(2);
-                    if !self.recorder.watchers.is_stopped() {
-                        // The response to the cancel request is still read.
-                        is_cancelled = true;
-                        let _ = ask(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: self.watch_id }));
-                    }
-                }
+                _ = progress_timer.tick() => self.on_progress_timer(),
+                () = tokio::time::sleep_until(self.plan.until) => self.on_deadline(),
+            };
+            if let ControlFlow::Break(stop) = flow {
+                return stop;
             }
         }
     }
 
-    /// Records one response; returns whether it is the last.
-    fn receive(&mut self, response: &pb::WatchResponse, ended: &mut Ended) -> bool {
+    fn on_response(&mut self, response: &pb::WatchResponse) -> ControlFlow<Stop> {
         let watchers = &self.recorder.watchers;
         let received = Received::from(response);
-        let revision = received.revision();
-        watchers.heard(revision);
-        self.recorder.received(self.id, &received);
-        match &received {
-            Received::Created { .. } => {
+        watchers.observe_revision(received.revision());
+        self.recorder.watch_received(self.stream.id, &received);
+
+        match received {
+            Received::Created { revision } => {
                 self.watch_id = response.watch_id;
-                if self.request.start_revision <= 0 {
-                    ended.through = ended.through.max(revision);
+                let is_from_now = self.stream.request.start_revision <= 0;
+                if is_from_now {
+                    self.position = self.position.max(revision);
                 }
             }
             Received::Events { events, fragment, .. } => {
-                let last = events.last().map_or(0, |event| event.kv.mod_revision);
-                // The last revision is incomplete.
-                ended.through = ended.through.max(if *fragment { last - 1 } else { last });
-                watchers.deliveries.fetch_add(1, Ordering::Relaxed);
-                if is_of_everything(self.request) {
-                    watchers.witnessed.fetch_max(ended.through, Ordering::Relaxed);
+                let last_revision = events.last().map_or(0, |event| event.kv.mod_revision);
+                let last_complete_revision = if fragment { last_revision - 1 } else { last_revision };
+                self.position = self.position.max(last_complete_revision);
+
+                watchers.count_delivery();
+                if is_witness(&self.stream.request) {
+                    watchers.witness_revision(self.position);
                 }
             }
-            Received::Progress { .. } => ended.through = ended.through.max(revision),
+            Received::Progress { revision } => self.position = self.position.max(revision),
             Received::Cancelled { compact_revision, .. } => {
-                ended.compacted = (*compact_revision > 0).then_some(*compact_revision);
+                let stop = if compact_revision > 0 { Stop::Compacted { compact_revision } } else { Stop::Cancelled };
+                return ControlFlow::Break(stop);
             }
         }
-        self.through.store(ended.through, Ordering::Relaxed);
-        matches!(received, Received::Cancelled { .. })
+
+        watchers.set_position(self.stream.id, self.position);
+        ControlFlow::Continue(())
+    }
+
+    fn on_progress_timer(&self) -> ControlFlow<Stop> {
+        if self.plan.progress_interval.is_some() || self.recorder.watchers.is_draining() {
+            self.send(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
+        }
+        ControlFlow::Continue(())
+    }
+
+    fn on_deadline(&mut self) -> ControlFlow<Stop> {
+        if self.has_sent_cancel {
+            return ControlFlow::Break(Stop::Closed);
+        }
+
+        if !self.recorder.watchers.is_draining() {
+            if !self.plan.cancels {
+                return ControlFlow::Break(Stop::Closed);
+            }
+            self.send(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: self.watch_id }));
+            self.has_sent_cancel = true;
+        }
+
+        // The watch stays open for the response to its cancel request, or for the rest of the run.
+        self.plan.until += CANCEL_TIMEOUT;
+        ControlFlow::Continue(())
+    }
+
+    /// Queues a request. If the queue is full, the connection is stalled, and the request is dropped.
+    fn send(&self, request: RequestUnion) {
+        let _ = self.requests.try_send(pb::WatchRequest { request_union: Some(request) });
     }
 }
 
-/// The end of the range of all keys that begin with `prefix`.
-pub fn prefix_end(prefix: &str) -> Bytes {
-    mechi_client::prefix_end(prefix.as_bytes())
+/// Starts a *witness* at each member: a watcher of all keys, which resumes after each failure.
+///
+/// Where snapshots have replaced the members' WALs, the witnesses' events show what each revision changed.
+pub fn start_witnesses(recorder: &Arc<Recorder>, members: &[Address]) {
+    recorder.watchers.witness_revision(EMPTY_REVISION);
+    for member in members {
+        recorder.watchers.spawn(run_witness(recorder.clone(), member.clone()));
+    }
+}
+
+async fn run_witness(recorder: Arc<Recorder>, member: Address) {
+    let until = Instant::now() + Duration::from_secs(SECONDS_MAX);
+    let plan = Plan { until, progress_interval: None, cancels: false };
+
+    let mut next_revision = EMPTY_REVISION;
+    while !recorder.watchers.is_draining() {
+        let ended = watch(&recorder, &member, witness_request(next_revision), plan).await;
+        next_revision = ended.compact_revision.unwrap_or(ended.position + 1).max(next_revision);
+        tokio::time::sleep(RECONNECT_PAUSE).await;
+    }
+}
+
+/// The request for all changes from `start_revision` on, each revision in one response.
+pub(crate) fn witness_request(start_revision: i64) -> Request {
+    Request { key: "\0".into(), range_end: "\0".into(), start_revision, ..Request::default() }
+}
+
+/// Whether this is the request of a witness.
+pub(crate) fn is_witness(request: &Request) -> bool {
+    *request == Request { asked_ns: request.asked_ns, ..witness_request(request.start_revision) }
 }

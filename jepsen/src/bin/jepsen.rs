@@ -3,9 +3,10 @@
 use anyhow::{Context, Result, bail};
 use clap::builder::RangedU64ValueParser;
 use clap::{Args, Parser, Subcommand};
-use mechi_checker::verdict::{Results, Verdict};
+use mechi_checker::verdict::Results;
 use mechi_harness::arguments;
 use mechi_jepsen::cell::{self, CellOptions};
+use mechi_jepsen::cluster::Program;
 use mechi_jepsen::control::{self, ControlOptions, Outcome};
 use mechi_jepsen::limits::{
     CONTROL_MINUTES_MAX, CONTROL_NODES_MAX, CONTROL_NODES_MIN, CONTROL_USERS_MAX, MEMBERS_MAX, PAUSE_MS_MAX,
@@ -14,11 +15,14 @@ use mechi_jepsen::limits::{
 use mechi_jepsen::matrix::{self, Cell, MatrixOptions};
 use mechi_jepsen::nemesis::Nemesis;
 use mechi_jepsen::workload::{PAUSE_MS, Workload};
-use mechi_jepsen::{judge, report};
+use mechi_jepsen::{judge, report, run_files};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::signal::unix::{SignalKind, signal};
+
+/// The folder of the runs, unless `--out` names another.
+const DEFAULT_OUT: &str = "target/jepsen";
 
 const EXAMPLES: &str = "\
 Everything runs on loopback. At the end or after Ctrl-C, only the files below --out remain.
@@ -61,7 +65,7 @@ enum Action {
         #[arg(long)]
         resume: bool,
         /// The cells to run; all if none is named
-        #[arg(long, value_name = "W/N,...", value_delimiter = ',', value_parser = matrix::parse_cell)]
+        #[arg(long, value_name = "W/N,...", value_delimiter = ',')]
         cells: Vec<Cell>,
         /// Run the cells that continuous integration runs for this commit instead
         #[arg(long, value_name = "HASH", conflicts_with = "cells")]
@@ -92,19 +96,22 @@ enum Action {
 #[derive(Debug, Args)]
 struct RunArguments {
     /// Seconds of load in each run
-    #[arg(long, value_name = "N", default_value = "30", value_parser = RangedU64ValueParser::<u64>::new().range(5..=SECONDS_MAX))]
+    #[arg(long, value_name = "N", default_value = "30")]
+    #[arg(value_parser = RangedU64ValueParser::<u64>::new().range(5..=SECONDS_MAX))]
     seconds: u64,
     /// The server: mechi of this build, etcd 3.5.1, or the path of either
     #[arg(long, value_name = "NAME", default_value = "mechi")]
     server: String,
     /// Members of the cluster
-    #[arg(long, value_name = "N", default_value = "3", value_parser = RangedU64ValueParser::<usize>::new().range(1..=MEMBERS_MAX))]
+    #[arg(long, value_name = "N", default_value = "3")]
+    #[arg(value_parser = RangedU64ValueParser::<usize>::new().range(1..=MEMBERS_MAX))]
     members: usize,
     /// Seed of all random choices; a new one for each run by default
     #[arg(long, value_name = "N")]
     seed: Option<u64>,
     /// Milliseconds between two operations of each client
-    #[arg(long, value_name = "MS", default_value_t = PAUSE_MS, value_parser = RangedU64ValueParser::<u64>::new().range(..=PAUSE_MS_MAX))]
+    #[arg(long, value_name = "MS", default_value_t = PAUSE_MS)]
+    #[arg(value_parser = RangedU64ValueParser::<u64>::new().range(..=PAUSE_MS_MAX))]
     pause_ms: u64,
     /// The folder for the files of the runs
     #[arg(long, value_name = "DIR")]
@@ -114,7 +121,8 @@ struct RunArguments {
 #[derive(Debug, Args)]
 struct ControlArguments {
     /// Minutes of load; healing and checks come on top
-    #[arg(long, value_name = "N", default_value = "10", value_parser = arguments::time(60.0, 0.2..=CONTROL_MINUTES_MAX))]
+    #[arg(long, value_name = "N", default_value = "10")]
+    #[arg(value_parser = arguments::time(60.0, 0.2..=CONTROL_MINUTES_MAX))]
     minutes: Duration,
     /// The store: mechi of this build, etcd 3.5.1, or the path of either
     #[arg(long, value_name = "NAME", default_value = "mechi")]
@@ -123,10 +131,12 @@ struct ControlArguments {
     #[arg(long, value_name = "PATH", conflicts_with = "server")]
     etcd: Option<String>,
     /// Fake nodes
-    #[arg(long, value_name = "N", default_value = "200", value_parser = RangedU64ValueParser::<u32>::new().range(CONTROL_NODES_MIN..=CONTROL_NODES_MAX))]
+    #[arg(long, value_name = "N", default_value = "200")]
+    #[arg(value_parser = RangedU64ValueParser::<u32>::new().range(CONTROL_NODES_MIN..=CONTROL_NODES_MAX))]
     nodes: u32,
     /// Users that change Deployments, pods and nodes
-    #[arg(long, value_name = "N", default_value = "4", value_parser = RangedU64ValueParser::<usize>::new().range(1..=CONTROL_USERS_MAX))]
+    #[arg(long, value_name = "N", default_value = "4")]
+    #[arg(value_parser = RangedU64ValueParser::<usize>::new().range(1..=CONTROL_USERS_MAX))]
     users: usize,
     /// Seed of all random choices; a new one for each run by default
     #[arg(long, value_name = "N")]
@@ -136,122 +146,147 @@ struct ControlArguments {
     out: Option<PathBuf>,
 }
 
-impl RunArguments {
-    fn seed(&self) -> u64 {
-        self.seed.unwrap_or_else(seed_of_now)
-    }
+fn main() -> ExitCode {
+    let result = match mechi_text::arguments::parse::<Arguments>().command {
+        Action::Run { workload, nemesis, run } => run_cell(Cell { workload, nemesis }, run),
+        Action::Matrix { resume, cells, of_commit, run } => run_matrix(cells, of_commit, resume, run),
+        Action::Control(arguments) => run_control(arguments),
+        Action::Check { dir } => check(&dir),
+        Action::Report { dir } => write_report(&dir),
+        Action::List => Ok(list()),
+    };
+
+    result.unwrap_or_else(|error| {
+        eprintln!("error: {error:#}");
+        ExitCode::FAILURE
+    })
 }
 
-/// Seconds since 1970.
-fn seed_of_now() -> u64 {
+fn run_cell(cell: Cell, arguments: RunArguments) -> Result<ExitCode> {
+    let Cell { workload, nemesis } = cell;
+    let RunArguments { seconds, server, members, seed, pause_ms, out } = arguments;
+    let seed = seed.unwrap_or_else(seed_from_clock);
+    let dir = out.unwrap_or_else(|| Path::new(DEFAULT_OUT).join(format!("{workload}-{nemesis}-{seed}")));
+    ensure_no_run_in(&dir, run_files::OPTIONS)?;
+
+    let options = CellOptions { workload, nemesis, seconds, server, members, seed, pause_ms, dir };
+    println!("{}", options.command());
+
+    let results = run_until_signal(cell::run(&options))?;
+    Ok(print_results(&results, &options.dir))
+}
+
+fn run_matrix(cells: Vec<Cell>, of_commit: Option<String>, resume: bool, arguments: RunArguments) -> Result<ExitCode> {
+    let RunArguments { seconds, server, members, seed, pause_ms, out } = arguments;
+    let kind = Program::find(&server)?.kind;
+    let cells = match of_commit {
+        Some(commit) => matrix::of_commit(&commit, kind),
+        None if cells.is_empty() => matrix::all(kind),
+        None => cells,
+    };
+    let seed = seed.unwrap_or_else(seed_from_clock);
+    let out = out.unwrap_or_else(|| PathBuf::from(DEFAULT_OUT));
+
+    let options = MatrixOptions { cells, resume, seconds, server, members, seed, pause_ms, out };
+    let summary = run_until_signal(matrix::run(&options))?;
+
+    println!(
+        "{} valid, {} with findings: {:?}, {} failed: {:?}, {} had a verdict before; {}",
+        summary.valid,
+        summary.wrong.len(),
+        summary.wrong,
+        summary.failed.len(),
+        summary.failed,
+        summary.resumed,
+        matrix::report_path(&options.out).display()
+    );
+    Ok(exit_code(summary.is_valid()))
+}
+
+fn run_control(arguments: ControlArguments) -> Result<ExitCode> {
+    let ControlArguments { minutes: load, server, etcd, nodes, users, seed, out } = arguments;
+    let server = etcd.unwrap_or(server);
+    let seed = seed.unwrap_or_else(seed_from_clock);
+    let dir = out.unwrap_or_else(|| Path::new(DEFAULT_OUT).join(format!("control-{seed}")));
+    ensure_no_run_in(&dir, control::RESULT)?;
+
+    let options = ControlOptions { server, load, nodes, users, seed, dir };
+    println!("{}", options.command());
+
+    let outcome = run_until_signal(control::run(&options))?;
+    Ok(print_outcome(&outcome, &options.dir))
+}
+
+fn check(dir: &Path) -> Result<ExitCode> {
+    let results = judge::judge(dir)?;
+    Ok(print_results(&results, dir))
+}
+
+fn write_report(dir: &Path) -> Result<ExitCode> {
+    let path = matrix::report_path(dir);
+    report::write(dir, &path)?;
+    println!("{}", path.display());
+    Ok(ExitCode::SUCCESS)
+}
+
+fn list() -> ExitCode {
+    println!("workloads: {}", Workload::ALL.map(Workload::name).join(", "));
+    for nemesis in Nemesis::ALL {
+        println!("{:18} {}", nemesis.name(), nemesis.about());
+    }
+    ExitCode::SUCCESS
+}
+
+/// The seconds since 1970.
+fn seed_from_clock() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(1, |now| now.as_secs())
 }
 
-fn main() -> ExitCode {
-    match act(mechi_text::arguments::parse::<Arguments>().command) {
-        Ok(true) => ExitCode::SUCCESS,
-        Ok(false) => ExitCode::FAILURE,
-        Err(error) => {
-            eprintln!("error: {error:#}");
-            ExitCode::FAILURE
-        }
+/// Refuses to overwrite an earlier run, which has left the file `marker`.
+fn ensure_no_run_in(dir: &Path, marker: &str) -> Result<()> {
+    if dir.join(marker).exists() {
+        bail!("{} holds a run already: name another folder, or another seed", dir.display());
     }
+    Ok(())
 }
 
-/// Runs a command; returns whether the result is valid.
-fn act(action: Action) -> Result<bool> {
-    match action {
-        Action::Run { workload, nemesis, run } => {
-            let seed = run.seed();
-            let dir =
-                run.out.unwrap_or_else(|| Path::new("target/jepsen").join(format!("{workload}-{nemesis}-{seed}")));
-            if dir.join("options.edn").exists() {
-                bail!("{} holds a run already: name another folder, or another seed", dir.display());
-            }
-            let (seconds, server, members, pause_ms) = (run.seconds, run.server, run.members, run.pause_ms);
-            let options = CellOptions { workload, nemesis, seconds, server, members, seed, pause_ms, dir };
-            println!("{}", options.command());
-            let results = interruptible(cell::run(&options))?;
-            Ok(report_results(&results, &options.dir))
-        }
-        Action::Matrix { resume, cells, of_commit, run } => {
-            let kind = matrix::kind_of(&run.server)?;
-            let cells = match (cells, of_commit) {
-                (cells, None) if cells.is_empty() => matrix::all(kind),
-                (cells, None) => cells,
-                (_, Some(commit)) => matrix::of_commit(&commit, kind),
-            };
-            let seed = run.seed();
-            let (seconds, server, members, pause_ms) = (run.seconds, run.server, run.members, run.pause_ms);
-            let out = run.out.unwrap_or_else(|| PathBuf::from("target/jepsen"));
-            let options = MatrixOptions { cells, resume, seconds, server, members, seed, pause_ms, out };
-            let summary = interruptible(matrix::run(&options))?;
-            println!(
-                "{} valid, {} with findings: {:?}, {} failed: {:?}, {} had a verdict before; {}",
-                summary.valid,
-                summary.wrong.len(),
-                summary.wrong,
-                summary.failed.len(),
-                summary.failed,
-                summary.resumed,
-                matrix::report_path(&options.out).display()
-            );
-            Ok(summary.is_valid())
-        }
-        Action::Control(arguments) => {
-            let ControlArguments { minutes: load, server, etcd, nodes, users, seed, out } = arguments;
-            let (server, seed) = (etcd.unwrap_or(server), seed.unwrap_or_else(seed_of_now));
-            let dir = out.unwrap_or_else(|| Path::new("target/jepsen").join(format!("control-{seed}")));
-            if dir.join(control::RESULT).exists() {
-                bail!("{} holds a run already: name another folder, or another seed", dir.display());
-            }
-            let options = ControlOptions { server, load, nodes, users, seed, dir };
-            println!("{}", options.command());
-            let outcome = interruptible(control::run(&options))?;
-            println!("{}", explain(&outcome, &options.dir));
-            Ok(outcome.verdict() == control::Verdict::Valid)
-        }
-        Action::Check { dir } => Ok(report_results(&judge::judge(&dir)?, &dir)),
-        Action::Report { dir } => {
-            let path = matrix::report_path(&dir);
-            report::write(&dir, &path)?;
-            println!("{}", path.display());
-            Ok(true)
-        }
-        Action::List => {
-            println!("workloads: {}", Workload::ALL.map(Workload::name).join(", "));
-            Nemesis::ALL.iter().for_each(|one| println!("{:18} {}", one.name(), one.about()));
-            Ok(true)
-        }
-    }
-}
-
-/// Prints the findings and the verdict; returns whether the run is valid.
-fn report_results(results: &Results, dir: &Path) -> bool {
+/// Prints the findings and the verdict of a cell.
+fn print_results(results: &Results, dir: &Path) -> ExitCode {
     matrix::print_findings(results);
-    println!("{}: {}", matrix::word(results), dir.display());
-    results.verdict() == Verdict::Valid
+    println!("{}: {}", matrix::verdict_word(results), dir.display());
+    exit_code(results.verdict().is_valid())
 }
 
-/// The verdict with its reasons, and the page with the rest.
-fn explain(outcome: &Outcome, dir: &Path) -> String {
-    let findings = outcome.findings.iter().map(|finding| format!("{finding}\n"));
-    let gaps = outcome.gaps.iter().map(|gap| format!("too little happened: {gap}\n"));
-    let reasons: String = findings.chain(gaps).collect();
-    let more = if outcome.more > 0 { format!("{} more findings\n", outcome.more) } else { String::new() };
-    format!("{reasons}{more}{}: {}", outcome.word(), dir.join(control::PAGE).display())
+/// Prints the findings and the verdict of a run of the control plane.
+fn print_outcome(outcome: &Outcome, dir: &Path) -> ExitCode {
+    for finding in &outcome.findings {
+        println!("{finding}");
+    }
+    for gap in &outcome.gaps {
+        println!("too little happened: {gap}");
+    }
+    if outcome.omitted_findings > 0 {
+        println!("{} more findings", outcome.omitted_findings);
+    }
+
+    println!("{}: {}", outcome.verdict_word(), dir.join(control::PAGE).display());
+    exit_code(outcome.verdict() == control::Verdict::Valid)
 }
 
-/// Runs something until SIGINT or SIGTERM, which drops it with all its processes.
-fn interruptible<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
+fn exit_code(is_valid: bool) -> ExitCode {
+    if is_valid { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+/// Runs a future to its end. SIGINT or SIGTERM drops it, which ends all its processes.
+fn run_until_signal<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     runtime.block_on(async {
         let mut interrupt = signal(SignalKind::interrupt()).context("handle SIGINT")?;
-        let mut end = signal(SignalKind::terminate()).context("handle SIGTERM")?;
+        let mut terminate = signal(SignalKind::terminate()).context("handle SIGTERM")?;
         tokio::select! {
-            done = work => done,
+            result = work => result,
             _ = interrupt.recv() => bail!("interrupted"),
-            _ = end.recv() => bail!("terminated"),
+            _ = terminate.recv() => bail!("terminated"),
         }
     })
 }

@@ -1,61 +1,108 @@
-//! A client of the API servers, which sends each request once, to one of them.
+//! A client of the API servers. It sends each request once, to the servers in turn.
 
 use crate::limits::REQUEST_MAX;
 use anyhow::{Context, Result};
 use mechi_controller::apiserver::https::Target;
 use mechi_controller::json::Json;
 use serde_json::Value;
-use std::path::PathBuf;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Mutex, MutexGuard};
 
 /// The outcome of a request.
 pub(super) enum Outcome {
+    /// It succeeded, with this object.
     Done(Value),
-    /// With its status code. It had no effect.
+    /// It had no effect, and got this status code.
     Refused(u16),
     /// It may have taken effect, or may still do so.
     Unknown,
 }
 
 impl Outcome {
+    /// The object in the response, if the request succeeded.
     pub(super) fn done(self) -> Option<Value> {
-        if let Self::Done(object) = self { Some(object) } else { None }
+        match self {
+            Self::Done(object) => Some(object),
+            Self::Refused(_) | Self::Unknown => None,
+        }
     }
 }
 
+/// The number of requests with each outcome.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct RequestCounts {
+    pub(super) done: u64,
+    pub(super) refused: u64,
+    pub(super) unknown: u64,
+}
+
 /// The client that all users share.
-#[derive(Default)]
 pub(super) struct Api {
+    /// One for each server.
     kubeconfigs: Vec<Value>,
     turn: AtomicUsize,
-    /// The requests that were done, refused, and of unknown outcome.
-    counts: [AtomicU64; 3],
+    counts: Mutex<RequestCounts>,
 }
 
 impl Api {
     pub(super) fn new(kubeconfigs: &[PathBuf]) -> Result<Self> {
-        let read = |path| anyhow::Ok(serde_json::from_slice(&std::fs::read(path)?)?);
-        let kubeconfigs = kubeconfigs.iter().map(read).collect::<Result<_>>().context("read a kubeconfig")?;
-        Ok(Self { kubeconfigs, ..Self::default() })
+        let kubeconfigs = kubeconfigs.iter().map(|path| read_json(path)).collect::<Result<_>>();
+        Ok(Self { kubeconfigs: kubeconfigs.context("read a kubeconfig")?, turn: 0.into(), counts: Mutex::default() })
     }
 
-    pub(super) fn counts(&self) -> [u64; 3] {
-        self.counts.each_ref().map(|count| count.load(Relaxed))
+    pub(super) fn counts(&self) -> RequestCounts {
+        *self.lock_counts()
     }
 
-    /// Sends a request to the next server. A null body is none.
-    pub(super) async fn send(&self, method: &str, path: &str, body: Value) -> Outcome {
-        let config = &self.kubeconfigs[self.turn.fetch_add(1, Relaxed) % self.kubeconfigs.len()];
-        let (cluster, token) = (&config["clusters"][0]["cluster"], config["users"][0].at("user.token").as_str());
+    fn lock_counts(&self) -> MutexGuard<'_, RequestCounts> {
+        self.counts.lock().expect("no panic while locked")
+    }
+
+    pub(super) async fn get(&self, path: &str) -> Outcome {
+        self.send("GET", path, None).await
+    }
+
+    pub(super) async fn post(&self, path: &str, object: Value) -> Outcome {
+        self.send("POST", path, Some(&object)).await
+    }
+
+    pub(super) async fn patch(&self, path: &str, patch: Value) -> Outcome {
+        self.send("PATCH", path, Some(&patch)).await
+    }
+
+    pub(super) async fn delete(&self, path: &str) -> Outcome {
+        self.send("DELETE", path, None).await
+    }
+
+    async fn send(&self, method: &str, path: &str, body: Option<&Value>) -> Outcome {
+        let kubeconfig = &self.kubeconfigs[self.turn.fetch_add(1, Ordering::Relaxed) % self.kubeconfigs.len()];
+        let cluster = &kubeconfig["clusters"][0]["cluster"];
         let url = format!("{}{path}", cluster.text("server"));
-        let target =
-            Target { url: &url, authority: cluster.text("certificate-authority-data"), token, timeout: REQUEST_MAX };
-        let (outcome, count) = match target.call(method, Some(&body).filter(|body| !body.is_null())).await {
-            Ok((status, Some(object))) if status.is_success() => (Outcome::Done(object), 0),
-            Ok((status, _)) if status.is_client_error() => (Outcome::Refused(status.as_u16()), 1),
-            _ => (Outcome::Unknown, 2),
+        let target = Target {
+            url: &url,
+            authority: cluster.text("certificate-authority-data"),
+            token: kubeconfig["users"][0]["user"]["token"].as_str(),
+            timeout: REQUEST_MAX,
         };
-        self.counts[count].fetch_add(1, Relaxed);
-        outcome
+
+        match target.call(method, body).await {
+            Ok((status, Some(object))) if status.is_success() => {
+                self.lock_counts().done += 1;
+                Outcome::Done(object)
+            }
+            Ok((status, _)) if status.is_client_error() => {
+                self.lock_counts().refused += 1;
+                Outcome::Refused(status.as_u16())
+            }
+            _ => {
+                self.lock_counts().unknown += 1;
+                Outcome::Unknown
+            }
+        }
     }
+}
+
+fn read_json(path: &Path) -> Result<Value> {
+    Ok(serde_json::from_slice(&std::fs::read(path)?)?)
 }

@@ -1,293 +1,324 @@
-//! Faults of the store's members, of the control plane's processes, and of the links between them; actions of an operator.
+//! Faults of the store's members, of the control plane's processes, and of the links between them.
 //!
-//! Two faults at a time, as in [`crate::nemesis`]: one of processes, one of links and history. So no fault undoes another.
+//! Two series of faults run side by side, as with the nemesis `all`. One kills and pauses processes. The other cuts
+//! links and acts as an operator. So no fault undoes another.
 
-use super::plane::{API, COMPONENTS, Plane};
-use super::record::Record;
+use super::plane::{API, COMPONENTS, Plane, Process};
+use super::recorder::Recorder;
 use super::trace::Trace;
-use crate::nemesis::{draw_cut, move_leader, sample};
+use crate::nemesis::{self, Partition, random_duration, sample};
 use anyhow::Result;
 use mechi_client::Client;
-use mechi_controller::keys;
 use mechi_harness::cluster::Cluster;
 use mechi_harness::rng::Rng;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-/// Time between two compactions.
-const STORM_PAUSE: Duration = Duration::from_millis(200);
+/// The time between two compactions of one fault.
+const COMPACTION_PAUSE: Duration = Duration::from_millis(200);
+
+const KILL_STORE: &str = "kill-store";
+const KILL_CONTROL: &str = "kill-control";
+const PAUSE_STORE: &str = "pause-store";
+const PAUSE_CONTROL: &str = "pause-control";
+const PARTITION: &str = "partition";
+const CUT_CONTROL: &str = "cut-control";
+const COMPACT: &str = "compact";
+const MOVE_LEADER: &str = "move-leader";
 
 /// The kinds of faults, in the order of a report.
-pub(super) const KINDS: [&str; 8] = [
-    "kill-store",
-    "kill-control",
-    "pause-store",
-    "pause-control",
-    "partition",
-    "cut-control",
-    "compact",
-    "move-leader",
-];
+pub(super) const KINDS: [&str; 8] =
+    [KILL_STORE, KILL_CONTROL, PAUSE_STORE, PAUSE_CONTROL, PARTITION, CUT_CONTROL, COMPACT, MOVE_LEADER];
 
-/// What the faults need.
-pub(super) struct Context<'a> {
+/// What the faults act on, and where they report.
+#[derive(Clone, Copy)]
+pub(super) struct Targets<'a> {
     pub(super) cluster: &'a Cluster,
     pub(super) plane: &'a Plane,
-    pub(super) record: &'a Record,
+    pub(super) recorder: &'a Recorder,
     pub(super) trace: &'a Trace,
     /// A client of the store without proxies.
     pub(super) operator: &'a Client,
 }
 
-/// Members of the store, or processes of the control plane.
-#[derive(Clone, Copy, Debug)]
-enum Side {
-    Store,
-    Control,
+/// Injects faults until `end`.
+///
+/// # Errors
+///
+/// Fails if a process cannot be handled. A fault may then still be in place.
+pub(super) async fn run(targets: Targets<'_>, seed: u64, end: Instant) -> Result<()> {
+    let series =
+        |number: u64| Series { targets, rng: Rng::new(seed ^ number.wrapping_mul(0x9e37_79b9_7f4a_7c15)), end };
+    tokio::try_join!(series(1).disturb_processes(), series(2).disturb_environment())?;
+    Ok(())
 }
 
-/// What happens to them.
-#[derive(Clone, Copy, Debug)]
-enum How {
+/// Heals all faults, and waits until the store serves.
+///
+/// # Errors
+///
+/// Fails if a process cannot be handled, or if a member does not serve again.
+pub(super) async fn heal(cluster: &Cluster, plane: &Plane) -> Result<()> {
+    cluster.heal();
+    for member in 0..cluster.len() {
+        nemesis::revive(cluster, member)?;
+    }
+    plane.heal()?;
+    cluster.wait_until_all_serve().await
+}
+
+/// A process that a fault kills or pauses.
+#[derive(Clone, Copy)]
+enum Victim<'a> {
+    Member(&'a Cluster, usize),
+    Control(&'a Process),
+}
+
+#[derive(Clone, Copy)]
+enum Stop {
     Kill,
     Pause,
 }
 
-impl How {
-    /// One of [`KINDS`].
-    fn kind(self, side: Side) -> &'static str {
-        match (self, side) {
-            (Self::Kill, Side::Store) => "kill-store",
-            (Self::Kill, Side::Control) => "kill-control",
-            (Self::Pause, Side::Store) => "pause-store",
-            (Self::Pause, Side::Control) => "pause-control",
+impl Victim<'_> {
+    fn name(&self) -> &str {
+        match *self {
+            Self::Member(cluster, member) => cluster.name(member),
+            Self::Control(process) => process.name(),
         }
     }
 
-    /// Its effect, for the trace.
-    fn outcome(self) -> &'static str {
-        match self {
-            Self::Kill => "is down",
-            Self::Pause => "is paused",
-        }
-    }
-}
-
-impl Context<'_> {
-    /// Returns whether there was a process.
-    fn stop(&self, side: Side, how: How, n: usize) -> Result<bool> {
-        // A process that has crashed must not pass for a killed one.
-        self.plane.ended().into_iter().for_each(|why| self.trace.finding(why));
-        match (how, side) {
-            (How::Kill, Side::Store) => self.cluster.kill(n),
-            (How::Kill, Side::Control) => self.plane.server(n).kill(),
-            (How::Pause, Side::Store) => self.cluster.freeze(n),
-            (How::Pause, Side::Control) if self.plane.server(n).pid().is_none() => Ok(false),
-            (How::Pause, Side::Control) => self.plane.server(n).freeze().map(|()| true),
+    /// Returns whether the process was running.
+    fn stop(self, how: Stop) -> Result<bool> {
+        match (self, how) {
+            (Self::Member(cluster, member), Stop::Kill) => cluster.kill(member),
+            (Self::Member(cluster, member), Stop::Pause) => cluster.freeze(member),
+            (Self::Control(process), Stop::Kill) => process.kill(),
+            (Self::Control(process), Stop::Pause) => process.freeze(),
         }
     }
 
-    fn resume(&self, side: Side, how: How, n: usize) -> Result<()> {
-        match (how, side) {
-            (How::Kill, Side::Store) => self.cluster.spawn_only(n),
-            (How::Kill, Side::Control) => self.plane.spawn(n),
-            (How::Pause, Side::Store) => self.cluster.thaw(n),
-            (How::Pause, Side::Control) => self.plane.thaw(n),
+    fn resume(self, how: Stop) -> Result<()> {
+        match (self, how) {
+            (Self::Member(cluster, member), Stop::Kill) => cluster.spawn_only(member),
+            (Self::Member(cluster, member), Stop::Pause) => cluster.thaw(member),
+            (Self::Control(process), Stop::Kill) => process.spawn(),
+            (Self::Control(process), Stop::Pause) => process.thaw(),
         }
     }
-}
-
-/// Injects faults until `end`.
-///
-/// - Errors: a process could not be handled; a fault may still be there.
-pub(super) async fn run(ctx: &Context<'_>, seed: u64, end: Instant) -> Result<()> {
-    let series = |number: u64| Series { ctx, rng: Rng::new(seed ^ number.wrapping_mul(0x9e37_79b9_7f4a_7c15)), end };
-    let (mut processes, mut links) = (series(1), series(2));
-    let processes = async {
-        while !processes.is_over() {
-            match processes.rng.below(4) {
-                0 => {
-                    let targets = processes.members().await;
-                    processes.stop(Side::Store, How::Kill, &targets, 100..3_000).await?;
-                }
-                1 => {
-                    let targets = processes.processes();
-                    processes.stop(Side::Control, How::Kill, &targets, 0..4_000).await?;
-                }
-                2 => {
-                    let targets = processes.members().await;
-                    processes.stop(Side::Store, How::Pause, &targets, 200..5_000).await?;
-                }
-                _ => {
-                    let targets = processes.processes();
-                    // Mostly longer than a leader's lease, so that a resumed leader still believes that it leads.
-                    processes.stop(Side::Control, How::Pause, &targets, 500..8_000).await?;
-                }
-            }
-            processes.hold(300..2_000).await;
-        }
-        anyhow::Ok(())
-    };
-    let links = async {
-        while !links.is_over() {
-            match links.rng.below(4) {
-                0 => links.partition().await,
-                1 => links.cut_control().await,
-                2 => links.compact().await,
-                _ => links.move_leader().await,
-            }
-            links.hold(300..2_000).await;
-        }
-        anyhow::Ok(())
-    };
-    tokio::try_join!(processes, links).map(|_| ())
 }
 
 /// Faults that follow each other.
 struct Series<'a> {
-    ctx: &'a Context<'a>,
+    targets: Targets<'a>,
     rng: Rng,
     end: Instant,
 }
 
-impl Series<'_> {
+impl<'a> Series<'a> {
+    async fn disturb_processes(mut self) -> Result<()> {
+        while !self.is_over() {
+            match self.rng.below(4) {
+                0 => self.stop_members(KILL_STORE, Stop::Kill, 100..3_000).await?,
+                1 => self.stop_control(KILL_CONTROL, Stop::Kill, 0..4_000).await?,
+                2 => self.stop_members(PAUSE_STORE, Stop::Pause, 200..5_000).await?,
+                // Most of these pauses outlast a leader's lease, so that it resumes and wrongly believes that it leads.
+                _ => self.stop_control(PAUSE_CONTROL, Stop::Pause, 500..8_000).await?,
+            }
+            self.sleep(300..2_000).await;
+        }
+        Ok(())
+    }
+
+    async fn disturb_environment(mut self) -> Result<()> {
+        while !self.is_over() {
+            match self.rng.below(4) {
+                0 => self.partition().await,
+                1 => self.cut_control().await,
+                2 => self.compact().await,
+                _ => self.move_leader().await,
+            }
+            self.sleep(300..2_000).await;
+        }
+        Ok(())
+    }
+
     fn is_over(&self) -> bool {
         Instant::now() >= self.end
     }
 
-    /// Waits so many milliseconds, but not beyond the end.
-    async fn hold(&mut self, milliseconds: Range<u64>) {
-        let wait = milliseconds.start + self.rng.below(milliseconds.end.saturating_sub(milliseconds.start));
-        let until = (Instant::now() + Duration::from_millis(wait)).min(self.end);
-        tokio::time::sleep_until(until.into()).await;
+    /// Sleeps for a random time within a range of milliseconds, but not beyond the end.
+    async fn sleep(&mut self, range_ms: Range<u64>) {
+        let until = Instant::now() + random_duration(&mut self.rng, range_ms);
+        tokio::time::sleep_until(until.min(self.end).into()).await;
     }
 
-    /// Mostly the leader, sometimes any member, rarely all.
-    async fn members(&mut self) -> Vec<usize> {
-        let count = self.ctx.cluster.len();
-        let any = self.rng.below(count as u64) as usize;
+    /// Mostly the store's leader, sometimes any member, and rarely all.
+    async fn random_members(&mut self) -> Vec<usize> {
+        let cluster = self.targets.cluster;
+        let any = self.rng.below(cluster.len() as u64) as usize;
         match self.rng.below(10) {
-            0..6 => vec![self.ctx.cluster.leader_now().await.unwrap_or(any)],
+            0..6 => vec![cluster.leader_now().await.unwrap_or(any)],
             6..9 => vec![any],
-            _ => (0..count).collect(),
+            _ => (0..cluster.len()).collect(),
         }
     }
 
-    /// Mostly a leading replica, sometimes an API server or any process, rarely a whole component or the fake nodes.
-    fn processes(&mut self) -> Vec<usize> {
-        let plane = self.ctx.plane;
+    /// Mostly a leading replica, sometimes an API server or any replica, and rarely a whole component or the nodes.
+    fn random_processes(&mut self) -> Vec<&'a Process> {
+        let Targets { plane, recorder, .. } = self.targets;
         let component = *self.rng.pick(&COMPONENTS);
-        let of = |name: &str| (0..plane.len()).filter(|n| plane.name(*n).starts_with(name)).collect::<Vec<usize>>();
-        let leader = self.ctx.record.with(|cache| {
-            let held = cache.coord(&keys::election(component))?;
-            Some(String::from_utf8_lossy(&held.value).into_owned())
-        });
-        let any = self.rng.below(plane.nodes() as u64) as usize;
+        let any = self.rng.pick(plane.replicas());
         match self.rng.below(10) {
-            0..4 => vec![leader.and_then(|name| plane.of_identity(&name)).unwrap_or(any)],
-            4..7 => vec![*self.rng.pick(&of(API))],
+            0..4 => vec![recorder.leader_of(component).and_then(|leader| plane.with_identity(&leader)).unwrap_or(any)],
+            4..7 => vec![*self.rng.pick(&plane.replicas_of(API))],
             7 => vec![any],
-            8 => of(component),
+            8 => plane.replicas_of(component),
             _ => vec![plane.nodes()],
         }
     }
 
-    fn member_names(&self, targets: &[usize]) -> String {
-        targets.iter().map(|n| self.ctx.cluster.name(*n)).collect::<Vec<_>>().join(", ")
+    async fn stop_members(&mut self, kind: &'static str, how: Stop, length_ms: Range<u64>) -> Result<()> {
+        let cluster = self.targets.cluster;
+        let victims = self.random_members().await.into_iter().map(|member| Victim::Member(cluster, member)).collect();
+        self.stop(kind, how, victims, length_ms).await
     }
 
-    fn process_names(&self, targets: &[usize]) -> String {
-        targets.iter().map(|n| self.ctx.plane.name(*n)).collect::<Vec<_>>().join(", ")
+    async fn stop_control(&mut self, kind: &'static str, how: Stop, length_ms: Range<u64>) -> Result<()> {
+        let victims = self.random_processes().into_iter().map(Victim::Control).collect();
+        self.stop(kind, how, victims, length_ms).await
     }
 
     /// Kills or pauses some processes for a while.
-    async fn stop(&mut self, side: Side, how: How, targets: &[usize], milliseconds: Range<u64>) -> Result<()> {
-        let (kind, ctx) = (how.kind(side), self.ctx);
-        let name = |n: usize| match side {
-            Side::Store => ctx.cluster.name(n),
-            Side::Control => ctx.plane.name(n),
+    async fn stop(
+        &mut self,
+        kind: &'static str,
+        how: Stop,
+        victims: Vec<Victim<'_>>,
+        length_ms: Range<u64>,
+    ) -> Result<()> {
+        let Targets { plane, trace, .. } = self.targets;
+        trace.fault(kind, &join_names(victims.iter().map(Victim::name)));
+
+        let state = match how {
+            Stop::Kill => "is down",
+            Stop::Pause => "is paused",
         };
-        ctx.trace.fault(kind, &targets.iter().map(|n| name(*n)).collect::<Vec<_>>().join(", "));
-        for n in targets {
-            if ctx.stop(side, how, *n)? {
-                ctx.trace.effect(kind, &format!("{} {}", name(*n), how.outcome()));
+        for victim in &victims {
+            // A process that has crashed must not pass for a killed one.
+            if let Some(exit) = plane.unexpected_exit() {
+                trace.finding(exit);
+            }
+            if victim.stop(how)? {
+                trace.effect(kind, &format!("{} {state}", victim.name()));
             }
         }
-        self.hold(milliseconds).await;
-        targets.iter().try_for_each(|n| ctx.resume(side, how, *n))
+
+        self.sleep(length_ms).await;
+        for victim in victims {
+            victim.resume(how)?;
+        }
+        Ok(())
     }
 
-    /// Cuts links between members, or between members and clients.
+    /// Cuts links between members, or between members and their clients, which include the control plane.
     async fn partition(&mut self) {
-        let (kind, cluster, plane) = ("partition", self.ctx.cluster, self.ctx.plane);
+        let Targets { cluster, plane, trace, .. } = self.targets;
         let leader = cluster.leader_now().await;
-        let cut = draw_cut(&mut self.rng, cluster.len(), leader);
-        self.ctx.trace.fault(kind, &format!("{}: {:?}, clients of {:?}", cut.shape, cut.links, cut.clients));
-        let held = || cluster.held_up() + (0..plane.len()).map(|n| plane.held_up(n)).sum::<u64>();
-        let before = held();
-        for (from, to) in &cut.links {
-            cluster.cut(*from, *to);
+        let Partition { shape, links, hidden_from_clients: hidden, .. } =
+            Partition::draw(&mut self.rng, cluster.len(), leader);
+        trace.fault(PARTITION, &format!("{shape}: {links:?}, clients of {hidden:?}"));
+
+        let held_up = || cluster.held_up() + plane.processes().iter().map(Process::held_up).sum::<u64>();
+        let held_up_before = held_up();
+        for &(from, to) in &links {
+            cluster.cut(from, to);
         }
-        cut.clients.iter().for_each(|n| cluster.client_link(*n, |link| link.is_cut = true));
-        (0..plane.len()).for_each(|n| plane.cut(n, &cut.clients, true));
-        self.hold(500..6_000).await;
+        for &member in &hidden {
+            cluster.client_link(member, |link| link.is_cut = true);
+        }
+        for process in plane.processes() {
+            process.set_cut(&hidden, true);
+        }
+
+        self.sleep(500..6_000).await;
+
         cluster.heal();
-        (0..plane.len()).for_each(|n| plane.cut(n, &cut.clients, false));
-        if held() > before {
-            self.ctx.trace.effect(kind, "data was held up");
+        for process in plane.processes() {
+            process.set_cut(&hidden, false);
+        }
+        if held_up() > held_up_before {
+            trace.effect(PARTITION, "data was held up");
         }
     }
 
-    /// Cuts a process of the control plane off from all members or from some.
+    /// Cuts processes of the control plane off from all members, or from some.
     async fn cut_control(&mut self) {
-        let (kind, plane, count) = ("cut-control", self.ctx.plane, self.ctx.cluster.len());
-        let targets = self.processes();
-        let size = if self.rng.chance(70) { count } else { 1 + self.rng.below(count as u64) as usize };
-        let members = sample(&mut self.rng, count, size);
-        let about = format!("{} from {}", self.process_names(&targets), self.member_names(&members));
-        self.ctx.trace.fault(kind, &about);
-        let held = || targets.iter().map(|n| plane.held_up(*n)).sum::<u64>();
-        let before = held();
-        targets.iter().for_each(|n| plane.cut(*n, &members, true));
-        self.hold(500..8_000).await;
-        targets.iter().for_each(|n| plane.cut(*n, &members, false));
-        if held() > before {
-            self.ctx.trace.effect(kind, "data was held up");
+        let Targets { cluster, trace, .. } = self.targets;
+        let processes = self.random_processes();
+        let count = if self.rng.chance(70) { cluster.len() } else { 1 + self.rng.below(cluster.len() as u64) as usize };
+        let members = sample(&mut self.rng, cluster.len(), count);
+
+        let process_names = join_names(processes.iter().map(|process| process.name()));
+        let member_names = join_names(members.iter().map(|member| cluster.name(*member)));
+        trace.fault(CUT_CONTROL, &format!("{process_names} from {member_names}"));
+
+        let held_up = || processes.iter().map(|process| process.held_up()).sum::<u64>();
+        let held_up_before = held_up();
+        for process in &processes {
+            process.set_cut(&members, true);
+        }
+
+        self.sleep(500..8_000).await;
+
+        for process in &processes {
+            process.set_cut(&members, false);
+        }
+        if held_up() > held_up_before {
+            trace.effect(CUT_CONTROL, "data was held up");
         }
     }
 
-    /// Compacts repeatedly at the last revision that the recorder has seen.
+    /// Compacts repeatedly, each time at the last revision that the recorder has seen.
     async fn compact(&mut self) {
-        let kind = "compact";
+        let Targets { recorder, trace, operator, .. } = self.targets;
         let times = 5 + self.rng.below(20);
-        self.ctx.trace.fault(kind, &format!("{times} times"));
-        let mut last = 0;
+        trace.fault(COMPACT, &format!("{times} times"));
+
+        let mut compact_revision = 0;
         for _ in 0..times {
             if self.is_over() {
                 break;
             }
-            let revision = self.ctx.record.through();
-            if revision > last && self.ctx.operator.compact(revision).await.is_ok() {
-                last = revision;
+            let revision = recorder.revision();
+            if revision > compact_revision && operator.compact(revision).await.is_ok() {
+                compact_revision = revision;
             }
-            tokio::time::sleep(STORM_PAUSE).await;
+            tokio::time::sleep(COMPACTION_PAUSE).await;
         }
-        if last > 0 {
-            self.ctx.trace.effect(kind, &format!("history begins at {last}"));
+
+        if compact_revision > 0 {
+            trace.effect(COMPACT, &format!("history begins at {compact_revision}"));
         }
     }
 
     async fn move_leader(&mut self) {
-        let (kind, cluster) = ("move-leader", self.ctx.cluster);
+        let Targets { cluster, trace, .. } = self.targets;
         let times = 1 + self.rng.below(5);
-        self.ctx.trace.fault(kind, &format!("{times} times"));
-        let mut moved = 0;
+        trace.fault(MOVE_LEADER, &format!("{times} times"));
+
+        let mut moves = 0;
         for _ in 0..times {
-            moved += u32::from(move_leader(cluster, &mut self.rng).await.is_some());
-            self.hold(200..1_500).await;
+            moves += u32::from(nemesis::move_leader(cluster, &mut self.rng).await);
+            self.sleep(200..1_500).await;
         }
-        if moved > 0 {
-            self.ctx.trace.effect(kind, &format!("{moved} times"));
+
+        if moves > 0 {
+            trace.effect(MOVE_LEADER, &format!("{moves} times"));
         }
     }
+}
+
+fn join_names<'a>(names: impl Iterator<Item = &'a str>) -> String {
+    names.collect::<Vec<_>>().join(", ")
 }

@@ -1,13 +1,20 @@
-//! The control plane under faults: a store of three members, two schedulers, two sets of controllers, two API servers
-//! and 200 fake nodes are killed, paused and cut off, and the history is compacted, while users change objects.
+//! Tests the control plane under faults.
 //!
-//! In reading order: `trace` (the log of a run), `record` (the store's history, audited as it comes), `watchers`
-//! (clients whose events are compared with it), `plane` (the processes), `api`, `users`, `tenant`, `faults`, `progress`
-//! (a line every ten seconds), `settle` and `end` (whether the desired state is reached), `report`. This file runs
-//! them.
+//! A run has a store of three members, two schedulers, two processes of controllers, two API servers, and simulated
+//! nodes. While users change objects through the API, the faults kill, pause and cut off these processes, and compact
+//! the store's history. A recorder follows every revision of the store, and audits it as it comes. After healing, the
+//! control plane must reach the desired state, and no acknowledged request may be lost.
+//!
+//! | part | files |
+//! | --- | --- |
+//! | the processes | `plane.rs` |
+//! | the load | `users.rs` and `tenant.rs`, through `api.rs` |
+//! | the faults | `faults.rs` |
+//! | the checks | `recorder.rs` and `watchers.rs` during the run, `convergence.rs` and `final_checks.rs` after it |
+//! | the output | `trace.rs`, `progress.rs` and `report.rs` |
 
 mod trace;
-mod record;
+mod recorder;
 mod watchers;
 mod plane;
 mod api;
@@ -15,44 +22,43 @@ mod users;
 mod tenant;
 mod faults;
 mod progress;
-mod settle;
-mod end;
+mod convergence;
+mod final_checks;
 mod report;
 
 pub use report::{Outcome, PAGE, RESULT, Verdict};
 
 use crate::cluster::{self, Needs, Program};
-use crate::limits::CONVERGE_MAX;
-use crate::pulse::Pulse;
+use crate::limits::{CONVERGE_MAX, REQUEST_MAX, SETTLE_MAX};
+use crate::run_files::LOGS;
+use crate::starvation::StarvationMeter;
 use anyhow::{Context, Result, bail, ensure};
 use api::Api;
-use faults::Context as Faults;
 use futures_util::future::join_all;
 use mechi_client::{Client, Config};
 use mechi_controller::kv::Etcd;
 use mechi_controller::types::node::Node;
 use mechi_harness::cluster::Cluster;
 use plane::Plane;
-use progress::Sums;
-use record::Record;
+use progress::Counters;
+use recorder::Recorder;
 use report::Facts;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
-use tokio::sync::watch;
 use tokio::task::JoinSet;
+use tokio::time::timeout;
 use trace::Trace;
 use users::User;
 use watchers::Watcher;
 
-/// Members of the store.
-const MEMBERS: usize = 3;
+const STORE_MEMBERS: usize = 3;
 
-/// Time before the first fault; less in a short run.
+/// The time before the first fault. A short run has less.
 const WARM_UP: Duration = Duration::from_secs(10);
 
-/// If this process waited for a CPU for this percentage of the time, late events are no findings.
+/// If this process waited for a CPU for this percentage of the time, what happened late is no finding.
 const STARVED_PERCENT: f64 = 10.0;
 
 /// What to run.
@@ -62,11 +68,11 @@ pub struct ControlOptions {
     pub server: String,
     /// How long users send requests.
     pub load: Duration,
-    /// Fake nodes.
+    /// The number of simulated nodes.
     pub nodes: u32,
-    /// Number of users.
+    /// The number of users.
     pub users: usize,
-    /// Seed of all random choices; the order of events still differs between runs.
+    /// Seed of all random choices. The order of events still differs between runs.
     pub seed: u64,
     /// A new folder for the run's files.
     pub dir: PathBuf,
@@ -80,32 +86,36 @@ impl ControlOptions {
         format!("jepsen control --minutes {minutes} --server {server} --nodes {nodes} --users {users} --seed {seed}")
     }
 
-    /// Time before the faults, and with faults.
-    fn parts(&self) -> (Duration, Duration) {
-        let warm_up = WARM_UP.min(self.load / 4);
-        (warm_up, self.load - warm_up)
+    /// The part of the load before the first fault.
+    fn warm_up(&self) -> Duration {
+        WARM_UP.min(self.load / 4)
     }
 }
 
-/// Runs the control plane under faults, judges it, and writes [`RESULT`] and [`PAGE`]. When this returns or is dropped, the
-/// processes and the store's data are gone.
+/// Runs the control plane under faults, judges it, and writes [`RESULT`] and [`PAGE`]. When this returns or is dropped,
+/// the processes and the store's data are gone.
 ///
-/// - Errors: the run itself failed: a program does not start, the disk is full, the recorder has lost history.
+/// # Errors
+///
+/// Fails if the run itself does: a program does not start, the disk is full, or the recorder has lost history.
 pub async fn run(options: &ControlOptions) -> Result<Outcome> {
     let program = Program::find(&options.server)?;
-    let stores = options.dir.join("logs").join("stores");
-    std::fs::create_dir_all(&stores).with_context(|| format!("create {}", stores.display()))?;
+    let store_logs = options.dir.join(LOGS).join("stores");
+    std::fs::create_dir_all(&store_logs).with_context(|| format!("create {}", store_logs.display()))?;
     let trace = Arc::new(Trace::create(&options.dir)?);
-    trace.say(&options.command());
-    let needs = Needs { plain: true, ..Needs::default() };
-    let cluster = cluster::start(&program, MEMBERS, needs, options.seed).await.context("start the store")?;
-    let mut run = Run::begin(options, &cluster, &trace).await?;
-    let ran = run.run().await;
-    // Also after a failure, for the logs.
+    trace.log(&options.command());
+
+    let needs = Needs { default_flags: true, ..Needs::default() };
+    let cluster = cluster::start(&program, STORE_MEMBERS, needs, options.seed).await.context("start the store")?;
+    let mut run = Run::start(options, &cluster, trace).await?;
+
+    // The members' logs are most useful after a failure, so they are saved before that is returned.
+    let result = run.run().await;
     tokio::task::block_in_place(|| cluster.stop_all())?;
-    cluster.write_logs(&stores)?;
-    ran?;
-    let mut outcome = run.conclude(&stores)?;
+    cluster.write_logs(&store_logs)?;
+    result?;
+
+    let mut outcome = run.conclude(&store_logs)?;
     outcome.find_gaps();
     outcome.write(options)?;
     Ok(outcome)
@@ -115,210 +125,265 @@ pub async fn run(options: &ControlOptions) -> Result<Outcome> {
 struct Run<'a> {
     options: &'a ControlOptions,
     cluster: &'a Cluster,
-    trace: Arc<Trace>,
-    record: Arc<Record>,
     plane: Plane,
-    /// A client of all members, without proxies.
+    /// A client of all members. It has no proxy, so no fault of the network reaches it.
     operator: Client,
-    store: Etcd,
+
+    trace: Arc<Trace>,
+    recorder: Arc<Recorder>,
+    /// The task that feeds the recorder. It ends only with an error.
+    recording: JoinSet<Result<()>>,
+
+    /// How often the watchers have listed the store.
     lists: Arc<AtomicU64>,
-    sums: Sums,
+    counters: Counters,
     facts: Facts,
     gaps: Vec<String>,
-    recorder: JoinSet<Result<()>>,
-    pulse: Pulse,
-    begun: Instant,
+    starvation: StarvationMeter,
+    start: Instant,
 }
 
-/// A client with these endpoints.
-fn client(endpoints: Vec<String>) -> Result<Client> {
+fn store_client(endpoints: Vec<String>) -> Result<Client> {
     Ok(Client::lazy(Config::new(endpoints).require_leader())?)
 }
 
 impl<'a> Run<'a> {
-    /// Starts the recorder and the control plane.
-    async fn begin(options: &'a ControlOptions, cluster: &'a Cluster, trace: &Arc<Trace>) -> Result<Self> {
-        let (pulse, begun) = (Pulse::start(), Instant::now());
-        let operator = client((0..cluster.len()).map(|n| cluster.members[n].endpoint()).collect())?;
+    /// Starts the recorder, and then the control plane.
+    async fn start(options: &'a ControlOptions, cluster: &'a Cluster, trace: Arc<Trace>) -> Result<Self> {
+        let starvation = StarvationMeter::start();
+        let start = Instant::now();
+        let operator = store_client(cluster.members.iter().map(|member| member.endpoint()).collect())?;
         let store = Etcd::new(operator.clone());
-        let (cluster_id, at) = record::whereabouts(&store).await?;
-        ensure!(at == 1, "the store begins at revision {at}, so that the recorder misses earlier revisions");
-        let record = Arc::new(Record::begin(cluster_id, at));
-        let mut recorder = JoinSet::new();
-        {
-            let (record, trace, store) = (record.clone(), trace.clone(), store.clone());
-            recorder.spawn(async move { record.follow(&store, &trace).await });
-        }
-        let plane = Plane::start(cluster, options)?;
-        let trace = trace.clone();
-        let lists = Arc::new(AtomicU64::new(0));
-        let (sums, facts, gaps) = (Sums::default(), Facts::default(), Vec::new());
+
+        let recorder::Position { cluster_id, revision } = recorder::read_position(&store).await?;
+        ensure!(
+            revision == 1,
+            "the store begins at revision {revision}, so that the recorder misses earlier revisions"
+        );
+        let recorder = Arc::new(Recorder::new(cluster_id, revision));
+        let mut recording = JoinSet::new();
+        recording.spawn(recorder.clone().follow(store, trace.clone()));
+
         Ok(Self {
             options,
             cluster,
-            trace,
-            record,
-            plane,
+            plane: Plane::start(cluster, options)?,
             operator,
-            store,
-            lists,
-            sums,
-            facts,
-            gaps,
+            trace,
             recorder,
-            pulse,
-            begun,
+            recording,
+            lists: Arc::default(),
+            counters: Counters::default(),
+            facts: Facts::default(),
+            gaps: Vec::new(),
+            starvation,
+            start,
         })
     }
 
-    /// The whole run while processes live: load, faults, healing, convergence.
+    /// Runs the load and the faults, and all checks that need running processes. Then stops the control plane.
     async fn run(&mut self) -> Result<()> {
-        let mut watchers = self.watch()?;
+        let mut watchers = self.start_watchers()?;
         let api = self.wait_until_ready(self.options.nodes as usize).await?;
-        users::prepare(&api).await?;
-        tenant::prepare(&api).await?;
-        let (record, trace, options) = (self.record.clone(), self.trace.clone(), self.options);
-        let user = |number| User::new(number, &api, &record, options.nodes, options.seed);
-        let mut users: Vec<User<'_>> = (0..options.users).map(user).collect();
-        let ((stop, stopped), mut namespaces) = (watch::channel(false), 0);
-        let faults = async {
-            let injected = self.inject_faults(&api).await;
-            if let Err(error) = end::heal(self.cluster, &self.plane).await {
-                // Each such member has a violation in its log.
-                self.trace.say(&format!("after healing: {error:#}"));
-            }
-            self.trace.say("healed");
-            stop.send_replace(true);
-            injected.map(|()| Instant::now())
-        };
-        let load = async { tokio::join!(faults, join_all(users.iter_mut().map(|user| user.run(stopped.clone())))).0 };
-        let healed = tokio::select! {
-            healed = load => healed?,
-            () = tenant::run(&api, &trace, &mut namespaces) => unreachable!("it never returns"),
-        };
-        end::catch_up(&self.store, &self.record).await?;
-        for lost in users.iter().flat_map(|user| record.with(|cache| user.lost(cache))) {
-            trace.finding(format!("an acknowledged request is lost: {lost}"));
-        }
-        self.wait_until_ready(0).await?;
-        self.settle(&api, healed).await;
-        (self.facts.requests, self.facts.namespaces) = (api.counts(), namespaces);
+        users::create_giant(&api).await?;
+        tenant::define_custom_resource(&api).await?;
 
-        let stores = (0..self.cluster.len()).map(|n| {
-            let kv = Etcd::new(client(vec![self.cluster.members[n].endpoint()])?);
-            anyhow::Ok((self.cluster.name(n).to_owned(), kv))
-        });
-        let stores = stores.collect::<Result<Vec<_>>>()?;
-        end::read_all(stores, &self.record, &self.trace).await;
+        let recorder = self.recorder.clone();
+        let ControlOptions { nodes, seed, .. } = *self.options;
+        let mut users: Vec<User<'_>> =
+            (0..self.options.users).map(|number| User::new(number, &api, &recorder, nodes, seed)).collect();
+        let healed = self.run_load(&api, &mut users).await?;
+
+        self.wait_for_recorder().await?;
+        for user in &users {
+            for request in recorder.with_cache(|cache| user.lost_requests(cache)) {
+                self.trace.finding(format!("an acknowledged request is lost: {request}"));
+            }
+        }
+
+        self.wait_until_ready(0).await?;
+        self.check_convergence(&api, healed).await;
+        self.facts.requests = api.counts();
+        self.check_members_agree().await?;
+
         watchers.shutdown().await;
-        self.sums.ask(&self.plane).await;
+        self.counters.scrape(&self.plane).await;
         if let Err(error) = tokio::task::block_in_place(|| self.plane.stop()) {
             self.trace.finding(format!("{error:#}"));
         }
-        end::catch_up(&self.store, &self.record).await?;
-        println!("{}", progress::line(&self.record, &self.trace, &api));
-        self.check_recorder()
+
+        self.wait_for_recorder().await?;
+        println!("{}", progress::line(&self.recorder, &self.trace, &api));
+        self.check_recording()
     }
 
     /// Starts a watcher at each member, through its proxy.
-    fn watch(&self) -> Result<JoinSet<()>> {
+    fn start_watchers(&self) -> Result<JoinSet<()>> {
         let mut watchers = JoinSet::new();
         for member in self.cluster.addresses() {
-            let kv = Etcd::new(client(vec![member.endpoint.clone()])?);
-            let (name, record, trace) = (format!("the watcher at {}", member.name), &self.record, &self.trace);
-            let (record, trace, lists) = (record.clone(), trace.clone(), self.lists.clone());
-            watchers.spawn(Watcher { name, kv, record, trace, lists }.run());
+            let watcher = self.watcher(format!("the watcher at {}", member.name), member.endpoint)?;
+            watchers.spawn(watcher.run(self.lists.clone()));
         }
         Ok(watchers)
     }
 
-    /// Waits until all API servers serve, and so many nodes are ready.
+    fn watcher(&self, name: String, endpoint: String) -> Result<Watcher> {
+        let store = Etcd::new(store_client(vec![endpoint])?);
+        Ok(Watcher::new(name, store, self.recorder.clone(), self.trace.clone()))
+    }
+
+    /// Waits until all API servers serve, and so many nodes are ready. Returns a client of the API.
     async fn wait_until_ready(&mut self, wanted: usize) -> Result<Api> {
         let deadline = Instant::now() + CONVERGE_MAX;
         loop {
-            let ready = self.record.with(|cache| cache.all::<Node>().filter(|node| node.is_ready()).count());
-            if let Some(kubeconfigs) = self.plane.kubeconfigs().filter(|_| ready >= wanted) {
+            let ready = self.recorder.with_cache(|cache| cache.all::<Node>().filter(|node| node.is_ready()).count());
+            if ready >= wanted
+                && let Some(kubeconfigs) = self.plane.kubeconfigs()
+            {
                 return Api::new(&kubeconfigs);
             }
-            if let Some(why) = self.plane.ended() {
-                bail!("{why}; its log is in {}", self.options.dir.join("logs").display());
+
+            if let Some(exit) = self.plane.unexpected_exit() {
+                bail!("{exit}; its log is in {}", self.options.dir.join(LOGS).display());
             }
-            self.check_recorder()?;
+            self.check_recording()?;
             ensure!(Instant::now() < deadline, "the API does not serve, or only {ready} of {wanted} nodes are ready");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
 
-    /// Injects faults after the warm-up, and prints a line every ten seconds.
+    /// Lets the users and the tenant work until the faults are over and healed. Returns when they were healed.
+    async fn run_load(&mut self, api: &Api, users: &mut [User<'_>]) -> Result<Instant> {
+        let trace = self.trace.clone();
+        let is_healed = AtomicBool::new(false);
+        let mut namespaces = 0;
+
+        let faults = async {
+            let result = self.inject_faults(api).await;
+            self.heal().await;
+            is_healed.store(true, Ordering::Relaxed);
+            result.map(|()| Instant::now())
+        };
+        let users = join_all(users.iter_mut().map(|user| user.run(&is_healed)));
+        let faults_and_users = async { tokio::join!(faults, users) };
+
+        let healed = tokio::select! {
+            (healed, _) = faults_and_users => healed?,
+            () = tenant::run(api, &trace, &mut namespaces) => unreachable!("the tenant never returns"),
+        };
+        self.facts.namespaces = namespaces;
+        Ok(healed)
+    }
+
+    /// Injects faults after the warm-up, and prints the progress meanwhile.
     async fn inject_faults(&mut self, api: &Api) -> Result<()> {
-        let (warm_up, faulty) = self.options.parts();
-        let begun = Instant::now();
-        let end = begun + warm_up + faulty;
-        let ctx = Faults {
+        let options = self.options;
+        let start = Instant::now();
+        let targets = faults::Targets {
             cluster: self.cluster,
             plane: &self.plane,
-            record: &self.record,
+            recorder: &self.recorder,
             trace: &self.trace,
             operator: &self.operator,
         };
-        let seed = self.options.seed;
-        let work = async {
-            tokio::time::sleep(warm_up).await;
-            faults::run(&ctx, seed, end).await.context("inject faults")
+
+        let faults = async {
+            tokio::time::sleep(options.warm_up()).await;
+            faults::run(targets, options.seed, start + options.load).await.context("inject faults")
         };
-        let shown = progress::show(&self.plane, &self.record, &self.trace, api, &mut self.sums);
+        let progress = progress::print_regularly(&self.plane, &self.recorder, &self.trace, api, &mut self.counters);
         tokio::select! {
-            done = work => done?,
-            () = shown => unreachable!("it never returns"),
-            Some(ended) = self.recorder.join_next() => {
-                ended.context("the recorder")??;
+            result = faults => result?,
+            () = progress => unreachable!("the progress never returns"),
+            Some(result) = self.recording.join_next() => {
+                result.context("the recorder")??;
                 bail!("the recorder has ended");
             }
         }
-        self.facts.faulty = begun.elapsed().saturating_sub(warm_up);
+
+        self.facts.time_with_faults = start.elapsed().saturating_sub(options.warm_up());
         Ok(())
     }
 
-    /// Waits until the desired state is reached.
-    async fn settle(&mut self, api: &Api, healed: Instant) {
-        match end::settle(api, &self.record, healed).await {
-            Ok(after) => self.facts.settled = Some(after),
-            Err(left) => {
-                let text = format!("L1: the desired state is not reached after healing: {}", end::first_of(&left));
-                left.iter().for_each(|left| self.trace.say(&format!("left: {left}")));
-                if self.late_percent() >= STARVED_PERCENT { self.gaps.push(text) } else { self.trace.finding(text) }
-            }
+    async fn heal(&self) {
+        if let Err(error) = faults::heal(self.cluster, &self.plane).await {
+            // The run continues, since each member that does not serve has a violation in its log.
+            self.trace.log(&format!("after healing: {error:#}"));
         }
-        if let Some(why) = self.plane.ended() {
-            self.trace.finding(why);
-        }
+        self.trace.log("healed");
     }
 
-    /// Percentage of the time that this process waited for a CPU.
-    fn late_percent(&self) -> f64 {
-        100.0 * self.pulse.late_ns() as f64 / self.begun.elapsed().as_nanos().max(1) as f64
+    /// Waits until the recorder has seen the store's current revision.
+    async fn wait_for_recorder(&self) -> Result<()> {
+        let revision = recorder::read_position(&Etcd::new(self.operator.clone())).await?.revision;
+        let reached = timeout(SETTLE_MAX, self.recorder.wait_for(revision)).await;
+        reached.context("the recorder does not reach the store's revision")
     }
 
-    /// - Errors: the recorder has ended, with the reason.
-    fn check_recorder(&mut self) -> Result<()> {
-        match self.recorder.try_join_next() {
-            Some(ended) => ended.context("the recorder")?,
+    /// Returns the error of the recorder's task, if that has ended.
+    fn check_recording(&mut self) -> Result<()> {
+        match self.recording.try_join_next() {
+            Some(result) => result.context("the recorder")?,
             None => Ok(()),
         }
     }
 
-    /// Reads the journals and logs of the stopped processes.
-    fn conclude(mut self, stores: &std::path::Path) -> Result<Outcome> {
+    /// L1: the control plane reaches the desired state.
+    async fn check_convergence(&mut self, api: &Api, healed: Instant) {
+        match convergence::wait(api, &self.recorder).await {
+            Ok(converged) => self.facts.converged_after = Some(converged - healed),
+            Err(differences) => {
+                for difference in &differences {
+                    self.trace.log(&format!("left: {difference}"));
+                }
+                let summary = final_checks::summarize(&differences);
+                self.report_lateness(format!("L1: the desired state is not reached after healing: {summary}"));
+            }
+        }
+
+        if let Some(exit) = self.plane.unexpected_exit() {
+            self.trace.finding(exit);
+        }
+    }
+
+    /// Lists the whole store through each member, and compares that with the history.
+    async fn check_members_agree(&self) -> Result<()> {
+        for member in &self.cluster.members {
+            let mut watcher = self.watcher(member.name.clone(), member.endpoint())?;
+            if timeout(REQUEST_MAX, watcher.list(&AtomicU64::default())).await.is_err() {
+                self.trace.finding(format!("{} does not answer a list after healing", member.name));
+            }
+        }
+        Ok(())
+    }
+
+    /// Reports that something took too long. On an overloaded machine, that leaves the verdict unknown.
+    fn report_lateness(&mut self, text: String) {
+        if self.late_percent() >= STARVED_PERCENT {
+            self.gaps.push(text);
+        } else {
+            self.trace.finding(text);
+        }
+    }
+
+    /// The percentage of the time that this process waited for a CPU.
+    fn late_percent(&self) -> f64 {
+        100.0 * self.starvation.late_ns() as f64 / self.start.elapsed().as_nanos().max(1) as f64
+    }
+
+    /// Checks the journal and the logs of the stopped processes, and collects the outcome.
+    fn conclude(mut self, store_logs: &Path) -> Result<Outcome> {
         let late_percent = self.late_percent();
-        let running = self.record.with(end::running);
-        let journal_lines = end::journal(&self.options.dir, &running, &self.trace)?;
+        let running_pods = self.recorder.with_cache(final_checks::running_pods);
+        let journal_lines = final_checks::check_journal(&self.options.dir, &running_pods, &self.trace)?;
+
         let is_starved = late_percent >= STARVED_PERCENT;
-        end::read_logs(&self.plane, stores, is_starved, &self.trace, &mut self.gaps)?;
-        let metrics = self.sums.all();
-        let (findings, more) = self.trace.findings();
+        self.gaps.extend(final_checks::check_logs(&self.plane, store_logs, is_starved, &self.trace)?);
+
+        let metrics = self.counters.totals();
         let facts = Facts {
             faults: self.trace.faults(),
-            looked: self.record.looked(),
+            coverage: self.recorder.coverage(),
             lists: self.lists.load(Ordering::Relaxed),
             journal_lines,
             queue_audits: metrics.get(progress::QUEUE_AUDITS).copied().unwrap_or(0),
@@ -326,7 +391,8 @@ impl<'a> Run<'a> {
             late_percent,
             ..self.facts
         };
-        Ok(Outcome { findings, more: more + self.record.more_findings(), gaps: self.gaps, facts })
+        let omitted_findings = self.trace.omitted_findings() + self.recorder.omitted_findings();
+        Ok(Outcome { findings: self.trace.findings(), omitted_findings, gaps: self.gaps, facts })
     }
 }
 
@@ -344,9 +410,8 @@ mod tests {
             seed: 7,
             dir: PathBuf::new(),
         };
-        let parts = |seconds| options(seconds).parts();
-        assert_eq!(parts(600), (Duration::from_secs(10), Duration::from_secs(590)));
-        assert_eq!(parts(20), (Duration::from_secs(5), Duration::from_secs(15)));
+        assert_eq!(options(600).warm_up(), Duration::from_secs(10));
+        assert_eq!(options(20).warm_up(), Duration::from_secs(5));
         assert_eq!(options(30).command(), "jepsen control --minutes 0.5 --server etcd --nodes 20 --users 2 --seed 7");
     }
 }

@@ -1,233 +1,275 @@
 //! The processes of the control plane. Each has its own proxy to each member of the store, so that it can be cut off.
 
 use super::ControlOptions;
+use crate::run_files::LOGS;
 use anyhow::{Context, Result, ensure};
 use mechi_harness::cluster::Cluster;
 use mechi_harness::cluster::proxy::{Diallers, Proxy};
 use mechi_harness::oracle;
 use mechi_harness::port::Port;
 use mechi_harness::process::{STOP_MAX, Server, http_get};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
-/// The components that elect a leader, with so many replicas each.
+/// The components that elect a leader.
 pub(super) const COMPONENTS: [&str; 2] = ["scheduler", "controllers"];
-const REPLICAS: usize = 2;
 
 /// The name of the processes that serve the API. They also stand by for the controllers.
 pub(super) const API: &str = "api";
 
-/// What such a process logs once it serves.
+/// The number of processes of each component, and of the API.
+const REPLICAS: usize = 2;
+
+/// What an API server logs once it serves.
 const READY: &str = "ready; set KUBECONFIG";
 
-/// Shorter than most faults, so that leaders change.
-const LEASE: &str = "--leader-elect-lease-duration=3s";
+/// The lease is shorter than most faults, so that leaders change.
+const LEASE_FLAG: &str = "--leader-elect-lease-duration=3s";
 
-/// How the fake nodes run pods: some fail after a while.
-const SCRIPT: &str = "start=100ms,ready=200ms,stop=100ms,fail=20s@2%";
+/// How the simulated nodes run pods. Some pods fail after a while.
+const POD_SCRIPT: &str = "start=100ms,ready=200ms,stop=100ms,fail=20s@2%";
 
-/// Cores of each fake node.
+/// The cores of each simulated node.
 pub(super) const NODE_CPU: &str = "8";
 
-/// The fake nodes' journal, in the run's folder.
+/// The journal of the simulated nodes, in the run's folder.
 pub(super) const JOURNAL: &str = "journal.jsonl";
 
-/// How long a request for metrics may take.
-const SCRAPE_MAX: Duration = Duration::from_secs(1);
+const SCRAPE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// One process and its links.
-struct Process {
-    server: Server,
-    /// One proxy in front of each member, in their order.
-    links: Vec<Proxy>,
-    /// Of its metrics, or of its API.
-    port: Port,
-}
+const SIGTERM: i32 = 15;
 
-impl Process {
-    /// Prepares one that does not run yet.
-    fn prepare(cluster: &Cluster, name: &str, args: &[&str], dir: &Path, seed: u64) -> Result<Self> {
-        let mut links = Vec::new();
-        for (member, n) in cluster.members.iter().zip(0_u64..) {
-            let to = member.endpoint().parse().context("a member's address")?;
-            links.push(Proxy::start(to, Diallers::Anybody, seed ^ n << 40)?);
-        }
-        let endpoints: Vec<_> = links.iter().map(Proxy::endpoint).collect();
-        let port = Port::keep();
-        let mut server = Server::control(oracle::mechi_control(), dir, name, &endpoints, args)?;
-        let line = server.command_line.get_or_insert_default();
-        if name.starts_with(API) {
-            line.retain(|word| word != "--with-parent");
-            line.push(format!("--kubeconfig={}", server.home.join("kubeconfig").display()));
-            line.push(format!("--listen=127.0.0.1:{port}"));
-        } else {
-            line.push(format!("--listen-metrics=127.0.0.1:{port}"));
-        }
-        Ok(Self { server, links, port })
-    }
-}
-
-/// All processes: the schedulers, the controllers, the API servers, and last the fake nodes.
 pub(super) struct Plane {
+    /// The replicas of the components and of the API, and last the process of the simulated nodes.
     processes: Vec<Process>,
 }
 
 impl Plane {
-    /// Starts them; must be called in a runtime.
+    /// Starts all processes. It must be called in a runtime, which their proxies need.
     pub(super) fn start(cluster: &Cluster, options: &ControlOptions) -> Result<Self> {
-        let logs = options.dir.join("logs");
-        let mut processes = Vec::new();
-        let mut add = |name: &str, args: &[&str]| {
-            let seed = options.seed ^ (processes.len() as u64 + 1) << 48;
-            Process::prepare(cluster, name, args, &logs, seed).map(|process| processes.push(process))
-        };
-        for (component, replica) in COMPONENTS.into_iter().flat_map(|it| (1..=REPLICAS).map(move |n| (it, n))) {
-            let name = format!("{component}-{replica}");
-            add(&name, &["run", "--roles", component, "--identity", &name, "--audit-queues", LEASE])?;
+        let mut plane = Self { processes: Vec::new() };
+
+        for component in COMPONENTS {
+            for replica in 1..=REPLICAS {
+                let name = format!("{component}-{replica}");
+                let args = ["run", "--roles", component, "--identity", &name, "--audit-queues", LEASE_FLAG];
+                plane.add(&name, &args, cluster, options)?;
+            }
         }
+
         for replica in 1..=REPLICAS {
-            let args = ["up", "--nodes=0", "--controllers=-scheduler", "--compaction-interval=0s", LEASE];
-            add(&format!("{API}-{replica}"), &args)?;
+            let args = ["up", "--nodes=0", "--controllers=-scheduler", "--compaction-interval=0s", LEASE_FLAG];
+            plane.add(&format!("{API}-{replica}"), &args, cluster, options)?;
         }
-        let (count, journal) = (options.nodes.to_string(), options.dir.join(JOURNAL));
+
+        let count = options.nodes.to_string();
+        let journal = options.dir.join(JOURNAL);
         let journal = journal.to_str().context("the run's folder has no name in UTF-8")?;
-        add(
+        let args = [
             "nodes",
-            &["nodes", "--count", &count, "--script", SCRIPT, "--journal", journal, "--cpu", NODE_CPU, "--memory=32Gi"],
-        )?;
-        processes.iter().try_for_each(|process| process.server.spawn_only())?;
-        Ok(Self { processes })
+            "--count",
+            &count,
+            "--script",
+            POD_SCRIPT,
+            "--journal",
+            journal,
+            "--cpu",
+            NODE_CPU,
+            "--memory=32Gi",
+        ];
+        plane.add("nodes", &args, cluster, options)?;
+
+        for process in &plane.processes {
+            process.server.spawn_only()?;
+        }
+        Ok(plane)
     }
 
-    /// The kubeconfigs of the API servers; `None` unless all of them serve.
-    pub(super) fn kubeconfigs(&self) -> Option<Vec<PathBuf>> {
-        let servers = self.processes.iter().map(|it| &it.server).filter(|it| it.name.starts_with(API));
-        servers.map(|server| server.log().contains(READY).then(|| server.home.join("kubeconfig"))).collect()
+    /// Adds a process that does not run yet, with its proxies.
+    fn add(&mut self, name: &str, args: &[&str], cluster: &Cluster, options: &ControlOptions) -> Result<()> {
+        let process_number = self.processes.len() as u64 + 1;
+        let mut proxies = Vec::new();
+        for (member, member_number) in cluster.members.iter().zip(0_u64..) {
+            let address = member.endpoint().parse().context("a member's address")?;
+            let seed = options.seed ^ (process_number << 48) ^ (member_number << 40);
+            proxies.push(Proxy::start(address, Diallers::Anybody, seed)?);
+        }
+
+        let endpoints: Vec<String> = proxies.iter().map(Proxy::endpoint).collect();
+        let port = Port::keep();
+        let mut server = Server::control(oracle::mechi_control(), &options.dir.join(LOGS), name, &endpoints, args)?;
+
+        let kubeconfig = kubeconfig_path(&server);
+        let command_line = server.command_line.get_or_insert_default();
+        if name.starts_with(API) {
+            command_line.retain(|word| word != "--with-parent");
+            command_line.push(format!("--kubeconfig={}", kubeconfig.display()));
+            command_line.push(format!("--listen=127.0.0.1:{port}"));
+        } else {
+            command_line.push(format!("--listen-metrics=127.0.0.1:{port}"));
+        }
+
+        self.processes.push(Process { server, proxies, port });
+        Ok(())
     }
 
-    /// Number of processes.
-    pub(super) fn len(&self) -> usize {
-        self.processes.len()
+    pub(super) fn processes(&self) -> &[Process] {
+        &self.processes
     }
 
-    /// The process of the fake nodes.
-    pub(super) fn nodes(&self) -> usize {
-        self.len() - 1
+    /// All processes but that of the simulated nodes.
+    pub(super) fn replicas(&self) -> &[Process] {
+        &self.processes[..self.processes.len() - 1]
     }
 
-    /// A process's name.
-    pub(super) fn name(&self, n: usize) -> &str {
-        &self.processes[n].server.name
+    /// The processes of one of the [`COMPONENTS`], or of the [`API`].
+    pub(super) fn replicas_of(&self, component: &str) -> Vec<&Process> {
+        self.processes.iter().filter(|process| process.name().starts_with(component)).collect()
+    }
+
+    /// The process of the simulated nodes.
+    pub(super) fn nodes(&self) -> &Process {
+        self.processes.last().expect("a plane has processes")
     }
 
     /// The process that has this identity in elections: its name, or its host and process id.
-    pub(super) fn of_identity(&self, identity: &str) -> Option<usize> {
-        let has_id = |server: &Server| server.pid().is_some_and(|pid| identity.ends_with(&format!("-{pid}")));
-        self.processes.iter().position(|it| it.server.name == identity || has_id(&it.server))
+    pub(super) fn with_identity(&self, identity: &str) -> Option<&Process> {
+        let has_pid =
+            |process: &Process| process.server.pid().is_some_and(|pid| identity.ends_with(&format!("-{pid}")));
+        self.processes.iter().find(|process| process.name() == identity || has_pid(process))
     }
 
-    pub(super) fn server(&self, n: usize) -> &Server {
-        &self.processes[n].server
-    }
-
-    /// Starts a process, if it does not run.
-    pub(super) fn spawn(&self, n: usize) -> Result<()> {
-        if self.server(n).pid().is_some() { Ok(()) } else { self.server(n).spawn_only() }
-    }
-
-    /// SIGCONT, if there is a process.
-    pub(super) fn thaw(&self, n: usize) -> Result<()> {
-        if self.server(n).pid().is_some() { self.server(n).thaw() } else { Ok(()) }
-    }
-
-    /// Cuts or heals the links of a process to some members.
-    pub(super) fn cut(&self, n: usize, members: &[usize], is_cut: bool) {
-        for member in members {
-            self.processes[n].links[*member].change(0, |rule| rule.both(|link| link.is_cut = is_cut));
+    /// The kubeconfigs of the API servers, or `None` unless all of them serve.
+    pub(super) fn kubeconfigs(&self) -> Option<Vec<PathBuf>> {
+        let api_servers = self.replicas_of(API);
+        if !api_servers.iter().all(|process| process.has_logged_ready()) {
+            return None;
         }
+        Some(api_servers.iter().map(|process| kubeconfig_path(&process.server)).collect())
     }
 
-    /// How often a cut link of a process has held something up so far.
-    pub(super) fn held_up(&self, n: usize) -> u64 {
-        self.processes[n].links.iter().map(Proxy::held_up).sum()
-    }
-
-    /// Heals all faults.
+    /// Heals all links, and resumes or starts all processes.
     pub(super) fn heal(&self) -> Result<()> {
-        for n in 0..self.len() {
-            let members: Vec<usize> = (0..self.processes[n].links.len()).collect();
-            self.cut(n, &members, false);
-            self.thaw(n)?;
-            self.spawn(n)?;
+        for process in &self.processes {
+            let all_members: Vec<usize> = (0..process.proxies.len()).collect();
+            process.set_cut(&all_members, false);
+            process.thaw()?;
+            process.spawn()?;
         }
         Ok(())
     }
 
-    /// Names a process that has ended by itself since the last call, with its exit status.
-    pub(super) fn ended(&self) -> Option<String> {
-        self.processes.iter().find_map(|process| {
-            let status = process.server.wait_exit(Duration::ZERO).ok()?;
-            // `up` gives up if its start finds no store. A supervisor then starts it again.
-            let gave_up = process.server.name.starts_with(API) && !process.server.log().contains(READY);
-            if gave_up && status.code() == Some(1) {
-                return process.server.spawn_only().err().map(|error| format!("{error:#}"));
-            }
-            Some(format!("{} ended by itself with {status}", process.server.name))
-        })
-    }
-
-    /// A process's metrics in Prometheus' text format; `None` if it does not answer.
-    pub(super) async fn metrics(&self, n: usize) -> Option<String> {
-        let endpoint = format!("127.0.0.1:{}", self.processes[n].port);
-        let asked = tokio::task::spawn_blocking(move || http_get(&endpoint, "/metrics"));
-        let (code, text) = tokio::time::timeout(SCRAPE_MAX, asked).await.ok()?.ok()?.ok()?;
-        (code == 200).then_some(text)
+    /// Describes a process that has ended by itself since the last call.
+    pub(super) fn unexpected_exit(&self) -> Option<String> {
+        self.processes.iter().find_map(Process::unexpected_exit)
     }
 
     /// Stops all processes.
     ///
-    /// - Errors: one does not stop in time, or with an error.
+    /// # Errors
+    ///
+    /// Fails if one does not stop in time, or stops with an error.
     pub(super) fn stop(&self) -> Result<()> {
-        let running: Vec<&Server> =
-            self.processes.iter().map(|it| &it.server).filter(|it| it.pid().is_some()).collect();
-        running.iter().try_for_each(|server| server.signal(15))?;
-        for server in running {
-            let status = server.wait_exit(STOP_MAX).with_context(|| format!("stop {}", server.name))?;
-            ensure!(status.success(), "{} ended with {status} after SIGTERM", server.name);
+        let running: Vec<&Process> = self.processes.iter().filter(|process| process.is_running()).collect();
+        for process in &running {
+            process.server.signal(SIGTERM)?;
+        }
+
+        for process in running {
+            let status = process.server.wait_exit(STOP_MAX).with_context(|| format!("stop {}", process.name()))?;
+            ensure!(status.success(), "{} ended with {status} after SIGTERM", process.name());
         }
         Ok(())
     }
+}
 
-    /// Each process's name and the logs of all its starts.
-    ///
-    /// - Errors: a log cannot be read.
-    pub(super) fn logs(&self) -> Result<Vec<(&str, Vec<u8>)>> {
-        let read = |process: &Process| {
-            let mut log = Vec::new();
-            process.server.write_logs(&mut log)?;
-            anyhow::Ok(log)
-        };
-        (0..self.len()).map(|n| Ok((self.name(n), read(&self.processes[n])?))).collect()
+fn kubeconfig_path(server: &Server) -> PathBuf {
+    server.home.join("kubeconfig")
+}
+
+/// One process of the control plane.
+pub(super) struct Process {
+    server: Server,
+    /// One proxy in front of each member, in their order.
+    proxies: Vec<Proxy>,
+    /// The port of its metrics, or of its API.
+    port: Port,
+}
+
+impl Process {
+    pub(super) fn name(&self) -> &str {
+        &self.server.name
     }
-}
 
-/// The sum of a metric over all its labels, in Prometheus' text format.
-pub(super) fn sum_of(text: &str, name: &str) -> f64 {
-    let number = |line: &str| {
-        let (metric, number) = line.rsplit_once(' ')?;
-        let is_it = metric.split('{').next().unwrap_or_default() == name;
-        is_it.then(|| number.parse::<f64>().ok()).flatten()
-    };
-    text.lines().filter_map(number).sum()
-}
+    fn is_running(&self) -> bool {
+        self.server.pid().is_some()
+    }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+    fn has_logged_ready(&self) -> bool {
+        self.server.log().contains(READY)
+    }
 
-    #[test]
-    fn a_metric_is_summed_over_its_labels_only() {
-        let text = "# TYPE a_total counter\na_total{x=\"1 2\"} 3\na_total{x=\"b\"} 4\na_total_more 9\nb 1\n";
-        assert_eq!((sum_of(text, "a_total"), sum_of(text, "b"), sum_of(text, "c")), (7.0, 1.0, 0.0));
+    /// Starts the process, unless it runs.
+    pub(super) fn spawn(&self) -> Result<()> {
+        if self.is_running() { Ok(()) } else { self.server.spawn_only() }
+    }
+
+    /// Sends SIGKILL, and returns whether the process was running.
+    pub(super) fn kill(&self) -> Result<bool> {
+        self.server.kill()
+    }
+
+    /// Sends SIGSTOP, and returns whether the process was running.
+    pub(super) fn freeze(&self) -> Result<bool> {
+        if !self.is_running() {
+            return Ok(false);
+        }
+        self.server.freeze()?;
+        Ok(true)
+    }
+
+    /// Sends SIGCONT, if the process runs.
+    pub(super) fn thaw(&self) -> Result<()> {
+        if self.is_running() { self.server.thaw() } else { Ok(()) }
+    }
+
+    /// Cuts or heals the links to some members.
+    pub(super) fn set_cut(&self, members: &[usize], is_cut: bool) {
+        for &member in members {
+            self.proxies[member].change(0, |rule| rule.both(|link| link.is_cut = is_cut));
+        }
+    }
+
+    /// How often its cut links have held something up so far.
+    pub(super) fn held_up(&self) -> u64 {
+        self.proxies.iter().map(Proxy::held_up).sum()
+    }
+
+    fn unexpected_exit(&self) -> Option<String> {
+        let status = self.server.wait_exit(Duration::ZERO).ok()?;
+
+        // An API server gives up if its start finds no store. This starts it again, as a supervisor would.
+        let gave_up = self.name().starts_with(API) && !self.has_logged_ready() && status.code() == Some(1);
+        if gave_up {
+            return self.server.spawn_only().err().map(|error| format!("{error:#}"));
+        }
+        Some(format!("{} ended by itself with {status}", self.name()))
+    }
+
+    /// Its metrics in Prometheus' text format, or `None` if it does not answer.
+    pub(super) async fn metrics(&self) -> Option<String> {
+        let endpoint = format!("127.0.0.1:{}", self.port);
+        let request = tokio::task::spawn_blocking(move || http_get(&endpoint, "/metrics"));
+        match tokio::time::timeout(SCRAPE_TIMEOUT, request).await {
+            Ok(Ok(Ok((200, text)))) => Some(text),
+            _ => None,
+        }
+    }
+
+    /// The logs of all its starts.
+    pub(super) fn read_logs(&self) -> Result<Vec<u8>> {
+        let mut logs = Vec::new();
+        self.server.write_logs(&mut logs)?;
+        Ok(logs)
     }
 }

@@ -1,26 +1,25 @@
-//! A line about the run every ten seconds, and the sums of the processes' counters over their restarts.
+//! Prints a line about the run every ten seconds, and adds up the processes' counters over their restarts.
 
-use super::api::Api;
-use super::plane::{Plane, sum_of};
-use super::record::Record;
+use super::api::{Api, RequestCounts};
+use super::plane::{COMPONENTS, Plane};
+use super::recorder::Recorder;
 use super::trace::Trace;
-use mechi_controller::keys;
+use mechi_controller::cache::Cache;
 use mechi_controller::types::node::Node;
 use mechi_controller::types::pod::Pod;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Between two lines.
-const PAUSE: Duration = Duration::from_secs(10);
+const PRINT_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Checks of schedulers' queues by themselves.
+/// Counts how often schedulers have checked their own queues.
 pub(super) const QUEUE_AUDITS: &str = "mechi_control_queue_audits_total";
 
-/// Attempts to preempt pods.
+/// Counts the attempts to preempt pods.
 pub(super) const PREEMPTIONS: &str = "scheduler_preemption_attempts_total";
 
-/// The counters.
-const COUNTED: [&str; 7] = [
+/// The counters that a run reports.
+const COUNTERS: [&str; 7] = [
     QUEUE_AUDITS,
     PREEMPTIONS,
     "mechi_control_queue_findings_total",
@@ -30,73 +29,88 @@ const COUNTED: [&str; 7] = [
     "mechi_control_stages_total",
 ];
 
-/// Sums of counters that restart from 0 with their process.
+/// The totals of counters that start from 0 whenever their process does.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Sums {
-    last: BTreeMap<(usize, &'static str), f64>,
-    sums: BTreeMap<&'static str, f64>,
+pub(super) struct Counters {
+    /// The last value of each counter, by the position of its process and its name.
+    last_values: BTreeMap<(usize, &'static str), f64>,
+    totals: BTreeMap<&'static str, f64>,
 }
 
-impl Sums {
-    /// Adds the current value of a process's counter.
-    fn add(&mut self, process: usize, name: &'static str, now: f64) {
-        let last = self.last.insert((process, name), now).unwrap_or(0.0);
-        // A smaller value than before means a restart.
-        *self.sums.entry(name).or_default() += if now >= last { now - last } else { now };
-    }
-
-    /// All sums, rounded down.
-    pub(super) fn all(&self) -> BTreeMap<&'static str, u64> {
-        self.sums.iter().map(|(name, sum)| (*name, *sum as u64)).collect()
-    }
-
+impl Counters {
     /// Reads the metrics of all processes once.
-    pub(super) async fn ask(&mut self, plane: &Plane) {
-        for n in 0..plane.len() {
-            let Some(text) = plane.metrics(n).await else { continue };
-            for name in COUNTED {
-                self.add(n, name, sum_of(&text, name));
+    pub(super) async fn scrape(&mut self, plane: &Plane) {
+        for (position, process) in plane.processes().iter().enumerate() {
+            let Some(metrics) = process.metrics().await else { continue };
+            for name in COUNTERS {
+                self.observe(position, name, sum_over_labels(&metrics, name));
             }
         }
     }
-}
 
-/// Prints a line every ten seconds; never returns.
-pub(super) async fn show(plane: &Plane, record: &Record, trace: &Trace, api: &Api, sums: &mut Sums) {
-    loop {
-        tokio::time::sleep(PAUSE).await;
-        sums.ask(plane).await;
-        println!("{}", line(record, trace, api));
+    fn observe(&mut self, process: usize, name: &'static str, value: f64) {
+        let last_value = self.last_values.insert((process, name), value).unwrap_or(0.0);
+        let has_restarted = value < last_value;
+        *self.totals.entry(name).or_default() += if has_restarted { value } else { value - last_value };
+    }
+
+    /// All totals, rounded down.
+    pub(super) fn totals(&self) -> BTreeMap<&'static str, u64> {
+        self.totals.iter().map(|(name, total)| (*name, *total as u64)).collect()
     }
 }
 
-/// The current state in one line.
-pub(super) fn line(record: &Record, trace: &Trace, api: &Api) -> String {
-    let (pods, ready, pending, nodes, leaders) = record.with(|cache| {
-        let active: Vec<_> = cache.all::<Pod>().filter(|pod| pod.is_active()).collect();
-        let ready = active.iter().filter(|pod| pod.is_ready()).count();
-        let pending = active.iter().filter(|pod| pod.spec.node_name.is_empty()).count();
-        let nodes = cache.all::<Node>().filter(|node| node.is_ready()).count();
-        let leaders = super::plane::COMPONENTS.map(|component| {
-            let held = cache.coord(&keys::election(component));
-            held.map_or_else(|| "none".to_owned(), |held| String::from_utf8_lossy(&held.value).into_owned())
-        });
-        (active.len(), ready, pending, nodes, leaders)
-    });
-    let (rounds, effects) = trace
-        .faults()
-        .values()
-        .fold((0, 0), |(rounds, effects), tally| (rounds + tally.rounds, effects + tally.effects));
-    let (findings, more) = trace.findings();
-    let [done, refused, unknown] = api.counts();
+/// The sum of all series of one metric, from Prometheus' text format.
+fn sum_over_labels(metrics: &str, name: &str) -> f64 {
+    let mut sum = 0.0;
+    for (series, value) in metrics.lines().filter_map(|line| line.rsplit_once(' ')) {
+        if series.split('{').next() == Some(name) {
+            sum += value.parse().unwrap_or(0.0);
+        }
+    }
+    sum
+}
+
+/// Scrapes the counters and prints a line, every ten seconds. It never returns.
+pub(super) async fn print_regularly(
+    plane: &Plane,
+    recorder: &Recorder,
+    trace: &Trace,
+    api: &Api,
+    counters: &mut Counters,
+) {
+    loop {
+        tokio::time::sleep(PRINT_INTERVAL).await;
+        counters.scrape(plane).await;
+        println!("{}", line(recorder, trace, api));
+    }
+}
+
+/// The current state of the run in one line.
+pub(super) fn line(recorder: &Recorder, trace: &Trace, api: &Api) -> String {
+    let RequestCounts { done, refused, unknown } = api.counts();
+    let faults = trace.faults();
+    let rounds: u64 = faults.values().map(|tally| tally.rounds).sum();
+    let effects: u64 = faults.values().map(|tally| tally.effects).sum();
+    let leaders = COMPONENTS.map(|component| recorder.leader_of(component).unwrap_or_else(|| "none".to_owned()));
+
     format!(
-        "{:5.0} s  revision {}  nodes {nodes}  pods {pods}, {ready} ready, {pending} pending  requests {done} done, \
-         {refused} refused, {unknown} unknown  faults {rounds}, {effects} effects  leaders {}  findings {}",
-        trace.seconds(),
-        record.through(),
-        leaders.join(" "),
-        findings.len() + more,
+        "{seconds:5.0} s  revision {revision}  {objects}  requests {done} done, {refused} refused, {unknown} unknown  \
+         faults {rounds}, {effects} effects  leaders {leaders}  findings {findings}",
+        seconds = trace.seconds(),
+        revision = recorder.revision(),
+        objects = recorder.with_cache(count_objects),
+        leaders = leaders.join(" "),
+        findings = trace.findings().len() + trace.omitted_findings(),
     )
+}
+
+fn count_objects(cache: &Cache) -> String {
+    let nodes = cache.all::<Node>().filter(|node| node.is_ready()).count();
+    let pods: Vec<_> = cache.all::<Pod>().filter(|pod| pod.is_active()).collect();
+    let ready = pods.iter().filter(|pod| pod.is_ready()).count();
+    let pending = pods.iter().filter(|pod| pod.spec.node_name.is_empty()).count();
+    format!("nodes {nodes}  pods {}, {ready} ready, {pending} pending", pods.len())
 }
 
 #[cfg(test)]
@@ -104,10 +118,18 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_metric_is_summed_over_its_labels_only() {
+        let text = "# TYPE a_total counter\na_total{x=\"1 2\"} 3\na_total{x=\"b\"} 4\na_total_more 9\nb 1\n";
+        assert_eq!(["a_total", "b", "c"].map(|name| sum_over_labels(text, name)), [7.0, 1.0, 0.0]);
+    }
+
+    #[test]
     fn a_counter_keeps_its_sum_over_a_restart() {
-        let mut sums = Sums::default();
-        [3.0, 5.0, 2.0, 2.0].into_iter().for_each(|now| sums.add(0, QUEUE_AUDITS, now));
-        sums.add(1, QUEUE_AUDITS, 10.0);
-        assert_eq!(sums.all(), BTreeMap::from([(QUEUE_AUDITS, 17)]));
+        let mut counters = Counters::default();
+        for value in [3.0, 5.0, 2.0, 2.0] {
+            counters.observe(0, QUEUE_AUDITS, value);
+        }
+        counters.observe(1, QUEUE_AUDITS, 10.0);
+        assert_eq!(counters.totals(), BTreeMap::from([(QUEUE_AUDITS, 17)]));
     }
 }

@@ -1,16 +1,16 @@
 //! The result of a run: the verdict, with a page and a JSON file that explain it.
 
 use super::ControlOptions;
+use super::api::RequestCounts;
 use super::faults::KINDS;
 use super::progress::PREEMPTIONS;
-use super::record::Looked;
+use super::recorder::Coverage;
 use super::trace::Tally;
 use crate::cell::commit;
 use crate::limits::{REVISIONS_PER_SECOND_MIN, SECONDS_PER_EFFECT};
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 use std::time::Duration;
 
 /// The result as JSON, in the run's folder.
@@ -37,50 +37,58 @@ pub enum Verdict {
 pub struct Outcome {
     /// Broken rules.
     pub findings: Vec<String>,
-    /// Number of further findings.
-    pub more: usize,
+    /// The number of findings beyond those that are listed.
+    pub omitted_findings: usize,
     /// Why the run proves too little.
     pub gaps: Vec<String>,
     pub(super) facts: Facts,
 }
 
-/// Counts of a run.
+/// What happened in a run.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Facts {
-    /// Time with faults.
-    pub(super) faulty: Duration,
+    pub(super) time_with_faults: Duration,
     pub(super) faults: BTreeMap<&'static str, Tally>,
-    pub(super) looked: Looked,
-    /// Requests of users: done, refused, of unknown outcome.
-    pub(super) requests: [u64; 3],
-    /// Namespaces that the tenant has filled.
+    /// The time from healing until the desired state was reached, if it was.
+    pub(super) converged_after: Option<Duration>,
+    /// The percentage of the time that this process waited for a CPU.
+    pub(super) late_percent: f64,
+
+    pub(super) requests: RequestCounts,
+    /// The namespaces that the tenant has filled.
     pub(super) namespaces: u64,
-    /// Lists by the run's watchers.
+
+    pub(super) coverage: Coverage,
+    /// How often the run's watchers have listed the store.
     pub(super) lists: u64,
-    /// Lines of the fake nodes' journal.
+    /// The lines in the journal of the simulated nodes.
     pub(super) journal_lines: u64,
-    /// Checks of schedulers' queues.
+    /// How often schedulers have checked their queues.
     pub(super) queue_audits: u64,
     /// The control plane's counters, over all processes.
     pub(super) metrics: BTreeMap<&'static str, u64>,
-    /// From healing until the desired state was reached; `None` if it never was.
-    pub(super) settled: Option<Duration>,
-    /// Percentage of the time that this process waited for a CPU.
-    pub(super) late_percent: f64,
+}
+
+impl Facts {
+    fn tally(&self, kind: &str) -> Tally {
+        self.faults.get(kind).copied().unwrap_or_default()
+    }
 }
 
 impl Outcome {
     /// The verdict.
     pub fn verdict(&self) -> Verdict {
-        match (self.findings.is_empty() && self.more == 0, self.gaps.is_empty()) {
-            (false, _) => Verdict::Wrong,
-            (true, false) => Verdict::Unknown,
-            (true, true) => Verdict::Valid,
+        if !self.findings.is_empty() || self.omitted_findings > 0 {
+            Verdict::Wrong
+        } else if !self.gaps.is_empty() {
+            Verdict::Unknown
+        } else {
+            Verdict::Valid
         }
     }
 
-    /// The verdict in a word.
-    pub fn word(&self) -> &'static str {
+    /// The verdict in one word.
+    pub fn verdict_word(&self) -> &'static str {
         match self.verdict() {
             Verdict::Valid => "valid",
             Verdict::Wrong => "INVALID",
@@ -90,124 +98,140 @@ impl Outcome {
 
     /// Adds the reasons why the run proves too little.
     pub(super) fn find_gaps(&mut self) {
-        let seconds = self.facts.faulty.as_secs();
-        let effects: u64 = self.facts.faults.values().map(|tally| tally.effects).sum();
-        let at_least = |what: &str, is: u64, wanted: u64, gaps: &mut Vec<String>| {
-            if is < wanted {
-                gaps.push(format!("{what}: {is} of at least {wanted}"));
+        let facts = &self.facts;
+        let mut require = |what: &str, actual: u64, minimum: u64| {
+            if actual < minimum {
+                self.gaps.push(format!("{what}: {actual} of at least {minimum}"));
             }
         };
-        let gaps = &mut self.gaps;
-        at_least("faults with an effect", effects, (seconds / SECONDS_PER_EFFECT).max(1), gaps);
-        at_least("revisions", self.facts.looked.revisions, seconds * REVISIONS_PER_SECOND_MIN, gaps);
-        at_least("changes of objects", self.facts.looked.objects, 1, gaps);
-        at_least("successful requests of users", self.facts.requests[0], seconds / 2, gaps);
-        at_least("namespaces of the tenant", self.facts.namespaces, 1, gaps);
-        at_least("pages and batches of watchers (S9)", self.facts.looked.judged, 1, gaps);
-        at_least("lines of the nodes' journal (S10)", self.facts.journal_lines, 1, gaps);
-        at_least("checks of schedulers' queues (S11)", self.facts.queue_audits, 1, gaps);
-        if self.facts.faulty >= EVERY_KIND_FROM {
-            let preemptions = self.facts.metrics.get(PREEMPTIONS).copied().unwrap_or(0);
-            at_least("preemption attempts (S13)", preemptions, 1, gaps);
+
+        let seconds = facts.time_with_faults.as_secs();
+        let effects = facts.faults.values().map(|tally| tally.effects).sum();
+        require("faults with an effect", effects, (seconds / SECONDS_PER_EFFECT).max(1));
+        require("revisions", facts.coverage.revisions, seconds * REVISIONS_PER_SECOND_MIN);
+        require("changes of objects", facts.coverage.object_changes, 1);
+        require("successful requests of users", facts.requests.done, seconds / 2);
+        require("namespaces of the tenant", facts.namespaces, 1);
+        require("pages and batches of watchers (S9)", facts.coverage.compared_responses, 1);
+        require("lines of the nodes' journal (S10)", facts.journal_lines, 1);
+        require("checks of schedulers' queues (S11)", facts.queue_audits, 1);
+
+        if facts.time_with_faults >= EVERY_KIND_FROM {
+            require("preemption attempts (S13)", facts.metrics.get(PREEMPTIONS).copied().unwrap_or(0), 1);
             for kind in KINDS {
-                let tally = self.facts.faults.get(kind).copied().unwrap_or_default();
-                at_least(&format!("effects of {kind}"), tally.effects, 1, gaps);
+                require(&format!("effects of {kind}"), facts.tally(kind).effects, 1);
             }
         }
     }
 
+    /// Writes [`RESULT`] and [`PAGE`].
+    pub(super) fn write(&self, options: &ControlOptions) -> Result<()> {
+        let json = serde_json::to_string_pretty(&self.to_json(options))?;
+        for (name, text) in [(RESULT, json), (PAGE, self.to_markdown(options))] {
+            let path = options.dir.join(name);
+            std::fs::write(&path, text).with_context(|| format!("write {}", path.display()))?;
+        }
+        Ok(())
+    }
+
     fn to_json(&self, options: &ControlOptions) -> Value {
         let facts = &self.facts;
-        let faults = facts
-            .faults
-            .iter()
-            .map(|(kind, tally)| (kind.to_string(), json!({"rounds": tally.rounds, "effects": tally.effects})));
-        let faults: serde_json::Map<String, Value> = faults.collect();
+        let RequestCounts { done, refused, unknown } = facts.requests;
+        let mut faults = serde_json::Map::new();
+        for (kind, Tally { rounds, effects }) in &facts.faults {
+            faults.insert(kind.to_string(), json!({"rounds": rounds, "effects": effects}));
+        }
+
         json!({
-            "verdict": self.word(),
+            "verdict": self.verdict_word(),
             "findings": self.findings,
-            "moreFindings": self.more,
+            "moreFindings": self.omitted_findings,
             "gaps": self.gaps,
             "command": options.command(),
             "commit": commit(),
             "seed": options.seed,
             "server": options.server,
             "loadSeconds": options.load.as_secs_f64(),
-            "faultSeconds": facts.faulty.as_secs_f64(),
+            "faultSeconds": facts.time_with_faults.as_secs_f64(),
             "nodes": options.nodes,
             "users": options.users,
             "faults": faults,
-            "revisions": facts.looked.revisions,
-            "changesOfObjects": facts.looked.objects,
-            "leaders": facts.looked.leaders,
-            "watched": facts.looked.judged,
+            "revisions": facts.coverage.revisions,
+            "changesOfObjects": facts.coverage.object_changes,
+            "leaders": facts.coverage.leaders,
+            "watched": facts.coverage.compared_responses,
             "watchersLists": facts.lists,
-            "requests": {"done": facts.requests[0], "refused": facts.requests[1], "unknown": facts.requests[2]},
+            "requests": {"done": done, "refused": refused, "unknown": unknown},
             "journalLines": facts.journal_lines,
             "queueAudits": facts.queue_audits,
             "metrics": facts.metrics,
-            "settledAfterSeconds": facts.settled.map(|settled| settled.as_secs_f64()),
+            "settledAfterSeconds": facts.converged_after.map(|time| time.as_secs_f64()),
             "latePercent": facts.late_percent,
         })
     }
 
-    fn to_page(&self, options: &ControlOptions) -> Result<String> {
-        let facts = &self.facts;
-        let mut page = format!("# The control plane under faults: {}\n\n`{}`\n\n", self.word(), options.command());
-        for (title, lines) in [("Findings", &self.findings), ("Too little happened", &self.gaps)] {
-            if !lines.is_empty() {
-                writeln!(page, "## {title}\n")?;
-                lines.iter().try_for_each(|line| writeln!(page, "- {line}"))?;
-                writeln!(page)?;
-            }
-        }
-        if self.more > 0 {
-            writeln!(page, "{} more findings.\n", self.more)?;
-        }
-        writeln!(page, "| fault | rounds | with an effect |\n| --- | ---: | ---: |")?;
-        for kind in KINDS {
-            let Tally { rounds, effects } = facts.faults.get(kind).copied().unwrap_or_default();
-            writeln!(page, "| {kind} | {rounds} | {effects} |")?;
-        }
-        let settled = facts.settled.map_or("never".to_owned(), |settled| format!("{:.1} s", settled.as_secs_f64()));
-        let leaders: Vec<String> =
-            facts.looked.leaders.iter().map(|(component, count)| format!("{component} {count}")).collect();
-        let rows = [
-            ("server", options.server.clone()),
-            ("seconds of load, of faults", format!("{}, {}", options.load.as_secs(), facts.faulty.as_secs())),
-            ("revisions, changes of objects", format!("{}, {}", facts.looked.revisions, facts.looked.objects)),
-            (
-                "requests done, refused, unknown",
-                format!("{}, {}, {}", facts.requests[0], facts.requests[1], facts.requests[2]),
-            ),
-            ("leaders", leaders.join(", ")),
-            ("watchers' pages and batches, lists", format!("{}, {}", facts.looked.judged, facts.lists)),
-            ("journal lines", facts.journal_lines.to_string()),
-            ("checks of queues", facts.queue_audits.to_string()),
-            ("converged after healing", settled),
-            ("this process waited for a CPU", format!("{:.1} % of the time", facts.late_percent)),
-        ];
-        writeln!(page, "\n| | |\n| --- | --- |")?;
-        for (what, is) in rows {
-            writeln!(page, "| {what} | {is} |")?;
-        }
-        for (name, count) in &facts.metrics {
-            writeln!(page, "| `{name}` | {count} |")?;
-        }
-        Ok(page)
-    }
+    fn to_markdown(&self, options: &ControlOptions) -> String {
+        let mut page =
+            format!("# The control plane under faults: {}\n\n`{}`\n\n", self.verdict_word(), options.command());
 
-    /// Writes [`RESULT`] and [`PAGE`].
-    ///
-    /// - Errors: one cannot be written.
-    pub(super) fn write(&self, options: &ControlOptions) -> Result<()> {
-        let text = serde_json::to_string_pretty(&self.to_json(options))?;
-        for (name, text) in [(RESULT, text), (PAGE, self.to_page(options)?)] {
-            let path = options.dir.join(name);
-            std::fs::write(&path, text).with_context(|| format!("write {}", path.display()))?;
+        page += &list_section("Findings", &self.findings);
+        page += &list_section("Too little happened", &self.gaps);
+        if self.omitted_findings > 0 {
+            page += &format!("{} more findings.\n\n", self.omitted_findings);
         }
-        Ok(())
+
+        page += &fault_table(&self.facts);
+        page += "\n";
+        page + &fact_table(&self.facts, options)
     }
+}
+
+/// A heading and a list, or nothing if the list is empty.
+fn list_section(title: &str, items: &[String]) -> String {
+    if items.is_empty() {
+        return String::new();
+    }
+    let list: String = items.iter().map(|item| format!("- {item}\n")).collect();
+    format!("## {title}\n\n{list}\n")
+}
+
+fn fault_table(facts: &Facts) -> String {
+    let mut table = "| fault | rounds | with an effect |\n| --- | ---: | ---: |\n".to_owned();
+    for kind in KINDS {
+        let Tally { rounds, effects } = facts.tally(kind);
+        table += &format!("| {kind} | {rounds} | {effects} |\n");
+    }
+    table
+}
+
+fn fact_table(facts: &Facts, options: &ControlOptions) -> String {
+    let coverage = &facts.coverage;
+    let RequestCounts { done, refused, unknown } = facts.requests;
+    let leaders: Vec<String> =
+        coverage.leaders.iter().map(|(component, count)| format!("{component} {count}")).collect();
+    let converged = facts.converged_after.map_or("never".to_owned(), |time| format!("{:.1} s", time.as_secs_f64()));
+
+    let rows = [
+        ("server", options.server.clone()),
+        ("seconds of load, of faults", format!("{}, {}", options.load.as_secs(), facts.time_with_faults.as_secs())),
+        ("revisions, changes of objects", format!("{}, {}", coverage.revisions, coverage.object_changes)),
+        ("requests done, refused, unknown", format!("{done}, {refused}, {unknown}")),
+        ("leaders", leaders.join(", ")),
+        ("watchers' pages and batches, lists", format!("{}, {}", coverage.compared_responses, facts.lists)),
+        ("journal lines", facts.journal_lines.to_string()),
+        ("checks of queues", facts.queue_audits.to_string()),
+        ("converged after healing", converged),
+        ("this process waited for a CPU", format!("{:.1} % of the time", facts.late_percent)),
+    ];
+
+    let mut table = "| | |\n| --- | --- |\n".to_owned();
+    for (name, value) in rows {
+        table += &format!("| {name} | {value} |\n");
+    }
+    for (name, count) in &facts.metrics {
+        table += &format!("| `{name}` | {count} |\n");
+    }
+    table
 }
 
 #[cfg(test)]
@@ -217,13 +241,13 @@ mod tests {
 
     /// A run of ten minutes with enough events.
     fn enough() -> Outcome {
-        let looked = Looked { revisions: 100_000, objects: 1, judged: 1, ..Looked::default() };
+        let coverage = Coverage { revisions: 100_000, object_changes: 1, compared_responses: 1, ..Coverage::default() };
         let faults = KINDS.map(|kind| (kind, Tally { rounds: 9, effects: 8 })).into();
         let facts = Facts {
-            faulty: Duration::from_secs(600),
+            time_with_faults: Duration::from_secs(600),
             faults,
-            looked,
-            requests: [1_000, 0, 0],
+            coverage,
+            requests: RequestCounts { done: 1_000, refused: 0, unknown: 701 },
             namespaces: 1,
             journal_lines: 1,
             queue_audits: 1,
@@ -243,9 +267,9 @@ mod tests {
         let breaks: [(Edit, &str); 9] = [
             (|facts| facts.faults.clear(), "faults with an effect: 0 of at least 40"),
             (|facts| _ = facts.faults.remove("compact"), "effects of compact: 0 of at least 1"),
-            (|facts| facts.looked.revisions = 2_999, "revisions: 2999 of at least 3000"),
-            (|facts| facts.looked.judged = 0, "pages and batches of watchers (S9): 0 of at least 1"),
-            (|facts| facts.requests = [299, 0, 701], "successful requests of users: 299 of at least 300"),
+            (|facts| facts.coverage.revisions = 2_999, "revisions: 2999 of at least 3000"),
+            (|facts| facts.coverage.compared_responses = 0, "pages and batches of watchers (S9): 0 of at least 1"),
+            (|facts| facts.requests.done = 299, "successful requests of users: 299 of at least 300"),
             (|facts| facts.namespaces = 0, "namespaces of the tenant: 0 of at least 1"),
             (|facts| facts.journal_lines = 0, "lines of the nodes' journal (S10): 0 of at least 1"),
             (|facts| facts.queue_audits = 0, "checks of schedulers' queues (S11): 0 of at least 1"),
@@ -259,7 +283,7 @@ mod tests {
         }
 
         let mut wrong = enough();
-        wrong.more = 1;
+        wrong.omitted_findings = 1;
         assert_eq!(wrong.verdict(), Verdict::Wrong);
     }
 

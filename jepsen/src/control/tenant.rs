@@ -1,5 +1,8 @@
-//! A user who creates a namespace with a Secret, a dependent ConfigMap and a custom resource, and deletes the
-//! namespace, over and over. A namespace that it has just created must be empty.
+//! A user who fills a namespace and deletes it, over and over. Each new namespace of that name must be empty.
+//!
+//! The content is a Secret, a ConfigMap that the Secret owns, and a custom resource. A create without a response may
+//! take effect much later, even in the next namespace. So the tenant labels each object whose creation was
+//! acknowledged, and looks only for labelled ones.
 
 use super::api::Api;
 use super::trace::Trace;
@@ -15,44 +18,58 @@ const WIDGETS: &str = "/apis/example.com/v1/namespaces/shop/widgets";
 /// Between two rounds.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// Defines the custom resource.
-pub(super) async fn prepare(api: &Api) -> Result<()> {
+pub(super) async fn define_custom_resource(api: &Api) -> Result<()> {
     let schema = json!({"openAPIV3Schema": {"type": "object"}});
     let spec = json!({
         "group": "example.com", "scope": "Namespaced", "names": {"plural": "widgets", "kind": "Widget"},
         "versions": [{"name": "v1", "served": true, "storage": true, "schema": schema}],
     });
     let crd = json!({"metadata": {"name": "widgets.example.com"}, "spec": spec});
-    let created = api.send("POST", "/apis/apiextensions.k8s.io/v1/customresourcedefinitions", crd).await;
-    created.done().map(drop).context("the CRD is not created")
+
+    let outcome = api.post("/apis/apiextensions.k8s.io/v1/customresourcedefinitions", crd).await;
+    outcome.done().context("the CRD is not created")?;
+    Ok(())
 }
 
-/// Runs until it is dropped; counts the namespaces that it has filled.
+/// Runs until the future is dropped, and counts the namespaces that it has `filled`.
 pub(super) async fn run(api: &Api, trace: &Trace, filled: &mut u64) {
     for round in 0_u64.. {
-        // A failed request ends the round; the deletion is due in any case.
-        *filled += u64::from(fill(api, trace, &format!("round-{round}")).await.is_some());
-        api.send("DELETE", SHOP, Value::Null).await;
+        if fill_namespace(api, trace, &format!("round-{round}")).await.is_some() {
+            *filled += 1;
+        }
+
+        // The namespace may exist even if the round has failed.
+        api.delete(SHOP).await;
         tokio::time::sleep(PAUSE).await;
     }
 }
 
-async fn fill(api: &Api, trace: &Trace, name: &str) -> Option<Value> {
-    api.send("POST", "/api/v1/namespaces", json!({"metadata": {"name": "shop"}})).await.done()?;
+/// Creates the namespace, checks that it is empty, and creates its objects. Returns `None` if any request fails.
+async fn fill_namespace(api: &Api, trace: &Trace, name: &str) -> Option<()> {
+    api.post("/api/v1/namespaces", json!({"metadata": {"name": "shop"}})).await.done()?;
+
     for path in [SECRETS, CONFIG_MAPS, WIDGETS] {
-        let found = api.send("GET", &format!("{path}?labelSelector=tenant"), Value::Null).await.done()?;
-        // A request without a response may create its object late, so only acknowledged ones have the label.
-        if let Some(object) = found["items"].get(0) {
+        let list = api.get(&format!("{path}?labelSelector=tenant")).await.done()?;
+        if let Some(object) = list["items"].get(0) {
             trace.finding(format!("{path}/{} is back in a new namespace", object["metadata"]["name"]));
         }
     }
-    let create = async |path: &str, object: Value| {
-        let uid = api.send("POST", path, object).await.done()?["metadata"]["uid"].clone();
-        let label = json!({"metadata": {"uid": uid, "labels": {"tenant": ""}}});
-        api.send("PATCH", &format!("{path}/{name}"), label).await.done()
-    };
-    let secret = create(SECRETS, json!({"metadata": {"name": name}})).await?;
+
+    let secret = create_and_label(api, SECRETS, name, json!({"metadata": {"name": name}})).await?;
+
     let owner = json!({"apiVersion": "v1", "kind": "Secret", "name": name, "uid": secret["metadata"]["uid"]});
-    create(CONFIG_MAPS, json!({"metadata": {"name": name, "ownerReferences": [owner]}})).await?;
-    create(WIDGETS, json!({"apiVersion": "example.com/v1", "kind": "Widget", "metadata": {"name": name}})).await
+    let config_map = json!({"metadata": {"name": name, "ownerReferences": [owner]}});
+    create_and_label(api, CONFIG_MAPS, name, config_map).await?;
+
+    let widget = json!({"apiVersion": "example.com/v1", "kind": "Widget", "metadata": {"name": name}});
+    create_and_label(api, WIDGETS, name, widget).await?;
+    Some(())
+}
+
+async fn create_and_label(api: &Api, path: &str, name: &str, object: Value) -> Option<Value> {
+    let created = api.post(path, object).await.done()?;
+
+    // With the uid, a patch that arrives late cannot label another object.
+    let label = json!({"metadata": {"uid": created["metadata"]["uid"], "labels": {"tenant": ""}}});
+    api.patch(&format!("{path}/{name}"), label).await.done()
 }

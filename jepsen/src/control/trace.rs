@@ -21,7 +21,7 @@ pub(super) struct Tally {
 
 /// The log of one run.
 pub(super) struct Trace {
-    begun: Instant,
+    start: Instant,
     inner: Mutex<Inner>,
 }
 
@@ -29,7 +29,8 @@ struct Inner {
     file: File,
     faults: BTreeMap<&'static str, Tally>,
     findings: Vec<String>,
-    more: usize,
+    /// The number of findings beyond [`CONTROL_FINDINGS_MAX`]. Only the file has them.
+    omitted_findings: usize,
 }
 
 impl Trace {
@@ -37,8 +38,8 @@ impl Trace {
     pub(super) fn create(dir: &Path) -> Result<Self> {
         let path = dir.join(TRACE);
         let file = File::create(&path).with_context(|| format!("create {}", path.display()))?;
-        let inner = Inner { file, faults: BTreeMap::new(), findings: Vec::new(), more: 0 };
-        Ok(Self { begun: Instant::now(), inner: Mutex::new(inner) })
+        let inner = Inner { file, faults: BTreeMap::new(), findings: Vec::new(), omitted_findings: 0 };
+        Ok(Self { start: Instant::now(), inner: Mutex::new(inner) })
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
@@ -47,7 +48,7 @@ impl Trace {
 
     /// Seconds since the run began.
     pub(super) fn seconds(&self) -> f64 {
-        self.begun.elapsed().as_secs_f64()
+        self.start.elapsed().as_secs_f64()
     }
 
     fn write(&self, inner: &mut Inner, text: &str) {
@@ -56,7 +57,7 @@ impl Trace {
     }
 
     /// Adds a line.
-    pub(super) fn say(&self, text: &str) {
+    pub(super) fn log(&self, text: &str) {
         self.write(&mut self.lock(), text);
     }
 
@@ -81,7 +82,7 @@ impl Trace {
         if inner.findings.len() < CONTROL_FINDINGS_MAX {
             inner.findings.push(text);
         } else {
-            inner.more += 1;
+            inner.omitted_findings += 1;
         }
     }
 
@@ -90,10 +91,14 @@ impl Trace {
         self.lock().faults.clone()
     }
 
-    /// The first findings, and the number of the others.
-    pub(super) fn findings(&self) -> (Vec<String>, usize) {
-        let inner = self.lock();
-        (inner.findings.clone(), inner.more)
+    /// The first findings.
+    pub(super) fn findings(&self) -> Vec<String> {
+        self.lock().findings.clone()
+    }
+
+    /// The number of the other findings.
+    pub(super) fn omitted_findings(&self) -> usize {
+        self.lock().omitted_findings
     }
 }
 
@@ -109,9 +114,10 @@ mod tests {
         trace.fault("kill-store", "n2");
         trace.effect("kill-store", "n2 was down");
         assert_eq!(trace.faults(), BTreeMap::from([("kill-store", Tally { rounds: 2, effects: 1 })]));
-        (0..CONTROL_FINDINGS_MAX + 3).for_each(|n| trace.finding(n.to_string()));
-        let (findings, more) = trace.findings();
-        assert_eq!((findings.len(), more), (CONTROL_FINDINGS_MAX, 3));
+        for number in 0..CONTROL_FINDINGS_MAX + 3 {
+            trace.finding(number.to_string());
+        }
+        assert_eq!((trace.findings().len(), trace.omitted_findings()), (CONTROL_FINDINGS_MAX, 3));
         let text = std::fs::read_to_string(home.path().join(TRACE)).expect("is there");
         assert_eq!(text.lines().count(), 3 + CONTROL_FINDINGS_MAX + 3);
         assert!(text.contains("kill-store: n2 was down"), "{text}");

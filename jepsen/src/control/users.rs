@@ -1,11 +1,11 @@
-//! Users: they create, scale, roll out, pause and delete Deployments, delete pods and nodes, and cordon nodes.
+//! Users who create, scale, roll out, pause and delete Deployments, delete pods and nodes, and cordon nodes.
 //!
 //! A request without a response may take effect much later. So no name is used twice, and each change adds an
-//! annotation of its own, which must be there in the end if the change was acknowledged.
+//! annotation of its own. If the change was acknowledged, that annotation must be there in the end.
 
 use super::api::{Api, Outcome};
 use super::plane::NODE_CPU;
-use super::record::Record;
+use super::recorder::Recorder;
 use crate::limits::{
     CORDONED_MAX, DEPLOYMENTS_PER_USER_MAX, NODES_PER_DELETION, NODES_PER_URGENT, REPLICAS_MAX, URGENT_USERS_MAX,
 };
@@ -18,182 +18,248 @@ use mechi_controller::types::workload::Deployment;
 use mechi_harness::rng::Rng;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tokio::sync::watch;
 
 const NAMESPACE: &str = "default";
 const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
 
-/// A Deployment whose pods fit on no node. They must stay pending, with a reason.
+/// The name of a Deployment whose pods fit on no node. They must stay pending, with a reason.
 pub(super) const GIANT: &str = "giant";
 
-/// The priority of pods that need a whole node and preempt others.
-const URGENT_PRIORITY: i32 = 1_000;
+/// A user keeps each Deployment in a slot. The first users have this one for urgent pods, after the ordinary ones.
+const URGENT_SLOT: usize = DEPLOYMENTS_PER_USER_MAX;
 
-/// A Deployment that a user has asked for.
-#[derive(Default)]
-struct Own {
-    name: String,
-    /// Known once a response has shown it.
-    uid: Option<String>,
-    /// The annotations of acknowledged changes.
-    changes: Vec<String>,
-    /// Whether its deletion was requested; that is repeated until it is acknowledged.
-    is_leaving: bool,
+/// What each pod of a Deployment asks for.
+#[derive(Clone, Copy)]
+struct PodSize {
+    cpu: &'static str,
+    priority: i32,
 }
 
-/// One user.
+const ORDINARY_POD: PodSize = PodSize { cpu: "100m", priority: 0 };
+/// It needs a whole node, and preempts the pods there.
+const URGENT_POD: PodSize = PodSize { cpu: NODE_CPU, priority: 1_000 };
+const GIANT_POD: PodSize = PodSize { cpu: "1000", priority: 0 };
+
+/// What a user knows of a Deployment that it has asked for.
+#[derive(Default)]
+struct Requested {
+    name: String,
+    /// It is known once a response has shown it.
+    uid: Option<String>,
+    /// The annotations of the acknowledged changes.
+    changes: Vec<String>,
+    /// Whether the user has requested its deletion. It repeats that until it is acknowledged.
+    is_being_deleted: bool,
+}
+
+impl Requested {
+    fn path(&self) -> String {
+        format!("{DEPLOYMENTS}/{}", self.name)
+    }
+}
+
 pub(super) struct User<'a> {
     number: usize,
     api: &'a Api,
-    record: &'a Record,
+    recorder: &'a Recorder,
     rng: Rng,
-    nodes: u64,
-    /// Numbers its names and annotations.
+    node_count: u64,
+    /// Counts its actions, and so numbers its names and annotations.
     serial: u64,
-    /// Its Deployments by slot. The slot after the ordinary ones has urgent pods.
-    own: BTreeMap<usize, Own>,
-    /// Those whose deletion was acknowledged.
-    deleted: Vec<Own>,
-}
-
-/// Creates the Deployment that fits on no node.
-pub(super) async fn prepare(api: &Api) -> Result<()> {
-    let created = api.send("POST", DEPLOYMENTS, deployment(GIANT, 2, ("1000", 0), "RollingUpdate")).await;
-    created.done().map(drop).context("the Deployment that fits on no node is not created")
-}
-
-fn deployment(name: &str, replicas: u64, (cpu, priority): (&str, i32), strategy: &str) -> Value {
-    // With the default of five minutes, no fault would last until an eviction.
-    let tolerations = [NOT_READY, UNREACHABLE]
-        .map(|key| json!({"key": key, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 30}));
-    let container = json!({"name": "app", "image": "app", "resources": {"requests": {"cpu": cpu, "memory": "64Mi"}}});
-    let pod = json!({"priority": priority, "tolerations": tolerations, "containers": [container]});
-    let spec = json!({
-        "replicas": replicas, "selector": {"matchLabels": {"app": name}}, "strategy": {"type": strategy},
-        "template": {"metadata": {"labels": {"app": name}}, "spec": pod},
-    });
-    json!({"metadata": {"name": name}, "spec": spec})
-}
-
-fn cordoned(cache: &Cache) -> Vec<String> {
-    cache.all::<Node>().filter(|node| node.spec.unschedulable).map(|node| node.metadata.name.clone()).collect()
-}
-
-async fn set_cordoned(api: &Api, node: &str, is_cordoned: bool) {
-    api.send("PATCH", &format!("/api/v1/nodes/{node}"), json!({"spec": {"unschedulable": is_cordoned}})).await;
-}
-
-/// Uncordons all nodes and resumes all rollouts, so that the desired state can be reached.
-pub(super) async fn release(api: &Api, record: &Record) {
-    for node in record.with(cordoned) {
-        set_cordoned(api, &node, false).await;
-    }
-    let paused = |cache: &Cache| -> Vec<String> {
-        cache.all::<Deployment>().filter(|one| one.spec.paused).map(|one| one.metadata.name.clone()).collect()
-    };
-    for name in record.with(paused) {
-        api.send("PATCH", &format!("{DEPLOYMENTS}/{name}"), json!({"spec": {"paused": false}})).await;
-    }
+    by_slot: BTreeMap<usize, Requested>,
+    /// The Deployments whose deletion was acknowledged.
+    deleted: Vec<Requested>,
 }
 
 impl<'a> User<'a> {
-    /// A user that has sent nothing yet; `nodes` is the number of fake nodes.
-    pub(super) fn new(number: usize, api: &'a Api, record: &'a Record, nodes: u32, seed: u64) -> Self {
-        let rng = Rng::new(seed ^ (number as u64 + 1) << 24);
-        Self { number, api, record, rng, nodes: nodes.into(), serial: 0, own: BTreeMap::new(), deleted: Vec::new() }
+    pub(super) fn new(number: usize, api: &'a Api, recorder: &'a Recorder, node_count: u32, seed: u64) -> Self {
+        Self {
+            number,
+            api,
+            recorder,
+            rng: Rng::new(seed ^ ((number as u64 + 1) << 24)),
+            node_count: node_count.into(),
+            serial: 0,
+            by_slot: BTreeMap::new(),
+            deleted: Vec::new(),
+        }
     }
 
-    /// Sends requests until `stop` is true.
-    pub(super) async fn run(&mut self, stop: watch::Receiver<bool>) {
-        while !*stop.borrow() {
+    /// Sends requests until `stop` is set.
+    pub(super) async fn run(&mut self, stop: &AtomicBool) {
+        while !stop.load(Ordering::Relaxed) {
             self.serial += 1;
             match self.rng.below(100) {
-                0..70 => self.manage().await,
+                0..70 => self.manage_deployment().await,
                 70..88 => self.delete_pod().await,
-                88..97 => self.cordon().await,
+                88..97 => self.cordon_or_uncordon().await,
                 _ => self.delete_node().await,
             }
             tokio::time::sleep(Duration::from_millis(100 + self.rng.below(500))).await;
         }
     }
 
-    /// The acknowledged requests whose effect the store lacks.
-    pub(super) fn lost(&self, cache: &Cache) -> Vec<String> {
-        let find = |own: &Own| {
-            let found = cache.get::<Deployment>(NAMESPACE, &own.name);
-            found.filter(|found| Some(&found.metadata.uid) == own.uid.as_ref())
+    /// Describes the acknowledged requests whose effect the store lacks.
+    pub(super) fn lost_requests(&self, cache: &Cache) -> Vec<String> {
+        let find = |requested: &Requested| {
+            let stored = cache.get::<Deployment>(NAMESPACE, &requested.name)?;
+            if Some(&stored.metadata.uid) == requested.uid.as_ref() { Some(stored) } else { None }
         };
-        let back = self.deleted.iter().filter(|own| find(own).is_some());
-        let mut lost: Vec<String> = back.map(|own| format!("the deletion of {}", own.name)).collect();
-        for own in self.own.values().filter(|own| own.uid.is_some() && !own.is_leaving) {
-            let Some(found) = find(own) else {
-                lost.push(format!("the creation of {}", own.name));
+
+        let mut lost = Vec::new();
+        for requested in &self.deleted {
+            if find(requested).is_some() {
+                lost.push(format!("the deletion of {}", requested.name));
+            }
+        }
+
+        let must_exist =
+            self.by_slot.values().filter(|requested| requested.uid.is_some() && !requested.is_being_deleted);
+        for requested in must_exist {
+            let Some(stored) = find(requested) else {
+                lost.push(format!("the creation of {}", requested.name));
                 continue;
             };
-            let missing = own.changes.iter().filter(|change| !found.metadata.annotations.contains_key(*change));
-            lost.extend(missing.map(|change| format!("{change} of {}", own.name)));
+            for change in &requested.changes {
+                if !stored.metadata.annotations.contains_key(change) {
+                    lost.push(format!("{change} of {}", requested.name));
+                }
+            }
         }
         lost
     }
 
-    /// Creates, changes or deletes the Deployment of one slot.
-    async fn manage(&mut self) {
-        let slots = DEPLOYMENTS_PER_USER_MAX + usize::from(self.number < URGENT_USERS_MAX);
-        let slot = self.rng.below(slots as u64) as usize;
-        let is_urgent = slot == DEPLOYMENTS_PER_USER_MAX;
-        // All pods must fit in the end.
-        let replicas = self.rng.below(if is_urgent { self.nodes / NODES_PER_URGENT } else { REPLICAS_MAX } + 1);
-        let (name, change) = (format!("u{}-{}", self.number, self.serial), format!("change-{}", self.serial));
-        let own = self.own.entry(slot).or_insert_with(|| Own { name, ..Own::default() });
-        let (path, choice) = (format!("{DEPLOYMENTS}/{}", own.name), self.rng.below(100));
-        if own.uid.is_none() {
-            let needs = if is_urgent { (NODE_CPU, URGENT_PRIORITY) } else { ("100m", 0) };
-            let new = deployment(&own.name, replicas, needs, if slot == 0 { "Recreate" } else { "RollingUpdate" });
-            let created = match self.api.send("POST", DEPLOYMENTS, new).await {
-                Outcome::Refused(409) => self.api.send("GET", &path, Value::Null).await,
-                outcome => outcome,
-            };
-            own.uid = created.done().and_then(|object| Some(object["metadata"]["uid"].as_str()?.to_owned()));
-        } else if own.is_leaving || choice < 12 {
-            own.is_leaving = true;
-            if matches!(self.api.send("DELETE", &path, Value::Null).await, Outcome::Done(_) | Outcome::Refused(404)) {
-                self.deleted.extend(self.own.remove(&slot));
+    /// Creates, changes or deletes the Deployment in a random slot.
+    async fn manage_deployment(&mut self) {
+        let slot_count = DEPLOYMENTS_PER_USER_MAX + usize::from(self.number < URGENT_USERS_MAX);
+        let slot = self.rng.below(slot_count as u64) as usize;
+        // All pods must fit in the end, and an urgent one takes a whole node.
+        let most_replicas = if slot == URGENT_SLOT { self.node_count / NODES_PER_URGENT } else { REPLICAS_MAX };
+        let replicas = self.rng.below(most_replicas + 1);
+        let roll = self.rng.below(100);
+
+        let new_name = format!("u{}-{}", self.number, self.serial);
+        let mut requested = self.by_slot.remove(&slot).unwrap_or(Requested { name: new_name, ..Requested::default() });
+
+        if requested.uid.is_none() {
+            requested.uid = self.create(&requested, slot, replicas).await;
+        } else if requested.is_being_deleted || roll < 12 {
+            requested.is_being_deleted = true;
+            if let Outcome::Done(_) | Outcome::Refused(404) = self.api.delete(&requested.path()).await {
+                self.deleted.push(requested);
+                return;
             }
         } else {
-            let spec = match choice {
-                ..58 => json!({"replicas": replicas}),
-                58..85 => json!({"template": {"metadata": {"annotations": {"version": change}}}}),
-                _ => json!({"paused": self.rng.chance(50)}),
-            };
-            let patch = json!({"metadata": {"annotations": {&change: ""}}, "spec": spec});
-            own.changes.extend(self.api.send("PATCH", &path, patch).await.done().map(|_| change));
+            self.change(&mut requested, roll, replicas).await;
+        }
+        self.by_slot.insert(slot, requested);
+    }
+
+    /// Creates a Deployment, and returns its uid if that is known to have succeeded.
+    async fn create(&self, requested: &Requested, slot: usize, replicas: u64) -> Option<String> {
+        let size = if slot == URGENT_SLOT { URGENT_POD } else { ORDINARY_POD };
+        let strategy = if slot == 0 { "Recreate" } else { "RollingUpdate" };
+
+        let outcome = match self.api.post(DEPLOYMENTS, deployment(&requested.name, replicas, size, strategy)).await {
+            // An earlier attempt without a response has created it.
+            Outcome::Refused(409) => self.api.get(&requested.path()).await,
+            outcome => outcome,
+        };
+        outcome.done()?["metadata"]["uid"].as_str().map(str::to_owned)
+    }
+
+    /// Scales a Deployment, rolls out a new version, or pauses or resumes it, by a `roll` below 100.
+    async fn change(&mut self, requested: &mut Requested, roll: u64, replicas: u64) {
+        let change = format!("change-{}", self.serial);
+        let spec = match roll {
+            ..58 => json!({"replicas": replicas}),
+            58..85 => json!({"template": {"metadata": {"annotations": {"version": change}}}}),
+            _ => json!({"paused": self.rng.chance(50)}),
+        };
+
+        let patch = json!({"metadata": {"annotations": {&change: ""}}, "spec": spec});
+        if let Outcome::Done(_) = self.api.patch(&requested.path(), patch).await {
+            requested.changes.push(change);
         }
     }
 
     async fn delete_pod(&mut self) {
-        let pods: Vec<String> = self.record.with(|cache| {
+        let names: Vec<String> = self.recorder.with_cache(|cache| {
             let active = cache.in_namespace::<Pod>(NAMESPACE).filter(|pod| pod.is_active());
-            active.map(|pod| format!("/api/v1/namespaces/{NAMESPACE}/pods/{}", pod.metadata.name)).collect()
+            active.map(|pod| pod.metadata.name.clone()).collect()
         });
-        if !pods.is_empty() {
-            self.api.send("DELETE", self.rng.pick(&pods).as_str(), Value::Null).await;
+        if names.is_empty() {
+            return;
         }
+
+        let name = self.rng.pick(&names);
+        self.api.delete(&format!("/api/v1/namespaces/{NAMESPACE}/pods/{name}")).await;
     }
 
-    async fn cordon(&mut self) {
-        match &self.record.with(cordoned)[..] {
-            [first, ..] if self.rng.chance(30) => set_cordoned(self.api, first, false).await,
-            all if all.len() < CORDONED_MAX => {
-                set_cordoned(self.api, &format!("node-{}", self.rng.below(self.nodes)), true).await;
-            }
-            _ => {}
+    async fn cordon_or_uncordon(&mut self) {
+        let cordoned = self.recorder.with_cache(cordoned_nodes);
+        if !cordoned.is_empty() && self.rng.chance(30) {
+            set_cordoned(self.api, &cordoned[0], false).await;
+        } else if cordoned.len() < CORDONED_MAX {
+            let node = format!("node-{}", self.rng.below(self.node_count));
+            set_cordoned(self.api, &node, true).await;
         }
     }
 
     /// Deletes one of the first few nodes, so that the others suffice for all pods.
     async fn delete_node(&mut self) {
-        let path = format!("/api/v1/nodes/node-{}", self.rng.below(self.nodes / NODES_PER_DELETION));
-        self.api.send("DELETE", &path, Value::Null).await;
+        let number = self.rng.below(self.node_count / NODES_PER_DELETION);
+        self.api.delete(&format!("/api/v1/nodes/node-{number}")).await;
     }
+}
+
+/// Creates the Deployment [`GIANT`].
+pub(super) async fn create_giant(api: &Api) -> Result<()> {
+    let outcome = api.post(DEPLOYMENTS, deployment(GIANT, 2, GIANT_POD, "RollingUpdate")).await;
+    outcome.done().context("the Deployment that fits on no node is not created")?;
+    Ok(())
+}
+
+/// Uncordons all nodes and resumes all rollouts, so that the desired state can be reached.
+pub(super) async fn remove_obstacles(api: &Api, recorder: &Recorder) {
+    for node in recorder.with_cache(cordoned_nodes) {
+        set_cordoned(api, &node, false).await;
+    }
+    for name in recorder.with_cache(paused_deployments) {
+        api.patch(&format!("{DEPLOYMENTS}/{name}"), json!({"spec": {"paused": false}})).await;
+    }
+}
+
+fn deployment(name: &str, replicas: u64, size: PodSize, strategy: &str) -> Value {
+    // With the default of five minutes, no fault would last until an eviction.
+    let tolerations = [NOT_READY, UNREACHABLE]
+        .map(|key| json!({"key": key, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 30}));
+    let resources = json!({"requests": {"cpu": size.cpu, "memory": "64Mi"}});
+    let container = json!({"name": "app", "image": "app", "resources": resources});
+    let pod = json!({"priority": size.priority, "tolerations": tolerations, "containers": [container]});
+
+    json!({
+        "metadata": {"name": name},
+        "spec": {
+            "replicas": replicas,
+            "selector": {"matchLabels": {"app": name}},
+            "strategy": {"type": strategy},
+            "template": {"metadata": {"labels": {"app": name}}, "spec": pod},
+        },
+    })
+}
+
+fn cordoned_nodes(cache: &Cache) -> Vec<String> {
+    cache.all::<Node>().filter(|node| node.spec.unschedulable).map(|node| node.metadata.name.clone()).collect()
+}
+
+fn paused_deployments(cache: &Cache) -> Vec<String> {
+    let paused = cache.all::<Deployment>().filter(|deployment| deployment.spec.paused);
+    paused.map(|deployment| deployment.metadata.name.clone()).collect()
+}
+
+async fn set_cordoned(api: &Api, node: &str, is_cordoned: bool) {
+    api.patch(&format!("/api/v1/nodes/{node}"), json!({"spec": {"unschedulable": is_cordoned}})).await;
 }

@@ -1,85 +1,93 @@
-//! Clients that list, watch, resume and relist like the control plane's caches, each through one member and its proxy. Their
-//! events are compared with the history (S9).
+//! Clients that list, watch, resume and list again, as the control plane's caches do.
+//!
+//! Each one uses one member. The recorder compares all that it receives with the history (S9).
 
-use super::record::Record;
+use super::recorder::Recorder;
 use super::trace::Trace;
 use crate::limits::FOLLOW_RETRY;
 use mechi_controller::audit::Finding;
-use mechi_controller::audit::watch::Watcher as Seen;
+use mechi_controller::audit::watch::Watcher as WatcherState;
 use mechi_controller::keys::{ROOT, prefix_end};
 use mechi_controller::kv::{Error, Etcd, Kv as _, Range, Revision, Watch as _};
 use mechi_controller::limits::LIST_PAGE;
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// One watcher.
 pub(super) struct Watcher {
     /// Its name in findings.
-    pub(super) name: String,
+    name: String,
     /// A client of its member.
-    pub(super) kv: Etcd,
-    /// The history.
-    pub(super) record: Arc<Record>,
-    /// Where findings go.
-    pub(super) trace: Arc<Trace>,
-    /// Number of lists: the first one, and one after each compaction.
-    pub(super) lists: Arc<AtomicU64>,
+    store: Etcd,
+    recorder: Arc<Recorder>,
+    trace: Arc<Trace>,
+    /// What the recorder's checks remember of its responses.
+    state: WatcherState,
+    /// It has all changes up to this revision.
+    position: Revision,
 }
 
 impl Watcher {
-    /// Lists and watches; never returns.
-    pub(super) async fn run(self) {
-        let mut seen = Seen::default();
+    pub(super) fn new(name: String, store: Etcd, recorder: Arc<Recorder>, trace: Arc<Trace>) -> Self {
+        Self { name, store, recorder, trace, state: WatcherState::default(), position: 0 }
+    }
+
+    /// Lists and watches, and counts its `lists`. It never returns.
+    pub(super) async fn run(mut self, lists: Arc<AtomicU64>) {
         loop {
-            let at = self.list(&mut seen).await;
-            self.watch(&mut seen, at).await;
+            self.list(&lists).await;
+            self.watch_until_compacted().await;
         }
     }
 
-    /// Lists everything once.
-    pub(super) async fn list(&self, seen: &mut Seen) -> Revision {
-        'relist: loop {
-            seen.relists();
-            self.lists.fetch_add(1, Ordering::Relaxed);
-            let mut range = Range { key: ROOT.into(), end: prefix_end(ROOT).into(), limit: LIST_PAGE, revision: 0 };
-            loop {
-                match self.kv.range(range.clone()).await {
-                    Ok(page) => {
-                        if range.revision == 0 {
-                            range.revision = page.revision;
-                        }
-                        if let Some(last) = page.items.last() {
-                            range.key = [&last.key[..], &[0]].concat().into();
-                        }
-                        self.record.reached(range.revision).await;
-                        self.report(self.record.listed(seen, &page));
-                        if !page.more {
-                            return range.revision;
-                        }
-                    }
-                    Err(Error::Compacted(_)) => continue 'relist,
-                    Err(_) => tokio::time::sleep(FOLLOW_RETRY).await,
-                }
+    /// Lists all keys of the control plane, and counts each attempt in `lists`.
+    pub(super) async fn list(&mut self, lists: &AtomicU64) {
+        loop {
+            lists.fetch_add(1, Ordering::Relaxed);
+            if let Some(revision) = self.try_list().await {
+                self.position = revision;
+                return;
             }
         }
     }
 
-    /// Watches until the next revision is compacted.
-    async fn watch(&self, seen: &mut Seen, mut at: Revision) {
+    /// Reads all pages at the revision of the first, and returns that. Returns `None` if it is compacted meanwhile.
+    async fn try_list(&mut self) -> Option<Revision> {
+        self.state.relists();
+        let mut range = Range { key: ROOT.into(), end: prefix_end(ROOT).into(), limit: LIST_PAGE, revision: 0 };
+
         loop {
-            let error = match self.kv.watch(ROOT.into(), prefix_end(ROOT).into(), at + 1).await {
-                Ok(mut watch) => loop {
-                    match watch.next().await {
-                        Ok(batch) => {
-                            self.record.reached(batch.through).await;
-                            self.report(self.record.heard(seen, at + 1, &batch));
-                            at = at.max(batch.through);
-                        }
-                        Err(error) => break error,
-                    }
-                },
-                Err(error) => error,
+            let page = match self.store.range(range.clone()).await {
+                Ok(page) => page,
+                Err(Error::Compacted(_)) => return None,
+                Err(_) => {
+                    tokio::time::sleep(FOLLOW_RETRY).await;
+                    continue;
+                }
             };
+            if range.revision == 0 {
+                range.revision = page.revision;
+            }
+
+            self.recorder.wait_for(range.revision).await;
+            if let Some(finding) = self.recorder.check_page(&mut self.state, &page) {
+                self.report(&finding);
+            }
+
+            if !page.more {
+                return Some(range.revision);
+            }
+            if let Some(last) = page.items.last() {
+                // The next page starts at the smallest key after the last one.
+                range.key = [&last.key[..], &[0]].concat().into();
+            }
+        }
+    }
+
+    /// Watches from its position on, and resumes after each failure, until the next revision is compacted.
+    async fn watch_until_compacted(&mut self) {
+        loop {
+            let Err(error) = self.watch_until_failure().await;
             if matches!(error, Error::Compacted(_)) {
                 return;
             }
@@ -87,9 +95,20 @@ impl Watcher {
         }
     }
 
-    fn report(&self, finding: Option<Finding>) {
-        if let Some(finding) = finding {
-            self.trace.finding(format!("{finding} (seen by {})", self.name));
+    async fn watch_until_failure(&mut self) -> Result<Infallible, Error> {
+        let mut watch = self.store.watch(ROOT.into(), prefix_end(ROOT).into(), self.position + 1).await?;
+        loop {
+            let batch = watch.next().await?;
+            self.recorder.wait_for(batch.through).await;
+
+            if let Some(finding) = self.recorder.check_batch(&mut self.state, self.position + 1, &batch) {
+                self.report(&finding);
+            }
+            self.position = self.position.max(batch.through);
         }
+    }
+
+    fn report(&self, finding: &Finding) {
+        self.trace.finding(format!("{finding} (seen by {})", self.name));
     }
 }

@@ -1,72 +1,113 @@
-//! An operator's actions at a high rate: compaction, transfer of leadership, defragmentation.
+//! An operator's actions at a high rate: compactions, transfers of leadership, and defragmentations.
 
 use super::context::Context;
-use crate::client::{Client, Outcome};
+use crate::client::{Client, threads};
 use anyhow::Result;
 use mechi_checker::edn::Edn;
-use mechi_checker::history::store::Request;
+use mechi_checker::history::store::revision;
 use mechi_harness::cluster::Cluster;
 use mechi_harness::rng::Rng;
 use mechi_proto::etcdserverpb as pb;
 use std::time::Duration;
 
-/// The thread of these requests in the histories; no workload has it. Compactions belong there, since later reads depend on
-/// them.
-const THREAD: u64 = 30;
+/// A compaction keeps fewer revisions than this.
+const KEPT_REVISIONS: u64 = 300;
 
-/// The largest number of revisions that a compaction keeps.
-const KEPT_MAX: u64 = 300;
+const DEFRAGMENT_TIMEOUT: Duration = Duration::from_millis(800);
 
-/// How long a defragmentation may take.
-const DEFRAGMENT_MAX: Duration = Duration::from_millis(800);
+#[derive(Clone, Copy)]
+enum Action {
+    Compact,
+    MoveLeader,
+    Defragment,
+}
 
-/// Some seconds of one of these actions, or of all.
+/// The actions of one storm.
+#[derive(Clone, Copy)]
+enum Storm {
+    Compactions,
+    LeaderMoves,
+    Mixed,
+}
+
+impl Storm {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Compactions => "compact",
+            Self::LeaderMoves => "move-leader",
+            Self::Mixed => "all",
+        }
+    }
+
+    fn next_action(self, rng: &mut Rng) -> Action {
+        let any = *rng.pick(&[Action::Compact, Action::MoveLeader, Action::Defragment]);
+        match self {
+            Self::Compactions => Action::Compact,
+            Self::LeaderMoves => Action::MoveLeader,
+            Self::Mixed => any,
+        }
+    }
+}
+
+/// Repeats one of the actions, or all of them, for a few seconds.
 pub(super) async fn storm(ctx: &mut Context<'_>) -> Result<()> {
-    let (cluster, what) = (ctx.cluster, *ctx.rng.pick(&["compact", "move-leader", "all"]));
-    let mut client = Client::new(THREAD, &cluster.addresses(), None, ctx.recorder, ctx.rng.next_u64())?;
-    ctx.begin("admin", Edn::keyword(what));
-    let (mut compacted, mut moved) = (0, 0);
+    let cluster = ctx.cluster;
+    let storm = *ctx.rng.pick(&[Storm::Compactions, Storm::LeaderMoves, Storm::Mixed]);
+    // Later reads depend on the compactions, so these go through a client, which records them in the history.
+    let mut client = Client::new(threads::ADMIN, &cluster.addresses(), None, ctx.recorder, ctx.rng.next_u64())?;
+    ctx.record("admin", Edn::keyword(storm.name()));
+
+    let mut has_compacted = false;
+    let mut leader_moves = 0;
     for _ in 0..5 + ctx.rng.below(15) {
         if ctx.is_over() {
             break;
         }
-        match (what, ctx.rng.below(3)) {
-            ("compact", _) | ("all", 0) => {
-                let n = ctx.rng.below(cluster.len() as u64) as usize;
-                let Ok(status) = cluster.status(n).await else { continue };
-                let now = status.header.as_ref().map_or(0, |header| header.revision);
-                let revision = now - ctx.rng.below(KEPT_MAX) as i64;
-                if revision > 0 {
-                    let physical = ctx.rng.chance(30);
-                    let asked = client.ask(Request::Compaction(pb::CompactionRequest { revision, physical })).await;
-                    compacted += u32::from(matches!(asked, Outcome::Ok(_)));
-                }
+        match storm.next_action(&mut ctx.rng) {
+            Action::Compact => {
+                let Ok(status) = cluster.status(ctx.random_member()).await else { continue };
+                has_compacted |= compact(&mut client, revision(&status.header), &mut ctx.rng).await;
             }
-            ("move-leader", _) | ("all", 1) => moved += u32::from(move_leader(cluster, &mut ctx.rng).await.is_some()),
-            _ => {
-                let n = ctx.rng.below(cluster.len() as u64) as usize;
-                if let Ok(mut client) = cluster.connect(n).await {
-                    // Its answer does not matter: the members' hashes are compared at the end.
-                    let asked = client.maintenance.defragment(pb::DefragmentRequest {});
-                    let _ = tokio::time::timeout(DEFRAGMENT_MAX, asked).await;
-                }
-            }
+            Action::MoveLeader => leader_moves += u32::from(move_leader(cluster, &mut ctx.rng).await),
+            Action::Defragment => defragment(cluster, ctx.random_member()).await,
         }
-        ctx.hold(50..300).await;
+        ctx.sleep(50..300).await;
     }
-    ctx.healed("admin");
-    (0..compacted.min(1)).for_each(|_| ctx.effect("a compaction succeeded"));
-    (0..moved.min(2)).for_each(|_| ctx.effect("the leader changed"));
-    ctx.hold(100..500).await;
+    ctx.record_healed("admin");
+
+    // One storm counts for at most three effects, so that a run needs several.
+    if has_compacted {
+        ctx.record_effect("a compaction succeeded");
+    }
+    for _ in 0..leader_moves.min(2) {
+        ctx.record_effect("the leader changed");
+    }
+
+    ctx.sleep(100..500).await;
     Ok(())
 }
 
-/// Lets the leader hand over to another member; `None` if it did not.
-pub(crate) async fn move_leader(cluster: &Cluster, rng: &mut Rng) -> Option<()> {
-    let leader = cluster.leader_now().await?;
-    let others: Vec<usize> = (0..cluster.len()).filter(|n| *n != leader).collect();
-    if others.is_empty() {
-        return None;
+/// Compacts shortly before the newest revision, and returns whether that succeeded.
+async fn compact(client: &mut Client, newest_revision: i64, rng: &mut Rng) -> bool {
+    let revision = newest_revision - rng.below(KEPT_REVISIONS) as i64;
+    if revision <= 0 {
+        return false;
     }
-    cluster.move_leader(*rng.pick(&others)).await.ok()
+    client.compact(revision, rng.chance(30)).await.is_ok()
+}
+
+/// Asks the leader to hand over to a random other member, and returns whether it did.
+pub(crate) async fn move_leader(cluster: &Cluster, rng: &mut Rng) -> bool {
+    let Some(leader) = cluster.leader_now().await else { return false };
+    let followers: Vec<usize> = (0..cluster.len()).filter(|member| *member != leader).collect();
+    if followers.is_empty() {
+        return false;
+    }
+    cluster.move_leader(*rng.pick(&followers)).await.is_ok()
+}
+
+/// Defragments a member. The response does not matter, since the members' hashes are compared at the end.
+async fn defragment(cluster: &Cluster, member: usize) {
+    let Ok(mut client) = cluster.connect(member).await else { return };
+    let _ = tokio::time::timeout(DEFRAGMENT_TIMEOUT, client.maintenance.defragment(pb::DefragmentRequest {})).await;
 }

@@ -10,33 +10,17 @@ use std::path::Path;
 
 const PAGE_BYTES: u64 = 4096;
 
-/// How a file is damaged.
+/// How a file is damaged. `at` and `from` are offsets in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Damage {
-    /// One bit is flipped.
-    Bit {
-        /// Where.
-        at: u64,
-        /// Which of the eight.
-        bit: u8,
-    },
+    /// One of the eight bits of a byte is flipped.
+    Bit { at: u64, bit: u8 },
     /// A page is zeroed.
-    Zeros {
-        /// Where.
-        at: u64,
-    },
+    Zeros { at: u64 },
     /// A page has the content of another page, as after a misdirected write.
-    Stale {
-        /// Where.
-        at: u64,
-        /// The other page.
-        from: u64,
-    },
+    Stale { at: u64, from: u64 },
     /// The file is truncated.
-    Cut {
-        /// Where.
-        at: u64,
-    },
+    Cut { at: u64 },
 }
 
 impl fmt::Display for Damage {
@@ -62,57 +46,67 @@ impl Damage {
         }
     }
 
-    /// Damages the file; returns whether any byte has changed.
+    /// Damages the file, and returns whether any byte has changed.
     pub(super) fn apply(self, path: &Path) -> Result<bool> {
         let file = File::options().read(true).write(true).open(path).with_context(|| format!("{}", path.display()))?;
-        let bytes = file.metadata()?.len();
-        let page = |at: u64| -> Result<Vec<u8>> {
-            let mut page = vec![0; bytes.saturating_sub(at).min(PAGE_BYTES) as usize];
-            file.read_exact_at(&mut page, at)?;
-            Ok(page)
-        };
-        let (at, old, new) = match self {
-            Self::Bit { at, bit } => {
-                let old = page(at)?;
-                let mut new = old.clone();
-                if let Some(byte) = new.first_mut() {
+        match self {
+            Self::Bit { at, bit } => change_page(&file, at, |page| {
+                if let Some(byte) = page.first_mut() {
                     *byte ^= 1 << bit;
                 }
-                (at, old, new)
-            }
-            Self::Zeros { at } => {
-                let old = page(at)?;
-                (at, old.clone(), vec![0; old.len()])
-            }
+            }),
+            Self::Zeros { at } => change_page(&file, at, |page| page.fill(0)),
             Self::Stale { at, from } => {
-                let (old, mut new) = (page(at)?, page(from)?);
-                new.resize(old.len(), 0);
-                (at, old, new)
+                let mut other = read_page(&file, from)?;
+                change_page(&file, at, |page| {
+                    other.resize(page.len(), 0);
+                    page.copy_from_slice(&other);
+                })
             }
             Self::Cut { at } => {
+                let length = file.metadata()?.len();
                 file.set_len(at)?;
-                return Ok(at < bytes);
+                Ok(at < length)
             }
-        };
-        file.write_all_at(&new, at)?;
-        Ok(old != new)
+        }
     }
 }
 
-/// Length of a file without the zeros at its end: a log segment is allocated in full.
+/// Rewrites the bytes from `offset` on, at most a page of them. Returns whether they have changed.
+fn change_page(file: &File, offset: u64, change: impl FnOnce(&mut [u8])) -> Result<bool> {
+    let old = read_page(file, offset)?;
+    let mut new = old.clone();
+    change(&mut new);
+
+    file.write_all_at(&new, offset)?;
+    Ok(new != old)
+}
+
+/// Reads the bytes from `offset` on, at most a page of them.
+fn read_page(file: &File, offset: u64) -> Result<Vec<u8>> {
+    let length = file.metadata()?.len().saturating_sub(offset).min(PAGE_BYTES);
+    let mut page = vec![0; length as usize];
+    file.read_exact_at(&mut page, offset)?;
+    Ok(page)
+}
+
+/// The length of a file without the zeros at its end. A segment of the WAL is allocated in full before it is written.
 pub(super) fn used_bytes(path: &Path) -> Result<u64> {
     let file = File::open(path)?;
     let mut end = file.metadata()?.len();
     ensure!(end <= DAMAGED_BYTES_MAX, "{} has {end} bytes", path.display());
-    let mut piece = vec![0; 1 << 20];
+
+    // Search backwards, one buffer at a time.
+    let mut buffer = vec![0; 1 << 20];
     while end > 0 {
-        let from = end.saturating_sub(piece.len() as u64);
-        let piece = &mut piece[..(end - from) as usize];
-        file.read_exact_at(piece, from)?;
-        if let Some(last) = piece.iter().rposition(|byte| *byte != 0) {
-            return Ok(from + last as u64 + 1);
+        let start = end.saturating_sub(buffer.len() as u64);
+        let chunk = &mut buffer[..(end - start) as usize];
+        file.read_exact_at(chunk, start)?;
+
+        if let Some(last) = chunk.iter().rposition(|byte| *byte != 0) {
+            return Ok(start + last as u64 + 1);
         }
-        end = from;
+        end = start;
     }
     Ok(0)
 }
@@ -150,9 +144,11 @@ mod tests {
         let path = home.path().join("file");
         for (length, last) in [(3 << 20, Some(1_500_000)), (100, Some(0)), (100, Some(99)), (100, None), (0, None)] {
             let mut bytes = vec![0_u8; length];
-            last.into_iter().for_each(|last: usize| bytes[last] = 7);
+            if let Some(last) = last {
+                bytes[last] = 7;
+            }
             std::fs::write(&path, &bytes).expect("writes");
-            assert_eq!(used_bytes(&path).expect("reads"), last.map_or(0, |last| last as u64 + 1));
+            assert_eq!(used_bytes(&path).expect("reads"), last.map_or(0, |last: usize| last as u64 + 1));
         }
     }
 

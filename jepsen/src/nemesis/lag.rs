@@ -1,80 +1,97 @@
-//! A follower that was down until the log that it needs is gone: it fetches a snapshot, is killed meanwhile, or falls behind
-//! again.
+//! A follower that is down until the entries that it needs are gone, so that it has to fetch a snapshot.
+//!
+//! Two times out of three, the fault also disturbs the transfer: it kills the follower, or lets it fall behind again.
 
-use super::ballast::burst;
+use super::ballast::write_burst;
 use super::context::Context;
 use crate::limits::CONVERGE_MAX;
 use anyhow::Result;
 use mechi_harness::cluster::{LATE, Outcome};
 use std::time::{Duration, Instant};
 
-/// Delay of each piece, so that the transfer takes long enough to be disturbed.
-const SLOW: Duration = Duration::from_millis(40);
+/// The delay on the links to the follower, which makes the transfer long enough to be disturbed.
+const TRANSFER_DELAY: Duration = Duration::from_millis(40);
 
-/// How long a member may take to begin or end the transfer.
-const FETCH_MAX: Duration = Duration::from_secs(20);
+/// How long a member may take to begin the transfer, and to end it.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// What a member logs when the transfer begins.
+// What a member logs at the steps of a transfer.
 const RECEIVING: &str = "receiving database snapshot";
-
-/// What a member logs when it installs the snapshot.
+const RECEIVED: &str = "received and saved database snapshot";
 const INSTALLED: &str = "the member is stopped and opened again";
 
-/// Lets one follower fall behind, and disturbs its transfer two times of three.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Disturbance {
+    None,
+    Kill,
+    FallBehindAgain,
+}
+
 pub(super) async fn fall_behind(ctx: &mut Context<'_>) -> Result<()> {
-    let (cluster, leader) = (ctx.cluster, ctx.cluster.leader_now().await);
-    let followers: Vec<usize> = (0..cluster.len()).filter(|n| Some(*n) != leader).collect();
-    let n = if followers.is_empty() { 0 } else { *ctx.rng.pick(&followers) };
-    ctx.begin("lag", ctx.each(&[n], "down"));
-    cluster.kill(n)?;
-    let addresses = cluster.addresses();
-    let seed = ctx.rng.next_u64();
-    burst(&addresses, ctx.recorder, seed).await?;
-    let disturb = ctx.rng.below(3);
-    if disturb > 0 {
-        (0..cluster.len()).filter(|other| *other != n).for_each(|from| cluster.link(from, n, |link| link.delay = SLOW));
-    }
-    cluster.spawn_only(n)?;
-    // The leader keeps the log for a member that has not caught up since its last snapshot; that member needs none.
-    if logs(ctx, n, RECEIVING).await {
-        match disturb {
-            0 => {}
-            1 => {
-                cluster.kill(n)?;
-                let is_whole = cluster.members[n].log().contains("received and saved database snapshot");
-                ctx.effect(if is_whole { "killed after a transfer" } else { "killed in a transfer" });
-                cluster.spawn_only(n)?;
-            }
-            _ => {
-                burst(&addresses, ctx.recorder, !seed).await?;
-                ctx.effect("fell behind again in a transfer");
-            }
+    let cluster = ctx.cluster;
+    let leader = cluster.leader_now().await;
+    let followers: Vec<usize> = (0..cluster.len()).filter(|member| Some(*member) != leader).collect();
+    let member = if followers.is_empty() { 0 } else { *ctx.rng.pick(&followers) };
+    ctx.record_members("lag", &[member], "down");
+
+    cluster.kill(member)?;
+    let burst_seed = ctx.rng.next_u64();
+    write_burst(&cluster.addresses(), ctx.recorder, burst_seed).await?;
+
+    let disturbance = *ctx.rng.pick(&[Disturbance::None, Disturbance::Kill, Disturbance::FallBehindAgain]);
+    if disturbance != Disturbance::None {
+        for sender in (0..cluster.len()).filter(|sender| *sender != member) {
+            cluster.link(sender, member, |link| link.delay = TRANSFER_DELAY);
         }
+    }
+    cluster.spawn_only(member)?;
+
+    // There may be no transfer: the leader keeps its log for a member that has not caught up since its last snapshot.
+    if wait_for_log_line(ctx, member, RECEIVING).await {
+        disturb_transfer(ctx, member, disturbance, !burst_seed).await?;
         cluster.heal();
-        if logs(ctx, n, INSTALLED).await {
-            ctx.effect(format!("{} installed a snapshot", cluster.name(n)));
+        if wait_for_log_line(ctx, member, INSTALLED).await {
+            ctx.record_effect(format!("{} installed a snapshot", cluster.name(member)));
         }
     }
     cluster.heal();
-    ctx.healed("lag");
-    // Otherwise the leader would still keep its log in the next round.
-    if !ctx.is_shared && cluster.serves_within(n, CONVERGE_MAX).await == Outcome::Late {
-        cluster.violation(n, &format!("{LATE} did not catch up within {CONVERGE_MAX:?}"));
+    ctx.record_healed("lag");
+
+    // The follower has to catch up now, or the leader would still keep its log in the next round.
+    if !ctx.has_concurrent_faults && cluster.serves_within(member, CONVERGE_MAX).await == Outcome::Late {
+        cluster.violation(member, &format!("{LATE} did not catch up within {CONVERGE_MAX:?}"));
     }
-    ctx.hold(200..1_000).await;
+    ctx.sleep(200..1_000).await;
     Ok(())
 }
 
-/// Waits until member `n` logs `text`, or serves without; returns whether it logged it.
-async fn logs(ctx: &Context<'_>, n: usize, text: &str) -> bool {
-    let deadline = Instant::now() + FETCH_MAX;
-    loop {
-        if ctx.cluster.members[n].log().contains(text) {
-            return true;
+async fn disturb_transfer(ctx: &Context<'_>, member: usize, disturbance: Disturbance, burst_seed: u64) -> Result<()> {
+    let cluster = ctx.cluster;
+    match disturbance {
+        Disturbance::None => {}
+        Disturbance::Kill => {
+            cluster.kill(member)?;
+            let was_complete = ctx.has_logged(member, RECEIVED);
+            ctx.record_effect(if was_complete { "killed after a transfer" } else { "killed in a transfer" });
+            cluster.spawn_only(member)?;
         }
-        if Instant::now() >= deadline || ctx.cluster.serves(n).await {
-            return ctx.cluster.members[n].log().contains(text);
+        Disturbance::FallBehindAgain => {
+            write_burst(&cluster.addresses(), ctx.recorder, burst_seed).await?;
+            ctx.record_effect("fell behind again in a transfer");
+        }
+    }
+    Ok(())
+}
+
+/// Waits until a member logs `text`, or until it serves without that. Returns whether it has logged it.
+async fn wait_for_log_line(ctx: &Context<'_>, member: usize, text: &str) -> bool {
+    let deadline = Instant::now() + TRANSFER_TIMEOUT;
+    while !ctx.has_logged(member, text) {
+        if Instant::now() >= deadline || ctx.cluster.serves(member).await {
+            // The line may have appeared while the member was asked.
+            return ctx.has_logged(member, text);
         }
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
+    true
 }

@@ -1,16 +1,24 @@
-//! Faults: their kinds, how a run injects one after the other, and how everything is healed.
+//! The faults: their kinds, how a run injects one after the other, and how it heals everything at the end.
 //!
-//! In reading order: `context` (what every kind uses), one file for each family of kinds, `swarm` (several kinds at once),
-//! [`ballast`] (large values for kinds that need a long WAL).
+//! Each kind is one function, which takes the same steps: it chooses its targets, records its start, injects the fault,
+//! waits, heals the fault, and lets the cluster recover for a moment. It also records each *effect* that it can
+//! observe, such as a member that was down. A run whose faults had too few effects proves nothing.
+//!
+//! What a fault finds by itself, such as a member that does not start again, is a *violation*. The harness adds it to
+//! that member's log, where the judge finds it.
 
-pub mod ballast;
+mod random;
 mod context;
+pub mod ballast;
 mod process;
-mod network;
+mod partition;
+mod slow_links;
 mod clock;
 mod disk;
+mod data_dir;
 mod damage;
-mod files;
+mod corruption;
+mod data_loss;
 mod lag;
 mod admin;
 mod failpoint;
@@ -18,8 +26,8 @@ mod swarm;
 
 pub(crate) use admin::move_leader;
 pub use context::Schedule;
-pub(crate) use context::sample;
-pub(crate) use network::draw as draw_cut;
+pub(crate) use partition::Partition;
+pub(crate) use random::{random_duration, sample};
 
 use crate::cluster::Needs;
 use crate::recorder::Recorder;
@@ -58,118 +66,116 @@ pub enum Nemesis {
     All,
 }
 
-use Nemesis as N;
-
-/// Logged when sled panics on a damaged store: the place in sled, and that the store is rebuilt.
+/// What a member logs when sled panics on a damaged store: the place in sled, and that the store is rebuilt.
 const SLED_PANICS: [&str; 2] = ["/sled-0", "the database is damaged: engine lost"];
 
-/// Logged after a failed fsync: the error, and why the database is discarded if sled has panicked on it.
+/// What a member logs after a failed fsync: the error, and why the database is discarded if sled has panicked on it.
 const FSYNC_FAILED: [&str; 2] = ["Input/output error", "sled panicked"];
 
 impl Nemesis {
     /// Every kind, in the order of a report.
     pub const ALL: [Self; 20] = [
-        N::None,
-        N::Kill,
-        N::Pause,
-        N::Partition,
-        N::Slow,
-        N::Clock,
-        N::Admin,
-        N::DiskFull,
-        N::DiskSlow,
-        N::FsyncError,
-        N::CorruptWal,
-        N::CorruptSnapshot,
-        N::CorruptStore,
-        N::EngineLost,
-        N::Wipe,
-        N::Replace,
-        N::RestartStorm,
-        N::Lag,
-        N::Failpoint,
-        N::All,
+        Self::None,
+        Self::Kill,
+        Self::Pause,
+        Self::Partition,
+        Self::Slow,
+        Self::Clock,
+        Self::Admin,
+        Self::DiskFull,
+        Self::DiskSlow,
+        Self::FsyncError,
+        Self::CorruptWal,
+        Self::CorruptSnapshot,
+        Self::CorruptStore,
+        Self::EngineLost,
+        Self::Wipe,
+        Self::Replace,
+        Self::RestartStorm,
+        Self::Lag,
+        Self::Failpoint,
+        Self::All,
     ];
 
     /// Its name on a command line and in a report.
     pub fn name(self) -> &'static str {
         match self {
-            N::None => "none",
-            N::Kill => "kill",
-            N::Pause => "pause",
-            N::Partition => "partition",
-            N::Slow => "slow",
-            N::Clock => "clock",
-            N::Admin => "admin",
-            N::DiskFull => "disk-full",
-            N::DiskSlow => "disk-slow",
-            N::FsyncError => "fsync-error",
-            N::CorruptWal => "corrupt-wal",
-            N::CorruptSnapshot => "corrupt-snapshot",
-            N::CorruptStore => "corrupt-store",
-            N::EngineLost => "engine-lost",
-            N::Wipe => "wipe",
-            N::Replace => "replace",
-            N::RestartStorm => "restart-storm",
-            N::Lag => "lag",
-            N::Failpoint => "failpoint",
-            N::All => "all",
+            Self::None => "none",
+            Self::Kill => "kill",
+            Self::Pause => "pause",
+            Self::Partition => "partition",
+            Self::Slow => "slow",
+            Self::Clock => "clock",
+            Self::Admin => "admin",
+            Self::DiskFull => "disk-full",
+            Self::DiskSlow => "disk-slow",
+            Self::FsyncError => "fsync-error",
+            Self::CorruptWal => "corrupt-wal",
+            Self::CorruptSnapshot => "corrupt-snapshot",
+            Self::CorruptStore => "corrupt-store",
+            Self::EngineLost => "engine-lost",
+            Self::Wipe => "wipe",
+            Self::Replace => "replace",
+            Self::RestartStorm => "restart-storm",
+            Self::Lag => "lag",
+            Self::Failpoint => "failpoint",
+            Self::All => "all",
         }
     }
 
     /// What it does, in one line.
     pub fn about(self) -> &'static str {
         match self {
-            N::None => "no fault",
-            N::Kill => "kill -9 or SIGTERM of one member, a minority, all, or the leader",
-            N::Pause => "SIGSTOP of one member, a minority, all, or the leader",
-            N::Partition => {
+            Self::None => "no fault",
+            Self::Kill => "kill -9 or SIGTERM of one member, a minority, all, or the leader",
+            Self::Pause => "SIGSTOP of one member, a minority, all, or the leader",
+            Self::Partition => {
                 "one member alone, halves, a ring, one direction, a bridge, clients only, one link after the other"
             }
-            N::Slow => "delays, lost packets and closed connections, between members and to clients",
-            N::Clock => "the wall clock jumps, oscillates, or runs at another rate",
-            N::Admin => "frequent compactions, transfers of leadership, defragmentations",
-            N::DiskFull => "the disk is full",
-            N::DiskSlow => "each fsync takes 50 ms to 2 s",
-            N::FsyncError => "an fsync fails with EIO",
-            N::CorruptWal => "flipped bits, wrong pages and truncations in a stopped member's log",
-            N::CorruptSnapshot => "the same in its snapshots",
-            N::CorruptStore => "the same in its working store",
-            N::EngineLost => "a stopped member loses its working store",
-            N::Wipe => "a member starts with an empty directory, then gets its own back",
-            N::Replace => "a member, often the leader, loses its machine, and a new one takes its place",
-            N::RestartStorm => "all members are killed every 2 s",
-            N::Lag => "a follower is down until it needs a snapshot; its transfer is disturbed",
-            N::Failpoint => "the server ends or waits at a failpoint",
-            N::All => "a random half of all kinds, two at a time",
+            Self::Slow => "delays, lost packets and closed connections, between members and to clients",
+            Self::Clock => "the wall clock jumps, oscillates, or runs at another rate",
+            Self::Admin => "frequent compactions, transfers of leadership, defragmentations",
+            Self::DiskFull => "the disk is full",
+            Self::DiskSlow => "each fsync takes 50 ms to 2 s",
+            Self::FsyncError => "an fsync fails with EIO",
+            Self::CorruptWal => "flipped bits, wrong pages and truncations in a stopped member's log",
+            Self::CorruptSnapshot => "the same in its snapshots",
+            Self::CorruptStore => "the same in its working store",
+            Self::EngineLost => "a stopped member loses its working store",
+            Self::Wipe => "a member starts with an empty directory, then gets its own back",
+            Self::Replace => "a member, often the leader, loses its machine, and a new one takes its place",
+            Self::RestartStorm => "all members are killed every 2 s",
+            Self::Lag => "a follower is down until it needs a snapshot; its transfer is disturbed",
+            Self::Failpoint => "the server ends or waits at a failpoint",
+            Self::All => "a random half of all kinds, two at a time",
         }
     }
 
-    /// What members of this kind need for it.
+    /// What a cluster of `kind` needs for this fault.
     pub fn needs(self, kind: Kind) -> Needs {
         let none = Needs::default();
         match self {
-            N::Clock | N::DiskSlow | N::FsyncError => Needs { shim: kind == Kind::Mechi, ..none },
-            N::DiskFull => Needs { small_disks: true, ..none },
-            // The end of a killed member's WAL is spared, and a short WAL has nothing else.
-            N::CorruptWal => Needs { ballast: true, ..none },
-            N::CorruptSnapshot | N::Lag => Needs { snapshots: true, ballast: true, ..none },
-            N::CorruptStore | N::EngineLost => Needs { store: true, ..none },
-            N::All => swarm::kinds().fold(none, |needs, one| needs.and(one.needs(kind))),
+            Self::Clock | Self::DiskSlow | Self::FsyncError => Needs { shim: kind == Kind::Mechi, ..none },
+            Self::DiskFull => Needs { small_disks: true, ..none },
+            // The fault spares the end of a killed member's WAL, so the WAL has to be longer than that.
+            Self::CorruptWal => Needs { ballast: true, ..none },
+            Self::CorruptSnapshot | Self::Lag => Needs { snapshots: true, ballast: true, ..none },
+            Self::CorruptStore | Self::EngineLost => Needs { frequent_flushes: true, ..none },
+            Self::All => swarm::kinds().map(|nemesis| nemesis.needs(kind)).fold(none, Needs::union),
             _ => none,
         }
     }
 
-    /// Why it is impossible with a server of this kind; `None` if it is possible.
-    pub fn impossible(self, kind: Kind) -> Option<&'static str> {
+    /// Why this fault is impossible with a server of `kind`, or `None` if it is possible.
+    pub fn why_impossible(self, kind: Kind) -> Option<&'static str> {
         match (self, kind) {
-            (N::Clock | N::DiskSlow | N::FsyncError, Kind::Etcd) => {
+            (Self::Clock | Self::DiskSlow | Self::FsyncError, Kind::Etcd) => {
                 Some("a Go program does not call the C library, where this fault is injected")
             }
-            (N::CorruptStore | N::EngineLost, Kind::Etcd) => Some("etcd cannot rebuild its database"),
-            (N::Failpoint, Kind::Etcd) => Some("this build of etcd has no failpoints"),
-            (N::Replace, Kind::Etcd) => Some("etcd counts a new member before it has started"),
-            (N::Lag, Kind::Etcd) => Some("its effect is read from Mechi's log"),
+            (Self::CorruptStore | Self::EngineLost, Kind::Etcd) => Some("etcd cannot rebuild its database"),
+            (Self::Failpoint, Kind::Etcd) => Some("this build of etcd has no failpoints"),
+            (Self::Replace, Kind::Etcd) => Some("etcd counts a new member before it has started"),
+            (Self::Lag, Kind::Etcd) => Some("its effect is read from Mechi's log"),
             _ => None,
         }
     }
@@ -177,26 +183,30 @@ impl Nemesis {
     /// Texts that it may cause in a member's log, although they are suspicious elsewhere.
     pub fn expected_logs(self) -> &'static [&'static str] {
         match self {
-            N::FsyncError => &FSYNC_FAILED,
-            N::Failpoint => &["failpoint"],
+            Self::FsyncError => &FSYNC_FAILED,
+            Self::Failpoint => &["failpoint"],
             // sled may panic when it opens a damaged store; the member then rebuilds it.
-            N::CorruptStore => &SLED_PANICS,
-            N::All => &[FSYNC_FAILED[0], FSYNC_FAILED[1], "failpoint", SLED_PANICS[0], SLED_PANICS[1]],
+            Self::CorruptStore => &SLED_PANICS,
+            Self::All => &[FSYNC_FAILED[0], FSYNC_FAILED[1], "failpoint", SLED_PANICS[0], SLED_PANICS[1]],
             _ => &[],
         }
     }
 
     /// How many effects a run with so many seconds of faults needs for a verdict.
     pub fn effects_wanted(self, seconds: u64) -> u64 {
-        // Seconds that one fault of this kind takes at the most.
-        let per_effect = match self {
-            N::None => return 0,
-            N::Lag => 12,
-            N::CorruptWal | N::CorruptSnapshot | N::CorruptStore | N::EngineLost | N::Wipe | N::Replace => 6,
-            N::FsyncError | N::DiskFull | N::DiskSlow | N::Pause | N::Failpoint => 4,
+        let seconds_per_effect = match self {
+            Self::None => return 0,
+            Self::Lag => 12,
+            Self::CorruptWal
+            | Self::CorruptSnapshot
+            | Self::CorruptStore
+            | Self::EngineLost
+            | Self::Wipe
+            | Self::Replace => 6,
+            Self::FsyncError | Self::DiskFull | Self::DiskSlow | Self::Pause | Self::Failpoint => 4,
             _ => 3,
         };
-        (seconds / per_effect).clamp(1, 5)
+        (seconds / seconds_per_effect).clamp(1, 5)
     }
 }
 
@@ -209,15 +219,17 @@ impl fmt::Display for Nemesis {
 impl FromStr for Nemesis {
     type Err = String;
 
-    fn from_str(text: &str) -> Result<Self, String> {
-        let names = || Self::ALL.map(Self::name).join(", ");
-        Self::ALL.into_iter().find(|one| one.name() == text).ok_or_else(|| format!("it must be one of {}", names()))
+    fn from_str(name: &str) -> Result<Self, String> {
+        let found = Self::ALL.into_iter().find(|nemesis| nemesis.name() == name);
+        found.ok_or_else(|| format!("it must be one of {}", Self::ALL.map(Self::name).join(", ")))
     }
 }
 
 /// Injects one fault after the other until the schedule ends, and records them with their effects.
 ///
-/// - Errors: a process or a file could not be handled; a fault may still be there.
+/// # Errors
+///
+/// Fails if a process or a file cannot be handled. A fault may then still be in place.
 pub async fn run(
     nemesis: Nemesis,
     cluster: &Cluster,
@@ -225,81 +237,89 @@ pub async fn run(
     seed: u64,
     schedule: Schedule,
 ) -> Result<()> {
-    let mut ctx = Context::new(cluster, recorder, seed, schedule);
     match nemesis {
-        N::None => {
-            tokio::time::sleep_until(schedule.end.into()).await;
-            Ok(())
-        }
-        N::All => swarm::run(cluster, recorder, seed, schedule).await,
-        one => {
+        Nemesis::None => tokio::time::sleep_until(schedule.end.into()).await,
+        Nemesis::All => swarm::run(cluster, recorder, seed, schedule).await?,
+        _ => {
+            let mut ctx = Context::new(cluster, recorder, seed, schedule);
             while !ctx.is_over() {
-                inject(one, &mut ctx).await?;
+                inject(nemesis, &mut ctx).await?;
             }
-            Ok(())
         }
     }
+    Ok(())
 }
 
 /// Injects one fault and heals it.
 async fn inject(nemesis: Nemesis, ctx: &mut Context<'_>) -> Result<()> {
     match nemesis {
-        N::None | N::All => ctx.hold(100..1_000).await,
-        N::Kill => return process::kill(ctx).await,
-        N::Pause => return process::pause(ctx).await,
-        N::RestartStorm => return process::restart_storm(ctx).await,
-        N::Partition => return network::partition(ctx).await,
-        N::Slow => return network::slow(ctx).await,
-        N::Clock => return clock::change(ctx).await,
-        N::Admin => return admin::storm(ctx).await,
-        N::DiskFull => return disk::fill(ctx).await,
-        N::DiskSlow => return disk::slow(ctx).await,
-        N::FsyncError => return disk::fail(ctx).await,
-        N::CorruptWal => return files::corrupt(ctx, files::Part::Wal).await,
-        N::CorruptSnapshot => return files::corrupt(ctx, files::Part::Snapshot).await,
-        N::CorruptStore => return files::corrupt(ctx, files::Part::Store).await,
-        N::EngineLost => return files::lose_store(ctx).await,
-        N::Wipe => return files::wipe(ctx).await,
-        N::Replace => return files::replace(ctx).await,
-        N::Lag => return lag::fall_behind(ctx).await,
-        N::Failpoint => return failpoint::hit(ctx).await,
+        Nemesis::None | Nemesis::All => unreachable!("{nemesis} is no single fault"),
+        Nemesis::Kill => process::kill(ctx).await,
+        Nemesis::Pause => process::pause(ctx).await,
+        Nemesis::RestartStorm => process::restart_storm(ctx).await,
+        Nemesis::Partition => partition::inject(ctx).await,
+        Nemesis::Slow => slow_links::inject(ctx).await,
+        Nemesis::Clock => clock::skew(ctx).await,
+        Nemesis::Admin => admin::storm(ctx).await,
+        Nemesis::DiskFull => disk::fill(ctx).await,
+        Nemesis::DiskSlow => disk::slow_fsyncs(ctx).await,
+        Nemesis::FsyncError => disk::fail_fsync(ctx).await,
+        Nemesis::CorruptWal => corruption::corrupt(ctx, corruption::Part::Wal).await,
+        Nemesis::CorruptSnapshot => corruption::corrupt(ctx, corruption::Part::Snapshot).await,
+        Nemesis::CorruptStore => corruption::corrupt(ctx, corruption::Part::Store).await,
+        Nemesis::EngineLost => corruption::remove_store(ctx).await,
+        Nemesis::Wipe => data_loss::wipe(ctx).await,
+        Nemesis::Replace => data_loss::replace(ctx).await,
+        Nemesis::Lag => lag::fall_behind(ctx).await,
+        Nemesis::Failpoint => failpoint::trigger(ctx).await,
     }
-    Ok(())
 }
 
-/// Heals all faults and waits until all members serve.
+/// Heals all faults, and waits until all members serve.
 ///
-/// - Errors: a member does not serve again; with the end of its log.
+/// # Errors
+///
+/// Fails if a member does not serve again. The error has the end of its log.
 pub async fn heal(cluster: &Cluster, recorder: &Recorder) -> Result<()> {
     cluster.heal();
-    for n in 0..cluster.len() {
-        if let Ok(shim) = cluster.shim(n) {
+    for member in 0..cluster.len() {
+        if let Ok(shim) = cluster.shim(member) {
             shim.heal()?;
         }
-        disk::free(cluster, n)?;
-        cluster.thaw(n)?;
-        cluster.ended(n);
-        cluster.spawn_only(n)?;
+        disk::free(cluster, member)?;
+        revive(cluster, member)?;
     }
     cluster.wait_until_all_serve().await?;
-    for n in 0..cluster.len() {
-        disk::disarm(cluster, n).await;
-        if cluster.members[n].kind == Kind::Mechi && has_failpoints(cluster, n) {
-            failpoint::clear(cluster, n);
+
+    // These steps need members that serve.
+    for member in 0..cluster.len() {
+        disk::disarm_alarms(cluster, member).await;
+        if cluster.members[member].kind == Kind::Mechi {
+            failpoint::clear_all(cluster, member);
         }
     }
+
     recorder.nemesis("heal", Edn::Nil);
     Ok(())
 }
 
+/// Resumes a paused member, or starts one that does not run.
+pub(crate) fn revive(cluster: &Cluster, member: usize) -> Result<()> {
+    cluster.thaw(member)?;
+    // This records a violation if the member has ended by itself, which the new start would hide.
+    cluster.ended(member);
+    cluster.spawn_only(member)
+}
+
 /// Whether a running member was built with failpoints.
-pub fn has_failpoints(cluster: &Cluster, n: usize) -> bool {
-    !failpoint::sites(cluster, n).is_empty()
+pub fn has_failpoints(cluster: &Cluster, member: usize) -> bool {
+    !failpoint::sites(cluster, member).is_empty()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use Nemesis as N;
 
     #[test]
     fn each_kind_is_found_by_its_name() {

@@ -1,4 +1,7 @@
-//! A random half of all kinds of faults, two at a time: one of processes and disks, one of links, clocks and operators.
+//! The nemesis `all`: a random half of all kinds of faults, two at a time.
+//!
+//! Two series of faults run side by side. One has the faults of processes and disks. These never overlap, since one of
+//! them could undo another. The other series has the faults of links, clocks and operators.
 
 use super::context::{Context, Schedule};
 use super::{Nemesis, has_failpoints, inject};
@@ -9,43 +12,57 @@ use mechi_harness::cluster::Cluster;
 use mechi_harness::rng::Rng;
 use std::sync::Arc;
 
-use Nemesis as N;
-
 /// All kinds but `none` and `all`.
 pub(super) fn kinds() -> impl Iterator<Item = Nemesis> {
-    Nemesis::ALL.into_iter().filter(|one| !matches!(one, N::None | N::All))
-}
-
-/// Whether a fault concerns links, clocks or operators. The others never run at the same time, since one of them could undo
-/// another.
-fn is_of_links(one: Nemesis) -> bool {
-    matches!(one, N::Partition | N::Slow | N::Clock | N::Admin)
+    Nemesis::ALL.into_iter().filter(|nemesis| !matches!(nemesis, Nemesis::None | Nemesis::All))
 }
 
 pub(super) async fn run(cluster: &Cluster, recorder: &Arc<Recorder>, seed: u64, schedule: Schedule) -> Result<()> {
+    let possible = kinds().filter(|nemesis| is_possible(*nemesis, cluster));
+    let (of_environment, of_processes): (Vec<Nemesis>, Vec<Nemesis>) = possible.partition(is_of_environment);
+
     let mut rng = Rng::new(seed ^ 0x73_7761_726d);
-    let kind = cluster.members[0].kind;
-    let without = |one: &Nemesis| *one == N::Failpoint && !has_failpoints(cluster, 0);
-    let (links, processes): (Vec<_>, Vec<_>) =
-        kinds().filter(|one| one.impossible(kind).is_none() && !without(one)).partition(|one| is_of_links(*one));
-    let mut draw = |possible: &[Nemesis]| {
-        let drawn: Vec<_> = possible.iter().copied().filter(|_| rng.chance(50)).collect();
-        if drawn.is_empty() { vec![*rng.pick(possible)] } else { drawn }
-    };
-    let drawn = [draw(&processes), draw(&links)];
-    let names = |kinds: &Vec<Nemesis>| Edn::Vector(kinds.iter().map(|one| Edn::keyword(one.name())).collect());
-    recorder.nemesis("swarm", Edn::Vector(drawn.iter().map(names).collect()));
-    let run = |number: u64, kinds: Vec<Nemesis>| async move {
+    let of_processes = random_half(&mut rng, &of_processes);
+    let of_environment = random_half(&mut rng, &of_environment);
+    recorder.nemesis("swarm", Edn::Vector(vec![names(&of_processes), names(&of_environment)]));
+
+    // Both series have the same victims, but their own random numbers.
+    let context = |series: u64| {
         let mut ctx = Context::new(cluster, recorder, seed, schedule);
-        ctx.is_shared = true;
-        // Both have the same victims, and other random numbers.
-        ctx.rng = Rng::new(seed ^ number.wrapping_mul(0x9e37_79b9));
-        while !ctx.is_over() {
-            let one = *ctx.rng.pick(&kinds);
-            inject(one, &mut ctx).await?;
-        }
-        anyhow::Ok(())
+        ctx.has_concurrent_faults = true;
+        ctx.rng = Rng::new(seed ^ series.wrapping_mul(0x9e37_79b9));
+        ctx
     };
-    let [processes, links] = drawn;
-    tokio::try_join!(run(1, processes), run(2, links)).map(|_| ())
+    tokio::try_join!(run_series(context(1), &of_processes), run_series(context(2), &of_environment))?;
+    Ok(())
+}
+
+fn is_possible(nemesis: Nemesis, cluster: &Cluster) -> bool {
+    if nemesis.why_impossible(cluster.members[0].kind).is_some() {
+        return false;
+    }
+    nemesis != Nemesis::Failpoint || has_failpoints(cluster, 0)
+}
+
+/// Whether a fault leaves the members' processes and files alone.
+fn is_of_environment(nemesis: &Nemesis) -> bool {
+    matches!(nemesis, Nemesis::Partition | Nemesis::Slow | Nemesis::Clock | Nemesis::Admin)
+}
+
+/// About half of the kinds, and at least one.
+fn random_half(rng: &mut Rng, kinds: &[Nemesis]) -> Vec<Nemesis> {
+    let chosen: Vec<Nemesis> = kinds.iter().copied().filter(|_| rng.chance(50)).collect();
+    if chosen.is_empty() { vec![*rng.pick(kinds)] } else { chosen }
+}
+
+fn names(kinds: &[Nemesis]) -> Edn {
+    Edn::Vector(kinds.iter().map(|nemesis| Edn::keyword(nemesis.name())).collect())
+}
+
+async fn run_series(mut ctx: Context<'_>, kinds: &[Nemesis]) -> Result<()> {
+    while !ctx.is_over() {
+        let nemesis = *ctx.rng.pick(kinds);
+        inject(nemesis, &mut ctx).await?;
+    }
+    Ok(())
 }

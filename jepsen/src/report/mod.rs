@@ -1,41 +1,46 @@
 //! The report of many runs: one HTML file without scripts.
 
+mod load;
+mod run;
 mod chart;
 mod page;
-mod run;
 
+use crate::run_files::OPTIONS;
 use anyhow::{Context, Result};
 use run::Run;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Writes the report of all runs in `root`, or in folders below it, to `out`.
+/// How many levels below its root a report looks for runs.
+const SEARCH_DEPTH: usize = 2;
+
+/// Writes the report of all runs in or below `root` to `out`.
 ///
-/// - Shape: a run is a folder with `options.edn`. Runs without a verdict and unreadable ones are listed as such.
+/// A run is a folder with the file [`OPTIONS`]. The report also lists runs without a verdict, and unreadable ones.
 pub fn write(root: &Path, out: &Path) -> Result<()> {
-    let mut dirs = Vec::new();
-    find(root, 2, &mut dirs)?;
+    let mut dirs = find_runs(root, SEARCH_DEPTH)?;
     dirs.sort();
+
     let runs: Vec<Run> = dirs.iter().map(|dir| Run::read(dir)).collect();
     fs::write(out, page::html(&runs)).with_context(|| format!("write {}", out.display()))
 }
 
-/// Finds the folders of runs, `depth` levels down.
-fn find(dir: &Path, depth: usize, found: &mut Vec<PathBuf>) -> Result<()> {
-    if dir.join(crate::judge::OPTIONS).is_file() {
-        found.push(dir.to_owned());
-        return Ok(());
+fn find_runs(dir: &Path, depth: usize) -> Result<Vec<PathBuf>> {
+    if dir.join(OPTIONS).is_file() {
+        return Ok(vec![dir.to_owned()]);
     }
     if depth == 0 {
-        return Ok(());
+        return Ok(Vec::new());
     }
+
+    let mut runs = Vec::new();
     for entry in fs::read_dir(dir).with_context(|| format!("list {}", dir.display()))? {
         let path = entry?.path();
         if path.is_dir() {
-            find(&path, depth - 1, found)?;
+            runs.extend(find_runs(&path, depth - 1)?);
         }
     }
-    Ok(())
+    Ok(runs)
 }
 
 #[cfg(test)]

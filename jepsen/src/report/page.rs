@@ -1,200 +1,221 @@
-//! The page: totals, the matrix, the service under faults, then each run with its findings, picture and command.
+//! The page: totals, the matrix, the service under faults, and then each run with its findings, chart and command.
 
 use super::chart;
-use super::run::{Run, SECOND_NS, Word};
+use super::load::{MEDIAN, P99};
+use super::run::{Run, Status};
 use crate::nemesis::Nemesis;
 use crate::workload::Workload;
-use mechi_checker::edn::Edn;
+use mechi_checker::history::SECOND_NS;
 use mechi_checker::timeline::escape;
 use std::collections::BTreeMap;
-use std::fmt::Write;
 
 const STYLE: &str = "\
 body { font-family: sans-serif; margin: 1.5em; color: #222; max-width: 1200px }
-table { border-collapse: collapse; font-size: 85% } th, td { border: 1px solid #ddd; padding: 3px 6px; text-align: center }
+table { border-collapse: collapse; font-size: 85% } \
+th, td { border: 1px solid #ddd; padding: 3px 6px; text-align: center }
 th { background: #f4f4f4; font-weight: normal } td.left { text-align: left }
-.valid { background: #d9f0d3 } .invalid { background: #f4b6b6 } .unknown { background: #f9e3a2 } .missing { background: #ddd }
+.valid { background: #d9f0d3 } .invalid { background: #f4b6b6 } .unknown { background: #f9e3a2 } \
+.missing { background: #ddd }
 code { background: #f4f4f4; padding: 1px 4px } section { border-top: 1px solid #ccc; margin-top: 1.5em }
 .finding { font-family: monospace; font-size: 90%; white-space: pre-wrap; margin: 2px 0 }";
 
-/// All runs as one page.
+const SERVICE_HEADING: &str = "\
+<h2>Service under fault</h2>
+<p>Over all clients, six of which use one member only: the longest time without a successful request, and the latency \
+of successful requests before the first fault and with faults. The timeout of a request is 200 ms.</p>
+<table><tr><th>run</th><th>longest outage</th><th>no fault, median</th><th>no fault, 99 %</th><th>faults, median</th>\
+<th>faults, 99 %</th><th>successes per second, no fault</th><th>with faults</th></tr>
+";
+
+/// Stands in a table for a figure that does not exist.
+const NO_FIGURE: &str = "–";
+
 pub(super) fn html(runs: &[Run]) -> String {
-    let mut out = format!(
+    let mut html = format!(
         "<!DOCTYPE html>\n<html lang=\"en\"><head><meta charset=\"utf-8\"><title>Mechi under faults</title>\
          <style>{STYLE}</style></head><body>\n<h1>Mechi under faults</h1>\n"
     );
-    totals(runs, &mut out);
-    matrix(runs, &mut out);
-    service(runs, &mut out);
+
+    html += &totals(runs);
+    html += &setups(runs);
+    html += &matrix(runs);
+    html += &service(runs);
     for run in runs {
-        section(run, &mut out);
+        html += &section(run);
     }
-    out.push_str("</body></html>\n");
-    out
+
+    html + "</body></html>\n"
 }
 
-fn class(word: Word) -> &'static str {
-    match word {
-        Word::Valid => "valid",
-        Word::Invalid => "invalid",
-        Word::Unknown => "unknown",
-        Word::Missing => "missing",
-    }
-}
+fn totals(runs: &[Run]) -> String {
+    let count = |status: Status| runs.iter().filter(|run| run.status == status).count();
+    let requests: u64 = runs.iter().map(Run::requests).map(|counts| counts.ok + counts.fail + counts.info).sum();
+    let unknown_requests: u64 = runs.iter().map(|run| run.requests().info).sum();
+    let effects: u64 = runs.iter().map(Run::effects).sum();
+    let events: u64 = runs.iter().map(Run::watch_events).sum();
 
-fn id(run: &Run) -> String {
-    let name = run.dir.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
-    name.chars().map(|letter| if letter.is_alphanumeric() { letter } else { '-' }).collect()
-}
-
-fn totals(runs: &[Run], out: &mut String) {
-    let words = |word: Word| runs.iter().filter(|run| run.word == word).count();
-    let sum = |count: &dyn Fn(&Run) -> u64| runs.iter().map(count).sum::<u64>();
-    let requests = sum(&|run| ["ok", "fail", "info"].iter().map(|kind| run.count("requests", kind)).sum());
-    let unknown = sum(&|run| run.count("requests", "info"));
-    let effects = sum(&|run| run.results.get("effects").unsigned().unwrap_or(0));
-    let events = sum(&|run| run.results.get("watch-events").unsigned().unwrap_or(0));
-    let _ = writeln!(
-        out,
-        "<p>{} runs: <b>{} valid</b>, {} with findings, {} unknown, {} without a verdict. {requests} requests, {unknown} of \
-         them of unknown outcome; {effects} faults with an effect; {events} watch events.</p>",
+    format!(
+        "<p>{} runs: <b>{} valid</b>, {} with findings, {} unknown, {} without a verdict. {requests} requests, \
+         {unknown_requests} of them of unknown outcome; {effects} faults with an effect; {events} watch events.</p>\n",
         runs.len(),
-        words(Word::Valid),
-        words(Word::Invalid),
-        words(Word::Unknown),
-        words(Word::Missing),
-    );
-    let mut where_run: BTreeMap<String, usize> = BTreeMap::new();
-    for run in runs {
-        let each = ["server", "members", "commit", "nproc"].map(|name| {
-            let value = if name == "members" {
-                run.options.get(name).items().map_or(0, <[Edn]>::len).to_string()
-            } else {
-                run.option(name)
-            };
-            format!("{name} {value}")
-        });
-        *where_run.entry(each.join(", ")).or_default() += 1;
-    }
-    for (what, count) in where_run {
-        let _ = writeln!(out, "<p>{count} of them: {}.</p>", escape(&what));
-    }
+        count(Status::Valid),
+        count(Status::Invalid),
+        count(Status::Unknown),
+        count(Status::Missing),
+    )
 }
 
-/// Workloads by nemeses; the worst run of a cell decides its colour.
-fn matrix(runs: &[Run], out: &mut String) {
-    let mut cells: BTreeMap<(String, String), Vec<&Run>> = BTreeMap::new();
+/// How many runs had each combination of server, cluster size, commit and machine.
+fn setups(runs: &[Run]) -> String {
+    let mut counts: BTreeMap<String, usize> = BTreeMap::new();
     for run in runs {
-        cells.entry((run.option("workload"), run.option("nemesis"))).or_default().push(run);
-    }
-    let used = |nemesis: &&Nemesis| cells.keys().any(|(_, name)| name == nemesis.name());
-    let nemeses: Vec<&Nemesis> = Nemesis::ALL.iter().filter(used).collect();
-    out.push_str("<table><tr><th></th>");
-    for nemesis in &nemeses {
-        let _ = write!(out, "<th>{}</th>", nemesis.name());
-    }
-    out.push_str("</tr>\n");
-    for workload in Workload::ALL {
-        let _ = write!(out, "<tr><th>{workload}</th>");
-        for nemesis in &nemeses {
-            let Some(runs) = cells.get(&(workload.name().to_owned(), nemesis.name().to_owned())) else {
-                out.push_str("<td></td>");
-                continue;
-            };
-            let bad = runs.iter().find(|run| run.word == Word::Invalid);
-            let run = bad.or_else(|| runs.iter().find(|run| run.word != Word::Valid)).unwrap_or(&runs[0]);
-            let good = runs.iter().filter(|run| run.word == Word::Valid).count();
-            let text = if runs.len() == 1 { class(run.word).to_owned() } else { format!("{good}/{}", runs.len()) };
-            let _ = write!(out, "<td class=\"{}\"><a href=\"#{}\">{text}</a></td>", class(run.word), id(run));
-        }
-        out.push_str("</tr>\n");
-    }
-    out.push_str("</table>\n");
-}
-
-/// Availability and latency, by nemesis.
-fn service(runs: &[Run], out: &mut String) {
-    out.push_str(
-        "<h2>Service under fault</h2>\n<p>Over all clients, six of which use one member only: the longest time without a successful request, and the \
-         latency of successful requests before the first fault and with faults. The timeout of a request is 200 ms.</p>\n<table><tr><th>run</th><th>longest outage</th><th>no fault, median</th><th>no fault, \
-         99 %</th><th>faults, median</th><th>faults, 99 %</th><th>successes per second, no fault</th><th>with faults</th></tr>\n",
-    );
-    for run in runs.iter().filter(|run| !run.load.requests.is_empty()) {
-        let load = &run.load;
-        let first = load.bands.first().map_or_else(|| load.end_ns(), |band| band.start_ns);
-        let healed = run.facts.get("healed").unsigned().unwrap_or_else(|| load.end_ns()).max(first);
-        let ms = |ns: u64| format!("{}.{} ms", ns / 1_000_000, ns / 100_000 % 10);
-        let row = |from: u64, till: u64| {
-            let quantiles = load.quantiles(from, till, &[500, 990]);
-            quantiles.map_or(["–".to_owned(), "–".to_owned()], |found| [ms(found[0]), ms(found[1])])
-        };
-        let rate = |from: u64, till: u64| {
-            let count = load.requests.iter().filter(|(at, _, ok)| *ok && (from..till).contains(at)).count() as u64;
-            if till > from {
-                (u128::from(count) * u128::from(SECOND_NS) / u128::from(till - from)).to_string()
-            } else {
-                "–".into()
-            }
-        };
-        let ([calm, calm_high], [harm, harm_high]) = (row(0, first), row(first, healed));
-        let (outage, at) = load.longest_outage();
-        let _ = writeln!(
-            out,
-            "<tr><td class=\"left\"><a href=\"#{}\">{} / {}</a></td><td>{} at {} s</td><td>{calm}</td><td>{calm_high}</td>\
-             <td>{harm}</td><td>{harm_high}</td><td>{}</td><td>{}</td></tr>",
-            id(run),
-            escape(&run.option("workload")),
-            escape(&run.option("nemesis")),
-            ms(outage),
-            at / SECOND_NS,
-            rate(0, first),
-            rate(first, healed),
+        let setup = format!(
+            "server {}, members {}, commit {}, nproc {}",
+            run.option("server"),
+            run.member_count(),
+            run.option("commit"),
+            run.option("nproc")
         );
+        *counts.entry(setup).or_default() += 1;
     }
-    out.push_str("</table>\n");
+
+    counts.iter().map(|(setup, count)| format!("<p>{count} of them: {}.</p>\n", escape(setup))).collect()
 }
 
-fn section(run: &Run, out: &mut String) {
-    let _ = writeln!(
-        out,
-        "<section id=\"{}\"><h3>{} under {} <span class=\"{}\">{}</span></h3>\n<p><code>{}</code></p>",
-        id(run),
+/// A table with a row for each workload, and a column for each nemesis that has a run.
+fn matrix(runs: &[Run]) -> String {
+    let has_run = |nemesis: &Nemesis| runs.iter().any(|run| run.option("nemesis") == nemesis.name());
+    let nemeses: Vec<Nemesis> = Nemesis::ALL.into_iter().filter(has_run).collect();
+
+    let mut html = "<table><tr><th></th>".to_owned();
+    for nemesis in &nemeses {
+        html += &format!("<th>{nemesis}</th>");
+    }
+    html += "</tr>\n";
+
+    for workload in Workload::ALL {
+        html += &format!("<tr><th>{workload}</th>");
+        for nemesis in &nemeses {
+            let is_of_cell =
+                |run: &&Run| run.option("workload") == workload.name() && run.option("nemesis") == nemesis.name();
+            html += &matrix_cell(&runs.iter().filter(is_of_cell).collect::<Vec<_>>());
+        }
+        html += "</tr>\n";
+    }
+    html + "</table>\n"
+}
+
+/// One cell of the matrix. Its worst run gives it its colour and its link.
+fn matrix_cell(runs: &[&Run]) -> String {
+    let rank = |run: &&&Run| match run.status {
+        Status::Invalid => 0,
+        Status::Unknown | Status::Missing => 1,
+        Status::Valid => 2,
+    };
+    let Some(worst) = runs.iter().min_by_key(rank) else { return "<td></td>".to_owned() };
+
+    let status = worst.status.name();
+    let valid_count = runs.iter().filter(|run| run.status == Status::Valid).count();
+    let text = if runs.len() == 1 { status.to_owned() } else { format!("{valid_count}/{}", runs.len()) };
+    format!("<td class=\"{status}\"><a href=\"#{}\">{text}</a></td>", worst.anchor)
+}
+
+/// A table of each run's availability and latency, without faults and with them.
+fn service(runs: &[Run]) -> String {
+    let rows: String = runs.iter().filter(|run| !run.load.is_empty()).map(service_row).collect();
+    format!("{SERVICE_HEADING}{rows}</table>\n")
+}
+
+fn service_row(run: &Run) -> String {
+    let load = &run.load;
+    let first_fault_ns = load.faults.first().map_or(load.end_ns(), |fault| fault.start_ns);
+    let healed_ns = run.healed_ns().unwrap_or(load.end_ns());
+    let periods_ns = [0..first_fault_ns, first_fault_ns..healed_ns];
+
+    let outage = load.longest_outage();
+    let mut figures = vec![Some(format!("{} at {} s", milliseconds(outage.length_ns), outage.start_ns / SECOND_NS))];
+    for period_ns in &periods_ns {
+        figures.extend([MEDIAN, P99].map(|quantile| load.latency_ns(period_ns.clone(), quantile).map(milliseconds)));
+    }
+    for period_ns in periods_ns {
+        figures.push(load.throughput(period_ns).map(|per_second| per_second.to_string()));
+    }
+
+    let mut html = format!(
+        "<tr><td class=\"left\"><a href=\"#{}\">{} / {}</a></td>",
+        run.anchor,
         escape(&run.option("workload")),
-        escape(&run.option("nemesis")),
-        class(run.word),
-        class(run.word),
-        escape(&run.option("command"))
+        escape(&run.option("nemesis"))
+    );
+    for figure in figures {
+        html += &format!("<td>{}</td>", figure.as_deref().unwrap_or(NO_FIGURE));
+    }
+    html + "</tr>\n"
+}
+
+fn milliseconds(ns: u64) -> String {
+    format!("{}.{} ms", ns / 1_000_000, ns / 100_000 % 10)
+}
+
+/// Everything about one run.
+fn section(run: &Run) -> String {
+    let mut html = format!(
+        "<section id=\"{anchor}\"><h3>{workload} under {nemesis} <span class=\"{status}\">{status}</span></h3>\n\
+         <p><code>{command}</code></p>\n",
+        anchor = run.anchor,
+        workload = escape(&run.option("workload")),
+        nemesis = escape(&run.option("nemesis")),
+        status = run.status.name(),
+        command = escape(&run.option("command")),
     );
     if let Some(error) = &run.error {
-        let _ = writeln!(out, "<p class=\"finding\">{}</p>", escape(error));
+        html += &finding(error);
     }
-    let kinds = |of: &str| ["ok", "fail", "info"].map(|kind| run.count(of, kind));
-    let [ok, fail, info] = kinds("operations");
-    let [ok_requests, fail_requests, info_requests] = kinds("requests");
-    let effects = run.results.get("effects").unsigned().unwrap_or(0);
-    let events = run.results.get("watch-events").unsigned().unwrap_or(0);
-    let _ = writeln!(
-        out,
-        "<p>Operations: {ok} succeeded, {fail} failed, {info} unknown. Requests: {ok_requests} succeeded, {fail_requests} \
-         failed, {info_requests} unknown. {effects} faults with an effect; {events} watch events.</p>"
-    );
-    for (name, word, texts) in run.checkers() {
-        if word != Word::Valid {
-            let _ = writeln!(out, "<p><b class=\"{}\">{}</b></p>", class(word), escape(&name));
-        }
-        for text in texts {
-            let _ = writeln!(out, "<p class=\"finding\">{}</p>", escape(&text));
-        }
-    }
-    let fine: Vec<_> = run.checkers().into_iter().filter(|(_, word, _)| *word == Word::Valid).map(|it| it.0).collect();
-    if !fine.is_empty() {
-        let _ = writeln!(out, "<p>Nothing found by: {}.</p>", escape(&fine.join(", ")));
-    }
-    if !run.load.requests.is_empty() {
-        out.push_str(&chart::svg(&run.load));
+
+    html += &counts(run);
+    html += &verdicts(run);
+    if !run.load.is_empty() {
+        html += &chart::svg(&run.load);
     }
     for picture in &run.pictures {
-        let _ = writeln!(out, "<details><summary>The operations involved</summary>\n{picture}</details>");
+        html += &format!("<details><summary>The operations involved</summary>\n{picture}</details>\n");
     }
-    out.push_str("</section>\n");
+
+    html + "</section>\n"
+}
+
+fn counts(run: &Run) -> String {
+    let [operations, requests] = [run.operations(), run.requests()]
+        .map(|counts| format!("{} succeeded, {} failed, {} unknown", counts.ok, counts.fail, counts.info));
+    format!(
+        "<p>Operations: {operations}. Requests: {requests}. {} faults with an effect; {} watch events.</p>\n",
+        run.effects(),
+        run.watch_events()
+    )
+}
+
+/// The findings of each checker, and then the names of the checkers without any.
+fn verdicts(run: &Run) -> String {
+    let mut html = String::new();
+    let mut satisfied = Vec::new();
+    for verdict in run.checker_verdicts() {
+        if verdict.status == Status::Valid {
+            satisfied.push(verdict.checker);
+            continue;
+        }
+
+        html += &format!("<p><b class=\"{}\">{}</b></p>\n", verdict.status.name(), escape(&verdict.checker));
+        for detail in &verdict.details {
+            html += &finding(detail);
+        }
+    }
+
+    if !satisfied.is_empty() {
+        html += &format!("<p>Nothing found by: {}.</p>\n", escape(&satisfied.join(", ")));
+    }
+    html
+}
+
+fn finding(text: &str) -> String {
+    format!("<p class=\"finding\">{}</p>\n", escape(text))
 }

@@ -1,7 +1,7 @@
 //! A report shows each run with its findings and its command.
 
 use super::*;
-use crate::recorder::{Done, Level, Recorder};
+use crate::recorder::{Completion, Level, Recorder};
 use mechi_checker::edn::Edn;
 use mechi_checker::history::Kind;
 use mechi_checker::history::value::{Set, Value};
@@ -10,13 +10,17 @@ fn a_run(dir: &Path, nemesis: &str, lost: bool) {
     let recorder = Recorder::create(dir).expect("begins");
     let value = Value::Set;
     recorder.invoke(Level::Operation, 0, value(Set::Add(1)), None);
-    recorder.complete(Level::Operation, 0, Done::new(Kind::Ok, value(Set::Add(1))));
+    recorder.complete(Level::Operation, 0, Completion::new(Kind::Ok, value(Set::Add(1))));
     recorder.nemesis("kill", Edn::Nil);
     recorder.nemesis("heal", Edn::Nil);
     recorder.healed();
     recorder.invoke(Level::Operation, 0, value(Set::Read(None)), None);
     let seen = if lost { vec![] } else { vec![1] };
-    recorder.complete(Level::Operation, 0, Done::new(Kind::Ok, value(Set::Read(Some(seen.into_iter().collect())))));
+    recorder.complete(
+        Level::Operation,
+        0,
+        Completion::new(Kind::Ok, value(Set::Read(Some(seen.into_iter().collect())))),
+    );
     recorder.finish().expect("writes");
     let command = format!("jepsen run --workload set --nemesis {nemesis}");
     let options = Edn::map([
@@ -26,7 +30,7 @@ fn a_run(dir: &Path, nemesis: &str, lost: bool) {
         ("members", Edn::Vector(vec![])),
         ("effects-wanted", Edn::from(0_u64)),
     ]);
-    fs::write(dir.join(crate::judge::OPTIONS), options.to_string()).expect("writes");
+    fs::write(dir.join(crate::run_files::OPTIONS), options.to_string()).expect("writes");
 }
 
 #[test]

@@ -1,56 +1,57 @@
-//! Compactions at random revisions, with reads and watches near the compacted revision, and defragmentations.
+//! Frequent compactions, with reads and watches near the compact revision, and defragmentations.
 
-use super::requests::{get, get_prefix, range};
-use super::watch::{Writers, compact, watchers};
-use super::{COMPACTOR, Crew, Work};
-use crate::client::{Client, Outcome};
+use super::compactor::Compactor;
+use super::requests::{get, get_prefix};
+use super::watch::{Writers, start_watchers};
+use super::{Clients, Work};
+use crate::client::Client;
 use anyhow::Result;
+use mechi_harness::cluster::Address;
 use mechi_harness::rng::Rng;
 use mechi_proto::etcdserverpb as pb;
 use std::time::Duration;
 
 const PREFIX: &str = "c/";
 
-/// Between two compactions; the same as in etcd's robustness tests.
-const COMPACT_EVERY: Duration = Duration::from_millis(200);
+/// etcd's robustness tests compact at the same interval.
+const COMPACT_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Between two defragmentations.
-const DEFRAGMENT_EVERY: Duration = Duration::from_secs(4);
+const DEFRAGMENT_INTERVAL: Duration = Duration::from_secs(4);
+const DEFRAGMENT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long one of them may take.
-const DEFRAGMENT_MAX: Duration = Duration::from_secs(2);
+/// The number from which the defragmenter derives its seed.
+const DEFRAGMENTER: u64 = 2_000;
 
-pub(super) async fn run(crew: &Crew) -> Result<()> {
-    watchers(crew, PREFIX, 1);
-    let mut compactor = crew.client(COMPACTOR, None)?;
-    let compacting = async {
-        while crew.wait(COMPACT_EVERY).await {
-            compact(&mut compactor, 0, 120).await;
-        }
-    };
-    let mut rng = crew.rng(2_000);
-    let defragmenting = async {
-        while crew.wait(DEFRAGMENT_EVERY).await {
-            defragment(crew, &mut rng).await;
-        }
-    };
+pub(super) async fn run(clients: &Clients) -> Result<()> {
+    start_watchers(clients, PREFIX, 1);
+    let compactor = Compactor::new(clients, COMPACT_INTERVAL, 0..120)?;
     let work = NearCompaction { writers: Writers::new(PREFIX) };
-    let (worked, (), ()) = tokio::join!(crew.work(work), compacting, defragmenting);
-    worked
+
+    let (result, (), ()) = tokio::join!(clients.run(work), compactor.run(), run_defragmenter(clients));
+    result
 }
 
-/// Defragments a random member. A failure has no consequence.
-async fn defragment(crew: &Crew, rng: &mut Rng) {
-    let endpoint = rng.pick(&crew.members).endpoint.clone();
-    let asked = async {
-        let mut client = mechi_harness::client::Client::connect(&endpoint).await?;
-        client.maintenance.defragment(pb::DefragmentRequest {}).await?;
-        anyhow::Ok(())
-    };
-    let _ = tokio::time::timeout(DEFRAGMENT_MAX, asked).await;
+/// Defragments random members until the load is over.
+async fn run_defragmenter(clients: &Clients) {
+    let mut rng = Rng::new(clients.seed(DEFRAGMENTER));
+    loop {
+        tokio::time::sleep(DEFRAGMENT_INTERVAL).await;
+        if clients.recorder.is_load_over() {
+            return;
+        }
+
+        // A member with a fault may fail to defragment. What counts is that it loses no data.
+        let _ = tokio::time::timeout(DEFRAGMENT_TIMEOUT, defragment(rng.pick(&clients.members))).await;
+    }
 }
 
-/// Writes, and reads near the compacted revision.
+async fn defragment(member: &Address) -> Result<()> {
+    let mut client = mechi_harness::client::Client::connect(&member.endpoint).await?;
+    client.maintenance.defragment(pb::DefragmentRequest {}).await?;
+    Ok(())
+}
+
+/// Writes, and reads old revisions on both sides of the compact revision.
 struct NearCompaction {
     writers: Writers,
 }
@@ -60,16 +61,16 @@ impl Work for NearCompaction {
         if client.rng().chance(55) {
             return self.writers.step(client).await;
         }
-        let newest = client.recorder().watchers.newest();
+
+        // The revision may be compacted, and is sometimes in the future.
+        let newest = client.recorder().watchers.newest_revision();
         let revision = (newest + 2 - client.rng().below(150) as i64).max(1);
-        let all = client.rng().chance(30);
-        let what = if all { get_prefix(PREFIX) } else { get(format!("{PREFIX}{:02}", client.rng().below(20))) };
-        let ask = pb::RangeRequest { revision, serializable: client.rng().chance(30), ..what };
-        match range(client, ask).await {
-            Outcome::Ok(_) => true,
-            // The revision is compacted or in the future.
-            Outcome::Fail(why) => why.contains("revision"),
-            Outcome::Info(_) => false,
+        let keys = if client.rng().chance(30) { get_prefix(PREFIX) } else { get(self.writers.random_key(client)) };
+        let serializable = client.rng().chance(30);
+
+        match client.range(pb::RangeRequest { revision, serializable, ..keys }).await {
+            Ok(_) => true,
+            Err(failure) => failure.is_refusal_with("revision"),
         }
     }
 }

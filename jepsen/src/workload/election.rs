@@ -1,100 +1,81 @@
-//! An election: clients lead one after the other and proclaim values; others observe the leader.
+//! An election: clients lead one after the other and proclaim values, while the others observe the leader.
 
-use super::Work;
-use super::requests::{created, op_put, put, revision, txn};
-use super::turn::{Turn, first, leave, take};
-use crate::client::{Client, Outcome};
-use crate::recorder::Done;
-use mechi_checker::history::Kind;
+use super::ownership::{self, Ownership};
+use super::requests::{op_put, put};
+use super::{Counter, Work};
+use crate::client::{Client, Failure, Outcome};
+use mechi_checker::history::store::revision;
 use mechi_checker::history::value::{Election, Value};
 use mechi_proto::etcdserverpb as pb;
-use std::sync::atomic::{AtomicI64, Ordering};
-use std::time::Duration;
 
-/// The election.
-const NAME: &str = "election";
+pub(super) const NAME: &str = "election";
 
-/// Seconds of a leader's lease.
-const TTL: i64 = 2;
-
-/// The election's clients.
 #[derive(Default)]
-pub(super) struct Elections {
-    next: AtomicI64,
+pub(super) struct Candidates {
+    values: Counter,
 }
 
-impl Work for Elections {
+impl Work for Candidates {
     async fn step(&self, client: &mut Client) -> bool {
-        if client.rng().chance(60) { observe(client).await } else { self.lead(client).await }
+        if client.rng().chance(60) { observe(client).await.is_ok() } else { self.lead(client).await.is_ok() }
     }
 }
 
-impl Elections {
-    async fn lead(&self, client: &mut Client) -> bool {
+impl Candidates {
+    /// Campaigns, proclaims a few values, and resigns.
+    async fn lead(&self, client: &mut Client) -> Outcome<()> {
         let campaign = |fence, until_ns| Value::Election(Election::Campaign { name: NAME.into(), fence, until_ns });
-        client.begin(campaign(None, None));
-        let turn = match take(client, NAME, &self.value(), TTL).await {
-            Ok(turn) => turn,
-            Err((kind, why)) => {
-                client.end(Done::because(kind, campaign(None, None), why));
-                return false;
-            }
-        };
-        let value = campaign(Some(turn.fence), Some(turn.until_ns));
-        client.end(Done { revision: Some(turn.fence), ..Done::new(Kind::Ok, value) });
+        let leadership = ownership::acquire(client, NAME, &self.next_value(), campaign).await?;
+
         for _ in 0..client.rng().below(4) {
-            if client.rng().chance(2) {
-                // A leader that pauses, perhaps for longer than its lease.
-                tokio::time::sleep(Duration::from_millis(TTL as u64 * 1_000 + client.rng().below(1_000))).await;
-            }
-            if self.proclaim(client, &turn).await != Kind::Ok {
-                // Another client leads, or this one has a new process number now.
-                return false;
-            }
+            ownership::maybe_outsleep_lease(client, 1_000).await;
+            // After a failure, the client does not resign: another one leads, or this one has a new process number.
+            self.proclaim(client, &leadership).await?;
         }
-        let resign = || Value::Election(Election::Resign { name: NAME.into(), fence: turn.fence });
-        client.begin(resign());
-        let done = match leave(client, turn.lease).await {
-            Outcome::Ok(()) => Done::new(Kind::Ok, resign()),
-            Outcome::Fail(why) => Done::because(Kind::Fail, resign(), why),
-            Outcome::Info(why) => Done::because(Kind::Info, resign(), why),
-        };
-        client.end(done);
-        true
+
+        let resign = Value::Election(Election::Resign { name: NAME.into(), fence: leadership.fence });
+        ownership::release(client, &leadership, resign).await;
+        Ok(())
     }
 
-    fn value(&self) -> String {
-        format!("value {}", self.next.fetch_add(1, Ordering::Relaxed))
-    }
+    /// Changes the leader's value, if the client still leads.
+    async fn proclaim(&self, client: &mut Client, leadership: &Ownership) -> Outcome<()> {
+        let value = self.next_value();
+        let operation =
+            Value::Election(Election::Proclaim { name: NAME.into(), fence: leadership.fence, value: value.clone() });
+        client.begin(operation.clone());
 
-    async fn proclaim(&self, client: &mut Client, turn: &Turn) -> Kind {
-        let text = self.value();
-        let value = Value::Election(Election::Proclaim { name: NAME.into(), fence: turn.fence, value: text.clone() });
-        client.begin(value.clone());
-        let update = op_put(pb::PutRequest { lease: turn.lease, ..put(turn.key.clone(), text) });
-        let done = match txn(client, vec![created(turn.key.clone(), turn.fence)], vec![update], vec![]).await {
-            Outcome::Ok(it) if it.succeeded => {
-                Done { revision: Some(revision(&it.header)), ..Done::new(Kind::Ok, value) }
+        let update = op_put(pb::PutRequest { lease: leadership.lease, ..put(leadership.key.clone(), value) });
+        let failure = match client.txn(vec![leadership.guard()], vec![update], vec![]).await {
+            Ok(response) if response.succeeded => {
+                client.succeed(operation, Some(revision(&response.header)));
+                return Ok(());
             }
-            Outcome::Ok(_) => Done::because(Kind::Fail, value, "it no longer leads"),
-            Outcome::Fail(why) => Done::because(Kind::Fail, value, why),
-            Outcome::Info(why) => Done::because(Kind::Info, value, why),
+            Ok(_) => Failure::Definite("it no longer leads".into()),
+            Err(failure) => failure,
         };
-        let kind = done.kind;
-        client.end(done);
-        kind
+        client.fail(operation, &failure);
+        Err(failure)
+    }
+
+    fn next_value(&self) -> String {
+        format!("value {}", self.values.next())
     }
 }
 
-async fn observe(client: &mut Client) -> bool {
-    let value = |fence, value| Value::Election(Election::Observe { name: NAME.into(), fence, value });
-    client.begin(value(None, None));
-    let (kind, answer) = first(client, NAME).await.split();
-    let done = match answer {
-        Ok(Some((_, fence, text))) => Done::new(kind, value(Some(fence), Some(text))),
-        Ok(None) => Done::new(kind, value(None, None)),
-        Err(why) => Done::because(kind, value(None, None), why),
-    };
-    client.end(done);
-    kind == Kind::Ok
+/// Reads which client leads, and its value.
+async fn observe(client: &mut Client) -> Outcome<()> {
+    let operation = |fence, value| Value::Election(Election::Observe { name: NAME.into(), fence, value });
+    client.begin(operation(None, None));
+
+    let outcome = ownership::read_owner(client, NAME).await;
+    match &outcome {
+        Ok(Some(leader)) => {
+            let value = String::from_utf8_lossy(&leader.value).into_owned();
+            client.succeed(operation(Some(leader.create_revision), Some(value)), None);
+        }
+        Ok(None) => client.succeed(operation(None, None), None),
+        Err(failure) => client.fail(operation(None, None), failure),
+    }
+    outcome.map(drop)
 }

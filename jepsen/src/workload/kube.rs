@@ -1,135 +1,128 @@
-//! Kubernetes' requests: guarded creates, updates and deletes, lists in pages of one revision, and list and watch.
+//! The requests of Kubernetes' API server: guarded creates, updates and deletes, lists in pages, and informers.
 
-use super::requests::{
-    created, delete, get, get_prefix, op_delete, op_get, op_put, put, range, revision, txn, unchanged,
-};
-use super::watch::compact;
-use super::{COMPACTOR, Crew, Work};
-use crate::client::{Client, Outcome};
-use crate::watcher::{Plan, prefix_end, watch};
+use super::compactor::Compactor;
+use super::requests::{delete, get, get_prefix, is_absent, modified_at, op_delete, op_get, op_put, put};
+use super::{Clients, Counter, Work};
+use crate::client::{Client, Outcome, threads};
+use crate::watcher::{Plan, RECONNECT_PAUSE, watch};
 use anyhow::Result;
 use bytes::Bytes;
-use mechi_checker::watch as seen;
+use mechi_checker::history::store::revision;
+use mechi_checker::watch::Request as WatchRequest;
+use mechi_harness::cluster::Address;
 use mechi_proto::etcdserverpb as pb;
-use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
 
 const PREFIX: &str = "registry/pods/";
 const NAMESPACES: u64 = 3;
-const PODS: u64 = 10;
+const PODS_PER_NAMESPACE: u64 = 10;
+const PODS_PER_PAGE: i64 = 4;
 
-/// Objects of one page.
-const PAGE: i64 = 4;
+/// Kubernetes compacts every five minutes, which is longer than a run.
+const COMPACT_INTERVAL: Duration = Duration::from_secs(3);
 
-/// The first thread of the informers.
-const INFORMERS: u64 = COMPACTOR + 10;
-
-/// Between two compactions; Kubernetes' five minutes are longer than a run.
-const COMPACT_EVERY: Duration = Duration::from_secs(3);
-
-pub(super) async fn run(crew: &Crew) -> Result<()> {
-    for number in 0..crew.members.len() {
-        let client = crew.client(INFORMERS + number as u64, Some(number))?;
-        let member = crew.members[number].clone();
-        crew.recorder.watchers.keep(tokio::spawn(informer(client, member)));
+pub(super) async fn run(clients: &Clients) -> Result<()> {
+    for (position, member) in clients.members.iter().enumerate() {
+        let client = clients.client(threads::FIRST_INFORMER + position as u64, Some(position))?;
+        clients.recorder.watchers.spawn(run_informer(client, member.clone()));
     }
-    let mut compactor = crew.client(COMPACTOR, None)?;
-    let compacting = async {
-        while crew.wait(COMPACT_EVERY).await {
-            compact(&mut compactor, 100, 300).await;
-        }
-    };
-    let (worked, ()) = tokio::join!(crew.work(Objects { next: AtomicI64::new(1) }), compacting);
-    worked
+    let compactor = Compactor::new(clients, COMPACT_INTERVAL, 100..400)?;
+
+    let (result, ()) = tokio::join!(clients.run(Pods { values: Counter::starting_at(1) }), compactor.run());
+    result
 }
 
-struct Objects {
-    next: AtomicI64,
+struct Pods {
+    values: Counter,
 }
 
-impl Work for Objects {
+impl Work for Pods {
     async fn step(&self, client: &mut Client) -> bool {
-        let key = format!("{PREFIX}ns{}/p{}", client.rng().below(NAMESPACES), client.rng().below(PODS));
-        let value = self.next.fetch_add(1, Ordering::Relaxed).to_string();
+        let namespace = client.rng().below(NAMESPACES);
+        let pod = client.rng().below(PODS_PER_NAMESPACE);
+        let key = format!("{PREFIX}ns{namespace}/p{pod}");
+        let value = self.values.next().to_string();
+
         match client.rng().below(100) {
-            0..25 => {
-                // A create, which fails if the key exists.
-                let done = txn(client, vec![created(key.clone(), 0)], vec![op_put(put(key, value))], vec![]).await;
-                done.ok().is_some()
-            }
-            25..70 => {
-                let Some(found) = range(client, get(key.clone())).await.ok() else { return false };
-                let Some(kv) = found.kvs.first() else { return true };
-                let guard = vec![unchanged(key.clone(), kv.mod_revision)];
-                let change = if client.rng().chance(75) {
-                    op_put(put(key.clone(), value))
-                } else {
-                    op_delete(delete(key.clone()))
-                };
-                txn(client, guard, vec![change], vec![op_get(get(key))]).await.ok().is_some()
-            }
-            70..85 => range(client, get(key)).await.ok().is_some(),
-            _ => pages(client).await.is_some(),
+            0..25 => create(client, key, value).await.is_ok(),
+            25..70 => update_or_delete(client, key, value).await.is_ok(),
+            70..85 => client.range(get(key)).await.is_ok(),
+            _ => list(client).await.is_ok(),
         }
     }
 }
 
-/// Lists everything in pages of one revision; returns that revision.
-async fn pages(client: &mut Client) -> Option<i64> {
-    let all = get_prefix(PREFIX);
-    let (mut from, mut at) = (all.key.clone(), 0);
+async fn create(client: &mut Client, key: String, value: String) -> Outcome<pb::TxnResponse> {
+    client.txn(vec![is_absent(key.clone())], vec![op_put(put(key, value))], vec![]).await
+}
+
+/// Reads a pod, and changes it if it is still the same.
+async fn update_or_delete(client: &mut Client, key: String, value: String) -> Outcome<()> {
+    let found = client.range(get(key.clone())).await?;
+    let Some(pod) = found.kvs.first() else { return Ok(()) };
+
+    let guard = modified_at(key.clone(), pod.mod_revision);
+    let change = if client.rng().chance(75) { op_put(put(key.clone(), value)) } else { op_delete(delete(key.clone())) };
+    client.txn(vec![guard], vec![change], vec![op_get(get(key))]).await?;
+    Ok(())
+}
+
+/// Lists all pods in pages, and returns the list's revision. The first page fixes it for the others.
+async fn list(client: &mut Client) -> Outcome<i64> {
+    let mut request = pb::RangeRequest { limit: PODS_PER_PAGE, ..get_prefix(PREFIX) };
     loop {
-        let ask = pb::RangeRequest { key: from, limit: PAGE, revision: at, ..all.clone() };
-        let page = match range(client, ask).await {
-            Outcome::Ok(page) => page,
-            _ => return None,
-        };
-        if at == 0 {
-            at = revision(&page.header);
+        let page = client.range(request.clone()).await?;
+        if request.revision == 0 {
+            request.revision = revision(&page.header);
         }
-        let Some(last) = page.kvs.last().filter(|_| page.more) else { return Some(at) };
-        // The first key after the last one.
-        from = Bytes::from([&last.key[..], &[0]].concat());
+
+        match page.kvs.last() {
+            Some(last) if page.more => request.key = key_after(&last.key),
+            _ => return Ok(request.revision),
+        }
     }
 }
 
-/// Lists, watches from the list's revision, and repeats that when the watch ends.
-async fn informer(mut client: Client, member: mechi_harness::cluster::Address) {
+/// The smallest key that is greater than `key`.
+fn key_after(key: &[u8]) -> Bytes {
+    Bytes::from([key, &[0]].concat())
+}
+
+/// Lists, and watches from the list's revision. When the watch ends, it resumes it or lists again.
+async fn run_informer(mut client: Client, member: Address) {
     let recorder = client.recorder().clone();
-    let mut resume: Option<i64> = None;
-    while !recorder.watchers.is_stopped() {
-        let next = match resume.take() {
-            Some(next) => next,
-            // After the last write it lists no more, so that no request is open at the end.
-            None if !recorder.is_load_over() => match pages(&mut client).await {
-                Some(at) => at + 1,
-                None => {
-                    tokio::time::sleep(Duration::from_millis(100)).await;
+    let mut resume_revision: Option<i64> = None;
+
+    while !recorder.watchers.is_draining() {
+        let start_revision = match resume_revision.take() {
+            Some(revision) => revision,
+            // Once the load is over, it lists no more, so that no request is open at the end of the run.
+            None if recorder.is_load_over() => recorder.watchers.newest_revision() + 1,
+            None => {
+                let Ok(list_revision) = list(&mut client).await else {
+                    tokio::time::sleep(RECONNECT_PAUSE).await;
                     continue;
-                }
-            },
-            None => recorder.watchers.newest() + 1,
+                };
+                list_revision + 1
+            }
         };
-        let request = seen::Request {
-            key: Bytes::from_static(PREFIX.as_bytes()),
-            range_end: prefix_end(PREFIX),
-            start_revision: next,
-            prev_kv: true,
-            ..Default::default()
-        };
+
+        let pb::RangeRequest { key, range_end, .. } = get_prefix(PREFIX);
+        let request = WatchRequest { key, range_end, start_revision, prev_kv: true, ..Default::default() };
         let plan = Plan {
             until: Instant::now() + Duration::from_millis(2_000 + client.rng().below(8_000)),
-            progress_every: Some(Duration::from_millis(250)),
+            progress_interval: Some(Duration::from_millis(250)),
             cancels: client.rng().chance(50),
         };
         let ended = watch(&recorder, &member, request, plan).await;
-        // After a compaction it must list again; otherwise it may resume.
-        if ended.compacted.is_none() && client.rng().chance(60) {
-            resume = Some(ended.through + 1);
+
+        // After a compaction, it has to list again.
+        if ended.compact_revision.is_none() && client.rng().chance(60) {
+            resume_revision = Some(ended.position + 1);
         }
-        if ended.broken {
-            tokio::time::sleep(Duration::from_millis(100)).await;
+        if ended.is_disconnected {
+            tokio::time::sleep(RECONNECT_PAUSE).await;
         }
     }
 }

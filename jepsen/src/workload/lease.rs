@@ -1,97 +1,103 @@
-//! Leases that are granted, used, renewed, queried, revoked, or expire.
+//! Leases that are granted, used, renewed, queried, revoked, or left to expire.
 
-use super::Work;
-use super::requests::{get, get_prefix, put, range};
+use super::requests::{get, get_prefix, put};
+use super::{Counter, Work};
 use crate::client::Client;
 use mechi_checker::history::store::{Request, Response};
 use mechi_proto::etcdserverpb as pb;
 use std::collections::BTreeMap;
-use std::sync::Mutex;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::{Mutex, MutexGuard};
 
-/// Leases that one client has at once.
-const LEASES_MAX: usize = 4;
+/// The prefix of the keys that have a lease.
+pub(super) const PREFIX: &str = "l/";
 
-/// The longest TTL in seconds; servers raise the shortest ones.
-const TTL_MAX: u64 = 5;
+const LEASES_PER_CLIENT: usize = 4;
+const KEYS_PER_LEASE: u64 = 3;
 
-/// The leases of each client.
+/// Clients ask for TTLs from 1 s up to this. The servers raise the shortest ones.
+const LONGEST_TTL_SECONDS: u64 = 5;
+
 #[derive(Default)]
 pub(super) struct Leases {
-    own: Mutex<BTreeMap<u64, Vec<i64>>>,
-    next: AtomicI64,
-}
-
-impl Leases {
-    fn change(&self, thread: u64, change: impl FnOnce(&mut Vec<i64>)) -> usize {
-        let mut own = self.own.lock().expect("nobody panics with it");
-        let leases = own.entry(thread).or_default();
-        change(leases);
-        leases.len()
-    }
-
-    fn forget(&self, thread: u64, lease: i64) {
-        self.change(thread, |leases| leases.retain(|other| *other != lease));
-    }
-
-    async fn grant(&self, client: &mut Client) -> bool {
-        let number = self.next.fetch_add(1, Ordering::Relaxed) + 1;
-        let id = if client.rng().chance(50) { 1_000 + number } else { 0 };
-        let ttl = 1 + client.rng().below(TTL_MAX) as i64;
-        let granted = client.ask(Request::LeaseGrant(pb::LeaseGrantRequest { id, ttl })).await.ok();
-        let Some(Response::LeaseGrant(granted)) = granted else { return false };
-        self.change(client.thread(), |leases| leases.push(granted.id));
-        true
-    }
+    /// The leases that each client still looks after, by its thread.
+    by_thread: Mutex<BTreeMap<u64, Vec<i64>>>,
+    numbers: Counter,
 }
 
 impl Work for Leases {
     async fn step(&self, client: &mut Client) -> bool {
-        let thread = client.thread();
-        let what = client.rng().below(100);
-        let mut chosen = None;
+        let roll = client.rng().below(100);
         let pick = client.rng().next_u64();
-        let count = self.change(thread, |leases| {
-            if !leases.is_empty() {
-                chosen = leases.get((pick % leases.len() as u64) as usize).copied();
-            }
-        });
-        let Some(id) = chosen.filter(|_| count >= LEASES_MAX || what >= 15) else { return self.grant(client).await };
-        let key = format!("l/{id}/{}", client.rng().below(3));
-        match what {
-            0..45 => {
-                let value = self.next.fetch_add(1, Ordering::Relaxed).to_string();
-                let done = client.ask(Request::Put(pb::PutRequest { lease: id, ..put(key, value) })).await;
-                let gone = matches!(&done, crate::client::Outcome::Fail(why) if why.contains("lease not found"));
-                if gone {
-                    self.forget(thread, id);
-                }
-                gone || done.ok().is_some()
-            }
-            45..65 => {
-                let done = client.ask(Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id })).await.ok();
-                if let Some(Response::LeaseKeepAlive(it)) = &done
-                    && it.ttl <= 0
-                {
-                    self.forget(thread, id);
-                }
-                done.is_some()
-            }
+
+        let own = self.by_thread().entry(client.thread()).or_default().clone();
+        let wants_another = roll < 15 && own.len() < LEASES_PER_CLIENT;
+        if own.is_empty() || wants_another {
+            return self.grant(client).await;
+        }
+
+        let id = own[(pick % own.len() as u64) as usize];
+        let key = format!("{PREFIX}{id}/{}", client.rng().below(KEYS_PER_LEASE));
+        match roll {
+            0..45 => self.attach_key(client, id, key).await,
+            45..65 => self.keep_alive(client, id).await,
             65..77 => {
-                let ask = pb::LeaseTimeToLiveRequest { id, keys: client.rng().chance(50) };
-                client.ask(Request::LeaseTimeToLive(ask)).await.ok().is_some()
+                let request = pb::LeaseTimeToLiveRequest { id, keys: client.rng().chance(50) };
+                client.send(Request::LeaseTimeToLive(request)).await.is_ok()
             }
             77..81 => {
-                self.forget(thread, id);
-                client.ask(Request::LeaseRevoke(pb::LeaseRevokeRequest { id })).await.ok().is_some()
+                self.forget(client, id);
+                client.revoke(id).await.is_ok()
             }
             81..85 => {
-                // It expires; clients read its key later.
-                self.forget(thread, id);
+                // The lease expires, and later reads show when its keys disappear.
+                self.forget(client, id);
                 true
             }
-            85..95 => range(client, get(key)).await.ok().is_some(),
-            _ => range(client, get_prefix("l/")).await.ok().is_some(),
+            85..95 => client.range(get(key)).await.is_ok(),
+            _ => client.range(get_prefix(PREFIX)).await.is_ok(),
         }
+    }
+}
+
+impl Leases {
+    fn by_thread(&self) -> MutexGuard<'_, BTreeMap<u64, Vec<i64>>> {
+        self.by_thread.lock().expect("no panic while locked")
+    }
+
+    fn forget(&self, client: &Client, id: i64) {
+        self.by_thread().entry(client.thread()).or_default().retain(|own| *own != id);
+    }
+
+    /// Grants a lease. Half of the grants choose their id, and the others leave that to the server.
+    async fn grant(&self, client: &mut Client) -> bool {
+        let unused_id = 1_001 + self.numbers.next();
+        let id = if client.rng().chance(50) { unused_id } else { 0 };
+        let ttl = 1 + client.rng().below(LONGEST_TTL_SECONDS) as i64;
+
+        let Ok(granted) = client.grant(id, ttl).await else { return false };
+        self.by_thread().entry(client.thread()).or_default().push(granted.id);
+        true
+    }
+
+    async fn attach_key(&self, client: &mut Client, id: i64, key: String) -> bool {
+        let value = self.numbers.next().to_string();
+        match client.put(pb::PutRequest { lease: id, ..put(key, value) }).await {
+            Ok(_) => true,
+            Err(failure) if failure.is_refusal_with("lease not found") => {
+                self.forget(client, id);
+                true
+            }
+            Err(_) => false,
+        }
+    }
+
+    async fn keep_alive(&self, client: &mut Client, id: i64) -> bool {
+        let outcome = client.send(Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id })).await;
+
+        let has_expired = matches!(&outcome, Ok(Response::LeaseKeepAlive(response)) if response.ttl <= 0);
+        if has_expired {
+            self.forget(client, id);
+        }
+        outcome.is_ok()
     }
 }

@@ -1,78 +1,57 @@
 //! A lock with a lease, and a set that only its holder writes. Sometimes a holder sleeps for longer than its lease.
 //!
-//! Without a fence, such a holder overwrites the elements that others have added since: they are counted. With a fence, its
-//! write fails once the lock's key is gone.
+//! Without a fence, such a holder overwrites the elements that others have added since, and the judge counts them. With
+//! a fence, its write fails once the lock's key is gone, so no element may be lost.
 
-use super::Work;
-use super::requests::created;
-use super::set::{Guard, add, read};
-use super::turn::{leave, take};
-use crate::client::{Client, Outcome};
-use crate::recorder::Done;
-use mechi_checker::history::Kind;
+use super::set::{self, Guard};
+use super::{Counter, Work, ownership};
+use crate::client::{Client, Failure, Outcome};
 use mechi_checker::history::value::{Lock, Value};
-use std::sync::atomic::{AtomicI64, Ordering};
-use std::time::Duration;
 
-/// The lock.
-const NAME: &str = "lock";
+pub(super) const NAME: &str = "lock";
 
-/// The key that it protects.
-pub(crate) const KEY: &str = "protected";
+/// The key of the set that the lock protects.
+pub(super) const SET_KEY: &str = "protected";
 
-/// Seconds of a holder's lease.
-const TTL: i64 = 2;
+/// After so many elements, the clients only read. Each write contains the whole set.
+const ELEMENTS: i64 = 800;
 
-/// The largest number of elements in a run.
-const ELEMENTS_MAX: i64 = 800;
-
-/// The lock's clients.
-pub(super) struct Locks {
-    fenced: bool,
-    next: AtomicI64,
+pub(super) struct LockedSet {
+    is_fenced: bool,
+    elements: Counter,
 }
 
-impl Locks {
-    pub(super) fn new(fenced: bool) -> Self {
-        Self { fenced, next: AtomicI64::new(0) }
+impl Work for LockedSet {
+    async fn step(&self, client: &mut Client) -> bool {
+        if client.rng().chance(50) || self.elements.has_reached(ELEMENTS) {
+            set::read(client, SET_KEY).await.is_ok()
+        } else {
+            self.add_under_lock(client).await.is_ok()
+        }
     }
 }
 
-impl Work for Locks {
-    async fn step(&self, client: &mut Client) -> bool {
-        if client.rng().chance(50) || self.next.load(Ordering::Relaxed) >= ELEMENTS_MAX {
-            return read(client, KEY).await;
-        }
+impl LockedSet {
+    pub(super) fn unfenced() -> Self {
+        Self { is_fenced: false, elements: Counter::default() }
+    }
+
+    pub(super) fn fenced() -> Self {
+        Self { is_fenced: true, elements: Counter::default() }
+    }
+
+    async fn add_under_lock(&self, client: &mut Client) -> Outcome<()> {
         let acquire = |fence, until_ns| Value::Lock(Lock::Acquire { name: NAME.into(), fence, until_ns });
-        client.begin(acquire(None, None));
-        let turn = match take(client, NAME, "", TTL).await {
-            Ok(turn) => turn,
-            Err((kind, why)) => {
-                client.end(Done::because(kind, acquire(None, None), why));
-                return false;
-            }
-        };
-        let value = acquire(Some(turn.fence), Some(turn.until_ns));
-        client.end(Done { revision: Some(turn.fence), ..Done::new(Kind::Ok, value) });
-        // A holder that pauses, perhaps for longer than its lease.
-        if client.rng().chance(2) {
-            tokio::time::sleep(Duration::from_millis(TTL as u64 * 1_000 + client.rng().below(2_000))).await;
+        let lock = ownership::acquire(client, NAME, "", acquire).await?;
+        ownership::maybe_outsleep_lease(client, 2_000).await;
+
+        let guard = if self.is_fenced { Guard::Fence(lock.guard()) } else { Guard::None };
+        let outcome = set::add(client, SET_KEY, self.elements.next(), guard).await;
+
+        // After an unknown outcome, the client has a new process number, which does not hold the lock. It expires.
+        if !matches!(outcome, Err(Failure::Indefinite(_))) {
+            ownership::release(client, &lock, Value::Lock(Lock::Release { name: NAME.into() })).await;
         }
-        let element = self.next.fetch_add(1, Ordering::Relaxed);
-        let guard = if self.fenced { Guard::Other(created(turn.key.clone(), turn.fence)) } else { Guard::Nothing };
-        let (_, kind) = add(client, KEY, element, guard).await;
-        if kind == Kind::Info {
-            // This client has a new process number now, which does not have the lock. The lease expires.
-            return false;
-        }
-        let release = || Value::Lock(Lock::Release { name: NAME.into() });
-        client.begin(release());
-        let done = match leave(client, turn.lease).await {
-            Outcome::Ok(()) => Done::new(Kind::Ok, release()),
-            Outcome::Fail(why) => Done::because(Kind::Fail, release(), why),
-            Outcome::Info(why) => Done::because(Kind::Info, release(), why),
-        };
-        client.end(done);
-        kind == Kind::Ok
+        outcome
     }
 }

@@ -1,24 +1,30 @@
-//! The workloads. Each has eight clients: six use one member, two use all. At the end, the final state is read.
+//! The workloads: what the clients do during a run.
+//!
+//! Every workload has eight clients, which run one operation after the other. Six of them stay with one member, so that
+//! a member which is cut off keeps getting requests. Two choose a random member for each request. Some workloads add
+//! watchers and a client that compacts.
 
-mod compact;
-mod election;
-mod ending;
-mod idle;
-mod kube;
-mod lease;
-mod lock;
-mod register;
 mod requests;
+mod compactor;
+mod register;
 mod set;
-mod turn;
 mod txn;
 mod watch;
+mod compact;
+mod kube;
+mod lease;
+mod ownership;
+mod lock;
+mod election;
+mod idle;
+mod final_state;
 
-pub(crate) use ending::CATCH_UP;
-pub use ending::{HASHES, last_reads};
-pub(crate) use register::PREFIX as REGISTERS;
+pub(crate) use final_state::CATCH_UP;
+pub use final_state::read_final_state;
+pub(crate) use register::PREFIX as REGISTER_PREFIX;
+pub(crate) use requests::parse_numbers;
 
-use crate::client::Client;
+use crate::client::{Client, threads};
 use crate::recorder::Recorder;
 use anyhow::Result;
 use mechi_checker::history::store::Response;
@@ -26,27 +32,16 @@ use mechi_checker::history::value::{Election, Lock, Set, Value};
 use mechi_harness::cluster::Address;
 use mechi_harness::rng::Rng;
 use std::fmt;
-use std::future::Future;
 use std::str::FromStr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
+use tokio::task::JoinSet;
 
 /// The keys that contain a set.
-pub(crate) const SETS: [&str; 2] = [set::KEY, lock::KEY];
+pub(crate) const SET_KEYS: [&str; 2] = [set::KEY, lock::SET_KEY];
 
-/// Clients that use one member.
-const PINNED: u64 = 6;
-
-/// Clients that use all members.
-const FREE: u64 = 2;
-
-/// The thread that compacts.
-const COMPACTOR: u64 = PINNED + FREE;
-
-/// The first thread of the last reads.
-const LAST_READER: u64 = COMPACTOR + 1;
-
-/// How long a client waits after a failure: a member that is down refuses at once.
+/// The extra pause after a failure. A member that is down refuses at once, and would otherwise flood the history.
 const BACKOFF: Duration = Duration::from_millis(40);
 
 /// What clients do.
@@ -115,7 +110,7 @@ impl Workload {
         if self == Self::None { 1 } else { 100 }
     }
 
-    /// The checker that must judge a run of this workload. A checker is skipped if the run has recorded nothing for it.
+    /// The checker without whose verdict a run of this workload proves nothing.
     pub fn checker(self) -> &'static str {
         match self {
             Self::Register | Self::Txn => "revision",
@@ -127,8 +122,8 @@ impl Workload {
         }
     }
 
-    /// Whether a successful operation is the one that this workload is about.
-    pub(crate) fn is_about(self, value: &Value) -> bool {
+    /// Whether an operation is the one that this workload is about. At least one of those must succeed in a run.
+    pub(crate) fn is_main_operation(self, value: &Value) -> bool {
         match self {
             Self::Set => matches!(value, Value::Set(Set::Add(_))),
             Self::Lock | Self::LockFenced => matches!(value, Value::Lock(Lock::Acquire { .. })),
@@ -151,10 +146,7 @@ impl FromStr for Workload {
 
     fn from_str(name: &str) -> Result<Self, String> {
         let found = Self::ALL.into_iter().find(|workload| workload.name() == name);
-        found.ok_or_else(|| {
-            let all: Vec<_> = Self::ALL.iter().map(|workload| workload.name()).collect();
-            format!("it must be one of {}", all.join(", "))
-        })
+        found.ok_or_else(|| format!("it must be one of {}", Self::ALL.map(Self::name).join(", ")))
     }
 }
 
@@ -181,87 +173,107 @@ impl WorkloadOptions {
 
 /// Runs a workload until the recorder ends the load.
 ///
-/// - Errors: an invalid address. Failed requests are no errors.
+/// # Errors
+///
+/// Fails if an address is invalid. Failed requests are no errors.
 pub async fn run(
     workload: Workload,
-    members: &[Address],
-    options: &WorkloadOptions,
-    recorder: &Arc<Recorder>,
+    members: Vec<Address>,
+    options: WorkloadOptions,
+    recorder: Arc<Recorder>,
 ) -> Result<()> {
-    let crew = Crew::new(members, options, recorder);
+    let clients = Clients { members, options, recorder };
     match workload {
-        Workload::Register => crew.work(register::Registers::default()).await,
-        Workload::Set => crew.work(set::Sets::new(&crew)).await,
-        Workload::Watch => watch::run(&crew).await,
-        Workload::Kube => kube::run(&crew).await,
-        Workload::Lease => crew.work(lease::Leases::default()).await,
-        Workload::Lock => crew.work(lock::Locks::new(false)).await,
-        Workload::LockFenced => crew.work(lock::Locks::new(true)).await,
-        Workload::Election => crew.work(election::Elections::default()).await,
-        Workload::Compact => compact::run(&crew).await,
-        Workload::Txn => crew.work(txn::Txns::default()).await,
-        Workload::None => idle::run(&crew).await,
+        Workload::Register => clients.run(register::Registers::default()).await,
+        Workload::Set => clients.run(set::GrowingSet::new(clients.options.seconds)).await,
+        Workload::Watch => watch::run(&clients).await,
+        Workload::Kube => kube::run(&clients).await,
+        Workload::Lease => clients.run(lease::Leases::default()).await,
+        Workload::Lock => clients.run(lock::LockedSet::unfenced()).await,
+        Workload::LockFenced => clients.run(lock::LockedSet::fenced()).await,
+        Workload::Election => clients.run(election::Candidates::default()).await,
+        Workload::Compact => compact::run(&clients).await,
+        Workload::Txn => clients.run(txn::RandomRequests::default()).await,
+        Workload::None => clients.run(idle::Idle::default()).await,
     }
 }
 
-/// The operations of one workload.
+/// The operations of one workload, and the state that its clients share.
 trait Work: Send + Sync + 'static {
-    /// Runs one operation; returns whether it succeeded.
+    /// Runs one random operation. Returns false if it failed, so that the client should back off.
     fn step(&self, client: &mut Client) -> impl Future<Output = bool> + Send;
 }
 
-/// The clients of a run.
-struct Crew {
+/// Creates and runs the clients of one run.
+struct Clients {
     members: Vec<Address>,
     options: WorkloadOptions,
     recorder: Arc<Recorder>,
 }
 
-impl Crew {
-    fn new(members: &[Address], options: &WorkloadOptions, recorder: &Arc<Recorder>) -> Self {
-        Self { members: members.to_vec(), options: options.clone(), recorder: recorder.clone() }
-    }
-
-    /// Creates a client of one member or of all.
-    fn client(&self, thread: u64, pinned: Option<usize>) -> Result<Client> {
-        Client::new(thread, &self.members, pinned, &self.recorder, self.seed(thread))
-    }
-
-    /// A generator of its own for `what`.
-    fn rng(&self, what: u64) -> Rng {
-        Rng::new(self.seed(what))
-    }
-
-    fn seed(&self, what: u64) -> u64 {
-        // With separate generators, one more request of a client does not change the others.
-        Rng::new(self.options.seed ^ what.wrapping_mul(0xd134_2543_de82_ef95)).next_u64()
-    }
-
-    /// Runs all clients until the end.
-    async fn work(&self, work: impl Work) -> Result<()> {
+impl Clients {
+    /// Runs the eight clients until the load is over.
+    async fn run(&self, work: impl Work) -> Result<()> {
         let work = Arc::new(work);
-        let mut tasks = tokio::task::JoinSet::new();
-        for thread in 0..PINNED + FREE {
-            let pinned = (thread < PINNED).then(|| thread as usize % self.members.len());
-            let mut client = self.client(thread, pinned)?;
-            let (work, pause) = (work.clone(), self.options.pause);
-            tasks.spawn(async move {
-                while !client.recorder().is_load_over() {
-                    let succeeded = work.step(&mut client).await;
-                    tokio::time::sleep(if succeeded { pause } else { pause + BACKOFF }).await;
-                }
-            });
+
+        let mut tasks = JoinSet::new();
+        for thread in threads::PINNED {
+            let member = thread as usize % self.members.len();
+            tasks.spawn(run_client(self.client(thread, Some(member))?, work.clone(), self.options.pause));
         }
-        while let Some(ended) = tasks.join_next().await {
-            ended?;
+        for thread in threads::UNPINNED {
+            tasks.spawn(run_client(self.client(thread, None)?, work.clone(), self.options.pause));
+        }
+
+        while let Some(result) = tasks.join_next().await {
+            result?;
         }
         Ok(())
     }
 
-    /// Waits for a period; returns whether the end is not reached yet.
-    async fn wait(&self, period: Duration) -> bool {
-        tokio::time::sleep(period).await;
-        !self.recorder.is_load_over()
+    /// Creates a client of one member, or of all.
+    fn client(&self, thread: u64, pinned_member: Option<usize>) -> Result<Client> {
+        Client::new(thread, &self.members, pinned_member, &self.recorder, self.seed(thread))
+    }
+
+    /// Derives the seed of one actor, such as a client or a watcher, from the run's seed.
+    ///
+    /// With a generator for each actor, one more draw of one actor does not change the choices of the others.
+    fn seed(&self, actor: u64) -> u64 {
+        Rng::new(self.options.seed ^ actor.wrapping_mul(0xd134_2543_de82_ef95)).next_u64()
+    }
+}
+
+async fn run_client(mut client: Client, work: Arc<impl Work>, pause: Duration) {
+    while !client.recorder().is_load_over() {
+        let succeeded = work.step(&mut client).await;
+        tokio::time::sleep(if succeeded { pause } else { pause + BACKOFF }).await;
+    }
+}
+
+/// Hands out each number once. A value with such a number identifies the operation that wrote it.
+#[derive(Default)]
+struct Counter {
+    next: AtomicI64,
+}
+
+impl Counter {
+    fn starting_at(first: i64) -> Self {
+        Self { next: AtomicI64::new(first) }
+    }
+
+    fn next(&self) -> i64 {
+        self.next.fetch_add(1, Ordering::Relaxed)
+    }
+
+    /// The next number, if it is below `limit`.
+    fn next_below(&self, limit: i64) -> Option<i64> {
+        let increment = |next| if next < limit { Some(next + 1) } else { None };
+        self.next.fetch_update(Ordering::Relaxed, Ordering::Relaxed, increment).ok()
+    }
+
+    fn has_reached(&self, limit: i64) -> bool {
+        self.next.load(Ordering::Relaxed) >= limit
     }
 }
 

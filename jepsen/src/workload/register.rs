@@ -1,132 +1,154 @@
-//! Many registers, each for 200 operations, so that Knossos can search for a linearization.
+//! Reads, writes and compare-and-sets on registers.
+//!
+//! Knossos searches for a linearization, which takes exponential time. So each register is retired after a few hundred
+//! operations, and a new one takes its place.
 
 use super::Work;
-use super::requests::{get, has_value, number, op_put, put, range, revision, txn};
-use crate::client::{Client, Outcome};
-use crate::recorder::Done;
-use mechi_checker::history::Kind;
-use mechi_checker::history::store::{Request, Response};
+use super::requests::{get, has_value, op_put, parse_number, put};
+use crate::client::{Client, Failure, Outcome};
+use mechi_checker::history::store::revision;
 use mechi_checker::history::value::{Register, RegisterCall, RegisterState, Value};
 use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mvccpb::KeyValue;
-use pb::response_op::Response as AnswerOp;
+use pb::response_op::Response as TxnOpResponse;
 use std::collections::BTreeMap;
-use std::sync::Mutex;
+use std::sync::{Mutex, MutexGuard};
 
-/// Registers in use at once.
-const LIVE: usize = 3;
-
-/// Operations on one register.
-const OPS: u32 = 200;
-
-/// The name of a register's key.
+/// A register's key is this prefix and its number.
 pub(crate) const PREFIX: &str = "r/";
 
-/// Why a compare-and-set failed.
+/// The registers that are in use at once.
+const SLOTS: usize = 3;
+
+const OPERATIONS_PER_REGISTER: u32 = 200;
+
+/// The error of a compare-and-set whose comparison was false.
 const OTHER_VALUE: &str = "it has another value";
 
-/// The registers in use.
 #[derive(Default)]
-pub(super) struct Registers(Mutex<State>);
+pub(super) struct Registers {
+    state: Mutex<State>,
+}
 
 #[derive(Default)]
 struct State {
-    live: [(i64, u32); LIVE],
-    registers: i64,
-    /// The last known value of each register, so that some compare-and-sets succeed.
-    known: BTreeMap<i64, i64>,
-    values: i64,
+    slots: [Slot; SLOTS],
+    next_register: i64,
+    last_value: i64,
+    /// The last value that a client saw in each register, so that some compare-and-sets succeed.
+    seen_values: BTreeMap<i64, i64>,
+}
+
+#[derive(Default)]
+struct Slot {
+    register: i64,
+    operations_left: u32,
+}
+
+impl Registers {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().expect("no panic while locked")
+    }
 }
 
 impl State {
-    fn take(&mut self, slot: usize) -> i64 {
-        let (key, left) = &mut self.live[slot];
-        if *left == 0 {
-            (*key, *left) = (self.registers, OPS);
-            self.registers += 1;
+    /// Returns the register in a slot for one more operation.
+    fn use_slot(&mut self, position: usize) -> i64 {
+        let slot = &mut self.slots[position];
+        if slot.operations_left == 0 {
+            *slot = Slot { register: self.next_register, operations_left: OPERATIONS_PER_REGISTER };
+            self.next_register += 1;
         }
-        *left -= 1;
-        *key
+        slot.operations_left -= 1;
+        slot.register
+    }
+
+    /// Chooses a call by a `roll` below 10. No value is written twice.
+    fn choose_call(&mut self, register: i64, roll: u64) -> RegisterCall {
+        self.last_value += 1;
+        match (roll, self.seen_values.get(&register)) {
+            (0..4, _) => RegisterCall::Read,
+            (4..7, _) | (_, None) => RegisterCall::Write(self.last_value),
+            (_, Some(seen)) => RegisterCall::Cas { from: *seen, to: self.last_value },
+        }
     }
 }
 
 impl Work for Registers {
     async fn step(&self, client: &mut Client) -> bool {
-        let (slot, what) = (client.rng().below(LIVE as u64) as usize, client.rng().below(10));
-        let (key, call) = {
-            let mut state = self.0.lock().expect("no panic while locked");
-            let key = state.take(slot);
-            state.values += 1;
-            let value = state.values;
-            let call = match (what, state.known.get(&key)) {
-                (0..4, _) => RegisterCall::Read,
-                (4..7, _) | (_, None) => RegisterCall::Write(value),
-                (_, Some(old)) => RegisterCall::Cas { from: *old, to: value },
-            };
-            (key, call)
-        };
-        let seen = call_one(client, key, call).await;
-        if let Some(value) = seen.and_then(|seen| seen.value) {
-            self.0.lock().expect("no panic while locked").known.insert(key, value);
-        }
-        seen.is_some()
-    }
-}
+        let slot = client.rng().below(SLOTS as u64) as usize;
+        let roll = client.rng().below(10);
+        let register = self.state().use_slot(slot);
+        let call = self.state().choose_call(register, roll);
 
-/// Runs and records one operation on a register; `None` if it failed.
-pub(super) async fn call_one(client: &mut Client, key: i64, call: RegisterCall) -> Option<RegisterState> {
-    let name = format!("{PREFIX}{key}");
-    let value = |seen| Value::Register(Register { key, call, seen });
-    client.begin(value(None));
-    let outcome = match call {
-        RegisterCall::Read => range(client, get(name)).await.and_then(|answer| seen_by_read(&answer)),
-        RegisterCall::Write(to) => {
-            let ask = pb::PutRequest { prev_kv: true, ..put(name, to.to_string()) };
-            client.ask(Request::Put(ask)).await.and_then(|answer| match answer {
-                Response::Put(it) => Some(written(to, it.prev_kv.as_ref(), revision(&it.header))),
-                _ => None,
-            })
-        }
-        RegisterCall::Cas { from, to } => {
-            let ask = pb::PutRequest { prev_kv: true, ..put(name.clone(), to.to_string()) };
-            let done = txn(client, vec![has_value(name, from.to_string())], vec![op_put(ask)], vec![]).await;
-            match done {
-                Outcome::Ok(it) if !it.succeeded => Outcome::Fail(OTHER_VALUE.into()),
-                done => done.and_then(|it| {
-                    let Some(AnswerOp::ResponsePut(put)) = &it.responses.first()?.response else { return None };
-                    Some(written(to, put.prev_kv.as_ref(), revision(&it.header)))
-                }),
+        match run_call(client, register, call).await {
+            Ok(seen) => {
+                if let Some(value) = seen.value {
+                    self.state().seen_values.insert(register, value);
+                }
+                true
             }
+            // A false comparison shows that the member serves, so there is no reason to back off.
+            Err(failure) => failure.is_refusal_with(OTHER_VALUE),
         }
+    }
+}
+
+/// Runs one call on a register, and records it as one operation.
+pub(super) async fn run_call(client: &mut Client, register: i64, call: RegisterCall) -> Outcome<RegisterState> {
+    let operation = |seen| Value::Register(Register { key: register, call, seen });
+    client.begin(operation(None));
+
+    let key = format!("{PREFIX}{register}");
+    let outcome = match call {
+        RegisterCall::Read => read(client, key).await,
+        RegisterCall::Write(value) => write(client, key, value).await,
+        RegisterCall::Cas { from, to } => compare_and_set(client, key, from, to).await,
     };
-    let refused = matches!(&outcome, Outcome::Fail(why) if why == OTHER_VALUE);
-    let (kind, answer) = outcome.split();
-    match answer {
-        Ok(seen) => {
-            client.end(Done { revision: seen.mod_revision, ..Done::new(kind, value(Some(seen))) });
-            Some(seen)
+
+    match &outcome {
+        Ok(seen) => client.succeed(operation(Some(*seen)), seen.mod_revision),
+        Err(failure) => client.fail(operation(None), failure),
+    }
+    outcome
+}
+
+async fn read(client: &mut Client, key: String) -> Outcome<RegisterState> {
+    let response = client.range(get(key)).await?;
+    let Some(kv) = response.kvs.first() else {
+        return Ok(RegisterState { value: None, version: None, mod_revision: None });
+    };
+
+    let value = parse_number(&kv.value).ok_or_else(Failure::unexpected_response)?;
+    Ok(RegisterState { value: Some(value), version: Some(kv.version), mod_revision: Some(kv.mod_revision) })
+}
+
+async fn write(client: &mut Client, key: String, value: i64) -> Outcome<RegisterState> {
+    let response = client.put(put_with_previous(key, value)).await?;
+    Ok(state_after_write(value, response.prev_kv.as_ref(), revision(&response.header)))
+}
+
+async fn compare_and_set(client: &mut Client, key: String, from: i64, to: i64) -> Outcome<RegisterState> {
+    let guard = has_value(key.clone(), from.to_string());
+    let response = client.txn(vec![guard], vec![op_put(put_with_previous(key, to))], vec![]).await?;
+    if !response.succeeded {
+        return Err(Failure::Definite(OTHER_VALUE.into()));
+    }
+
+    match response.responses.first().and_then(|op| op.response.as_ref()) {
+        Some(TxnOpResponse::ResponsePut(put)) => {
+            Ok(state_after_write(to, put.prev_kv.as_ref(), revision(&response.header)))
         }
-        Err(why) => {
-            client.end(Done::because(kind, value(None), why));
-            // A failed comparison is an answer, too.
-            (refused && kind == Kind::Fail).then_some(RegisterState { value: None, version: None, mod_revision: None })
-        }
+        _ => Err(Failure::unexpected_response()),
     }
 }
 
-fn seen_by_read(answer: &pb::RangeResponse) -> Option<RegisterState> {
-    match answer.kvs.first() {
-        Some(kv) => Some(RegisterState {
-            value: Some(number(&kv.value)?),
-            version: Some(kv.version),
-            mod_revision: Some(kv.mod_revision),
-        }),
-        None => Some(RegisterState { value: None, version: None, mod_revision: None }),
-    }
+/// A put that returns the previous version of its key, from which the new version follows.
+fn put_with_previous(key: String, value: i64) -> pb::PutRequest {
+    pb::PutRequest { prev_kv: true, ..put(key, value.to_string()) }
 }
 
-/// A register's state after a write, from the response.
-fn written(value: i64, before: Option<&KeyValue>, revision: i64) -> RegisterState {
-    let version = before.map_or(0, |before| before.version) + 1;
+fn state_after_write(value: i64, previous: Option<&KeyValue>, revision: i64) -> RegisterState {
+    let version = previous.map_or(0, |previous| previous.version) + 1;
     RegisterState { value: Some(value), version: Some(version), mod_revision: Some(revision) }
 }

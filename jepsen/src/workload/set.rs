@@ -1,113 +1,117 @@
 //! A set in one key. A client adds an element by reading the set and writing it back under a guard.
 
-use super::requests::{get, list, numbers, op_put, put, range, txn, unchanged};
-use super::{Crew, Work};
-use crate::client::{Client, Outcome};
-use crate::recorder::Done;
-use bytes::Bytes;
-use mechi_checker::history::Kind;
+use super::requests::{format_numbers, get, modified_at, op_put, parse_numbers, put};
+use super::{Counter, Work};
+use crate::client::{Client, Failure, Outcome};
+use mechi_checker::history::store::revision;
 use mechi_checker::history::value::{Set, Value};
 use mechi_proto::etcdserverpb as pb;
-use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The largest number of elements in a run; each write contains the whole set.
-const ELEMENTS_MAX: u64 = 600;
+pub(super) const KEY: &str = "set";
 
-/// The key.
-pub(crate) const KEY: &str = "set";
+/// The elements that a run adds in its planned time. Each write contains the whole set, so it has to stay small.
+const ELEMENTS: u128 = 600;
 
-/// The set.
-pub(super) struct Sets {
-    next: AtomicI64,
+pub(super) struct GrowingSet {
+    elements: Counter,
     start: Instant,
-    all: Duration,
+    planned_length: Duration,
 }
 
-impl Sets {
-    pub(super) fn new(crew: &Crew) -> Self {
-        Self { next: AtomicI64::new(0), start: Instant::now(), all: Duration::from_secs(crew.options.seconds) }
+impl GrowingSet {
+    pub(super) fn new(seconds: u64) -> Self {
+        Self { elements: Counter::default(), start: Instant::now(), planned_length: Duration::from_secs(seconds) }
     }
 
-    /// The next element if it is due; elements are spread over the whole run.
-    fn element(&self) -> Option<i64> {
-        let all = self.all.as_millis().max(1);
-        let due = u128::from(ELEMENTS_MAX) * (self.start.elapsed().as_millis() + all / 50) / all;
-        let next = |next: i64| (i128::from(next) < due as i128).then_some(next + 1);
-        self.next.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next).ok()
+    /// The next element, if it is due. The elements are spread evenly over the run, so that every fault meets some.
+    fn due_element(&self) -> Option<i64> {
+        let planned_ms = self.planned_length.as_millis().max(1);
+        let head_start_ms = planned_ms / 50;
+        let due_count = ELEMENTS * (self.start.elapsed().as_millis() + head_start_ms) / planned_ms;
+        self.elements.next_below(due_count as i64)
     }
 }
 
-impl Work for Sets {
+impl Work for GrowingSet {
     async fn step(&self, client: &mut Client) -> bool {
-        let element = if client.rng().chance(60) { self.element() } else { None };
-        match element {
-            Some(element) => add(client, KEY, element, Guard::Unchanged).await.0,
-            None => read(client, KEY).await,
+        if client.rng().chance(60)
+            && let Some(element) = self.due_element()
+        {
+            return add(client, KEY, element, Guard::Unchanged).await.is_ok();
         }
+        read(client, KEY).await.is_ok()
     }
 }
 
 /// The condition for writing the set back.
 #[derive(Clone, Debug)]
 pub(super) enum Guard {
-    /// No client has written it since it was read.
+    /// No client has written the set since it was read.
     Unchanged,
-    /// Another condition, such as a lock.
-    Other(pb::Compare),
-    /// None: elements that others have added since are lost.
-    Nothing,
+    /// The client still holds a lock.
+    Fence(pb::Compare),
+    /// No condition. Elements that others have added since the read are lost.
+    None,
 }
 
-/// Adds an element and records that; returns whether it was added, and the kind of completion.
-pub(super) async fn add(client: &mut Client, key: &'static str, element: i64, guard: Guard) -> (bool, Kind) {
-    let value = || Value::Set(Set::Add(element));
-    client.begin(value());
-    let read = range(client, get(key)).await;
-    let (mut elements, mod_revision) = match read {
-        Outcome::Ok(answer) => match answer.kvs.first() {
-            Some(kv) => (numbers(&kv.value).unwrap_or_default(), kv.mod_revision),
-            None => (vec![], 0),
-        },
-        Outcome::Fail(why) | Outcome::Info(why) => {
-            client.end(Done::because(Kind::Fail, value(), format!("it could not be read: {why}")));
-            return (false, Kind::Fail);
-        }
-    };
+/// Adds an element, and records that as one operation.
+pub(super) async fn add(client: &mut Client, key: &'static str, element: i64, guard: Guard) -> Outcome<()> {
+    let operation = Value::Set(Set::Add(element));
+    client.begin(operation.clone());
+
+    let outcome = read_and_write_back(client, key, element, guard).await;
+    match &outcome {
+        Ok(response) => client.succeed(operation, response.header.map(|header| header.revision)),
+        Err(failure) => client.fail(operation, failure),
+    }
+    outcome.map(drop)
+}
+
+async fn read_and_write_back(
+    client: &mut Client,
+    key: &'static str,
+    element: i64,
+    guard: Guard,
+) -> Outcome<pb::TxnResponse> {
+    let unreadable = |failure: Failure| Failure::Definite(format!("it could not be read: {}", failure.reason()));
+    let found = client.range(get(key)).await.map_err(unreadable)?;
+    // A missing key counts as an empty set, last written at revision 0.
+    let current = found.kvs.into_iter().next().unwrap_or_default();
+
+    let mut elements = parse_numbers(&current.value).unwrap_or_default();
     elements.push(element);
     let compare = match guard {
-        Guard::Unchanged => vec![unchanged(key, mod_revision)],
-        Guard::Other(compare) => vec![compare],
-        Guard::Nothing => vec![],
+        Guard::Unchanged => vec![modified_at(key, current.mod_revision)],
+        Guard::Fence(fence) => vec![fence],
+        Guard::None => vec![],
     };
-    let done = txn(client, compare, vec![op_put(put(key, list(&elements)))], vec![]).await;
-    let done = match done {
-        Outcome::Ok(it) if !it.succeeded => Done::because(Kind::Fail, value(), "the guard was false"),
-        Outcome::Ok(it) => Done { revision: it.header.map(|it| it.revision), ..Done::new(Kind::Ok, value()) },
-        Outcome::Fail(why) => Done::because(Kind::Fail, value(), why),
-        Outcome::Info(why) => Done::because(Kind::Info, value(), why),
-    };
-    let kind = done.kind;
-    client.end(done);
-    (kind == Kind::Ok, kind)
+
+    let response = client.txn(compare, vec![op_put(put(key, format_numbers(&elements)))], vec![]).await?;
+    if !response.succeeded {
+        return Err(Failure::Definite("the guard was false".into()));
+    }
+    Ok(response)
 }
 
-/// Reads the set and records that.
-pub(super) async fn read(client: &mut Client, key: &'static str) -> bool {
-    client.begin(Value::Set(Set::Read(None)));
-    let outcome = range(client, get(Bytes::from_static(key.as_bytes()))).await.and_then(|answer| {
-        let elements = answer.kvs.first().map_or(Some(vec![]), |kv| numbers(&kv.value))?;
-        Some((elements, super::requests::revision(&answer.header)))
-    });
-    let (kind, answer) = outcome.split();
-    let done = match answer {
-        Ok((elements, revision)) => {
-            let value = Value::Set(Set::Read(Some(elements.into_iter().collect())));
-            Done { revision: Some(revision), ..Done::new(kind, value) }
+/// Reads the set, and records that as one operation.
+pub(super) async fn read(client: &mut Client, key: &'static str) -> Outcome<()> {
+    let operation = Value::Set(Set::Read(None));
+    client.begin(operation.clone());
+
+    let failure = match client.range(get(key)).await {
+        Ok(response) => {
+            let value = response.kvs.first().map_or(&[][..], |kv| &kv.value);
+            if let Some(elements) = parse_numbers(value) {
+                let result = Value::Set(Set::Read(Some(elements.into_iter().collect())));
+                client.succeed(result, Some(revision(&response.header)));
+                return Ok(());
+            }
+            Failure::unexpected_response()
         }
-        Err(why) => Done::because(kind, Value::Set(Set::Read(None)), why),
+        Err(failure) => failure,
     };
-    client.end(done);
-    kind == Kind::Ok
+    client.fail(operation, &failure);
+    Err(failure)
 }

@@ -1,182 +1,191 @@
 //! Writers, and watchers with random start revisions, ranges, filters and ends.
 
-use super::requests::{delete, get, get_prefix, op_delete, op_get, op_put, put, range, txn};
-use super::{COMPACTOR, Crew, Work};
-use crate::client::Client;
+use super::compactor::Compactor;
+use super::requests::{delete, get, get_prefix, op_delete, op_get, op_put, put};
+use super::{Clients, Counter, Work};
+use crate::client::{Client, Outcome};
 use crate::recorder::Recorder;
-use crate::watcher::{Plan, prefix_end, watch};
+use crate::watcher::{Plan, RECONNECT_PAUSE, watch};
 use anyhow::Result;
 use bytes::Bytes;
 use mechi_checker::history::store::Request;
-use mechi_checker::watch as seen;
+use mechi_checker::watch::Request as WatchRequest;
 use mechi_harness::cluster::Address;
 use mechi_harness::rng::Rng;
 use mechi_proto::etcdserverpb as pb;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Number of keys.
+const PREFIX: &str = "w/";
 const KEYS: u64 = 20;
+const WATCHERS_PER_MEMBER: usize = 2;
+const COMPACT_INTERVAL: Duration = Duration::from_millis(700);
 
-/// Watchers of each member.
-const WATCHERS: usize = 2;
+/// A new watch starts at most so many revisions before or after the newest one.
+const START_DISTANCE: u64 = 100;
 
-/// The largest distance between a watch's start revision and the newest revision.
-const NEAR: u64 = 100;
+/// The number from which the first watcher derives its seed.
+const FIRST_WATCHER: u64 = 1_000;
 
-/// Between two compactions.
-const COMPACT_EVERY: Duration = Duration::from_millis(700);
+pub(super) async fn run(clients: &Clients) -> Result<()> {
+    start_watchers(clients, PREFIX, WATCHERS_PER_MEMBER);
+    let compactor = Compactor::new(clients, COMPACT_INTERVAL, 20..220)?;
 
-pub(super) async fn run(crew: &Crew) -> Result<()> {
-    watchers(crew, "w/", WATCHERS);
-    let mut compactor = crew.client(COMPACTOR, None)?;
-    let compacting = async {
-        while crew.wait(COMPACT_EVERY).await {
-            compact(&mut compactor, 20, 200).await;
-        }
-    };
-    let (worked, ()) = tokio::join!(crew.work(Writers::new("w/")), compacting);
-    worked
+    let (result, ()) = tokio::join!(clients.run(Writers::new(PREFIX)), compactor.run());
+    result
 }
 
-/// Compacts at least `least` revisions behind the newest known one.
-pub(super) async fn compact(client: &mut Client, least: u64, more: u64) {
-    let behind = least + client.rng().below(more);
-    let revision = client.recorder().watchers.newest() - behind as i64;
-    if revision > 0 {
-        let physical = client.rng().chance(50);
-        client.ask(Request::Compaction(pb::CompactionRequest { revision, physical })).await;
+/// Starts watchers of the keys below `prefix`, which run until the end.
+pub(super) fn start_watchers(clients: &Clients, prefix: &'static str, per_member: usize) {
+    for number in 0..clients.members.len() * per_member {
+        let watcher = Watcher {
+            recorder: clients.recorder.clone(),
+            members: clients.members.clone(),
+            rng: Rng::new(clients.seed(FIRST_WATCHER + number as u64)),
+            prefix,
+            member: number % clients.members.len(),
+        };
+        clients.recorder.watchers.spawn(watcher.run());
     }
 }
 
-/// Starts `each` watchers per member, which run until the end.
-pub(super) fn watchers(crew: &Crew, prefix: &'static str, each: usize) {
-    for number in 0..crew.members.len() * each {
-        let (members, recorder) = (crew.members.clone(), crew.recorder.clone());
-        let rng = crew.rng(1_000 + number as u64);
-        let watcher = Watcher { recorder: crew.recorder.clone(), members, rng, prefix, at: number };
-        recorder.watchers.keep(tokio::spawn(watcher.run()));
-    }
+fn numbered_key(prefix: &str, number: u64) -> String {
+    format!("{prefix}{number:02}")
 }
 
-/// Puts, deletes and transactions of several keys, with unique values.
+/// Puts, deletes, transactions of several keys, and a few reads.
 pub(super) struct Writers {
     prefix: &'static str,
-    next: AtomicI64,
-}
-
-impl Writers {
-    pub(super) fn new(prefix: &'static str) -> Self {
-        Self { prefix, next: AtomicI64::new(1) }
-    }
-
-    fn key(&self, client: &mut Client) -> String {
-        format!("{}{:02}", self.prefix, client.rng().below(KEYS))
-    }
-
-    fn value(&self) -> String {
-        self.next.fetch_add(1, Ordering::Relaxed).to_string()
-    }
+    values: Counter,
 }
 
 impl Work for Writers {
     async fn step(&self, client: &mut Client) -> bool {
-        let key = self.key(client);
+        let key = self.random_key(client);
         match client.rng().below(100) {
-            0..50 => client.ask(Request::Put(put(key, self.value()))).await.ok().is_some(),
+            0..50 => client.put(self.unique_put(key)).await.is_ok(),
             50..65 => {
-                let ask = pb::DeleteRangeRequest { prev_kv: true, ..delete(key) };
-                client.ask(Request::DeleteRange(ask)).await.ok().is_some()
+                let request = pb::DeleteRangeRequest { prev_kv: true, ..delete(key) };
+                client.send(Request::DeleteRange(request)).await.is_ok()
             }
-            65..85 => {
-                // Several events of one revision.
-                let first = client.rng().below(KEYS);
-                let mut ops = Vec::new();
-                for n in 0..2 + client.rng().below(3) {
-                    let key = format!("{}{:02}", self.prefix, (first + n) % KEYS);
-                    ops.push(if client.rng().chance(75) {
-                        op_put(put(key, self.value()))
-                    } else {
-                        op_delete(delete(key))
-                    });
-                }
-                txn(client, vec![], ops, vec![op_get(get(key))]).await.ok().is_some()
-            }
-            85..93 => range(client, get(key)).await.ok().is_some(),
+            65..85 => self.change_several_keys(client, key).await.is_ok(),
+            85..93 => client.range(get(key)).await.is_ok(),
             _ => {
                 let serializable = client.rng().chance(50);
-                let ask = pb::RangeRequest { serializable, ..get_prefix(self.prefix) };
-                range(client, ask).await.ok().is_some()
+                client.range(pb::RangeRequest { serializable, ..get_prefix(self.prefix) }).await.is_ok()
             }
         }
     }
 }
 
+impl Writers {
+    pub(super) fn new(prefix: &'static str) -> Self {
+        Self { prefix, values: Counter::starting_at(1) }
+    }
+
+    pub(super) fn random_key(&self, client: &mut Client) -> String {
+        numbered_key(self.prefix, client.rng().below(KEYS))
+    }
+
+    fn unique_put(&self, key: String) -> pb::PutRequest {
+        put(key, self.values.next().to_string())
+    }
+
+    /// Changes two to four neighbouring keys in one revision. `other_key` appears only in the branch that never runs.
+    async fn change_several_keys(&self, client: &mut Client, other_key: String) -> Outcome<pb::TxnResponse> {
+        let first = client.rng().below(KEYS);
+        let count = 2 + client.rng().below(3);
+
+        let mut changes = Vec::new();
+        for number in first..first + count {
+            let key = numbered_key(self.prefix, number % KEYS);
+            changes.push(if client.rng().chance(75) { op_put(self.unique_put(key)) } else { op_delete(delete(key)) });
+        }
+        client.txn(vec![], changes, vec![op_get(get(other_key))]).await
+    }
+}
+
+/// Runs one random watch after the other.
 struct Watcher {
     recorder: Arc<Recorder>,
     members: Vec<Address>,
     rng: Rng,
     prefix: &'static str,
-    at: usize,
+    /// The position in `members` of the member that it uses.
+    member: usize,
 }
 
 impl Watcher {
-    /// Runs one watch after the other until clients stop writing; the last one continues.
+    /// Starts watches until the run drains its watchers. The last one stays open.
     async fn run(mut self) {
-        let mut resume: Option<i64> = None;
-        while !self.recorder.watchers.is_stopped() {
-            let mut request = self.request();
-            let newest = self.recorder.watchers.newest();
-            request.start_revision = match resume.take().filter(|_| self.rng.chance(70)) {
-                Some(next) => next,
-                None if self.rng.chance(25) => 0,
-                None => (newest - NEAR as i64 + self.rng.below(2 * NEAR) as i64).max(1),
+        let mut resume_revision = None;
+        while !self.recorder.watchers.is_draining() {
+            let mut request = self.random_request();
+            let start_revision = self.random_start(resume_revision);
+            request.start_revision = start_revision;
+            let plan = self.random_plan();
+
+            let ended = watch(&self.recorder, &self.members[self.member], request, plan).await;
+            resume_revision = match ended.compact_revision {
+                Some(compact_revision) => Some(compact_revision.max(start_revision)),
+                None if ended.position > 0 => Some(ended.position + 1),
+                None => None,
             };
-            let member = &self.members[self.at % self.members.len()];
-            let plan = Plan {
-                until: Instant::now() + Duration::from_millis(300 + self.rng.below(7_000)),
-                progress_every: self.rng.chance(60).then(|| Duration::from_millis(50 + self.rng.below(500))),
-                cancels: self.rng.chance(30),
-            };
-            let start = request.start_revision;
-            let ended = watch(&self.recorder, member, request, plan).await;
-            if let Some(compacted) = ended.compacted {
-                resume = Some(compacted.max(start));
-            } else if ended.through > 0 {
-                resume = Some(ended.through + 1);
+
+            if ended.is_disconnected {
+                tokio::time::sleep(RECONNECT_PAUSE).await;
             }
-            if ended.broken {
-                tokio::time::sleep(Duration::from_millis(100)).await;
-            }
-            // Sometimes it changes to another member, as a client does when its member fails.
-            if ended.broken || self.rng.chance(20) {
-                self.at += 1;
+            if ended.is_disconnected || self.rng.chance(20) {
+                self.member = (self.member + 1) % self.members.len();
             }
         }
     }
 
-    fn request(&mut self) -> seen::Request {
-        let key = format!("{}{:02}", self.prefix, self.rng.below(KEYS));
+    /// A watch of one key, of some keys, or of all, without its start revision.
+    fn random_request(&mut self) -> WatchRequest {
+        let single_key = numbered_key(self.prefix, self.rng.below(KEYS));
         let (key, range_end) = match self.rng.below(4) {
-            0 => (key, Bytes::new()),
+            0 => (single_key, Bytes::new()),
             1 => {
-                let end = format!("{}{:02}", self.prefix, KEYS / 2 + self.rng.below(KEYS / 2));
-                (format!("{}{:02}", self.prefix, self.rng.below(KEYS / 2)), end.into())
+                let end = numbered_key(self.prefix, KEYS / 2 + self.rng.below(KEYS / 2));
+                let start = numbered_key(self.prefix, self.rng.below(KEYS / 2));
+                (start, end.into())
             }
-            _ => (self.prefix.to_owned(), prefix_end(self.prefix)),
+            _ => (self.prefix.to_owned(), get_prefix(self.prefix).range_end),
         };
+
         let filter = self.rng.below(10);
-        seen::Request {
-            asked_ns: 0,
+        WatchRequest {
             key: key.into(),
             range_end,
-            start_revision: 0,
-            prev_kv: self.rng.chance(50),
             no_put: filter == 0,
             no_delete: filter == 1,
+            prev_kv: self.rng.chance(50),
             fragment: self.rng.chance(30),
+            ..WatchRequest::default()
         }
+    }
+
+    /// Mostly resumes the last watch. Otherwise it starts from now, from the past, or from the future.
+    fn random_start(&mut self, resume_revision: Option<i64>) -> i64 {
+        if let Some(revision) = resume_revision
+            && self.rng.chance(70)
+        {
+            return revision;
+        }
+        if self.rng.chance(25) {
+            return 0;
+        }
+
+        let offset = self.rng.below(2 * START_DISTANCE) as i64 - START_DISTANCE as i64;
+        (self.recorder.watchers.newest_revision() + offset).max(1)
+    }
+
+    fn random_plan(&mut self) -> Plan {
+        let until = Instant::now() + Duration::from_millis(300 + self.rng.below(7_000));
+        let progress_interval =
+            if self.rng.chance(60) { Some(Duration::from_millis(50 + self.rng.below(500))) } else { None };
+        Plan { until, progress_interval, cancels: self.rng.chance(30) }
     }
 }

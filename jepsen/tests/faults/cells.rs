@@ -19,14 +19,14 @@ const JEPSEN: &str = env!("CARGO_BIN_EXE_jepsen");
 const SEED: u64 = 11;
 
 /// Runs a cell, which must be valid; returns its folder.
-fn valid((workload, nemesis): Cell, members: usize, seed: u64, server: &str) -> TempDir {
+fn valid(Cell { workload, nemesis }: Cell, members: usize, seed: u64, server: &str) -> TempDir {
     let home = tempfile::tempdir().expect("a folder");
     let (server, dir) = (server.to_owned(), home.path().to_owned());
     let options = CellOptions { workload, nemesis, seconds: 20, server, members, seed, pause_ms: PAUSE_MS, dir };
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let results = runtime.expect("a runtime").block_on(cell::run(&options));
     let results = results.unwrap_or_else(|error| panic!("{}: {error:#}", options.command()));
-    println!("{}: {}", matrix::word(&results), options.command());
+    println!("{}: {}", matrix::verdict_word(&results), options.command());
     if results.verdict() != Verdict::Valid {
         // In CI, only the output remains.
         println!("{}the files are in {}", ends_of_logs(&options.dir), home.keep().display());
@@ -37,17 +37,17 @@ fn valid((workload, nemesis): Cell, members: usize, seed: u64, server: &str) -> 
 
 #[test]
 fn transactions_are_strictly_serializable_under_kills() {
-    valid((Workload::Txn, Nemesis::Kill), 3, SEED, "mechi");
+    valid(Cell { workload: Workload::Txn, nemesis: Nemesis::Kill }, 3, SEED, "mechi");
 }
 
 #[test]
 fn leases_keep_their_guarantees_under_pauses() {
-    valid((Workload::Lease, Nemesis::Pause), 3, SEED, "mechi");
+    valid(Cell { workload: Workload::Lease, nemesis: Nemesis::Pause }, 3, SEED, "mechi");
 }
 
 #[test]
 fn watches_keep_their_guarantees_while_a_member_lags() {
-    valid((Workload::Watch, Nemesis::Lag), 3, SEED, "mechi");
+    valid(Cell { workload: Workload::Watch, nemesis: Nemesis::Lag }, 3, SEED, "mechi");
 }
 
 #[test]
@@ -59,7 +59,7 @@ fn the_cells_of_the_commit_are_valid() {
 
 #[test]
 fn watches_survive_a_corrupt_store_and_the_same_run_fails_without_any_one_part_of_its_evidence() {
-    let run = valid((Workload::Watch, Nemesis::CorruptStore), 1, SEED, "mechi");
+    let run = valid(Cell { workload: Workload::Watch, nemesis: Nemesis::CorruptStore }, 1, SEED, "mechi");
     let check = || {
         let ran = Command::new(JEPSEN).arg("check").arg(run.path()).output().expect("it starts");
         (ran.status.code(), fs::read_to_string(run.path().join("results.edn")).expect("a verdict"))
@@ -147,7 +147,7 @@ mod long {
     fn workloads_are_valid_under_failpoints() {
         let server = Path::new(JEPSEN).with_file_name("mechi-failpoints");
         for (workload, seed) in Workload::ALL.into_iter().cycle().zip(SEED..).take(size::scaled(1, 5) as usize) {
-            valid((workload, Nemesis::Failpoint), 3, seed, server.to_str().expect("text"));
+            valid(Cell { workload, nemesis: Nemesis::Failpoint }, 3, seed, server.to_str().expect("text"));
         }
     }
 }

@@ -1,9 +1,11 @@
 //! Logs are merged and replayed, and complete a history.
 
 use super::*;
-use mechi_checker::history::{Op, Process};
+use bytes::Bytes;
+use mechi_checker::history::value::{RegisterCall, Value};
+use mechi_checker::history::{History, Kind, Op, Process};
 use mechi_proto::etcdserverpb as pb;
-use mechi_proto::mechipb;
+use mechi_proto::mechipb::{self, command::Request};
 use prost::Message;
 use serde_json::{Value as Json, json};
 
@@ -25,12 +27,21 @@ fn entry(index: u64, term: u64, value: &str) -> [Json; 2] {
     ]
 }
 
-fn member(name: &str, facts: impl IntoIterator<Item = Json>) -> Member {
-    dumped::of_facts(name, &facts.into_iter().collect::<Vec<_>>())
+fn member(name: &str, lines: impl IntoIterator<Item = Json>) -> MemberLog {
+    let mut parser = dump::Parser::new(name);
+    for line in lines {
+        parser.add_line(&line).expect("is a line of a dump");
+    }
+    parser.log
+}
+
+fn changes(merged: &Merged) -> &[Logged] {
+    let Replayed::Complete(log) = &merged.replayed else { panic!("{merged:?}") };
+    log
 }
 
 fn values(merged: &Merged) -> Vec<String> {
-    let log = merged.log.as_ref().expect("the log is whole");
+    let log = changes(merged);
     let value = |(_, kv): &(Bytes, Option<mechi_proto::mvccpb::KeyValue>)| {
         String::from_utf8_lossy(&kv.as_ref().expect("a put").value).into_owned()
     };
@@ -54,12 +65,12 @@ fn replaced_entries_are_dropped_and_those_of_a_majority_count() {
     let third = [vec![log(0)], entry(1, 1, "1").into(), entry(2, 2, "2").into(), entry(3, 2, "3").into()].concat();
     let members = [member("n1", first), member("n2", second), member("n3", third)];
     let merged = combine(&members).expect("merges");
-    assert_eq!((merged.through, merged.differ.len()), (3, 0), "{merged:?}");
+    assert_eq!((merged.commit_index, merged.conflicts.len()), (3, 0), "{merged:?}");
     assert_eq!(values(&merged), ["1", "2", "3"]);
 
     let home = tempfile::tempdir().expect("a folder");
-    let path = home.path().join(MERGED);
-    write(&merged, &path).expect("writes");
+    let path = home.path().join(MERGED_LOG);
+    file::write(&merged, &path).expect("writes");
     assert_eq!(read(&path).expect("reads"), merged);
 }
 
@@ -68,11 +79,10 @@ fn differences_and_gaps_between_logs_are_reported() {
     let one = member("n1", [vec![log(1)], entry(1, 1, "1").into()].concat());
     let other = member("n2", [vec![log(1)], entry(1, 2, "2").into()].concat());
     let merged = combine(&[one, other]).expect("merges");
-    assert!(merged.differ[0].contains("n2 has entry 1 of term 2"), "{merged:?}");
+    assert!(merged.conflicts[0].contains("n2 has entry 1 of term 2"), "{merged:?}");
     let late = member("n1", [vec![log(8)], entry(8, 1, "8").into()].concat());
     let merged = combine(&[late]).expect("merges");
-    assert_eq!(merged.log, None);
-    assert!(merged.why.expect("says why").contains("before 8"));
+    assert!(matches!(&merged.replayed, Replayed::Gap(gap) if gap.contains("before 8")), "{merged:?}");
 }
 
 #[test]
@@ -112,7 +122,7 @@ fn an_unknown_write_without_a_trace_has_failed() {
     for (process, value) in [(0, 7), (1, 8)] {
         history.push(Op::new(9, Kind::Info, Process::Client(process), write(value)));
     }
-    let (settled, count) = settle(&history, merged.log.as_deref().expect("is whole"));
-    assert_eq!((count, settled.ops()[2].kind, settled.ops()[3].kind), (1, Kind::Info, Kind::Fail));
-    settled.check().expect("is a history still");
+    let count = settle_unknown_outcomes(&mut history, changes(&merged));
+    assert_eq!((count, history.ops()[2].kind, history.ops()[3].kind), (1, Kind::Info, Kind::Fail));
+    history.check().expect("is a history still");
 }
