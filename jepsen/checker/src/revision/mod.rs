@@ -34,6 +34,7 @@ mod search;
 
 pub(crate) use difference::difference;
 
+use crate::history::store::Request;
 use crate::history::{History, Malformed};
 use crate::model::{Change, EMPTY_REVISION, FIRST_WRITE_REVISION, Model};
 use crate::realtime::{self, Placed};
@@ -99,6 +100,7 @@ pub fn check_watched(history: &History, log: Option<&[Logged]>, streams: &[Strea
     let mut oracle = Oracle::new(&operations, streams, last_logged_revision);
 
     let mut findings = check_real_time(&operations);
+    findings.extend(operations.iter().filter_map(check_revision_is_possible));
     findings.extend(compaction::check(&operations));
 
     // With two writers of one revision, there is no order to replay.
@@ -137,6 +139,26 @@ fn check_real_time(operations: &[Operation<'_>]) -> Vec<Finding> {
         returned: op.returned_ns,
     });
     realtime::check("revision", placed.collect())
+}
+
+/// A read or a write of keys must have a revision at which the replay compares it. Otherwise any response would pass.
+fn check_revision_is_possible(op: &Operation<'_>) -> Option<Finding> {
+    let Operation { id, revision, .. } = *op;
+    let is_about_keys =
+        matches!(op.request, Request::Range(_) | Request::Put(_) | Request::DeleteRange(_) | Request::Txn(_));
+    if !is_about_keys || !op.has_current_revision() {
+        return None;
+    }
+
+    if op.wrote_revision && revision < FIRST_WRITE_REVISION {
+        let text = format!("operation {id} wrote revision {revision} by its response, which no write can create");
+        return Some(Finding::new("K2", text, [id]));
+    }
+    if revision < EMPTY_REVISION {
+        let text = format!("operation {id} was answered at revision {revision}, which no store can have");
+        return Some(Finding::new("K1", text, [id]));
+    }
+    None
 }
 
 #[cfg(test)]
