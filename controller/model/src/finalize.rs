@@ -5,9 +5,9 @@ use crate::cache::{Any, Cache};
 use crate::keys::ObjectKey;
 use crate::kv::Txn;
 use crate::limits::EMPTY_BATCH_MAX;
-use crate::objects::FINALIZERS;
-use crate::objects::delete::{CLEANUP, FOREGROUND, ORPHAN};
-use crate::objects::resources::{DEFINITIONS, find_builtin};
+use crate::rules::FINALIZERS;
+use crate::rules::delete::{CLEANUP, FOREGROUND, ORPHAN};
+use crate::rules::resources::{DEFINITIONS, find_builtin};
 use crate::types::meta::ObjectMeta;
 use crate::writes::{delete, edit, retain};
 

@@ -11,7 +11,7 @@
 use crate::keys::{FORMAT, election};
 use crate::kv::{Error, Guard, Kv, Outcome, Txn, get};
 use crate::limits::TRIES_MAX;
-use crate::migrate::old;
+use crate::migrate::first_format;
 use serde_json::{Value, json};
 
 /// The format that this version reads and writes.
@@ -108,7 +108,7 @@ pub async fn check<K: Kv>(kv: &K) -> Result<(), Refusal> {
             read(&item.value)?;
             if is_migrating(&item.value) { Err(Refusal::Migrating) } else { Ok(()) }
         }
-        None => old::first(kv).await?.map_or(Ok(()), |key| Err(Refusal::Old(key))),
+        None => first_format::first(kv).await?.map_or(Ok(()), |key| Err(Refusal::Old(key))),
     }
 }
 
@@ -141,7 +141,7 @@ pub async fn claim<K: Kv>(kv: &K) -> Result<(), Refusal> {
 /// - Errors: [`Refusal::Leads`] if an older version's replica is the leader.
 pub(crate) async fn hold_old_elections<K: Kv>(kv: &K, mut txn: Txn) -> Result<Txn, Refusal> {
     for component in COMPONENTS {
-        txn = hold(kv, txn, component, old::election(component), "an older", NOTICE).await?;
+        txn = hold(kv, txn, component, first_format::election(component), "an older", NOTICE).await?;
     }
     Ok(txn)
 }

@@ -20,11 +20,11 @@ pub mod kv;
 pub mod format;
 pub mod migrate;
 #[doc(hidden)]
-pub mod objects;
+pub mod rules;
 pub mod cache;
 pub mod queue;
 pub mod elect;
-pub mod api;
+pub mod client;
 mod now;
 #[doc(hidden)]
 pub mod writes;
@@ -32,4 +32,7 @@ pub mod writes;
 pub mod finalize;
 mod released;
 
+pub use client as api;
 pub use now::Now;
+#[doc(hidden)]
+pub use rules as objects;

@@ -6,10 +6,10 @@ use crate::identity::derived;
 use crate::json::Json;
 use crate::keys::{BY_USER, ObjectKey};
 use crate::kv::Txn;
-use crate::objects::resources::{self, Resource};
-use crate::objects::status::Result;
-use crate::objects::write::{self, Change, Stored, unchanged};
-use crate::objects::{self, delete as deletion};
+use crate::rules::resources::{self, Resource};
+use crate::rules::status::Result;
+use crate::rules::write::{self, Change, Stored, unchanged};
+use crate::rules::{self, delete as deletion};
 use crate::types::node::Namespace;
 use serde_json::{Value, json};
 
@@ -21,7 +21,7 @@ pub fn create(cache: &Cache, resource: &str, mut object: Value, cause: &str, now
     let resource = resources::named(resource);
     object.set("apiVersion", resource.api_version());
     object.set("kind", &*resource.kind);
-    objects::complete(&resource, &mut object);
+    rules::complete(&resource, &mut object);
     // An object that was deleted is created again from a later revision.
     let uid = derived(cause, cache.at(), now.time, &resource.key(object.namespace(), object.name()));
     let namespace = cache.get::<Namespace>("", object.namespace());

@@ -2,7 +2,7 @@
 
 use super::{Any, AnyChange, Cache, Changes, Entry, View};
 use crate::keys::{Kind, ObjectKey};
-use crate::objects::resources::{BUILTIN, DEFINITIONS};
+use crate::rules::resources::{BUILTIN, DEFINITIONS};
 use crate::types::meta::OwnerReference;
 
 #[doc(hidden)]

@@ -4,9 +4,9 @@ use super::{Cached, Object};
 use crate::json::Json;
 use crate::keys::ObjectKey;
 use crate::kv::{KeyValue, Revision};
-use crate::objects;
-use crate::objects::resources::{DEFINITIONS, Resource};
-use crate::objects::write::Stored;
+use crate::rules;
+use crate::rules::resources::{DEFINITIONS, Resource};
+use crate::rules::write::Stored;
 use crate::types::meta::{ObjectMeta, OwnerReference};
 use crate::types::resource;
 use crate::types::time::Time;
@@ -127,7 +127,7 @@ impl Entry {
             // The defaults of a custom resource are in its CRD, and no controller needs them.
             let resource = Resource::of_key(key);
             if !resource.builtin_kind().is_empty() {
-                objects::complete(&resource, &mut object);
+                rules::complete(&resource, &mut object);
             }
             Some(object)
         };

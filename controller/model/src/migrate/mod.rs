@@ -9,7 +9,7 @@
 //! Each step starts from what the store holds, so the next migration finishes an interrupted one. Objects of other
 //! programs under the old root, mostly Kubernetes', are never written.
 
-pub(crate) mod old;
+pub(crate) mod first_format;
 mod moves;
 
 use crate::format::{self, COMPONENTS, Refusal};
@@ -63,7 +63,7 @@ pub async fn run<K: Kv>(kv: &K, mode: Mode, tell: &mut impl FnMut(String)) -> Re
 }
 
 async fn dry_run<K: Kv>(kv: &K, tell: &mut impl FnMut(String)) -> Result<Report, Refusal> {
-    let old = old::read(kv).await?;
+    let old = first_format::read(kv).await?;
     let mut report = Report { moved: 0, foreign: old.foreign, left: old.unreadable.iter().cloned().collect() };
     let moves = plan(old, present(kv).await?, &mut report.left);
     report.moved = moves.len();
@@ -102,7 +102,7 @@ impl<K: Kv> Migration<'_, K> {
     /// Moves objects until none are left: agents and clients of older versions may still write.
     async fn move_all(&mut self, tell: &mut impl FnMut(String)) -> Result<(), Refusal> {
         for _ in 0..MIGRATE_ROUNDS_MAX {
-            let old = match old::read(self.kv).await {
+            let old = match first_format::read(self.kv).await {
                 Err(Error::Compacted(_)) => continue,
                 old => old?,
             };
@@ -156,7 +156,7 @@ impl<K: Kv> Migration<'_, K> {
     /// Moves the zones' brakes, and deletes the allocation keys that are left.
     async fn move_brakes(&self) -> Result<(), Refusal> {
         for what in ["brake", "alloc"] {
-            let prefix = old::coord(what, "");
+            let prefix = first_format::coord(what, "");
             let mut pages = Pages::new(self.kv, &prefix);
             while let Some(page) = pages.next().await? {
                 for item in page.items {

@@ -1,6 +1,6 @@
 //! Builds the transactions that give objects of the first format their new keys, with their old uids.
 
-use super::old::{self, Fields, Found, Old};
+use super::first_format::{self, Fields, Found, Old};
 use crate::identity::computed;
 use crate::keys::{self, Kind, ObjectKey};
 use crate::kv::{Error, Guard, Kv, Pages, Txn};
@@ -43,7 +43,7 @@ pub(super) struct Present {
 /// Reads the objects under this version's root, which an interrupted migration may have moved.
 pub(super) async fn present<K: Kv>(kv: &K) -> Result<Present, Error> {
     let mut present = Present::default();
-    for kind in old::KINDS {
+    for kind in first_format::KINDS {
         let mut pages = Pages::new(kv, &kind.prefix());
         while let Some(page) = pages.next().await? {
             for item in &page.items {
@@ -97,7 +97,7 @@ pub(super) fn plan(old: Old, present: Present, left: &mut BTreeMap<String, Strin
         txn = txn.put(key, value).delete(found.item.key.clone());
         if found.key.kind == Kind::Node {
             let name = found.key.name();
-            txn = txn.put(keys::alloc(name), "{}").delete(old::coord("alloc", name));
+            txn = txn.put(keys::alloc(name), "{}").delete(first_format::coord("alloc", name));
             // The agent of the older version continues to renew the heartbeat's lease.
             if let Some(beat) = heartbeats.remove(name) {
                 let seen = Guard::Seen { key: beat.key.clone(), modified: beat.modified };

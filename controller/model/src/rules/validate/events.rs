@@ -2,7 +2,7 @@
 
 use super::place::{Check, Place};
 use crate::json::Json;
-use crate::objects::table::by_name;
+use crate::rules::table::by_name;
 
 pub(super) const CHECKS: &[(&str, Check)] = by_name!(event recorded_event);
 

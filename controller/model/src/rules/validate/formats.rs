@@ -2,9 +2,9 @@
 
 use super::place::{Check, Place};
 use crate::json::Json;
-use crate::objects::names::{self, SUBDOMAIN_MAX};
-use crate::objects::table::by_name;
-use crate::objects::{FieldError, quantities};
+use crate::rules::names::{self, SUBDOMAIN_MAX};
+use crate::rules::table::by_name;
+use crate::rules::{FieldError, quantities};
 use std::net::{IpAddr, Ipv4Addr};
 
 pub(super) const CHECKS: &[(&str, Check)] = by_name! {

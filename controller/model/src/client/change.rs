@@ -12,8 +12,8 @@ use crate::json::Json;
 use crate::keys::ObjectKey;
 use crate::kv::{Guard, Revision, Txn};
 use crate::limits::NAME_BEGIN_CHARS_MAX;
-use crate::objects::resources::{self, Resource as Served};
-use crate::objects::{self, delete, write};
+use crate::rules::resources::{self, Resource as Served};
+use crate::rules::{self, delete, write};
 use crate::types::meta::ObjectMeta;
 use crate::types::node::{Namespace, Node};
 use crate::types::pod::Pod;
@@ -23,7 +23,7 @@ use crate::types::workload::{Deployment, ReplicaSet};
 use serde_json::{Value, json};
 use std::sync::Arc;
 
-pub use crate::objects::delete::ORPHAN;
+pub use crate::rules::delete::ORPHAN;
 
 /// What differs between kinds when an object is created, updated or deleted.
 pub trait Rules: Resource + Defaults + Validate {
@@ -221,7 +221,7 @@ fn made<T: Rules>(
     }
     object.clear_status();
     let (resource, mut json) = (served::<T>(), to_json(&object));
-    objects::complete(&resource, &mut json);
+    rules::complete(&resource, &mut json);
     let namespace = namespace.map(|found| write::Namespace { modified: found.modified, is_active: found.is_active() });
     let change = write::create(&resource, &mut json, &uid, now, namespace, &typed_rules)?;
     // Unlike Kubernetes, this layer has always counted the generations of nodes and namespaces.
@@ -264,7 +264,7 @@ pub fn update<T: Rules>(old: &Stored<T>, new: T, scope: UpdateScope) -> Result<O
         }
         UpdateScope::Spec => {
             ["status", "metadata.name", "metadata.namespace"].iter().for_each(|path| new.copy(path, &old.object));
-            [&mut old.object, &mut new].into_iter().for_each(|object| objects::complete(&resource, object));
+            [&mut old.object, &mut new].into_iter().for_each(|object| rules::complete(&resource, object));
             ""
         }
     };

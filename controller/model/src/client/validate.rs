@@ -2,8 +2,8 @@
 
 use super::defaults::PRIORITY_CLASSES;
 use super::status::FieldError;
-use crate::objects::validate::{Name, validate, validate_changes, validate_metadata, without};
-use crate::objects::{self, resources};
+use crate::rules::validate::{Name, validate, validate_changes, validate_metadata, without};
+use crate::rules::{self, resources};
 use crate::types::meta::ObjectMeta;
 use crate::types::node::{Namespace, Node};
 use crate::types::pod::Pod;
@@ -53,7 +53,7 @@ fn metadata_changes(new: &ObjectMeta, old: &ObjectMeta, errors: &mut Vec<FieldEr
 /// The object as JSON with its defaults, which the rules expect.
 fn completed(resource: &resources::Resource, typed: &impl Resource) -> Value {
     let mut object = json!(typed);
-    objects::complete(resource, &mut object);
+    rules::complete(resource, &mut object);
     object
 }
 

@@ -2,7 +2,7 @@
 
 use crate::keys::{Kind, ObjectKey};
 
-pub use crate::objects::field_error::FieldError;
+pub use crate::rules::field_error::FieldError;
 
 /// Why a request failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -97,8 +97,8 @@ impl Status {
     }
 }
 
-impl From<crate::objects::status::Status> for Status {
-    fn from(status: crate::objects::status::Status) -> Self {
+impl From<crate::rules::status::Status> for Status {
+    fn from(status: crate::rules::status::Status) -> Self {
         const REASONS: [&str; 6] =
             ["BadRequest", "Forbidden", "NotFound", "Conflict", "RequestEntityTooLarge", "Invalid"];
         let reason = REASONS.into_iter().find(|reason| *reason == status.reason);

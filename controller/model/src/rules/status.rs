@@ -3,7 +3,7 @@
 use super::resources::Resource;
 use crate::json::Json;
 use crate::kv;
-use crate::objects::FieldError;
+use crate::rules::FieldError;
 use serde_json::{Value, json};
 
 pub type Result<T> = std::result::Result<T, Status>;

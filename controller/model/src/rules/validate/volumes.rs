@@ -4,8 +4,8 @@ use super::formats::{self, consists_of};
 use super::place::{Check, Place, except};
 use super::pods::all_containers;
 use crate::json::Json;
-use crate::objects::table::by_name;
-use crate::objects::{names, quantities};
+use crate::rules::table::by_name;
+use crate::rules::{names, quantities};
 use serde_json::Value;
 use std::collections::{HashMap, HashSet};
 

@@ -3,8 +3,8 @@
 use super::formats;
 use super::place::{Check, Place};
 use crate::json::Json;
-use crate::objects::names;
-use crate::objects::table::by_name;
+use crate::rules::names;
+use crate::rules::table::by_name;
 use std::collections::HashSet;
 
 pub(super) const CHECKS: &[(&str, Check)] = by_name!(labels annotations finalizer);

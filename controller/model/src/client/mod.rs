@@ -8,7 +8,7 @@ pub mod defaults;
 pub mod validate;
 pub mod change;
 
-pub use crate::objects::names;
+pub use crate::rules::names;
 
 use crate::identity;
 use crate::keys::{Kind, ObjectKey, prefix_end};

@@ -23,8 +23,8 @@
 use super::place::{Check, Place};
 use super::{certificates, cron, devices, events, formats, metadata, network, others, pods, volumes, workloads};
 use crate::json::Json;
-use crate::objects::FieldError;
-use crate::objects::table::{Row, Step, Table};
+use crate::rules::FieldError;
+use crate::rules::table::{Row, Step, Table};
 use mechi_kubernetes::Field;
 use serde_json::Value;
 use std::collections::HashSet;

@@ -4,8 +4,8 @@ use super::formats::{self, consists_of, passes};
 use super::place::{Check, Place, except};
 use crate::json::Json;
 use crate::limits::CONTAINERS_MAX;
-use crate::objects::table::by_name;
-use crate::objects::{names, prepare, quantities};
+use crate::rules::table::by_name;
+use crate::rules::{names, prepare, quantities};
 use serde_json::Value;
 use std::collections::HashSet;
 

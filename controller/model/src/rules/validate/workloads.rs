@@ -3,8 +3,8 @@
 use super::formats::{passes, share_of};
 use super::place::{Check, Place, except};
 use crate::json::Json;
-use crate::objects::names;
-use crate::objects::table::by_name;
+use crate::rules::names;
+use crate::rules::table::by_name;
 use crate::types::selector::{LabelSelector, Labels};
 use serde::Deserialize;
 use serde_json::{Value, json};

@@ -2,7 +2,7 @@
 
 use crate::json::{Json, shown};
 use crate::limits::VALIDATION_ERRORS_MAX;
-use crate::objects::FieldError;
+use crate::rules::FieldError;
 use serde_json::Value;
 use std::cell::RefCell;
 use std::collections::HashSet;

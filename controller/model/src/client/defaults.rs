@@ -1,15 +1,15 @@
 //! Fills in Kubernetes' defaults: those of `objects`, for typed objects.
 
 use crate::json::Json;
-use crate::objects::schema::{builtin, decode};
-use crate::objects::{defaults, prepare};
+use crate::rules::schema::{builtin, decode};
+use crate::rules::{defaults, prepare};
 use crate::types::node::{Namespace, Node};
 use crate::types::object::Field;
 use crate::types::pod::{Container, Pod, PodSpec, Probe};
 use crate::types::workload::{Deployment, PodTemplateSpec, ReplicaSet};
 use serde_json::Value;
 
-pub use crate::objects::defaults::{
+pub use crate::rules::defaults::{
     NAMESPACE_FINALIZER, NAMESPACE_NAME, NOT_READY, PRIORITY_CLASSES, SCHEDULER, TOLERATION_SECONDS, UNREACHABLE,
 };
 

@@ -1,8 +1,8 @@
 //! Validates the name, the schedule and the time zone of a CronJob.
 
 use super::place::{Check, Place};
-use crate::objects::schedule::{Schedule, Zone};
-use crate::objects::table::by_name;
+use crate::rules::schedule::{Schedule, Zone};
+use crate::rules::table::by_name;
 
 pub(super) const CHECKS: &[(&str, Check)] = by_name!(cron_job_name schedule time_zone);
 

@@ -3,8 +3,8 @@
 use super::formats::{consists_of, passes};
 use super::place::{Check, Place};
 use crate::json::Json;
-use crate::objects::names::{self, WORD_MAX};
-use crate::objects::table::by_name;
+use crate::rules::names::{self, WORD_MAX};
+use crate::rules::table::by_name;
 use std::collections::HashSet;
 
 pub(super) const CHECKS: &[(&str, Check)] = by_name!(request_names attribute_name);

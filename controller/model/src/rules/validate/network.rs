@@ -3,8 +3,8 @@
 use super::formats::{self, CIDR, parse_cidr, parse_ip};
 use super::place::{Check, Place};
 use crate::json::Json;
-use crate::objects::table::by_name;
-use crate::objects::{defaults, names};
+use crate::rules::table::by_name;
+use crate::rules::{defaults, names};
 use serde_json::Value;
 use std::collections::HashSet;
 use std::net::IpAddr;

@@ -5,7 +5,7 @@
 //! `workloads`, `cron`, `network`, `events`, `certificates`, `devices`, `others`.
 
 mod place;
-mod rules;
+mod interpreter;
 mod formats;
 mod metadata;
 mod pods;
@@ -44,7 +44,7 @@ pub fn validate(resource: &Resource, subresource: &str, new: &Value, old: Option
 
 /// Validates only what an update changes.
 pub fn validate_changes(kind: &str, new: &Value, old: &Value) -> Vec<FieldError> {
-    let against = |old| Report::of(kind, "", new, Some(old), rules::check_object);
+    let against = |old| Report::of(kind, "", new, Some(old), interpreter::check_object);
     without(against(old), &against(new))
 }
 
@@ -66,7 +66,7 @@ fn findings(resource: &Resource, subresource: &str, new: &Value, old: Option<&Va
     };
     Report::of(kind, subresource, new, old, |object| {
         metadata::check(&object.field("metadata"), name);
-        rules::check_object(object);
+        interpreter::check_object(object);
     })
 }
 
