@@ -1,32 +1,38 @@
 //! Hashes for uids, generated names and tie-breaking. Stored data contains them, so they must never change. They are
 //! not cryptographic.
 
-/// Sixty-four bits of FNV-1a.
-///
-/// - Source: Fowler, Noll and Vo, whose offset and prime for 64 bits these are.
+/// Hashes bytes with the 64-bit FNV-1a of Fowler, Noll and Vo.
 pub fn fnv(bytes: impl IntoIterator<Item = u8>) -> u64 {
-    let byte = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
-    bytes.into_iter().fold(0xcbf2_9ce4_8422_2325, byte)
+    const OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
+    const PRIME: u64 = 0x100_0000_01b3;
+
+    let mut hash = OFFSET_BASIS;
+    for byte in bytes {
+        hash = (hash ^ u64::from(byte)).wrapping_mul(PRIME);
+    }
+    hash
 }
 
-/// SplitMix64's finalizer: each bit of the result depends on all bits of the input.
+/// Applies SplitMix64's finalizer, so that each bit of the result depends on all bits of the input.
 pub fn mix(mut number: u64) -> u64 {
-    number = (number ^ number >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    number = (number ^ number >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
-    number ^ number >> 31
+    number = (number ^ (number >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    number = (number ^ (number >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    number ^ (number >> 31)
 }
 
-/// The number's lowest `count` digits to base 27, as letters and digits.
+/// Writes a number's lowest `count` digits to base 27, the lowest first.
 ///
-/// - Source: Kubernetes' `k8s.io/apimachinery/pkg/util/rand`: without vowels, so that names contain no words.
+/// The alphabet is that of Kubernetes' `k8s.io/apimachinery/pkg/util/rand`. It has no vowels, so that generated names
+/// contain no words.
 pub fn letters(mut number: u64, count: usize) -> String {
-    const LETTERS: &[u8; 27] = b"bcdfghjklmnpqrstvwxz2456789";
-    let digit = || {
-        let letter = LETTERS[(number % 27) as usize];
+    const ALPHABET: &[u8; 27] = b"bcdfghjklmnpqrstvwxz2456789";
+
+    let mut text = String::with_capacity(count);
+    for _ in 0..count {
+        text.push(char::from(ALPHABET[(number % 27) as usize]));
         number /= 27;
-        char::from(letter)
-    };
-    std::iter::repeat_with(digit).take(count).collect()
+    }
+    text
 }
 
 #[cfg(test)]

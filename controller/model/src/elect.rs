@@ -1,13 +1,15 @@
-//! Leader election: one key under a lease. The key's creation revision is the token that fences every write of the
-//! leader.
+//! Leader election, so that one replica of a component acts at a time.
 //!
-//! The token provides safety: a transaction of a former leader is refused, however late it arrives. A leader whose
-//! lease was not renewed within its deadline also stops by itself, which only avoids useless work.
+//! A paused or partitioned leader cannot know that it was replaced, and its requests may arrive at any later time. So
+//! the store decides. The leader owns one key under a lease, and that key's creation revision is its *fencing token*.
+//! Every transaction of the leader compares the token, so the store refuses the writes of a former leader. A leader
+//! that could not renew its lease in time also stops by itself, but that only avoids useless work.
 //!
-//! The elector does no I/O: [`Elector::next_request`] returns the next request, and its response goes to the method
-//! that is named after it. A new leader must list everything before it acts
-//! ([`Reflector::relist`](crate::cache::Reflector::relist)): all writes of its predecessor are older than the token,
-//! and so in that list.
+//! The elector does no I/O. [`Elector::next_request`] returns a request, the caller sends it, and passes the response
+//! to the method that is named after the request.
+//!
+//! A new leader must list everything before it acts ([`Reflector::relist`](crate::cache::Reflector::relist)). All
+//! writes of its predecessor are older than the token, so that list contains them.
 
 use crate::keys;
 use crate::kv::{Error, Guard, KeyValue, LeaseId, Outcome, Revision, Txn};
@@ -15,7 +17,7 @@ use crate::kv::{Error, Guard, KeyValue, LeaseId, Outcome, Revision, Txn};
 /// The lease's default TTL, which is Kubernetes'; etcd's minimum is 2 s.
 pub const TTL_MS: u64 = 15_000;
 
-/// Wait after a failure.
+/// The wait before a failed request is repeated.
 const RETRY_MS: u64 = 200;
 
 /// A request to the store.
@@ -35,12 +37,15 @@ pub type Ask = Request;
 
 /// A replica that takes part in an election.
 ///
+/// # Examples
+///
 /// ```
 /// # use mechi_model as mechi_controller;
 /// use mechi_controller::elect::{Elector, Request, TTL_MS};
 /// use mechi_controller::kv::{Outcome, Txn, memory::Memory};
 ///
-/// let (mut store, now_ms) = (Memory::new(1), 0);
+/// let now_ms = 0;
+/// let mut store = Memory::new(1);
 /// let mut elector = Elector::new("backup", "replica-a", TTL_MS);
 /// let key = mechi_controller::keys::election("backup");
 /// while let Some(request) = elector.next_request(store.get(key.as_bytes()), store.revision(), now_ms) {
@@ -63,13 +68,15 @@ pub struct Elector {
     component: String,
     identity: String,
     ttl_ms: u64,
+    /// The time between two renewals.
     period_ms: u64,
+    /// The time without a renewal after which the leader stops.
     deadline_ms: u64,
     lease: Option<Lease>,
     token: Option<Revision>,
-    /// A request is in flight.
+    /// Whether a request is in flight.
     is_waiting: bool,
-    /// No request before this time.
+    /// After a failure, no request is sent before this time.
     rest_until_ms: u64,
 }
 
@@ -117,41 +124,48 @@ impl Elector {
 
     /// The fencing token, if this replica is the leader and its lease was renewed recently.
     pub fn active(&self, now_ms: u64) -> Option<Revision> {
-        let lease = self.lease.as_ref()?;
-        self.token.filter(|_| now_ms < lease.renewed_ms + self.deadline_ms)
+        let lease = self.lease?;
+        let is_fresh = now_ms < lease.renewed_ms + self.deadline_ms;
+        if is_fresh { self.token } else { None }
     }
 
-    /// The lease. Revoked when the replica stops, it lets another one take over at once.
+    /// The lease. A replica that stops should revoke it, so that another one takes over at once.
     pub fn lease(&self) -> Option<LeaseId> {
         self.lease.map(|lease| lease.id)
     }
 
     /// The next request, if there is one. There is none while a response is outstanding.
     ///
-    /// - Shape: `held` is the election's key in a cache that is at revision `at`.
-    pub fn next_request(&mut self, held: Option<&KeyValue>, at: Revision, now_ms: u64) -> Option<Request> {
-        self.observe(held, at);
+    /// `election` is the election's key in the caller's cache, and `at` is the revision of that cache.
+    pub fn next_request(&mut self, election: Option<&KeyValue>, at: Revision, now_ms: u64) -> Option<Request> {
+        self.observe(election, at);
         if self.is_waiting || now_ms < self.rest_until_ms {
             return None;
         }
-        let ask = match &self.lease {
+
+        // A cache at revision 0 has not been filled, and says nothing about the election.
+        let is_vacant = at > 0 && election.is_none();
+        let request = match &self.lease {
             None => Request::Grant(self.ttl_ms),
             Some(lease) if now_ms >= lease.due_ms => Request::KeepAlive(lease.id),
-            Some(lease) if self.token.is_none() && at > 0 && held.is_none() => {
-                let key = keys::election(&self.component);
-                let txn = Txn::new().guard(Guard::Absent { key: key.clone().into() });
-                Request::Campaign(txn.put_leased(key, self.identity.clone(), lease.id))
-            }
+            Some(lease) if is_vacant && self.token.is_none() => Request::Campaign(self.campaign(lease.id)),
             Some(_) => return None,
         };
+
         self.is_waiting = true;
-        Some(ask)
+        Some(request)
+    }
+
+    /// The transaction that creates the election's key, unless another replica has it.
+    fn campaign(&self, lease: LeaseId) -> Txn {
+        let key = keys::election(&self.component);
+        Txn::new().guard(Guard::Absent { key: key.clone().into() }).put_leased(key, self.identity.clone(), lease)
     }
 
     /// When to ask for the next request, if nothing happens before.
     pub fn due_ms(&self) -> u64 {
-        let lease = self.lease.map_or(0, |lease| lease.due_ms);
-        lease.max(self.rest_until_ms)
+        let renewal_ms = self.lease.map_or(0, |lease| lease.due_ms);
+        renewal_ms.max(self.rest_until_ms)
     }
 
     /// Takes the response to [`Request::Grant`], which was sent at `asked_ms`.
@@ -159,7 +173,7 @@ impl Elector {
         self.is_waiting = false;
         match answer {
             Ok(id) => self.lease = Some(Lease { id, renewed_ms: asked_ms, due_ms: asked_ms + self.period_ms }),
-            // A lease whose id was lost expires.
+            // The store may have granted a lease all the same. That lease has no key, and expires.
             Err(_) => self.rest_until_ms = now_ms + RETRY_MS,
         }
     }
@@ -168,9 +182,17 @@ impl Elector {
     pub fn kept_alive(&mut self, answer: Result<(), Error>, asked_ms: u64, now_ms: u64) {
         self.is_waiting = false;
         let Some(lease) = &mut self.lease else { return };
+
         match answer {
-            Ok(()) => (lease.renewed_ms, lease.due_ms) = (asked_ms, asked_ms + self.period_ms),
-            Err(Error::LeaseNotFound) => (self.lease, self.token) = (None, None),
+            // The store may have renewed the lease at any time since the request, so the earliest time counts.
+            Ok(()) => {
+                lease.renewed_ms = asked_ms;
+                lease.due_ms = asked_ms + self.period_ms;
+            }
+            Err(Error::LeaseNotFound) => {
+                self.lease = None;
+                self.token = None;
+            }
             Err(_) => lease.due_ms = now_ms + RETRY_MS,
         }
     }
@@ -186,12 +208,12 @@ impl Elector {
         }
     }
 
-    /// Updates the leadership from the cache.
-    fn observe(&mut self, held: Option<&KeyValue>, at: Revision) {
-        let own = held.filter(|held| self.lease.is_some_and(|lease| lease.id == held.lease));
-        match (self.token, own) {
+    /// Updates the leadership from the election's key in a cache at revision `at`.
+    fn observe(&mut self, election: Option<&KeyValue>, at: Revision) {
+        let own_key = election.filter(|key| self.lease() == Some(key.lease));
+        match (self.token, own_key) {
             // The election was won, but the response was lost.
-            (None, Some(own)) => self.token = Some(own.created),
+            (None, Some(key)) => self.token = Some(key.created),
             // The cache is at least as new as the token, and the key is gone or another replica's.
             (Some(token), None) if at >= token => self.token = None,
             _ => {}

@@ -1,4 +1,7 @@
-//! The steps of finalizers that empty a CRD or a namespace. The garbage collector and the API server share them.
+//! The steps by which a finalizer empties a CRD or a namespace. The garbage collector and the API server share them.
+//!
+//! Each step is one transaction that is computed from a cache, and guards the objects that it changes. The caller
+//! repeats the steps until no object is left, and then removes the finalizer.
 
 use crate::Now;
 use crate::cache::{Any, Cache};
@@ -11,50 +14,69 @@ use crate::rules::resources::{DEFINITIONS, find_builtin};
 use crate::types::meta::ObjectMeta;
 use crate::writes::{delete, edit, retain};
 
-/// The next step of each terminating CRD, where no controllers run: dependents are not collected there.
+/// Builds the next step of each terminating CRD, for an API server that runs without controllers. It does not collect
+/// the dependents of the custom resources.
 pub fn empty_crds(cache: &Cache, now: Now) -> Vec<Txn> {
-    let held = cache.any_in(DEFINITIONS, "").filter(|(_, crd)| crd.meta().is_some_and(|meta| waits_for(meta, CLEANUP)));
-    let step = |key| match has_resources(cache, key) {
-        true => delete_resources(cache, key, now),
-        false => without_finalizer(cache, key, CLEANUP),
-    };
-    held.filter_map(|(key, _)| step(key)).collect()
+    let mut steps = Vec::new();
+    for (key, crd) in cache.any_in(DEFINITIONS, "") {
+        if !crd.meta().is_some_and(|meta| waits_for(meta, CLEANUP)) {
+            continue;
+        }
+        let step = if has_resources(cache, key) {
+            delete_resources(cache, key, now)
+        } else {
+            without_finalizer(cache, key, CLEANUP)
+        };
+        if let Some(step) = step {
+            steps.push(step);
+        }
+    }
+    steps
 }
 
-/// A CRD with the name of a built-in resource has none: the objects under those keys are not its own.
+/// Whether a CRD has custom resources.
+///
+/// A CRD with the name of a built-in resource has none, because the objects under those keys are not its own.
 pub fn has_resources(cache: &Cache, crd: &ObjectKey) -> bool {
     find_builtin(crd.name()).is_none() && cache.keys_of(crd.name()).next().is_some()
 }
 
+/// Builds the transaction that deletes the next batch of a CRD's custom resources.
 pub fn delete_resources(cache: &Cache, crd: &ObjectKey, now: Now) -> Option<Txn> {
-    delete_all(cache.keys_of(crd.name()).filter_map(|key| Some((key, cache.any(key)?))), "", now)
+    let resources = cache.keys_of(crd.name()).filter_map(|key| Some((key, cache.any(key)?)));
+    delete_all(resources, "", now)
 }
 
 /// Whether an object is terminating, and held by this finalizer.
 pub fn waits_for(meta: &ObjectMeta, finalizer: &str) -> bool {
-    meta.is_terminating() && meta.finalizers.iter().any(|own| own == finalizer)
+    meta.is_terminating() && meta.finalizers.iter().any(|name| name == finalizer)
 }
 
-/// Deletes some of the objects; `None` if that would change none. With the policy `Background`, terminating ones no
-/// longer wait for their dependents.
+/// Builds the transaction that deletes the next batch of these objects; `None` if it would change no object.
+///
+/// An object that waits for its dependents is deleted again, so that the policy `Background` ends its wait.
 pub fn delete_all<'a>(objects: impl Iterator<Item = (&'a ObjectKey, Any<'a>)>, policy: &str, now: Now) -> Option<Txn> {
-    let is_done = |meta: &ObjectMeta| meta.is_terminating() && !waits_for(meta, FOREGROUND) && !waits_for(meta, ORPHAN);
-    let live = objects.filter(|(_, object)| !object.meta().is_some_and(is_done));
-    batch(live.filter_map(|(key, object)| delete(key, object, policy, now)).take(EMPTY_BATCH_MAX))
+    let waits_for_dependents = |meta: &ObjectMeta| waits_for(meta, FOREGROUND) || waits_for(meta, ORPHAN);
+    let needs_deletion = |meta: &ObjectMeta| !meta.is_terminating() || waits_for_dependents(meta);
+
+    let remaining = objects.filter(|(_, object)| object.meta().is_none_or(needs_deletion));
+    let deletions = remaining.filter_map(|(key, object)| delete(key, object, policy, now));
+    batch(deletions.take(EMPTY_BATCH_MAX))
 }
 
-/// Joins as many transactions as fit into one.
+/// Joins the first transactions, as many as fit into one.
 pub fn batch(mut parts: impl Iterator<Item = Txn>) -> Option<Txn> {
     let mut txn = parts.next()?;
-    for more in parts {
-        if !txn.fits_with(&more) {
+    for part in parts {
+        if !txn.fits_with(&part) {
             break;
         }
-        txn = txn.and(more);
+        txn = txn.and(part);
     }
     Some(txn)
 }
 
+/// Builds the transaction that removes a finalizer from an object.
 pub fn without_finalizer(cache: &Cache, key: &ObjectKey, name: &str) -> Option<Txn> {
     edit(key, cache.any(key)?, |object| retain(object, FINALIZERS, |finalizer| finalizer != name))
 }

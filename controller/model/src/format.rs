@@ -5,8 +5,8 @@
 //! | 1 | `/registry/`, which Kubernetes uses, too; there is no format key | computed from cluster, key and revision |
 //! | 2 | `/mechi-control/` | stored with the objects |
 //!
-//! Versions that know only the first format do not read the format key. Two keys keep their replicas from becoming the
-//! leader: the elections of the first format, stored without a lease and so for ever ([`claim`]).
+//! Versions that know only the first format do not read the format key, so it cannot stop them. [`claim`] therefore
+//! writes their two election keys without a lease. Those keys never expire, and no old replica becomes the leader.
 
 use crate::keys::{FORMAT, election};
 use crate::kv::{Error, Guard, Kv, Outcome, Txn, get};
@@ -68,8 +68,8 @@ pub enum Refusal {
     Store(#[from] Error),
 }
 
-/// The format key's value.
-pub(crate) fn current(is_migrating: bool) -> String {
+/// The value that this version writes into the format key.
+pub(crate) fn marker(is_migrating: bool) -> String {
     let mut value = json!({"format": VERSION, "version": OWN});
     if is_migrating {
         value["migrating"] = json!(true);
@@ -83,16 +83,19 @@ pub fn is_migrating(value: &[u8]) -> bool {
     serde_json::from_slice::<Value>(value).is_ok_and(|value| value["migrating"] == true)
 }
 
-/// Checks that this version can read the format in a format key.
+/// Checks that this version can read the format that a format key names.
 ///
-/// - Errors: [`Refusal::Newer`], [`Refusal::Unknown`].
-pub(crate) fn read(value: &[u8]) -> Result<(), Refusal> {
+/// # Errors
+///
+/// Fails with [`Refusal::Newer`] or [`Refusal::Unknown`].
+pub(crate) fn check_marker(value: &[u8]) -> Result<(), Refusal> {
     let unknown = || Refusal::Unknown(String::from_utf8_lossy(value).into_owned());
-    let named: Value = serde_json::from_slice(value).map_err(|_| unknown())?;
-    match named["format"].as_u64() {
+    let marker: Value = serde_json::from_slice(value).map_err(|_| unknown())?;
+
+    match marker["format"].as_u64() {
         Some(VERSION) => Ok(()),
         Some(format) if format > VERSION => {
-            let by = named["version"].as_str().unwrap_or("of an unknown version").to_owned();
+            let by = marker["version"].as_str().unwrap_or("of an unknown version").to_owned();
             Err(Refusal::Newer { format, by })
         }
         _ => Err(unknown()),
@@ -101,31 +104,43 @@ pub(crate) fn read(value: &[u8]) -> Result<(), Refusal> {
 
 /// Checks that a store has data of this version's format, or no data.
 ///
-/// - Errors: every [`Refusal`] except [`Refusal::Leads`].
+/// # Errors
+///
+/// Fails with any [`Refusal`] except [`Refusal::Leads`].
 pub async fn check<K: Kv>(kv: &K) -> Result<(), Refusal> {
-    match get(kv, FORMAT).await? {
-        Some(item) => {
-            read(&item.value)?;
-            if is_migrating(&item.value) { Err(Refusal::Migrating) } else { Ok(()) }
-        }
-        None => first_format::first(kv).await?.map_or(Ok(()), |key| Err(Refusal::Old(key))),
+    let Some(marker) = get(kv, FORMAT).await? else {
+        return match first_format::find_any_object(kv).await? {
+            Some(key) => Err(Refusal::Old(key)),
+            None => Ok(()),
+        };
+    };
+
+    check_marker(&marker.value)?;
+    if is_migrating(&marker.value) {
+        return Err(Refusal::Migrating);
     }
+    Ok(())
 }
 
 /// Checks a store like [`check`], writes the format key if there is none, and holds the first format's elections, so
-/// that no replica of an older version ever leads. After a refusal nothing is written.
+/// that no replica of an older version ever leads.
 ///
-/// - Errors: as [`check`]; [`Refusal::Leads`] while a replica of an older version leads.
+/// # Errors
+///
+/// Fails as [`check`] does, and with [`Refusal::Leads`] while a replica of an older version leads. A store that is
+/// refused stays unchanged.
 pub async fn claim<K: Kv>(kv: &K) -> Result<(), Refusal> {
     for _ in 0..TRIES_MAX {
         check(kv).await?;
+
         let mut txn = hold_old_elections(kv, Txn::new()).await?;
         if get(kv, FORMAT).await?.is_none() {
-            txn = txn.guard(Guard::Absent { key: FORMAT.into() }).put(FORMAT, current(false));
+            txn = txn.guard(Guard::Absent { key: FORMAT.into() }).put(FORMAT, marker(false));
         }
         if txn.is_empty() {
             return Ok(());
         }
+
         match kv.txn(&txn).await {
             Ok(Outcome::Committed(_)) => return Ok(()),
             // Another replica did the same, or the response was lost: check again.
@@ -138,7 +153,9 @@ pub async fn claim<K: Kv>(kv: &K) -> Result<(), Refusal> {
 
 /// Adds writes that take the first format's elections, as far as they are free.
 ///
-/// - Errors: [`Refusal::Leads`] if an older version's replica is the leader.
+/// # Errors
+///
+/// Fails with [`Refusal::Leads`] if an older version's replica is the leader.
 pub(crate) async fn hold_old_elections<K: Kv>(kv: &K, mut txn: Txn) -> Result<Txn, Refusal> {
     for component in COMPONENTS {
         txn = hold(kv, txn, component, first_format::election(component), "an older", NOTICE).await?;
@@ -148,7 +165,9 @@ pub(crate) async fn hold_old_elections<K: Kv>(kv: &K, mut txn: Txn) -> Result<Tx
 
 /// Adds writes that take this format's elections, so that no replica acts until they are deleted.
 ///
-/// - Errors: [`Refusal::Leads`] if a replica is the leader.
+/// # Errors
+///
+/// Fails with [`Refusal::Leads`] if a replica is the leader.
 pub(crate) async fn hold_elections<K: Kv>(kv: &K, mut txn: Txn) -> Result<Txn, Refusal> {
     for component in COMPONENTS {
         txn = hold(kv, txn, component, election(component), "this", "mechi-control migrate").await?;
@@ -156,6 +175,7 @@ pub(crate) async fn hold_elections<K: Kv>(kv: &K, mut txn: Txn) -> Result<Txn, R
     Ok(txn)
 }
 
+/// Adds the write that takes one election without a lease. `whose` names the version of a leader in the refusal.
 async fn hold<K: Kv>(
     kv: &K,
     txn: Txn,

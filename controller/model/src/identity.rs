@@ -8,7 +8,7 @@ use crate::kv::Revision;
 use crate::types::time::Time;
 use std::hash::{BuildHasher as _, RandomState};
 
-/// Draws a random uid, a UUID of version 4: for objects that a user creates.
+/// Draws the uid of an object that a user creates: a random UUID of version 4.
 pub fn random_uid() -> String {
     // Each `RandomState` has different keys, which come from the system's random numbers.
     let number = || RandomState::new().hash_one(0_u8);
@@ -21,20 +21,20 @@ pub fn drawn() -> String {
     random_uid()
 }
 
-/// Derives the uid of an object that a controller creates for an owner: a UUID of version 8.
+/// Derives the uid of an object that a controller creates for an owner: a UUID of version 8. Controllers draw no random
+/// numbers, so that a simulation can repeat them.
 ///
-/// It is unique: the transaction that creates the object also compares and rewrites the owner, so only one transaction
-/// can start from `at`. The time distinguishes it from an object that was created at the same revision before the store
-/// was restored from an older snapshot.
-///
-/// - Shape: `at` is the owner's last change, and `name` the new object's.
+/// `at` is the revision of the owner's last change, and `name` is the new object's name. The uid is unique, because the
+/// transaction that creates the object also compares and rewrites the owner: only one transaction can start from `at`.
+/// A store that is restored from an older snapshot repeats revisions, so the time is hashed, too.
 #[doc(hidden)]
 pub fn derived(owner_uid: &str, at: Revision, now: Time, name: &str) -> String {
-    let half = |number: u8| {
-        let numbers = [number].into_iter().chain(at.to_le_bytes()).chain(now.0.to_le_bytes());
-        mix(fnv(numbers.chain(owner_uid.bytes()).chain([0]).chain(name.bytes())))
+    let hash_half = |half: u8| {
+        let numbers = [half].into_iter().chain(at.to_le_bytes()).chain(now.0.to_le_bytes());
+        let texts = owner_uid.bytes().chain([0]).chain(name.bytes());
+        mix(fnv(numbers.chain(texts)))
     };
-    uuid(half(0), half(1), 8)
+    uuid(hash_half(0), hash_half(1), 8)
 }
 
 /// The uid of an object that was stored without one, for example by hand. It does not change when the store is
@@ -43,21 +43,22 @@ pub fn assumed(key: &[u8], created: Revision) -> String {
     computed(0, key, created)
 }
 
-/// The uid of an object of the first format, which did not store uids: the first half is a hash of the cluster's id and
-/// the key, the second half the creation revision.
+/// The uid of an object of the first format, which did not store uids. The first half is a hash of the cluster's id and
+/// the key, and the second half is the creation revision.
 #[doc(hidden)]
 pub fn computed(cluster_id: u64, key: &[u8], created: Revision) -> String {
-    uuid(mix(fnv(cluster_id.to_le_bytes().into_iter().chain(key.iter().copied()))), created as u64, 8)
+    let hashed_bytes = cluster_id.to_le_bytes().into_iter().chain(key.iter().copied());
+    uuid(mix(fnv(hashed_bytes)), created as u64, 8)
 }
 
-/// Formats 122 bits of two numbers as a UUID.
+/// Formats two numbers as a UUID. The version replaces four bits of `high`, and the variant two bits of `low`.
 fn uuid(high: u64, low: u64, version: u64) -> String {
-    let high = high & !0xf000 | version << 12;
-    let low = low & (u64::MAX >> 2) | 1 << 63;
+    let high = (high & !0xf000) | (version << 12);
+    let low = (low & (u64::MAX >> 2)) | (1 << 63);
     format!(
         "{:08x}-{:04x}-{:04x}-{:04x}-{:012x}",
         high >> 32,
-        high >> 16 & 0xffff,
+        (high >> 16) & 0xffff,
         high & 0xffff,
         low >> 48,
         low & 0xffff_ffff_ffff

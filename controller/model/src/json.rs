@@ -1,43 +1,57 @@
-//! Reads and changes objects of any kind as JSON. A path names fields within each other, such as `spec.replicas`.
+//! Reads and changes objects of any kind as JSON.
+//!
+//! A path names nested fields, such as `spec.replicas`. The empty path names the value itself, so `value.text("")` is
+//! the value as a string.
 
 use serde_json::{Value, json};
 
-/// A missing value, or one of another type, reads as empty.
+/// Access to a JSON value by paths. As in Go, a missing value reads as empty. So does a value of another type.
 pub trait Json {
+    /// The value at a path; null if it is missing.
     fn at(&self, path: &str) -> &Value;
+
+    /// The value at a path, for changes.
     fn at_mut(&mut self, path: &str) -> Option<&mut Value>;
 
-    /// Sets a value, and creates the objects above it. Null removes the value.
+    /// Sets a value, and creates the objects above it. Null, and so `None`, removes the value.
     fn set(&mut self, path: &str, value: impl Into<Value>);
 
+    /// The string at a path.
     fn text(&self, path: &str) -> &str {
         self.at(path).as_str().unwrap_or_default()
     }
 
+    /// The integer at a path.
     fn int(&self, path: &str) -> i64 {
         self.at(path).as_i64().unwrap_or_default()
     }
 
+    /// Whether the value at a path is `true`.
     fn is(&self, path: &str) -> bool {
         *self.at(path) == true
     }
 
+    /// Whether a path has a value other than null.
     fn has(&self, path: &str) -> bool {
         !self.at(path).is_null()
     }
 
+    /// The items of the list at a path.
     fn items(&self, path: &str) -> &[Value] {
         self.at(path).as_array().map_or(&[], Vec::as_slice)
     }
 
+    /// The items of the list at a path, for changes.
     fn items_mut(&mut self, path: &str) -> &mut [Value] {
         self.at_mut(path).and_then(Value::as_array_mut).map_or(&mut [], Vec::as_mut_slice)
     }
 
+    /// The strings in the list at a path.
     fn texts(&self, path: &str) -> Vec<&str> {
         self.items(path).iter().filter_map(Value::as_str).collect()
     }
 
+    /// The names and values of the object at a path.
     fn entries(&self, path: &str) -> impl Iterator<Item = (&String, &Value)> {
         self.at(path).as_object().into_iter().flatten()
     }
@@ -49,28 +63,34 @@ pub trait Json {
         }
     }
 
+    /// Appends an item to the list at a path, and creates the list if it is missing.
     fn push(&mut self, path: &str, item: impl Into<Value>) {
-        self.set(path, [self.items(path), &[item.into()]].concat());
+        let mut items = self.items(path).to_vec();
+        items.push(item.into());
+        self.set(path, items);
     }
 
-    /// Takes a value, or its absence, from another object.
+    /// Copies the value at a path from another object. If that object lacks the value, this one loses it.
     fn copy(&mut self, path: &str, from: &Value) {
         self.set(path, from.at(path).clone());
     }
 
+    /// The object's name.
     fn name(&self) -> &str {
         self.text("metadata.name")
     }
 
+    /// The object's namespace.
     fn namespace(&self) -> &str {
         self.text("metadata.namespace")
     }
 
+    /// Whether the object's deletion has begun.
     fn is_terminating(&self) -> bool {
         self.has("metadata.deletionTimestamp")
     }
 
-    /// The status condition of this type.
+    /// The status condition of this type; null if the object has none.
     fn condition(&self, r#type: &str) -> &Value {
         self.items("status.conditions").iter().find(|condition| condition["type"] == r#type).unwrap_or(&Value::Null)
     }
@@ -86,21 +106,27 @@ impl Json for Value {
     }
 
     fn set(&mut self, path: &str, value: impl Into<Value>) {
-        let (value, (above, name)) = (value.into(), path.rsplit_once('.').unwrap_or(("", path)));
+        let value = value.into();
         if value.is_null() {
-            self.at_mut(above).and_then(Value::as_object_mut).map(|object| object.remove(name));
+            let (parent_path, name) = path.rsplit_once('.').unwrap_or(("", path));
+            if let Some(Value::Object(parent)) = self.at_mut(parent_path) {
+                parent.remove(name);
+            }
             return;
         }
-        *path.split('.').fold(self, |object, name| {
-            if !object.is_object() {
-                *object = json!({});
+
+        let mut target = self;
+        for name in path.split('.') {
+            if !target.is_object() {
+                *target = json!({});
             }
-            &mut object[name]
-        }) = value;
+            target = &mut target[name];
+        }
+        *target = value;
     }
 }
 
-/// The number of lists and objects within each other.
+/// How deeply a value's lists and objects are nested. A scalar has depth 0.
 pub fn depth(value: &Value) -> usize {
     match value {
         Value::Array(items) => 1 + items.iter().map(depth).max().unwrap_or(0),
@@ -109,7 +135,7 @@ pub fn depth(value: &Value) -> usize {
     }
 }
 
-/// A string without its quotes, nothing for null, and any other value as JSON.
+/// Formats a value for a message: a string without its quotes, nothing for null, and any other value as JSON.
 pub fn shown(value: &Value) -> String {
     match value {
         Value::String(text) => text.clone(),

@@ -30,8 +30,8 @@ pub const EVENTS: &str = "/mechi-control-events/";
 /// The key with the format of the stored data.
 pub const FORMAT: &str = "/mechi-control/_coord/format";
 
-/// Written together with a pod, ReplicaSet, Job, claim, namespace or CRD that an API client writes. Kubernetes allows
-/// users what the auditor forbids controllers, such as more pods than the owner wants.
+/// Tells the auditor that a user made a write: an API client's transaction on a pod, ReplicaSet, Job, claim, namespace
+/// or CRD also rewrites this key. Users may do what controllers must not, such as exceed the replicas of an owner.
 #[doc(hidden)]
 pub const BY_USER: &str = "/mechi-control/_coord/by-user";
 
@@ -43,12 +43,13 @@ pub const ALL_BINDS: &str = "/mechi-control/_coord/binds/all";
 #[doc(hidden)]
 pub const SPANNING_BINDS: &str = "/mechi-control/_coord/binds/spanning";
 
-/// Begins the path of an object whose kind is no [`Kind`]. Such keys sort behind those of all namespaces.
+/// The first character in the path of an *other* object, whose kind [`Kind`] lacks. It sorts behind every valid name.
 const OTHER: char = char::MAX;
 
+/// The prefix of the keys by which the components coordinate. They hold no objects.
 const COORD: &str = "/mechi-control/_coord/";
 
-/// A kind of object.
+/// A kind of object that has a struct in [`crate::types`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[allow(missing_docs)]
 pub enum Kind {
@@ -121,15 +122,33 @@ impl Kind {
 
 /// The name of an object: kind, namespace and name. Names of one kind sort like their keys in the store.
 ///
-/// Clones share their text: there are several for each pod.
+/// Clones share their text, because indexes and queues hold several for each pod.
+///
+/// # Examples
+///
+/// ```
+/// # use mechi_model as mechi_controller;
+/// use mechi_controller::keys::{Kind, ObjectKey};
+///
+/// let key = ObjectKey::new(Kind::Pod, "shop", "web");
+/// assert_eq!(key.to_string(), "/mechi-control/pods/shop/web");
+/// assert_eq!(ObjectKey::parse(b"/mechi-control/pods/shop/web"), Some(key));
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ObjectKey {
-    /// Its kind. The garbage collector's work may also name an object of a kind that [`Kind`] lacks; this is then
-    /// `Namespace`, and only [`ObjectKey::resource`] tells the kind.
+    /// The object's kind. For a kind that [`Kind`] lacks, such as a Secret, this is `Namespace`, and only
+    /// [`ObjectKey::resource`] tells the real kind.
     pub kind: Kind,
-    /// `namespace/name`, or `name` if the kind has no namespaces; for the other kinds [`OTHER`] and
+    /// `namespace/name`, or `name` if the kind has no namespaces. An object of another kind has [`OTHER`] and then
     /// `namespace/resource/name`, so that the objects of a namespace are neighbours.
     path: Arc<str>,
+}
+
+/// The parts of the path of an object whose kind [`Kind`] lacks.
+struct OtherPath<'a> {
+    namespace: &'a str,
+    resource: &'a str,
+    name: &'a str,
 }
 
 impl ObjectKey {
@@ -154,33 +173,42 @@ impl ObjectKey {
         Self::parse(key).or_else(|| Self::parse_other(key))
     }
 
+    /// Parses the key of an object whose kind [`Kind`] lacks.
     fn parse_other(key: &[u8]) -> Option<Self> {
-        let (resource, path) = std::str::from_utf8(key).ok()?.strip_prefix(ROOT)?.split_once('/')?;
+        let (resource, path) = split_resource(key)?;
         let (namespace, name) = path.split_once('/').unwrap_or(("", path));
-        let is_whole = !resource.is_empty() && !resource.starts_with('_') && !name.is_empty() && !path.starts_with('/');
-        is_whole.then(|| Self::of_resource(resource, namespace, name)).filter(Self::is_other)
+
+        // The keys below `_coord` hold no objects.
+        let is_resource = !resource.is_empty() && !resource.starts_with('_');
+        if !is_resource || name.is_empty() || path.starts_with('/') {
+            return None;
+        }
+        Some(Self::of_resource(resource, namespace, name)).filter(Self::is_other)
     }
 
-    /// Less than the names of all such objects in a namespace.
+    /// A lower bound for a namespace's objects of the kinds that [`Kind`] lacks.
     pub(crate) fn below_others(namespace: &str) -> Self {
         Self { kind: Kind::Namespace, path: format!("{OTHER}{namespace}/").into() }
     }
 
+    /// Whether [`Kind`] lacks the object's kind.
     #[doc(hidden)]
     pub fn is_other(&self) -> bool {
-        self.other_parts().is_some()
+        self.other_path().is_some()
     }
 
-    /// Namespace, resource and name.
-    fn other_parts(&self) -> Option<(&str, &str, &str)> {
-        let path = self.path.strip_prefix(OTHER).filter(|_| self.kind == Kind::Namespace)?;
-        let (namespace, rest) = path.split_once('/')?;
-        rest.split_once('/').map(|(resource, name)| (namespace, resource, name))
+    fn other_path(&self) -> Option<OtherPath<'_>> {
+        if self.kind != Kind::Namespace {
+            return None;
+        }
+        let (namespace, rest) = self.path.strip_prefix(OTHER)?.split_once('/')?;
+        let (resource, name) = rest.split_once('/')?;
+        Some(OtherPath { namespace, resource, name })
     }
 
     /// The resource as in the store's keys: `deployments`, `secrets`, `widgets.example.com`.
     pub fn resource(&self) -> &str {
-        self.other_parts().map_or(self.kind.resource(), |(_, resource, _)| resource)
+        self.other_path().map_or(self.kind.resource(), |path| path.resource)
     }
 
     /// The resource with its group.
@@ -189,46 +217,60 @@ impl ObjectKey {
         if self.is_other() { self.resource().to_owned() } else { self.kind.qualified() }
     }
 
-    /// Less than all names of a kind, including invalid ones that other programs wrote.
+    /// A lower bound for all names of a kind, including invalid ones that other programs wrote.
     pub(crate) fn below_all(kind: Kind) -> Self {
         Self { kind, path: "".into() }
     }
 
     /// The namespace; empty if the kind has none.
     pub fn namespace(&self) -> &str {
-        self.parts().0
+        let (namespace, _) = self.namespace_and_name();
+        namespace
     }
 
     /// The name within the namespace.
     pub fn name(&self) -> &str {
-        self.parts().1
+        let (_, name) = self.namespace_and_name();
+        name
     }
 
-    fn parts(&self) -> (&str, &str) {
-        if let Some((namespace, _, name)) = self.other_parts() {
+    fn namespace_and_name(&self) -> (&str, &str) {
+        if let Some(OtherPath { namespace, name, .. }) = self.other_path() {
             return (namespace, name);
         }
-        self.path.split_once('/').filter(|_| self.kind.is_namespaced()).unwrap_or(("", &self.path))
+        match self.path.split_once('/') {
+            Some(parts) if self.kind.is_namespaced() => parts,
+            _ => ("", &self.path),
+        }
     }
 
-    /// Parses a key of the store; `None` if it is not an object's.
+    /// Parses a key of the store; `None` unless it names an object of a [`Kind`].
     pub fn parse(key: &[u8]) -> Option<Self> {
-        let rest = std::str::from_utf8(key).ok()?.strip_prefix(ROOT)?;
-        let (resource, path) = rest.split_once('/')?;
+        let (resource, path) = split_resource(key)?;
         let kind = Kind::of_resource(resource)?;
-        let (namespace, name) = if kind.is_namespaced() { path.split_once('/')? } else { ("", path) };
-        let is_whole = !name.is_empty() && !name.contains('/') && kind.is_namespaced() != namespace.is_empty();
-        is_whole.then(|| Self { kind, path: path.into() })
+
+        let is_segment = |segment: &str| !segment.is_empty() && !segment.contains('/');
+        let is_valid = if kind.is_namespaced() {
+            path.split_once('/').is_some_and(|(namespace, name)| is_segment(namespace) && is_segment(name))
+        } else {
+            is_segment(path)
+        };
+        is_valid.then(|| Self { kind, path: path.into() })
     }
+}
+
+/// Splits a key below [`ROOT`] into its resource and the rest.
+fn split_resource(key: &[u8]) -> Option<(&str, &str)> {
+    std::str::from_utf8(key).ok()?.strip_prefix(ROOT)?.split_once('/')
 }
 
 /// Formats the key in the store.
 impl fmt::Display for ObjectKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.other_parts() {
+        match self.other_path() {
             None => write!(f, "{ROOT}{}/{}", self.kind.resource(), self.path),
-            Some(("", resource, name)) => write!(f, "{ROOT}{resource}/{name}"),
-            Some((namespace, resource, name)) => write!(f, "{ROOT}{resource}/{namespace}/{name}"),
+            Some(OtherPath { namespace: "", resource, name }) => write!(f, "{ROOT}{resource}/{name}"),
+            Some(OtherPath { namespace, resource, name }) => write!(f, "{ROOT}{resource}/{namespace}/{name}"),
         }
     }
 }
@@ -253,7 +295,7 @@ pub fn brake(zone: &str) -> String {
     format!("{COORD}brake/{zone}")
 }
 
-/// A key that is not an object's.
+/// A coordination key, by which the control plane's components agree. It holds no object.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Coord {
     /// A component's election.
@@ -270,8 +312,8 @@ impl Coord {
     /// Parses a key of the store; `None` if it is none of these.
     pub fn parse(key: &[u8]) -> Option<Self> {
         let rest = std::str::from_utf8(key).ok()?.strip_prefix(COORD)?;
-        let (what, name) = rest.split_once('/')?;
-        match what {
+        let (purpose, name) = rest.split_once('/')?;
+        match purpose {
             "election" => Some(Self::Election(name.to_owned())),
             "node" => Some(Self::Heartbeat(name.to_owned())),
             "alloc" => Some(Self::Alloc(name.to_owned())),
@@ -283,7 +325,9 @@ impl Coord {
 
 /// The end of the range of all keys with a prefix.
 ///
-/// - Panics: if the prefix is empty or ends with the byte 0xff.
+/// # Panics
+///
+/// Panics if the prefix is empty.
 pub fn prefix_end(prefix: &str) -> Vec<u8> {
     let mut end = prefix.as_bytes().to_vec();
     let last = end.last_mut().expect("a prefix has bytes");
@@ -300,7 +344,7 @@ pub fn uid(cluster_id: u64, key: &[u8], created: Revision) -> String {
 /// The creation revision in a uid of version 0.1.0; `None` if the uid is not of this key in this cluster.
 #[deprecated(note = "an object's uid is stored with it and says nothing of its creation: read the object")]
 pub fn created_of(cluster_id: u64, key: &ObjectKey, text: &str) -> Option<Revision> {
-    let hex: String = text.chars().filter(|at| *at != '-').collect();
+    let hex: String = text.chars().filter(|character| *character != '-').collect();
     let low = u64::from_str_radix(hex.get(16..)?, 16).ok()?;
     let created = (low & (u64::MAX >> 2)) as Revision;
     (computed(cluster_id, key.to_string().as_bytes(), created) == text).then_some(created)

@@ -1,12 +1,24 @@
 //! Kubernetes' objects in an etcd: their types and rules, their keys, and the cache that follows the store.
 //!
-//! In reading order: `limits` (every bound), `json` and `types` (Kubernetes' objects), `digest` (hashes), `identity`
-//! (uids), `keys` (the layout of the store), `kv` (the store's interface, and the guards of every write), `format` (the
-//! version of the stored data), `migrate` (from the first format), `objects` (the rules of every write), `cache` (a
-//! local copy of the store), `queue` (the work queue), `elect` (leader election), `api` (typed reads and writes), `now`
-//! (the time as an argument), `writes` and `finalize` (transactions from a cache), `released` (deprecated names).
+//! The modules in reading order:
 //!
-//! `mechi-controller` re-exports the visible modules. Hidden items serve the other crates of the control plane.
+//! | module | content |
+//! | --- | --- |
+//! | `limits` | every bound |
+//! | `json`, `types` | an object as JSON, and as a struct |
+//! | `digest`, `identity` | stable hashes, and uids |
+//! | `keys` | the layout of the store |
+//! | `kv` | the store's interface, and the guards of every write |
+//! | `format`, `migrate` | the version of the stored data, and the migration from the first one |
+//! | `rules` | schemas, defaults and validation, which every write passes |
+//! | `cache`, `queue`, `elect` | the parts of a controller: a copy of the store, the work queue, leader election |
+//! | `client` | reads and writes of structs |
+//! | `now` | the time as an argument |
+//! | `writes`, `finalize` | the transactions that controllers build from a cache |
+//! | `released` | deprecated names |
+//!
+//! `mechi-controller` re-exports the visible modules, and `client` as `api`. Hidden items serve the other crates of the
+//! control plane.
 
 pub mod limits;
 #[doc(hidden)]

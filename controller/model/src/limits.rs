@@ -72,10 +72,10 @@ pub const LIST_PAGE_MAX: usize = 16_000;
 /// Pods that a ReplicaSet creates or deletes in one transaction.
 pub const REPLICA_BATCH_MAX: usize = 100;
 
-/// Remaining pods up to which a scale-down or a rolling update also compares their versions.
+/// A scale-down or a rolling update also guards the pods that stay, if there are at most so many.
 pub const KEPT_GUARDS_MAX: usize = 60;
 
-/// Days within which a schedule's next or last time is looked for: 29 February comes at least every eight years.
+/// Days that the search for a schedule's next or last time covers: 29 February comes at least every eight years.
 pub(crate) const SCHEDULE_DAYS_MAX: i64 = 8 * 366;
 
 /// Objects of a terminating namespace that one transaction deletes.
@@ -117,7 +117,7 @@ pub const EVICT_BATCH_MAX: usize = 50;
 /// Seconds between two nodes of a zone that get the NoExecute taint.
 pub const EVICTION_SECONDS_MIN: i64 = 10;
 
-/// Percentage of a zone's nodes that are not ready from which on evictions are stopped.
+/// Evictions in a zone stop once this percentage of its nodes is not ready.
 pub const BRAKE_PERCENT: usize = 55;
 
 /// The TTL of a node's heartbeat, and for how long a new leader evicts no pods.
@@ -144,16 +144,16 @@ pub const EVENT_TTL_MS: u64 = 3_600_000;
 /// For how long new events get the same lease.
 pub const EVENT_LEASE_MS: u64 = 60_000;
 
-/// Different messages with the same object and reason from which on one event combines them.
+/// One event combines the messages with the same object and reason once so many of them differ.
 pub const EVENT_MESSAGES_MAX: usize = 10;
 
-/// For how long after the last one such messages are combined.
+/// For how long messages are combined after the last one with the same object and reason.
 pub const EVENT_SIMILAR_MS: u64 = 600_000;
 
-/// Events of a component about one object at once.
+/// Events that a component may record about one object in a burst.
 pub const EVENT_BURST: u64 = 25;
 
-/// After how long one more is allowed.
+/// After a burst, the time until the component may record one more event about that object.
 pub const EVENT_REFILL_MS: u64 = 300_000;
 
 /// Events that a scheduler keeps until they are taken; further ones are dropped.

@@ -12,7 +12,7 @@ pub struct Now {
 }
 
 impl Now {
-    /// Converts a wall clock's time to the monotonic clock.
+    /// Converts a wall clock's time to the monotonic clock. A time in the past becomes the present.
     pub fn ms_at(&self, time: Time) -> u64 {
         let seconds = u64::try_from(time.0.saturating_sub(self.time.0)).unwrap_or(0);
         self.ms.saturating_add(seconds.saturating_mul(1_000))

@@ -1,8 +1,18 @@
-//! The work queue: holds each key once, with two priorities, exponential backoff, and a gate that holds a key back
-//! until the cache has the last write of its reconciler.
+//! The work queue, which decides when a controller reconciles which key.
 //!
-//! Invariants: only one worker has a key at a time; a key that is added while a worker has it is returned once more
-//! afterwards, however often it was added; a waiting key is in exactly one of ready, gated and delayed.
+//! A key stands for an object that needs a look, and not for an event. So the queue holds each key once, however often
+//! its object changes. A waiting key is in one of three sets:
+//!
+//! - *Ready* keys are taken by priority, and then in the order of their arrival.
+//! - *Delayed* keys wait for a time: the reconciler asked for a later review, or it failed and backs off.
+//! - *Gated* keys wait until the cache has the revision that their reconciler wrote last. Without this gate the
+//!   reconciler would not see its own write, and would build a transaction that the store must refuse.
+//!
+//! # Invariants
+//!
+//! - Only one worker has a key at a time.
+//! - A key that is added while a worker has it is returned once more afterwards, however often it was added.
+//! - A key's entry names the one set that holds the key. A key that a worker has is neither ready nor gated.
 
 use crate::kv::Revision;
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,7 +27,7 @@ pub const RETRY_MS_MAX: u64 = 60_000;
 /// Jitter, so that keys which failed together are not retried together.
 const JITTER_PERCENT: u64 = 20;
 
-/// The priority of a key.
+/// The priority of a key. The more urgent one compares as less.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Priority {
     /// The object changed.
@@ -28,11 +38,14 @@ pub enum Priority {
 
 /// A work queue.
 ///
+/// # Examples
+///
 /// ```
 /// # use mechi_model as mechi_controller;
 /// use mechi_controller::queue::{Priority, Queue};
 ///
-/// let (mut queue, now_ms) = (Queue::default(), 0);
+/// let now_ms = 0;
+/// let mut queue = Queue::default();
 /// queue.add("web", Priority::Change);
 /// assert_eq!(queue.take(now_ms), Some("web"));
 ///
@@ -45,36 +58,49 @@ pub enum Priority {
 /// ```
 #[derive(Clone, Debug)]
 pub struct Queue<K> {
+    /// The state of every key that waits, is taken, or has a closed gate.
     entries: BTreeMap<K, Entry>,
+    /// The ready keys, by priority and arrival number.
     ready: BTreeMap<(Priority, u64), K>,
+    /// The gated keys, by the revision that opens their gate.
     gated: BTreeSet<(Revision, K)>,
-    /// Keys that are not queued, but whose gate must be remembered.
-    remembered: BTreeSet<(Revision, K)>,
+    /// The delayed keys, by the time when they are due.
     delayed: BTreeSet<(u64, K)>,
-    turns: u64,
-    /// The revision of the cache.
-    at: Revision,
+    /// Keys that were not queued again, by their gate. Their entries stay until the gate opens, in case they are added.
+    closed_gates: BTreeSet<(Revision, K)>,
+    /// How many keys have become ready so far.
+    arrivals: u64,
+    cache_revision: Revision,
 }
 
 #[derive(Clone, Debug, Default)]
 struct Entry {
     position: Position,
-    /// A worker has it.
+    /// Whether a worker has the key.
     is_taken: bool,
-    /// It was added while a worker had it.
-    again: Option<Priority>,
+    /// Set if the key was added while a worker had it.
+    requeue: Option<Priority>,
+    /// The number of failures since the last success.
     failures: u32,
-    /// The revision that the cache must reach first.
+    /// The revision that the cache must reach before the key becomes ready.
     gate: Revision,
 }
 
+/// The set in which a key waits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Position {
     #[default]
     Nowhere,
-    Ready(Priority, u64),
-    Gated(Priority),
-    Delayed(u64),
+    Ready {
+        priority: Priority,
+        arrival: u64,
+    },
+    Gated {
+        priority: Priority,
+    },
+    Delayed {
+        due_ms: u64,
+    },
 }
 
 impl<K> Default for Queue<K> {
@@ -83,10 +109,10 @@ impl<K> Default for Queue<K> {
             entries: BTreeMap::new(),
             ready: BTreeMap::new(),
             gated: BTreeSet::new(),
-            remembered: BTreeSet::new(),
             delayed: BTreeSet::new(),
-            turns: 0,
-            at: 0,
+            closed_gates: BTreeSet::new(),
+            arrivals: 0,
+            cache_revision: 0,
         }
     }
 }
@@ -96,12 +122,16 @@ impl<K: Clone + Ord + Hash> Queue<K> {
     pub fn add(&mut self, key: K, priority: Priority) {
         let entry = self.entries.entry(key.clone()).or_default();
         if entry.is_taken {
-            entry.again = Some(entry.again.map_or(priority, |other| other.min(priority)));
+            entry.requeue = Some(entry.requeue.map_or(priority, |earlier| earlier.min(priority)));
             return;
         }
-        match entry.position {
-            Position::Ready(other, _) | Position::Gated(other) if other <= priority => {}
-            _ => self.place(key, priority),
+
+        let is_queued_as_urgently = match entry.position {
+            Position::Ready { priority: queued, .. } | Position::Gated { priority: queued } => queued <= priority,
+            Position::Nowhere | Position::Delayed { .. } => false,
+        };
+        if !is_queued_as_urgently {
+            self.enqueue(key, priority);
         }
     }
 
@@ -109,79 +139,89 @@ impl<K: Clone + Ord + Hash> Queue<K> {
     pub fn add_at(&mut self, key: K, due_ms: u64) {
         let entry = self.entries.entry(key.clone()).or_default();
         match entry.position {
-            Position::Ready(..) | Position::Gated(_) => {}
-            Position::Delayed(other) if other <= due_ms => {}
-            position => {
-                if let Position::Delayed(other) = position {
-                    self.delayed.remove(&(other, key.clone()));
-                }
-                entry.position = Position::Delayed(due_ms);
-                self.delayed.insert((due_ms, key));
+            Position::Ready { .. } | Position::Gated { .. } => return,
+            Position::Delayed { due_ms: queued_ms } if queued_ms <= due_ms => return,
+            Position::Delayed { due_ms: queued_ms } => {
+                self.delayed.remove(&(queued_ms, key.clone()));
             }
+            Position::Nowhere => {}
         }
+
+        entry.position = Position::Delayed { due_ms };
+        self.delayed.insert((due_ms, key));
     }
 
-    /// The cache has reached a revision: gated keys become ready.
+    /// Notes that the cache has reached a revision, and makes the keys ready that waited for it.
     pub fn reached(&mut self, at: Revision) {
-        self.at = self.at.max(at);
-        while let Some((gate, key)) = self.gated.first().cloned() {
-            if gate > self.at {
-                break;
-            }
-            let Some(Position::Gated(priority)) = self.entries.get(&key).map(|entry| entry.position) else {
-                unreachable!("what is gated has an entry that says so");
-            };
-            self.place(key, priority);
-        }
-        while let Some((gate, _)) = self.remembered.first()
-            && *gate <= self.at
+        self.cache_revision = self.cache_revision.max(at);
+
+        while let Some((gate, key)) = self.gated.first()
+            && *gate <= self.cache_revision
         {
-            let (_, key) = self.remembered.pop_first().expect("it was just seen");
-            self.forget(&key);
+            let Position::Gated { priority } = self.entries[key].position else {
+                unreachable!("the entry of a gated key says that it is gated");
+            };
+            self.enqueue(key.clone(), priority);
+        }
+
+        while let Some((gate, _)) = self.closed_gates.first()
+            && *gate <= self.cache_revision
+        {
+            let (_, key) = self.closed_gates.pop_first().expect("the set has a first item");
+            self.forget_if_idle(&key);
         }
     }
 
     /// Gives the next key to a worker, which has it until [`Queue::done`] or [`Queue::failed`].
     pub fn take(&mut self, now_ms: u64) -> Option<K> {
-        while let Some((due_ms, key)) = self.delayed.first().cloned() {
-            if due_ms > now_ms {
-                break;
-            }
-            self.delayed.pop_first();
-            let entry = self.entries.get_mut(&key).expect("what is delayed has an entry");
-            entry.position = Position::Nowhere;
-            if entry.is_taken {
-                entry.again.get_or_insert(Priority::Review);
-            } else {
-                self.place(key, Priority::Review);
-            }
-        }
+        self.release_due(now_ms);
+
         let (_, key) = self.ready.pop_first()?;
-        let entry = self.entries.get_mut(&key).expect("what is ready has an entry");
-        (entry.position, entry.is_taken) = (Position::Nowhere, true);
+        let entry = self.entries.get_mut(&key).expect("a ready key has an entry");
+        assert!(!entry.is_taken, "a key is ready while a worker has it");
+        entry.position = Position::Nowhere;
+        entry.is_taken = true;
         Some(key)
     }
 
-    /// A worker has reconciled a key. Its next turn waits until the cache has the revision that it wrote.
+    /// Notes that a worker has reconciled a key. Its next turn waits until the cache has the revision that it wrote.
+    ///
+    /// # Panics
+    ///
+    /// May panic if the key was not taken.
     pub fn done(&mut self, key: &K, wrote: Option<Revision>) {
-        let entry = self.entries.get_mut(key).expect("it was taken");
+        let entry = self.entries.get_mut(key).expect("a taken key has an entry");
+        entry.is_taken = false;
         entry.failures = 0;
         if let Some(wrote) = wrote {
             entry.gate = entry.gate.max(wrote);
         }
-        self.give_back(key);
+
+        if let Some(priority) = entry.requeue.take() {
+            self.enqueue(key.clone(), priority);
+            return;
+        }
+        if entry.gate > self.cache_revision {
+            self.closed_gates.insert((entry.gate, key.clone()));
+        }
+        self.forget_if_idle(key);
     }
 
-    /// A worker failed: the key is retried with exponential backoff. Returns the wait.
+    /// Notes that a worker has failed, and delays the key with exponential backoff. Returns the wait in milliseconds.
+    ///
+    /// # Panics
+    ///
+    /// May panic if the key was not taken.
     pub fn failed(&mut self, key: &K, now_ms: u64) -> u64 {
-        let entry = self.entries.get_mut(key).expect("it was taken");
-        let wait = wait_ms(key, entry.failures);
+        let entry = self.entries.get_mut(key).expect("a taken key has an entry");
+        let wait_ms = backoff_ms(key, entry.failures);
         entry.failures = entry.failures.saturating_add(1);
-        // A change in the meantime does not shorten the wait: it may have caused the failure.
-        entry.again = None;
         entry.is_taken = false;
-        self.add_at(key.clone(), now_ms + wait);
-        wait
+
+        // A change in the meantime does not shorten the wait: it may have caused the failure.
+        entry.requeue = None;
+        self.add_at(key.clone(), now_ms + wait_ms);
+        wait_ms
     }
 
     /// When the next delayed key is due.
@@ -204,62 +244,69 @@ impl<K: Clone + Ord + Hash> Queue<K> {
         self.entries.is_empty()
     }
 
-    fn give_back(&mut self, key: &K) {
-        let entry = self.entries.get_mut(key).expect("it was taken");
-        entry.is_taken = false;
-        if let Some(priority) = entry.again.take() {
-            if let Position::Delayed(due_ms) = entry.position {
-                self.delayed.remove(&(due_ms, key.clone()));
+    /// Queues the delayed keys whose time has come for a review.
+    fn release_due(&mut self, now_ms: u64) {
+        while self.next_due_ms().is_some_and(|due_ms| due_ms <= now_ms) {
+            let (_, key) = self.delayed.pop_first().expect("the set has a first item");
+            let entry = self.entries.get_mut(&key).expect("a delayed key has an entry");
+            entry.position = Position::Nowhere;
+
+            if entry.is_taken {
+                entry.requeue.get_or_insert(Priority::Review);
+            } else {
+                self.enqueue(key, Priority::Review);
             }
-            return self.place(key.clone(), priority);
-        }
-        if entry.gate > self.at {
-            self.remembered.insert((entry.gate, key.clone()));
-        }
-        self.forget(key);
-    }
-
-    /// Removes a key's entry if it has no information any more.
-    fn forget(&mut self, key: &K) {
-        let is_bare = |entry: &Entry| entry.position == Position::Nowhere && !entry.is_taken && entry.gate <= self.at;
-        if self.entries.get(key).is_some_and(is_bare) {
-            self.entries.remove(key);
         }
     }
 
-    /// Makes a key ready, or puts it behind its gate.
-    fn place(&mut self, key: K, priority: Priority) {
-        let entry = self.entries.get_mut(&key).expect("it has an entry");
+    /// Moves a key to the ready ones, or to the gated ones if the cache has not reached its gate.
+    fn enqueue(&mut self, key: K, priority: Priority) {
+        let entry = self.entries.get_mut(&key).expect("the caller has made an entry");
         match entry.position {
             Position::Nowhere => {}
-            Position::Ready(other, turn) => {
-                self.ready.remove(&(other, turn));
+            Position::Ready { priority: queued, arrival } => {
+                self.ready.remove(&(queued, arrival));
             }
-            Position::Gated(_) => {
+            Position::Gated { .. } => {
                 self.gated.remove(&(entry.gate, key.clone()));
             }
-            Position::Delayed(due_ms) => {
+            Position::Delayed { due_ms } => {
                 self.delayed.remove(&(due_ms, key.clone()));
             }
         }
-        if entry.gate > self.at {
-            entry.position = Position::Gated(priority);
+
+        if entry.gate > self.cache_revision {
+            entry.position = Position::Gated { priority };
             self.gated.insert((entry.gate, key));
         } else {
-            self.turns += 1;
-            entry.position = Position::Ready(priority, self.turns);
-            self.ready.insert((priority, self.turns), key);
+            self.arrivals += 1;
+            entry.position = Position::Ready { priority, arrival: self.arrivals };
+            self.ready.insert((priority, self.arrivals), key);
+        }
+    }
+
+    /// Removes a key's entry if the key does not wait, no worker has it, and its gate is open.
+    fn forget_if_idle(&mut self, key: &K) {
+        let Some(entry) = self.entries.get(key) else { return };
+        let is_idle = entry.position == Position::Nowhere && !entry.is_taken && entry.gate <= self.cache_revision;
+        if is_idle {
+            self.entries.remove(key);
         }
     }
 }
 
-/// The wait after so many failures in a row: doubled each time, with a jitter that depends on the key.
-fn wait_ms<K: Hash>(key: &K, failures: u32) -> u64 {
-    let base = RETRY_MS_MIN.saturating_mul(1 << failures.min(32)).min(RETRY_MS_MAX);
+/// The wait after so many failures in a row. It doubles each time.
+///
+/// The jitter is a hash and not a random number, so that a simulation can repeat it.
+fn backoff_ms<K: Hash>(key: &K, failures: u32) -> u64 {
+    let base_ms = RETRY_MS_MIN.saturating_mul(1 << failures.min(32)).min(RETRY_MS_MAX);
+
     let mut hasher = DefaultHasher::new();
     (key, failures).hash(&mut hasher);
-    let more = base * JITTER_PERCENT / 100;
-    (base + hasher.finish() % (more + 1)).min(RETRY_MS_MAX)
+    let jitter_ms_max = base_ms * JITTER_PERCENT / 100;
+    let jitter_ms = hasher.finish() % (jitter_ms_max + 1);
+
+    (base_ms + jitter_ms).min(RETRY_MS_MAX)
 }
 
 #[cfg(test)]

@@ -12,14 +12,28 @@ use pb::response_op::Response;
 use std::time::Duration;
 
 /// A cluster that speaks etcd's API.
+///
+/// # Examples
+///
+/// ```no_run
+/// # use mechi_model as mechi_controller;
+/// use mechi_controller::{api::Api, format, kv::Etcd, types::pod::Pod};
+///
+/// async fn count_pods(client: mechi_client::Client) -> anyhow::Result<usize> {
+///     let store = Etcd::new(client);
+///     format::check(&store).await?;
+///     Ok(Api::new(store).list::<Pod>("").await?.len())
+/// }
+/// ```
 #[derive(Clone)]
 pub struct Etcd {
     client: Client,
 }
 
-/// A watch on it.
+/// A watch on an [`Etcd`].
 pub struct EtcdWatch {
     watch: mechi_client::Watch,
+    /// All events up to this revision have been delivered.
     through: Revision,
 }
 
@@ -32,7 +46,9 @@ impl Etcd {
 
     /// Drops the history of all keys before a revision.
     ///
-    /// - Errors: [`Error::Compacted`] if that was done before.
+    /// # Errors
+    ///
+    /// Fails with [`Error::Compacted`] if that history was dropped before.
     pub async fn compact(&self, revision: Revision) -> Result<(), Error> {
         self.client.compact(revision).await.map(drop).map_err(failed)
     }
@@ -40,10 +56,9 @@ impl Etcd {
 
 /// Converts the error of a read.
 fn failed(error: mechi_client::Error) -> Error {
-    use mechi_client::Error as From;
     match error {
-        From::WatchCompacted { compact_revision } => Error::Compacted(compact_revision),
-        From::ListCompacted { revision } => Error::Compacted(revision),
+        mechi_client::Error::WatchCompacted { compact_revision } => Error::Compacted(compact_revision),
+        mechi_client::Error::ListCompacted { revision } => Error::Compacted(revision),
         other => match other.kind() {
             Kind::Compacted => Error::Compacted(0),
             Kind::LeaseNotFound => Error::LeaseNotFound,
@@ -91,6 +106,29 @@ fn compare(guard: &Guard) -> Compare {
     }
 }
 
+/// Translates a transaction. If a comparison fails, the request reads every guarded key, so that the caller learns
+/// which guards did not hold.
+fn txn_request(txn: &Txn) -> mechi_client::Txn {
+    let mut request = mechi_client::Txn::new();
+    for guard in txn.guards() {
+        request = request.when(compare(guard)).or_else(Get::key(guard.key().clone()).keys_only());
+    }
+    for write in txn.writes() {
+        request = match write {
+            Write::Put { key, value, lease } => request.and_then(Put::new(key.clone(), value.clone()).lease(*lease)),
+            Write::Delete { key } => request.and_then(Delete::key(key.clone())),
+        };
+    }
+    request
+}
+
+/// The state of a guarded key, from the read of a refused transaction.
+fn key_state(read: pb::ResponseOp) -> KeyState {
+    let Some(Response::ResponseRange(range)) = read.response else { return KeyState::default() };
+    let item = range.kvs.into_iter().next().map(key_value);
+    KeyState::of(item.as_ref())
+}
+
 impl Kv for Etcd {
     type Watch = EtcdWatch;
 
@@ -108,31 +146,21 @@ impl Kv for Etcd {
     }
 
     async fn count(&self, range: Range) -> Result<usize, Error> {
-        let get = Get::keys(Keys { key: range.key, end: range.end }).revision(range.revision).count_only();
-        Ok(self.client.get_with(get).await.map_err(failed)?.count.try_into().unwrap_or_default())
+        let keys = Keys { key: range.key, end: range.end };
+        let get = Get::keys(keys).revision(range.revision).count_only();
+        let answer = self.client.get_with(get).await.map_err(failed)?;
+        Ok(answer.count.try_into().unwrap_or_default())
     }
 
     async fn txn(&self, txn: &Txn) -> Result<Outcome, Error> {
-        let mut asked = mechi_client::Txn::new();
-        for guard in txn.guards() {
-            asked = asked.when(compare(guard)).or_else(Get::key(guard.key().clone()).keys_only());
-        }
-        for write in txn.writes() {
-            asked = match write {
-                Write::Put { key, value, lease } => asked.and_then(Put::new(key.clone(), value.clone()).lease(*lease)),
-                Write::Delete { key } => asked.and_then(Delete::key(key.clone())),
-            };
-        }
-        let answer = self.client.txn(asked).await.map_err(write_failed)?;
+        let answer = self.client.txn(txn_request(txn)).await.map_err(write_failed)?;
         let revision = answer.header.map_or(0, |header| header.revision);
         if answer.succeeded {
             return Ok(Outcome::Committed(revision));
         }
-        let seen = answer.responses.into_iter().map(|response| match response.response {
-            Some(Response::ResponseRange(found)) => KeyState::of(found.kvs.into_iter().next().map(key_value).as_ref()),
-            _ => KeyState::default(),
-        });
-        Ok(Outcome::Refused { revision, seen: seen.collect() })
+
+        let seen = answer.responses.into_iter().map(key_state).collect();
+        Ok(Outcome::Refused { revision, seen })
     }
 
     async fn watch(&self, key: Bytes, end: Bytes, from: Revision) -> Result<EtcdWatch, Error> {
@@ -163,23 +191,29 @@ impl Watch for EtcdWatch {
             return Err(Error::Unavailable("the watch is over".to_owned()));
         };
         let batch = batch.map_err(failed)?;
+
         // Before etcd 3.5.8 a response to a progress request, which has watch id -1, may be ahead of events that were
         // not sent yet.
         let is_progress = batch.is_progress() && batch.0.watch_id != -1;
-        let revision = batch.revision();
+        let header_revision = batch.revision();
         let events: Vec<WatchEvent> = batch.0.events.into_iter().filter_map(event).collect();
-        // The header's revision may be ahead of the events; that of a progress notification is not.
-        let delivered = events.last().map_or(if is_progress { revision } else { 0 }, WatchEvent::revision);
+
+        // The header's revision may be ahead of the delivered events, except in a progress notification.
+        let delivered = match events.last() {
+            Some(last) => last.revision(),
+            None if is_progress => header_revision,
+            None => 0,
+        };
         self.through = self.through.max(delivered);
         Ok(Batch { events, through: self.through })
     }
 }
 
 fn event(from: mvccpb::Event) -> Option<WatchEvent> {
-    let now = from.kv?;
-    Some(if from.r#type == EventType::Delete as i32 {
-        WatchEvent::Delete { key: now.key, revision: now.mod_revision }
+    let item = from.kv?;
+    if from.r#type == EventType::Delete as i32 {
+        Some(WatchEvent::Delete { key: item.key, revision: item.mod_revision })
     } else {
-        WatchEvent::Put(key_value(now))
-    })
+        Some(WatchEvent::Put(key_value(item)))
+    }
 }

@@ -1,9 +1,27 @@
-//! The five guards of transactions, each one comparison.
+//! The guards of transactions. Each is one comparison in the store, and prevents one kind of race.
 
 use super::{KeyValue, Revision};
 use bytes::Bytes;
 
 /// A condition for a transaction to be committed.
+///
+/// # Examples
+///
+/// ```
+/// # use mechi_model as mechi_controller;
+/// use mechi_controller::kv::{Guard, Outcome, Txn, memory::Memory};
+///
+/// let mut store = Memory::new(1);
+/// store.txn(&Txn::new().put("replicas", "3"))?;
+///
+/// // Two writers have read the same state. Only the first one may write.
+/// let unchanged = Guard::Seen { key: "replicas".into(), modified: store.revision() };
+/// let first = Txn::new().guard(unchanged.clone()).put("replicas", "4");
+/// let second = Txn::new().guard(unchanged).put("replicas", "2");
+/// assert!(matches!(store.txn(&first)?, Outcome::Committed(_)));
+/// assert!(matches!(store.txn(&second)?, Outcome::Refused { .. }));
+/// # anyhow::Ok(())
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Guard {
     /// The replica still holds the election. Refuses the late writes of a former leader.
@@ -32,7 +50,7 @@ pub enum Guard {
         /// The object's key.
         key: Bytes,
     },
-    /// The key has this version. Prevents binds that do not know of each other.
+    /// The key has this version. Prevents two binds from taking the same free resources of a node.
     Version {
         /// The key.
         key: Bytes,
@@ -57,13 +75,12 @@ pub struct KeyState {
 pub type Seen = KeyState;
 
 impl KeyState {
-    /// The state of a key.
-    pub fn of(now: Option<&KeyValue>) -> Self {
-        now.map_or_else(Self::default, |now| Self {
-            created: now.created,
-            modified: now.modified,
-            version: now.version,
-        })
+    /// The state of a key; all zeros if the key does not exist.
+    pub fn of(item: Option<&KeyValue>) -> Self {
+        match item {
+            Some(item) => Self { created: item.created, modified: item.modified, version: item.version },
+            None => Self::default(),
+        }
     }
 }
 
@@ -80,13 +97,13 @@ impl Guard {
     }
 
     /// Whether the guard holds for this state of its key.
-    pub fn holds(&self, now: &KeyState) -> bool {
+    pub fn holds(&self, state: &KeyState) -> bool {
         match self {
-            Self::Fence { token, .. } => now.created == *token,
-            Self::Seen { modified, .. } => now.modified == *modified,
-            Self::Alive { created, .. } => now.created == *created,
-            Self::Absent { .. } => now.created == 0,
-            Self::Version { version, .. } => now.version == *version,
+            Self::Fence { token, .. } => state.created == *token,
+            Self::Seen { modified, .. } => state.modified == *modified,
+            Self::Alive { created, .. } => state.created == *created,
+            Self::Absent { .. } => state.created == 0,
+            Self::Version { version, .. } => state.version == *version,
         }
     }
 

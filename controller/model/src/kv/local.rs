@@ -8,7 +8,25 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
-/// A store in memory that tasks can share.
+/// A store in memory that tasks can share. Its leases follow the real clock, and expire at the next request.
+///
+/// # Examples
+///
+/// ```
+/// # use mechi_model as mechi_controller;
+/// use mechi_controller::kv::{Kv, Local, Txn, Watch};
+///
+/// # tokio::runtime::Runtime::new()?.block_on(async {
+/// let store = Local::new(1);
+/// let mut watch = store.watch("a".into(), "z".into(), 2).await?;
+///
+/// store.txn(&Txn::new().put("colour", "red")).await?;
+/// let batch = watch.next().await?;
+/// assert_eq!(batch.events[0].key(), "colour");
+/// assert_eq!(batch.through, 2);
+/// # anyhow::Ok(()) })?;
+/// # anyhow::Ok(())
+/// ```
 #[derive(Clone)]
 pub struct Local {
     inner: Arc<Inner>,
@@ -16,8 +34,9 @@ pub struct Local {
 
 struct Inner {
     store: Mutex<Memory>,
+    /// Wakes the watches.
     changed: watch::Sender<Revision>,
-    begun: Instant,
+    created: Instant,
 }
 
 /// A watch on a [`Local`].
@@ -26,6 +45,7 @@ pub struct LocalWatch {
     changed: watch::Receiver<Revision>,
     key: Bytes,
     end: Bytes,
+    /// The first revision that has not been delivered.
     next: Revision,
 }
 
@@ -33,31 +53,28 @@ impl Local {
     /// An empty store.
     pub fn new(cluster_id: u64) -> Self {
         let (changed, _) = watch::channel(1);
-        let inner = Inner { store: Mutex::new(Memory::new(cluster_id)), changed, begun: Instant::now() };
+        let inner = Inner { store: Mutex::new(Memory::new(cluster_id)), changed, created: Instant::now() };
         Self { inner: Arc::new(inner) }
     }
 
     /// Accesses the store, and wakes its watches afterwards.
     pub fn with<T>(&self, act: impl FnOnce(&mut Memory) -> T) -> T {
         let mut store = self.lock();
-        let done = act(&mut store);
+        let result = act(&mut store);
         let revision = store.revision();
         drop(store);
+
         self.inner.changed.send_replace(revision);
-        done
+        result
     }
 
     fn lock(&self) -> MutexGuard<'_, Memory> {
         self.inner.store.lock().expect("no thread panics while it has the lock")
     }
 
-    /// Milliseconds since its creation. Leases expire at the next access.
-    fn now_ms(&self) -> u64 {
-        self.inner.begun.elapsed().as_millis() as u64
-    }
-
+    /// Expires the leases that are due, and then serves a request. `act` also receives the time in milliseconds.
     fn at_now<T>(&self, act: impl FnOnce(&mut Memory, u64) -> T) -> T {
-        let now_ms = self.now_ms();
+        let now_ms = self.inner.created.elapsed().as_millis() as u64;
         self.with(|store| {
             store.expire(now_ms);
             act(store, now_ms)
@@ -97,12 +114,14 @@ impl Kv for Local {
 impl Watch for LocalWatch {
     async fn next(&mut self) -> Result<Batch, Error> {
         loop {
+            // The signal is cleared before the read, so that a write after the read ends the wait below.
             self.changed.borrow_and_update();
             let batch = self.store.lock().events(&self.key, &self.end, self.next, WATCH_BATCH_REVISIONS_MAX)?;
             if batch.through >= self.next {
                 self.next = batch.through + 1;
                 return Ok(batch);
             }
+
             if self.changed.changed().await.is_err() {
                 return Err(Error::Unavailable("the store is gone".to_owned()));
             }

@@ -2,23 +2,53 @@
 //!
 //! It is for tests and simulations, which must be deterministic: it has no clock and no threads, and receives the time
 //! as an argument.
+//!
+//! Each key has a history of versions in the order of their revisions. A read at a revision takes the last version up
+//! to that revision. A watch follows a second index, from each revision to the keys that it changed. A compaction keeps
+//! exactly what reads and watches from the compact revision on need.
 
 use super::{Batch, Error, KeyState, KeyValue, LeaseId, Outcome, Page, Range, Revision, Txn, WatchEvent, Write};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A store.
+/// A store in memory.
+///
+/// # Examples
+///
+/// ```
+/// # use mechi_model as mechi_controller;
+/// use mechi_controller::kv::{Txn, memory::Memory};
+///
+/// let mut store = Memory::new(1);
+/// let lease = store.grant(10_000, 0);
+/// store.txn(&Txn::new().put_leased("heartbeat", "alive", lease))?;
+///
+/// // Time passes only when the test says so.
+/// store.expire(9_999);
+/// assert!(store.get(b"heartbeat").is_some());
+/// store.expire(10_000);
+/// assert!(store.get(b"heartbeat").is_none());
+/// # anyhow::Ok(())
+/// ```
 #[derive(Clone, Debug)]
 pub struct Memory {
     cluster_id: u64,
     revision: Revision,
     compacted: Revision,
-    /// The states of each key, with the revision from which on each is valid.
-    keys: BTreeMap<Bytes, Vec<(Revision, Option<KeyValue>)>>,
+    /// The versions of each key, oldest first. No history is empty.
+    histories: BTreeMap<Bytes, Vec<Version>>,
     /// The keys that each revision changed, in the order of its writes.
     changes: BTreeMap<Revision, Vec<Bytes>>,
     leases: BTreeMap<LeaseId, Lease>,
     next_lease: LeaseId,
+}
+
+/// The state of a key from one revision on.
+#[derive(Clone, Debug)]
+struct Version {
+    revision: Revision,
+    /// `None` if the revision deleted the key.
+    item: Option<KeyValue>,
 }
 
 #[derive(Clone, Debug)]
@@ -35,14 +65,14 @@ impl Memory {
             cluster_id,
             revision: 1,
             compacted: 0,
-            keys: BTreeMap::new(),
+            histories: BTreeMap::new(),
             changes: BTreeMap::new(),
             leases: BTreeMap::new(),
             next_lease: 1,
         }
     }
 
-    /// Restores its data as another cluster.
+    /// The same data under another cluster's id, as after a restore from a snapshot.
     pub fn restored(self, cluster_id: u64) -> Self {
         Self { cluster_id, ..self }
     }
@@ -59,18 +89,21 @@ impl Memory {
 
     /// The current state of a key.
     pub fn get(&self, key: &[u8]) -> Option<&KeyValue> {
-        self.keys.get(key)?.last()?.1.as_ref()
+        self.histories.get(key)?.last()?.item.as_ref()
     }
 
-    fn at(&self, key: &[u8], revision: Revision) -> Option<&KeyValue> {
-        let versions = self.keys.get(key)?;
-        let behind = versions.partition_point(|(from, _)| *from <= revision);
-        versions[..behind].last()?.1.as_ref()
+    /// The state of a key at a revision.
+    fn get_at(&self, key: &[u8], revision: Revision) -> Option<&KeyValue> {
+        let history = self.histories.get(key)?;
+        let visible_count = history.partition_point(|version| version.revision <= revision);
+        history[..visible_count].last()?.item.as_ref()
     }
 
     /// Reads a range at one revision.
     ///
-    /// - Errors: [`Error::Compacted`]; [`Error::Refused`] for a future revision.
+    /// # Errors
+    ///
+    /// Fails with [`Error::Compacted`], or with [`Error::Refused`] for a future revision.
     pub fn range(&self, range: &Range) -> Result<Page, Error> {
         let revision = if range.revision > 0 { range.revision } else { self.revision };
         if revision < self.compacted {
@@ -82,8 +115,9 @@ impl Memory {
         if range.key >= range.end {
             return Ok(Page { revision: self.revision, cluster_id: self.cluster_id, ..Page::default() });
         }
-        let names = self.keys.range(range.key.clone()..range.end.clone()).map(|(key, _)| key);
-        let mut found = names.filter_map(|key| self.at(key, revision));
+
+        let histories = self.histories.range(range.key.clone()..range.end.clone());
+        let mut found = histories.filter_map(|(key, _)| self.get_at(key, revision));
         let limit = if range.limit == 0 { usize::MAX } else { range.limit };
         let items: Vec<KeyValue> = found.by_ref().take(limit).cloned().collect();
         Ok(Page { items, more: found.next().is_some(), revision: self.revision, cluster_id: self.cluster_id })
@@ -91,22 +125,28 @@ impl Memory {
 
     /// Executes a transaction.
     ///
-    /// - Errors: [`Error::LeaseNotFound`]; [`Error::Refused`] if it is too large.
+    /// # Errors
+    ///
+    /// Fails with [`Error::LeaseNotFound`], or with [`Error::Refused`] if the transaction is too large.
     pub fn txn(&mut self, txn: &Txn) -> Result<Outcome, Error> {
         if !txn.fits() {
             return Err(Error::Refused("the transaction is too large".to_owned()));
         }
+
         let seen: Vec<KeyState> = txn.guards().iter().map(|guard| KeyState::of(self.get(guard.key()))).collect();
-        if txn.guards().iter().zip(&seen).any(|(guard, now)| !guard.holds(now)) {
+        if txn.guards().iter().zip(&seen).any(|(guard, state)| !guard.holds(state)) {
             return Ok(Outcome::Refused { revision: self.revision, seen });
         }
-        let leases = txn.writes().iter().filter_map(|write| match write {
-            Write::Put { lease, .. } if *lease != 0 => Some(lease),
-            _ => None,
-        });
-        if leases.into_iter().any(|lease| !self.leases.contains_key(lease)) {
-            return Err(Error::LeaseNotFound);
+
+        for write in txn.writes() {
+            if let Write::Put { lease, .. } = write
+                && *lease != 0
+                && !self.leases.contains_key(lease)
+            {
+                return Err(Error::LeaseNotFound);
+            }
         }
+
         self.apply(txn.writes());
         Ok(Outcome::Committed(self.revision))
     }
@@ -114,29 +154,37 @@ impl Memory {
     /// Applies writes as one revision, if they change anything.
     fn apply(&mut self, writes: &[Write]) {
         let revision = self.revision + 1;
-        let mut changed = Vec::new();
+        let mut changed_keys = Vec::new();
         for write in writes {
-            let old = self.get(write.key()).cloned();
+            let old = self.get(write.key());
             let new = match write {
-                Write::Put { key, value, lease } => {
-                    let (created, version) = old.as_ref().map_or((revision, 0), |old| (old.created, old.version));
-                    let (key, value, version) = (key.clone(), value.clone(), version + 1);
-                    Some(KeyValue { key, value, created, modified: revision, version, lease: *lease })
-                }
+                Write::Put { key, value, lease } => Some(KeyValue {
+                    key: key.clone(),
+                    value: value.clone(),
+                    created: old.map_or(revision, |old| old.created),
+                    modified: revision,
+                    version: old.map_or(1, |old| old.version + 1),
+                    lease: *lease,
+                }),
                 Write::Delete { .. } if old.is_none() => continue,
                 Write::Delete { .. } => None,
             };
-            self.tie(write.key(), old.map_or(0, |old| old.lease), new.as_ref().map_or(0, |new| new.lease));
-            self.keys.entry(write.key().clone()).or_default().push((revision, new));
-            changed.push(write.key().clone());
+
+            let old_lease = old.map_or(0, |old| old.lease);
+            let new_lease = new.as_ref().map_or(0, |new| new.lease);
+            self.move_to_lease(write.key(), old_lease, new_lease);
+            self.histories.entry(write.key().clone()).or_default().push(Version { revision, item: new });
+            changed_keys.push(write.key().clone());
         }
-        if !changed.is_empty() {
+
+        if !changed_keys.is_empty() {
             self.revision = revision;
-            self.changes.insert(revision, changed);
+            self.changes.insert(revision, changed_keys);
         }
     }
 
-    fn tie(&mut self, key: &Bytes, old: LeaseId, new: LeaseId) {
+    /// Detaches a key from its old lease, and attaches it to its new one. No lease has the id 0.
+    fn move_to_lease(&mut self, key: &Bytes, old: LeaseId, new: LeaseId) {
         if let Some(lease) = self.leases.get_mut(&old) {
             lease.keys.remove(key);
         }
@@ -145,33 +193,39 @@ impl Memory {
         }
     }
 
-    /// The changes of a range from revision `from` on, in at most `revisions_max` revisions.
+    /// The events of a range from revision `from` on, in at most `revisions_max` revisions.
     ///
-    /// - Errors: [`Error::Compacted`].
+    /// # Errors
+    ///
+    /// Fails with [`Error::Compacted`] if `from` is below the compact revision.
     pub fn events(&self, key: &Bytes, end: &Bytes, from: Revision, revisions_max: usize) -> Result<Batch, Error> {
         if from < self.compacted {
             return Err(Error::Compacted(self.compacted));
         }
-        let mut batch = Batch { events: Vec::new(), through: self.revision.max(from - 1) };
-        let mut revisions = 0;
-        for (&revision, changed) in self.changes.range(from..) {
-            // In etcd's API a zero byte means that the range has no end.
-            let is_within = |changed: &&Bytes| *changed >= key && (*changed < end || end[..] == [0]);
-            let mut events = changed.iter().filter(is_within).peekable();
-            if events.peek().is_none() {
+
+        // In etcd's API a zero byte means that the range has no end.
+        let is_endless = end[..] == [0];
+        let is_watched = |changed: &Bytes| changed >= key && (is_endless || changed < end);
+
+        let mut events = Vec::new();
+        let mut revision_count = 0;
+        for (&revision, changed_keys) in self.changes.range(from..) {
+            if !changed_keys.iter().any(is_watched) {
                 continue;
             }
-            if revisions == revisions_max {
-                batch.through = revision - 1;
-                break;
+            if revision_count == revisions_max {
+                return Ok(Batch { events, through: revision - 1 });
             }
-            revisions += 1;
-            batch.events.extend(events.map(|key| match self.at(key, revision) {
-                Some(now) => WatchEvent::Put(now.clone()),
-                None => WatchEvent::Delete { key: key.clone(), revision },
-            }));
+
+            revision_count += 1;
+            for changed in changed_keys.iter().filter(|changed| is_watched(changed)) {
+                events.push(match self.get_at(changed, revision) {
+                    Some(item) => WatchEvent::Put(item.clone()),
+                    None => WatchEvent::Delete { key: changed.clone(), revision },
+                });
+            }
         }
-        Ok(batch)
+        Ok(Batch { events, through: self.revision.max(from - 1) })
     }
 
     /// Compacts the history before a revision.
@@ -181,10 +235,14 @@ impl Memory {
         }
         self.compacted = revision;
         self.changes = self.changes.split_off(&revision);
-        self.keys.retain(|_, versions| {
-            let behind = versions.partition_point(|(from, _)| *from <= revision);
-            versions.drain(..behind.saturating_sub(1));
-            versions.len() > 1 || versions[0].1.is_some() || versions[0].0 >= revision
+
+        self.histories.retain(|_, history| {
+            // The last version up to the compact revision stays, because a read at that revision returns it.
+            let visible_count = history.partition_point(|version| version.revision <= revision);
+            history.drain(..visible_count.saturating_sub(1));
+
+            let is_old_tombstone = |version: &Version| version.item.is_none() && version.revision < revision;
+            !matches!(&history[..], [only] if is_old_tombstone(only))
         });
     }
 
@@ -203,7 +261,9 @@ impl Memory {
 
     /// Renews a lease.
     ///
-    /// - Errors: [`Error::LeaseNotFound`].
+    /// # Errors
+    ///
+    /// Fails with [`Error::LeaseNotFound`] if the lease has expired or was revoked.
     pub fn keep_alive(&mut self, id: LeaseId, now_ms: u64) -> Result<(), Error> {
         let lease = self.leases.get_mut(&id).ok_or(Error::LeaseNotFound)?;
         lease.ends_ms = now_ms + lease.ttl_ms;
@@ -212,7 +272,9 @@ impl Memory {
 
     /// Revokes a lease and deletes its keys.
     ///
-    /// - Errors: [`Error::LeaseNotFound`].
+    /// # Errors
+    ///
+    /// Fails with [`Error::LeaseNotFound`] if the lease has expired or was revoked.
     pub fn revoke(&mut self, id: LeaseId) -> Result<(), Error> {
         let lease = self.leases.remove(&id).ok_or(Error::LeaseNotFound)?;
         let writes: Vec<Write> = lease.keys.into_iter().map(|key| Write::Delete { key }).collect();
@@ -220,12 +282,12 @@ impl Memory {
         Ok(())
     }
 
-    /// Revokes expired leases.
+    /// Revokes the leases that have expired.
     pub fn expire(&mut self, now_ms: u64) {
-        let over = |lease: &Lease| lease.ends_ms <= now_ms;
-        let ended: Vec<LeaseId> = self.leases.iter().filter(|(_, lease)| over(lease)).map(|(id, _)| *id).collect();
-        for id in ended {
-            self.revoke(id).expect("it was just seen");
+        let expired = self.leases.iter().filter(|(_, lease)| lease.ends_ms <= now_ms);
+        let expired_ids: Vec<LeaseId> = expired.map(|(id, _)| *id).collect();
+        for id in expired_ids {
+            self.revoke(id).expect("the id was taken from the leases");
         }
     }
 

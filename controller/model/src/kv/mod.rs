@@ -1,7 +1,11 @@
-//! The store's interface: the part of etcd's API that the control plane needs, as a trait.
+//! The store's interface: the part of etcd's API that the control plane needs.
 //!
-//! In reading order: `guard` and `txn` (how everything is written), the trait here, `pages` (reads in pages), `etcd`
-//! (Mechi or etcd), `memory` (a store in memory, for tests and simulations), `local` (the same behind the trait).
+//! Controllers decide from a cache that may be stale, and their requests may be delayed or repeated. So every write is
+//! a [`Txn`] whose [`Guard`]s compare what the decision was based on. If any of that has changed, the store refuses the
+//! whole transaction, and the controller decides again.
+//!
+//! The trait [`Kv`] has two implementations: [`Etcd`] for Mechi or etcd, and [`Local`] for tests. `Local` wraps
+//! [`memory::Memory`], which simulations use directly.
 
 mod guard;
 mod txn;
@@ -15,9 +19,10 @@ pub use etcd::Etcd;
 pub use guard::Seen;
 pub use guard::{Guard, KeyState};
 pub use local::Local;
-pub(crate) use pages::{Pages, get};
+pub(crate) use pages::{Pages, get, key_after};
 pub use txn::{Txn, Write};
 
+use crate::limits::API_PAGE;
 use bytes::Bytes;
 use std::future::Future;
 use std::time::Duration;
@@ -39,7 +44,7 @@ pub struct KeyValue {
     pub created: Revision,
     /// The revision of the last change.
     pub modified: Revision,
-    /// The number of changes since the creation, which is the first.
+    /// The number of writes to the key, counting its creation.
     pub version: i64,
     /// The lease; 0 for none.
     pub lease: LeaseId,
@@ -107,7 +112,7 @@ impl WatchEvent {
     /// The changed key.
     pub fn key(&self) -> &Bytes {
         match self {
-            Self::Put(now) => &now.key,
+            Self::Put(item) => &item.key,
             Self::Delete { key, .. } => key,
         }
     }
@@ -115,7 +120,7 @@ impl WatchEvent {
     /// The revision of the change.
     pub fn revision(&self) -> Revision {
         match self {
-            Self::Put(now) => now.modified,
+            Self::Put(item) => item.modified,
             Self::Delete { revision, .. } => *revision,
         }
     }
@@ -136,7 +141,7 @@ pub enum Error {
     /// A write may have been applied, or may still be. To find out, send the same transaction again.
     #[error("the outcome is unknown: {0}")]
     Unknown(String),
-    /// It was not executed. Retry later.
+    /// The request was not executed. Retry later.
     #[error("unavailable: {0}")]
     Unavailable(String),
     /// The revision is compacted.
@@ -145,38 +150,49 @@ pub enum Error {
     /// The lease does not exist.
     #[error("there is no such lease")]
     LeaseNotFound,
-    /// It was not executed, and a retry would fail as well.
+    /// The request was not executed, and a retry would fail as well.
     #[error("refused: {0}")]
     Refused(String),
 }
 
-/// A store.
+/// A store with etcd's revisions, transactions, watches and leases. [`Local`] has an example.
 pub trait Kv: Clone + Send + Sync + 'static {
-    /// Its watches.
+    /// The type of the store's watches.
     type Watch: Watch;
 
     /// Reads a range at one revision.
     ///
-    /// - Errors: [`Error::Compacted`], [`Error::Unavailable`].
+    /// # Errors
+    ///
+    /// Fails with [`Error::Compacted`] or [`Error::Unavailable`].
     fn range(&self, range: Range) -> impl Future<Output = Result<Page, Error>> + Send;
 
-    /// Counts the keys of a range, whatever its limit. By default it reads them.
+    /// Counts all keys of a range, and ignores its limit. The default implementation reads them page by page.
     fn count(&self, range: Range) -> impl Future<Output = Result<usize, Error>> + Send {
         async move {
-            let (mut range, mut count) = (Range { limit: crate::limits::API_PAGE, ..range }, 0);
+            let mut range = Range { limit: API_PAGE, ..range };
+            let mut count = 0;
             loop {
                 let page = self.range(range.clone()).await?;
                 count += page.items.len();
-                let Some(last) = page.items.last().filter(|_| page.more) else { return Ok(count) };
-                range.key = [&last.key[..], &[0]].concat().into();
-                range.revision = if range.revision == 0 { page.revision } else { range.revision };
+
+                match page.items.last() {
+                    Some(last) if page.more => range.key = key_after(&last.key),
+                    _ => return Ok(count),
+                }
+                if range.revision == 0 {
+                    range.revision = page.revision;
+                }
             }
         }
     }
 
     /// Executes a transaction.
     ///
-    /// - Errors: [`Error::Unknown`]. Implementations must not retry: only the caller knows whether that is safe.
+    /// # Errors
+    ///
+    /// Fails with [`Error::Unknown`] if the response was lost. An implementation must not retry then, because only the
+    /// caller knows whether that is safe.
     fn txn(&self, txn: &Txn) -> impl Future<Output = Result<Outcome, Error>> + Send;
 
     /// Watches a range from a revision on.
@@ -187,12 +203,16 @@ pub trait Kv: Clone + Send + Sync + 'static {
 
     /// Renews a lease.
     ///
-    /// - Errors: [`Error::LeaseNotFound`].
+    /// # Errors
+    ///
+    /// Fails with [`Error::LeaseNotFound`] if the lease has expired or was revoked.
     fn keep_alive(&self, lease: LeaseId) -> impl Future<Output = Result<(), Error>> + Send;
 
     /// Revokes a lease and deletes its keys.
     ///
-    /// - Errors: [`Error::LeaseNotFound`].
+    /// # Errors
+    ///
+    /// Fails with [`Error::LeaseNotFound`] if the lease has expired or was revoked.
     fn revoke(&self, lease: LeaseId) -> impl Future<Output = Result<(), Error>> + Send;
 }
 
@@ -200,6 +220,8 @@ pub trait Kv: Clone + Send + Sync + 'static {
 pub trait Watch: Send + 'static {
     /// Waits for the next events, or for progress without events.
     ///
-    /// - Errors: [`Error::Compacted`] and others, after which the watch is over.
+    /// # Errors
+    ///
+    /// Any error ends the watch. After [`Error::Compacted`] a new watch cannot continue at the same revision.
     fn next(&mut self) -> impl Future<Output = Result<Batch, Error>> + Send;
 }

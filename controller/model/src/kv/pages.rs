@@ -3,15 +3,21 @@
 use super::{Error, KeyValue, Kv, Page, Range};
 use crate::keys::prefix_end;
 use crate::limits::API_PAGE;
+use bytes::Bytes;
+
+/// The smallest key that is greater than this one.
+pub(crate) fn key_after(key: &[u8]) -> Bytes {
+    [key, &[0]].concat().into()
+}
 
 /// Reads the current state of a key.
 pub(crate) async fn get<K: Kv>(kv: &K, key: &str) -> Result<Option<KeyValue>, Error> {
-    let end = format!("{key}\0").into();
+    let end = key_after(key.as_bytes());
     let page = kv.range(Range { key: key.to_owned().into(), end, limit: 1, revision: 0 }).await?;
     Ok(page.items.into_iter().next())
 }
 
-/// All keys of a prefix at one revision, [`API_PAGE`] at a time.
+/// Reads all keys of a prefix, [`API_PAGE`] at a time. All pages are of the revision of the first one.
 pub(crate) struct Pages<'a, K> {
     kv: &'a K,
     range: Range,
@@ -19,25 +25,28 @@ pub(crate) struct Pages<'a, K> {
 }
 
 impl<'a, K: Kv> Pages<'a, K> {
-    /// Begins with the first key.
     pub(crate) fn new(kv: &'a K, prefix: &str) -> Self {
-        let (key, end) = (prefix.to_owned().into(), prefix_end(prefix).into());
-        Self { kv, range: Range { key, end, limit: API_PAGE, revision: 0 }, is_done: false }
+        let range =
+            Range { key: prefix.to_owned().into(), end: prefix_end(prefix).into(), limit: API_PAGE, revision: 0 };
+        Self { kv, range, is_done: false }
     }
 
-    /// The next page; `None` after the last one.
+    /// Reads the next page; `None` after the last one.
     ///
-    /// - Errors: [`Error::Compacted`]; the caller has to start again.
+    /// # Errors
+    ///
+    /// After [`Error::Compacted`] the caller has to start again.
     pub(crate) async fn next(&mut self) -> Result<Option<Page>, Error> {
         if self.is_done {
             return Ok(None);
         }
         let page = self.kv.range(self.range.clone()).await?;
+
         if self.range.revision == 0 {
             self.range.revision = page.revision;
         }
         if let Some(last) = page.items.last() {
-            self.range.key = [&last.key[..], &[0]].concat().into();
+            self.range.key = key_after(&last.key);
         }
         self.is_done = !page.more;
         Ok(Some(page))

@@ -33,9 +33,9 @@ impl Write {
     }
 }
 
-/// A transaction.
+/// A transaction: guards and writes. It writes each key only once, because etcd refuses duplicates.
 ///
-/// Invariant: each key is written only once; etcd refuses duplicates.
+/// # Examples
 ///
 /// ```
 /// # use mechi_model as mechi_controller;
@@ -71,9 +71,10 @@ impl Txn {
         self.guard(Guard::Fence { key: keys::election(component).into(), token })
     }
 
-    /// Adds a guard, unless it has it already.
+    /// Adds a guard, unless the transaction already has the same one.
     pub fn guard(mut self, guard: Guard) -> Self {
         if !self.guards.contains(&guard) {
+            // A request has the key twice: in the comparison, and in the read that follows a refusal.
             self.bytes += guard.key().len() * 2 + WRAPPING_BYTES;
             self.guards.push(guard);
         }
@@ -97,9 +98,12 @@ impl Txn {
 
     /// Adds a write.
     ///
-    /// - Panics: if the transaction writes the key already.
+    /// # Panics
+    ///
+    /// Panics if the transaction writes the key already.
     pub fn write(mut self, write: Write) -> Self {
         assert!(self.writes.iter().all(|other| other.key() != write.key()), "{:?} is written twice", write.key());
+
         self.bytes += write.key().len() + WRAPPING_BYTES;
         if let Write::Put { value, .. } = &write {
             self.bytes += value.len();
@@ -109,6 +113,10 @@ impl Txn {
     }
 
     /// Adds the guards and writes of another transaction.
+    ///
+    /// # Panics
+    ///
+    /// Panics if both transactions write the same key.
     pub fn and(mut self, other: Self) -> Self {
         for guard in other.guards {
             self = self.guard(guard);
@@ -140,7 +148,7 @@ impl Txn {
         self.writes.is_empty()
     }
 
-    /// Whether it is within etcd's default limits together with another one.
+    /// Whether this transaction and another one together are within etcd's default limits.
     pub fn fits_with(&self, other: &Self) -> bool {
         self.guards.len() + other.guards.len() <= TXN_OPERATIONS_MAX
             && self.writes.len() + other.writes.len() <= TXN_OPERATIONS_MAX

@@ -19,17 +19,22 @@ pub(super) const KINDS: [Kind; 5] = [Kind::Namespace, Kind::Node, Kind::Deployme
 
 /// The key of a component's election.
 pub(crate) fn election(component: &str) -> String {
-    coord("election", component)
+    format!("{ROOT}_coord/election/{component}")
 }
 
-/// A key that is not an object's: `what` is `election`, `node` (a heartbeat), `alloc` or `brake`.
-pub(super) fn coord(what: &str, name: &str) -> String {
-    format!("{ROOT}_coord/{what}/{name}")
+/// A node's allocation key.
+pub(super) fn alloc(node: &str) -> String {
+    format!("{ROOT}_coord/alloc/{node}")
+}
+
+/// The key of a zone's brake.
+pub(super) fn brake(zone: &str) -> String {
+    format!("{ROOT}_coord/brake/{zone}")
 }
 
 /// An object of the first format.
-pub(super) struct Found {
-    /// Its name, from which the new key follows.
+pub(super) struct OldObject {
+    /// The object's name, from which the new key follows.
     pub(super) key: ObjectKey,
     /// The old key and its value.
     pub(super) item: KeyValue,
@@ -39,44 +44,44 @@ pub(super) struct Found {
 
 /// The data of the first format.
 #[derive(Default)]
-pub(super) struct Old {
+pub(super) struct OldData {
     pub(super) cluster_id: u64,
     /// The objects, owners before their dependents.
-    pub(super) objects: Vec<Found>,
+    pub(super) objects: Vec<OldObject>,
     /// Heartbeats by the nodes' names.
     pub(super) heartbeats: BTreeMap<String, KeyValue>,
     /// The number of objects of other programs, mostly Kubernetes.
-    pub(super) foreign: usize,
-    /// Keys that cannot be parsed, with the reason.
-    pub(super) unreadable: Vec<(String, String)>,
+    pub(super) foreign_count: usize,
+    /// The keys that cannot be parsed, with the reason.
+    pub(super) unreadable: BTreeMap<String, String>,
 }
 
-/// Which program an object belongs to.
-enum Judged {
+/// Which program has written a value under the old root.
+enum Origin {
     Own(Fields),
     Foreign,
+    /// The value is no object, for this reason.
     Unreadable(String),
 }
 
-fn judge(value: &[u8]) -> Judged {
-    // Kubernetes' protobuf and encrypted objects.
+fn origin(value: &[u8]) -> Origin {
+    // Kubernetes' protobuf and its encrypted objects begin with these bytes.
     if value.starts_with(b"k8s") {
-        return Judged::Foreign;
+        return Origin::Foreign;
     }
+
     let fields = match serde_json::from_slice(value) {
         Ok(Value::Object(fields)) => fields,
-        Ok(_) => return Judged::Unreadable("it is no JSON object".to_owned()),
-        Err(error) => return Judged::Unreadable(format!("it is no JSON: {error}")),
+        Ok(_) => return Origin::Unreadable("it is no JSON object".to_owned()),
+        Err(error) => return Origin::Unreadable(format!("it is no JSON: {error}")),
     };
-    match fields.get("metadata") {
-        None | Some(Value::Null) => Judged::Own(fields),
-        Some(Value::Object(meta)) => match meta.get("uid") {
-            None | Some(Value::Null) => Judged::Own(fields),
-            Some(Value::String(uid)) if uid.is_empty() => Judged::Own(fields),
-            Some(_) => Judged::Foreign,
-        },
-        Some(_) => Judged::Unreadable("its metadata is no JSON object".to_owned()),
-    }
+
+    let has_uid = match fields.get("metadata") {
+        None | Some(Value::Null) => false,
+        Some(Value::Object(meta)) => meta.get("uid").is_some_and(|uid| !uid.is_null() && uid != ""),
+        Some(_) => return Origin::Unreadable("its metadata is no JSON object".to_owned()),
+    };
+    if has_uid { Origin::Foreign } else { Origin::Own(fields) }
 }
 
 /// The name of an object of the first format; `None` if the key is not an object's.
@@ -89,15 +94,15 @@ fn prefix(kind: Kind) -> String {
     format!("{ROOT}{}/", kind.resource())
 }
 
-/// The first key of the control plane's objects, if there are any.
-pub(crate) async fn first<K: Kv>(kv: &K) -> Result<Option<String>, Error> {
+/// The key of one of the control plane's own objects, if the store has any in the first format.
+pub(crate) async fn find_any_object<K: Kv>(kv: &K) -> Result<Option<String>, Error> {
     for kind in KINDS {
         let mut pages = Pages::new(kv, &prefix(kind));
         while let Some(page) = pages.next().await? {
-            let is_own =
-                |item: &&KeyValue| new_key(&item.key).is_some() && matches!(judge(&item.value), Judged::Own(_));
-            if let Some(item) = page.items.iter().find(is_own) {
-                return Ok(Some(String::from_utf8_lossy(&item.key).into_owned()));
+            for item in &page.items {
+                if new_key(&item.key).is_some() && matches!(origin(&item.value), Origin::Own(_)) {
+                    return Ok(Some(String::from_utf8_lossy(&item.key).into_owned()));
+                }
             }
         }
     }
@@ -106,31 +111,44 @@ pub(crate) async fn first<K: Kv>(kv: &K) -> Result<Option<String>, Error> {
 
 /// Reads the data of the first format.
 ///
-/// - Errors: [`Error::Compacted`]; the caller has to start again.
-pub(super) async fn read<K: Kv>(kv: &K) -> Result<Old, Error> {
-    let mut old = Old::default();
+/// # Errors
+///
+/// After [`Error::Compacted`] the caller has to start again.
+pub(super) async fn read<K: Kv>(kv: &K) -> Result<OldData, Error> {
+    let mut old = OldData::default();
     for kind in KINDS {
         let mut pages = Pages::new(kv, &prefix(kind));
         while let Some(page) = pages.next().await? {
             old.cluster_id = page.cluster_id;
             for item in page.items {
-                let name = || String::from_utf8_lossy(&item.key).into_owned();
-                match (new_key(&item.key), judge(&item.value)) {
-                    (_, Judged::Foreign) => old.foreign += 1,
-                    (_, Judged::Unreadable(why)) => old.unreadable.push((name(), why)),
-                    (None, _) => old.unreadable.push((name(), "its key is of no object".to_owned())),
-                    (Some(key), Judged::Own(fields)) => old.objects.push(Found { key, item, fields }),
-                }
+                old.add(item);
             }
         }
     }
-    let all = coord("node", "");
-    let mut pages = Pages::new(kv, &all);
+
+    let heartbeat_prefix = format!("{ROOT}_coord/node/");
+    let mut pages = Pages::new(kv, &heartbeat_prefix);
     while let Some(page) = pages.next().await? {
         for item in page.items {
-            let name = String::from_utf8_lossy(&item.key[all.len()..]).into_owned();
-            old.heartbeats.insert(name, item);
+            let node = String::from_utf8_lossy(&item.key[heartbeat_prefix.len()..]).into_owned();
+            old.heartbeats.insert(node, item);
         }
     }
     Ok(old)
+}
+
+impl OldData {
+    /// Files a key as an own object, as a foreign one, or as unreadable.
+    fn add(&mut self, item: KeyValue) {
+        match (origin(&item.value), new_key(&item.key)) {
+            (Origin::Own(fields), Some(key)) => self.objects.push(OldObject { key, item, fields }),
+            (Origin::Own(_), None) => self.add_unreadable(&item, "its key is of no object".to_owned()),
+            (Origin::Unreadable(why), _) => self.add_unreadable(&item, why),
+            (Origin::Foreign, _) => self.foreign_count += 1,
+        }
+    }
+
+    fn add_unreadable(&mut self, item: &KeyValue, why: String) {
+        self.unreadable.insert(String::from_utf8_lossy(&item.key).into_owned(), why);
+    }
 }

@@ -1,13 +1,17 @@
 //! Migrates the data of the first format to this version's keys. Objects keep their uids.
 //!
-//! In reading order: `old` (the first format), `moves` (the transaction for each object), and here the steps:
+//! A migration has too many objects for one transaction, may be interrupted anywhere, and may meet replicas of both
+//! versions. It takes three steps:
 //!
 //! 1. Take the elections of both formats and mark the store as migrating. From then on no replica of any version acts.
-//! 2. Move the objects, each in one transaction that writes the new key and deletes the old one.
+//! 2. Move the objects in batches.
 //! 3. Write the new format key, and release this format's elections.
 //!
-//! Each step starts from what the store holds, so the next migration finishes an interrupted one. Objects of other
-//! programs under the old root, mostly Kubernetes', are never written.
+//! # Invariants
+//!
+//! - An object is under its old key or under its new one, never both: one transaction writes one and deletes the other.
+//! - Each step starts from what the store holds, so the next migration finishes an interrupted one.
+//! - Objects of other programs under the old root, mostly Kubernetes', are never written.
 
 pub(crate) mod first_format;
 mod moves;
@@ -16,7 +20,7 @@ use crate::format::{self, COMPONENTS, Refusal};
 use crate::keys::{FORMAT, brake, election};
 use crate::kv::{Error, Guard, Kv, Outcome, Pages, Revision, Txn, get};
 use crate::limits::{MIGRATE_BATCH_MAX, MIGRATE_ROUNDS_MAX, TRIES_MAX};
-use moves::{Move, plan, present};
+use moves::{Move, plan, read_migrated};
 use std::collections::BTreeMap;
 
 /// What to do with the objects of the first format.
@@ -41,22 +45,29 @@ pub struct Report {
     pub left: BTreeMap<String, String>,
 }
 
+/// The component whose election fences the writes of a migration.
+const FENCING_COMPONENT: &str = COMPONENTS[0];
+
 /// Migrates a store's data. `tell` receives a line for each object.
 ///
-/// - Errors: [`Refusal::Newer`]; [`Refusal::Leads`] while a replica leads; errors of the store. The next migration
-///   continues.
+/// # Errors
+///
+/// Fails with [`Refusal::Newer`], with [`Refusal::Leads`] while a replica leads, or with an error of the store. The
+/// next migration continues where this one has stopped.
 pub async fn run<K: Kv>(kv: &K, mode: Mode, tell: &mut impl FnMut(String)) -> Result<Report, Refusal> {
-    if let Some(item) = get(kv, FORMAT).await? {
-        format::read(&item.value)?;
+    if let Some(marker) = get(kv, FORMAT).await? {
+        format::check_marker(&marker.value)?;
     }
     if mode == Mode::DryRun {
         return dry_run(kv, tell).await;
     }
-    let token = take_over(kv).await?;
+
+    let token = take_elections(kv).await?;
     let mut migration = Migration { kv, token, report: Report::default() };
     if mode == Mode::Move {
-        migration.move_all(tell).await?;
+        migration.move_objects(tell).await?;
         migration.move_brakes().await?;
+        migration.delete_allocation_keys().await?;
     }
     migration.finish().await?;
     Ok(migration.report)
@@ -64,25 +75,32 @@ pub async fn run<K: Kv>(kv: &K, mode: Mode, tell: &mut impl FnMut(String)) -> Re
 
 async fn dry_run<K: Kv>(kv: &K, tell: &mut impl FnMut(String)) -> Result<Report, Refusal> {
     let old = first_format::read(kv).await?;
-    let mut report = Report { moved: 0, foreign: old.foreign, left: old.unreadable.iter().cloned().collect() };
-    let moves = plan(old, present(kv).await?, &mut report.left);
-    report.moved = moves.len();
-    moves.iter().for_each(|Move { from, to, uid, .. }| tell(format!("would move {from} to {to}, uid {uid}")));
-    Ok(report)
+    let foreign = old.foreign_count;
+    let mut left = old.unreadable.clone();
+
+    let moves = plan(old, read_migrated(kv).await?, &mut left);
+    for Move { from, to, uid, .. } in &moves {
+        tell(format!("would move {from} to {to}, uid {uid}"));
+    }
+    Ok(Report { moved: moves.len(), foreign, left })
 }
 
 /// Takes the elections of both formats, and marks the store as migrating. Returns the fencing token for the migration's
 /// writes.
-async fn take_over<K: Kv>(kv: &K) -> Result<Revision, Refusal> {
+async fn take_elections<K: Kv>(kv: &K) -> Result<Revision, Refusal> {
     for _ in 0..TRIES_MAX {
         let txn = format::hold_old_elections(kv, Txn::new()).await?;
         let txn = format::hold_elections(kv, txn).await?;
-        let marked = get(kv, FORMAT).await?;
-        let seen = Guard::Seen { key: FORMAT.into(), modified: marked.map_or(0, |item| item.modified) };
-        match kv.txn(&txn.guard(seen).put(FORMAT, format::current(true))).await {
+
+        let marker = get(kv, FORMAT).await?;
+        let marker_unchanged = Guard::Seen { key: FORMAT.into(), modified: marker.map_or(0, |item| item.modified) };
+        let txn = txn.guard(marker_unchanged).put(FORMAT, format::marker(true));
+
+        match kv.txn(&txn).await {
+            // An interrupted migration may have created the election's key, so the token is read from that key.
             Ok(Outcome::Committed(_)) => {
-                if let Some(held) = get(kv, &election(COMPONENTS[0])).await? {
-                    return Ok(held.created);
+                if let Some(election) = get(kv, &election(FENCING_COMPONENT)).await? {
+                    return Ok(election.created);
                 }
             }
             Ok(Outcome::Refused { .. }) | Err(Error::Unknown(_)) => {}
@@ -92,6 +110,7 @@ async fn take_over<K: Kv>(kv: &K) -> Result<Revision, Refusal> {
     Err(Error::Unavailable("the elections change each time they are looked at".to_owned()).into())
 }
 
+/// A migration that holds the elections.
 struct Migration<'a, K> {
     kv: &'a K,
     token: Revision,
@@ -99,53 +118,68 @@ struct Migration<'a, K> {
 }
 
 impl<K: Kv> Migration<'_, K> {
-    /// Moves objects until none are left: agents and clients of older versions may still write.
-    async fn move_all(&mut self, tell: &mut impl FnMut(String)) -> Result<(), Refusal> {
+    /// An empty transaction that the store refuses once another migration has finished. The fence is its first guard.
+    fn fenced_txn(&self) -> Txn {
+        Txn::new().fenced(FENCING_COMPONENT, self.token)
+    }
+
+    /// Moves objects in rounds until none are left, because agents and clients of older versions may still write.
+    async fn move_objects(&mut self, tell: &mut impl FnMut(String)) -> Result<(), Refusal> {
         for _ in 0..MIGRATE_ROUNDS_MAX {
             let old = match first_format::read(self.kv).await {
+                Ok(old) => old,
                 Err(Error::Compacted(_)) => continue,
-                old => old?,
+                Err(error) => return Err(error.into()),
             };
-            let (foreign, unreadable) = (old.foreign, old.unreadable.clone());
-            let mut moves = plan(old, present(self.kv).await?, &mut self.report.left);
-            moves.retain(|one| !self.report.left.contains_key(&one.from));
+            let foreign_count = old.foreign_count;
+            let unreadable = old.unreadable.clone();
+
+            let mut moves = plan(old, read_migrated(self.kv).await?, &mut self.report.left);
+            moves.retain(|planned| !self.report.left.contains_key(&planned.from));
             if moves.is_empty() {
-                self.report.foreign = foreign;
+                self.report.foreign = foreign_count;
                 self.report.left.extend(unreadable);
                 return Ok(());
             }
-            self.write(&moves, tell).await?;
+
+            self.execute(&moves, tell).await?;
         }
         Err(Error::Unavailable("objects of the older version change faster than they are moved".to_owned()).into())
     }
 
-    /// Moves objects in batches. A refused batch is halved, down to the object that caused it.
-    async fn write(&mut self, moves: &[Move], tell: &mut impl FnMut(String)) -> Result<(), Refusal> {
-        let mut parts: Vec<&[Move]> = moves.chunks(MIGRATE_BATCH_MAX).rev().collect();
-        while let Some(part) = parts.pop() {
-            let fence = Txn::new().fenced(COMPONENTS[0], self.token);
-            let txn = part.iter().fold(fence, |txn, one| txn.and(one.txn.clone()));
-            let answer = if txn.fits() || part.len() == 1 {
+    /// Executes moves in batches. A refused batch is halved, down to the object that caused the refusal.
+    async fn execute(&mut self, moves: &[Move], tell: &mut impl FnMut(String)) -> Result<(), Refusal> {
+        // The next batch is on top of this stack.
+        let mut batches: Vec<&[Move]> = moves.chunks(MIGRATE_BATCH_MAX).rev().collect();
+        while let Some(batch) = batches.pop() {
+            let txn = batch.iter().fold(self.fenced_txn(), |txn, planned| txn.and(planned.txn.clone()));
+            let answer = if txn.fits() || batch.len() == 1 {
                 self.kv.txn(&txn).await
             } else {
                 Err(Error::Refused("the batch is too large".to_owned()))
             };
+
+            let fence = &txn.guards()[0];
             match answer {
                 Ok(Outcome::Committed(_)) => {
-                    self.report.moved += part.len();
-                    part.iter().for_each(|one| tell(format!("moved {} to {}, uid {}", one.from, one.to, one.uid)));
+                    self.report.moved += batch.len();
+                    for Move { from, to, uid, .. } in batch {
+                        tell(format!("moved {from} to {to}, uid {uid}"));
+                    }
                 }
-                // The fence is the first guard.
-                Ok(Outcome::Refused { seen, .. }) if seen.first().is_some_and(|seen| !txn.guards()[0].holds(seen)) => {
+                Ok(Outcome::Refused { seen, .. }) if seen.first().is_some_and(|state| !fence.holds(state)) => {
                     return Err(Error::Unavailable("another migration has finished meanwhile".to_owned()).into());
                 }
-                Ok(Outcome::Refused { .. }) | Err(Error::Refused(_)) if part.len() > 1 => {
-                    let (first, second) = part.split_at(part.len() / 2);
-                    parts.extend([second, first]);
+                Ok(Outcome::Refused { .. }) | Err(Error::Refused(_)) if batch.len() > 1 => {
+                    let (first_half, second_half) = batch.split_at(batch.len() / 2);
+                    batches.push(second_half);
+                    batches.push(first_half);
                 }
-                Err(Error::Refused(why)) => drop(self.report.left.insert(part[0].from.clone(), why)),
-                // The object changed, the response was lost, or a heartbeat's lease expired: the next pass reads it
-                // again.
+                Err(Error::Refused(why)) => {
+                    self.report.left.insert(batch[0].from.clone(), why);
+                }
+                // The object changed, the response was lost, or a heartbeat's lease expired. The next round reads the
+                // object again.
                 Ok(Outcome::Refused { .. }) | Err(Error::Unknown(_) | Error::LeaseNotFound) => {}
                 Err(error) => return Err(error.into()),
             }
@@ -153,20 +187,25 @@ impl<K: Kv> Migration<'_, K> {
         Ok(())
     }
 
-    /// Moves the zones' brakes, and deletes the allocation keys that are left.
+    /// Moves the brakes of all zones.
     async fn move_brakes(&self) -> Result<(), Refusal> {
-        for what in ["brake", "alloc"] {
-            let prefix = first_format::coord(what, "");
-            let mut pages = Pages::new(self.kv, &prefix);
-            while let Some(page) = pages.next().await? {
-                for item in page.items {
-                    let mut txn = Txn::new().fenced(COMPONENTS[0], self.token).delete(item.key.clone());
-                    if what == "brake" {
-                        let zone = String::from_utf8_lossy(&item.key[prefix.len()..]).into_owned();
-                        txn = txn.put(brake(&zone), item.value);
-                    }
-                    self.kv.txn(&txn).await?;
-                }
+        let prefix = first_format::brake("");
+        let mut pages = Pages::new(self.kv, &prefix);
+        while let Some(page) = pages.next().await? {
+            for item in page.items {
+                let new_key = brake(&String::from_utf8_lossy(&item.key[prefix.len()..]));
+                self.kv.txn(&self.fenced_txn().delete(item.key).put(new_key, item.value)).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes the old allocation keys that did not go with a moved node.
+    async fn delete_allocation_keys(&self) -> Result<(), Refusal> {
+        let mut pages = Pages::new(self.kv, &first_format::alloc(""));
+        while let Some(page) = pages.next().await? {
+            for item in page.items {
+                self.kv.txn(&self.fenced_txn().delete(item.key)).await?;
             }
         }
         Ok(())
@@ -174,11 +213,14 @@ impl<K: Kv> Migration<'_, K> {
 
     /// Writes the format key and releases the elections, in one transaction.
     async fn finish(&self) -> Result<(), Refusal> {
-        let txn = Txn::new().fenced(COMPONENTS[0], self.token).put(FORMAT, format::current(false));
-        let txn = COMPONENTS.iter().fold(txn, |txn, component| txn.delete(election(component)));
+        let mut txn = self.fenced_txn().put(FORMAT, format::marker(false));
+        for component in COMPONENTS {
+            txn = txn.delete(election(component));
+        }
+
         for _ in 0..TRIES_MAX {
             match self.kv.txn(&txn).await {
-                // If it is refused, an earlier attempt was committed and its response lost.
+                // A refusal means that an earlier attempt was committed, and that its response was lost.
                 Ok(_) => return Ok(()),
                 Err(Error::Unknown(_)) => {}
                 Err(error) => return Err(error.into()),
