@@ -13,35 +13,48 @@ use crate::rules::{self, delete as deletion};
 use crate::types::node::Namespace;
 use serde_json::{Value, json};
 
-/// Creates an object that has its name and namespace, with the defaults and the validation that a user's gets.
+/// Builds the creation of an object that has its name and namespace. The object gets the same defaults and validation
+/// as a user's. `cause` is the uid of the object for which the controller creates it.
 ///
-/// - Shape: `cause` is the uid of the object that it is made for.
-/// - Errors: it is invalid or too large; its namespace is terminating or gone.
+/// # Errors
+///
+/// Fails if the object is invalid or too large, or if its namespace is terminating or gone.
 pub fn create(cache: &Cache, resource: &str, mut object: Value, cause: &str, now: Now) -> Result<Txn> {
     let resource = resources::named(resource);
     object.set("apiVersion", resource.api_version());
     object.set("kind", &*resource.kind);
     rules::complete(&resource, &mut object);
-    // An object that was deleted is created again from a later revision.
+
+    // An object that is created again after a deletion gets another uid, because the cache's revision has grown.
     let uid = derived(cause, cache.at(), now.time, &resource.key(object.namespace(), object.name()));
-    let namespace = cache.get::<Namespace>("", object.namespace());
-    let place = namespace.map(|found| write::Namespace { modified: found.modified, is_active: found.is_active() });
-    let change = write::create(&resource, &mut object, &uid, now.time, place, &|_, _| Vec::new())?;
-    // The template's author has chosen the node, as a user may for a single pod.
-    let is_placed = resource.kind == "Pod" && object.has("spec.nodeName");
-    change.txn(&resource, object).map(|txn| if is_placed { txn.put(BY_USER, "") } else { txn })
+    let namespace = cache.get::<Namespace>("", object.namespace()).map(write::Namespace::of);
+    let change = write::create(&resource, &mut object, &uid, now.time, namespace, &|_, _| Vec::new())?;
+
+    // If a pod comes with a node, the template's author has chosen it. The auditor must not take that for a bind.
+    let is_placed_by_user = resource.kind == "Pod" && object.has("spec.nodeName");
+    let txn = change.txn(&resource, object)?;
+    Ok(if is_placed_by_user { txn.put(BY_USER, "") } else { txn })
 }
 
-/// Changes an object without validation, so that an invalid one is collected, too. `None` if nothing changes.
+/// Builds an update without validation, so that the garbage collector can also release an invalid object.
+///
+/// Returns `None` if nothing changes, or if the object cannot be parsed or has become too large.
 pub fn edit(key: &ObjectKey, object: Any<'_>, change: impl FnOnce(&mut Value)) -> Option<Txn> {
-    let (resource, old) = (Resource::of_key(key), object.to_stored(key)?);
+    let old = object.to_stored(key)?;
     let mut new = old.object.clone();
     change(&mut new);
-    (new != old.object).then(|| Change::of(&resource, &old, &new).txn(&resource, new).ok())?
+    if new == old.object {
+        return None;
+    }
+
+    let resource = Resource::of_key(key);
+    Change::of(&resource, &old, &new).txn(&resource, new).ok()
 }
 
-/// An empty `policy` leaves the choice to the object. One that cannot be parsed is removed at once, since its
-/// finalizers are unknown.
+/// Builds the deletion of a cached object; `None` if nothing changes. An empty `policy` leaves the propagation policy
+/// to the object.
+///
+/// An object that cannot be parsed is removed at once, since its finalizers are unknown.
 pub fn delete(key: &ObjectKey, object: Any<'_>, policy: &str, now: Now) -> Option<Txn> {
     match object.to_stored(key) {
         Some(old) => delete_stored(key, &old, policy, now),
@@ -49,14 +62,16 @@ pub fn delete(key: &ObjectKey, object: Any<'_>, policy: &str, now: Now) -> Optio
     }
 }
 
+/// Builds the deletion of a parsed object; `None` if nothing changes.
 pub fn delete_stored(key: &ObjectKey, old: &Stored, policy: &str, now: Now) -> Option<Txn> {
     let resource = Resource::of_key(key);
-    let (new, change) = deletion::delete(&resource, old, &json!({"propagationPolicy": policy}), now.time).ok()?;
+    let options = json!({"propagationPolicy": policy});
+    let (new, change) = deletion::delete(&resource, old, &options, now.time).ok()?;
     change?.txn(&resource, new).ok()
 }
 
-/// Removes items of a list, and the list once it is empty.
+/// Keeps the items of a list that meet a condition, and removes the list once it is empty.
 pub fn retain(object: &mut Value, path: &str, keeps: impl Fn(&Value) -> bool) {
     let kept: Vec<Value> = object.items(path).iter().filter(|item| keeps(item)).cloned().collect();
-    object.set(path, Some(kept).filter(|kept| !kept.is_empty()));
+    object.set(path, if kept.is_empty() { Value::Null } else { kept.into() });
 }

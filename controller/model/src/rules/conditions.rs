@@ -7,9 +7,10 @@ use serde_json::{Value, json};
 /// Adds a condition, or replaces the one of its type. Its `lastTransitionTime` changes only with its status.
 pub fn set(object: &mut Value, mut new: Value, now: Time) {
     let old = object.condition(new.text("type"));
-    let since = if old["status"] == new["status"] { old["lastTransitionTime"].clone() } else { Value::Null };
+    let keeps_time = old["status"] == new["status"] && old.has("lastTransitionTime");
+    let since = if keeps_time { old["lastTransitionTime"].clone() } else { now.to_string().into() };
     new.set("lastTransitionTime", since);
-    new.fill("lastTransitionTime", now.to_string());
+
     match object.items_mut("status.conditions").iter_mut().find(|old| old["type"] == new["type"]) {
         Some(old) => *old = new,
         None => object.push("status.conditions", new),
@@ -26,6 +27,7 @@ pub fn allow_disruptions(budget: &mut Value, allowed: i64, failure: Option<&str>
     let message = failure.unwrap_or_default();
     let mut new = json!({"type": "DisruptionAllowed", "status": status, "reason": reason, "message": message});
     new.copy("observedGeneration", &budget["status"]);
+
     budget.set("status.disruptionsAllowed", allowed);
     set(budget, new, now);
 }

@@ -1,4 +1,7 @@
-//! The defaults of built-in kinds that their schemas do not state: `defaults.txt`, and the functions that it names.
+//! The defaults of built-in kinds that their schemas do not state.
+//!
+//! Most of them are constants, which stand in the table `defaults.txt`. A default that depends on other fields is a
+//! function here, which the table names. Each function receives the value of the field at which the table names it.
 
 use super::quantities;
 use super::resources::RBAC;
@@ -41,23 +44,46 @@ const FUNCTIONS: &[(&str, Function)] = by_name! {
 };
 
 enum Rule {
-    Value {
-        value: Value,
-        /// A field, and the text that it must have.
-        condition: Option<(&'static str, &'static str)>,
-        /// Go writes this field even without a value, as an empty text.
-        is_written: bool,
-    },
+    Constant(Constant),
     Function(Function),
 }
 
-fn parse(text: &'static str, field: Option<Field>) -> Option<Rule> {
-    if let Some((_, function)) = FUNCTIONS.iter().find(|(name, _)| *name == text) {
+/// The value of a field that has none.
+struct Constant {
+    value: Value,
+    condition: Option<Condition>,
+    /// Go always writes this field, so an empty string also means that it has no value.
+    is_empty_unset: bool,
+}
+
+/// A constant applies only if another field of the message has this text.
+struct Condition {
+    path: &'static str,
+    text: &'static str,
+}
+
+/// Reads a rule of the table: the name of a function, or JSON, perhaps after `if=PATH:TEXT`.
+fn parse(rule: &'static str, field: Option<Field>) -> Option<Rule> {
+    if let Some((_, function)) = FUNCTIONS.iter().find(|(name, _)| *name == rule) {
         return Some(Rule::Function(*function));
     }
-    let (condition, value) = text.strip_prefix("if=").and_then(|rest| rest.split_once(' ')).unwrap_or(("", text));
-    let is_written = field?.form == Form::Always;
-    Some(Rule::Value { value: serde_json::from_str(value).ok()?, condition: condition.split_once(':'), is_written })
+
+    let (condition, json) = rule.strip_prefix("if=").and_then(|rest| rest.split_once(' ')).unwrap_or(("", rule));
+    Some(Rule::Constant(Constant {
+        value: serde_json::from_str(json).ok()?,
+        condition: condition.split_once(':').map(|(path, text)| Condition { path, text }),
+        is_empty_unset: field?.form == Form::Always,
+    }))
+}
+
+impl Constant {
+    fn apply(&self, message: &mut Value, path: &str) {
+        let is_unset = !message.has(path) || (self.is_empty_unset && message.at(path) == "");
+        let applies = self.condition.as_ref().is_none_or(|condition| message.text(condition.path) == condition.text);
+        if is_unset && applies {
+            message.set(path, self.value.clone());
+        }
+    }
 }
 
 /// Sets the missing values of an object. Idempotent.
@@ -70,22 +96,27 @@ pub fn fill_message(name: &str, part: &mut Value) {
     apply(TABLE.of_message(name), part);
 }
 
+/// Applies the rows of a message to it, and to the messages within it.
 fn apply(rows: &[Row<Rule>], message: &mut Value) {
     if !message.is_object() {
         return;
     }
+
     for Row { path, step } in rows {
         match step {
-            Step::Rule(Rule::Value { value, condition, is_written }) => {
-                let is_missing = !message.has(path) || *is_written && message.at(path) == "";
-                if is_missing && condition.is_none_or(|(other, text)| message.text(other) == text) {
-                    message.set(path, value.clone());
+            Step::Rule(Rule::Constant(constant)) => constant.apply(message, path),
+            Step::Rule(Rule::Function(function)) => {
+                if let Some(field) = message.at_mut(path) {
+                    function(field);
                 }
             }
-            Step::Rule(Rule::Function(function)) => message.at_mut(path).into_iter().for_each(function),
-            Step::Within(rows) => match message.at_mut(path) {
-                Some(Value::Array(items)) => items.iter_mut().for_each(|item| apply(rows, item)),
-                Some(part) => apply(rows, part),
+            Step::Within(inner_rows) => match message.at_mut(path) {
+                Some(Value::Array(items)) => {
+                    for item in items {
+                        apply(inner_rows, item);
+                    }
+                }
+                Some(inner) => apply(inner_rows, inner),
                 None => {}
             },
         }
@@ -94,37 +125,53 @@ fn apply(rows: &[Row<Rule>], message: &mut Value) {
 
 /// The defaults that a pod's spec gets, and a template's does not.
 fn pod_only(spec: &mut Value) {
-    let is_on_host = spec.is("hostNetwork");
+    let is_on_host_network = spec.is("hostNetwork");
     for list in ["initContainers", "containers"] {
         for container in spec.items_mut(list) {
             request_limits(container);
-            for port in
-                container.items_mut("ports").iter_mut().filter(|port| is_on_host && port.int("containerPort") != 0)
-            {
-                port.fill("hostPort", port.int("containerPort"));
+            if is_on_host_network {
+                host_ports(container);
             }
         }
     }
+
+    // A pod with limits of its own requests what its containers request together, or else its limits.
     if spec.has("resources.limits") {
         for name in ["cpu", "memory"] {
-            let requested = quantities::requested_by_containers(spec, name);
-            spec.fill(&format!("resources.requests.{name}"), requested.map(|sum| sum.canonical()));
+            if let Some(requested) = quantities::requested_by_containers(spec, name) {
+                spec.fill(&format!("resources.requests.{name}"), requested.canonical());
+            }
         }
         request_limits(spec);
     }
+
     if spec.int("terminationGracePeriodSeconds") < 0 {
         spec.set("terminationGracePeriodSeconds", 1);
     }
 }
 
-/// Requests the limit of each resource that has no request.
-pub fn request_limits(container: &mut Value) {
-    if let Some(mut requests) = container.at("resources.limits").as_object().cloned() {
-        requests.extend(container.entries("resources.requests").map(|(name, amount)| (name.clone(), amount.clone())));
-        container.set("resources.requests", requests);
+/// On the host's network, each port of a container is also a port of the host.
+fn host_ports(container: &mut Value) {
+    for port in container.items_mut("ports") {
+        let number = port.int("containerPort");
+        if number != 0 {
+            port.fill("hostPort", number);
+        }
     }
 }
 
+/// Requests the limit of each resource that has no request.
+pub fn request_limits(container: &mut Value) {
+    let Some(limits) = container.at("resources.limits").as_object() else { return };
+
+    let mut requests = limits.clone();
+    for (name, amount) in container.entries("resources.requests") {
+        requests.insert(name.clone(), amount.clone());
+    }
+    container.set("resources.requests", requests);
+}
+
+/// Keeps the older field `serviceAccount` equal to `serviceAccountName`, which wins if both are set.
 fn service_account(spec: &mut Value) {
     spec.fill("serviceAccountName", spec["serviceAccount"].clone());
     spec.set("serviceAccount", spec["serviceAccountName"].clone());
@@ -138,38 +185,61 @@ fn volume_pull_policy(source: &mut Value) {
     source.fill("pullPolicy", pull_policy(source.text("reference")));
 }
 
-/// An image is always pulled if its tag is `latest`, or if it has neither tag nor digest. A malformed one has no tag.
+/// An image is always pulled if its tag is `latest`, or if it has neither tag nor digest.
 fn pull_policy(image: &str) -> &'static str {
-    const NAME_BYTES_MAX: usize = 255;
-    let (image, digest) = image.split_once('@').unwrap_or((image, ""));
-    let (name, tag) = image.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')).unwrap_or((image, "latest"));
-    let is_host = |host: &str| host.contains(['.', ':']) && !host.contains([' ', '_']) && !host.starts_with(['.', '-']);
-    let path = name.split_once('/').filter(|(host, _)| is_host(host)).map_or(name, |(_, path)| path);
-    let is_plain = |at: char| at.is_ascii_lowercase() || at.is_ascii_digit();
-    let is_part = |part: &str| {
-        let is_separator = |text: &str| matches!(text, "." | "_" | "__") || text.bytes().all(|at| at == b'-');
-        part.starts_with(is_plain) && part.ends_with(is_plain) && part.split(is_plain).all(is_separator)
+    let (name_and_tag, digest) = image.split_once('@').unwrap_or((image, ""));
+    let (name, is_latest) = match name_and_tag.rsplit_once(':') {
+        // A colon before a slash belongs to the registry's port.
+        Some((name, tag)) if !tag.contains('/') => (name, tag == "latest"),
+        _ => (name_and_tag, digest.is_empty()),
     };
-    let is_latest = tag == "latest" && (digest.is_empty() || name != image);
-    if is_latest && path.len() <= NAME_BYTES_MAX && path.split('/').all(is_part) { "Always" } else { "IfNotPresent" }
+
+    // Kubernetes finds no tag in a name that it cannot parse.
+    if is_latest && is_image_name(name) { "Always" } else { "IfNotPresent" }
 }
 
-/// Rounds amounts up to thousandths.
+/// Whether a text is an image's name without tag and digest, such as `example.com:5000/team/web`.
+fn is_image_name(name: &str) -> bool {
+    const PATH_BYTES_MAX: usize = 255;
+
+    let is_registry =
+        |host: &str| host.contains(['.', ':']) && !host.contains([' ', '_']) && !host.starts_with(['.', '-']);
+    let path = match name.split_once('/') {
+        Some((host, path)) if is_registry(host) => path,
+        _ => name,
+    };
+    path.len() <= PATH_BYTES_MAX && path.split('/').all(is_image_path_component)
+}
+
+/// A component has lower-case letters and digits. Between them may stand a dot, one or two underscores, or hyphens.
+fn is_image_path_component(component: &str) -> bool {
+    let is_alphanumeric = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
+    let is_separator = |text: &str| matches!(text, "." | "_" | "__") || text.bytes().all(|byte| byte == b'-');
+    component.starts_with(is_alphanumeric)
+        && component.ends_with(is_alphanumeric)
+        && component.split(is_alphanumeric).all(is_separator)
+}
+
+/// Rounds the amounts in a map up to thousandths.
 fn thousandths(amounts: &mut Value) {
-    let all = amounts.as_object_mut().into_iter().flat_map(|amounts| amounts.values_mut());
-    for amount in all.filter(|amount| amount.text("").ends_with(['n', 'u'])) {
-        if let Some(exact) = quantities::parse(amount) {
+    let Some(amounts) = amounts.as_object_mut() else { return };
+    for amount in amounts.values_mut() {
+        if amount.text("").ends_with(['n', 'u'])
+            && let Some(exact) = quantities::parse(amount)
+        {
             *amount = Quantity::thousandths(exact.milli()).canonical().into();
         }
     }
 }
 
+/// A volume without a source is an `emptyDir`.
 fn empty_dir(volume: &mut Value) {
     if volume.entries("").all(|(name, _)| name == "name") {
         volume.set("emptyDir", json!({}));
     }
 }
 
+/// A ReplicationController takes its selector and its labels from its template.
 fn template_labels(controller: &mut Value) {
     for path in ["spec.selector", "metadata.labels"] {
         controller.fill(path, controller.at("spec.template.metadata.labels").clone());
@@ -178,14 +248,21 @@ fn template_labels(controller: &mut Value) {
 
 /// Whether a service takes traffic from outside of the cluster.
 pub(super) fn is_external(spec: &Value) -> bool {
-    matches!(spec.text("type"), "NodePort" | "LoadBalancer") || spec["type"] == "ClusterIP" && spec.has("externalIPs")
+    match spec.text("type") {
+        "NodePort" | "LoadBalancer" => true,
+        "ClusterIP" => spec.has("externalIPs"),
+        _ => false,
+    }
 }
 
+/// A service has the traffic policies that its type uses, and no settings for an affinity that it lacks.
 fn traffic(spec: &mut Value) {
     if spec["sessionAffinity"] == "None" {
         spec.set("sessionAffinityConfig", Value::Null);
     }
-    spec.fill("externalTrafficPolicy", is_external(spec).then_some("Cluster"));
+    if is_external(spec) {
+        spec.fill("externalTrafficPolicy", "Cluster");
+    }
     match spec.text("type") {
         "ExternalName" => spec.set("internalTrafficPolicy", Value::Null),
         _ => spec.fill("internalTrafficPolicy", "Cluster"),
@@ -206,12 +283,14 @@ fn name_label(namespace: &mut Value) {
 
 fn node(node: &mut Value) {
     node.fill("status.allocatable", node.at("status.capacity").clone());
-    // The older field for one network wins.
-    let (one, first) = (node.at("spec.podCIDR").clone(), node.at("spec.podCIDRs")[0].clone());
-    if one.is_null() {
-        node.set("spec.podCIDR", first);
-    } else if one != first {
-        node.set("spec.podCIDRs", json!([one]));
+
+    // `podCIDR` is the older field for the first of `podCIDRs`, and wins if they disagree.
+    let single = node.at("spec.podCIDR").clone();
+    let first_of_list = node.at("spec.podCIDRs")[0].clone();
+    if single.is_null() {
+        node.set("spec.podCIDR", first_of_list);
+    } else if single != first_of_list {
+        node.set("spec.podCIDRs", json!([single]));
     }
 }
 
@@ -223,13 +302,17 @@ fn claim_kinds(templates: &mut Value) {
 }
 
 fn job(spec: &mut Value) {
-    spec.fill("completions", (!spec.has("parallelism")).then_some(1));
+    if !spec.has("parallelism") {
+        spec.fill("completions", 1);
+    }
     spec.fill("backoffLimit", if spec.has("backoffLimitPerIndex") { i32::MAX } else { 6 });
     spec.fill("podReplacementPolicy", if spec.has("podFailurePolicy") { "Failed" } else { "TerminatingOrFailed" });
 }
 
+/// A NetworkPolicy restricts egress only if it has rules for that.
 fn policy_types(spec: &mut Value) {
-    spec.fill("policyTypes", if spec.has("egress") { &["Ingress", "Egress"][..] } else { &["Ingress"] });
+    let types = if spec.has("egress") { json!(["Ingress", "Egress"]) } else { json!(["Ingress"]) };
+    spec.fill("policyTypes", types);
 }
 
 fn role_group(binding: &mut Value) {
@@ -243,7 +326,7 @@ fn custom_names(names: &mut Value) {
     names.fill("listKind", format!("{}List", names.text("kind")));
 }
 
-/// Only a version that is no longer served could write this field.
+/// Drops `deprecatedTopology`, which only an API version that is no longer served could write.
 fn no_topology(endpoint: &mut Value) {
     endpoint.set("deprecatedTopology", Value::Null);
 }

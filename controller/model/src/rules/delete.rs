@@ -1,5 +1,8 @@
-//! Builds the transactions that delete objects. An object stays, terminating, while a finalizer or a pod's grace period
-//! holds it.
+//! Builds the transactions that delete objects.
+//!
+//! A deletion first marks the object as terminating, and gives it the finalizer of its propagation policy. If nothing
+//! holds the marked object, the same transaction removes it. Otherwise the object stays until an update removes its
+//! last finalizer, or until a deletion without a grace period follows the stop of a pod.
 
 use super::resources::Resource;
 use super::status::{Result, Status};
@@ -18,19 +21,27 @@ pub const FOREGROUND: &str = "foregroundDeletion";
 /// The finalizer of a CRD that waits for its custom resources.
 pub const CLEANUP: &str = "customresourcecleanup.apiextensions.k8s.io";
 
-/// Builds the deletion of an object under `DeleteOptions`. Returns the object with the marks of its deletion, and the
-/// write; `None` if it is terminating already and nothing changes.
+/// Builds the deletion of an object under `DeleteOptions`.
 ///
-/// - Errors: a precondition does not hold; the options are invalid.
+/// Returns the object with the marks of its deletion, and the write. There is no write if the object is terminating
+/// already and nothing changes.
+///
+/// # Errors
+///
+/// Fails if a precondition does not hold, or if the options are invalid.
 pub fn delete(resource: &Resource, old: &Stored, options: &Value, now: Time) -> Result<(Value, Option<Change>)> {
-    for (field, name) in [("uid", "UID"), ("resourceVersion", "ResourceVersion")] {
-        let (wanted, found) = (options["preconditions"].text(field), old.object["metadata"].text(field));
-        check_precondition(resource, old.object.name(), name, wanted, found)?;
+    for (field, label) in [("uid", "UID"), ("resourceVersion", "ResourceVersion")] {
+        let wanted = options["preconditions"].text(field);
+        let found = old.object["metadata"].text(field);
+        check_precondition(resource, old.object.name(), label, wanted, found)?;
     }
+
     let mut new = old.object.clone();
     mark(resource.builtin_kind(), &mut new, options, now)?;
-    let change = Some(Change::of(resource, old, &new)).filter(|change| change.removes || new != old.object);
-    Ok((new, change))
+
+    let change = Change::of(resource, old, &new);
+    let has_effect = change.removes || new != old.object;
+    Ok((new, has_effect.then_some(change)))
 }
 
 /// Compares a uid or a resource version with the one that the client expects, if it names one.
@@ -43,71 +54,105 @@ pub fn check_precondition(resource: &Resource, name: &str, what: &str, wanted: &
 }
 
 /// Marks an object as terminating, with the finalizer of its propagation policy.
+///
+/// # Errors
+///
+/// Fails if the propagation policy is unknown.
 pub fn mark(kind: &str, object: &mut Value, options: &Value, now: Time) -> Result<()> {
-    let was_terminating = object.is_terminating();
+    let is_first_deletion = !object.is_terminating();
     let grace = if kind == "Pod" { grace_seconds(object, options) } else { 0 };
-    let finalizer = propagation(kind, object, options)?;
-    // A later deletion may choose another policy, unless it finds a pod that still stops or a namespace with contents.
-    let is_shortened = options["gracePeriodSeconds"].as_i64().is_some_and(|seconds| seconds < object.int(GRACE));
-    let is_pending =
-        object.int(GRACE) > 0 && !is_shortened || kind == "Namespace" && !object.items("spec.finalizers").is_empty();
+    let policy_finalizer = policy_finalizer(kind, object, options)?;
+
     match kind {
-        // The garbage collector does not see events.
+        // The garbage collector does not see events, and would never remove a finalizer from one.
         "Event" => {}
-        "CustomResourceDefinition" if !was_terminating => set_finalizer(object, Some(CLEANUP), &[]),
-        _ if was_terminating && is_pending => {}
-        _ => set_finalizer(object, finalizer, &[ORPHAN, FOREGROUND]),
+        "CustomResourceDefinition" if is_first_deletion => set_finalizer(object, Some(CLEANUP), &[]),
+        _ if is_first_deletion || may_change_policy(kind, object, options) => {
+            set_finalizer(object, policy_finalizer, &[ORPHAN, FOREGROUND]);
+        }
+        _ => {}
     }
-    // Another deletion may shorten the grace period, and never extends it.
-    if !was_terminating || grace < object.int(GRACE) {
-        let earlier = object.text("metadata.deletionTimestamp").parse::<Time>().ok();
-        let until = Time(now.0.saturating_add(grace));
-        object.set("metadata.deletionTimestamp", earlier.map_or(until, |earlier| earlier.min(until)).to_string());
-        object.set(GRACE, Some(grace).filter(|_| !matches!(kind, "Namespace" | "CustomResourceDefinition")));
+
+    // A later deletion may shorten the grace period, and never extends it.
+    if is_first_deletion || grace < object.int(GRACE) {
+        set_deadline(kind, object, grace, now);
     }
-    if was_terminating {
-        return Ok(());
-    }
-    // The built-in controllers take a new generation for a new spec.
-    if object.has("metadata.generation") && !matches!(kind, "Deployment" | "ReplicaSet") {
-        object.set("metadata.generation", object.int("metadata.generation") + 1);
-    }
-    if kind == "Namespace" {
-        object.set("status.phase", "Terminating");
+
+    if is_first_deletion {
+        // The controllers of Deployments and ReplicaSets would take a new generation for a new spec.
+        if object.has("metadata.generation") && !matches!(kind, "Deployment" | "ReplicaSet") {
+            object.set("metadata.generation", object.int("metadata.generation") + 1);
+        }
+        if kind == "Namespace" {
+            object.set("status.phase", "Terminating");
+        }
     }
     Ok(())
 }
 
-/// The finalizer of the propagation policy: that of the options, else the one that the object has, else its kind's.
-fn propagation(kind: &str, object: &Value, options: &Value) -> Result<Option<&'static str>> {
-    Ok(match (options.text("propagationPolicy"), options["orphanDependents"].as_bool()) {
-        ("Orphan", _) | ("", Some(true)) => Some(ORPHAN),
-        ("Foreground", _) => Some(FOREGROUND),
-        ("Background", _) | ("", Some(false)) => None,
-        ("", None) => {
-            let own = [ORPHAN, FOREGROUND].into_iter().find(|finalizer| object.texts(FINALIZERS).contains(finalizer));
-            own.or(matches!(kind, "Job" | "ReplicationController").then_some(ORPHAN))
-        }
-        (other, _) => {
-            let message = format!("propagationPolicy is {other:?}, not Foreground, Background or Orphan");
-            return Err(Status::bad_request(message));
-        }
-    })
+/// Whether a later deletion may choose another propagation policy. It may not while a pod keeps its grace period, or
+/// while a namespace is being emptied.
+fn may_change_policy(kind: &str, object: &Value, options: &Value) -> bool {
+    let grace = object.int(GRACE);
+    let shortens_grace = options["gracePeriodSeconds"].as_i64().is_some_and(|seconds| seconds < grace);
+    let keeps_grace = grace > 0 && !shortens_grace;
+    let is_being_emptied = kind == "Namespace" && !object.items("spec.finalizers").is_empty();
+    !keeps_grace && !is_being_emptied
 }
 
-fn set_finalizer(object: &mut Value, wanted: Option<&str>, replaced: &[&str]) {
-    let mut all = object.texts(FINALIZERS);
-    all.retain(|own| wanted == Some(own) || !replaced.contains(own));
-    all.extend(wanted.filter(|wanted| !all.contains(wanted)));
-    if all != object.texts(FINALIZERS) {
-        let all = Value::from(Some(all).filter(|all| !all.is_empty()));
-        object.set(FINALIZERS, all);
+/// Sets the grace period, and the time when it ends. That time never moves into the future.
+fn set_deadline(kind: &str, object: &mut Value, grace: i64, now: Time) {
+    let mut deadline = Time(now.0.saturating_add(grace));
+    if let Ok(earlier) = object.text("metadata.deletionTimestamp").parse::<Time>() {
+        deadline = deadline.min(earlier);
+    }
+    object.set("metadata.deletionTimestamp", deadline.to_string());
+
+    let shows_grace = !matches!(kind, "Namespace" | "CustomResourceDefinition");
+    object.set(GRACE, shows_grace.then_some(grace));
+}
+
+/// The finalizer of the propagation policy. The options decide, else the finalizer that the object has, else its kind.
+fn policy_finalizer(kind: &str, object: &Value, options: &Value) -> Result<Option<&'static str>> {
+    match (options.text("propagationPolicy"), options["orphanDependents"].as_bool()) {
+        ("Orphan", _) | ("", Some(true)) => Ok(Some(ORPHAN)),
+        ("Foreground", _) => Ok(Some(FOREGROUND)),
+        ("Background", _) | ("", Some(false)) => Ok(None),
+        ("", None) => {
+            let of_object = [ORPHAN, FOREGROUND].into_iter().find(|name| object.texts(FINALIZERS).contains(name));
+            let of_kind = matches!(kind, "Job" | "ReplicationController").then_some(ORPHAN);
+            Ok(of_object.or(of_kind))
+        }
+        (other, _) => {
+            Err(Status::bad_request(format!("propagationPolicy is {other:?}, not Foreground, Background or Orphan")))
+        }
     }
 }
 
+/// Adds the finalizer `wanted`, and removes the others of `replaced`. A finalizer that stays keeps its position.
+fn set_finalizer(object: &mut Value, wanted: Option<&str>, replaced: &[&str]) {
+    let mut finalizers = object.texts(FINALIZERS);
+    finalizers.retain(|name| wanted == Some(name) || !replaced.contains(name));
+    if let Some(wanted) = wanted
+        && !finalizers.contains(&wanted)
+    {
+        finalizers.push(wanted);
+    }
+
+    if finalizers != object.texts(FINALIZERS) {
+        let list = if finalizers.is_empty() { Value::Null } else { finalizers.into() };
+        object.set(FINALIZERS, list);
+    }
+}
+
+/// The seconds that a pod gets to stop. The options decide, else the pod's spec.
 fn grace_seconds(pod: &Value, options: &Value) -> i64 {
-    // Without a node there are no containers to stop.
-    let runs = pod.has("spec.nodeName") && !matches!(pod.text("status.phase"), "Succeeded" | "Failed");
-    let own = pod.at("spec.terminationGracePeriodSeconds").as_i64().unwrap_or(30);
-    if runs { options["gracePeriodSeconds"].as_i64().unwrap_or(own).max(0) } else { 0 }
+    let has_containers_to_stop =
+        pod.has("spec.nodeName") && !matches!(pod.text("status.phase"), "Succeeded" | "Failed");
+    if !has_containers_to_stop {
+        return 0;
+    }
+
+    let of_spec = pod.at("spec.terminationGracePeriodSeconds").as_i64().unwrap_or(30);
+    options["gracePeriodSeconds"].as_i64().unwrap_or(of_spec).max(0)
 }

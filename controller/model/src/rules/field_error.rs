@@ -7,51 +7,50 @@ use std::fmt;
 pub struct FieldError {
     /// The field's path.
     pub path: String,
-    what: What,
+    problem: Problem,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum What {
-    Required(String),
-    Invalid(String, String),
-    Unsupported(String, Vec<String>),
-    Duplicate(String),
-    Forbidden(String),
-    TooLong(usize),
-    /// A reason and a message.
-    Other(&'static str, String),
+enum Problem {
+    Required { detail: String },
+    Invalid { value: String, detail: String },
+    Unsupported { value: String, supported: Vec<String> },
+    Duplicate { value: String },
+    Forbidden { detail: String },
+    TooLong { bytes_max: usize },
+    Other { reason: &'static str, message: String },
 }
 
 impl FieldError {
     /// The field is missing.
     pub fn required(path: impl Into<String>, detail: &str) -> Self {
-        Self { path: path.into(), what: What::Required(detail.to_owned()) }
+        Self { path: path.into(), problem: Problem::Required { detail: detail.to_owned() } }
     }
 
     /// The value, printed as Go prints it, is invalid.
     pub fn invalid(path: impl Into<String>, value: impl fmt::Display, detail: &str) -> Self {
-        Self { path: path.into(), what: What::Invalid(value.to_string(), detail.to_owned()) }
+        Self { path: path.into(), problem: Problem::Invalid { value: value.to_string(), detail: detail.to_owned() } }
     }
 
     /// The value is not one of `known`.
     pub fn unsupported(path: impl Into<String>, value: &str, known: &[&str]) -> Self {
-        let known = known.iter().map(|&known| known.to_owned()).collect();
-        Self { path: path.into(), what: What::Unsupported(value.to_owned(), known) }
+        let supported = known.iter().map(|&name| name.to_owned()).collect();
+        Self { path: path.into(), problem: Problem::Unsupported { value: value.to_owned(), supported } }
     }
 
     /// The value occurs twice.
     pub fn duplicate(path: impl Into<String>, value: &str) -> Self {
-        Self { path: path.into(), what: What::Duplicate(value.to_owned()) }
+        Self { path: path.into(), problem: Problem::Duplicate { value: value.to_owned() } }
     }
 
     /// The field may not be set, or not be changed.
     pub fn forbidden(path: impl Into<String>, detail: &str) -> Self {
-        Self { path: path.into(), what: What::Forbidden(detail.to_owned()) }
+        Self { path: path.into(), problem: Problem::Forbidden { detail: detail.to_owned() } }
     }
 
     /// The value has more than `most` bytes.
     pub fn too_long(path: impl Into<String>, most: usize) -> Self {
-        Self { path: path.into(), what: What::TooLong(most) }
+        Self { path: path.into(), problem: Problem::TooLong { bytes_max: most } }
     }
 
     /// The value names nothing that exists.
@@ -66,38 +65,42 @@ impl FieldError {
 
     /// An error with a message of another form.
     pub fn other(path: impl Into<String>, reason: &'static str, message: String) -> Self {
-        Self { path: path.into(), what: What::Other(reason, message) }
+        Self { path: path.into(), problem: Problem::Other { reason, message } }
     }
 
     /// The reason, for programs.
     pub fn reason(&self) -> &'static str {
-        match self.what {
-            What::Required(_) => "FieldValueRequired",
-            What::Invalid(..) => "FieldValueInvalid",
-            What::Unsupported(..) => "FieldValueNotSupported",
-            What::Duplicate(_) => "FieldValueDuplicate",
-            What::Forbidden(_) => "FieldValueForbidden",
-            What::TooLong(_) => "FieldValueTooLong",
-            What::Other(reason, _) => reason,
+        match self.problem {
+            Problem::Required { .. } => "FieldValueRequired",
+            Problem::Invalid { .. } => "FieldValueInvalid",
+            Problem::Unsupported { .. } => "FieldValueNotSupported",
+            Problem::Duplicate { .. } => "FieldValueDuplicate",
+            Problem::Forbidden { .. } => "FieldValueForbidden",
+            Problem::TooLong { .. } => "FieldValueTooLong",
+            Problem::Other { reason, .. } => reason,
+        }
+    }
+
+    /// The message without the path.
+    pub(crate) fn message(&self) -> String {
+        match &self.problem {
+            Problem::Required { detail } if detail.is_empty() => "Required value".to_owned(),
+            Problem::Required { detail } => format!("Required value: {detail}"),
+            Problem::Invalid { value, detail } => format!("Invalid value: {value}: {detail}"),
+            Problem::Unsupported { value, supported } => {
+                let quoted: Vec<String> = supported.iter().map(|name| format!("{name:?}")).collect();
+                format!("Unsupported value: {value:?}: supported values: {}", quoted.join(", "))
+            }
+            Problem::Duplicate { value } => format!("Duplicate value: {value:?}"),
+            Problem::Forbidden { detail } => format!("Forbidden: {detail}"),
+            Problem::TooLong { bytes_max } => format!("Too long: may not be more than {bytes_max} bytes"),
+            Problem::Other { message, .. } => message.clone(),
         }
     }
 }
 
 impl fmt::Display for FieldError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let path = &self.path;
-        match &self.what {
-            What::Required(detail) if detail.is_empty() => write!(f, "{path}: Required value"),
-            What::Required(detail) => write!(f, "{path}: Required value: {detail}"),
-            What::Invalid(value, detail) => write!(f, "{path}: Invalid value: {value}: {detail}"),
-            What::Unsupported(value, known) => {
-                let known: Vec<String> = known.iter().map(|known| format!("{known:?}")).collect();
-                write!(f, "{path}: Unsupported value: {value:?}: supported values: {}", known.join(", "))
-            }
-            What::Duplicate(value) => write!(f, "{path}: Duplicate value: {value:?}"),
-            What::Forbidden(detail) => write!(f, "{path}: Forbidden: {detail}"),
-            What::TooLong(most) => write!(f, "{path}: Too long: may not be more than {most} bytes"),
-            What::Other(_, message) => write!(f, "{path}: {message}"),
-        }
+        write!(f, "{}: {}", self.path, self.message())
     }
 }

@@ -1,9 +1,20 @@
-//! The rules for objects of every kind, as pure functions of JSON: schemas, defaults, validation, and the transactions
-//! of creations, updates and deletions. The API server, the typed `api`, and the garbage collector all write through
-//! them.
+//! The rules for objects of every kind, as pure functions of JSON. The API server, the typed client and the controllers
+//! all write through them, so an object obeys the same rules whoever writes it.
 //!
-//! In reading order: `field_error`, `names`, `schema`, `resources`, `status`, `quantities`, `table`, `defaults`,
-//! `prepare`, `account`, `validate`, `write`, `delete`.
+//! A write passes these steps:
+//!
+//! | step | modules |
+//! | --- | --- |
+//! | find the resource and its schema | `resources`, `schema` |
+//! | refuse wrong types, and drop unknown fields | `schema::decode` |
+//! | fill in the defaults | `schema::decode`, `defaults` |
+//! | admit a pod, which needs other objects | `account`, `priority`, `pod_security` |
+//! | add what the server derives from the object | `prepare` |
+//! | validate | `validate`, `names` |
+//! | build the guarded transaction | `write`, `delete` |
+//!
+//! `status` and `field_error` have the errors, and `table` reads the text files of defaults and validation. `fixed`,
+//! `conditions`, `quantities` and `schedule` hold what the API server and the controllers must agree on.
 
 pub mod field_error;
 pub mod fixed;
@@ -29,10 +40,10 @@ pub use field_error::FieldError;
 use resources::Resource;
 use serde_json::Value;
 
-/// The finalizers of an object.
+/// The path of an object's finalizers.
 pub const FINALIZERS: &str = "metadata.finalizers";
 
-/// For how many seconds a terminating pod may still run.
+/// The path of the seconds for which a terminating pod may still run.
 pub const GRACE: &str = "metadata.deletionGracePeriodSeconds";
 
 /// Gives an object its defaults, and the form in which Go writes it. Idempotent.

@@ -26,79 +26,80 @@ const VALUE: &str = "a valid label must be an empty string or consist of alphanu
     and must start and end with an alphanumeric character (e.g. 'MyValue',  or 'my_value',  or '12345', regex used \
     for validation is '(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])?')";
 
-fn is_word(text: &str, first_and_last: fn(u8) -> bool, within: fn(u8) -> bool) -> bool {
-    match text.as_bytes() {
-        [] => false,
-        [one] => first_and_last(*one),
-        [first, middle @ .., last] => {
-            first_and_last(*first) && first_and_last(*last) && middle.iter().all(|at| within(*at))
-        }
-    }
+/// Whether a text is not empty, begins and ends with an alphanumeric byte, and has only those and `punctuation`.
+fn is_word(text: &str, is_alphanumeric: fn(&u8) -> bool, punctuation: &[u8]) -> bool {
+    let bytes = text.as_bytes();
+    bytes.first().is_some_and(is_alphanumeric)
+        && bytes.last().is_some_and(is_alphanumeric)
+        && bytes.iter().all(|byte| is_alphanumeric(byte) || punctuation.contains(byte))
 }
 
-fn is_label(text: &str) -> bool {
-    let end = |at: u8| at.is_ascii_lowercase() || at.is_ascii_digit();
-    is_word(text, end, |at| at.is_ascii_lowercase() || at.is_ascii_digit() || at == b'-')
+fn is_dns_label(text: &str) -> bool {
+    is_word(text, |byte| byte.is_ascii_lowercase() || byte.is_ascii_digit(), b"-")
 }
 
-fn is_qualified(text: &str) -> bool {
-    is_word(text, |at| at.is_ascii_alphanumeric(), |at| at.is_ascii_alphanumeric() || b"-_.".contains(&at))
+/// Whether a text has the characters of a label's value, or of a qualified name without its prefix.
+fn is_label_word(text: &str) -> bool {
+    is_word(text, u8::is_ascii_alphanumeric, b"-_.")
+}
+
+fn invalid(path: &str, text: &str, detail: &str) -> FieldError {
+    FieldError::invalid(path, format!("{text:?}"), detail)
 }
 
 /// Validates an RFC 1123 label: the name of a namespace or a container.
 pub fn label(path: &str, name: &str, errors: &mut Vec<FieldError>) {
     if name.len() > WORD_MAX {
-        errors.push(FieldError::invalid(path, format!("{name:?}"), &format!("must be no more than {WORD_MAX} bytes")));
+        errors.push(invalid(path, name, &format!("must be no more than {WORD_MAX} bytes")));
     }
-    if !is_label(name) {
-        errors.push(FieldError::invalid(path, format!("{name:?}"), LABEL));
+    if !is_dns_label(name) {
+        errors.push(invalid(path, name, LABEL));
     }
 }
 
 /// Validates an RFC 1123 subdomain: any other object's name.
 pub fn subdomain(path: &str, name: &str, errors: &mut Vec<FieldError>) {
     if name.len() > SUBDOMAIN_MAX {
-        errors.push(FieldError::invalid(
-            path,
-            format!("{name:?}"),
-            &format!("must be no more than {SUBDOMAIN_MAX} bytes"),
-        ));
+        errors.push(invalid(path, name, &format!("must be no more than {SUBDOMAIN_MAX} bytes")));
     }
-    if !name.split('.').all(is_label) {
-        errors.push(FieldError::invalid(path, format!("{name:?}"), SUBDOMAIN));
+    if !name.split('.').all(is_dns_label) {
+        errors.push(invalid(path, name, SUBDOMAIN));
     }
 }
 
 /// Validates a name with an optional prefix: of a label, an annotation, a taint or a resource.
 pub fn qualified(path: &str, name: &str, errors: &mut Vec<FieldError>) {
-    let (prefix, word) = name.split_once('/').map_or((None, name), |(prefix, word)| (Some(prefix), word));
-    if let Some(prefix) = prefix {
-        let mut wrong = Vec::new();
-        subdomain(path, prefix, &mut wrong);
-        if !wrong.is_empty() {
-            errors.push(FieldError::invalid(path, format!("{name:?}"), &format!("prefix part {SUBDOMAIN}")));
+    let mut word = name;
+    if let Some((prefix, rest)) = name.split_once('/') {
+        word = rest;
+        if !passes(prefix, subdomain) {
+            errors.push(invalid(path, name, &format!("prefix part {SUBDOMAIN}")));
         }
     }
+
     if word.len() > WORD_MAX {
-        errors.push(FieldError::invalid(
-            path,
-            format!("{name:?}"),
-            &format!("name part must be no more than {WORD_MAX} bytes"),
-        ));
+        errors.push(invalid(path, name, &format!("name part must be no more than {WORD_MAX} bytes")));
     }
-    if !is_qualified(word) {
-        errors.push(FieldError::invalid(path, format!("{name:?}"), QUALIFIED));
+    if !is_label_word(word) {
+        errors.push(invalid(path, name, QUALIFIED));
     }
 }
 
 /// Validates a label's value.
 pub fn value(path: &str, value: &str, errors: &mut Vec<FieldError>) {
     if value.len() > WORD_MAX {
-        errors.push(FieldError::invalid(path, format!("{value:?}"), &format!("must be no more than {WORD_MAX} bytes")));
+        errors.push(invalid(path, value, &format!("must be no more than {WORD_MAX} bytes")));
     }
-    if !value.is_empty() && !is_qualified(value) {
-        errors.push(FieldError::invalid(path, format!("{value:?}"), VALUE));
+    if !value.is_empty() && !is_label_word(value) {
+        errors.push(invalid(path, value, VALUE));
     }
+}
+
+/// Whether one of this module's functions accepts a text.
+pub(super) fn passes(text: &str, check: fn(&str, &str, &mut Vec<FieldError>)) -> bool {
+    let mut errors = Vec::new();
+    check("", text, &mut errors);
+    errors.is_empty()
 }
 
 /// Validates labels.
@@ -111,9 +112,10 @@ pub fn labels(path: &str, labels: &Labels, errors: &mut Vec<FieldError>) {
 
 /// Validates annotations.
 pub fn annotations(path: &str, annotations: &Labels, errors: &mut Vec<FieldError>) {
-    annotation_pairs(path, annotations.iter().map(|(name, value)| (&**name, &**value)), errors);
+    annotation_pairs(path, annotations.iter().map(|(name, value)| (name.as_str(), value.as_str())), errors);
 }
 
+/// Validates annotations by their names and values. The prefix of a name may have capitals.
 pub(super) fn annotation_pairs<'a>(
     path: &str,
     pairs: impl Iterator<Item = (&'a str, &'a str)>,

@@ -24,17 +24,19 @@ pub fn prepare(kind: &str, new: &mut Value, old: Option<&Value>) {
             complete_pod(new);
         }
         ("Pod", Some(old)) => {
+            // A client may send its original manifest again, which lacks what admission has added.
             tolerate_lost_nodes(new);
-            ["spec.priority", "spec.preemptionPolicy"].iter().for_each(|path| new.fill(path, old.at(path).clone()));
+            for path in ["spec.priority", "spec.preemptionPolicy"] {
+                new.fill(path, old.at(path).clone());
+            }
         }
         ("Namespace", None) => add_once(new, "spec.finalizers", NAMESPACE_FINALIZER),
         ("PersistentVolume", None) => add_once(new, FINALIZERS, VOLUME_PROTECTION),
-        ("PersistentVolumeClaim", _) => {
-            if old.is_none() {
-                add_once(new, FINALIZERS, CLAIM_PROTECTION);
-            }
-            match_data_sources(new, old.unwrap_or(&Value::Null));
+        ("PersistentVolumeClaim", None) => {
+            add_once(new, FINALIZERS, CLAIM_PROTECTION);
+            match_data_sources(new, &Value::Null);
         }
+        ("PersistentVolumeClaim", Some(old)) => match_data_sources(new, old),
         ("Job", _) => {
             if old.is_none() && !new.is("spec.manualSelector") {
                 select_own_pods(new);
@@ -43,20 +45,11 @@ pub fn prepare(kind: &str, new: &mut Value, old: Option<&Value>) {
         }
         ("DaemonSet", _) => count_templates(new, old),
         ("Service", Some(old)) => drop_fields_of_old_type(new, old),
-        ("ServiceAccount", _) => {
-            for secret in new.items_mut("secrets").iter_mut().filter_map(Value::as_object_mut) {
-                secret.retain(|field, _| field == "name");
-            }
-        }
-        ("Secret", _) => {
-            let given = new.at_mut("stringData").map(Value::take).unwrap_or_default();
-            for (name, text) in given.entries("") {
-                new["data"][name] = BASE64_STANDARD.encode(text.text("")).into();
-            }
-            new.set("stringData", Value::Null);
-        }
+        ("ServiceAccount", _) => keep_only_secret_names(new),
+        ("Secret", _) => encode_string_data(new),
         _ => {}
     }
+
     // A generated name is known only now, and a webhook may have added parts that lack their defaults.
     defaults::fill(kind, new);
 }
@@ -67,74 +60,115 @@ fn add_once(object: &mut Value, list: &str, item: &str) {
     }
 }
 
+fn keep_only_secret_names(account: &mut Value) {
+    for reference in account.items_mut("secrets").iter_mut().filter_map(Value::as_object_mut) {
+        reference.retain(|field, _| field == "name");
+    }
+}
+
+/// Moves a Secret's `stringData` into its `data`.
+fn encode_string_data(secret: &mut Value) {
+    let string_data = secret.at_mut("stringData").map(Value::take).unwrap_or_default();
+    for (name, text) in string_data.entries("") {
+        secret["data"][name] = BASE64_STANDARD.encode(text.text("")).into();
+    }
+    secret.set("stringData", Value::Null);
+}
+
 /// Gives a job a selector that only its own pods match.
 fn select_own_pods(job: &mut Value) {
-    let (uid, name) = (job.at("metadata.uid").clone(), job.at("metadata.name").clone());
-    let mut add = |path: &str, label: String, value: &Value| {
-        let mut labels = job.at(path).as_object().cloned().unwrap_or_default();
-        labels.entry(label).or_insert_with(|| value.clone());
-        job.set(path, labels);
-    };
+    let uid = job.at("metadata.uid").clone();
+    let name = job.at("metadata.name").clone();
+
     for prefix in ["", "batch.kubernetes.io/"] {
-        add("spec.template.metadata.labels", format!("{prefix}controller-uid"), &uid);
-        add("spec.template.metadata.labels", format!("{prefix}job-name"), &name);
+        fill_label(job, "spec.template.metadata.labels", &format!("{prefix}controller-uid"), &uid);
+        fill_label(job, "spec.template.metadata.labels", &format!("{prefix}job-name"), &name);
     }
-    add("spec.selector.matchLabels", "batch.kubernetes.io/controller-uid".to_owned(), &uid);
+    fill_label(job, "spec.selector.matchLabels", "batch.kubernetes.io/controller-uid", &uid);
+}
+
+/// Adds a label unless the map has it. [`Json::fill`] would take the dots in its name for a path.
+fn fill_label(object: &mut Value, map_path: &str, name: &str, value: &Value) {
+    let mut labels = object.at(map_path).as_object().cloned().unwrap_or_default();
+    labels.entry(name).or_insert_with(|| value.clone());
+    object.set(map_path, labels);
 }
 
 /// Keeps the annotation that counts the changes of a DaemonSet's template.
 fn count_templates(new: &mut Value, old: Option<&Value>) {
-    const COUNT: &str = "deprecated.daemonset.template.generation";
-    let count = old.unwrap_or(new).at("metadata.annotations")[COUNT].text("").parse::<i64>().unwrap_or(1).max(1);
-    let is_changed = old.is_some_and(|old| old.at("spec.template") != new.at("spec.template"));
-    new["metadata"]["annotations"][COUNT] = count.saturating_add(is_changed.into()).to_string().into();
+    const ANNOTATION: &str = "deprecated.daemonset.template.generation";
+
+    let annotations = old.unwrap_or(new).at("metadata.annotations");
+    let mut count = annotations[ANNOTATION].text("").parse::<i64>().unwrap_or(1).max(1);
+    if old.is_some_and(|old| old.at("spec.template") != new.at("spec.template")) {
+        count = count.saturating_add(1);
+    }
+    new["metadata"]["annotations"][ANNOTATION] = count.to_string().into();
 }
 
-/// Gives a claim both forms of its data source. The older form ignores sources other than claims and snapshots.
+/// Gives a claim both forms of its data source. `old` is null for a new claim.
 fn match_data_sources(claim: &mut Value, old: &Value) {
-    const OLDER: &str = "spec.dataSource";
-    const NEWER: &str = "spec.dataSourceRef";
+    const OLDER_FORM: &str = "spec.dataSource";
+    const NEWER_FORM: &str = "spec.dataSourceRef";
+
+    // The older form silently ignores sources other than claims and snapshots.
     let source = (claim.text("spec.dataSource.apiGroup"), claim.text("spec.dataSource.kind"));
-    let is_known = matches!(source, ("", "PersistentVolumeClaim") | ("snapshot.storage.k8s.io", "VolumeSnapshot"));
-    if !is_known && !claim.has(NEWER) && !old.has(OLDER) {
-        claim.set(OLDER, Value::Null);
+    let is_supported = matches!(source, ("", "PersistentVolumeClaim") | ("snapshot.storage.k8s.io", "VolumeSnapshot"));
+    if !is_supported && !claim.has(NEWER_FORM) && !old.has(OLDER_FORM) {
+        claim.set(OLDER_FORM, Value::Null);
     }
-    // A claim that was stored with one form keeps it, since its spec is immutable.
-    if old.is_null() || old.has(OLDER) == old.has(NEWER) {
-        claim.fill(NEWER, claim.at(OLDER).clone());
-        if claim.text("spec.dataSourceRef.namespace").is_empty() {
-            claim.fill(OLDER, claim.at(NEWER).clone());
-            claim.set("spec.dataSource.namespace", Value::Null);
-        }
+
+    // A claim that was stored with only one form stays so, since its spec is immutable.
+    if old.has(OLDER_FORM) != old.has(NEWER_FORM) {
+        return;
+    }
+    claim.fill(NEWER_FORM, claim.at(OLDER_FORM).clone());
+
+    // The older form cannot name a source in another namespace.
+    if claim.text("spec.dataSourceRef.namespace").is_empty() {
+        claim.fill(OLDER_FORM, claim.at(NEWER_FORM).clone());
+        claim.set("spec.dataSource.namespace", Value::Null);
     }
 }
 
-/// Removes the unchanged fields that a service's old type needed and its new type forbids.
+/// Removes the unchanged fields that a service's old type needed and its new type forbids. The server has set most of
+/// them, so a client that changes the type should not have to clear them.
 fn drop_fields_of_old_type(service: &mut Value, old: &Value) {
-    type Needs = fn(&Value) -> bool;
-    const FIELDS: [(Needs, &[&str]); 4] = [
+    type NeedsFields = fn(&Value) -> bool;
+    const FIELDS_BY_NEED: [(NeedsFields, &[&str]); 4] = [
         (|spec| spec["type"] != "ExternalName", &["clusterIP", "clusterIPs", "ipFamilies", "ipFamilyPolicy"]),
         (|spec| spec["type"] == "LoadBalancer", &["allocateLoadBalancerNodePorts", "loadBalancerClass"]),
         (|spec| spec["type"] == "LoadBalancer" && spec["externalTrafficPolicy"] == "Local", &["healthCheckNodePort"]),
         (defaults::is_external, &["externalTrafficPolicy"]),
     ];
-    let (Some(spec), old) = (service.get_mut("spec"), &old["spec"]) else { return };
-    for (needs, fields) in FIELDS {
+    let Some(spec) = service.get_mut("spec") else { return };
+    let old_spec = &old["spec"];
+
+    for (needs_fields, fields) in FIELDS_BY_NEED {
+        if !needs_fields(old_spec) || needs_fields(spec) {
+            continue;
+        }
         for field in fields {
-            if needs(old) && !needs(spec) && spec[field] == old[field] {
+            if spec[field] == old_spec[field] {
                 spec.set(field, Value::Null);
             }
         }
     }
-    let has_node_ports = |spec: &Value| matches!(spec.text("type"), "NodePort" | "LoadBalancer");
-    let numbers =
-        |spec: &Value| spec.items("ports").iter().filter_map(|port| port["nodePort"].as_i64()).collect::<HashSet<_>>();
-    if has_node_ports(old) && !has_node_ports(spec) && numbers(spec).is_subset(&numbers(old)) {
-        spec.items_mut("ports").iter_mut().for_each(|port| port.set("nodePort", Value::Null));
+
+    let needs_node_ports = |spec: &Value| matches!(spec.text("type"), "NodePort" | "LoadBalancer");
+    if needs_node_ports(old_spec) && !needs_node_ports(spec) && node_ports(spec).is_subset(&node_ports(old_spec)) {
+        for port in spec.items_mut("ports") {
+            port.set("nodePort", Value::Null);
+        }
     }
-    if old["type"] == "LoadBalancer" && spec["type"] != "LoadBalancer" {
+
+    if old_spec["type"] == "LoadBalancer" && spec["type"] != "LoadBalancer" {
         service.set("status.loadBalancer", json!({}));
     }
+}
+
+fn node_ports(service_spec: &Value) -> HashSet<i64> {
+    service_spec.items("ports").iter().filter_map(|port| port["nodePort"].as_i64()).collect()
 }
 
 /// Gives a pod the priority of a built-in class, and its tolerations of lost nodes. Idempotent.
@@ -150,24 +184,39 @@ fn select_by_label_keys(pod: &mut Value) {
         return;
     }
     let labels = pod.at("metadata.labels").clone();
-    let extend = |term: &mut Value| {
-        let mut all = term.items("labelSelector.matchExpressions").to_vec();
-        for (list, operator) in [("matchLabelKeys", "In"), ("mismatchLabelKeys", "NotIn")] {
-            // Validation refuses a label that is too long; a copy for each key would multiply it first.
-            let own = term.texts(list).into_iter().filter_map(|key| Some((key, labels.get(key)?.as_str()?)));
-            let own = own.filter(|(_, value)| value.len() <= WORD_MAX);
-            all.extend(own.map(|(key, value)| json!({"key": key, "operator": operator, "values": [value]})));
-        }
-        if term.has("labelSelector") && !all.is_empty() {
-            term.set("labelSelector.matchExpressions", all);
-        }
-    };
-    pod.items_mut("spec.topologySpreadConstraints").iter_mut().for_each(extend);
+
+    for constraint in pod.items_mut("spec.topologySpreadConstraints") {
+        add_label_requirements(constraint, &labels);
+    }
     for path in ["spec.affinity.podAffinity", "spec.affinity.podAntiAffinity"] {
         let Some(affinity) = pod.at_mut(path) else { continue };
-        affinity.items_mut("requiredDuringSchedulingIgnoredDuringExecution").iter_mut().for_each(extend);
-        let preferred = affinity.items_mut("preferredDuringSchedulingIgnoredDuringExecution").iter_mut();
-        preferred.filter_map(|term| term.get_mut("podAffinityTerm")).for_each(extend);
+        for term in affinity.items_mut("requiredDuringSchedulingIgnoredDuringExecution") {
+            add_label_requirements(term, &labels);
+        }
+        for preference in affinity.items_mut("preferredDuringSchedulingIgnoredDuringExecution") {
+            if let Some(term) = preference.get_mut("podAffinityTerm") {
+                add_label_requirements(term, &labels);
+            }
+        }
+    }
+}
+
+/// Extends the selector of one term or constraint by a requirement for each label that it names.
+fn add_label_requirements(term: &mut Value, labels: &Value) {
+    let mut requirements = term.items("labelSelector.matchExpressions").to_vec();
+    for (list, operator) in [("matchLabelKeys", "In"), ("mismatchLabelKeys", "NotIn")] {
+        for key in term.texts(list) {
+            // Validation will refuse a value that is too long. Until then, a copy for each key must not multiply it.
+            if let Some(value) = labels[key].as_str()
+                && value.len() <= WORD_MAX
+            {
+                requirements.push(json!({"key": key, "operator": operator, "values": [value]}));
+            }
+        }
+    }
+
+    if term.has("labelSelector") && !requirements.is_empty() {
+        term.set("labelSelector.matchExpressions", requirements);
     }
 }
 
@@ -175,39 +224,55 @@ fn select_by_label_keys(pod: &mut Value) {
 pub(super) fn complete_pod(pod: &mut Value) {
     pod.fill("spec.preemptionPolicy", "PreemptLowerPriority");
     pod.fill("status.qosClass", quality_of_service(pod));
-    for (one, all) in [("status.podIP", "status.podIPs"), ("status.hostIP", "status.hostIPs")] {
-        if pod.has(one) && pod.items(all).first().is_none_or(|first| first["ip"] != *pod.at(one)) {
-            pod.set(all, json!([{"ip": pod.at(one)}]));
+
+    // Each list of addresses begins with the address in the older, single field.
+    for (single, list) in [("status.podIP", "status.podIPs"), ("status.hostIP", "status.hostIPs")] {
+        let address = pod.at(single);
+        if !address.is_null() && pod.at(list)[0]["ip"] != *address {
+            pod.set(list, json!([{"ip": address}]));
         }
     }
 }
 
+/// Lets a pod stay for a while on a node that is not ready or unreachable, unless it has its own toleration for that.
 fn tolerate_lost_nodes(pod: &mut Value) {
-    for key in [NOT_READY, UNREACHABLE] {
-        let covers =
-            |one: &Value| ["", key].contains(&one.text("key")) && ["", "NoExecute"].contains(&one.text("effect"));
-        if !pod.items("spec.tolerations").iter().any(covers) {
+    for taint in [NOT_READY, UNREACHABLE] {
+        let is_tolerated = pod.items("spec.tolerations").iter().any(|toleration| {
+            ["", taint].contains(&toleration.text("key")) && ["", "NoExecute"].contains(&toleration.text("effect"))
+        });
+        if !is_tolerated {
             let toleration = json!({
-                "key": key, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": TOLERATION_SECONDS,
+                "key": taint, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": TOLERATION_SECONDS,
             });
             pod.push("spec.tolerations", toleration);
         }
     }
 }
 
+/// A pod is `Guaranteed` if it requests exactly its limits of CPU and memory, and `BestEffort` if it names neither.
 fn quality_of_service(pod: &Value) -> &'static str {
     // The resources of the whole pod count instead of those of its containers.
-    let (containers, others) = match pod.has("spec.resources.requests") || pod.has("spec.resources.limits") {
-        true => (std::slice::from_ref(&pod["spec"]), &[][..]),
-        false => (pod.items("spec.containers"), pod.items("spec.initContainers")),
+    let consumers: Vec<&Value> = if pod.has("spec.resources.requests") || pod.has("spec.resources.limits") {
+        vec![&pod["spec"]]
+    } else {
+        pod.items("spec.containers").iter().chain(pod.items("spec.initContainers")).collect()
     };
-    let amounts = containers.iter().chain(others).flat_map(|container| {
-        let amount = |path, name| container.at(path).get(name).filter(|amount| *amount != "0");
-        ["cpu", "memory"].map(|name| (amount("resources.requests", name), amount("resources.limits", name)))
-    });
-    if amounts.clone().all(|amounts| amounts == (None, None)) {
+
+    let mut has_amounts = false;
+    let mut is_guaranteed = true;
+    for consumer in consumers {
+        for name in ["cpu", "memory"] {
+            let amount_in = |path| consumer.at(path).get(name).filter(|amount| *amount != "0");
+            let request = amount_in("resources.requests");
+            let limit = amount_in("resources.limits");
+            has_amounts |= request.is_some() || limit.is_some();
+            is_guaranteed &= limit.is_some() && request == limit;
+        }
+    }
+
+    if !has_amounts {
         "BestEffort"
-    } else if amounts.clone().all(|(request, limit)| limit.is_some() && request == limit) {
+    } else if is_guaranteed {
         "Guaranteed"
     } else {
         "Burstable"

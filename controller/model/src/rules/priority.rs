@@ -4,20 +4,25 @@ use super::defaults::PRIORITY_CLASSES;
 use crate::json::Json;
 use serde_json::Value;
 
-/// Takes the class that the pod names, or the default one.
+/// Takes the class that the pod names, or the default class.
 ///
-/// - Errors: there is no class of that name.
+/// # Errors
+///
+/// Fails if there is no class of that name.
 pub fn admit<'a>(pod: &mut Value, mut classes: impl Iterator<Item = &'a Value>) -> Result<(), String> {
     let name = pod.text("spec.priorityClassName");
-    match classes.find(|class| class.name() == name || name.is_empty() && class.is("globalDefault")) {
-        Some(class) => {
-            pod.set("spec.priorityClassName", class.name());
-            pod.set("spec.priority", class.int("value"));
-            pod.set("spec.preemptionPolicy", class.text("preemptionPolicy"));
-        }
+    let class = classes.find(|class| class.name() == name || (name.is_empty() && class.is("globalDefault")));
+    let Some(class) = class else {
         // A store that no API server has used lacks even the built-in classes.
-        None if name.is_empty() || PRIORITY_CLASSES.iter().any(|(known, _)| *known == name) => {}
-        None => return Err(format!("no PriorityClass with name {name} was found")),
-    }
+        let is_builtin = PRIORITY_CLASSES.iter().any(|(builtin, _)| *builtin == name);
+        if name.is_empty() || is_builtin {
+            return Ok(());
+        }
+        return Err(format!("no PriorityClass with name {name} was found"));
+    };
+
+    pod.set("spec.priorityClassName", class.name());
+    pod.set("spec.priority", class.int("value"));
+    pod.set("spec.preemptionPolicy", class.text("preemptionPolicy"));
     Ok(())
 }

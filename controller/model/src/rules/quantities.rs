@@ -4,26 +4,40 @@ use crate::json::{Json, shown};
 use crate::types::quantity::Quantity;
 use serde_json::Value;
 
+/// Reads a quantity from a string or a number.
 pub fn parse(amount: &Value) -> Option<Quantity> {
-    amount.as_str().map_or_else(|| shown(amount).parse(), str::parse).ok()
+    match amount {
+        Value::String(text) => text.parse().ok(),
+        other => shown(other).parse().ok(),
+    }
 }
 
 /// The most that a pod's containers request of a resource at one time; `None` if none requests it.
+///
+/// Containers start in their order. An init container ends before the next one starts, unless it is a sidecar.
 pub(super) fn requested_by_containers(spec: &Value, resource: &str) -> Option<Quantity> {
-    let (mut running, mut peak, mut is_binary) = (0_i64, None, false);
-    for (list, stays) in [("initContainers", false), ("containers", true)] {
+    const KIBI_MILLI: i64 = 1_024_000;
+
+    let mut running_milli = 0_i64;
+    let mut peak_milli = None;
+    let mut has_binary_suffix = false;
+    for list in ["initContainers", "containers"] {
         for container in spec.items(list) {
-            let Some(amount) = parse(&container.at("resources.requests")[resource]) else { continue };
-            is_binary |= amount.to_string().ends_with('i');
-            let sum = running.saturating_add(amount.milli());
-            peak = peak.max(Some(sum));
-            if stays || container["restartPolicy"] == "Always" {
-                running = sum;
+            let Some(request) = parse(&container.at("resources.requests")[resource]) else { continue };
+            has_binary_suffix |= request.to_string().ends_with('i');
+
+            let total_milli = running_milli.saturating_add(request.milli());
+            peak_milli = peak_milli.max(Some(total_milli));
+            let keeps_running = list == "containers" || container["restartPolicy"] == "Always";
+            if keeps_running {
+                running_milli = total_milli;
             }
         }
     }
-    match peak? {
-        milli if is_binary && milli % 1_024_000 == 0 => format!("{}Ki", milli / 1_024_000).parse().ok(),
-        milli => Some(Quantity::thousandths(milli)),
+
+    let peak_milli = peak_milli?;
+    if has_binary_suffix && peak_milli % KIBI_MILLI == 0 {
+        return format!("{}Ki", peak_milli / KIBI_MILLI).parse().ok();
     }
+    Some(Quantity::thousandths(peak_milli))
 }

@@ -22,17 +22,19 @@ pub struct Resource {
     pub singular: String,
     pub kind: String,
     pub is_namespaced: bool,
-    /// Its objects are questions, which are answered and not stored.
+    /// Whether its objects are questions, such as a TokenReview, which the server answers and does not store.
     pub is_review: bool,
     pub short_names: Vec<String>,
     pub categories: Vec<String>,
     pub subresources: Vec<String>,
+    /// `None` for a built-in resource.
     pub custom: Option<Custom>,
 }
 
 /// Where a custom resource comes from.
 #[derive(Debug)]
 pub struct Custom {
+    /// The CRD.
     pub definition: Arc<Value>,
     /// The definition's last change.
     pub modified: Revision,
@@ -40,7 +42,7 @@ pub struct Custom {
     pub version: Value,
 }
 
-/// The built-in resources that controllers name, as in the store's keys.
+// The built-in resources that controllers name, as in the store's keys.
 pub const ACCOUNTS: &str = "serviceaccounts";
 pub const AUTOSCALERS: &str = "horizontalpodautoscalers.autoscaling";
 pub const BUDGETS: &str = "poddisruptionbudgets.policy";
@@ -59,6 +61,7 @@ pub const STORAGE_CLASSES: &str = "storageclasses.storage.k8s.io";
 pub const TRUST_BUNDLES: &str = "clustertrustbundles.certificates.k8s.io";
 pub const VOLUMES: &str = "persistentvolumes";
 
+/// Every served version of every built-in resource.
 pub static BUILTIN: LazyLock<Vec<Arc<Resource>>> = LazyLock::new(|| {
     let lines = include_str!("resources.txt").lines().filter(|line| !line.starts_with('#'));
     lines.map(|line| Arc::new(Resource::of_line(line).expect("a line of the table has seven words"))).collect()
@@ -71,18 +74,23 @@ pub fn find_builtin(qualified: &str) -> Option<Arc<Resource>> {
 }
 
 /// A built-in resource that the code names.
+///
+/// # Panics
+///
+/// Panics if there is no such resource.
 pub fn named(qualified: &str) -> Arc<Resource> {
     find_builtin(qualified).expect("the table has the resources that the code names")
 }
 
-/// The names under which a CRD is served: a name that another CRD of its group had first is not among them.
+/// The names under which a CRD is served. They differ from those in its spec if another CRD had one of them first.
 fn accepted_names(definition: &Value) -> &Value {
     let is_accepted = !definition.text("status.acceptedNames.kind").is_empty();
     definition.at(if is_accepted { "status.acceptedNames" } else { "spec.names" })
 }
 
 impl Resource {
-    /// The resource of a stored object. Of a custom one it knows only the keys, which is enough to delete the object.
+    /// The resource of a stored object. For a custom resource the result can only name keys, which is enough to delete
+    /// the object.
     pub fn of_key(key: &ObjectKey) -> Arc<Self> {
         let plural = key.qualified();
         let is_namespaced = !key.namespace().is_empty();
@@ -90,9 +98,11 @@ impl Resource {
         builtin.unwrap_or_else(|| Arc::new(Self { plural, is_namespaced, ..Self::default() }))
     }
 
+    /// Reads a line in the form of `resources.txt`.
     pub fn of_line(line: &str) -> Option<Self> {
-        let [api_version, plural, kind, scope, short_names, categories, subresources] =
-            line.split(' ').collect::<Vec<_>>().try_into().ok()?;
+        let words: Vec<&str> = line.split(' ').collect();
+        let [api_version, plural, kind, scope, short_names, categories, subresources] = words.try_into().ok()?;
+
         let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
         let list = |words: &str| words.split(',').filter(|word| *word != "-").map(str::to_owned).collect();
         Some(Self {
@@ -110,12 +120,15 @@ impl Resource {
         })
     }
 
+    /// The resource that one entry of a CRD's `spec.versions` defines.
     pub fn of_definition(definition: &Arc<Value>, modified: Revision, version: &Value) -> Self {
         let names = accepted_names(definition);
         let list = |path| names.texts(path).into_iter().map(str::to_owned).collect();
-        let mut version = version.clone();
+
         // The root has a kind and metadata, whether or not the schema says so.
+        let mut version = version.clone();
         version.set("schema.openAPIV3Schema.x-kubernetes-embedded-resource", true);
+
         Self {
             group: definition.text("spec.group").to_owned(),
             version: version.text("name").to_owned(),
@@ -146,6 +159,7 @@ impl Resource {
         if self.custom.is_some() { "" } else { &self.kind }
     }
 
+    /// The value of `kind` in a list of its objects.
     pub fn list_kind(&self) -> String {
         match &self.custom {
             Some(custom) => accepted_names(&custom.definition).text("listKind").to_owned(),
@@ -153,13 +167,15 @@ impl Resource {
         }
     }
 
+    /// Whether it has this subresource.
     pub fn has(&self, subresource: &str) -> bool {
         self.subresources.iter().any(|name| name == subresource)
     }
 
+    /// Whether clients can reach this version.
     pub fn is_served(&self) -> bool {
-        let is_established = |custom: &Custom| custom.definition.condition("Established")["status"] != "False";
-        self.custom.as_ref().is_none_or(|custom| custom.version.is("served") && is_established(custom))
+        let Some(custom) = &self.custom else { return true };
+        custom.version.is("served") && custom.definition.condition("Established")["status"] != "False"
     }
 
     /// The `apiVersion` of its objects in the store.
@@ -184,12 +200,10 @@ impl Resource {
 
     /// The schema of any version of a custom resource.
     pub fn custom_schema(&self, api_version: &str) -> Option<Schema<'_>> {
-        let (versions, (_, name)) =
-            (self.custom.as_ref()?.definition.items("spec.versions"), api_version.split_once('/')?);
-        versions
-            .iter()
-            .find(|version| version["name"] == name)
-            .map(|version| Schema::new(version.at("schema.openAPIV3Schema")))
+        let (_, version_name) = api_version.split_once('/')?;
+        let versions = self.custom.as_ref()?.definition.items("spec.versions");
+        let version = versions.iter().find(|version| version["name"] == version_name)?;
+        Some(Schema::new(version.at("schema.openAPIV3Schema")))
     }
 
     /// The prefix of its keys in a namespace, or in all if `namespace` is empty.
@@ -203,6 +217,7 @@ impl Resource {
         if self.is_namespaced && !namespace.is_empty() { format!("{all}{namespace}/") } else { all }
     }
 
+    /// The key of one of its objects in the store.
     pub fn key(&self, namespace: &str, name: &str) -> String {
         self.prefix(namespace) + name
     }

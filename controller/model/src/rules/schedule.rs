@@ -1,36 +1,67 @@
 //! The schedule of a CronJob, and the times that it names.
+//!
+//! A schedule speaks of local time, which skips or repeats an hour when the clocks change. So the search never converts
+//! a local time to UTC. It walks through UTC in quarters of an hour, in which no zone changes its offset, and matches
+//! the local time of each. A skipped local time is then never named, and a repeated one is named twice.
 
 use crate::limits::SCHEDULE_DAYS_MAX;
-use crate::types::time::{Time, date_of};
-
-/// The fields of a schedule: what they are, their least and greatest numbers, and the names of those.
-const FIELDS: [(&str, u32, u32, &str); 5] = [
-    ("minute", 0, 59, ""),
-    ("hour", 0, 23, ""),
-    ("day of the month", 1, 31, ""),
-    ("month", 1, 12, "jan feb mar apr may jun jul aug sep oct nov dec"),
-    ("day of the week", 0, 6, "sun mon tue wed thu fri sat"),
-];
-
-/// The bit of a field that was given as `*`.
-const ANY: u64 = 1 << 63;
-
-const DAY: i64 = 86_400;
+use crate::types::time::{DAY_SECONDS, Date, Time};
+use std::ops::RangeInclusive;
 
 /// Every zone's offset from UTC is a multiple of so many seconds, and changes only at such a multiple.
-const QUARTER: i64 = 900;
+const QUARTER_SECONDS: i64 = 900;
 
+/// When a CronJob runs.
 pub enum Schedule {
-    /// For each of `FIELDS`, a bit for each of its numbers.
-    Fields([u64; 5]),
-    /// Seconds between two runs.
+    /// At the times that five fields name, such as `*/20 9-17 * * mon-fri`.
+    Fields(Fields),
+    /// With so many seconds between two runs.
     Every(i64),
 }
 
+/// The five fields of a schedule.
+#[derive(Clone, Copy)]
+pub struct Fields {
+    minutes: NumberSet,
+    hours: NumberSet,
+    days: NumberSet,
+    months: NumberSet,
+    weekdays: NumberSet,
+}
+
+/// The numbers that one field names.
+#[derive(Clone, Copy, Default)]
+struct NumberSet {
+    /// A bit for each number.
+    bits: u64,
+    /// Whether the field was given as `*`, and not as a list that happens to have all numbers.
+    is_wildcard: bool,
+}
+
+/// What one field of a schedule may contain.
+struct FieldSyntax {
+    label: &'static str,
+    numbers: RangeInclusive<u32>,
+    /// The names of the numbers, from the first on.
+    names: &'static str,
+}
+
+const MINUTE: FieldSyntax = FieldSyntax { label: "minute", numbers: 0..=59, names: "" };
+const HOUR: FieldSyntax = FieldSyntax { label: "hour", numbers: 0..=23, names: "" };
+const DAY: FieldSyntax = FieldSyntax { label: "day of the month", numbers: 1..=31, names: "" };
+const MONTH: FieldSyntax =
+    FieldSyntax { label: "month", numbers: 1..=12, names: "jan feb mar apr may jun jul aug sep oct nov dec" };
+const WEEKDAY: FieldSyntax =
+    FieldSyntax { label: "day of the week", numbers: 0..=6, names: "sun mon tue wed thu fri sat" };
+
 impl Schedule {
-    /// - Errors: what is wrong, in Kubernetes' words.
+    /// Parses a schedule.
+    ///
+    /// # Errors
+    ///
+    /// Returns what is wrong, in Kubernetes' words.
     pub fn parse(text: &str) -> Result<Self, String> {
-        let text = match text {
+        let fields = match text {
             "@yearly" | "@annually" => "0 0 1 1 *",
             "@monthly" => "0 0 1 * *",
             "@weekly" => "0 0 * * 0",
@@ -40,92 +71,158 @@ impl Schedule {
                 return Err("cannot use TZ or CRON_TZ in schedule, use timeZone field instead".to_owned());
             }
             _ if text.starts_with('@') => {
-                let seconds = text.strip_prefix("@every ").and_then(seconds);
-                let every = seconds.map(|seconds| Self::Every((seconds as i64).max(1)));
-                return every.ok_or_else(|| "unrecognized descriptor, or malformed duration".to_owned());
+                let seconds = text.strip_prefix("@every ").and_then(parse_duration);
+                let seconds = seconds.ok_or("unrecognized descriptor, or malformed duration")?;
+                return Ok(Self::Every((seconds as i64).max(1)));
             }
             _ => text,
         };
-        let (count, mut fields) = (text.split_whitespace().count(), [0; 5]);
-        if count != FIELDS.len() {
-            return Err(format!("expected exactly 5 fields, found {count}"));
-        }
-        for ((field, (what, least, most, names)), bits) in text.split_whitespace().zip(FIELDS).zip(&mut fields) {
-            for part in field.split(',').filter(|part| !part.is_empty()) {
-                let wrong = || format!("the {what} must be '*', or numbers and ranges from {least} to {most}");
-                *bits |= range(part, least, most, names).ok_or_else(wrong)?;
-            }
-        }
-        Ok(Self::Fields(fields))
+        Fields::parse(fields).map(Self::Fields)
     }
 
-    /// The last time after `since` and up to `now`, and the first one after `now`.
+    /// Returns the last time after `since` and up to `now`, and the first time after `now`.
     pub fn around(&self, since: Time, now: Time, zone: &Zone) -> (Option<Time>, Option<Time>) {
-        let horizon = SCHEDULE_DAYS_MAX * DAY;
         match self {
-            Self::Every(seconds) => {
-                let last = since.0 + (now.0 - since.0).max(0) / seconds * seconds;
-                (Some(Time(last)).filter(|last| *last > since), Some(Time(last.saturating_add(*seconds))))
+            Self::Every(period) => {
+                let period_count = (now.0 - since.0).max(0) / period;
+                let last = Time(since.0 + period_count * period);
+                let next = Time(last.0.saturating_add(*period));
+                ((last > since).then_some(last), Some(next))
             }
             Self::Fields(fields) => {
-                let times = |after: i64, until: i64| {
-                    let quarters = (after.div_euclid(QUARTER)..=until.div_euclid(QUARTER)).map(|n| n * QUARTER);
-                    let within = quarters.flat_map(|quarter| minutes(fields, quarter, zone));
-                    within.filter(move |time| after < time.0 && time.0 <= until)
-                };
-                (times(since.0.max(now.0 - horizon), now.0).next_back(), times(now.0, now.0 + horizon).next())
+                let horizon = SCHEDULE_DAYS_MAX * DAY_SECONDS;
+                let last = fields.times(since.max(Time(now.0 - horizon)), now, zone).next_back();
+                let next = fields.times(now, Time(now.0 + horizon), zone).next();
+                (last, next)
             }
         }
     }
 }
 
-/// The times that the fields name in the quarter of an hour from `begin` on.
-fn minutes(fields: &[u64; 5], begin: i64, zone: &Zone) -> impl DoubleEndedIterator<Item = Time> + use<> {
-    let [minutes, hours, days, months, weekdays] = *fields;
-    let has = |bits: u64, number: i64| bits >> number & 1 == 1;
-    let local = begin + zone.offset(begin);
-    let (_, month, day) = date_of(local.div_euclid(DAY));
-    // 1970 began on a Thursday.
-    let (by_date, by_weekday) = (has(days, day), has(weekdays, (local.div_euclid(DAY) + 4).rem_euclid(7)));
-    // If both kinds of days are restricted, one match suffices.
-    let is_day = if (days | weekdays) & ANY == 0 { by_date || by_weekday } else { by_date && by_weekday };
-    let count =
-        if is_day && has(months, month) && has(hours, local.rem_euclid(DAY) / 3_600) { QUARTER / 60 } else { 0 };
-    (0..count).filter(move |n| has(minutes, (local / 60 + n).rem_euclid(60))).map(move |n| Time(begin + 60 * n))
+impl Fields {
+    fn parse(text: &str) -> Result<Self, String> {
+        let words: Vec<&str> = text.split_whitespace().collect();
+        let [minutes, hours, days, months, weekdays] = words[..] else {
+            return Err(format!("expected exactly 5 fields, found {}", words.len()));
+        };
+        Ok(Self {
+            minutes: MINUTE.parse(minutes)?,
+            hours: HOUR.parse(hours)?,
+            days: DAY.parse(days)?,
+            months: MONTH.parse(months)?,
+            weekdays: WEEKDAY.parse(weekdays)?,
+        })
+    }
+
+    /// The named times after `after` and up to `until`, in order.
+    fn times(self, after: Time, until: Time, zone: &Zone) -> impl DoubleEndedIterator<Item = Time> {
+        let quarters = after.0.div_euclid(QUARTER_SECONDS)..=until.0.div_euclid(QUARTER_SECONDS);
+        quarters
+            .flat_map(move |quarter| self.times_in_quarter(quarter * QUARTER_SECONDS, zone))
+            .filter(move |time| after < *time && *time <= until)
+    }
+
+    /// The named times in the quarter of an hour from `begin` on.
+    fn times_in_quarter(self, begin: i64, zone: &Zone) -> impl DoubleEndedIterator<Item = Time> + use<> {
+        let local = begin + zone.offset(begin);
+        let local_hour = local.rem_euclid(DAY_SECONDS) / 3_600;
+        let is_named_hour = self.hours.contains(local_hour) && self.names_day(local.div_euclid(DAY_SECONDS));
+
+        let minutes = if is_named_hour { 0..QUARTER_SECONDS / 60 } else { 0..0 };
+        minutes
+            .filter(move |minute| self.minutes.contains((local / 60 + minute).rem_euclid(60)))
+            .map(move |minute| Time(begin + 60 * minute))
+    }
+
+    fn names_day(self, days_since_1970: i64) -> bool {
+        let date = Date::from_days(days_since_1970);
+        // 1970 began on a Thursday.
+        let weekday = (days_since_1970 + 4).rem_euclid(7);
+
+        // By cron's rule, one match suffices if both the day of the month and the day of the week are restricted.
+        let is_named_day = if self.days.is_wildcard || self.weekdays.is_wildcard {
+            self.days.contains(date.day) && self.weekdays.contains(weekday)
+        } else {
+            self.days.contains(date.day) || self.weekdays.contains(weekday)
+        };
+        is_named_day && self.months.contains(date.month)
+    }
 }
 
-/// The bits of a part of a field, such as `1-9/2`.
-fn range(text: &str, least: u32, most: u32, names: &str) -> Option<u64> {
-    let (range, step) = text.split_once('/').map_or((text, None), |(range, step)| (range, Some(step)));
-    let number = |text: &str| {
-        let named = names.split_whitespace().zip(least..).find(|(name, _)| name.eq_ignore_ascii_case(text));
-        named.map(|(_, number)| number).or(text.parse().ok()).filter(|number| (least..=most).contains(number))
-    };
-    let is_any = matches!(range.split('-').next(), Some("*" | "?"));
-    let (first, last) = match range.split_once('-') {
-        _ if is_any => (least, most),
-        Some((first, last)) => (number(first)?, number(last)?),
-        None => (number(range)?, if step.is_some() { most } else { number(range)? }),
-    };
-    let step = usize::try_from(step.unwrap_or("1").parse::<i64>().ok()?).ok().filter(|step| *step > 0)?;
-    let any = if is_any && step == 1 { ANY } else { 0 };
-    (first <= last).then(|| (first..=last).step_by(step).fold(any, |bits, number| bits | 1 << number))
+impl NumberSet {
+    fn contains(self, number: i64) -> bool {
+        (self.bits >> number) & 1 == 1
+    }
 }
 
-/// Parses a duration in Go's form, such as `1h30m`.
-fn seconds(text: &str) -> Option<f64> {
+impl FieldSyntax {
+    /// Parses a field: ranges with commas between them.
+    fn parse(&self, field: &str) -> Result<NumberSet, String> {
+        let mut set = NumberSet::default();
+        for range in field.split(',').filter(|range| !range.is_empty()) {
+            let part = self.parse_range(range).ok_or_else(|| self.error())?;
+            set.bits |= part.bits;
+            set.is_wildcard |= part.is_wildcard;
+        }
+        Ok(set)
+    }
+
+    /// Parses `*`, `5` or `1-9`, each perhaps with a step such as `/2`.
+    fn parse_range(&self, text: &str) -> Option<NumberSet> {
+        let has_step = text.contains('/');
+        let (range, step) = text.split_once('/').unwrap_or((text, "1"));
+        let step = usize::try_from(step.parse::<i64>().ok()?).ok().filter(|step| *step > 0)?;
+
+        let is_star = matches!(range.split('-').next(), Some("*" | "?"));
+        let numbers = match range.split_once('-') {
+            _ if is_star => self.numbers.clone(),
+            Some((first, last)) => self.parse_number(first)?..=self.parse_number(last)?,
+            None if has_step => self.parse_number(range)?..=*self.numbers.end(),
+            None => self.parse_number(range)?..=self.parse_number(range)?,
+        };
+        if numbers.is_empty() {
+            return None;
+        }
+
+        let bits = numbers.step_by(step).fold(0, |bits, number| bits | (1 << number));
+        Some(NumberSet { bits, is_wildcard: is_star && step == 1 })
+    }
+
+    /// Parses a number, or its name.
+    fn parse_number(&self, text: &str) -> Option<u32> {
+        for (name, number) in self.names.split_whitespace().zip(self.numbers.clone()) {
+            if name.eq_ignore_ascii_case(text) {
+                return Some(number);
+            }
+        }
+        text.parse().ok().filter(|number| self.numbers.contains(number))
+    }
+
+    fn error(&self) -> String {
+        let Self { label, numbers, .. } = self;
+        format!("the {label} must be '*', or numbers and ranges from {} to {}", numbers.start(), numbers.end())
+    }
+}
+
+/// Parses a duration in Go's form, such as `1h30m`, into seconds.
+fn parse_duration(text: &str) -> Option<f64> {
     const UNITS: [(&str, f64); 8] =
         [("ns", 1e-9), ("us", 1e-6), ("µs", 1e-6), ("μs", 1e-6), ("ms", 1e-3), ("s", 1.0), ("m", 60.0), ("h", 3_600.0)];
-    let (mut rest, mut sum) = (text.strip_prefix(['+', '-']).unwrap_or(text), 0.0);
+
+    let mut rest = text.strip_prefix(['+', '-']).unwrap_or(text);
     if rest == "0" {
         return Some(0.0);
     }
+
+    let mut seconds = 0.0;
     loop {
-        let (number, behind) = rest.split_at(rest.find(|at: char| !at.is_ascii_digit() && at != '.')?);
-        let (unit, size) = UNITS.iter().find(|(unit, _)| behind.starts_with(unit))?;
-        (rest, sum) = (&behind[unit.len()..], sum + number.parse::<f64>().ok()? * size);
+        let (number, after_number) = rest.split_at(rest.find(|c: char| !c.is_ascii_digit() && c != '.')?);
+        let (unit, unit_seconds) = UNITS.iter().find(|(unit, _)| after_number.starts_with(unit))?;
+        seconds += number.parse::<f64>().ok()? * unit_seconds;
+
+        rest = &after_number[unit.len()..];
         if rest.is_empty() {
-            return Some(if text.starts_with('-') { -sum } else { sum });
+            return Some(if text.starts_with('-') { -seconds } else { seconds });
         }
     }
 }
@@ -133,26 +230,27 @@ fn seconds(text: &str) -> Option<f64> {
 /// A time zone. Only the feature `time-zones` carries the tz database; without it there is only UTC.
 pub struct Zone(#[cfg(feature = "time-zones")] chrono_tz::Tz);
 
+#[cfg(feature = "time-zones")]
 impl Zone {
-    #[cfg(feature = "time-zones")]
+    /// The zone with this name in the tz database, such as `Europe/Berlin`.
     pub fn named(name: &str) -> Option<Self> {
         name.parse().ok().map(Self)
     }
 
-    #[cfg(not(feature = "time-zones"))]
-    pub fn named(name: &str) -> Option<Self> {
-        (name == "UTC").then_some(Self())
-    }
-
     /// Seconds by which the local time is ahead of UTC.
-    #[cfg(feature = "time-zones")]
     fn offset(&self, time: i64) -> i64 {
         use chrono::{DateTime, Offset as _};
         let local = DateTime::from_timestamp(time, 0).map(|time| time.with_timezone(&self.0));
         local.map_or(0, |local| local.offset().fix().local_minus_utc().into())
     }
+}
 
-    #[cfg(not(feature = "time-zones"))]
+#[cfg(not(feature = "time-zones"))]
+impl Zone {
+    pub fn named(name: &str) -> Option<Self> {
+        (name == "UTC").then_some(Self())
+    }
+
     fn offset(&self, _: i64) -> i64 {
         0
     }

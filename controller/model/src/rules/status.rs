@@ -23,11 +23,13 @@ impl Status {
         Self { code, reason: reason.to_owned(), message: message.into(), details: Value::Null }
     }
 
+    /// Adds the causes from which a program can tell what is wrong.
     pub fn with_causes(mut self, causes: Vec<Value>) -> Self {
         self.details.set("causes", causes);
         self
     }
 
+    /// Names the object of the request in the details.
     pub fn about(mut self, group: &str, kind: &str, name: &str) -> Self {
         for (field, value) in [("group", group), ("kind", kind), ("name", name)] {
             self.details.set(field, Some(value).filter(|value| !value.is_empty()));
@@ -82,6 +84,7 @@ impl Status {
         Self::new(409, "Conflict", message).about(&resource.group, &resource.plural, name)
     }
 
+    /// The object has changed since the client read it.
     pub fn modified(resource: &Resource, name: &str) -> Self {
         let why = "the object has been modified; please apply your changes to the latest version and try again";
         Self::conflict(resource, name, why)
@@ -89,15 +92,18 @@ impl Status {
 
     /// The object has invalid fields. `errors` is not empty.
     pub fn invalid(resource: &Resource, name: &str, errors: &[FieldError]) -> Self {
-        let mut texts: Vec<String> = errors.iter().map(ToString::to_string).collect();
-        let cause = |(error, text): (&FieldError, &String)| {
-            let message = &text[error.path.len() + ": ".len()..];
-            json!({"reason": error.reason(), "field": error.path, "message": message})
+        let texts: Vec<String> = errors.iter().map(ToString::to_string).collect();
+        let summary = match &texts[..] {
+            [only] => only.clone(),
+            several => format!("[{}]", several.join(", ")),
         };
-        let causes = errors.iter().zip(&texts).map(cause).collect();
-        let texts = if texts.len() == 1 { texts.remove(0) } else { format!("[{}]", texts.join(", ")) };
         let kind = format!("{}.{}", resource.kind, resource.group);
-        let message = format!("{} {name:?} is invalid: {texts}", kind.trim_end_matches('.'));
+        let message = format!("{} {name:?} is invalid: {summary}", kind.trim_end_matches('.'));
+
+        let causes = errors
+            .iter()
+            .map(|error| json!({"reason": error.reason(), "field": error.path, "message": error.message()}))
+            .collect();
         Self::new(422, "Invalid", message).about(&resource.group, &resource.kind, name).with_causes(causes)
     }
 

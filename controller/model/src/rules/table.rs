@@ -1,128 +1,202 @@
 //! Tables of rules for the fields of Kubernetes' messages. Defaults and validation each have one.
 //!
+//! Most of Kubernetes' rules concern one field, and a line of text states them more clearly than code. A table is
+//! written like this:
+//!
 //! ```text
 //! [apps/v1]                    the API version of the messages below
 //! A B: FIELD RULE; FIELD RULE  rules of the messages A and B; indented lines continue the entry
 //! ```
 //!
-//! A field is a path such as `template.spec`, or `.` for the message itself. Rules apply in the table's order, and then
-//! the messages within the fields get their own rules. A field without a rule moves that step to its place, and the
-//! rule `skip` omits it.
+//! A field is a path such as `template.spec`, or `.` for the message itself. Rules apply in the table's order. After
+//! them, the messages within the fields get their own rules. A field without a rule moves that step to its place in the
+//! order, and the rule `skip` omits it.
+//!
+//! A table is read once. It is then *linked* with the generated list of messages, so that each message has rows for its
+//! own rules, and rows that lead only into those fields where further rules apply.
 
 use mechi_kubernetes::{Field, Message};
 use serde_json::Value;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-/// The rules of a message.
+/// The rules of all messages. `R` is a parsed rule.
+pub(super) struct Table<R> {
+    /// The rows by the message's full name, such as `v1.Container`.
+    messages: HashMap<String, Rows<R>>,
+    /// The rows by kind, and then by API version.
+    kinds: HashMap<&'static str, BTreeMap<&'static str, Rows<R>>>,
+}
+
+/// The steps for one message, in their order.
 pub(super) type Rows<R> = Arc<[Row<R>]>;
 
-/// Reads a rule. The field is `None` for a rule of the whole message.
-type Parse<R> = fn(&'static str, Option<Field>) -> Option<R>;
-
 pub(super) struct Row<R> {
-    /// Empty for the message itself.
+    /// The field's path; empty for the message itself.
     pub(super) path: &'static str,
     pub(super) step: Step<R>,
 }
 
 pub(super) enum Step<R> {
     Rule(R),
-    /// The rules of the message in this field, or of each one in this list.
+    /// The rows of the message in this field, or of each message in this list.
     Within(Rows<R>),
 }
 
-pub(super) struct Table<R> {
-    messages: HashMap<String, Rows<R>>,
-    /// Each kind's rules by API version.
-    kinds: HashMap<&'static str, BTreeMap<String, Rows<R>>>,
+/// Parses a rule. The field is `None` for a rule of the whole message.
+type ParseRule<R> = fn(&'static str, Option<Field>) -> Option<R>;
+
+/// What the text of a table says about each message, by the message's full name.
+type Entries = HashMap<String, Entry>;
+
+struct Entry {
+    api_version: &'static str,
+    /// The message's name without its API version.
+    short_name: &'static str,
+    clauses: Vec<Clause>,
+}
+
+/// A field with its rule, as the text has them between two semicolons.
+#[derive(Clone, Copy)]
+struct Clause {
+    path: &'static str,
+    rule: &'static str,
 }
 
 impl<R> Table<R> {
-    /// - Panics: a text names an unknown message, field or rule.
-    pub(super) fn new(texts: &[&'static str], parse: Parse<R>) -> Self {
-        let mut written = Written::new();
-        texts.iter().for_each(|text| read(text, &mut written));
+    /// Reads and links the texts of a table.
+    ///
+    /// # Panics
+    ///
+    /// Panics if a text names an unknown message, field or rule.
+    pub(super) fn new(texts: &[&'static str], parse: ParseRule<R>) -> Self {
+        let mut entries = Entries::new();
+        for text in texts {
+            read(text, &mut entries);
+        }
+
         let mut table = Self { messages: HashMap::new(), kinds: HashMap::new() };
-        for (name, (short, _)) in &written {
-            let rows = table.link(name, &written, parse);
+        for (name, entry) in &entries {
+            let rows = table.link(name, &entries, parse);
             if Message::named(name).is_some_and(Message::has_kind) {
-                let version = name.rsplit_once('.').map_or("", |(version, _)| version);
-                table.kinds.entry(short).or_default().insert(version.to_owned(), rows);
+                table.kinds.entry(entry.short_name).or_default().insert(entry.api_version, rows);
             }
         }
         table
     }
 
-    /// The rules of a kind in an object's API version, or else in its last one; none unless the table names the kind.
+    /// The rows of a kind in an object's API version, or else in the kind's last version. A kind that the table does
+    /// not name has none.
     pub(super) fn of_kind(&self, kind: &str, object: &Value) -> &[Row<R>] {
         let Some(versions) = self.kinds.get(kind) else { return &[] };
-        let own = object["apiVersion"].as_str().and_then(|version| versions.get(version));
-        own.or(versions.values().next_back()).map_or(&[], |rows| rows)
+        let of_object = object["apiVersion"].as_str().and_then(|version| versions.get(version));
+        of_object.or(versions.values().next_back()).map_or(&[], |rows| rows)
     }
 
-    /// The rules of a message such as `v1.Container`.
+    /// The rows of a message such as `v1.Container`.
     pub(super) fn of_message(&self, name: &str) -> &[Row<R>] {
         self.messages.get(name).map_or(&[], |rows| rows)
     }
 
-    fn link(&mut self, name: &str, written: &Written, parse: Parse<R>) -> Rows<R> {
+    /// Builds the rows of a message, and of all messages within it.
+    fn link(&mut self, name: &str, entries: &Entries, parse: ParseRule<R>) -> Rows<R> {
         if let Some(rows) = self.messages.get(name) {
             return rows.clone();
         }
-        // The schema of a CRD contains itself.
+        // The schema of a CRD contains itself. Empty rows end that recursion.
         self.messages.insert(name.to_owned(), Rows::from([]));
+
         let message = Message::named(name).unwrap_or_else(|| panic!("{name} is no message"));
-        let own = written.get(name).map_or(&[][..], |(_, rules)| rules);
-        let is_placed = |field: &Field| own.contains(&(field.name, "")) || own.contains(&(field.name, "skip"));
+        let field_of = |path: &str| field_at(message, path).unwrap_or_else(|| panic!("{name} has no field {path}"));
+        let clauses = entries.get(name).map_or(&[][..], |entry| &entry.clauses);
+
         let mut rows = Vec::new();
-        let listed = own.iter().filter(|(_, rule)| *rule != "skip").map(|&(path, rule)| {
-            let field = || field_at(message, path).unwrap_or_else(|| panic!("{name} has no field {path}"));
-            (path, rule, (path != ".").then(field))
-        });
-        let others = message.fields().filter(|field| !is_placed(field)).map(|field| (field.name, "", Some(field)));
-        for (path, rule, field) in listed.chain(others) {
-            let path = path.trim_start_matches('.');
-            if !rule.is_empty() {
-                let rule = parse(rule, field).unwrap_or_else(|| panic!("{name}.{path} has a bad rule: {rule}"));
-                rows.push(Row { path, step: Step::Rule(rule) });
-            } else if let Some(field) = field.filter(|field| Message::named(field.kind).is_some()) {
-                let within = self.link(field.kind, written, parse);
-                rows.extend((!within.is_empty()).then_some(Row { path, step: Step::Within(within) }));
+        for &Clause { path, rule } in clauses {
+            match rule {
+                "skip" => {}
+                "" => self.link_field(&mut rows, path, field_of(path), entries, parse),
+                _ => {
+                    let (path, field) = if path == "." { ("", None) } else { (path, Some(field_of(path))) };
+                    let rule = parse(rule, field).unwrap_or_else(|| panic!("{name}.{path} has a bad rule: {rule}"));
+                    rows.push(Row { path, step: Step::Rule(rule) });
+                }
             }
         }
+
+        for field in message.fields() {
+            let is_handled =
+                clauses.iter().any(|clause| clause.path == field.name && matches!(clause.rule, "" | "skip"));
+            if !is_handled {
+                self.link_field(&mut rows, field.name, field, entries, parse);
+            }
+        }
+
         let rows = Rows::from(rows);
         self.messages.insert(name.to_owned(), rows.clone());
         rows
     }
+
+    /// Adds the row that leads into a field, if the field holds a message with rules.
+    fn link_field(
+        &mut self,
+        rows: &mut Vec<Row<R>>,
+        path: &'static str,
+        field: Field,
+        entries: &Entries,
+        parse: ParseRule<R>,
+    ) {
+        if Message::named(field.kind).is_none() {
+            return;
+        }
+        let inner_rows = self.link(field.kind, entries, parse);
+        if !inner_rows.is_empty() {
+            rows.push(Row { path, step: Step::Within(inner_rows) });
+        }
+    }
 }
 
-/// For each message its name without the API version, and its fields with their rules.
-type Written = HashMap<String, (&'static str, Vec<(&'static str, &'static str)>)>;
-
-fn read(text: &'static str, written: &mut Written) {
-    let (mut version, mut names) = ("", "");
-    for mut line in text.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
+/// Adds the entries of one text.
+fn read(text: &'static str, entries: &mut Entries) {
+    let mut api_version = "";
+    let mut short_names = "";
+    for line in text.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
         if line.starts_with('[') {
-            version = line.trim_matches(['[', ']']);
+            api_version = line.trim_matches(['[', ']']);
             continue;
         }
-        if !line.starts_with(' ') {
-            (names, line) = line.split_once(':').expect("an entry begins with its messages");
-        }
-        let rules = line.split(';').map(str::trim).filter(|rule| !rule.is_empty());
-        let rules = rules.map(|rule| rule.split_once(' ').unwrap_or((rule, "")));
-        for name in names.split(' ') {
-            written.entry(format!("{version}.{name}")).or_insert((name, Vec::new())).1.extend(rules.clone());
+
+        let clauses = if line.starts_with(' ') {
+            read_clauses(line)
+        } else {
+            let (names, rest) = line.split_once(':').expect("an entry begins with its messages");
+            short_names = names;
+            read_clauses(rest)
+        };
+
+        for short_name in short_names.split(' ') {
+            let empty = Entry { api_version, short_name, clauses: Vec::new() };
+            entries.entry(format!("{api_version}.{short_name}")).or_insert(empty).clauses.extend(&clauses);
         }
     }
 }
 
+fn read_clauses(text: &'static str) -> Vec<Clause> {
+    let mut clauses = Vec::new();
+    for clause in text.split(';').map(str::trim).filter(|clause| !clause.is_empty()) {
+        let (path, rule) = clause.split_once(' ').unwrap_or((clause, ""));
+        clauses.push(Clause { path, rule });
+    }
+    clauses
+}
+
+/// Finds the field at a path within a message.
 fn field_at(message: Message, path: &str) -> Option<Field> {
     if let Some((first, rest)) = path.split_once('.') {
-        return field_at(Message::named(field_at(message, first)?.kind)?, rest);
+        let inner = Message::named(field_at(message, first)?.kind)?;
+        return field_at(inner, rest);
     }
     message.fields().find_map(|field| match field.name {
+        // The fields of an embedded message count as the message's own.
         "" => field_at(Message::named(field.kind)?, path),
         name => (name == path).then_some(field),
     })

@@ -1,7 +1,14 @@
 //! Builds the transactions that create and update objects.
 //!
-//! Each transaction guards everything that it was computed from. So no object is created in a terminating namespace or
-//! for a terminating CRD, and no update overwrites one that its author has not seen.
+//! The caller has read the old object, the namespace and the CRD, perhaps from a stale cache. Each transaction guards
+//! all that it was computed from, so the store refuses it if one of them has changed since.
+//!
+//! # Invariants
+//!
+//! - No object is created in a terminating namespace, or for a terminating CRD.
+//! - No update overwrites a state that its author has not seen.
+//! - A write that changes which pods fit on a node, or puts a pod there, also rewrites that node's allocation key. The
+//!   store then refuses the scheduler's binds that are in flight for that node.
 
 use super::prepare::prepare;
 use super::resources::{self, DEFINITIONS, RBAC, Resource};
@@ -13,10 +20,11 @@ use crate::keys::{self, Kind, ObjectKey};
 use crate::kv::{Guard, LeaseId, Revision, Txn};
 use crate::limits::{DELETION_BYTES_MAX, FIELD_ERRORS_MAX, OBJECT_BYTES_MAX, STORED_BYTES_MAX};
 use crate::types::time::Time;
+use crate::types::{node, resource};
 use serde_json::{Value, json};
 
-/// The metadata that no client writes.
-const OF_SERVER: [&str; 6] = [
+/// The metadata that only the server writes.
+const SERVER_METADATA: [&str; 6] = [
     "metadata.uid",
     "metadata.generation",
     "metadata.resourceVersion",
@@ -39,10 +47,16 @@ pub struct Namespace {
     pub is_active: bool,
 }
 
-/// Validation beyond that of the built-in kinds: of the new object, and in an update of the old one.
+impl Namespace {
+    pub(crate) fn of(stored: &resource::Stored<node::Namespace>) -> Self {
+        Self { modified: stored.modified, is_active: stored.is_active() }
+    }
+}
+
+/// The caller's own validation. It receives the new object, and in an update also the old one.
 pub type MoreRules<'a> = &'a (dyn Fn(&Value, Option<&Value>) -> Vec<FieldError> + Sync);
 
-/// A write that lacks only the object's bytes: a webhook may still have to convert it to its stored version.
+/// A write that lacks only the object's bytes, because a webhook may still have to convert it to its stored version.
 pub struct Change {
     /// The guards, and the writes of other keys.
     txn: Txn,
@@ -55,13 +69,11 @@ pub struct Change {
 impl Change {
     /// Replaces an object that was read, or removes it if it is terminating and nothing holds it.
     pub fn of(resource: &Resource, old: &Stored, new: &Value) -> Self {
-        let (key, removes) = (key_of(resource, new), new.is_terminating() && !is_held(resource, new));
+        let key = key_of(resource, new);
+        let removes = new.is_terminating() && !is_held(resource, new);
+
         let mut txn = unchanged(key.clone(), old.modified);
-        // A node's heartbeats and annotations must not refuse the binds that are in flight.
-        let differs = |path: &&str| old.object.at(path) != new.at(path);
-        if resource.builtin_kind() == "Node"
-            && (removes || ["spec", "metadata.labels", "status.allocatable"].iter().any(differs))
-        {
+        if resource.builtin_kind() == "Node" && (removes || affects_scheduling(&old.object, new)) {
             txn = change_allocation(txn, new.name());
         }
         Self { txn, key, lease: old.lease, removes }
@@ -74,27 +86,51 @@ impl Change {
 
     /// Completes the transaction with the object in its stored version.
     ///
-    /// - Errors: the object is too large.
+    /// # Errors
+    ///
+    /// Fails if the object is too large.
     pub fn txn(self, resource: &Resource, mut object: Value) -> Result<Txn> {
         if self.removes {
             return Ok(self.txn.delete(self.key));
         }
+
+        // The resource version is the revision of the key, and is not stored.
         object.set("metadata.resourceVersion", Value::Null);
-        let has_controller = Kind::of_name(resource.builtin_kind()).is_some();
-        let (value, bytes_max) = (object.to_string(), if has_controller { OBJECT_BYTES_MAX } else { STORED_BYTES_MAX });
-        // The marks of a deletion may exceed the limit: an object of any accepted size can be deleted.
-        if value.len() > bytes_max && !(object.is_terminating() && value.len() <= bytes_max + DELETION_BYTES_MAX) {
-            let message = format!("{:?} has {} bytes, and may have {bytes_max} at most", object.name(), value.len());
-            return Err(Status::too_large(message));
-        }
+        let value = object.to_string();
+        check_size(resource, &object, value.len())?;
+
         Ok(Txn::new().put_leased(self.key, value, self.lease).and(self.txn))
     }
 }
 
-/// Gives a named object with defaults what the server adds, validates it, and builds its creation.
+/// Whether an update of a node changes which pods fit on it. Heartbeats and annotations do not, and are too frequent to
+/// refuse binds for them.
+fn affects_scheduling(old: &Value, new: &Value) -> bool {
+    ["spec", "metadata.labels", "status.allocatable"].iter().any(|path| old.at(path) != new.at(path))
+}
+
+fn check_size(resource: &Resource, object: &Value, bytes: usize) -> Result<()> {
+    // Controllers write two objects of these kinds in one transaction.
+    let has_struct = Kind::of_name(resource.builtin_kind()).is_some();
+    let bytes_max = if has_struct { OBJECT_BYTES_MAX } else { STORED_BYTES_MAX };
+
+    // The marks of a deletion may exceed the limit, so that an object of any accepted size can be deleted.
+    let allowance = if object.is_terminating() { DELETION_BYTES_MAX } else { 0 };
+    if bytes > bytes_max + allowance {
+        let message = format!("{:?} has {bytes} bytes, and may have {bytes_max} at most", object.name());
+        return Err(Status::too_large(message));
+    }
+    Ok(())
+}
+
+/// Builds the creation of an object that has its name and its defaults. The object gets what the server adds, and is
+/// validated.
 ///
-/// - Shape: `namespace` is `None` if the object's namespace does not exist, or its kind has none.
-/// - Errors: the object is invalid; its namespace does not exist; its namespace or its CRD is terminating.
+/// `namespace` is `None` if the object's namespace does not exist, or if its kind has none.
+///
+/// # Errors
+///
+/// Fails if the object is invalid, if its namespace does not exist, or if its namespace or its CRD is terminating.
 pub fn create(
     resource: &Resource,
     object: &mut Value,
@@ -103,48 +139,66 @@ pub fn create(
     namespace: Option<Namespace>,
     more: MoreRules<'_>,
 ) -> Result<Change> {
-    OF_SERVER.iter().for_each(|path| object.set(path, Value::Null));
+    for path in SERVER_METADATA {
+        object.set(path, Value::Null);
+    }
     object.set("metadata.uid", uid);
     object.set("metadata.creationTimestamp", now.to_string());
-    object.set("metadata.generation", has_generation(resource).then_some(1));
+    if has_generation(resource) {
+        object.set("metadata.generation", 1);
+    }
+
     let key = key_of(resource, object);
-    let mut txn = guard_place(resource, object, namespace)?.guard(Guard::Absent { key: key.clone().into() });
+    let mut txn = guard_namespace(resource, object, namespace)?
+        .and(guard_definition(resource, object)?)
+        .guard(Guard::Absent { key: key.clone().into() });
+
     prepare(resource.builtin_kind(), object, None);
     check(resource, "", object, None, more)?;
-    if let Some(node) = placed_node(resource, object, &Value::Null) {
+
+    if resource.builtin_kind() == "Node" {
+        txn = change_allocation(txn, object.name());
+    } else if let Some(node) = node_of_pod(resource, object) {
         txn = change_allocation(txn, node);
     }
     Ok(Change { txn, key, lease: 0, removes: false })
 }
 
-/// Guards that a new object's namespace and CRD exist and are not terminating.
-fn guard_place(resource: &Resource, object: &Value, namespace: Option<Namespace>) -> Result<Txn> {
-    let (mut txn, name) = (Txn::new(), object.namespace());
-    if resource.is_namespaced {
-        let namespace = namespace.ok_or_else(|| Status::not_found(&resources::named("namespaces"), name))?;
-        if !namespace.is_active {
-            let why = format!("unable to create new content in namespace {name} because it is being terminated");
-            let message = format!("namespace {name} is being terminated");
-            let cause = json!({"reason": "NamespaceTerminating", "message": message, "field": "metadata.namespace"});
-            return Err(Status::forbidden(resource, object.name(), &why).with_causes(vec![cause]));
-        }
-        txn = unchanged(ObjectKey::new(Kind::Namespace, "", name).to_string(), namespace.modified);
+/// Guards that a new object's namespace exists and is not terminating.
+fn guard_namespace(resource: &Resource, object: &Value, namespace: Option<Namespace>) -> Result<Txn> {
+    if !resource.is_namespaced {
+        return Ok(Txn::new());
     }
-    if let Some(custom) = &resource.custom {
-        if custom.definition.is_terminating() {
-            let why = "create not allowed while custom resource definition is terminating";
-            return Err(Status::forbidden(resource, object.name(), why));
-        }
-        txn = txn.and(unchanged(resources::named(DEFINITIONS).key("", custom.definition.name()), custom.modified));
+
+    let name = object.namespace();
+    let namespace = namespace.ok_or_else(|| Status::not_found(&resources::named("namespaces"), name))?;
+    if !namespace.is_active {
+        let why = format!("unable to create new content in namespace {name} because it is being terminated");
+        let message = format!("namespace {name} is being terminated");
+        let cause = json!({"reason": "NamespaceTerminating", "message": message, "field": "metadata.namespace"});
+        return Err(Status::forbidden(resource, object.name(), &why).with_causes(vec![cause]));
     }
-    Ok(txn)
+    Ok(unchanged(ObjectKey::new(Kind::Namespace, "", name).to_string(), namespace.modified))
 }
 
-/// Gives the new state of an object what the server adds, validates it, and builds the update; `None` if nothing
-/// changes. An update that removes the last finalizer of a terminating object removes the object.
+/// Guards that a new custom resource's CRD exists and is not terminating.
+fn guard_definition(resource: &Resource, object: &Value) -> Result<Txn> {
+    let Some(custom) = &resource.custom else { return Ok(Txn::new()) };
+    if custom.definition.is_terminating() {
+        let why = "create not allowed while custom resource definition is terminating";
+        return Err(Status::forbidden(resource, object.name(), why));
+    }
+    Ok(unchanged(resources::named(DEFINITIONS).key("", custom.definition.name()), custom.modified))
+}
+
+/// Builds the update of an object; `None` if nothing changes. The new state gets what the server adds, and is
+/// validated. An update that removes the last finalizer of a terminating object removes the object.
 ///
-/// - Shape: both states have their defaults, or the subresource is `status` and neither has.
-/// - Errors: the new state is invalid.
+/// Both states must have their defaults. For the subresource `status`, both may lack them.
+///
+/// # Errors
+///
+/// Fails if the new state is invalid.
 pub fn update(
     resource: &Resource,
     subresource: &str,
@@ -152,21 +206,30 @@ pub fn update(
     new: &mut Value,
     more: MoreRules<'_>,
 ) -> Result<Option<Change>> {
-    OF_SERVER.iter().for_each(|path| new.copy(path, &old.object));
+    for path in SERVER_METADATA {
+        new.copy(path, &old.object);
+    }
     if subresource != "status" {
         prepare(resource.builtin_kind(), new, Some(&old.object));
     }
     if old.object.has("metadata.generation") && desired_state(resource, new).ne(desired_state(resource, &old.object)) {
         new.set("metadata.generation", old.object.int("metadata.generation") + 1);
     }
+
     check(resource, subresource, new, Some(&old.object), more)?;
+
     let mut change = Change::of(resource, old, new);
-    if let Some(node) = placed_node(resource, new, &old.object).filter(|_| resource.builtin_kind() == "Pod") {
+    if !old.object.has("spec.nodeName")
+        && let Some(node) = node_of_pod(resource, new)
+    {
         change.txn = change_allocation(change.txn, node);
     }
-    Ok(Some(change).filter(|change| change.removes || *new != old.object))
+
+    let has_effect = change.removes || *new != old.object;
+    Ok(has_effect.then_some(change))
 }
 
+/// Validates an object by the built-in rules and by the caller's.
 fn check(resource: &Resource, subresource: &str, new: &Value, old: Option<&Value>, more: MoreRules<'_>) -> Result<()> {
     let mut errors = validate(resource, subresource, new, old);
     errors.extend(more(new, old));
@@ -174,13 +237,9 @@ fn check(resource: &Resource, subresource: &str, new: &Value, old: Option<&Value
     if errors.is_empty() { Ok(()) } else { Err(Status::invalid(resource, new.name(), &errors)) }
 }
 
-/// The node whose free resources this write changes: the node itself, or the one that a pod gets.
-fn placed_node<'a>(resource: &Resource, new: &'a Value, old: &Value) -> Option<&'a str> {
-    match resource.builtin_kind() {
-        "Node" => Some(new.name()),
-        "Pod" if !old.has("spec.nodeName") => new.at("spec.nodeName").as_str(),
-        _ => None,
-    }
+/// The node of an object, if it is a pod and has one.
+fn node_of_pod<'a>(resource: &Resource, object: &'a Value) -> Option<&'a str> {
+    if resource.builtin_kind() == "Pod" { object.at("spec.nodeName").as_str() } else { None }
 }
 
 /// Whether `metadata.generation` counts the changes of its objects.
@@ -192,17 +251,19 @@ fn has_generation(resource: &Resource) -> bool {
     }
 }
 
-/// The fields whose change makes a new generation.
+/// The fields whose change makes a new generation. The status is among them unless it is a subresource.
 fn desired_state<'a>(resource: &Resource, object: &'a Value) -> impl Iterator<Item = (&'a String, &'a Value)> {
-    let has_status = resource.has("status");
-    object.entries("").filter(move |(name, _)| *name != "metadata" && !(*name == "status" && has_status))
+    let ignored: &[&str] = if resource.has("status") { &["metadata", "status"] } else { &["metadata"] };
+    object.entries("").filter(move |(name, _)| !ignored.contains(&name.as_str()))
 }
 
 /// Whether a terminating object has to stay.
 pub fn is_held(resource: &Resource, object: &Value) -> bool {
-    let holds_namespace = resource.has("finalize") && !object.items("spec.finalizers").is_empty();
-    let runs = resource.builtin_kind() == "Pod" && object.int(GRACE) > 0;
-    !object.items(FINALIZERS).is_empty() || runs || holds_namespace
+    let has_finalizers = !object.items(FINALIZERS).is_empty();
+    let is_stopping_pod = resource.builtin_kind() == "Pod" && object.int(GRACE) > 0;
+    // A namespace, the only resource with `finalize`, has a second list of finalizers in its spec.
+    let has_spec_finalizers = resource.has("finalize") && !object.items("spec.finalizers").is_empty();
+    has_finalizers || is_stopping_pod || has_spec_finalizers
 }
 
 fn key_of(resource: &Resource, object: &Value) -> String {

@@ -1,9 +1,14 @@
-//! Parses objects, and finds fields that have the wrong type, are unknown, or have no effect here, with path and
-//! Kubernetes' message.
+//! Parses objects, and finds the fields that have the wrong type, are unknown, or have no effect here.
+//!
+//! serde's errors name a position in the text, and serde never sees the fields that a struct keeps in `extra`. So this
+//! module walks the JSON along the struct's [`Shape`], and reports paths and messages as Kubernetes does.
 
 use super::inert;
 use super::object::{Field, ObjectShape, Plain, Shape};
+use super::quantity::Quantity;
+use super::time::Time;
 use crate::identity;
+use crate::json::shown;
 use crate::kv::KeyValue;
 use crate::limits::{OBJECT_DEPTH_MAX, READ_BYTES_MAX};
 use serde_json::Value;
@@ -23,41 +28,45 @@ pub type Stray = IneffectiveField;
 
 /// Parses an object.
 ///
-/// - Errors: invalid JSON; a value of the wrong type, with Go's message and the field's path; too many bytes.
+/// # Errors
+///
+/// Fails on too many bytes, on invalid JSON, and on a value of the wrong type. The last has Go's message with the
+/// field's path.
 pub fn read<T: Field>(json: &[u8]) -> Result<T, String> {
     if json.len() > READ_BYTES_MAX {
         return Err(format!("the object has {} bytes, and may have {READ_BYTES_MAX} at most", json.len()));
     }
-    serde_json::from_slice(json).map_err(|error| {
-        // serde's error has a position in the text, but users need the field's name.
-        let value: Result<Value, _> = serde_json::from_slice(json);
-        match value {
-            Ok(value) => wrong_type(&value, T::shape(), "", "", 0, field).unwrap_or_else(|| error.to_string()),
-            Err(error) => error.to_string(),
-        }
-    })
+    let serde_error = match serde_json::from_slice(json) {
+        Ok(object) => return Ok(object),
+        Err(error) => error,
+    };
+
+    // Only a field of the struct can have caused the error, so the fields without effect are not searched.
+    let value: Value = serde_json::from_slice(json).map_err(|error| error.to_string())?;
+    let go_error = TypeCheck::root(struct_field).first_error(&value, T::shape());
+    Err(go_error.unwrap_or_else(|| serde_error.to_string()))
 }
 
 /// The uid of an object, even if the rest of it cannot be parsed.
 #[doc(hidden)]
 pub fn uid_of(item: &KeyValue) -> String {
     let object: Value = serde_json::from_slice(&item.value).unwrap_or_default();
-    let stored = object.pointer("/metadata/uid").and_then(Value::as_str).filter(|uid| !uid.is_empty());
-    stored.map_or_else(|| identity::assumed(&item.key, item.created), str::to_owned)
+    match object["metadata"]["uid"].as_str() {
+        None | Some("") => identity::assumed(&item.key, item.created),
+        Some(uid) => uid.to_owned(),
+    }
 }
 
 /// Go's message for the first value of the wrong type. Fields without effect are checked, too: [`read`] stores them as
 /// they are, and a later version that supports such a field must be able to parse it.
 pub fn type_error<T: Field>(object: &Value) -> Option<String> {
-    wrong_type(object, T::shape(), "", "", 0, |object, name| {
-        field(object, name).or_else(|| inert::shape_of(object.name, name))
-    })
+    TypeCheck::root(struct_or_inert_field).first_error(object, T::shape())
 }
 
 /// Finds all fields of an object that have no effect.
 pub fn ineffective_fields<T: Field>(object: &Value) -> Vec<IneffectiveField> {
     let mut found = Vec::new();
-    collect(object, T::shape(), "", 0, &mut found);
+    collect_ineffective(object, T::shape(), "", 0, &mut found);
     found
 }
 
@@ -67,134 +76,134 @@ pub fn strays<T: Field>(object: &Value) -> Vec<IneffectiveField> {
     ineffective_fields::<T>(object)
 }
 
-/// Returns the shape of a field; `None` if it is not checked.
+/// Returns the shape of an object's field; `None` if the field is not checked.
 type FindShape = fn(&ObjectShape, &str) -> Option<Shape>;
 
-/// Go's message for the first value of the wrong type.
-fn wrong_type(value: &Value, shape: Shape, of: &str, path: &str, depth: usize, find: FindShape) -> Option<String> {
-    if depth > OBJECT_DEPTH_MAX {
-        return Some(format!("{path} is more than {OBJECT_DEPTH_MAX} levels deep"));
-    }
-    let wrong = |expected: &str| {
-        let target = if path.is_empty() { "value".to_owned() } else { format!("struct field {of}.{path}") };
-        Some(format!("json: cannot unmarshal {} into Go {target} of type {expected}", kind_of(value)))
-    };
-    if value.is_null() {
-        return None;
-    }
-    match shape {
-        Shape::Any => None,
-        Shape::Plain(plain) => match fits(value, plain) {
-            Fit::Yes => None,
-            Fit::Type(expected) => wrong(expected),
-            Fit::Content(why) => Some(why),
-        },
-        Shape::List(item) => match value {
-            Value::Array(items) => items.iter().find_map(|value| wrong_type(value, item(), of, path, depth + 1, find)),
-            _ => wrong("[]"),
-        },
-        Shape::Map(item) => match value {
-            Value::Object(map) => map.values().find_map(|value| wrong_type(value, item(), of, path, depth + 1, find)),
-            _ => wrong("map[string]"),
-        },
-        Shape::Object(object) => match value {
-            Value::Object(map) => map.iter().find_map(|(name, value)| {
-                // Go's message has the innermost struct, but the full path.
-                wrong_type(value, find(object, name)?, object.name, &join(path, name), depth + 1, find)
-            }),
-            _ => wrong(&format!("v1.{}", object.name)),
-        },
-    }
+fn struct_field(object: &ObjectShape, name: &str) -> Option<Shape> {
+    object.fields.iter().find(|(field, _)| *field == name).map(|(_, shape)| shape())
 }
 
-enum Fit {
-    Yes,
-    /// It is not of this type.
-    Type(&'static str),
-    /// The type is right, but the value is invalid.
-    Content(String),
+fn struct_or_inert_field(object: &ObjectShape, name: &str) -> Option<Shape> {
+    struct_field(object, name).or_else(|| inert::shape_of(object.name, name))
 }
 
-fn fits(value: &Value, plain: Plain) -> Fit {
-    let whole = |bits: i64| value.as_i64().is_some_and(|number| (-bits - 1..=bits).contains(&number));
-    let is_ok = match plain {
-        Plain::Text => value.is_string(),
-        Plain::Bool => value.is_boolean(),
-        Plain::Int32 => whole(i32::MAX.into()),
-        Plain::Int64 => whole(i64::MAX),
-        Plain::IntOrPercent => value.is_string() || whole(i32::MAX.into()),
-        Plain::Quantity | Plain::Time => {
-            let text = value.as_str().map(str::to_owned).or_else(|| value.is_number().then(|| value.to_string()));
-            let Some(text) = text else {
-                return Fit::Type(if plain == Plain::Time { "v1.Time" } else { "resource.Quantity" });
-            };
-            let why = if plain == Plain::Time {
-                text.parse::<super::time::Time>().err().map(|error| error.to_string())
-            } else {
-                text.parse::<super::quantity::Quantity>().err().map(|error| error.to_string())
-            };
-            return why.map_or(Fit::Yes, Fit::Content);
+/// The search for a value of the wrong type, at one place within an object.
+#[derive(Clone, Copy)]
+struct TypeCheck<'a> {
+    find_shape: FindShape,
+    /// Go's message names the innermost struct, and then the path from the root without list indexes and map keys.
+    struct_name: &'a str,
+    path: &'a str,
+    depth: usize,
+}
+
+impl TypeCheck<'_> {
+    fn root(find_shape: FindShape) -> Self {
+        Self { find_shape, struct_name: "", path: "", depth: 0 }
+    }
+
+    /// Go's message for the first value of the wrong type, in this value or within it.
+    fn first_error(self, value: &Value, shape: Shape) -> Option<String> {
+        if self.depth > OBJECT_DEPTH_MAX {
+            return Some(format!("{} is more than {OBJECT_DEPTH_MAX} levels deep", self.path));
         }
-    };
-    let expected = match plain {
-        Plain::Text => "string",
-        Plain::Bool => "bool",
-        Plain::Int32 => "int32",
-        Plain::Int64 => "int64",
-        Plain::IntOrPercent | Plain::Quantity | Plain::Time => "intstr.IntOrString",
-    };
-    if is_ok { Fit::Yes } else { Fit::Type(expected) }
-}
 
-fn kind_of(value: &Value) -> String {
-    match value {
-        Value::Null => "null".to_owned(),
-        Value::Bool(_) => "bool".to_owned(),
-        // Go's message includes the number.
-        Value::Number(number) => format!("number {number}"),
-        Value::String(_) => "string".to_owned(),
-        Value::Array(_) => "array".to_owned(),
-        Value::Object(_) => "object".to_owned(),
+        let inner = Self { depth: self.depth + 1, ..self };
+        match (shape, value) {
+            (_, Value::Null) | (Shape::Any, _) => None,
+            (Shape::Plain(plain), _) => self.plain_error(value, plain),
+
+            (Shape::List(item_shape), Value::Array(items)) => {
+                items.iter().find_map(|item| inner.first_error(item, item_shape()))
+            }
+            (Shape::Map(item_shape), Value::Object(entries)) => {
+                entries.values().find_map(|item| inner.first_error(item, item_shape()))
+            }
+            (Shape::Object(object), Value::Object(fields)) => fields.iter().find_map(|(name, field)| {
+                let field_shape = (self.find_shape)(object, name)?;
+                let path = join(self.path, name);
+                TypeCheck { struct_name: object.name, path: &path, ..inner }.first_error(field, field_shape)
+            }),
+
+            (Shape::List(_), _) => Some(self.mismatch(value, "[]")),
+            (Shape::Map(_), _) => Some(self.mismatch(value, "map[string]")),
+            (Shape::Object(object), _) => Some(self.mismatch(value, &format!("v1.{}", object.name))),
+        }
+    }
+
+    fn plain_error(self, value: &Value, plain: Plain) -> Option<String> {
+        let is_int32 = value.as_i64().is_some_and(|number| i32::try_from(number).is_ok());
+        let is_string_or_number = value.is_string() || value.is_number();
+        let (has_type, go_type) = match plain {
+            Plain::Text => (value.is_string(), "string"),
+            Plain::Bool => (value.is_boolean(), "bool"),
+            Plain::Int32 => (is_int32, "int32"),
+            Plain::Int64 => (value.is_i64(), "int64"),
+            Plain::IntOrPercent => (value.is_string() || is_int32, "intstr.IntOrString"),
+            Plain::Quantity => (is_string_or_number, "resource.Quantity"),
+            Plain::Time => (is_string_or_number, "v1.Time"),
+        };
+        if !has_type {
+            return Some(self.mismatch(value, go_type));
+        }
+
+        match plain {
+            Plain::Quantity => shown(value).parse::<Quantity>().err().map(|error| error.to_string()),
+            Plain::Time => shown(value).parse::<Time>().err().map(|error| error.to_string()),
+            _ => None,
+        }
+    }
+
+    /// Go's message for a value that is not of this type.
+    fn mismatch(self, value: &Value, go_type: &str) -> String {
+        let found = match value {
+            Value::Null => "null".to_owned(),
+            Value::Bool(_) => "bool".to_owned(),
+            Value::Number(number) => format!("number {number}"),
+            Value::String(_) => "string".to_owned(),
+            Value::Array(_) => "array".to_owned(),
+            Value::Object(_) => "object".to_owned(),
+        };
+        let target = match self.path {
+            "" => "value".to_owned(),
+            path => format!("struct field {}.{path}", self.struct_name),
+        };
+        format!("json: cannot unmarshal {found} into Go {target} of type {go_type}")
     }
 }
 
-fn collect(value: &Value, shape: Shape, path: &str, depth: usize, found: &mut Vec<IneffectiveField>) {
+/// Adds the fields without effect within a value to `found`.
+fn collect_ineffective(value: &Value, shape: Shape, path: &str, depth: usize, found: &mut Vec<IneffectiveField>) {
     if depth > OBJECT_DEPTH_MAX {
         return;
     }
+
     match (shape, value) {
-        (Shape::List(item), Value::Array(items)) => {
-            for (n, value) in items.iter().enumerate() {
-                collect(value, item(), &format!("{path}[{n}]"), depth + 1, found);
+        (Shape::List(item_shape), Value::Array(items)) => {
+            for (index, item) in items.iter().enumerate() {
+                collect_ineffective(item, item_shape(), &format!("{path}[{index}]"), depth + 1, found);
             }
         }
-        (Shape::Map(item), Value::Object(map)) => {
-            for (name, value) in map {
-                collect(value, item(), &join(path, name), depth + 1, found);
+        (Shape::Map(item_shape), Value::Object(entries)) => {
+            for (key, item) in entries {
+                collect_ineffective(item, item_shape(), &join(path, key), depth + 1, found);
             }
         }
-        (Shape::Object(object), Value::Object(map)) => {
-            for (name, value) in map {
+        (Shape::Object(object), Value::Object(fields)) => {
+            for (name, field) in fields {
                 let path = join(path, name);
-                match field(object, name) {
-                    Some(shape) => collect(value, shape, &path, depth + 1, found),
-                    None => {
-                        let is_unknown = !object.inert.contains(&name.as_str());
-                        found.push(IneffectiveField { path: path.clone(), is_unknown });
-                        // Within a field without effect, only unknown fields are reported.
-                        if let Some(shape) = inert::shape_of(object.name, name) {
-                            collect(value, shape, &path, depth + 1, found);
-                        }
-                    }
+                if struct_field(object, name).is_none() {
+                    let is_unknown = !object.inert.contains(&name.as_str());
+                    found.push(IneffectiveField { path: path.clone(), is_unknown });
+                }
+                // The shape of an inert field lists all that Kubernetes knows, so only unknown fields are found in it.
+                if let Some(field_shape) = struct_or_inert_field(object, name) {
+                    collect_ineffective(field, field_shape, &path, depth + 1, found);
                 }
             }
         }
         _ => {}
     }
-}
-
-fn field(object: &ObjectShape, name: &str) -> Option<Shape> {
-    object.fields.iter().find(|(field, _)| *field == name).map(|(_, shape)| shape())
 }
 
 fn join(path: &str, name: &str) -> String {

@@ -14,7 +14,7 @@ object! {
     ObjectMeta ["selfLink", "managedFields"] {
         /// The name, unique within the namespace and kind.
         name: String = "name",
-        /// Prefix of a generated name. Kept; the API does not generate names.
+        /// The prefix of a generated name. The typed client stores it, and generates no name.
         generate_name: String = "generateName",
         /// Empty for nodes and namespaces.
         namespace: String = "namespace",
@@ -90,17 +90,18 @@ impl ObjectMeta {
 }
 
 impl OwnerReference {
-    /// The owner of an object in this namespace; `None` if its kind is unknown.
+    /// The owner's key, for an object in this namespace; `None` if the owner's kind is no [`Kind`].
     pub fn key(&self, namespace: &str) -> Option<ObjectKey> {
         Some(ObjectKey::new(self.known_kind()?, namespace, &self.name))
     }
 
-    /// A custom kind may have the name of a built-in one, and is then unknown, too.
+    /// The owner's [`Kind`]. The group is checked, too, because a custom kind may have the name of a built-in one.
     #[doc(hidden)]
     pub fn known_kind(&self) -> Option<Kind> {
         Kind::of_name(&self.kind).filter(|_| matches!(self.group(), "" | "apps" | "extensions"))
     }
 
+    /// The owner's API group; empty for the core group.
     pub(crate) fn group(&self) -> &str {
         self.api_version.split_once('/').map_or("", |(group, _)| group)
     }
@@ -125,11 +126,13 @@ pub fn set_condition(conditions: &mut Vec<Condition>, new: Condition, now: Time)
         conditions.push(Condition { last_transition_time: Some(now), ..new });
         return true;
     };
-    let same = old.status == new.status;
-    if same && old.reason == new.reason && old.message == new.message {
+
+    let is_same_status = old.status == new.status;
+    if is_same_status && old.reason == new.reason && old.message == new.message {
         return false;
     }
-    let since = if same { old.last_transition_time.or(Some(now)) } else { Some(now) };
-    *old = Condition { last_transition_time: since, ..new };
+
+    let since = if is_same_status { old.last_transition_time.unwrap_or(now) } else { now };
+    *old = Condition { last_transition_time: Some(since), ..new };
     true
 }

@@ -1,7 +1,11 @@
-//! Kubernetes' objects, with the fields that have an effect here.
+//! Kubernetes' objects as structs, with the fields that have an effect here.
 //!
-//! In reading order: `object` (the macro that defines them), the types of values, the objects, `inert` (fields without
-//! effect), and `fields` (parses objects and finds wrong, unknown and ineffective fields).
+//! | modules | content |
+//! | --- | --- |
+//! | [`pod`], [`node`], [`workload`], [`event`] | the kinds |
+//! | [`meta`], [`resource`] | what all kinds share: metadata, conditions, and the stored form |
+//! | [`quantity`], [`percent`], [`time`], [`selector`] | the types of values |
+//! | [`object`](mod@object), [`inert`], [`fields`] | how a struct is defined and parsed |
 
 pub mod object;
 pub mod quantity;

@@ -1,9 +1,11 @@
-//! The macro `object!`, which defines Kubernetes' objects from a list of fields.
+//! The macro `object!`, which defines the struct of a Kubernetes object from a list of fields.
 //!
-//! Fields that a struct does not know are kept in `extra` and written back. Its [`ObjectShape`] tells which of them are
-//! *inert* (Kubernetes has them; the struct does not) and which are *unknown*. [`super::fields`] reports both.
-//! A released struct gets no new field, so the scheduler and the nodes read some inert ones from `extra`: `volumes` and
-//! `podAffinity`, for example.
+//! A struct has only the fields that the control plane uses, and a controller that rewrites an object must not lose the
+//! others. So each struct keeps them in its field `extra`, and writes them back. Its [`ObjectShape`] tells which of
+//! them are *inert* (Kubernetes has them) and which are *unknown*. [`super::fields`] reports both.
+//!
+//! A released struct cannot get a new field. So the scheduler and the nodes read some inert fields from `extra`, such
+//! as `volumes` and `podAffinity`.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -69,6 +71,7 @@ pub trait Field: Serialize + DeserializeOwned + Default {
     fn is_absent(&self) -> bool;
 }
 
+/// Implements [`Field`] for each type, by its [`Plain`] and a function that tells whether a value is absent.
 macro_rules! plain_field {
     ($($type:ty => $plain:ident, $absent:expr;)*) => {$(
         impl Field for $type {

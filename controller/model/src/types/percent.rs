@@ -22,24 +22,25 @@ impl Default for IntOrPercent {
 impl IntOrPercent {
     /// The percentage, if it is a valid one.
     pub fn percent(&self) -> Option<i32> {
-        match self {
-            Self::Int(_) => None,
-            Self::Text(text) => {
-                let digits =
-                    text.strip_suffix('%').filter(|digits| digits.bytes().all(|digit| digit.is_ascii_digit()))?;
-                digits.parse().ok()
-            }
+        let Self::Text(text) = self else { return None };
+        let digits = text.strip_suffix('%')?;
+
+        // `parse` alone would accept a sign.
+        if !digits.bytes().all(|byte| byte.is_ascii_digit()) {
+            return None;
         }
+        digits.parse().ok()
     }
 
     /// The number, or the share of `total`, rounded up if `up`; `None` if the text is not a percentage.
     pub fn of(&self, total: i32, up: bool) -> Option<i32> {
-        let Self::Int(number) = self else {
-            let parts = i64::from(self.percent()?) * i64::from(total);
-            let share = if up { (parts + 99).div_euclid(100) } else { parts.div_euclid(100) };
-            return Some(i32::try_from(share).unwrap_or(i32::MAX));
-        };
-        Some(*number)
+        if let Self::Int(number) = self {
+            return Some(*number);
+        }
+
+        let hundredths = i64::from(self.percent()?) * i64::from(total);
+        let share = if up { (hundredths + 99).div_euclid(100) } else { hundredths.div_euclid(100) };
+        Some(i32::try_from(share).unwrap_or(i32::MAX))
     }
 }
 

@@ -310,10 +310,10 @@ impl Pod {
         holds(&self.status.conditions, "Ready")
     }
 
-    /// Since when it is ready.
+    /// Since when the pod is ready; `None` if it is not.
     pub fn ready_since(&self) -> Option<Time> {
         let ready = self.status.conditions.iter().find(|condition| condition.r#type == "Ready")?;
-        ready.last_transition_time.filter(|_| ready.status == "True")
+        if ready.status == "True" { ready.last_transition_time } else { None }
     }
 
     /// Whether any of its containers is running, according to its status.
@@ -329,14 +329,15 @@ impl Pod {
 }
 
 impl Toleration {
-    /// Whether it tolerates a taint.
+    /// Whether it tolerates a taint. An empty effect or key matches every one.
     pub fn tolerates(&self, taint: &super::node::Taint) -> bool {
-        (self.effect.is_empty() || self.effect == taint.effect)
-            && (self.key.is_empty() || self.key == taint.key)
-            && match self.operator.as_str() {
-                "Exists" => true,
-                "" | "Equal" => self.value == taint.value && !self.key.is_empty(),
-                _ => false,
-            }
+        let matches_effect = self.effect.is_empty() || self.effect == taint.effect;
+        let matches_key = self.key.is_empty() || self.key == taint.key;
+        let matches_value = match self.operator.as_str() {
+            "Exists" => true,
+            "" | "Equal" => !self.key.is_empty() && self.value == taint.value,
+            _ => false,
+        };
+        matches_effect && matches_key && matches_value
     }
 }

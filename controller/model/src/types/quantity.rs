@@ -5,9 +5,20 @@ use serde::de::{self, Deserializer, Visitor};
 use serde::{Deserialize, Serialize, Serializer};
 use std::fmt;
 
-/// A quantity, with its original text.
+/// A quantity. It is compared by its value, and displayed as its original text.
 ///
-/// Compared by value, displayed as its text.
+/// # Examples
+///
+/// ```
+/// # use mechi_model as mechi_controller;
+/// use mechi_controller::types::quantity::Quantity;
+///
+/// let memory: Quantity = "1024Mi".parse()?;
+/// assert_eq!(memory, "1Gi".parse::<Quantity>()?);
+/// assert_eq!(memory.to_string(), "1024Mi");
+/// assert_eq!("0.5".parse::<Quantity>()?.milli(), 500);
+/// # anyhow::Ok(())
+/// ```
 #[derive(Clone, Debug, Default)]
 pub struct Quantity {
     text: String,
@@ -60,109 +71,140 @@ impl Quantity {
     /// The text that Kubernetes stores: no fraction, and the largest suffix of the same family, so `0.5` becomes `500m`
     /// and `1024Mi` becomes `1Gi`. A text with an exponent, or with a suffix below `m`, stays as it is.
     pub fn canonical(&self) -> String {
-        let suffix = self.text.trim_start_matches(|at: char| at.is_ascii_digit() || "+-.".contains(at));
-        if matches!(suffix, "n" | "u") || suffix.ends_with(|at: char| at.is_ascii_digit()) {
+        let suffix = self.text.trim_start_matches(|c: char| c.is_ascii_digit() || matches!(c, '+' | '-' | '.'));
+        let has_exponent = suffix.ends_with(|c: char| c.is_ascii_digit());
+        if has_exponent || matches!(suffix, "n" | "u") {
             return self.text.clone();
         }
-        let is_binary = suffix.ends_with('i') && self.milli % 1_000 == 0 && self.milli.abs() >= 1_024_000;
-        let (mut number, base, suffixes): (i128, i128, &[&str]) = match is_binary {
-            true => (self.milli / 1_000, 1_024, &["", "Ki", "Mi", "Gi", "Ti", "Pi", "Ei"]),
-            false if self.milli == 0 => return "0".to_owned(),
-            false => (self.milli, 1_000, &["m", "", "k", "M", "G", "T", "P", "E"]),
-        };
-        let mut power = 0;
-        while number % base == 0 && power + 1 < suffixes.len() {
-            (number, power) = (number / base, power + 1);
+        if self.milli == 0 {
+            return "0".to_owned();
         }
-        format!("{number}{}", suffixes[power])
+
+        // A binary suffix is kept only for a whole number of at least 1Ki.
+        let is_binary = suffix.ends_with('i') && self.milli % 1_000 == 0 && self.milli.abs() >= 1_024_000;
+        if is_binary {
+            with_largest_suffix(self.milli / 1_000, 1_024, &["", "Ki", "Mi", "Gi", "Ti", "Pi", "Ei"])
+        } else {
+            with_largest_suffix(self.milli, 1_000, &["m", "", "k", "M", "G", "T", "P", "E"])
+        }
     }
+}
+
+/// Writes a number with the largest suffix that leaves no fraction. Each suffix is `base` times the one before it.
+fn with_largest_suffix(mut number: i128, base: i128, suffixes: &[&str]) -> String {
+    let mut index = 0;
+    while number % base == 0 && index + 1 < suffixes.len() {
+        number /= base;
+        index += 1;
+    }
+    format!("{number}{}", suffixes[index])
 }
 
 impl std::str::FromStr for Quantity {
     type Err = Malformed;
 
     fn from_str(text: &str) -> Result<Self, Malformed> {
-        let digits_from = usize::from(text.starts_with(['+', '-']));
-        let is_number = |at: &char| at.is_ascii_digit() || *at == '.';
-        let number: String = text[digits_from..].chars().take_while(is_number).collect();
-        let suffix = &text[digits_from + number.len()..];
-        let (whole, fraction) = number.split_once('.').unwrap_or((&number, ""));
-        if whole.is_empty() && fraction.is_empty() || fraction.contains('.') || number.len() > QUANTITY_DIGITS_MAX {
+        let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text);
+        let number_end = unsigned.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(unsigned.len());
+        let (number, suffix) = unsigned.split_at(number_end);
+
+        let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
+        let digits = format!("{whole}{fraction}");
+        if digits.is_empty() || fraction.contains('.') || number.len() > QUANTITY_DIGITS_MAX {
             return Err(Malformed::Format);
         }
-        let (base, exponent) = scale(suffix).ok_or_else(|| {
-            let rest = suffix.trim_start_matches(|at| "eEinumkKMGTP".contains(at));
-            let rest = rest.strip_prefix(['+', '-']).unwrap_or(rest);
-            if rest.bytes().all(|at| at.is_ascii_digit()) { Malformed::Suffix } else { Malformed::Format }
-        })?;
-        // The value in thousandths: digits × base^exponent × 1000 / 10^(digits of the fraction).
-        let digits = format!("{whole}{fraction}");
-        let value = Exact::new(&digits).times(base, exponent + if base == 10 { 3 } else { 0 });
-        let value = if base == 10 { value } else { value.times(10, 3) };
-        let milli = value.times(10, -(fraction.len() as i32)).rounded_up().min(MILLI_MAX);
-        let milli = if text.starts_with('-') { -milli } else { milli };
+
+        // The value in thousandths is digits × the suffix's factor × 1000 / 10^(length of the fraction).
+        let scaled = match Scale::of(suffix).ok_or_else(|| suffix_error(suffix))? {
+            Scale::Decimal { power } => Ratio::new(&digits).times(10, power + 3),
+            Scale::Binary { power } => Ratio::new(&digits).times(2, power).times(10, 3),
+        };
+        let magnitude = scaled.times(10, -(fraction.len() as i32)).rounded_up().min(MILLI_MAX);
+
+        let milli = if text.starts_with('-') { -magnitude } else { magnitude };
         Ok(Self { text: text.to_owned(), milli })
     }
 }
 
-/// The factor of a suffix, as a base and its power.
-fn scale(suffix: &str) -> Option<(u32, i32)> {
-    let decimal = |power| Some((10, power));
-    let binary = |power| Some((2, power));
-    match suffix {
-        "n" => decimal(-9),
-        "u" => decimal(-6),
-        "m" => decimal(-3),
-        "" => decimal(0),
-        "k" => decimal(3),
-        "M" => decimal(6),
-        "G" => decimal(9),
-        "T" => decimal(12),
-        "P" => decimal(15),
-        "E" => decimal(18),
-        "Ki" => binary(10),
-        "Mi" => binary(20),
-        "Gi" => binary(30),
-        "Ti" => binary(40),
-        "Pi" => binary(50),
-        "Ei" => binary(60),
-        _ => {
-            let power = suffix.strip_prefix(['e', 'E'])?;
-            let power: i32 = power.parse().ok()?;
-            decimal(power.clamp(-100, 100))
+/// The error for an unknown suffix. Kubernetes' message depends on whether its regular expression matches the suffix.
+fn suffix_error(suffix: &str) -> Malformed {
+    let after_letters = suffix.trim_start_matches(|c| "eEinumkKMGTP".contains(c));
+    let after_sign = after_letters.strip_prefix(['+', '-']).unwrap_or(after_letters);
+    if after_sign.bytes().all(|byte| byte.is_ascii_digit()) { Malformed::Suffix } else { Malformed::Format }
+}
+
+/// The factor of a suffix: a power of ten or of two.
+enum Scale {
+    Decimal { power: i32 },
+    Binary { power: i32 },
+}
+
+impl Scale {
+    fn of(suffix: &str) -> Option<Self> {
+        let decimal = |power| Some(Self::Decimal { power });
+        let binary = |power| Some(Self::Binary { power });
+        match suffix {
+            "n" => decimal(-9),
+            "u" => decimal(-6),
+            "m" => decimal(-3),
+            "" => decimal(0),
+            "k" => decimal(3),
+            "M" => decimal(6),
+            "G" => decimal(9),
+            "T" => decimal(12),
+            "P" => decimal(15),
+            "E" => decimal(18),
+            "Ki" => binary(10),
+            "Mi" => binary(20),
+            "Gi" => binary(30),
+            "Ti" => binary(40),
+            "Pi" => binary(50),
+            "Ei" => binary(60),
+            _ => {
+                // The clamp bounds the loop of `Ratio::times`.
+                let power: i32 = suffix.strip_prefix(['e', 'E'])?.parse().ok()?;
+                decimal(power.clamp(-100, 100))
+            }
         }
     }
 }
 
-/// A non-negative fraction; saturates beyond the largest quantity.
-struct Exact {
-    value: u128,
-    divisor: u128,
+/// A non-negative rational number. Its parts saturate far beyond the largest quantity.
+struct Ratio {
+    numerator: u128,
+    denominator: u128,
 }
 
-impl Exact {
+impl Ratio {
+    /// The whole number with these decimal digits.
     fn new(digits: &str) -> Self {
-        let value =
-            digits.bytes().fold(0_u128, |sum, digit| sum.saturating_mul(10).saturating_add((digit - b'0').into()));
-        Self { value, divisor: 1 }
+        let mut numerator = 0_u128;
+        for digit in digits.bytes() {
+            numerator = numerator.saturating_mul(10).saturating_add((digit - b'0').into());
+        }
+        Self { numerator, denominator: 1 }
     }
 
-    fn times(mut self, base: u32, power: i32) -> Self {
+    /// Multiplies by `base` to the `power`. Each step cancels a factor if it can, so that the parts stay small.
+    fn times(mut self, base: u128, power: i32) -> Self {
+        let (growing, shrinking) = if power > 0 {
+            (&mut self.numerator, &mut self.denominator)
+        } else {
+            (&mut self.denominator, &mut self.numerator)
+        };
+
         for _ in 0..power.unsigned_abs() {
-            let (grown, other) =
-                if power > 0 { (&mut self.value, &mut self.divisor) } else { (&mut self.divisor, &mut self.value) };
-            let base = u128::from(base);
-            if other.is_multiple_of(base) && *other > 0 {
-                *other /= base;
+            if *shrinking > 0 && shrinking.is_multiple_of(base) {
+                *shrinking /= base;
             } else {
-                *grown = grown.saturating_mul(base);
+                *growing = growing.saturating_mul(base);
             }
         }
         self
     }
 
     fn rounded_up(&self) -> i128 {
-        i128::try_from(self.value.div_ceil(self.divisor)).unwrap_or(i128::MAX)
+        i128::try_from(self.numerator.div_ceil(self.denominator)).unwrap_or(i128::MAX)
     }
 }
 

@@ -32,12 +32,12 @@ pub trait Resource: Field + Send + Sync + 'static {
         ObjectKey::new(Self::KIND, &self.meta().namespace, &self.meta().name)
     }
 
-    /// The stored value: the object without its resource version.
+    /// The stored value: the object without its resource version, which is the revision of its key.
     fn to_stored(&self) -> Bytes {
-        let mut bare = self.clone_object();
-        bare.meta_mut().resource_version.clear();
-        bare.set_type(Self::KIND.api_version(), Self::KIND.name());
-        serde_json::to_vec(&bare).expect("objects have text as keys").into()
+        let mut object = self.clone_object();
+        object.meta_mut().resource_version.clear();
+        object.set_type(Self::KIND.api_version(), Self::KIND.name());
+        serde_json::to_vec(&object).expect("objects have text as keys").into()
     }
 
     /// A clone.
@@ -48,10 +48,12 @@ pub trait Resource: Field + Send + Sync + 'static {
 #[doc(hidden)]
 pub fn to_json<T: Resource>(object: &T) -> serde_json::Value {
     let mut json = serde_json::to_value(object).expect("objects have text as keys");
-    (json["apiVersion"], json["kind"]) = (T::KIND.api_version().into(), T::KIND.name().into());
+    json["apiVersion"] = T::KIND.api_version().into();
+    json["kind"] = T::KIND.name().into();
     json
 }
 
+/// Implements [`Resource`] for structs that have the name of their [`Kind`].
 macro_rules! resources {
     ($($type:ident),*) => {$(
         impl Resource for $type {
@@ -79,7 +81,29 @@ macro_rules! resources {
 
 resources!(Namespace, Node, Pod, ReplicaSet, Deployment);
 
-/// An object from the store, with the revisions of its key. Cheap to clone.
+/// An object from the store, with the revisions of its key. It dereferences to the object, and is cheap to clone.
+///
+/// # Examples
+///
+/// ```
+/// # use mechi_model as mechi_controller;
+/// use mechi_controller::api::{Api, change, read};
+/// use mechi_controller::kv::{Kv, Local, Outcome, Txn};
+/// use mechi_controller::types::{node::Node, resource::Resource, time::Time};
+///
+/// # tokio::runtime::Runtime::new()?.block_on(async {
+/// let store = Local::new(1);
+/// let node = read::<Node>(br#"{"metadata": {"name": "node-0"}}"#, true)?;
+/// let stored = Api::new(store.clone()).create(node, Time(1_800_000_000)).await?;
+///
+/// // A controller changes a copy, and guards its write with the revision that it has read.
+/// let mut annotated = stored.to_object();
+/// annotated.metadata.annotations.insert("rack".into(), "7".into());
+/// let txn = Txn::new().guard(change::seen(&stored)).put(stored.key().to_string(), annotated.to_stored());
+/// assert_eq!(store.txn(&txn).await?, Outcome::Committed(stored.modified + 1));
+/// # anyhow::Ok(()) })?;
+/// # anyhow::Ok(())
+/// ```
 #[derive(Debug)]
 pub struct Stored<T> {
     object: Arc<T>,
@@ -108,18 +132,26 @@ impl<T> Deref for Stored<T> {
 }
 
 impl<T: Resource> Stored<T> {
-    /// Parses a stored object, and sets its resource version.
+    /// Parses a stored object, and sets its resource version. The cluster's id is ignored: no uid depends on it.
     ///
-    /// - Shape: the cluster's id is not used: uids must not depend on it.
-    /// - Errors: what is wrong, with the field's path.
+    /// # Errors
+    ///
+    /// Returns what is wrong, with the field's path.
     pub fn read(_cluster_id: u64, from: &KeyValue) -> Result<Self, String> {
-        let mut object: T = fields::read(&from.value)?;
+        Self::parse(from)
+    }
+
+    /// [`Stored::read`] without the argument that its released signature keeps.
+    pub(crate) fn parse(item: &KeyValue) -> Result<Self, String> {
+        let mut object: T = fields::read(&item.value)?;
+
         let meta = object.meta_mut();
         if meta.uid.is_empty() {
-            meta.uid = identity::assumed(&from.key, from.created);
+            meta.uid = identity::assumed(&item.key, item.created);
         }
-        meta.resource_version = from.modified.to_string();
-        Ok(Self { object: Arc::new(object), created: from.created, modified: from.modified })
+        meta.resource_version = item.modified.to_string();
+
+        Ok(Self { object: Arc::new(object), created: item.created, modified: item.modified })
     }
 
     /// A clone of the object, for changes.

@@ -1,6 +1,7 @@
 //! Label selectors.
 
 use super::object::object;
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
 /// Labels by name.
@@ -8,6 +9,18 @@ pub type Labels = BTreeMap<String, String>;
 
 object! {
     /// Matches labels that meet all of `matchLabels` and `matchExpressions`.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use mechi_model as mechi_controller;
+    /// use mechi_controller::types::selector::{LabelSelector, Labels};
+    ///
+    /// let selector: LabelSelector = serde_json::from_str(r#"{"matchLabels": {"app": "web"}}"#)?;
+    /// assert!(selector.matches(&Labels::from([("app".into(), "web".into())])));
+    /// assert!(!selector.matches(&Labels::new()));
+    /// # anyhow::Ok(())
+    /// ```
     LabelSelector [] {
         /// Labels with their required values.
         match_labels: Labels = "matchLabels",
@@ -43,21 +56,22 @@ impl Requirement {
     /// Whether the labels meet the requirement.
     pub fn matches(&self, labels: &Labels) -> bool {
         let value = labels.get(&self.key);
-        let number = |text: &String| text.parse::<i64>().ok();
-        let compare = |holds: fn(i64, i64) -> bool| match (value.and_then(number), self.values.first().and_then(number))
-        {
-            (Some(value), Some(bound)) => holds(value, bound),
-            _ => false,
-        };
         match self.operator.as_str() {
             "In" => value.is_some_and(|value| self.values.contains(value)),
             "NotIn" => value.is_none_or(|value| !self.values.contains(value)),
             "Exists" => value.is_some(),
             "DoesNotExist" => value.is_none(),
-            "Gt" => compare(|value, bound| value > bound),
-            "Lt" => compare(|value, bound| value < bound),
+            "Gt" => self.compare_to_bound(value) == Some(Ordering::Greater),
+            "Lt" => self.compare_to_bound(value) == Some(Ordering::Less),
             _ => false,
         }
+    }
+
+    /// Compares a label's value with the requirement's first value; `None` unless both are integers.
+    fn compare_to_bound(&self, value: Option<&String>) -> Option<Ordering> {
+        let value: i64 = value?.parse().ok()?;
+        let bound: i64 = self.values.first()?.parse().ok()?;
+        Some(value.cmp(&bound))
     }
 }
 

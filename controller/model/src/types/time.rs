@@ -3,91 +3,154 @@
 use serde::de::{self, Deserializer};
 use serde::{Deserialize, Serialize, Serializer};
 use std::fmt;
+use std::ops::RangeInclusive;
 
 /// Seconds since 1970, UTC.
 ///
-/// For users and for timeouts; no safety property depends on it.
+/// Times are for users and for timeouts. No safety property depends on them.
+///
+/// # Examples
+///
+/// ```
+/// # use mechi_model as mechi_controller;
+/// use mechi_controller::types::time::Time;
+///
+/// let time: Time = "1970-01-01T02:00:30+02:00".parse()?;
+/// assert_eq!(time, Time(30));
+/// assert_eq!(time.to_string(), "1970-01-01T00:00:30Z");
+/// # anyhow::Ok(())
+/// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Time(pub i64);
-
-/// The years 0 to 9999.
-const SECONDS: std::ops::RangeInclusive<i64> = -62_167_219_200..=253_402_300_799;
-
-/// The days from 1970 to a date of the Gregorian calendar, after Hinnant's `days_from_civil`.
-fn days_of(year: i64, month: i64, day: i64) -> i64 {
-    let year = if month <= 2 { year - 1 } else { year };
-    let era = year.div_euclid(400);
-    let of_era = year.rem_euclid(400);
-    let of_year = (153 * ((month + 9) % 12) + 2) / 5 + day - 1;
-    era * 146_097 + of_era * 365 + of_era / 4 - of_era / 100 + of_year - 719_468
-}
-
-/// The inverse: year, month and day.
-pub(crate) fn date_of(days: i64) -> (i64, i64, i64) {
-    let days = days + 719_468;
-    let era = days.div_euclid(146_097);
-    let of_era = days.rem_euclid(146_097);
-    let year = (of_era - of_era / 1_460 + of_era / 36_524 - of_era / 146_096) / 365;
-    let of_year = of_era - (365 * year + year / 4 - year / 100);
-    let month = (5 * of_year + 2) / 153;
-    let day = of_year - (153 * month + 2) / 5 + 1;
-    let month = if month < 10 { month + 3 } else { month - 9 };
-    (year + era * 400 + i64::from(month <= 2), month, day)
-}
 
 /// An invalid timestamp.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("parsing time \"{0}\" as \"2006-01-02T15:04:05Z07:00\": cannot parse it")]
 pub struct Malformed(String);
 
+/// The times that RFC 3339 can write: the years 0 to 9999.
+const WRITABLE_SECONDS: RangeInclusive<i64> = -62_167_219_200..=253_402_300_799;
+
+pub(crate) const DAY_SECONDS: i64 = 86_400;
+
+/// The Gregorian calendar repeats after an era of 400 years.
+const ERA_DAYS: i64 = 146_097;
+
+/// The days from 1 March of the year 0 to 1970.
+const DAYS_BEFORE_1970: i64 = 719_468;
+
+/// A date of the Gregorian calendar. Months and days count from 1.
+///
+/// The conversions follow Hinnant's `days_from_civil` and `civil_from_days`. They let each year begin in March, so that
+/// a leap day is the last day of its year.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Date {
+    pub(crate) year: i64,
+    pub(crate) month: i64,
+    pub(crate) day: i64,
+}
+
+impl Date {
+    /// The date that lies so many days after 1 January 1970.
+    pub(crate) fn from_days(days: i64) -> Self {
+        let days = days + DAYS_BEFORE_1970;
+        let era = days.div_euclid(ERA_DAYS);
+        let day_of_era = days.rem_euclid(ERA_DAYS);
+        let year_of_era = (day_of_era - day_of_era / 1_460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
+        let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
+
+        let months_since_march = (5 * day_of_year + 2) / 153;
+        let day = day_of_year - (153 * months_since_march + 2) / 5 + 1;
+        let month = if months_since_march < 10 { months_since_march + 3 } else { months_since_march - 9 };
+        let year = era * 400 + year_of_era + i64::from(month <= 2);
+        Self { year, month, day }
+    }
+
+    /// The days since 1 January 1970.
+    fn to_days(self) -> i64 {
+        let year = if self.month <= 2 { self.year - 1 } else { self.year };
+        let era = year.div_euclid(400);
+        let year_of_era = year.rem_euclid(400);
+
+        let months_since_march = (self.month + 9) % 12;
+        let day_of_year = (153 * months_since_march + 2) / 5 + self.day - 1;
+        let day_of_era = 365 * year_of_era + year_of_era / 4 - year_of_era / 100 + day_of_year;
+        era * ERA_DAYS + day_of_era - DAYS_BEFORE_1970
+    }
+}
+
 impl std::str::FromStr for Time {
     type Err = Malformed;
 
     fn from_str(text: &str) -> Result<Self, Malformed> {
-        parse(text).filter(|seconds| SECONDS.contains(seconds)).map(Self).ok_or_else(|| Malformed(text.to_owned()))
+        match parse_timestamp(text) {
+            Some(seconds) if WRITABLE_SECONDS.contains(&seconds) => Ok(Self(seconds)),
+            _ => Err(Malformed(text.to_owned())),
+        }
     }
 }
 
-fn parse(text: &str) -> Option<i64> {
-    let (date, clock) = text.split_once('T')?;
-    let number = |text: &str, digits: usize, range: std::ops::RangeInclusive<i64>| -> Option<i64> {
-        let fits = text.len() == digits && text.bytes().all(|digit| digit.is_ascii_digit());
-        text.parse().ok().filter(|value| fits && range.contains(value))
-    };
-    let mut date = date.splitn(3, '-');
-    let year = number(date.next()?, 4, 0..=9_999)?;
-    let month = number(date.next()?, 2, 1..=12)?;
-    let day = number(date.next()?, 2, 1..=31)?;
-    if date_of(days_of(year, month, day)) != (year, month, day) {
+/// Parses `2000-02-29T14:34:56.789+02:00` into seconds since 1970.
+fn parse_timestamp(text: &str) -> Option<i64> {
+    let (date, rest) = text.split_once('T')?;
+    let (clock, zone) = rest.split_at(rest.find(['Z', '+', '-'])?);
+    Some(parse_date(date)?.to_days() * DAY_SECONDS + parse_clock(clock)? - parse_zone(zone)?)
+}
+
+/// Parses `2000-02-29`.
+fn parse_date(text: &str) -> Option<Date> {
+    let mut parts = text.splitn(3, '-');
+    let year = parse_number(parts.next()?, 4, 0..=9_999)?;
+    let month = parse_number(parts.next()?, 2, 1..=12)?;
+    let day = parse_number(parts.next()?, 2, 1..=31)?;
+    let date = Date { year, month, day };
+
+    // A day that its month lacks comes back as a day of the next month.
+    let exists = Date::from_days(date.to_days()) == date;
+    exists.then_some(date)
+}
+
+/// Parses `14:34:56.789` into seconds since midnight. The fraction is checked, and dropped.
+fn parse_clock(text: &str) -> Option<i64> {
+    let (whole, fraction) = text.split_once('.').unwrap_or((text, "0"));
+    if !(1..=9).contains(&fraction.len()) || !fraction.bytes().all(|byte| byte.is_ascii_digit()) {
         return None;
     }
-    let at = clock.find(['Z', '+', '-'])?;
-    let (clock, zone) = clock.split_at(at);
-    let (clock, fraction) = clock.split_once('.').unwrap_or((clock, "0"));
-    if fraction.is_empty() || fraction.len() > 9 || !fraction.bytes().all(|digit| digit.is_ascii_digit()) {
+
+    let mut parts = whole.splitn(3, ':');
+    let hour = parse_number(parts.next()?, 2, 0..=23)?;
+    let minute = parse_number(parts.next()?, 2, 0..=59)?;
+    let second = parse_number(parts.next()?, 2, 0..=59)?;
+    Some(hour * 3_600 + minute * 60 + second)
+}
+
+/// Parses `Z` or `+02:00` into the seconds by which the zone is ahead of UTC.
+fn parse_zone(text: &str) -> Option<i64> {
+    if text == "Z" {
+        return Some(0);
+    }
+    let (hours, minutes) = text[1..].split_once(':')?;
+    let seconds = parse_number(hours, 2, 0..=23)? * 3_600 + parse_number(minutes, 2, 0..=59)? * 60;
+    Some(if text.starts_with('+') { seconds } else { -seconds })
+}
+
+/// Parses a number of exactly so many digits.
+fn parse_number(text: &str, digit_count: usize, range: RangeInclusive<i64>) -> Option<i64> {
+    if text.len() != digit_count || !text.bytes().all(|byte| byte.is_ascii_digit()) {
         return None;
     }
-    let mut clock = clock.splitn(3, ':');
-    let hour = number(clock.next()?, 2, 0..=23)?;
-    let minute = number(clock.next()?, 2, 0..=59)?;
-    let second = number(clock.next()?, 2, 0..=59)?;
-    let offset = match zone {
-        "Z" => 0,
-        _ => {
-            let (hours, minutes) = zone[1..].split_once(':')?;
-            let offset = number(hours, 2, 0..=23)? * 3_600 + number(minutes, 2, 0..=59)? * 60;
-            if zone.starts_with('+') { offset } else { -offset }
-        }
-    };
-    Some(days_of(year, month, day) * 86_400 + hour * 3_600 + minute * 60 + second - offset)
+    text.parse().ok().filter(|number| range.contains(number))
 }
 
 impl fmt::Display for Time {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let seconds = self.0.clamp(*SECONDS.start(), *SECONDS.end());
-        let (year, month, day) = date_of(seconds.div_euclid(86_400));
-        let of_day = seconds.rem_euclid(86_400);
-        let (hour, minute, second) = (of_day / 3_600, of_day / 60 % 60, of_day % 60);
+        let seconds = self.0.clamp(*WRITABLE_SECONDS.start(), *WRITABLE_SECONDS.end());
+        let Date { year, month, day } = Date::from_days(seconds.div_euclid(DAY_SECONDS));
+
+        let second_of_day = seconds.rem_euclid(DAY_SECONDS);
+        let hour = second_of_day / 3_600;
+        let minute = second_of_day / 60 % 60;
+        let second = second_of_day % 60;
         write!(f, "{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}Z")
     }
 }
@@ -133,8 +196,7 @@ mod tests {
     #[test]
     fn every_date_survives_conversion() {
         for days in -800_000..800_000 {
-            let (year, month, day) = date_of(days);
-            assert_eq!(days_of(year, month, day), days);
+            assert_eq!(Date::from_days(days).to_days(), days);
         }
     }
 }

@@ -19,27 +19,34 @@ pub const GO_ZERO: &str = "x-go-zero";
 /// The types that JSON has as one value.
 const SCALARS: [&str; 6] = ["Time", "MicroTime", "Quantity", "IntOrString", "FieldsV1", "RawExtension"];
 
+/// A cell for each type's schema, which is filled on first use. Most programs need few of them.
 static SCHEMAS: LazyLock<HashMap<&str, OnceLock<Value>>> =
     LazyLock::new(|| Message::names().chain(SCALARS).map(|name| (name, OnceLock::new())).collect());
 
 /// The schema of a message that the code or the table of resources names.
+///
+/// # Panics
+///
+/// Panics if there is no such message.
 pub fn schema(name: &str) -> Schema<'static> {
     Schema::new(message(name).expect("the table has the messages of all built-in kinds"))
 }
 
 /// The schema of a message, such as `apps/v1.Deployment`.
 pub fn message(name: &str) -> Option<&'static Value> {
-    Some(SCHEMAS.get(name)?.get_or_init(|| {
-        let mut schema = match name {
-            "Time" | "MicroTime" => json!({"type": "string", "format": "date-time"}),
-            "Quantity" => json!({"oneOf": [{"type": "string"}, {"type": "number"}]}),
-            "IntOrString" => json!({"oneOf": [{"type": "integer"}, {"type": "string"}], "format": "int-or-string"}),
-            "FieldsV1" | "RawExtension" => json!({"type": "object", PRESERVE: true}),
-            _ => of_message(Message::named(name).expect("the other names are those of messages")),
-        };
-        schema.set(GO_TYPE, name.rsplit('.').next());
-        schema
-    }))
+    Some(SCHEMAS.get(name)?.get_or_init(|| of_type(name)))
+}
+
+fn of_type(name: &str) -> Value {
+    let mut schema = match name {
+        "Time" | "MicroTime" => json!({"type": "string", "format": "date-time"}),
+        "Quantity" => json!({"oneOf": [{"type": "string"}, {"type": "number"}]}),
+        "IntOrString" => json!({"oneOf": [{"type": "integer"}, {"type": "string"}], "format": "int-or-string"}),
+        "FieldsV1" | "RawExtension" => json!({"type": "object", PRESERVE: true}),
+        _ => of_message(Message::named(name).expect("the other names are those of messages")),
+    };
+    schema.set(GO_TYPE, name.rsplit('.').next());
+    schema
 }
 
 fn of_message(message: Message) -> Value {
@@ -56,10 +63,14 @@ fn of_message(message: Message) -> Value {
 
 fn add_fields(message: Message, schema: &mut Value) {
     for field in message.fields() {
-        if let ("", Some(inner)) = (field.name, Message::named(field.kind)) {
-            add_fields(inner, schema);
+        // A field without a name is an embedded struct of Go, whose fields JSON shows inline.
+        if field.name.is_empty()
+            && let Some(embedded) = Message::named(field.kind)
+        {
+            add_fields(embedded, schema);
             continue;
         }
+
         schema["properties"][field.name] = of_field(&field);
         if field.attribute("required").is_some() {
             schema.push("required", field.name);
@@ -68,8 +79,33 @@ fn add_fields(message: Message, schema: &mut Value) {
 }
 
 fn of_field(field: &Field) -> Value {
-    let list = |name| field.attribute(name).map(|values| values.split(',').collect::<Vec<_>>());
-    let mut one = match field.kind {
+    let element = of_element(field);
+    let go_zero = match field.form {
+        Form::Optional => None,
+        Form::List | Form::Map => Some("omitted"),
+        // Go never omits a struct.
+        Form::UnlessZero if element.has("$ref") => Some("written"),
+        Form::UnlessZero => Some("omitted"),
+        Form::Always => Some("written"),
+    };
+    let mut schema = match field.form {
+        Form::List => json!({"type": "array", "items": element}),
+        Form::Map => json!({"type": "object", "additionalProperties": element}),
+        Form::Optional | Form::UnlessZero | Form::Always => element,
+    };
+
+    schema.set(GO_ZERO, go_zero);
+    for name in ["list-type", "map-type", "patch-strategy", "patch-merge-key"] {
+        schema.set(&format!("x-kubernetes-{name}"), field.attribute(name));
+    }
+    schema.set("x-kubernetes-list-map-keys", list_attribute(field, "list-map-keys"));
+    schema.set("default", field.attribute("default").and_then(|text| serde_json::from_str::<Value>(text).ok()));
+    schema
+}
+
+/// The schema of a field's value, or of each value if the field is a list or a map.
+fn of_element(field: &Field) -> Value {
+    let mut schema = match field.kind {
         "string" => json!({"type": "string"}),
         "bytes" => json!({"type": "string", "format": "byte"}),
         "bool" => json!({"type": "boolean"}),
@@ -79,20 +115,10 @@ fn of_field(field: &Field) -> Value {
         name if SCHEMAS.contains_key(name) => json!({"$ref": name}),
         _ => json!({PRESERVE: true}),
     };
-    one.set("enum", list("enum"));
-    let (mut schema, zero) = match field.form {
-        Form::List => (json!({"type": "array", "items": one}), Some("omitted")),
-        Form::Map => (json!({"type": "object", "additionalProperties": one}), Some("omitted")),
-        Form::Optional => (one, None),
-        // Go never omits a struct.
-        Form::UnlessZero if !one.has("$ref") => (one, Some("omitted")),
-        Form::UnlessZero | Form::Always => (one, Some("written")),
-    };
-    schema.set(GO_ZERO, zero);
-    for name in ["list-type", "map-type", "patch-strategy", "patch-merge-key"] {
-        schema.set(&format!("x-kubernetes-{name}"), field.attribute(name));
-    }
-    schema.set("x-kubernetes-list-map-keys", list("list-map-keys"));
-    schema.set("default", field.attribute("default").and_then(|text| serde_json::from_str::<Value>(text).ok()));
+    schema.set("enum", list_attribute(field, "enum"));
     schema
+}
+
+fn list_attribute(field: &Field, name: &str) -> Option<Vec<&'static str>> {
+    Some(field.attribute(name)?.split(',').collect())
 }

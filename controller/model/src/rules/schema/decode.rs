@@ -1,5 +1,9 @@
-//! What Kubernetes' decoder and encoder do to an object: wrong types are refused, unknown fields are dropped, defaults
-//! are set, and Go writes some empty fields and omits others.
+//! What Kubernetes' decoder and encoder do to an object.
+//!
+//! kube-apiserver reads a built-in object into Go structs, and writes it from them. Clients depend on the effects of
+//! that round trip, so two walks along the object's schema imitate it. [`prune`] is the decoder: it refuses wrong types
+//! and drops unknown fields. [`complete`] sets the defaults and is the encoder, which writes some empty fields and
+//! omits others.
 
 use super::builtin::{self, GO_TYPE, GO_ZERO};
 use super::{PRESERVE, Path, Schema};
@@ -10,129 +14,170 @@ use crate::types::time::Time;
 use base64::Engine;
 use base64::engine::general_purpose::{GeneralPurpose, PAD};
 use base64::prelude::BASE64_STANDARD;
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
 /// Go ignores the unused bits before the padding.
 const GO_BASE64: GeneralPurpose =
     GeneralPurpose::new(&base64::alphabet::STANDARD, PAD.with_decode_allow_trailing_bits(true));
 
-/// Removes unknown fields and nulls, and returns the paths of the first unknown ones.
+/// Removes unknown fields and nulls, and returns the paths of the first unknown fields.
 ///
-/// - Errors: a field of a built-in type has the wrong type. The message never has a Secret's data.
+/// # Errors
+///
+/// Fails if a field of a built-in type has the wrong type. The message never has a Secret's data.
 pub fn prune(schema: Schema<'_>, object: &mut Value) -> Result<Vec<String>, String> {
     let mut unknown = Vec::new();
-    prune_at(schema, object, &Path::Root(""), "", &mut unknown)?;
+    prune_value(schema, object, &Path::Root(""), "", &mut unknown)?;
     Ok(unknown)
 }
 
 /// Prunes a custom resource by the schema of one of its versions, which need not declare its kind and metadata.
 pub fn prune_custom(schema: Schema<'_>, object: &mut Value) -> Result<(), String> {
     let Some(fields) = object.as_object_mut() else { return Ok(()) };
-    let kept = ["apiVersion", "kind", "metadata"].map(|name| fields.remove_entry(name));
+    let set_aside = ["apiVersion", "kind", "metadata"].map(|name| fields.remove_entry(name));
+
     let pruned = prune(schema, object);
-    kept.into_iter().flatten().for_each(|(name, value)| object[name] = value);
+    for (name, value) in set_aside.into_iter().flatten() {
+        object[name] = value;
+    }
     pruned.map(drop)
 }
 
-/// `within` is the innermost Go struct. Outside of any, the types are a matter of validation.
-fn prune_at(
+/// Prunes one value. `outer_struct` is the innermost Go struct around it, and is empty in a custom resource's own
+/// fields.
+fn prune_value(
     schema: Schema<'_>,
     value: &mut Value,
     path: &Path<'_>,
-    within: &str,
+    outer_struct: &str,
     unknown: &mut Vec<String>,
 ) -> Result<(), String> {
-    let go_type = schema.text(GO_TYPE);
-    if !within.is_empty() || !go_type.is_empty() {
-        check_type(schema, value, path, within)?;
+    let go_struct = match schema.text(GO_TYPE) {
+        "" => outer_struct,
+        own_type => own_type,
+    };
+
+    // No Go type decodes the own fields of a custom resource. Their types are left to validation.
+    if !go_struct.is_empty() {
+        check_type(schema, value, path, outer_struct)?;
+        canonicalize(schema, value, path)?;
     }
-    let within = if go_type.is_empty() { within } else { go_type };
+
     match value {
         Value::Array(items) => {
-            for (n, item) in items.iter_mut().enumerate() {
-                prune_at(schema.item(), item, &Path::Item(path, n), within, unknown)?;
+            for (index, item) in items.iter_mut().enumerate() {
+                prune_value(schema.item(), item, &Path::Item(path, index), go_struct, unknown)?;
             }
         }
-        Value::Object(fields) => {
-            for (name, mut value) in std::mem::take(fields) {
-                let Some(mut field) = schema.field(&name) else {
-                    if unknown.len() < FIELD_ERRORS_MAX {
-                        unknown.push(path.join(&name));
-                    }
-                    continue;
-                };
-                // The table has no type for these two, since each may also be something other than a schema.
-                if go_type == "JSONSchemaProps"
-                    && matches!(&*name, "items" | "additionalProperties")
-                    && value.is_object()
-                {
-                    field = builtin::schema("apiextensions.k8s.io/v1.JSONSchemaProps");
-                }
-                if !value.is_null() {
-                    prune_at(field, &mut value, &Path::Field(path, &name), within, unknown)?;
-                } else if !keeps_null(schema, field, within) {
-                    continue;
-                }
-                fields.insert(name, value);
-            }
-        }
+        Value::Object(fields) => prune_fields(schema, fields, path, go_struct, unknown)?,
         _ => {}
     }
     Ok(())
 }
 
-/// In a map whose values have a default, a null stays until that replaces it.
-fn keeps_null(parent: Schema<'_>, field: Schema<'_>, within: &str) -> bool {
-    let is_raw = field.is_any() || !within.is_empty() && field.get(PRESERVE) == true;
-    is_raw || field.get("nullable") == true || !parent.get("additionalProperties")["default"].is_null()
-}
-
-/// The default that replaces a null among the items of a list or the values of a map.
-pub(super) fn default_of_null(item: Schema<'_>) -> Option<&Value> {
-    Some(item.get("default")).filter(|default| !default.is_null() && item.get("nullable") != true)
-}
-
-/// Checks a value's type as Go does, and gives times, quantities and bytes their canonical text.
-fn check_type(schema: Schema<'_>, value: &mut Value, path: &Path<'_>, within: &str) -> Result<(), String> {
-    let is_int32 = value.as_i64().is_some_and(|number| i32::try_from(number).is_ok());
-    let (fits, expected) = match (schema.text(GO_TYPE), schema.text("type"), schema.text("format")) {
-        ("Quantity", ..) if value.is_string() || value.is_number() => {
-            *value = shown(value).trim().parse::<Quantity>().map_err(|error| error.to_string())?.canonical().into();
-            return Ok(());
-        }
-        (name @ ("Time" | "MicroTime"), ..) if value.is_string() => {
-            let time = shown(value).parse::<Time>().map_err(|error| error.to_string())?;
-            let (text, fraction) = (shown(value), fraction_of(value.as_str().unwrap_or_default()).len());
-            if name == "MicroTime" && fraction != 6 {
-                return Err(format!("parsing time {text:?} as \"2006-01-02T15:04:05.000000Z07:00\": cannot parse it"));
+/// Prunes the fields of an object, or the entries of a map.
+fn prune_fields(
+    schema: Schema<'_>,
+    fields: &mut Map<String, Value>,
+    path: &Path<'_>,
+    go_struct: &str,
+    unknown: &mut Vec<String>,
+) -> Result<(), String> {
+    for (name, mut value) in std::mem::take(fields) {
+        let Some(field) = field_schema(schema, &name, &value) else {
+            if unknown.len() < FIELD_ERRORS_MAX {
+                unknown.push(path.join(&name));
             }
-            *value = if name == "Time" { time.to_string() } else { micro_time(time, &text) }.into();
-            return Ok(());
+            continue;
+        };
+
+        if !value.is_null() {
+            prune_value(field, &mut value, &Path::Field(path, &name), go_struct, unknown)?;
+            fields.insert(name, value);
+        } else if keeps_null(schema, field, go_struct) {
+            fields.insert(name, value);
         }
-        (_, _, "byte") if value.is_string() => {
-            let decoded = GO_BASE64.decode(shown(value).replace(['\r', '\n'], ""));
-            *value = BASE64_STANDARD.encode(decoded.map_err(|_| format!("illegal base64 data in {path}"))?).into();
-            return Ok(());
-        }
-        ("Quantity", ..) => (false, "resource.Quantity".to_owned()),
-        ("IntOrString", ..) => (value.is_string() || is_int32, "int32".to_owned()),
+    }
+    Ok(())
+}
+
+/// The schema of a field with this value; `None` if the field is unknown.
+fn field_schema<'a>(parent: Schema<'a>, name: &str, value: &Value) -> Option<Schema<'a>> {
+    // In a CRD these two keywords hold a schema or something else, so the table of messages has no type for them.
+    let may_hold_schema = matches!(name, "items" | "additionalProperties") && parent.text(GO_TYPE) == "JSONSchemaProps";
+    if may_hold_schema && value.is_object() {
+        return Some(builtin::schema("apiextensions.k8s.io/v1.JSONSchemaProps"));
+    }
+    parent.field(name)
+}
+
+/// Whether a field with the value null survives pruning.
+fn keeps_null(parent: Schema<'_>, field: Schema<'_>, go_struct: &str) -> bool {
+    let is_raw_json = field.is_any() || (!go_struct.is_empty() && field.get(PRESERVE) == true);
+    // In a map whose values have a default, the null stays until `complete` replaces it.
+    let awaits_default = !parent.get("additionalProperties")["default"].is_null();
+    is_raw_json || awaits_default || field.get("nullable") == true
+}
+
+/// Checks a value's type as Go does, and fails with Go's message.
+fn check_type(schema: Schema<'_>, value: &Value, path: &Path<'_>, outer_struct: &str) -> Result<(), String> {
+    let is_int32 = value.as_i64().is_some_and(|number| i32::try_from(number).is_ok());
+    let (has_type, expected) = match (schema.text(GO_TYPE), schema.text("type"), schema.text("format")) {
+        ("Quantity", _, _) => (value.is_string() || value.is_number(), "resource.Quantity".to_owned()),
+        ("IntOrString", _, _) => (value.is_string() || is_int32, "int32".to_owned()),
+        (_, _, "byte") if value.is_string() => return Ok(()),
         (_, "string", _) => (value.is_string(), "string".to_owned()),
         (_, "boolean", _) => (value.is_boolean(), "bool".to_owned()),
-        (_, "integer", format) => (if format == "int32" { is_int32 } else { value.is_i64() }, format.to_owned()),
+        (_, "integer", "int32") => (is_int32, "int32".to_owned()),
+        (_, "integer", format) => (value.is_i64(), format.to_owned()),
         (_, "number", _) => (value.is_number(), "float64".to_owned()),
         (_, "array", _) => (value.is_array(), "[]".to_owned()),
         ("", "object", _) => (value.is_object(), "map[string]".to_owned()),
-        (name, "object", _) => (value.is_object(), format!("v1.{name}")),
+        (go_type, "object", _) => (value.is_object(), format!("v1.{go_type}")),
         _ => return Ok(()),
     };
+    if has_type {
+        return Ok(());
+    }
+
     let found = match value {
-        _ if fits => return Ok(()),
         Value::Bool(_) => "bool",
         Value::Number(_) => "number",
         other => super::type_of(other),
     };
-    let target = if within.is_empty() { "value".to_owned() } else { format!("struct field {within}.{path}") };
+    let target = match outer_struct {
+        "" => "value".to_owned(),
+        name => format!("struct field {name}.{path}"),
+    };
     Err(format!("json: cannot unmarshal {found} into Go {target} of type {expected}"))
+}
+
+/// Rewrites a quantity, a time or bytes as Go writes them. The value has passed [`check_type`].
+fn canonicalize(schema: Schema<'_>, value: &mut Value, path: &Path<'_>) -> Result<(), String> {
+    let canonical = match (schema.text(GO_TYPE), schema.text("format")) {
+        ("Quantity", _) => shown(value).trim().parse::<Quantity>().map_err(|error| error.to_string())?.canonical(),
+        ("Time", _) => parse_time(&shown(value))?.to_string(),
+        ("MicroTime", _) => {
+            let text = shown(value);
+            let time = parse_time(&text)?;
+            if fraction_of(&text).len() != 6 {
+                return Err(format!("parsing time {text:?} as \"2006-01-02T15:04:05.000000Z07:00\": cannot parse it"));
+            }
+            micro_time(time, &text)
+        }
+        (_, "byte") if value.is_string() => {
+            let unwrapped = shown(value).replace(['\r', '\n'], "");
+            let bytes = GO_BASE64.decode(unwrapped).map_err(|_| format!("illegal base64 data in {path}"))?;
+            BASE64_STANDARD.encode(bytes)
+        }
+        _ => return Ok(()),
+    };
+    *value = canonical.into();
+    Ok(())
+}
+
+fn parse_time(text: &str) -> Result<Time, String> {
+    text.parse::<Time>().map_err(|error| error.to_string())
 }
 
 /// The digits behind the seconds of a time.
@@ -140,7 +185,7 @@ fn fraction_of(time: &str) -> &str {
     time.split_once('.').and_then(|(_, rest)| rest.split(['Z', '+', '-']).next()).unwrap_or_default()
 }
 
-/// The only form that Go's clients read: with six digits of the fraction in `text`.
+/// Writes a time with six digits of the fraction in `text`. Go's clients read a `MicroTime` in no other form.
 fn micro_time(time: Time, text: &str) -> String {
     time.to_string().replace('Z', &format!(".{:0<6.6}Z", fraction_of(text)))
 }
@@ -148,45 +193,83 @@ fn micro_time(time: Time, text: &str) -> String {
 /// Sets the schema's defaults, writes the fields that Go always writes, and removes the empty ones that it omits.
 pub fn complete(schema: Schema<'_>, value: &mut Value) {
     match value {
-        Value::Array(items) => {
-            let schema = schema.item();
-            for item in items {
-                if let Some(default) = item.is_null().then(|| default_of_null(schema)).flatten() {
-                    *item = default.clone();
-                }
-                complete(schema, item);
-            }
-        }
-        Value::Object(fields) => {
-            for (name, field) in schema.get("properties").as_object().into_iter().flatten() {
-                let default = field.get("default");
-                let is_unset = |value: &Value| is_zero(value) && field[GO_ZERO] == "omitted";
-                if (default.is_some() || field[GO_ZERO] == "written") && fields.get(name).is_none_or(is_unset) {
-                    fields.insert(name.clone(), default.cloned().unwrap_or_else(|| zero(Schema::new(field))));
-                }
-            }
-            for (name, value) in fields.iter_mut().filter(|(_, value)| value.is_null()) {
-                *value = default_of_null(schema.field_or_any(name)).cloned().unwrap_or_default();
-            }
-            // Version 0.2.0 stored any form.
-            for (name, value) in fields.iter_mut().filter(|(name, _)| name.ends_with("Time")) {
-                let text = value.as_str().filter(|_| schema.field_or_any(name).text(GO_TYPE) == "MicroTime");
-                if let Some(fixed) = text.and_then(|text| Some(micro_time(text.parse().ok()?, text))) {
-                    *value = fixed.into();
-                }
-            }
-            fields.retain(|name, value| !(is_zero(value) && schema.field_or_any(name).text(GO_ZERO) == "omitted"));
-            // The managers' sets of fields are large, and have nothing to complete.
-            let has_parts =
-                |(name, value): &(&String, &mut Value)| *name != "fieldsV1" && (value.is_object() || value.is_array());
-            for (name, value) in fields.iter_mut().filter(has_parts) {
-                complete(schema.field_or_any(name), value);
-            }
-        }
+        Value::Array(items) => complete_items(schema.item(), items),
+        Value::Object(fields) => complete_fields(schema, fields),
         _ => {}
     }
 }
 
+fn complete_items(item_schema: Schema<'_>, items: &mut [Value]) {
+    for item in items {
+        if item.is_null()
+            && let Some(default) = default_of_null(item_schema)
+        {
+            *item = default.clone();
+        }
+        complete(item_schema, item);
+    }
+}
+
+fn complete_fields(schema: Schema<'_>, fields: &mut Map<String, Value>) {
+    add_unset_fields(schema, fields);
+
+    for (name, value) in fields.iter_mut() {
+        if value.is_null()
+            && let Some(default) = default_of_null(schema.field_or_any(name))
+        {
+            *value = default.clone();
+        }
+        // The name spares most fields the lookup of their schema.
+        if name.ends_with("Time") && schema.field_or_any(name).text(GO_TYPE) == "MicroTime" {
+            repair_micro_time(value);
+        }
+    }
+
+    fields.retain(|name, value| {
+        let is_omitted = is_zero(value) && schema.field_or_any(name).text(GO_ZERO) == "omitted";
+        !is_omitted
+    });
+
+    for (name, value) in fields {
+        // The managers' sets of fields are large, and have nothing to complete.
+        if (value.is_object() || value.is_array()) && name != "fieldsV1" {
+            complete(schema.field_or_any(name), value);
+        }
+    }
+}
+
+/// Gives each unset field its default, or its zero value if Go always writes it.
+fn add_unset_fields(schema: Schema<'_>, fields: &mut Map<String, Value>) {
+    for (name, field) in schema.properties() {
+        let default = field.get("default");
+        if default.is_none() && field[GO_ZERO] != "written" {
+            continue;
+        }
+
+        // Go cannot tell a zero that it would omit from a missing value.
+        let is_unset = fields.get(name).is_none_or(|value| is_zero(value) && field[GO_ZERO] == "omitted");
+        if is_unset {
+            fields.insert(name.clone(), default.cloned().unwrap_or_else(|| zero(Schema::new(field))));
+        }
+    }
+}
+
+/// Gives a `MicroTime` its six digits. Version 0.2.0 stored it with any number of them.
+fn repair_micro_time(value: &mut Value) {
+    if let Some(text) = value.as_str()
+        && let Ok(time) = text.parse()
+    {
+        *value = micro_time(time, text).into();
+    }
+}
+
+/// The default that replaces a null among the items of a list or the values of a map.
+pub(super) fn default_of_null(item: Schema<'_>) -> Option<&Value> {
+    let default = item.get("default");
+    if default.is_null() || item.get("nullable") == true { None } else { Some(default) }
+}
+
+/// Whether Go's `omitempty` omits a value.
 fn is_zero(value: &Value) -> bool {
     match value {
         Value::Null => true,
@@ -198,6 +281,7 @@ fn is_zero(value: &Value) -> bool {
     }
 }
 
+/// The zero value of a schema's Go type, as JSON.
 pub(super) fn zero(schema: Schema<'_>) -> Value {
     match (schema.text(GO_TYPE), schema.text("type")) {
         ("Time" | "MicroTime" | "RawExtension", _) => Value::Null,

@@ -1,16 +1,24 @@
-//! Bounds what defaults add to an object, before anything is allocated: a default is copied into every item of a list,
-//! and may have items with defaults itself.
+//! Bounds what defaults add to an object, before anything is allocated.
+//!
+//! A default is copied into every item of a list, and may have items with defaults itself. So a small CRD and a small
+//! object can together fill the memory. This module takes the same walk as [`super::decode::complete`], and only
+//! counts.
 
 use super::builtin::GO_ZERO;
 use super::decode::{default_of_null, zero};
 use super::{Schema, size};
 use crate::json::Json;
 use crate::limits::{DEFAULTS_BYTES_MAX, DEFAULTS_STEPS_MAX};
-use serde_json::Value;
+use serde_json::{Map, Value};
+
+/// The quotes and the colon around a field's name.
+const NAME_SYNTAX_BYTES: usize = 3;
 
 /// Returns about how many bytes [`super::decode::complete`] would add.
 ///
-/// - Errors: it would add too many, or take too long.
+/// # Errors
+///
+/// Fails if it would add too many bytes, or take too long.
 pub fn check(schema: Schema<'_>, object: &Value) -> Result<usize, String> {
     let mut growth = Growth::default();
     growth.visit(schema, object).map_err(|why| format!("the defaults of {:?} {why}", object.name()))?;
@@ -20,45 +28,65 @@ pub fn check(schema: Schema<'_>, object: &Value) -> Result<usize, String> {
 #[derive(Default)]
 struct Growth {
     bytes: usize,
+    /// The fields of schemas that were tried for a default.
     steps: usize,
 }
 
 impl Growth {
     fn visit(&mut self, schema: Schema<'_>, value: &Value) -> Result<(), String> {
         match value {
-            Value::Array(items) => {
-                let schema = schema.item();
-                items.iter().try_for_each(|item| match item.is_null().then(|| default_of_null(schema)).flatten() {
-                    Some(default) => self.add(0, schema, default),
-                    None => self.visit(schema, item),
-                })
-            }
-            Value::Object(fields) => {
-                for (name, field) in schema.get("properties").as_object().into_iter().flatten() {
-                    self.steps += 1;
-                    if self.steps > DEFAULTS_STEPS_MAX {
-                        return Err(format!("need a look at more than {DEFAULTS_STEPS_MAX} fields of its schema"));
-                    }
-                    match field.get("default") {
-                        _ if fields.contains_key(name) => {}
-                        Some(default) => self.add(name.len() + r#""":"#.len(), Schema::new(field), default)?,
-                        None if field[GO_ZERO] == "written" => {
-                            self.add(name.len(), Schema::new(field), &zero(Schema::new(field)))?;
-                        }
-                        None => {}
-                    }
-                }
-                for (name, _) in fields.iter().filter(|(_, value)| value.is_null()) {
-                    let field = schema.field_or_any(name);
-                    default_of_null(field).map_or(Ok(()), |default| self.add(0, field, default))?;
-                }
-                let mut parts = fields.iter().filter(|(_, value)| value.is_object() || value.is_array());
-                parts.try_for_each(|(name, value)| self.visit(schema.field_or_any(name), value))
-            }
+            Value::Array(items) => self.visit_items(schema.item(), items),
+            Value::Object(fields) => self.visit_fields(schema, fields),
             _ => Ok(()),
         }
     }
 
+    fn visit_items(&mut self, item_schema: Schema<'_>, items: &[Value]) -> Result<(), String> {
+        for item in items {
+            if item.is_null() {
+                self.add_for_null(item_schema)?;
+            } else {
+                self.visit(item_schema, item)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn visit_fields(&mut self, schema: Schema<'_>, fields: &Map<String, Value>) -> Result<(), String> {
+        for (name, field) in schema.properties() {
+            self.steps += 1;
+            if self.steps > DEFAULTS_STEPS_MAX {
+                return Err(format!("need a look at more than {DEFAULTS_STEPS_MAX} fields of its schema"));
+            }
+            if fields.contains_key(name) {
+                continue;
+            }
+
+            if let Some(default) = field.get("default") {
+                self.add(name.len() + NAME_SYNTAX_BYTES, Schema::new(field), default)?;
+            } else if field[GO_ZERO] == "written" {
+                self.add(name.len(), Schema::new(field), &zero(Schema::new(field)))?;
+            }
+        }
+
+        for (name, _) in fields.iter().filter(|(_, value)| value.is_null()) {
+            self.add_for_null(schema.field_or_any(name))?;
+        }
+        for (name, value) in fields.iter().filter(|(_, value)| value.is_object() || value.is_array()) {
+            self.visit(schema.field_or_any(name), value)?;
+        }
+        Ok(())
+    }
+
+    /// Counts the default that replaces a null, if there is one.
+    fn add_for_null(&mut self, schema: Schema<'_>) -> Result<(), String> {
+        match default_of_null(schema) {
+            Some(default) => self.add(0, schema, default),
+            None => Ok(()),
+        }
+    }
+
+    /// Counts a default, and the defaults that it gets in turn.
     fn add(&mut self, name_bytes: usize, schema: Schema<'_>, default: &Value) -> Result<(), String> {
         self.bytes += name_bytes + size(default);
         if self.bytes > DEFAULTS_BYTES_MAX {

@@ -1,14 +1,14 @@
 //! The schemas of all kinds, in OpenAPI's form.
 //!
-//! In reading order: [`Schema`] here, `builtin` (the schemas of Kubernetes' own kinds), `decode` (what decoding and
-//! encoding do to an object), `growth` (the bound on defaults).
+//! A custom resource brings its schema in its CRD, and `builtin` makes schemas of the same form for Kubernetes' own
+//! kinds. So one mechanism, `decode`, prunes and completes all objects. `growth` bounds what defaults may add.
 
 pub mod builtin;
 pub mod decode;
 pub mod growth;
 
 use crate::limits::PATH_NAME_BYTES_MAX;
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 use std::borrow::Cow;
 use std::fmt;
 use std::sync::LazyLock;
@@ -22,15 +22,16 @@ static TEXT: LazyLock<Value> = LazyLock::new(|| json!({"type": "string"}));
 /// The schema of a value.
 #[derive(Clone, Copy, Debug)]
 pub struct Schema<'a> {
-    /// What the field says.
+    /// The schema's own keywords, which take precedence.
     own: &'a Value,
-    /// The built-in type to which the field refers.
+    /// The keywords of the built-in type that `$ref` names; null without one.
     target: &'a Value,
 }
 
 impl<'a> Schema<'a> {
     pub fn new(own: &'a Value) -> Self {
-        Self { own, target: own["$ref"].as_str().and_then(builtin::message).unwrap_or(&Value::Null) }
+        let target = own["$ref"].as_str().and_then(builtin::message);
+        Self { own, target: target.unwrap_or(&Value::Null) }
     }
 
     /// The value of a keyword.
@@ -38,6 +39,7 @@ impl<'a> Schema<'a> {
         self.own.get(keyword).unwrap_or_else(|| &self.target[keyword])
     }
 
+    /// The value of a keyword as a string; empty if it is none.
     pub fn text(self, keyword: &str) -> &'a str {
         self.get(keyword).as_str().unwrap_or_default()
     }
@@ -51,33 +53,48 @@ impl<'a> Schema<'a> {
                 _ => {}
             }
         }
-        match (self.get("properties").get(name), self.get("additionalProperties")) {
-            (Some(schema), _) | (None, schema @ Value::Object(_)) => Some(Self::new(schema)),
-            (None, others) => (others == true || self.get(PRESERVE) == true || self.allows_no_fields()).then(Self::any),
+
+        if let Some(declared) = self.get("properties").get(name) {
+            return Some(Self::new(declared));
         }
+        let additional = self.get("additionalProperties");
+        if additional.is_object() {
+            return Some(Self::new(additional));
+        }
+
+        // A schema that allows no fields keeps them, too, so that validation can refuse them.
+        let keeps_unknown = additional == true || self.get(PRESERVE) == true || self.allows_no_fields();
+        keeps_unknown.then(Self::any)
     }
 
-    /// Whether any field is an error, rather than pruned.
+    /// Whether every field of the value is an error of validation. Usually an unknown field is pruned.
     pub fn allows_no_fields(self) -> bool {
         self.get("additionalProperties") == false && self.get("properties").is_null()
     }
 
-    /// Whether no schema describes the value.
-    fn is_any(self) -> bool {
-        std::ptr::eq(self.own, &*ANY)
-    }
-
+    /// Like [`Schema::field`], but an unknown field may have any value.
     pub fn field_or_any(self, name: &str) -> Self {
         self.field(name).unwrap_or_else(Self::any)
     }
 
-    /// The schema of a list's items.
-    pub fn item(self) -> Self {
-        Some(self.get("items")).filter(|items| items.is_object()).map_or_else(Self::any, Self::new)
+    /// The fields that an object's schema declares, with their own keywords.
+    fn properties(self) -> impl Iterator<Item = (&'a String, &'a Value)> {
+        self.get("properties").as_object().into_iter().flatten()
     }
 
+    /// The schema of a list's items.
+    pub fn item(self) -> Self {
+        let items = self.get("items");
+        if items.is_object() { Self::new(items) } else { Self::any() }
+    }
+
+    /// The schema of a value that no schema describes.
     pub fn any() -> Self {
         Self::new(&ANY)
+    }
+
+    fn is_any(self) -> bool {
+        std::ptr::eq(self.own, &*ANY)
     }
 
     /// What identifies an item of this list: its key fields, or in a set the item itself. `None` if the list is only
@@ -85,17 +102,25 @@ impl<'a> Schema<'a> {
     pub fn identity(self, item: &Value) -> Option<Value> {
         match self.text("x-kubernetes-list-type") {
             "set" => Some(item.clone()),
-            "map" => {
-                let keys = self.get("x-kubernetes-list-map-keys").as_array()?.iter().filter_map(Value::as_str);
-                let value = |key: &str| item.get(key).unwrap_or(self.item().field_or_any(key).get("default")).clone();
-                Some(keys.map(|key| (key, value(key))).filter(|(_, value)| !value.is_null()).collect())
-            }
+            "map" => self.key_fields(item),
             _ => None,
         }
     }
+
+    /// The key fields of an item of this list. One that the item lacks counts with its default.
+    fn key_fields(self, item: &Value) -> Option<Value> {
+        let mut fields = Map::new();
+        for name in self.get("x-kubernetes-list-map-keys").as_array()?.iter().filter_map(Value::as_str) {
+            let value = item.get(name).unwrap_or_else(|| self.item().field_or_any(name).get("default"));
+            if !value.is_null() {
+                fields.insert(name.to_owned(), value.clone());
+            }
+        }
+        Some(fields.into())
+    }
 }
 
-/// The path of a value, for messages. A step copies nothing, however long the names above it are.
+/// The path of a value, for messages. Each step links to its parent, so that a walk builds no text without an error.
 #[derive(Clone, Copy)]
 pub enum Path<'a> {
     Root(&'a str),
@@ -115,9 +140,9 @@ impl fmt::Display for Path<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match *self {
             Self::Root(name) | Self::Field(Self::Root(""), name) => f.write_str(&cut(name, PATH_NAME_BYTES_MAX)),
-            Self::Field(above, name) => write!(f, "{above}.{}", cut(name, PATH_NAME_BYTES_MAX)),
-            Self::Key(above, name) => write!(f, "{above}[{}]", cut(name, PATH_NAME_BYTES_MAX)),
-            Self::Item(above, n) => write!(f, "{above}[{n}]"),
+            Self::Field(parent, name) => write!(f, "{parent}.{}", cut(name, PATH_NAME_BYTES_MAX)),
+            Self::Key(parent, key) => write!(f, "{parent}[{}]", cut(key, PATH_NAME_BYTES_MAX)),
+            Self::Item(parent, index) => write!(f, "{parent}[{index}]"),
         }
     }
 }
@@ -127,11 +152,11 @@ pub fn cut(text: &str, bytes_max: usize) -> Cow<'_, str> {
     if text.len() <= bytes_max {
         return text.into();
     }
-    let end = (0..=bytes_max).rev().find(|at| text.is_char_boundary(*at)).unwrap_or_default();
+    let end = (0..=bytes_max).rev().find(|index| text.is_char_boundary(*index)).unwrap_or_default();
     format!("{}…", &text[..end]).into()
 }
 
-/// About the bytes of a value as JSON, and never more.
+/// Estimates the bytes of a value as JSON. The estimate is never too high.
 pub fn size(value: &Value) -> usize {
     match value {
         Value::String(text) => text.len() + 2,
