@@ -1,9 +1,8 @@
 //! The rules of certificate requests and trust bundles, apart from their X.509, which the API server parses.
 
-use super::formats::passes;
 use super::place::{Check, Place};
 use crate::json::Json;
-use crate::rules::names;
+use crate::rules::names::{self, passes};
 use crate::rules::table::by_name;
 use serde_json::Value;
 
@@ -14,26 +13,31 @@ const USAGES: &str = "any,cert sign,client auth,code signing,content commitment,
     decipher only,digital signature,email protection,encipher only,ipsec end system,ipsec tunnel,ipsec user,\
     key agreement,key encipherment,microsoft sgc,netscape sgc,ocsp signing,s/mime,server auth,signing,timestamping";
 
-fn signer_name(at: &Place<'_>) {
+fn signer_name(place: &Place<'_>) {
+    let detail = "must be a fully qualified domain and path of the form 'example.com/signer-name'";
+    place.must(is_signer_name(place.str()), detail);
+}
+
+fn is_signer_name(name: &str) -> bool {
     const BYTES_MAX: usize = 571;
-    let is_valid = |(domain, path): (&str, &str)| {
-        passes(domain, names::subdomain)
-            && domain.contains('.')
-            && domain.split('.').all(|part| passes(part, names::label))
-            && path.split('.').all(|part| passes(part, names::subdomain))
-    };
-    at.must(
-        at.str().len() <= BYTES_MAX && at.str().split_once('/').is_some_and(is_valid),
-        "must be a fully qualified domain and path of the form 'example.com/signer-name'",
+
+    let Some((domain, path)) = name.split_once('/') else { return false };
+    let is_domain = passes(domain, names::subdomain)
+        && domain.contains('.')
+        && domain.split('.').all(|part| passes(part, names::label));
+    let is_path = path.split('.').all(|part| passes(part, names::subdomain));
+    name.len() <= BYTES_MAX && is_domain && is_path
+}
+
+fn not_legacy_signer(place: &Place<'_>) {
+    place.must(
+        place.str() != "kubernetes.io/legacy-unknown",
+        "the legacy signerName is not allowed via this API version",
     );
 }
 
-fn not_legacy_signer(at: &Place<'_>) {
-    at.must(at.str() != "kubernetes.io/legacy-unknown", "the legacy signerName is not allowed via this API version");
-}
-
-fn key_usage(at: &Place<'_>) {
-    at.one_of(&USAGES.split(',').collect::<Vec<_>>());
+fn key_usage(place: &Place<'_>) {
+    place.one_of(&USAGES.split(',').collect::<Vec<_>>());
 }
 
 fn has_type(conditions: &Value, name: &str) -> bool {
@@ -47,21 +51,27 @@ fn one_verdict(conditions: &Place<'_>) {
 
 /// An update takes back neither a verdict nor a certificate.
 fn kept_verdicts(status: &Place<'_>) {
-    let (conditions, certificate) = (status.field("conditions"), status.field("certificate"));
+    let conditions = status.field("conditions");
     for name in ["Approved", "Denied", "Failed"] {
         if has_type(conditions.old, name) && !has_type(&conditions, name) {
             conditions.forbidden(&format!("updates may not remove a condition of type {name:?}"));
         }
     }
+
+    let certificate = status.field("certificate");
     if !certificate.old.is_null() && certificate.is_changed() {
         certificate.forbidden("updates may not modify existing certificate content");
     }
 }
 
-/// The name of a signer's bundle begins with that signer.
+/// The name of a signer's bundle begins with that signer, with colons for slashes.
 fn bundle_name(bundle: &Place<'_>) {
+    let prefix = match bundle.at("spec.signerName").as_str() {
+        Some(signer) => format!("{}:", signer.replace('/', ":")),
+        None => String::new(),
+    };
+
     let name = bundle.field("metadata.name");
-    let prefix = bundle.at("spec.signerName").as_str().map(|signer| signer.replace('/', ":") + ":").unwrap_or_default();
     match name.str().strip_prefix(&prefix) {
         Some(rest) => name.check(rest, names::subdomain),
         None => name.invalid(&format!("must begin with {prefix}")),

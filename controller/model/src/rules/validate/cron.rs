@@ -11,13 +11,13 @@ fn cron_job_name(name: &Place<'_>) {
     name.must(name.str().len() <= 52, "must be no more than 52 characters");
 }
 
-fn schedule(at: &Place<'_>) {
-    if let Err(why) = Schedule::parse(at.str()) {
-        at.invalid(&why);
+fn schedule(place: &Place<'_>) {
+    if let Err(why) = Schedule::parse(place.str()) {
+        place.invalid(&why);
     }
 }
 
-fn time_zone(at: &Place<'_>) {
+fn time_zone(place: &Place<'_>) {
     let why = "unknown time zone: it must be a name from the tz database, such as Europe/Berlin";
-    at.must(Zone::named(at.str()).is_some(), why);
+    place.must(Zone::named(place.str()).is_some(), why);
 }

@@ -6,7 +6,7 @@ use crate::rules::table::by_name;
 
 pub(super) const CHECKS: &[(&str, Check)] = by_name!(event recorded_event);
 
-/// The fields of an event that have another name in `events.k8s.io/v1` than in `v1`.
+/// The fields of an event that have two names: first the one in `v1`, then the one in `events.k8s.io/v1`.
 pub const EVENT_FIELDS: [(&str, &str); 7] = [
     ("involvedObject", "regarding"),
     ("message", "note"),
@@ -17,46 +17,66 @@ pub const EVENT_FIELDS: [(&str, &str); 7] = [
     ("count", "deprecatedCount"),
 ];
 
-/// A field by its name in `v1`.
-fn field<'a>(event: &'a Place<'a>, name: &'a str) -> Place<'a> {
-    let renamed = EVENT_FIELDS.iter().find(|(core, _)| *core == name && event["apiVersion"] != "v1");
-    event.field(name).showing(&event.value[renamed.map_or(name, |(_, newer)| newer)])
+/// A field of an event of either version, under its path in `v1`.
+fn v1_field<'a>(event: &'a Place<'a>, v1_name: &'a str) -> Place<'a> {
+    let own_name = match EVENT_FIELDS.iter().find(|(name, _)| *name == v1_name) {
+        Some((_, newer_name)) if event["apiVersion"] != "v1" => newer_name,
+        _ => v1_name,
+    };
+    event.field(v1_name).with_value(&event.value[own_name])
 }
 
-/// The rules of both versions.
+/// The rules of both versions. An event with an `eventTime` comes from a newer client, and has stricter rules.
 fn event(event: &Place<'_>) {
-    let (involved, is_timed) = (field(event, "involvedObject"), event.has("eventTime"));
-    let is_at_home = match (involved.text("namespace"), event.namespace()) {
-        ("", own) => own == "default" || is_timed && own == "kube-system",
-        (other, own) => is_timed || other == own,
+    let has_event_time = event.has("eventTime");
+
+    let involved = v1_field(event, "involvedObject");
+    let is_in_right_namespace = match involved.text("namespace") {
+        // Events about objects without a namespace are kept in one of these two.
+        "" => event.namespace() == "default" || (has_event_time && event.namespace() == "kube-system"),
+        namespace => has_event_time || namespace == event.namespace(),
     };
-    involved.field("namespace").must(is_at_home, "does not match event.namespace");
-    if !is_timed {
+    involved.field("namespace").must(is_in_right_namespace, "does not match event.namespace");
+
+    if !has_event_time {
         return;
     }
     for (name, bytes_max) in [("reportingInstance", 128), ("action", 128), ("reason", 128), ("message", 1024)] {
-        let text = field(event, name);
+        let text = v1_field(event, name);
         if text.str().is_empty() && name != "message" {
             text.required("");
         }
-        text.showing(&"".into())
-            .must(text.str().len() <= bytes_max, &format!("can have at most {bytes_max} characters"));
+        if text.str().len() > bytes_max {
+            text.with_value(&"".into()).invalid(&format!("can have at most {bytes_max} characters"));
+        }
     }
 }
 
-/// In `events.k8s.io/v1` a new event has none of the older fields, and an update changes only its series.
+/// The further rules of `events.k8s.io/v1`.
 fn recorded_event(event: &Place<'_>) {
-    if event.report.is_update {
-        for name in ["reason", "type", "eventTime", "action", "related", "reportingInstance", "reportingController"] {
-            event.field(name).immutable();
-        }
-        for (core, newer) in EVENT_FIELDS.into_iter().filter(|(core, _)| *core != "reportingComponent") {
-            field(event, core).must(!event.field(newer).is_changed(), "field is immutable");
-        }
-        return;
-    }
+    if event.report.is_update { only_series_changes(event) } else { new_recorded_event(event) }
+}
+
+/// A new event has a known type, and none of the older fields.
+fn new_recorded_event(event: &Place<'_>) {
     event.field("type").must(matches!(event.text("type"), "Normal" | "Warning"), "must be Normal or Warning");
-    for older in ["firstTimestamp", "lastTimestamp", "count", "source"].map(|name| field(event, name)) {
-        older.must(older.is_null() || older.as_object().is_some_and(|source| source.is_empty()), "needs to be unset");
+
+    for name in ["firstTimestamp", "lastTimestamp", "count", "source"] {
+        let field = v1_field(event, name);
+        let is_unset = field.is_null() || field.as_object().is_some_and(|source| source.is_empty());
+        field.must(is_unset, "needs to be unset");
+    }
+}
+
+fn only_series_changes(event: &Place<'_>) {
+    for name in ["reason", "type", "eventTime", "action", "related", "reportingInstance", "reportingController"] {
+        event.field(name).immutable();
+    }
+
+    // Kubernetes reports `reportingController` under that name, and the other renamed fields under those of `v1`.
+    for (v1_name, newer_name) in EVENT_FIELDS {
+        if newer_name != "reportingController" {
+            v1_field(event, v1_name).must(!event.field(newer_name).is_changed(), "field is immutable");
+        }
     }
 }

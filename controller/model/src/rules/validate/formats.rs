@@ -2,178 +2,208 @@
 
 use super::place::{Check, Place};
 use crate::json::Json;
-use crate::rules::names::{self, SUBDOMAIN_MAX};
+use crate::rules::names::{self, SUBDOMAIN_MAX, passes};
+use crate::rules::quantities;
 use crate::rules::table::by_name;
-use crate::rules::{FieldError, quantities};
 use std::net::{IpAddr, Ipv4Addr};
 
 pub(super) const CHECKS: &[(&str, Check)] = by_name! {
     label subdomain subdomain_prefix qualified label_value path_segment config_key domain_path port port_name
     port_or_name id mode share percent_at_most_100 no_backsteps descending file_path absolute ip cidr amount
-    positive_amount
+    positive_amount json_object
 };
 
 const NOT_NEGATIVE: &str = "must be greater than or equal to 0";
 
-/// Whether a function of `names` accepts a text.
-pub(super) fn passes(text: &str, check: fn(&str, &str, &mut Vec<FieldError>)) -> bool {
-    let mut errors = Vec::new();
-    check("", text, &mut errors);
-    errors.is_empty()
-}
-
-/// Whether a text is not empty, and has only letters, digits and these characters.
+/// Whether a text is not empty, and has only letters, digits and these other characters.
 pub(super) fn consists_of(text: &str, others: &str) -> bool {
-    !text.is_empty() && text.chars().all(|at| at.is_ascii_alphanumeric() || others.contains(at))
+    !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || others.contains(c))
 }
 
-pub(super) fn label(at: &Place<'_>) {
-    at.check(at.str(), names::label);
+pub(super) fn label(place: &Place<'_>) {
+    place.check(place.str(), names::label);
 }
 
-pub(super) fn subdomain(at: &Place<'_>) {
-    at.check(at.str(), names::subdomain);
+pub(super) fn subdomain(place: &Place<'_>) {
+    place.check(place.str(), names::subdomain);
 }
 
-/// The shortest name that begins with a prefix.
-pub(super) fn completed(prefix: &str) -> String {
-    prefix.strip_suffix('-').filter(|rest| !rest.is_empty()).map_or(prefix.to_owned(), |rest| format!("{rest}a"))
+/// Makes a name of a prefix, so that the rules of names apply to it. Unlike a name, a prefix may end with a hyphen.
+pub(super) fn name_from_prefix(prefix: &str) -> String {
+    match prefix.strip_suffix('-') {
+        Some(rest) if !rest.is_empty() => format!("{rest}a"),
+        _ => prefix.to_owned(),
+    }
 }
 
-fn subdomain_prefix(at: &Place<'_>) {
-    at.check(&completed(at.str()), names::subdomain);
+fn subdomain_prefix(place: &Place<'_>) {
+    place.check(&name_from_prefix(place.str()), names::subdomain);
 }
 
-pub(super) fn qualified(at: &Place<'_>) {
-    at.check(at.str(), names::qualified);
+pub(super) fn qualified(place: &Place<'_>) {
+    place.check(place.str(), names::qualified);
 }
 
-pub(super) fn label_value(at: &Place<'_>) {
-    at.check(at.str(), names::value);
+pub(super) fn label_value(place: &Place<'_>) {
+    place.check(place.str(), names::value);
 }
 
-pub(super) fn path_segment(at: &Place<'_>) {
-    at.must(!matches!(at.str(), "." | ".."), "may not be '.' or '..'");
-    at.must(!at.str().contains(['/', '%', '\0']), "may not contain '/' or '%'");
+pub(super) fn path_segment(place: &Place<'_>) {
+    place.must(!matches!(place.str(), "." | ".."), "may not be '.' or '..'");
+    place.must(!place.str().contains(['/', '%', '\0']), "may not contain '/' or '%'");
 }
 
 /// A key of a ConfigMap or a Secret.
-pub(super) fn config_key(at: &Place<'_>) {
-    const KEY: &str = "a valid config key must consist of alphanumeric characters, '-', '_' or '.' (e.g. \
+pub(super) fn config_key(place: &Place<'_>) {
+    const CHARACTERS: &str = "a valid config key must consist of alphanumeric characters, '-', '_' or '.' (e.g. \
         'key.name',  or 'KEY_NAME',  or 'key-name', regex used for validation is '[-._a-zA-Z0-9]+')";
-    at.must(at.str().len() <= SUBDOMAIN_MAX, "must be no more than 253 characters");
-    at.must(consists_of(at.str(), "-_."), KEY);
-    at.must(at.str() != "." && !at.str().starts_with(".."), "must not be '.' or start with '..'");
+
+    let key = place.str();
+    place.must(key.len() <= SUBDOMAIN_MAX, "must be no more than 253 characters");
+    place.must(consists_of(key, "-_."), CHARACTERS);
+    place.must(key != "." && !key.starts_with(".."), "must not be '.' or start with '..'");
 }
 
-fn domain_path(at: &Place<'_>) {
-    let is_valid = |(host, path)| passes(host, names::subdomain) && consists_of(path, "/-._~%!$&'()*+,;=:");
-    at.must(at.str().split_once('/').is_some_and(is_valid), "must be a domain-prefixed path (such as \"acme.io/foo\")");
+fn domain_path(place: &Place<'_>) {
+    let is_valid = place
+        .str()
+        .split_once('/')
+        .is_some_and(|(domain, path)| passes(domain, names::subdomain) && consists_of(path, "/-._~%!$&'()*+,;=:"));
+    place.must(is_valid, "must be a domain-prefixed path (such as \"acme.io/foo\")");
 }
 
-pub(super) fn range(at: &Place<'_>, least: i64, most: Option<i64>) {
-    match (at.int(""), most) {
-        (number, Some(most)) if !(least..=most).contains(&number) => {
-            at.invalid(&format!("must be between {least} and {most}, inclusive"));
+pub(super) fn range(place: &Place<'_>, min: i64, max: Option<i64>) {
+    let number = place.int("");
+    match max {
+        Some(max) if !(min..=max).contains(&number) => {
+            place.invalid(&format!("must be between {min} and {max}, inclusive"));
         }
-        (number, None) if number < least => at.invalid(&format!("must be greater than or equal to {least}")),
+        None if number < min => place.invalid(&format!("must be greater than or equal to {min}")),
         _ => {}
     }
 }
 
-fn port(at: &Place<'_>) {
-    range(at, 1, Some(u16::MAX.into()));
+fn port(place: &Place<'_>) {
+    range(place, 1, Some(u16::MAX.into()));
 }
 
-fn port_name(at: &Place<'_>) {
-    let name = at.str();
-    at.must(name.len() <= 15, "must be no more than 15 characters");
-    let is_plain = consists_of(name, "-") && !name.contains(char::is_uppercase);
-    at.must(is_plain, "must contain only alpha-numeric characters (a-z, 0-9), and hyphens (-)");
-    at.must(name.contains(|at: char| at.is_ascii_lowercase()), "must contain at least one letter (a-z)");
-    at.must(!name.contains("--"), "must not contain consecutive hyphens");
-    at.must(!name.starts_with('-') && !name.ends_with('-'), "must not begin or end with a hyphen");
+fn port_name(place: &Place<'_>) {
+    let name = place.str();
+    let is_lower_case = consists_of(name, "-") && !name.contains(char::is_uppercase);
+
+    place.must(name.len() <= 15, "must be no more than 15 characters");
+    place.must(is_lower_case, "must contain only alpha-numeric characters (a-z, 0-9), and hyphens (-)");
+    place.must(name.contains(|c: char| c.is_ascii_lowercase()), "must contain at least one letter (a-z)");
+    place.must(!name.contains("--"), "must not contain consecutive hyphens");
+    place.must(!name.starts_with('-') && !name.ends_with('-'), "must not begin or end with a hyphen");
 }
 
-fn port_or_name(at: &Place<'_>) {
-    if at.is_string() { port_name(at) } else { port(at) }
+fn port_or_name(place: &Place<'_>) {
+    if place.is_string() { port_name(place) } else { port(place) }
 }
 
 /// The number of a user or a group.
-fn id(at: &Place<'_>) {
-    range(at, 0, Some(i32::MAX.into()));
+fn id(place: &Place<'_>) {
+    range(place, 0, Some(i32::MAX.into()));
 }
 
-fn mode(at: &Place<'_>) {
-    at.must((0..=0o777).contains(&at.int("")), "must be a number between 0 and 0777 (octal), both inclusive");
+fn mode(place: &Place<'_>) {
+    place.must((0..=0o777).contains(&place.int("")), "must be a number between 0 and 0777 (octal), both inclusive");
 }
 
-/// The number of a share or of a percentage; 0 if it is malformed.
+/// The number in a *share*, which is an integer or a percentage; 0 if it is malformed.
 pub(super) fn share_of(value: &serde_json::Value) -> i64 {
     value.text("").strip_suffix('%').and_then(|digits| digits.parse().ok()).unwrap_or(value.int(""))
 }
 
 /// A number or a percentage.
-fn share(at: &Place<'_>) {
+fn share(place: &Place<'_>) {
     const PERCENT: &str = "a valid percent string must be a numeric string followed by an ending '%' (e.g. '1%',  or \
                            '93%', regex used for validation is '[0-9]+%')";
-    let is_number = |digits: &str| !digits.is_empty() && digits.bytes().all(|at| at.is_ascii_digit());
-    at.must(!at.is_string() || at.str().strip_suffix('%').is_some_and(is_number), PERCENT);
-    range(at, 0, None);
+
+    if place.is_string() {
+        let digits = place.str().strip_suffix('%').unwrap_or_default();
+        place.must(!digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit()), PERCENT);
+    } else {
+        range(place, 0, None);
+    }
 }
 
-fn percent_at_most_100(at: &Place<'_>) {
-    at.must(!at.is_string() || share_of(at) <= 100, "must not be greater than 100%");
+fn percent_at_most_100(place: &Place<'_>) {
+    place.must(!place.is_string() || share_of(place) <= 100, "must not be greater than 100%");
 }
 
-fn no_backsteps(at: &Place<'_>) {
-    at.must(at.str().split('/').all(|part| part != ".."), "must not contain '..'");
+fn no_backsteps(place: &Place<'_>) {
+    place.must(place.str().split('/').all(|part| part != ".."), "must not contain '..'");
 }
 
-fn descending(at: &Place<'_>) {
-    at.must(!at.str().starts_with('/'), "must be a relative path");
-    no_backsteps(at);
+/// A path that stays within its directory.
+fn descending(place: &Place<'_>) {
+    place.must(!place.str().starts_with('/'), "must be a relative path");
+    no_backsteps(place);
 }
 
 /// The path of a file that the kubelet writes into a volume.
-fn file_path(at: &Place<'_>) {
-    descending(at);
-    at.must(!at.str().starts_with("..") || at.str().starts_with("../"), "must not start with '..'");
+fn file_path(place: &Place<'_>) {
+    descending(place);
+    place.must(!place.str().starts_with("..") || place.str().starts_with("../"), "must not start with '..'");
 }
 
-pub(super) fn absolute(at: &Place<'_>) {
-    at.must(at.str().starts_with('/'), "must be an absolute path");
+pub(super) fn absolute(place: &Place<'_>) {
+    place.must(place.str().starts_with('/'), "must be an absolute path");
 }
 
-/// Reads an address. Kubernetes allows leading zeros in older fields.
+/// Reads an address. Unlike Rust's parser, Kubernetes allows leading zeros in its older fields.
 pub(super) fn parse_ip(text: &str) -> Option<IpAddr> {
-    text.parse().ok().or_else(|| {
-        let parts = text.split('.').map(|part| part.parse::<u8>().ok().filter(|_| !part.starts_with('+')));
-        Some(Ipv4Addr::from(<[u8; 4]>::try_from(parts.take(5).collect::<Option<Vec<_>>>()?).ok()?).into())
-    })
+    if let Ok(address) = text.parse() {
+        return Some(address);
+    }
+
+    let mut parts = text.split('.');
+    let mut next_octet = || parts.next().filter(|part| !part.starts_with('+'))?.parse::<u8>().ok();
+    let address = Ipv4Addr::new(next_octet()?, next_octet()?, next_octet()?, next_octet()?);
+    parts.next().is_none().then_some(address.into())
 }
 
-/// Reads a network: its address, and the length of its prefix.
-pub(super) fn parse_cidr(text: &str) -> Option<(IpAddr, u32)> {
-    let (address, bits) = text.split_once('/').filter(|(_, bits)| !bits.starts_with('+'))?;
-    let (address, bits) = (parse_ip(address)?, bits.parse().ok()?);
-    (bits <= if address.is_ipv4() { 32 } else { 128 }).then_some((address, bits))
+/// A network, such as `10.9.8.0/24`.
+#[derive(Clone, Copy)]
+pub(super) struct Cidr {
+    pub(super) address: IpAddr,
+    pub(super) prefix_bits: u32,
 }
 
-pub(super) fn ip(at: &Place<'_>) {
-    at.must(parse_ip(at.str()).is_some(), "must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)");
+pub(super) fn parse_cidr(text: &str) -> Option<Cidr> {
+    let (address, bits) = text.split_once('/')?;
+    if bits.starts_with('+') {
+        return None;
+    }
+
+    let cidr = Cidr { address: parse_ip(address)?, prefix_bits: bits.parse().ok()? };
+    let address_bits = if cidr.address.is_ipv4() { 32 } else { 128 };
+    (cidr.prefix_bits <= address_bits).then_some(cidr)
+}
+
+pub(super) fn ip(place: &Place<'_>) {
+    place.must(parse_ip(place.str()).is_some(), "must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)");
 }
 
 pub(super) const CIDR: &str = "must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)";
 
-fn cidr(at: &Place<'_>) {
-    at.must(parse_cidr(at.str()).is_some(), CIDR);
+fn cidr(place: &Place<'_>) {
+    place.must(parse_cidr(place.str()).is_some(), CIDR);
 }
 
-pub(super) fn amount(at: &Place<'_>) {
-    at.must(quantities::parse(at).is_some_and(|amount| !amount.is_negative()), NOT_NEGATIVE);
+pub(super) fn amount(place: &Place<'_>) {
+    place.must(quantities::parse(place).is_some_and(|amount| !amount.is_negative()), NOT_NEGATIVE);
 }
 
-pub(super) fn positive_amount(at: &Place<'_>) {
-    at.must(quantities::parse(at).is_some_and(|amount| amount.milli() > 0), "must be greater than zero");
+pub(super) fn positive_amount(place: &Place<'_>) {
+    place.must(quantities::parse(place).is_some_and(|amount| amount.milli() > 0), "must be greater than zero");
+}
+
+/// A field whose content Kubernetes does not interpret.
+fn json_object(place: &Place<'_>) {
+    if !place.is_object() {
+        place.required("must be a JSON object");
+    }
 }

@@ -21,7 +21,8 @@
 //! | any other | a function of that name |
 
 use super::place::{Check, Place};
-use super::{certificates, cron, devices, events, formats, metadata, network, others, pods, volumes, workloads};
+use super::{certificates, cluster, containers, cron, devices, events, formats, metadata, network, pod_updates, pods};
+use super::{requests, roles, scheduling, secrets, volumes, webhooks, workloads};
 use crate::json::Json;
 use crate::rules::FieldError;
 use crate::rules::table::{Row, Step, Table};
@@ -33,187 +34,318 @@ use std::sync::LazyLock;
 static TABLE: LazyLock<Table<Rule>> =
     LazyLock::new(|| Table::new(&[include_str!("pods.txt"), include_str!("kinds.txt")], Rule::parse));
 
-const CHECKS: [&[(&str, Check)]; 11] = [
+/// The functions that the tables may name.
+const FUNCTIONS: &[&[(&str, Check)]] = &[
     formats::CHECKS,
     metadata::CHECKS,
     pods::CHECKS,
+    pod_updates::CHECKS,
+    containers::CHECKS,
+    requests::CHECKS,
+    scheduling::CHECKS,
     volumes::CHECKS,
     workloads::CHECKS,
     cron::CHECKS,
     network::CHECKS,
+    secrets::CHECKS,
+    roles::CHECKS,
+    webhooks::CHECKS,
     events::CHECKS,
     certificates::CHECKS,
     devices::CHECKS,
-    others::CHECKS,
+    cluster::CHECKS,
 ];
 
 type Names = Vec<&'static str>;
 
 struct Rule {
     words: Vec<Word>,
+    /// The detail of the rule's error, for the words that have none of their own.
     detail: String,
 }
 
 enum Word {
-    If { holds: bool, path: &'static str, values: Names },
+    /// `if=` and `unless=`.
+    If(Condition),
     New,
     Nonempty,
     Each,
     At(&'static str),
     Required,
+    Immutable,
+    Frozen,
+    /// One of the words that test a value which is present.
+    Test(Test),
+}
+
+/// A condition on another field of the message.
+struct Condition {
+    path: &'static str,
+    /// The values that count; without any, every value does.
+    values: Names,
+    is_negated: bool,
+}
+
+enum Test {
     Forbidden,
     Invalid,
     Enum(Names),
-    Range(i64, Option<i64>),
-    Items(usize),
-    Bytes(usize),
-    AtMost(&'static str),
+    Range { min: i64, max: Option<i64> },
+    ItemsMax(usize),
+    BytesMax(usize),
+    AtMostField(&'static str),
     Unique(Names),
-    One(Names),
-    Immutable,
-    Frozen,
+    ExactlyOne(Names),
     Function(Check),
 }
 
-/// Applies the rules of an object's kind.
+/// Applies the rules of an object's kind. An update of the status is checked only by the rules of the status.
 pub(super) fn check_object(object: &Place<'_>) {
-    let rows = TABLE.of_kind(object.report.kind, object).iter();
-    let applies = |row: &&Row<Rule>| object.report.subresource != "status" || row.path.starts_with("status");
-    rows.filter(applies).for_each(|row| apply(row, object));
+    let is_status_update = object.report.subresource == "status";
+    for row in TABLE.of_kind(object.report.kind, object) {
+        if !is_status_update || row.path.starts_with("status") {
+            apply_row(row, object);
+        }
+    }
 }
 
-fn apply(row: &Row<Rule>, message: &Place<'_>) {
+fn apply_row(row: &Row<Rule>, message: &Place<'_>) {
     let field = message.field(row.path);
-    match &row.step {
-        Step::Rule(rule) => rule.apply(&rule.words, message, &field),
-        Step::Within(rows) => {
-            let walk = |part: Place<'_>| rows.iter().for_each(|row| apply(row, &part));
-            match field.value {
-                Value::Array(_) => field.each("").for_each(walk),
-                Value::Object(_) => walk(field),
-                _ => {}
+    match (&row.step, field.value) {
+        (Step::Rule(rule), _) => rule.apply(&rule.words, message, &field),
+        (Step::Within(rows), Value::Array(_)) => {
+            for item in field.each("") {
+                apply_rows(rows, &item);
             }
         }
+        (Step::Within(rows), Value::Object(_)) => apply_rows(rows, &field),
+        (Step::Within(_), _) => {}
+    }
+}
+
+fn apply_rows(rows: &[Row<Rule>], message: &Place<'_>) {
+    for row in rows {
+        apply_row(row, message);
     }
 }
 
 impl Rule {
     fn parse(text: &'static str, field: Option<Field>) -> Option<Self> {
-        let (words, detail) = text.split_once(" \"").unwrap_or((text, ""));
+        let (words, quoted) = text.split_once(" \"").unwrap_or((text, ""));
         let words: Vec<Word> = words.split(' ').map(|word| Word::parse(word, field)).collect::<Option<_>>()?;
-        let conditions: Vec<String> = words.iter().filter_map(Word::condition).collect();
-        let detail = match (detail.strip_suffix('"'), words.last()) {
-            (Some(detail), _) => detail.to_owned(),
-            _ if conditions.is_empty() => String::new(),
-            (_, Some(Word::Forbidden | Word::Invalid)) => {
-                format!("may not be specified when {}", conditions.join(" and "))
-            }
-            _ => format!("must be specified when {}", conditions.join(" and ")),
+        let detail = match quoted.strip_suffix('"') {
+            Some(detail) => detail.to_owned(),
+            None => detail_from_conditions(&words),
         };
         Some(Self { words, detail })
     }
 
-    fn apply(&self, words: &[Word], message: &Place<'_>, at: &Place<'_>) {
-        for (n, word) in words.iter().enumerate() {
-            match word {
-                Word::If { holds, path, values } if is_set(message.at(path), values) != *holds => return,
-                Word::New if at.report.is_update => return,
-                Word::Nonempty if at.str().is_empty() => return,
-                Word::Required if is_empty(at) => return at.required(&self.detail),
-                Word::Immutable => at.immutable(),
-                Word::Frozen if at.is_changed() => at.forbidden(&self.detail),
-                Word::If { .. } | Word::New | Word::Nonempty | Word::Required | Word::Frozen => {}
-                _ if at.is_null() => {}
-                Word::Each => return at.each("").for_each(|item| self.apply(&words[n + 1..], message, &item)),
-                Word::At(path) => return self.apply(&words[n + 1..], message, &message.field(path).showing(at.value)),
-                Word::Forbidden => at.forbidden(&self.detail),
-                Word::Invalid => at.invalid(&self.detail),
-                Word::Enum(known) => at.one_of(known),
-                Word::Range(least, most) => formats::range(at, *least, *most),
-                Word::Items(most) if at.items("").len() > *most => {
-                    return at.fail(|path| FieldError::too_many(path, at.items("").len(), *most));
+    /// Applies the remaining words of this rule to a place within a message.
+    fn apply(&self, words: &[Word], message: &Place<'_>, place: &Place<'_>) {
+        let Some((word, rest)) = words.split_first() else { return };
+
+        let continues = match word {
+            Word::If(condition) => condition.holds(message),
+            Word::New => !place.report.is_update,
+            Word::Nonempty => !place.str().is_empty(),
+            Word::Required => {
+                let is_missing = is_empty(place);
+                if is_missing {
+                    place.required(&self.detail);
                 }
-                Word::Bytes(most) if at.str().len() > *most => at.fail(|path| FieldError::too_long(path, *most)),
-                Word::AtMost(path) if at.int("") > message.int(path) => {
-                    at.invalid(&format!("cannot be greater than {path}"))
-                }
-                Word::Items(_) | Word::Bytes(_) | Word::AtMost(_) => {}
-                Word::Unique(fields) => unique(at, fields),
-                Word::One(fields) => exactly_one(at, fields, &self.detail),
-                Word::Function(check) => check(at),
+                !is_missing
             }
+            Word::Immutable => {
+                place.immutable();
+                true
+            }
+            Word::Frozen => {
+                if place.is_changed() {
+                    place.forbidden(&self.detail);
+                }
+                true
+            }
+
+            // The remaining words skip an absent value.
+            Word::Each | Word::At(_) | Word::Test(_) if place.is_null() => true,
+            Word::Each => {
+                for item in place.each("") {
+                    self.apply(rest, message, &item);
+                }
+                return;
+            }
+            Word::At(path) => {
+                self.apply(rest, message, &message.field(path).with_value(place.value));
+                return;
+            }
+            Word::Test(test) => {
+                test.apply(message, place, &self.detail);
+                // A list that is too long is not checked further.
+                !matches!(test, Test::ItemsMax(max) if place.items("").len() > *max)
+            }
+        };
+
+        if continues {
+            self.apply(rest, message, place);
         }
     }
 }
 
+/// The detail of a rule that quotes none, such as "must be specified when `type` is 'Local'".
+fn detail_from_conditions(words: &[Word]) -> String {
+    let mut conditions = Vec::new();
+    for word in words {
+        if let Word::If(condition) = word {
+            conditions.push(condition.describe());
+        }
+    }
+    if conditions.is_empty() {
+        return String::new();
+    }
+
+    let forbids = matches!(words.last(), Some(Word::Test(Test::Forbidden | Test::Invalid)));
+    let demand = if forbids { "may not be specified" } else { "must be specified" };
+    format!("{demand} when {}", conditions.join(" and "))
+}
+
 impl Word {
     fn parse(word: &'static str, field: Option<Field>) -> Option<Self> {
-        let names = |list: &'static str| list.split(',').collect::<Names>();
         Some(match word.split_once('=') {
-            Some((name @ ("if" | "unless"), condition)) => {
-                let (path, values) =
-                    condition.split_once(':').map_or((condition, Names::new()), |(path, list)| (path, names(list)));
-                Self::If { holds: name == "if", path, values }
-            }
-            Some(("", list)) => Self::Enum(names(list)),
-            Some(("items<", most)) => Self::Items(most.parse().ok()?),
-            Some(("bytes<", most)) => Self::Bytes(most.parse().ok()?),
+            Some(("if", condition)) => Self::If(Condition::parse(condition)),
+            Some(("unless", condition)) => Self::If(Condition { is_negated: true, ..Condition::parse(condition) }),
             Some(("at", path)) => Self::At(path),
-            Some(("<", path)) => Self::AtMost(path),
-            Some(("unique", list)) => Self::Unique(names(list)),
-            Some(("one", list)) => Self::One(names(list)),
-            Some(_) => return None,
-            None => match (word, word.split_once("..")) {
-                (_, Some((least, ""))) => Self::Range(least.parse().ok()?, None),
-                (_, Some((least, most))) => Self::Range(least.parse().ok()?, Some(most.parse().ok()?)),
-                ("new", _) => Self::New,
-                ("nonempty", _) => Self::Nonempty,
-                ("each", _) => Self::Each,
-                ("required", _) => Self::Required,
-                ("forbidden", _) => Self::Forbidden,
-                ("invalid", _) => Self::Invalid,
-                ("enum", _) => Self::Enum(names(field?.attribute("enum")?)),
-                ("unique", _) => Self::Unique(vec![""]),
-                ("immutable", _) => Self::Immutable,
-                ("frozen", _) => Self::Frozen,
-                _ => Self::Function(CHECKS.into_iter().flatten().find(|(name, _)| *name == word)?.1),
+            _ => match word {
+                "new" => Self::New,
+                "nonempty" => Self::Nonempty,
+                "each" => Self::Each,
+                "required" => Self::Required,
+                "immutable" => Self::Immutable,
+                "frozen" => Self::Frozen,
+                _ => Self::Test(Test::parse(word, field)?),
             },
         })
     }
+}
 
-    /// A condition in words.
-    fn condition(&self) -> Option<String> {
-        let Self::If { holds, path, values } = self else { return None };
-        let state = if values.is_empty() { "set".to_owned() } else { format!("'{}'", values.join("' or '")) };
-        Some(format!("`{path}` is {}{state}", if *holds { "" } else { "not " }))
+impl Condition {
+    /// Parses `PATH` or `PATH:A,B`.
+    fn parse(text: &'static str) -> Self {
+        match text.split_once(':') {
+            Some((path, values)) => Self { path, values: split_names(values), is_negated: false },
+            None => Self { path: text, values: Names::new(), is_negated: false },
+        }
+    }
+
+    fn holds(&self, message: &Value) -> bool {
+        let is_met = match message.at(self.path) {
+            value if self.values.is_empty() => !value.is_null(),
+            Value::Bool(true) => self.values.contains(&"true"),
+            Value::Bool(false) => self.values.contains(&"false"),
+            value => self.values.contains(&value.text("")),
+        };
+        is_met != self.is_negated
+    }
+
+    /// The condition in words.
+    fn describe(&self) -> String {
+        let verb = if self.is_negated { "is not" } else { "is" };
+        let state = if self.values.is_empty() { "set".to_owned() } else { format!("'{}'", self.values.join("' or '")) };
+        format!("`{}` {verb} {state}", self.path)
     }
 }
 
-fn is_set(value: &Value, values: &[&str]) -> bool {
-    match value {
-        _ if values.is_empty() => !value.is_null(),
-        Value::Bool(value) => values.contains(&if *value { "true" } else { "false" }),
-        _ => values.contains(&value.text("")),
+impl Test {
+    fn parse(word: &'static str, field: Option<Field>) -> Option<Self> {
+        if let Some((operator, argument)) = word.split_once('=') {
+            return Some(match operator {
+                "" => Self::Enum(split_names(argument)),
+                "items<" => Self::ItemsMax(argument.parse().ok()?),
+                "bytes<" => Self::BytesMax(argument.parse().ok()?),
+                "<" => Self::AtMostField(argument),
+                "unique" => Self::Unique(split_names(argument)),
+                "one" => Self::ExactlyOne(split_names(argument)),
+                _ => return None,
+            });
+        }
+
+        if let Some((min, max)) = word.split_once("..") {
+            let max = if max.is_empty() { None } else { Some(max.parse().ok()?) };
+            return Some(Self::Range { min: min.parse().ok()?, max });
+        }
+
+        Some(match word {
+            "forbidden" => Self::Forbidden,
+            "invalid" => Self::Invalid,
+            "enum" => Self::Enum(split_names(field?.attribute("enum")?)),
+            // The empty path compares whole items.
+            "unique" => Self::Unique(vec![""]),
+            _ => {
+                let (_, function) = FUNCTIONS.iter().copied().flatten().find(|(name, _)| *name == word)?;
+                Self::Function(*function)
+            }
+        })
     }
+
+    fn apply(&self, message: &Place<'_>, place: &Place<'_>, detail: &str) {
+        match self {
+            Self::Forbidden => place.forbidden(detail),
+            Self::Invalid => place.invalid(detail),
+            Self::Enum(supported) => place.one_of(supported),
+            Self::Range { min, max } => formats::range(place, *min, *max),
+            Self::ItemsMax(max) => {
+                let count = place.items("").len();
+                if count > *max {
+                    place.fail(|path| FieldError::too_many(path, count, *max));
+                }
+            }
+            Self::BytesMax(max) => {
+                if place.str().len() > *max {
+                    place.fail(|path| FieldError::too_long(path, *max));
+                }
+            }
+            Self::AtMostField(other) => {
+                if place.int("") > message.int(other) {
+                    place.invalid(&format!("cannot be greater than {other}"));
+                }
+            }
+            Self::Unique(fields) => unique(place, fields),
+            Self::ExactlyOne(fields) => exactly_one(place, fields, detail),
+            Self::Function(check) => check(place),
+        }
+    }
+}
+
+fn split_names(list: &'static str) -> Names {
+    list.split(',').collect()
 }
 
 fn is_empty(value: &Value) -> bool {
     value.is_null() || value == "" || value == 0 || value.as_array().is_some_and(Vec::is_empty)
 }
 
+/// Reports the items that equal an earlier one in these fields. An item whose first field is empty does not count.
 fn unique(list: &Place<'_>, fields: &[&str]) {
+    // The error names the field if there is only one, and otherwise the item.
+    let reported_path = if let [only] = fields { only } else { "" };
+
     let mut seen = HashSet::new();
-    for item in list.each("").filter(|item| !is_empty(item.at(fields[0]))) {
-        let key: Vec<&Value> = fields.iter().map(|field| item.value.at(field)).collect();
-        item.field(if let [only] = fields { only } else { "" }).once(&mut seen, key);
+    for item in list.each("") {
+        if !is_empty(item.at(fields[0])) {
+            let key: Vec<&Value> = fields.iter().map(|field| item.value.at(field)).collect();
+            item.field(reported_path).must_be_unique(&mut seen, key);
+        }
     }
 }
 
-fn exactly_one(message: &Place<'_>, fields: &[&str], what: &str) {
+/// Checks that a message has exactly one of these fields. `noun` says in the errors what such a field is.
+fn exactly_one(message: &Place<'_>, fields: &[&str], noun: &str) {
     let is_choice = |name: &str| if fields == ["*"] { name != "name" } else { fields.contains(&name) };
-    let mut set = message.entries("").filter(|(name, value)| is_choice(name) && !value.is_null());
-    if set.next().is_none() {
-        message.required(&format!("must specify a {what}"));
+    let mut chosen = message.entries("").filter(|(name, value)| is_choice(name) && !value.is_null());
+
+    if chosen.next().is_none() {
+        message.required(&format!("must specify a {noun}"));
     }
-    set.for_each(|(name, _)| message.field(name).forbidden(&format!("may not specify more than 1 {what}")));
+    for (name, _) in chosen {
+        message.field(name).forbidden(&format!("may not specify more than 1 {noun}"));
+    }
 }

@@ -12,7 +12,9 @@ pub(super) const CHECKS: &[(&str, Check)] = by_name!(labels annotations finalize
 /// The form of an object's name.
 #[derive(Clone, Copy)]
 pub enum Name {
+    /// An RFC 1123 label, which has no dots.
     Label,
+    /// An RFC 1123 subdomain.
     Subdomain,
     /// Any character that a part of a URL's path allows.
     PathSegment,
@@ -25,15 +27,20 @@ pub(super) fn check(meta: &Place<'_>, form: Name) {
         Name::Subdomain => formats::subdomain,
         Name::PathSegment => formats::path_segment,
     };
-    let (name, prefix) = (meta.field("name"), meta.field("generateName"));
-    if !prefix.str().is_empty() && !meta.report.is_update && !matches!(form, Name::PathSegment) {
-        check_name(&prefix.showing(&formats::completed(prefix.str()).into()));
+
+    let prefix = meta.field("generateName");
+    let checks_prefix = !meta.report.is_update && !matches!(form, Name::PathSegment);
+    if checks_prefix && !prefix.str().is_empty() {
+        check_name(&prefix.with_value(&formats::name_from_prefix(prefix.str()).into()));
     }
+
+    let name = meta.field("name");
     if name.str().is_empty() {
-        name.required("name or generateName is required")
+        name.required("name or generateName is required");
     } else {
-        check_name(&name)
+        check_name(&name);
     }
+
     labels(&meta.field("labels"));
     annotations(&meta.field("annotations"));
     owners(&meta.field("ownerReferences"));
@@ -48,44 +55,49 @@ pub(super) fn labels(labels: &Place<'_>) {
 }
 
 fn annotations(annotations: &Place<'_>) {
-    let pairs = annotations.entries("").map(|(name, value)| (&**name, value.text("")));
+    let pairs = annotations.entries("").map(|(name, value)| (name.as_str(), value.text("")));
     annotations.check("", |path, _, errors| names::annotation_pairs(path, pairs, errors));
 }
 
 fn owners(owners: &Place<'_>) {
     for owner in owners.each("") {
-        for field in ["apiVersion", "kind", "name", "uid"].into_iter().filter(|field| owner.text(field).is_empty()) {
-            owner.field(field).required("must not be empty");
+        for field in ["apiVersion", "kind", "name", "uid"] {
+            if owner.text(field).is_empty() {
+                owner.field(field).required("must not be empty");
+            }
         }
+
         let version = owner.text("apiVersion");
-        let is_valid = !version.ends_with('/') && version.matches('/').count() <= 1;
-        owner.field("apiVersion").must(is_valid, "must be <group>/<version> or <version>");
-        owner.must(
-            (version, owner.text("kind")) != ("v1", "Event"),
-            "/v1, Kind=Event is disallowed from being an owner",
-        );
+        let is_valid_version = !version.ends_with('/') && version.matches('/').count() <= 1;
+        owner.field("apiVersion").must(is_valid_version, "must be <group>/<version> or <version>");
+
+        let is_event = version == "v1" && owner.text("kind") == "Event";
+        owner.must(!is_event, "/v1, Kind=Event is disallowed from being an owner");
     }
-    let controllers = owners.items("").iter().filter(|owner| owner.is("controller")).count();
-    owners.must(controllers <= 1, "Only one reference can have Controller set to true");
+
+    let controller_count = owners.items("").iter().filter(|owner| owner.is("controller")).count();
+    owners.must(controller_count <= 1, "Only one reference can have Controller set to true");
 }
 
-fn finalizers(finalizers: &Place<'_>, was_terminating: bool) {
-    let all = finalizers.texts("");
-    all.iter().for_each(|name| finalizers.check(name, names::qualified));
-    if all.contains(&"orphan") && all.contains(&"foregroundDeletion") {
-        finalizers.showing(&"orphan".into()).invalid("finalizer orphan and foregroundDeletion cannot be both set");
+fn finalizers(list: &Place<'_>, was_terminating: bool) {
+    let finalizers = list.texts("");
+    for name in &finalizers {
+        list.check(name, names::qualified);
     }
+    if finalizers.contains(&"orphan") && finalizers.contains(&"foregroundDeletion") {
+        list.with_value(&"orphan".into()).invalid("finalizer orphan and foregroundDeletion cannot be both set");
+    }
+
     if was_terminating {
-        let before: HashSet<&str> = finalizers.old.texts("").into_iter().collect();
-        if let Some(new) = all.iter().find(|name| !before.contains(*name)) {
-            finalizers
-                .forbidden(&format!("no new finalizers can be added if the object is being deleted, found {new:?}"));
+        let old_finalizers: HashSet<&str> = list.old.texts("").into_iter().collect();
+        if let Some(new) = finalizers.iter().find(|name| !old_finalizers.contains(*name)) {
+            list.forbidden(&format!("no new finalizers can be added if the object is being deleted, found {new:?}"));
         }
     }
 }
 
 /// Most built-in kinds want a domain in the names of other programs' finalizers.
-fn finalizer(at: &Place<'_>) {
-    let is_valid = at.str().contains('/') || matches!(at.str(), "kubernetes" | "orphan" | "foregroundDeletion");
-    at.must(is_valid, "name is neither a standard finalizer name nor is it fully qualified");
+fn finalizer(place: &Place<'_>) {
+    let is_valid = place.str().contains('/') || matches!(place.str(), "kubernetes" | "orphan" | "foregroundDeletion");
+    place.must(is_valid, "name is neither a standard finalizer name nor is it fully qualified");
 }

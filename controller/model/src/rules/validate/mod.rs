@@ -1,28 +1,38 @@
-//! Validates objects of the built-in kinds, and the metadata of all.
+//! Validates objects of the built-in kinds, and the metadata of all objects.
 //!
-//! The rules are in the tables `pods.txt` and `kinds.txt`. In reading order: `place` (a value and its path), `rules`
-//! (the words of the tables), then the functions that the tables name: `formats`, `metadata`, `pods`, `volumes`,
-//! `workloads`, `cron`, `network`, `events`, `certificates`, `devices`, `others`.
+//! The rules stand in the tables `pods.txt` and `kinds.txt`. `interpreter` defines the words of those tables, and walks
+//! an object along them. A rule that needs more than those words is a function in one of the other modules, which the
+//! table names. Each such function receives a `Place`: a value that knows its path, and collects errors.
+//!
+//! An update may keep the errors that the old object has. Otherwise a rule that is newer than an object would block
+//! every update of it, even the removal of a finalizer.
 
 mod place;
 mod interpreter;
 mod formats;
 mod metadata;
 mod pods;
+mod pod_updates;
+mod containers;
+mod requests;
+mod scheduling;
 mod volumes;
 mod workloads;
 mod cron;
 mod network;
+mod secrets;
+mod roles;
+mod webhooks;
 mod events;
 mod certificates;
 mod devices;
-mod others;
+mod cluster;
 
 use super::resources::{RBAC, Resource};
 use super::{FINALIZERS, FieldError};
 use crate::json::Json;
 use crate::limits::VALIDATION_ERRORS_MAX;
-use place::{Report, except};
+use place::{Report, without_fields};
 use serde_json::Value;
 use std::collections::HashMap;
 
@@ -31,59 +41,84 @@ pub use metadata::Name;
 
 /// Validates a new object, or an update. An update may keep the errors that the old object has.
 ///
-/// - Shape: both objects have their defaults, unless the subresource is `status`.
+/// Both objects must have their defaults, unless the subresource is `status`.
 pub fn validate(resource: &Resource, subresource: &str, new: &Value, old: Option<&Value>) -> Vec<FieldError> {
-    let errors = findings(resource, subresource, new, old);
-    let Some(old) = old.filter(|_| !errors.is_empty()) else { return errors };
-    // Beyond the bound a new error could hide behind old ones. Finalizers can still be removed.
+    let errors = all_errors(resource, subresource, new, old);
+    let Some(old) = old else { return errors };
+    if errors.is_empty() {
+        return errors;
+    }
+
+    // The list is cut at the bound, so a new error could hide behind old ones. Only finalizers may be removed then.
     if errors.len() >= VALIDATION_ERRORS_MAX {
         return if only_loses_finalizers(new, old) { Vec::new() } else { errors };
     }
-    without(errors, &findings(resource, subresource, old, Some(old)))
+
+    let old_errors = all_errors(resource, subresource, old, Some(old));
+    without(errors, &old_errors)
 }
 
 /// Validates only what an update changes.
 pub fn validate_changes(kind: &str, new: &Value, old: &Value) -> Vec<FieldError> {
-    let against = |old| Report::of(kind, "", new, Some(old), interpreter::check_object);
-    without(against(old), &against(new))
+    // An update of the new object to itself changes nothing, so its errors are not caused by the change.
+    let with_change = Report::collect(kind, "", new, Some(old), interpreter::check_object);
+    let without_change = Report::collect(kind, "", new, Some(new), interpreter::check_object);
+    without(with_change, &without_change)
 }
 
 /// Validates only the metadata of an object.
 pub fn validate_metadata(name: Name, new: &Value, old: Option<&Value>) -> Vec<FieldError> {
-    Report::of("", "", new, old, |object| metadata::check(&object.field("metadata"), name))
+    Report::collect("", "", new, old, |object| metadata::check(&object.field("metadata"), name))
 }
 
-fn findings(resource: &Resource, subresource: &str, new: &Value, old: Option<&Value>) -> Vec<FieldError> {
-    let kind = resource.builtin_kind();
-    let name = match kind {
-        "Namespace" | "Service" | "StatefulSet" => Name::Label,
-        "Event" if !resource.group.is_empty() => Name::Subdomain,
-        "Event" | "IPAddress" | "ClusterTrustBundle" | "CertificateSigningRequest" | "PodDisruptionBudget" => {
-            Name::PathSegment
-        }
-        _ if resource.group == RBAC || kind == "APIService" => Name::PathSegment,
-        _ => Name::Subdomain,
-    };
-    Report::of(kind, subresource, new, old, |object| {
-        metadata::check(&object.field("metadata"), name);
+fn all_errors(resource: &Resource, subresource: &str, new: &Value, old: Option<&Value>) -> Vec<FieldError> {
+    Report::collect(resource.builtin_kind(), subresource, new, old, |object| {
+        metadata::check(&object.field("metadata"), name_form(resource));
         interpreter::check_object(object);
     })
 }
 
-fn only_loses_finalizers(new: &Value, old: &Value) -> bool {
-    let rest = |object| except(object, &[FINALIZERS, "metadata.managedFields"]);
-    let mut before = old.items(FINALIZERS).iter();
-    new.items(FINALIZERS).iter().all(|kept| before.any(|one| one == kept)) && rest(new) == rest(old)
+/// The form that the names of a resource's objects must have.
+fn name_form(resource: &Resource) -> Name {
+    match resource.builtin_kind() {
+        "Namespace" | "Service" | "StatefulSet" => Name::Label,
+        "Event" if resource.group.is_empty() => Name::PathSegment,
+        "APIService" | "CertificateSigningRequest" | "ClusterTrustBundle" | "IPAddress" | "PodDisruptionBudget" => {
+            Name::PathSegment
+        }
+        _ if resource.group == RBAC => Name::PathSegment,
+        _ => Name::Subdomain,
+    }
 }
 
-/// Removes one error for each of `known`. The positions in lists do not count, since an update may move an item.
-pub fn without(mut errors: Vec<FieldError>, known: &[FieldError]) -> Vec<FieldError> {
-    let key = |error: &FieldError| {
-        let path = error.path.split(['[', ']']).filter(|part| part.parse::<usize>().is_err()).collect::<String>();
-        path + &error.to_string()[error.path.len()..]
-    };
-    let mut left: HashMap<String, usize> = HashMap::new();
-    known.iter().for_each(|error| *left.entry(key(error)).or_default() += 1);
-    errors.retain(|error| left.get_mut(&key(error)).filter(|left| **left > 0).map(|left| *left -= 1).is_none());
-    errors
+/// Whether an update does nothing but remove finalizers.
+fn only_loses_finalizers(new: &Value, old: &Value) -> bool {
+    // The search for each finalizer continues behind the previous one, so their order must stay, too.
+    let mut old_finalizers = old.items(FINALIZERS).iter();
+    let adds_none = new.items(FINALIZERS).iter().all(|kept| old_finalizers.any(|finalizer| finalizer == kept));
+
+    let ignored = [FINALIZERS, "metadata.managedFields"];
+    adds_none && without_fields(new, &ignored) == without_fields(old, &ignored)
+}
+
+/// Removes one error for each equal one in `known`. Positions in lists do not count, since an update may move an item.
+pub fn without(errors: Vec<FieldError>, known: &[FieldError]) -> Vec<FieldError> {
+    let mut known_counts: HashMap<String, usize> = HashMap::new();
+    for error in known {
+        *known_counts.entry(text_without_indexes(error)).or_default() += 1;
+    }
+
+    let mut new_errors = Vec::new();
+    for error in errors {
+        match known_counts.get_mut(&text_without_indexes(&error)) {
+            Some(count) if *count > 0 => *count -= 1,
+            _ => new_errors.push(error),
+        }
+    }
+    new_errors
+}
+
+fn text_without_indexes(error: &FieldError) -> String {
+    let path: String = error.path.split(['[', ']']).filter(|part| part.parse::<usize>().is_err()).collect();
+    format!("{path}: {}", error.message())
 }

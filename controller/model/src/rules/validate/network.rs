@@ -1,6 +1,6 @@
 //! The rules of services, endpoints, ingresses and network policies that concern several fields.
 
-use super::formats::{self, CIDR, parse_cidr, parse_ip};
+use super::formats::{self, CIDR, Cidr, parse_cidr, parse_ip};
 use super::place::{Check, Place};
 use crate::json::Json;
 use crate::rules::table::by_name;
@@ -15,116 +15,161 @@ pub(super) const CHECKS: &[(&str, Check)] = by_name! {
 };
 
 fn service(spec: &Place<'_>) {
-    let (mut ports, mut node_ports) = (HashSet::new(), HashSet::new());
-    for port in spec.each("ports") {
-        let key = |field| (port.int(field), port.value.text("protocol"));
-        if spec.items("ports").len() > 1 && !port.has("name") {
-            port.field("name").required("");
-        }
-        port.once(&mut ports, key("port"));
-        if port.has("nodePort") && spec["type"] == "ClusterIP" {
-            port.field("nodePort").forbidden("may not be used when `type` is 'ClusterIP'");
-        } else if port.has("nodePort") {
-            port.field("nodePort").once(&mut node_ports, key("nodePort"));
-        }
-    }
+    service_ports(spec);
+
     let policy = spec.field("externalTrafficPolicy");
     policy.must(policy.is_null() || defaults::is_external(spec), "may only be set for externally-accessible services");
+
+    cluster_ips(spec);
+}
+
+fn service_ports(spec: &Place<'_>) {
+    let needs_names = spec.items("ports").len() > 1;
+    let mut ports = HashSet::new();
+    let mut node_ports = HashSet::new();
+    for port in spec.each("ports") {
+        if needs_names && !port.has("name") {
+            port.field("name").required("");
+        }
+
+        let protocol = port.value.text("protocol");
+        port.must_be_unique(&mut ports, (port.int("port"), protocol));
+
+        let node_port = port.field("nodePort");
+        if node_port.is_null() {
+            continue;
+        }
+        if spec["type"] == "ClusterIP" {
+            node_port.forbidden("may not be used when `type` is 'ClusterIP'");
+        } else {
+            node_port.must_be_unique(&mut node_ports, (node_port.int(""), protocol));
+        }
+    }
+}
+
+fn cluster_ips(spec: &Place<'_>) {
     let addresses = spec.field("clusterIPs");
     if spec["type"] == "ExternalName" && spec.has("clusterIP") && addresses.is_null() {
         addresses.forbidden("may not be set for ExternalName services");
     }
     addresses.must(addresses.is_null() || addresses[0] == spec["clusterIP"], "first value must match `clusterIP`");
-    if addresses[0] != "None" {
-        addresses.each("").for_each(|address| formats::ip(&address));
-        return one_per_family(&addresses);
-    }
-    addresses.must(addresses.items("").len() == 1, "'None' must be the first and only value");
-    for first in addresses.each("").take(1) {
-        first.must(
-            !matches!(spec.text("type"), "NodePort" | "LoadBalancer"),
-            "may not be set to 'None' for this type of service",
-        );
+
+    match addresses.each("").next() {
+        // The service is headless.
+        Some(first) if first.str() == "None" => {
+            addresses.must(addresses.items("").len() == 1, "'None' must be the first and only value");
+            let needs_address = matches!(spec.text("type"), "NodePort" | "LoadBalancer");
+            first.must(!needs_address, "may not be set to 'None' for this type of service");
+        }
+        _ => {
+            for address in addresses.each("") {
+                formats::ip(&address);
+            }
+            one_per_family(&addresses);
+        }
     }
 }
 
+/// An update keeps the address, the class and the port for health checks, as long as the service has a use for them.
 fn service_update(spec: &Place<'_>) {
-    let both = |holds: fn(&Value) -> bool| holds(spec) && holds(spec.old);
-    if both(|spec| spec["type"] != "ExternalName" && spec.has("clusterIP")) && spec.field("clusterIP").is_changed() {
+    let has_cluster_ip = |spec: &Value| spec["type"] != "ExternalName" && spec.has("clusterIP");
+    if has_cluster_ip(spec) && has_cluster_ip(spec.old) && spec.field("clusterIP").is_changed() {
         let addresses = Value::from([spec["clusterIP"].clone()]);
-        spec.field("clusterIPs[0]").showing(&addresses).invalid("may not change once set");
+        spec.field("clusterIPs[0]").with_value(&addresses).invalid("may not change once set");
     }
-    if both(|spec| spec["type"] == "LoadBalancer") {
+
+    if spec["type"] == "LoadBalancer" && spec.old["type"] == "LoadBalancer" {
         let class = spec.field("loadBalancerClass");
         class.must(!class.is_changed(), "may not change once set");
     }
-    if both(|spec| spec.has("healthCheckNodePort")) && spec.field("healthCheckNodePort").is_changed() {
-        spec.field("healthCheckNodePort").forbidden("field is immutable");
+
+    let health_port = spec.field("healthCheckNodePort");
+    if !health_port.is_null() && !health_port.old.is_null() && health_port.is_changed() {
+        health_port.forbidden("field is immutable");
     }
 }
 
-fn external_ip(at: &Place<'_>) {
-    formats::ip(at);
-    let is_local = |address: IpAddr| match address {
+/// An address that other machines can reach.
+fn external_ip(place: &Place<'_>) {
+    formats::ip(place);
+
+    let Some(address) = parse_ip(place.str()).map(|address| address.to_canonical()) else { return };
+    let is_special = address.is_unspecified() || address.is_loopback() || is_link_local(address);
+    place.must(!is_special, "may not be unspecified, or in the loopback or link-local range");
+}
+
+/// Whether an address is link-local, for unicast or for multicast.
+fn is_link_local(address: IpAddr) -> bool {
+    match address {
         IpAddr::V4(address) => address.is_link_local() || address.octets().starts_with(&[224, 0, 0]),
-        IpAddr::V6(address) => address.is_unicast_link_local() || address.segments()[0] & 0xff0f == 0xff02,
-    };
-    let is_special = |address: IpAddr| address.is_unspecified() || address.is_loopback() || is_local(address);
-    at.must(
-        !parse_ip(at.str()).is_some_and(|address| is_special(address.to_canonical())),
-        "may not be unspecified, or in the loopback or link-local range",
-    );
+        IpAddr::V6(address) => address.is_unicast_link_local() || (address.segments()[0] & 0xff0f) == 0xff02,
+    }
 }
 
-fn external_name(at: &Place<'_>) {
-    at.check(at.str().strip_suffix('.').unwrap_or(at.str()), names::subdomain);
+fn external_name(place: &Place<'_>) {
+    place.check(place.str().strip_suffix('.').unwrap_or(place.str()), names::subdomain);
 }
 
-fn padded_cidr(at: &Place<'_>) {
-    at.must(parse_cidr(at.str().trim()).is_some(), CIDR);
+fn padded_cidr(place: &Place<'_>) {
+    place.must(parse_cidr(place.str().trim()).is_some(), CIDR);
 }
 
-/// A list of addresses or networks.
+/// A list of addresses or networks has at most one of IPv4 and one of IPv6.
 fn one_per_family(list: &Place<'_>) {
-    let mut families = HashSet::new();
-    let is_valid = list.items("").iter().all(|address| families.insert(address.text("").contains(':')));
-    list.must(is_valid, "may specify no more than one for each IP family");
+    let v6_count = list.items("").iter().filter(|address| address.text("").contains(':')).count();
+    let v4_count = list.items("").len() - v6_count;
+    list.must(v4_count <= 1 && v6_count <= 1, "may specify no more than one for each IP family");
 }
 
 fn subset(subset: &Place<'_>) {
     if !subset.has("addresses") && !subset.has("notReadyAddresses") {
         subset.required("must specify `addresses` or `notReadyAddresses`");
     }
-    for port in subset.each("ports").filter(|port| subset.items("ports").len() > 1 && !port.has("name")) {
-        port.field("name").required("");
+
+    let needs_names = subset.items("ports").len() > 1;
+    for port in subset.each("ports") {
+        if needs_names && !port.has("name") {
+            port.field("name").required("");
+        }
     }
 }
 
-/// Only one port of a slice may have the empty name.
+/// The ports of a slice have different names. Unlike with the word `unique`, the empty name counts, too.
 fn port_names(ports: &Place<'_>) {
     let mut seen = HashSet::new();
-    ports.each("").for_each(|port| port.field("name").once(&mut seen, port.value.text("name")));
+    for port in ports.each("") {
+        port.field("name").must_be_unique(&mut seen, port.value.text("name"));
+    }
 }
 
+/// The addresses of an EndpointSlice are of its `addressType`.
 fn slice_addresses(addresses: &Place<'_>) {
+    let address_type = addresses.root().text("addressType");
     for address in addresses.each("") {
-        let (text, parsed) = (address.str(), parse_ip(address.str()));
-        match addresses.root().text("addressType") {
-            "FQDN" => {
-                let name = text.strip_suffix('.').unwrap_or(text);
-                external_name(&address);
-                let has_labels = name.contains('.') && name.split('.').all(|part| formats::passes(part, names::label));
-                address.must(has_labels, "should be a domain with at least two labels separated by dots");
-            }
-            family @ ("IPv4" | "IPv6") => {
-                external_ip(&address);
-                let is_of_family = parsed.is_none_or(|parsed| parsed.to_canonical().is_ipv4() == (family == "IPv4"));
-                addresses.showing(address.value).must(is_of_family, &format!("must be an {family} address"));
-                let is_canonical = family == "IPv4" || parsed.is_none_or(|parsed| parsed.to_string() == text);
-                address.must(is_canonical, "must be in canonical form");
-            }
+        match address_type {
+            "FQDN" => slice_domain(&address),
+            "IPv4" | "IPv6" => slice_ip(addresses, &address, address_type),
             _ => {}
         }
+    }
+}
+
+fn slice_domain(address: &Place<'_>) {
+    external_name(address);
+
+    let name = address.str().strip_suffix('.').unwrap_or(address.str());
+    let has_labels = name.contains('.') && name.split('.').all(|part| names::passes(part, names::label));
+    address.must(has_labels, "should be a domain with at least two labels separated by dots");
+}
+
+fn slice_ip(addresses: &Place<'_>, address: &Place<'_>, family: &str) {
+    external_ip(address);
+    let Some(parsed) = parse_ip(address.str()) else { return };
+
+    let own_family = if parsed.to_canonical().is_ipv4() { "IPv4" } else { "IPv6" };
+    addresses.with_value(address.value).must(own_family == family, &format!("must be an {family} address"));
+    if family == "IPv6" {
+        address.must(parsed.to_string() == address.str(), "must be in canonical form");
     }
 }
 
@@ -138,32 +183,40 @@ fn kept_networks(spec: &Place<'_>) {
 }
 
 /// Newer fields want a network in its canonical form, without the bits of a host.
-fn exact_cidr(at: &Place<'_>) {
-    let is_exact = |(address, bits): (IpAddr, u32)| {
-        let number = match address {
-            IpAddr::V4(address) => u128::from(address.to_bits()) << 96,
-            IpAddr::V6(address) => address.to_bits(),
-        };
-        number.checked_shl(bits).unwrap_or(0) == 0 && at.str() == format!("{}/{bits}", address.to_canonical())
-    };
-    at.must(parse_cidr(at.str()).is_some_and(is_exact), CIDR);
+fn exact_cidr(place: &Place<'_>) {
+    let is_exact = parse_cidr(place.str()).is_some_and(|Cidr { address, prefix_bits }| {
+        let host_bits = left_aligned(address).checked_shl(prefix_bits).unwrap_or(0);
+        host_bits == 0 && place.str() == format!("{}/{prefix_bits}", address.to_canonical())
+    });
+    place.must(is_exact, CIDR);
+}
+
+/// An address of either family as a number whose highest bit is the address's first.
+fn left_aligned(address: IpAddr) -> u128 {
+    match address {
+        IpAddr::V4(address) => u128::from(address.to_bits()) << 96,
+        IpAddr::V6(address) => address.to_bits(),
+    }
 }
 
 fn ingress_class_annotation(ingress: &Place<'_>) {
-    let (annotation, class) =
-        (ingress.key("metadata.annotations", "kubernetes.io/ingress.class"), ingress.at("spec.ingressClassName"));
-    annotation.must(
-        annotation.is_null() || class.is_null() || *annotation == *class,
-        "must match `ingressClassName` when both are specified",
-    );
+    let annotation = ingress.key("metadata.annotations", "kubernetes.io/ingress.class");
+    let class = ingress.at("spec.ingressClassName");
+    if !annotation.is_null() && !class.is_null() {
+        annotation.must(annotation.value == class, "must match `ingressClassName` when both are specified");
+    }
 }
 
-fn ingress_host(at: &Place<'_>) {
-    at.check(&at.str().strip_prefix("*.").map_or(at.str().to_owned(), |rest| format!("x.{rest}")), names::subdomain);
+/// A host may begin with a wildcard, which stands for one label.
+fn ingress_host(place: &Place<'_>) {
+    match place.str().strip_prefix("*.") {
+        Some(domain) => place.check(&format!("x.{domain}"), names::subdomain),
+        None => place.check(place.str(), names::subdomain),
+    }
 }
 
-fn not_an_address(at: &Place<'_>) {
-    at.must(parse_ip(at.str()).is_none(), "must be a DNS name, not an IP address");
+fn not_an_address(place: &Place<'_>) {
+    place.must(parse_ip(place.str()).is_none(), "must be a DNS name, not an IP address");
 }
 
 fn ingress_path(rule: &Place<'_>) {
@@ -171,8 +224,10 @@ fn ingress_path(rule: &Place<'_>) {
     match rule.text("pathType") {
         "Exact" | "Prefix" => {
             formats::absolute(&path);
-            for part in ["//", "/./", "/../", "%2f", "%2F"].into_iter().filter(|part| path.str().contains(part)) {
-                path.invalid(&format!("must not contain '{part}'"));
+            for part in ["//", "/./", "/../", "%2f", "%2F"] {
+                if path.str().contains(part) {
+                    path.invalid(&format!("must not contain '{part}'"));
+                }
             }
             path.must(!path.str().ends_with("/.") && !path.str().ends_with("/.."), "cannot end with '/.' or '/..'");
         }
@@ -183,29 +238,37 @@ fn ingress_path(rule: &Place<'_>) {
 
 fn port_range(range: &Place<'_>) {
     let end = range.field("endPort");
+    if end.is_null() {
+        return;
+    }
     match range["port"].as_i64() {
-        _ if end.is_null() => {}
         Some(first) => end.must(end.int("") >= first, "must be greater than or equal to `port`"),
         None => end.invalid("may only be specified when `port` is a number"),
     }
 }
 
 fn peer(peer: &Place<'_>) {
-    match (peer.has("ipBlock"), peer.has("podSelector") || peer.has("namespaceSelector")) {
-        (false, false) => peer.required("must specify a peer"),
-        (true, true) => peer.forbidden("may not specify both ipBlock and another peer"),
-        _ => {}
+    let has_block = peer.has("ipBlock");
+    let has_selector = peer.has("podSelector") || peer.has("namespaceSelector");
+    if has_block && has_selector {
+        peer.forbidden("may not specify both ipBlock and another peer");
+    } else if !has_block && !has_selector {
+        peer.required("must specify a peer");
     }
 }
 
+/// The exceptions of an IP block lie within its network.
 fn exceptions(block: &Place<'_>) {
-    let Some((network, bits)) = parse_cidr(block.text("cidr")) else { return };
-    let prefix = |address: IpAddr| match address {
-        IpAddr::V4(address) => (4, u128::from(address.to_bits().checked_shr(32 - bits.min(32)).unwrap_or(0))),
-        IpAddr::V6(address) => (6, address.to_bits().checked_shr(128 - bits).unwrap_or(0)),
-    };
+    let Some(network) = parse_cidr(block.text("cidr")) else { return };
     for exception in block.each("except") {
-        let is_within = |(address, own)| own > bits && prefix(address) == prefix(network);
-        exception.must(parse_cidr(exception.str()).is_none_or(is_within), "must be a strict subset of `cidr`");
+        if let Some(excepted) = parse_cidr(exception.str()) {
+            exception.must(is_strict_subset(excepted, network), "must be a strict subset of `cidr`");
+        }
     }
+}
+
+fn is_strict_subset(inner: Cidr, outer: Cidr) -> bool {
+    let is_same_family = inner.address.is_ipv4() == outer.address.is_ipv4();
+    let common_bits = (left_aligned(inner.address) ^ left_aligned(outer.address)).leading_zeros();
+    is_same_family && inner.prefix_bits > outer.prefix_bits && common_bits >= outer.prefix_bits
 }

@@ -1,4 +1,7 @@
-//! A value within the object that is validated. Its path becomes a text only if it has an error.
+//! [`Place`], a value within the object that is validated.
+//!
+//! A rule steps from place to place, and reports an error at the place that is wrong. Each place links to its parent,
+//! and its path becomes a text only for an error, so a valid object costs no allocation for paths.
 
 use crate::json::{Json, shown};
 use crate::limits::VALIDATION_ERRORS_MAX;
@@ -20,28 +23,7 @@ pub(super) struct Report<'a> {
     errors: RefCell<Vec<FieldError>>,
 }
 
-impl Report<'_> {
-    /// The errors that a function finds in an object, at most [`VALIDATION_ERRORS_MAX`].
-    pub(super) fn of(
-        kind: &str,
-        subresource: &str,
-        new: &Value,
-        old: Option<&Value>,
-        check: impl Fn(&Place<'_>),
-    ) -> Vec<FieldError> {
-        let report = Report { kind, subresource, is_update: old.is_some(), errors: RefCell::default() };
-        check(&Place {
-            value: new,
-            old: old.unwrap_or(new),
-            report: &report,
-            parent: None,
-            name: "",
-            index: Index::None,
-        });
-        report.errors.into_inner()
-    }
-}
-
+/// A value with its path. It dereferences to the value, which is null if the field is missing.
 #[derive(Clone, Copy)]
 pub(super) struct Place<'a> {
     pub(super) value: &'a Value,
@@ -49,15 +31,33 @@ pub(super) struct Place<'a> {
     pub(super) old: &'a Value,
     pub(super) report: &'a Report<'a>,
     parent: Option<&'a Place<'a>>,
-    name: &'a str,
-    index: Index<'a>,
+    /// The path from the parent to this value, or to the list or map that holds it.
+    path: &'a str,
+    subscript: Subscript<'a>,
 }
 
+/// What a path shows in brackets.
 #[derive(Clone, Copy)]
-enum Index<'a> {
+enum Subscript<'a> {
     None,
-    Item(usize),
+    Index(usize),
     Key(&'a str),
+}
+
+impl Report<'_> {
+    /// Runs a check on an object, and returns its first [`VALIDATION_ERRORS_MAX`] errors.
+    pub(super) fn collect(
+        kind: &str,
+        subresource: &str,
+        new: &Value,
+        old: Option<&Value>,
+        check: impl Fn(&Place<'_>),
+    ) -> Vec<FieldError> {
+        let report = Report { kind, subresource, is_update: old.is_some(), errors: RefCell::default() };
+        let old = old.unwrap_or(new);
+        check(&Place { value: new, old, report: &report, parent: None, path: "", subscript: Subscript::None });
+        report.errors.into_inner()
+    }
 }
 
 impl Deref for Place<'_> {
@@ -68,33 +68,37 @@ impl Deref for Place<'_> {
     }
 }
 
+/// Steps to other places. As in [`Json`], the empty path names this place's own value.
 impl<'a> Place<'a> {
-    pub(super) fn field(&'a self, name: &'a str) -> Self {
-        Self { old: self.old.at(name), ..self.child(name, Index::None, self.value.at(name)) }
+    /// The field at a path.
+    pub(super) fn field(&'a self, path: &'a str) -> Self {
+        Self { old: self.old.at(path), ..self.child(path, Subscript::None, self.value.at(path)) }
     }
 
-    /// The items of a list.
-    pub(super) fn each(&'a self, name: &'a str) -> impl Iterator<Item = Self> {
-        self.value.items(name).iter().enumerate().map(move |(n, item)| self.child(name, Index::Item(n), item))
+    /// The items of the list at a path.
+    pub(super) fn each(&'a self, path: &'a str) -> impl Iterator<Item = Self> {
+        let items = self.value.items(path).iter().enumerate();
+        items.map(move |(index, item)| self.child(path, Subscript::Index(index), item))
     }
 
-    /// The keys and values of a map.
-    pub(super) fn pairs(&'a self, name: &'a str) -> impl Iterator<Item = (&'a str, Self)> {
-        self.value.entries(name).map(move |(key, value)| (&**key, self.child(name, Index::Key(key), value)))
+    /// The keys and values of the map at a path.
+    pub(super) fn each_entry(&'a self, path: &'a str) -> impl Iterator<Item = (&'a str, Self)> {
+        self.value.entries(path).map(move |(key, value)| (key.as_str(), self.child(path, Subscript::Key(key), value)))
     }
 
-    /// A value of a map.
-    pub(super) fn key(&'a self, name: &'a str, key: &'a str) -> Self {
-        self.child(name, Index::Key(key), &self.value.at(name)[key])
+    /// One value of the map at a path.
+    pub(super) fn key(&'a self, path: &'a str, key: &'a str) -> Self {
+        self.child(path, Subscript::Key(key), &self.value.at(path)[key])
     }
 
-    /// Another value under the same path.
-    pub(super) fn showing(&self, value: &'a Value) -> Self {
+    /// This place with another value. Rules use it to check a map's key, to keep a secret out of a message, and where
+    /// Kubernetes' message shows another value than the field's.
+    pub(super) fn with_value(&self, value: &'a Value) -> Self {
         Self { value, ..*self }
     }
 
-    fn child(&'a self, name: &'a str, index: Index<'a>, value: &'a Value) -> Self {
-        Self { value, old: value, report: self.report, parent: Some(self), name, index }
+    fn child(&'a self, path: &'a str, subscript: Subscript<'a>, value: &'a Value) -> Self {
+        Self { value, old: value, report: self.report, parent: Some(self), path, subscript }
     }
 
     /// The whole object.
@@ -102,38 +106,32 @@ impl<'a> Place<'a> {
         self.parent.map_or(self.value, Place::root)
     }
 
-    /// The value as a text; empty if it is none.
+    /// The value as a string; empty if it is none.
     pub(super) fn str(&self) -> &'a str {
         self.value.as_str().unwrap_or_default()
     }
 
+    /// Whether an update changes the value.
     pub(super) fn is_changed(&self) -> bool {
         self.report.is_update && self.value != self.old
     }
+}
 
-    fn path(&self) -> String {
-        let above = self.parent.map(Place::path).unwrap_or_default();
-        let dot = if above.is_empty() || self.name.is_empty() { "" } else { "." };
-        match self.index {
-            Index::None => format!("{above}{dot}{}", self.name),
-            Index::Item(n) => format!("{above}{dot}{}[{n}]", self.name),
-            Index::Key(key) => format!("{above}{dot}{}[{key}]", self.name),
-        }
-    }
-
-    /// Reports the error that a function makes of the path.
+/// Reports of errors. Most are named after the type of Kubernetes' error.
+impl Place<'_> {
+    /// Reports an error. The function receives this place's path.
     pub(super) fn fail(&self, error: impl FnOnce(String) -> FieldError) {
         let mut errors = self.report.errors.borrow_mut();
         if errors.len() < VALIDATION_ERRORS_MAX {
-            errors.push(error(self.path()));
+            errors.push(error(self.full_path()));
         }
     }
 
-    /// Reports what a function of `names` finds in a text.
+    /// Validates a text with a function of `names`, and reports its errors at this place.
     pub(super) fn check(&self, text: &str, check: impl FnOnce(&str, &str, &mut Vec<FieldError>)) {
-        let mut found = Vec::new();
-        check("", text, &mut found);
-        for mut error in found {
+        let mut errors = Vec::new();
+        check("", text, &mut errors);
+        for mut error in errors {
             self.fail(|path| {
                 error.path = path;
                 error
@@ -149,13 +147,6 @@ impl<'a> Place<'a> {
         self.fail(|path| FieldError::invalid(path, self.value, detail));
     }
 
-    /// The value is invalid unless the condition holds.
-    pub(super) fn must(&self, holds: bool, detail: &str) {
-        if !holds {
-            self.invalid(detail);
-        }
-    }
-
     pub(super) fn forbidden(&self, detail: &str) {
         self.fail(|path| FieldError::forbidden(path, detail));
     }
@@ -164,27 +155,49 @@ impl<'a> Place<'a> {
         self.fail(|path| FieldError::not_found(path, self.value));
     }
 
-    pub(super) fn one_of(&self, known: &[&str]) {
-        if !known.contains(&self.str()) {
-            self.fail(|path| FieldError::unsupported(path, self.str(), known));
+    /// Reports the value as invalid unless the condition holds.
+    pub(super) fn must(&self, holds: bool, detail: &str) {
+        if !holds {
+            self.invalid(detail);
         }
     }
 
+    /// Reports the value as unsupported unless it is one of these.
+    pub(super) fn one_of(&self, supported: &[&str]) {
+        if !supported.contains(&self.str()) {
+            self.fail(|path| FieldError::unsupported(path, self.str(), supported));
+        }
+    }
+
+    /// Reports the value as invalid if an update changes it.
     pub(super) fn immutable(&self) {
         self.must(!self.is_changed(), "field is immutable");
     }
 
-    /// The value is a duplicate if its key was seen before.
-    pub(super) fn once<T: Eq + Hash>(&self, seen: &mut HashSet<T>, key: T) {
+    /// Adds a key to `seen`, and reports the value as a duplicate if the key was there already.
+    pub(super) fn must_be_unique<T: Eq + Hash>(&self, seen: &mut HashSet<T>, key: T) {
         if !seen.insert(key) {
             self.fail(|path| FieldError::duplicate(path, &shown(self.value)));
         }
     }
+
+    /// The path from the root, such as `spec.containers[0].name`.
+    fn full_path(&self) -> String {
+        let parent = self.parent.map(Place::full_path).unwrap_or_default();
+        let dot = if parent.is_empty() || self.path.is_empty() { "" } else { "." };
+        match self.subscript {
+            Subscript::None => format!("{parent}{dot}{}", self.path),
+            Subscript::Index(index) => format!("{parent}{dot}{}[{index}]", self.path),
+            Subscript::Key(key) => format!("{parent}{dot}{}[{key}]", self.path),
+        }
+    }
 }
 
-/// A copy of a value without some of its fields.
-pub(super) fn except(value: &Value, paths: &[&str]) -> Value {
+/// A copy of a value without some of its fields. Rules compare such copies to tell whether the rest has changed.
+pub(super) fn without_fields(value: &Value, paths: &[&str]) -> Value {
     let mut rest = value.clone();
-    paths.iter().for_each(|path| rest.set(path, Value::Null));
+    for path in paths {
+        rest.set(path, Value::Null);
+    }
     rest
 }

@@ -1,7 +1,7 @@
 //! The rules of mounts, volumes and claims that concern several fields.
 
 use super::formats::{self, consists_of};
-use super::place::{Check, Place, except};
+use super::place::{Check, Place, without_fields};
 use super::pods::all_containers;
 use crate::json::Json;
 use crate::rules::table::by_name;
@@ -15,123 +15,177 @@ pub(super) const CHECKS: &[(&str, Check)] = by_name! {
     inline_volume kept_drivers
 };
 
+/// The source of a pod's volume, as far as the rules of containers depend on it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Source {
+    Claim,
+    EmptyDir,
+    Other,
+}
+
+/// The volumes of a pod by their names.
+type Volumes<'a> = HashMap<&'a str, Source>;
+
 /// Mounts, devices and files of variables name volumes of the pod, and do not collide.
 fn mounts(spec: &Place<'_>) {
-    let source = |volume: &Value| match volume {
-        _ if volume.has("persistentVolumeClaim") || volume.has("ephemeral") => "claim",
-        _ if volume.has("emptyDir") => "emptyDir",
-        _ => "",
-    };
-    let own = spec.items("volumes").iter().map(|volume| (volume.text("name"), source(volume)));
-    // A StatefulSet's pods also get a volume for each of its templates of claims.
-    let claimed = spec.root().items("spec.volumeClaimTemplates").iter().map(|claim| (claim.name(), "claim"));
-    let volumes: HashMap<&str, &str> = own.chain(claimed).collect();
+    let volumes = volumes_of(spec);
     for container in all_containers(spec) {
-        let find = |name: &Place<'_>| {
-            let found = volumes.get(name.str()).copied();
-            if found.is_none() && !name.str().is_empty() {
-                name.not_found();
-            }
-            found
-        };
-        let (mut paths, mut mounted) = (HashSet::new(), HashSet::new());
-        for mount in container.each("volumeMounts") {
-            find(&mount.field("name"));
-            mounted.insert(mount.value.text("name"));
-            mount.field("mountPath").must(paths.insert(mount.value.text("mountPath")), "must be unique");
-            if mount["mountPropagation"] == "Bidirectional" && !container.is("securityContext.privileged") {
-                let detail = "Bidirectional mount propagation is available only to privileged containers";
-                mount.field("mountPropagation").forbidden(detail);
-            }
-        }
-        for device in container.each("volumeDevices") {
-            let name = device.field("name");
-            let detail = "can only use volume source type of PersistentVolumeClaim or Ephemeral for block mode";
-            name.must(find(&name).is_none_or(|source| source == "claim"), detail);
-            name.must(!mounted.contains(name.str()), "must not already exist in volumeMounts");
-            let detail = "must be unique, and not a path in volumeMounts";
-            device.field("devicePath").must(paths.insert(device.value.text("devicePath")), detail);
-        }
+        mounts_and_devices(&container, &volumes);
+
         for variable in container.each("env") {
             let name = variable.field("valueFrom.fileKeyRef.volumeName");
-            name.must(
-                find(&name).is_none_or(|source| source == "emptyDir"),
-                "referenced volume must be of type emptyDir",
-            );
+            if let Some(source) = resolve_volume(&name, &volumes) {
+                name.must(source == Source::EmptyDir, "referenced volume must be of type emptyDir");
+            }
         }
     }
 }
 
+fn volumes_of<'a>(spec: &Place<'a>) -> Volumes<'a> {
+    let mut volumes = Volumes::new();
+    for volume in spec.value.items("volumes") {
+        let source = if volume.has("persistentVolumeClaim") || volume.has("ephemeral") {
+            Source::Claim
+        } else if volume.has("emptyDir") {
+            Source::EmptyDir
+        } else {
+            Source::Other
+        };
+        volumes.insert(volume.text("name"), source);
+    }
+
+    // A StatefulSet's pods also get a volume for each of its templates of claims.
+    for claim in spec.root().items("spec.volumeClaimTemplates") {
+        volumes.insert(claim.name(), Source::Claim);
+    }
+    volumes
+}
+
+/// Looks up the volume that a field names, and reports a name that is not found.
+fn resolve_volume(name: &Place<'_>, volumes: &Volumes<'_>) -> Option<Source> {
+    let source = volumes.get(name.str()).copied();
+    if source.is_none() && !name.str().is_empty() {
+        name.not_found();
+    }
+    source
+}
+
+fn mounts_and_devices(container: &Place<'_>, volumes: &Volumes<'_>) {
+    let mut paths = HashSet::new();
+    let mut mounted_names = HashSet::new();
+
+    for mount in container.each("volumeMounts") {
+        resolve_volume(&mount.field("name"), volumes);
+        mounted_names.insert(mount.value.text("name"));
+
+        let is_new_path = paths.insert(mount.value.text("mountPath"));
+        mount.field("mountPath").must(is_new_path, "must be unique");
+
+        if mount["mountPropagation"] == "Bidirectional" && !container.is("securityContext.privileged") {
+            let detail = "Bidirectional mount propagation is available only to privileged containers";
+            mount.field("mountPropagation").forbidden(detail);
+        }
+    }
+
+    for device in container.each("volumeDevices") {
+        let name = device.field("name");
+        if let Some(source) = resolve_volume(&name, volumes) {
+            let detail = "can only use volume source type of PersistentVolumeClaim or Ephemeral for block mode";
+            name.must(source == Source::Claim, detail);
+        }
+        name.must(!mounted_names.contains(name.str()), "must not already exist in volumeMounts");
+
+        let is_new_path = paths.insert(device.value.text("devicePath"));
+        device.field("devicePath").must(is_new_path, "must be unique, and not a path in volumeMounts");
+    }
+}
+
+/// Each source of a projected volume has one type, and no two sources write the same file.
 fn projections(sources: &Place<'_>) {
     let mut paths = HashSet::new();
     for source in sources.each("") {
         if source.entries("").count() > 1 {
             source.forbidden("may not specify more than 1 volume type per source");
         }
-        let files = ["secret.items", "configMap.items", "downwardAPI.items"].map(|list| source.value.items(list));
-        let files = files.into_iter().flatten().chain(source.value.get("clusterTrustBundle"));
-        for path in files.map(|file| &file["path"]).filter(|path| !path.text("").is_empty()) {
-            sources.showing(path).must(paths.insert(path), "conflicting duplicate paths");
+
+        let lists = ["secret.items", "configMap.items", "downwardAPI.items"].map(|list| source.value.items(list));
+        for file in lists.into_iter().flatten().chain(source.value.get("clusterTrustBundle")) {
+            let path = file.text("path");
+            if !path.is_empty() && !paths.insert(path) {
+                sources.with_value(&file["path"]).invalid("conflicting duplicate paths");
+            }
         }
     }
 }
 
 fn only_labels_and_annotations(meta: &Place<'_>) {
-    let is_set = |(name, value): &(&String, &Value)| !value.is_null() && *name != "labels" && *name != "annotations";
-    meta.entries("").filter(is_set).for_each(|(name, _)| meta.field(name).forbidden("cannot be set"));
+    for (name, value) in meta.entries("") {
+        if !value.is_null() && name != "labels" && name != "annotations" {
+            meta.field(name).forbidden("cannot be set");
+        }
+    }
 }
 
-fn driver_name(at: &Place<'_>) {
-    at.check(&at.str().to_lowercase(), names::subdomain);
+fn driver_name(place: &Place<'_>) {
+    place.check(&place.str().to_lowercase(), names::subdomain);
 }
 
 fn secret_reference(reference: &Place<'_>) {
-    for (field, check) in [("name", formats::subdomain as Check), ("namespace", formats::label)] {
-        let field = reference.field(field);
+    let check_required = |name: &str, check: Check| {
+        let field = reference.field(name);
         if field.is_null() { field.required("") } else { check(&field) }
-    }
+    };
+    check_required("name", formats::subdomain);
+    check_required("namespace", formats::label);
 }
 
-fn iscsi_name(at: &Place<'_>) {
-    let is_qualified = |rest: &str| {
-        let (date, rest) = rest.split_once('.')?;
-        let ((year, month), (domain, name)) = (date.split_once('-')?, rest.split_once(':')?);
-        let is_date = (year.len(), month.len()) == (4, 2) && date.bytes().all(|at| at.is_ascii_digit() || at == b'-');
-        let is_name = !name.is_empty() && !name.contains(|at: char| ",;*&$|".contains(at) || at.is_whitespace());
-        Some(is_date && consists_of(domain, "-.") && is_name)
-    };
-    let is_valid = match at.str().split_at_checked(4) {
-        Some(("iqn.", rest)) => is_qualified(rest) == Some(true),
-        Some(("eui.", rest)) => rest.len() == 16 && consists_of(rest, ""),
-        Some(("naa.", rest)) => rest.len() == 32 && consists_of(rest, ""),
+fn iscsi_name(name: &Place<'_>) {
+    let is_valid = match name.str().split_once('.') {
+        Some(("iqn", rest)) => is_iscsi_qualified_name(rest),
+        Some(("eui", rest)) => rest.len() == 16 && consists_of(rest, ""),
+        Some(("naa", rest)) => rest.len() == 32 && consists_of(rest, ""),
         _ => false,
     };
-    at.must(is_valid, "must be valid format starting with iqn, eui, or naa");
+    name.must(is_valid, "must be valid format starting with iqn, eui, or naa");
+}
+
+/// Whether a text has the form `2001-04.com.example:disk`.
+fn is_iscsi_qualified_name(text: &str) -> bool {
+    let Some((date, rest)) = text.split_once('.') else { return false };
+    let Some((year, month)) = date.split_once('-') else { return false };
+    let Some((domain, name)) = rest.split_once(':') else { return false };
+
+    let is_date = year.len() == 4 && month.len() == 2 && date.bytes().all(|byte| byte.is_ascii_digit() || byte == b'-');
+    let is_name = !name.is_empty() && !name.contains(|c: char| ",;*&$|".contains(c) || c.is_whitespace());
+    is_date && consists_of(domain, "-.") && is_name
 }
 
 fn flex_options(options: &Place<'_>) {
-    for (key, option) in options.pairs("") {
+    for (key, option) in options.each_entry("") {
+        // The leading dot lets one comparison match a domain and its subdomains.
         let domain = format!(".{}", key.split('/').next().unwrap_or_default().to_lowercase());
-        let is_free = !domain.ends_with(".kubernetes.io") && !domain.ends_with(".k8s.io");
-        option.showing(&key.into()).must(is_free, "kubernetes.io and k8s.io namespaces are reserved");
+        if domain.ends_with(".kubernetes.io") || domain.ends_with(".k8s.io") {
+            option.with_value(&key.into()).invalid("kubernetes.io and k8s.io namespaces are reserved");
+        }
     }
 }
 
-fn no_slash(at: &Place<'_>) {
-    at.must(!at.str().contains('/'), "must not contain '/'");
+fn no_slash(place: &Place<'_>) {
+    place.must(!place.str().contains('/'), "must not contain '/'");
 }
 
 fn azure_disk(disk: &Place<'_>) {
-    let (uri, prefix) = (disk.field("diskURI"), if disk["kind"] == "Managed" { "/subscriptions/" } else { "https://" });
+    let prefix = if disk["kind"] == "Managed" { "/subscriptions/" } else { "https://" };
+    let uri = disk.field("diskURI");
     if !uri.str().starts_with(prefix) {
         uri.invalid(&format!("must begin with {prefix} for this kind of disk"));
     }
 }
 
-fn host_and_port_pairs(at: &Place<'_>) {
+fn host_and_port_pairs(place: &Place<'_>) {
     let is_pair =
         |pair: &str| pair.rsplit_once(':').is_some_and(|(host, _)| !host.contains(':') || host.starts_with('['));
-    at.must(at.str().split(',').all(is_pair), "must be a host:port pair or multiple pairs separated by commas");
+    place.must(place.str().split(',').all(is_pair), "must be a host:port pair or multiple pairs separated by commas");
 }
 
 fn access_modes(modes: &Place<'_>) {
@@ -145,88 +199,114 @@ fn claim_size(resources: &Place<'_>) {
     let size = resources.key("", "storage");
     match resources.at("requests.storage") {
         Value::Null => size.required(""),
-        amount => formats::positive_amount(&size.showing(amount)),
+        amount => formats::positive_amount(&size.with_value(amount)),
     }
 }
 
 fn data_source(source: &Place<'_>) {
-    for field in ["name", "kind"].into_iter().filter(|field| source.text(field).is_empty()) {
-        source.field(field).required("");
+    for field in ["name", "kind"] {
+        if source.text(field).is_empty() {
+            source.field(field).required("");
+        }
     }
+
     if source.text("apiGroup").is_empty() {
         let detail = "must be 'PersistentVolumeClaim' when referencing the default apiGroup";
-        source.showing(&source["kind"]).must(source["kind"] == "PersistentVolumeClaim", detail);
+        source.with_value(&source["kind"]).must(source["kind"] == "PersistentVolumeClaim", detail);
     } else {
         formats::subdomain(&source.field("apiGroup"));
     }
 }
 
+/// A claim that has both forms of its data source names the same object in them.
 fn data_sources(spec: &Place<'_>) {
-    let (older, newer) = (spec.field("dataSource"), &spec["dataSourceRef"]);
-    if !older.is_null() && !newer.is_null() {
-        older
-            .must(newer.text("namespace").is_empty(), "may not be specified when dataSourceRef.namespace is specified");
-        older.must(
-            ["apiGroup", "kind", "name"].iter().all(|field| older[field] == newer[field]),
-            "must match dataSourceRef",
-        );
+    let older = spec.field("dataSource");
+    let newer = &spec["dataSourceRef"];
+    if older.is_null() || newer.is_null() {
+        return;
     }
+
+    let is_same_object = ["apiGroup", "kind", "name"].iter().all(|field| older[field] == newer[field]);
+    older.must(newer.text("namespace").is_empty(), "may not be specified when dataSourceRef.namespace is specified");
+    older.must(is_same_object, "must match dataSourceRef");
 }
 
+/// An update of a claim may name its volume and its class once. A bound claim may also be resized.
 fn claim_update(spec: &Place<'_>) {
     const SIZE: &str = "resources.requests.storage";
     if !spec.is_changed() {
         return;
     }
+
     let status = &spec.root()["status"];
     let mut mutable: Vec<&str> =
         ["volumeName", "storageClassName"].into_iter().filter(|field| !spec.old.has(field)).collect();
     if status["phase"] == "Bound" {
         mutable.extend([SIZE, "volumeAttributesClassName"]);
     }
-    let (size, before) = (quantities::parse(spec.at(SIZE)), quantities::parse(spec.old.at(SIZE)));
-    if size == before {
+
+    let new_size = quantities::parse(spec.at(SIZE));
+    let old_size = quantities::parse(spec.old.at(SIZE));
+    let capacity = quantities::parse(status.at("capacity.storage"));
+    if new_size == old_size {
+        // The same size may be written in another way.
         mutable.push(SIZE);
-    } else if size < before && size <= quantities::parse(status.at("capacity.storage")) {
+    } else if new_size < old_size && new_size <= capacity {
         spec.field(SIZE).forbidden("field can not be less than status.capacity");
     }
-    if except(spec, &mutable) != except(spec.old, &mutable) {
+
+    if without_fields(spec, &mutable) != without_fields(spec.old, &mutable) {
         spec.forbidden(
             "spec is immutable after creation except resources.requests and volumeAttributesClassName for bound claims",
         );
     }
 }
 
+/// The fields of a persistent volume's spec that are no source of it.
+const NON_SOURCE_FIELDS: [&str; 9] = [
+    "capacity",
+    "accessModes",
+    "claimRef",
+    "persistentVolumeReclaimPolicy",
+    "storageClassName",
+    "mountOptions",
+    "volumeMode",
+    "nodeAffinity",
+    "volumeAttributesClassName",
+];
+
 /// A persistent volume has one source, and keeps it.
 fn volume_source(spec: &Place<'_>) {
-    const OTHERS: [&str; 9] = [
-        "capacity",
-        "accessModes",
-        "claimRef",
-        "persistentVolumeReclaimPolicy",
-        "storageClassName",
-        "mountOptions",
-        "volumeMode",
-        "nodeAffinity",
-        "volumeAttributesClassName",
-    ];
-    let mut sources = spec.entries("").filter(|(name, _)| !OTHERS.contains(&name.as_str()));
+    let mut sources = spec.entries("").filter(|(name, _)| !NON_SOURCE_FIELDS.contains(&name.as_str()));
     if sources.next().is_none() {
         spec.required("must specify a volume type");
     }
-    sources.for_each(|(name, _)| spec.field(name).forbidden("may not specify more than 1 volume type"));
-    if spec["persistentVolumeReclaimPolicy"] == "Recycle" && spec.at("hostPath.path") == "/" {
-        let detail = "may not be 'recycle' for a hostPath mount of '/'";
-        spec.field("persistentVolumeReclaimPolicy").forbidden(detail);
+    for (name, _) in sources {
+        spec.field(name).forbidden("may not specify more than 1 volume type");
     }
-    if !spec.is_changed() {
-        return;
+
+    // Recycling deletes all files of the volume.
+    let reclaim_policy = spec.field("persistentVolumeReclaimPolicy");
+    if reclaim_policy.str() == "Recycle" && spec.at("hostPath.path") == "/" {
+        reclaim_policy.forbidden("may not be 'recycle' for a hostPath mount of '/'");
     }
-    let mut mutable = OTHERS.to_vec();
-    mutable.extend(Some("csi.controllerExpandSecretRef").filter(|path| !spec.old.has(path)));
-    if except(spec, &mutable) != except(spec.old, &mutable) {
+
+    if spec.is_changed() {
+        volume_update(spec);
+    }
+}
+
+fn volume_update(spec: &Place<'_>) {
+    const EXPAND_SECRET: &str = "csi.controllerExpandSecretRef";
+
+    let mut mutable = NON_SOURCE_FIELDS.to_vec();
+    if !spec.old.has(EXPAND_SECRET) {
+        mutable.push(EXPAND_SECRET);
+    }
+    if without_fields(spec, &mutable) != without_fields(spec.old, &mutable) {
         spec.field("persistentvolumesource").forbidden("spec.persistentvolumesource is immutable after creation");
     }
+
     if spec.old.has("nodeAffinity") {
         spec.field("nodeAffinity").immutable();
     }
@@ -236,17 +316,18 @@ fn volume_source(spec: &Place<'_>) {
 }
 
 fn capacity(capacity: &Place<'_>) {
-    for (name, amount) in capacity.pairs("") {
-        capacity.showing(&name.into()).one_of(&["storage"]);
+    for (name, amount) in capacity.each_entry("") {
+        capacity.with_value(&name.into()).one_of(&["storage"]);
         formats::positive_amount(&amount);
     }
 }
 
 /// The volume within a VolumeAttachment.
 fn inline_volume(spec: &Place<'_>) {
-    for field in ["claimRef", "capacity", "nodeAffinity", "storageClassName"].into_iter().filter(|name| spec.has(name))
-    {
-        spec.field(field).forbidden("may not be specified in the context of inline volumes");
+    for field in ["claimRef", "capacity", "nodeAffinity", "storageClassName"] {
+        if spec.has(field) {
+            spec.field(field).forbidden("may not be specified in the context of inline volumes");
+        }
     }
     for (field, only) in [("persistentVolumeReclaimPolicy", "Retain"), ("volumeMode", "Filesystem")] {
         if spec.has(field) && spec[field] != only {
@@ -256,15 +337,21 @@ fn inline_volume(spec: &Place<'_>) {
     if !spec.has("csi") {
         spec.field("csi").required("has to be specified in the context of inline volumes");
     }
+
     volume_source(spec);
 }
 
-/// An update of a CSINode changes only the number of volumes of a driver that stays.
+/// An update of a CSINode may add and remove drivers. Of a driver that stays, it may change only `allocatable`.
 fn kept_drivers(drivers: &Place<'_>) {
-    let fixed = |driver| except(driver, &["allocatable"]);
-    let before: HashMap<&str, &Value> = drivers.old.items("").iter().map(|old| (old.text("name"), old)).collect();
-    for driver in drivers.items("").iter().filter(|_| drivers.is_changed()) {
-        let is_kept = before.get(driver.text("name")).is_none_or(|old| fixed(old) == fixed(driver));
-        drivers.showing(driver).must(is_kept, "field is immutable");
+    if !drivers.is_changed() {
+        return;
+    }
+
+    let old_drivers: HashMap<&str, &Value> = drivers.old.items("").iter().map(|old| (old.text("name"), old)).collect();
+    for driver in drivers.items("") {
+        if let Some(old) = old_drivers.get(driver.text("name")) {
+            let is_kept = without_fields(old, &["allocatable"]) == without_fields(driver, &["allocatable"]);
+            drivers.with_value(driver).must(is_kept, "field is immutable");
+        }
     }
 }

@@ -1,9 +1,10 @@
 //! The rules of workloads and autoscalers that concern several fields.
 
-use super::formats::{passes, share_of};
-use super::place::{Check, Place, except};
+use super::formats::share_of;
+use super::place::{Check, Place, without_fields};
+use super::pod_updates::spec_without;
 use crate::json::Json;
-use crate::rules::names;
+use crate::rules::names::{self, passes};
 use crate::rules::table::by_name;
 use crate::types::selector::{LabelSelector, Labels};
 use serde::Deserialize;
@@ -38,6 +39,7 @@ fn selects_template(spec: &Place<'_>) {
     }
 }
 
+/// The selector of a ReplicationController is a plain map of labels.
 fn selects_by_labels(spec: &Place<'_>) {
     if spec.has("template") {
         must_select(&json!({"matchLabels": spec["selector"]}), spec);
@@ -49,12 +51,15 @@ fn progress_deadline(spec: &Place<'_>) {
     seconds.must(seconds.int("") > spec.int("minReadySeconds"), "must be greater than minReadySeconds");
 }
 
+/// A Deployment's rolling update must be allowed to add a pod or to remove one.
 fn makes_progress(bounds: &Place<'_>) {
     let unavailable = bounds.field("maxUnavailable");
-    unavailable
-        .must(share_of(&unavailable) != 0 || share_of(&bounds["maxSurge"]) != 0, "may not be 0 when `maxSurge` is 0");
+    if share_of(&bounds["maxSurge"]) == 0 {
+        unavailable.must(share_of(&unavailable) != 0, "may not be 0 when `maxSurge` is 0");
+    }
 }
 
+/// A DaemonSet's rolling update either starts the new pod first or stops the old pod first.
 fn surges_or_replaces(bounds: &Place<'_>) {
     match (share_of(&bounds["maxUnavailable"]), share_of(&bounds["maxSurge"])) {
         (0, 0) => bounds.field("maxUnavailable").required("cannot be 0 when maxSurge is 0"),
@@ -77,7 +82,8 @@ fn stateful_set_update(spec: &Place<'_>) {
         "persistentVolumeClaimRetentionPolicy",
         "minReadySeconds",
     ];
-    if spec.is_changed() && except(spec, &MUTABLE) != except(spec.old, &MUTABLE) {
+
+    if spec.is_changed() && without_fields(spec, &MUTABLE) != without_fields(spec.old, &MUTABLE) {
         spec.forbidden(&format!(
             "updates to statefulset spec for fields other than '{}' are forbidden",
             MUTABLE.join("', '")
@@ -90,6 +96,7 @@ fn generated_selector(job: &Place<'_>) {
     if job.is("spec.manualSelector") {
         return;
     }
+
     let mut generated = json!({});
     for prefix in ["", "batch.kubernetes.io/"] {
         for (name, value) in [("controller-uid", job.at("metadata.uid")), ("job-name", job.at("metadata.name"))] {
@@ -99,42 +106,49 @@ fn generated_selector(job: &Place<'_>) {
             generated[&name] = value.clone();
         }
     }
+
     let selector = job.field("spec.selector");
     selector.must(selects(&selector, &generated), "`selector` not auto-generated");
 }
 
+/// The pods of an indexed job have its name and their index as their host name.
 fn indexed_name(job: &Place<'_>) {
     let completions = job.int("spec.completions");
     if job.text("spec.completionMode") == "Indexed" && completions > 0 {
-        let is_valid = passes(&format!("{}-{}", job.name(), completions - 1), names::label);
-        job.field("metadata.name")
-            .must(is_valid, "with the last index appended, it must be a DNS label: a pod's host name");
+        let last_host_name = format!("{}-{}", job.name(), completions - 1);
+        let detail = "with the last index appended, it must be a DNS label: a pod's host name";
+        job.field("metadata.name").must(passes(&last_host_name, names::label), detail);
     }
 }
 
 fn job_update(spec: &Place<'_>) {
-    let (completions, template) = (spec.field("completions"), spec.field("template"));
+    let completions = spec.field("completions");
     if spec["completionMode"] != "Indexed" {
         completions.immutable();
     } else if completions.is_changed() {
         completions.must(*completions == spec["parallelism"], "can only be modified in tandem with spec.parallelism");
     }
+
+    let template = spec.field("template");
+    if !template.is_changed() {
+        return;
+    }
+
     // A suspended job that never ran may still be placed and sized.
-    let is_waiting = spec.old.is("suspend") && !spec.root().has("status.startTime");
-    let fixed = |template: &Value| {
-        let mut pod =
-            except(&template["spec"], &["nodeSelector", "tolerations", "schedulingGates", "affinity.nodeAffinity"]);
-        if pod.entries("affinity").next().is_none() {
-            pod.set("affinity", Value::Null);
-        }
-        for list in ["containers", "initContainers"] {
-            pod.items_mut(list).iter_mut().for_each(|container| container.set("resources", Value::Null));
-        }
-        (pod, except(&template["metadata"], &["labels", "annotations"]))
-    };
-    if template.is_changed() && !(is_waiting && fixed(&template) == fixed(template.old)) {
+    let has_never_run = spec.old.is("suspend") && !spec.root().has("status.startTime");
+    let is_allowed = has_never_run && without_placement(&template) == without_placement(template.old);
+    if !is_allowed {
         template.immutable();
     }
+}
+
+/// A job's template without its labels and annotations, its constraints on nodes, and its containers' resources.
+fn without_placement(template: &Value) -> Value {
+    let placement = ["nodeSelector", "tolerations", "schedulingGates", "affinity.nodeAffinity"];
+    json!({
+        "metadata": without_fields(&template["metadata"], &["labels", "annotations"]),
+        "spec": spec_without(&template["spec"], &placement, "resources"),
+    })
 }
 
 fn job_restart_policy(spec: &Place<'_>) {
@@ -149,62 +163,80 @@ fn job_restart_policy(spec: &Place<'_>) {
 }
 
 fn failure_rules(spec: &Place<'_>) {
-    let containers = ["template.spec.containers", "template.spec.initContainers"].map(|list| spec.items(list));
-    let names: HashSet<&Value> = containers.into_iter().flatten().map(|container| &container["name"]).collect();
+    let containers = spec.items("template.spec.containers").iter().chain(spec.items("template.spec.initContainers"));
+    let container_names: HashSet<&Value> = containers.map(|container| &container["name"]).collect();
+
     for rule in spec.each("podFailurePolicy.rules") {
-        let (action, name) = (rule.field("action"), rule.field("onExitCodes.containerName"));
-        action.must(
-            action.str() != "FailIndex" || spec.has("backoffLimitPerIndex"),
-            "requires the backoffLimitPerIndex to be set",
-        );
-        name.must(
-            name.is_null() || names.contains(name.value),
-            "must be one of the container or initContainer names in the pod template",
-        );
+        let action = rule.field("action");
+        if action.str() == "FailIndex" {
+            action.must(spec.has("backoffLimitPerIndex"), "requires the backoffLimitPerIndex to be set");
+        }
+
+        let name = rule.field("onExitCodes.containerName");
+        if !name.is_null() {
+            let detail = "must be one of the container or initContainer names in the pod template";
+            name.must(container_names.contains(name.value), detail);
+        }
     }
 }
 
 fn exit_codes(requirement: &Place<'_>) {
-    for code in requirement.each("values").filter(|_| requirement["operator"] == "In") {
-        code.must(*code != 0, "must not be 0 for the In operator");
+    let codes = requirement.field("values");
+    if requirement["operator"] == "In" {
+        for code in codes.each("") {
+            code.must(*code != 0, "must not be 0 for the In operator");
+        }
     }
-    let values = requirement.field("values");
-    values.must(values.items("").is_sorted_by_key(|code| code.int("")), "must be ordered");
+    codes.must(codes.items("").is_sorted_by_key(|code| code.int("")), "must be ordered");
 }
 
 fn success_rules(spec: &Place<'_>) {
     let completions = spec.int("completions");
     for rule in spec.each("successPolicy.rules") {
         let indexes = rule.field("succeededIndexes");
-        let most = if indexes.is_null() { Some(completions) } else { count_indexes(indexes.str(), completions) };
-        indexes.must(most.is_some(), "must be increasing indexes and ranges below spec.completions, such as \"0,2-4\"");
+        let index_count = if indexes.is_null() { Some(completions) } else { count_indexes(indexes.str(), completions) };
+        let Some(index_count) = index_count else {
+            indexes.invalid("must be increasing indexes and ranges below spec.completions, such as \"0,2-4\"");
+            continue;
+        };
+
         let count = rule.field("succeededCount");
-        count
-            .must(most.is_none_or(|most| count.int("") <= most), "must be less than or equal to the number of indexes");
+        count.must(count.int("") <= index_count, "must be less than or equal to the number of indexes");
     }
 }
 
 /// The number of indexes in a text such as `0,2-4`; `None` unless they increase and are below `end`.
 fn count_indexes(text: &str, end: i64) -> Option<i64> {
-    let (mut count, mut next) = (0, 0);
-    for part in text.split(',').filter(|_| !text.is_empty()) {
+    if text.is_empty() {
+        return Some(0);
+    }
+
+    let mut count = 0;
+    let mut lowest_allowed = 0;
+    for part in text.split(',') {
         let (first, last) = part.split_once('-').unwrap_or((part, part));
-        let (first, last) = (first.parse::<i64>().ok()?, last.parse::<i64>().ok()?);
-        if first < next || last >= end || part.contains('-') && last <= first {
+        let first: i64 = first.parse().ok()?;
+        let last: i64 = last.parse().ok()?;
+
+        let is_bad_range = part.contains('-') && last <= first;
+        if is_bad_range || first < lowest_allowed || last >= end {
             return None;
         }
-        (count, next) = (count + last - first + 1, last + 1);
+        count += last - first + 1;
+        lowest_allowed = last + 1;
     }
     Some(count)
 }
 
 fn replica_bounds(spec: &Place<'_>) {
-    let (least, most) = (spec.field("minReplicas"), spec.field("maxReplicas"));
-    most.must(most.int("") >= least.int(""), "must be greater than or equal to `minReplicas`");
+    let max = spec.field("maxReplicas");
+    max.must(max.int("") >= spec.int("minReplicas"), "must be greater than or equal to `minReplicas`");
+
+    // Without pods, only a metric that comes from elsewhere can scale the target up again.
     let needs_no_pod = |metric: &Value| matches!(metric.text("type"), "Object" | "External");
-    if *least == 0 && !spec.items("metrics").iter().any(needs_no_pod) {
-        spec.field("metrics")
-            .forbidden("must specify at least one Object or External metric to support scaling to zero replicas");
+    if spec["minReplicas"] == 0 && !spec.items("metrics").iter().any(needs_no_pod) {
+        let detail = "must specify at least one Object or External metric to support scaling to zero replicas";
+        spec.field("metrics").forbidden(detail);
     }
 }
 
@@ -214,6 +246,6 @@ fn scale_target(target: &Place<'_>) {
     version.must(has_group || target["kind"] == "ReplicationController", "apiVersion must specify API group");
 }
 
-fn api_version(at: &Place<'_>) {
-    at.must(at.str().matches('/').count() <= 1, "must be <group>/<version> or <version>");
+fn api_version(place: &Place<'_>) {
+    place.must(place.str().matches('/').count() <= 1, "must be <group>/<version> or <version>");
 }

@@ -1,0 +1,73 @@
+//! The rules of nodes, namespaces, storage classes, priority classes and Leases.
+
+use super::formats;
+use super::place::{Check, Place};
+use crate::json::Json;
+use crate::limits::{PARAMETERS_BYTES_MAX, PARAMETERS_MAX};
+use crate::rules::defaults::PRIORITY_CLASSES;
+use crate::rules::table::by_name;
+use crate::rules::{FieldError, names};
+
+pub(super) const CHECKS: &[(&str, Check)] =
+    by_name!(node_update security_levels provisioner parameters priority_class lease_strategy);
+
+fn node_update(spec: &Place<'_>) {
+    for name in ["podCIDRs", "providerID"] {
+        let field = spec.field(name);
+        if !field.old.is_null() && field.is_changed() {
+            field.forbidden(&format!("node updates may not change {name} except from \"\" to valid"));
+        }
+    }
+}
+
+/// The labels by which a namespace chooses its Pod Security Standards name known levels.
+fn security_levels(labels: &Place<'_>) {
+    for (name, level) in labels.each_entry("") {
+        if let Some("enforce" | "audit" | "warn") = name.strip_prefix("pod-security.kubernetes.io/") {
+            let is_known = matches!(level.str(), "privileged" | "baseline" | "restricted");
+            level.must(is_known, "must be one of privileged, baseline, restricted");
+        }
+    }
+}
+
+fn provisioner(name: &Place<'_>) {
+    name.check(&name.str().to_lowercase(), names::qualified);
+}
+
+/// The parameters of a class have names, and are neither too many nor too large.
+fn parameters(parameters: &Place<'_>) {
+    let has_empty_name = parameters.get("").is_some();
+    parameters.with_value(&"".into()).must(!has_empty_name, "field can not be empty.");
+
+    let count = parameters.entries("").count();
+    if count > PARAMETERS_MAX {
+        parameters.fail(|path| FieldError::too_many(path, count, PARAMETERS_MAX));
+    }
+
+    let bytes: usize = parameters.entries("").map(|(name, value)| name.len() + value.text("").len()).sum();
+    if bytes > PARAMETERS_BYTES_MAX {
+        parameters.fail(|path| FieldError::too_long(path, PARAMETERS_BYTES_MAX));
+    }
+}
+
+/// Only the built-in classes have the prefix `system-`, and the highest priorities.
+fn priority_class(class: &Place<'_>) {
+    if class.name().starts_with("system-") {
+        let is_builtin = PRIORITY_CLASSES.iter().any(|(name, value)| class.name() == *name && class["value"] == *value);
+        if !is_builtin || class.is("globalDefault") {
+            let detail = "priority class names with 'system-' prefix are reserved for system use only";
+            class.field("metadata.name").forbidden(detail);
+        }
+    } else if class.int("value") > 1_000_000_000 {
+        class.field("value").forbidden("maximum allowed value of a user defined priority is 1000000000");
+    }
+}
+
+/// A strategy is Kubernetes' own, or has the domain of the program that implements it.
+fn lease_strategy(strategy: &Place<'_>) {
+    if strategy.str().contains('/') {
+        formats::qualified(strategy);
+    } else {
+        strategy.one_of(&["OldestEmulationVersion"]);
+    }
+}
