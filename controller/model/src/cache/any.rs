@@ -1,4 +1,7 @@
-//! The cache's lookups that work for every kind. `resource` is as in the store's keys.
+//! The cache's lookups that work for every kind, with or without a struct.
+//!
+//! They name a kind by its `resource` as in the store's keys, such as `pods` or `jobs.batch`. The `namespace` is empty
+//! for a kind that has none.
 
 use super::{Any, AnyChange, Cache, Changes, Entry, View};
 use crate::keys::{Kind, ObjectKey};
@@ -7,25 +10,28 @@ use crate::types::meta::OwnerReference;
 
 #[doc(hidden)]
 impl Cache {
+    /// An object, without parsing it.
     pub fn any(&self, key: &ObjectKey) -> Option<Any<'_>> {
         self.entries.get(key).map(|entry| entry.any())
     }
 
-    /// `None` also if the object cannot be parsed.
+    /// An object as JSON; `None` also if it cannot be parsed.
     pub fn view(&self, key: &ObjectKey) -> Option<View<'_>> {
-        self.entries.get_key_value(key).and_then(|(key, entry)| entry.view(key))
+        let (key, entry) = self.entries.get_key_value(key)?;
+        entry.view(key)
     }
 
+    /// Like [`Cache::view`], by the parts of the key.
     pub fn view_named(&self, resource: &str, namespace: &str, name: &str) -> Option<View<'_>> {
         self.view(&ObjectKey::of_resource(resource, namespace, name))
     }
 
-    /// The objects of a kind in a namespace, which is empty if the kind has none.
+    /// The objects of a kind in a namespace, as JSON.
     pub fn views<'a>(&'a self, resource: &'a str, namespace: &'a str) -> impl Iterator<Item = View<'a>> {
         self.entries_in(resource, namespace).filter_map(|(key, entry)| entry.view(key))
     }
 
-    /// Like [`Cache::views`], without parsing them.
+    /// The objects of a kind in a namespace, without parsing them.
     pub fn any_in<'a>(
         &'a self,
         resource: &'a str,
@@ -39,70 +45,95 @@ impl Cache {
         resource: &'a str,
         namespace: &'a str,
     ) -> impl Iterator<Item = (&'a ObjectKey, &'a Entry)> {
-        let from = self.entries.range(ObjectKey::of_resource(resource, namespace, "")..);
-        let within = from.take_while(move |(key, _)| key.resource() == resource && key.namespace() == namespace);
-        within.map(|(key, entry)| (key, &**entry))
+        self.entries
+            .range(ObjectKey::of_resource(resource, namespace, "")..)
+            .take_while(move |(key, _)| key.resource() == resource && key.namespace() == namespace)
+            .map(|(key, entry)| (key, entry.as_ref()))
     }
 
     /// The keys of a kind in all namespaces.
     pub fn keys_of<'a>(&'a self, resource: &str) -> impl Iterator<Item = &'a ObjectKey> + use<'a> {
-        let neighbours = Kind::of_resource(resource).into_iter().flat_map(|kind| self.keys(kind));
-        neighbours.map(|(key, _)| key).chain(self.by_resource.get(resource).into_iter().flatten())
+        // One of the two is empty: only the kinds without a struct are in the index.
+        let with_struct = Kind::of_resource(resource).into_iter().flat_map(|kind| self.keys(kind)).map(|(key, _)| key);
+        let without_struct = self.by_resource.get(resource);
+        with_struct.chain(without_struct)
     }
 
+    /// All objects.
     pub fn everything(&self) -> impl Iterator<Item = (&ObjectKey, Any<'_>)> {
         self.entries.iter().map(|(key, entry)| (key, entry.any()))
     }
 
     /// All objects in a namespace.
     pub fn contents<'a>(&'a self, namespace: &'a str) -> impl Iterator<Item = (&'a ObjectKey, Any<'a>)> {
-        let kinds = Kind::ALL.into_iter().filter(|kind| kind.is_namespaced());
-        let others = self.entries.range(ObjectKey::below_others(namespace)..);
-        let others = others.take_while(move |(key, _)| key.is_other() && key.namespace() == namespace);
-        let others = others.map(|(key, entry)| (key, entry.any()));
-        kinds.flat_map(move |kind| self.any_in(kind.resource(), namespace)).chain(others)
+        let with_struct = Kind::ALL
+            .into_iter()
+            .filter(|kind| kind.is_namespaced())
+            .flat_map(move |kind| self.any_in(kind.resource(), namespace));
+        let without_struct = self
+            .entries
+            .range(ObjectKey::below_others(namespace)..)
+            .take_while(move |(key, _)| key.is_other() && key.namespace() == namespace)
+            .map(|(key, entry)| (key, entry.any()));
+        with_struct.chain(without_struct)
     }
 
     /// The keys of all objects whose owner references have this uid.
     pub fn any_dependents<'a>(&'a self, uid: &str) -> impl Iterator<Item = &'a ObjectKey> + use<'a> {
-        self.by_owner.get(uid).into_iter().flatten()
+        self.by_owner.get(uid)
     }
 
-    /// What the last update changed: its `changes`, and the objects that those cannot name.
+    /// The objects of all kinds that the last update has changed. `changes` is the result of that update.
     pub fn any_changes<'a>(&'a self, changes: &'a Changes) -> impl Iterator<Item = AnyChange<'a>> {
-        let named = changes.objects.iter().map(|change| AnyChange {
+        let with_struct = changes.objects.iter().map(|change| AnyChange {
             key: &change.key,
             old: change.old.as_ref().map(Any::of),
             new: change.new.as_ref().map(Any::of),
         });
-        named.chain(self.unnamed_changes.iter().map(|(key, [old, new])| AnyChange {
-            key,
-            old: old.as_deref().map(Entry::any),
-            new: new.as_deref().map(Entry::any),
-        }))
+        let without_struct = self.other_changes.iter().map(|change| AnyChange {
+            key: &change.key,
+            old: change.old.as_deref().map(Entry::any),
+            new: change.new.as_deref().map(Entry::any),
+        });
+        with_struct.chain(without_struct)
     }
 
-    /// The key of the owner that an object in this namespace names. `None` if its kind or version is not served,
-    /// or has namespaces while the object has none.
+    /// The key of the owner that an object in this namespace names.
+    ///
+    /// Returns `None` if the owner's kind or version is not served, or if the owner needs a namespace and the object
+    /// has none.
     pub fn owner_key(&self, owner: &OwnerReference, namespace: &str) -> Option<ObjectKey> {
-        // The typed API allows an owner without a version.
-        let (group, version) = (owner.group(), owner.api_version.rsplit('/').next().unwrap_or_default());
-        let key = |resource: &str, is_namespaced: bool| {
-            let namespace = if is_namespaced { Some(namespace).filter(|name| !name.is_empty())? } else { "" };
-            Some(ObjectKey::of_resource(resource, namespace, &owner.name))
+        let group = owner.group();
+        let version = owner.api_version.rsplit('/').next().unwrap_or_default();
+        let key_in = |resource: &str, is_namespaced: bool| {
+            if !is_namespaced {
+                return Some(ObjectKey::of_resource(resource, "", &owner.name));
+            }
+            (!namespace.is_empty()).then(|| ObjectKey::of_resource(resource, namespace, &owner.name))
         };
-        if let Some(kind) = owner.known_kind().filter(|_| matches!(version, "" | "v1")) {
-            return key(kind.resource(), kind.is_namespaced());
-        }
-        if let Some(builtin) =
-            BUILTIN.iter().find(|one| one.kind == owner.kind && one.group == group && one.version == version)
+
+        // The typed API allows an owner without a version.
+        if let Some(kind) = owner.known_kind()
+            && matches!(version, "" | "v1")
         {
-            // Events are not in the cache.
-            return key(&builtin.qualified(), builtin.is_namespaced).filter(|_| builtin.kind != "Event");
+            return key_in(kind.resource(), kind.is_namespaced());
         }
-        self.entries_in(DEFINITIONS, "").find_map(|(name, crd)| {
-            let defined = crd.defines().filter(|one| one.kind == owner.kind && one.group == group)?;
-            key(name.name(), defined.is_namespaced).filter(|_| defined.versions.iter().any(|one| one == version))
+
+        for builtin in BUILTIN.iter() {
+            if builtin.kind == owner.kind && builtin.group == group && builtin.version == version {
+                // Events are not in the cache.
+                return if builtin.kind == "Event" {
+                    None
+                } else {
+                    key_in(&builtin.qualified(), builtin.is_namespaced)
+                };
+            }
+        }
+
+        // The name of a CRD is the resource that it defines.
+        self.entries_in(DEFINITIONS, "").find_map(|(crd_key, crd)| {
+            let definition = crd.definition().filter(|definition| definition.serves(group, version, &owner.kind))?;
+            key_in(crd_key.name(), definition.is_namespaced)
         })
     }
 }

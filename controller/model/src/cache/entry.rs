@@ -1,15 +1,19 @@
-//! One model for objects of all kinds: each has metadata and JSON, and a struct is one more view of five kinds.
+//! An object in the cache, with one interface for all kinds.
+//!
+//! The five kinds that have a struct are parsed when they arrive. Every other object is kept as its bytes, with only
+//! the metadata that the garbage collector needs, because no controller ever reads most of them. [`Any`] gives the
+//! metadata and revisions of both forms. A [`View`] gives the whole object as JSON, which is built on first use.
 
 use super::{Cached, Object};
 use crate::json::Json;
 use crate::keys::ObjectKey;
 use crate::kv::{KeyValue, Revision};
-use crate::rules;
 use crate::rules::resources::{DEFINITIONS, Resource};
 use crate::rules::write::Stored;
 use crate::types::meta::{ObjectMeta, OwnerReference};
 use crate::types::resource;
 use crate::types::time::Time;
+use crate::{identity, rules};
 use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::Value;
@@ -18,121 +22,144 @@ use std::sync::{Arc, OnceLock};
 /// An object in the cache.
 #[derive(Debug)]
 pub(super) struct Entry {
-    form: Form<Object, Box<Text>>,
-    /// Its size in the store.
+    form: Form<Object, Box<Unparsed>>,
+    /// The object's size in the store.
     bytes: usize,
-    /// The whole object with its defaults, once it was read.
+    /// The whole object with its defaults, once a view has asked for it. `None` if it cannot be parsed.
     json: OnceLock<Option<Value>>,
 }
 
-/// How an object is kept. Only this module can tell, so nothing else can work for one form and fail for the other.
+/// How an object is kept. The form is private, so that no other code can work for one form and fail for the other.
 #[derive(Clone, Copy, Debug)]
-enum Form<S, T> {
+enum Form<S, U> {
     Struct(S),
-    Text(T),
+    Unparsed(U),
 }
 
-/// An object's bytes, and what the garbage collector reads of them.
+/// An object's bytes, and the parts of it that the garbage collector reads.
 #[derive(Debug)]
-struct Text {
+struct Unparsed {
     item: KeyValue,
-    /// `None` if it cannot be parsed.
+    /// Only the fields of [`LifecycleMeta`] are set. `None` if they cannot be parsed.
     meta: Option<ObjectMeta>,
-    defines: Option<Definition>,
+    /// Set if the object is a CRD.
+    definition: Option<Definition>,
 }
 
-/// What a CRD defines.
+/// The kind that a CRD defines.
 #[derive(Debug)]
 pub(super) struct Definition {
-    pub(super) group: String,
-    pub(super) kind: String,
+    group: String,
+    kind: String,
+    served_versions: Vec<String>,
     pub(super) is_namespaced: bool,
-    /// The versions that are served.
-    pub(super) versions: Vec<String>,
-}
-
-#[derive(Deserialize)]
-struct Head {
-    metadata: Life,
 }
 
 /// The metadata that decides when an object is deleted.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-struct Life {
+struct LifecycleMeta {
     uid: String,
     deletion_timestamp: Option<Time>,
     owner_references: Option<Vec<OwnerReference>>,
     finalizers: Option<Vec<String>>,
 }
 
-impl Text {
-    fn read(key: &ObjectKey, item: &KeyValue) -> Self {
-        let meta = serde_json::from_slice::<Head>(&item.value).ok().map(|Head { metadata }| {
-            let Life { mut uid, deletion_timestamp, owner_references, finalizers } = metadata;
-            if uid.is_empty() {
-                uid = crate::identity::assumed(&item.key, item.created);
-            }
-            let (owner_references, finalizers) = (owner_references.unwrap_or_default(), finalizers.unwrap_or_default());
-            ObjectMeta { uid, deletion_timestamp, owner_references, finalizers, ..Default::default() }
-        });
-        let crd = (key.resource() == DEFINITIONS).then(|| serde_json::from_slice::<Value>(&item.value).ok());
-        let defines = crd.flatten().map(|crd| Definition {
-            group: crd.text("spec.group").to_owned(),
-            kind: crd.text("spec.names.kind").to_owned(),
-            is_namespaced: crd.text("spec.scope") == "Namespaced",
-            versions: crd
-                .items("spec.versions")
-                .iter()
-                .filter(|one| one.is("served"))
-                .map(|one| one.text("name").to_owned())
-                .collect(),
-        });
-        // A slice would keep the whole response alive.
-        let item = KeyValue { key: Bytes::new(), value: Bytes::copy_from_slice(&item.value), ..item.clone() };
-        Self { item, meta, defines }
-    }
-}
-
 impl Entry {
-    pub(super) fn read(key: &ObjectKey, cluster_id: u64, item: &KeyValue) -> Arc<Self> {
-        let form = match key.is_other() {
-            true => Form::Text(Box::new(Text::read(key, item))),
-            false => Form::Struct(Object::read(key.kind, cluster_id, item)),
+    pub(super) fn read(key: &ObjectKey, item: &KeyValue) -> Arc<Self> {
+        let form = if key.is_other() {
+            Form::Unparsed(Box::new(Unparsed::read(key, item)))
+        } else {
+            Form::Struct(Object::read(key.kind, item))
         };
         Arc::new(Self { form, bytes: item.value.len(), json: OnceLock::new() })
     }
 
     pub(super) fn any(&self) -> Any<'_> {
-        Any(match &self.form {
-            Form::Struct(object) => Form::Struct(object),
-            Form::Text(text) => Form::Text(text),
+        match &self.form {
+            Form::Struct(object) => Any(Form::Struct(object)),
+            Form::Unparsed(unparsed) => Any(Form::Unparsed(unparsed)),
+        }
+    }
+
+    /// The object's struct, if its kind has one.
+    pub(super) fn object(&self) -> Option<&Object> {
+        match &self.form {
+            Form::Struct(object) => Some(object),
+            Form::Unparsed(_) => None,
+        }
+    }
+
+    /// The kind that the object defines, if it is a CRD.
+    pub(super) fn definition(&self) -> Option<&Definition> {
+        match &self.form {
+            Form::Struct(_) => None,
+            Form::Unparsed(unparsed) => unparsed.definition.as_ref(),
+        }
+    }
+
+    /// The whole object as JSON; `None` if it cannot be parsed.
+    pub(super) fn view<'a>(&'a self, key: &'a ObjectKey) -> Option<View<'a>> {
+        let meta = self.any().meta()?;
+        let object = self.json.get_or_init(|| self.build_json(key, meta)).as_ref()?;
+        Some(View { key, object, meta, modified: self.any().modified(), bytes: self.bytes })
+    }
+
+    fn build_json(&self, key: &ObjectKey, meta: &ObjectMeta) -> Option<Value> {
+        let mut object = self.any().to_stored(key)?.object;
+        object.set("metadata.uid", meta.uid.as_str());
+
+        // The defaults of a custom resource are in its CRD, and no controller needs them.
+        let resource = Resource::of_key(key);
+        if !resource.builtin_kind().is_empty() {
+            rules::complete(&resource, &mut object);
+        }
+        Some(object)
+    }
+}
+
+impl Unparsed {
+    fn read(key: &ObjectKey, item: &KeyValue) -> Self {
+        let meta = read_lifecycle_meta(item);
+        let definition = if key.resource() == DEFINITIONS { Definition::read(&item.value) } else { None };
+
+        // The value is a slice of the store's response, and would keep the whole response in memory.
+        let item = KeyValue { key: Bytes::new(), value: Bytes::copy_from_slice(&item.value), ..item.clone() };
+        Self { item, meta, definition }
+    }
+}
+
+fn read_lifecycle_meta(item: &KeyValue) -> Option<ObjectMeta> {
+    #[derive(Deserialize)]
+    struct OnlyMetadata {
+        metadata: LifecycleMeta,
+    }
+
+    let OnlyMetadata { metadata } = serde_json::from_slice(&item.value).ok()?;
+    Some(ObjectMeta {
+        uid: if metadata.uid.is_empty() { identity::assumed(&item.key, item.created) } else { metadata.uid },
+        deletion_timestamp: metadata.deletion_timestamp,
+        owner_references: metadata.owner_references.unwrap_or_default(),
+        finalizers: metadata.finalizers.unwrap_or_default(),
+        ..ObjectMeta::default()
+    })
+}
+
+impl Definition {
+    fn read(crd: &[u8]) -> Option<Self> {
+        let crd: Value = serde_json::from_slice(crd).ok()?;
+        let served = crd.items("spec.versions").iter().filter(|version| version.is("served"));
+        Some(Self {
+            group: crd.text("spec.group").to_owned(),
+            kind: crd.text("spec.names.kind").to_owned(),
+            served_versions: served.map(|version| version.text("name").to_owned()).collect(),
+            is_namespaced: crd.text("spec.scope") == "Namespaced",
         })
     }
 
-    /// Its struct, if its kind has one.
-    pub(super) fn object(&self) -> Option<&Object> {
-        if let Form::Struct(object) = &self.form { Some(object) } else { None }
-    }
-
-    pub(super) fn defines(&self) -> Option<&Definition> {
-        if let Form::Text(text) = &self.form { text.defines.as_ref() } else { None }
-    }
-
-    pub(super) fn view<'a>(&'a self, key: &'a ObjectKey) -> Option<View<'a>> {
-        let (any, meta) = (self.any(), self.any().meta()?);
-        let parse = || {
-            let mut object = any.to_stored(key)?.object;
-            object.set("metadata.uid", &*meta.uid);
-            // The defaults of a custom resource are in its CRD, and no controller needs them.
-            let resource = Resource::of_key(key);
-            if !resource.builtin_kind().is_empty() {
-                rules::complete(&resource, &mut object);
-            }
-            Some(object)
-        };
-        let object = self.json.get_or_init(parse).as_ref()?;
-        Some(View { key, object, meta, modified: any.modified(), bytes: self.bytes })
+    /// Whether the CRD serves this version of this kind.
+    pub(super) fn serves(&self, group: &str, version: &str, kind: &str) -> bool {
+        self.group == group && self.kind == kind && self.served_versions.iter().any(|served| served == version)
     }
 }
 
@@ -180,7 +207,7 @@ impl<'a> AnyChange<'a> {
 /// An object of any kind.
 #[derive(Clone, Copy)]
 #[doc(hidden)]
-pub struct Any<'a>(Form<&'a Object, &'a Text>);
+pub struct Any<'a>(Form<&'a Object, &'a Unparsed>);
 
 impl<'a> Any<'a> {
     pub(super) fn of(object: &'a Object) -> Self {
@@ -196,21 +223,21 @@ impl<'a> Any<'a> {
     pub fn meta(self) -> Option<&'a ObjectMeta> {
         match self.0 {
             Form::Struct(object) => object.meta(),
-            Form::Text(text) => text.meta.as_ref(),
+            Form::Unparsed(unparsed) => unparsed.meta.as_ref(),
         }
     }
 
     pub fn created(self) -> Revision {
         match self.0 {
             Form::Struct(object) => object.created(),
-            Form::Text(text) => text.item.created,
+            Form::Unparsed(unparsed) => unparsed.item.created,
         }
     }
 
     pub fn modified(self) -> Revision {
         match self.0 {
             Form::Struct(object) => object.modified(),
-            Form::Text(text) => text.item.modified,
+            Form::Unparsed(unparsed) => unparsed.item.modified,
         }
     }
 
@@ -218,11 +245,11 @@ impl<'a> Any<'a> {
     pub fn to_stored(self, key: &ObjectKey) -> Option<Stored> {
         let (mut object, lease) = match self.0 {
             Form::Struct(object) => (object.to_json()?, 0),
-            Form::Text(text) => {
-                (serde_json::from_slice(&text.item.value).ok().filter(|_| text.meta.is_some())?, text.item.lease)
-            }
+            Form::Unparsed(Unparsed { meta: None, .. }) => return None,
+            Form::Unparsed(Unparsed { item, .. }) => (serde_json::from_slice(&item.value).ok()?, item.lease),
         };
-        // The key decides, also for an object that another program wrote.
+
+        // Another program may have stored the object with other names than its key has. The key decides.
         object.set("metadata.name", key.name());
         object.set("metadata.namespace", Some(key.namespace()).filter(|namespace| !namespace.is_empty()));
         Some(Stored { object, modified: self.modified(), lease })

@@ -1,14 +1,21 @@
-//! The reflector: fills a cache from the store and keeps it up to date. It returns the next request, and takes the
-//! answer.
+//! The reflector, which fills a cache from the store and keeps it up to date.
+//!
+//! It lists all keys page by page at one revision, and then watches from the next revision on. It does no I/O: the
+//! caller asks for the next request, sends it, and passes the response back.
 //!
 //! ```text
 //!   List ──page──▶ List ──last page──▶ Watch ──events──▶ Watch
 //!    ▲  compacted: twice the page size   │ broken stream: Watch from the next revision
 //!    └──────────── compacted, or another cluster ────────┘
 //! ```
+//!
+//! # Invariants
+//!
+//! - The pages of a list reach the cache together, so the cache always shows the store at one revision.
+//! - Within one cluster the cache never goes back in time. A list from a member that lags behind it is refused.
 
 use crate::keys::{ROOT, prefix_end};
-use crate::kv::{Batch, Error, KeyValue, Page, Range, Revision};
+use crate::kv::{Batch, Error, KeyValue, Page, Range, Revision, key_after};
 use crate::limits::{LIST_PAGE, LIST_PAGE_MAX};
 use bytes::Bytes;
 
@@ -54,36 +61,69 @@ pub type Ask = Request;
 pub type Feed<M> = Reflector<M>;
 
 /// Lists and watches the store for a cache.
+///
+/// # Examples
+///
+/// ```
+/// # use mechi_model as mechi_controller;
+/// use mechi_controller::cache::{Cache, Reflector, Request};
+/// use mechi_controller::keys::{ROOT, prefix_end};
+/// use mechi_controller::kv::{Kv, Local, Txn, Watch};
+/// use mechi_controller::types::node::Node;
+///
+/// # tokio::runtime::Runtime::new()?.block_on(async {
+/// let store = Local::new(1);
+/// let mut cache = Cache::default();
+/// let mut reflector = Reflector::default();
+///
+/// // The reflector first asks for the pages of a list.
+/// while let Request::List(range) = reflector.next_request(&cache) {
+///     reflector.listed(&mut cache, store.range(range).await)?;
+/// }
+///
+/// // From then on a watch delivers the changes.
+/// let Request::Watch(from) = reflector.next_request(&cache) else { unreachable!() };
+/// let mut watch = store.watch(ROOT.into(), prefix_end(ROOT).into(), from).await?;
+/// store.txn(&Txn::new().put("/mechi-control/nodes/node-0", "{}")).await?;
+/// let changes = reflector.watched(&mut cache, watch.next().await)?;
+///
+/// assert_eq!(changes.objects[0].key.name(), "node-0");
+/// assert!(cache.get::<Node>("", "node-0").is_some());
+/// # anyhow::Ok(()) })?;
+/// # anyhow::Ok(())
+/// ```
 pub struct Reflector<M: ReflectorCache> {
     state: State<M::Staged>,
-    page: usize,
-    /// The newest revision that was seen. No list may be older.
-    seen: Revision,
+    /// The number of keys in a page.
+    page_size: usize,
+    /// The newest revision that the cache has had. No list may be older.
+    newest_revision: Revision,
     relists: u64,
 }
 
 enum State<S> {
-    /// All pages are of one revision; the next one begins after the key `last`.
-    Listing {
-        staged: S,
-        last: Option<Bytes>,
-        revision: Revision,
-        cluster_id: u64,
-    },
+    Listing(List<S>),
     Watching,
+}
+
+/// An unfinished list.
+#[derive(Default)]
+struct List<S> {
+    staged: S,
+    /// The next page begins after this key.
+    last_key: Option<Bytes>,
+    /// The revision of all pages; 0 before the first page.
+    revision: Revision,
+    cluster_id: u64,
 }
 
 impl<M: ReflectorCache> Default for Reflector<M> {
     fn default() -> Self {
-        Self { state: Self::nothing_listed(), page: LIST_PAGE, seen: 0, relists: 0 }
+        Self { state: State::Listing(List::default()), page_size: LIST_PAGE, newest_revision: 0, relists: 0 }
     }
 }
 
 impl<M: ReflectorCache> Reflector<M> {
-    fn nothing_listed() -> State<M::Staged> {
-        State::Listing { staged: M::Staged::default(), last: None, revision: 0, cluster_id: 0 }
-    }
-
     /// Whether the cache is complete.
     pub fn is_watching(&self) -> bool {
         matches!(self.state, State::Watching)
@@ -94,84 +134,81 @@ impl<M: ReflectorCache> Reflector<M> {
         self.relists
     }
 
-    /// Starts a new list. Necessary after an election was won, so that the leader does not act on older data.
+    /// Starts a new list. A replica must do so when it has won an election, so that it does not act on older data.
     pub fn relist(&mut self) {
         self.relists += 1;
-        self.state = Self::nothing_listed();
+        self.state = State::Listing(List::default());
     }
 
     /// The next request to the store.
     pub fn next_request(&self, cache: &M) -> Request {
-        match &self.state {
-            State::Watching => Request::Watch(cache.at() + 1),
-            State::Listing { last, revision, .. } => {
-                let key = match last {
-                    Some(last) => [&last[..], &[0]].concat().into(),
-                    None => Bytes::from_static(ROOT.as_bytes()),
-                };
-                Request::List(Range { key, end: prefix_end(ROOT).into(), limit: self.page, revision: *revision })
-            }
-        }
+        let State::Listing(list) = &self.state else {
+            return Request::Watch(cache.at() + 1);
+        };
+        let key = match &list.last_key {
+            Some(last_key) => key_after(last_key),
+            None => Bytes::from_static(ROOT.as_bytes()),
+        };
+        Request::List(Range { key, end: prefix_end(ROOT).into(), limit: self.page_size, revision: list.revision })
     }
 
-    /// Takes the response to [`Request::List`]. Returns the changes after the last page.
+    /// Takes the response to [`Request::List`]. After the last page it updates the cache, and returns the changes.
     ///
-    /// - Errors: the caller waits and sends the next request. The earlier pages are kept if their revision can still be
-    ///   read.
+    /// # Errors
+    ///
+    /// After an error the caller should wait, and then send the next request. The earlier pages are kept if their
+    /// revision can still be read.
     pub fn listed(&mut self, cache: &mut M, page: Result<Page, Error>) -> Result<Option<M::Changes>, Error> {
-        let page = match page {
-            Ok(page) => page,
-            Err(error @ Error::Compacted(_)) => {
-                // With larger pages the list is finished sooner.
-                self.page = (self.page * 2).min(LIST_PAGE_MAX);
-                self.relist();
-                return Err(error);
-            }
-            Err(error) => return Err(error),
-        };
-        let State::Listing { staged, last, revision, cluster_id } = &mut self.state else {
+        if let Err(Error::Compacted(_)) = page {
+            // Larger pages give the next list a chance to end before the next compaction.
+            self.page_size = (self.page_size * 2).min(LIST_PAGE_MAX);
+            self.relist();
+        }
+        let page = page?;
+        let State::Listing(list) = &mut self.state else {
             return Ok(None);
         };
-        if *revision == 0 {
-            if page.cluster_id == cache.cluster_id() && page.revision < self.seen {
-                return Err(Error::Unavailable(format!(
-                    "the member is at {}, and {} was seen",
-                    page.revision, self.seen
-                )));
+
+        // The first page fixes the revision and the cluster of the list.
+        if list.revision == 0 {
+            let is_lagging = page.cluster_id == cache.cluster_id() && page.revision < self.newest_revision;
+            if is_lagging {
+                let why = format!("the member is at {}, and {} was seen", page.revision, self.newest_revision);
+                return Err(Error::Unavailable(why));
             }
-            (*revision, *cluster_id) = (page.revision, page.cluster_id);
-        } else if page.cluster_id != *cluster_id {
+            list.revision = page.revision;
+            list.cluster_id = page.cluster_id;
+        } else if page.cluster_id != list.cluster_id {
             self.relist();
             return Err(Error::Unavailable("another cluster responds".to_owned()));
         }
-        *last = page.items.last().map(|item| item.key.clone());
-        cache.stage(staged, *cluster_id, page.items);
+
+        list.last_key = page.items.last().map(|item| item.key.clone());
+        cache.stage(&mut list.staged, list.cluster_id, page.items);
         if page.more {
             return Ok(None);
         }
-        let (staged, revision, cluster_id) = (std::mem::take(staged), *revision, *cluster_id);
+
+        let list = std::mem::take(list);
         self.state = State::Watching;
-        self.page = LIST_PAGE;
-        self.seen = revision;
-        Ok(Some(cache.replace(staged, cluster_id, revision)))
+        self.page_size = LIST_PAGE;
+        self.newest_revision = list.revision;
+        Ok(Some(cache.replace(list.staged, list.cluster_id, list.revision)))
     }
 
-    /// Takes a batch of the watch, or the error that ended it. Returns the changes.
+    /// Takes a batch of the watch, or the error that ended the watch. Returns the changes.
     ///
-    /// - Errors: the caller waits and sends the next request. After [`Error::Compacted`] that is a new list.
+    /// # Errors
+    ///
+    /// After an error the caller should wait, and then send the next request. After [`Error::Compacted`] that request
+    /// begins a new list.
     pub fn watched(&mut self, cache: &mut M, batch: Result<Batch, Error>) -> Result<M::Changes, Error> {
-        match batch {
-            Ok(batch) => {
-                let changes = cache.apply(batch);
-                self.seen = self.seen.max(cache.at());
-                Ok(changes)
-            }
-            Err(error) => {
-                if matches!(error, Error::Compacted(_)) {
-                    self.relist();
-                }
-                Err(error)
-            }
+        if let Err(Error::Compacted(_)) = batch {
+            self.relist();
         }
+
+        let changes = cache.apply(batch?);
+        self.newest_revision = self.newest_revision.max(cache.at());
+        Ok(changes)
     }
 }

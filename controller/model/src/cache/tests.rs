@@ -4,6 +4,8 @@ use super::*;
 use crate::kv::memory::Memory;
 use crate::kv::{Error, Txn};
 use crate::types::meta::{ObjectMeta, OwnerReference};
+use crate::types::node::Node;
+use crate::types::resource::Resource;
 use crate::{keys, kv};
 
 const CLUSTER: u64 = 0xfeed_beef_0123_4567;

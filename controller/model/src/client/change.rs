@@ -1,12 +1,15 @@
-//! Builds the transaction that creates, updates or deletes a typed object that was read. The rules and the guards are
-//! those of the API server: this module converts the object to JSON and calls them.
+//! Builds the transaction that creates, updates or deletes a typed object that was read.
 //!
-//! It is stricter in three points. A new object's owners must exist, and the transaction guards them; a pod is created
-//! without a node; and it has a built-in priority class, or none.
+//! The rules and the guards are those of the API server: this module converts the object to JSON and calls them. It is
+//! stricter than the API server in three points:
+//!
+//! - A new object's owners must exist, and the transaction guards them.
+//! - A pod is created without a node.
+//! - A pod has a built-in priority class, or none.
 
-use super::defaults::{Defaults, PRIORITY_CLASSES};
+use super::defaults::Defaults;
 use super::status::{FieldError, Status};
-use super::validate::Validate;
+use super::validate::{Validate, node_name_forbidden, unknown_priority_class};
 use crate::digest::letters;
 use crate::json::Json;
 use crate::keys::ObjectKey;
@@ -27,7 +30,7 @@ pub use crate::rules::delete::ORPHAN;
 
 /// What differs between kinds when an object is created, updated or deleted.
 pub trait Rules: Resource + Defaults + Validate {
-    /// Clears what a new object must not bring along: its status.
+    /// Clears the status, which a new object must not bring along.
     fn clear_status(&mut self);
 
     /// The name of [`Rules::clear_status`] in version 0.1.0.
@@ -58,7 +61,7 @@ pub trait Rules: Resource + Defaults + Validate {
         self.add_related_writes(txn)
     }
 
-    /// Marks it as terminating. Returns whether it stays until a node or a finalizer is done with it.
+    /// Marks the object as terminating. Returns whether it stays until a node or a finalizer is done with it.
     fn begin_deletion(&mut self, grace: Option<i64>, now: Time) -> bool {
         let mut object = to_json(self);
         delete::mark(Self::KIND.name(), &mut object, &json!({"gracePeriodSeconds": grace}), now)
@@ -74,15 +77,8 @@ pub trait Rules: Resource + Defaults + Validate {
     }
 }
 
+/// Writes the methods of [`Rules`] that are the same for every struct with a `spec` and a `status`.
 macro_rules! spec_and_status {
-    // A new object has no status yet.
-    (forgets) => {
-        fn clear_status(&mut self) {
-            self.status = Default::default();
-        }
-
-        spec_and_status!();
-    };
     () => {
         fn spec_differs(&self, other: &Self) -> bool {
             self.spec != other.spec
@@ -95,30 +91,46 @@ macro_rules! spec_and_status {
 }
 
 impl Rules for Pod {
-    spec_and_status!(forgets);
+    spec_and_status!();
+
+    fn clear_status(&mut self) {
+        self.status = Default::default();
+    }
 
     fn check_new(&self) -> Option<FieldError> {
         let is_bound = !self.spec.node_name.is_empty();
-        is_bound.then(|| FieldError::forbidden("spec.nodeName", "only a bind sets it"))
+        is_bound.then(|| node_name_forbidden("spec.nodeName"))
     }
 }
 
 impl Rules for ReplicaSet {
-    spec_and_status!(forgets);
+    spec_and_status!();
+
+    fn clear_status(&mut self) {
+        self.status = Default::default();
+    }
 }
 
 impl Rules for Deployment {
-    spec_and_status!(forgets);
+    spec_and_status!();
+
+    fn clear_status(&mut self) {
+        self.status = Default::default();
+    }
 }
 
 impl Rules for Namespace {
-    spec_and_status!(forgets);
+    spec_and_status!();
+
+    fn clear_status(&mut self) {
+        self.status = Default::default();
+    }
 }
 
 impl Rules for Node {
     spec_and_status!();
 
-    /// A node registers with its status: its capacity is there.
+    /// Keeps the status, because a node registers its capacity there.
     fn clear_status(&mut self) {}
 
     /// Rewrites the node's allocation key, so that binds which were computed from an older state of the node are
@@ -128,23 +140,34 @@ impl Rules for Node {
     }
 }
 
+/// The served resource of a struct's kind.
 fn served<T: Resource>() -> Arc<Served> {
     resources::named(&T::KIND.qualified())
 }
 
-fn as_read<T: Resource>(old: &Stored<T>) -> write::Stored {
+/// A stored struct in the form that the rules take.
+fn stored_json<T: Resource>(old: &Stored<T>) -> write::Stored {
     write::Stored { object: to_json(&**old), modified: old.modified, lease: 0 }
 }
 
-/// Refuses what only the API server can handle, unless the old object has it, too.
+/// Refuses the node names and priority classes that only the API server can handle. An update may keep those that the
+/// old object has.
 fn typed_rules(new: &Value, old: Option<&Value>) -> Vec<FieldError> {
-    let changed =
-        |path| Some(new.text(path)).filter(|text| !text.is_empty() && old.is_none_or(|old| old.text(path) != *text));
-    let nodes = ["spec.nodeName", "spec.template.spec.nodeName"].into_iter().filter(|path| changed(path).is_some());
-    let mut errors: Vec<_> = nodes.map(|path| FieldError::forbidden(path, "only a bind sets it")).collect();
-    const CLASS: &str = "spec.priorityClassName";
-    if let Some(name) = changed(CLASS).filter(|name| PRIORITY_CLASSES.iter().all(|(known, _)| known != name)) {
-        errors.push(FieldError::forbidden(CLASS, &format!("no PriorityClass with name {name} was found")));
+    let is_newly_set = |path: &str| {
+        let value = new.text(path);
+        !value.is_empty() && old.is_none_or(|old| old.text(path) != value)
+    };
+
+    let mut errors = Vec::new();
+    for path in ["spec.nodeName", "spec.template.spec.nodeName"] {
+        if is_newly_set(path) {
+            errors.push(node_name_forbidden(path));
+        }
+    }
+    if is_newly_set("spec.priorityClassName")
+        && let Some(error) = unknown_priority_class(new.text("spec.priorityClassName"))
+    {
+        errors.push(error);
     }
     errors
 }
@@ -160,21 +183,26 @@ pub struct Owner {
     pub created: Revision,
 }
 
-/// Guards that the owners which the object names still exist. Without `known` nothing is guarded.
+/// Adds guards that the owners which an object names still exist. Without `existing` it only checks their kinds.
 ///
-/// - Errors: an owner's kind is unknown, or no owner was found under its name and uid.
-fn guard_owners(key: &ObjectKey, meta: &ObjectMeta, known: Option<&[Owner]>, mut txn: Txn) -> Result<Txn, Status> {
-    for (n, named) in meta.owner_references.iter().enumerate() {
-        let path = format!("metadata.ownerReferences[{n}]");
-        let Some(owner_key) = named.key(&meta.namespace) else {
-            let error = FieldError::invalid(format!("{path}.kind"), format!("{:?}", named.kind), "no such kind");
-            return Err(Status::invalid(key, &[error]));
+/// # Errors
+///
+/// Fails if an owner's kind is unknown, or if `existing` has no owner with its name and uid.
+fn guard_owners(key: &ObjectKey, meta: &ObjectMeta, existing: Option<&[Owner]>, mut txn: Txn) -> Result<Txn, Status> {
+    for (index, reference) in meta.owner_references.iter().enumerate() {
+        let invalid = |field: &str, value: &str, detail: &str| {
+            let path = format!("metadata.ownerReferences[{index}].{field}");
+            Status::invalid(key, &[FieldError::invalid(path, format!("{value:?}"), detail)])
         };
-        let Some(known) = known else { continue };
-        let Some(owner) = known.iter().find(|owner| owner.key == owner_key && owner.uid == named.uid) else {
-            let error = FieldError::invalid(format!("{path}.uid"), format!("{:?}", named.uid), "no uid of this owner");
-            return Err(Status::invalid(key, &[error]));
+
+        let Some(owner_key) = reference.key(&meta.namespace) else {
+            return Err(invalid("kind", &reference.kind, "no such kind"));
         };
+        let Some(existing) = existing else { continue };
+        let Some(owner) = existing.iter().find(|owner| owner.key == owner_key && owner.uid == reference.uid) else {
+            return Err(invalid("uid", &reference.uid, "no uid of this owner"));
+        };
+
         txn = txn.guard(Guard::Alive { key: owner_key.to_string().into(), created: owner.created });
     }
     Ok(txn)
@@ -182,9 +210,12 @@ fn guard_owners(key: &ObjectKey, meta: &ObjectMeta, known: Option<&[Owner]>, mut
 
 /// Builds the transaction that creates an object; also returns the object as it will be stored.
 ///
-/// - Shape: `uid` is unique: [`crate::identity::random_uid`] draws one. `namespace` is the object's, if its kind has
-///   namespaces; `owners` are those of the owners in its metadata that exist.
-/// - Errors: the object is invalid; its namespace or an owner does not exist; its namespace is terminating.
+/// `uid` must be unique; [`crate::identity::random_uid`] draws one. `namespace` is the object's namespace, if its kind
+/// has namespaces. `owners` are the existing ones among the owners in its metadata.
+///
+/// # Errors
+///
+/// Fails if the object is invalid, if its namespace or an owner does not exist, or if its namespace is terminating.
 pub fn make<T: Rules>(
     object: T,
     uid: String,
@@ -192,13 +223,15 @@ pub fn make<T: Rules>(
     owners: &[Owner],
     now: Time,
 ) -> Result<(T, Txn), Status> {
-    made(object, uid, namespace, Some(owners), now)
+    build_creation(object, uid, namespace, Some(owners), now)
 }
 
 /// Builds the transaction that creates an object with a random uid. It does not guard the owners: the garbage collector
 /// deletes the object if they are gone.
 ///
-/// - Errors: as [`make`], but for owners.
+/// # Errors
+///
+/// Fails as [`make`] does, except that the owners need not exist.
 #[deprecated(note = "use `make`, which also guards the owners, or `Api::create`")]
 pub fn create<T: Rules>(
     _cluster_id: u64,
@@ -206,10 +239,10 @@ pub fn create<T: Rules>(
     namespace: Option<&Stored<Namespace>>,
     now: Time,
 ) -> Result<(T, Txn), Status> {
-    made(object, crate::identity::random_uid(), namespace, None, now)
+    build_creation(object, crate::identity::random_uid(), namespace, None, now)
 }
 
-fn made<T: Rules>(
+fn build_creation<T: Rules>(
     mut object: T,
     uid: String,
     namespace: Option<&Stored<Namespace>>,
@@ -220,14 +253,18 @@ fn made<T: Rules>(
         object.meta_mut().namespace.clear();
     }
     object.clear_status();
-    let (resource, mut json) = (served::<T>(), to_json(&object));
+
+    let resource = served::<T>();
+    let mut json = to_json(&object);
     rules::complete(&resource, &mut json);
-    let namespace = namespace.map(|found| write::Namespace { modified: found.modified, is_active: found.is_active() });
-    let change = write::create(&resource, &mut json, &uid, now, namespace, &typed_rules)?;
-    // Unlike Kubernetes, this layer has always counted the generations of nodes and namespaces.
+    let change = write::create(&resource, &mut json, &uid, now, namespace.map(write::Namespace::of), &typed_rules)?;
+
+    // Unlike Kubernetes, the typed client also counts the generations of nodes and namespaces.
     json.set("metadata.generation", 1);
+
     let object = T::deserialize(&json).map_err(|why| Status::unreadable(T::KIND, &why.to_string()))?;
-    let txn = guard_owners(&object.key(), object.meta(), owners, change.txn(&resource, json)?)?;
+    let txn = change.txn(&resource, json)?;
+    let txn = guard_owners(&object.key(), object.meta(), owners, txn)?;
     Ok((object, txn))
 }
 
@@ -253,9 +290,14 @@ impl UpdateScope {
 
 /// Builds the transaction that updates an object that was read; `None` if nothing changes.
 ///
-/// - Errors: the new object is invalid.
+/// # Errors
+///
+/// Fails if the new object is invalid.
 pub fn update<T: Rules>(old: &Stored<T>, new: T, scope: UpdateScope) -> Result<Option<Txn>, Status> {
-    let (resource, mut old, mut new) = (served::<T>(), as_read(old), to_json(&new));
+    let resource = served::<T>();
+    let mut old = stored_json(old);
+    let mut new = to_json(&new);
+
     let subresource = match scope {
         UpdateScope::Status => {
             let given = std::mem::replace(&mut new, old.object.clone());
@@ -263,13 +305,20 @@ pub fn update<T: Rules>(old: &Stored<T>, new: T, scope: UpdateScope) -> Result<O
             "status"
         }
         UpdateScope::Spec => {
-            ["status", "metadata.name", "metadata.namespace"].iter().for_each(|path| new.copy(path, &old.object));
-            [&mut old.object, &mut new].into_iter().for_each(|object| rules::complete(&resource, object));
+            for path in ["status", "metadata.name", "metadata.namespace"] {
+                new.copy(path, &old.object);
+            }
+            // The old object may have been stored without its defaults. They must not count as a change.
+            rules::complete(&resource, &mut old.object);
+            rules::complete(&resource, &mut new);
             ""
         }
     };
-    let change = write::update(&resource, subresource, &old, &mut new, &typed_rules)?;
-    Ok(change.map(|change| change.txn(&resource, new)).transpose()?)
+
+    match write::update(&resource, subresource, &old, &mut new, &typed_rules)? {
+        Some(change) => Ok(Some(change.txn(&resource, new)?)),
+        None => Ok(None),
+    }
 }
 
 /// Options and preconditions of a deletion.
@@ -287,33 +336,42 @@ pub struct Deletion {
 
 impl Deletion {
     /// Whether an object with this uid and resource version meets the preconditions.
-    pub(super) fn means(&self, uid: &str, resource_version: &str) -> bool {
-        let is_meant = |expected: &Option<String>, is: &str| expected.as_ref().is_none_or(|expected| expected == is);
-        is_meant(&self.uid, uid) && is_meant(&self.resource_version, resource_version)
+    pub(super) fn preconditions_hold(&self, uid: &str, resource_version: &str) -> bool {
+        self.uid.as_ref().is_none_or(|expected| expected == uid)
+            && self.resource_version.as_ref().is_none_or(|expected| expected == resource_version)
     }
 }
 
 /// Builds the transaction that deletes an object that was read. The object stays, terminating, until its node has
-/// stopped it and its finalizers are removed. `None` if it is terminating already and nothing changes.
+/// stopped it and its finalizers are removed. Returns `None` if it is terminating already and nothing changes.
 ///
-/// - Errors: a precondition does not hold.
+/// # Errors
+///
+/// Fails if a precondition does not hold.
 pub fn delete<T: Rules>(old: &Stored<T>, how: &Deletion, now: Time) -> Result<Option<Txn>, Status> {
     let meta = old.meta();
-    if !how.means(&meta.uid, &meta.resource_version) {
+    if !how.preconditions_hold(&meta.uid, &meta.resource_version) {
         return Err(Status::conflict(&old.key()));
     }
-    let (resource, options) =
-        (served::<T>(), json!({"gracePeriodSeconds": how.grace, "orphanDependents": how.orphans.then_some(true)}));
-    let (new, change) = delete::delete(&resource, &as_read(old), &options, now)?;
-    Ok(change.map(|change| change.txn(&resource, new)).transpose()?)
+
+    let resource = served::<T>();
+    let options = json!({"gracePeriodSeconds": how.grace, "orphanDependents": how.orphans.then_some(true)});
+    let (new, change) = delete::delete(&resource, &stored_json(old), &options, now)?;
+    match change {
+        Some(change) => Ok(Some(change.txn(&resource, new)?)),
+        None => Ok(None),
+    }
 }
 
-/// Builds the transaction that deletes an object that cannot be parsed: at once, since its finalizers are unknown.
+/// Builds the transaction that deletes an object that cannot be parsed. The object is removed at once, since its
+/// finalizers are unknown.
 pub fn delete_unreadable<T: Rules>(key: &ObjectKey, modified: Revision) -> Txn {
-    let mut named = T::default();
-    key.name().clone_into(&mut named.meta_mut().name);
-    let stored = key.to_string();
-    named.add_related_writes(Txn::new().guard(Guard::Seen { key: stored.clone().into(), modified }).delete(stored))
+    let txn = write::unchanged(key.to_string(), modified).delete(key.to_string());
+
+    // The related writes depend only on the object's kind and name.
+    let mut stand_in = T::default();
+    key.name().clone_into(&mut stand_in.meta_mut().name);
+    stand_in.add_related_writes(txn)
 }
 
 /// The guard that an object was not deleted or replaced since it was read.
@@ -326,14 +384,16 @@ pub fn seen<T: Resource>(object: &Stored<T>) -> Guard {
     Guard::Seen { key: object.key().to_string().into(), modified: object.modified }
 }
 
-/// A generated name: the prefix, cut to the length that Kubernetes allows, and five letters that are a hash of a
-/// number.
+/// Generates a name: the prefix `begin`, cut to the length that Kubernetes allows, and five letters that are a hash of
+/// a number.
 pub fn generated(begin: &str, number: u64) -> String {
-    let begin: String = begin.chars().take(NAME_BEGIN_CHARS_MAX).collect();
-    format!("{begin}{}", letters(number.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ number >> 29, 5))
+    let prefix: String = begin.chars().take(NAME_BEGIN_CHARS_MAX).collect();
+    let hash = number.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ (number >> 29);
+    format!("{prefix}{}", letters(hash, 5))
 }
 
-/// The number from which an owner of this creation generates the n-th name at a revision.
+/// The number for [`generated`] when an owner names its `n`-th new object at revision `at`. `created` is the owner's
+/// creation revision, so that different owners get different numbers.
 pub fn attempt(created: Revision, at: Revision, n: usize) -> u64 {
     (created as u64).rotate_left(40) ^ (at as u64).rotate_left(20) ^ n as u64
 }

@@ -1,4 +1,4 @@
-//! Fills in Kubernetes' defaults: those of `objects`, for typed objects.
+//! Fills in Kubernetes' defaults for structs, by the same rules as the API server does for JSON.
 
 use crate::json::Json;
 use crate::rules::schema::{builtin, decode};
@@ -19,29 +19,35 @@ pub trait Defaults {
     fn fill_in(&mut self);
 }
 
-/// Changes a typed value as JSON.
-fn as_json<T: Field>(typed: &mut T, change: impl FnOnce(&mut Value)) {
+/// Converts a struct to JSON, changes that, and converts it back.
+fn change_as_json<T: Field>(typed: &mut T, change: impl FnOnce(&mut Value)) {
     let mut value = serde_json::to_value(&*typed).expect("objects have text as keys");
     change(&mut value);
+
     // This fails only if `extra` repeats a known field with another type. Validation still sees such a value.
     if let Ok(changed) = serde_json::from_value(value) {
         *typed = changed;
     }
 }
 
-/// Gives a message its defaults. Its metadata and its status keep the form in which the types write them.
+/// Gives a message, such as `v1.Pod`, its defaults.
 fn fill(message: &str, value: &mut Value) {
-    let kept = ["metadata", "status"].map(|name| (name, value.get_mut(name).map(Value::take)));
+    // The schema would rewrite the metadata and the status in Go's form, so they are set aside.
+    let metadata = value.get_mut("metadata").map(Value::take);
+    let status = value.get_mut("status").map(Value::take);
     decode::complete(builtin::schema(message), value);
-    kept.into_iter().for_each(|(name, part)| value.set(name, part));
+    value.set("metadata", metadata);
+    value.set("status", status);
+
     defaults::fill_message(message, value);
 }
 
+/// Implements [`Defaults`] for each struct, by a function that fills in its JSON.
 macro_rules! defaults {
     ($($type:ident: $fill:expr;)*) => {$(
         impl Defaults for $type {
             fn fill_in(&mut self) {
-                as_json(self, $fill);
+                change_as_json(self, $fill);
             }
         }
     )*};
@@ -52,7 +58,7 @@ defaults! {
         fill("v1.Pod", pod);
         prepare::admit_pod(pod);
     };
-    // A spec gets the defaults of a pod, so it equals one that was stored with requests for its limits.
+    // A spec gets the defaults of a whole pod, such as requests for its limits, so that it equals a stored pod's spec.
     PodSpec: |spec| {
         let mut pod = Value::from_iter([("spec", spec.take())]);
         fill("v1.Pod", &mut pod);

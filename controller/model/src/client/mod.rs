@@ -1,7 +1,9 @@
-//! Creates, reads, lists, updates and deletes objects under Kubernetes' rules and with its error messages.
+//! The typed client: creates, reads, lists, updates and deletes objects directly in the store, under Kubernetes' rules
+//! and with its error messages.
 //!
-//! In reading order: `status` (errors), `names`, `defaults`, `validate`, `change` (builds the transactions), and here
-//! the calls, which read, write, and retry after conflicts.
+//! Each write of an [`Api`] reads the current state, lets [`change`] build a guarded transaction from it, and sends
+//! that. If a guard fails, the call starts again from the read. If the response is lost, the call sends the same
+//! transaction again: the guards ensure that the store applies it at most once.
 
 pub mod status;
 pub mod defaults;
@@ -11,9 +13,9 @@ pub mod change;
 pub use crate::rules::names;
 
 use crate::identity;
-use crate::keys::{Kind, ObjectKey, prefix_end};
-use crate::kv::{Error, Guard, KeyValue, Kv, Outcome, Range, Txn};
-use crate::limits::{API_PAGE, TRIES_MAX, UNREADABLE_NAMED_MAX};
+use crate::keys::{Kind, ObjectKey};
+use crate::kv::{self, Error, Guard, KeyValue, Kv, Outcome, Pages, Revision, Txn, Write};
+use crate::limits::{TRIES_MAX, UNREADABLE_NAMED_MAX};
 use crate::types::fields;
 use crate::types::meta::ObjectMeta;
 use crate::types::node::Namespace;
@@ -22,7 +24,9 @@ use crate::types::time::Time;
 use change::{Deletion, Owner, Rules, UpdateScope};
 use status::Status;
 
-/// The objects in a store.
+/// A client for the objects in a store.
+///
+/// # Examples
 ///
 /// ```
 /// # use mechi_model as mechi_controller;
@@ -33,7 +37,9 @@ use status::Status;
 ///
 /// # tokio::runtime::Runtime::new()?.block_on(async {
 /// // On a real store: `Api::new(kv::Etcd::new(client))`.
-/// let (api, now) = (Api::new(Local::new(1)), Time(1_800_000_000));
+/// let api = Api::new(Local::new(1));
+/// let now = Time(1_800_000_000);
+///
 /// api.create(read::<Namespace>(br#"{"metadata": {"name": "shop"}}"#, true)?, now).await?;
 /// let pod = br#"{
 ///     "metadata": {"namespace": "shop", "name": "web"},
@@ -76,23 +82,20 @@ pub struct Unreadable {
     pub why: String,
 }
 
-/// The response to a read of one key.
-struct Found {
-    item: Option<KeyValue>,
-    cluster_id: u64,
-}
-
-fn refused(error: Error) -> Status {
-    match error {
-        Error::Refused(why) => Status::too_large(why),
-        other => Status::unavailable(&other.to_string()),
-    }
+/// The known outcome of a transaction.
+enum Commit {
+    Written(Revision),
+    Refused { failed_guards: Vec<Guard> },
 }
 
 /// Parses an object.
 ///
-/// - Errors: a field is not of Kubernetes' type, even if the control plane ignores it; with `strict`, Kubernetes does
-///   not know a field.
+/// # Errors
+///
+/// Fails if a field is not of Kubernetes' type, even if the control plane ignores that field. With `strict`, it also
+/// fails on a field that Kubernetes does not know.
+///
+/// # Examples
 ///
 /// ```
 /// # use mechi_model as mechi_controller;
@@ -104,75 +107,66 @@ fn refused(error: Error) -> Status {
 /// ```
 pub fn read<T: Rules>(json: &[u8], strict: bool) -> Result<T, Status> {
     let object: T = fields::read(json).map_err(|why| Status::unreadable(T::KIND, &why))?;
+
+    // The struct keeps the fields that it does not know as they are, so they are checked on the JSON.
     let value: serde_json::Value = serde_json::from_slice(json).unwrap_or_default();
     if let Some(why) = fields::type_error::<T>(&value) {
         return Err(Status::unreadable(T::KIND, &why));
     }
+
     if strict {
         let unknown = fields::ineffective_fields::<T>(&value).into_iter().filter(|field| field.is_unknown);
-        let unknown: Vec<String> = unknown.map(|field| field.path).collect();
-        if !unknown.is_empty() {
-            return Err(Status::unknown_fields(T::KIND, &unknown));
+        let unknown_paths: Vec<String> = unknown.map(|field| field.path).collect();
+        if !unknown_paths.is_empty() {
+            return Err(Status::unknown_fields(T::KIND, &unknown_paths));
         }
     }
     Ok(object)
 }
 
 impl<K: Kv> Api<K> {
-    /// Works on this store.
+    /// A client for this store.
     pub fn new(kv: K) -> Self {
         Self { kv }
     }
 
-    async fn find(&self, key: &ObjectKey) -> Result<Found, Status> {
-        let key = key.to_string();
-        let range = Range { end: [key.as_bytes(), &[0]].concat().into(), key: key.into(), ..Range::default() };
-        let page = self.kv.range(range).await.map_err(refused)?;
-        Ok(Found { item: page.items.into_iter().next(), cluster_id: page.cluster_id })
-    }
-
     /// Reads an object.
     ///
-    /// - Errors: it does not exist.
+    /// # Errors
+    ///
+    /// Fails if the object does not exist, or cannot be parsed.
     pub async fn get<T: Rules>(&self, namespace: &str, name: &str) -> Result<Stored<T>, Status> {
         let key = ObjectKey::new(T::KIND, namespace, name);
-        let found = self.find(&key).await?;
-        let item = found.item.ok_or_else(|| Status::not_found(&key))?;
-        Stored::read(found.cluster_id, &item).map_err(|why| Status::corrupt(&key, &why))
+        self.find(&key).await?.ok_or_else(|| Status::not_found(&key))
     }
 
     /// Lists the objects of a kind at one revision, in one namespace, or in all if `namespace` is empty. Entries that
     /// cannot be parsed are skipped and logged; [`Api::list_all`] returns them.
     pub async fn list<T: Rules>(&self, namespace: &str) -> Result<Vec<Stored<T>>, Status> {
         let Listing { objects, unreadable } = self.list_all(namespace).await?;
+
         for Unreadable { key, why } in unreadable.iter().take(UNREADABLE_NAMED_MAX) {
             tracing::warn!(key, why, "skipped an object that cannot be parsed");
         }
-        if let Some(more) = unreadable.len().checked_sub(UNREADABLE_NAMED_MAX).filter(|more| *more > 0) {
+        let more = unreadable.len().saturating_sub(UNREADABLE_NAMED_MAX);
+        if more > 0 {
             tracing::warn!(more, "skipped more objects that cannot be parsed");
         }
         Ok(objects)
     }
 
-    /// Lists the objects of a kind at one revision, in one namespace, or in all if `namespace` is empty, and the
-    /// entries that cannot be parsed.
+    /// Lists like [`Api::list`], and also returns the entries that cannot be parsed.
     pub async fn list_all<T: Rules>(&self, namespace: &str) -> Result<Listing<T>, Status> {
         let prefix = match namespace {
             "" => T::KIND.prefix(),
             namespace => format!("{}{namespace}/", T::KIND.prefix()),
         };
-        let mut range = Range { end: prefix_end(&prefix).into(), key: prefix.into(), limit: API_PAGE, revision: 0 };
+
         let mut listing = Listing { objects: Vec::new(), unreadable: Vec::new() };
-        loop {
-            let page = self.kv.range(range.clone()).await.map_err(refused)?;
-            if range.revision == 0 {
-                range.revision = page.revision;
-            }
-            if let Some(last) = page.items.last() {
-                range.key = [&last.key[..], &[0]].concat().into();
-            }
+        let mut pages = Pages::new(&self.kv, &prefix);
+        while let Some(page) = pages.next().await.map_err(store_failed)? {
             for item in &page.items {
-                match Stored::read(page.cluster_id, item) {
+                match Stored::parse(item) {
                     Ok(object) => listing.objects.push(object),
                     Err(why) => {
                         let key = String::from_utf8_lossy(&item.key).into_owned();
@@ -180,70 +174,54 @@ impl<K: Kv> Api<K> {
                     }
                 }
             }
-            if !page.more {
-                return Ok(listing);
-            }
         }
+        Ok(listing)
     }
 
-    /// Creates an object.
+    /// Creates an object, and returns it as it is stored.
     ///
-    /// - Errors: it is invalid, or exists already; its namespace or an owner does not exist; its namespace is
-    ///   terminating.
+    /// # Errors
+    ///
+    /// Fails if the object is invalid or exists already, if its namespace or an owner does not exist, or if its
+    /// namespace is terminating.
     pub async fn create<T: Rules>(&self, object: T, now: Time) -> Result<Stored<T>, Status> {
-        let room = ObjectKey::new(Kind::Namespace, "", &object.meta().namespace);
+        let namespace_key = ObjectKey::new(Kind::Namespace, "", &object.meta().namespace);
+        let parse = |item: &KeyValue| Stored::parse(item).map_err(|why| Status::unreadable(T::KIND, &why));
+
         // All attempts use one uid: it tells whether an attempt whose response was lost has created the object.
         let uid = identity::random_uid();
         for _ in 0..TRIES_MAX {
-            let found = self.find(&room).await?;
-            let namespace: Option<Stored<Namespace>> = match &found.item {
-                Some(item) => Some(Stored::read(found.cluster_id, item).map_err(|why| Status::corrupt(&room, &why))?),
-                None => None,
+            let namespace = self.find::<Namespace>(&namespace_key).await?;
+            let owners = self.find_owners(object.meta()).await?;
+            let (new, txn) = change::make(object.clone_object(), uid.clone(), namespace.as_ref(), &owners, now)?;
+            let key = new.key();
+
+            let failed_guards = match self.commit(&txn).await? {
+                Commit::Written(revision) => return parse(&first_version(&new, revision)),
+                Commit::Refused { failed_guards } => failed_guards,
             };
-            let owners = self.owners(object.meta()).await?;
-            let (made, txn) = change::make(object.clone_object(), uid.clone(), namespace.as_ref(), &owners, now)?;
-            let key = made.key();
-            match self.commit(&txn).await? {
-                Done::Written(revision) => {
-                    let (value, created) = (made.to_stored(), revision);
-                    let key = key.to_string().into();
-                    let item = KeyValue { key, value, created, modified: revision, version: 1, lease: 0 };
-                    return Stored::read(found.cluster_id, &item).map_err(|why| Status::unreadable(T::KIND, &why));
-                }
-                Done::Refused(guards) => {
-                    let is_there = guards.iter().any(|guard| matches!(guard, Guard::Absent { .. }));
-                    // An earlier attempt whose response was lost may have created it.
-                    let own = self.find(&key).await?.item.filter(|item| fields::uid_of(item) == uid);
-                    if let Some(own) = own.filter(|_| is_there) {
-                        return Stored::read(found.cluster_id, &own).map_err(|why| Status::unreadable(T::KIND, &why));
-                    }
-                    if is_there {
-                        return Err(Status::already_exists(&key));
-                    }
-                    if guards.iter().any(|guard| matches!(guard, Guard::Alive { .. })) {
-                        return Err(Status::conflict(&key));
-                    }
-                    // The namespace changed: read it again.
-                }
+
+            let existing = self.find_item(&key).await?;
+            if failed_guards.iter().any(|guard| matches!(guard, Guard::Absent { .. })) {
+                return match existing {
+                    Some(item) if fields::uid_of(&item) == uid => parse(&item),
+                    _ => Err(Status::already_exists(&key)),
+                };
             }
+            let is_owner_gone = failed_guards.iter().any(|guard| matches!(guard, Guard::Alive { .. }));
+            if is_owner_gone {
+                return Err(Status::conflict(&key));
+            }
+            // Only the namespace has changed. The next attempt reads it again.
         }
-        Err(Status::conflict(&ObjectKey::new(T::KIND, &object.meta().namespace, &object.meta().name)))
+        Err(Status::conflict(&object.key()))
     }
 
-    /// Reads the owners that an object names; those that do not exist are left out.
-    async fn owners(&self, meta: &ObjectMeta) -> Result<Vec<Owner>, Status> {
-        let mut owners = Vec::new();
-        for key in meta.owner_references.iter().filter_map(|owner| owner.key(&meta.namespace)) {
-            if let Some(item) = self.find(&key).await?.item {
-                owners.push(Owner { uid: fields::uid_of(&item), created: item.created, key });
-            }
-        }
-        Ok(owners)
-    }
-
-    /// Reads an object, lets `change` edit it, and writes it; after a conflict all of it again.
+    /// Reads an object, lets `change` edit it, and writes it. After a conflict it repeats all three steps.
     ///
-    /// - Errors: it does not exist; the new object is invalid; the error that `change` returned.
+    /// # Errors
+    ///
+    /// Fails if the object does not exist, if the new object is invalid, or with the error that `change` returns.
     pub async fn modify<T: Rules>(
         &self,
         namespace: &str,
@@ -251,49 +229,55 @@ impl<K: Kv> Api<K> {
         scope: UpdateScope,
         mut change: impl FnMut(&mut T) -> Result<(), Status>,
     ) -> Result<Stored<T>, Status> {
+        let key = ObjectKey::new(T::KIND, namespace, name);
         for _ in 0..TRIES_MAX {
             let old: Stored<T> = self.get(namespace, name).await?;
             let mut new = old.to_object();
             change(&mut new)?;
+
             let Some(txn) = change::update(&old, new, scope)? else {
                 return Ok(old);
             };
-            if let Done::Written(_) = self.commit(&txn).await? {
-                return match self.get(namespace, name).await {
-                    // The update removed the last finalizer.
-                    Err(gone) if gone.reason == "NotFound" => Ok(old),
-                    read => read,
-                };
+            if let Commit::Written(_) = self.commit(&txn).await? {
+                // The object is gone if the update has removed its last finalizer.
+                return Ok(self.find(&key).await?.unwrap_or(old));
             }
         }
-        Err(Status::conflict(&ObjectKey::new(T::KIND, namespace, name)))
+        Err(Status::conflict(&key))
     }
 
     /// Replaces an object.
     ///
-    /// - Errors: it does not exist; its `resourceVersion` or uid is another one, if the new object has them; the new
-    ///   one is invalid.
+    /// # Errors
+    ///
+    /// Fails if the object does not exist, or if the new one is invalid. If the new object has a `resourceVersion` or a
+    /// uid, it also fails unless the stored object has the same.
     pub async fn replace<T: Rules>(&self, object: T, scope: UpdateScope) -> Result<Stored<T>, Status> {
-        let (key, meta) = (object.key(), object.meta().clone());
-        self.modify(&meta.namespace, &meta.name, scope, |now: &mut T| {
-            let version = &meta.resource_version;
-            let is_other = !version.is_empty() && *version != now.meta().resource_version;
-            if is_other || !meta.uid.is_empty() && meta.uid != now.meta().uid {
-                return Err(Status::conflict(&key));
+        let given = object.meta();
+        let overwrite = |current: &mut T| {
+            let stored = current.meta();
+            let is_other_version =
+                !given.resource_version.is_empty() && given.resource_version != stored.resource_version;
+            let is_other_object = !given.uid.is_empty() && given.uid != stored.uid;
+            if is_other_version || is_other_object {
+                return Err(Status::conflict(&object.key()));
             }
-            let (created, deleted) = (now.meta().creation_timestamp, now.meta().deletion_timestamp);
-            *now = object.clone_object();
-            let meta = now.meta_mut();
-            (meta.creation_timestamp, meta.deletion_timestamp) = (created, deleted);
+
+            let mut new = object.clone_object();
+            new.meta_mut().creation_timestamp = stored.creation_timestamp;
+            new.meta_mut().deletion_timestamp = stored.deletion_timestamp;
+            *current = new;
             Ok(())
-        })
-        .await
+        };
+        self.modify(&given.namespace, &given.name, scope, overwrite).await
     }
 
-    /// Deletes an object. Returns whether it is gone; otherwise it is terminating, until its node has stopped it and
-    /// its finalizers are removed. An entry that cannot be parsed is deleted at once.
+    /// Deletes an object, and returns whether it is gone. Otherwise it is terminating, until its node has stopped it
+    /// and its finalizers are removed. An entry that cannot be parsed is deleted at once.
     ///
-    /// - Errors: it does not exist; a precondition does not hold.
+    /// # Errors
+    ///
+    /// Fails if the object does not exist, or if a precondition does not hold.
     pub async fn delete<T: Rules>(
         &self,
         namespace: &str,
@@ -301,61 +285,95 @@ impl<K: Kv> Api<K> {
         how: &Deletion,
         now: Time,
     ) -> Result<bool, Status> {
-        let object_key = ObjectKey::new(T::KIND, namespace, name);
-        let mut tried = false;
-        for _ in 0..TRIES_MAX {
-            let found = self.find(&object_key).await?;
-            let item = match found.item {
+        let key = ObjectKey::new(T::KIND, namespace, name);
+        for attempt in 0..TRIES_MAX {
+            let item = match self.find_item(&key).await? {
                 Some(item) => item,
-                // An earlier attempt whose response was lost may have deleted it.
-                None if tried => return Ok(true),
-                None => return Err(Status::not_found(&object_key)),
+                // An earlier attempt whose response was lost may have deleted the object.
+                None if attempt > 0 => return Ok(true),
+                None => return Err(Status::not_found(&key)),
             };
-            let txn = match Stored::<T>::read(found.cluster_id, &item) {
-                Ok(old) => change::delete(&old, how, now)?,
-                Err(_) if !how.means(&fields::uid_of(&item), &item.modified.to_string()) => {
-                    return Err(Status::conflict(&object_key));
-                }
-                Err(_) => Some(change::delete_unreadable::<T>(&object_key, item.modified)),
-            };
-            let Some(txn) = txn else {
+
+            let Some(txn) = deletion_of::<T>(&key, &item, how, now)? else {
                 return Ok(false);
             };
-            tried = true;
-            if let Done::Written(_) = self.commit(&txn).await? {
-                let key = object_key.to_string();
-                return Ok(txn
-                    .writes()
-                    .iter()
-                    .any(|write| matches!(write, crate::kv::Write::Delete { key: gone } if *gone == key.as_bytes())));
+            if let Commit::Written(_) = self.commit(&txn).await? {
+                let removal = Write::Delete { key: key.to_string().into() };
+                return Ok(txn.writes().contains(&removal));
             }
         }
-        Err(Status::conflict(&ObjectKey::new(T::KIND, namespace, name)))
+        Err(Status::conflict(&key))
+    }
+
+    async fn find_item(&self, key: &ObjectKey) -> Result<Option<KeyValue>, Status> {
+        kv::get(&self.kv, &key.to_string()).await.map_err(store_failed)
+    }
+
+    async fn find<T: Rules>(&self, key: &ObjectKey) -> Result<Option<Stored<T>>, Status> {
+        let Some(item) = self.find_item(key).await? else { return Ok(None) };
+        let object = Stored::parse(&item).map_err(|why| Status::corrupt(key, &why))?;
+        Ok(Some(object))
+    }
+
+    /// Reads the owners that an object names, and leaves out those that do not exist.
+    async fn find_owners(&self, meta: &ObjectMeta) -> Result<Vec<Owner>, Status> {
+        let mut owners = Vec::new();
+        for reference in &meta.owner_references {
+            let Some(key) = reference.key(&meta.namespace) else { continue };
+            if let Some(item) = self.find_item(&key).await? {
+                owners.push(Owner { uid: fields::uid_of(&item), created: item.created, key });
+            }
+        }
+        Ok(owners)
     }
 
     /// Sends a transaction, and sends it again while its outcome is unknown.
-    async fn commit(&self, txn: &Txn) -> Result<Done, Status> {
-        let mut last = None;
-        for _ in 0..TRIES_MAX {
+    async fn commit(&self, txn: &Txn) -> Result<Commit, Status> {
+        let mut attempts = 0;
+        loop {
+            attempts += 1;
             match self.kv.txn(txn).await {
-                Ok(Outcome::Committed(revision)) => return Ok(Done::Written(revision)),
+                Ok(Outcome::Committed(revision)) => return Ok(Commit::Written(revision)),
                 Ok(Outcome::Refused { seen, .. }) => {
-                    let failed = txn.guards().iter().zip(&seen).filter(|(guard, seen)| !guard.holds(seen));
-                    return Ok(Done::Refused(failed.map(|(guard, _)| guard.clone()).collect()));
+                    let failed = txn.guards().iter().zip(&seen).filter(|(guard, state)| !guard.holds(state));
+                    return Ok(Commit::Refused { failed_guards: failed.map(|(guard, _)| guard.clone()).collect() });
                 }
-                Err(error @ Error::Unknown(_)) => last = Some(error),
-                Err(error) => return Err(refused(error)),
+                Err(Error::Unknown(_)) if attempts < TRIES_MAX => {}
+                Err(error) => return Err(store_failed(error)),
             }
         }
-        Err(refused(last.unwrap_or_else(|| Error::Unavailable("no answer".to_owned()))))
     }
 }
 
-/// The known outcome of a transaction.
-enum Done {
-    Written(i64),
-    /// With the guards that did not hold.
-    Refused(Vec<Guard>),
+/// The entry that the store holds after it has created an object at this revision.
+fn first_version<T: Rules>(object: &T, revision: Revision) -> KeyValue {
+    KeyValue {
+        key: object.key().to_string().into(),
+        value: object.to_stored(),
+        created: revision,
+        modified: revision,
+        version: 1,
+        lease: 0,
+    }
+}
+
+/// Builds the deletion of an entry, whether or not it can be parsed; `None` if nothing changes.
+fn deletion_of<T: Rules>(key: &ObjectKey, item: &KeyValue, how: &Deletion, now: Time) -> Result<Option<Txn>, Status> {
+    if let Ok(old) = Stored::<T>::parse(item) {
+        return change::delete(&old, how, now);
+    }
+    if !how.preconditions_hold(&fields::uid_of(item), &item.modified.to_string()) {
+        return Err(Status::conflict(key));
+    }
+    Ok(Some(change::delete_unreadable::<T>(key, item.modified)))
+}
+
+/// Converts an error of the store. A final refusal is reported as a request that is too large, its usual cause.
+fn store_failed(error: Error) -> Status {
+    match error {
+        Error::Refused(why) => Status::too_large(why),
+        other => Status::unavailable(&other.to_string()),
+    }
 }
 
 #[cfg(test)]

@@ -5,6 +5,20 @@ use crate::keys::{Kind, ObjectKey};
 pub use crate::rules::field_error::FieldError;
 
 /// Why a request failed.
+///
+/// # Examples
+///
+/// ```
+/// # use mechi_model as mechi_controller;
+/// use mechi_controller::{api::Api, kv::Local, types::pod::Pod};
+///
+/// # tokio::runtime::Runtime::new()?.block_on(async {
+/// let status = Api::new(Local::new(1)).get::<Pod>("shop", "web").await.unwrap_err();
+/// assert_eq!(status.reason, "NotFound");
+/// assert_eq!(status.to_string(), r#"pods "web" not found"#);
+/// # });
+/// # anyhow::Ok(())
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct Status {
@@ -22,6 +36,11 @@ fn grouped(kind: Kind) -> String {
     format!("{}{group}", kind.name())
 }
 
+/// An object's resource and name, as most messages have them: `deployments.apps "web"`.
+fn described(key: &ObjectKey) -> String {
+    format!("{} {:?}", key.kind.qualified(), key.name())
+}
+
 impl Status {
     fn new(code: u16, reason: &'static str, message: String) -> Self {
         Self { code, reason, message }
@@ -29,61 +48,60 @@ impl Status {
 
     /// The object does not exist.
     pub fn not_found(key: &ObjectKey) -> Self {
-        Self::new(404, "NotFound", format!("{} {:?} not found", key.kind.qualified(), key.name()))
+        Self::new(404, "NotFound", format!("{} not found", described(key)))
     }
 
     /// An object of this name exists already.
     pub fn already_exists(key: &ObjectKey) -> Self {
-        Self::new(409, "AlreadyExists", format!("{} {:?} already exists", key.kind.qualified(), key.name()))
+        Self::new(409, "AlreadyExists", format!("{} already exists", described(key)))
     }
 
     /// The object changed since it was read.
     pub fn conflict(key: &ObjectKey) -> Self {
-        let (what, name) = (key.kind.qualified(), key.name());
+        let object = described(key);
         let why = "the object has been modified; please apply your changes to the latest version and try again";
-        Self::new(409, "Conflict", format!("Operation cannot be fulfilled on {what} {name:?}: {why}"))
+        Self::new(409, "Conflict", format!("Operation cannot be fulfilled on {object}: {why}"))
     }
 
     /// The object's namespace is terminating.
     pub fn terminating(key: &ObjectKey) -> Self {
-        let (what, name, namespace) = (key.kind.qualified(), key.name(), key.namespace());
+        let namespace = key.namespace();
         let why = format!("unable to create new content in namespace {namespace} because it is being terminated");
-        Self::new(403, "Forbidden", format!("{what} {name:?} is forbidden: {why}"))
+        Self::new(403, "Forbidden", format!("{} is forbidden: {why}", described(key)))
     }
 
     /// The object has invalid fields. `errors` is not empty.
     pub fn invalid(key: &ObjectKey, errors: &[FieldError]) -> Self {
-        let mut texts: Vec<String> = Vec::new();
+        let mut distinct: Vec<String> = Vec::new();
         for error in errors.iter().map(FieldError::to_string) {
-            if !texts.contains(&error) {
-                texts.push(error);
+            if !distinct.contains(&error) {
+                distinct.push(error);
             }
         }
-        let texts = if let [one] = &texts[..] { one.clone() } else { format!("[{}]", texts.join(", ")) };
-        Self::new(422, "Invalid", format!("{} {:?} is invalid: {texts}", grouped(key.kind), key.name()))
+
+        let summary = match &distinct[..] {
+            [only] => only.clone(),
+            several => format!("[{}]", several.join(", ")),
+        };
+        Self::new(422, "Invalid", format!("{} {:?} is invalid: {summary}", grouped(key.kind), key.name()))
     }
 
     /// The request's object cannot be parsed.
     pub fn unreadable(kind: Kind, why: &str) -> Self {
-        let (name, version) = (kind.name(), "v1");
-        Self::new(400, "BadRequest", format!("{name} in version {version:?} cannot be handled as a {name}: {why}"))
+        let name = kind.name();
+        Self::new(400, "BadRequest", format!("{name} in version \"v1\" cannot be handled as a {name}: {why}"))
     }
 
     /// The stored object cannot be parsed. It can only be deleted.
     pub fn corrupt(key: &ObjectKey, why: &str) -> Self {
-        let (what, name) = (key.kind.qualified(), key.name());
-        Self::new(500, "StorageReadError", format!("{what} {name:?} cannot be read from {key}, only deleted: {why}"))
+        let object = described(key);
+        Self::new(500, "StorageReadError", format!("{object} cannot be read from {key}, only deleted: {why}"))
     }
 
     /// A strictly parsed object has fields that Kubernetes does not know.
     pub fn unknown_fields(kind: Kind, paths: &[String]) -> Self {
-        let texts: Vec<String> = paths.iter().map(|path| format!("unknown field {path:?}")).collect();
-        let (name, texts) = (kind.name(), texts.join(", "));
-        Self::new(
-            400,
-            "BadRequest",
-            format!("{name} in version \"v1\" cannot be handled as a {name}: strict decoding error: {texts}"),
-        )
+        let errors: Vec<String> = paths.iter().map(|path| format!("unknown field {path:?}")).collect();
+        Self::unreadable(kind, &format!("strict decoding error: {}", errors.join(", ")))
     }
 
     /// The store did not answer, or the outcome of a write is unknown.
@@ -99,6 +117,7 @@ impl Status {
 
 impl From<crate::rules::status::Status> for Status {
     fn from(status: crate::rules::status::Status) -> Self {
+        // This type's reason is a static string, so the reasons that the rules can return are listed here.
         const REASONS: [&str; 6] =
             ["BadRequest", "Forbidden", "NotFound", "Conflict", "RequestEntityTooLarge", "Invalid"];
         let reason = REASONS.into_iter().find(|reason| *reason == status.reason);

@@ -1,4 +1,4 @@
-//! Kubernetes' validation: that of `objects`, for typed objects.
+//! Validates structs, by the same rules as the API server does for JSON.
 
 use super::defaults::PRIORITY_CLASSES;
 use super::status::FieldError;
@@ -25,7 +25,7 @@ pub trait Validate: Resource {
         if !errors.is_empty() {
             errors = without(errors, &old.check());
         }
-        metadata_changes(self.meta(), old.meta(), &mut errors);
+        check_metadata_changes(self.meta(), old.meta(), &mut errors);
         self.check_kept(old, &mut errors);
         errors
     }
@@ -37,7 +37,8 @@ pub fn metadata(meta: &ObjectMeta, is_one_word: bool, errors: &mut Vec<FieldErro
     errors.extend(validate_metadata(name, &json!({"metadata": meta}), None));
 }
 
-fn metadata_changes(new: &ObjectMeta, old: &ObjectMeta, errors: &mut Vec<FieldError>) {
+/// Validates what an update changes in the metadata.
+fn check_metadata_changes(new: &ObjectMeta, old: &ObjectMeta, errors: &mut Vec<FieldError>) {
     const IMMUTABLE: &str = "field is immutable";
     if old.deletion_timestamp.is_some() && new.deletion_timestamp != old.deletion_timestamp {
         errors.push(FieldError::invalid("metadata.deletionTimestamp", "null", IMMUTABLE));
@@ -45,9 +46,13 @@ fn metadata_changes(new: &ObjectMeta, old: &ObjectMeta, errors: &mut Vec<FieldEr
     if new.creation_timestamp != old.creation_timestamp {
         errors.push(FieldError::invalid("metadata.creationTimestamp", "null", IMMUTABLE));
     }
-    let (new, old) = (json!({"metadata": new}), json!({"metadata": old}));
-    let against = |old| validate_metadata(Name::Subdomain, &new, Some(old));
-    errors.extend(without(against(&old), &against(&new)));
+
+    // An update of the new object to itself changes nothing, so its errors are not caused by the change.
+    let new = json!({"metadata": new});
+    let old = json!({"metadata": old});
+    let with_change = validate_metadata(Name::Subdomain, &new, Some(&old));
+    let without_change = validate_metadata(Name::Subdomain, &new, Some(&new));
+    errors.extend(without(with_change, &without_change));
 }
 
 /// The object as JSON with its defaults, which the rules expect.
@@ -57,21 +62,25 @@ fn completed(resource: &resources::Resource, typed: &impl Resource) -> Value {
     object
 }
 
-/// The built-in controllers know only the built-in priority classes.
-pub(super) fn unknown_priority_class(pod: &Pod) -> Option<FieldError> {
-    let name = &pod.spec.priority_class_name;
-    let is_known = name.is_empty() || PRIORITY_CLASSES.iter().any(|(known, _)| known == name);
-    (!is_known).then(|| {
-        FieldError::forbidden("spec.priorityClassName", &format!("no PriorityClass with name {name} was found"))
-    })
+/// The error for a pod's priority class, unless it is a built-in one. The typed client cannot look up other classes.
+pub(super) fn unknown_priority_class(name: &str) -> Option<FieldError> {
+    if name.is_empty() || PRIORITY_CLASSES.iter().any(|(builtin, _)| *builtin == name) {
+        return None;
+    }
+    Some(FieldError::forbidden("spec.priorityClassName", &format!("no PriorityClass with name {name} was found")))
 }
 
-/// The built-in controllers cannot create a pod that has a node.
-pub(super) fn node_in_template(template: &PodTemplateSpec) -> Option<FieldError> {
-    (!template.spec.node_name.is_empty())
-        .then(|| FieldError::forbidden("spec.template.spec.nodeName", "only a bind sets it"))
+/// The error for a node's name in a new pod or in a template.
+pub(super) fn node_name_forbidden(path: &str) -> FieldError {
+    FieldError::forbidden(path, "only a bind sets it")
 }
 
+fn node_in_template(template: &PodTemplateSpec) -> Option<FieldError> {
+    let has_node = !template.spec.node_name.is_empty();
+    has_node.then(|| node_name_forbidden("spec.template.spec.nodeName"))
+}
+
+/// Implements [`Validate`] for each struct, by the name of its resource and one rule that only the typed client has.
 macro_rules! validated {
     ($($type:ident: $resource:literal, $own_rule:expr;)*) => {$(
         impl Validate for $type {
@@ -85,7 +94,8 @@ macro_rules! validated {
 
             fn check_kept(&self, old: &Self, errors: &mut Vec<FieldError>) {
                 let resource = resources::named($resource);
-                let (new, old) = (completed(&resource, self), completed(&resource, old));
+                let new = completed(&resource, self);
+                let old = completed(&resource, old);
                 errors.extend(validate_changes(&resource.kind, &new, &old));
             }
         }
@@ -93,7 +103,7 @@ macro_rules! validated {
 }
 
 validated! {
-    Pod: "pods", unknown_priority_class;
+    Pod: "pods", |pod| unknown_priority_class(&pod.spec.priority_class_name);
     ReplicaSet: "replicasets.apps", |set| node_in_template(&set.spec.template);
     Deployment: "deployments.apps", |deployment| node_in_template(&deployment.spec.template);
     Node: "nodes", |_| None;

@@ -1,0 +1,190 @@
+//! Changes the cache and its indexes, after a list or a batch of a watch, and reports what has changed.
+
+use super::entry::Entry;
+use super::{Any, Cache, Change, Changes, OtherChange, ReflectorCache};
+use crate::keys::{Coord, ObjectKey};
+use crate::kv::{Batch, KeyValue, Revision, WatchEvent};
+use crate::types::pod::Pod;
+use bytes::Bytes;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// The pages of an unfinished list.
+#[derive(Debug, Default)]
+pub struct Staged {
+    entries: Vec<(ObjectKey, Arc<Entry>)>,
+    coords: Vec<KeyValue>,
+}
+
+impl ReflectorCache for Cache {
+    type Changes = Changes;
+    type Staged = Staged;
+
+    fn at(&self) -> Revision {
+        self.at
+    }
+
+    fn cluster_id(&self) -> u64 {
+        self.cluster_id
+    }
+
+    fn stage(&self, staged: &mut Staged, cluster_id: u64, page: Vec<KeyValue>) {
+        let is_same_cluster = cluster_id == self.cluster_id;
+        for item in page {
+            let Some(key) = ObjectKey::parse_any(&item.key) else {
+                staged.coords.push(item);
+                continue;
+            };
+
+            // An unchanged object is shared with the cache, and not parsed again.
+            let entry = match self.entries.get(&key) {
+                Some(cached) if is_same_cluster && cached.any().modified() == item.modified => cached.clone(),
+                _ => Entry::read(&key, &item),
+            };
+            staged.entries.push((key, entry));
+        }
+    }
+
+    fn replace(&mut self, staged: Staged, cluster_id: u64, at: Revision) -> Changes {
+        let mut changes = Changes::default();
+        self.other_changes = Vec::new();
+
+        // Revisions of another cluster cannot be compared, so all of its keys count as changed.
+        let is_same_cluster = cluster_id == self.cluster_id;
+        let is_unchanged = |cached: Option<Revision>, listed: Revision| is_same_cluster && cached == Some(listed);
+
+        // The listed keys are struck from these two maps. The keys that remain were deleted.
+        let mut unlisted_objects: BTreeMap<ObjectKey, Revision> =
+            self.everything().map(|(key, object)| (key.clone(), object.modified())).collect();
+        let mut unlisted_coords: BTreeMap<Bytes, Revision> =
+            self.coords.iter().map(|(key, item)| (key.clone(), item.modified)).collect();
+
+        for (key, entry) in staged.entries {
+            if !is_unchanged(unlisted_objects.remove(&key), entry.any().modified()) {
+                self.set(key, Some(entry), &mut changes);
+            }
+        }
+        for item in staged.coords {
+            if !is_unchanged(unlisted_coords.remove(&item.key), item.modified) {
+                self.put_coord(item, &mut changes);
+            }
+        }
+
+        for key in unlisted_objects.into_keys() {
+            self.set(key, None, &mut changes);
+        }
+        for key in unlisted_coords.into_keys() {
+            self.remove_coord(&key, &mut changes);
+        }
+
+        self.cluster_id = cluster_id;
+        self.at = at;
+        changes
+    }
+
+    fn apply(&mut self, batch: Batch) -> Changes {
+        let mut changes = Changes::default();
+        self.other_changes = Vec::new();
+
+        for event in batch.events {
+            // A new watch may repeat known events.
+            if event.revision() <= self.at {
+                continue;
+            }
+            match (ObjectKey::parse_any(event.key()), event) {
+                (Some(key), WatchEvent::Put(item)) => {
+                    let entry = Entry::read(&key, &item);
+                    self.set(key, Some(entry), &mut changes);
+                }
+                (Some(key), WatchEvent::Delete { .. }) => self.set(key, None, &mut changes),
+                (None, WatchEvent::Put(item)) => self.put_coord(item, &mut changes),
+                (None, WatchEvent::Delete { key, .. }) => self.remove_coord(&key, &mut changes),
+            }
+        }
+
+        self.at = self.at.max(batch.through);
+        changes
+    }
+}
+
+impl Cache {
+    /// Inserts, replaces or removes an object, and records the change.
+    fn set(&mut self, key: ObjectKey, new: Option<Arc<Entry>>, changes: &mut Changes) {
+        let old = match &new {
+            Some(new) => self.entries.insert(key.clone(), new.clone()),
+            None => self.entries.remove(&key),
+        };
+        if old.is_none() && new.is_none() {
+            return;
+        }
+
+        if let Some(old) = &old {
+            self.update_indexes(&key, old.any(), Index::remove);
+        }
+        if let Some(new) = &new {
+            self.update_indexes(&key, new.any(), Index::insert);
+        }
+
+        if key.is_other() {
+            self.other_changes.push(OtherChange { key, old, new });
+        } else {
+            let old = old.and_then(|entry| entry.object().cloned());
+            let new = new.and_then(|entry| entry.object().cloned());
+            changes.objects.push(Change { key, old, new });
+        }
+    }
+
+    /// Applies [`Index::insert`] or [`Index::remove`] to each place where an object belongs.
+    fn update_indexes(&mut self, key: &ObjectKey, object: Any<'_>, update: fn(&mut Index, &str, &ObjectKey)) {
+        if let Some(meta) = object.meta() {
+            for owner in &meta.owner_references {
+                update(&mut self.by_owner, &owner.uid, key);
+            }
+        }
+        if let Some(pod) = object.typed::<Pod>()
+            && !pod.spec.node_name.is_empty()
+        {
+            update(&mut self.by_node, &pod.spec.node_name, key);
+        }
+        if key.is_other() {
+            update(&mut self.by_resource, key.resource(), key);
+        }
+    }
+
+    /// Stores a coordination key. The cache ignores keys that it cannot name.
+    fn put_coord(&mut self, item: KeyValue, changes: &mut Changes) {
+        if let Some(coord) = Coord::parse(&item.key) {
+            self.coords.insert(item.key.clone(), item);
+            changes.coords.push(coord);
+        }
+    }
+
+    fn remove_coord(&mut self, key: &Bytes, changes: &mut Changes) {
+        if self.coords.remove(key).is_some() {
+            let coord = Coord::parse(key).expect("the cache holds only coordination keys that it can name");
+            changes.coords.push(coord);
+        }
+    }
+}
+
+/// The keys of objects by a value, such as their node. No set is empty.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Index(BTreeMap<String, BTreeSet<ObjectKey>>);
+
+impl Index {
+    pub(super) fn get<'a>(&'a self, value: &str) -> impl Iterator<Item = &'a ObjectKey> + use<'a> {
+        self.0.get(value).into_iter().flatten()
+    }
+
+    fn insert(&mut self, value: &str, key: &ObjectKey) {
+        self.0.entry(value.to_owned()).or_default().insert(key.clone());
+    }
+
+    fn remove(&mut self, value: &str, key: &ObjectKey) {
+        let Some(keys) = self.0.get_mut(value) else { return };
+        keys.remove(key);
+        if keys.is_empty() {
+            self.0.remove(value);
+        }
+    }
+}
