@@ -1,4 +1,8 @@
-//! The messages of Kubernetes' API, from a generated table, and decoders for their protobuf and YAML.
+//! The messages of Kubernetes' API, and decoders for their protobuf, CBOR and YAML.
+//!
+//! Mechi handles Kubernetes' objects as JSON, and has no generated struct for them. All that it knows about their
+//! fields stands in one table, `messages.txt`, which is generated from Kubernetes' Go sources. [`Message`] and
+//! [`Field`] read that table. The protobuf decoder follows it, and the control plane makes its schemas from it.
 
 pub mod limits;
 mod protobuf;
@@ -13,7 +17,7 @@ use std::sync::LazyLock;
 /// The prefix of the messages that all groups share, such as `ObjectMeta`.
 pub const META: &str = "meta.k8s.io/v1";
 
-/// The rest of each message's line. The first lines of the file describe its form.
+/// The line of each message behind its name. The first lines of the file describe the form of a line.
 static MESSAGES: LazyLock<HashMap<&str, &str>> = LazyLock::new(|| {
     let lines = include_str!("messages.txt").lines().filter(|line| !line.starts_with('#'));
     lines.map(|line| line.split_once(' ').unwrap_or((line, ""))).collect()
@@ -21,7 +25,10 @@ static MESSAGES: LazyLock<HashMap<&str, &str>> = LazyLock::new(|| {
 
 /// A struct of the API.
 #[derive(Clone, Copy, Debug)]
-pub struct Message(&'static str);
+pub struct Message {
+    /// Its line of the table: perhaps a flag, and then a word for each field.
+    line: &'static str,
+}
 
 /// A field of a message.
 #[derive(Clone, Copy, Debug)]
@@ -34,6 +41,7 @@ pub struct Field {
     pub form: Form,
     /// The name of a message, or of a scalar such as `string` or `Time`.
     pub kind: &'static str,
+    /// `NAME=VALUE` or `NAME`, with semicolons between them.
     attributes: &'static str,
 }
 
@@ -55,7 +63,7 @@ pub enum Form {
 impl Message {
     /// The message of this name, such as `apps/v1.Deployment`.
     pub fn named(name: &str) -> Option<Self> {
-        MESSAGES.get(name).copied().map(Self)
+        MESSAGES.get(name).map(|line| Self { line })
     }
 
     /// The names of all messages.
@@ -65,38 +73,44 @@ impl Message {
 
     /// Whether server-side apply replaces it as a whole.
     pub fn is_atomic(self) -> bool {
-        self.0.starts_with("atomic")
+        self.line.starts_with("atomic")
     }
 
     /// Whether its JSON also has `apiVersion` and `kind`, which protobuf has in the envelope.
     pub fn has_kind(self) -> bool {
-        self.0.starts_with("kind")
+        self.line.starts_with("kind")
     }
 
     /// Its fields.
     pub fn fields(self) -> impl Iterator<Item = Field> {
-        self.0.split(' ').filter_map(Field::parse)
+        self.line.split(' ').filter_map(Field::parse)
     }
 }
 
 impl Field {
+    /// Parses `NUMBER:NAME:TYPE[:ATTRIBUTES]`; `None` for a word that is a flag of the message.
     fn parse(word: &'static str) -> Option<Self> {
         let mut parts = word.splitn(4, ':');
-        let (number, name, kind) = (parts.next()?.parse().ok()?, parts.next()?, parts.next()?);
-        let form = match kind.chars().next()? {
-            '?' => Form::UnlessZero,
-            '*' => Form::Optional,
-            '[' => Form::List,
-            '{' => Form::Map,
-            _ => Form::Always,
+        let number = parts.next()?.parse().ok()?;
+        let name = parts.next()?;
+        let marked_kind = parts.next()?;
+        let attributes = parts.next().unwrap_or_default();
+
+        let (form, kind) = match marked_kind.split_at_checked(1)? {
+            ("?", kind) => (Form::UnlessZero, kind),
+            ("*", kind) => (Form::Optional, kind),
+            ("[", kind) => (Form::List, kind),
+            ("{", kind) => (Form::Map, kind),
+            _ => (Form::Always, marked_kind),
         };
-        let kind = if form == Form::Always { kind } else { &kind[1..] };
-        Some(Self { number, name, form, kind, attributes: parts.next().unwrap_or_default() })
+        Some(Self { number, name, form, kind, attributes })
     }
 
     /// The value of an attribute; empty for one without a value, such as `required`.
     pub fn attribute(&self, name: &str) -> Option<&'static str> {
-        let mut all = self.attributes.split(';').map(|attribute| attribute.split_once('=').unwrap_or((attribute, "")));
-        all.find(|(found, _)| *found == name).map(|(_, value)| value)
+        self.attributes.split(';').find_map(|attribute| {
+            let (own_name, value) = attribute.split_once('=').unwrap_or((attribute, ""));
+            (own_name == name).then_some(value)
+        })
     }
 }

@@ -1,5 +1,10 @@
 //! Turns an object in Kubernetes' protobuf into the JSON that its API would serve.
+//!
+//! Protobuf's wire format has only the numbers of fields. Their names and types come from the table of messages. A few
+//! types, such as times and quantities, are messages on the wire and single values in JSON. A field that the table
+//! lacks is kept as `unknownField` with its number, so that an object of a newer Kubernetes can still be shown.
 
+use crate::limits::PROTOBUF_DEPTH_MAX;
 use crate::{Form, META, Message};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -9,114 +14,171 @@ use serde_json::{Map, Value, json};
 /// The first bytes of an object in protobuf.
 pub const MAGIC: &[u8] = b"k8s\0";
 
-/// Messages within each other; a deeper object counts as malformed.
-const DEPTH_MAX: usize = 64;
+const MALFORMED: &str = "malformed protobuf";
 
 /// Decodes the envelope that follows [`MAGIC`].
 ///
-/// - Errors: the reason, in one line.
+/// # Errors
+///
+/// Fails with a reason of one line if the bytes are malformed, or if the kind is unknown.
 pub fn decode(envelope: &[u8]) -> Result<Value, String> {
-    const MALFORMED: &str = "malformed protobuf";
-    let envelope = Field { bytes: envelope, ..Field::default() };
-    let name = |number| envelope.part(1)?.part(number)?.text();
-    let (version, kind) = name(1).zip(name(2)).ok_or(MALFORMED)?;
-    let name = format!("{version}.{kind}");
-    // Options of requests come with the version of the resource.
-    let schema = Message::named(&name).or_else(|| Message::named(&format!("{META}.{kind}")));
-    let schema = schema.ok_or_else(|| format!("unknown kind {name:?}"))?;
-    let mut object = envelope.part(2).and_then(|raw| message(schema, raw, 0)).ok_or(MALFORMED)?;
-    object.extend([("apiVersion".into(), version.into()), ("kind".into(), kind.into())]);
+    let envelope = Envelope::parse(envelope).ok_or(MALFORMED)?;
+
+    // The options of a request carry the API version of its resource, although all groups share their messages.
+    let name = format!("{}.{}", envelope.api_version, envelope.kind);
+    let message = Message::named(&name).or_else(|| Message::named(&format!("{META}.{}", envelope.kind)));
+    let message = message.ok_or_else(|| format!("unknown kind {name:?}"))?;
+
+    let mut object = decode_message(message, envelope.object, 0).ok_or(MALFORMED)?;
+    object.insert("apiVersion".into(), envelope.api_version.into());
+    object.insert("kind".into(), envelope.kind.into());
     Ok(object.into())
 }
 
-/// One field on the wire: an integer or bytes.
+/// Kubernetes' `runtime.Unknown`, which wraps every object and names its type.
+struct Envelope<'a> {
+    api_version: &'a str,
+    kind: &'a str,
+    object: WireField<'a>,
+}
+
+impl<'a> Envelope<'a> {
+    fn parse(bytes: &'a [u8]) -> Option<Self> {
+        let envelope = WireField { bytes, ..WireField::default() };
+        let type_meta = envelope.field(1)?;
+        Some(Self {
+            api_version: type_meta.field(1)?.text()?,
+            kind: type_meta.field(2)?.text()?,
+            object: envelope.field(2)?,
+        })
+    }
+}
+
+/// One field on the wire. It has an integer or bytes, and the other one is zero or empty.
 #[derive(Clone, Copy, Default)]
-struct Field<'a> {
+struct WireField<'a> {
     number: u32,
     integer: i64,
     bytes: &'a [u8],
 }
 
-impl<'a> Field<'a> {
+impl<'a> WireField<'a> {
     /// The fields of the message in this field; `None` if it is malformed.
-    fn parts(self) -> Option<Vec<Self>> {
-        let (mut parts, mut rest) = (Vec::new(), self.bytes);
+    fn fields(self) -> Option<Vec<Self>> {
+        let mut fields = Vec::new();
+        let mut rest = self.bytes;
         while !rest.is_empty() {
-            let (number, wire) = decode_key(&mut rest).ok()?;
-            let (integer, length) = match wire {
+            let (number, wire_type) = decode_key(&mut rest).ok()?;
+            let (integer, length) = match wire_type {
                 WireType::Varint => (decode_varint(&mut rest).ok()? as i64, 0),
                 WireType::LengthDelimited => (0, usize::try_from(decode_varint(&mut rest).ok()?).ok()?),
                 WireType::SixtyFourBit => (0, 8),
                 WireType::ThirtyTwoBit => (0, 4),
                 WireType::StartGroup | WireType::EndGroup => return None,
             };
-            parts.push(Self { number, integer, bytes: rest.split_off(..length)? });
+            fields.push(Self { number, integer, bytes: rest.split_off(..length)? });
         }
-        Some(parts)
+        Some(fields)
     }
 
-    /// One of these fields; a missing one is zero.
-    fn part(self, number: u32) -> Option<Self> {
-        Some(self.parts()?.into_iter().rfind(|part| part.number == number).unwrap_or_default())
+    /// One field of the message in this field. By protobuf's rules the last occurrence wins, and a missing one is zero.
+    fn field(self, number: u32) -> Option<Self> {
+        Some(self.fields()?.into_iter().rfind(|field| field.number == number).unwrap_or_default())
     }
 
     fn text(self) -> Option<&'a str> {
         str::from_utf8(self.bytes).ok()
     }
+
+    fn is_zero(self) -> bool {
+        self.integer == 0 && self.bytes.is_empty()
+    }
 }
 
-fn message(schema: Message, message: Field<'_>, depth: usize) -> Option<Map<String, Value>> {
-    let (mut object, known) = (Map::new(), schema.fields().collect::<Vec<_>>());
-    for field in message.parts().filter(|_| depth < DEPTH_MAX)? {
-        let unknown = format!("unknownField{}", field.number);
-        let (name, form, kind) = match known.iter().find(|known| known.number == field.number) {
+/// Decodes the fields of a message; `None` if it is malformed.
+fn decode_message(message: Message, wire: WireField<'_>, depth: usize) -> Option<Map<String, Value>> {
+    if depth >= PROTOBUF_DEPTH_MAX {
+        return None;
+    }
+
+    let known_fields: Vec<_> = message.fields().collect();
+    let mut object = Map::new();
+    for field in wire.fields()? {
+        // An unknown field may be a list, so each occurrence with bytes is kept.
+        let unknown_name = format!("unknownField{}", field.number);
+        let (name, form, kind) = match known_fields.iter().find(|known| known.number == field.number) {
             Some(known) => (known.name, known.form, known.kind),
-            None if field.bytes.is_empty() => (&*unknown, Form::UnlessZero, "int64"),
-            None => (&*unknown, Form::List, "bytes"),
+            None if field.bytes.is_empty() => (unknown_name.as_str(), Form::UnlessZero, "int64"),
+            None => (unknown_name.as_str(), Form::List, "bytes"),
         };
-        let decode = |field| value(kind, field, depth);
+
         match form {
-            Form::List => object.entry(name).or_insert(json!([])).as_array_mut()?.push(decode(field)?),
+            Form::List => {
+                let list = object.entry(name).or_insert(json!([])).as_array_mut()?;
+                list.push(decode_value(kind, field, depth)?);
+            }
+            // Each entry of a map is a message with the key and the value.
             Form::Map => {
                 let map = object.entry(name).or_insert(json!({})).as_object_mut()?;
-                map.insert(field.part(1)?.text()?.into(), decode(field.part(2)?)?);
+                let key = field.field(1)?.text()?;
+                map.insert(key.into(), decode_value(kind, field.field(2)?, depth)?);
             }
-            _ if name.is_empty() => object.append(decode(field)?.as_object_mut()?),
-            Form::UnlessZero if field.integer == 0 && field.bytes.is_empty() => {}
+            // JSON shows the fields of an embedded message inline.
+            _ if name.is_empty() => object.append(decode_value(kind, field, depth)?.as_object_mut()?),
+            Form::UnlessZero if field.is_zero() => {}
             Form::Optional if kind == "Time" && field.bytes.is_empty() => {}
-            _ => drop(object.insert(name.into(), decode(field)?)),
+            Form::Always | Form::UnlessZero | Form::Optional => {
+                object.insert(name.into(), decode_value(kind, field, depth)?);
+            }
         }
     }
     Some(object)
 }
 
-fn value(kind: &str, field: Field<'_>, depth: usize) -> Option<Value> {
+/// Decodes one value of a type that the table names; `None` if it is malformed.
+fn decode_value(kind: &str, wire: WireField<'_>, depth: usize) -> Option<Value> {
     const SCHEMA: &str = "apiextensions.k8s.io/v1.JSONSchemaProps";
-    let time = |format| {
-        let time = jiff::Timestamp::new(field.part(1)?.integer, field.part(2)?.integer as i32).ok()?;
-        Some(time.strftime(format).to_string())
-    };
+
     Some(match kind {
-        "string" => field.text()?.into(),
-        "bytes" => BASE64_STANDARD.encode(field.bytes).into(),
-        "bool" => (field.integer != 0).into(),
-        "int32" | "int64" => field.integer.into(),
-        "double" => f64::from_le_bytes(field.bytes.try_into().ok()?).into(),
-        "Time" | "MicroTime" | "FieldsV1" | "RawExtension" | "JSON" if field.bytes.is_empty() => Value::Null,
-        "Time" => time("%FT%TZ")?.into(),
-        "MicroTime" => time("%FT%T%.6fZ")?.into(),
-        "Quantity" => field.part(1)?.text()?.into(),
-        "IntOrString" if field.part(1)?.integer == 0 => field.part(2)?.integer.into(),
-        "IntOrString" => field.part(3)?.text()?.into(),
+        "string" => wire.text()?.into(),
+        "bytes" => BASE64_STANDARD.encode(wire.bytes).into(),
+        "bool" => (wire.integer != 0).into(),
+        "int32" | "int64" => wire.integer.into(),
+        "double" => f64::from_le_bytes(wire.bytes.try_into().ok()?).into(),
+
+        "Time" | "MicroTime" | "FieldsV1" | "RawExtension" | "JSON" if wire.bytes.is_empty() => Value::Null,
+        "Time" => decode_time(wire, "%FT%TZ")?,
+        "MicroTime" => decode_time(wire, "%FT%T%.6fZ")?,
         "FieldsV1" | "RawExtension" | "JSON" => {
-            let raw = field.part(1)?.bytes;
+            let raw = wire.field(1)?.bytes;
             serde_json::from_slice(raw).unwrap_or_else(|_| BASE64_STANDARD.encode(raw).into())
         }
-        "ExtraValue" => field.parts()?.into_iter().map(Field::text).collect::<Option<_>>()?,
-        "JSONSchemaPropsOrBool" if field.part(2)?.bytes.is_empty() => (field.part(1)?.integer != 0).into(),
-        "JSONSchemaPropsOrBool" => value(SCHEMA, field.part(2)?, depth)?,
-        // The other forms of these two are not allowed in a definition.
-        "JSONSchemaPropsOrArray" | "JSONSchemaPropsOrStringArray" => value(SCHEMA, field.part(1)?, depth)?,
-        name => message(Message::named(name)?, field, depth + 1)?.into(),
+
+        "Quantity" => wire.field(1)?.text()?.into(),
+        "IntOrString" => {
+            let is_string = wire.field(1)?.integer != 0;
+            if is_string { wire.field(3)?.text()?.into() } else { wire.field(2)?.integer.into() }
+        }
+        "ExtraValue" => wire.fields()?.into_iter().map(WireField::text).collect::<Option<_>>()?,
+
+        "JSONSchemaPropsOrBool" => {
+            let schema = wire.field(2)?;
+            if schema.bytes.is_empty() {
+                (wire.field(1)?.integer != 0).into()
+            } else {
+                decode_value(SCHEMA, schema, depth)?
+            }
+        }
+        // A CRD may use these two only with a schema, and not with a list.
+        "JSONSchemaPropsOrArray" | "JSONSchemaPropsOrStringArray" => decode_value(SCHEMA, wire.field(1)?, depth)?,
+
+        name => decode_message(Message::named(name)?, wire, depth + 1)?.into(),
     })
+}
+
+fn decode_time(wire: WireField<'_>, format: &str) -> Option<Value> {
+    let seconds = wire.field(1)?.integer;
+    let nanoseconds = wire.field(2)?.integer as i32;
+    let time = jiff::Timestamp::new(seconds, nanoseconds).ok()?;
+    Some(time.strftime(format).to_string().into())
 }

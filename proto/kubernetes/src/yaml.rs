@@ -14,42 +14,74 @@ const BOUNDS: Bounds =
 
 /// Parses JSON, or the first document of YAML, in UTF-8 or UTF-16.
 ///
-/// - Errors: the syntax is wrong; JSON has no such value; it is too deep, or its aliases copy too much.
+/// # Errors
+///
+/// Fails with the line if the syntax is wrong, if JSON has no form for a value, if the document is too deep, or if its
+/// aliases copy too much.
 pub fn to_json(bytes: impl AsRef<[u8]>) -> Result<Value, String> {
-    let parsed = encoding::decode(bytes.as_ref()).and_then(|text| match serde_json::from_str(&text) {
-        Ok(value) => Ok(value),
-        Err(_) => parse(text)?.map_or(Ok(Value::Null), from_node),
-    });
-    parsed.map_err(|flaw| format!("line {}: {}", flaw.line, flaw.reason))
+    parse_json_or_yaml(bytes.as_ref()).map_err(|flaw| format!("line {}: {}", flaw.line, flaw.reason))
 }
 
-/// The parser follows YAML 1.2, where the further lines of a value in brackets or quotes must be indented. There the
-/// indentation has no meaning, so a line that lacks it gets it.
-fn parse(mut text: String) -> Result<Option<Node>, Flaw> {
-    if let Some(at) = text.find(|at: char| at.is_control() && !matches!(at, '\t' | '\n' | '\r' | '\u{85}')) {
-        return Err(Flaw::new(1 + text[..at].matches('\n').count(), "control characters are not allowed"));
+fn parse_json_or_yaml(bytes: &[u8]) -> Result<Value, Flaw> {
+    let text = encoding::decode(bytes)?;
+    if let Ok(value) = serde_json::from_str(&text) {
+        return Ok(value);
     }
-    let (mut parsed_bytes, mut last_indented) = (0, 0);
+
+    refuse_control_characters(&text)?;
+    match parse_with_lenient_indentation(text)? {
+        Some(root) => from_node(root),
+        None => Ok(Value::Null),
+    }
+}
+
+fn refuse_control_characters(text: &str) -> Result<(), Flaw> {
+    let is_forbidden = |c: char| c.is_control() && !matches!(c, '\t' | '\n' | '\r' | '\u{85}');
+    let Some(offset) = text.find(is_forbidden) else { return Ok(()) };
+    let line = 1 + text[..offset].matches('\n').count();
+    Err(Flaw::new(line, "control characters are not allowed"))
+}
+
+/// Parses YAML, and forgives missing indentation within brackets and quotes.
+///
+/// The parser follows YAML 1.2, which demands that the further lines of such a value are indented. Kubernetes does not.
+/// The indentation has no meaning there, so this function indents each line that the parser refuses, and parses again.
+fn parse_with_lenient_indentation(mut text: String) -> Result<Option<Node>, Flaw> {
+    let mut reparsed_bytes = 0;
+    let mut last_indented_line = 0;
     loop {
         let flaw = match yaml::parse(&text, BOUNDS) {
             Ok(document) => return Ok(document.root),
             Err(flaw) => flaw,
         };
+
         let line = match &*flaw.reason {
             "invalid indentation" | "invalid indentation in flow construct" => flaw.line,
-            // The error has the line on which the quotes open.
-            "invalid indentation in quoted scalar" => flaw.line.max(last_indented) + 1,
+            // This error has the line on which the quotes open, so the lines after it are indented one by one.
+            "invalid indentation in quoted scalar" => flaw.line.max(last_indented_line) + 1,
             _ => return Err(flaw),
         };
-        parsed_bytes += text.len();
-        if line <= last_indented || parsed_bytes > YAML_REPARSED_BYTES_MAX {
+
+        reparsed_bytes += text.len();
+        let makes_progress = line > last_indented_line;
+        if !makes_progress || reparsed_bytes > YAML_REPARSED_BYTES_MAX {
             return Err(flaw);
         }
-        let above = || text.split_inclusive('\n').take(line - 1);
-        let depth = above().map(|line| line.len() - line.trim_start_matches([' ', '-', '?', ':']).len()).max();
-        text.insert_str(above().map(str::len).sum(), &" ".repeat(depth.unwrap_or(0) + 1));
-        last_indented = line;
+        indent_line(&mut text, line);
+        last_indented_line = line;
     }
+}
+
+/// Indents a line further than all lines above it. Lines count from 1.
+fn indent_line(text: &mut String, line: usize) {
+    let mut line_offset = 0;
+    let mut deepest = 0;
+    for above in text.split_inclusive('\n').take(line - 1) {
+        line_offset += above.len();
+        // The indicators of lists and mappings count as indentation.
+        deepest = deepest.max(above.len() - above.trim_start_matches([' ', '-', '?', ':']).len());
+    }
+    text.insert_str(line_offset, &" ".repeat(deepest + 1));
 }
 
 fn from_node(node: Node) -> Result<Value, Flaw> {
@@ -63,14 +95,16 @@ fn from_node(node: Node) -> Result<Value, Flaw> {
                 Err(_) => Err(Flaw::new(node.line, "!!binary value contains invalid base64 data")),
             }
         }
-        yaml::Value::Scalar { text, plain: true, .. } => resolve(text, node.line),
+        yaml::Value::Scalar { text, plain: true, .. } => from_plain_scalar(text, node.line),
         yaml::Value::Scalar { text, .. } => Ok(text.into()),
     }
 }
 
-/// A key that is a number or a boolean becomes the text of its value: `on` becomes `true`.
+/// Converts an entry of a mapping. An unquoted key that is a number or a boolean becomes the text of its value, so `on`
+/// becomes `true`.
 fn from_entry(entry: Entry) -> Result<(String, Value), Flaw> {
-    let key = match if entry.plain { resolve(entry.key, entry.line)? } else { entry.key.into() } {
+    let key = if entry.plain { from_plain_scalar(entry.key, entry.line)? } else { entry.key.into() };
+    let key = match key {
         Value::String(text) => text,
         Value::Null => return Err(Flaw::new(entry.line, "a key that is null")),
         other => other.to_string(),
@@ -78,33 +112,39 @@ fn from_entry(entry: Entry) -> Result<(String, Value), Flaw> {
     Ok((key, from_node(entry.node)?))
 }
 
-/// What an unquoted scalar means.
-fn resolve(text: String, line: usize) -> Result<Value, Flaw> {
-    Ok(match &*text {
+/// Converts a scalar without quotes, whose type depends on its text.
+fn from_plain_scalar(text: String, line: usize) -> Result<Value, Flaw> {
+    let unsigned = text.strip_prefix(['+', '-']).unwrap_or(&text);
+    let is_infinite = matches!(unsigned, ".inf" | ".Inf" | ".INF");
+    if is_infinite || matches!(text.as_str(), ".nan" | ".NaN" | ".NAN") {
+        return Err(Flaw::new(line, format!("unsupported value: JSON has no {text}")));
+    }
+
+    Ok(match text.as_str() {
         "" | "~" | "null" | "Null" | "NULL" => Value::Null,
         "y" | "Y" | "yes" | "Yes" | "YES" | "on" | "On" | "ON" | "true" | "True" | "TRUE" => true.into(),
         "n" | "N" | "no" | "No" | "NO" | "off" | "Off" | "OFF" | "false" | "False" | "FALSE" => false.into(),
-        other
-            if matches!(other, ".nan" | ".NaN" | ".NAN")
-                || matches!(other.strip_prefix(['+', '-']).unwrap_or(other), ".inf" | ".Inf" | ".INF") =>
-        {
-            return Err(Flaw::new(line, format!("unsupported value: JSON has no {text}")));
-        }
-        other => number(other).unwrap_or_else(|| text.into()),
+        other => parse_number(other).unwrap_or_else(|| text.into()),
     })
 }
 
-fn number(text: &str) -> Option<Value> {
+/// Reads a number as Go's YAML parser does: with underscores, and in the base that its prefix names.
+fn parse_number(text: &str) -> Option<Value> {
     let digits = match text.bytes().next()? {
         b'0'..=b'9' | b'+' | b'-' => text.replace('_', ""),
         b'.' => text.to_owned(),
         _ => return None,
     };
-    if let Ok(whole) = parse_int(&digits, 0).map(Value::from).or_else(|_| parse_uint(&digits, 0).map(Value::from)) {
-        return Some(whole);
+
+    if let Ok(signed) = parse_int(&digits, 0) {
+        return Some(signed.into());
     }
-    let number = digits.parse::<f64>().ok().filter(|number| number.is_finite())?;
+    if let Ok(unsigned) = parse_uint(&digits, 0) {
+        return Some(unsigned.into());
+    }
+
     // Go writes 1.0 as 1, so it fits an integer field.
+    let number = digits.parse::<f64>().ok().filter(|number| number.is_finite())?;
     let is_whole = number.fract() == 0.0 && number.abs() < i64::MAX as f64;
     Some(if is_whole { (number as i64).into() } else { number.into() })
 }
