@@ -1,82 +1,63 @@
-//! A client of the API: a kubeconfig's current context, single requests, and mirrors that a watch keeps up to date.
+//! A client of the API for a kubeconfig's current context. Each request has a connection of its own.
 
-use super::kubeconfig::Kubeconfig;
-use super::limits::{OBJECTS_MAX, REQUEST_MAX, RESPONSE_BYTES_MAX, RETRY_PAUSE, WATCH_MAX};
+use super::kubeconfig::{Context, Kubeconfig};
+use super::limits::{REQUEST_MAX, RESPONSE_BYTES_MAX};
 use anyhow::{Context as _, Error, Result, bail, ensure};
 use axum::body::{Body, to_bytes};
-use axum::http::{Request, Response, Uri};
+use axum::http::uri::Authority;
+use axum::http::{Request, Response, StatusCode, Uri};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use futures_util::StreamExt as _;
 use hyper_util::rt::TokioIo;
 use mechi_model::json::Json;
 use mechi_net::Connector;
 use mechi_pki::{Certificate, Verifier, file};
 use serde_json::{Value, json};
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpStream;
-use tokio::sync::watch;
-use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::sign::SingleCertAndKey;
-
-/// Objects by `NAMESPACE/NAME`.
-pub(super) type Objects = BTreeMap<String, Value>;
-
-/// `None` until the first list is complete. While the API cannot be reached, it keeps its objects.
-pub(super) type Mirror = watch::Receiver<Option<Objects>>;
 
 #[derive(Clone)]
 pub struct Client {
     /// `HOST:PORT`.
     pub(super) server: String,
+    /// The name or address that the server's certificate must have.
     host: String,
     /// The CA's certificates in PEM.
     pub(super) authority: String,
+    /// The client's own certificate, if it has one.
     pub(super) certificate: Option<Certificate>,
     token: Option<String>,
     tls: TlsConnector,
 }
 
+/// A certificate and its private key, both in PEM.
+pub(super) struct Identity {
+    pub(super) certificate: String,
+    pub(super) key: String,
+}
+
 impl Client {
+    /// A client for a kubeconfig's current context.
     pub fn read(kubeconfig: &Kubeconfig) -> Result<Self> {
-        let client = kubeconfig.current().and_then(|(cluster, user)| Self::new(&cluster, &user));
-        client.with_context(|| format!("read the kubeconfig {kubeconfig}"))
+        kubeconfig.current_context().and_then(Self::new).with_context(|| format!("read the kubeconfig {kubeconfig}"))
     }
 
-    fn new(cluster: &Value, user: &Value) -> Result<Self> {
-        let pem = |part: &Value, name: &str| match (part.text(&format!("{name}-data")), part.text(name)) {
-            ("", "") => Ok(None),
-            ("", file) => std::fs::read(file).map(Some).context(format!("read {file:?}")),
-            (data, _) => BASE64_STANDARD.decode(data).ok().map(Some).context(format!("{name}-data is not base64")),
-        };
-        let authority = pem(cluster, "certificate-authority")?.context("its cluster has no certificate authority")?;
-        let roots = mechi_pki::Roots::of_pem(&authority).context("there is no CA certificate in PEM")?;
-        let verifier = Arc::new(Verifier::new(Arc::new(roots)));
-        let tls = ClientConfig::builder().dangerous().with_custom_certificate_verifier(verifier);
-        let (tls, certificate) = match pem(user, "client-certificate")?.zip(pem(user, "client-key")?) {
-            None => (tls.with_no_client_auth(), None),
-            Some((chain, key)) => {
-                let chain = file::certificates(&chain).map_err(Error::msg)?;
-                let shown = mechi_pki::certified_key(&chain, file::private_key(&key).map_err(Error::msg)?);
-                let shown = SingleCertAndKey::from(shown.context("the key does not belong to the certificate")?);
-                (tls.with_client_cert_resolver(Arc::new(shown)), chain.into_iter().next())
-            }
-        };
-        let token = match user.text("tokenFile") {
-            "" => user["token"].as_str().map(str::to_owned),
-            file => Some(std::fs::read_to_string(file).with_context(|| format!("read {file:?}"))?.trim().to_owned()),
-        };
+    fn new(Context { cluster, user }: Context) -> Result<Self> {
+        let authority =
+            read_pem(&cluster, "certificate-authority")?.context("its cluster has no certificate authority")?;
+        let (tls, certificate) = tls_config(&authority, &user)?;
+
+        let token = read_token(&user)?;
         ensure!(token.is_some() || certificate.is_some(), "its user has neither a token nor a client certificate");
-        let url = cluster.text("server").parse::<Uri>().ok().filter(|url| url.scheme_str() == Some("https"));
-        let url = url.filter(|url| url.path() == "/").and_then(|url| url.authority().cloned());
-        let url = url.context("its server is not https://HOST:PORT")?;
+
+        let server = parse_server(cluster.text("server")).context("its server is not https://HOST:PORT")?;
         Ok(Self {
-            server: format!("{}:{}", url.host(), url.port_u16().unwrap_or(443)),
-            host: url.host().trim_matches(['[', ']']).to_owned(),
+            server: format!("{}:{}", server.host(), server.port_u16().unwrap_or(443)),
+            host: server.host().trim_matches(['[', ']']).to_owned(),
             authority: String::from_utf8(authority)?,
             certificate,
             token,
@@ -84,161 +65,165 @@ impl Client {
         })
     }
 
-    /// A kubeconfig for the same server, with a certificate and its key in PEM.
-    pub(super) fn kubeconfig(&self, certificate: &str, key: &str) -> String {
-        let [authority, certificate, key] = [&self.authority, certificate, key].map(|pem| BASE64_STANDARD.encode(pem));
-        let cluster = json!({"server": format!("https://{}", self.server), "certificate-authority-data": authority});
+    /// The text of a kubeconfig for the same server, and for another identity.
+    pub(super) fn kubeconfig(&self, identity: &Identity) -> String {
+        let cluster = json!({
+            "server": format!("https://{}", self.server),
+            "certificate-authority-data": BASE64_STANDARD.encode(&self.authority),
+        });
+        let user = json!({
+            "client-certificate-data": BASE64_STANDARD.encode(&identity.certificate),
+            "client-key-data": BASE64_STANDARD.encode(&identity.key),
+        });
         let config = json!({
             "apiVersion": "v1", "kind": "Config", "current-context": "node",
             "clusters": [{"name": "mechi", "cluster": cluster}],
-            "users": [{"name": "node", "user": {"client-certificate-data": certificate, "client-key-data": key}}],
+            "users": [{"name": "node", "user": user}],
             "contexts": [{"name": "node", "context": {"cluster": "mechi", "user": "node"}}],
         });
         format!("{config:#}\n")
     }
 
+    /// Opens a TCP connection to the server, without TLS.
     pub(super) async fn connect(&self) -> Result<TcpStream> {
         Ok(timeout(REQUEST_MAX, Connector::new(REQUEST_MAX).connect_to(&self.server)).await??)
     }
 
+    /// Reads an object; `None` if it does not exist.
+    pub(super) async fn get(&self, path: &str) -> Result<Option<Value>> {
+        self.send("GET", path, &Value::Null).await
+    }
+
+    /// Sends a request, whose body may be null. Returns `None` for the status 404.
+    pub(super) async fn send(&self, method: &str, path: &str, body: &Value) -> Result<Option<Value>> {
+        let exchange = async {
+            let response = self.open(method, path, body).await?;
+            if response.status() == StatusCode::NOT_FOUND {
+                return Ok(None);
+            }
+            read_json(response, RESPONSE_BYTES_MAX).await.map(Some)
+        };
+        self.with_timeout(method, path, REQUEST_MAX, exchange).await
+    }
+
+    /// Sends a request without a body, which must succeed within these bounds.
+    pub async fn ask(&self, method: &str, path: &str, wait_max: Duration, bytes_max: usize) -> Result<Value> {
+        let exchange = async {
+            let response = self.open(method, path, &Value::Null).await?;
+            read_json(response, bytes_max).await
+        };
+        self.with_timeout(method, path, wait_max, exchange).await
+    }
+
+    /// Sends a GET, which must succeed, and returns the body as a stream. The caller bounds its time and size.
+    pub(super) async fn stream(&self, path: &str) -> Result<Body> {
+        successful_body(self.open("GET", path, &Value::Null).await?).await
+    }
+
+    /// Sends a request on a new connection, and returns when the response's head has arrived.
     async fn open(&self, method: &str, path: &str, body: &Value) -> Result<Response<Body>> {
         let stream = self.tls.connect(mechi_pki::server_name(&self.host)?, self.connect().await?).await?;
         let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-        // It ends when the response is dropped.
+        // This task ends when the response is dropped.
         tokio::spawn(connection);
+
         let mut request = Request::builder().method(method).uri(path).header("host", &self.server);
         if let Some(token) = &self.token {
             request = request.header("authorization", format!("Bearer {token}"));
         }
         let body = if body.is_null() { Body::empty() } else { body.to_string().into() };
-        Ok(sender.send_request(request.header("content-type", "application/json").body(body)?).await?.map(Body::new))
+        let request = request.header("content-type", "application/json").body(body)?;
+
+        Ok(sender.send_request(request).await?.map(Body::new))
     }
 
-    /// Sends a request; the body may be null. Returns `None` for 404.
-    pub(super) async fn send(&self, method: &str, path: &str, body: &Value) -> Result<Option<Value>> {
-        self.in_time(method, path, REQUEST_MAX, async {
-            let response = self.open(method, path, body).await?;
-            if response.status() == 404 { Ok(None) } else { json(response, RESPONSE_BYTES_MAX).await.map(Some) }
-        })
-        .await
-    }
-
-    /// Sends a request without a body, which must succeed within these bounds.
-    pub async fn ask(&self, method: &str, path: &str, wait_max: Duration, bytes_max: usize) -> Result<Value> {
-        self.in_time(method, path, wait_max, async {
-            json(self.open(method, path, &Value::Null).await?, bytes_max).await
-        })
-        .await
-    }
-
-    async fn in_time<T>(
+    /// Bounds the time of an exchange, and names the request in its errors.
+    async fn with_timeout<T>(
         &self,
         method: &str,
         path: &str,
-        max: Duration,
+        wait_max: Duration,
         exchange: impl Future<Output = Result<T>>,
     ) -> Result<T> {
-        let done = timeout(max, exchange).await.with_context(|| format!("no response within {max:?}"));
-        done.and_then(|done| done).with_context(|| format!("{method} https://{}{path}", self.server))
-    }
-
-    /// Mirrors some fields of a collection's objects. `path` ends with `?` or `&`.
-    pub(super) fn mirror(&self, tasks: &mut JoinSet<()>, path: String, fields: &'static [&'static str]) -> Mirror {
-        let (objects, mirror) = watch::channel(None);
-        let mut reflector = Reflector { client: self.clone(), path, fields, objects, listed: None, version: None };
-        tasks.spawn(async move {
-            let mut has_warned = false;
-            loop {
-                let watched = timeout(WATCH_MAX + REQUEST_MAX, reflector.watch()).await;
-                match watched.context("the connection is silent").and_then(|watched| watched) {
-                    Ok(()) => has_warned = false,
-                    Err(error) if !std::mem::replace(&mut has_warned, true) => {
-                        tracing::warn!(
-                            "watch {}: {error:#}; trying again",
-                            reflector.path.trim_end_matches(['?', '&'])
-                        );
-                    }
-                    Err(_) => {}
-                }
-                sleep(RETRY_PAUSE).await;
-            }
-        });
-        mirror
+        let result = match timeout(wait_max, exchange).await {
+            Ok(result) => result,
+            Err(elapsed) => Err(elapsed).context(format!("no response within {wait_max:?}")),
+        };
+        result.with_context(|| format!("{method} https://{}{path}", self.server))
     }
 }
 
-async fn json(response: Response<Body>, bytes_max: usize) -> Result<Value> {
-    Ok(serde_json::from_slice(&to_bytes(successful(response).await?, bytes_max).await?)?)
+/// Builds the settings of TLS, with the user's certificate if there is one. It also returns that certificate.
+fn tls_config(authority: &[u8], user: &Value) -> Result<(ClientConfig, Option<Certificate>)> {
+    // Mechi's verifier follows Go's rules, so that it accepts the certificates that kubectl accepts.
+    let roots = mechi_pki::Roots::of_pem(authority).context("there is no CA certificate in PEM")?;
+    let verifier = Arc::new(Verifier::new(Arc::new(roots)));
+    let builder = ClientConfig::builder().dangerous().with_custom_certificate_verifier(verifier);
+
+    let chain = read_pem(user, "client-certificate")?;
+    let key = read_pem(user, "client-key")?;
+    let (Some(chain), Some(key)) = (chain, key) else {
+        return Ok((builder.with_no_client_auth(), None));
+    };
+
+    let chain = file::certificates(&chain).map_err(Error::msg)?;
+    let key = file::private_key(&key).map_err(Error::msg)?;
+    let certified_key = mechi_pki::certified_key(&chain, key).context("the key does not belong to the certificate")?;
+    let config = builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(certified_key)));
+    Ok((config, chain.into_iter().next()))
 }
 
-async fn successful(response: Response<Body>) -> Result<Body> {
-    let status = response.status();
-    if status.is_success() {
+/// Reads PEM from the field `NAME-data`, or else from the file that the field `NAME` names.
+fn read_pem(section: &Value, name: &str) -> Result<Option<Vec<u8>>> {
+    let data = section.text(&format!("{name}-data"));
+    if !data.is_empty() {
+        // The decoder's error would show a byte of the data, which may be a key.
+        let pem = BASE64_STANDARD.decode(data).ok().with_context(|| format!("{name}-data is not base64"))?;
+        return Ok(Some(pem));
+    }
+
+    match section.text(name) {
+        "" => Ok(None),
+        file => std::fs::read(file).map(Some).with_context(|| format!("read {file:?}")),
+    }
+}
+
+fn read_token(user: &Value) -> Result<Option<String>> {
+    let file = user.text("tokenFile");
+    if file.is_empty() {
+        return Ok(user["token"].as_str().map(str::to_owned));
+    }
+    let text = std::fs::read_to_string(file).with_context(|| format!("read {file:?}"))?;
+    Ok(Some(text.trim().to_owned()))
+}
+
+/// The host and port of a URL with HTTPS and without a path.
+fn parse_server(url: &str) -> Option<Authority> {
+    let url: Uri = url.parse().ok()?;
+    if url.scheme_str() != Some("https") || url.path() != "/" {
+        return None;
+    }
+    url.authority().cloned()
+}
+
+async fn read_json(response: Response<Body>, bytes_max: usize) -> Result<Value> {
+    let bytes = to_bytes(successful_body(response).await?, bytes_max).await?;
+    Ok(serde_json::from_slice(&bytes)?)
+}
+
+/// The body of a successful response. Any other response becomes an error with the server's message.
+async fn successful_body(response: Response<Body>) -> Result<Body> {
+    let code = response.status();
+    if code.is_success() {
         return Ok(response.into_body());
     }
-    let body = to_bytes(response.into_body(), RESPONSE_BYTES_MAX).await?;
-    let body = serde_json::from_slice::<Value>(&body).unwrap_or_default();
-    bail!("{status}: {}", body.text("message").replace(char::is_control, " "))
+
+    let bytes = to_bytes(response.into_body(), RESPONSE_BYTES_MAX).await?;
+    let status: Value = serde_json::from_slice(&bytes).unwrap_or_default();
+    bail!("{code}: {}", printable_message(&status))
 }
 
-struct Reflector {
-    client: Client,
-    path: String,
-    fields: &'static [&'static str],
-    objects: watch::Sender<Option<Objects>>,
-    /// A list that is not complete yet.
-    listed: Option<Objects>,
-    /// Where the next watch continues.
-    version: Option<u64>,
-}
-
-impl Reflector {
-    async fn watch(&mut self) -> Result<()> {
-        let from = match self.version {
-            Some(version) => format!("resourceVersion={version}"),
-            None => "sendInitialEvents=true&resourceVersionMatch=NotOlderThan".to_owned(),
-        };
-        // After an error it lists again, since the server may have another history.
-        self.listed = self.version.take().is_none().then(Objects::new);
-        let seconds = WATCH_MAX.as_secs();
-        let path = format!("{}watch=true&allowWatchBookmarks=true&timeoutSeconds={seconds}&{from}", self.path);
-        let mut chunks = successful(self.client.open("GET", &path, &Value::Null).await?).await?.into_data_stream();
-        let (mut line, mut version) = (Vec::new(), from.strip_prefix("resourceVersion=").and_then(|n| n.parse().ok()));
-        while let Some(chunk) = chunks.next().await {
-            for part in chunk?.split_inclusive(|byte| *byte == b'\n') {
-                line.extend_from_slice(part);
-                ensure!(line.len() <= RESPONSE_BYTES_MAX, "an event has more than {RESPONSE_BYTES_MAX} bytes");
-                if line.ends_with(b"\n") {
-                    let event: Value = serde_json::from_slice(&std::mem::take(&mut line))?;
-                    self.apply(event.text("type"), &event["object"])?;
-                    version = event.text("object.metadata.resourceVersion").parse().ok();
-                }
-            }
-        }
-        self.version = version.filter(|_| self.listed.is_none());
-        Ok(())
-    }
-
-    fn apply(&mut self, kind: &str, object: &Value) -> Result<()> {
-        let mut kept = json!({});
-        self.fields.iter().for_each(|field| kept.copy(field, object));
-        let key = format!("{}/{}", object.namespace(), object.name());
-        let mut count = 0;
-        let change = |objects: &mut Objects| {
-            count = objects.len();
-            match kind {
-                "DELETED" => objects.remove(&key).is_some(),
-                _ => count < OBJECTS_MAX && objects.insert(key, kept.clone()) != Some(kept),
-            }
-        };
-        match (kind, &mut self.listed) {
-            ("ERROR", _) => bail!("{}", object.text("message").replace(char::is_control, " ")),
-            ("BOOKMARK", Some(_)) => _ = self.objects.send_replace(self.listed.take()),
-            ("BOOKMARK", None) => {}
-            (_, Some(listed)) => _ = { change }(listed),
-            (_, None) => _ = self.objects.send_if_modified(|objects| objects.as_mut().is_some_and(change)),
-        }
-        ensure!(count < OBJECTS_MAX, "there are more than {OBJECTS_MAX} objects");
-        Ok(())
-    }
+/// The message of a `Status`, without the control characters by which a server could drive the user's terminal.
+pub(super) fn printable_message(status: &Value) -> String {
+    status.text("message").replace(char::is_control, " ")
 }

@@ -1,8 +1,8 @@
 //! The identities of the kubelet and of kube-proxy. Their keys are made on the node, and never leave it.
 
-use super::client::Client;
+use super::client::{Client, Identity};
 use super::layout::Layout;
-use super::limits::{EXPIRY_WARNING_DAYS, LOOK_EVERY, PUBLISHING_MAX};
+use super::limits::{EXPIRY_WARNING_DAYS, POLL_INTERVAL, PUBLISHING_MAX};
 use crate::files::replace;
 use anyhow::{Context as _, Error, Result, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
@@ -12,77 +12,100 @@ use serde_json::{Value, json};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::time::{Instant, sleep};
 
-/// Files in the node's folder.
+// Files in the node's folder.
 pub(super) const KUBELET: &str = "kubelet.kubeconfig";
 pub(super) const PROXY: &str = "kube-proxy.kubeconfig";
 pub(super) const SERVING: &str = "kubelet.pem";
 pub(super) const AUTHORITY: &str = "ca.crt";
 
-const REQUESTS: &str = "/apis/certificates.k8s.io/v1/certificatesigningrequests";
-const PUBLISHED: &str = "/api/v1/namespaces/kube-system/configmaps/kube-root-ca.crt";
+const SIGNING_REQUESTS: &str = "/apis/certificates.k8s.io/v1/certificatesigningrequests";
+const PUBLISHED_CA: &str = "/api/v1/namespaces/kube-system/configmaps/kube-root-ca.crt";
 const DAY_SECONDS: u64 = 86_400;
 
 /// Gets new certificates as the administrator, whose own credentials are not stored.
 pub(super) async fn issue(administrator: &Client, layout: &Layout) -> Result<()> {
-    let node = format!("system:node:{}", layout.name);
-    let node = [(DnType::OrganizationName, "system:nodes"), (DnType::CommonName, &node)];
-    let proxy = [(DnType::CommonName, "system:kube-proxy")];
-    let kubelet = sign(administrator, "kube-apiserver-client-kubelet", &node, Vec::new()).await?;
-    let serving = sign(administrator, "kubelet-serving", &node, vec![layout.address.to_string()]).await?;
-    let proxy = sign(administrator, "kube-apiserver-client", &proxy, Vec::new()).await?;
-    replace(&layout.folder.join(AUTHORITY), &issuer(administrator, &kubelet.0).await?)?;
-    replace(&layout.folder.join(SERVING), &(serving.0 + &serving.1))?;
-    replace(&layout.folder.join(PROXY), &administrator.kubeconfig(&proxy.0, &proxy.1))?;
-    replace(&layout.folder.join(KUBELET), &administrator.kubeconfig(&kubelet.0, &kubelet.1))
+    let node_user = format!("system:node:{}", layout.name);
+    let node_subject = [(DnType::OrganizationName, "system:nodes"), (DnType::CommonName, &node_user)];
+    let proxy_subject = [(DnType::CommonName, "system:kube-proxy")];
+
+    let kubelet = request(administrator, "kube-apiserver-client-kubelet", &node_subject, Vec::new()).await?;
+    let serving = request(administrator, "kubelet-serving", &node_subject, vec![layout.address.to_string()]).await?;
+    let proxy = request(administrator, "kube-apiserver-client", &proxy_subject, Vec::new()).await?;
+    let authority = find_issuer(administrator, &kubelet.certificate).await?;
+
+    // A later start takes the kubelet's kubeconfig as the sign that there are credentials, so it is written last.
+    replace(&layout.folder.join(AUTHORITY), &authority)?;
+    replace(&layout.folder.join(SERVING), &(serving.certificate + &serving.key))?;
+    replace(&layout.folder.join(PROXY), &administrator.kubeconfig(&proxy))?;
+    replace(&layout.folder.join(KUBELET), &administrator.kubeconfig(&kubelet))
 }
 
-/// The CA that signed a client's certificate. The kubelet trusts it, since it also signs the one that the API shows.
-async fn issuer(api: &Client, certificate: &str) -> Result<String> {
-    let certificate = mechi_pki::file::certificates(certificate.as_bytes()).map_err(Error::msg)?;
-    let leaf = certificate.first().context("the API has returned no certificate")?;
-    let signs = |pem: &str| {
-        mechi_pki::Roots::of_pem(pem.as_bytes())
-            .is_some_and(|roots| roots.0.iter().any(|root| root.subject == leaf.issuer))
+/// Finds the CA that has signed a client's certificate, in PEM.
+///
+/// The kubelet must trust that CA, because it also signs the certificate with which the API calls the kubelet.
+async fn find_issuer(api: &Client, certificate: &str) -> Result<String> {
+    let chain = mechi_pki::file::certificates(certificate.as_bytes()).map_err(Error::msg)?;
+    let leaf = chain.first().context("the API has returned no certificate")?;
+    let has_issuer = |pem: &str| {
+        let roots = mechi_pki::Roots::of_pem(pem.as_bytes());
+        roots.is_some_and(|roots| roots.0.iter().any(|root| root.subject == leaf.issuer))
     };
-    if signs(&api.authority) {
+    if has_issuer(&api.authority) {
         return Ok(api.authority.clone());
     }
-    // With --tls-cert, the kubeconfig has another CA.
-    let end = Instant::now() + PUBLISHING_MAX;
+
+    // With --tls-cert the kubeconfig has another CA. A controller publishes the cluster's own.
+    let config_map = wait_for_published_ca(api).await?;
+    let pem = config_map["data"]["ca.crt"].as_str().filter(|pem| has_issuer(pem));
+    pem.map(str::to_owned).with_context(|| format!("{PUBLISHED_CA} lacks the CA {:?}", leaf.issuer))
+}
+
+async fn wait_for_published_ca(api: &Client) -> Result<Value> {
+    let deadline = Instant::now() + PUBLISHING_MAX;
     loop {
-        if let Some(published) = api.send("GET", PUBLISHED, &Value::Null).await? {
-            let pem = published["data"]["ca.crt"].as_str().filter(|pem| signs(pem));
-            return pem.map(str::to_owned).with_context(|| format!("{PUBLISHED} lacks the CA {:?}", leaf.issuer));
+        if let Some(config_map) = api.get(PUBLISHED_CA).await? {
+            return Ok(config_map);
         }
-        ensure!(Instant::now() < end, "no controller has published the cluster's CA in {PUBLISHED}");
-        sleep(LOOK_EVERY).await;
+        ensure!(Instant::now() < deadline, "no controller has published the cluster's CA in {PUBLISHED_CA}");
+        sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Returns a certificate and its key in PEM. With `hosts` it is for a server, and otherwise for a client.
-async fn sign(api: &Client, signer: &str, subject: &[(DnType, &str)], hosts: Vec<String>) -> Result<(String, String)> {
+/// Makes a key, and gets a certificate for it. With `hosts` that is for a server, and otherwise for a client.
+async fn request(api: &Client, signer: &str, subject: &[(DnType, &str)], hosts: Vec<String>) -> Result<Identity> {
     let usage = if hosts.is_empty() { "client auth" } else { "server auth" };
-    let (mut wanted, key) = (CertificateParams::new(hosts)?, KeyPair::generate()?);
-    wanted.distinguished_name = DistinguishedName::new();
-    subject.iter().for_each(|(part, text)| wanted.distinguished_name.push(part.clone(), *text));
+    let mut parameters = CertificateParams::new(hosts)?;
+    parameters.distinguished_name = DistinguishedName::new();
+    for (attribute, value) in subject {
+        parameters.distinguished_name.push(attribute.clone(), *value);
+    }
+
+    let key = KeyPair::generate()?;
     let request = json!({
         "metadata": {"generateName": "node-"},
         "spec": {
-            "request": BASE64_STANDARD.encode(wanted.serialize_request(&key)?.pem()?),
+            "request": BASE64_STANDARD.encode(parameters.serialize_request(&key)?.pem()?),
             "signerName": format!("kubernetes.io/{signer}"),
             "usages": ["digital signature", usage],
         },
     });
-    let request = api.send("POST", REQUESTS, &request).await?.context("the API signs no certificates")?;
-    let path = format!("{REQUESTS}/{}", request.name());
-    let certificate = approve(api, &path, request).await.with_context(|| format!("get a certificate from {signer}"));
+    let created = api.send("POST", SIGNING_REQUESTS, &request).await?.context("the API signs no certificates")?;
+
+    // The request is deleted even if it was not signed.
+    let path = format!("{SIGNING_REQUESTS}/{}", created.name());
+    let approved = approve(api, &path, created).await;
     let deleted = api.send("DELETE", &path, &Value::Null).await;
-    Ok((certificate?, deleted.map(|_| key.serialize_pem())?))
+
+    let certificate = approved.with_context(|| format!("get a certificate from {signer}"))?;
+    deleted?;
+    Ok(Identity { certificate, key: key.serialize_pem() })
 }
 
+/// Approves a signing request, and returns its certificate. Mechi's API signs within the approval.
 async fn approve(api: &Client, path: &str, mut request: Value) -> Result<String> {
     request.push("status.conditions", json!({"type": "Approved", "status": "True", "reason": "MechiControlNode"}));
     let signed = api.send("PUT", &format!("{path}/approval"), &request).await?.context("the request was deleted")?;
+
     ensure!(signed.has("status.certificate"), "it is not signed: {:?}", signed.condition("Failed").text("message"));
     Ok(String::from_utf8(BASE64_STANDARD.decode(signed.text("status.certificate"))?)?)
 }
@@ -91,20 +114,24 @@ async fn approve(api: &Client, path: &str, mut request: Value) -> Result<String>
 pub(super) fn check_stored(kubelet: &Client, layout: &Layout) -> Result<()> {
     let user = kubelet.certificate.as_ref().map_or("", |certificate| &certificate.common_name);
     ensure!(user == format!("system:node:{}", layout.name), "they are those of {user:?}");
-    let serving = std::fs::read(layout.folder.join(SERVING)).with_context(|| format!("read {SERVING}"))?;
-    let serving = mechi_pki::file::certificates(&serving).map_err(Error::msg)?;
+
+    let serving_pem = std::fs::read(layout.folder.join(SERVING)).with_context(|| format!("read {SERVING}"))?;
+    let serving_chain = mechi_pki::file::certificates(&serving_pem).map_err(Error::msg)?;
     let address = layout.address.to_string();
-    ensure!(serving.first().is_some_and(|one| one.is_for(&address)), "they are not for the address {address}");
+    let has_address = serving_chain.first().is_some_and(|leaf| leaf.is_for(&address));
+    ensure!(has_address, "they are not for the address {address}");
     Ok(())
 }
 
 /// Warns once a day before the certificates expire.
 pub(super) async fn warn_of_expiry(kubelet: Client) {
     loop {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() as i64;
-        let days = kubelet.certificate.as_ref().map_or(i64::MAX, |one| (one.not_after - now) / DAY_SECONDS as i64);
-        if days < EXPIRY_WARNING_DAYS {
-            tracing::warn!(days, "the node's certificates expire soon; a start with --kubeconfig renews them");
+        if let Some(certificate) = &kubelet.certificate {
+            let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() as i64;
+            let days = (certificate.not_after - now) / DAY_SECONDS as i64;
+            if days < EXPIRY_WARNING_DAYS {
+                tracing::warn!(days, "the node's certificates expire soon; a start with --kubeconfig renews them");
+            }
         }
         sleep(Duration::from_secs(DAY_SECONDS)).await;
     }

@@ -21,18 +21,24 @@ pub fn replace(path: &Path, text: &str) -> Result<()> {
 
 /// Locks a file until the result is dropped; `None` if another process has it.
 pub fn try_lock(path: &Path) -> Result<Option<File>> {
-    let file = OpenOptions::new().create(true).append(true).mode(0o600).open(path);
-    let file = file.with_context(|| format!("open {}", path.display()))?;
+    let opened = OpenOptions::new().create(true).append(true).mode(0o600).open(path);
+    let file = opened.with_context(|| format!("open {}", path.display()))?;
+
     match flock(&file, FlockOperation::NonBlockingLockExclusive) {
+        Ok(()) => Ok(Some(file)),
         Err(rustix::io::Errno::WOULDBLOCK) => Ok(None),
-        locked => locked.map(|()| Some(file)).with_context(|| format!("lock {}", path.display())),
+        Err(error) => Err(error).with_context(|| format!("lock {}", path.display())),
     }
 }
 
 /// The folder of this program, and those of PATH.
 pub fn program_folders() -> Vec<PathBuf> {
-    let beside = std::env::current_exe().ok().map(|own| own.with_file_name(""));
-    beside.into_iter().chain(std::env::split_paths(&std::env::var_os("PATH").unwrap_or_default())).collect()
+    let mut folders = Vec::new();
+    if let Ok(own_path) = std::env::current_exe() {
+        folders.push(own_path.with_file_name(""));
+    }
+    folders.extend(std::env::split_paths(&std::env::var_os("PATH").unwrap_or_default()));
+    folders
 }
 
 /// A program beside this one, or in PATH.

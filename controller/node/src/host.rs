@@ -1,13 +1,18 @@
-//! Everything that a node changes on its machine: says it, records it, does it, and undoes it.
+//! Everything that a node changes on its machine: this module describes it, records it, does it, and undoes it.
 //!
-//! The record is written before the first change and removed after the last one is undone, and each step of the undoing
-//! can be repeated. So a start can undo what a killed node left, wherever that was killed.
+//! A node may be killed at any step, and must not leave the machine changed for good. So the record of the machine's
+//! earlier state is written before the first change, and removed after the last change is undone. Each step of the
+//! undoing can be repeated, and also works if its change was never made. The next start, or `node undo`, can then undo
+//! what a killed node has left.
+//!
+//! Two locks order this. The *node lock* gives one process the right to change the machine. The *programs lock* is held
+//! as long as any process of the node lives, and the undoing waits for it.
 
 use super::layout::{
     CGROUP, DNS_PORT, KUBELET_PORT, LINKS, LOCAL_ADDRESS, Layout, MOUNTS, POD_NETWORK, PRIVATE, PROXY_HEALTH_PORT,
     PROXY_METRICS_PORT, RELAY_PORT, ROUTE_PROTOCOL, RUN, TABLES,
 };
-use super::limits::{CGROUP_DEPTH_MAX, LOOK_EVERY, STOP_MAX};
+use super::limits::{CGROUP_DEPTH_MAX, POLL_INTERVAL, STOP_MAX};
 use super::programs::{self, ip, nft, run};
 use crate::files::{replace, try_lock};
 use anyhow::{Context as _, Result, bail, ensure};
@@ -22,7 +27,9 @@ use tokio::time::{Instant, sleep};
 pub(super) const FORWARDING: &str = "/proc/sys/net/ipv4/ip_forward";
 pub(super) const CGROUPS: &str = "/sys/fs/cgroup";
 
-/// Files in [`RUN`].
+pub(super) const ALREADY_RUNNING: &str = "a node runs on this machine already, and there can be only one";
+
+// Files in `RUN`.
 const RECORD: &str = "changes.json";
 const NODE_LOCK: &str = "node.lock";
 const PROGRAMS_LOCK: &str = "programs.lock";
@@ -30,7 +37,8 @@ const PROGRAMS_LOCK: &str = "programs.lock";
 /// What [`Host::change`] does, for the user.
 pub(super) fn describe(layout: &Layout) -> String {
     let Layout { name, address, services, folder } = layout;
-    let (points, tables) = (MOUNTS.map(|(point, _)| point).join(", "), TABLES.join(", "));
+    let points = MOUNTS.map(|mount| mount.point).join(", ");
+    let tables = TABLES.join(", ");
     format!(
         "The node {name} ({address}) changes this machine as follows, and undoes it when it stops:
   links      {}, with the address {LOCAL_ADDRESS}; a veth for each pod
@@ -54,7 +62,9 @@ Whoever can create pods in the cluster can become root on this machine.",
 #[serde(rename_all = "camelCase")]
 struct Record {
     was_forwarding: bool,
+    /// Whether the machine drops forwarded packets, so that the node adds rules to iptables.
     has_forward_rules: bool,
+    /// The mount points that did not exist.
     made_folders: Vec<PathBuf>,
 }
 
@@ -72,89 +82,121 @@ pub(super) fn is_changed() -> Result<bool> {
     in_run(RECORD).try_exists().with_context(|| format!("read {RUN}"))
 }
 
-/// Whether a node runs. It needs root.
+/// Whether a node runs. Only root can tell.
 pub(super) fn is_running() -> Result<bool> {
     Ok(in_run(NODE_LOCK).try_exists()? && try_lock(&in_run(NODE_LOCK))?.is_none())
 }
 
 impl Host {
-    /// - Errors: a node runs.
+    /// Takes the node lock.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a node runs.
     pub(super) async fn take() -> Result<Self> {
-        DirBuilder::new().recursive(true).mode(0o711).create(RUN).with_context(|| format!("create {RUN}"))?;
-        // `is_running` holds the lock for a moment.
+        create_folder(Path::new(RUN), 0o711)?;
+
+        // Another process may hold the lock for a moment in `is_running`, so one failure proves nothing.
         for _ in 0..3 {
             if let Some(lock) = try_lock(&in_run(NODE_LOCK))? {
                 return Ok(Self { _lock: lock });
             }
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
-        bail!("a node runs on this machine already, and there can be only one")
+        bail!(ALREADY_RUNNING)
     }
 
-    /// Waits until the programs of an earlier start have ended. The result counts as such a program.
+    /// Waits until the programs of an earlier start have ended, and takes the programs lock.
     pub(super) async fn lock_programs(&self) -> Result<File> {
-        let end = Instant::now() + STOP_MAX;
+        let deadline = Instant::now() + STOP_MAX;
         loop {
             if let Some(lock) = try_lock(&in_run(PROGRAMS_LOCK))? {
                 return Ok(lock);
             }
-            ensure!(Instant::now() < end, "the node's processes have not ended after {STOP_MAX:?}");
-            sleep(LOOK_EVERY).await;
+            ensure!(Instant::now() < deadline, "the node's processes have not ended after {STOP_MAX:?}");
+            sleep(POLL_INTERVAL).await;
         }
     }
 
+    /// Records the machine's state, and then makes the changes that [`describe`] lists.
     pub(super) async fn change(&self, layout: &Layout) -> Result<()> {
-        let mut made_folders = Vec::new();
-        for (point, _) in MOUNTS {
-            made_folders.extend((!Path::new(point).try_exists()?).then(|| PathBuf::from(point)));
-        }
-        let was_forwarding = fs::read_to_string(FORWARDING).context(FORWARDING)?.trim() != "0";
-        let record = Record { was_forwarding, has_forward_rules: drops_forwarded().await, made_folders };
+        let record = Record::of_machine().await?;
         replace(&in_run(RECORD), &serde_json::to_string(&record)?)?;
-        DirBuilder::new().recursive(true).mode(0o700).create(PRIVATE).with_context(|| format!("create {PRIVATE}"))?;
-        for (point, source) in MOUNTS {
-            for folder in [PathBuf::from(point), layout.folder.join(source)] {
-                let made = DirBuilder::new().recursive(true).mode(0o755).create(&folder);
-                made.with_context(|| format!("create {}", folder.display()))?;
+
+        create_folder(Path::new(PRIVATE), 0o700)?;
+        for mount in MOUNTS {
+            create_folder(Path::new(mount.point), 0o755)?;
+            create_folder(&layout.folder.join(mount.source), 0o755)?;
+        }
+
+        nft(&table(layout, record.was_forwarding)).await?;
+        add_link_and_routes(layout).await?;
+        if record.has_forward_rules {
+            for rule in forward_rules() {
+                run(&format!("iptables --wait --insert {rule}")).await?;
             }
         }
-        nft(&table(layout, was_forwarding)).await?;
-        let ([link, peer], Layout { address, services, .. }) = (LINKS, layout);
-        for words in [
-            format!("link add {link} up type veth peer name {peer}"),
-            format!("link set {peer} up"),
-            // With this scope the kernel does not choose it as the source of other packets.
-            format!("address add {LOCAL_ADDRESS}/32 dev {link} scope host"),
-            format!("route add unreachable {POD_NETWORK} proto {ROUTE_PROTOCOL}"),
-            // A connection needs a route before kube-proxy's rules see it.
-            format!("route add {services} dev {link} src {address} proto {ROUTE_PROTOCOL}"),
-        ] {
-            run(&format!("ip {words}")).await?;
-        }
-        for rule in forward_rules().iter().filter(|_| record.has_forward_rules) {
-            run(&format!("iptables --wait --insert {rule}")).await?;
-        }
+
+        // Forwarding begins last, when the table keeps the machine from routing other packets.
         fs::write(FORWARDING, "1").context(FORWARDING)
     }
 
     /// Undoes the recorded changes, once the node's programs have ended. Returns whether there were any.
     pub(super) async fn undo(&self) -> Result<bool> {
-        let Some(record) = unless_missing(fs::read(in_run(RECORD)))? else { return Ok(false) };
-        let record: Record = serde_json::from_slice(&record).with_context(|| format!("read {RUN}/{RECORD}"))?;
-        let _programs = self.lock_programs().await?;
+        let Some(bytes) = unless_missing(fs::read(in_run(RECORD)))? else { return Ok(false) };
+        let record: Record = serde_json::from_slice(&bytes).with_context(|| format!("read {RUN}/{RECORD}"))?;
+        let _programs_lock = self.lock_programs().await?;
+
         // A step that fails does not keep the others from running.
-        let steps = [undo_filters(&record).await, undo_links().await, undo_cgroups().await, undo_folders(&record)];
-        let errors: Vec<String> = steps.iter().filter_map(|step| Some(format!("{:#}", step.as_ref().err()?))).collect();
+        let results = [undo_filters(&record).await, undo_links().await, undo_cgroups().await, undo_folders(&record)];
+        let errors: Vec<String> =
+            results.into_iter().filter_map(Result::err).map(|error| format!("{error:#}")).collect();
         ensure!(errors.is_empty(), "{}; `mechi-control node undo` tries again", errors.join("; "));
+
         fs::remove_file(in_run(RECORD))?;
         Ok(true)
     }
 }
 
-/// The module `network` fills the chains `host-ports` and `hairpins`.
+impl Record {
+    async fn of_machine() -> Result<Self> {
+        let mut made_folders = Vec::new();
+        for mount in MOUNTS {
+            if !Path::new(mount.point).try_exists()? {
+                made_folders.push(PathBuf::from(mount.point));
+            }
+        }
+
+        let was_forwarding = fs::read_to_string(FORWARDING).context(FORWARDING)?.trim() != "0";
+        Ok(Self { was_forwarding, has_forward_rules: drops_forwarded().await, made_folders })
+    }
+}
+
+fn create_folder(path: &Path, mode: u32) -> Result<()> {
+    DirBuilder::new().recursive(true).mode(mode).create(path).with_context(|| format!("create {}", path.display()))
+}
+
+async fn add_link_and_routes(layout: &Layout) -> Result<()> {
+    let [link, peer] = LINKS;
+    run(&format!("ip link add {link} up type veth peer name {peer}")).await?;
+    run(&format!("ip link set {peer} up")).await?;
+
+    // With this scope the kernel does not choose the address as the source of other packets.
+    run(&format!("ip address add {LOCAL_ADDRESS}/32 dev {link} scope host")).await?;
+    run(&format!("ip route add unreachable {POD_NETWORK} proto {ROUTE_PROTOCOL}")).await?;
+
+    // A connection to a Service needs a route before kube-proxy's rules see it.
+    let Layout { address, services, .. } = layout;
+    run(&format!("ip route add {services} dev {link} src {address} proto {ROUTE_PROTOCOL}")).await?;
+    Ok(())
+}
+
+/// The script that adds the node's own table to nftables. The module `network` fills its chains `host-ports` and
+/// `hairpins`.
 fn table(layout: &Layout, was_forwarding: bool) -> String {
     let mut forward = Vec::new();
     if !was_forwarding {
+        // The machine was no router, and forwards only for pods.
         forward.push(format!("ip saddr != {POD_NETWORK} ip daddr != {POD_NETWORK} ct status ! dnat drop"));
     }
     if layout.address == LOCAL_ADDRESS {
@@ -162,6 +204,7 @@ fn table(layout: &Layout, was_forwarding: bool) -> String {
         let networks = format!("{{ {POD_NETWORK}, {} }}", layout.services);
         forward.push(format!("iifname != \"veth*\" ct state new ct original ip daddr {networks} drop"));
     }
+
     format!(
         r#"table {} {{
   chain host-ports {{ }}
@@ -194,26 +237,36 @@ fn table(layout: &Layout, was_forwarding: bool) -> String {
     )
 }
 
-/// No rule of another table can accept what this chain drops. Where iptables does not work, it has no such policy.
+/// Whether iptables drops forwarded packets by default, as Docker makes it do.
+///
+/// No rule in the node's own table can accept what that chain drops. A machine without a working iptables has no such
+/// policy.
 async fn drops_forwarded() -> bool {
     run("iptables --wait --list-rules FORWARD").await.is_ok_and(|rules| rules.contains("-P FORWARD DROP"))
 }
 
+/// The rules of iptables that accept the packets from and to pods.
 fn forward_rules() -> [String; 2] {
     ["source", "destination"].map(|end| format!("FORWARD --{end} {POD_NETWORK} --jump ACCEPT"))
 }
 
 async fn undo_filters(record: &Record) -> Result<()> {
-    // First, since the table keeps the machine from being a router.
+    // Forwarding ends first, because only the table keeps the machine from being a router.
     if !record.was_forwarding {
         fs::write(FORWARDING, "0").context(FORWARDING)?;
     }
+
     // Adding a table first makes its deletion repeatable.
     nft(&TABLES.map(|table| format!("add table {table}\ndelete table {table}\n")).concat()).await?;
-    for rule in forward_rules().iter().filter(|_| record.has_forward_rules) {
-        let checked = programs::output(&mut programs::parse(&format!("iptables --wait --check {rule}")), "").await?;
-        if checked.status.code() != Some(1) {
-            run(&format!("iptables --wait --delete {rule}")).await?;
+
+    if record.has_forward_rules {
+        for rule in forward_rules() {
+            let mut check = programs::parse(&format!("iptables --wait --check {rule}"));
+            // Only this exit code proves that the rule is absent.
+            let is_absent = programs::output(&mut check, "").await?.status.code() == Some(1);
+            if !is_absent {
+                run(&format!("iptables --wait --delete {rule}")).await?;
+            }
         }
     }
     Ok(())
@@ -221,48 +274,66 @@ async fn undo_filters(record: &Record) -> Result<()> {
 
 async fn undo_links() -> Result<()> {
     run(&format!("ip -4 route flush proto {ROUTE_PROTOCOL}")).await?;
-    if ip("link show").await?.iter().any(|link| link.text("ifname") == LINKS[0]) {
-        run(&format!("ip link delete {}", LINKS[0])).await?;
+
+    // The deletion of one end of the pair deletes both.
+    let [own_link, _] = LINKS;
+    if ip("link show").await?.iter().any(|link| link.text("ifname") == own_link) {
+        run(&format!("ip link delete {own_link}")).await?;
     }
+
     // The kernel removes a pod's veth some time after the pod's last process.
-    let end = Instant::now() + STOP_MAX;
-    loop {
-        let routes = ip("-4 route show table all").await?;
-        let is_to_pod = |to: &str| to.parse().is_ok_and(|to| POD_NETWORK.contains(to));
-        let left = routes.iter().find(|route| route.text("dev").starts_with("veth") && is_to_pod(route.text("dst")));
-        let Some(left) = left else { return Ok(()) };
-        ensure!(Instant::now() < end, "the link {} of a pod still exists", left.text("dev"));
-        sleep(LOOK_EVERY).await;
+    let deadline = Instant::now() + STOP_MAX;
+    while let Some(link) = any_pod_link().await? {
+        ensure!(Instant::now() < deadline, "the link {link} of a pod still exists");
+        sleep(POLL_INTERVAL).await;
     }
+    Ok(())
+}
+
+/// The name of a veth that still has a route to a pod.
+async fn any_pod_link() -> Result<Option<String>> {
+    for route in ip("-4 route show table all").await? {
+        let leads_to_pod = route.text("dst").parse().is_ok_and(|destination| POD_NETWORK.contains(destination));
+        if leads_to_pod && route.text("dev").starts_with("veth") {
+            return Ok(Some(route.text("dev").to_owned()));
+        }
+    }
+    Ok(None)
 }
 
 /// The cgroups of this name that exist, in every hierarchy.
 pub(super) fn cgroups(name: &str) -> Result<Vec<PathBuf>> {
+    // Version 2 of cgroups has one hierarchy. Version 1 has a folder for each.
     let top = Path::new(CGROUPS);
-    let hierarchies = match top.join("cgroup.controllers").try_exists()? {
-        true => vec![top.to_owned()],
-        false => fs::read_dir(top)?.map(|entry| Ok(entry?.path())).collect::<io::Result<_>>()?,
+    let is_version_2 = top.join("cgroup.controllers").try_exists()?;
+    let hierarchies = if is_version_2 {
+        vec![top.to_owned()]
+    } else {
+        fs::read_dir(top)?.map(|entry| Ok(entry?.path())).collect::<io::Result<_>>()?
     };
+
     Ok(hierarchies.iter().map(|hierarchy| hierarchy.join(name)).filter(|path| path.is_dir()).collect())
 }
 
 async fn undo_cgroups() -> Result<()> {
-    let end = Instant::now() + STOP_MAX;
+    let deadline = Instant::now() + STOP_MAX;
     for cgroup in cgroups(CGROUP)? {
         while let Err(error) = unless_missing(remove_cgroup(&cgroup, CGROUP_DEPTH_MAX)) {
-            let is_ending = error.kind() == ErrorKind::ResourceBusy && Instant::now() < end;
-            ensure!(is_ending, "remove the cgroup {}: {error}", cgroup.display());
-            sleep(LOOK_EVERY).await;
+            // A cgroup is busy until its last process has ended.
+            let may_retry = error.kind() == ErrorKind::ResourceBusy && Instant::now() < deadline;
+            ensure!(may_retry, "remove the cgroup {}: {error}", cgroup.display());
+            sleep(POLL_INTERVAL).await;
         }
     }
     Ok(())
 }
 
-fn remove_cgroup(path: &Path, depth: usize) -> io::Result<()> {
+/// Removes a cgroup with its children. Its files belong to the kernel, and go with their folder.
+fn remove_cgroup(path: &Path, levels_left: usize) -> io::Result<()> {
     for entry in fs::read_dir(path)? {
         let entry = entry?;
-        if depth > 0 && entry.file_type()?.is_dir() {
-            remove_cgroup(&entry.path(), depth - 1)?;
+        if levels_left > 0 && entry.file_type()?.is_dir() {
+            remove_cgroup(&entry.path(), levels_left - 1)?;
         }
     }
     fs::remove_dir(path)
@@ -271,16 +342,19 @@ fn remove_cgroup(path: &Path, depth: usize) -> io::Result<()> {
 fn undo_folders(record: &Record) -> Result<()> {
     // The programs' mounts were in their own namespace, so this cannot reach into a volume.
     unless_missing(fs::remove_dir_all(PRIVATE)).with_context(|| format!("remove {PRIVATE}"))?;
+
     for folder in &record.made_folders {
         match unless_missing(fs::remove_dir(folder)) {
-            // Another program has begun to use it.
+            Ok(_) => {}
+            // Another program has begun to use the folder.
             Err(error) if matches!(error.kind(), ErrorKind::DirectoryNotEmpty | ErrorKind::ResourceBusy) => {}
-            removed => _ = removed.with_context(|| format!("remove {}", folder.display()))?,
+            Err(error) => return Err(error).with_context(|| format!("remove {}", folder.display())),
         }
     }
     Ok(())
 }
 
+/// Turns the error of a missing file into `None`.
 pub(super) fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),

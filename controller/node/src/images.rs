@@ -1,32 +1,51 @@
 //! The images that a node has without a registry: two that it makes from busybox, and the user's archives.
 
 use super::layout::STATE;
-use super::limits::{LOOK_EVERY, RUNTIME_START_MAX};
+use super::limits::{POLL_INTERVAL, RUNTIME_START_MAX};
 use super::{host, programs};
 use anyhow::{Context as _, Result, ensure};
-use serde_json::json;
+use serde_json::{Value, json};
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 use tokio::process::Command;
 use tokio::time::{Instant, sleep};
 
-/// Holds the namespaces of each pod.
+/// The image of the container that holds a pod's namespaces.
 pub(super) const PAUSE: &str = "localhost/mechi/pause:1";
 
-/// For a first pod.
+/// An image with which users can try a first pod.
 const BUSYBOX: &str = "localhost/mechi/busybox:1";
 
-/// The archive of both, in the node's folder.
+/// The archive of both images, in the node's folder.
 pub(super) const ARCHIVE: &str = "images.tar";
 
-/// Makes the archive unless it exists. Another one would have other digests, and fill the store of images.
+/// Makes the archive unless it exists. A new one would have other digests, and would fill the store of images.
 pub(super) async fn make_archive(folder: &Path) -> Result<()> {
     if folder.join(ARCHIVE).try_exists()? {
         return Ok(());
     }
+
+    // The archive is built elsewhere and then renamed, so that a killed node leaves no part of one.
     let temporary = tempfile::tempdir_in(folder)?;
-    let (work, busybox) = (temporary.path(), programs::find("busybox").context("busybox is gone")?);
+    let work = temporary.path();
+    let layer_digest = make_layer(work).await?;
+
+    let mut manifest = Vec::new();
+    for (name, file, user) in [(PAUSE, "pause.json", "65535:65535"), (BUSYBOX, "busybox.json", "")] {
+        fs::write(work.join(file), image_config(user, &layer_digest).to_string())?;
+        manifest.push(json!({"Config": file, "RepoTags": [name], "Layers": ["layer.tar"]}));
+    }
+    fs::write(work.join("manifest.json"), json!(manifest).to_string())?;
+
+    let mut pack = programs::parse("busybox tar -cf all.tar manifest.json pause.json busybox.json layer.tar");
+    programs::succeed(pack.current_dir(work), "").await?;
+    Ok(fs::rename(work.join("all.tar"), folder.join(ARCHIVE))?)
+}
+
+/// Writes `layer.tar`, a root file system with busybox and its commands. Returns its SHA-256 in hex.
+async fn make_layer(work: &Path) -> Result<String> {
+    let busybox = programs::find("busybox").context("busybox is gone")?;
     fs::create_dir_all(work.join("root/bin"))?;
     fs::create_dir(work.join("root/tmp"))?;
     fs::copy(&busybox, work.join("root/bin/busybox"))?;
@@ -36,37 +55,34 @@ pub(super) async fn make_archive(folder: &Path) -> Result<()> {
     for (path, mode) in [("root", 0o755), ("root/bin", 0o755), ("root/bin/busybox", 0o755), ("root/tmp", 0o1777)] {
         fs::set_permissions(work.join(path), Permissions::from_mode(mode))?;
     }
+
     programs::succeed(programs::parse("busybox tar -C root -cf layer.tar .").current_dir(work), "").await?;
     let digest = ring::digest::digest(&ring::digest::SHA256, &fs::read(work.join("layer.tar"))?);
-    let digest: String = digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
+    Ok(digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect())
+}
+
+/// The configuration of an image that waits until it is stopped.
+fn image_config(user: &str, layer_digest: &str) -> Value {
     let architecture = match std::env::consts::ARCH {
         "x86_64" => "amd64",
         "aarch64" => "arm64",
         other => other,
     };
     // The shell reaps the orphans of a pod that shares its PID namespace.
-    let waits = json!(["sh", "-c", "trap exit TERM INT; while :; do sleep 1000000 & wait; done"]);
-    let mut manifest = Vec::new();
-    for (name, file, user) in [(PAUSE, "pause.json", "65535:65535"), (BUSYBOX, "busybox.json", "")] {
-        let config = json!({
-            "architecture": architecture, "os": "linux",
-            "config": {"Env": ["PATH=/bin"], "Cmd": waits, "User": user},
-            "rootfs": {"type": "layers", "diff_ids": [format!("sha256:{digest}")]},
-        });
-        fs::write(work.join(file), config.to_string())?;
-        manifest.push(json!({"Config": file, "RepoTags": [name], "Layers": ["layer.tar"]}));
-    }
-    fs::write(work.join("manifest.json"), json!(manifest).to_string())?;
-    let mut pack = programs::parse("busybox tar -cf all.tar manifest.json pause.json busybox.json layer.tar");
-    programs::succeed(pack.current_dir(work), "").await?;
-    Ok(fs::rename(work.join("all.tar"), folder.join(ARCHIVE))?)
+    let command = ["sh", "-c", "trap exit TERM INT; while :; do sleep 1000000 & wait; done"];
+
+    json!({
+        "architecture": architecture, "os": "linux",
+        "config": {"Env": ["PATH=/bin"], "Cmd": command, "User": user},
+        "rootfs": {"type": "layers", "diff_ids": [format!("sha256:{layer_digest}")]},
+    })
 }
 
 fn ctr(words: &str) -> Command {
     programs::parse(&format!("ctr --address {STATE}/containerd.sock --namespace k8s.io {words}"))
 }
 
-/// containerd unpacks an image when a container first needs it.
+/// The command that imports an archive. It unpacks nothing: containerd does so when a container first needs an image.
 pub(super) fn import(archive: &Path) -> Command {
     let mut command = ctr("images import --no-unpack");
     command.arg(archive);
@@ -78,21 +94,31 @@ pub(super) async fn load(archives: &[PathBuf]) -> Result<()> {
     let open = |path: &PathBuf| File::open(path).with_context(|| format!("open {}", path.display()));
     let files = archives.iter().map(open).collect::<Result<Vec<_>>>()?;
     ensure!(rustix::process::geteuid().is_root(), "only root can load images: run this command with sudo");
-    let end = Instant::now() + RUNTIME_START_MAX;
-    while !Path::new(STATE).join("containerd.sock").try_exists()? || !host::is_running()? {
-        ensure!(host::is_running()?, "no node runs on this machine: start `mechi-control node` first");
-        ensure!(Instant::now() < end, "the node's containerd has not started after {RUNTIME_START_MAX:?}");
-        sleep(LOOK_EVERY).await;
-    }
+    wait_for_containerd().await?;
+
     for (path, file) in archives.iter().zip(files) {
         let status = import(Path::new("-")).stdin(file).kill_on_drop(true).status().await.context("run ctr")?;
-        ensure!(
-            status.success(),
-            "{} was not loaded; it must be an OCI or Docker archive (`docker save`)",
-            path.display()
-        );
+        let path = path.display();
+        ensure!(status.success(), "{path} was not loaded; it must be an OCI or Docker archive (`docker save`)");
     }
+
     let names = programs::succeed(&mut ctr("images list --quiet"), "").await?;
-    names.lines().filter(|name| !name.starts_with("sha256:")).for_each(|name| println!("{name}"));
+    for name in names.lines().filter(|name| !name.starts_with("sha256:")) {
+        println!("{name}");
+    }
     Ok(())
+}
+
+/// Waits for the socket of a running node. A killed node may have left its socket behind.
+async fn wait_for_containerd() -> Result<()> {
+    let socket = Path::new(STATE).join("containerd.sock");
+    let deadline = Instant::now() + RUNTIME_START_MAX;
+    loop {
+        ensure!(host::is_running()?, "no node runs on this machine: start `mechi-control node` first");
+        if socket.try_exists()? {
+            return Ok(());
+        }
+        ensure!(Instant::now() < deadline, "the node's containerd has not started after {RUNTIME_START_MAX:?}");
+        sleep(POLL_INTERVAL).await;
+    }
 }

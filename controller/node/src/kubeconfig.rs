@@ -1,6 +1,6 @@
 //! Finds and merges kubeconfigs by kubectl's rules.
 
-use anyhow::{Context as _, Error, Result};
+use anyhow::{Context as _, Error, Result, bail, ensure};
 use mechi_kubernetes::yaml;
 use mechi_model::json::Json;
 use serde_json::Value;
@@ -8,61 +8,101 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 /// The fields that name a file, which is relative to the kubeconfig that has the field.
-const FILES: [&str; 4] = ["certificate-authority", "client-certificate", "client-key", "tokenFile"];
+const FILE_FIELDS: [&str; 4] = ["certificate-authority", "client-certificate", "client-key", "tokenFile"];
 
-/// One or more files. Of several that have a setting or a name, the first counts; missing ones are skipped.
-pub struct Kubeconfig(Vec<PathBuf>);
+/// One or more files. If several have a setting or a name, the first one counts. Missing files are skipped.
+pub struct Kubeconfig {
+    paths: Vec<PathBuf>,
+}
+
+/// The cluster and the user that a context names. The paths in them are resolved.
+pub(crate) struct Context {
+    pub(crate) cluster: Value,
+    pub(crate) user: Value,
+}
+
+/// One parsed file.
+struct File<'a> {
+    path: &'a Path,
+    config: Value,
+}
 
 impl Kubeconfig {
+    /// A single file.
     pub fn at(path: impl Into<PathBuf>) -> Self {
-        Self(vec![path.into()])
+        Self { paths: vec![path.into()] }
     }
 
     /// The file of `--kubeconfig`, or else those of KUBECONFIG.
     pub fn named(flag: Option<PathBuf>) -> Option<Self> {
-        let variable = std::env::var_os("KUBECONFIG").unwrap_or_default();
+        if let Some(path) = flag {
+            return Some(Self::at(path));
+        }
+        let variable = std::env::var_os("KUBECONFIG")?;
         let paths: Vec<_> = std::env::split_paths(&variable).filter(|path| !path.as_os_str().is_empty()).collect();
-        flag.map(Self::at).or((!paths.is_empty()).then_some(Self(paths)))
+        if paths.is_empty() { None } else { Some(Self { paths }) }
     }
 
     /// The default file, if it exists.
     pub fn in_home() -> Option<Self> {
-        Some(Path::new(&std::env::var_os("HOME")?).join(".kube/config")).filter(|path| path.exists()).map(Self::at)
+        let path = Path::new(&std::env::var_os("HOME")?).join(".kube/config");
+        path.exists().then(|| Self::at(path))
     }
 
-    /// The cluster and the user of the current context.
-    pub(crate) fn current(&self) -> Result<(Value, Value)> {
+    /// Reads the files, and looks up the current context.
+    pub(crate) fn current_context(&self) -> Result<Context> {
         let mut files = Vec::new();
-        for path in &self.0 {
-            match std::fs::read_to_string(path) {
-                Err(error) if error.kind() == ErrorKind::NotFound => {}
-                text => {
-                    let config = text.map_err(Error::new).and_then(|text| yaml::to_json(&text).map_err(Error::msg));
-                    files.push((path, config.with_context(|| path.display().to_string())?));
-                }
+        for path in &self.paths {
+            if let Some(config) = read(path).with_context(|| path.display().to_string())? {
+                files.push(File { path, config });
             }
         }
-        anyhow::ensure!(!files.is_empty(), "there is no such file");
-        let find = |kind: &str, name: &str| {
-            let found = files.iter().find_map(|(path, config)| {
-                let mut part =
-                    config.items(&format!("{kind}s")).iter().find(|one| one.text("name") == name)?[kind].clone();
-                for field in FILES {
-                    let file = Some(part.text(field)).filter(|file| !file.is_empty());
-                    part.set(field, file.map(|file| path.with_file_name("").join(file).display().to_string()));
-                }
-                Some(part)
-            });
-            found.with_context(|| format!("it has no {kind} {name:?}"))
-        };
-        let current = files.iter().map(|(_, config)| config.text("current-context")).find(|name| !name.is_empty());
-        let context = find("context", current.context("it has no current-context")?)?;
-        Ok((find("cluster", context.text("cluster"))?, find("user", context.text("user"))?))
+        ensure!(!files.is_empty(), "there is no such file");
+
+        let name = files.iter().map(|file| file.config.text("current-context")).find(|name| !name.is_empty());
+        let context = find_section(&files, "context", name.context("it has no current-context")?)?;
+        Ok(Context {
+            cluster: find_section(&files, "cluster", context.text("cluster"))?,
+            user: find_section(&files, "user", context.text("user"))?,
+        })
     }
 }
 
+/// Parses a file; `None` if it does not exist.
+fn read(path: &Path) -> Result<Option<Value>> {
+    match std::fs::read_to_string(path) {
+        Ok(text) => yaml::to_json(text).map(Some).map_err(Error::msg),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Finds the first context, cluster or user of this name.
+fn find_section(files: &[File<'_>], kind: &str, name: &str) -> Result<Value> {
+    for file in files {
+        let entries = file.config.items(&format!("{kind}s"));
+        if let Some(entry) = entries.iter().find(|entry| entry.text("name") == name) {
+            return Ok(with_resolved_paths(entry[kind].clone(), file.path));
+        }
+    }
+    bail!("it has no {kind} {name:?}")
+}
+
+fn with_resolved_paths(mut section: Value, kubeconfig: &Path) -> Value {
+    let folder = kubeconfig.with_file_name("");
+    for field in FILE_FIELDS {
+        let path = section.text(field);
+        if !path.is_empty() {
+            section.set(field, folder.join(path).display().to_string());
+        }
+    }
+    section
+}
+
+/// Shows the paths as KUBECONFIG has them.
 impl std::fmt::Display for Kubeconfig {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(&self.0.iter().map(|path| path.display().to_string()).collect::<Vec<_>>().join(":"))
+        let paths: Vec<String> = self.paths.iter().map(|path| path.display().to_string()).collect();
+        f.write_str(&paths.join(":"))
     }
 }

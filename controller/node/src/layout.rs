@@ -1,13 +1,13 @@
 //! The addresses and paths of a node.
 
 use anyhow::{Context as _, Result};
-use mechi_model::objects::fixed::RELAY;
+use mechi_model::rules::fixed::RELAY;
 use std::fmt;
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::str::FromStr;
 
-/// The API gives each real node a /24 of it.
+/// The addresses of all pods. The API gives each real node a /24 of them.
 pub(super) const POD_NETWORK: Network = Network::around(LOCAL_ADDRESS, 16);
 
 /// Every node has this address, for its own pods only. It serves DNS, and relays the API.
@@ -36,20 +36,26 @@ pub(super) const CGROUP: &str = "kubepods";
 /// Holds the locks, and the record of the changes. A reboot clears it, as it does the changes.
 pub(super) const RUN: &str = "/run/mechi-node";
 
-/// Only root can enter it, whatever modes the programs give their files.
+/// The folder of the programs' volatile state. Only root can enter it, whatever modes they give their files.
 pub(super) const PRIVATE: &str = "/run/mechi-node/state";
 
 /// Sockets, and other state that ends with the node's processes. They see it as `/run/containerd`.
 pub(super) const STATE: &str = "/run/mechi-node/state/containerd";
 
-/// Paths that are fixed in the programs, and what the programs see there. Relative ones are in the node's folder.
-pub(super) const MOUNTS: [(&str, &str); 5] = [
-    ("/run/containerd", STATE),
-    ("/var/lib/cni", "/run/mechi-node/state/cni-results"),
-    ("/var/lib/kubelet", "kubelet"),
-    ("/var/log/pods", "logs/pods"),
-    ("/var/log/containers", "logs/containers"),
+/// The paths that are fixed in the programs. Within their mount namespace, a folder of the node is mounted on each.
+pub(super) const MOUNTS: [Mount; 5] = [
+    Mount { point: "/run/containerd", source: STATE },
+    Mount { point: "/var/lib/cni", source: "/run/mechi-node/state/cni-results" },
+    Mount { point: "/var/lib/kubelet", source: "kubelet" },
+    Mount { point: "/var/log/pods", source: "logs/pods" },
+    Mount { point: "/var/log/containers", source: "logs/containers" },
 ];
+
+pub(super) struct Mount {
+    pub(super) point: &'static str,
+    /// A relative path is in the node's folder.
+    pub(super) source: &'static str,
+}
 
 /// What distinguishes one node from another.
 pub(super) struct Layout {
@@ -68,6 +74,7 @@ pub struct Network {
 }
 
 impl Network {
+    /// The network with this prefix length that has an address.
     const fn around(address: Ipv4Addr, bits: u32) -> Self {
         Self { first: Ipv4Addr::from_bits(address.to_bits() & u32::MAX.unbounded_shl(32 - bits)), bits }
     }
@@ -79,9 +86,14 @@ impl Network {
 
     /// Parses the value of `--service-network`.
     pub fn parse_for_services(text: &str) -> Result<Self, String> {
-        let is_fit = |one: &Self| one.bits == 16 && one.first.is_private() && *one != POD_NETWORK;
-        let network = text.parse().ok().filter(|one: &Self| is_fit(one) && one.to_string() == text);
-        network.ok_or_else(|| format!("it must be a private /16 such as 10.96.0.0/16, and not {POD_NETWORK}"))
+        if let Ok(network) = text.parse::<Self>() {
+            // Parsing drops the bits of a host, so only a text without them comes back the same.
+            let is_exact = network.to_string() == text;
+            if is_exact && network.bits == 16 && network.first.is_private() && network != POD_NETWORK {
+                return Ok(network);
+            }
+        }
+        Err(format!("it must be a private /16 such as 10.96.0.0/16, and not {POD_NETWORK}"))
     }
 
     pub(super) fn has(self, address: Ipv4Addr) -> bool {
@@ -99,7 +111,9 @@ impl FromStr for Network {
     /// A single address is a network, too.
     fn from_str(text: &str) -> Result<Self> {
         let (address, bits) = text.split_once('/').unwrap_or((text, "32"));
-        Ok(Self::around(address.parse()?, bits.parse().ok().filter(|bits| *bits <= 32).context("no prefix length")?))
+        let address = address.parse()?;
+        let bits = bits.parse().ok().filter(|bits| *bits <= 32).context("no prefix length")?;
+        Ok(Self::around(address, bits))
     }
 }
 

@@ -18,7 +18,7 @@ pub(super) const OBJECTS_MAX: usize = 200_000;
 pub(super) const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// Interval at which the node checks something that it waits for.
-pub(super) const LOOK_EVERY: Duration = Duration::from_millis(100);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long a new control plane may take to publish its CA.
 pub(super) const PUBLISHING_MAX: Duration = Duration::from_secs(30);

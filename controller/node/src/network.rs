@@ -2,9 +2,10 @@
 //!
 //! Each pod has a veth pair and a route, and there is no bridge. So all its packets pass kube-proxy's rules.
 
-use super::client::{Client, Mirror, Objects};
+use super::client::Client;
 use super::layout::{Layout, Network, POD_NETWORK, ROUTE_PROTOCOL, STATE, TABLES};
 use super::limits::{RELAYED_MAX, RETRY_PAUSE, ROUTES_EVERY};
+use super::mirror::{Mirror, Objects};
 use super::programs::{ip, nft, run};
 use super::settings::NETWORKS;
 use crate::files::replace;
@@ -19,51 +20,73 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
+// The fields that the mirrors must keep.
 pub(super) const NODE_FIELDS: &[&str] = &["metadata.name", "spec.podCIDR", "status.addresses"];
 pub(super) const POD_FIELDS: &[&str] =
     &["spec.hostNetwork", "spec.containers", "spec.initContainers", "status.podIP", "status.phase"];
 
-/// Calls `apply` with what `wanted` computes from a mirror: when that changes, and at an interval.
-async fn keep<T: PartialEq, F: Future<Output = Result<()>>>(
+/// Keeps a part of the machine in the state that a mirror calls for.
+///
+/// `apply` runs when the result of `wanted_state` changes. It also runs at an interval, which repeats a failed attempt
+/// and repairs what another program has changed. The same error is logged only once in a row.
+async fn reconcile<T: PartialEq, F: Future<Output = Result<()>>>(
     mut mirror: Mirror,
-    wanted: impl Fn(&Objects) -> T,
+    wanted_state: impl Fn(&Objects) -> T,
     apply: impl Fn(&T) -> F,
 ) {
-    let (mut last, mut last_error, mut is_due) = (None, None, false);
+    let mut last_wanted = None;
+    let mut last_error = None;
+    let mut is_due = false;
     loop {
-        let now = mirror.borrow_and_update().as_ref().map(&wanted);
-        if let Some(now) = now.filter(|now| is_due || last.as_ref() != Some(now)) {
-            let error = apply(&now).await.err().map(|error| format!("{error:#}"));
-            if let Some(error) = error.as_ref().filter(|_| error != last_error) {
-                tracing::warn!("{error}");
+        let wanted = mirror.borrow_and_update().as_ref().map(&wanted_state);
+        if let Some(wanted) = wanted
+            && (is_due || last_wanted.as_ref() != Some(&wanted))
+        {
+            let error = apply(&wanted).await.err().map(|error| format!("{error:#}"));
+            if let Some(message) = &error
+                && error != last_error
+            {
+                tracing::warn!("{message}");
             }
-            (last, last_error) = (Some(now), error);
+            last_wanted = Some(wanted);
+            last_error = error;
         }
+
         is_due = match timeout(ROUTES_EVERY, mirror.changed()).await {
-            Ok(Err(_)) => return,
-            changed => changed.is_err(),
+            Ok(Ok(())) => false,
+            Ok(Err(_mirror_closed)) => return,
+            Err(_elapsed) => true,
         };
     }
 }
 
+/// A node's part of the pod network. Any other network is ignored, so that no Node can redirect the machine's traffic.
 fn pod_network(node: &Value) -> Option<Network> {
-    // A Node must not redirect the machine's other traffic.
-    node.text("spec.podCIDR").parse().ok().filter(|network| POD_NETWORK.contains(*network) && *network != POD_NETWORK)
+    let network = node.text("spec.podCIDR").parse().ok()?;
+    let is_part = POD_NETWORK.contains(network) && network != POD_NETWORK;
+    is_part.then_some(network)
 }
 
 pub(super) fn internal_address(node: &Value) -> Option<Ipv4Addr> {
-    let internal = node.items("status.addresses").iter().filter(|one| one["type"] == "InternalIP");
-    internal.filter_map(|one| one.text("address").parse().ok()).next()
+    let mut internal = node.items("status.addresses").iter().filter(|address| address["type"] == "InternalIP");
+    internal.find_map(|address| address.text("address").parse().ok())
 }
 
 /// Tells containerd the node's part of the pod network. Until then the node is not ready.
 pub(super) async fn keep_addresses(nodes: Mirror, layout: Arc<Layout>) {
     let key = format!("/{}", layout.name);
-    let apply = |own: &Option<Option<Network>>| std::future::ready(own.map_or(Ok(()), write_network));
-    keep(nodes, |nodes| nodes.get(&key).map(pod_network), apply).await;
+    let own_network = |nodes: &Objects| nodes.get(&key).map(pod_network);
+    reconcile(nodes, own_network, |own_network| {
+        std::future::ready(match *own_network {
+            Some(network) => write_cni_config(network),
+            // The kubelet has not registered the Node yet.
+            None => Ok(()),
+        })
+    })
+    .await;
 }
 
-fn write_network(network: Option<Network>) -> Result<()> {
+fn write_cni_config(network: Option<Network>) -> Result<()> {
     let network = network.with_context(|| {
         format!("the Node has no podCIDR in {POD_NETWORK}, so no pod starts: delete the Node, and start again")
     })?;
@@ -71,80 +94,112 @@ fn write_network(network: Option<Network>) -> Result<()> {
         "type": "host-local", "dataDir": format!("{STATE}/addresses"),
         "ranges": [[{"subnet": network.to_string()}]], "routes": [{"dst": "0.0.0.0/0"}],
     });
-    let text = json!({"cniVersion": "0.4.0", "name": "mechi", "plugins": [{"type": "ptp", "ipam": addresses}]});
-    let (folder, text) = (Path::new(STATE).join(NETWORKS), text.to_string());
+    let config = json!({"cniVersion": "0.4.0", "name": "mechi", "plugins": [{"type": "ptp", "ipam": addresses}]});
+    let text = config.to_string();
+
+    let folder = Path::new(STATE).join(NETWORKS);
     let path = folder.join("mechi.conflist");
-    if std::fs::read_to_string(&path).is_ok_and(|old| old == text) {
+    if std::fs::read_to_string(&path).is_ok_and(|old_text| old_text == text) {
         return Ok(());
     }
     std::fs::create_dir_all(folder)?;
     replace(&path, &text)
 }
 
-/// The other nodes' addresses by their pod networks.
-fn routes(nodes: &Objects, own: &str) -> BTreeMap<Network, Ipv4Addr> {
-    let others = nodes.values().filter(|node| node.name() != own);
-    others.filter_map(|node| pod_network(node).zip(internal_address(node))).collect()
+/// The addresses of the other nodes, by their pod networks.
+fn routes(nodes: &Objects, own_name: &str) -> BTreeMap<Network, Ipv4Addr> {
+    let others = nodes.values().filter(|node| node.name() != own_name);
+    others.filter_map(|node| Some((pod_network(node)?, internal_address(node)?))).collect()
 }
 
+/// Keeps a route to the pods of each other node.
 pub(super) async fn keep_routes(nodes: Mirror, layout: Arc<Layout>) {
-    keep(nodes, |nodes| routes(nodes, &layout.name), |wanted| set_routes(wanted.clone())).await;
+    reconcile(nodes, |nodes| routes(nodes, &layout.name), |wanted| set_routes(wanted.clone())).await;
 }
 
-async fn set_routes(mut wanted: BTreeMap<Network, Ipv4Addr>) -> Result<()> {
+async fn set_routes(wanted: BTreeMap<Network, Ipv4Addr>) -> Result<()> {
+    let mut missing = wanted;
     for route in ip(&format!("-4 route show proto {ROUTE_PROTOCOL}")).await? {
-        let (Ok(network), Ok(via)) = (route.text("dst").parse(), route.text("gateway").parse()) else { continue };
-        if wanted.get(&network) == Some(&via) {
-            wanted.remove(&network);
+        // The node's routes without a gateway belong to the module `host`.
+        let (Ok(network), Ok(gateway)) = (route.text("dst").parse(), route.text("gateway").parse()) else { continue };
+        if missing.get(&network) == Some(&gateway) {
+            missing.remove(&network);
         } else {
             run(&format!("ip route delete {network} proto {ROUTE_PROTOCOL}")).await?;
         }
     }
-    let mut unreachable = Vec::new();
-    for (network, via) in wanted {
-        if POD_NETWORK.has(via) {
-            unreachable.push(format!("{network}: its node has only a local address, and needs --node-ip"));
-        } else if let Err(error) = run(&format!("ip route add {network} via {via} proto {ROUTE_PROTOCOL}")).await {
-            unreachable.push(format!("{error:#}"));
+
+    // One node that cannot be reached does not keep the others from getting their routes.
+    let mut failures = Vec::new();
+    for (network, gateway) in missing {
+        if POD_NETWORK.has(gateway) {
+            failures.push(format!("{network}: its node has only a local address, and needs --node-ip"));
+        } else if let Err(error) = run(&format!("ip route add {network} via {gateway} proto {ROUTE_PROTOCOL}")).await {
+            failures.push(format!("{error:#}"));
         }
     }
-    let unreachable = unreachable.join("; ");
-    ensure!(unreachable.is_empty(), "pods of other nodes cannot be reached (all need one subnet): {unreachable}");
+    ensure!(
+        failures.is_empty(),
+        "pods of other nodes cannot be reached (all need one subnet): {}",
+        failures.join("; ")
+    );
     Ok(())
 }
 
-/// The rules for the `hostPort`s of this node's pods. Only parsed values get into them.
+/// The rules of nftables for the `hostPort`s of this node's pods, each behind the name of its chain.
+///
+/// Root runs them as a script, so only parsed numbers and addresses get into them, and no text of a pod.
 fn host_port_rules(pods: &Objects) -> BTreeSet<String> {
     let mut rules = BTreeSet::new();
-    let has_own_network = |pod: &&Value| !pod.is("spec.hostNetwork");
-    for pod in
-        pods.values().filter(has_own_network).filter(|pod| !matches!(pod.text("status.phase"), "Succeeded" | "Failed"))
-    {
+    for pod in pods.values() {
+        let has_ended = matches!(pod.text("status.phase"), "Succeeded" | "Failed");
+        if has_ended || pod.is("spec.hostNetwork") {
+            continue;
+        }
         let Ok(address) = pod.text("status.podIP").parse::<Ipv4Addr>() else { continue };
+
         let containers = pod.items("spec.containers").iter().chain(pod.items("spec.initContainers"));
-        for port in containers.flat_map(|container| container.items("ports")).filter(|port| port.int("hostPort") > 0) {
-            let protocol = ["udp", "sctp"].into_iter().find(|one| one.eq_ignore_ascii_case(port.text("protocol")));
-            let only = match (port.text("hostIP"), port.text("hostIP").parse::<Ipv4Addr>()) {
-                ("" | "0.0.0.0", _) => String::new(),
-                (_, Ok(host)) => format!("ip daddr {host} "),
-                (_, Err(_)) => continue,
-            };
-            let (protocol, from, to) = (protocol.unwrap_or("tcp"), port.int("hostPort"), port.int("containerPort"));
-            rules.insert(format!("host-ports {only}{protocol} dport {from} dnat to {address}:{to}"));
+        for port in containers.flat_map(|container| container.items("ports")) {
+            let Some(selector) = host_port_selector(port) else { continue };
+            rules.insert(format!("host-ports {selector} dnat to {address}:{}", port.int("containerPort")));
+            // A pod that calls its own host port would otherwise see its own address as the source.
             rules.insert(format!("hairpins ip saddr {address} ip daddr {address} masquerade"));
         }
     }
     rules
 }
 
-pub(super) async fn keep_host_ports(pods: Mirror) {
-    let apply = |rules: &BTreeSet<String>| {
-        let table = TABLES[0];
-        let rules: String = rules.iter().map(|rule| format!("add rule {table} {rule}\n")).collect();
-        let script = format!("flush chain {table} host-ports\nflush chain {table} hairpins\n{rules}");
-        async move { nft(&script).await.context("set the pods' host ports") }
+/// The expression that matches the packets for a container's port; `None` unless it has a host port for IPv4.
+fn host_port_selector(port: &Value) -> Option<String> {
+    let number = port.int("hostPort");
+    if number <= 0 {
+        return None;
+    }
+
+    let protocol = match port.text("protocol").to_ascii_lowercase().as_str() {
+        "udp" => "udp",
+        "sctp" => "sctp",
+        _ => "tcp",
     };
-    keep(pods, host_port_rules, apply).await;
+    match port.text("hostIP") {
+        "" | "0.0.0.0" => Some(format!("{protocol} dport {number}")),
+        address => Some(format!("ip daddr {} {protocol} dport {number}", address.parse::<Ipv4Addr>().ok()?)),
+    }
+}
+
+/// Keeps the rules for the host ports of this node's pods.
+pub(super) async fn keep_host_ports(pods: Mirror) {
+    reconcile(pods, host_port_rules, |rules| set_host_ports(rules.clone())).await;
+}
+
+/// Replaces all rules in one transaction of nftables, so that no packet sees the chains empty.
+async fn set_host_ports(rules: BTreeSet<String>) -> Result<()> {
+    let table = TABLES[0];
+    let mut script = format!("flush chain {table} host-ports\nflush chain {table} hairpins\n");
+    for rule in rules {
+        script += &format!("add rule {table} {rule}\n");
+    }
+    nft(&script).await.context("set the pods' host ports")
 }
 
 /// Serves each connection in a task. At `count_max`, new ones wait in the kernel's queue.
@@ -157,7 +212,9 @@ where
         tokio::select! {
             Some(_) = connections.join_next() => {}
             accepted = listener.accept(), if connections.len() < count_max => match accepted {
-                Ok((stream, _)) => _ = connections.spawn(serve(stream)),
+                Ok((stream, _)) => {
+                    connections.spawn(serve(stream));
+                }
                 Err(error) => {
                     tracing::warn!(%error, "no connection of a pod can be accepted");
                     sleep(RETRY_PAUSE).await;
@@ -169,20 +226,22 @@ where
 
 /// Passes the connections of pods to the API, which may listen on loopback. TLS goes through unopened.
 pub(super) async fn relay(listener: TcpListener, api: Client) {
-    let pass = |mut pod: TcpStream| {
-        let api = api.clone();
-        async move {
-            let mut server = api.connect().await?;
-            pod.set_nodelay(true).and(server.set_nodelay(true))?;
-            let ((mut from_pod, mut to_pod), (mut from_server, mut to_server)) = (pod.split(), server.split());
-            // The API closes idle connections, and a pod that is gone would never close its side.
-            tokio::select! {
-                copied = tokio::io::copy(&mut from_pod, &mut to_server) => anyhow::Ok(copied?),
-                copied = tokio::io::copy(&mut from_server, &mut to_pod) => Ok(copied?),
-            }
-        }
+    accept(listener, RELAYED_MAX, |pod| relay_connection(pod, api.clone())).await;
+}
+
+async fn relay_connection(mut pod: TcpStream, api: Client) -> Result<()> {
+    let mut server = api.connect().await?;
+    pod.set_nodelay(true)?;
+    server.set_nodelay(true)?;
+
+    // The end of either direction ends both: the API closes idle connections, and a pod that is gone never would.
+    let (mut from_pod, mut to_pod) = pod.split();
+    let (mut from_server, mut to_server) = server.split();
+    tokio::select! {
+        copied = tokio::io::copy(&mut from_pod, &mut to_server) => copied?,
+        copied = tokio::io::copy(&mut from_server, &mut to_pod) => copied?,
     };
-    accept(listener, RELAYED_MAX, pass).await;
+    Ok(())
 }
 
 #[cfg(test)]

@@ -3,8 +3,8 @@
 use super::host::{self, CGROUPS, FORWARDING};
 use super::init::UNSHARE;
 use super::layout::{
-    CGROUP, DNS_PORT, KUBELET_PORT, LINKS, LOCAL_ADDRESS, Layout, Network, POD_NETWORK, PROXY_HEALTH_PORT,
-    PROXY_METRICS_PORT, RELAY_PORT, ROUTE_PROTOCOL, TABLES,
+    CGROUP, DNS_PORT, KUBELET_PORT, LINKS, LOCAL_ADDRESS, Network, POD_NETWORK, PROXY_HEALTH_PORT, PROXY_METRICS_PORT,
+    RELAY_PORT, ROUTE_PROTOCOL, TABLES,
 };
 use super::programs::{self, find, ip, run};
 use anyhow::{Context as _, Result, bail, ensure};
@@ -16,11 +16,11 @@ use std::net::{Ipv4Addr, UdpSocket};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-/// Marks a folder as a node's.
+/// The file that marks a folder as a node's.
 pub(super) const MARK: &str = "mechi-node";
 
-/// Programs with Debian's packages, which Ubuntu has, too.
-const DEBIAN: [(&str, &str); 9] = [
+/// Each program with the package of Debian and Ubuntu that has it.
+const DEBIAN_PACKAGES: [(&str, &str); 9] = [
     ("containerd", "containerd"),
     ("containerd-shim-runc-v2", "containerd"),
     ("ctr", "containerd"),
@@ -32,60 +32,77 @@ const DEBIAN: [(&str, &str); 9] = [
     ("unshare", "util-linux"),
 ];
 
-/// Programs with the oldest version that works.
-const VERSIONS: [(&str, (u32, u32)); 4] =
+/// Each program with the major and minor number of its oldest version that works.
+const OLDEST_VERSIONS: [(&str, (u32, u32)); 4] =
     [("containerd", (1, 6)), ("nft", (1, 0)), ("kubelet", (1, 31)), ("kube-proxy", (1, 31))];
 
-const KUBERNETES: &str = "micromamba create --yes --prefix ~/kubernetes -c conda-forge kubernetes-node=1.34.3 \
+const INSTALL_KUBERNETES: &str = "micromamba create --yes --prefix ~/kubernetes -c conda-forge kubernetes-node=1.34.3 \
                           && sudo install ~/kubernetes/bin/kubelet ~/kubernetes/bin/kube-proxy /usr/local/bin";
 
+/// Each capability with its bit.
 const CAPABILITIES: [(&str, u32); 2] = [("CAP_NET_ADMIN", 12), ("CAP_SYS_ADMIN", 21)];
-const CONTROLLERS: [&str; 4] = ["cpu", "cpuset", "memory", "pids"];
+const CGROUP_CONTROLLERS: [&str; 4] = ["cpu", "cpuset", "memory", "pids"];
 
-/// The findings so far.
+/// The problems that were found so far.
 #[derive(Default)]
-pub(super) struct Problems(Vec<String>);
+pub(super) struct Problems {
+    messages: Vec<String>,
+}
 
 impl Problems {
-    /// Notes an error as a problem.
-    pub(super) fn note<T>(&mut self, checked: Result<T>) -> Option<T> {
-        checked.map_err(|error| self.0.push(format!("{error:#}"))).ok()
+    pub(super) fn add(&mut self, message: impl Into<String>) {
+        self.messages.push(message.into());
     }
 
+    /// Notes an error as a problem, or returns the value.
+    pub(super) fn note<T>(&mut self, result: Result<T>) -> Option<T> {
+        match result {
+            Ok(value) => Some(value),
+            Err(error) => {
+                self.add(format!("{error:#}"));
+                None
+            }
+        }
+    }
+
+    /// Fails with all problems, if there are any.
     pub(super) fn into_result(self) -> Result<()> {
-        ensure!(self.0.is_empty(), "this machine cannot be a node yet:\n  - {}", self.0.join("\n  - "));
+        ensure!(self.messages.is_empty(), "this machine cannot be a node yet:\n  - {}", self.messages.join("\n  - "));
         Ok(())
     }
 
     /// Checks programs, privileges and cgroups.
     pub(super) async fn check_machine(&mut self) {
         self.note(debian_programs());
-        let missing: Vec<_> = ["kubelet", "kube-proxy"].into_iter().filter(|name| find(name).is_none()).collect();
-        if !missing.is_empty() {
-            self.0.push(format!("not in PATH: {}. Install them with:\n      {KUBERNETES}", missing.join(", ")));
+        self.note(kubernetes_programs());
+        for (name, oldest) in OLDEST_VERSIONS {
+            if find(name).is_some() {
+                self.note(version(name, oldest).await);
+            }
         }
-        for (name, oldest) in VERSIONS.into_iter().filter(|(name, _)| find(name).is_some()) {
-            self.note(version(name, oldest).await);
-        }
+
         let is_privileged = self.note(privileges().await).is_some();
         self.note(cgroups(is_privileged));
     }
 
     /// Checks that nothing else uses what the node would change. Without root, it cannot see all of it.
-    pub(super) async fn check_conflicts(&mut self, layout: &Layout, knows_services: bool) {
+    ///
+    /// `services` is the network of Services, if it is known.
+    pub(super) async fn check_conflicts(&mut self, address: Ipv4Addr, services: Option<Network>) {
         if is_root() && find("nft").is_some() {
-            self.note(tables().await);
+            self.note(tables_are_free().await);
         }
-        self.note(other_kubelet());
+        self.note(no_other_kubelet());
+
         if find("ip").is_some() {
-            self.note(links().await);
-            self.note(is_free(POD_NETWORK, "pods get their addresses from it, so use another machine").await);
-            if knows_services {
+            self.note(links_and_routes_are_free().await);
+            self.note(network_is_free(POD_NETWORK, "pods get their addresses from it, so use another machine").await);
+            if let Some(services) = services {
                 let advice = "start a new control plane with another one: `up --service-network 10.96.0.0/16`";
-                self.note(is_free(layout.services, advice).await);
+                self.note(network_is_free(services, advice).await);
             }
         }
-        self.note(ports(layout.address));
+        self.note(ports_are_free(address));
     }
 }
 
@@ -99,52 +116,85 @@ pub(super) fn is_root() -> bool {
     rustix::process::geteuid().is_root()
 }
 
+/// Whether this process has the capability with this bit.
 pub(super) fn has_capability(bit: u32) -> Result<bool> {
     let status = fs::read_to_string("/proc/self/status").context("read /proc/self/status")?;
-    let bits = status.lines().find_map(|line| line.strip_prefix("CapEff:")).context("Linux names no capabilities")?;
-    Ok(u64::from_str_radix(bits.trim(), 16)? >> bit & 1 == 1)
+    let hex = status.lines().find_map(|line| line.strip_prefix("CapEff:")).context("Linux names no capabilities")?;
+    let capabilities = u64::from_str_radix(hex.trim(), 16)?;
+    Ok((capabilities >> bit) & 1 == 1)
 }
 
 fn debian_programs() -> Result<()> {
-    let mut missing: Vec<_> = DEBIAN.into_iter().filter(|(name, _)| find(name).is_none()).collect();
+    let mut missing: Vec<_> = DEBIAN_PACKAGES.into_iter().filter(|(name, _)| find(name).is_none()).collect();
     if programs::plugin_folder().is_none() {
         missing.push(("the CNI plugins ptp, host-local and loopback", "containernetworking-plugins"));
     }
-    if !find("busybox").and_then(|path| is_static(&fs::read(path).ok()?)).unwrap_or(false) {
+    if !has_static_busybox() {
         missing.push(("a statically linked busybox", "busybox-static"));
     }
+    if missing.is_empty() {
+        return Ok(());
+    }
+
     let (names, mut packages): (Vec<_>, Vec<_>) = missing.into_iter().unzip();
     packages.dedup();
-    let (names, packages) = (names.join("; "), packages.join(" "));
-    ensure!(names.is_empty(), "not in PATH: {names}. On Debian or Ubuntu:\n      sudo apt-get install {packages}");
+    bail!("not in PATH: {}. On Debian or Ubuntu:\n      sudo apt-get install {}", names.join("; "), packages.join(" "))
+}
+
+fn kubernetes_programs() -> Result<()> {
+    let missing: Vec<_> = ["kubelet", "kube-proxy"].into_iter().filter(|name| find(name).is_none()).collect();
+    ensure!(missing.is_empty(), "not in PATH: {}. Install them with:\n      {INSTALL_KUBERNETES}", missing.join(", "));
     Ok(())
 }
 
-/// Whether a program in ELF with 64 bits, little-endian, names no dynamic linker.
+/// The node copies busybox into images that have no libraries.
+fn has_static_busybox() -> bool {
+    let program = find("busybox").and_then(|path| fs::read(path).ok());
+    program.is_some_and(|program| is_static(&program) == Some(true))
+}
+
+/// Whether a program in ELF with 64 bits, little-endian, names no dynamic linker; `None` if it is cut short.
 fn is_static(program: &[u8]) -> Option<bool> {
+    const MAGIC: &[u8] = b"\x7fELF\x02\x01";
+    /// The type of the program header that names the dynamic linker.
     const PT_INTERP: usize = 3;
-    let number = |at: usize, bytes: usize| {
-        Some(program.get(at..at.checked_add(bytes)?)?.iter().rfold(0, |sum, byte| sum << 8 | usize::from(*byte)))
+
+    let number_at = |offset: usize, size: usize| {
+        let bytes = program.get(offset..offset.checked_add(size)?)?;
+        Some(bytes.iter().rfold(0, |number, byte| (number << 8) | usize::from(*byte)))
     };
-    let (table, size, count) = (number(32, 8)?, number(54, 2)?, number(56, 2)?);
-    let is_other = |n: usize| number(table.saturating_add(n * size), 4).is_some_and(|kind| kind != PT_INTERP);
-    Some(program.starts_with(b"\x7fELF\x02\x01") && (0..count).all(is_other))
+    let headers_offset = number_at(32, 8)?;
+    let header_size = number_at(54, 2)?;
+    let header_count = number_at(56, 2)?;
+
+    for index in 0..header_count {
+        if number_at(headers_offset.saturating_add(index * header_size), 4)? == PT_INTERP {
+            return Some(false);
+        }
+    }
+    Some(program.starts_with(MAGIC))
 }
 
 async fn version(name: &str, oldest: (u32, u32)) -> Result<()> {
-    let said = run(&format!("{name} --version")).await?;
-    let parse = |word: &str| {
-        let mut numbers = word.trim_start_matches('v').split('.').map(str::parse::<u32>);
-        numbers.next()?.ok().zip(numbers.next()?.ok())
-    };
+    let output = run(&format!("{name} --version")).await?;
+    let is_new_enough = output.split_whitespace().find_map(parse_version).is_some_and(|found| found >= oldest);
+
     let (major, minor) = oldest;
-    let is_new = said.split_whitespace().find_map(parse).is_some_and(|found| found >= oldest);
-    ensure!(is_new, "{name} says {:?}: install version {major}.{minor} or later", said.trim());
+    ensure!(is_new_enough, "{name} says {:?}: install version {major}.{minor} or later", output.trim());
     Ok(())
+}
+
+/// The major and minor number in a word such as `v1.34.3`.
+fn parse_version(word: &str) -> Option<(u32, u32)> {
+    let mut numbers = word.trim_start_matches('v').split('.');
+    let major = numbers.next()?.parse().ok()?;
+    let minor = numbers.next()?.parse().ok()?;
+    Some((major, minor))
 }
 
 async fn privileges() -> Result<()> {
     ensure!(is_root(), "containers need root: run this command with sudo");
+
     let advice = "run it on the machine itself, or in a privileged container";
     for (name, bit) in CAPABILITIES {
         ensure!(has_capability(bit)?, "this process lacks {name}: {advice}");
@@ -157,23 +207,33 @@ async fn privileges() -> Result<()> {
     Ok(())
 }
 
+/// Checks that the kernel has the controllers of cgroups. Without privileges it cannot tell whether they are writable.
 fn cgroups(is_privileged: bool) -> Result<()> {
+    // Version 2 of cgroups lists its controllers in a file. Version 1 has a folder for each.
     let top = Path::new(CGROUPS);
-    let (missing, written): (Vec<_>, _) = match fs::read_to_string(top.join("cgroup.controllers")) {
-        Ok(all) => (CONTROLLERS.into_iter().filter(|one| !all.split_whitespace().any(|is| is == *one)).collect(), "."),
-        Err(error) if error.kind() == ErrorKind::NotFound => {
-            (CONTROLLERS.into_iter().filter(|one| !top.join(one).join("tasks").exists()).collect(), "memory")
-        }
+    let version_2_list = match fs::read_to_string(top.join("cgroup.controllers")) {
+        Ok(list) => Some(list),
+        Err(error) if error.kind() == ErrorKind::NotFound => None,
         Err(error) => bail!("read {CGROUPS}: {error}"),
     };
+    let has_controller = |name: &str| match &version_2_list {
+        Some(list) => list.split_whitespace().any(|listed| listed == name),
+        None => top.join(name).join("tasks").exists(),
+    };
+
+    let missing: Vec<_> = CGROUP_CONTROLLERS.into_iter().filter(|name| !has_controller(name)).collect();
     let missing = missing.join(", ");
     ensure!(missing.is_empty(), "{CGROUPS} lacks the controllers {missing}: boot with cgroup_enable=NAME for each");
-    let is_writable = !is_privileged || access(top.join(written), Access::WRITE_OK).is_ok();
-    ensure!(is_writable, "{CGROUPS} cannot be written: run it on the machine itself, or in a privileged container");
+
+    if is_privileged {
+        let hierarchy = top.join(if version_2_list.is_some() { "." } else { "memory" });
+        let is_writable = access(hierarchy, Access::WRITE_OK).is_ok();
+        ensure!(is_writable, "{CGROUPS} cannot be written: run it on the machine itself, or in a privileged container");
+    }
     Ok(())
 }
 
-fn other_kubelet() -> Result<()> {
+fn no_other_kubelet() -> Result<()> {
     for name in [CGROUP.to_owned(), format!("{CGROUP}.slice")] {
         if let Some(path) = host::cgroups(&name).context(CGROUPS)?.first() {
             bail!("{} belongs to another kubelet: stop it and reboot, or use another machine", path.display());
@@ -182,7 +242,7 @@ fn other_kubelet() -> Result<()> {
     Ok(())
 }
 
-async fn tables() -> Result<()> {
+async fn tables_are_free() -> Result<()> {
     let tables = run("nft list tables").await.context("the kernel must have nftables")?;
     match TABLES.into_iter().find(|table| tables.lines().any(|line| line == format!("table {table}"))) {
         Some(table) => bail!("the nftables table {table} belongs to another node: stop it, or use another machine"),
@@ -190,47 +250,42 @@ async fn tables() -> Result<()> {
     }
 }
 
-async fn links() -> Result<()> {
-    if let Some(link) = ip("link show").await?.iter().find(|link| LINKS.contains(&link.text("ifname"))) {
-        bail!("the node needs the name of the link {}: rename that link", link.text("ifname"));
+async fn links_and_routes_are_free() -> Result<()> {
+    for link in ip("link show").await? {
+        let name = link.text("ifname");
+        ensure!(!LINKS.contains(&name), "the node needs the name of the link {name}: rename that link");
     }
-    let has_none =
-        !ip("-4 -N route show table all").await?.iter().any(|route| route.text("protocol") == ROUTE_PROTOCOL);
-    ensure!(
-        has_none,
-        "another program marks its routes with the node's protocol {ROUTE_PROTOCOL}: use another machine"
-    );
+
+    let routes = ip("-4 -N route show table all").await?;
+    if routes.iter().any(|route| route.text("protocol") == ROUTE_PROTOCOL) {
+        bail!("another program marks its routes with the node's protocol {ROUTE_PROTOCOL}: use another machine");
+    }
     Ok(())
 }
 
-async fn is_free(network: Network, advice: &str) -> Result<()> {
+/// Checks that no route of the machine leads into a network, or has its gateway there.
+async fn network_is_free(network: Network, advice: &str) -> Result<()> {
     for route in ip("-4 route show table all").await? {
-        let mut ends = [route.text("dst"), route.text("gateway")].into_iter();
-        if let Some(used) = ends.find(|end| end.parse().is_ok_and(|end| network.contains(end))) {
-            bail!("this machine uses {used}, which is in the cluster's network {network}: {advice}");
+        for used in [route.text("dst"), route.text("gateway")] {
+            if used.parse().is_ok_and(|used| network.contains(used)) {
+                bail!("this machine uses {used}, which is in the cluster's network {network}: {advice}");
+            }
         }
     }
     Ok(())
 }
 
-fn ports(address: Ipv4Addr) -> Result<()> {
+fn ports_are_free(node_address: Ipv4Addr) -> Result<()> {
     let mut used = Vec::new();
     for (protocol, address, port) in [
-        ("tcp", address, KUBELET_PORT),
-        ("tcp", address, PROXY_HEALTH_PORT),
+        ("tcp", node_address, KUBELET_PORT),
+        ("tcp", node_address, PROXY_HEALTH_PORT),
         ("tcp", Ipv4Addr::LOCALHOST, PROXY_METRICS_PORT),
         ("tcp", LOCAL_ADDRESS, RELAY_PORT),
         ("tcp", LOCAL_ADDRESS, DNS_PORT),
         ("udp", LOCAL_ADDRESS, DNS_PORT),
     ] {
-        // The node's local address does not exist yet, so it cannot simply try to listen.
-        let path = format!("/proc/net/{protocol}");
-        let mut sockets = fs::read_to_string(&path).with_context(|| format!("read {path}"))?;
-        // A socket for all IPv6 addresses takes those of IPv4, too.
-        sockets += &host::unless_missing(fs::read_to_string(path + "6"))?.unwrap_or_default();
-        let own = format!("{:08X}", u32::from_ne_bytes(address.octets()));
-        let ends = [(own, 8), ("0".repeat(8), 8), ("0".repeat(32), 32)];
-        if ends.iter().any(|(own, digits)| sockets.contains(&format!(" {own}:{port:04X} {:0digits$}:0000 ", 0))) {
+        if has_listener(protocol, address, port)? {
             used.push(format!("{address}:{port}/{protocol}"));
         }
     }
@@ -238,25 +293,51 @@ fn ports(address: Ipv4Addr) -> Result<()> {
     Ok(())
 }
 
+/// Whether a socket listens on a port of this address, or of all addresses.
+///
+/// The node's local address does not exist yet, so this cannot simply try to listen. It reads the kernel's tables.
+fn has_listener(protocol: &str, address: Ipv4Addr, port: u16) -> Result<bool> {
+    let path = format!("/proc/net/{protocol}");
+    let mut sockets = fs::read_to_string(&path).with_context(|| format!("read {path}"))?;
+    // A socket for all IPv6 addresses takes those of IPv4, too.
+    sockets += &host::unless_missing(fs::read_to_string(path + "6"))?.unwrap_or_default();
+
+    // The tables show addresses in hex. A listener's remote address and port are all zeros.
+    let this_address = format!("{:08X}", u32::from_ne_bytes(address.octets()));
+    let any_ipv4 = "0".repeat(8);
+    let any_ipv6 = "0".repeat(32);
+    Ok([this_address, any_ipv4, any_ipv6].iter().any(|local| {
+        let remote = "0".repeat(local.len());
+        sockets.contains(&format!(" {local}:{port:04X} {remote}:0000 "))
+    }))
+}
+
+/// Checks that other machines could reach this one at an address, unless it is the node's local one.
 pub(super) fn own_address(address: Ipv4Addr) -> Result<()> {
-    let is_special = address.is_loopback() || address.is_unspecified() || address.is_multicast();
-    let is_own = !is_special && !address.is_link_local() && UdpSocket::bind((address, 0)).is_ok();
+    let is_special =
+        address.is_loopback() || address.is_unspecified() || address.is_multicast() || address.is_link_local();
+    let is_own = !is_special && UdpSocket::bind((address, 0)).is_ok();
     ensure!(is_own || address == LOCAL_ADDRESS, "--node-ip {address} is no address of this machine in a network");
     Ok(())
 }
 
-/// The folder configures programs that run as root.
+/// Checks that a folder is missing, empty or a node's. It configures programs that run as root, so only root may write
+/// it.
 pub(super) fn own_folder(folder: &Path) -> Result<()> {
     let shown = folder.display();
-    // They separate the options of an overlay's mount.
+
+    // Colons and commas separate the options of an overlay's mount.
     let is_plain = folder.to_str().is_some_and(|path| !path.contains([':', ',']));
     ensure!(is_plain, "the node's folder {shown} must have a path in UTF-8 without a colon or a comma");
-    let found = match folder.metadata() {
+
+    // A user without root may be unable to look. The lack of root is reported elsewhere.
+    let metadata = match folder.metadata() {
         Err(error) if error.kind() == ErrorKind::NotFound || !is_root() => return Ok(()),
-        found => found.with_context(|| format!("read {shown}"))?,
+        metadata => metadata.with_context(|| format!("read {shown}"))?,
     };
-    let is_private = found.is_dir() && found.uid() == 0 && found.mode() & 0o022 == 0;
+    let is_private = metadata.is_dir() && metadata.uid() == 0 && (metadata.mode() & 0o022) == 0;
     ensure!(is_private, "{shown} is not a folder that only root can write: name a new one with --node-dir");
+
     if is_root() && !folder.join(MARK).try_exists()? {
         let is_empty = fs::read_dir(folder)?.all(|entry| entry.is_ok_and(|entry| entry.file_name() == "lost+found"));
         ensure!(is_empty, "{shown} is not empty, and not a node's folder: name another one with --node-dir");

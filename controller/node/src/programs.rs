@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
+use tokio::time::timeout;
 
 /// Where distributions put the CNI plugins.
 const PLUGIN_FOLDERS: [&str; 3] = ["/opt/cni/bin", "/usr/lib/cni", "/usr/libexec/cni"];
@@ -35,13 +36,13 @@ pub(super) fn find(name: &str) -> Option<PathBuf> {
 
 /// The folder with all CNI plugins that the node uses.
 pub(super) fn plugin_folder() -> Option<PathBuf> {
-    let has_all = |folder: &PathBuf| ["ptp", "host-local", "loopback"].iter().all(|one| is_program(&folder.join(one)));
-    PLUGIN_FOLDERS.map(PathBuf::from).into_iter().chain(folders()).find(has_all)
+    let mut candidates = PLUGIN_FOLDERS.map(PathBuf::from).into_iter().chain(folders());
+    candidates.find(|folder| ["ptp", "host-local", "loopback"].iter().all(|plugin| is_program(&folder.join(plugin))))
 }
 
 pub(super) fn command(name: &str) -> Command {
     let mut command = Command::new(name);
-    // In a group of its own it misses Ctrl-C, which would leave a change half undone.
+    // In a process group of its own the command does not get Ctrl-C, which could leave a change half undone.
     command.env("PATH", search_path()).process_group(0);
     command
 }
@@ -50,29 +51,36 @@ pub(super) fn command(name: &str) -> Command {
 pub(super) async fn output(command: &mut Command, input: &str) -> Result<Output> {
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
     let mut child = command.spawn()?;
-    let mut stdin = child.stdin.take().expect("it is piped");
-    // A program that does not read its input says why in its output.
-    let ended =
-        async { tokio::join!(async move { stdin.write_all(input.as_bytes()).await }, child.wait_with_output()).1 };
-    Ok(tokio::time::timeout(COMMAND_MAX, ended)
-        .await
-        .with_context(|| format!("it takes more than {COMMAND_MAX:?}"))??)
+    let mut stdin = child.stdin.take().expect("the input is piped");
+
+    // A failed write is ignored: a program that does not read its input says why in its output.
+    let write_input = async move { stdin.write_all(input.as_bytes()).await };
+    let run_to_end = async { tokio::join!(write_input, child.wait_with_output()) };
+    let (_written, output) =
+        timeout(COMMAND_MAX, run_to_end).await.with_context(|| format!("it takes more than {COMMAND_MAX:?}"))?;
+    Ok(output?)
 }
 
 /// Runs a command that must succeed, and returns its standard output.
 pub(super) async fn succeed(command: &mut Command, input: &str) -> Result<String> {
-    let words = [command.as_std().get_program()].into_iter().chain(command.as_std().get_args());
-    let line = words.map(|word| word.to_string_lossy()).collect::<Vec<_>>().join(" ");
-    let ran = async {
-        let Output { status, stdout, stderr } = output(command, input).await?;
-        let said = String::from_utf8_lossy(&stderr);
-        ensure!(status.success(), "{} ({status})", said.split_whitespace().collect::<Vec<_>>().join(" "));
-        Ok(String::from_utf8_lossy(&stdout).into_owned())
-    };
-    ran.await.with_context(|| format!("run `{line}`"))
+    let context = format!("run `{}`", command_line(command));
+    output(command, input).await.and_then(successful_stdout).context(context)
 }
 
-/// The command of a line whose words have no spaces.
+fn command_line(command: &Command) -> String {
+    let command = command.as_std();
+    let words = std::iter::once(command.get_program()).chain(command.get_args());
+    words.map(|word| word.to_string_lossy()).collect::<Vec<_>>().join(" ")
+}
+
+/// The standard output of a success. A failure becomes an error with the standard error on one line.
+fn successful_stdout(Output { status, stdout, stderr }: Output) -> Result<String> {
+    let stderr = String::from_utf8_lossy(&stderr);
+    ensure!(status.success(), "{} ({status})", stderr.split_whitespace().collect::<Vec<_>>().join(" "));
+    Ok(String::from_utf8_lossy(&stdout).into_owned())
+}
+
+/// Splits a command line at its spaces. No shell reads it, and it has no quoting.
 pub(super) fn parse(line: &str) -> Command {
     let mut words = line.split(' ');
     let mut command = command(words.next().unwrap_or_default());
@@ -80,6 +88,7 @@ pub(super) fn parse(line: &str) -> Command {
     command
 }
 
+/// Runs a command line that must succeed, and returns its standard output.
 pub(super) async fn run(line: &str) -> Result<String> {
     succeed(&mut parse(line), "").await
 }
@@ -89,7 +98,7 @@ pub(super) async fn nft(script: &str) -> Result<()> {
     succeed(&mut parse("nft -f -"), script).await.map(drop)
 }
 
-/// What `ip` lists.
+/// Runs `ip` with these arguments, and returns the objects that it lists.
 pub(super) async fn ip(words: &str) -> Result<Vec<Value>> {
     serde_json::from_str(&run(&format!("ip -json {words}")).await?).with_context(|| format!("read `ip {words}`"))
 }

@@ -8,7 +8,7 @@ use crate::files::replace;
 use anyhow::{Context as _, Result};
 use serde_json::{Value, json};
 
-/// Files in the node's folder.
+// Files in the node's folder.
 pub(super) const CONTAINERD: &str = "containerd.toml";
 pub(super) const KUBELET: &str = "kubelet.json";
 pub(super) const PROXY: &str = "kube-proxy.json";
@@ -22,26 +22,44 @@ const CAP_SYS_RESOURCE: u32 = 24;
 
 const OVERLAYFS_MAGIC: u64 = 0x794c_7630;
 
+/// Writes all configuration files into the node's folder.
 pub(super) fn write(layout: &Layout) -> Result<()> {
-    let search: String = dns::machine_config()?.get_last_search_or_domain().map(|name| format!(" {name}")).collect();
-    let search = if search.is_empty() { search } else { format!("search{search}\n") };
-    // Pods cannot reach a name server on the machine's loopback, so the node's own one forwards to it.
-    replace(&layout.folder.join(RESOLVER), &format!("nameserver {LOCAL_ADDRESS}\n{search}"))?;
-    let may_lower_scores = preflight::has_capability(CAP_SYS_RESOURCE)?;
-    replace(&layout.folder.join(CONTAINERD), &containerd(layout, may_lower_scores)?)?;
-    let score = if may_lower_scores { -999 } else { 0 };
-    replace(&layout.folder.join(KUBELET), &format!("{:#}\n", kubelet(layout, score)))?;
-    replace(&layout.folder.join(PROXY), &format!("{:#}\n", proxy(layout, score)))
+    replace(&layout.folder.join(RESOLVER), &resolv_conf()?)?;
+
+    // Within a container the node may lack the right to protect its programs from the OOM killer.
+    let may_lower_oom_scores = preflight::has_capability(CAP_SYS_RESOURCE)?;
+    let oom_score = if may_lower_oom_scores { -999 } else { 0 };
+
+    replace(&layout.folder.join(CONTAINERD), &containerd(layout, may_lower_oom_scores)?)?;
+    replace(&layout.folder.join(KUBELET), &format!("{:#}\n", kubelet(layout, oom_score)))?;
+    replace(&layout.folder.join(PROXY), &format!("{:#}\n", proxy(layout, oom_score)))
 }
 
-/// Version 2 is the one that both containerd 1 and 2 read. A string of JSON is one of TOML, too.
-fn containerd(layout: &Layout, may_lower_scores: bool) -> Result<String> {
+/// The `resolv.conf` that the kubelet takes for the machine's. It has the machine's search domains, but the node's own
+/// name server, because pods cannot reach one on the machine's loopback.
+fn resolv_conf() -> Result<String> {
+    let machine = dns::machine_config()?;
+    let domains: Vec<String> = machine.get_last_search_or_domain().map(ToString::to_string).collect();
+
+    let mut text = format!("nameserver {LOCAL_ADDRESS}\n");
+    if !domains.is_empty() {
+        text += &format!("search {}\n", domains.join(" "));
+    }
+    Ok(text)
+}
+
+/// containerd's configuration in version 2 of its format, which both containerd 1 and 2 read.
+fn containerd(layout: &Layout, may_lower_oom_scores: bool) -> Result<String> {
+    // A string of JSON is one of TOML, too, so this quotes the paths.
     let root = json!(layout.folder.join("containerd"));
     let plugins = json!(programs::plugin_folder().context("the CNI plugins are gone")?.to_string_lossy());
+
     // An overlay cannot keep its changes on another overlay.
     let is_overlay = rustix::fs::statfs(&layout.folder)?.f_type as u64 == OVERLAYFS_MAGIC;
-    let (snapshotter, pause) = (if is_overlay { "native" } else { "overlayfs" }, images::PAUSE);
-    let restricts_scores = !may_lower_scores;
+    let snapshotter = if is_overlay { "native" } else { "overlayfs" };
+    let pause = images::PAUSE;
+    let restricts_scores = !may_lower_oom_scores;
+
     Ok(format!(
         r#"version = 2
 root = {root}
@@ -67,7 +85,7 @@ config_path = "/etc/containerd/certs.d"
     ))
 }
 
-fn kubelet(layout: &Layout, score: i32) -> Value {
+fn kubelet(layout: &Layout, oom_score: i32) -> Value {
     let serving = layout.folder.join(credentials::SERVING);
     json!({
         "apiVersion": "kubelet.config.k8s.io/v1beta1", "kind": "KubeletConfiguration",
@@ -82,7 +100,7 @@ fn kubelet(layout: &Layout, score: i32) -> Value {
         "clusterDNS": [LOCAL_ADDRESS], "clusterDomain": DOMAIN, "resolvConf": layout.folder.join(RESOLVER),
         "containerRuntimeEndpoint": "unix:///run/containerd/containerd.sock",
         "volumePluginDir": "/var/lib/kubelet/volume-plugins",
-        "cgroupDriver": "cgroupfs", "failCgroupV1": false, "failSwapOn": false, "oomScoreAdj": score,
+        "cgroupDriver": "cgroupfs", "failCgroupV1": false, "failSwapOn": false, "oomScoreAdj": oom_score,
         "makeIPTablesUtilChains": false,
         // Loaded images cannot be pulled again, and the disk is shared with the machine's other work.
         "imageGCHighThresholdPercent": 100,
@@ -90,7 +108,7 @@ fn kubelet(layout: &Layout, score: i32) -> Value {
     })
 }
 
-fn proxy(layout: &Layout, score: i32) -> Value {
+fn proxy(layout: &Layout, oom_score: i32) -> Value {
     json!({
         "apiVersion": "kubeproxy.config.k8s.io/v1alpha1", "kind": "KubeProxyConfiguration",
         "clientConnection": {"kubeconfig": layout.folder.join(credentials::PROXY)},
@@ -98,7 +116,7 @@ fn proxy(layout: &Layout, score: i32) -> Value {
         "healthzBindAddress": format!("{}:{PROXY_HEALTH_PORT}", layout.address),
         "metricsBindAddress": format!("127.0.0.1:{PROXY_METRICS_PORT}"),
         "mode": "nftables", "clusterCIDR": POD_NETWORK.to_string(), "nodePortAddresses": ["primary"],
-        "oomScoreAdj": score,
+        "oomScoreAdj": oom_score,
         // Zeros leave the kernel's settings alone.
         "conntrack": {"maxPerCore": 0, "tcpEstablishedTimeout": "0s", "tcpCloseWaitTimeout": "0s"},
     })
