@@ -11,7 +11,7 @@ use crate::identity;
 use crate::json::shown;
 use crate::kv::KeyValue;
 use crate::limits::{OBJECT_DEPTH_MAX, READ_BYTES_MAX};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 /// A field without effect.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -42,9 +42,63 @@ pub fn read<T: Field>(json: &[u8]) -> Result<T, String> {
     };
 
     // Only a field of the struct can have caused the error, so the fields without effect are not searched.
-    let value: Value = serde_json::from_slice(json).map_err(|error| error.to_string())?;
-    let go_error = TypeCheck::root(struct_field).first_error(&value, T::shape());
-    Err(go_error.unwrap_or_else(|| serde_error.to_string()))
+    let mut value: Value = serde_json::from_slice(json).map_err(|error| error.to_string())?;
+    if let Some(go_error) = TypeCheck::root(struct_field).first_error(&value, T::shape()) {
+        return Err(go_error);
+    }
+
+    // Go reads a null in a list or a map as the zero value, and serde refuses it.
+    if !replace_null_items(&mut value, T::shape()) {
+        return Err(serde_error.to_string());
+    }
+    serde_json::from_value(value).map_err(|error| error.to_string())
+}
+
+/// Replaces each null in a struct's lists and maps by the zero value. Returns whether there was one.
+fn replace_null_items(value: &mut Value, shape: Shape) -> bool {
+    let mut has_replaced = false;
+    let mut visit_item = |item: &mut Value, item_shape: Shape| {
+        if item.is_null() {
+            *item = zero(item_shape);
+            has_replaced |= !item.is_null();
+        }
+        has_replaced |= replace_null_items(item, item_shape);
+    };
+
+    match (shape, value) {
+        (Shape::List(item_shape), Value::Array(items)) => {
+            for item in items {
+                visit_item(item, item_shape());
+            }
+        }
+        (Shape::Map(item_shape), Value::Object(entries)) => {
+            for item in entries.values_mut() {
+                visit_item(item, item_shape());
+            }
+        }
+        (Shape::Object(object), Value::Object(fields)) => {
+            for (name, field) in fields {
+                if let Some(field_shape) = struct_field(object, name) {
+                    has_replaced |= replace_null_items(field, field_shape);
+                }
+            }
+        }
+        _ => {}
+    }
+    has_replaced
+}
+
+/// Go's zero value of a type, as JSON.
+fn zero(shape: Shape) -> Value {
+    match shape {
+        Shape::Plain(Plain::Text) => json!(""),
+        Shape::Plain(Plain::Bool) => json!(false),
+        Shape::Plain(Plain::Int32 | Plain::Int64 | Plain::IntOrPercent) => json!(0),
+        Shape::Plain(Plain::Quantity) => json!("0"),
+        Shape::Plain(Plain::Time) | Shape::Any => Value::Null,
+        Shape::List(_) => json!([]),
+        Shape::Map(_) | Shape::Object(_) => json!({}),
+    }
 }
 
 /// The uid of an object, even if the rest of it cannot be parsed.
@@ -215,7 +269,6 @@ mod tests {
     use super::super::pod::Pod;
     use super::super::workload::Deployment;
     use super::*;
-    use serde_json::json;
 
     #[test]
     fn a_wrong_type_is_reported_with_its_path_in_gos_format() {
@@ -292,6 +345,16 @@ mod tests {
         let found: Vec<(&str, bool)> =
             ineffective_fields.iter().map(|field| (field.path.as_str(), field.is_unknown)).collect();
         assert_eq!(found, [("spec.volumes", false), ("spec.volumes[0].nmae", true)]);
+    }
+
+    #[test]
+    fn a_null_in_a_list_or_a_map_is_read_as_the_zero_value() {
+        let pod = |empty: Value, zero: Value| {
+            let container = json!({"args": [empty], "resources": {"limits": {"cpu": zero}}});
+            json!({"metadata": {"labels": {"tier": empty}}, "spec": {"containers": [container]}})
+        };
+        let read: Pod = read(pod(Value::Null, Value::Null).to_string().as_bytes()).expect("a pod");
+        assert_eq!(json!(read), pod(json!(""), json!("0")));
     }
 
     #[test]

@@ -22,6 +22,8 @@ const GO_BASE64: GeneralPurpose =
 
 /// Removes unknown fields and nulls, and returns the paths of the first unknown fields.
 ///
+/// In a list or a map of a built-in type, a null becomes the zero value instead. YAML reads `KEY:` as such a null.
+///
 /// # Errors
 ///
 /// Fails if a field of a built-in type has the wrong type. The message never has a Secret's data.
@@ -66,6 +68,9 @@ fn prune_value(
     match value {
         Value::Array(items) => {
             for (index, item) in items.iter_mut().enumerate() {
+                if item.is_null() && !go_struct.is_empty() {
+                    *item = zero(schema.item());
+                }
                 prune_value(schema.item(), item, &Path::Item(path, index), go_struct, unknown)?;
             }
         }
@@ -83,6 +88,7 @@ fn prune_fields(
     go_struct: &str,
     unknown: &mut Vec<String>,
 ) -> Result<(), String> {
+    let is_go_map = !go_struct.is_empty() && schema.get("additionalProperties").is_object();
     for (name, mut value) in std::mem::take(fields) {
         let Some(field) = field_schema(schema, &name, &value) else {
             if unknown.len() < FIELD_ERRORS_MAX {
@@ -91,6 +97,9 @@ fn prune_fields(
             continue;
         };
 
+        if value.is_null() && is_go_map {
+            value = zero(field);
+        }
         if !value.is_null() {
             prune_value(field, &mut value, &Path::Field(path, &name), go_struct, unknown)?;
             fields.insert(name, value);
@@ -291,5 +300,55 @@ pub(super) fn zero(schema: Schema<'_>) -> Value {
         (_, "boolean") => false.into(),
         (_, "object") => json!({}),
         _ => Value::Null,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn pruned(message: &str, mut object: Value) -> Value {
+        assert_eq!(prune(builtin::schema(message), &mut object), Ok(Vec::new()));
+        object
+    }
+
+    /// The expected objects are those that kube-apiserver 1.34 stores.
+    #[test]
+    fn a_null_in_a_list_or_a_map_becomes_the_zero_value_and_a_null_field_is_dropped() {
+        let config_map = |empty: Value| json!({"metadata": {"labels": {"a": empty}}, "data": {"b": empty}, "binaryData": {"c": empty}});
+        assert_eq!(pruned("v1.ConfigMap", config_map(Value::Null)), config_map(json!("")));
+        assert_eq!(pruned("v1.ConfigMap", json!({"data": null, "immutable": null})), json!({}));
+
+        let given = json!({
+            "containers": [{"args": ["a", null], "resources": {"limits": {"cpu": null}}}],
+            "imagePullSecrets": [null],
+            "securityContext": {"supplementalGroups": [null, 3]},
+        });
+        let expected = json!({
+            "containers": [{"args": ["a", ""], "resources": {"limits": {"cpu": "0"}}}],
+            "imagePullSecrets": [{}],
+            "securityContext": {"supplementalGroups": [0, 3]},
+        });
+        assert_eq!(pruned("v1.PodSpec", given), expected);
+    }
+
+    #[test]
+    fn a_custom_resource_gets_zero_values_only_in_its_metadata() {
+        let schema = json!({
+            "x-kubernetes-embedded-resource": true,
+            "properties": {
+                "map": {"type": "object", "additionalProperties": {"type": "string"}},
+                "list": {"type": "array", "items": {"type": "string"}},
+            },
+        });
+        let mut object = json!({"metadata": {"labels": {"a": null}}, "map": {"b": null}, "list": [null]});
+        assert_eq!(prune(Schema::new(&schema), &mut object), Ok(Vec::new()));
+        assert_eq!(object, json!({"metadata": {"labels": {"a": ""}}, "map": {}, "list": [null]}));
+    }
+
+    #[test]
+    fn raw_json_in_a_built_in_type_keeps_its_nulls() {
+        let schema = json!({"enum": ["a", null], "default": {"b": null, "c": [null]}});
+        assert_eq!(pruned("apiextensions.k8s.io/v1.JSONSchemaProps", schema.clone()), schema);
     }
 }
