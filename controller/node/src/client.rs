@@ -9,6 +9,7 @@ use axum::http::{Request, Response, StatusCode, Uri};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use hyper_util::rt::TokioIo;
 use mechi_model::json::Json;
+use mechi_model::rules::schema::decode::decode_base64;
 use mechi_net::Connector;
 use mechi_pki::{Certificate, Verifier, file};
 use serde_json::{Value, json};
@@ -58,7 +59,8 @@ impl Client {
         Ok(Self {
             server: format!("{}:{}", server.host(), server.port_u16().unwrap_or(443)),
             host: server.host().trim_matches(['[', ']']).to_owned(),
-            authority: String::from_utf8(authority)?,
+            // The text around the certificates may be in any encoding.
+            authority: String::from_utf8_lossy(&authority).into_owned(),
             certificate,
             token,
             tls: Arc::new(tls).into(),
@@ -178,7 +180,7 @@ fn read_pem(section: &Value, name: &str) -> Result<Option<Vec<u8>>> {
     let data = section.text(&format!("{name}-data"));
     if !data.is_empty() {
         // The decoder's error would show a byte of the data, which may be a key.
-        let pem = BASE64_STANDARD.decode(data).ok().with_context(|| format!("{name}-data is not base64"))?;
+        let pem = decode_base64(data).ok().with_context(|| format!("{name}-data is not base64"))?;
         return Ok(Some(pem));
     }
 
@@ -188,13 +190,13 @@ fn read_pem(section: &Value, name: &str) -> Result<Option<Vec<u8>>> {
     }
 }
 
+/// The user's token. As for kubectl, an empty one counts as none.
 fn read_token(user: &Value) -> Result<Option<String>> {
-    let file = user.text("tokenFile");
-    if file.is_empty() {
-        return Ok(user["token"].as_str().map(str::to_owned));
-    }
-    let text = std::fs::read_to_string(file).with_context(|| format!("read {file:?}"))?;
-    Ok(Some(text.trim().to_owned()))
+    let token = match user.text("tokenFile") {
+        "" => user.text("token").to_owned(),
+        file => std::fs::read_to_string(file).with_context(|| format!("read {file:?}"))?.trim().to_owned(),
+    };
+    Ok(if token.is_empty() { None } else { Some(token) })
 }
 
 /// The host and port of a URL with HTTPS and without a path.
@@ -226,4 +228,78 @@ async fn successful_body(response: Response<Body>) -> Result<Body> {
 /// The message of a `Status`, without the control characters by which a server could drive the user's terminal.
 pub(super) fn printable_message(status: &Value) -> String {
     status.text("message").replace(char::is_control, " ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn authority() -> Result<String> {
+        Ok(rcgen::generate_simple_self_signed(["ca.test".to_owned()])?.cert.pem())
+    }
+
+    /// A kubeconfig in YAML. `authority_data` has the lines of a block.
+    fn kubeconfig(authority_data: &str, token: &str) -> String {
+        let authority_data = authority_data.replace('\n', "\n      ");
+        format!(
+            "current-context: one
+contexts:
+- {{name: one, context: {{cluster: one, user: one}}}}
+users:
+- {{name: one, user: {{token: '{token}'}}}}
+clusters:
+- name: one
+  cluster:
+    server: https://127.0.0.1:6443
+    certificate-authority-data: |
+      {authority_data}
+"
+        )
+    }
+
+    fn read(bytes: impl AsRef<[u8]>) -> Result<Client> {
+        let file = tempfile::NamedTempFile::new()?;
+        std::fs::write(file.path(), bytes)?;
+        Client::read(&Kubeconfig::at(file.path()))
+    }
+
+    fn wrapped_base64(bytes: &[u8]) -> String {
+        bytes.chunks(57).map(|line| BASE64_STANDARD.encode(line)).collect::<Vec<_>>().join("\n")
+    }
+
+    #[test]
+    fn a_kubeconfig_is_read_in_each_encoding_and_with_wrapped_base64() -> Result<()> {
+        let authority = authority()?;
+        let text = kubeconfig(&wrapped_base64(authority.as_bytes()), "secret");
+        let of_windows = format!("\u{feff}{}", text.replace('\n', "\r\n"));
+
+        let little_endian = of_windows.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        let big_endian = of_windows.encode_utf16().flat_map(u16::to_be_bytes).collect();
+        for bytes in [text.into_bytes(), of_windows.into_bytes(), little_endian, big_endian] {
+            let client = read(bytes)?;
+            assert_eq!(client.authority, authority);
+            assert_eq!(client.token.as_deref(), Some("secret"));
+        }
+        Ok(())
+    }
+
+    #[test]
+    fn a_comment_in_the_authority_need_not_be_utf_8() -> Result<()> {
+        let authority = authority()?;
+        let with_comment = [b"# M\xfcnchen\n", authority.as_bytes()].concat();
+        let client = read(kubeconfig(&wrapped_base64(&with_comment), "secret"))?;
+        assert!(client.authority.ends_with(&authority));
+        Ok(())
+    }
+
+    #[test]
+    fn bad_base64_and_an_empty_token_are_refused_by_name() -> Result<()> {
+        let refusal = |text: String| read(text).err().map(|error| error.root_cause().to_string());
+        let bad_base64 = refusal(kubeconfig("not base64", "secret"));
+        assert_eq!(bad_base64.as_deref(), Some("certificate-authority-data is not base64"));
+
+        let no_token = refusal(kubeconfig(&wrapped_base64(authority()?.as_bytes()), ""));
+        assert_eq!(no_token.as_deref(), Some("its user has neither a token nor a client certificate"));
+        Ok(())
+    }
 }

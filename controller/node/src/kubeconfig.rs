@@ -68,10 +68,10 @@ impl Kubeconfig {
     }
 }
 
-/// Parses a file; `None` if it does not exist.
+/// Parses a file in UTF-8 or UTF-16; `None` if it does not exist.
 fn read(path: &Path) -> Result<Option<Value>> {
-    match std::fs::read_to_string(path) {
-        Ok(text) => yaml::to_json(text).map(Some).map_err(Error::msg),
+    match std::fs::read(path) {
+        Ok(bytes) => yaml::to_json(bytes).map(Some).map_err(Error::msg),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error.into()),
     }

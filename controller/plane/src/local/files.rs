@@ -28,7 +28,7 @@ pub(super) fn write_new(path: &Path, text: &str) -> Result<()> {
 /// Writes a kubeconfig that outlives this process. An existing one is only updated, and only if an earlier start wrote
 /// it, so that what the user has added stays. With `is_own`, any other file is replaced.
 pub(super) fn keep_kubeconfig(path: &Path, text: &str, is_own: bool) -> Result<()> {
-    let old = match std::fs::read_to_string(path) {
+    let old = match std::fs::read(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return replace(path, text),
         old => old.with_context(|| format!("read {}", path.display()))?,
     };

@@ -175,14 +175,18 @@ fn canonicalize(schema: Schema<'_>, value: &mut Value, path: &Path<'_>) -> Resul
             micro_time(time, &text)
         }
         (_, "byte") if value.is_string() => {
-            let unwrapped = shown(value).replace(['\r', '\n'], "");
-            let bytes = GO_BASE64.decode(unwrapped).map_err(|_| format!("illegal base64 data in {path}"))?;
+            let bytes = decode_base64(&shown(value)).map_err(|_| format!("illegal base64 data in {path}"))?;
             BASE64_STANDARD.encode(bytes)
         }
         _ => return Ok(()),
     };
     *value = canonical.into();
     Ok(())
+}
+
+/// Decodes base64 as Go does, which skips line breaks.
+pub fn decode_base64(text: &str) -> Result<Vec<u8>, base64::DecodeError> {
+    GO_BASE64.decode(text.replace(['\r', '\n'], ""))
 }
 
 fn parse_time(text: &str) -> Result<Time, String> {
