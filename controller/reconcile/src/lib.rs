@@ -2,13 +2,23 @@
 //!
 //! Nothing here does I/O or reads a clock: each part reads a cache, and returns transactions.
 //!
-//! In reading order: `control` (the controllers), `events` (Kubernetes events), `sched` (the scheduler), `fake`
-//! (simulated nodes), `audit` (checks every revision of the history), `released` (deprecated names).
+//! | module | job |
+//! | --- | --- |
+//! | [`controllers`] | bring the actual state of workloads, Services, volumes and nodes to the desired one |
+//! | [`events`] | records what the controllers and the scheduler report, as Kubernetes events |
+//! | [`scheduler`] | chooses a node for each pod, and binds the pod to it |
+//! | [`simulated_nodes`] | act as kubelets that run no containers |
+//! | [`audit`] | checks the safety rules at every revision of the history |
 
 mod limits;
-pub mod control;
+pub mod controllers;
 pub mod events;
-pub mod sched;
-pub mod fake;
+pub mod scheduler;
+pub mod simulated_nodes;
 pub mod audit;
 mod released;
+
+// The names under which the modules were released.
+pub use controllers as control;
+pub use scheduler as sched;
+pub use simulated_nodes as fake;

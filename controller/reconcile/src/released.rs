@@ -3,13 +3,13 @@
 
 use crate::audit::Finding;
 use crate::audit::watch::{History, Watcher};
-use crate::control::{Event, Now};
+use crate::controllers::{Event, Now};
 use crate::events::{self, Recorder};
-use crate::fake::script::Fault;
-use crate::sched::cache::{CacheEvent, SchedulerCache};
-use crate::sched::queues::Queues;
-use crate::sched::table::{Needs, NodeIndex, Table};
-use crate::sched::{Bind, Scheduler};
+use crate::scheduler::cache::{CacheEvent, SchedulerCache};
+use crate::scheduler::queues::Queues;
+use crate::scheduler::table::{Needs, NodeIndex, Table};
+use crate::scheduler::{Bind, Scheduler};
+use crate::simulated_nodes::script::Fault;
 use mechi_model::keys::ObjectKey;
 use mechi_model::kv::{Batch, KeyValue, Revision};
 use mechi_model::renamed;

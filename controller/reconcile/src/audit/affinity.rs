@@ -5,7 +5,7 @@
 //! scheduler's own binds excuse nothing, however recent.
 
 use super::rules::Found;
-use crate::sched::profile::{Effect, Term};
+use crate::scheduler::profile::{Effect, Term};
 use mechi_model::cache::{Cache, Cached as _, Change, Changes, Object, ReflectorCache as _};
 use mechi_model::keys::{self, Coord, Kind, ObjectKey};
 use mechi_model::kv::Revision;

@@ -2,7 +2,7 @@
 //! a time; and a node with a heartbeat does not become Unknown.
 
 use super::rules::{Before, Found};
-use crate::control::node::{BY_TAINT, Brake, Stay, has_heartbeat, no_execute_taint, stay, zone_of};
+use crate::controllers::node::{BY_TAINT, Brake, Stay, has_heartbeat, no_execute_taint, stay, zone_of};
 use mechi_model::cache::{Cache, Cached as _, Changes, Object};
 use mechi_model::keys::{self, Coord};
 use mechi_model::limits::EVICTION_SECONDS_MIN;

@@ -2,7 +2,7 @@
 //! preemption, for the victim's node.
 
 use super::rules::Found;
-use crate::sched::BY_SCHEDULER;
+use crate::scheduler::BY_SCHEDULER;
 use mechi_model::cache::{Cached as _, Changes, Object};
 use mechi_model::types::pod::Pod;
 

@@ -1,8 +1,8 @@
 //! S11: a pending pod is either in exactly one of the scheduler's queues, or in exactly one transaction in flight.
 
 use super::Finding;
-use crate::sched::Scheduler;
-use crate::sched::cache::SchedulerCache;
+use crate::scheduler::Scheduler;
+use crate::scheduler::cache::SchedulerCache;
 use mechi_model::cache::ReflectorCache as _;
 use std::collections::BTreeSet;
 

@@ -8,7 +8,7 @@
 //! all ReplicaSets have their new sizes.
 
 use super::rules::Found;
-use crate::control::deployment::bounds;
+use crate::controllers::deployment::bounds;
 use mechi_model::cache::{Cache, Cached as _, Changes, Object};
 use mechi_model::keys::{Kind, ObjectKey};
 use mechi_model::kv::Revision;

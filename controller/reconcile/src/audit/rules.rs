@@ -1,8 +1,8 @@
 //! The rules for single objects, placements and owners: S0 to S8, and S14.
 
-use crate::control::node::Brake;
-use crate::sched::amounts::Amounts;
-use crate::sched::table::Needs;
+use crate::controllers::node::Brake;
+use crate::scheduler::amounts::Amounts;
+use crate::scheduler::table::Needs;
 use mechi_model::api::defaults::Defaults;
 use mechi_model::cache::{Any, AnyChange, Cache, Cached as _, Change, Changes, Object};
 use mechi_model::keys::{self, Coord, Kind, ObjectKey};
@@ -241,7 +241,7 @@ pub(super) fn owners(cache: &Cache, changes: &Changes, found: &mut Vec<Found>) {
             Object::ReplicaSet(set) => {
                 let old = change.old.as_ref().and_then(ReplicaSet::of).map_or(0, |old| old.desired_replicas());
                 // A ReplicaSet that is scaled up to the pods that it still has creates none.
-                let pods = crate::control::replica_set::owned(cache, set).filter(|pod| pod.is_active()).count();
+                let pods = crate::controllers::replica_set::owned(cache, set).filter(|pod| pod.is_active()).count();
                 if set.desired_replicas() > old && i64::from(set.desired_replicas()) > pods as i64 {
                     deployments.insert(owner_key);
                 }
@@ -253,7 +253,7 @@ pub(super) fn owners(cache: &Cache, changes: &Changes, found: &mut Vec<Found>) {
         let Some(set) = cache.get::<ReplicaSet>(&namespace, &name).filter(|set| set.metadata.uid == uid) else {
             continue;
         };
-        let active = crate::control::replica_set::owned(cache, set).filter(|pod| pod.is_active()).count();
+        let active = crate::controllers::replica_set::owned(cache, set).filter(|pod| pod.is_active()).count();
         if active as i64 > i64::from(set.desired_replicas()) {
             let text =
                 format!("a creation leaves it with {active} active pods, and {} are wanted", set.desired_replicas());
@@ -266,11 +266,11 @@ pub(super) fn owners(cache: &Cache, changes: &Changes, found: &mut Vec<Found>) {
         let sets = cache.owned_by::<ReplicaSet>(&uid);
         // Pods count until the ReplicaSet has deleted them.
         let has = |set: &Stored<ReplicaSet>| {
-            let pods = crate::control::replica_set::owned(cache, set).filter(|pod| pod.is_active()).count();
+            let pods = crate::controllers::replica_set::owned(cache, set).filter(|pod| pod.is_active()).count();
             (pods as i64).max(i64::from(set.desired_replicas()))
         };
         let total: i64 = sets.map(has).sum();
-        let (surge, _) = crate::control::deployment::bounds(deployment);
+        let (surge, _) = crate::controllers::deployment::bounds(deployment);
         let most = i64::from(deployment.desired_replicas()) + i64::from(surge);
         if total > most {
             let text = format!("its ReplicaSets have or may have {total} pods, and {most} at most are wanted");

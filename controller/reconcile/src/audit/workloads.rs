@@ -1,8 +1,8 @@
 //! The rules for StatefulSets (S16), Jobs and CronJobs (S17), DaemonSets (S18) and volumes (S19).
 
 use super::rules::Found;
-use crate::control::pods::controlled;
-use crate::control::{cron_job, daemon_set, job, stateful_set};
+use crate::controllers::pods::controlled;
+use crate::controllers::{cron_job, daemon_set, job, stateful_set};
 use mechi_model::cache::{Any, AnyChange, Cache, View};
 use mechi_model::json::Json;
 use mechi_model::objects::resources::{CLAIMS, CRON_JOBS, DAEMON_SETS, JOBS, STATEFUL_SETS};

@@ -1,6 +1,6 @@
 //! Decides which reports are combined into one event, and which are dropped by the rate limit.
 
-use crate::control::{Event, InvolvedObject};
+use crate::controllers::{Event, InvolvedObject};
 use mechi_model::keys::ObjectKey;
 use mechi_model::limits::{EVENT_BURST, EVENT_MESSAGES_MAX, EVENT_REFILL_MS, EVENT_SIMILAR_MS, EVENTS_KNOWN_MAX};
 use std::collections::{BTreeMap, BTreeSet};

@@ -14,7 +14,7 @@
 
 mod correlator;
 
-use crate::control::{Event, InvolvedObject, Now};
+use crate::controllers::{Event, InvolvedObject, Now};
 use correlator::{Correlator, EventKey};
 use mechi_model::digest::fnv;
 use mechi_model::keys::EVENTS;

@@ -1,7 +1,7 @@
 //! The recorder on a store in memory.
 
 use super::*;
-use crate::control::InvolvedObject;
+use crate::controllers::InvolvedObject;
 use mechi_model::keys::Kind;
 use mechi_model::keys::{ObjectKey, prefix_end};
 use mechi_model::kv::Range;

@@ -1,0 +1,128 @@
+//! The controllers on data that was restored, stored without defaults, cannot be parsed, or belongs to another program.
+
+use super::fixture::{NOW, cache_of, pods, settle};
+use super::manager::{Controller, Manager};
+use mechi_model::api::change::{Deletion, UpdateScope};
+use mechi_model::api::{Api, read};
+use mechi_model::cache::ReflectorCache as _;
+use mechi_model::keys::{self, Kind, ObjectKey};
+use mechi_model::kv::{Kv as _, Local, Txn};
+use mechi_model::queue::Priority;
+use mechi_model::types::node::Namespace;
+use mechi_model::types::workload::{Deployment, ReplicaSet};
+use serde_json::{Value, json};
+
+const CLUSTER: u64 = 0xfeed_beef_0123_4567;
+
+async fn put(kv: &Local, key: &str, value: Value) {
+    kv.txn(&Txn::new().put(key.to_owned(), value.to_string())).await.expect("written");
+}
+
+fn deployment(replicas: i32) -> Value {
+    json!({
+        "metadata": {"name": "web", "namespace": "a"},
+        "spec": {
+            "replicas": replicas, "selector": {"matchLabels": {"app": "web"}},
+            "template": {"metadata": {"labels": {"app": "web"}}, "spec": {"containers": [
+                {"name": "c", "image": "i", "ports": [{"containerPort": 80}], "readinessProbe": {"tcpSocket": {"port": 80}}},
+            ]}},
+        },
+    })
+}
+
+/// A store with a namespace.
+async fn store() -> (Local, Api<Local>) {
+    let kv = Local::new(CLUSTER);
+    let api = Api::new(kv.clone());
+    let namespace = read::<Namespace>(br#"{"metadata": {"name": "a"}}"#, true).expect("a namespace");
+    api.create(namespace, NOW.time).await.expect("made");
+    (kv, api)
+}
+
+async fn scale(api: &Api<Local>, replicas: i32) {
+    let scaled = api.modify("a", "web", UpdateScope::Spec, |web: &mut Deployment| {
+        web.spec.replicas = Some(replicas);
+        Ok(())
+    });
+    scaled.await.expect("changed");
+}
+
+#[tokio::test]
+async fn a_store_restored_as_another_cluster_keeps_its_pods() {
+    let (kv, api) = store().await;
+    let web: Deployment = read(deployment(5).to_string().as_bytes(), true).expect("a Deployment");
+    api.create(web, NOW.time).await.expect("made");
+    let before = settle(&kv);
+    assert_eq!(pods(&before).len(), 5);
+    kv.with(|store| *store = store.clone().restored(CLUSTER + 1));
+    let after = settle(&kv);
+    assert_eq!((pods(&after), after.at()), (pods(&before), before.at()), "nothing is written");
+}
+
+#[tokio::test]
+async fn scaling_a_deployment_stored_without_defaults_keeps_its_pods() {
+    let (kv, api) = store().await;
+    put(&kv, &ObjectKey::new(Kind::Deployment, "a", "web").to_string(), deployment(2)).await;
+    let before = pods(&settle(&kv));
+    assert_eq!(before.len(), 2);
+    // The update also fills in the template's defaults.
+    scale(&api, 3).await;
+    let after = settle(&kv);
+    let now = pods(&after);
+    assert!(now.len() == 3 && before.iter().all(|pod| now.contains(pod)), "{before:?} became {now:?}");
+    assert_eq!(after.all::<ReplicaSet>().count(), 1);
+}
+
+#[tokio::test]
+async fn kubernetes_objects_in_the_same_store_are_ignored() {
+    let (kv, _) = store().await;
+    settle(&kv);
+    let on = |node: &str| {
+        json!({
+            "kind": "Pod", "metadata": {"name": "p", "namespace": "real", "uid": "1"}, "spec": {"nodeName": node},
+            "status": {"phase": "Running"},
+        })
+    };
+    // Kubernetes stores nodes under `minions`, so these pods would seem to be on deleted nodes.
+    put(&kv, "/registry/pods/real/p", on("real-1")).await;
+    put(&kv, "/registry/pods/real/q", on("real-2")).await;
+    let revision = kv.with(|store| store.revision());
+    assert_eq!(settle(&kv).at(), revision, "nothing is written");
+}
+
+#[tokio::test]
+async fn an_unparsable_owner_keeps_its_dependents_until_it_is_deleted() {
+    let (kv, api) = store().await;
+    let web: Deployment = read(deployment(2).to_string().as_bytes(), true).expect("a Deployment");
+    api.create(web, NOW.time).await.expect("made");
+    let before = settle(&kv);
+    let set = before.all::<ReplicaSet>().next().expect("it was made");
+    let key = ObjectKey::new(Kind::ReplicaSet, "a", &set.metadata.name);
+    put(&kv, &key.to_string(), json!({"spec": {"replicas": "two"}})).await;
+    let broken = kv.with(|store| cache_of(store));
+    for pod in broken.keys(Kind::Pod).map(|(key, _)| key) {
+        assert!(Controller::Collector.reconcile(&broken, pod, NOW, 0).is_empty(), "{pod} stays");
+    }
+
+    // When the owner is deleted, its pods are queued, although its uid is unknown.
+    assert_eq!(api.delete::<ReplicaSet>("a", key.name(), &Deletion::default(), NOW.time).await, Ok(true));
+    let (mut cache, mut manager) = (broken, Manager::default());
+    let (from, end) = (cache.at() + 1, keys::prefix_end(keys::ROOT).into());
+    let batch = kv.with(|store| store.events(&keys::ROOT.into(), &end, from, usize::MAX)).expect("not compacted");
+    let changes = cache.apply(batch);
+    manager.changed(&cache, &changes, Priority::Change);
+    let mut garbage = 0;
+    while let Some((work, plan)) = manager.next(&cache, NOW) {
+        garbage += usize::from(work.0 == Controller::Collector && work.1.kind == Kind::Pod && !plan.is_empty());
+    }
+    assert_eq!(garbage, 2);
+}
+
+#[tokio::test]
+async fn deleting_a_namespace_deletes_its_unparsable_objects() {
+    let (kv, api) = store().await;
+    put(&kv, &ObjectKey::new(Kind::Pod, "a", "bad").to_string(), json!({"spec": []})).await;
+    assert_eq!(api.delete::<Namespace>("", "a", &Deletion::default(), NOW.time).await, Ok(false));
+    let left = settle(&kv);
+    assert_eq!((left.keys(Kind::Pod).count(), left.keys(Kind::Namespace).count()), (0, 0));
+}
