@@ -2,7 +2,7 @@
 //! a time; and a node with a heartbeat does not become Unknown.
 
 use super::rules::{Before, Found};
-use crate::controllers::node::{BY_TAINT, Brake, Stay, has_heartbeat, no_execute_taint, stay, zone_of};
+use crate::controllers::node::{BY_TAINT, Brake, Stay, allowed_stay, has_heartbeat, no_execute_taint, zone_of};
 use mechi_model::cache::{Cache, Cached as _, Changes, Object};
 use mechi_model::keys::{self, Coord};
 use mechi_model::limits::EVICTION_SECONDS_MIN;
@@ -77,7 +77,7 @@ fn eviction(cache: &Cache, pod: &Pod) -> Option<String> {
     };
     let until = pod.metadata.deletion_timestamp.unwrap_or_default();
     let deleted_at = Time(until.0 - pod.metadata.deletion_grace_period_seconds.unwrap_or(0));
-    match stay(pod, node) {
+    match allowed_stay(pod, node) {
         Stay::Until(time) if time <= deleted_at => None,
         stay => Some(format!("it has to leave {name} at {deleted_at}, and may stay: {stay:?}")),
     }

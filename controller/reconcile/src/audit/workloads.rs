@@ -68,7 +68,7 @@ fn foreign_identity(set: View<'_>, pod: &Pod) -> Option<String> {
 fn too_many_pods(cache: &Cache, owner: View<'_>) -> Option<String> {
     let active: Vec<_> = controlled(cache, owner).filter(|pod| pod.is_active()).collect();
     let open = owner.at("spec.completions").as_i64().map_or(i64::MAX, |all| all - owner.int("status.succeeded"));
-    let is_stopped = owner.is("spec.suspend") || job::end_of(&owner).is_some();
+    let is_stopped = owner.is("spec.suspend") || job::final_condition(&owner).is_some();
     let most = if is_stopped { 0 } else { owner.int("spec.parallelism").min(open) };
     if active.len() as i64 > most {
         return Some(format!("a creation leaves it with {} active pods, and {most} are allowed", active.len()));

@@ -1,7 +1,16 @@
-//! The CronJob controller: creates a Job for the last time of the schedule, unless it has done so, and trims the history.
+//! The CronJob controller: creates a Job at each time of a schedule, and trims the history of finished Jobs.
+//!
+//! It **watches** CronJobs and their Jobs, and requeues a CronJob for its next time. It **writes** Jobs and the
+//! CronJob's status. If several times have passed since the last Job, only the latest gets one.
+//!
+//! # Stale caches and crashes
+//!
+//! One [`Step`] creates the Job and stores its time as `lastScheduleTime`, so no crash starts a time twice or skips it.
+//! The step locks the CronJob, so a cache that lacks an earlier Job cannot get around the concurrency policy.
 
-use super::job::end_of;
-use super::step::{Step, later, put, time_at};
+use super::fields::{self, add_seconds, time_at};
+use super::job::final_condition;
+use super::step::Step;
 use super::{Now, Plan};
 use mechi_model::cache::{Cache, View};
 use mechi_model::json::Json;
@@ -10,89 +19,140 @@ use mechi_model::objects::resources::JOBS;
 use mechi_model::objects::schedule::{Schedule, Zone};
 use mechi_model::types::time::Time;
 use serde_json::{Value, json};
+use std::cmp::Reverse;
 
-/// The annotation of a Job that the schedule has caused, and not a user.
-const SCHEDULED: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
+/// The annotation of a Job that the schedule has started, and not a user.
+const SCHEDULED_AT: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
 
+/// Reconciles a CronJob.
 pub(super) fn reconcile(cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
-    Step::locking(cache, key, now, |step| {
-        let jobs = step.dependents(JOBS);
-        let active: Vec<View<'_>> = jobs.iter().copied().filter(|job| is_active(job)).collect();
-        step.new.set("status.active", active.iter().map(reference).collect::<Vec<_>>());
-        let succeeded = jobs.iter().filter_map(|job| time_at(job, "status.completionTime"));
-        let last = succeeded.chain(time_at(&step.owner, "status.lastSuccessfulTime")).max();
-        step.new.set("status.lastSuccessfulTime", last.map(|time| time.to_string()));
-        if step.owner.is_terminating() {
-            return;
-        }
-        if let Some(due) = due(step).filter(|_| !step.owner.is("spec.suspend")) {
-            start(step, due, &active);
-        }
-        trim(step, &jobs, "Complete", "spec.successfulJobsHistoryLimit");
-        trim(step, &jobs, "Failed", "spec.failedJobsHistoryLimit");
-    })
+    Step::locking(cache, key, now, reconcile_cron_job)
+}
+
+fn reconcile_cron_job(step: &mut Step<'_>) {
+    let jobs = step.dependents(JOBS);
+    let active: Vec<View<'_>> = jobs.iter().copied().filter(|job| is_active(job)).collect();
+
+    update_status(step, &jobs, &active);
+    if step.owner.is_terminating() {
+        return;
+    }
+
+    if let Some(due) = due_time(step)
+        && !step.owner.is("spec.suspend")
+        && start_job(step, due, &active)
+    {
+        step.updated_owner.set("status.lastScheduleTime", due.to_string());
+    }
+
+    trim_history(step, &jobs, "Complete", "spec.successfulJobsHistoryLimit");
+    trim_history(step, &jobs, "Failed", "spec.failedJobsHistoryLimit");
 }
 
 /// Whether a Job counts for the concurrency policy.
 pub(crate) fn is_active(job: &Value) -> bool {
-    end_of(job).is_none() && !job.is_terminating() && job.at("metadata.annotations")[SCHEDULED].is_string()
+    let is_scheduled = job.at("metadata.annotations")[SCHEDULED_AT].is_string();
+    is_scheduled && final_condition(job).is_none() && !job.is_terminating()
 }
 
-fn reference(job: &View<'_>) -> Value {
-    json!({"apiVersion": "batch/v1", "kind": "Job", "namespace": job.namespace(), "name": job.name(), "uid": job.meta.uid})
+fn update_status(step: &mut Step<'_>, jobs: &[View<'_>], active: &[View<'_>]) {
+    let references: Vec<Value> = active.iter().map(object_reference).collect();
+    step.updated_owner.set("status.active", references);
+
+    // The stored time counts, too, since its Job may have been trimmed.
+    let completions = jobs.iter().filter_map(|job| time_at(job, "status.completionTime"));
+    let last_success = completions.chain(time_at(&step.owner, "status.lastSuccessfulTime")).max();
+    step.updated_owner.set("status.lastSuccessfulTime", last_success.map(|time| time.to_string()));
 }
 
-/// The last time of the schedule, if it has no Job yet and its deadline has not passed. Earlier ones are skipped.
-fn due(step: &mut Step<'_>) -> Option<Time> {
-    let (cron, now) = (step.owner, step.now.time);
-    let zone = cron.at("spec.timeZone").as_str().unwrap_or("UTC");
-    let (Ok(schedule), Some(zone)) = (Schedule::parse(cron.text("spec.schedule")), Zone::named(zone)) else {
-        step.plan.event(true, "UnparseableSchedule", "the schedule or the time zone is invalid".to_owned());
+fn object_reference(job: &View<'_>) -> Value {
+    json!({
+        "apiVersion": "batch/v1",
+        "kind": "Job",
+        "namespace": job.namespace(),
+        "name": job.name(),
+        "uid": job.meta.uid,
+    })
+}
+
+/// The latest time of the schedule, if it has no Job yet and its deadline has not passed. Requeues the CronJob for the
+/// next time.
+fn due_time(step: &mut Step<'_>) -> Option<Time> {
+    let cron_job = step.owner;
+    let now = step.now.time;
+
+    let schedule = Schedule::parse(cron_job.text("spec.schedule"));
+    let zone = Zone::named(cron_job.at("spec.timeZone").as_str().unwrap_or("UTC"));
+    let (Ok(schedule), Some(zone)) = (schedule, zone) else {
+        step.plan.warn("UnparseableSchedule", "the schedule or the time zone is invalid");
         return None;
     };
-    let since = time_at(&cron, "status.lastScheduleTime").or(time_at(&cron, "metadata.creationTimestamp"))?;
-    let (last, next) = schedule.around(since, now, &zone);
-    next.map(|next| step.has_reached(next));
-    let deadline = cron.at("spec.startingDeadlineSeconds").as_i64();
-    last.filter(|last| deadline.is_none_or(|seconds| now <= later(*last, seconds)))
+
+    let since = time_at(&cron_job, "status.lastScheduleTime").or(time_at(&cron_job, "metadata.creationTimestamp"))?;
+    let (latest, next) = schedule.around(since, now, &zone);
+    if let Some(next) = next {
+        step.requeue_at(next);
+    }
+
+    let due = latest?;
+    match cron_job.at("spec.startingDeadlineSeconds").as_i64() {
+        Some(seconds) if now > add_seconds(due, seconds) => None,
+        _ => Some(due),
+    }
 }
 
-fn start(step: &mut Step<'_>, due: Time, active: &[View<'_>]) {
-    let cron = step.owner;
-    let name = format!("{}-{}", cron.name(), due.0 / 60);
-    // A schedule with several times in a minute has one Job for all of them.
-    if !step.cache.view_named(JOBS, cron.namespace(), &name).is_some_and(|job| step.controls(job.meta)) {
-        match cron.text("spec.concurrencyPolicy") {
-            "Forbid" if !active.is_empty() => {
-                let why = "Not starting job because prior execution is running and concurrency policy is Forbid";
-                return step.plan.event(false, "JobAlreadyActive", why.to_owned());
-            }
-            "Replace" if !active.is_empty() => {
-                active.iter().all(|job| delete(step, job));
-                return;
-            }
-            _ => {}
+/// Starts the Job of a time, as far as the concurrency policy allows. Returns whether it exists after this step.
+fn start_job(step: &mut Step<'_>, due: Time, active: &[View<'_>]) -> bool {
+    let cron_job = step.owner;
+
+    // The name has the minute, so a schedule with several times in one minute has one Job for all of them.
+    let name = format!("{}-{}", cron_job.name(), due.0 / 60);
+    if step.cache.view_named(JOBS, cron_job.namespace(), &name).is_some_and(|job| step.controls(job.meta)) {
+        return true;
+    }
+
+    match cron_job.text("spec.concurrencyPolicy") {
+        "Forbid" if !active.is_empty() => {
+            let message = "Not starting job because prior execution is running and concurrency policy is Forbid";
+            step.plan.report("JobAlreadyActive", message);
+            return false;
         }
-        let mut job = step.dependent(cron.at("spec.jobTemplate"), &name);
-        put(&mut job, "metadata.annotations", SCHEDULED, due.to_string());
-        let is_created = step.create(JOBS, job);
-        if !step.reported(is_created, "SuccessfulCreate", format!("Created job {name}")) {
+        "Replace" if !active.is_empty() => {
+            // The time stays due, and a later step starts its Job.
+            delete_jobs(step, active);
+            return false;
+        }
+        _ => {}
+    }
+
+    let mut job = step.instantiate(cron_job.at("spec.jobTemplate"), &name);
+    fields::set_annotation(&mut job, SCHEDULED_AT, due.to_string());
+    let is_created = step.create(JOBS, job);
+    if is_created {
+        step.plan.report("SuccessfulCreate", format!("Created job {name}"));
+    }
+    is_created
+}
+
+/// Deletes the oldest Jobs with this final condition, as far as they exceed the limit at `limit_path`.
+fn trim_history(step: &mut Step<'_>, jobs: &[View<'_>], condition_type: &str, limit_path: &str) {
+    let mut newest_first: Vec<View<'_>> = jobs
+        .iter()
+        .copied()
+        .filter(|job| !job.is_terminating())
+        .filter(|job| final_condition(job).is_some_and(|condition| condition["type"] == condition_type))
+        .collect();
+    newest_first.sort_by_key(|job| Reverse((time_at(job, "status.startTime"), job.key)));
+
+    let limit = usize::try_from(step.owner.int(limit_path)).unwrap_or(0);
+    delete_jobs(step, newest_first.get(limit..).unwrap_or_default());
+}
+
+fn delete_jobs(step: &mut Step<'_>, jobs: &[View<'_>]) {
+    for job in jobs {
+        if !step.delete(job.key) {
             return;
         }
+        step.plan.report("SuccessfulDelete", format!("Deleted job {}", job.name()));
     }
-    step.new.set("status.lastScheduleTime", due.to_string());
-}
-
-/// Deletes the oldest Jobs with this end, as far as they exceed the limit.
-fn trim(step: &mut Step<'_>, jobs: &[View<'_>], end: &str, limit: &str) {
-    let has_ended = |job: &&View<'_>| !job.is_terminating() && end_of(job).is_some_and(|found| found["type"] == end);
-    let mut ended: Vec<&View<'_>> = jobs.iter().filter(has_ended).collect();
-    ended.sort_by_key(|job| std::cmp::Reverse((time_at(job, "status.startTime"), job.key)));
-    let kept = usize::try_from(step.owner.int(limit)).unwrap_or(0);
-    ended.into_iter().skip(kept).all(|job| delete(step, job));
-}
-
-fn delete(step: &mut Step<'_>, job: &View<'_>) -> bool {
-    let is_deleted = step.delete(job.key);
-    step.reported(is_deleted, "SuccessfulDelete", format!("Deleted job {}", job.name()))
 }

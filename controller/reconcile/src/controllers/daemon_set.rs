@@ -1,9 +1,19 @@
-//! The DaemonSet controller: keeps one pod on each node that its template fits. An affinity pins each pod to its node,
+//! The DaemonSet controller: keeps one pod on each node that its template fits.
+//!
+//! It **watches** DaemonSets, their pods and revisions, pods without a controller, and the labels and taints of nodes.
+//! It **writes** pods, revisions and the set's status. It binds no pod itself: an affinity pins each pod to its node,
 //! and the scheduler binds it.
+//!
+//! # Stale caches and crashes
+//!
+//! Each [`Step`] locks the set, so two controllers cannot both create a pod for one node. A rolling update also guards
+//! the ready pods that it counts on. Nodes are not guarded: if the cache is stale and a pod is made for a node that is
+//! gone or no longer fits, the scheduler does not bind it, and a later step deletes it.
 
-use super::pods::{label, replaceable_from, share};
-use super::revision_history::{self, HASH};
-use super::step::{Step, put};
+use super::fields;
+use super::pods::{count_or_percentage, label, replaceable_from};
+use super::revision_history::{History, REVISION_LABEL};
+use super::step::Step;
 use super::{Now, Plan};
 use mechi_model::cache::Cache;
 use mechi_model::json::Json;
@@ -15,67 +25,50 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
-/// The taints that every daemon tolerates, without their prefix.
-const TOLERATED: [(&str, &str); 6] = [
-    ("not-ready", "NoExecute"),
-    ("unreachable", "NoExecute"),
-    ("disk-pressure", "NoSchedule"),
-    ("memory-pressure", "NoSchedule"),
-    ("pid-pressure", "NoSchedule"),
-    ("unschedulable", "NoSchedule"),
+/// The taints that every daemon tolerates, with their effects.
+const TOLERATED_TAINTS: [(&str, &str); 6] = [
+    ("node.kubernetes.io/not-ready", "NoExecute"),
+    ("node.kubernetes.io/unreachable", "NoExecute"),
+    ("node.kubernetes.io/disk-pressure", "NoSchedule"),
+    ("node.kubernetes.io/memory-pressure", "NoSchedule"),
+    ("node.kubernetes.io/pid-pressure", "NoSchedule"),
+    ("node.kubernetes.io/unschedulable", "NoSchedule"),
 ];
 
-const TERMS: &str = "spec.affinity.nodeAffinity.requiredDuringSchedulingIgnoredDuringExecution.nodeSelectorTerms";
+const NODE_SELECTOR_TERMS: &str =
+    "spec.affinity.nodeAffinity.requiredDuringSchedulingIgnoredDuringExecution.nodeSelectorTerms";
+const MAX_SURGE: &str = "spec.updateStrategy.rollingUpdate.maxSurge";
+const MAX_UNAVAILABLE: &str = "spec.updateStrategy.rollingUpdate.maxUnavailable";
 
-/// A node that should have a pod.
-struct Place<'a> {
-    node: &'a str,
-    /// Whether it has any pod, also a terminating one.
-    is_taken: bool,
-    /// Whether a pod has ended there and is not deleted yet.
-    has_ended: bool,
-    /// Its oldest active pod of the newest revision, and that of any other.
-    new: Option<&'a Pod>,
-    old: Option<&'a Pod>,
+/// Reconciles a DaemonSet.
+pub(super) fn reconcile(cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
+    Step::locking(cache, key, now, reconcile_set)
 }
 
-pub(super) fn reconcile(cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
-    Step::locking(cache, key, now, |step| {
-        if !step.owner.is_terminating() {
-            step.claim_pods(|_| true);
-        }
-        let Some((newest, revisions)) = revision_history::newest(step, HASH) else { return };
-        let template = with_tolerations(&step.owner, newest.at("metadata.labels")[HASH].text(""));
-        let Ok(spec) = PodSpec::deserialize(&template["spec"]) else { return };
-        let mut pods = step.pods();
-        pods.sort_by_key(|pod| (pod.spec.node_name.is_empty(), pod.created));
-        let mut by_node = BTreeMap::<&str, Vec<&Pod>>::new();
-        pods.iter().for_each(|pod| by_node.entry(node_of(pod)).or_default().push(pod));
-        let (mut places, mut surplus, mut misscheduled) = (Vec::new(), Vec::<&Pod>::new(), 0);
-        for node in cache.all::<Node>() {
-            let here = by_node.remove(&*node.metadata.name).unwrap_or_default();
-            if fits(&spec, node, &["NoSchedule", "NoExecute"]) {
-                places.push(place(step, &node.metadata.name, &here, &template, &mut surplus));
-                continue;
-            }
-            misscheduled += usize::from(!here.is_empty());
-            let may_stay = fits(&spec, node, &["NoExecute"]);
-            surplus.extend(here.iter().filter(|pod| !may_stay || pod.has_ended() || pod.spec.node_name.is_empty()));
-        }
-        surplus.extend(by_node.into_values().flatten());
-        report(step, &places, misscheduled);
-        if step.owner.is_terminating() {
-            return;
-        }
-        surplus.iter().filter(|pod| !pod.metadata.is_terminating()).all(|pod| step.delete_pod(pod));
-        let mut empty = places.iter().enumerate().filter(|(_, place)| !place.is_taken);
-        if empty.all(|(n, place)| step.create_pod(new_pod(step, &template, place.node, n))) {
-            roll(step, &places, &template);
-            step.guard_kept_pods();
-        }
-        let has_pods = |hash: &Value| pods.iter().any(|pod| *hash == label(pod, HASH));
-        revision_history::trim(step, &revisions, |revision| has_pods(&revision.at("metadata.labels")[HASH]));
-    })
+fn reconcile_set(step: &mut Step<'_>) {
+    if !step.owner.is_terminating() {
+        step.claim_pods(|_| true);
+    }
+    let Some(history) = History::sync(step, REVISION_LABEL) else { return };
+    let template = pod_template(&step.owner, fields::label(&history.newest, REVISION_LABEL));
+    let Some(layout) = Layout::read(step, &template) else { return };
+
+    layout.update_status(step);
+    if step.owner.is_terminating() {
+        return;
+    }
+
+    layout.delete_surplus(step);
+    if layout.fill_empty_nodes(step, &template) {
+        layout.rolling_update(step, &template);
+        step.guard_remaining_pods();
+    }
+
+    let pods = step.pods();
+    history.trim(step, |revision| {
+        let hash = &revision.at("metadata.labels")[REVISION_LABEL];
+        pods.iter().any(|pod| *hash == label(pod, REVISION_LABEL))
+    });
 }
 
 /// The node that a pod is bound or pinned to; empty if neither.
@@ -85,109 +78,254 @@ pub(crate) fn node_of(pod: &Pod) -> &str {
 
 /// Whether a rolling update starts a node's new pod before it stops the old one.
 pub(crate) fn surges(set: &Value) -> bool {
-    share(set.at("spec.updateStrategy.rollingUpdate.maxSurge"), 1) > 0
+    count_or_percentage(set.at(MAX_SURGE), 1) > 0
 }
 
-/// Whether the pods select a node, and tolerate its taints with these effects.
+/// How the pods of a DaemonSet lie on the nodes.
+#[derive(Default)]
+struct Layout<'a> {
+    /// The nodes that should have a pod.
+    targets: Vec<TargetNode<'a>>,
+    /// The pods that should be deleted. Some may be terminating already.
+    surplus: Vec<&'a Pod>,
+    /// The number of nodes that have a pod, but would not get a new one.
+    misscheduled: usize,
+}
+
+/// A node that should have a pod.
+struct TargetNode<'a> {
+    name: &'a str,
+    /// Whether it has any pod, even a terminating one.
+    has_pod: bool,
+    /// Whether a pod has ended there, and still exists.
+    has_ended_pod: bool,
+    /// The active pod of the newest revision that stays there.
+    new_pod: Option<&'a Pod>,
+    /// The active pod of another revision that stays there. Only a surge has both.
+    old_pod: Option<&'a Pod>,
+}
+
+impl<'a> Layout<'a> {
+    /// `None` if the template cannot be parsed.
+    fn read(step: &mut Step<'a>, template: &Value) -> Option<Self> {
+        let spec = PodSpec::deserialize(&template["spec"]).ok()?;
+        let newest_hash = fields::label(template, REVISION_LABEL);
+        let mut pods_by_node = pods_by_node(step);
+
+        let mut layout = Self::default();
+        for node in step.cache.all::<Node>() {
+            let pods = pods_by_node.remove(node.metadata.name.as_str()).unwrap_or_default();
+            if fits(&spec, node, &["NoSchedule", "NoExecute"]) {
+                layout.add_target(step, &node.metadata.name, &pods, newest_hash);
+            } else if !pods.is_empty() {
+                // A NoSchedule taint keeps new pods away, but lets running ones stay.
+                let may_stay = fits(&spec, node, &["NoExecute"]);
+                let leaving = pods.iter().filter(|pod| !may_stay || pod.has_ended() || pod.spec.node_name.is_empty());
+                layout.surplus.extend(leaving);
+                layout.misscheduled += 1;
+            }
+        }
+
+        // The nodes of the remaining pods do not exist.
+        layout.surplus.extend(pods_by_node.into_values().flatten());
+        Some(layout)
+    }
+
+    /// Chooses the pods that stay on a node that should have one. The others are surplus.
+    fn add_target(&mut self, step: &mut Step<'_>, name: &'a str, pods: &[&'a Pod], newest_hash: &str) {
+        let mut target = TargetNode {
+            name,
+            has_pod: !pods.is_empty(),
+            has_ended_pod: pods.iter().any(|pod| pod.has_ended()),
+            new_pod: None,
+            old_pod: None,
+        };
+
+        for &pod in pods.iter().filter(|pod| !pod.metadata.is_terminating()) {
+            if pod.has_ended() {
+                if step.has_reached(replaceable_from(pod)) {
+                    self.surplus.push(pod);
+                }
+                continue;
+            }
+
+            let is_full = target.new_pod.or(target.old_pod).is_some() && !surges(&step.owner);
+            let is_new = label(pod, REVISION_LABEL) == newest_hash;
+            let slot = if is_new { &mut target.new_pod } else { &mut target.old_pod };
+            if is_full || slot.is_some() {
+                self.surplus.push(pod);
+            } else {
+                *slot = Some(pod);
+            }
+        }
+        self.targets.push(target);
+    }
+
+    fn delete_surplus(&self, step: &mut Step<'_>) {
+        for pod in self.surplus.iter().filter(|pod| !pod.metadata.is_terminating()) {
+            if !step.delete_pod(pod) {
+                return;
+            }
+        }
+    }
+
+    /// Creates a pod for each node that has none. Returns whether the step has created them all.
+    fn fill_empty_nodes(&self, step: &mut Step<'_>, template: &Value) -> bool {
+        for (position, node) in self.targets.iter().enumerate() {
+            if !node.has_pod && !step.create_pod(new_pod(step, template, node.name, position)) {
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Replaces old pods, unless the step has other work.
+    fn rolling_update(&self, step: &mut Step<'_>, template: &Value) {
+        if step.has_writes() || step.owner.text("spec.updateStrategy.type") == "OnDelete" {
+            return;
+        }
+        if surges(&step.owner) {
+            self.update_with_surge(step, template);
+        } else {
+            self.update_in_place(step);
+        }
+    }
+
+    /// Deletes old pods, as far as `maxUnavailable` allows. A later step fills their nodes again.
+    fn update_in_place(&self, step: &mut Step<'_>) {
+        let mut budget = self.node_limit(step, MAX_UNAVAILABLE);
+        for node in &self.targets {
+            assert!(node.new_pod.is_none() || node.old_pod.is_none(), "without a surge, {} keeps one pod", node.name);
+            if !node.new_pod.or(node.old_pod).is_some_and(|pod| step.is_available(pod)) {
+                budget -= 1;
+            }
+        }
+
+        for old_pod in self.targets.iter().filter_map(|node| node.old_pod) {
+            // Replacing a pod that is unavailable anyway costs nothing.
+            if step.is_available(old_pod) {
+                if budget <= 0 {
+                    continue;
+                }
+                budget -= 1;
+            }
+            if !step.delete_pod(old_pod) {
+                return;
+            }
+        }
+    }
+
+    /// Starts new pods beside old ones, as far as `maxSurge` allows, and deletes each old pod once it is not needed.
+    fn update_with_surge(&self, step: &mut Step<'_>, template: &Value) {
+        let is_surging =
+            |node: &&TargetNode<'_>| node.old_pod.is_some() && (node.new_pod.is_some() || node.has_ended_pod);
+        let mut budget = self.node_limit(step, MAX_SURGE) - self.targets.iter().filter(is_surging).count() as i64;
+
+        for (position, node) in self.targets.iter().enumerate() {
+            let Some(old_pod) = node.old_pod else { continue };
+            let is_old_available = step.is_available(old_pod);
+
+            if let Some(new_pod) = node.new_pod {
+                let is_old_needed = is_old_available && !step.is_available(new_pod);
+                if !is_old_needed && !step.delete_pod(old_pod) {
+                    return;
+                }
+                continue;
+            }
+
+            // A new pod that has ended must be gone before the next attempt.
+            if node.has_ended_pod {
+                continue;
+            }
+            // Replacing a pod that is unavailable anyway costs nothing.
+            if is_old_available {
+                if budget <= 0 {
+                    continue;
+                }
+                budget -= 1;
+            }
+            if !step.create_pod(new_pod(step, template, node.name, position)) {
+                return;
+            }
+        }
+    }
+
+    /// The number of nodes that the field at `path` lets a rolling update work on at once.
+    fn node_limit(&self, step: &Step<'_>, path: &str) -> i64 {
+        count_or_percentage(step.owner.at(path), self.targets.len() as i64).max(1)
+    }
+
+    fn update_status(&self, step: &mut Step<'_>) {
+        let desired = self.targets.len();
+        let scheduled = self.targets.iter().filter(|node| node.has_pod).count();
+        let updated = self.targets.iter().filter(|node| node.new_pod.is_some() && node.old_pod.is_none()).count();
+
+        // During a surge, a node counts with its old pod.
+        let serving: Vec<&Pod> = self.targets.iter().filter_map(|node| node.old_pod.or(node.new_pod)).collect();
+        let ready = serving.iter().filter(|pod| pod.is_ready()).count();
+        let available = serving.iter().filter(|pod| step.is_available(pod)).count();
+
+        let set = &mut step.updated_owner;
+        set.set("status.observedGeneration", step.owner.int("metadata.generation"));
+        set.set("status.desiredNumberScheduled", desired);
+        set.set("status.currentNumberScheduled", scheduled);
+        set.set("status.updatedNumberScheduled", updated);
+        set.set("status.numberMisscheduled", self.misscheduled);
+        set.set("status.numberReady", ready);
+        set.set("status.numberAvailable", available);
+        set.set("status.numberUnavailable", desired - available);
+    }
+}
+
+/// The set's pods by node. On each node, the pod that should stay comes first: a bound one, and of those the oldest.
+fn pods_by_node<'a>(step: &Step<'a>) -> BTreeMap<&'a str, Vec<&'a Pod>> {
+    let mut pods = step.pods();
+    pods.sort_by_key(|pod| (pod.spec.node_name.is_empty(), pod.created));
+
+    let mut by_node = BTreeMap::<&str, Vec<&Pod>>::new();
+    for pod in pods {
+        by_node.entry(node_of(pod)).or_default().push(pod);
+    }
+    by_node
+}
+
+/// Whether a pod selects a node, and tolerates its taints with these effects.
 fn fits(spec: &PodSpec, node: &Node, effects: &[&str]) -> bool {
     (spec.node_name.is_empty() || spec.node_name == node.metadata.name)
         && matches_node(spec, node)
         && untolerated(spec, node, effects).next().is_none()
 }
 
-fn with_tolerations(set: &Value, hash: &str) -> Value {
+/// The set's template, with the tolerations of a daemon and the hash of its revision.
+fn pod_template(set: &Value, hash: &str) -> Value {
     let mut template = set.at("spec.template").clone();
-    let on_host = template.is("spec.hostNetwork").then_some(("network-unavailable", "NoSchedule"));
-    for (name, effect) in TOLERATED.into_iter().chain(on_host) {
-        let toleration = json!({"key": format!("node.kubernetes.io/{name}"), "operator": "Exists", "effect": effect});
-        if !template.items("spec.tolerations").contains(&toleration) {
-            template.push("spec.tolerations", toleration);
-        }
+
+    for (key, effect) in TOLERATED_TAINTS {
+        tolerate(&mut template, key, effect);
     }
-    put(&mut template, "metadata.labels", HASH, hash);
+    if template.is("spec.hostNetwork") {
+        tolerate(&mut template, "node.kubernetes.io/network-unavailable", "NoSchedule");
+    }
+
+    fields::set_label(&mut template, REVISION_LABEL, hash);
     template
 }
 
-/// Chooses the pods that stay on a node, and adds the others to `surplus`.
-fn place<'a>(
-    step: &mut Step<'_>,
-    node: &'a str,
-    pods: &[&'a Pod],
-    template: &Value,
-    surplus: &mut Vec<&'a Pod>,
-) -> Place<'a> {
-    let mut place = Place {
-        node,
-        is_taken: !pods.is_empty(),
-        has_ended: pods.iter().any(|pod| pod.has_ended()),
-        new: None,
-        old: None,
-    };
-    for pod in pods.iter().filter(|pod| !pod.metadata.is_terminating()) {
-        let is_full = !surges(&step.owner) && place.new.or(place.old).is_some();
-        let is_new = template.at("metadata.labels")[HASH] == label(pod, HASH);
-        let slot = if is_new { &mut place.new } else { &mut place.old };
-        if pod.has_ended() {
-            surplus.extend(step.has_reached(replaceable_from(pod)).then_some(pod));
-        } else if is_full || slot.is_some() {
-            surplus.push(pod);
-        } else {
-            *slot = Some(pod);
-        }
-    }
-    place
-}
-
-/// Replaces old pods. An unavailable one is replaced at once; the others count against `maxSurge` or `maxUnavailable`.
-fn roll(step: &mut Step<'_>, places: &[Place<'_>], template: &Value) {
-    let set = step.owner;
-    if set.text("spec.updateStrategy.type") == "OnDelete" || step.writes() {
-        return;
-    }
-    let is_surge = surges(&set);
-    let limit = &set.at("spec.updateStrategy.rollingUpdate")[if is_surge { "maxSurge" } else { "maxUnavailable" }];
-    let mut is_busy = |place: &&Place<'_>| match is_surge {
-        true => place.old.is_some() && (place.new.is_some() || place.has_ended),
-        false => !place.new.or(place.old).is_some_and(|pod| step.is_available(pod)),
-    };
-    let mut budget = share(limit, places.len() as i64).max(1) - places.iter().filter(&mut is_busy).count() as i64;
-    for (n, place) in places.iter().enumerate() {
-        let Some(old) = place.old else { continue };
-        let cost = i64::from(step.is_available(old));
-        let fits = match place.new {
-            Some(new) => !(cost == 0 || step.is_available(new)) || step.delete_pod(old),
-            None if cost > budget.max(0) || is_surge && place.has_ended => true,
-            None => {
-                budget -= cost;
-                if is_surge { step.create_pod(new_pod(step, template, place.node, n)) } else { step.delete_pod(old) }
-            }
-        };
-        if !fits {
-            return;
-        }
+fn tolerate(template: &mut Value, key: &str, effect: &str) {
+    let toleration = json!({"key": key, "operator": "Exists", "effect": effect});
+    if !template.items("spec.tolerations").contains(&toleration) {
+        template.push("spec.tolerations", toleration);
     }
 }
 
-fn new_pod(step: &Step<'_>, template: &Value, node: &str, n: usize) -> Value {
+/// A pod that is pinned to a node. Each pod of one step needs its own `position`.
+fn new_pod(step: &Step<'_>, template: &Value, node_name: &str, position: usize) -> Value {
     let prefix = format!("{}-", step.owner.name());
-    let mut pod = step.dependent(template, &step.free_name(&prefix, n));
+    let mut pod = step.instantiate(template, &step.generate_pod_name(&prefix, position));
     pod.set("metadata.generateName", prefix);
-    pod.set("spec.nodeName", Value::Null);
-    pod.set(TERMS, json!([{"matchFields": [{"key": "metadata.name", "operator": "In", "values": [node]}]}]));
-    pod
-}
 
-fn report(step: &mut Step<'_>, places: &[Place<'_>], misscheduled: usize) {
-    let mut count = |holds: &dyn Fn(&mut Step<'_>, &Pod) -> bool| {
-        places.iter().filter(|place| place.old.or(place.new).is_some_and(|pod| holds(step, pod))).count()
-    };
-    let (ready, available) = (count(&|_, pod| pod.is_ready()), count(&|step, pod| step.is_available(pod)));
-    let status = json!({
-        "observedGeneration": step.owner.int("metadata.generation"), "desiredNumberScheduled": places.len(),
-        "currentNumberScheduled": places.iter().filter(|place| place.is_taken).count(),
-        "updatedNumberScheduled": places.iter().filter(|place| place.new.is_some() && place.old.is_none()).count(),
-        "numberMisscheduled": misscheduled, "numberReady": ready, "numberAvailable": available,
-        "numberUnavailable": places.len() - available,
-    });
-    status.entries("").for_each(|(name, value)| step.new.set(&format!("status.{name}"), value.clone()));
+    let only_this_node = json!({"key": "metadata.name", "operator": "In", "values": [node_name]});
+    pod.set("spec.nodeName", Value::Null);
+    pod.set(NODE_SELECTOR_TERMS, json!([{"matchFields": [only_this_node]}]));
+    pod
 }

@@ -1,13 +1,25 @@
-//! The disruption controller: counts the pods of a PodDisruptionBudget into its status, by which evictions are decided.
+//! The disruption controller: computes how many pods of a PodDisruptionBudget may be evicted.
+//!
+//! It **watches** budgets, the pods that they select, and the owners of pods. It **writes** only a budget's status. The
+//! API server decides each eviction by that status: it lowers `disruptionsAllowed`, and lists the pod in
+//! `disruptedPods`.
+//!
+//! # Stale caches and crashes
+//!
+//! The write guards the budget's version. So a controller that has not seen an eviction cannot raise
+//! `disruptionsAllowed` again. One that has seen it counts the listed pod as unhealthy, even if its deletion has not
+//! arrived yet. If the expected number of pods cannot be determined, the budget allows no eviction.
 
-use super::step::{Step, later, time_at};
-use super::{Now, Plan, pods};
+use super::fields::{add_seconds, time_at};
+use super::pods::count_or_percentage;
+use super::step::Step;
+use super::{Now, Plan};
 use crate::limits::DISRUPTED_SECONDS_MAX;
-use mechi_model::cache::{AnyChange, Cache, View};
+use mechi_model::cache::{Any, Cache, View};
 use mechi_model::json::Json;
 use mechi_model::keys::ObjectKey;
 use mechi_model::objects::conditions::allow_disruptions;
-use mechi_model::objects::resources::{BUDGETS, DEFINITIONS, find_builtin};
+use mechi_model::objects::resources::{DEFINITIONS, find_builtin};
 use mechi_model::types::meta::OwnerReference;
 use mechi_model::types::pod::Pod;
 use mechi_model::types::resource::Stored;
@@ -16,117 +28,175 @@ use serde::Deserialize;
 use serde_json::{Map, Value};
 use std::collections::{BTreeMap, BTreeSet};
 
+/// Reconciles a PodDisruptionBudget.
 pub(super) fn reconcile(cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
-    Step::guarding(cache, key, now, |step| {
-        let (budget, selector) = (step.owner, selector(&step.owner));
-        let is_selected = |pod: &&Stored<Pod>| selector.as_ref().is_some_and(|it| it.matches(&pod.metadata.labels));
-        let pods: Vec<_> = cache.in_namespace::<Pod>(key.namespace()).filter(is_selected).collect();
-        let (expected, desired) = match expected_and_desired(cache, budget, &pods) {
-            Ok(counts) => counts,
-            Err(why) => {
-                allow_disruptions(&mut step.new, 0, Some(&why), now.time);
-                if budget.condition("DisruptionAllowed")["message"] != why {
-                    let message = format!("Failed to calculate the number of expected pods: {why}");
-                    step.plan.event(true, "CalculateExpectedPodCountFailed", message);
-                }
-                return;
-            }
-        };
-        let disrupted = disrupted(step, &pods);
-        let is_healthy = |pod: &Pod| pod.is_ready() && !pod.metadata.is_terminating();
-        let healthy = pods.iter().filter(|pod| is_healthy(pod) && !disrupted.contains_key(&pod.metadata.name)).count();
-        step.new.set("status.observedGeneration", budget.int("metadata.generation"));
-        step.new.set("status.expectedPods", expected);
-        step.new.set("status.desiredHealthy", desired);
-        step.new.set("status.currentHealthy", healthy);
-        step.new.set("status.disruptedPods", Some(disrupted).filter(|all| !all.is_empty()));
-        let allowed = if expected > 0 { (healthy as i64 - desired).max(0) } else { 0 };
-        allow_disruptions(&mut step.new, allowed, None, now.time);
-        let has_unmanaged = needs_scale(&budget) && pods.iter().any(|pod| pod.metadata.controller().is_none());
-        if has_unmanaged && step.new["status"] != budget["status"] {
-            let message = "Pods without a controller are not expected; only a number in minAvailable accounts for them";
-            step.plan.event(true, "UnmanagedPods", message.to_owned());
-        }
-    })
+    Step::guarding(cache, key, now, reconcile_budget)
 }
 
-/// Calls `add` with the budgets that a change of a pod, of an owner or of a CRD concerns.
-pub(super) fn concerned(cache: &Cache, change: AnyChange<'_>, mut add: impl FnMut(&ObjectKey)) {
-    if cache.keys_of(BUDGETS).next().is_none() {
-        return;
+fn reconcile_budget(step: &mut Step<'_>) {
+    let budget = step.owner;
+    let pods = selected_pods(step.cache, budget);
+
+    match Target::of(step.cache, budget, &pods) {
+        Ok(target) => update_status(step, &pods, target),
+        Err(cause) => return forbid_evictions(step, &cause),
     }
-    let states = || change.old.into_iter().chain(change.new).filter_map(|object| object.meta());
-    let budgets = cache.views(BUDGETS, change.key.namespace());
-    match change.key.resource() {
-        DEFINITIONS => cache.keys_of(BUDGETS).for_each(add),
-        "pods" => budgets
-            .filter(|budget| selector(budget).is_some_and(|it| states().any(|pod| it.matches(&pod.labels))))
-            .for_each(|budget| add(budget.key)),
-        _ if states().any(|owner| cache.any_dependents(&owner.uid).next().is_some()) => {
-            budgets.filter(|budget| needs_scale(budget)).for_each(|budget| add(budget.key));
-        }
-        _ => {}
+
+    // The warning comes only with a change of the status, so that it is not repeated in every reconcile.
+    let has_unmanaged_pods = pods.iter().any(|pod| pod.metadata.controller().is_none());
+    if has_unmanaged_pods && depends_on_scale(&budget) && step.updated_owner["status"] != budget["status"] {
+        let message = "Pods without a controller are not expected; only a number in minAvailable accounts for them";
+        step.plan.warn("UnmanagedPods", message);
     }
 }
 
-/// An empty selector matches all pods, and a missing one none.
-fn selector(budget: &Value) -> Option<LabelSelector> {
+/// A budget's selector. An empty one matches all pods, and a missing one none.
+pub(super) fn selector(budget: &Value) -> Option<LabelSelector> {
     LabelSelector::deserialize(budget["spec"].get("selector")?).ok()
 }
 
-fn needs_scale(budget: &Value) -> bool {
+/// Whether a budget is relative to the number of pods that their owners want. Only a number in `minAvailable` is not.
+pub(super) fn depends_on_scale(budget: &Value) -> bool {
     budget.has("spec.maxUnavailable") || budget.at("spec.minAvailable").is_string()
 }
 
-/// How many pods there should be, and how many of them must be healthy.
-fn expected_and_desired(cache: &Cache, budget: View<'_>, pods: &[&Stored<Pod>]) -> Result<(i64, i64), String> {
-    if !needs_scale(&budget) {
-        return Ok(budget.at("spec.minAvailable").as_i64().map_or((0, 0), |least| (pods.len() as i64, least)));
-    }
-    let (mut seen, mut scales) = (BTreeSet::new(), BTreeMap::new());
-    for pod in pods {
-        if let Some(owner) = pod.metadata.controller().filter(|owner| seen.insert(&owner.uid)) {
-            let found = scale(cache, budget.key.namespace(), owner)?;
-            scales.extend([found.ok_or_else(|| format!("found no controllers for pod {:?}", pod.metadata.name))?]);
-        }
-    }
-    let expected = scales.into_values().fold(0, i64::saturating_add).clamp(0, i32::MAX.into());
-    Ok(match budget.at("spec.maxUnavailable") {
-        Value::Null => (expected, pods::share(budget.at("spec.minAvailable"), expected)),
-        most => (expected, (expected - pods::share(most, expected)).max(0)),
-    })
+fn selected_pods<'a>(cache: &'a Cache, budget: View<'_>) -> Vec<&'a Stored<Pod>> {
+    let Some(selector) = selector(&budget) else { return Vec::new() };
+    cache.in_namespace::<Pod>(budget.key.namespace()).filter(|pod| selector.matches(&pod.metadata.labels)).collect()
 }
 
-/// The uid and the desired replicas of a pod's owner, or of the Deployment above it; `None` if that is gone.
-fn scale(cache: &Cache, namespace: &str, owner: &OwnerReference) -> Result<Option<(String, i64)>, String> {
-    let find = |owner: &OwnerReference| {
-        let key = cache.owner_key(owner, namespace)?;
-        cache.any(&key).filter(|found| found.meta().is_some_and(|meta| meta.uid == owner.uid)).map(|found| (key, found))
-    };
-    let set = find(owner).filter(|_| owner.kind == "ReplicaSet").and_then(|(_, set)| set.meta());
-    let owner = set.and_then(|set| set.controller()).filter(|above| above.kind == "Deployment").unwrap_or(owner);
-    let Some((key, found)) = find(owner) else { return Ok(None) };
-    let resource = key.qualified();
-    let path = match find_builtin(&resource) {
-        Some(builtin) => builtin.has("scale").then_some(".spec.replicas"),
-        None => cache.view_named(DEFINITIONS, "", &resource).and_then(|crd| {
-            let is_named = |version: &&Value| owner.api_version.rsplit('/').next() == version["name"].as_str();
-            crd.object.items("spec.versions").iter().find(is_named)?.at("subresources.scale.specReplicasPath").as_str()
-        }),
-    };
-    let path = path.ok_or_else(|| format!("{resource} does not implement the scale subresource"))?;
-    Ok(found.to_stored(&key).map(|found| (owner.uid.clone(), found.object.int(path.trim_start_matches('.')))))
+fn update_status(step: &mut Step<'_>, pods: &[&Stored<Pod>], target: Target) {
+    let disrupted = pending_disruptions(step, pods);
+    let healthy = pods
+        .iter()
+        .filter(|pod| pod.is_ready() && !pod.metadata.is_terminating())
+        .filter(|pod| !disrupted.contains_key(&pod.metadata.name))
+        .count() as i64;
+    let allowed = if target.expected > 0 { (healthy - target.desired_healthy).max(0) } else { 0 };
+
+    let budget = &mut step.updated_owner;
+    budget.set("status.observedGeneration", step.owner.int("metadata.generation"));
+    budget.set("status.expectedPods", target.expected);
+    budget.set("status.desiredHealthy", target.desired_healthy);
+    budget.set("status.currentHealthy", healthy);
+    budget.set("status.disruptedPods", if disrupted.is_empty() { Value::Null } else { disrupted.into() });
+    allow_disruptions(budget, allowed, None, step.now.time);
+}
+
+fn forbid_evictions(step: &mut Step<'_>, cause: &str) {
+    allow_disruptions(&mut step.updated_owner, 0, Some(cause), step.now.time);
+
+    let is_reported = step.owner.condition("DisruptionAllowed")["message"] == cause;
+    if !is_reported {
+        let message = format!("Failed to calculate the number of expected pods: {cause}");
+        step.plan.warn("CalculateExpectedPodCountFailed", message);
+    }
 }
 
 /// The entries of `disruptedPods` whose pods are still expected to be deleted.
-fn disrupted(step: &mut Step<'_>, pods: &[&Stored<Pod>]) -> Map<String, Value> {
-    let (budget, mut left) = (step.owner, Map::new());
-    // A pod that is newer than the budget's last write only has the name of the evicted one.
-    for pod in pods.iter().filter(|pod| !pod.metadata.is_terminating() && pod.created <= budget.modified) {
+fn pending_disruptions(step: &mut Step<'_>, pods: &[&Stored<Pod>]) -> Map<String, Value> {
+    let budget = step.owner;
+
+    let mut pending = Map::new();
+    for pod in pods {
+        // A pod that is newer than the budget's last write only has the name of the evicted one.
+        if pod.metadata.is_terminating() || pod.created > budget.modified {
+            continue;
+        }
+
         let entry = &budget.at("status.disruptedPods")[&pod.metadata.name];
-        if time_at(entry, "").is_some_and(|since| !step.has_reached(later(since, DISRUPTED_SECONDS_MAX))) {
-            left.insert(pod.metadata.name.clone(), entry.clone());
+        if let Some(evicted_at) = time_at(entry, "")
+            && !step.has_reached(add_seconds(evicted_at, DISRUPTED_SECONDS_MAX))
+        {
+            pending.insert(pod.metadata.name.clone(), entry.clone());
         }
     }
-    left
+    pending
+}
+
+/// How many pods a budget expects, and how many of them must be healthy.
+#[derive(Clone, Copy, Default)]
+struct Target {
+    expected: i64,
+    desired_healthy: i64,
+}
+
+impl Target {
+    /// Fails with a message for the user if the budget depends on an owner whose scale is unknown.
+    fn of(cache: &Cache, budget: View<'_>, pods: &[&Stored<Pod>]) -> Result<Self, String> {
+        let min_available = budget.at("spec.minAvailable");
+        if !depends_on_scale(&budget) {
+            let Some(desired_healthy) = min_available.as_i64() else { return Ok(Self::default()) };
+            return Ok(Self { expected: pods.len() as i64, desired_healthy });
+        }
+
+        let expected = total_scale(cache, budget.key.namespace(), pods)?;
+        let desired_healthy = match budget.at("spec.maxUnavailable") {
+            Value::Null => count_or_percentage(min_available, expected),
+            max_unavailable => (expected - count_or_percentage(max_unavailable, expected)).max(0),
+        };
+        Ok(Self { expected, desired_healthy })
+    }
+}
+
+/// The sum of the desired replicas of the workloads that these pods belong to.
+fn total_scale(cache: &Cache, namespace: &str, pods: &[&Stored<Pod>]) -> Result<i64, String> {
+    let mut visited_controllers = BTreeSet::new();
+    // Several ReplicaSets may belong to one Deployment, which must count once.
+    let mut replicas_by_uid = BTreeMap::new();
+
+    for pod in pods {
+        let Some(controller) = pod.metadata.controller() else { continue };
+        if !visited_controllers.insert(&controller.uid) {
+            continue;
+        }
+
+        let workload = deployment_above(cache, namespace, controller).unwrap_or(controller);
+        let Some(replicas) = desired_replicas(cache, namespace, workload)? else {
+            return Err(format!("found no controllers for pod {:?}", pod.metadata.name));
+        };
+        replicas_by_uid.insert(&workload.uid, replicas);
+    }
+
+    let total = replicas_by_uid.into_values().fold(0, i64::saturating_add);
+    Ok(total.clamp(0, i32::MAX.into()))
+}
+
+/// The Deployment that controls an owner, if that is a ReplicaSet.
+fn deployment_above<'a>(cache: &'a Cache, namespace: &str, owner: &OwnerReference) -> Option<&'a OwnerReference> {
+    if owner.kind != "ReplicaSet" {
+        return None;
+    }
+    let (_, set) = find_owner(cache, namespace, owner)?;
+    set.meta()?.controller().filter(|controller| controller.kind == "Deployment")
+}
+
+/// Reads an owner's desired replicas as its scale subresource would. `None` if the owner is gone.
+fn desired_replicas(cache: &Cache, namespace: &str, owner: &OwnerReference) -> Result<Option<i64>, String> {
+    let Some((key, object)) = find_owner(cache, namespace, owner) else { return Ok(None) };
+
+    let resource = key.qualified();
+    let Some(path) = replicas_path(cache, &resource, &owner.api_version) else {
+        return Err(format!("{resource} does not implement the scale subresource"));
+    };
+    Ok(object.to_stored(&key).map(|stored| stored.object.int(path.trim_start_matches('.'))))
+}
+
+/// The path of the desired replicas in the objects of a resource; `None` if it has no scale subresource.
+fn replicas_path<'a>(cache: &'a Cache, resource: &str, api_version: &str) -> Option<&'a str> {
+    if let Some(builtin) = find_builtin(resource) {
+        return builtin.has("scale").then_some(".spec.replicas");
+    }
+
+    let crd = cache.view_named(DEFINITIONS, "", resource)?.object;
+    let version_name = api_version.rsplit('/').next();
+    let version = crd.items("spec.versions").iter().find(|version| version["name"].as_str() == version_name)?;
+    version.at("subresources.scale.specReplicasPath").as_str()
+}
+
+/// The object that an owner reference names, with its key. Another object of the same name does not count.
+fn find_owner<'a>(cache: &'a Cache, namespace: &str, owner: &OwnerReference) -> Option<(ObjectKey, Any<'a>)> {
+    let key = cache.owner_key(owner, namespace)?;
+    let object = cache.any(&key)?;
+    (object.meta()?.uid == owner.uid).then_some((key, object))
 }

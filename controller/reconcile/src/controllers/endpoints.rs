@@ -1,207 +1,335 @@
-//! The endpoints controller: lists the pods of a Service in its EndpointSlices and its Endpoints. For a Service without
-//! a selector it copies the user's Endpoints into slices, since kube-proxy reads only those.
+//! The endpoints controller: lists the pods of a Service in its EndpointSlices, and in the older kind Endpoints.
+//!
+//! For a Service without a selector, the user writes the Endpoints. The controller then mirrors them into slices, since
+//! kube-proxy reads only those.
+//!
+//! It **watches** Services, the pods that they select, the labels of nodes, and its own objects. It **writes**
+//! EndpointSlices and Endpoints.
+//!
+//! # Stale caches and crashes
+//!
+//! Each reconcile computes all objects anew, and writes those that differ. Their names follow from the Service and its
+//! ports, so two controllers create the same ones, and the store refuses the duplicates. Pods are not guarded: a list
+//! from a stale cache is corrected when the pod's change arrives. Surplus slices are deleted last, so no endpoint is
+//! missing if the writes take several steps.
 
-use super::step::{OWNERS, Step, put};
+use super::fields::{self, OWNERS};
+use super::step::Step;
 use super::{Now, Plan};
 use crate::limits::{ENDPOINTS_ADDRESSES_MAX, SLICE_ENDPOINTS_MAX};
 use mechi_model::cache::{Cache, View};
 use mechi_model::digest::{fnv, letters, mix};
 use mechi_model::json::Json;
 use mechi_model::keys::ObjectKey;
+use mechi_model::objects;
+use mechi_model::objects::delete::{FOREGROUND, ORPHAN};
 use mechi_model::objects::resources::{self, ENDPOINTS, SLICES};
 use mechi_model::types::node::Node;
 use mechi_model::types::pod::Pod;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
+/// The label that names the controller of a slice.
 const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
-const OF_PODS: &str = "endpointslice-controller.k8s.io";
-const MIRRORED: &str = "endpointslicemirroring-controller.k8s.io";
 
-/// The endpoints that have the same type of address and the same ports, by those two as text.
-type Groups = BTreeMap<(&'static str, String), (Value, Vec<Value>)>;
+/// Its value in slices that list pods.
+const POD_MANAGER: &str = "endpointslice-controller.k8s.io";
 
+/// Its value in slices that mirror a user's Endpoints.
+const MIRROR_MANAGER: &str = "endpointslicemirroring-controller.k8s.io";
+
+/// The fields that an endpoint of a slice has in common with an address of Endpoints.
+const SHARED_FIELDS: [&str; 3] = ["hostname", "nodeName", "targetRef"];
+
+/// Reconciles a Service.
 pub(super) fn reconcile(cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
-    Step::guarding(cache, key, now, |step| {
-        let service = step.owner;
-        // The garbage collector would delete at once what is created for it.
-        if service.is_terminating() && service.texts("metadata.finalizers").iter().any(|name| is_collectors(name)) {
-            return;
+    Step::guarding(cache, key, now, reconcile_service)
+}
+
+fn reconcile_service(step: &mut Step<'_>) {
+    let service = step.owner;
+
+    // While the garbage collector deletes or orphans the dependents, new ones would keep it from finishing.
+    let finalizers = service.texts("metadata.finalizers");
+    if service.is_terminating() && (finalizers.contains(&ORPHAN) || finalizers.contains(&FOREGROUND)) {
+        return;
+    }
+
+    if service.text("spec.type") == "ExternalName" {
+        sync_slices(step, POD_MANAGER, &Groups::default());
+    } else if service.has("spec.selector") {
+        let groups = Groups::of_pods(step.cache, &service);
+        sync_slices(step, POD_MANAGER, &groups);
+        create_or_update(step, ENDPOINTS, desired_endpoints(step, &groups));
+    } else {
+        let groups = Groups::of_user_endpoints(step.cache, &service);
+        sync_slices(step, MIRROR_MANAGER, &groups);
+    }
+}
+
+/// Whether a pod is an endpoint of a Service. It need not be ready.
+pub(super) fn is_endpoint_of(service: &Value, pod: &Pod) -> bool {
+    if pod.status.pod_ip.is_empty() || pod.has_ended() || !service.has("spec.selector") {
+        return false;
+    }
+    let labels = &pod.metadata.labels;
+    service.entries("spec.selector").all(|(name, required)| labels.get(name).is_some_and(|value| required == value))
+}
+
+/// The endpoints of a Service, grouped by what one slice can hold: one type of address, and one list of ports.
+#[derive(Default)]
+struct Groups {
+    by_key: BTreeMap<GroupKey, Group>,
+}
+
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct GroupKey {
+    address_type: &'static str,
+    /// The ports as JSON, since a `Value` has no order.
+    ports_text: String,
+}
+
+#[derive(Default)]
+struct Group {
+    ports: Value,
+    endpoints: Vec<Value>,
+}
+
+impl Groups {
+    /// The endpoints of the pods that a Service selects. There is always at least one group.
+    fn of_pods(cache: &Cache, service: &Value) -> Self {
+        let families = service.texts("spec.ipFamilies");
+
+        let mut groups = Self::default();
+        for pod in cache.in_namespace::<Pod>(service.namespace()).filter(|pod| is_endpoint_of(service, pod)) {
+            let endpoint = pod_endpoint(cache, service, pod);
+            let ports: Value = service.items("spec.ports").iter().filter_map(|port| resolve_port(port, pod)).collect();
+            for address in pod_addresses(pod) {
+                if families.is_empty() || families.contains(&address_type(address)) {
+                    groups.add(address, &ports, endpoint.clone());
+                }
+            }
         }
-        let (manager, groups) = match service.text("spec.type") {
-            "ExternalName" => (OF_PODS, Groups::new()),
-            _ if service.has("spec.selector") => (OF_PODS, of_pods(cache, &service)),
-            _ => (MIRRORED, mirrored(cache, service)),
-        };
-        let slices = slices(step, manager, &groups);
-        let is_own = |slice: &View<'_>| matches!(slice.at("metadata.labels")[MANAGED_BY].text(""), OF_PODS | MIRRORED);
-        let surplus = step.dependents(SLICES).into_iter().filter(|old| is_own(old) && !slices.contains_key(old.name()));
-        let surplus: Vec<View<'_>> = surplus.filter(|old| !old.is_terminating()).collect();
-        // Slices are removed last, so that no endpoint is missing in between.
-        _ = slices.into_values().all(|slice| apply(step, SLICES, slice))
-            && surplus.iter().all(|old| step.delete(old.key));
-        if manager == OF_PODS && !groups.is_empty() {
-            apply(step, ENDPOINTS, endpoints(step, &groups));
+
+        // An empty slice tells a Service without pods from one that has not been reconciled yet.
+        if groups.by_key.is_empty() {
+            let address_type = if families.first() == Some(&"IPv6") { "IPv6" } else { "IPv4" };
+            groups.by_key.insert(GroupKey { address_type, ports_text: String::new() }, Group::default());
         }
-    })
+        groups
+    }
+
+    /// The endpoints that a user has listed in the Endpoints of the Service's name.
+    fn of_user_endpoints(cache: &Cache, service: &Value) -> Self {
+        let mut groups = Self::default();
+        let Some(source) = cache.view_named(ENDPOINTS, service.namespace(), service.name()) else { return groups };
+        if fields::label(&source, "endpointslice.kubernetes.io/skip-mirror") == "true" {
+            return groups;
+        }
+
+        for subset in source.items("subsets") {
+            let mut ports = subset["ports"].clone();
+            for port in ports.items_mut("") {
+                port.fill("name", "");
+            }
+
+            for (list, is_ready) in [("addresses", true), ("notReadyAddresses", false)] {
+                for address in subset.items(list) {
+                    let mut endpoint = json!({"conditions": {"ready": is_ready}});
+                    for field in SHARED_FIELDS {
+                        endpoint.copy(field, address);
+                    }
+                    groups.add(address.text("ip"), &ports, endpoint);
+                }
+            }
+        }
+        groups
+    }
+
+    fn add(&mut self, address: &str, ports: &Value, mut endpoint: Value) {
+        endpoint.set("addresses", json!([address]));
+
+        let key = GroupKey { address_type: address_type(address), ports_text: ports.to_string() };
+        let group = self.by_key.entry(key).or_insert_with(|| Group { ports: ports.clone(), endpoints: Vec::new() });
+        group.endpoints.push(endpoint);
+    }
 }
 
-fn is_collectors(finalizer: &str) -> bool {
-    [mechi_model::objects::delete::ORPHAN, mechi_model::objects::delete::FOREGROUND].contains(&finalizer)
-}
-
-/// Whether a pod is an endpoint of a Service.
-pub(super) fn selects(service: &Value, pod: &Pod) -> bool {
-    let has = |(name, value): (&String, &Value)| pod.metadata.labels.get(name).is_some_and(|own| value == own);
-    !pod.status.pod_ip.is_empty()
-        && !pod.has_ended()
-        && service.has("spec.selector")
-        && service.entries("spec.selector").all(has)
-}
-
-fn family(address: &str) -> &'static str {
+fn address_type(address: &str) -> &'static str {
     if address.contains(':') { "IPv6" } else { "IPv4" }
 }
 
-fn add(groups: &mut Groups, address: &str, ports: &Value, mut endpoint: Value) {
-    endpoint.set("addresses", [address].as_slice());
-    groups.entry((family(address), ports.to_string())).or_insert_with(|| (ports.clone(), Vec::new())).1.push(endpoint);
+/// A pod's addresses, the primary one first.
+fn pod_addresses(pod: &Pod) -> Vec<&str> {
+    let primary = pod.status.pod_ip.as_str();
+    let listed = pod.status.extra.get("podIPs").map_or(&[][..], |list| list.items(""));
+
+    let mut addresses = vec![primary];
+    addresses.extend(listed.iter().map(|entry| entry.text("ip")).filter(|address| *address != primary));
+    addresses
 }
 
-fn of_pods(cache: &Cache, service: &Value) -> Groups {
-    let (mut groups, families) = (Groups::new(), service.texts("spec.ipFamilies"));
-    for pod in cache.in_namespace::<Pod>(service.namespace()).filter(|pod| selects(service, pod)) {
-        let (meta, is_terminating) = (&pod.metadata, pod.metadata.is_terminating());
-        let is_ready = service.is("spec.publishNotReadyAddresses") || pod.is_ready() && !is_terminating;
-        let mut endpoint = json!({
-            "conditions": {"ready": is_ready, "serving": pod.is_ready(), "terminating": is_terminating},
-            "targetRef": {"kind": "Pod", "namespace": meta.namespace, "name": meta.name, "uid": meta.uid},
-        });
-        let node = cache.get::<Node>("", &pod.spec.node_name);
-        endpoint.set("nodeName", node.map(|node| &*node.metadata.name));
-        endpoint.set("zone", node.and_then(|node| node.metadata.labels.get("topology.kubernetes.io/zone")).cloned());
-        let is_named = pod.spec.extra.get("subdomain").is_some_and(|subdomain| subdomain == service.name());
-        endpoint.set("hostname", pod.spec.extra.get("hostname").filter(|_| is_named).cloned());
-        let ports: Value = service.items("spec.ports").iter().filter_map(|port| resolved(port, pod)).collect();
-        let others = pod.status.extra.get("podIPs").into_iter().flat_map(|all| all.items("")).map(|one| one.text("ip"));
-        let addresses = [&*pod.status.pod_ip].into_iter().chain(others.filter(|other| *other != pod.status.pod_ip));
-        for address in addresses.filter(|address| families.is_empty() || families.contains(&family(address))) {
-            add(&mut groups, address, &ports, endpoint.clone());
-        }
+/// A pod as an endpoint of a slice, still without its address.
+fn pod_endpoint(cache: &Cache, service: &Value, pod: &Pod) -> Value {
+    let meta = &pod.metadata;
+    let is_ready = service.is("spec.publishNotReadyAddresses") || (pod.is_ready() && !meta.is_terminating());
+    let mut endpoint = json!({
+        "conditions": {"ready": is_ready, "serving": pod.is_ready(), "terminating": meta.is_terminating()},
+        "targetRef": {"kind": "Pod", "namespace": meta.namespace, "name": meta.name, "uid": meta.uid},
+    });
+
+    if let Some(node) = cache.get::<Node>("", &pod.spec.node_name) {
+        endpoint.set("nodeName", node.metadata.name.as_str());
+        endpoint.set("zone", node.metadata.labels.get("topology.kubernetes.io/zone").cloned());
     }
-    if groups.is_empty() {
-        // An empty slice tells a Service without pods from one that was not reconciled yet.
-        let family = if families.first() == Some(&"IPv6") { "IPv6" } else { "IPv4" };
-        groups.insert((family, String::new()), (Value::Null, Vec::new()));
+
+    // A pod has a DNS name only under the Service that it names as its subdomain.
+    if pod.spec.extra.get("subdomain").is_some_and(|subdomain| subdomain == service.name()) {
+        endpoint.set("hostname", pod.spec.extra.get("hostname").cloned());
     }
-    groups
+    endpoint
 }
 
 /// A Service's port with the number that it has in a pod; `None` if the pod has no port of that name.
-fn resolved(port: &Value, pod: &Pod) -> Option<Value> {
-    let sidecars = pod.spec.init_containers.iter().filter(|one| one.extra.get("restartPolicy").is_some());
-    let named = || {
-        let mut own = pod.spec.containers.iter().chain(sidecars).flat_map(|container| &container.ports);
-        let found = own.find(|own| port["targetPort"] == own.name && port["protocol"] == own.protocol)?;
-        Some(found.container_port.into())
-    };
-    let mut resolved = json!({"name": port.text("name"), "port": port["targetPort"].as_i64().or_else(named)?});
-    ["protocol", "appProtocol"].iter().for_each(|field| resolved.copy(field, port));
-    Some(resolved)
+fn resolve_port(service_port: &Value, pod: &Pod) -> Option<Value> {
+    let number = service_port["targetPort"].as_i64().or_else(|| find_named_port(service_port, pod))?;
+
+    let mut port = json!({"name": service_port.text("name"), "port": number});
+    port.copy("protocol", service_port);
+    port.copy("appProtocol", service_port);
+    Some(port)
 }
 
-fn mirrored(cache: &Cache, service: View<'_>) -> Groups {
-    let mut groups = Groups::new();
-    let is_mirrored =
-        |found: &View<'_>| found.at("metadata.labels")["endpointslice.kubernetes.io/skip-mirror"] != "true";
-    let source = cache.view_named(ENDPOINTS, service.namespace(), service.name()).filter(is_mirrored);
-    for subset in source.iter().flat_map(|source| source.object.items("subsets")) {
-        let mut ports = subset["ports"].clone();
-        ports.items_mut("").iter_mut().for_each(|port| port.fill("name", ""));
-        for (list, is_ready) in [("addresses", true), ("notReadyAddresses", false)] {
-            for address in subset.items(list) {
-                let mut endpoint = json!({"conditions": {"ready": is_ready}});
-                ["hostname", "nodeName", "targetRef"].iter().for_each(|field| endpoint.copy(field, address));
-                add(&mut groups, address.text("ip"), &ports, endpoint);
-            }
+fn find_named_port(service_port: &Value, pod: &Pod) -> Option<i64> {
+    let sidecars = pod.spec.init_containers.iter().filter(|container| container.extra.get("restartPolicy").is_some());
+    let mut ports = pod.spec.containers.iter().chain(sidecars).flat_map(|container| &container.ports);
+
+    let port =
+        ports.find(|port| service_port["targetPort"] == port.name && service_port["protocol"] == port.protocol)?;
+    Some(port.container_port.into())
+}
+
+/// Writes the slices of these groups, and then deletes the Service's other slices.
+fn sync_slices(step: &mut Step<'_>, manager: &str, groups: &Groups) {
+    let desired = desired_slices(step, manager, groups);
+    let mut surplus = step.dependents(SLICES);
+    surplus.retain(|slice| {
+        let is_ours = matches!(fields::label(slice, MANAGED_BY), POD_MANAGER | MIRROR_MANAGER);
+        is_ours && !slice.is_terminating() && !desired.contains_key(slice.name())
+    });
+
+    for slice in desired.into_values() {
+        if !create_or_update(step, SLICES, slice) {
+            return;
         }
     }
-    groups
+    for slice in surplus {
+        if !step.delete(slice.key) {
+            return;
+        }
+    }
 }
 
-/// An object for the Service, with its labels.
-fn dependent(step: &Step<'_>, name: &str) -> Value {
-    let mut object = json!({"metadata": {"name": name, "ownerReferences": [step.reference()]}});
+/// The slices that a Service should have, by name.
+fn desired_slices(step: &Step<'_>, manager: &str, groups: &Groups) -> BTreeMap<String, Value> {
+    let service = step.owner;
+
+    let mut slices = BTreeMap::new();
+    for (key, group) in &groups.by_key {
+        let mut chunks: Vec<&[Value]> = group.endpoints.chunks(SLICE_ENDPOINTS_MAX).collect();
+        if chunks.is_empty() {
+            chunks.push(&[]);
+        }
+
+        for (position, endpoints) in chunks.into_iter().enumerate() {
+            let name = slice_name(service, key, position);
+            let mut slice = new_dependent(step, &name);
+            fields::set_label(&mut slice, "kubernetes.io/service-name", service.name());
+            fields::set_label(&mut slice, MANAGED_BY, manager);
+            slice.set("addressType", key.address_type);
+            slice.set("ports", group.ports.clone());
+            slice.set("endpoints", endpoints);
+            slices.insert(name, slice);
+        }
+    }
+    slices
+}
+
+/// The name of a group's slice at this position. It does not depend on the endpoints, or on the controller.
+fn slice_name(service: View<'_>, group: &GroupKey, position: usize) -> String {
+    let identity = format!("{} {} {} {position}", service.meta.uid, group.address_type, group.ports_text);
+    format!("{}-{}", service.name(), letters(mix(fnv(identity.bytes())), 8))
+}
+
+/// The Endpoints that a Service should have. They hold only its first type of address, and no terminating pods.
+fn desired_endpoints(step: &Step<'_>, groups: &Groups) -> Value {
+    let mut object = new_dependent(step, step.owner.name());
+    fields::set_label(&mut object, "endpoints.kubernetes.io/managed-by", "endpoint-controller");
+
+    let primary_type = step.owner.texts("spec.ipFamilies").first().copied().unwrap_or("IPv4");
+    let mut room = ENDPOINTS_ADDRESSES_MAX;
+    for (_, group) in groups.by_key.iter().filter(|(key, _)| key.address_type == primary_type) {
+        let is_listed = |endpoint: &&Value| endpoint.is("conditions.ready") || !endpoint.is("conditions.terminating");
+        let listed: Vec<&Value> = group.endpoints.iter().filter(is_listed).take(room).collect();
+        room -= listed.len();
+
+        if !listed.is_empty() {
+            object.push("subsets", subset(&listed, &group.ports));
+        }
+    }
+    object
+}
+
+/// Converts endpoints of a slice into a subset of Endpoints.
+fn subset(endpoints: &[&Value], ports: &Value) -> Value {
+    let mut ready = Vec::new();
+    let mut not_ready = Vec::new();
+    for endpoint in endpoints {
+        let mut address = json!({"ip": endpoint["addresses"][0]});
+        for field in SHARED_FIELDS {
+            address.copy(field, endpoint);
+        }
+
+        if endpoint.is("conditions.ready") {
+            ready.push(address);
+        } else {
+            not_ready.push(address);
+        }
+    }
+    json!({"addresses": ready, "notReadyAddresses": not_ready, "ports": ports})
+}
+
+/// An empty object that the Service controls, with the Service's labels.
+fn new_dependent(step: &Step<'_>, name: &str) -> Value {
+    let mut object = json!({"metadata": {"name": name, "ownerReferences": [step.owner_reference()]}});
     object.copy("metadata.labels", &step.owner);
     if step.owner.text("spec.clusterIP") == "None" {
-        put(&mut object, "metadata.labels", "service.kubernetes.io/headless", "");
+        fields::set_label(&mut object, "service.kubernetes.io/headless", "");
     }
     object
 }
 
-/// The slices by their names, which follow from their ports and their number. So two controllers create the same ones.
-fn slices(step: &Step<'_>, manager: &str, groups: &Groups) -> BTreeMap<String, Value> {
-    let mut all = BTreeMap::new();
-    for ((family, text), (ports, endpoints)) in groups {
-        let parts = endpoints.chunks(SLICE_ENDPOINTS_MAX).chain(endpoints.is_empty().then_some(&[][..]));
-        for (n, part) in parts.enumerate() {
-            let identity = format!("{} {family} {text} {n}", step.owner.meta.uid);
-            let name = format!("{}-{}", step.owner.name(), letters(mix(fnv(identity.bytes())), 8));
-            let mut slice = dependent(step, &name);
-            put(&mut slice, "metadata.labels", "kubernetes.io/service-name", step.owner.name());
-            put(&mut slice, "metadata.labels", MANAGED_BY, manager);
-            slice.set("addressType", *family);
-            slice.set("ports", ports.clone());
-            slice.set("endpoints", part);
-            all.insert(name, slice);
-        }
-    }
-    all
-}
-
-/// The older form, which has only the first type of address, and no terminating pods.
-fn endpoints(step: &Step<'_>, groups: &Groups) -> Value {
-    let (mut object, mut room) = (dependent(step, step.owner.name()), ENDPOINTS_ADDRESSES_MAX);
-    put(&mut object, "metadata.labels", "endpoints.kubernetes.io/managed-by", "endpoint-controller");
-    let first = step.owner.texts("spec.ipFamilies").first().copied().unwrap_or("IPv4");
-    for (_, (ports, endpoints)) in groups.iter().filter(|((family, _), _)| *family == first) {
-        let (mut ready, mut unready) = (Vec::new(), Vec::new());
-        let listed = endpoints.iter().filter(|one| one.is("conditions.ready") || !one.is("conditions.terminating"));
-        for endpoint in listed.take(room) {
-            let mut address = json!({"ip": endpoint["addresses"][0]});
-            ["hostname", "nodeName", "targetRef"].iter().for_each(|field| address.copy(field, endpoint));
-            if endpoint.is("conditions.ready") { &mut ready } else { &mut unready }.push(address);
-        }
-        room -= ready.len() + unready.len();
-        if !ready.is_empty() || !unready.is_empty() {
-            object.push("subsets", json!({"addresses": ready, "notReadyAddresses": unready, "ports": ports}));
-        }
-    }
-    object
-}
-
-/// Creates an object, or makes the existing one equal to it. Returns whether it is as wanted after this step.
-fn apply(step: &mut Step<'_>, resource: &str, mut wanted: Value) -> bool {
-    let Some(old) = step.cache.view_named(resource, step.owner.namespace(), wanted.name()) else {
-        return step.create(resource, wanted);
+/// Creates an object, or makes the existing one equal to it. Returns whether it is as desired after this step.
+fn create_or_update(step: &mut Step<'_>, resource: &str, mut desired: Value) -> bool {
+    let Some(existing) = step.cache.view_named(resource, step.owner.namespace(), desired.name()) else {
+        return step.create(resource, desired);
     };
-    mechi_model::objects::complete(&resources::named(resource), &mut wanted);
-    // Endpoints that a user or an earlier Service has left keep their owners.
-    let paths = ["metadata.labels", "endpoints", "ports", "subsets", OWNERS].into_iter();
-    let is_free = old.meta.owner_references.is_empty();
-    let differing: Vec<&str> =
-        paths.filter(|path| old.at(path) != wanted.at(path) && (*path != OWNERS || is_free)).collect();
-    differing.is_empty() || step.edit(old.key, |object| differing.iter().for_each(|path| object.copy(path, &wanted)))
-}
 
-/// The load balancer controller. There is no device to configure, so a Service's load balancer is its cluster address.
-pub(super) fn balance(cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
-    Step::guarding(cache, key, now, |step| {
-        let service = step.owner;
-        let is_wanted = service.text("spec.type") == "LoadBalancer" && !service.has("spec.loadBalancerClass");
-        if is_wanted && !service.is_terminating() && service.has("spec.clusterIP") {
-            let ingress = json!([{"ip": service.text("spec.clusterIP"), "ipMode": "Proxy"}]);
-            step.new.fill("status.loadBalancer.ingress", ingress);
+    // The cached object has all defaults, so the comparison needs them on both sides.
+    objects::complete(&resources::named(resource), &mut desired);
+    let mut paths = vec!["metadata.labels", "endpoints", "ports", "subsets"];
+    // Endpoints that a user or an earlier Service has left keep their owners.
+    if existing.meta.owner_references.is_empty() {
+        paths.push(OWNERS);
+    }
+    paths.retain(|path| existing.at(path) != desired.at(path));
+    if paths.is_empty() {
+        return true;
+    }
+
+    step.edit(existing.key, |object| {
+        for path in paths {
+            object.copy(path, &desired);
         }
     })
 }

@@ -1,7 +1,19 @@
-//! The garbage collector, for objects of every kind. It deletes objects whose owners are gone, and does the work of
-//! Kubernetes' own finalizers: it orphans or awaits dependents, empties CRDs, and releases unused volumes.
+//! The garbage collector, for objects of every kind. It has two jobs:
+//!
+//! - It deletes objects whose owners are gone.
+//! - It does the work of Kubernetes' own finalizers: it orphans or awaits dependents, empties CRDs, and lets unused
+//!   claims and volumes go.
+//!
+//! It **watches** every object that has owners or is terminating, and their owners and dependents. It **writes** owner
+//! references and finalizers, and deletes objects.
+//!
+//! # Stale caches and crashes
+//!
+//! The cache has all kinds at one revision, so an owner that is missing there is gone, and not merely late. A uid never
+//! returns, so that stays true. Each write guards the version of its object, which keeps an object that was adopted
+//! meanwhile. A finalizer is removed last, so its work goes on after a crash.
 
-use super::step::OWNERS;
+use super::fields::OWNERS;
 use super::{Now, Plan};
 use crate::limits::FINALIZER_RECHECK_MS;
 use mechi_model::cache::{Any, Cache};
@@ -11,10 +23,10 @@ use mechi_model::keys::ObjectKey;
 use mechi_model::kv::{Guard, Txn};
 use mechi_model::limits::ORPHANS_BATCH_MAX;
 use mechi_model::objects::delete::{CLEANUP, FOREGROUND, ORPHAN};
-use mechi_model::objects::resources::DEFINITIONS;
+use mechi_model::objects::resources::{CLAIMS, DEFINITIONS, VOLUMES};
 use mechi_model::types::meta::{ObjectMeta, OwnerReference};
 use mechi_model::types::pod::Pod;
-use mechi_model::writes::{delete, delete_stored, edit, retain};
+use mechi_model::writes;
 
 /// The finalizer of a claim that pods may still use.
 const CLAIM_PROTECTION: &str = "kubernetes.io/pvc-protection";
@@ -22,153 +34,237 @@ const CLAIM_PROTECTION: &str = "kubernetes.io/pvc-protection";
 /// The finalizer of a volume that may still be bound.
 const VOLUME_PROTECTION: &str = "kubernetes.io/pv-protection";
 
-/// Reconciles an object: as one that a finalizer holds, and as a dependent.
+/// Reconciles an object: its finalizers if it is terminating, and otherwise its owners.
 pub fn reconcile(cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
-    let mut plan = Plan::default();
     // The owners and finalizers of an object that cannot be parsed are unknown.
-    let Some((object, meta)) = cache.any(key).and_then(|object| Some((object, object.meta()?))) else { return plan };
-    let step = match meta.is_terminating() {
-        true => meta.finalizers.iter().find_map(|finalizer| finalize(cache, key, meta, finalizer, now, &mut plan)),
-        false => follow_owners(cache, key, object, meta, now),
-    };
-    plan.txns.extend(step);
-    plan
+    let Some(object) = cache.any(key) else { return Plan::default() };
+    let Some(meta) = object.meta() else { return Plan::default() };
+
+    let subject = Subject { cache, now, key, object, meta };
+    if meta.is_terminating() { subject.run_finalizers() } else { Plan::writing(subject.follow_owners()) }
 }
 
-/// Does the next step of a finalizer's work, and at last removes it. `None` if it has to wait, or is not the collector's.
-fn finalize(cache: &Cache, key: &ObjectKey, meta: &ObjectMeta, name: &str, now: Now, plan: &mut Plan) -> Option<Txn> {
-    let is_needed = match (name, key.resource()) {
-        (ORPHAN, _) => match orphan(cache, &meta.uid) {
-            None => false,
-            step => return step,
-        },
-        // The dependents delete themselves, and each change of one queues its owner.
-        (FOREGROUND, _) => match blocker(cache, key, &meta.uid) {
-            Some(Blocker::Dependent) => return None,
-            blocker => blocker.is_some(),
-        },
-        (CLEANUP, DEFINITIONS) if has_resources(cache, key) => return delete_resources(cache, key, now),
-        // Once the CRD is gone, an owner of its kind cannot be looked up.
-        (CLEANUP, DEFINITIONS) => has_dependents(cache, key),
-        (CLAIM_PROTECTION, "persistentvolumeclaims") => is_mounted(cache, key),
-        (VOLUME_PROTECTION, "persistentvolumes") => {
-            cache.any(key)?.to_stored(key)?.object["status"]["phase"] == "Bound"
-        }
-        _ => return None,
-    };
-    if is_needed {
-        plan.requeue_at(now.ms + FINALIZER_RECHECK_MS);
-        return None;
-    }
-    without_finalizer(cache, key, name)
+/// The object that is reconciled.
+struct Subject<'a> {
+    cache: &'a Cache,
+    now: Now,
+    key: &'a ObjectKey,
+    object: Any<'a>,
+    meta: &'a ObjectMeta,
 }
 
-/// Whether the collector still has to act on an object that names an owner of the CRD's kind.
-fn has_dependents(cache: &Cache, crd: &ObjectKey) -> bool {
-    cache.everything().filter_map(|(key, object)| Some((key, object.meta()?))).any(|(key, meta)| {
-        let mut keys = meta.owner_references.iter().flat_map(|one| cache.owner_key(one, key.namespace()));
-        keys.any(|owner| owner.resource() == crd.name()) && follows_owners(cache, key, meta)
-    })
+/// How far the work of a finalizer has come.
+enum Progress {
+    /// The finalizer can be removed.
+    Done,
+    /// This is the next step of the work.
+    Step(Txn),
+    /// There is nothing to do until a trigger queues the object again.
+    AwaitTrigger,
+    /// The finalizer waits for something that no trigger announces.
+    Poll,
 }
 
-/// As in Kubernetes, one owner that cannot be looked up keeps an object as it is.
-fn follows_owners(cache: &Cache, key: &ObjectKey, meta: &ObjectMeta) -> bool {
-    !meta.is_terminating()
-        && meta.owner_references.iter().all(|named| cache.owner_key(named, key.namespace()).is_some())
-}
+/// Finalizers.
+impl Subject<'_> {
+    /// Takes one step of the first finalizer that has one.
+    fn run_finalizers(&self) -> Plan {
+        let mut plan = Plan::default();
+        for finalizer in &self.meta.finalizers {
+            let txn = match self.progress_of(finalizer) {
+                Progress::Done => without_finalizer(self.cache, self.key, finalizer),
+                Progress::Step(txn) => Some(txn),
+                Progress::AwaitTrigger => None,
+                Progress::Poll => {
+                    plan.requeue_at(self.now.ms + FINALIZER_RECHECK_MS);
+                    None
+                }
+            };
 
-fn is_mounted(cache: &Cache, claim: &ObjectKey) -> bool {
-    let running = cache.in_namespace::<Pod>(claim.namespace()).filter(|pod| !pod.spec.node_name.is_empty());
-    let mut volumes = running.filter_map(|pod| pod.spec.extra.get("volumes")).flat_map(|all| all.items(""));
-    volumes.any(|volume| volume.text("persistentVolumeClaim.claimName") == claim.name())
-}
-
-/// What a foreground deletion waits for.
-enum Blocker {
-    Dependent,
-    /// A reference has the owner's uid with another name, kind or namespace, so its removal does not queue the owner.
-    Stray,
-}
-
-/// A dependent that blocks the deletion, or one that does not and has not been deleted yet.
-fn blocker(cache: &Cache, owner: &ObjectKey, uid: &str) -> Option<Blocker> {
-    cache.any_dependents(uid).find_map(|key| {
-        let meta = cache.any(key)?.meta()?;
-        meta.owner_references.iter().filter(|named| named.uid == uid).find_map(|named| {
-            match cache.owner_key(named, key.namespace()).as_ref() == Some(owner) {
-                true => (named.block_owner_deletion || follows_owners(cache, key, meta)).then_some(Blocker::Dependent),
-                false => named.block_owner_deletion.then_some(Blocker::Stray),
+            if let Some(txn) = txn {
+                plan.txns.push(txn);
+                break;
             }
-        })
-    })
-}
-
-/// Removes an owner from some of its dependents; `None` if it has none.
-fn orphan(cache: &Cache, uid: &str) -> Option<Txn> {
-    let released = cache.any_dependents(uid).filter_map(|key| without_owners(key, cache.any(key)?, &[uid]));
-    batch(released.take(ORPHANS_BATCH_MAX))
-}
-
-/// Deletes an object that no owner keeps, or removes the references to the owners that do not keep it.
-fn follow_owners(cache: &Cache, key: &ObjectKey, object: Any<'_>, meta: &ObjectMeta, now: Now) -> Option<Txn> {
-    let (mut guards, mut lost, mut is_awaited) = (Txn::new(), Vec::new(), false);
-    for named in &meta.owner_references {
-        match owner(cache, named, key.namespace())? {
-            Owner::Keeps => continue,
-            Owner::Waits => is_awaited = true,
-            Owner::Gone(guard) => guards = guards.guard(guard),
         }
-        lost.push(&*named.uid);
+        plan
     }
-    let txn = match lost.len() {
-        0 => None,
-        count if count < meta.owner_references.len() => without_owners(key, object, &lost),
-        _ if is_awaited && cache.any_dependents(&meta.uid).next().is_some() => {
-            delete_in_foreground(cache, key, meta, now)
-        }
-        // A finalizer of the object may choose another policy; its kind may not.
-        _ if meta.finalizers.iter().any(|own| own == ORPHAN || own == FOREGROUND) => delete(key, object, "", now),
-        _ => delete(key, object, "Background", now),
-    }?;
-    // The guards are a second line of defence, so an object with more owners than they allow does without.
-    Some(if txn.fits_with(&guards) { txn.and(guards) } else { txn })
-}
 
-/// If one of its dependents waits for others already, they may form a cycle: it then stops blocking its owners.
-fn delete_in_foreground(cache: &Cache, key: &ObjectKey, meta: &ObjectMeta, now: Now) -> Option<Txn> {
-    let mut stored = cache.any(key)?.to_stored(key)?;
-    let mut dependents = cache.any_dependents(&meta.uid).filter_map(|key| cache.any(key)?.meta());
-    if dependents.any(|dependent| waits_for(dependent, FOREGROUND)) {
-        let blocking = stored.object.items_mut(OWNERS).iter_mut().filter(|owner| owner.is("blockOwnerDeletion"));
-        blocking.for_each(|owner| owner.set("blockOwnerDeletion", false));
+    fn progress_of(&self, finalizer: &str) -> Progress {
+        match (finalizer, self.key.resource()) {
+            (ORPHAN, _) => self.orphan_dependents(),
+            (FOREGROUND, _) => self.await_dependents(),
+            (CLEANUP, DEFINITIONS) => self.empty_crd(),
+            (CLAIM_PROTECTION, CLAIMS) => self.protect_claim(),
+            (VOLUME_PROTECTION, VOLUMES) => self.protect_volume(),
+            // The finalizer belongs to another controller.
+            _ => Progress::AwaitTrigger,
+        }
     }
-    delete_stored(key, &stored, "Foreground", now)
+
+    /// Removes the references to the object from some of its dependents.
+    fn orphan_dependents(&self) -> Progress {
+        let uid = self.meta.uid.as_str();
+        let dependents = self.cache.any_dependents(uid);
+        let edits = dependents.filter_map(|key| remove_owners(key, self.cache.any(key)?, &[uid]));
+        batch(edits.take(ORPHANS_BATCH_MAX)).map_or(Progress::Done, Progress::Step)
+    }
+
+    /// Waits for the dependents that block the deletion, and for the others to be deleted at least. The reconcile of
+    /// each dependent deletes it.
+    fn await_dependents(&self) -> Progress {
+        for key in self.cache.any_dependents(&self.meta.uid) {
+            let Some(dependent) = self.cache.any(key).and_then(Any::meta) else { continue };
+
+            for reference in dependent.owner_references.iter().filter(|reference| reference.uid == self.meta.uid) {
+                // A reference may have the object's uid with another name, kind or namespace. A change of such a
+                // dependent does not queue the object.
+                let names_object = self.cache.owner_key(reference, key.namespace()).as_ref() == Some(self.key);
+                if reference.block_owner_deletion {
+                    return if names_object { Progress::AwaitTrigger } else { Progress::Poll };
+                }
+                if names_object && is_collectable(self.cache, key, dependent) {
+                    return Progress::AwaitTrigger;
+                }
+            }
+        }
+        Progress::Done
+    }
+
+    /// Deletes the custom resources of a CRD, and then waits for their dependents. Without the CRD, the collector could
+    /// not look up the owners of those, and would leave them alone.
+    fn empty_crd(&self) -> Progress {
+        if has_resources(self.cache, self.key) {
+            return delete_resources(self.cache, self.key, self.now).map_or(Progress::AwaitTrigger, Progress::Step);
+        }
+
+        for (key, object) in self.cache.everything() {
+            let Some(meta) = object.meta() else { continue };
+            let references = meta.owner_references.iter();
+            let mut owners = references.filter_map(|reference| self.cache.owner_key(reference, key.namespace()));
+            if owners.any(|owner| owner.resource() == self.key.name()) && is_collectable(self.cache, key, meta) {
+                return Progress::Poll;
+            }
+        }
+        Progress::Done
+    }
+
+    /// Keeps a claim while a pod on a node uses it.
+    fn protect_claim(&self) -> Progress {
+        let is_in_use = self
+            .cache
+            .in_namespace::<Pod>(self.key.namespace())
+            .filter(|pod| !pod.spec.node_name.is_empty())
+            .filter_map(|pod| pod.spec.extra.get("volumes"))
+            .flat_map(|volumes| volumes.items(""))
+            .any(|volume| volume.text("persistentVolumeClaim.claimName") == self.key.name());
+        if is_in_use { Progress::Poll } else { Progress::Done }
+    }
+
+    /// Keeps a volume while it is bound.
+    fn protect_volume(&self) -> Progress {
+        match self.object.to_stored(self.key) {
+            Some(volume) if volume.object.text("status.phase") == "Bound" => Progress::Poll,
+            Some(_) => Progress::Done,
+            None => Progress::AwaitTrigger,
+        }
+    }
 }
 
 /// What an owner means for its dependent.
 enum Owner {
-    Keeps,
-    /// It is deleted in the foreground.
-    Waits,
-    /// With the guard that it is gone from the store, too.
+    /// The owner keeps the dependent.
+    Present,
+    /// The owner is being deleted in the foreground, and waits for the dependent to go.
+    Waiting,
+    /// The owner is gone. The guard checks that in the store.
     Gone(Guard),
 }
 
-/// `None` if it cannot be looked up. An owner that cannot be parsed counts as existing: its dependents stay until a
-/// user has repaired or deleted it.
-fn owner(cache: &Cache, named: &OwnerReference, namespace: &str) -> Option<Owner> {
-    let key = cache.owner_key(named, namespace)?;
-    let Some(found) = cache.any(&key) else { return Some(Owner::Gone(Guard::Absent { key: key.to_string().into() })) };
-    Some(match found.meta() {
-        // The name belongs to another object now.
-        Some(meta) if meta.uid != named.uid => {
-            Owner::Gone(Guard::Alive { key: key.to_string().into(), created: found.created() })
+/// Owners.
+impl Subject<'_> {
+    /// Deletes the object if no owner keeps it. If some do, it removes the references to the others.
+    fn follow_owners(&self) -> Option<Txn> {
+        let mut lost_uids = Vec::new();
+        let mut guards = Txn::new();
+        let mut is_awaited = false;
+        for reference in &self.meta.owner_references {
+            match self.look_up_owner(reference)? {
+                Owner::Present => continue,
+                Owner::Waiting => is_awaited = true,
+                Owner::Gone(guard) => guards = guards.guard(guard),
+            }
+            lost_uids.push(reference.uid.as_str());
         }
-        Some(meta) if waits_for(meta, FOREGROUND) && !waits_for(meta, ORPHAN) => Owner::Waits,
-        _ => Owner::Keeps,
-    })
+        if lost_uids.is_empty() {
+            return None;
+        }
+
+        let txn = if lost_uids.len() < self.meta.owner_references.len() {
+            remove_owners(self.key, self.object, &lost_uids)?
+        } else {
+            self.delete(is_awaited)?
+        };
+
+        // The guards are a second line of defence, so an object with too many owners for them does without.
+        Some(if txn.fits_with(&guards) { txn.and(guards) } else { txn })
+    }
+
+    /// `None` if the owner's kind is unknown. As in Kubernetes, one such owner leaves the object as it is.
+    fn look_up_owner(&self, reference: &OwnerReference) -> Option<Owner> {
+        let key = self.cache.owner_key(reference, self.key.namespace())?;
+        let Some(owner) = self.cache.any(&key) else {
+            return Some(Owner::Gone(Guard::Absent { key: key.to_string().into() }));
+        };
+        // An owner that cannot be parsed keeps its dependents until a user has repaired or deleted it.
+        let Some(meta) = owner.meta() else { return Some(Owner::Present) };
+
+        if meta.uid != reference.uid {
+            // The name belongs to another object now.
+            Some(Owner::Gone(Guard::Alive { key: key.to_string().into(), created: owner.created() }))
+        } else if waits_for(meta, FOREGROUND) && !waits_for(meta, ORPHAN) {
+            Some(Owner::Waiting)
+        } else {
+            Some(Owner::Present)
+        }
+    }
+
+    fn delete(&self, is_awaited: bool) -> Option<Txn> {
+        // A waiting owner also waits for the dependents of its dependents.
+        let has_dependents = self.cache.any_dependents(&self.meta.uid).next().is_some();
+        if is_awaited && has_dependents {
+            return self.delete_in_foreground();
+        }
+
+        // A finalizer of the object may choose the policy. Its kind's default may not: a Job's would orphan its pods.
+        let has_own_policy =
+            self.meta.finalizers.iter().any(|finalizer| finalizer == ORPHAN || finalizer == FOREGROUND);
+        let policy = if has_own_policy { "" } else { "Background" };
+        writes::delete(self.key, self.object, policy, self.now)
+    }
+
+    fn delete_in_foreground(&self) -> Option<Txn> {
+        let mut stored = self.object.to_stored(self.key)?;
+
+        // If a dependent is waiting already, the owners may form a cycle in which each waits for the next. The object
+        // breaks it: it stops blocking its own owners.
+        let mut dependents = self.cache.any_dependents(&self.meta.uid).filter_map(|key| self.cache.any(key)?.meta());
+        if dependents.any(|dependent| waits_for(dependent, FOREGROUND)) {
+            for reference in stored.object.items_mut(OWNERS) {
+                if reference.is("blockOwnerDeletion") {
+                    reference.set("blockOwnerDeletion", false);
+                }
+            }
+        }
+        writes::delete_stored(self.key, &stored, "Foreground", self.now)
+    }
 }
 
-fn without_owners(key: &ObjectKey, object: Any<'_>, uids: &[&str]) -> Option<Txn> {
-    edit(key, object, |object| retain(object, OWNERS, |owner| !uids.contains(&owner.text("uid"))))
+/// Whether the collector will still act on an object's owners: it is not terminating, and they can all be looked up.
+fn is_collectable(cache: &Cache, key: &ObjectKey, meta: &ObjectMeta) -> bool {
+    let can_look_up = |reference| cache.owner_key(reference, key.namespace()).is_some();
+    !meta.is_terminating() && meta.owner_references.iter().all(can_look_up)
+}
+
+fn remove_owners(key: &ObjectKey, object: Any<'_>, uids: &[&str]) -> Option<Txn> {
+    writes::edit(key, object, |object| writes::retain(object, OWNERS, |owner| !uids.contains(&owner.text("uid"))))
 }

@@ -1,26 +1,42 @@
 //! The controllers: each compares desired and actual state in the cache, and returns the transactions that bring them
 //! together.
 //!
-//! A reconciler is a pure function of the cache, a key and the time. It keeps no state between calls: each step of a
-//! longer operation is computed from what the store holds, so a crash between two steps needs no special handling. A
-//! controller writes only objects that it owns, its own status fields, and finalizers that it set.
+//! # Design
+//!
+//! A controller is a pure function of the cache, a key and the time, and returns a [`Plan`]. It keeps no state between
+//! calls: it computes each step of a longer operation from the stored objects. A crash between two steps therefore
+//! needs no special handling.
+//!
+//! The cache may be stale, and a former leader may still be writing. So each transaction has guards on the objects that
+//! it was computed from. If one of them has changed, the store refuses the whole transaction, and the controller plans
+//! again from a newer cache. Each controller's module says which guards protect which of its writes.
+//!
+//! The [`Dispatcher`](dispatch::Dispatcher) queues the keys that a change concerns, and calls the controllers. Start
+//! reading at [`replica_set`], which shows the whole pattern.
 
+// The parts that the controllers share.
+mod fields;
 pub(crate) mod pods;
+mod step;
+mod revision_history;
+
+// The controllers.
 pub mod replica_set;
 pub mod deployment;
-pub mod garbage_collector;
-pub mod namespace;
-pub mod node;
-mod step;
-pub(crate) mod job;
-pub(crate) mod cron_job;
-mod revision_history;
 pub(crate) mod stateful_set;
 pub(crate) mod daemon_set;
-mod endpoints;
+pub(crate) mod job;
+pub(crate) mod cron_job;
 mod disruption;
-mod root_ca;
+mod endpoints;
+mod load_balancer;
 mod volumes;
+pub mod garbage_collector;
+pub mod namespace;
+mod root_ca;
+pub mod node;
+
+// The control loop.
 pub mod reconciler;
 mod triggers;
 pub mod dispatch;
@@ -28,57 +44,14 @@ pub mod manager;
 
 pub use mechi_model::Now;
 
-// The name under which it was released.
+// The name under which the module was released.
 pub use garbage_collector as collect;
 
 use mechi_model::cache::Cache;
 use mechi_model::keys::ObjectKey;
 use mechi_model::kv::Txn;
-use mechi_model::writes;
 
-/// The object that an event is about.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct InvolvedObject {
-    /// Its key.
-    pub key: ObjectKey,
-    /// Its uid; empty if unknown.
-    pub uid: String,
-    /// Its resource version at the time of the event.
-    pub resource_version: String,
-}
-
-/// The name of [`InvolvedObject`] in version 0.1.0.
-#[deprecated(note = "renamed to `InvolvedObject`")]
-pub type About = InvolvedObject;
-
-impl InvolvedObject {
-    /// An object in the cache.
-    pub fn of(cache: &Cache, key: &ObjectKey) -> Self {
-        let object =
-            cache.any(key).and_then(|object| Some((object.meta()?.uid.clone(), object.modified().to_string())));
-        let (uid, resource_version) = object.unwrap_or_default();
-        Self { key: key.clone(), uid, resource_version }
-    }
-}
-
-/// An event that a controller reports, before it is recorded.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Event {
-    /// The object; by default the one that was reconciled.
-    pub about: Option<InvolvedObject>,
-    /// Whether its type is Warning.
-    pub is_warning: bool,
-    /// The reason, for programs.
-    pub reason: &'static str,
-    /// The message, for users.
-    pub message: String,
-}
-
-/// The name of [`Event`] in version 0.1.0.
-#[deprecated(note = "renamed to `Event`")]
-pub type Note = Event;
-
-/// What a reconciler wants to do.
+/// What a controller wants to do.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
     /// Transactions to write one after the other, each with the leader's fence. A refused one ends the plan.
@@ -95,18 +68,87 @@ impl Plan {
         self.txns.is_empty()
     }
 
+    /// A plan that only writes this transaction, if there is one.
+    fn writing(txn: Option<Txn>) -> Self {
+        Self { txns: Vec::from_iter(txn), ..Self::default() }
+    }
+
+    /// Asks for another reconcile at this time, unless an earlier one is planned.
     fn requeue_at(&mut self, ms: u64) {
-        self.again_ms = Some(self.again_ms.map_or(ms, |other| other.min(ms)));
+        self.again_ms = Some(self.again_ms.map_or(ms, |planned_ms| planned_ms.min(ms)));
     }
 
-    fn event(&mut self, is_warning: bool, reason: &'static str, message: String) {
-        self.notes.push(Event { about: None, is_warning, reason, message });
+    /// Records an event of type Normal about the reconciled object.
+    fn report(&mut self, reason: &'static str, message: impl Into<String>) {
+        self.notes.push(Event::normal(reason, message));
     }
 
-    fn event_about(&mut self, cache: &Cache, key: &ObjectKey, is_warning: bool, reason: &'static str, message: String) {
-        self.notes.push(Event { about: Some(InvolvedObject::of(cache, key)), is_warning, reason, message });
+    /// Records an event of type Warning about the reconciled object.
+    fn warn(&mut self, reason: &'static str, message: impl Into<String>) {
+        self.notes.push(Event::warning(reason, message));
     }
 }
+
+/// An event that a controller reports, before it is recorded.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Event {
+    /// The object; by default the one that was reconciled.
+    pub about: Option<InvolvedObject>,
+    /// Whether its type is Warning.
+    pub is_warning: bool,
+    /// The reason, for programs.
+    pub reason: &'static str,
+    /// The message, for users.
+    pub message: String,
+}
+
+impl Event {
+    pub(crate) fn normal(reason: &'static str, message: impl Into<String>) -> Self {
+        Self { about: None, is_warning: false, reason, message: message.into() }
+    }
+
+    pub(crate) fn warning(reason: &'static str, message: impl Into<String>) -> Self {
+        Self { about: None, is_warning: true, reason, message: message.into() }
+    }
+
+    /// Names the object that the event is about.
+    pub(crate) fn involving(self, object: InvolvedObject) -> Self {
+        Self { about: Some(object), ..self }
+    }
+}
+
+/// The object that an event is about.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct InvolvedObject {
+    /// Its key.
+    pub key: ObjectKey,
+    /// Its uid; empty if unknown.
+    pub uid: String,
+    /// Its resource version at the time of the event.
+    pub resource_version: String,
+}
+
+impl InvolvedObject {
+    /// Describes an object in the cache. If it is missing or cannot be parsed, only its key is known.
+    pub fn of(cache: &Cache, key: &ObjectKey) -> Self {
+        let mut involved = Self { key: key.clone(), uid: String::new(), resource_version: String::new() };
+        if let Some(object) = cache.any(key)
+            && let Some(meta) = object.meta()
+        {
+            involved.uid = meta.uid.clone();
+            involved.resource_version = object.modified().to_string();
+        }
+        involved
+    }
+}
+
+/// The name of [`Event`] in version 0.1.0.
+#[deprecated(note = "renamed to `Event`")]
+pub type Note = Event;
+
+/// The name of [`InvolvedObject`] in version 0.1.0.
+#[deprecated(note = "renamed to `InvolvedObject`")]
+pub type About = InvolvedObject;
 
 #[cfg(test)]
 pub(crate) mod fixture;

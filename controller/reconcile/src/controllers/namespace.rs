@@ -1,5 +1,13 @@
-//! The namespace controller: gives an active namespace its default ServiceAccount; deletes everything in a terminating
-//! one, its pods first, then removes its finalizer.
+//! The namespace controller: gives an active namespace its default ServiceAccount, and empties a terminating one.
+//!
+//! It **watches** namespaces and every object in them. It **writes** the ServiceAccount, deletes the contents of a
+//! terminating namespace, and at last removes the namespace's finalizer.
+//!
+//! # Stale caches and crashes
+//!
+//! Every creation guards the version of its namespace, so nothing is created once a namespace is terminating. A cache
+//! that shows it terminating and empty is therefore right, however old it is. The finalizer goes last, so the deletion
+//! goes on after a crash.
 
 use super::{Now, Plan};
 use mechi_model::cache::Cache;
@@ -10,89 +18,145 @@ use mechi_model::kv::Txn;
 use mechi_model::objects::defaults::NAMESPACE_FINALIZER;
 use mechi_model::objects::resources::ACCOUNTS;
 use mechi_model::types::node::Namespace;
-use mechi_model::types::resource::Stored;
-use mechi_model::writes::{create, edit, retain};
+use mechi_model::writes;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
-/// The conditions of a terminating namespace, each with the reason and the message that it has while it is false.
-const CONDITIONS: [[&str; 3]; 5] = [
-    ["NamespaceDeletionDiscoveryFailure", "ResourcesDiscovered", "All resources successfully discovered"],
-    ["NamespaceDeletionGroupVersionParsingFailure", "ParsedGroupVersions", "All legacy kube types successfully parsed"],
-    [
-        "NamespaceDeletionContentFailure",
-        "ContentDeleted",
-        "All content successfully deleted, may be waiting on finalization",
-    ],
-    ["NamespaceContentRemaining", "ContentRemoved", "All content successfully removed"],
-    ["NamespaceFinalizersRemaining", "ContentHasNoFinalizers", "All content-preserving finalizers finished"],
-];
-
 /// Reconciles a namespace.
 pub fn reconcile(cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
-    let txn = cache.get::<Namespace>("", key.name()).and_then(|namespace| match namespace.metadata.is_terminating() {
-        true => empty(cache, key, now).or_else(|| finish(cache, key, now)),
-        false => default_account(cache, namespace, now),
-    });
-    Plan { txns: txn.into_iter().collect(), ..Plan::default() }
-}
+    let Some(namespace) = cache.get::<Namespace>("", key.name()) else { return Plan::default() };
 
-/// As long as a pod exists it keeps everything that it may depend on, such as its NetworkPolicy.
-fn empty(cache: &Cache, key: &ObjectKey, now: Now) -> Option<Txn> {
-    let mut pods = cache.any_in("pods", key.name()).peekable();
-    if pods.peek().is_some() {
-        delete_all(pods, "Background", now)
+    if namespace.metadata.is_terminating() {
+        Plan::writing(delete_contents(cache, key, now).or_else(|| finalize(cache, key, now)))
     } else {
-        delete_all(cache.contents(key.name()), "Background", now)
+        Plan::writing(create_default_account(cache, namespace, now))
     }
 }
 
-fn default_account(cache: &Cache, namespace: &Stored<Namespace>, now: Now) -> Option<Txn> {
+fn create_default_account(cache: &Cache, namespace: &Namespace, now: Now) -> Option<Txn> {
     let meta = &namespace.metadata;
     if cache.any(&ObjectKey::of_resource(ACCOUNTS, &meta.name, "default")).is_some() {
         return None;
     }
+
     let account = json!({"metadata": {"name": "default", "namespace": meta.name}});
-    create(cache, ACCOUNTS, account, &meta.uid, now).ok()
+    writes::create(cache, ACCOUNTS, account, &meta.uid, now).ok()
 }
 
-/// Removes the finalizer of an empty namespace. Until then its conditions say what remains.
-fn finish(cache: &Cache, key: &ObjectKey, now: Now) -> Option<Txn> {
-    let contents = || cache.contents(key.name());
-    let resources = counted(contents().map(|(key, _)| key.qualified()), "has");
-    let metadata = contents().filter_map(|(_, object)| object.meta());
-    let finalizers = counted(metadata.flat_map(|meta| meta.finalizers.iter().cloned()), "in");
-    edit(key, cache.any(key)?, |namespace| {
-        if resources.is_empty() {
-            retain(namespace, "spec.finalizers", |finalizer| finalizer != NAMESPACE_FINALIZER);
+/// Deletes some objects of a namespace. `None` if all that may be deleted now are terminating already.
+fn delete_contents(cache: &Cache, namespace: &ObjectKey, now: Now) -> Option<Txn> {
+    // The pods go first. As long as one exists, it keeps everything that it may depend on, such as its NetworkPolicy.
+    let mut pods = cache.any_in("pods", namespace.name()).peekable();
+    if pods.peek().is_some() {
+        delete_all(pods, "Background", now)
+    } else {
+        delete_all(cache.contents(namespace.name()), "Background", now)
+    }
+}
+
+/// Reports in the conditions what remains, and removes the finalizer once nothing does.
+fn finalize(cache: &Cache, key: &ObjectKey, now: Now) -> Option<Txn> {
+    let remainder = Remainder::of(cache, key.name());
+
+    writes::edit(key, cache.any(key)?, |namespace| {
+        if remainder.by_resource.is_empty() {
+            writes::retain(namespace, "spec.finalizers", |finalizer| finalizer != NAMESPACE_FINALIZER);
         }
-        let remains = |names: String, reason, text| (!names.is_empty()).then(|| (reason, format!("{text}: {names}")));
-        let problems = [
-            None,
-            None,
-            None,
-            remains(resources, "SomeResourcesRemain", "Some resources are remaining"),
-            remains(finalizers, "SomeFinalizersRemain", "Some content in the namespace has finalizers remaining"),
-        ];
-        let condition = |([r#type, reason, message], problem): ([&str; 3], Option<(&str, String)>)| {
-            let status = if problem.is_some() { "True" } else { "False" };
-            let (reason, message) = problem.unwrap_or((reason, message.to_owned()));
-            let mut condition = json!({"type": r#type, "status": status, "reason": reason, "message": message});
-            if namespace.condition(r#type)["status"] == status {
-                condition.copy("lastTransitionTime", namespace.condition(r#type));
-            }
-            condition.fill("lastTransitionTime", now.time.to_string());
-            condition
-        };
-        let all: Vec<Value> = CONDITIONS.into_iter().zip(problems).map(condition).collect();
-        namespace.set("status.conditions", all);
+
+        let mut conditions = remainder.conditions();
+        for condition in &mut conditions {
+            set_transition_time(condition, namespace, now);
+        }
+        namespace.set("status.conditions", conditions);
     })
 }
 
-/// Each name with its count, as in a namespace's conditions.
-fn counted(names: impl Iterator<Item = String>, word: &str) -> String {
-    let mut counts = BTreeMap::<_, usize>::new();
-    names.for_each(|name| *counts.entry(name).or_default() += 1);
-    let parts = counts.iter().map(|(name, count)| format!("{name} {word} {count} resource instances"));
-    parts.collect::<Vec<_>>().join(", ")
+/// A condition keeps the time that it has in the namespace, unless its status changes.
+fn set_transition_time(condition: &mut Value, namespace: &Value, now: Now) {
+    let old = namespace.condition(condition.text("type"));
+    if old["status"] == condition["status"] {
+        condition.copy("lastTransitionTime", old);
+    }
+    condition.fill("lastTransitionTime", now.time.to_string());
+}
+
+/// The numbers of objects that remain in a terminating namespace.
+#[derive(Default)]
+struct Remainder {
+    by_resource: BTreeMap<String, usize>,
+    by_finalizer: BTreeMap<String, usize>,
+}
+
+impl Remainder {
+    fn of(cache: &Cache, namespace: &str) -> Self {
+        let mut remainder = Self::default();
+        for (key, object) in cache.contents(namespace) {
+            *remainder.by_resource.entry(key.qualified()).or_default() += 1;
+
+            let Some(meta) = object.meta() else { continue };
+            for finalizer in &meta.finalizers {
+                *remainder.by_finalizer.entry(finalizer.clone()).or_default() += 1;
+            }
+        }
+        remainder
+    }
+
+    /// Kubernetes' five conditions of a terminating namespace. The first three report failures that cannot occur here.
+    fn conditions(&self) -> Vec<Value> {
+        vec![
+            no_problem(
+                "NamespaceDeletionDiscoveryFailure",
+                "ResourcesDiscovered",
+                "All resources successfully discovered",
+            ),
+            no_problem(
+                "NamespaceDeletionGroupVersionParsingFailure",
+                "ParsedGroupVersions",
+                "All legacy kube types successfully parsed",
+            ),
+            no_problem(
+                "NamespaceDeletionContentFailure",
+                "ContentDeleted",
+                "All content successfully deleted, may be waiting on finalization",
+            ),
+            self.content_condition(),
+            self.finalizers_condition(),
+        ]
+    }
+
+    fn content_condition(&self) -> Value {
+        let r#type = "NamespaceContentRemaining";
+        if self.by_resource.is_empty() {
+            return no_problem(r#type, "ContentRemoved", "All content successfully removed");
+        }
+
+        let counts = describe_counts(&self.by_resource, "has");
+        problem(r#type, "SomeResourcesRemain", &format!("Some resources are remaining: {counts}"))
+    }
+
+    fn finalizers_condition(&self) -> Value {
+        let r#type = "NamespaceFinalizersRemaining";
+        if self.by_finalizer.is_empty() {
+            return no_problem(r#type, "ContentHasNoFinalizers", "All content-preserving finalizers finished");
+        }
+
+        let counts = describe_counts(&self.by_finalizer, "in");
+        let message = format!("Some content in the namespace has finalizers remaining: {counts}");
+        problem(r#type, "SomeFinalizersRemain", &message)
+    }
+}
+
+fn problem(r#type: &str, reason: &str, message: &str) -> Value {
+    json!({"type": r#type, "status": "True", "reason": reason, "message": message})
+}
+
+fn no_problem(r#type: &str, reason: &str, message: &str) -> Value {
+    json!({"type": r#type, "status": "False", "reason": reason, "message": message})
+}
+
+/// Lists counts in Kubernetes' words, such as `example.com/hold in 2 resource instances`.
+fn describe_counts(counts: &BTreeMap<String, usize>, link_word: &str) -> String {
+    let parts: Vec<String> =
+        counts.iter().map(|(name, count)| format!("{name} {link_word} {count} resource instances")).collect();
+    parts.join(", ")
 }

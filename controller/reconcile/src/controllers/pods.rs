@@ -1,4 +1,4 @@
-//! What all controllers of pods share.
+//! The rules that all controllers of pods share: admission, ownership, and the guards of a deletion.
 
 use crate::limits::REPLACE_AFTER_SECONDS;
 use mechi_model::api::change::seen;
@@ -16,45 +16,73 @@ use mechi_model::types::time::Time;
 use serde::Deserialize;
 use serde_json::Value;
 
+/// The namespace of this name, if objects may be created in it.
+pub(super) fn active_namespace<'a>(cache: &'a Cache, name: &str) -> Option<&'a Stored<Namespace>> {
+    cache.get::<Namespace>("", name).filter(|namespace| namespace.is_active())
+}
+
 /// Admits a new pod as the API server does, except for its webhooks.
 ///
-/// - Errors: why the pod is forbidden.
+/// # Errors
+///
+/// The API server's message, if the pod is forbidden.
 pub(super) fn admit(cache: &Cache, pod: &mut Value) -> Result<(), String> {
-    let forbidden = |pod: &Value, why| format!("pods {:?} is forbidden: {why}", pod.name());
+    run_admission(cache, pod).map_err(|cause| format!("pods {:?} is forbidden: {cause}", pod.name()))
+}
+
+fn run_admission(cache: &Cache, pod: &mut Value) -> Result<(), String> {
     let namespace = cache.get::<Namespace>("", pod.namespace());
-    let level = namespace.and_then(|namespace| namespace.metadata.labels.get(pod_security::ENFORCE));
-    pod_security::enforce(level.map(String::as_str), pod).map_err(|why| forbidden(pod, why))?;
-    priority::admit(pod, cache.views(PRIORITIES, "").map(|class| class.object)).map_err(|why| forbidden(pod, why))?;
-    let account = cache.view_named(ACCOUNTS, pod.namespace(), account::name(pod));
-    // The default account follows its namespace a moment later. A store without an API server has no other accounts.
-    if account.is_none() && account::name(pod) != "default" && cache.keys_of(PRIORITIES).next().is_some() {
-        let (namespace, name) = (pod.namespace(), account::name(pod));
-        let why = format!("error looking up service account {namespace}/{name}: serviceaccount {name:?} not found");
-        return Err(forbidden(pod, why));
+    let security_level = namespace.and_then(|namespace| namespace.metadata.labels.get(pod_security::ENFORCE));
+    pod_security::enforce(security_level.map(String::as_str), pod)?;
+
+    priority::admit(pod, cache.views(PRIORITIES, "").map(|class| class.object))?;
+
+    admit_service_account(cache, pod)
+}
+
+fn admit_service_account(cache: &Cache, pod: &mut Value) -> Result<(), String> {
+    let namespace = pod.namespace();
+    let name = account::name(pod);
+    let service_account = cache.view_named(ACCOUNTS, namespace, name);
+
+    // Two kinds of accounts may be missing. The default one follows its namespace a moment later. And only an API
+    // server creates others; a store that has never had one has no priority classes either.
+    let has_api_server = cache.keys_of(PRIORITIES).next().is_some();
+    if service_account.is_none() && name != "default" && has_api_server {
+        return Err(format!("error looking up service account {namespace}/{name}: serviceaccount {name:?} not found"));
     }
-    account::admit(pod, account.map(|account| account.object));
+
+    account::admit(pod, service_account.map(|view| view.object));
     Ok(())
 }
 
 /// The pods that an owner controls, including terminating ones.
 pub(crate) fn controlled<'a>(cache: &'a Cache, owner: View<'a>) -> impl Iterator<Item = &'a Stored<Pod>> {
     cache.owned_by::<Pod>(&owner.meta.uid).filter(move |pod| {
-        let is_controlled = pod.metadata.controller().is_some_and(|named| named.uid == owner.meta.uid);
+        let is_controlled = pod.metadata.controller().is_some_and(|controller| controller.uid == owner.meta.uid);
         is_controlled && pod.metadata.namespace == owner.key.namespace()
     })
 }
 
-/// Guards the pods that a deletion of others counts on; empty if they are too many.
+/// Guards the pods on which a deletion of others counts. If they are too many for a transaction, it guards none, and
+/// the controller trusts its cache.
 ///
-/// It compares their versions, since a pod that terminates, fails or is no longer ready still exists.
-pub(super) fn guard_kept(kept: &[&Stored<Pod>]) -> Txn {
-    let kept = if kept.len() <= KEPT_GUARDS_MAX { kept } else { &[] };
-    kept.iter().fold(Txn::new(), |txn, pod| txn.guard(seen(pod)))
+/// The guards compare versions, since a pod that terminates, fails or is no longer ready still exists.
+pub(super) fn guard_remaining(remaining: &[&Stored<Pod>]) -> Txn {
+    let mut txn = Txn::new();
+    if remaining.len() <= KEPT_GUARDS_MAX {
+        for pod in remaining {
+            txn = txn.guard(seen(pod));
+        }
+    }
+    txn
 }
 
-/// A number of pods or a percentage of `total`, rounded up; 0 if it is neither.
-pub(super) fn share(amount: &Value, total: i64) -> i64 {
-    let (amount, total) = (IntOrPercent::deserialize(amount).unwrap_or_default(), total.try_into().unwrap_or(i32::MAX));
+/// Reads a field such as `maxUnavailable`: a number of pods, or a percentage of `total` that is rounded up. Any other
+/// value counts as 0.
+pub(super) fn count_or_percentage(field: &Value, total: i64) -> i64 {
+    let amount = IntOrPercent::deserialize(field).unwrap_or_default();
+    let total = i32::try_from(total).unwrap_or(i32::MAX);
     amount.of(total, true).unwrap_or(0).into()
 }
 
@@ -63,7 +91,7 @@ pub(super) fn replaceable_from(pod: &Pod) -> Time {
     Time(pod.metadata.creation_timestamp.unwrap_or_default().0 + REPLACE_AFTER_SECONDS)
 }
 
-/// The value of a label; empty without it.
+/// The value of a pod's label; empty without it.
 pub(crate) fn label<'a>(pod: &'a Pod, name: &str) -> &'a str {
     pod.metadata.labels.get(name).map_or("", String::as_str)
 }

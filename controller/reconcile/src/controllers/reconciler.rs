@@ -2,12 +2,13 @@
 
 use super::{Now, Plan};
 use super::{
-    cron_job, daemon_set, deployment, disruption, endpoints, garbage_collector, job, namespace, node, replica_set,
-    root_ca, stateful_set, volumes,
+    cron_job, daemon_set, deployment, disruption, endpoints, garbage_collector, job, load_balancer, namespace, node,
+    replica_set, root_ca, stateful_set, volumes,
 };
 use mechi_model::cache::Cache;
 use mechi_model::keys::ObjectKey;
 
+/// Defines [`Reconciler`] from rows of a variant, its name, and its component.
 macro_rules! reconcilers {
     ($($variant:ident $name:literal $component:literal,)*) => {
         /// A controller.
@@ -59,7 +60,7 @@ reconcilers! {
 impl Reconciler {
     /// Reconciles a key.
     ///
-    /// - Units: `rests_until_ms` as [`node::reconcile`] has it.
+    /// Only the node controller uses `rests_until_ms`: see [`node::reconcile`].
     pub fn reconcile(self, cache: &Cache, key: &ObjectKey, now: Now, rests_until_ms: u64) -> Plan {
         let reconcile = match self {
             Self::ReplicaSet => replica_set::reconcile,
@@ -72,7 +73,7 @@ impl Reconciler {
             Self::StatefulSet => stateful_set::reconcile,
             Self::DaemonSet => daemon_set::reconcile,
             Self::Endpoints => endpoints::reconcile,
-            Self::LoadBalancer => endpoints::balance,
+            Self::LoadBalancer => load_balancer::reconcile,
             Self::RootCa => root_ca::reconcile,
             Self::Volumes => volumes::reconcile,
             Self::Disruption => disruption::reconcile,

@@ -1,28 +1,44 @@
 //! The ReplicaSet controller: keeps exactly the desired number of pods.
 //!
-//! The ReplicaSet acts as a lock: every transaction that creates or deletes pods also compares and rewrites it. So two
-//! controllers that act at the same time, with caches of any age, cannot create one pod too many.
+//! It **watches** ReplicaSets, their pods, pods without a controller, and the namespace with its ServiceAccounts. It
+//! **writes** pods and the ReplicaSet's status. One reconcile does the first of these that is needed:
+//!
+//! 1. It adopts the pods that its selector matches, and releases those that it no longer matches.
+//! 2. It creates missing pods, or deletes surplus ones.
+//! 3. It updates the status.
+//!
+//! # Stale caches and crashes
+//!
+//! The ReplicaSet acts as a lock: every transaction that changes pods also compares and rewrites it. A stale cache that
+//! lacks the pods of an earlier transaction also has an old version of the ReplicaSet, so the store refuses its plan.
+//! Two controllers therefore cannot create one pod too many. Pods and status change in one transaction, so a crash
+//! leaves nothing half done.
 
 use super::{Now, Plan, pods};
 use crate::limits::CREATE_RETRY_MS;
-use mechi_model::api::change::{attempt, generated, seen};
+use mechi_model::api::change::{self, Deletion, attempt, generated, seen};
 use mechi_model::api::defaults::Defaults as _;
 use mechi_model::cache::Cache;
 use mechi_model::identity::derived;
 use mechi_model::keys::{Kind, ObjectKey};
 use mechi_model::kv::{Guard, Txn};
 use mechi_model::limits::REPLICA_BATCH_MAX;
-use mechi_model::types::meta::{Condition, ObjectMeta, OwnerReference, set_condition};
-use mechi_model::types::node::Namespace;
+use mechi_model::types::meta::{Condition, ObjectMeta, OwnerReference, holds, set_condition};
 use mechi_model::types::pod::Pod;
-use mechi_model::types::resource::{Resource as _, Stored};
+use mechi_model::types::resource::{Resource as _, Stored, to_json};
 use mechi_model::types::time::Time;
 use mechi_model::types::workload::{ReplicaSet, ReplicaSetStatus};
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-/// The condition of a ReplicaSet that cannot create its pods, and its reason.
+/// The condition of a ReplicaSet that cannot create its pods.
 pub(super) const REPLICA_FAILURE: &str = "ReplicaFailure";
+
+/// The reason of that condition, and of its event.
 const FAILED_CREATE: &str = "FailedCreate";
+
+/// The annotation by which users choose the pods that are deleted first.
+const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
 
 /// Reconciles a ReplicaSet.
 pub fn reconcile(cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
@@ -30,22 +46,27 @@ pub fn reconcile(cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
     let Some(set) = cache.get::<ReplicaSet>(key.namespace(), key.name()) else {
         return plan;
     };
-    if !set.metadata.is_terminating() && claim(cache, set, &mut plan) {
-        // The pods are counted after that write.
-        return plan;
+    let active: Vec<&Stored<Pod>> = owned(cache, set).filter(|pod| pod.is_active()).collect();
+
+    // The pods of a terminating ReplicaSet are left to the garbage collector.
+    if !set.metadata.is_terminating() {
+        if let Some(txn) = claim_pods(cache, set) {
+            // The next reconcile counts the pods, with their new owners.
+            return Plan::writing(Some(txn));
+        }
+
+        let desired = usize::try_from(set.desired_replicas()).unwrap_or(0);
+        if active.len() < desired {
+            scale_up(cache, set, &active, desired - active.len(), now, &mut plan);
+        } else if active.len() > desired {
+            scale_down(set, &active, active.len() - desired, now, &mut plan);
+        }
     }
-    let own: Vec<&Stored<Pod>> = owned(cache, set).collect();
-    let active: Vec<&Stored<Pod>> = own.into_iter().filter(|pod| pod.is_active()).collect();
-    let desired = usize::try_from(set.desired_replicas()).unwrap_or(0);
-    if !set.metadata.is_terminating() && active.len() < desired {
-        create(cache, set, &active, desired - active.len(), now, &mut plan);
-    } else if !set.metadata.is_terminating() && active.len() > desired {
-        delete(set, &active, active.len() - desired, now, &mut plan);
-    }
+
     if plan.is_empty() {
-        let status = status(set, &active, 0, now, &mut plan);
+        let status = compute_status(set, &active, now, &mut plan);
         if status != set.status {
-            plan.txns.push(write_owner(set, status, Txn::new()));
+            plan.txns.push(write_set(set, status));
         }
     }
     plan
@@ -54,57 +75,153 @@ pub fn reconcile(cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
 /// The pods that a ReplicaSet controls, including terminating ones.
 pub fn owned<'a>(cache: &'a Cache, set: &Stored<ReplicaSet>) -> impl Iterator<Item = &'a Stored<Pod>> {
     let set = set.clone();
-    cache.owned_by::<Pod>(&set.metadata.uid).filter(move |pod| {
-        let is_controlled = pod.metadata.controller().is_some_and(|owner| owner.uid == set.metadata.uid);
-        is_controlled && pod.metadata.namespace == set.metadata.namespace
-    })
+    cache
+        .owned_by::<Pod>(&set.metadata.uid)
+        .filter(move |pod| controls(&set, pod) && pod.metadata.namespace == set.metadata.namespace)
 }
 
-/// Writes the ReplicaSet with a status, guarded by its version.
-fn write_owner(set: &Stored<ReplicaSet>, status: ReplicaSetStatus, txn: Txn) -> Txn {
-    let mut new = set.to_object();
-    new.status = status;
-    txn.guard(seen(set)).put(set.key().to_string(), new.to_stored())
+fn controls(set: &ReplicaSet, pod: &Pod) -> bool {
+    pod.metadata.controller().is_some_and(|controller| controller.uid == set.metadata.uid)
 }
 
-/// Adopts matching pods without a controller, and releases pods that do not match any more. Returns whether there were
-/// any.
-fn claim(cache: &Cache, set: &Stored<ReplicaSet>, plan: &mut Plan) -> bool {
-    let Some(selector) = &set.spec.selector else { return false };
+/// Writes the ReplicaSet with a status, guarded by its version. This is the lock of every transaction here.
+fn write_set(set: &Stored<ReplicaSet>, status: ReplicaSetStatus) -> Txn {
+    let mut updated = set.to_object();
+    updated.status = status;
+    Txn::new().guard(seen(set)).put(set.key().to_string(), updated.to_stored())
+}
+
+/// Whether a transaction can take another part, and then still the write of the ReplicaSet.
+fn has_room(txn: &Txn, part: &Txn, set: &Stored<ReplicaSet>) -> bool {
+    txn.fits_with(&part.clone().and(write_set(set, set.status.clone())))
+}
+
+/// Adopts matching pods without a controller, and releases pods that no longer match. `None` if there are none.
+fn claim_pods(cache: &Cache, set: &Stored<ReplicaSet>) -> Option<Txn> {
+    let selector = set.spec.selector.as_ref()?;
     let mut txn = Txn::new();
     let mut status = set.status.clone();
+
     for pod in cache.in_namespace::<Pod>(&set.metadata.namespace).filter(|pod| !pod.metadata.is_terminating()) {
-        let owner = pod.metadata.controller();
-        let is_own = owner.is_some_and(|owner| owner.uid == set.metadata.uid);
-        let matches = selector.matches(&pod.metadata.labels);
-        let adopts = owner.is_none() && matches && !pod.has_ended();
-        if !adopts && (matches || !is_own) {
+        let is_selected = selector.matches(&pod.metadata.labels);
+        let is_adopted = is_selected && pod.metadata.controller().is_none() && !pod.has_ended();
+        let is_released = !is_selected && controls(set, pod);
+        if !is_adopted && !is_released {
             continue;
         }
-        let mut new = pod.to_object();
-        match adopts {
-            true => new.metadata.owner_references.push(reference(set)),
-            false => new.metadata.owner_references.retain(|owner| owner.uid != set.metadata.uid),
+
+        let mut updated = pod.to_object();
+        if is_adopted {
+            updated.metadata.owner_references.push(owner_reference(set));
+        } else {
+            updated.metadata.owner_references.retain(|owner| owner.uid != set.metadata.uid);
         }
-        let more = Txn::new().guard(seen(pod)).put(pod.key().to_string(), new.to_stored());
-        if !txn.fits_with(&more.clone().and(write_owner(set, set.status.clone(), Txn::new())))
-            || txn.writes().len() == REPLICA_BATCH_MAX
-        {
+        let write = Txn::new().guard(seen(pod)).put(pod.key().to_string(), updated.to_stored());
+        if txn.writes().len() == REPLICA_BATCH_MAX || !has_room(&txn, &write, set) {
             break;
         }
-        txn = txn.and(more);
-        // The Deployment controller must count adopted pods at once.
-        status.replicas = status.replicas.saturating_add(adopts.into());
+        txn = txn.and(write);
+
+        // The Deployment controller reads this count, and must see an adopted pod at once to keep within `maxSurge`.
+        if is_adopted {
+            status.replicas = status.replicas.saturating_add(1);
+        }
     }
-    let any = !txn.is_empty();
-    if any {
-        plan.txns.push(write_owner(set, status, txn));
+
+    if txn.is_empty() {
+        return None;
     }
-    any
+    Some(txn.and(write_set(set, status)))
 }
 
-/// The owner reference of its pods.
-fn reference(set: &Stored<ReplicaSet>) -> OwnerReference {
+/// Creates as many of the missing pods as fit into one transaction.
+fn scale_up(
+    cache: &Cache,
+    set: &Stored<ReplicaSet>,
+    active: &[&Stored<Pod>],
+    missing: usize,
+    now: Now,
+    plan: &mut Plan,
+) {
+    let Some(namespace) = pods::active_namespace(cache, &set.metadata.namespace) else { return };
+
+    // The guard keeps new pods out of a namespace that has begun to terminate.
+    let mut txn = Txn::new().guard(seen(namespace));
+    let mut created = Vec::new();
+    let mut refusal = None;
+    for name in free_names(cache, set).take(missing.min(REPLICA_BATCH_MAX)) {
+        let pod = match admit(cache, &new_pod(set, name, now.time)) {
+            Ok(pod) => pod,
+            Err(message) => {
+                refusal = Some(message);
+                plan.requeue_at(now.ms + CREATE_RETRY_MS);
+                break;
+            }
+        };
+
+        let key = pod.key().to_string();
+        let write = Txn::new().guard(Guard::Absent { key: key.clone().into() }).put(key, pod.to_stored());
+        if !has_room(&txn, &write, set) {
+            break;
+        }
+        // Two generated names may collide.
+        if !created.contains(&pod.metadata.name) {
+            txn = txn.and(write);
+            created.push(pod.metadata.name);
+        }
+    }
+
+    let mut status = compute_status(set, active, now, plan);
+    if created.is_empty() {
+        let cause =
+            refusal.as_deref().unwrap_or("no transaction holds a pod beside its ReplicaSet, or no name is free");
+        record_failure(&mut status, cause, now.time);
+        if status != set.status {
+            plan.txns.push(write_set(set, status));
+            plan.warn(FAILED_CREATE, format!("Error creating: {cause}"));
+        }
+        return;
+    }
+
+    record_creation(&mut status, created.len() as i32, now.time);
+    plan.txns.push(txn.and(write_set(set, status)));
+    for name in created {
+        plan.report("SuccessfulCreate", format!("Created pod: {name}"));
+    }
+}
+
+/// Generates names for new pods. They follow from the ReplicaSet's version, since a controller draws no random numbers.
+/// So a name that is in use must be skipped here: every retry would fail on it again.
+fn free_names(cache: &Cache, set: &Stored<ReplicaSet>) -> impl Iterator<Item = String> {
+    let prefix = format!("{}-", set.metadata.name);
+    (0..10 * REPLICA_BATCH_MAX)
+        .map(move |position| generated(&prefix, attempt(set.created, set.modified, position)))
+        .filter(|name| cache.object(&ObjectKey::new(Kind::Pod, &set.metadata.namespace, name)).is_none())
+}
+
+/// A pod from the template.
+fn new_pod(set: &Stored<ReplicaSet>, name: String, now: Time) -> Pod {
+    let template = &set.spec.template;
+    let metadata = ObjectMeta {
+        uid: derived(&set.metadata.uid, set.modified, now, &name),
+        name,
+        generate_name: format!("{}-", set.metadata.name),
+        namespace: set.metadata.namespace.clone(),
+        generation: 1,
+        creation_timestamp: Some(now),
+        labels: template.metadata.labels.clone(),
+        annotations: template.metadata.annotations.clone(),
+        finalizers: template.metadata.finalizers.clone(),
+        owner_references: vec![owner_reference(set)],
+        ..Default::default()
+    };
+
+    let mut pod = Pod { metadata, spec: template.spec.clone(), ..Default::default() };
+    pod.fill_in();
+    pod
+}
+
+fn owner_reference(set: &ReplicaSet) -> OwnerReference {
     OwnerReference {
         api_version: Kind::ReplicaSet.api_version().to_owned(),
         kind: Kind::ReplicaSet.name().to_owned(),
@@ -116,184 +233,148 @@ fn reference(set: &Stored<ReplicaSet>) -> OwnerReference {
     }
 }
 
-fn create(cache: &Cache, set: &Stored<ReplicaSet>, active: &[&Stored<Pod>], missing: usize, now: Now, plan: &mut Plan) {
-    let namespace = cache.get::<Namespace>("", &set.metadata.namespace).filter(|namespace| namespace.is_active());
-    let Some(namespace) = namespace else {
-        return;
-    };
-    let mut txn = Txn::new().guard(seen(namespace));
-    let mut made = Vec::new();
-    let mut why = "no transaction holds a pod beside its ReplicaSet, or no name is free".to_owned();
-    let begin = format!("{}-", set.metadata.name);
-    let names = (0..).map(|n| generated(&begin, attempt(set.created, set.modified, n)));
-    // A name that is in use is skipped; otherwise every attempt would fail.
-    let free = names.take(10 * REPLICA_BATCH_MAX).filter(|name| cache.object(&pod_key(set, name)).is_none());
-    for name in free.take(missing.min(REPLICA_BATCH_MAX)) {
-        let pod = match admitted(cache, &pod(set, name, now.time)) {
-            Ok(pod) => pod,
-            Err(forbidden) => {
-                why = forbidden;
-                plan.requeue_at(now.ms + CREATE_RETRY_MS);
-                break;
-            }
-        };
-        let key = pod.key().to_string();
-        let more = Txn::new().guard(Guard::Absent { key: key.clone().into() }).put(key, pod.to_stored());
-        if !txn.fits_with(&more.clone().and(write_owner(set, set.status.clone(), Txn::new()))) {
-            break;
-        }
-        if made.contains(&pod.metadata.name) {
-            continue;
-        }
-        made.push(pod.metadata.name.clone());
-        txn = txn.and(more);
+/// Returns the pod as admission changes it, or the reason why it is forbidden.
+fn admit(cache: &Cache, pod: &Pod) -> Result<Pod, String> {
+    let mut object = to_json(pod);
+    if let Err(message) = pods::admit(cache, &mut object) {
+        // The message goes into the status, and each write of the status changes the next pod's name. With that name in
+        // the message, the status would never settle.
+        return Err(message.replacen(&pod.metadata.name, &pod.metadata.generate_name, 1));
     }
-    let mut status = status(set, active, made.len() as i32, now, plan);
-    if made.is_empty() {
-        fail(&mut status, &why, now.time);
-        if status != set.status {
-            plan.txns.push(write_owner(set, status, Txn::new()));
-            plan.event(true, FAILED_CREATE, format!("Error creating: {why}"));
-        }
-        return;
-    }
-    plan.txns.push(write_owner(set, status, txn));
-    for name in made {
-        plan.event(false, "SuccessfulCreate", format!("Created pod: {name}"));
-    }
+    serde_json::from_value(object).map_err(|error| error.to_string())
 }
 
-fn admitted(cache: &Cache, pod: &Pod) -> Result<Pod, String> {
-    // A refusal must not name the pod: the name changes with each write of the status, which would never settle.
-    let mut value = mechi_model::types::resource::to_json(pod);
-    pods::admit(cache, &mut value).map_err(|why| why.replacen(&pod.metadata.name, &pod.metadata.generate_name, 1))?;
-    serde_json::from_value(value).map_err(|error| error.to_string())
-}
+/// Deletes as many of the surplus pods as fit into one transaction.
+fn scale_down(set: &Stored<ReplicaSet>, active: &[&Stored<Pod>], surplus: usize, now: Now, plan: &mut Plan) {
+    let ranked = in_deletion_order(active);
+    let (victims, survivors) = ranked.split_at(surplus.min(REPLICA_BATCH_MAX));
 
-/// Sets the condition ReplicaFailure.
-fn fail(status: &mut ReplicaSetStatus, why: &str, now: Time) {
-    let condition = Condition {
-        r#type: REPLICA_FAILURE.to_owned(),
-        status: "True".to_owned(),
-        reason: FAILED_CREATE.to_owned(),
-        message: why.to_owned(),
-        ..Default::default()
-    };
-    set_condition(&mut status.conditions, condition, now);
-}
-
-fn pod_key(set: &Stored<ReplicaSet>, name: &str) -> ObjectKey {
-    ObjectKey::new(Kind::Pod, &set.metadata.namespace, name)
-}
-
-/// A new pod from the template.
-fn pod(set: &Stored<ReplicaSet>, name: String, now: Time) -> Pod {
-    let template = &set.spec.template;
-    let mut pod = Pod {
-        metadata: ObjectMeta {
-            uid: derived(&set.metadata.uid, set.modified, now, &name),
-            name,
-            generate_name: format!("{}-", set.metadata.name),
-            namespace: set.metadata.namespace.clone(),
-            generation: 1,
-            creation_timestamp: Some(now),
-            labels: template.metadata.labels.clone(),
-            annotations: template.metadata.annotations.clone(),
-            finalizers: template.metadata.finalizers.clone(),
-            owner_references: vec![reference(set)],
-            ..Default::default()
-        },
-        spec: template.spec.clone(),
-        ..Default::default()
-    };
-    pod.fill_in();
-    pod
-}
-
-fn delete(set: &Stored<ReplicaSet>, active: &[&Stored<Pod>], surplus: usize, now: Now, plan: &mut Plan) {
-    let mut order = active.to_vec();
-    // How many of the ReplicaSet's pods each node has.
-    let mut together: BTreeMap<&str, usize> = BTreeMap::new();
-    active.iter().for_each(|pod| *together.entry(&pod.spec.node_name).or_default() += 1);
-    order.sort_by_cached_key(|pod| rank(pod, together[pod.spec.node_name.as_str()]));
-    let (victims, kept) = order.split_at(surplus.min(REPLICA_BATCH_MAX));
-    let mut txn = if active.len() < REPLICA_BATCH_MAX { pods::guard_kept(kept) } else { Txn::new() };
+    // If a survivor has failed or been deleted meanwhile, the surplus is smaller than the cache says.
+    let mut txn = if active.len() < REPLICA_BATCH_MAX { pods::guard_remaining(survivors) } else { Txn::new() };
     let mut deleted = Vec::new();
     for pod in victims {
-        let how = mechi_model::api::change::Deletion::default();
-        let Ok(Some(more)) = mechi_model::api::change::delete(pod, &how, now.time) else { continue };
-        if !txn.fits_with(&more.clone().and(write_owner(set, set.status.clone(), Txn::new()))) {
+        let Ok(Some(deletion)) = change::delete(pod, &Deletion::default(), now.time) else { continue };
+        if !has_room(&txn, &deletion, set) {
             break;
         }
+        txn = txn.and(deletion);
         deleted.push(pod.metadata.name.clone());
-        txn = txn.and(more);
     }
     if deleted.is_empty() {
         return;
     }
-    let left: Vec<&Stored<Pod>> = order.iter().copied().filter(|pod| !deleted.contains(&pod.metadata.name)).collect();
-    let status = status(set, &left, 0, now, plan);
-    plan.txns.push(write_owner(set, status, txn));
+
+    let remaining: Vec<_> = active.iter().copied().filter(|pod| !deleted.contains(&pod.metadata.name)).collect();
+    assert!(remaining.len() + surplus >= active.len(), "only the surplus is deleted");
+    let status = compute_status(set, &remaining, now, plan);
+    plan.txns.push(txn.and(write_set(set, status)));
     for name in deleted {
-        plan.event(false, "SuccessfulDelete", format!("Deleted pod: {name}"));
+        plan.report("SuccessfulDelete", format!("Deleted pod: {name}"));
     }
 }
 
-/// The order of deletion, as in Kubernetes: unbound, pending, not ready, lowest deletion cost, on a node with most
-/// others, ready for the shortest time, most restarts, newest.
-fn rank(pod: &Pod, together: usize) -> impl Ord + use<> {
-    let phase = match pod.status.phase.as_str() {
-        "Pending" => 0,
-        "Running" => 2,
-        _ => 1,
-    };
-    let cost = pod.metadata.annotations.get("controller.kubernetes.io/pod-deletion-cost");
-    let ready_since = std::cmp::Reverse(pod.ready_since());
-    let created = std::cmp::Reverse(pod.metadata.creation_timestamp);
-    (
-        !pod.spec.node_name.is_empty(),
-        phase,
-        pod.is_ready(),
-        cost.and_then(|cost| cost.parse::<i32>().ok()).unwrap_or(0),
-        std::cmp::Reverse(together),
-        ready_since,
-        std::cmp::Reverse(pod.restarts()),
-        created,
-        pod.metadata.name.clone(),
-    )
+/// A pod's place in the order of deletion, as in Kubernetes. The fields are compared from the top, and the pod with the
+/// lowest rank is deleted first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct DeletionRank<'a> {
+    is_bound: bool,
+    phase: Phase,
+    is_ready: bool,
+    deletion_cost: i32,
+    /// How many of the ReplicaSet's pods share its node.
+    pods_on_node: Reverse<usize>,
+    ready_since: Reverse<Option<Time>>,
+    restarts: Reverse<i32>,
+    created: Reverse<Option<Time>>,
+    name: &'a str,
 }
 
-/// The status, with `more` pods that this transaction creates. Requeues the ReplicaSet for the time at which the next
-/// pod becomes available.
-fn status(set: &ReplicaSet, active: &[&Stored<Pod>], more: i32, now: Now, plan: &mut Plan) -> ReplicaSetStatus {
-    let count = |counts: &dyn Fn(&Pod) -> bool| active.iter().filter(|pod| counts(pod)).count() as i32;
-    let labels = &set.spec.template.metadata.labels;
-    let has_all = |pod: &Pod| labels.iter().all(|(name, value)| pod.metadata.labels.get(name) == Some(value));
-    let available_from =
-        |pod: &Pod| pod.ready_since().map(|since| Time(since.0 + i64::from(set.spec.min_ready_seconds)));
-    let available =
-        |pod: &Pod| available_from(pod).is_some_and(|from| from <= now.time || set.spec.min_ready_seconds == 0);
-    let next = active.iter().filter(|pod| !available(pod)).filter_map(|pod| available_from(pod)).min();
-    if let Some(next) = next {
-        plan.requeue_at(now.ms_at(next));
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Phase {
+    Pending,
+    Unknown,
+    Running,
+}
+
+fn in_deletion_order<'a>(pods: &[&'a Stored<Pod>]) -> Vec<&'a Stored<Pod>> {
+    let mut pods_by_node = BTreeMap::<&str, usize>::new();
+    for pod in pods {
+        *pods_by_node.entry(&pod.spec.node_name).or_default() += 1;
     }
+
+    let mut ranked = pods.to_vec();
+    ranked.sort_by_cached_key(|&pod| DeletionRank {
+        is_bound: !pod.spec.node_name.is_empty(),
+        phase: match pod.status.phase.as_str() {
+            "Pending" => Phase::Pending,
+            "Running" => Phase::Running,
+            _ => Phase::Unknown,
+        },
+        is_ready: pod.is_ready(),
+        deletion_cost: pod.metadata.annotations.get(DELETION_COST).and_then(|cost| cost.parse().ok()).unwrap_or(0),
+        pods_on_node: Reverse(pods_by_node[pod.spec.node_name.as_str()]),
+        ready_since: Reverse(pod.ready_since()),
+        restarts: Reverse(pod.restarts()),
+        created: Reverse(pod.metadata.creation_timestamp),
+        name: &pod.metadata.name,
+    });
+    ranked
+}
+
+/// Counts the active pods. Requeues the ReplicaSet for the time at which the next one becomes available.
+fn compute_status(set: &ReplicaSet, active: &[&Stored<Pod>], now: Now, plan: &mut Plan) -> ReplicaSetStatus {
     let mut status = ReplicaSetStatus {
-        replicas: active.len() as i32 + more,
-        fully_labeled_replicas: count(&has_all) + more,
-        ready_replicas: count(&Pod::is_ready),
-        available_replicas: count(&available),
+        replicas: active.len() as i32,
+        fully_labeled_replicas: 0,
+        ready_replicas: 0,
+        available_replicas: 0,
         observed_generation: set.metadata.generation,
-        conditions: set.status.conditions.clone(),
-        extra: set.status.extra.clone(),
+        ..set.status.clone()
     };
-    let failed =
-        status.conditions.iter().any(|condition| condition.r#type == REPLICA_FAILURE && condition.status == "True");
-    if failed && more > 0 {
-        let condition =
-            Condition { r#type: REPLICA_FAILURE.to_owned(), status: "False".to_owned(), ..Default::default() };
-        set_condition(&mut status.conditions, condition, now.time);
+    let template_labels = &set.spec.template.metadata.labels;
+
+    for pod in active {
+        if template_labels.iter().all(|(name, value)| pod.metadata.labels.get(name) == Some(value)) {
+            status.fully_labeled_replicas += 1;
+        }
+        if pod.is_ready() {
+            status.ready_replicas += 1;
+        }
+        if let Some(ready_since) = pod.ready_since() {
+            let available_from = Time(ready_since.0 + i64::from(set.spec.min_ready_seconds));
+            // Without a delay, a pod is available even if its node's clock is ahead.
+            if set.spec.min_ready_seconds == 0 || available_from <= now.time {
+                status.available_replicas += 1;
+            } else {
+                plan.requeue_at(now.ms_at(available_from));
+            }
+        }
     }
     status
+}
+
+/// Counts the pods that this transaction creates, and ends the condition ReplicaFailure.
+fn record_creation(status: &mut ReplicaSetStatus, created: i32, now: Time) {
+    status.replicas += created;
+    status.fully_labeled_replicas += created;
+
+    if holds(&status.conditions, REPLICA_FAILURE) {
+        let resolved =
+            Condition { r#type: REPLICA_FAILURE.to_owned(), status: "False".to_owned(), ..Default::default() };
+        set_condition(&mut status.conditions, resolved, now);
+    }
+}
+
+/// Sets the condition ReplicaFailure.
+fn record_failure(status: &mut ReplicaSetStatus, message: &str, now: Time) {
+    let failure = Condition {
+        r#type: REPLICA_FAILURE.to_owned(),
+        status: "True".to_owned(),
+        reason: FAILED_CREATE.to_owned(),
+        message: message.to_owned(),
+        ..Default::default()
+    };
+    set_condition(&mut status.conditions, failure, now);
 }
 
 #[cfg(test)]

@@ -1,7 +1,11 @@
 //! The ControllerRevisions of a StatefulSet or a DaemonSet: one for each template, in the form that `kubectl rollout`
 //! reads.
+//!
+//! A pod's label names the revision that it was made from, which tells outdated pods from current ones. The revision of
+//! the owner's present template always has the highest number.
 
-use super::step::{Step, adopt, put, selector};
+use super::fields;
+use super::step::Step;
 use mechi_model::cache::View;
 use mechi_model::digest::{fnv, letters};
 use mechi_model::json::Json;
@@ -9,60 +13,75 @@ use mechi_model::keys::ObjectKey;
 use mechi_model::objects::defaults;
 use mechi_model::objects::resources::REVISIONS;
 use mechi_model::objects::schema::{builtin, decode};
-use mechi_model::types::selector::Labels;
-use serde::Deserialize;
 use serde_json::{Value, json};
 
 /// The label that names the revision of a pod.
-pub(super) const HASH: &str = "controller-revision-hash";
+pub(super) const REVISION_LABEL: &str = "controller-revision-hash";
 
 /// Bytes of an owner's name in the names of its revisions.
 const PREFIX_BYTES_MAX: usize = 223;
 
-/// Returns the revision of the owner's template, and all revisions, oldest first. `None` if this step has to create,
-/// adopt or renumber one first. `label` gets the hash.
-pub(super) fn newest<'a>(step: &mut Step<'a>, label: &str) -> Option<(View<'a>, Vec<View<'a>>)> {
-    let (owner, reference) = (step.owner, step.reference());
-    let selector = selector(&owner).filter(|_| !owner.is_terminating());
-    for orphan in step.cache.views(REVISIONS, owner.key.namespace()).filter(|one| one.meta.controller().is_none()) {
-        let labels = Labels::deserialize(orphan.at("metadata.labels")).unwrap_or_default();
-        if !orphan.is_terminating() && selector.as_ref().is_some_and(|selector| selector.matches(&labels)) {
-            step.edit(orphan.key, |revision| adopt(revision, &reference));
+/// The revisions of an owner.
+pub(super) struct History<'a> {
+    /// The revision of the owner's present template.
+    pub(super) newest: View<'a>,
+    /// The others, oldest first.
+    older: Vec<View<'a>>,
+}
+
+impl<'a> History<'a> {
+    /// Returns the owner's history if it is up to date. If not, it adds the next write that is needed to the step, and
+    /// returns `None`. It also returns `None` if the step has other writes already, such as the adoption of pods.
+    ///
+    /// A new revision gets its hash as the label `hash_label`.
+    pub(super) fn sync(step: &mut Step<'a>, hash_label: &str) -> Option<Self> {
+        let owner = step.owner;
+        adopt_orphans(step);
+        if step.has_writes() {
+            return None;
+        }
+
+        let mut revisions = step.dependents(REVISIONS);
+        revisions.sort_by_key(|revision| revision.int("revision"));
+        let matching = revisions.iter().rposition(|revision| template(revision) == *owner.at("spec.template"));
+        if let Some(position) = matching
+            && position + 1 == revisions.len()
+        {
+            let newest = revisions.remove(position);
+            return Some(Self { newest, older: revisions });
+        }
+        if owner.is_terminating() {
+            return None;
+        }
+
+        let next_number = revisions.last().map_or(0, |last| last.int("revision")).saturating_add(1);
+        if let Some(position) = matching {
+            // The template was rolled back, so its revision becomes the newest again.
+            step.edit(revisions[position].key, |revision| revision.set("revision", next_number));
+        } else {
+            create(step, hash_label, next_number);
+        }
+        None
+    }
+
+    pub(super) fn find(&self, name: &str) -> Option<View<'a>> {
+        self.older.iter().copied().chain([self.newest]).find(|revision| revision.name() == name)
+    }
+
+    /// Deletes the oldest revisions that are not in use, as far as they exceed `revisionHistoryLimit`.
+    pub(super) fn trim(&self, step: &mut Step<'_>, is_used: impl Fn(&Value) -> bool) {
+        let limit = usize::try_from(step.owner.int("spec.revisionHistoryLimit")).unwrap_or(usize::MAX);
+        let unused = self.older.iter().rev().filter(|revision| !is_used(revision) && !revision.is_terminating());
+
+        for revision in unused.skip(limit) {
+            if !step.delete(revision.key) {
+                return;
+            }
         }
     }
-    let mut all = step.dependents(REVISIONS);
-    all.sort_by_key(|revision| revision.int("revision"));
-    let next = all.last().map_or(0, |last| last.int("revision")).saturating_add(1);
-    match all.iter().rposition(|revision| template(revision) == *owner.at("spec.template")) {
-        _ if step.writes() => {}
-        Some(at) if at + 1 == all.len() => return Some((all[at], all)),
-        _ if owner.is_terminating() => {}
-        // The template was rolled back.
-        Some(at) => _ = step.edit(all[at].key, |revision| revision.set("revision", next)),
-        None => create(step, label, next),
-    }
-    None
 }
 
-fn create(step: &mut Step<'_>, label: &str, number: i64) {
-    let (owner, mut template) = (step.owner, step.owner.at("spec.template").clone());
-    let collisions = owner.int("status.collisionCount");
-    let hash = letters(fnv(template.to_string().bytes().chain(collisions.to_le_bytes())), 10);
-    let name = format!("{}-{hash}", owner.name().chars().take(PREFIX_BYTES_MAX).collect::<String>());
-    if step.cache.any(&ObjectKey::of_resource(REVISIONS, owner.namespace(), &name)).is_some() {
-        return step.new.set("status.collisionCount", collisions + 1);
-    }
-    let mut revision = json!({"metadata": {"name": name, "ownerReferences": [step.reference()]}, "revision": number});
-    revision.copy("metadata.labels", &template);
-    put(&mut revision, "metadata.labels", label, hash);
-    // kubectl shows the cause of the change from these, and restores them in an undo.
-    revision.copy("metadata.annotations", &owner);
-    template.set("$patch", "replace");
-    revision.set("data.spec.template", template);
-    step.create(REVISIONS, revision);
-}
-
-/// A revision's template, with this version's defaults.
+/// A revision's pod template, with this version's defaults.
 pub(super) fn template(revision: &Value) -> Value {
     let mut template = revision.at("data.spec.template").clone();
     template.set("$patch", Value::Null);
@@ -71,9 +90,49 @@ pub(super) fn template(revision: &Value) -> Value {
     template
 }
 
-/// Deletes the oldest revisions that are not in use, as far as they exceed `revisionHistoryLimit`.
-pub(super) fn trim(step: &mut Step<'_>, all: &[View<'_>], is_used: impl Fn(&Value) -> bool) {
-    let kept = usize::try_from(step.owner.int("spec.revisionHistoryLimit")).unwrap_or(usize::MAX);
-    let unused = all.iter().rev().skip(1).filter(|revision| !is_used(revision) && !revision.is_terminating());
-    unused.skip(kept).all(|revision| step.delete(revision.key));
+/// Adopts the revisions without a controller that the owner's selector matches.
+fn adopt_orphans(step: &mut Step<'_>) {
+    let owner = step.owner;
+    let Some(selector) = fields::selector(&owner) else { return };
+    if owner.is_terminating() {
+        return;
+    }
+
+    let reference = step.owner_reference();
+    for revision in step.cache.views(REVISIONS, owner.key.namespace()) {
+        let is_orphan = revision.meta.controller().is_none() && !revision.is_terminating();
+        if is_orphan && selector.matches(&fields::labels(&revision)) {
+            step.edit(revision.key, |revision| fields::set_controller(revision, &reference));
+        }
+    }
+}
+
+/// Creates the revision of the owner's template.
+fn create(step: &mut Step<'_>, hash_label: &str, number: i64) {
+    let owner = step.owner;
+    let mut template = owner.at("spec.template").clone();
+
+    let collision_count = owner.int("status.collisionCount");
+    let hash = letters(fnv(template.to_string().bytes().chain(collision_count.to_le_bytes())), 10);
+    let prefix: String = owner.name().chars().take(PREFIX_BYTES_MAX).collect();
+    let name = format!("{prefix}-{hash}");
+    if step.cache.any(&ObjectKey::of_resource(REVISIONS, owner.namespace(), &name)).is_some() {
+        // The higher count gives the next step another hash.
+        step.updated_owner.set("status.collisionCount", collision_count + 1);
+        return;
+    }
+
+    let mut revision = json!({
+        "metadata": {"name": name, "ownerReferences": [step.owner_reference()]},
+        "revision": number,
+    });
+    revision.copy("metadata.labels", &template);
+    fields::set_label(&mut revision, hash_label, hash);
+    // kubectl reads the cause of the change from the annotations.
+    revision.copy("metadata.annotations", &owner);
+
+    // An undo applies the data to the owner as a patch, which must replace the template and not be merged into it.
+    template.set("$patch", "replace");
+    revision.set("data.spec.template", template);
+    step.create(REVISIONS, revision);
 }

@@ -1,27 +1,41 @@
-//! Keeps the ConfigMap `kube-root-ca.crt` in every namespace, with which pods verify the API server.
+//! The root CA controller: keeps the ConfigMap `kube-root-ca.crt` in every namespace.
+//!
+//! Pods verify the API server with it. The controller **watches** namespaces, those ConfigMaps, and the
+//! ClusterTrustBundle in which the API server publishes its CA. It **writes** only the ConfigMaps.
+//!
+//! # Stale caches and crashes
+//!
+//! A reconcile is one write, guarded by the ConfigMap's version or absence. If a stale cache has written an old CA, the
+//! change of the ConfigMap or of the bundle queues the namespace again.
 
-use super::{Now, Plan, writes};
+use super::{Now, Plan, pods};
 use mechi_model::cache::Cache;
 use mechi_model::json::Json;
 use mechi_model::keys::ObjectKey;
+use mechi_model::kv::Txn;
 use mechi_model::objects::fixed::CA_BUNDLE;
 use mechi_model::objects::resources::{CONFIG_MAPS, TRUST_BUNDLES};
-use mechi_model::types::node::Namespace;
+use mechi_model::writes;
 use serde_json::json;
 
-pub(super) const NAME: &str = "kube-root-ca.crt";
+pub(super) const CONFIG_MAP_NAME: &str = "kube-root-ca.crt";
 
 /// Reconciles a namespace.
 pub(super) fn reconcile(cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
-    let txn = || {
-        let namespace = cache.get::<Namespace>("", key.name()).filter(|namespace| namespace.is_active())?;
-        let data = json!({"ca.crt": cache.view_named(TRUST_BUNDLES, "", CA_BUNDLE)?.text("spec.trustBundle")});
-        let map = ObjectKey::of_resource(CONFIG_MAPS, key.name(), NAME);
-        if let Some(found) = cache.any(&map) {
-            return writes::edit(&map, found, |map| map.set("data", data));
-        }
-        let map = json!({"metadata": {"name": NAME, "namespace": key.name()}, "data": data});
-        writes::create(cache, CONFIG_MAPS, map, &namespace.metadata.uid, now).ok()
-    };
-    Plan { txns: txn().into_iter().collect(), ..Plan::default() }
+    Plan::writing(publish_ca(cache, key.name(), now))
+}
+
+/// Creates or corrects the ConfigMap of a namespace. `None` if there is nothing to do.
+fn publish_ca(cache: &Cache, namespace_name: &str, now: Now) -> Option<Txn> {
+    let namespace = pods::active_namespace(cache, namespace_name)?;
+    let bundle = cache.view_named(TRUST_BUNDLES, "", CA_BUNDLE)?;
+    let data = json!({"ca.crt": bundle.text("spec.trustBundle")});
+
+    let key = ObjectKey::of_resource(CONFIG_MAPS, namespace_name, CONFIG_MAP_NAME);
+    if let Some(existing) = cache.any(&key) {
+        return writes::edit(&key, existing, |config_map| config_map.set("data", data));
+    }
+
+    let config_map = json!({"metadata": {"name": CONFIG_MAP_NAME, "namespace": namespace_name}, "data": data});
+    writes::create(cache, CONFIG_MAPS, config_map, &namespace.metadata.uid, now).ok()
 }

@@ -1,11 +1,25 @@
-//! The StatefulSet controller: keeps a pod and its claims for each ordinal.
+//! The StatefulSet controller: keeps one pod and its claims for each ordinal.
 //!
-//! A pod's name is its identity. The controller never deletes a pod by force, so a successor is created only once the
-//! node has stopped the old pod, or a user has said so.
+//! It **watches** StatefulSets, their pods and revisions, and pods without a controller. It **writes** pods, claims,
+//! revisions and the set's status. One reconcile goes through these phases, and usually ends with the first that has
+//! work to do:
+//!
+//! 1. It adopts and releases pods, and records the template as a revision.
+//! 2. It makes the set own its claims, or releases them, as the retention policy says.
+//! 3. It creates missing pods from the lowest ordinal up, and deletes surplus ones from the highest down.
+//! 4. It deletes outdated pods, which the next reconcile creates again from the new template.
+//!
+//! # Stale caches and crashes
+//!
+//! A pod's name is its identity, and the store holds only one pod of a name. The controller never deletes a pod by
+//! force, so a successor is created only once the node has stopped the old pod, or a user has said so. Each [`Step`]
+//! locks the set, and a rolling update also guards the ready pods that it counts on. A claim is created no later than
+//! its pod, so a crash never leaves a pod without its claims.
 
-use super::pods::{label, replaceable_from, share};
-use super::revision_history::{self, HASH};
-use super::step::{OWNERS, Step, adopt, put};
+use super::fields::{self, OWNERS};
+use super::pods::{count_or_percentage, label, replaceable_from};
+use super::revision_history::{self, History, REVISION_LABEL};
+use super::step::Step;
 use super::{Now, Plan};
 use crate::limits::FINALIZER_RECHECK_MS;
 use mechi_model::cache::{Cache, View};
@@ -18,65 +32,252 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-const TEMPLATES: &str = "spec.volumeClaimTemplates";
-
-struct Set<'a> {
-    object: View<'a>,
-    pods: BTreeMap<i64, &'a Pod>,
-    wanted: Range<i64>,
-    /// Pods below this ordinal keep the `current` revision.
-    partition: i64,
-    current: View<'a>,
-    update: View<'a>,
+/// Reconciles a StatefulSet.
+pub(super) fn reconcile(cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
+    Step::locking(cache, key, now, reconcile_set)
 }
 
-pub(super) fn reconcile(cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
-    Step::locking(cache, key, now, |step| {
-        let object = step.owner;
-        if !object.is_terminating() {
-            step.claim_pods(|pod| ordinal(object.name(), pod).is_some());
-        }
-        let Some((update, revisions)) = revision_history::newest(step, "controller.kubernetes.io/hash") else { return };
-        let pods = step.pods().into_iter().filter_map(|pod| Some((ordinal(object.name(), pod)?, &**pod))).collect();
-        let current = revisions.iter().find(|one| one.name() == object.text("status.currentRevision"));
-        let start = object.int("spec.ordinals.start");
-        let set = Set {
-            object,
-            pods,
-            wanted: start..start + object.int("spec.replicas"),
-            partition: start + object.int("spec.updateStrategy.rollingUpdate.partition"),
-            current: current.copied().unwrap_or(update),
-            update,
-        };
-        set.report(step);
-        if object.is_terminating() {
-            return;
-        }
-        set.own_claims(step);
-        if !step.writes() && set.scale_up(step) && set.scale_down(step) && !step.writes() {
-            set.roll(step);
-            step.guard_kept_pods();
-        }
-        let has_pods = |name: &str| set.pods.values().any(|pod| label(pod, HASH) == name);
-        revision_history::trim(step, &revisions, |revision| {
-            revision.name() == set.current.name() || has_pods(revision.name())
-        });
-    })
+fn reconcile_set(step: &mut Step<'_>) {
+    let object = step.owner;
+    if !object.is_terminating() {
+        step.claim_pods(|pod| ordinal(object.name(), pod).is_some());
+    }
+    let Some(history) = History::sync(step, "controller.kubernetes.io/hash") else { return };
+
+    let set = StatefulSet::read(step, &history);
+    set.update_status(step);
+    if object.is_terminating() {
+        return;
+    }
+
+    set.sync_claim_owners(step);
+    set.advance(step);
+    history.trim(step, |revision| set.uses_revision(revision.name()));
 }
 
 /// The number at the end of a pod's name, if the set would give it that name.
-pub(crate) fn ordinal(set: &str, pod: &Pod) -> Option<i64> {
-    let digits = pod.metadata.name.strip_prefix(set)?.strip_prefix('-')?;
-    digits.parse::<u32>().ok().filter(|number| number.to_string() == digits).map(i64::from)
+pub(crate) fn ordinal(set_name: &str, pod: &Pod) -> Option<i64> {
+    let digits = pod.metadata.name.strip_prefix(set_name)?.strip_prefix('-')?;
+    let number: u32 = digits.parse().ok()?;
+    // `web-01` is not the pod `web-1`.
+    (number.to_string() == digits).then_some(number.into())
 }
 
-impl Set<'_> {
+/// A StatefulSet with its pods and revisions, as the cache has them.
+struct StatefulSet<'a> {
+    object: View<'a>,
+    /// Its pods by ordinal, including terminating ones.
+    pods: BTreeMap<i64, &'a Pod>,
+    /// The ordinals that should have a pod.
+    desired: Range<i64>,
+    /// Pods below this ordinal keep the current revision.
+    partition: i64,
+    /// The revision that all pods had before the rollout.
+    current_revision: View<'a>,
+    /// The revision of the template.
+    update_revision: View<'a>,
+}
+
+/// Whether the next phase may begin in this step.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    Done,
+    Blocked,
+}
+
+/// The state of one desired ordinal after this step.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Ordinal {
+    Available,
+    /// Its pod is not available yet, or is being replaced.
+    Pending,
+    /// The step could not create its pod, so it tries no further ones.
+    NotCreated,
+}
+
+impl<'a> StatefulSet<'a> {
+    fn read(step: &Step<'a>, history: &History<'a>) -> Self {
+        let object = step.owner;
+        let pods = step.pods().into_iter().filter_map(|pod| Some((ordinal(object.name(), pod)?, &**pod))).collect();
+        let first = object.int("spec.ordinals.start");
+
+        Self {
+            object,
+            pods,
+            desired: first..first + object.int("spec.replicas"),
+            partition: first + object.int("spec.updateStrategy.rollingUpdate.partition"),
+            current_revision: history.find(object.text("status.currentRevision")).unwrap_or(history.newest),
+            update_revision: history.newest,
+        }
+    }
+
+    /// Whether each pod waits for the one before it.
     fn is_ordered(&self) -> bool {
         self.object.text("spec.podManagementPolicy") != "Parallel"
     }
 
-    fn deletes_claims(&self, when: &str) -> bool {
-        self.object.at("spec.persistentVolumeClaimRetentionPolicy")[when] == "Delete"
+    fn uses_revision(&self, name: &str) -> bool {
+        name == self.current_revision.name() || self.pods.values().any(|pod| label(pod, REVISION_LABEL) == name)
+    }
+
+    /// Scales the set, or else takes one step of its rolling update.
+    fn advance(&self, step: &mut Step<'_>) {
+        if step.has_writes() || self.scale_up(step) == Phase::Blocked {
+            return;
+        }
+        if self.scale_down(step) == Phase::Blocked || step.has_writes() {
+            return;
+        }
+        self.rolling_update(step);
+        step.guard_remaining_pods();
+    }
+
+    /// Creates missing pods, the lowest first, and deletes those that have ended.
+    fn scale_up(&self, step: &mut Step<'_>) -> Phase {
+        for ordinal in self.desired.clone() {
+            let state = match self.pods.get(&ordinal) {
+                Some(pod) => self.maintain_pod(step, ordinal, pod),
+                None => self.create_pod(step, ordinal),
+            };
+            if state == Ordinal::NotCreated || (state == Ordinal::Pending && self.is_ordered()) {
+                return Phase::Blocked;
+            }
+        }
+        Phase::Done
+    }
+
+    fn create_pod(&self, step: &mut Step<'_>, ordinal: i64) -> Ordinal {
+        if self.has_leaving_claim(step, ordinal) {
+            // No trigger announces that the claim is gone.
+            step.plan.requeue_at(step.now.ms + FINALIZER_RECHECK_MS);
+            return Ordinal::Pending;
+        }
+
+        let is_created = self.create_claims(step, ordinal) && step.create_pod(self.new_pod(step, ordinal));
+        if is_created { Ordinal::Pending } else { Ordinal::NotCreated }
+    }
+
+    fn maintain_pod(&self, step: &mut Step<'_>, ordinal: i64, pod: &Pod) -> Ordinal {
+        if pod.metadata.is_terminating() {
+            return Ordinal::Pending;
+        }
+        if pod.has_ended() {
+            if step.has_reached(replaceable_from(pod)) {
+                step.delete_pod(pod);
+            }
+            return Ordinal::Pending;
+        }
+
+        // A pod whose claim was deleted would never be scheduled.
+        if pod.spec.node_name.is_empty() {
+            self.create_claims(step, ordinal);
+        }
+        if step.is_available(pod) { Ordinal::Available } else { Ordinal::Pending }
+    }
+
+    /// Deletes surplus pods, the highest first.
+    fn scale_down(&self, step: &mut Step<'_>) -> Phase {
+        let surplus = self.pods.iter().rev().filter(|(ordinal, _)| !self.desired.contains(ordinal));
+        for (&ordinal, pod) in surplus {
+            // The claims are deleted first, since only their pod shows that they were scaled away. A finalizer keeps
+            // them for as long as the pod uses them.
+            if self.deletes_claims("whenScaled") && !self.delete_claims(step, ordinal) {
+                return Phase::Blocked;
+            }
+
+            let is_deleted = pod.metadata.is_terminating() || step.delete_pod(pod);
+            if !is_deleted || self.is_ordered() {
+                return Phase::Blocked;
+            }
+        }
+        Phase::Done
+    }
+
+    /// Deletes outdated pods, the highest first, as far as `maxUnavailable` allows.
+    fn rolling_update(&self, step: &mut Step<'_>) {
+        if self.object.text("spec.updateStrategy.type") == "OnDelete" {
+            return;
+        }
+
+        let replicas = self.object.int("spec.replicas");
+        let desired_pods = self.pods.range(self.desired.clone());
+        let available = desired_pods.clone().filter(|(_, pod)| step.is_available(pod)).count() as i64;
+        let unavailable_max =
+            count_or_percentage(self.object.at("spec.updateStrategy.rollingUpdate.maxUnavailable"), replicas).max(1);
+        let mut budget = unavailable_max - (replicas - available);
+
+        for (&ordinal, pod) in desired_pods.rev() {
+            let is_outdated = ordinal >= self.partition && label(pod, REVISION_LABEL) != self.update_revision.name();
+            if !is_outdated || !pod.is_active() {
+                continue;
+            }
+
+            // Deleting a pod that is unavailable anyway costs nothing.
+            if step.is_available(pod) {
+                if budget <= 0 {
+                    return;
+                }
+                budget -= 1;
+            }
+            if !step.delete_pod(pod) {
+                return;
+            }
+        }
+    }
+
+    fn new_pod(&self, step: &Step<'_>, ordinal: i64) -> Value {
+        let name = format!("{}-{ordinal}", self.object.name());
+        let revision = if ordinal < self.partition { self.current_revision } else { self.update_revision };
+
+        let mut pod = step.instantiate(&revision_history::template(&revision), &name);
+        pod.set("metadata.generateName", format!("{}-", self.object.name()));
+        pod.set("spec.hostname", name.as_str());
+        pod.set("spec.subdomain", self.object.text("spec.serviceName"));
+        fields::set_label(&mut pod, REVISION_LABEL, revision.name());
+        fields::set_label(&mut pod, "statefulset.kubernetes.io/pod-name", name);
+        fields::set_label(&mut pod, "apps.kubernetes.io/pod-index", ordinal.to_string());
+
+        // A claim replaces the template's volume of the same name.
+        for template in self.claim_templates() {
+            let source = json!({"claimName": self.claim_key(template, ordinal).name()});
+            retain(&mut pod, "spec.volumes", |volume| volume["name"] != template.name());
+            pod.push("spec.volumes", json!({"name": template.name(), "persistentVolumeClaim": source}));
+        }
+        pod
+    }
+
+    fn update_status(&self, step: &mut Step<'_>) {
+        let total = self.pods.len();
+        let ready = self.pods.values().filter(|pod| pod.is_active() && pod.is_ready()).count();
+        let available = self.pods.values().filter(|pod| step.is_available(pod)).count();
+        let updated = self.count_pods_of(self.update_revision);
+
+        let replicas = self.object.int("spec.replicas");
+        let is_rolled_out = total as i64 == replicas && ready == total && updated == total;
+        let current_revision = if is_rolled_out { self.update_revision } else { self.current_revision };
+
+        let set = &mut step.updated_owner;
+        set.set("status.observedGeneration", self.object.int("metadata.generation"));
+        set.set("status.replicas", total);
+        set.set("status.readyReplicas", ready);
+        set.set("status.availableReplicas", available);
+        set.set("status.currentReplicas", self.count_pods_of(current_revision));
+        set.set("status.updatedReplicas", updated);
+        set.set("status.currentRevision", current_revision.name());
+        set.set("status.updateRevision", self.update_revision.name());
+        set.set("status.collisionCount", self.object.int("status.collisionCount"));
+    }
+
+    fn count_pods_of(&self, revision: View<'_>) -> usize {
+        let live_pods = self.pods.values().filter(|pod| !pod.metadata.is_terminating());
+        live_pods.filter(|pod| label(pod, REVISION_LABEL) == revision.name()).count()
+    }
+}
+
+/// The claims of the ordinals.
+impl StatefulSet<'_> {
+    fn claim_templates(&self) -> &[Value] {
+        self.object.items("spec.volumeClaimTemplates")
     }
 
     fn claim_key(&self, template: &Value, ordinal: i64) -> ObjectKey {
@@ -84,144 +285,85 @@ impl Set<'_> {
         ObjectKey::of_resource(CLAIMS, self.object.namespace(), &name)
     }
 
-    /// Creates missing pods, and deletes those that have ended. Returns whether the next phase may begin.
-    fn scale_up(&self, step: &mut Step<'_>) -> bool {
-        for ordinal in self.wanted.clone() {
-            let is_done = match self.pods.get(&ordinal) {
-                None if self.awaits_claim(step, ordinal) => false,
-                None if self.create_claims(step, ordinal) && step.create_pod(self.new_pod(step, ordinal)) => false,
-                None => return false,
-                Some(pod) if pod.metadata.is_terminating() => false,
-                Some(pod) if pod.has_ended() => {
-                    _ = step.has_reached(replaceable_from(pod)) && step.delete_pod(pod);
-                    false
-                }
-                Some(pod) => {
-                    _ = pod.spec.node_name.is_empty() && self.create_claims(step, ordinal);
-                    step.is_available(pod)
-                }
-            };
-            if self.is_ordered() && !is_done {
-                return false;
-            }
-        }
-        true
+    /// The claims of an ordinal that exist.
+    fn claims<'c>(&self, cache: &'c Cache, ordinal: i64) -> impl Iterator<Item = View<'c>> {
+        self.claim_templates().iter().filter_map(move |template| cache.view(&self.claim_key(template, ordinal)))
     }
 
-    /// Deletes surplus pods, the highest first. Returns whether the next phase may begin.
-    fn scale_down(&self, step: &mut Step<'_>) -> bool {
-        for (ordinal, pod) in self.pods.iter().rev().filter(|(ordinal, _)| !self.wanted.contains(ordinal)) {
-            // A claim stays until no pod uses it. It goes first, since only its pod shows that it was scaled away.
-            let templates = self.object.items(TEMPLATES).iter().filter(|_| self.deletes_claims("whenScaled"));
-            let claims = templates.filter_map(|template| step.cache.view(&self.claim_key(template, *ordinal)));
-            let claims: Vec<View<'_>> = claims.filter(|claim| !claim.is_terminating()).collect();
-            let is_deleted = claims.iter().all(|claim| step.delete(claim.key))
-                && (pod.metadata.is_terminating() || step.delete_pod(pod));
-            if self.is_ordered() || !is_deleted {
-                return false;
-            }
-        }
-        true
+    /// Whether the retention policy deletes claims on an occasion, which is `whenScaled` or `whenDeleted`.
+    fn deletes_claims(&self, occasion: &str) -> bool {
+        self.object.at("spec.persistentVolumeClaimRetentionPolicy")[occasion] == "Delete"
     }
 
-    /// Deletes outdated pods, the highest first, as far as `maxUnavailable` allows.
-    fn roll(&self, step: &mut Step<'_>) {
-        if self.object.text("spec.updateStrategy.type") == "OnDelete" {
-            return;
-        }
-        let replicas = self.object.int("spec.replicas");
-        let available = self.pods.range(self.wanted.clone()).filter(|(_, pod)| step.is_available(pod)).count() as i64;
-        let most = share(self.object.at("spec.updateStrategy.rollingUpdate.maxUnavailable"), replicas).max(1);
-        let mut budget = most - (replicas - available);
-        let updated = self.pods.range(self.wanted.clone()).rev().filter(|(ordinal, _)| **ordinal >= self.partition);
-        for (_, pod) in updated.filter(|(_, pod)| pod.is_active() && label(pod, HASH) != self.update.name()) {
-            let cost = i64::from(step.is_available(pod));
-            if cost > budget.max(0) || !step.delete_pod(pod) {
-                return;
-            }
-            budget -= cost;
-        }
-    }
-
-    /// Whether a claim of this ordinal is terminating, or will go with an earlier set of this name. A pod would hold it.
-    fn awaits_claim(&self, step: &mut Step<'_>, ordinal: i64) -> bool {
-        let mut keys = self.object.items(TEMPLATES).iter().map(|template| self.claim_key(template, ordinal));
-        let is_left = |claim: View<'_>| {
-            let owner = claim.meta.controller().filter(|_| !step.controls(claim.meta));
-            owner.is_some_and(|owner| owner.kind == "StatefulSet" && owner.name == self.object.name())
-        };
-        let awaits =
-            keys.any(|key| step.cache.view(&key).is_some_and(|claim| claim.is_terminating() || is_left(claim)));
-        if awaits {
-            step.plan.requeue_at(step.now.ms + FINALIZER_RECHECK_MS);
-        }
-        awaits
-    }
-
-    /// Returns whether all claims of an ordinal exist after this step.
-    fn create_claims(&self, step: &mut Step<'_>, ordinal: i64) -> bool {
-        self.object.items(TEMPLATES).iter().all(|template| {
-            let key = self.claim_key(template, ordinal);
-            if step.cache.any(&key).is_some() {
-                return true;
-            }
-            let mut claim = step.dependent(template, key.name());
-            retain(&mut claim, OWNERS, |_| self.deletes_claims("whenDeleted"));
-            for (name, value) in self.object.entries("spec.selector.matchLabels") {
-                put(&mut claim, "metadata.labels", name, value.clone());
-            }
-            let is_created = step.create(CLAIMS, claim);
-            step.reported(is_created, "SuccessfulCreate", format!("Created claim: {}", key.name()))
+    /// Whether a claim of this ordinal is terminating, or will be collected with an earlier set of this name. A new pod
+    /// must wait for such a claim, since it would keep the claim from ever going.
+    fn has_leaving_claim(&self, step: &Step<'_>, ordinal: i64) -> bool {
+        self.claims(step.cache, ordinal).any(|claim| {
+            let controller = claim.meta.controller();
+            let names_set = controller.is_some_and(|set| set.kind == "StatefulSet" && set.name == self.object.name());
+            claim.is_terminating() || (names_set && !step.controls(claim.meta))
         })
     }
 
-    /// Makes the set the owner of its claims exactly if they are to be deleted with it.
-    fn own_claims(&self, step: &mut Step<'_>) {
-        let reference = step.reference();
-        if !self.deletes_claims("whenDeleted") {
-            let release = |claim: &mut Value| retain(claim, OWNERS, |owner| owner["uid"] != reference["uid"]);
-            step.dependents(CLAIMS).iter().all(|claim| step.edit(claim.key, release));
-            return;
+    /// Creates the missing claims of an ordinal. Returns whether all exist after this step.
+    fn create_claims(&self, step: &mut Step<'_>, ordinal: i64) -> bool {
+        for template in self.claim_templates() {
+            let key = self.claim_key(template, ordinal);
+            if step.cache.any(&key).is_some() {
+                continue;
+            }
+
+            let mut claim = step.instantiate(template, key.name());
+            if !self.deletes_claims("whenDeleted") {
+                claim.set(OWNERS, Value::Null);
+            }
+            for (name, value) in self.object.entries("spec.selector.matchLabels") {
+                fields::set_label(&mut claim, name, value.clone());
+            }
+
+            if !step.create(CLAIMS, claim) {
+                return false;
+            }
+            step.plan.report("SuccessfulCreate", format!("Created claim: {}", key.name()));
         }
-        let (cache, templates) = (step.cache, self.object.items(TEMPLATES));
-        let keys = self.pods.keys().flat_map(|ordinal| templates.iter().map(|one| self.claim_key(one, *ordinal)));
-        let mut free = keys.filter_map(|key| cache.view(&key)).filter(|claim| claim.meta.controller().is_none());
-        free.all(|claim| step.edit(claim.key, |claim| adopt(claim, &reference)));
+        true
     }
 
-    fn new_pod(&self, step: &Step<'_>, ordinal: i64) -> Value {
-        let name = format!("{}-{ordinal}", self.object.name());
-        let revision = if ordinal < self.partition { self.current } else { self.update };
-        let mut pod = step.dependent(&revision_history::template(&revision), &name);
-        pod.set("metadata.generateName", format!("{}-", self.object.name()));
-        pod.set("spec.hostname", &*name);
-        pod.set("spec.subdomain", self.object.text("spec.serviceName"));
-        put(&mut pod, "metadata.labels", HASH, revision.name());
-        put(&mut pod, "metadata.labels", "statefulset.kubernetes.io/pod-name", name);
-        put(&mut pod, "metadata.labels", "apps.kubernetes.io/pod-index", ordinal.to_string());
-        for template in self.object.items(TEMPLATES) {
-            let claim = json!({"claimName": self.claim_key(template, ordinal).name()});
-            retain(&mut pod, "spec.volumes", |volume| volume["name"] != template.name());
-            pod.push("spec.volumes", json!({"name": template.name(), "persistentVolumeClaim": claim}));
+    /// Deletes the claims of an ordinal. Returns whether all are terminating or gone after this step.
+    fn delete_claims(&self, step: &mut Step<'_>, ordinal: i64) -> bool {
+        for claim in self.claims(step.cache, ordinal) {
+            if !claim.is_terminating() && !step.delete(claim.key) {
+                return false;
+            }
         }
-        pod
+        true
     }
 
-    fn report(&self, step: &mut Step<'_>) {
-        let count = |holds: &dyn Fn(&Pod) -> bool| self.pods.values().filter(|pod| holds(pod)).count();
-        let of =
-            |revision: View<'_>| count(&|pod| !pod.metadata.is_terminating() && label(pod, HASH) == revision.name());
-        let (ready, updated) = (count(&|pod| pod.is_active() && pod.is_ready()), of(self.update));
-        let replicas = self.object.int("spec.replicas");
-        let is_rolled_out = [self.pods.len(), ready, updated].iter().all(|count| *count as i64 == replicas);
-        let current = if is_rolled_out { self.update } else { self.current };
-        let available = self.pods.values().filter(|pod| step.is_available(pod)).count();
-        let status = json!({
-            "observedGeneration": self.object.int("metadata.generation"), "replicas": self.pods.len(),
-            "readyReplicas": ready, "availableReplicas": available, "currentReplicas": of(current),
-            "updatedReplicas": updated, "currentRevision": current.name(), "updateRevision": self.update.name(),
-            "collisionCount": self.object.int("status.collisionCount"),
-        });
-        status.entries("").for_each(|(name, value)| step.new.set(&format!("status.{name}"), value.clone()));
+    /// Makes the set the owner of its claims exactly if the garbage collector is to delete them with it.
+    fn sync_claim_owners(&self, step: &mut Step<'_>) {
+        if self.deletes_claims("whenDeleted") {
+            self.adopt_claims(step);
+        } else {
+            self.release_claims(step);
+        }
+    }
+
+    fn adopt_claims(&self, step: &mut Step<'_>) {
+        let reference = step.owner_reference();
+        for &ordinal in self.pods.keys() {
+            for claim in self.claims(step.cache, ordinal).filter(|claim| claim.meta.controller().is_none()) {
+                if !step.edit(claim.key, |claim| fields::set_controller(claim, &reference)) {
+                    return;
+                }
+            }
+        }
+    }
+
+    fn release_claims(&self, step: &mut Step<'_>) {
+        for claim in step.dependents(CLAIMS) {
+            if !step.edit(claim.key, |claim| fields::remove_owner(claim, &self.object.meta.uid)) {
+                return;
+            }
+        }
     }
 }

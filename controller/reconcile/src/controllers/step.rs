@@ -1,267 +1,330 @@
-//! One step of a controller whose kind has no struct: one transaction with the owner's status and some of its dependents.
+//! Collects one transaction of a controller whose kind has no struct: writes of some dependents, and the owner with its
+//! new status.
 //!
-//! The owner acts as a lock, as a ReplicaSet does: the transaction compares and rewrites it. So a cache that has the
-//! owner's current version also has everything that its controller has ever created or deleted.
+//! # The owner is a lock
+//!
+//! The transaction compares the owner's version, and rewrites the owner. Of two steps that were computed from the same
+//! version, only one can therefore commit. And a cache that has the owner's current version also has every dependent
+//! that the controller has ever created or deleted.
+//!
+//! # A step is bounded
+//!
+//! The store limits the size of a transaction. Each method that adds a write therefore returns whether it did. After
+//! `false` a controller usually stops: the commit queues the owner again, and the next step goes on from there.
 
-use super::{Now, Plan, pods, writes};
+use super::fields::{self, add_seconds};
+use super::{Now, Plan, pods};
 use crate::limits::{CREATE_RETRY_MS, STATUS_BYTES_MAX};
+use mechi_model::api::change::{attempt, generated};
 use mechi_model::cache::{Cache, View};
+use mechi_model::digest::fnv;
 use mechi_model::json::Json;
 use mechi_model::keys::ObjectKey;
 use mechi_model::kv::Txn;
-use mechi_model::limits::REPLICA_BATCH_MAX;
-use mechi_model::objects;
+use mechi_model::limits::{REPLICA_BATCH_MAX, TXN_BYTES_MAX};
 use mechi_model::objects::resources::{JOBS, Resource};
-use mechi_model::objects::write::{Change, Stored as Read, unchanged};
+use mechi_model::objects::write::{self, Change};
 use mechi_model::types::meta::ObjectMeta;
-use mechi_model::types::node::Namespace;
 use mechi_model::types::pod::Pod;
 use mechi_model::types::resource::{Resource as _, Stored};
-use mechi_model::types::selector::LabelSelector;
 use mechi_model::types::time::Time;
-use serde::Deserialize;
+use mechi_model::{objects, writes};
 use serde_json::{Value, json};
 
-pub(super) const OWNERS: &str = "metadata.ownerReferences";
-
-/// The writes of one step. Each method returns whether its write is among them; a later step does what did not fit.
+/// One reconcile of an owner, with the writes that it has collected so far.
 pub(super) struct Step<'a> {
     pub(super) cache: &'a Cache,
     pub(super) now: Now,
     /// The owner as it was read.
     pub(super) owner: View<'a>,
-    /// The owner with its new status.
-    pub(super) new: Value,
+    /// The owner as it will be written.
+    pub(super) updated_owner: Value,
     pub(super) plan: Plan,
+    /// The writes of dependents, with their guards.
     txn: Txn,
 }
 
+/// What a step that changes only dependents does with their owner.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum UnchangedOwner {
+    Rewrite,
+    Compare,
+}
+
 impl<'a> Step<'a> {
-    /// Runs `act` on an object, unless it is gone or cannot be parsed, and writes the object with what `act` has added.
-    pub(super) fn locking(cache: &'a Cache, key: &ObjectKey, now: Now, act: impl FnOnce(&mut Self)) -> Plan {
-        Self::run(cache, key, now, true, act)
+    /// Calls `reconcile` for the object at `key`, and returns its writes as a plan, with the object as their lock. The
+    /// plan is empty if the object is gone or cannot be parsed.
+    pub(super) fn locking(cache: &'a Cache, key: &ObjectKey, now: Now, reconcile: impl FnOnce(&mut Self)) -> Plan {
+        let Some(mut step) = Self::begin(cache, key, now) else { return Plan::default() };
+        reconcile(&mut step);
+        step.finish(UnchangedOwner::Rewrite)
     }
 
-    /// Like [`Step::locking`], but an unchanged owner is only compared. That suffices if its dependents have fixed names.
-    pub(super) fn guarding(cache: &'a Cache, key: &ObjectKey, now: Now, act: impl FnOnce(&mut Self)) -> Plan {
-        Self::run(cache, key, now, false, act)
+    /// Like [`Step::locking`], but an unchanged owner is only compared. That suffices if its dependents have fixed
+    /// names, since the store then refuses a duplicate.
+    pub(super) fn guarding(cache: &'a Cache, key: &ObjectKey, now: Now, reconcile: impl FnOnce(&mut Self)) -> Plan {
+        let Some(mut step) = Self::begin(cache, key, now) else { return Plan::default() };
+        reconcile(&mut step);
+        step.finish(UnchangedOwner::Compare)
     }
 
-    fn run(cache: &'a Cache, key: &ObjectKey, now: Now, locks: bool, act: impl FnOnce(&mut Self)) -> Plan {
-        let Some(owner) = cache.view(key) else { return Plan::default() };
-        let mut step = Self { cache, now, owner, new: owner.object.clone(), plan: Plan::default(), txn: Txn::new() };
-        act(&mut step);
-        let (Self { mut new, mut plan, txn, .. }, resource) = (step, Resource::of_key(key));
-        objects::complete(&resource, &mut new);
-        if new != *owner.object || locks && !txn.is_empty() {
-            let old = Read { object: Value::Null, modified: owner.modified, lease: 0 };
-            match Change::of(&resource, &old, &new).txn(&resource, new) {
-                Ok(write) => plan.txns.push(txn.and(write)),
-                Err(status) => {
-                    plan.notes.clear();
-                    plan.event(true, "FailedUpdate", status.message);
-                }
+    fn begin(cache: &'a Cache, key: &ObjectKey, now: Now) -> Option<Self> {
+        let owner = cache.view(key)?;
+        Some(Self { cache, now, owner, updated_owner: owner.object.clone(), plan: Plan::default(), txn: Txn::new() })
+    }
+
+    /// Adds the owner to the transaction.
+    fn finish(self, unchanged_owner: UnchangedOwner) -> Plan {
+        let Self { owner, mut updated_owner, mut plan, txn, .. } = self;
+
+        // The cached owner has all defaults, so the comparison needs them on both sides.
+        let resource = Resource::of_key(owner.key);
+        objects::complete(&resource, &mut updated_owner);
+        let is_changed = updated_owner != *owner.object;
+        if !is_changed && txn.is_empty() {
+            return plan;
+        }
+
+        if !is_changed && unchanged_owner == UnchangedOwner::Compare {
+            plan.txns.push(txn.and(write::unchanged(owner.key.to_string(), owner.modified)));
+            return plan;
+        }
+
+        let old = write::Stored { object: Value::Null, modified: owner.modified, lease: 0 };
+        match Change::of(&resource, &old, &updated_owner).txn(&resource, updated_owner) {
+            Ok(owner_write) => plan.txns.push(txn.and(owner_write)),
+            Err(status) => {
+                // Nothing is written, so the events would be false.
+                plan.notes.clear();
+                plan.warn("FailedUpdate", status.message);
             }
-        } else if !txn.is_empty() {
-            plan.txns.push(txn.and(unchanged(key.to_string(), owner.modified)));
         }
         plan
     }
+}
 
-    /// Whether it writes any dependent.
-    pub(super) fn writes(&self) -> bool {
-        !self.txn.is_empty()
+/// Reading.
+impl<'a> Step<'a> {
+    /// Whether the owner is the controller of an object.
+    pub(super) fn controls(&self, meta: &ObjectMeta) -> bool {
+        meta.controller().is_some_and(|controller| controller.uid == self.owner.meta.uid)
     }
 
-    pub(super) fn add(&mut self, more: Option<Txn>) -> bool {
-        let Some(more) = more else { return false };
-        // The guards that are left serve the owner and the leader's fence.
-        let has_room = self.txn.writes().len() + more.writes().len() <= REPLICA_BATCH_MAX
-            && self.txn.guards().len() + more.guards().len() <= REPLICA_BATCH_MAX
-            && self.txn.bytes() + more.bytes() + self.owner.bytes + STATUS_BYTES_MAX
-                <= mechi_model::limits::TXN_BYTES_MAX;
-        if !has_room && self.txn.is_empty() {
-            self.refused("no transaction holds the object beside its owner");
+    /// The objects of a kind that the owner controls.
+    pub(super) fn dependents(&self, resource: &str) -> Vec<View<'a>> {
+        self.cache
+            .any_dependents(&self.owner.meta.uid)
+            .filter(|key| key.resource() == resource && key.namespace() == self.owner.key.namespace())
+            .filter_map(|key| self.cache.view(key))
+            .filter(|dependent| self.controls(dependent.meta))
+            .collect()
+    }
+
+    /// The pods that the owner controls, including terminating ones.
+    pub(super) fn pods(&self) -> Vec<&'a Stored<Pod>> {
+        pods::controlled(self.cache, self.owner).collect()
+    }
+
+    /// Whether a time has come. If not, the owner is reconciled again at that time.
+    pub(super) fn has_reached(&mut self, time: Time) -> bool {
+        self.requeue_at(time);
+        self.now.time >= time
+    }
+
+    /// Has the owner reconciled again at a time, unless that has passed.
+    pub(super) fn requeue_at(&mut self, time: Time) {
+        if self.now.time < time {
+            self.plan.requeue_at(self.now.ms_at(time));
         }
-        let is_written = |key| self.txn.writes().iter().any(|write| write.key() == key);
-        let fits = has_room && !more.writes().iter().any(|write| is_written(write.key()));
-        if fits {
-            self.txn = std::mem::take(&mut self.txn).and(more);
-        }
-        fits
     }
 
-    /// Reports why an object cannot be created, and tries again later: no change of a dependent announces the remedy.
-    pub(super) fn refused(&mut self, why: &str) {
-        self.plan.event(true, "FailedCreate", format!("Error creating: {why}"));
-        self.plan.requeue_at(self.now.ms + CREATE_RETRY_MS);
-    }
-
-    /// Creates an object in the owner's namespace, if that is active.
-    pub(super) fn create(&mut self, resource: &str, mut object: Value) -> bool {
-        let namespace = self.owner.key.namespace();
-        if !self.cache.get::<Namespace>("", namespace).is_some_and(|namespace| namespace.is_active()) {
+    /// Whether a pod is active, and has been ready for the owner's `minReadySeconds`. If only time is missing, the
+    /// owner is reconciled again when the pod becomes available.
+    pub(super) fn is_available(&mut self, pod: &Pod) -> bool {
+        if !pod.is_active() || !pod.is_ready() {
             return false;
         }
-        object.set("metadata.namespace", namespace);
-        let created = if self.cache.any(&ObjectKey::of_resource(resource, namespace, object.name())).is_some() {
-            Err(format!("{resource} {:?} already exists", object.name()))
-        } else {
-            let admitted = if resource == "pods" { pods::admit(self.cache, &mut object) } else { Ok(()) };
-            let create = || writes::create(self.cache, resource, object, &self.owner.meta.uid, self.now);
-            admitted.and_then(|()| create().map_err(|status| status.message))
-        };
-        let created = created.map_err(|why| self.refused(&why));
-        self.add(created.ok())
+        match self.owner.int("spec.minReadySeconds") {
+            0 => true,
+            seconds => pod.ready_since().is_some_and(|since| self.has_reached(add_seconds(since, seconds))),
+        }
     }
+}
 
-    pub(super) fn edit(&mut self, key: &ObjectKey, change: impl FnOnce(&mut Value)) -> bool {
-        self.add(self.cache.any(key).and_then(|object| writes::edit(key, object, change)))
-    }
-
-    pub(super) fn delete(&mut self, key: &ObjectKey) -> bool {
-        // By default a Job would leave its pods behind.
-        let policy = if key.resource() == JOBS { "Background" } else { "" };
-        self.add(self.cache.any(key).and_then(|object| writes::delete(key, object, policy, self.now)))
-    }
-
-    /// The owner reference of its dependents.
-    pub(super) fn reference(&self) -> Value {
+/// Building new dependents.
+impl Step<'_> {
+    /// The reference that makes the owner the controller of a dependent.
+    pub(super) fn owner_reference(&self) -> Value {
         let resource = Resource::of_key(self.owner.key);
         json!({
-            "apiVersion": resource.api_version(), "kind": resource.kind, "name": self.owner.name(),
-            "uid": self.owner.meta.uid, "controller": true, "blockOwnerDeletion": true,
+            "apiVersion": resource.api_version(),
+            "kind": resource.kind,
+            "name": self.owner.name(),
+            "uid": self.owner.meta.uid,
+            "controller": true,
+            "blockOwnerDeletion": true,
         })
     }
 
     /// A dependent with the metadata and the spec of a template.
-    pub(super) fn dependent(&self, template: &Value, name: &str) -> Value {
-        let mut object = json!({"metadata": {"name": name, "ownerReferences": [self.reference()]}});
+    pub(super) fn instantiate(&self, template: &Value, name: &str) -> Value {
+        let mut object = json!({"metadata": {"name": name, "ownerReferences": [self.owner_reference()]}});
         for path in ["metadata.labels", "metadata.annotations", objects::FINALIZERS, "spec"] {
             object.copy(path, template);
         }
         object
     }
 
-    pub(super) fn controls(&self, meta: &ObjectMeta) -> bool {
-        meta.controller().is_some_and(|owner| owner.uid == self.owner.meta.uid)
-    }
-
-    /// The dependents of a kind that it controls.
-    pub(super) fn dependents(&self, resource: &str) -> Vec<View<'a>> {
-        let keys = self.cache.any_dependents(&self.owner.meta.uid);
-        let own = keys.filter(|key| key.resource() == resource && key.namespace() == self.owner.key.namespace());
-        own.filter_map(|key| self.cache.view(key)).filter(|view| self.controls(view.meta)).collect()
-    }
-
-    /// The pods that it controls, including terminating ones.
-    pub(super) fn pods(&self) -> Vec<&'a Stored<Pod>> {
-        pods::controlled(self.cache, self.owner).collect()
-    }
-
-    pub(super) fn create_pod(&mut self, pod: Value) -> bool {
-        let message = format!("Created pod: {}", pod.name());
-        let is_created = self.create("pods", pod);
-        self.reported(is_created, "SuccessfulCreate", message)
-    }
-
-    pub(super) fn delete_pod(&mut self, pod: &Pod) -> bool {
-        let is_deleted = self.delete(&pod.key());
-        self.reported(is_deleted, "SuccessfulDelete", format!("Deleted pod: {}", pod.metadata.name))
-    }
-
-    /// If this step deletes a ready pod, guards the other ready ones: a rolling update has counted on them.
-    pub(super) fn guard_kept_pods(&mut self) {
-        if !self.writes() {
-            return;
-        }
-        let (deleted, kept): (Vec<_>, Vec<_>) =
-            self.pods().into_iter().filter(|pod| pod.is_active() && pod.is_ready()).partition(|pod| {
-                let key = pod.key().to_string();
-                self.txn.writes().iter().any(|write| *write.key() == key.as_bytes())
-            });
-        if !deleted.is_empty() {
-            self.add(Some(pods::guard_kept(&kept)));
-        }
-    }
-
-    /// Records an event if `is_done`, and returns that.
-    pub(super) fn reported(&mut self, is_done: bool, reason: &'static str, message: String) -> bool {
-        if is_done {
-            self.plan.event(false, reason, message);
-        }
-        is_done
-    }
-
-    /// A name for a new pod that no pod has; `n` tells the pods of one step apart.
-    pub(super) fn free_name(&self, prefix: &str, n: usize) -> String {
-        use mechi_model::api::change::{attempt, generated};
-        let seed = mechi_model::digest::fnv(self.owner.meta.uid.bytes()) as i64;
-        let name = |tried| generated(prefix, attempt(seed, self.owner.modified, n + tried * REPLICA_BATCH_MAX));
+    /// Generates a name that no pod has. Each pod of one step needs its own `position`.
+    ///
+    /// The name follows from the owner's uid and version, since a controller draws no random numbers.
+    pub(super) fn generate_pod_name(&self, prefix: &str, position: usize) -> String {
+        let seed = fnv(self.owner.meta.uid.bytes()) as i64;
+        let name = |round| generated(prefix, attempt(seed, self.owner.modified, position + round * REPLICA_BATCH_MAX));
         let is_free = |name: &String| self.cache.get::<Pod>(self.owner.key.namespace(), name).is_none();
         (1..REPLICA_BATCH_MAX).map(name).find(is_free).unwrap_or_else(|| name(0))
     }
+}
 
-    /// Adopts the pods without a controller that its selector matches and that `is_member` accepts, and releases those
-    /// of its pods that fail either test.
-    pub(super) fn claim_pods(&mut self, is_member: impl Fn(&Pod) -> bool) {
-        let Some(selector) = selector(self.owner.object) else { return };
-        let (reference, uid) = (self.reference(), &self.owner.meta.uid);
-        for pod in self.cache.in_namespace::<Pod>(self.owner.key.namespace()) {
-            let belongs = || selector.matches(&pod.metadata.labels) && is_member(pod);
-            let fits = match pod.metadata.controller() {
-                _ if pod.metadata.is_terminating() => true,
-                None if belongs() => self.edit(&pod.key(), |pod| adopt(pod, &reference)),
-                Some(owner) if owner.uid == *uid && !belongs() => {
-                    self.edit(&pod.key(), |pod| writes::retain(pod, OWNERS, |owner| owner["uid"] != **uid))
-                }
-                _ => true,
-            };
-            if !fits {
-                return;
+/// Writing.
+impl Step<'_> {
+    /// Whether the step writes any dependent.
+    pub(super) fn has_writes(&self) -> bool {
+        !self.txn.is_empty()
+    }
+
+    /// Adds guards and writes, unless they do not fit or the step writes one of their keys already.
+    pub(super) fn add(&mut self, part: Txn) -> bool {
+        if !self.has_room_for(&part) {
+            if !self.has_writes() {
+                self.creation_failed("no transaction holds the object beside its owner");
+            }
+            return false;
+        }
+        if part.writes().iter().any(|write| self.writes_key(write.key())) {
+            return false;
+        }
+
+        self.txn = std::mem::take(&mut self.txn).and(part);
+        true
+    }
+
+    /// The bounds leave room for the owner, the growth of its status, and the leader's fence.
+    fn has_room_for(&self, part: &Txn) -> bool {
+        let write_count = self.txn.writes().len() + part.writes().len();
+        let guard_count = self.txn.guards().len() + part.guards().len();
+        let bytes = self.txn.bytes() + part.bytes() + self.owner.bytes + STATUS_BYTES_MAX;
+        write_count <= REPLICA_BATCH_MAX && guard_count <= REPLICA_BATCH_MAX && bytes <= TXN_BYTES_MAX
+    }
+
+    fn writes_key(&self, key: &[u8]) -> bool {
+        self.txn.writes().iter().any(|write| *write.key() == key)
+    }
+
+    /// Creates an object in the owner's namespace, if that is active.
+    pub(super) fn create(&mut self, resource: &str, mut object: Value) -> bool {
+        let namespace = self.owner.key.namespace();
+        if pods::active_namespace(self.cache, namespace).is_none() {
+            return false;
+        }
+
+        object.set("metadata.namespace", namespace);
+        match self.creation(resource, object) {
+            Ok(txn) => self.add(txn),
+            Err(message) => {
+                self.creation_failed(&message);
+                false
             }
         }
     }
 
-    /// Whether a time has come. If not, the owner is reconciled again then.
-    pub(super) fn has_reached(&mut self, time: Time) -> bool {
-        if self.now.time < time {
-            self.plan.requeue_at(self.now.ms_at(time));
+    /// The transaction that creates an object, or the reason why the API server would refuse it.
+    fn creation(&self, resource: &str, mut object: Value) -> Result<Txn, String> {
+        let key = ObjectKey::of_resource(resource, self.owner.key.namespace(), object.name());
+        if self.cache.any(&key).is_some() {
+            return Err(format!("{resource} {:?} already exists", object.name()));
         }
-        self.now.time >= time
+        if resource == "pods" {
+            pods::admit(self.cache, &mut object)?;
+        }
+        writes::create(self.cache, resource, object, &self.owner.meta.uid, self.now).map_err(|status| status.message)
     }
 
-    /// Whether a pod is active, and has been ready for the owner's `minReadySeconds`.
-    pub(super) fn is_available(&mut self, pod: &Pod) -> bool {
-        let seconds = self.owner.int("spec.minReadySeconds");
-        pod.is_active()
-            && pod.is_ready()
-            && (seconds == 0 || pod.ready_since().is_some_and(|since| self.has_reached(later(since, seconds))))
+    /// Reports why an object cannot be created. The owner is polled, since no trigger may announce the remedy.
+    fn creation_failed(&mut self, message: &str) {
+        self.plan.warn("FailedCreate", format!("Error creating: {message}"));
+        self.plan.requeue_at(self.now.ms + CREATE_RETRY_MS);
     }
-}
 
-/// Makes `reference` the controller of an object, in place of a plain reference to the same owner.
-pub(super) fn adopt(object: &mut Value, reference: &Value) {
-    writes::retain(object, OWNERS, |owner| owner["uid"] != reference["uid"]);
-    object.push(OWNERS, reference.clone());
-}
+    /// Changes an object. Returns `false` also if it is gone, or if `change` leaves it as it is.
+    pub(super) fn edit(&mut self, key: &ObjectKey, change: impl FnOnce(&mut Value)) -> bool {
+        let txn = self.cache.any(key).and_then(|object| writes::edit(key, object, change));
+        txn.is_some_and(|txn| self.add(txn))
+    }
 
-/// An owner's selector; `None` if it would match everything.
-pub(super) fn selector(owner: &Value) -> Option<LabelSelector> {
-    LabelSelector::deserialize(owner.at("spec.selector")).ok().filter(|selector| !selector.is_empty())
-}
+    /// Deletes an object. Returns `false` also if it is gone or terminating already.
+    pub(super) fn delete(&mut self, key: &ObjectKey) -> bool {
+        // By default a Job would leave its pods behind.
+        let policy = if key.resource() == JOBS { "Background" } else { "" };
+        let txn = self.cache.any(key).and_then(|object| writes::delete(key, object, policy, self.now));
+        txn.is_some_and(|txn| self.add(txn))
+    }
 
-/// Sets an entry of a map whose keys may contain dots, such as the labels.
-pub(super) fn put(object: &mut Value, map: &str, key: &str, value: impl Into<Value>) {
-    let mut entries = object.at(map).as_object().cloned().unwrap_or_default();
-    entries.insert(key.to_owned(), value.into());
-    object.set(map, entries);
-}
+    /// Creates a pod, and reports that.
+    pub(super) fn create_pod(&mut self, pod: Value) -> bool {
+        let message = format!("Created pod: {}", pod.name());
+        let is_created = self.create("pods", pod);
+        if is_created {
+            self.plan.report("SuccessfulCreate", message);
+        }
+        is_created
+    }
 
-pub(super) fn time_at(object: &Value, path: &str) -> Option<Time> {
-    object.text(path).parse().ok()
-}
+    /// Deletes a pod, and reports that.
+    pub(super) fn delete_pod(&mut self, pod: &Pod) -> bool {
+        let is_deleted = self.delete(&pod.key());
+        if is_deleted {
+            self.plan.report("SuccessfulDelete", format!("Deleted pod: {}", pod.metadata.name));
+        }
+        is_deleted
+    }
 
-pub(super) fn later(time: Time, seconds: i64) -> Time {
-    Time(time.0.saturating_add(seconds))
+    /// If the step deletes a ready pod, guards the other ready ones: a rolling update has counted on them.
+    pub(super) fn guard_remaining_pods(&mut self) {
+        if !self.has_writes() {
+            return;
+        }
+
+        let ready = self.pods().into_iter().filter(|pod| pod.is_active() && pod.is_ready());
+        let (deleted, remaining): (Vec<_>, Vec<_>) =
+            ready.partition(|pod| self.writes_key(pod.key().to_string().as_bytes()));
+        if !deleted.is_empty() {
+            self.add(pods::guard_remaining(&remaining));
+        }
+    }
+
+    /// Adopts the pods without a controller that belong to the owner, and releases its pods that no longer do. A pod
+    /// belongs to the owner if the selector matches it and `is_member` accepts it.
+    pub(super) fn claim_pods(&mut self, is_member: impl Fn(&Pod) -> bool) {
+        let owner = self.owner;
+        let Some(selector) = fields::selector(&owner) else { return };
+        let belongs = |pod: &Pod| selector.matches(&pod.metadata.labels) && is_member(pod);
+        let reference = self.owner_reference();
+
+        for pod in self.cache.in_namespace::<Pod>(owner.key.namespace()) {
+            if pod.metadata.is_terminating() {
+                continue;
+            }
+            let is_added = if pod.metadata.controller().is_none() && belongs(pod) {
+                self.edit(&pod.key(), |pod| fields::set_controller(pod, &reference))
+            } else if self.controls(&pod.metadata) && !belongs(pod) {
+                self.edit(&pod.key(), |pod| fields::remove_owner(pod, &owner.meta.uid))
+            } else {
+                continue;
+            };
+            if !is_added {
+                return;
+            }
+        }
+    }
 }

@@ -1,168 +1,219 @@
 //! The Deployment controller: replaces the pods of an old template by those of a new one, within the bounds of the
 //! strategy.
 //!
-//! In reading order: `sets` (a Deployment's ReplicaSets, and which is the new one), `rolling` (how many pods each may
-//! have), `status`, and here the reconciler.
+//! A Deployment has one ReplicaSet for each template. A rollout is a series of steps, each of which scales the new
+//! ReplicaSet up or old ones down. The controller **watches** Deployments, their ReplicaSets, and the end of their
+//! pods. It **writes** ReplicaSets, and the Deployment's status and revision. It never writes a pod.
 //!
-//! Each step changes ReplicaSets and the Deployment's status in one transaction, which guards the Deployment and every
-//! ReplicaSet whose numbers were used. So no reader sees half a step, and of two controllers only one can take it.
+//! # Stale caches and crashes
+//!
+//! Each step changes the ReplicaSets and the Deployment in one transaction, which guards the Deployment and every
+//! ReplicaSet whose numbers it has used. So no reader sees half a step, and of two controllers only one can take it.
+//! The sizes of the ReplicaSets are the whole state of a rollout, so it goes on after a crash.
 
-mod sets;
-mod rolling;
+mod replica_sets;
+mod strategy;
 mod status;
 
-pub use rolling::bounds;
-pub use sets::{HASH_LABEL, REVISION, undo};
+pub use replica_sets::{HASH_LABEL, REVISION, undo};
+pub use strategy::bounds;
 
-use super::{Now, Plan};
-use mechi_model::api::change::{Deletion, seen};
+use super::{Now, Plan, pods};
+use mechi_model::api::change::{self, Deletion, seen};
 use mechi_model::cache::Cache;
 use mechi_model::keys::ObjectKey;
-use mechi_model::kv::Txn;
+use mechi_model::kv::{Guard, Txn};
 use mechi_model::limits::{HISTORY_BATCH_MAX, HISTORY_GUARDS_MAX};
 use mechi_model::types::resource::{Resource as _, Stored};
 use mechi_model::types::workload::{Deployment, ReplicaSet};
-use sets::Sets;
+use replica_sets::ReplicaSets;
+use strategy::Resize;
+
+/// The default of `revisionHistoryLimit`.
+const DEFAULT_HISTORY_LIMIT: i32 = 10;
 
 /// Reconciles a Deployment.
 pub fn reconcile(cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
-    let mut plan = Plan::default();
     let Some(deployment) = cache.get::<Deployment>(key.namespace(), key.name()) else {
-        return plan;
+        return Plan::default();
     };
-    let sets = Sets::of(cache, deployment);
-    let mut step = Step { deployment, txn: Txn::new(), new: deployment.to_object() };
-    if !deployment.metadata.is_terminating() {
-        advance(cache, &sets, &mut step, now, &mut plan);
+    let sets = ReplicaSets::of(cache, deployment);
+    let is_terminating = deployment.metadata.is_terminating();
+
+    let mut step = RolloutStep::new(cache, deployment, &sets, now);
+    if !is_terminating {
+        step.advance();
     }
-    status::fill_in(&sets, &mut step.new, now, &mut plan);
-    let stored = step.new.to_stored();
-    if !step.txn.is_empty() || stored != deployment.to_stored() {
-        let write = step.write_deployment();
-        plan.txns.push(step.txn.and(write));
-    } else if !deployment.metadata.is_terminating() {
-        clean_up(&sets, deployment, now, &mut plan);
+    let mut plan = step.finish();
+
+    if plan.is_empty() && !is_terminating {
+        let deletions = trim_history(&sets, deployment, now);
+        if !deletions.is_empty() {
+            plan.txns.push(deletions);
+        }
     }
     plan
 }
 
-/// The writes of one step.
-struct Step<'a> {
+/// One step of a rollout, with the writes that it has collected so far.
+struct RolloutStep<'a> {
+    cache: &'a Cache,
+    now: Now,
+    /// The Deployment as it was read.
     deployment: &'a Stored<Deployment>,
-    /// The changes of ReplicaSets, and all guards.
+    sets: &'a ReplicaSets<'a>,
+    /// The Deployment as it will be written.
+    updated: Deployment,
+    /// The writes and guards of ReplicaSets.
     txn: Txn,
-    /// The Deployment with its new status.
-    new: Deployment,
+    plan: Plan,
 }
 
-impl Step<'_> {
-    /// Scales a ReplicaSet. If the transaction would become too large, a later step does it.
-    fn scale(&mut self, set: &Stored<ReplicaSet>, replicas: i32, plan: &mut Plan) {
-        let mut new = set.to_object();
-        let old = set.desired_replicas();
-        sets::annotate_size(&mut new, self.deployment);
-        new.spec.replicas = Some(replicas);
-        if new.spec != set.spec {
-            new.metadata.generation += 1;
+impl<'a> RolloutStep<'a> {
+    fn new(cache: &'a Cache, deployment: &'a Stored<Deployment>, sets: &'a ReplicaSets<'a>, now: Now) -> Self {
+        Self { cache, now, deployment, sets, updated: deployment.to_object(), txn: Txn::new(), plan: Plan::default() }
+    }
+
+    /// Does the first that is needed: creates the new ReplicaSet, gives it the newest revision, or scales.
+    fn advance(&mut self) {
+        // A paused Deployment starts no rollout, but still follows its `replicas`.
+        if !self.deployment.spec.paused {
+            let Some(new_set) = self.sets.new else {
+                self.create_new_set();
+                return;
+            };
+            if let Some(renumbered) = self.sets.renumber_after_rollback(new_set) {
+                self.add(write_set(new_set, &renumbered));
+                return;
+            }
+            replica_sets::copy_revision(new_set, &mut self.updated);
         }
-        let more = Txn::new().guard(seen(set)).put(set.key().to_string(), new.to_stored());
-        if !self.txn.fits_with(&more.clone().and(self.write_deployment())) {
-            return self.guard_unchanged(set);
+
+        self.resize(&strategy::next_sizes(self.cache, self.sets, self.deployment));
+    }
+
+    fn create_new_set(&mut self) {
+        let deployment = self.deployment;
+        let Some(namespace) = pods::active_namespace(self.cache, &deployment.metadata.namespace) else { return };
+        let size = strategy::initial_size(self.sets, deployment);
+        let Some(set) = replica_sets::new_set(self.sets, deployment, size, self.now.time) else { return };
+
+        let key = set.key();
+        if self.cache.object(&key).is_some() {
+            // Another object has the name. The higher count gives the next step another hash.
+            let collision_count = self.updated.status.collision_count.get_or_insert(0);
+            *collision_count = collision_count.checked_add(1).unwrap_or(0);
+            return;
         }
-        self.txn = std::mem::take(&mut self.txn).and(more);
-        if replicas != old {
-            let way = if replicas > old { "up" } else { "down" };
-            let name = &set.metadata.name;
-            plan.event(false, "ScalingReplicaSet", format!("Scaled {way} replica set {name} from {old} to {replicas}"));
+
+        // The size was computed from those of the other ReplicaSets.
+        for old_set in self.sets.all() {
+            self.guard_unchanged(old_set);
+        }
+        let creation = Txn::new()
+            .guard(seen(namespace))
+            .guard(Guard::Absent { key: key.to_string().into() })
+            .put(key.to_string(), set.to_stored());
+        self.add(creation);
+        replica_sets::copy_revision(&set, &mut self.updated);
+        self.report_scaling(&set, 0, size);
+    }
+
+    /// Scales some ReplicaSets, and guards the others, whose sizes have gone into the decision.
+    fn resize(&mut self, resizes: &[Resize<'_>]) {
+        if resizes.is_empty() {
+            return;
+        }
+
+        for set in self.sets.all() {
+            if resizes.iter().all(|resize| resize.set.created != set.created) {
+                self.guard_unchanged(set);
+            }
+        }
+        for resize in resizes {
+            self.scale(resize.set, resize.replicas);
         }
     }
 
-    /// Guards that a ReplicaSet did not change since it was read. Of the ReplicaSets without pods, as many are guarded
-    /// as fit into the transaction.
-    fn guard_unchanged(&mut self, set: &Stored<ReplicaSet>) {
-        let is_done = set.desired_replicas() == 0 && set.status.replicas == 0;
-        if !is_done || self.txn.guards().len() < HISTORY_GUARDS_MAX {
-            self.txn = std::mem::take(&mut self.txn).guard(seen(set));
+    /// Scales a ReplicaSet. If the transaction would become too large, a later step does it.
+    fn scale(&mut self, set: &Stored<ReplicaSet>, replicas: i32) {
+        let mut scaled = set.to_object();
+        scaled.spec.replicas = Some(replicas);
+        if scaled.spec != set.spec {
+            scaled.metadata.generation += 1;
         }
+        replica_sets::record_deployment_size(&mut scaled, self.deployment);
+
+        let write = write_set(set, &scaled);
+        if self.txn.fits_with(&write.clone().and(self.write_deployment())) {
+            self.add(write);
+            self.report_scaling(set, set.desired_replicas(), replicas);
+        } else {
+            self.guard_unchanged(set);
+        }
+    }
+
+    fn report_scaling(&mut self, set: &ReplicaSet, from: i32, to: i32) {
+        if from != to {
+            let direction = if to > from { "up" } else { "down" };
+            let message = format!("Scaled {direction} replica set {} from {from} to {to}", set.metadata.name);
+            self.plan.report("ScalingReplicaSet", message);
+        }
+    }
+
+    /// Guards that a ReplicaSet has not changed since it was read. A long history would not fit into the transaction,
+    /// so only some of the ReplicaSets without pods are guarded.
+    fn guard_unchanged(&mut self, set: &Stored<ReplicaSet>) {
+        if !replica_sets::is_empty(set) || self.txn.guards().len() < HISTORY_GUARDS_MAX {
+            self.add(Txn::new().guard(seen(set)));
+        }
+    }
+
+    fn add(&mut self, part: Txn) {
+        self.txn = std::mem::take(&mut self.txn).and(part);
     }
 
     /// Writes the Deployment, guarded by its version.
     fn write_deployment(&self) -> Txn {
-        let deployment = self.deployment;
-        Txn::new().guard(seen(deployment)).put(deployment.key().to_string(), self.new.to_stored())
+        Txn::new().guard(seen(self.deployment)).put(self.deployment.key().to_string(), self.updated.to_stored())
     }
-}
 
-fn advance(cache: &Cache, sets: &Sets<'_>, step: &mut Step<'_>, now: Now, plan: &mut Plan) {
-    let deployment = step.deployment;
-    if !deployment.spec.paused && sets.new.is_none() {
-        return match sets::create(cache, sets, deployment, now) {
-            sets::Creation::New(set, txn) => {
-                let name = &set.metadata.name;
-                if let count @ 1.. = set.desired_replicas() {
-                    plan.event(false, "ScalingReplicaSet", format!("Scaled up replica set {name} from 0 to {count}"));
-                }
-                sets::set_revision(&mut step.new, &set);
-                sets.all().for_each(|set| step.guard_unchanged(set));
-                step.txn = std::mem::take(&mut step.txn).and(txn);
-            }
-            sets::Creation::NameTaken => {
-                // Another object has the name: the collision count changes the next hash.
-                let collisions = step.new.status.collision_count.get_or_insert(0);
-                *collisions = collisions.checked_add(1).unwrap_or(0);
-            }
-            sets::Creation::NotNow => {}
-        };
-    }
-    if let Some(new) = sets.new.filter(|_| !deployment.spec.paused) {
-        if let Some(txn) = sets::renew_revision(sets, new) {
-            step.txn = std::mem::take(&mut step.txn).and(txn);
-            return;
+    /// Adds the Deployment with its new status to the transaction, unless nothing changes at all.
+    fn finish(mut self) -> Plan {
+        self.updated.status = status::compute(self.sets, &self.updated, self.now, &mut self.plan);
+
+        if !self.txn.is_empty() || self.updated.to_stored() != self.deployment.to_stored() {
+            let deployment_write = self.write_deployment();
+            self.plan.txns.push(self.txn.and(deployment_write));
         }
-        sets::set_revision(&mut step.new, new);
-    }
-    let mut changes = if sets.is_scaled() || deployment.spec.paused {
-        rolling::proportion(sets, deployment)
-    } else if deployment.spec.strategy.r#type == "Recreate" {
-        rolling::recreate(cache, sets, deployment)
-    } else {
-        rolling::step(sets, deployment)
-    };
-    // A ReplicaSet that has its size already is written only when its annotations must record the Deployment's new
-    // size.
-    if !sets.is_scaled() {
-        changes.retain(|(set, replicas)| set.desired_replicas() != *replicas);
-    }
-    if changes.is_empty() {
-        return;
-    }
-    let changed = |set: &Stored<ReplicaSet>| changes.iter().any(|(other, _)| other.created == set.created);
-    sets.all().filter(|set| !changed(set)).for_each(|set| step.guard_unchanged(set));
-    for (set, replicas) in &changes {
-        step.scale(set, *replicas, plan);
+        self.plan
     }
 }
 
-/// Deletes old ReplicaSets beyond `revisionHistoryLimit`.
-fn clean_up(sets: &Sets<'_>, deployment: &Deployment, now: Now, plan: &mut Plan) {
-    let kept = usize::try_from(deployment.spec.revision_history_limit.unwrap_or(10)).unwrap_or(0);
-    let is_done = |set: &&Stored<ReplicaSet>| {
-        set.desired_replicas() == 0
-            && set.status.replicas == 0
-            && set.status.observed_generation >= set.metadata.generation
-    };
-    let mut old: Vec<&Stored<ReplicaSet>> =
-        sets.old.iter().copied().filter(|set| !set.metadata.is_terminating()).collect();
-    let surplus = old.len().saturating_sub(kept);
-    old.sort_by_key(|set| sets::revision(set));
-    let gone = old.into_iter().take(surplus).filter(is_done).take(HISTORY_BATCH_MAX);
+/// Replaces a ReplicaSet, guarded by its version.
+fn write_set(old: &Stored<ReplicaSet>, updated: &ReplicaSet) -> Txn {
+    Txn::new().guard(seen(old)).put(old.key().to_string(), updated.to_stored())
+}
+
+/// Deletes the old ReplicaSets beyond `revisionHistoryLimit`, as far as they have no pods.
+///
+/// Each deletion guards its ReplicaSet's version, so one that a rollback has revived meanwhile stays.
+fn trim_history(sets: &ReplicaSets<'_>, deployment: &Deployment, now: Now) -> Txn {
+    let limit = deployment.spec.revision_history_limit.unwrap_or(DEFAULT_HISTORY_LIMIT);
+    let mut history: Vec<_> = sets.old.iter().copied().filter(|set| !set.metadata.is_terminating()).collect();
+    history.sort_by_key(|set| replica_sets::revision(set));
+    let surplus = history.len().saturating_sub(usize::try_from(limit).unwrap_or(0));
+
+    // A status of an older generation may not count all pods.
+    let removable = history[..surplus]
+        .iter()
+        .filter(|set| replica_sets::is_empty(set) && set.status.observed_generation >= set.metadata.generation);
+
     let mut txn = Txn::new();
-    for set in gone {
-        if let Ok(Some(more)) = mechi_model::api::change::delete(set, &Deletion::default(), now.time) {
-            txn = txn.and(more);
+    for set in removable.take(HISTORY_BATCH_MAX) {
+        if let Ok(Some(deletion)) = change::delete(set, &Deletion::default(), now.time) {
+            txn = txn.and(deletion);
         }
     }
-    if !txn.is_empty() {
-        plan.txns.push(txn);
-    }
+    txn
 }

@@ -1,17 +1,14 @@
-//! A Deployment's ReplicaSets: which one is the new one, their names and their revisions.
+//! A Deployment's ReplicaSets: which one is the new one, their names, their revisions, and their annotations.
 
-use super::super::Now;
-use mechi_model::api::change::seen;
 use mechi_model::api::defaults::Defaults as _;
 use mechi_model::cache::Cache;
 use mechi_model::digest::{fnv, letters};
 use mechi_model::identity::derived;
 use mechi_model::keys::{Kind, ObjectKey};
-use mechi_model::kv::{Guard, Txn};
 use mechi_model::types::meta::{ObjectMeta, OwnerReference};
-use mechi_model::types::node::Namespace;
 use mechi_model::types::pod::PodSpec;
-use mechi_model::types::resource::{Resource as _, Stored};
+use mechi_model::types::resource::Stored;
+use mechi_model::types::time::Time;
 use mechi_model::types::workload::{Deployment, PodTemplateSpec, ReplicaSet, ReplicaSetSpec};
 
 /// The label that tells the pods of one template from those of another.
@@ -20,71 +17,95 @@ pub const HASH_LABEL: &str = "pod-template-hash";
 /// The annotation with a ReplicaSet's revision in the rollout history.
 pub const REVISION: &str = "deployment.kubernetes.io/revision";
 
-/// The annotations that record the Deployment's size for which a ReplicaSet was last scaled.
-const DESIRED: &str = "deployment.kubernetes.io/desired-replicas";
-const MOST: &str = "deployment.kubernetes.io/max-replicas";
+/// The annotation with the Deployment's `replicas` at the time when a ReplicaSet was last scaled.
+const DESIRED_REPLICAS: &str = "deployment.kubernetes.io/desired-replicas";
 
-/// A Deployment's ReplicaSets.
-pub(super) struct Sets<'a> {
+/// The annotation with the Deployment's `replicas` plus `maxSurge` at that time.
+const MAX_REPLICAS: &str = "deployment.kubernetes.io/max-replicas";
+
+/// The ReplicaSets that a Deployment controls.
+pub(super) struct ReplicaSets<'a> {
     /// The ReplicaSet of the current template.
     pub(super) new: Option<&'a Stored<ReplicaSet>>,
     /// The others, oldest first.
     pub(super) old: Vec<&'a Stored<ReplicaSet>>,
-    desired: i32,
 }
 
-impl<'a> Sets<'a> {
-    pub(super) fn of(cache: &'a Cache, deployment: &Stored<Deployment>) -> Self {
+impl<'a> ReplicaSets<'a> {
+    pub(super) fn of(cache: &'a Cache, deployment: &Deployment) -> Self {
         let uid = &deployment.metadata.uid;
-        let owned =
-            cache.owned_by::<ReplicaSet>(uid).filter(|set| set.metadata.namespace == deployment.metadata.namespace);
-        let own = owned.filter(|set| set.metadata.controller().is_some_and(|owner| owner.uid == *uid));
-        let mut old: Vec<&Stored<ReplicaSet>> = own.collect();
-        old.sort_by_key(|set| set.created);
-        // Compared by template and not by name: the hash in the name may collide, or come from another version.
-        let is_new = |set: &&Stored<ReplicaSet>| {
-            !set.metadata.is_terminating() && is_same(&set.spec.template, &deployment.spec.template)
-        };
-        let new = old.iter().position(is_new).map(|place| old.remove(place));
-        Self { new, old, desired: deployment.desired_replicas() }
+        let mut sets: Vec<&Stored<ReplicaSet>> = cache
+            .owned_by::<ReplicaSet>(uid)
+            .filter(|set| set.metadata.namespace == deployment.metadata.namespace)
+            .filter(|set| set.metadata.controller().is_some_and(|controller| controller.uid == *uid))
+            .collect();
+        sets.sort_by_key(|set| set.created);
+
+        // The template decides, and not the name: the hash in the name may collide, or come from another version.
+        let new_position = sets.iter().position(|set| {
+            !set.metadata.is_terminating() && is_same_template(&set.spec.template, &deployment.spec.template)
+        });
+        let new = new_position.map(|position| sets.remove(position));
+        Self { new, old: sets }
     }
 
+    /// The old ones, and then the new one.
     pub(super) fn all(&self) -> impl Iterator<Item = &'a Stored<ReplicaSet>> + '_ {
         self.old.iter().copied().chain(self.new)
     }
 
-    /// The sum of the desired sizes.
-    pub(super) fn desired_replicas(&self) -> i64 {
+    /// The sum of their desired sizes.
+    pub(super) fn total_size(&self) -> i64 {
         self.all().map(|set| size(set)).sum()
     }
 
-    /// Like [`Sets::desired_replicas`], but a ReplicaSet that is being scaled down counts with the pods that it still
-    /// has.
-    pub(super) fn occupied(&self) -> i64 {
-        self.all().map(|set| size(set).max(set.status.replicas.into())).sum()
+    /// The sum of their [`footprint`]s, which `maxSurge` limits.
+    pub(super) fn total_footprint(&self) -> i64 {
+        self.all().map(|set| footprint(set)).sum()
     }
 
-    /// Whether the Deployment's size changed since its ReplicaSets were last scaled.
-    pub(super) fn is_scaled(&self) -> bool {
-        let number =
-            |set: &Stored<ReplicaSet>| set.metadata.annotations.get(DESIRED).and_then(|text| text.parse().ok());
+    /// Whether the Deployment's `replicas` has changed since its ReplicaSets were last scaled.
+    pub(super) fn is_deployment_rescaled(&self, deployment: &Deployment) -> bool {
         self.all()
-            .filter(|set| set.desired_replicas() > 0)
-            .any(|set| number(set).is_some_and(|desired: i32| desired != self.desired))
+            .filter(|set| size(set) > 0)
+            .filter_map(|set| set.metadata.annotations.get(DESIRED_REPLICAS)?.parse::<i32>().ok())
+            .any(|recorded| recorded != deployment.desired_replicas())
+    }
+
+    /// A rollback makes an old ReplicaSet the new one. Returns it with the next revision, unless it has the highest.
+    pub(super) fn renumber_after_rollback(&self, new: &Stored<ReplicaSet>) -> Option<ReplicaSet> {
+        let next_revision = self.highest_old_revision().checked_add(1)?;
+        if revision(new) >= next_revision {
+            return None;
+        }
+
+        let mut renumbered = new.to_object();
+        renumbered.metadata.annotations.insert(REVISION.to_owned(), next_revision.to_string());
+        Some(renumbered)
+    }
+
+    fn highest_old_revision(&self) -> i64 {
+        self.old.iter().map(|set| revision(set)).max().unwrap_or(0)
     }
 }
 
+/// A ReplicaSet's desired number of pods, in 64 bits, so that sums do not overflow.
 pub(super) fn size(set: &ReplicaSet) -> i64 {
     set.desired_replicas().into()
 }
 
-/// The Deployment's size with its surge, when it last scaled a ReplicaSet.
-pub(super) fn most_when_scaled(set: &ReplicaSet) -> Option<i64> {
-    set.metadata.annotations.get(MOST)?.parse::<i32>().ok().filter(|most| *most > 0).map(i64::from)
+/// The most pods that a ReplicaSet has now or soon. One that is being scaled down counts with those that it still has.
+pub(super) fn footprint(set: &ReplicaSet) -> i64 {
+    size(set).max(set.status.replicas.into())
 }
 
-/// The nearest number of pods that a field can hold.
-pub(super) fn count(pods: i64) -> i32 {
+/// Whether a ReplicaSet has no pods, and wants none.
+pub(super) fn is_empty(set: &ReplicaSet) -> bool {
+    set.desired_replicas() == 0 && set.status.replicas == 0
+}
+
+/// The nearest number of pods that a field such as `replicas` can hold.
+pub(super) fn clamp_replicas(pods: i64) -> i32 {
     pods.max(0).try_into().unwrap_or(i32::MAX)
 }
 
@@ -93,56 +114,72 @@ pub(super) fn revision(set: &ReplicaSet) -> i64 {
     set.metadata.annotations.get(REVISION).and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
-/// Whether two templates are equal, apart from the hash label. A template may have been stored without defaults or with
-/// those of another version, so both are compared with this version's defaults.
-fn is_same(one: &PodTemplateSpec, other: &PodTemplateSpec) -> bool {
-    let filled_in = |spec: &PodSpec| {
-        let mut spec = spec.clone();
-        spec.fill_in();
-        spec
-    };
-    let labels = |template: &PodTemplateSpec| {
-        let mut labels = template.metadata.labels.clone();
-        labels.remove(HASH_LABEL);
-        labels
-    };
-    // Most are equal as they are, which saves the copies.
-    (one.spec == other.spec || filled_in(&one.spec) == filled_in(&other.spec))
-        && one.metadata.annotations == other.metadata.annotations
-        && one.metadata.finalizers == other.metadata.finalizers
-        && labels(one) == labels(other)
+/// Copies the new ReplicaSet's revision to the Deployment.
+pub(super) fn copy_revision(new: &ReplicaSet, deployment: &mut Deployment) {
+    if let Some(number) = new.metadata.annotations.get(REVISION) {
+        deployment.metadata.annotations.insert(REVISION.to_owned(), number.clone());
+    }
 }
 
-/// The template's hash in names and labels. A higher collision count gives another hash.
-fn hash(template: &PodTemplateSpec, collisions: i32) -> String {
-    let text = serde_json::to_vec(template).expect("objects have text as keys");
-    letters(fnv(text.into_iter().chain(collisions.to_le_bytes())), 10)
+/// Records in a ReplicaSet the size of the Deployment for which it is scaled. That lets a later step tell a change of
+/// `replicas` from a rollout, and keep the ReplicaSet's share.
+pub(super) fn record_deployment_size(set: &mut ReplicaSet, deployment: &Deployment) {
+    let desired = deployment.desired_replicas();
+    let (surge, _) = super::bounds(deployment);
+
+    let annotations = &mut set.metadata.annotations;
+    annotations.insert(DESIRED_REPLICAS.to_owned(), desired.to_string());
+    annotations.insert(MAX_REPLICAS.to_owned(), desired.saturating_add(surge).to_string());
 }
 
-/// The result of [`create`].
-pub(super) enum Creation {
-    /// The new ReplicaSet, and the transaction that creates it.
-    New(Box<ReplicaSet>, Txn),
-    /// Another object has the name.
-    NameTaken,
-    /// It cannot be created now: the namespace is not active.
-    NotNow,
+/// The Deployment's `replicas` plus `maxSurge` at the time when a ReplicaSet was last scaled. It is always positive.
+pub(super) fn recorded_pods_max(set: &ReplicaSet) -> Option<i64> {
+    let pods_max: i32 = set.metadata.annotations.get(MAX_REPLICAS)?.parse().ok()?;
+    (pods_max > 0).then_some(pods_max.into())
 }
 
-/// Creates the ReplicaSet of the current template.
-pub(super) fn create(cache: &Cache, sets: &Sets<'_>, deployment: &Stored<Deployment>, now: Now) -> Creation {
-    let namespace =
-        cache.get::<Namespace>("", &deployment.metadata.namespace).filter(|namespace| namespace.is_active());
-    let (Some(namespace), Some(selector)) = (namespace, &deployment.spec.selector) else {
-        return Creation::NotNow;
-    };
-    let hash = hash(&deployment.spec.template, deployment.status.collision_count.unwrap_or(0));
+/// Builds the ReplicaSet of the current template. `None` if the Deployment has no selector.
+pub(super) fn new_set(
+    sets: &ReplicaSets<'_>,
+    deployment: &Stored<Deployment>,
+    replicas: i32,
+    now: Time,
+) -> Option<ReplicaSet> {
+    // The hash in the selector keeps each ReplicaSet from adopting the pods of the others.
+    let hash = template_hash(&deployment.spec.template, deployment.status.collision_count.unwrap_or(0));
+    let mut selector = deployment.spec.selector.clone()?;
+    selector.match_labels.insert(HASH_LABEL.to_owned(), hash.clone());
     let mut template = deployment.spec.template.clone();
     template.metadata.labels.insert(HASH_LABEL.to_owned(), hash.clone());
-    let mut selector = selector.clone();
-    selector.match_labels.insert(HASH_LABEL.to_owned(), hash.clone());
-    let number = sets.old.iter().map(|set| revision(set)).max().unwrap_or(0).saturating_add(1);
-    let owner = OwnerReference {
+
+    let name = format!("{}-{hash}", deployment.metadata.name);
+    let revision = sets.highest_old_revision().saturating_add(1);
+    let metadata = ObjectMeta {
+        uid: derived(&deployment.metadata.uid, deployment.modified, now, &name),
+        name,
+        namespace: deployment.metadata.namespace.clone(),
+        generation: 1,
+        creation_timestamp: Some(now),
+        labels: template.metadata.labels.clone(),
+        annotations: [(REVISION.to_owned(), revision.to_string())].into(),
+        owner_references: vec![owner_reference(deployment)],
+        ..Default::default()
+    };
+    let spec = ReplicaSetSpec {
+        replicas: Some(replicas),
+        min_ready_seconds: deployment.spec.min_ready_seconds,
+        selector: Some(selector),
+        template,
+        ..Default::default()
+    };
+
+    let mut set = ReplicaSet { metadata, spec, ..Default::default() };
+    record_deployment_size(&mut set, deployment);
+    Some(set)
+}
+
+fn owner_reference(deployment: &Deployment) -> OwnerReference {
+    OwnerReference {
         api_version: Kind::Deployment.api_version().to_owned(),
         kind: Kind::Deployment.name().to_owned(),
         name: deployment.metadata.name.clone(),
@@ -150,71 +187,46 @@ pub(super) fn create(cache: &Cache, sets: &Sets<'_>, deployment: &Stored<Deploym
         controller: true,
         block_owner_deletion: true,
         ..Default::default()
-    };
-    let name = format!("{}-{hash}", deployment.metadata.name);
-    let mut set = ReplicaSet {
-        metadata: ObjectMeta {
-            uid: derived(&deployment.metadata.uid, deployment.modified, now.time, &name),
-            name,
-            namespace: deployment.metadata.namespace.clone(),
-            generation: 1,
-            creation_timestamp: Some(now.time),
-            labels: template.metadata.labels.clone(),
-            annotations: [(REVISION.to_owned(), number.to_string())].into(),
-            owner_references: vec![owner],
-            ..Default::default()
-        },
-        spec: ReplicaSetSpec {
-            replicas: Some(super::rolling::first(sets, deployment)),
-            min_ready_seconds: deployment.spec.min_ready_seconds,
-            selector: Some(selector),
-            template,
-            ..Default::default()
-        },
-        ..Default::default()
-    };
-    annotate_size(&mut set, deployment);
-    let key = set.key();
-    if cache.object(&key).is_some() {
-        return Creation::NameTaken;
-    }
-    let txn = Txn::new().guard(seen(namespace)).guard(Guard::Absent { key: key.to_string().into() });
-    let txn = txn.put(key.to_string(), set.to_stored());
-    Creation::New(Box::new(set), txn)
-}
-
-/// Records the Deployment's size for which a ReplicaSet is scaled.
-pub(super) fn annotate_size(set: &mut ReplicaSet, deployment: &Deployment) {
-    let annotations = &mut set.metadata.annotations;
-    let (surge, _) = super::rolling::bounds(deployment);
-    annotations.insert(DESIRED.to_owned(), deployment.desired_replicas().to_string());
-    annotations.insert(MOST.to_owned(), deployment.desired_replicas().saturating_add(surge).to_string());
-}
-
-/// After a rollback, gives the old ReplicaSet the newest revision; `None` if it has it.
-pub(super) fn renew_revision(sets: &Sets<'_>, new: &Stored<ReplicaSet>) -> Option<Txn> {
-    let last = sets.old.iter().map(|set| revision(set)).max().unwrap_or(0);
-    (revision(new) <= last && last < i64::MAX).then(|| {
-        let mut set = new.to_object();
-        set.metadata.annotations.insert(REVISION.to_owned(), (last + 1).to_string());
-        Txn::new().guard(seen(new)).put(new.key().to_string(), set.to_stored())
-    })
-}
-
-/// Copies the new ReplicaSet's revision to the Deployment.
-pub(super) fn set_revision(deployment: &mut Deployment, new: &ReplicaSet) {
-    if let Some(number) = new.metadata.annotations.get(REVISION) {
-        deployment.metadata.annotations.insert(REVISION.to_owned(), number.clone());
     }
 }
 
-/// The template to roll back to: of this revision, or with 0 of the one before the newest.
+/// The template's hash in names and labels. A higher collision count gives another hash.
+fn template_hash(template: &PodTemplateSpec, collision_count: i32) -> String {
+    let text = serde_json::to_vec(template).expect("objects have text as keys");
+    letters(fnv(text.into_iter().chain(collision_count.to_le_bytes())), 10)
+}
+
+/// Whether two templates are equal, apart from the hash label.
+fn is_same_template(left: &PodTemplateSpec, right: &PodTemplateSpec) -> bool {
+    // A template may have been stored without defaults, or with those of another version.
+    let with_defaults = |spec: &PodSpec| {
+        let mut spec = spec.clone();
+        spec.fill_in();
+        spec
+    };
+    let labels_without_hash = |template: &PodTemplateSpec| {
+        let mut labels = template.metadata.labels.clone();
+        labels.remove(HASH_LABEL);
+        labels
+    };
+
+    // The first comparison saves the copies in the usual case.
+    let is_same_spec = left.spec == right.spec || with_defaults(&left.spec) == with_defaults(&right.spec);
+    is_same_spec
+        && left.metadata.annotations == right.metadata.annotations
+        && left.metadata.finalizers == right.metadata.finalizers
+        && labels_without_hash(left) == labels_without_hash(right)
+}
+
+/// The template to roll back to: that of the revision `number`, or with 0 that of the newest old revision.
 pub fn undo(cache: &Cache, key: &ObjectKey, number: i64) -> Option<PodTemplateSpec> {
     let deployment = cache.get::<Deployment>(key.namespace(), key.name())?;
-    let sets = Sets::of(cache, deployment);
-    let desired =
-        sets.old.iter().filter(|set| number == 0 || revision(set) == number).max_by_key(|set| revision(set))?;
-    let mut template = desired.spec.template.clone();
+    let sets = ReplicaSets::of(cache, deployment);
+
+    let candidates = sets.old.iter().filter(|set| number == 0 || revision(set) == number);
+    let target = candidates.max_by_key(|set| revision(set))?;
+
+    let mut template = target.spec.template.clone();
     template.metadata.labels.remove(HASH_LABEL);
     Some(template)
 }

@@ -1,131 +1,194 @@
-//! A Deployment's status and conditions.
+//! A Deployment's status: the sums over its ReplicaSets, and the conditions Available, Progressing and ReplicaFailure.
 
-use super::super::replica_set::REPLICA_FAILURE;
-use super::super::{Now, Plan};
-use super::rolling::bounds;
-use super::sets::{Sets, count};
+use super::replica_sets::{ReplicaSets, clamp_replicas};
+use super::strategy::{bounds, is_recreate};
+use crate::controllers::replica_set::REPLICA_FAILURE;
+use crate::controllers::{Now, Plan};
 use mechi_model::types::meta::{Condition, set_condition};
 use mechi_model::types::time::Time;
-use mechi_model::types::workload::{Deployment, DeploymentStatus};
+use mechi_model::types::workload::{Deployment, DeploymentStatus, ReplicaSetStatus};
+
+const AVAILABLE: &str = "Available";
+const PROGRESSING: &str = "Progressing";
 
 /// The default of `progressDeadlineSeconds`.
-const DEADLINE_SECONDS: i32 = 600;
+const DEFAULT_DEADLINE_SECONDS: i32 = 600;
 
 /// Computes the status. Requeues the Deployment for its progress deadline.
-pub(super) fn fill_in(sets: &Sets<'_>, deployment: &mut Deployment, now: Now, plan: &mut Plan) {
-    let old = deployment.status.clone();
-    let sum = |of: fn(&mechi_model::types::workload::ReplicaSetStatus) -> i32| {
-        count(sets.all().map(|set| i64::from(of(&set.status))).sum())
-    };
-    let (replicas, available) = (sum(|status| status.replicas), sum(|status| status.available_replicas));
-    let mut status = DeploymentStatus {
-        observed_generation: deployment.metadata.generation,
-        replicas,
-        updated_replicas: sets.new.map_or(0, |new| new.status.replicas),
-        ready_replicas: sum(|status| status.ready_replicas),
-        available_replicas: available,
-        unavailable_replicas: count(sets.desired_replicas() - i64::from(available)),
-        ..old.clone()
-    };
-    // Recreate may stop all pods at once, but the Deployment is not available meanwhile.
-    let missing = if deployment.spec.strategy.r#type == "Recreate" { 0 } else { bounds(deployment).1 };
-    let enough = available >= deployment.desired_replicas().saturating_sub(missing);
-    let (state, reason, message) = if enough {
-        ("True", "MinimumReplicasAvailable", "Deployment has minimum availability.")
-    } else {
-        ("False", "MinimumReplicasUnavailable", "Deployment does not have minimum availability.")
-    };
-    set(&mut status.conditions, "Available", state, reason, message.to_owned(), now.time);
-    progress(sets, deployment, &old, &mut status, now, plan);
-    failure(sets, &mut status.conditions, now.time);
-    deployment.status = status;
+pub(super) fn compute(sets: &ReplicaSets<'_>, deployment: &Deployment, now: Now, plan: &mut Plan) -> DeploymentStatus {
+    let mut status = count_pods(sets, deployment);
+    update_available(deployment, &mut status, now.time);
+    update_progressing(sets, deployment, &mut status, now, plan);
+    update_replica_failure(sets, &mut status.conditions, now.time);
+    status
 }
 
-/// Copies a ReplicaSet's condition ReplicaFailure to the Deployment, the new ReplicaSet's first.
-fn failure(sets: &Sets<'_>, conditions: &mut Vec<Condition>, now: Time) {
-    let of_sets = sets.new.into_iter().chain(sets.old.iter().copied()).flat_map(|set| &set.status.conditions);
-    let mut failed = of_sets.filter(|condition| condition.r#type == REPLICA_FAILURE && condition.status == "True");
-    match failed.next() {
-        Some(failed) => set(conditions, REPLICA_FAILURE, "True", &failed.reason, failed.message.clone(), now),
-        None => conditions.retain(|condition| condition.r#type != REPLICA_FAILURE),
+fn count_pods(sets: &ReplicaSets<'_>, deployment: &Deployment) -> DeploymentStatus {
+    let sum =
+        |field: fn(&ReplicaSetStatus) -> i32| clamp_replicas(sets.all().map(|set| i64::from(field(&set.status))).sum());
+    let available_replicas = sum(|status| status.available_replicas);
+
+    DeploymentStatus {
+        observed_generation: deployment.metadata.generation,
+        replicas: sum(|status| status.replicas),
+        updated_replicas: sets.new.map_or(0, |new| new.status.replicas),
+        ready_replicas: sum(|status| status.ready_replicas),
+        available_replicas,
+        unavailable_replicas: clamp_replicas(sets.total_size() - i64::from(available_replicas)),
+        ..deployment.status.clone()
     }
 }
 
-fn set(conditions: &mut Vec<Condition>, r#type: &str, status: &str, reason: &str, message: String, now: Time) {
-    let update = Some(now);
-    let condition = Condition {
-        r#type: r#type.to_owned(),
-        status: status.to_owned(),
-        reason: reason.to_owned(),
-        message,
-        last_update_time: update,
-        ..Default::default()
+fn update_available(deployment: &Deployment, status: &mut DeploymentStatus, now: Time) {
+    // Recreate may stop all pods at once, but the Deployment is not available meanwhile.
+    let (_, unavailable_max) = bounds(deployment);
+    let tolerated = if is_recreate(deployment) { 0 } else { unavailable_max };
+
+    let available = if status.available_replicas >= deployment.desired_replicas().saturating_sub(tolerated) {
+        condition(AVAILABLE, "True", "MinimumReplicasAvailable", "Deployment has minimum availability.", now)
+    } else {
+        condition(
+            AVAILABLE,
+            "False",
+            "MinimumReplicasUnavailable",
+            "Deployment does not have minimum availability.",
+            now,
+        )
     };
-    set_condition(conditions, condition, now);
+    set_condition(&mut status.conditions, available, now);
 }
 
-/// Sets the condition Progressing: in progress, complete, or past its deadline.
-fn progress(
-    sets: &Sets<'_>,
+/// The state of a rollout. It is stored as the reason of the condition Progressing.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Progress {
+    Paused,
+    Underway,
+    Complete,
+    TimedOut,
+}
+
+impl Progress {
+    /// The stored state; `None` for a new Deployment.
+    fn stored_in(status: &DeploymentStatus) -> Option<Self> {
+        let reason = &find_progressing(status)?.reason;
+        let known = [Self::Paused, Self::Complete, Self::TimedOut].into_iter().find(|state| state.reason() == reason);
+        Some(known.unwrap_or(Self::Underway))
+    }
+
+    fn reason(self) -> &'static str {
+        match self {
+            Self::Paused => "DeploymentPaused",
+            Self::Underway => "ReplicaSetUpdated",
+            Self::Complete => "NewReplicaSetAvailable",
+            Self::TimedOut => "ProgressDeadlineExceeded",
+        }
+    }
+
+    /// Stores the state. The message names `subject` as the object that rolls out.
+    fn store(self, status: &mut DeploymentStatus, subject: &str, now: Time) {
+        let (truth, message) = match self {
+            Self::Paused => ("Unknown", "Deployment is paused".to_owned()),
+            Self::Underway => ("True", format!("{subject} is progressing.")),
+            Self::Complete => ("True", format!("{subject} has successfully progressed.")),
+            Self::TimedOut => ("False", format!("{subject} has timed out progressing.")),
+        };
+        set_condition(&mut status.conditions, condition(PROGRESSING, truth, self.reason(), &message, now), now);
+    }
+}
+
+fn update_progressing(
+    sets: &ReplicaSets<'_>,
     deployment: &Deployment,
-    old: &DeploymentStatus,
     status: &mut DeploymentStatus,
     now: Now,
     plan: &mut Plan,
 ) {
-    let name = sets.new.map_or(&deployment.metadata.name, |new| &new.metadata.name);
-    let what = if sets.new.is_some() { "ReplicaSet" } else { "Deployment" };
-    let before = old.conditions.iter().find(|condition| condition.r#type == "Progressing").cloned();
-    let is_done = sets.new.is_some()
-        && status.updated_replicas == deployment.desired_replicas()
-        && status.replicas == deployment.desired_replicas()
-        && status.available_replicas == deployment.desired_replicas();
-    let outdated = |status: &DeploymentStatus| status.replicas.saturating_sub(status.updated_replicas);
-    let moved = status.updated_replicas > old.updated_replicas
-        || outdated(status) < outdated(old)
-        || status.ready_replicas > old.ready_replicas
-        || status.available_replicas > old.available_replicas;
-    let conditions = &mut status.conditions;
-    if deployment.spec.paused {
-        return set(
-            conditions,
-            "Progressing",
-            "Unknown",
-            "DeploymentPaused",
-            "Deployment is paused".to_owned(),
-            now.time,
-        );
-    }
-    if is_done {
-        let message = format!("{what} \"{name}\" has successfully progressed.");
-        return set(conditions, "Progressing", "True", "NewReplicaSetAvailable", message, now.time);
-    }
-    let was_done = before.as_ref().is_some_and(|before| before.reason == "NewReplicaSetAvailable");
-    let is_new = before.as_ref().is_none_or(|before| before.reason == "DeploymentPaused");
-    let failed = before.as_ref().is_some_and(|before| before.reason == "ProgressDeadlineExceeded");
-    // Pods that fail after a complete rollout do not start a new one.
-    let is_rollout = old.observed_generation < deployment.metadata.generation || !was_done;
-    if was_done && !is_rollout {
-        return;
-    }
-    if moved || is_new || was_done {
-        let message = format!("{what} \"{name}\" is progressing.");
-        conditions.retain(|condition| condition.r#type != "Progressing" || !(moved || was_done));
-        set(conditions, "Progressing", "True", "ReplicaSetUpdated", message, now.time);
-    }
-    let Some(seconds) = deployment.spec.progress_deadline_seconds.filter(|seconds| *seconds != i32::MAX) else {
-        return;
+    let subject = match sets.new {
+        Some(new) => format!("ReplicaSet \"{}\"", new.metadata.name),
+        None => format!("Deployment \"{}\"", deployment.metadata.name),
     };
-    let since = conditions.iter().find(|condition| condition.r#type == "Progressing");
-    let since = since.and_then(|since| since.last_update_time).unwrap_or(now.time);
-    let deadline = Time(since.0 + i64::from(if seconds > 0 { seconds } else { DEADLINE_SECONDS }));
-    if failed && !moved {
+    if deployment.spec.paused {
+        return Progress::Paused.store(status, &subject, now.time);
+    }
+    if sets.new.is_some() && is_complete(status, deployment.desired_replicas()) {
+        return Progress::Complete.store(status, &subject, now.time);
+    }
+
+    let old = &deployment.status;
+    let previous = Progress::stored_in(old);
+    let was_complete = previous == Some(Progress::Complete);
+    if was_complete && old.observed_generation >= deployment.metadata.generation {
+        // Only a new spec starts a rollout. Pods that fail after a complete one do not.
         return;
     }
-    if deadline <= now.time {
-        let message = format!("{what} \"{name}\" has timed out progressing.");
-        set(conditions, "Progressing", "False", "ProgressDeadlineExceeded", message, now.time);
+
+    if was_complete || has_advanced(old, status) {
+        // The deadline counts from the condition's last update. An equal condition would keep its old time.
+        status.conditions.retain(|condition| condition.r#type != PROGRESSING);
+        Progress::Underway.store(status, &subject, now.time);
+    } else if matches!(previous, None | Some(Progress::Paused)) {
+        Progress::Underway.store(status, &subject, now.time);
+    } else if previous == Some(Progress::TimedOut) {
+        return;
+    }
+
+    match progress_deadline(deployment, status, now.time) {
+        Some(deadline) if deadline <= now.time => Progress::TimedOut.store(status, &subject, now.time),
+        Some(deadline) => plan.requeue_at(now.ms_at(deadline)),
+        None => {}
+    }
+}
+
+/// Whether exactly the desired pods exist, and all are new and available.
+fn is_complete(status: &DeploymentStatus, desired: i32) -> bool {
+    status.replicas == desired && status.updated_replicas == desired && status.available_replicas == desired
+}
+
+/// Whether a rollout has come closer to its end.
+fn has_advanced(old: &DeploymentStatus, new: &DeploymentStatus) -> bool {
+    let outdated = |status: &DeploymentStatus| status.replicas.saturating_sub(status.updated_replicas);
+    new.updated_replicas > old.updated_replicas
+        || outdated(new) < outdated(old)
+        || new.ready_replicas > old.ready_replicas
+        || new.available_replicas > old.available_replicas
+}
+
+/// When a rollout times out unless it advances; `None` if it has no deadline.
+fn progress_deadline(deployment: &Deployment, status: &DeploymentStatus, now: Time) -> Option<Time> {
+    let seconds = match deployment.spec.progress_deadline_seconds? {
+        i32::MAX => return None,
+        ..=0 => DEFAULT_DEADLINE_SECONDS,
+        seconds => seconds,
+    };
+    let last_advance = find_progressing(status).and_then(|condition| condition.last_update_time).unwrap_or(now);
+    Some(Time(last_advance.0 + i64::from(seconds)))
+}
+
+fn find_progressing(status: &DeploymentStatus) -> Option<&Condition> {
+    status.conditions.iter().find(|condition| condition.r#type == PROGRESSING)
+}
+
+/// Copies the condition ReplicaFailure from a ReplicaSet, preferably from the new one.
+fn update_replica_failure(sets: &ReplicaSets<'_>, conditions: &mut Vec<Condition>, now: Time) {
+    let new_then_old = sets.new.iter().chain(&sets.old);
+    let failure = new_then_old
+        .flat_map(|set| &set.status.conditions)
+        .find(|condition| condition.r#type == REPLICA_FAILURE && condition.status == "True");
+
+    if let Some(failure) = failure {
+        set_condition(conditions, condition(REPLICA_FAILURE, "True", &failure.reason, &failure.message, now), now);
     } else {
-        plan.requeue_at(now.ms_at(deadline));
+        conditions.retain(|condition| condition.r#type != REPLICA_FAILURE);
+    }
+}
+
+fn condition(r#type: &str, status: &str, reason: &str, message: &str, now: Time) -> Condition {
+    Condition {
+        r#type: r#type.to_owned(),
+        status: status.to_owned(),
+        reason: reason.to_owned(),
+        message: message.to_owned(),
+        last_update_time: Some(now),
+        ..Default::default()
     }
 }

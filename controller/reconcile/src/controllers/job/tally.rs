@@ -1,181 +1,115 @@
-//! Counts the pods of a Job that have stopped, and decides whether the Job has succeeded or failed.
+//! Counts the results of a Job's pods into its status.
 
+use super::failure_policy::{Action, action_for};
 use super::indexes::Indexes;
-use super::{DISMISSED, TRACKING, index_of};
-use crate::controllers::step::{Step, later, put, time_at};
+use super::tracking::{self, index_of, is_indexed, limits_failures_per_index};
+use crate::controllers::fields;
+use crate::controllers::step::Step;
 use mechi_model::json::Json;
-use mechi_model::objects::FINALIZERS;
-use mechi_model::types::meta::Condition;
-use mechi_model::types::pod::{ContainerStatus, Pod};
+use mechi_model::types::pod::Pod;
 use mechi_model::types::resource::{Resource as _, Stored};
-use mechi_model::writes::retain;
 use serde_json::Value;
 use std::collections::BTreeMap;
 
-/// With `backoffLimitPerIndex`: the failures so far of each index that is still open, as JSON.
+/// The Job's annotation with [`Tally::failures_by_index`] as JSON. The status has no field for it.
 const INDEX_FAILURES: &str = "mechi.dev/index-failures";
 
-/// The type, reason and message of a condition.
-pub(super) type Verdict = (&'static str, &'static str, String);
-
-/// The results of a Job's pods, as its status has them.
+/// The results of all pods of a Job that have been counted, including pods that are gone.
 pub(super) struct Tally {
+    /// The number of pods that have succeeded. In an indexed Job, each index counts once.
     pub(super) succeeded: i64,
     pub(super) failed: i64,
-    pub(super) completed: Indexes,
-    pub(super) given_up: Indexes,
-    pub(super) index_failures: BTreeMap<i64, i64>,
-    /// Why a rule of `podFailurePolicy` fails the whole Job.
-    fatal: Option<String>,
+    pub(super) completed_indexes: Indexes,
+    /// The indexes that are not tried again.
+    pub(super) failed_indexes: Indexes,
+    /// With `backoffLimitPerIndex`: the failures so far of each index that is still being tried.
+    pub(super) failures_by_index: BTreeMap<i64, i64>,
+    /// Why a pod that this step has counted fails the whole Job, by a rule of `podFailurePolicy`.
+    pub(super) fatal_failure: Option<String>,
 }
 
 impl Tally {
-    pub(super) fn of(job: &Value) -> Self {
-        let indexes = |path| Indexes::parse(job.text(path), job.int("spec.completions"));
-        let failures = job.at("metadata.annotations")[INDEX_FAILURES].text("");
-        let completed = indexes("status.completedIndexes");
+    pub(super) fn read(job: &Value) -> Self {
+        let completions = job.int("spec.completions");
+        let completed_indexes = Indexes::parse(job.text("status.completedIndexes"), completions);
+
         Self {
-            succeeded: if super::is_indexed(job) { completed.count() } else { job.int("status.succeeded") },
+            succeeded: if is_indexed(job) { completed_indexes.count() } else { job.int("status.succeeded") },
             failed: job.int("status.failed"),
-            completed,
-            given_up: indexes("status.failedIndexes"),
-            index_failures: serde_json::from_str(failures).unwrap_or_default(),
-            fatal: None,
+            completed_indexes,
+            failed_indexes: Indexes::parse(job.text("status.failedIndexes"), completions),
+            failures_by_index: serde_json::from_str(fields::annotation(job, INDEX_FAILURES)).unwrap_or_default(),
+            fatal_failure: None,
         }
     }
 
     pub(super) fn store(&self, job: &mut Value) {
+        let failed_indexes = limits_failures_per_index(job).then(|| self.failed_indexes.to_string());
         job.set("status.succeeded", self.succeeded);
         job.set("status.failed", self.failed);
-        job.set("status.completedIndexes", self.completed.to_string());
-        job.set("status.failedIndexes", job.has("spec.backoffLimitPerIndex").then(|| self.given_up.to_string()));
-        if !self.index_failures.is_empty() {
-            let text = serde_json::to_string(&self.index_failures).expect("numbers are keys of JSON");
-            put(job, "metadata.annotations", INDEX_FAILURES, text);
+        job.set("status.completedIndexes", self.completed_indexes.to_string());
+        job.set("status.failedIndexes", failed_indexes);
+
+        if !self.failures_by_index.is_empty() {
+            let text = serde_json::to_string(&self.failures_by_index).expect("numbers are keys of JSON");
+            fields::set_annotation(job, INDEX_FAILURES, text);
         } else if let Some(annotations) = job.at_mut("metadata.annotations").and_then(Value::as_object_mut) {
             annotations.remove(INDEX_FAILURES);
         }
     }
 
-    /// Counts each stopped pod in the transaction that removes its finalizer, and so exactly once.
-    pub(super) fn count(&mut self, step: &mut Step<'_>, pods: &[&Stored<Pod>]) {
+    /// Counts each finished pod in the transaction that removes its finalizer, and so exactly once.
+    pub(super) fn count_finished_pods(&mut self, step: &mut Step<'_>, pods: &[&Stored<Pod>]) {
         let job = step.owner.object;
-        for pod in pods.iter().filter(|pod| is_tracked(pod) && counts(job, pod)) {
-            if !step.edit(&pod.key(), release) {
+        for pod in pods.iter().filter(|pod| tracking::is_tracked(pod) && tracking::has_result(job, pod)) {
+            if !step.edit(&pod.key(), tracking::remove_finalizer) {
                 return;
             }
-            let index = index_of(job, pod);
-            match index {
-                _ if pod.metadata.annotations.contains_key(DISMISSED) => {}
-                _ if pod.status.phase != "Succeeded" => self.count_failure(job, pod, index),
-                Some(index) if self.given_up.end_of(index).is_none() => {
-                    self.completed.insert(index);
-                    self.index_failures.remove(&index);
-                    self.succeeded = self.completed.count();
-                }
-                None if !super::is_indexed(job) => self.succeeded += 1,
-                _ => {}
+            if tracking::is_dismissed(pod) {
+                continue;
+            }
+
+            if pod.status.phase == "Succeeded" {
+                self.count_success(job, pod);
+            } else {
+                self.count_failure(job, pod);
             }
         }
     }
 
-    fn count_failure(&mut self, job: &Value, pod: &Pod, index: Option<i64>) {
-        let rule = matching_rule(job, pod);
-        let action = rule.as_ref().map_or("Count", |(action, _)| action);
-        self.failed += i64::from(action != "Ignore");
-        let open =
-            index.filter(|index| job.has("spec.backoffLimitPerIndex") && self.completed.end_of(*index).is_none());
-        if let Some(index) = open.filter(|_| action != "Ignore") {
-            let failures = self.index_failures.entry(index).or_default();
+    fn count_success(&mut self, job: &Value, pod: &Pod) {
+        if !is_indexed(job) {
+            self.succeeded += 1;
+        } else if let Some(index) = index_of(job, pod)
+            && !self.failed_indexes.contains(index)
+        {
+            self.completed_indexes.insert(index);
+            self.failures_by_index.remove(&index);
+            self.succeeded = self.completed_indexes.count();
+        }
+    }
+
+    fn count_failure(&mut self, job: &Value, pod: &Pod) {
+        let action = action_for(job, pod);
+        if action == Action::Ignore {
+            return;
+        }
+        self.failed += 1;
+
+        if let Some(index) = index_of(job, pod)
+            && limits_failures_per_index(job)
+            && !self.completed_indexes.contains(index)
+        {
+            let failures = self.failures_by_index.entry(index).or_default();
             *failures = failures.saturating_add(1);
-            if action == "FailIndex" || *failures > job.int("spec.backoffLimitPerIndex") {
-                self.index_failures.remove(&index);
-                self.given_up.insert(index);
+            if action == Action::FailIndex || *failures > job.int("spec.backoffLimitPerIndex") {
+                self.failures_by_index.remove(&index);
+                self.failed_indexes.insert(index);
             }
         }
-        if action == "FailJob" && self.fatal.is_none() {
-            self.fatal = rule.map(|(_, why)| why);
+
+        if let Action::FailJob(message) = action {
+            self.fatal_failure.get_or_insert(message);
         }
     }
-
-    /// The condition that announces the Job's end, if that is decided.
-    pub(super) fn verdict(&self, step: &mut Step<'_>, active: &[&Stored<Pod>]) -> Option<Verdict> {
-        let job = step.owner.object;
-        let failed = |reason, message: &str| Some(("FailureTarget", reason, message.to_owned()));
-        let met = |reason, message: &str| Some(("SuccessCriteriaMet", reason, message.to_owned()));
-        let (limit, completions) = (job.int("spec.backoffLimit"), job.at("spec.completions").as_i64());
-        let restarts: i64 = active.iter().flat_map(|pod| containers(pod)).map(|one| i64::from(one.restart_count)).sum();
-        let restarts_count = job.text("spec.template.spec.restartPolicy") == "OnFailure";
-        let started = time_at(job, "status.startTime").filter(|_| !job.is("spec.suspend"));
-        let deadline = started.zip(job.at("spec.activeDeadlineSeconds").as_i64());
-        let given_up = self.given_up.count();
-        let is_met = |rule: &Value| {
-            let wanted = Indexes::parse(rule.text("succeededIndexes"), job.int("spec.completions"));
-            let reached = if rule.has("succeededIndexes") { self.completed.shared(&wanted) } else { self.succeeded };
-            reached > 0 && reached >= rule["succeededCount"].as_i64().unwrap_or(wanted.count())
-        };
-        if let Some(why) = &self.fatal {
-            failed("PodFailurePolicy", why)
-        } else if self.failed > limit || restarts_count && restarts >= limit.max(1) {
-            failed("BackoffLimitExceeded", "Job has reached the specified backoff limit")
-        } else if deadline.is_some_and(|(started, seconds)| step.has_reached(later(started, seconds))) {
-            failed("DeadlineExceeded", "Job was active longer than specified deadline")
-        } else if job.at("spec.maxFailedIndexes").as_i64().is_some_and(|most| given_up > most) {
-            failed("MaxFailedIndexesExceeded", "Job has exceeded the specified maximal number of failed indexes")
-        } else if given_up > 0 && completions.is_some_and(|all| given_up + self.succeeded >= all) {
-            failed("FailedIndexes", "Job has failed indexes")
-        } else if let Some(rule) = job.items("spec.successPolicy.rules").iter().position(is_met) {
-            met("SuccessPolicy", &format!("Matched rules at index {rule}"))
-        } else if active.is_empty() && self.succeeded >= completions.unwrap_or(1) {
-            met("CompletionsReached", "Reached expected number of succeeded pods")
-        } else {
-            None
-        }
-    }
-}
-
-/// Whether a pod has not been counted yet.
-pub(super) fn is_tracked(pod: &Pod) -> bool {
-    pod.metadata.finalizers.iter().any(|finalizer| finalizer == TRACKING)
-}
-
-pub(super) fn release(pod: &mut Value) {
-    retain(pod, FINALIZERS, |finalizer| finalizer != TRACKING);
-}
-
-/// Whether no container of a pod runs any more. One that was deleted by force may never get its last phase.
-pub(super) fn has_stopped(pod: &Pod) -> bool {
-    pod.has_ended() || pod.metadata.is_terminating() && pod.metadata.deletion_grace_period_seconds.unwrap_or(0) == 0
-}
-
-/// Whether a pod's result is known. A terminating one has failed, unless the Job waits for its end.
-pub(super) fn counts(job: &Value, pod: &Pod) -> bool {
-    has_stopped(pod) || pod.metadata.is_terminating() && job.text("spec.podReplacementPolicy") != "Failed"
-}
-
-pub(super) fn containers(pod: &Pod) -> impl Iterator<Item = &ContainerStatus> {
-    pod.status.init_container_statuses.iter().chain(&pod.status.container_statuses)
-}
-
-/// The action of the first rule of `podFailurePolicy` that a failed pod matches, and a sentence about the match.
-fn matching_rule<'a>(job: &'a Value, pod: &Pod) -> Option<(&'a str, String)> {
-    let name = format!("{}/{}", pod.metadata.namespace, pod.metadata.name);
-    job.items("spec.podFailurePolicy.rules").iter().enumerate().find_map(|(n, rule)| {
-        let (action, codes) = (rule.text("action"), &rule["onExitCodes"]);
-        let by_code = containers(pod).find_map(|container| {
-            let code = container.state.terminated.as_ref()?.exit_code;
-            let is_meant =
-                codes.is_object() && (!codes.has("containerName") || codes["containerName"] == container.name);
-            let matches = codes.items("values").contains(&code.into()) == (codes["operator"] == "In");
-            let why = || format!("Container {} for pod {name} failed with exit code {code}", container.name);
-            (is_meant && code != 0 && matches).then(why)
-        });
-        let is_wanted = |found: &&Condition| {
-            let mut patterns = rule.items("onPodConditions").iter();
-            patterns.any(|pattern| pattern["type"] == found.r#type && pattern["status"] == found.status)
-        };
-        let condition = pod.status.conditions.iter().find(is_wanted);
-        let why = by_code.or(condition.map(|found| format!("Pod {name} has condition {}", found.r#type)))?;
-        Some((action, format!("{why} matching {action} rule at index {n}")))
-    })
 }

@@ -1,7 +1,8 @@
-//! Evicts pods that do not tolerate their node's taints any longer, and deletes pods whose node is gone.
+//! What the node controller does to pods: it marks them as not ready, evicts those that do not tolerate their node's
+//! taints any longer, and deletes those whose node is gone.
 
-use super::guard_no_heartbeat;
-use crate::controllers::{Now, Plan};
+use super::{NodeStep, health};
+use crate::controllers::{Event, Now};
 use mechi_model::api::change::{Rules as _, seen};
 use mechi_model::cache::Cache;
 use mechi_model::keys::ObjectKey;
@@ -16,145 +17,157 @@ use mechi_model::types::time::Time;
 /// The reason of the condition `DisruptionTarget` of a pod that was evicted because of a taint.
 pub const BY_TAINT: &str = "DeletionByTaintManager";
 
-/// How long a pod may stay on a node with NoExecute taints.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// How long a pod may stay on a node. A shorter stay compares as less.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Stay {
-    Forever,
     Until(Time),
+    Forever,
 }
 
-/// How long a pod may stay on a node. A taint without `timeAdded` counts from 1970.
-pub(crate) fn stay(pod: &Pod, node: &Node) -> Stay {
-    let mut until: Option<Time> = None;
-    for taint in node.spec.taints.iter().filter(|taint| taint.effect == "NoExecute") {
-        match tolerated(pod, taint) {
-            Stay::Forever => {}
-            Stay::Until(time) => until = Some(until.map_or(time, |other| other.min(time))),
-        }
-    }
-    until.map_or(Stay::Forever, Stay::Until)
+/// How long a pod tolerates all NoExecute taints of a node.
+pub(crate) fn allowed_stay(pod: &Pod, node: &Node) -> Stay {
+    let taints = node.spec.taints.iter().filter(|taint| taint.effect == "NoExecute");
+    taints.map(|taint| stay_under(pod, taint)).min().unwrap_or(Stay::Forever)
 }
 
-fn tolerated(pod: &Pod, taint: &Taint) -> Stay {
-    let since = taint.time_added.unwrap_or_default();
+/// How long a pod tolerates one taint. The shortest of its matching tolerations counts, as in Kubernetes.
+fn stay_under(pod: &Pod, taint: &Taint) -> Stay {
+    // A taint without `timeAdded` counts from 1970.
+    let tainted_at = taint.time_added.unwrap_or_default();
+
     let tolerations = pod.spec.tolerations.iter().filter(|toleration| toleration.tolerates(taint));
-    // The shortest tolerationSeconds counts, as in Kubernetes.
-    let mut seconds = None;
-    let mut is_tolerated = false;
-    for toleration in tolerations {
-        is_tolerated = true;
-        seconds = match (seconds, toleration.toleration_seconds) {
-            (Some(one), Some(other)) => Some(i64::min(one, other)),
-            (one, other) => one.or(other),
-        };
-    }
-    match seconds {
-        _ if !is_tolerated => Stay::Until(since),
-        Some(seconds) => Stay::Until(Time(since.0.saturating_add(seconds.max(0)))),
+    let stays = tolerations.map(|toleration| match toleration.toleration_seconds {
+        Some(seconds) => Stay::Until(Time(tainted_at.0.saturating_add(seconds.max(0)))),
         None => Stay::Forever,
+    });
+    stays.min().unwrap_or(Stay::Until(tainted_at))
+}
+
+impl NodeStep<'_> {
+    /// Marks the pods of a lost node as not ready, so that they get no traffic and rollouts do not count them. The
+    /// node's agent marks them ready again when it is back.
+    pub(super) fn mark_pods_not_ready(&mut self) {
+        let is_unknown = health::ready_condition(self.node).is_some_and(|ready| ready.status == "Unknown");
+        if self.has_heartbeat || !is_unknown {
+            return;
+        }
+
+        let mut txn = self.node_guards();
+        for pod in self.cache.on_node(&self.node.metadata.name) {
+            if pod.has_ended() || !holds(&pod.status.conditions, "Ready") {
+                continue;
+            }
+
+            let write = mark_not_ready(pod, self.now.time);
+            if !has_room(&txn, &write) {
+                break;
+            }
+            txn = txn.and(write);
+            self.record_about(&pod.key(), Event::warning("NodeNotReady", "Node is not ready"));
+        }
+
+        if !txn.is_empty() {
+            self.plan.txns.push(txn);
+        }
+    }
+
+    /// Evicts the pods whose tolerations have run out. Requeues the node for the next pod's time.
+    pub(super) fn evict_intolerant_pods(&mut self) {
+        let node = self.node;
+        if node.spec.taints.iter().all(|taint| taint.effect != "NoExecute") {
+            return;
+        }
+        // A user's own taint does not depend on heartbeats, so it needs no grace period.
+        if health::no_execute_taint(node).is_some() && self.waits_for_grace_period() {
+            return;
+        }
+
+        let now = self.now;
+        let mut txn = self.node_guards();
+        for pod in self.cache.on_node(&node.metadata.name).filter(|pod| pod.is_active()) {
+            let Stay::Until(deadline) = allowed_stay(pod, node) else { continue };
+            if now.time < deadline {
+                self.plan.requeue_at(now.ms_at(deadline));
+                continue;
+            }
+
+            let message = "Taint manager: deleting due to NoExecute taint";
+            let Some(deletion) = delete_with_reason(pod, None, BY_TAINT, message, now.time) else { continue };
+            if !has_room(&txn, &deletion) {
+                break;
+            }
+            txn = txn.and(deletion);
+
+            let key = pod.key();
+            let message = format!("Marking for deletion Pod {}/{}", key.namespace(), key.name());
+            self.record_about(&key, Event::normal("TaintManagerEviction", message));
+        }
+
+        if !txn.is_empty() {
+            self.plan.txns.push(txn);
+        }
+    }
+
+    /// Guards that the node is still as the cache has it.
+    fn node_guards(&self) -> Txn {
+        self.guard_missing_heartbeat(Txn::new().guard(seen(self.node)))
     }
 }
 
-/// Evicts pods that do not tolerate their node's taints any longer. Requeues the node for the next pod's time.
-pub(super) fn evict_intolerant(
-    cache: &Cache,
-    node: &Stored<Node>,
-    has_beat: bool,
-    now: Now,
-    rests_until_ms: u64,
-    plan: &mut Plan,
-) {
-    if node.spec.taints.iter().all(|taint| taint.effect != "NoExecute") {
-        return;
-    }
-    if super::no_execute_taint(node).is_some() && now.ms < rests_until_ms {
-        return plan.requeue_at(rests_until_ms);
-    }
-    let mut txn = guard_no_heartbeat(node, has_beat, Txn::new().guard(seen(node)));
-    for pod in cache.on_node(&node.metadata.name).filter(|pod| pod.is_active()) {
-        let Stay::Until(time) = stay(pod, node) else { continue };
-        if time > now.time {
-            plan.requeue_at(now.ms_at(time));
-            continue;
-        }
-        let message = "Taint manager: deleting due to NoExecute taint";
-        let Some(more) = delete_with_reason(pod, None, BY_TAINT, message, now.time) else { continue };
-        if txn.writes().len() == EVICT_BATCH_MAX || !txn.fits_with(&more) {
-            break;
-        }
-        txn = txn.and(more);
-        let key = pod.key();
-        let message = format!("Marking for deletion Pod {}/{}", key.namespace(), key.name());
-        plan.event_about(cache, &key, false, "TaintManagerEviction", message);
-    }
-    if !txn.is_empty() {
-        plan.txns.push(txn);
-    }
-}
-
-/// Marks the pods of a node in state Unknown as not ready, so that they get no traffic and rollouts do not count them.
-/// The node's agent marks them ready when it is back.
-pub(super) fn mark_not_ready(cache: &Cache, node: &Stored<Node>, now: Now, plan: &mut Plan) {
-    let mut txn = guard_no_heartbeat(node, false, Txn::new().guard(seen(node)));
-    for pod in cache.on_node(&node.metadata.name).filter(|pod| !pod.has_ended()) {
-        if !holds(&pod.status.conditions, "Ready") {
-            continue;
-        }
-        let mut new = pod.to_object();
-        let is_ready = |condition: &&mut Condition| condition.r#type == "Ready";
-        for condition in new.status.conditions.iter_mut().filter(is_ready) {
-            "False".clone_into(&mut condition.status);
-            condition.last_transition_time = Some(now.time);
-        }
-        let more = Txn::new().guard(seen(pod)).put(pod.key().to_string(), new.to_stored());
-        if txn.writes().len() == EVICT_BATCH_MAX || !txn.fits_with(&more) {
-            break;
-        }
-        txn = txn.and(more);
-        plan.event_about(cache, &pod.key(), true, "NodeNotReady", "Node is not ready".to_owned());
-    }
-    if !txn.is_empty() {
-        plan.txns.push(txn);
-    }
-}
-
-/// Deletes the pods of a deleted node at once: there is no agent that could confirm that they stopped.
-pub(super) fn delete_orphaned(cache: &Cache, node: &ObjectKey, now: Now, plan: &mut Plan) {
+/// Deletes the pods of a deleted node without a grace period: no agent is left to confirm that they have stopped.
+pub(super) fn delete_orphaned_pods(cache: &Cache, node: &ObjectKey, now: Now) -> Option<Txn> {
+    // The node may have registered again.
     let mut txn = Txn::new().guard(Guard::Absent { key: node.to_string().into() });
+
     for pod in cache.on_node(node.name()) {
         let message = "PodGC: node no longer exists";
-        let Some(more) = delete_with_reason(pod, Some(0), "DeletionByPodGC", message, now.time) else { continue };
-        if txn.writes().len() == EVICT_BATCH_MAX || !txn.fits_with(&more) {
+        let Some(deletion) = delete_with_reason(pod, Some(0), "DeletionByPodGC", message, now.time) else { continue };
+        if !has_room(&txn, &deletion) {
             break;
         }
-        txn = txn.and(more);
+        txn = txn.and(deletion);
     }
-    if !txn.is_empty() {
-        plan.txns.push(txn);
-    }
+    (!txn.is_empty()).then_some(txn)
 }
 
 /// Deletes a pod, with the reason in its condition `DisruptionTarget`; `None` if that was done already.
 pub(crate) fn delete_with_reason(
     pod: &Stored<Pod>,
-    grace: Option<i64>,
+    grace_seconds: Option<i64>,
     reason: &str,
     message: &str,
     now: Time,
 ) -> Option<Txn> {
-    let mut new = pod.to_object();
-    let why = Condition {
+    let disruption = Condition {
         r#type: "DisruptionTarget".to_owned(),
         status: "True".to_owned(),
         reason: reason.to_owned(),
         message: message.to_owned(),
         ..Default::default()
     };
-    set_condition(&mut new.status.conditions, why, now);
+    let mut updated = pod.to_object();
+    set_condition(&mut updated.status.conditions, disruption, now);
+
     let txn = Txn::new().guard(seen(pod));
-    if !new.begin_deletion(grace, now) {
+    let stays_as_terminating = updated.begin_deletion(grace_seconds, now);
+    if !stays_as_terminating {
         return Some(txn.delete(pod.key().to_string()));
     }
-    let stored = new.to_stored();
-    (stored != pod.to_stored()).then(|| txn.put(pod.key().to_string(), stored))
+
+    let value = updated.to_stored();
+    (value != pod.to_stored()).then(|| txn.put(pod.key().to_string(), value))
+}
+
+fn mark_not_ready(pod: &Stored<Pod>, now: Time) -> Txn {
+    let mut updated = pod.to_object();
+    for condition in updated.status.conditions.iter_mut().filter(|condition| condition.r#type == "Ready") {
+        condition.status = "False".to_owned();
+        condition.last_transition_time = Some(now);
+    }
+    Txn::new().guard(seen(pod)).put(pod.key().to_string(), updated.to_stored())
+}
+
+/// Whether a transaction can take the write of another pod. The next reconcile handles the rest.
+fn has_room(txn: &Txn, write: &Txn) -> bool {
+    txn.writes().len() < EVICT_BATCH_MAX && txn.fits_with(write)
 }

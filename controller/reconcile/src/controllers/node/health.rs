@@ -8,19 +8,25 @@ use mechi_model::types::node::{Node, Taint};
 use mechi_model::types::time::Time;
 
 /// The conditions that the node's agent reports.
-const AGENTS: [&str; 4] = ["Ready", "MemoryPressure", "DiskPressure", "PIDPressure"];
+const AGENT_CONDITIONS: [&str; 4] = ["Ready", "MemoryPressure", "DiskPressure", "PIDPressure"];
 
 /// The taint of a cordoned node.
 const UNSCHEDULABLE: &str = "node.kubernetes.io/unschedulable";
 
-/// Conditions with their status, and the NoSchedule taints that follow from them.
-const REPELLING: [(&str, &str, &str); 6] = [
-    ("Ready", "False", NOT_READY),
-    ("Ready", "Unknown", UNREACHABLE),
-    ("MemoryPressure", "True", "node.kubernetes.io/memory-pressure"),
-    ("DiskPressure", "True", "node.kubernetes.io/disk-pressure"),
-    ("PIDPressure", "True", "node.kubernetes.io/pid-pressure"),
-    ("NetworkUnavailable", "True", "node.kubernetes.io/network-unavailable"),
+/// A NoSchedule taint that a node has exactly while one of its conditions has a certain status.
+struct TaintRule {
+    condition: &'static str,
+    status: &'static str,
+    key: &'static str,
+}
+
+const TAINT_RULES: [TaintRule; 6] = [
+    TaintRule { condition: "Ready", status: "False", key: NOT_READY },
+    TaintRule { condition: "Ready", status: "Unknown", key: UNREACHABLE },
+    TaintRule { condition: "MemoryPressure", status: "True", key: "node.kubernetes.io/memory-pressure" },
+    TaintRule { condition: "DiskPressure", status: "True", key: "node.kubernetes.io/disk-pressure" },
+    TaintRule { condition: "PIDPressure", status: "True", key: "node.kubernetes.io/pid-pressure" },
+    TaintRule { condition: "NetworkUnavailable", status: "True", key: "node.kubernetes.io/network-unavailable" },
 ];
 
 /// Whether the node has a heartbeat.
@@ -28,27 +34,32 @@ pub fn has_heartbeat(cache: &Cache, node: &str) -> bool {
     cache.coord(&keys::heartbeat(node)).is_some()
 }
 
-pub(super) fn ready(node: &Node) -> Option<&Condition> {
+/// The condition Ready; `None` if the node has never reported.
+pub(super) fn ready_condition(node: &Node) -> Option<&Condition> {
     node.status.conditions.iter().find(|condition| condition.r#type == "Ready")
 }
 
-/// Whether the node has the condition Ready and it is not True.
+/// Whether the node has the condition Ready, with another status than True.
 pub(super) fn is_not_ready(node: &Node) -> bool {
-    ready(node).is_some_and(|ready| ready.status != "True")
+    ready_condition(node).is_some_and(|ready| ready.status != "True")
 }
 
-/// Sets the agent's conditions to Unknown.
+fn has_condition(node: &Node, r#type: &str, status: &str) -> bool {
+    node.status.conditions.iter().any(|condition| condition.r#type == r#type && condition.status == status)
+}
+
+/// Sets the agent's conditions to Unknown. Of those that it has never reported, only Ready is added.
 pub(super) fn set_unknown(conditions: &mut Vec<Condition>, now: Time) {
-    for r#type in AGENTS {
+    for r#type in AGENT_CONDITIONS {
         let old = conditions.iter().find(|condition| condition.r#type == r#type);
-        if old.is_none() && r#type != "Ready" || old.is_some_and(|old| old.status == "Unknown") {
-            continue;
-        }
         let (reason, message) = match old {
+            Some(old) if old.status == "Unknown" => continue,
             Some(_) => ("NodeStatusUnknown", "Kubelet stopped posting node status."),
-            None => ("NodeStatusNeverUpdated", "Kubelet never posted node status."),
+            None if r#type == "Ready" => ("NodeStatusNeverUpdated", "Kubelet never posted node status."),
+            None => continue,
         };
-        let new = Condition {
+
+        let unknown = Condition {
             r#type: r#type.to_owned(),
             status: "Unknown".to_owned(),
             reason: reason.to_owned(),
@@ -56,64 +67,84 @@ pub(super) fn set_unknown(conditions: &mut Vec<Condition>, now: Time) {
             last_heartbeat_time: old.and_then(|old| old.last_heartbeat_time),
             ..Default::default()
         };
-        set_condition(conditions, new, now);
+        set_condition(conditions, unknown, now);
     }
 }
 
 /// The NoExecute taint of a node that is not ready.
 pub fn no_execute_taint(node: &Node) -> Option<&Taint> {
-    node.spec.taints.iter().find(|taint| is_no_execute(taint))
-}
-
-fn is_no_execute(taint: &Taint) -> bool {
-    taint.effect == "NoExecute" && (taint.key == NOT_READY || taint.key == UNREACHABLE)
+    node.spec.taints.iter().find(|taint| is_readiness_taint(taint, "NoExecute"))
 }
 
 /// Whether the node has the NoSchedule taint of a node that is not ready.
 pub(super) fn has_no_schedule_taint(node: &Node) -> bool {
-    let is_own = |taint: &Taint| taint.effect == "NoSchedule" && (taint.key == NOT_READY || taint.key == UNREACHABLE);
-    node.spec.taints.iter().any(is_own)
+    node.spec.taints.iter().any(|taint| is_readiness_taint(taint, "NoSchedule"))
 }
 
-/// Updates the NoSchedule taints. Removes the NoExecute taint when the node is ready again, or when evictions are
-/// stopped: the pods' toleration times then start anew.
-pub(super) fn taint(node: &mut Node, is_stopped: bool, now: Time) {
-    let holds = |r#type: &str, status: &str| {
-        let is = |condition: &Condition| condition.r#type == r#type && condition.status == status;
-        node.status.conditions.iter().any(is)
-    };
-    let because = REPELLING.iter().filter(|(r#type, status, _)| holds(r#type, status)).map(|(_, _, key)| *key);
-    let desired: Vec<&str> = because.chain(node.spec.unschedulable.then_some(UNSCHEDULABLE)).collect();
-    let (is_known, is_not_ready) = (ready(node).is_some(), is_not_ready(node));
-    let says = if holds("Ready", "False") { NOT_READY } else { UNREACHABLE };
-    let is_ours = |taint: &Taint| {
-        let is_condition =
-            REPELLING.iter().any(|(r#type, _, key)| *key == taint.key && (*r#type != "Ready" || is_known));
-        taint.effect == "NoSchedule" && (is_condition || taint.key == UNSCHEDULABLE)
-    };
-    node.spec.taints.retain(|taint| {
-        if is_no_execute(taint) {
-            is_not_ready && !is_stopped
-        } else {
-            !is_ours(taint) || desired.contains(&taint.key.as_str())
+/// Whether a taint has this effect, and says that the node is not ready or unreachable.
+fn is_readiness_taint(taint: &Taint, effect: &str) -> bool {
+    taint.effect == effect && (taint.key == NOT_READY || taint.key == UNREACHABLE)
+}
+
+/// Makes a node's taints follow its conditions. It never adds the NoExecute taint, which has to pass the zone's brake.
+pub(super) fn sync_taints(node: &mut Node, are_evictions_stopped: bool, now: Time) {
+    sync_no_execute_taint(node, are_evictions_stopped);
+    sync_no_schedule_taints(node, now);
+}
+
+fn sync_no_execute_taint(node: &mut Node, are_evictions_stopped: bool) {
+    // Without the taint, the pods' toleration times start anew.
+    if !is_not_ready(node) || are_evictions_stopped {
+        node.spec.taints.retain(|taint| !is_readiness_taint(taint, "NoExecute"));
+        return;
+    }
+
+    // A change between not-ready and unreachable renames the taint, so that the times go on.
+    let key = no_execute_key(node);
+    for taint in &mut node.spec.taints {
+        if is_readiness_taint(taint, "NoExecute") {
+            taint.key = key.to_owned();
         }
-    });
-    // A change between not-ready and unreachable does not restart the toleration times.
-    node.spec.taints.iter_mut().filter(|taint| is_no_execute(taint)).for_each(|taint| says.clone_into(&mut taint.key));
-    for key in desired {
-        add(node, key, "NoSchedule", now);
     }
 }
 
-/// Adds the NoExecute taint.
+fn sync_no_schedule_taints(node: &mut Node, now: Time) {
+    let mut desired_keys = Vec::new();
+    let mut obsolete_keys = Vec::new();
+    for rule in TAINT_RULES {
+        // A new node may be registered with the taint not-ready. It keeps that until it reports.
+        let is_undecided = rule.condition == "Ready" && ready_condition(node).is_none();
+        if has_condition(node, rule.condition, rule.status) {
+            desired_keys.push(rule.key);
+        } else if !is_undecided {
+            obsolete_keys.push(rule.key);
+        }
+    }
+    if node.spec.unschedulable {
+        desired_keys.push(UNSCHEDULABLE);
+    } else {
+        obsolete_keys.push(UNSCHEDULABLE);
+    }
+
+    node.spec.taints.retain(|taint| taint.effect != "NoSchedule" || !obsolete_keys.contains(&taint.key.as_str()));
+    for key in desired_keys {
+        add_taint(node, key, "NoSchedule", now);
+    }
+}
+
 pub(super) fn add_no_execute_taint(node: &mut Node, now: Time) {
-    let key = if ready(node).is_some_and(|ready| ready.status == "False") { NOT_READY } else { UNREACHABLE };
-    add(node, key, "NoExecute", now);
+    add_taint(node, no_execute_key(node), "NoExecute", now);
 }
 
-fn add(node: &mut Node, key: &str, effect: &str, now: Time) {
-    if !node.spec.taints.iter().any(|taint| taint.key == key && taint.effect == effect) {
-        let (key, effect) = (key.to_owned(), effect.to_owned());
-        node.spec.taints.push(Taint { key, effect, time_added: Some(now), ..Default::default() });
+fn no_execute_key(node: &Node) -> &'static str {
+    if has_condition(node, "Ready", "False") { NOT_READY } else { UNREACHABLE }
+}
+
+/// Adds a taint, unless the node has it.
+fn add_taint(node: &mut Node, key: &str, effect: &str, now: Time) {
+    if node.spec.taints.iter().any(|taint| taint.key == key && taint.effect == effect) {
+        return;
     }
+    let taint = Taint { key: key.to_owned(), effect: effect.to_owned(), time_added: Some(now), ..Default::default() };
+    node.spec.taints.push(taint);
 }

@@ -1,33 +1,40 @@
 //! The node controller: marks nodes without a heartbeat as Unknown, and evicts their pods after a while, but not from
 //! many nodes at once.
 //!
-//! In reading order: `health` (conditions and taints), `zone` (the brake on evictions), `evict` (evicts pods), and here
-//! the order of the steps.
-//!
-//! A node's heartbeat is a key. A simulated node has it under a lease of the store, so it causes no writes. For a
-//! kubelet the API server writes it, and removes it when the kubelet's Lease is not renewed any more. An agent that
-//! returns first writes its heartbeat and then its condition Ready; in the other order the controller would overwrite
-//! the condition. Each step is one transaction, computed from the result of the step before:
+//! It **watches** nodes, their heartbeats, the brakes of zones, and the pods of unhealthy nodes. It **writes** the
+//! conditions and taints of nodes, the brakes, and the pods that it marks as not ready or evicts. Each of these steps
+//! is one transaction, computed from the result of the step before:
 //!
 //! ```text
-//! heartbeat gone ─▶ Ready=Unknown, taint NoSchedule ─▶ zone's brake updated ─▶ taint NoExecute, one node every six seconds
+//! heartbeat gone ─▶ Ready=Unknown, taint NoSchedule ─▶ zone's brake updated ─▶ taint NoExecute, one node at a time
 //!                                                                               │ tolerationSeconds later
 //! heartbeat, Ready=True ─▶ taints gone                    deletionTimestamp ◀───┘
 //! ```
 //!
-//! - Source: Kubernetes' `pkg/controller/nodelifecycle/node_lifecycle_controller.go`, `pkg/controller/tainteviction`
-//!   and `pkg/controller/podgc`, for conditions, taints, zones and messages.
+//! A node's heartbeat is a key. A simulated node has it under a lease of the store, so it causes no writes. For a
+//! kubelet, the API server writes the key, and removes it when the kubelet's Lease is not renewed any more. An agent
+//! that returns first writes its heartbeat and then its condition Ready; in the other order the controller would
+//! overwrite the condition.
+//!
+//! # Stale caches and crashes
+//!
+//! Every write of a node or its pods guards the node's version, and also the absence of its heartbeat if the cache has
+//! none. So a stale cache cannot harm a node that is back. The times that the controller waits for are stored, in the
+//! taint and in the zone's brake, so a new leader goes on where the last one stopped.
+//!
+//! Conditions, taints, zones and messages follow Kubernetes' `pkg/controller/nodelifecycle`,
+//! `pkg/controller/tainteviction` and `pkg/controller/podgc`.
 
 mod health;
 mod zone;
 mod evict;
 
 pub use evict::BY_TAINT;
-pub(crate) use evict::{Stay, delete_with_reason, stay};
+pub(crate) use evict::{Stay, allowed_stay, delete_with_reason};
 pub use health::{has_heartbeat, has_heartbeat as is_heard, no_execute_taint, no_execute_taint as sick_taint};
 pub use zone::{Brake, Disruption, zone_of};
 
-use super::{Now, Plan};
+use super::{Event, InvolvedObject, Now, Plan};
 use mechi_model::api::change::{Rules as _, seen};
 use mechi_model::cache::Cache;
 use mechi_model::keys::{self, ObjectKey};
@@ -36,99 +43,158 @@ use mechi_model::limits::{EVICTION_SECONDS_MIN, NODE_STARTUP_SECONDS};
 use mechi_model::types::node::Node;
 use mechi_model::types::resource::{Resource as _, Stored};
 use mechi_model::types::time::Time;
+use zone::Zone;
 
 /// Reconciles a node, or the pods of a deleted node.
 ///
-/// - Units: no pod is evicted from a node that is not ready before `rests_until_ms`, in milliseconds of [`Now::ms`]. A
-///   new leader waits for one heartbeat, since nodes may have lost their connection together with the former leader.
+/// No pod is evicted from a node that is not ready before `rests_until_ms`, in milliseconds of [`Now::ms`]. A new
+/// leader sets it one heartbeat ahead, since nodes may have lost their connection together with the former leader.
 pub fn reconcile(cache: &Cache, key: &ObjectKey, now: Now, rests_until_ms: u64) -> Plan {
-    let mut plan = Plan::default();
     let Some(node) = cache.get::<Node>("", key.name()) else {
         // A node that cannot be parsed still exists.
-        if cache.object(key).is_none() {
-            evict::delete_orphaned(cache, key, now, &mut plan);
-        }
-        return plan;
+        let is_deleted = cache.object(key).is_none();
+        return if is_deleted { Plan::writing(evict::delete_orphaned_pods(cache, key, now)) } else { Plan::default() };
     };
-    let has_beat = has_heartbeat(cache, key.name());
-    // For a ready node in an undisturbed zone the other nodes need not be counted.
-    let matters = !has_beat || !node.is_ready() || zone::is_disrupted(cache, node);
-    let zone = matters.then(|| zone::Zone::of(cache, node));
-    let is_stopped = zone.as_ref().is_some_and(zone::Zone::is_stopped);
-    if update_health(node, has_beat, is_stopped, now, &mut plan) {
-        return plan;
-    }
-    if zone.as_ref().is_some_and(|zone| zone.note(cache, node, &mut plan)) {
-        return plan;
-    }
-    if !has_beat && health::ready(node).is_some_and(|ready| ready.status == "Unknown") {
-        evict::mark_not_ready(cache, node, now, &mut plan);
-    }
-    if let Some(zone) = zone.filter(|_| plan.is_empty() && health::is_not_ready(node)) {
-        if now.ms < rests_until_ms {
-            plan.requeue_at(rests_until_ms);
-        } else {
-            taint(node, has_beat, &zone, now, &mut plan);
+
+    let mut step = NodeStep {
+        cache,
+        now,
+        evictions_from_ms: rests_until_ms,
+        node,
+        has_heartbeat: has_heartbeat(cache, key.name()),
+        plan: Plan::default(),
+    };
+    step.run();
+    assert!(step.plan.txns.len() <= 1, "each step is computed from the result of the one before");
+    step.plan
+}
+
+/// One reconcile of a node that exists.
+struct NodeStep<'a> {
+    cache: &'a Cache,
+    now: Now,
+    /// The end of a new leader's grace period.
+    evictions_from_ms: u64,
+    node: &'a Stored<Node>,
+    has_heartbeat: bool,
+    plan: Plan,
+}
+
+impl NodeStep<'_> {
+    /// Takes the first step that has something to write.
+    fn run(&mut self) {
+        // Counting a zone reads all nodes, which a healthy node in an undisturbed zone does not need.
+        let is_healthy = self.has_heartbeat && self.node.is_ready();
+        let needs_zone = !is_healthy || zone::is_disrupted(self.cache, self.node);
+        let zone = needs_zone.then(|| Zone::of(self.cache, self.node));
+
+        self.update_health(zone.as_ref().is_some_and(Zone::stops_evictions));
+        if self.plan.is_empty()
+            && let Some(zone) = &zone
+        {
+            self.update_brake(zone);
+        }
+        if self.plan.is_empty() {
+            self.mark_pods_not_ready();
+        }
+        if self.plan.is_empty()
+            && let Some(zone) = &zone
+        {
+            self.add_no_execute_taint(zone);
+        }
+        if self.plan.is_empty() {
+            self.evict_intolerant_pods();
         }
     }
-    if plan.is_empty() {
-        evict::evict_intolerant(cache, node, has_beat, now, rests_until_ms, &mut plan);
-    }
-    plan
-}
 
-/// Updates a node's conditions and taints. Returns whether there is anything to write.
-fn update_health(node: &Stored<Node>, has_beat: bool, is_stopped: bool, now: Now, plan: &mut Plan) -> bool {
-    let mut new = node.to_object();
-    if !has_beat {
-        let began = node.metadata.creation_timestamp.unwrap_or(now.time);
-        let patience = Time(began.0 + NODE_STARTUP_SECONDS);
-        // The agent of a new node may still be starting.
-        if health::ready(node).is_none() && now.time < patience {
-            plan.requeue_at(now.ms_at(patience));
-        } else {
-            health::set_unknown(&mut new.status.conditions, now.time);
+    /// Makes the node's conditions follow its heartbeat, and its taints follow the conditions.
+    fn update_health(&mut self, are_evictions_stopped: bool) {
+        let node = self.node;
+        let now = self.now.time;
+        let mut updated = node.to_object();
+
+        if !self.has_heartbeat {
+            // The agent of a new node may still be starting.
+            let startup_end = Time(node.metadata.creation_timestamp.unwrap_or(now).0 + NODE_STARTUP_SECONDS);
+            if health::ready_condition(node).is_none() && now < startup_end {
+                self.plan.requeue_at(self.now.ms_at(startup_end));
+            } else {
+                health::set_unknown(&mut updated.status.conditions, now);
+            }
+        }
+        health::sync_taints(&mut updated, are_evictions_stopped, now);
+        if updated.spec == node.spec && updated.status == node.status {
+            return;
+        }
+
+        if health::is_not_ready(&updated) && !health::has_no_schedule_taint(node) {
+            self.plan.report("NodeNotReady", format!("Node {} status is now: NodeNotReady", node.metadata.name));
+        }
+        self.write_node(updated, Txn::new());
+    }
+
+    /// Stores the zone's state if it has changed.
+    fn update_brake(&mut self, zone: &Zone) {
+        let Some(txn) = zone.store_state() else { return };
+        self.plan.txns.push(txn);
+
+        if let Some(event) = zone.transition_event() {
+            self.record_about(&self.node.key(), event);
         }
     }
-    health::taint(&mut new, is_stopped, now.time);
-    let changes = new.spec != node.spec || new.status != node.status;
-    if changes {
-        if health::is_not_ready(&new) && !health::has_no_schedule_taint(node) {
-            let message = format!("Node {} status is now: NodeNotReady", node.metadata.name);
-            plan.event(false, "NodeNotReady", message);
+
+    /// Gives a node that is not ready the NoExecute taint, once it is the zone's turn to lose another node.
+    fn add_no_execute_taint(&mut self, zone: &Zone) {
+        if !health::is_not_ready(self.node) || self.waits_for_grace_period() {
+            return;
         }
-        plan.txns.push(rewrite(node, new, has_beat, Txn::new()));
-    }
-    changes
-}
+        if no_execute_taint(self.node).is_some() || zone.stops_evictions() {
+            return;
+        }
 
-/// Gives a node that is not ready the NoExecute taint, if enough time has passed since the zone's last one.
-fn taint(node: &Stored<Node>, has_beat: bool, zone: &zone::Zone, now: Now, plan: &mut Plan) {
-    if no_execute_taint(node).is_some() || zone.is_stopped() {
-        return;
-    }
-    let turn = zone.brake.tainted.map_or(now.time, |last| Time(last.0 + EVICTION_SECONDS_MIN));
-    if now.time < turn {
-        return plan.requeue_at(now.ms_at(turn));
-    }
-    let mut new = node.to_object();
-    health::add_no_execute_taint(&mut new, now.time);
-    plan.txns.push(rewrite(node, new, has_beat, zone.tainted(now.time)));
-}
+        let now = self.now.time;
+        let next_turn = zone.last_taint().map_or(now, |last| Time(last.0 + EVICTION_SECONDS_MIN));
+        if now < next_turn {
+            return self.plan.requeue_at(self.now.ms_at(next_turn));
+        }
 
-/// Writes a node and its allocation key, so that a bind which was computed from the old state is refused.
-fn rewrite(node: &Stored<Node>, mut new: Node, has_beat: bool, txn: Txn) -> Txn {
-    if new.spec != node.spec {
-        new.metadata.generation += 1;
+        let mut updated = self.node.to_object();
+        health::add_no_execute_taint(&mut updated, now);
+        self.write_node(updated, zone.store_taint_time(now));
     }
-    let txn = new.add_related_writes(txn.guard(seen(node)).put(node.key().to_string(), new.to_stored()));
-    guard_no_heartbeat(node, has_beat, txn)
-}
 
-/// Guards that a node without a heartbeat still has none.
-fn guard_no_heartbeat(node: &Node, has_beat: bool, txn: Txn) -> Txn {
-    let key = keys::heartbeat(&node.metadata.name);
-    if has_beat { txn } else { txn.guard(Guard::Absent { key: key.into() }) }
+    /// Whether a new leader's grace period still lasts. If so, the node is requeued for its end.
+    fn waits_for_grace_period(&mut self) -> bool {
+        let waits = self.now.ms < self.evictions_from_ms;
+        if waits {
+            self.plan.requeue_at(self.evictions_from_ms);
+        }
+        waits
+    }
+
+    /// Plans `txn` together with a write of the node. That also writes the node's allocation key, so that the store
+    /// refuses a bind which was computed from the old taints.
+    fn write_node(&mut self, mut updated: Node, txn: Txn) {
+        if updated.spec != self.node.spec {
+            updated.metadata.generation += 1;
+        }
+
+        let txn = txn.guard(seen(self.node)).put(self.node.key().to_string(), updated.to_stored());
+        let txn = self.guard_missing_heartbeat(updated.add_related_writes(txn));
+        self.plan.txns.push(txn);
+    }
+
+    /// Adds the guard that a node without a heartbeat still has none.
+    fn guard_missing_heartbeat(&self, txn: Txn) -> Txn {
+        if self.has_heartbeat {
+            return txn;
+        }
+        txn.guard(Guard::Absent { key: keys::heartbeat(&self.node.metadata.name).into() })
+    }
+
+    fn record_about(&mut self, key: &ObjectKey, event: Event) {
+        self.plan.notes.push(event.involving(InvolvedObject::of(self.cache, key)));
+    }
 }
 
 #[cfg(test)]

@@ -136,7 +136,7 @@ fn a_silent_node_becomes_unknown_and_its_pods_are_evicted_after_their_toleration
     rig.silence(0);
     rig.settle(&[0, 1]);
     let held = rig.cache.get::<Node>("", "n0").expect("is there");
-    let ready = health::ready(held).expect("a condition");
+    let ready = health::ready_condition(held).expect("a condition");
     assert_eq!((ready.status.as_str(), ready.reason.as_str()), ("Unknown", "NodeStatusUnknown"));
     assert_eq!(ready.message, "Kubelet stopped posting node status.");
     assert!(held.status.conditions.iter().all(|condition| condition.status == "Unknown"));
@@ -315,7 +315,7 @@ fn a_new_node_without_a_heartbeat_becomes_unknown_after_a_minute() {
     rig.wait(60);
     rig.settle(&[0]);
     let held = rig.cache.get::<Node>("", "n0").expect("is there");
-    assert_eq!(health::ready(held).expect("a condition").reason, "NodeStatusNeverUpdated");
+    assert_eq!(health::ready_condition(held).expect("a condition").reason, "NodeStatusNeverUpdated");
     assert_eq!(rig.taints(0), [NO_SCHEDULE], "all there is is lost");
 }
 

@@ -1,13 +1,15 @@
 //! A zone's brake: decides from the share of nodes that are not ready whether pods may be evicted, and how soon from
 //! the next node.
 //!
-//! When most nodes of a zone are lost at once, the cause is rarely the nodes, but the network or the control plane
-//! itself. The brake is stored ([`mechi_model::keys::brake`]), and every transaction that adds a NoExecute taint
-//! compares and rewrites it. So two controllers cannot both taint a node in the same interval, and one whose cache has
-//! an old brake is refused.
+//! When most nodes of a zone are lost at once, the likely cause is the network or the control plane, and
+//! evictions would only do harm.
+//!
+//! The brake is stored ([`mechi_model::keys::brake`]), and every transaction that adds a NoExecute taint compares and
+//! rewrites it. So two controllers cannot both taint a node in the same interval, and one whose cache has an old brake
+//! is refused.
 
 use super::health::{has_heartbeat, is_not_ready};
-use crate::controllers::Plan;
+use crate::controllers::Event;
 use mechi_model::cache::Cache;
 use mechi_model::keys;
 use mechi_model::kv::{Guard, Revision, Txn};
@@ -49,115 +51,147 @@ impl Brake {
 
 /// The name of a node's zone, `region:zone`. Neither label can contain a colon.
 pub fn zone_of(node: &Node) -> String {
-    let (region, zone) = labels(node);
+    let Location { region, zone } = Location::of(node);
     format!("{region}:{zone}")
 }
 
 /// Whether the stored state of a node's zone is not normal.
 pub(super) fn is_disrupted(cache: &Cache, node: &Node) -> bool {
-    let held = cache.coord(&keys::brake(&zone_of(node)));
-    held.is_some_and(|held| {
-        let brake = Brake::read(&held.value);
-        brake.stopped || brake.state != Disruption::Normal
-    })
+    let Some(stored) = cache.coord(&keys::brake(&zone_of(node))) else { return false };
+    let brake = Brake::read(&stored.value);
+    brake.stopped || brake.state != Disruption::Normal
 }
 
-fn labels(node: &Node) -> (&str, &str) {
-    let label = |name| node.metadata.labels.get(name).map_or("", String::as_str);
-    (label("topology.kubernetes.io/region"), label("topology.kubernetes.io/zone"))
-}
-
-#[derive(Clone, Copy, Debug, Default)]
-struct Count {
-    ready: usize,
-    not_ready: usize,
-}
-
-impl Count {
-    fn state(self) -> Disruption {
-        let all = self.ready + self.not_ready;
-        if self.ready == 0 && self.not_ready > 0 {
-            Disruption::FullDisruption
-        } else if self.not_ready > 0 && self.not_ready * 100 >= all * BRAKE_PERCENT {
-            Disruption::PartialDisruption
-        } else {
-            Disruption::Normal
-        }
-    }
-}
-
-/// A node's zone: its stored and its actual state.
+/// A node's zone: its stored brake, and its actual state.
 #[derive(Clone, Debug)]
 pub(super) struct Zone {
     name: String,
-    /// The revision of the stored state; 0 if there is none.
-    modified: Revision,
-    pub(super) brake: Brake,
-    state: Disruption,
-    stopped: bool,
-    count: Count,
+    stored: Brake,
+    /// The revision of the stored brake. It is 0 if there is none, as for any missing key.
+    stored_revision: Revision,
+    census: Census,
+    stops_evictions: bool,
 }
 
 impl Zone {
+    /// Counts the nodes of all zones.
     pub(super) fn of(cache: &Cache, node: &Node) -> Self {
-        let name = zone_of(node);
-        let held = cache.coord(&keys::brake(&name));
-        let brake = held.map_or_else(Brake::default, |held| Brake::read(&held.value));
-        let modified = held.map_or(0, |held| held.modified);
-        let mut counts: BTreeMap<(&str, &str), Count> = BTreeMap::new();
+        let mut censuses = BTreeMap::<Location<'_>, Census>::new();
         for other in cache.all::<Node>() {
-            let count = counts.entry(labels(other)).or_default();
-            // A ready node without a heartbeat counts as lost: many nodes may be lost at once, and they are marked one
-            // by one.
-            if is_not_ready(other) || other.is_ready() && !has_heartbeat(cache, &other.metadata.name) {
-                count.not_ready += 1;
-            } else if other.is_ready() {
-                count.ready += 1;
-            }
+            censuses.entry(Location::of(other)).or_default().count(cache, other);
         }
-        let count = counts.get(&labels(node)).copied().unwrap_or_default();
-        let state = count.state();
-        let is_full = |count: &Count| count.state() == Disruption::FullDisruption;
-        let is_known = |count: &&Count| count.ready + count.not_ready > 0;
-        // If only this zone is lost completely, the cause is the zone; if all are, it may be the control plane.
-        let all_full = counts.values().filter(is_known).all(is_full);
-        let stopped = state == Disruption::PartialDisruption || state == Disruption::FullDisruption && all_full;
-        Self { name, modified, brake, state, stopped, count }
+
+        let census = censuses.get(&Location::of(node)).copied().unwrap_or_default();
+        let stops_evictions = match census.disruption() {
+            Disruption::Normal => false,
+            Disruption::PartialDisruption => true,
+            // If other zones still have ready nodes, this zone is really lost, and its pods should move there. If none
+            // has, the cause may be the control plane.
+            Disruption::FullDisruption => censuses.values().all(|census| census.ready == 0),
+        };
+
+        let name = zone_of(node);
+        let stored = cache.coord(&keys::brake(&name));
+        Self {
+            name,
+            stored: stored.map_or_else(Brake::default, |stored| Brake::read(&stored.value)),
+            stored_revision: stored.map_or(0, |stored| stored.modified),
+            census,
+            stops_evictions,
+        }
     }
 
-    /// Whether evictions are stopped.
-    pub(super) fn is_stopped(&self) -> bool {
-        self.stopped
+    /// Whether no pod may be evicted from the zone's nodes that are not ready.
+    pub(super) fn stops_evictions(&self) -> bool {
+        self.stops_evictions
     }
 
-    /// Stores the zone's state if it changed. Returns whether it did.
-    pub(super) fn note(&self, cache: &Cache, node: &Node, plan: &mut Plan) -> bool {
-        if (self.state, self.stopped) == (self.brake.state, self.brake.stopped) {
-            return false;
-        }
-        let brake = Brake { state: self.state, stopped: self.stopped, ..self.brake };
-        plan.txns.push(self.write(&brake));
-        let Count { ready, not_ready } = self.count;
-        let (all, what) = (ready + not_ready, if self.stopped { "EvictionStopped" } else { "EvictionResumed" });
-        if self.stopped != self.brake.stopped {
-            let state = self.state;
-            let message =
-                format!("Zone {:?} is now in state {state:?}: {not_ready} of {all} nodes are not ready", self.name);
-            let key = mechi_model::types::resource::Resource::key(node);
-            plan.event_about(cache, &key, self.stopped, what, message);
-        }
-        true
+    /// When a node of the zone last got the NoExecute taint.
+    pub(super) fn last_taint(&self) -> Option<Time> {
+        self.stored.tainted
     }
 
-    /// Records that a node gets the NoExecute taint now.
-    pub(super) fn tainted(&self, now: Time) -> Txn {
-        self.write(&Brake { tainted: Some(now), ..self.brake })
+    /// Stores the zone's actual state; `None` if the brake has it already.
+    pub(super) fn store_state(&self) -> Option<Txn> {
+        let actual = Brake { state: self.census.disruption(), stopped: self.stops_evictions, ..self.stored };
+        (actual != self.stored).then(|| self.write(&actual))
+    }
+
+    /// Stores that a node gets the NoExecute taint now.
+    pub(super) fn store_taint_time(&self, now: Time) -> Txn {
+        assert!(!self.stored.stopped, "no node is tainted while the brake of {} is on", self.name);
+        self.write(&Brake { tainted: Some(now), ..self.stored })
+    }
+
+    /// The event that reports the stop or the resumption of evictions, if the brake does not have that yet.
+    pub(super) fn transition_event(&self) -> Option<Event> {
+        if self.stops_evictions == self.stored.stopped {
+            return None;
+        }
+
+        let Census { ready, not_ready } = self.census;
+        let message = format!(
+            "Zone {:?} is now in state {:?}: {not_ready} of {} nodes are not ready",
+            self.name,
+            self.census.disruption(),
+            ready + not_ready,
+        );
+        if self.stops_evictions {
+            Some(Event::warning("EvictionStopped", message))
+        } else {
+            Some(Event::normal("EvictionResumed", message))
+        }
     }
 
     fn write(&self, brake: &Brake) -> Txn {
         let key = keys::brake(&self.name);
         let value = serde_json::to_vec(brake).expect("a brake has no keys but its fields");
-        // A missing key has modification revision 0.
-        Txn::new().guard(Guard::Seen { key: key.clone().into(), modified: self.modified }).put(key, value)
+        Txn::new().guard(Guard::Seen { key: key.clone().into(), modified: self.stored_revision }).put(key, value)
+    }
+}
+
+/// The labels that put a node into a zone. A missing one counts as empty.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Location<'a> {
+    region: &'a str,
+    zone: &'a str,
+}
+
+impl<'a> Location<'a> {
+    fn of(node: &'a Node) -> Self {
+        let label = |name| node.metadata.labels.get(name).map_or("", String::as_str);
+        Self { region: label("topology.kubernetes.io/region"), zone: label("topology.kubernetes.io/zone") }
+    }
+}
+
+/// The numbers of a zone's nodes. A node that has never reported is in neither.
+#[derive(Clone, Copy, Debug, Default)]
+struct Census {
+    ready: usize,
+    not_ready: usize,
+}
+
+impl Census {
+    /// A ready node without a heartbeat counts as not ready: many nodes may be lost at once, but the controller marks
+    /// them one by one.
+    fn count(&mut self, cache: &Cache, node: &Node) {
+        let is_silent = node.is_ready() && !has_heartbeat(cache, &node.metadata.name);
+        if is_not_ready(node) || is_silent {
+            self.not_ready += 1;
+        } else if node.is_ready() {
+            self.ready += 1;
+        }
+    }
+
+    fn disruption(self) -> Disruption {
+        if self.not_ready == 0 {
+            Disruption::Normal
+        } else if self.ready == 0 {
+            Disruption::FullDisruption
+        } else if self.not_ready * 100 >= (self.ready + self.not_ready) * BRAKE_PERCENT {
+            Disruption::PartialDisruption
+        } else {
+            Disruption::Normal
+        }
     }
 }

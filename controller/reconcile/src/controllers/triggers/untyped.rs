@@ -1,135 +1,225 @@
-//! Which changes concern the controllers whose kinds have no struct.
+//! The triggers of the controllers whose kinds have no struct, such as Jobs, Services and volumes.
 
-use super::reconciler::Reconciler;
-use super::step::selector;
-use super::{disruption, endpoints, job, root_ca, volumes};
-use mechi_model::cache::{Any, AnyChange, Cache, Cached};
+use super::Triggers;
+use crate::controllers::reconciler::Reconciler;
+use crate::controllers::{disruption, endpoints, fields, job, root_ca, volumes};
+use mechi_model::cache::{Any, AnyChange};
 use mechi_model::json::Json;
 use mechi_model::keys::{Kind, ObjectKey};
 use mechi_model::objects::resources::{
-    ACCOUNTS, BUDGETS, CLAIMS, CONFIG_MAPS, CRON_JOBS, DAEMON_SETS, ENDPOINTS, JOBS, SERVICES, STATEFUL_SETS,
-    STORAGE_CLASSES, TRUST_BUNDLES, VOLUMES,
+    ACCOUNTS, BUDGETS, CLAIMS, CONFIG_MAPS, CRON_JOBS, DAEMON_SETS, DEFINITIONS, ENDPOINTS, JOBS, SERVICES,
+    STATEFUL_SETS, STORAGE_CLASSES, TRUST_BUNDLES, VOLUMES,
 };
+use mechi_model::types::meta::{ObjectMeta, OwnerReference};
 use mechi_model::types::node::Node;
 use mechi_model::types::pod::Pod;
-use mechi_model::types::resource::Stored;
 
-type Add<'a> = &'a mut dyn FnMut(Reconciler, &ObjectKey);
+/// A kind that a controller reconciles.
+struct Reconciled {
+    reconciler: Reconciler,
+    resource: &'static str,
+    /// The kind's name in owner references. It is empty if changes of dependents do not concern the controller.
+    owner_kind: &'static str,
+}
 
-/// The kind that each controller reconciles: its resource, and its name in owner references.
-const KINDS: [(Reconciler, &str, &str); 9] = [
-    (Reconciler::Job, JOBS, "Job"),
-    (Reconciler::CronJob, CRON_JOBS, "CronJob"),
-    (Reconciler::StatefulSet, STATEFUL_SETS, "StatefulSet"),
-    (Reconciler::DaemonSet, DAEMON_SETS, "DaemonSet"),
-    (Reconciler::Endpoints, SERVICES, "Service"),
-    (Reconciler::LoadBalancer, SERVICES, ""),
-    (Reconciler::Volumes, CLAIMS, ""),
-    (Reconciler::Volumes, VOLUMES, ""),
-    (Reconciler::Disruption, BUDGETS, ""),
+const RECONCILED: [Reconciled; 9] = [
+    Reconciled { reconciler: Reconciler::Job, resource: JOBS, owner_kind: "Job" },
+    Reconciled { reconciler: Reconciler::CronJob, resource: CRON_JOBS, owner_kind: "CronJob" },
+    Reconciled { reconciler: Reconciler::StatefulSet, resource: STATEFUL_SETS, owner_kind: "StatefulSet" },
+    Reconciled { reconciler: Reconciler::DaemonSet, resource: DAEMON_SETS, owner_kind: "DaemonSet" },
+    Reconciled { reconciler: Reconciler::Endpoints, resource: SERVICES, owner_kind: "Service" },
+    Reconciled { reconciler: Reconciler::LoadBalancer, resource: SERVICES, owner_kind: "" },
+    Reconciled { reconciler: Reconciler::Volumes, resource: CLAIMS, owner_kind: "" },
+    Reconciled { reconciler: Reconciler::Volumes, resource: VOLUMES, owner_kind: "" },
+    Reconciled { reconciler: Reconciler::Disruption, resource: BUDGETS, owner_kind: "" },
 ];
 
-/// Adds every object of these kinds.
-pub(super) fn review(cache: &Cache, add: Add<'_>) {
-    for (reconciler, resource, _) in KINDS {
-        cache.keys_of(resource).for_each(|key| add(reconciler, key));
+impl Triggers<'_> {
+    /// Queues every object that these controllers reconcile.
+    pub(super) fn review_untyped(&mut self) {
+        for kind in RECONCILED {
+            self.queue_all(kind.reconciler, kind.resource);
+        }
     }
-}
 
-/// Adds the objects that a change concerns.
-pub(super) fn of(cache: &Cache, change: AnyChange<'_>, add: Add<'_>) {
-    let (key, namespace) = (change.key, change.key.namespace());
-    let owners = change.old.into_iter().chain(change.new).filter_map(|object| object.meta()?.controller());
-    for (reconciler, resource, kind) in KINDS {
-        if resource == key.resource() {
-            add(reconciler, key);
-        }
-        for owner in owners.clone().filter(|owner| owner.kind == kind) {
-            add(reconciler, &ObjectKey::of_resource(resource, namespace, &owner.name));
-        }
-    }
-    disruption::concerned(cache, change, |budget| add(Reconciler::Disruption, budget));
-    let class = || ObjectKey::of_resource(STORAGE_CLASSES, "", volumes::CLASS);
-    match key.resource() {
-        "pods" => pod(cache, change, add),
-        "nodes" => {
-            let place = |node| typed::<Node>(node).map(|node| (&node.metadata.labels, &node.spec.taints));
-            if place(change.old) != place(change.new) {
-                cache.keys_of(DAEMON_SETS).for_each(|set| add(Reconciler::DaemonSet, set));
-                add(Reconciler::Volumes, &class());
-                // Endpoints name their node and its zone.
-                if cache.on_node(key.name()).next().is_some() {
-                    cache.keys_of(SERVICES).for_each(|service| add(Reconciler::Endpoints, service));
+    /// Queues the objects that a change concerns.
+    pub(super) fn route_untyped(&mut self, change: AnyChange<'_>) {
+        self.queue_object_and_controllers(change);
+        self.queue_disruption_budgets(change);
+
+        let key = change.key;
+        match key.resource() {
+            "pods" => self.pod_changed(change),
+            "nodes" => self.node_changed(change),
+            "namespaces" => {
+                self.queue(Reconciler::RootCa, key);
+                self.admission_changed(key.name());
+            }
+            ACCOUNTS if change.added().is_some() => self.admission_changed(key.namespace()),
+            JOBS => self.queue_pods_of_removed_job(change),
+            ENDPOINTS => {
+                self.queue(Reconciler::Endpoints, &ObjectKey::of_resource(SERVICES, key.namespace(), key.name()));
+            }
+            CONFIG_MAPS if key.name() == root_ca::CONFIG_MAP_NAME => {
+                self.queue(Reconciler::RootCa, &ObjectKey::new(Kind::Namespace, "", key.namespace()));
+            }
+            TRUST_BUNDLES => {
+                for (namespace, _) in self.cache.keys(Kind::Namespace) {
+                    self.queue(Reconciler::RootCa, namespace);
                 }
             }
+            CLAIMS if change.removed().is_some() => self.claim_removed(change),
+            VOLUMES | STORAGE_CLASSES => self.storage_changed(key),
+            _ => {}
         }
-        "namespaces" => {
-            add(Reconciler::RootCa, key);
-            admission_changed(cache, key.name(), add);
-        }
-        ACCOUNTS if change.added().is_some() => admission_changed(cache, namespace, add),
-        JOBS => {
-            let removed = change.removed().and_then(Any::meta).into_iter();
-            let left = removed.flat_map(|job| cache.dependents_of(&job.uid));
-            left.filter(|key| key.kind == Kind::Pod).for_each(|pod| add(Reconciler::Job, pod));
-        }
-        ENDPOINTS => add(Reconciler::Endpoints, &ObjectKey::of_resource(SERVICES, namespace, key.name())),
-        CONFIG_MAPS if key.name() == root_ca::NAME => {
-            add(Reconciler::RootCa, &ObjectKey::new(Kind::Namespace, "", namespace))
-        }
-        TRUST_BUNDLES => cache.keys(Kind::Namespace).for_each(|(namespace, _)| add(Reconciler::RootCa, namespace)),
-        CLAIMS if change.removed().is_some() => {
-            // A pod's successor of the same name has waited for the name of this claim.
-            for owner in owners.filter(|owner| owner.kind == "Pod") {
-                add(Reconciler::Volumes, &ObjectKey::new(Kind::Pod, namespace, &owner.name));
+    }
+
+    /// Queues the changed object itself, and the objects that control it or did so before.
+    fn queue_object_and_controllers(&mut self, change: AnyChange<'_>) {
+        let key = change.key;
+        for kind in RECONCILED {
+            if kind.resource == key.resource() {
+                self.queue(kind.reconciler, key);
             }
-            let own = cache.views(VOLUMES, "").filter(|volume| volume.text("spec.claimRef.name") == key.name());
-            own.for_each(|volume| add(Reconciler::Volumes, volume.key));
+            for owner in controllers(change).filter(|owner| owner.kind == kind.owner_kind) {
+                self.queue(kind.reconciler, &ObjectKey::of_resource(kind.resource, key.namespace(), &owner.name));
+            }
         }
-        VOLUMES | STORAGE_CLASSES => {
-            add(Reconciler::Volumes, &class());
-            for claim in cache.keys_of(CLAIMS).filter_map(|claim| cache.view(claim)) {
-                if claim.text("status.phase") == "Pending" || claim.text("spec.volumeName") == key.name() {
-                    add(Reconciler::Volumes, claim.key);
+    }
+
+    /// A budget counts the pods that it selects. It may also read the desired replicas of their owners, at the path
+    /// that the owner's CRD names.
+    fn queue_disruption_budgets(&mut self, change: AnyChange<'_>) {
+        let cache = self.cache;
+        if cache.keys_of(BUDGETS).next().is_none() {
+            return;
+        }
+
+        let budgets = cache.views(BUDGETS, change.key.namespace());
+        let is_owner = || metadata(change).any(|meta| cache.any_dependents(&meta.uid).next().is_some());
+        match change.key.resource() {
+            DEFINITIONS => self.queue_all(Reconciler::Disruption, BUDGETS),
+            "pods" => {
+                for budget in budgets {
+                    let Some(selector) = disruption::selector(&budget) else { continue };
+                    if metadata(change).any(|pod| selector.matches(&pod.labels)) {
+                        self.queue(Reconciler::Disruption, budget.key);
+                    }
                 }
             }
+            _ if is_owner() => {
+                for budget in budgets.filter(|budget| disruption::depends_on_scale(budget)) {
+                    self.queue(Reconciler::Disruption, budget.key);
+                }
+            }
+            _ => {}
         }
-        _ => {}
+    }
+
+    fn pod_changed(&mut self, change: AnyChange<'_>) {
+        let namespace = change.key.namespace();
+        let old = change.old.and_then(Any::typed::<Pod>);
+        let new = change.new.and_then(Any::typed::<Pod>);
+
+        for service in self.cache.views(SERVICES, namespace) {
+            if old.into_iter().chain(new).any(|pod| endpoints::is_endpoint_of(&service, pod)) {
+                self.queue(Reconciler::Endpoints, service.key);
+            }
+        }
+
+        let Some(pod) = new else { return };
+        if volumes::ephemeral_volumes(pod).next().is_some() {
+            self.queue(Reconciler::Volumes, change.key);
+        }
+        if job::has_stray_finalizer(self.cache, pod) {
+            self.queue(Reconciler::Job, change.key);
+        }
+        if pod.metadata.controller().is_none() {
+            self.queue_adopting_sets(Reconciler::StatefulSet, STATEFUL_SETS, namespace, pod);
+            self.queue_adopting_sets(Reconciler::DaemonSet, DAEMON_SETS, namespace, pod);
+        }
+    }
+
+    /// Queues the sets of one kind that may adopt a pod without a controller.
+    fn queue_adopting_sets(&mut self, reconciler: Reconciler, resource: &str, namespace: &str, pod: &Pod) {
+        for set in self.cache.views(resource, namespace) {
+            if fields::selector(&set).is_some_and(|selector| selector.matches(&pod.metadata.labels)) {
+                self.queue(reconciler, set.key);
+            }
+        }
+    }
+
+    /// These controllers read only whether a node exists, and its labels and taints.
+    fn node_changed(&mut self, change: AnyChange<'_>) {
+        let old = change.old.and_then(Any::typed::<Node>).map(|node| (&node.metadata.labels, &node.spec.taints));
+        let new = change.new.and_then(Any::typed::<Node>).map(|node| (&node.metadata.labels, &node.spec.taints));
+        if old == new {
+            return;
+        }
+
+        self.queue_all(Reconciler::DaemonSet, DAEMON_SETS);
+        self.queue(Reconciler::Volumes, &volumes::simulated_class_key());
+
+        // An endpoint names its pod's node and that node's zone.
+        if self.cache.on_node(change.key.name()).next().is_some() {
+            self.queue_all(Reconciler::Endpoints, SERVICES);
+        }
+    }
+
+    /// Queues the objects of a namespace whose new dependents may have been refused so far.
+    fn admission_changed(&mut self, namespace: &str) {
+        for kind in RECONCILED {
+            for object in self.cache.views(kind.resource, namespace) {
+                self.queue(kind.reconciler, object.key);
+            }
+        }
+        for (set, _) in self.cache.keys_in_namespace(Kind::ReplicaSet, namespace) {
+            self.queue(Reconciler::ReplicaSet, set);
+        }
+    }
+
+    /// The pods of a Job that is gone still have its finalizer.
+    fn queue_pods_of_removed_job(&mut self, change: AnyChange<'_>) {
+        let Some(job) = change.removed().and_then(Any::meta) else { return };
+        for pod in self.cache.dependents_of(&job.uid).filter(|key| key.kind == Kind::Pod) {
+            self.queue(Reconciler::Job, pod);
+        }
+    }
+
+    fn claim_removed(&mut self, change: AnyChange<'_>) {
+        let claim = change.key;
+
+        // If the claim belonged to a pod, a new pod of the same name may have waited for the claim's name.
+        for owner in controllers(change).filter(|owner| owner.kind == "Pod") {
+            self.queue(Reconciler::Volumes, &ObjectKey::new(Kind::Pod, claim.namespace(), &owner.name));
+        }
+
+        for volume in self.cache.views(VOLUMES, "") {
+            if volume.text("spec.claimRef.name") == claim.name() {
+                self.queue(Reconciler::Volumes, volume.key);
+            }
+        }
+    }
+
+    /// A change of a volume or a storage class concerns all pending claims, and the claim that names the volume.
+    fn storage_changed(&mut self, key: &ObjectKey) {
+        self.queue(Reconciler::Volumes, &volumes::simulated_class_key());
+
+        let cache = self.cache;
+        for claim in cache.keys_of(CLAIMS).filter_map(|claim| cache.view(claim)) {
+            if claim.text("status.phase") == "Pending" || claim.text("spec.volumeName") == key.name() {
+                self.queue(Reconciler::Volumes, claim.key);
+            }
+        }
     }
 }
 
-/// Adds the objects of a namespace whose dependents may have been refused so far.
-fn admission_changed(cache: &Cache, namespace: &str, add: Add<'_>) {
-    for (reconciler, resource, _) in KINDS {
-        cache.views(resource, namespace).for_each(|object| add(reconciler, object.key));
-    }
-    cache.keys_in_namespace(Kind::ReplicaSet, namespace).for_each(|(set, _)| add(Reconciler::ReplicaSet, set));
+/// The metadata of an object before and after a change.
+fn metadata(change: AnyChange<'_>) -> impl Iterator<Item = &ObjectMeta> {
+    change.old.into_iter().chain(change.new).filter_map(Any::meta)
 }
 
-fn typed<T: Cached>(object: Option<Any<'_>>) -> Option<&Stored<T>> {
-    object?.typed()
-}
-
-fn pod(cache: &Cache, change: AnyChange<'_>, add: Add<'_>) {
-    let (states, namespace) = ([change.old, change.new].map(typed::<Pod>), change.key.namespace());
-    for service in cache.views(SERVICES, namespace) {
-        if states.iter().flatten().any(|pod| endpoints::selects(&service, pod)) {
-            add(Reconciler::Endpoints, service.key);
-        }
-    }
-    let Some(pod) = states[1] else { return };
-    if volumes::ephemeral(pod).next().is_some() {
-        add(Reconciler::Volumes, change.key);
-    }
-    if job::is_stray(cache, pod) {
-        add(Reconciler::Job, change.key);
-    }
-    if pod.metadata.controller().is_none() {
-        for (reconciler, resource) in [(Reconciler::StatefulSet, STATEFUL_SETS), (Reconciler::DaemonSet, DAEMON_SETS)] {
-            let sets = cache.views(resource, namespace);
-            let adopters =
-                sets.filter(|set| selector(set).is_some_and(|selector| selector.matches(&pod.metadata.labels)));
-            adopters.for_each(|set| add(reconciler, set.key));
-        }
-    }
+/// The controller of an object before and after a change.
+fn controllers(change: AnyChange<'_>) -> impl Iterator<Item = &OwnerReference> {
+    metadata(change).filter_map(ObjectMeta::controller)
 }
